@@ -106,6 +106,16 @@ struct FailedDeliveries {
     cause: Option<Cause>,
 }
 
+impl FailedDeliveries {
+    fn final_cause(&self) -> Option<Cause> {
+        match self.due_ms {
+            TIME_TO_LIVE => Some(Cause::TimeToLive),
+            OVERFLOW => Some(Cause::Overflow),
+            _ => self.cause,
+        }
+    }
+}
+
 /// Why the last delivery of a record failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Cause {

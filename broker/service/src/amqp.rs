@@ -13,17 +13,18 @@
 //! 2. A change is answered only when every node has applied it, or can no longer use its older topology (see `sessions`).
 //! 3. A lock is stored before its message is delivered, so a message that may have been delivered is marked as redelivered.
 
-pub(crate) mod commits;
 pub mod api;
 pub(crate) mod arguments;
 pub(crate) mod calls;
 pub(crate) mod changes;
 pub(crate) mod cleanup;
+pub(crate) mod commits;
 pub(crate) mod controller;
 pub(crate) mod copies;
 pub(crate) mod dead_letters;
 pub(crate) mod depth;
 pub(crate) mod error;
+mod handover;
 mod owner;
 mod rates;
 pub(crate) mod reader;
@@ -66,7 +67,7 @@ pub(crate) fn register(broker: &mut Broker) {
     broker.add_task("AMQP sessions", sessions::watch);
     broker.add_task("AMQP cleanup", cleanup::run);
     calls::register(broker);
-commits::register(broker);
+    commits::register(broker);
 }
 
 pub(crate) struct Amqp {

@@ -18,7 +18,9 @@ pub(crate) mod calls;
 pub(crate) mod counts;
 pub(crate) mod dead_letters;
 pub(crate) mod driver;
+pub(crate) mod drops;
 pub(crate) mod hosted;
+mod idle;
 pub(crate) mod length;
 mod memory;
 pub(crate) mod named;
@@ -70,6 +72,7 @@ use crate::{
     lock,
     memory::Budget,
     partitions::{Lookup, TopicCounters},
+    rpc,
 };
 
 /// How long a fetch waits for a queue that is still loading or scanning new records, even if the consumer asked not to
@@ -83,8 +86,11 @@ pub(crate) fn register(broker: &mut Broker) {
     broker.extend::<dyn GroupUser>(&LoadedQueues);
     broker.extend::<dyn QueueLength>(&length::NamedQueues);
     broker.add_task("named queues", named::keep_loaded);
+    broker.add_task("idle queues", idle::unload);
     calls::register(broker);
     progress::register(broker);
+    rpc::register::<drops::CountDrops>(broker);
+    unseen::register(broker);
 }
 
 struct LoadedQueues;
@@ -128,6 +134,8 @@ enum Absent<'a> {
     Leave,
     /// Load the queue only if it has stored state.
     Load,
+    /// Like `Load`, but only if there is memory to spare.
+    Count,
     /// Load the queue, initializing it if it is new.
     Begin(Consumer<'a>),
 }
@@ -137,6 +145,8 @@ enum Absent<'a> {
 pub(crate) struct Queues {
     by_group: Mutex<HashMap<String, HashMap<PartitionId, Arc<HostedQueue>>>>,
     memory: Memory,
+    drops: drops::Drops,
+    unloaded: idle::Unloaded,
     /// Allows one backlog-counting scan at a time, leaving the other blocking threads for consumers.
     counting: Arc<tokio::sync::Mutex<()>>,
     pub sessions: Sessions,
@@ -158,6 +168,10 @@ impl Queues {
         min_bytes: usize,
         wait: Duration,
     ) {
+        let begun = Instant::now();
+        if self.unloaded.wait(broker, group, partitions, begun + wait).await {
+            return;
+        }
         let queues: Vec<_> = partitions
             .iter()
             .filter_map(|id| self.open(broker, group, *id, Absent::Begin(consumer)).ok()?)
@@ -165,7 +179,6 @@ impl Queues {
         if queues.is_empty() || queues.len() < partitions.len() {
             return;
         }
-        let begun = Instant::now();
         loop {
             let changed = select_all(queues.iter().map(|queue| Box::pin(queue.readers.notified())));
             let (mut bytes, mut wait) = (0, wait);
@@ -247,6 +260,7 @@ impl Queues {
                 Ok(Some(queue)) => {
                     queue.take(broker, budget, (&consumer.member, terms), &mut limit, &mut memory).await
                 }
+                Ok(None) if self.unloaded.has_nothing_ready(broker, &consumer.group, id) => Ok(None),
                 // The preceding call to `Queues::wait` could not load the queue. Report the memory limit if that was
                 // the cause.
                 Ok(None) => self.memory.check(broker, Some(user)).map(|()| None),
@@ -442,10 +456,12 @@ impl Queues {
         }
         let consumer = match absent {
             Absent::Leave => return Ok(None),
-            Absent::Load => None,
+            Absent::Load | Absent::Count => None,
             Absent::Begin(consumer) => Some(consumer),
         };
-        self.memory.check(broker, consumer.map(|it| it.user))?;
+        let anybody = matches!(absent, Absent::Load).then(Principal::anonymous);
+        self.memory.check(broker, consumer.map(|it| it.user).or(anybody.as_ref()))?;
+        self.unloaded.forget(group, Some(id));
         let queue = HostedQueue::start(broker, group, partition, epoch, consumer);
         by_group.entry(group.to_owned()).or_default().insert(id, Arc::clone(&queue));
         Ok(Some(queue))

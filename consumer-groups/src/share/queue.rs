@@ -21,6 +21,7 @@ pub mod length;
 pub mod locks;
 mod order;
 mod pages;
+mod priority;
 mod ready;
 pub mod receipts;
 mod throttle;
@@ -39,7 +40,7 @@ use self::{
     backlog::Backlog, in_flight::InFlightBatches, jobs::HeldJobs, locks::LockTerms, order::KeyOrder,
     pages::Pages, ready::Ready, throttle::Throttle, traces::Ending,
 };
-use super::{Cause, FailedDeliveries, OVERFLOW, PAGE, Progress, TIME_TO_LIVE};
+use super::{Cause, FailedDeliveries, PAGE, Progress};
 use crate::GroupError;
 
 /// Limits on what a queue tracks: `MAX_PAGES` ranges of 1,024 offsets, and `MAX_FAILED_RECORDS` records with failed
@@ -60,8 +61,10 @@ pub struct Policy {
     pub delivery_limit: i16,
     /// Maximum number of locked (in-flight) records.
     pub max_locks: usize,
-    /// Number of ready records to read ahead. Priority ordering applies only within this window.
+    /// Number of ready records to read ahead.
     pub lookahead: usize,
+    /// Whether all records are ordered by priority, and not only those within `lookahead`.
+    pub reads_backlog: bool,
     /// Redelivery backoff after the first failed attempt; doubles with each further failure.
     pub backoff_ms: i64,
     pub max_backoff_ms: i64,
@@ -198,8 +201,8 @@ pub struct Queue {
     in_flight_batches: InFlightBatches,
     dead: BTreeSet<i64>,
     dead_lettered: u64,
-    /// Number of records that failed permanently without being dead-lettered, since the last `take_dropped`.
-    dropped: u64,
+    /// The records that failed permanently in a queue without dead letters, since the last `take_dropped`.
+    dropped: Vec<(Cause, u64)>,
     /// No record from this offset on has been delivered, or skipped by a fetch.
     undelivered: i64,
     /// The failure reason that the consumer gave for each record that is waiting to be dead-lettered, by offset.
@@ -238,7 +241,7 @@ impl Queue {
             tried,
             in_flight_batches: InFlightBatches::default(),
             dead_lettered,
-            dropped: 0,
+            dropped: Vec::new(),
             undelivered: end,
             reasons: BTreeMap::new(),
             accepted: BTreeMap::new(),
@@ -287,11 +290,17 @@ impl Queue {
         }
         self.expire_records(now_ms);
         self.unblock_after_reads();
-        while self.ready.len() < self.policy.lookahead
+        while self.room() > 0
             && let Some(record) = self.pages.take_due(now_ms)
         {
             self.offer(record, now_ms);
+            self.evict_excess();
         }
+    }
+
+    /// How many more records the read-ahead window takes.
+    fn room(&self) -> usize {
+        self.policy.lookahead.saturating_sub(if self.policy.reads_backlog { 0 } else { self.ready.len() })
     }
 
     /// The earliest time at which a lock may expire or a record may become ready.
@@ -307,17 +316,14 @@ impl Queue {
     /// The offset range that the caller should read from the log next. Call `tick` before this method. The caller's
     /// read must cover every offset that `unfinished` returns for the range.
     pub fn wanted(&self, log_end: i64, now_ms: i64) -> Option<Range<i64>> {
+        if let Some(page) = self.wanted_again() {
+            return Some(page);
+        }
         match self.pages.next_due() {
-            _ if self.ready.len() + self.held_jobs.len() >= self.policy.lookahead => None,
+            _ if self.held_jobs.len() >= self.room() => None,
             Some((due_ms, base)) if due_ms <= now_ms => Some(base..self.end.min(base + PAGE)),
             _ if self.pages.len() >= MAX_PAGES || self.tried.len() >= MAX_FAILED_RECORDS => None,
-            _ if self
-                .order
-                .as_ref()
-                .is_some_and(|it| it.is_full(self.policy.lookahead - self.ready.len())) =>
-            {
-                None
-            }
+            _ if self.order.as_ref().is_some_and(|it| it.is_full(self.room())) => None,
             _ => (self.end < log_end).then_some(self.end..log_end),
         }
     }
@@ -359,17 +365,29 @@ impl Queue {
                 self.order.iter_mut().for_each(|order| order.add(record));
                 self.offer(*record, now_ms);
             }
-            return;
+            return self.evict_excess();
         }
         self.learn_keys(&range, records);
         for offset in self.pages.reset_page(range.start) {
-            match records.binary_search_by_key(&offset, |record| record.offset) {
-                _ if self.locked.contains_key(&offset) || self.dead.contains(&offset) => {}
+            let found = records.binary_search_by_key(&offset, |record| record.offset);
+            if let Some(lock) = self.locked.get_mut(&offset) {
+                // If it had to be read again after its release, later records would overtake it meanwhile.
+                if let Ok(at) = found
+                    && std::mem::take(&mut lock.is_stale)
+                {
+                    lock.record =
+                        RecordMeta { is_started: false, is_traced: lock.record.is_traced, ..records[at] };
+                }
+                continue;
+            }
+            match found {
+                _ if self.dead.contains(&offset) => {}
                 _ if offset >= range.end => self.pages.read_again(offset, now_ms + UNSTABLE_MS),
                 Ok(at) => self.offer(records[at], now_ms),
                 Err(_) => self.finish(offset),
             }
         }
+        self.evict_excess();
     }
 
     /// Drops the queue's records in `range`, which has been removed from the log. Keeps records that are locked or
@@ -388,7 +406,7 @@ impl Queue {
 
     /// Whether [`Queue::acquire`] may find a record.
     pub fn has_ready(&self) -> bool {
-        !self.ready.is_empty() && self.locked.len() < self.policy.max_locks
+        self.first_ready().is_some() && self.locked.len() < self.policy.max_locks
     }
 
     /// The number of records that [`Queue::acquire`] may find.
@@ -452,7 +470,7 @@ impl Queue {
         // The records that are ready only for this response, because it has the earlier records of their key.
         let mut followers = Vec::new();
         while self.locked.len() < max_locks
-            && let Some((&ready_key, &record)) = self.ready.first_key_value()
+            && let Some((&ready_key, &record)) = self.first_ready()
         {
             if !self.pages.is_open(record.offset) {
                 self.ready.remove(&ready_key);
@@ -588,12 +606,7 @@ impl Queue {
     pub fn dead(&self) -> impl Iterator<Item = (i64, i16, Cause)> {
         self.dead.iter().filter(|offset| !self.would_overtake(**offset)).filter_map(|offset| {
             let tried = self.tried.get(offset)?;
-            let cause = match tried.due_ms {
-                TIME_TO_LIVE => Cause::TimeToLive,
-                OVERFLOW => Cause::Overflow,
-                _ => tried.cause?,
-            };
-            Some((*offset, tried.count, cause))
+            Some((*offset, tried.count, tried.final_cause()?))
         })
     }
 
@@ -609,11 +622,10 @@ impl Queue {
         }
     }
 
-    /// Completes the delivery of a record that was waiting to be dead-lettered, and counts it as dead-lettered or
-    /// dropped.
+    /// Completes the delivery of a record that was waiting to be dead-lettered.
     pub fn archive_failed(&mut self, offset: i64, was_dead_lettered: bool) {
         if self.dead.contains(&offset) {
-            *if was_dead_lettered { &mut self.dead_lettered } else { &mut self.dropped } += 1;
+            self.dead_lettered += u64::from(was_dead_lettered);
             self.finish(offset);
         }
     }
@@ -628,8 +640,8 @@ impl Queue {
         }
     }
 
-    /// Returns and resets the number of records that failed permanently without being dead-lettered.
-    pub fn take_dropped(&mut self) -> u64 {
+    /// Returns and resets the number of records that were dropped because the queue has no dead letters, by cause.
+    pub fn take_dropped(&mut self) -> Vec<(Cause, u64)> {
         std::mem::take(&mut self.dropped)
     }
 
@@ -710,7 +722,15 @@ impl Queue {
             self.dead.insert(offset);
         } else {
             // A failed job stays in its topic, with its error.
-            self.dropped += u64::from(!self.policy.runs_jobs);
+            let cause = self
+                .tried
+                .get(&offset)
+                .and_then(FailedDeliveries::final_cause)
+                .filter(|_| !self.policy.runs_jobs);
+            match self.dropped.iter_mut().find(|it| Some(it.0) == cause) {
+                Some((_, count)) => *count += 1,
+                None => self.dropped.extend(cause.map(|it| (it, 1))),
+            }
             self.finish(offset);
         }
     }

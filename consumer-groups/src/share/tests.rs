@@ -29,6 +29,7 @@ const POLICY: Policy = Policy {
     orders_by_key: false,
     batches_keys: false,
     runs_jobs: false,
+    reads_backlog: false,
 };
 
 /// A simulated log, partition leader and coordinator.
@@ -134,7 +135,7 @@ proptest! {
     /// consumers. Once a record's completion is persisted, the record must not be redelivered.
     #[test]
     fn no_record_is_lost_or_has_two_owners(spread in 1..900_i64, lookahead in 1..3000_usize, steps in vec((0..12, 0..3_usize, 1..400_usize), 0..80)) {
-        let policy = Policy { backoff_ms: 10, lookahead, ..POLICY };
+        let policy = Policy { backoff_ms: 10, lookahead: if spread % 2 == 0 { lookahead / 10 + 1 } else { lookahead }, reads_backlog: spread % 2 == 0, ..POLICY };
         let mut world = World::new(policy, 2500, |offset| (offset * 7919 % spread, (offset % 7 / 6) as u8));
         let mut locks: BTreeMap<i64, (usize, i64)> = BTreeMap::new();
         let (mut ever, mut unstored, mut stored) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
@@ -297,4 +298,43 @@ fn an_unreadable_page_does_not_block_others() {
     assert_eq!(world.take("a", 9), [1024]);
     world.now_ms = 50;
     assert_eq!(world.take("a", 2), [0, 1]);
+}
+
+#[test]
+fn a_restored_lock_keeps_its_place() {
+    let mut world = World::new(Policy { lookahead: 5, ..POLICY }, 50, |_| (0, 0));
+    world.terms.is_stored = true;
+    let held = world.take("a", 2);
+    world.store();
+    world.fail_over();
+    world.take("a", 0);
+    world.acknowledge_offsets("a", &held, AckType::Release).unwrap();
+    assert_eq!(world.take("a", 3), [0, 1, 2]);
+}
+
+#[test]
+fn priority_holds_behind_a_backlog_in_bounded_memory() {
+    type Priority = fn(i64) -> u8;
+    let cases: [(i64, Priority, usize); 2] = [
+        (30_000, |offset| u8::from(offset % 9999 == 7), 1 << 20),
+        (130_000, |offset| (offset * 7919 % 11) as u8, 9 << 20),
+    ];
+    for (records, priority, max_memory) in cases {
+        let mut world =
+            World::new(Policy { reads_backlog: true, ..POLICY }, records, |offset| (0, priority(offset)));
+        world.take("a", 0);
+        world.store();
+        world.fail_over();
+        let mut delivered = Vec::new();
+        while let taken = world.take("a", 700)
+            && !taken.is_empty()
+        {
+            assert!(world.queue.memory() < max_memory);
+            world.acknowledge_offsets("a", &taken, AckType::Accept).unwrap();
+            delivered.extend(taken);
+        }
+        assert_eq!(delivered.len() as i64, records);
+        assert!(delivered.is_sorted_by_key(|offset| (u8::MAX - priority(*offset), *offset)));
+        assert!(world.read as i64 <= 4 * records, "{}", world.read);
+    }
 }

@@ -279,6 +279,9 @@ impl Consumers {
 
     /// Cancels the consumers whose queue was deleted, and activates those whose turn has come.
     fn follow_topology(&mut self) {
+        if self.timeout_check.is_none() && self.readers.values().any(|it| it.consumer_timeout().is_some()) {
+            self.timeout_check = Some(Instant::now());
+        }
         self.all.retain_mut(|consumer| {
             consumer.state = consumer.subscription.state();
             // A consumer that is taking messages is looked at again afterwards.
@@ -388,9 +391,14 @@ impl Consumers {
     }
 
     pub(super) async fn close(&mut self) -> Result<(), AmqpError> {
-        // A registration that cannot be removed now is removed in the background.
-        let _ = self.cancel(|_| true).await;
+        self.all.iter_mut().for_each(|it| it.state = SubscriptionState::Cancelled);
+        // A take that fails has delivered nothing.
+        let _ = self.finish_takes().await;
+        // The messages go back first, or the next single active consumer would begin with later ones.
         self.requeue_all();
-        self.flush().await
+        self.flush().await?;
+        // A registration that is not removed now is removed in the background.
+        let _ = self.cancel(|_| true).await;
+        Ok(())
     }
 }

@@ -19,6 +19,8 @@ use crate::records::json::{ConsumedRecord, ProducedRecord};
 
 const ENVELOPE: &str = "amqp";
 const ENVELOPE_VERSION: u8 = 0;
+/// The AMQP header with the key of a record that was not published by AMQP.
+const RECORD_KEY: &str = "x-record-key";
 /// Record headers with this prefix instruct the broker.
 const BROKER_PREFIX: &[u8] = b"alluvium-";
 const COMMON_PROPERTIES: [&str; 4] = ["content-type", "correlation-id", "reply-to", "message-id"];
@@ -84,7 +86,7 @@ impl Message {
         queue: &str,
     ) -> Self {
         let envelope = headers.iter().rposition(|(name, _)| name == ENVELOPE);
-        let published = envelope.and_then(|at| Some((at, open(headers[at].1.clone()?, key).ok()?)));
+        let published = envelope.and_then(|at| Some((at, open(headers[at].1.clone()?, key.clone()).ok()?)));
         let mut message = match published {
             Some((at, message)) => {
                 headers.remove(at);
@@ -92,6 +94,10 @@ impl Message {
                 message
             }
             None => {
+                if key.is_some() {
+                    headers.retain(|(name, _)| name != RECORD_KEY);
+                    headers.push((RECORD_KEY.into(), key));
+                }
                 let properties = Properties { delivery_mode: Some(PERSISTENT), ..Properties::default() };
                 Self { routing_key: queue.to_owned(), properties, ..Self::default() }
             }

@@ -40,6 +40,8 @@ pub(crate) struct QueueOptions {
     pub(crate) rejects_overflow: bool,
     pub(crate) dead_letter_exchange: Option<String>,
     pub(crate) dead_letter_key: Option<String>,
+    /// Whether a dead letter waits until all of its queues take it.
+    pub(crate) keeps_dead_letters: bool,
     pub(crate) max_priority: u8,
     /// How often a message may be returned to the queue.
     pub(crate) delivery_limit: Option<i64>,
@@ -95,6 +97,7 @@ impl QueueOptions {
                 == "reject-publish",
             dead_letter_exchange: text(table, "x-dead-letter-exchange")?.map(str::to_owned),
             dead_letter_key: text(table, "x-dead-letter-routing-key")?.map(str::to_owned),
+            keeps_dead_letters: text(table, "x-dead-letter-strategy") == Ok(Some("at-least-once")),
             max_priority: integer(table, "x-max-priority", 0, 255)?.unwrap_or(0) as u8,
             delivery_limit: integer(table, "x-delivery-limit", -1, 32_765)?
                 .or(default_limit)

@@ -6,7 +6,17 @@ use alluvium_security::Principal;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{Amqp, changes::Change, cleanup, commits::{Changed, commit}, controller::{NewQueue, self}, error::AmqpError, sessions, topology::{Binding, Name, Owner}};
+use super::{
+    Amqp,
+    changes::Change,
+    cleanup,
+    commits::{Changed, commit},
+    controller::{self, NewQueue},
+    error::AmqpError,
+    handover::IsGone,
+    sessions,
+    topology::{Binding, Name, Owner},
+};
 use crate::{
     broker::Broker,
     error::ServiceError,
@@ -21,6 +31,7 @@ pub(super) fn register(broker: &mut Broker) {
     rpc::register::<NewQueue>(broker);
     rpc::register::<ReleaseIfGone>(broker);
     rpc::register::<Touch>(broker);
+    rpc::register::<IsGone>(broker);
     rpc::register::<Apply>(broker);
     rpc::register::<Reply>(broker);
     rpc::register::<HasMailbox>(broker);

@@ -7,15 +7,26 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{StreamExt, stream};
+use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Amqp, changes::Change, commits::commit, controller::try_delete_loose_topics, known_topology, sessions::NODE_TIMEOUT};
-use crate::{broker::Broker, lock};
+use super::{
+    Amqp, changes::Change, commits::commit, controller::try_delete_loose_topics, depth::depth,
+    known_topology, sessions::NODE_TIMEOUT, topology::Queue,
+};
+use crate::{
+    broker::Broker,
+    lock,
+    queues::{counts::Depth, settings::Settings},
+    read::api::rotate_randomly,
+};
 
 const INTERVAL: Duration = Duration::from_millis(250);
 /// Each round visits all queues, so changes do not start one more often than this.
 const MIN_INTERVAL: Duration = Duration::from_millis(25);
+/// A round asks the leaders of this many expired queues for their messages, and waits this long for them.
+const MAX_CHECKS: usize = 256;
+const CHECK_TIMEOUT: Duration = Duration::from_millis(1500);
 
 pub(crate) async fn run(broker: Weak<Broker>) {
     let mut silent_since = HashMap::new();
@@ -39,7 +50,8 @@ pub(crate) async fn run(broker: Weak<Broker>) {
 
 /// What fails is tried again in the next round.
 async fn clean(broker: &Arc<Broker>, silent_since: &mut HashMap<i32, Instant>) {
-    let changes = Vec::from_iter(of_dead_nodes(broker, silent_since).into_iter().chain(ended_queues(broker)));
+    let mut changes = deletions(broker).await;
+    changes.extend(of_dead_nodes(broker, silent_since));
     if !changes.is_empty() {
         let _ = commit(broker, |plan, _| {
             // Only a queue that has got a consumer meanwhile fails, and it does so before any edit.
@@ -69,12 +81,51 @@ pub(super) fn touch(broker: &Broker, topic_id: uuid::Uuid) {
     lock(&broker.state::<Amqp>().controller.used).insert(topic_id, Instant::now() + INTERVAL);
 }
 
-fn ended_queues(broker: &Broker) -> Vec<Change> {
-    let (image, now) = (broker.node.metadata(), Instant::now());
-    let (topology, mut used) =
-        (broker.state::<Amqp>().topology_of(&image), lock(&broker.state::<Amqp>().controller.used));
+async fn deletions(broker: &Arc<Broker>) -> Vec<Change> {
+    let checks = rotate_randomly(ended_queues(broker))
+        .into_iter()
+        .take(MAX_CHECKS)
+        .map(|queue| async move { Some((queue.storage.topic_id, messages_to_drop(broker, &queue).await?)) });
+    let finished = HashMap::<_, _>::from_iter(join_all(Vec::from_iter(checks)).await.into_iter().flatten());
+    if finished.is_empty() {
+        return Vec::new();
+    }
+    // A queue may have been used meanwhile.
+    let deletions = ended_queues(broker).into_iter().filter_map(|queue| {
+        let topic_id = queue.storage.topic_id;
+        if let &records @ 1.. = finished.get(&topic_id)?
+            && !queue.storage.is_adopted
+        {
+            broker.metrics.queue_dropped.inc_by(records);
+            tracing::warn!(
+                group = queue.storage.topic,
+                records,
+                "records were dropped: their queue has expired"
+            );
+        }
+        let if_unused = broker.partitions.topic_by_id(topic_id).is_some();
+        Some(Change::DeleteQueue { name: queue.name.clone(), topic_id, if_unused })
+    });
+    deletions.collect()
+}
+
+/// `None` while an expired queue may have messages that are due for dead-lettering before its own end.
+async fn messages_to_drop(broker: &Arc<Broker>, queue: &Queue) -> Option<u64> {
+    let Depth { ready, others } = timeout(CHECK_TIMEOUT, depth(broker, queue)).await.ok()?.ok()?;
+    let policy = Settings::of(broker, &queue.storage.topic, &queue.storage.topic).policy;
+    let expire_first = policy.ttl_ms > 0 && Some(policy.ttl_ms) <= queue.options.expires_ms;
+    let has_pending = others > 0 || ready.records > 0 && expire_first;
+    (!policy.has_dead_letters || !has_pending).then_some(ready.records + others)
+}
+
+/// The queues that have expired or lost their topic.
+fn ended_queues(broker: &Broker) -> Vec<Arc<Queue>> {
+    let image = broker.node.metadata();
+    let now = Instant::now();
+    let topology = broker.state::<Amqp>().topology_of(&image);
+    let mut used = lock(&broker.state::<Amqp>().controller.used);
     used.retain(|id, _| image.topics_by_id.contains_key(id));
-    let ended = topology.queues.values().filter_map(|queue| {
+    let ended = topology.queues.values().filter(|queue| {
         let topic_id = queue.storage.topic_id;
         let has_expired = queue.options.expires_ms.is_some_and(|ms| {
             let used = used.entry(topic_id).or_insert(now);
@@ -83,12 +134,7 @@ fn ended_queues(broker: &Broker) -> Vec<Change> {
             }
             now - *used >= Duration::from_millis(ms.unsigned_abs())
         });
-        let has_topic = image.topics_by_id.contains_key(&topic_id);
-        (has_expired || !has_topic).then(|| Change::DeleteQueue {
-            name: queue.name.clone(),
-            topic_id,
-            if_unused: has_topic,
-        })
+        has_expired || !image.topics_by_id.contains_key(&topic_id)
     });
-    ended.collect()
+    ended.cloned().collect()
 }

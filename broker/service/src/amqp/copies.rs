@@ -29,6 +29,17 @@ use crate::{
 /// A time to live of 0 asks for delivery only to a consumer that is waiting. That takes two commits here.
 const IMMEDIATE_TTL_MS: i64 = 1000;
 
+/// The header that says how many of the first entries in `x-death` the broker has written since the message was published.
+/// The others came from its publisher, and say nothing about a cycle.
+pub(super) const OWN_DEATHS: &[u8] = b"alluvium-deaths";
+
+/// What the broker notes on each copy of a message.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Marks {
+    pub(crate) delay_ms: i64,
+    pub(crate) own_deaths: u16,
+}
+
 pub(crate) fn expiration_ms(message: &Message) -> Result<Option<i64>, AmqpError> {
     let parse = |bytes: &bytes::Bytes| {
         let text = String::from_utf8_lossy(bytes);
@@ -44,7 +55,8 @@ pub(crate) fn append(
     broker: &Arc<Broker>,
     topology: &Topology,
     queues: &[Arc<Queue>],
-    (message, delay_ms): (&Message, i64),
+    message: &Message,
+    Marks { delay_ms, own_deaths }: Marks,
 ) -> Result<Vec<Ticket>, AmqpError> {
     let (expiration_ms, mut copies) = (expiration_ms(message)?, Vec::with_capacity(queues.len()));
     for (queue, mut copy) in queues.iter().zip(std::iter::repeat_n(message.to_record(), queues.len())) {
@@ -54,11 +66,15 @@ pub(crate) fn append(
             0 if topology.consumer_count(&queue.name) > 0 => IMMEDIATE_TTL_MS,
             ms => ms.max(1),
         });
+        // Without a header the queue's time to live applies, also after a change.
+        let ttl_ms =
+            ttl_ms.filter(|_| expiration_ms.is_some() || delay_ms > 0 || queue.options.ttl_ms == Some(0));
         let priority = message.properties.priority.unwrap_or(0).min(queue.options.max_priority);
         let options = [
             (DELAY, delay_ms),
             (TIME_TO_LIVE, ttl_ms.map_or(0, |ms| ms + delay_ms)),
             (PRIORITY, priority.into()),
+            (OWN_DEATHS, own_deaths.into()),
         ];
         let set = options.into_iter().filter(|(_, value)| *value > 0);
         copy.headers.extend(set.map(|(name, value)| (name.into(), Some(value.to_string().into()))));

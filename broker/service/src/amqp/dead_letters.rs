@@ -11,24 +11,28 @@ use alluvium_formats::{
 };
 use alluvium_protocol::ErrorCode;
 use consumer_groups::share::Cause;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
+use uuid::Uuid;
 
 use super::{
-    copies,
+    copies::{self, Marks, OWN_DEATHS},
     routing::{route, routing_keys},
     sessions::current_topology,
-    topology::Queue,
+    topology::{Queue, Topology},
 };
 use crate::{
+    append::batcher::Ticket,
     broker::Broker,
     error::ServiceError,
+    lock,
     queues::{
         dead_letters::{Dead, Destination, Fate, read},
+        drops::DropReason,
         hosted::HostedQueue,
     },
 };
 
-const DEATHS: &str = "x-death";
+pub(super) const DEATHS: &str = "x-death";
 
 impl Destination for Queue {
     fn write<'a>(
@@ -39,45 +43,96 @@ impl Destination for Queue {
     ) -> BoxFuture<'a, Result<Vec<Fate>, ServiceError>> {
         Box::pin(async move {
             let (found, next) = read(queue, dead).await?;
-            let cause = |offset| dead[dead.partition_point(|it| it.offset < offset)].cause;
-            let causes = Vec::from_iter(found.iter().map(|record| cause(record.offset)));
-            publish(broker, self, found.into_iter().zip(causes)).await?;
-            Ok(vec![Fate::Moved; dead.partition_point(|it| it.offset < next)])
+            let topology = current_topology(broker)
+                .await
+                .map_err(|it| ServiceError::new(ErrorCode::NotController, it.reason))?;
+            let mut fates =
+                vec![Fate::Dropped(DropReason::Retention); dead.partition_point(|it| it.offset < next)];
+            let letters = Vec::from_iter(found.into_iter().map(|record| {
+                let at = dead.partition_point(|it| it.offset < record.offset);
+                let stored = lock(&queue.partial_letters).get(&record.offset).cloned().unwrap_or_default();
+                (at, Letter::publish(broker, &topology, self, (record, dead[at].cause), stored))
+            }));
+            let mut failure = None;
+            for (at, mut letter) in letters {
+                fates[at] = letter.fate(self.options.keeps_dead_letters, &mut failure).await;
+                let mut partial = lock(&queue.partial_letters);
+                match fates[at] {
+                    Fate::Waiting(_) if !letter.stored.is_empty() => {
+                        partial.insert(dead[at].offset, letter.stored)
+                    }
+                    _ => partial.remove(&dead[at].offset),
+                };
+            }
+            broker.metrics.dead_letters.inc_by(fates.iter().filter(|it| **it == Fate::Moved).count() as u64);
+            failure.filter(|_| fates.iter().all(|it| matches!(it, Fate::Waiting(_)))).map_or(Ok(fates), Err)
         })
     }
 }
 
-/// Succeeds once all copies are committed. A message without a route, or for a queue that is full or rejects it, is dropped.
-async fn publish(
-    broker: &Arc<Broker>,
-    queue: &Queue,
-    dead: impl Iterator<Item = (ConsumedRecord, Cause)>,
-) -> Result<(), ServiceError> {
-    let topology = current_topology(broker)
-        .await
-        .map_err(|it| ServiceError::new(ErrorCode::NotController, it.reason))?;
-    let exchange = queue.name.sibling(queue.options.dead_letter_exchange.as_deref().unwrap_or_default());
-    let mut letters = Vec::new();
-    for (record, cause) in dead {
-        let message =
-            dead_letter(Message::of_record(record, &queue.name.name), queue, cause, broker.clock.now_ms());
-        let mut targets = route(&topology, &exchange, &message).queues;
-        targets.retain(|target| !is_cycle(&message, &target.name.name));
-        // One topic may reject the message, for example for its size. The others still get it.
-        let tickets = targets.chunks(1).flat_map(|one| copies::append(broker, &topology, one, (&message, 0)));
-        letters.push(Vec::from_iter(tickets.flatten()));
-    }
-    for tickets in letters {
-        let mut is_stored = false;
-        for ticket in tickets {
-            is_stored |= ticket.wait().await?;
-        }
-        if is_stored { &broker.metrics.dead_letters } else { &broker.metrics.queue_dropped }.inc();
-    }
-    Ok(())
+/// A dead letter on its way into its queues, which are given by their topics.
+struct Letter {
+    /// The queues that have it.
+    stored: Vec<Uuid>,
+    /// `None` if the topic rejects the message, for example for its size.
+    copies: Vec<(Uuid, Option<Ticket>)>,
+    is_routed: bool,
 }
 
-fn dead_letter(mut message: Message, queue: &Queue, cause: Cause, now_ms: i64) -> Message {
+impl Letter {
+    fn publish(
+        broker: &Arc<Broker>,
+        topology: &Topology,
+        queue: &Queue,
+        (record, cause): (ConsumedRecord, Cause),
+        stored: Vec<Uuid>,
+    ) -> Self {
+        let header = record.headers.iter().rfind(|(name, _)| name == OWN_DEATHS);
+        let mut own_deaths =
+            header.and_then(|(_, it)| str::from_utf8(it.as_ref()?).ok()?.parse().ok()).unwrap_or(0);
+        let message = Message::of_record(record, &queue.name.name);
+        let message = dead_letter(message, &mut own_deaths, queue, cause, broker.clock.now_ms());
+        let mut targets = route(topology, &queue.name.sibling(&message.exchange), &message).queues;
+        let is_routed = !targets.is_empty();
+        targets.retain(|it| {
+            !is_cycle(&message, own_deaths, &it.name.name) && !stored.contains(&it.storage.topic_id)
+        });
+        let copies = targets.chunks(1).map(|one| {
+            let tickets = copies::append(broker, topology, one, &message, Marks { delay_ms: 0, own_deaths });
+            (one[0].storage.topic_id, tickets.ok().and_then(|mut it| it.pop()))
+        });
+        Self { copies: copies.collect(), stored, is_routed }
+    }
+
+    /// Waits for the copies. Sets `failure` if a queue is unavailable.
+    async fn fate(&mut self, is_at_least_once: bool, failure: &mut Option<ServiceError>) -> Fate {
+        let mut is_refused = false;
+        let mut must_wait = is_at_least_once;
+        for (topic, ticket) in &self.copies {
+            match OptionFuture::from(ticket.as_ref().map(Ticket::wait)).await {
+                Some(Ok(true)) => self.stored.push(*topic),
+                Some(Err(error)) => (is_refused, must_wait, *failure) = (true, true, Some(error)),
+                _ => is_refused = true,
+            }
+        }
+        let reason = match (is_refused, self.stored.is_empty()) {
+            (true, is_nowhere) if is_nowhere || must_wait => DropReason::Refused,
+            (_, false) => return Fate::Moved,
+            _ if self.is_routed => DropReason::Cycle,
+            _ => DropReason::Unroutable,
+        };
+        if must_wait { Fate::Waiting(reason) } else { Fate::Dropped(reason) }
+    }
+}
+
+/// Adds a death to the message's history. See `OWN_DEATHS` for `own_deaths`.
+fn dead_letter(
+    mut message: Message,
+    own_deaths: &mut u16,
+    queue: &Queue,
+    cause: Cause,
+    now_ms: i64,
+) -> Message {
     let reason = Value::from(match cause {
         Cause::Rejected => "rejected",
         Cause::TimeToLive => "expired",
@@ -92,7 +147,9 @@ fn dead_letter(mut message: Message, queue: &Queue, cause: Cause, now_ms: i64) -
     let mut deaths =
         if let Some(Value::Array(deaths)) = headers.remove(DEATHS) { deaths } else { Vec::new() };
     let is_same = |it: &Value| field(it, "queue") == Some(&name) && field(it, "reason") == Some(&reason);
-    let mut death = match deaths.iter().position(is_same).map(|at| deaths.remove(at)) {
+    let earlier = deaths.iter().position(is_same);
+    *own_deaths = own_deaths.saturating_add(earlier.is_none_or(|at| at >= usize::from(*own_deaths)).into());
+    let mut death = match earlier.map(|at| deaths.remove(at)) {
         Some(Value::Table(earlier)) => earlier,
         _ => Table::from([
             ("queue", name.clone()),
@@ -126,13 +183,17 @@ fn dead_letter(mut message: Message, queue: &Queue, cause: Cause, now_ms: i64) -
     Message { exchange: queue.options.dead_letter_exchange.clone().unwrap_or_default(), ..message }
 }
 
-fn field<'a>(death: &'a Value, name: &str) -> Option<&'a Value> {
+pub(super) fn field<'a>(death: &'a Value, name: &str) -> Option<&'a Value> {
     if let Value::Table(table) = death { table.get(name) } else { None }
 }
 
-/// Whether the message has died in `target` before, and no consumer has rejected it since. It would circle for ever.
-fn is_cycle(message: &Message, target: &str) -> bool {
+/// Whether the message has died in `target` since it was published, and no consumer has rejected it after that.
+fn is_cycle(message: &Message, own_deaths: u16, target: &str) -> bool {
     let Some(Value::Array(deaths)) = message.properties.header(DEATHS) else { return false };
     let is = |death, name, text| field(death, name).and_then(Value::as_str) == Some(text);
-    deaths.iter().take_while(|it| !is(it, "reason", "rejected")).any(|it| is(it, "queue", target))
+    deaths
+        .iter()
+        .take(own_deaths.into())
+        .take_while(|it| !is(it, "reason", "rejected"))
+        .any(|it| is(it, "queue", target))
 }

@@ -58,7 +58,7 @@ impl QueueOwner for AmqpQueues {
         }
         settings.length_limit = options.max_length;
         settings.max_ready = options.max_length.filter(|_| !options.rejects_overflow);
-        settings.expects_drops = true;
+
         settings.allow_many_locks(group);
     }
 

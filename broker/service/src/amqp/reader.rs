@@ -1,6 +1,10 @@
 //! One channel's member of a queue's share group. It takes messages, and holds their locks for as long as the client holds them.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use alluvium_formats::amqp::message::Message;
 use alluvium_protocol::ErrorCode;
@@ -9,16 +13,23 @@ use futures_util::future::select_all;
 use replication::metadata::access::Quota;
 use uuid::Uuid;
 
-use super::topology::Queue;
+use super::{
+    handover::{self, unless_unsupported},
+    known_topology,
+    sessions::Token,
+    topology::Queue,
+};
 use crate::{
     access::byte_rate,
     caller::Caller,
     error::ServiceError,
     memory::Share,
+    partitions::Topic,
     queues::{
         ShareConsumer,
         api::{self, HoldTerms, Lock, LockHolder, deliveries},
         calls::{TakeShare, Wait},
+        unseen::EndLocks,
     },
     read::api::rotate_randomly,
     rpc::{
@@ -27,8 +38,8 @@ use crate::{
     },
 };
 
-const LOCK_MS: i64 = 10_000;
-const TERMS: HoldTerms = HoldTerms {
+pub(super) const LOCK_MS: i64 = 10_000;
+pub(super) const TERMS: HoldTerms = HoldTerms {
     renewal_ms: Some(LOCK_MS),
     renewal_timeout: Duration::from_millis(2500),
     retries_renewal: true,
@@ -38,6 +49,7 @@ const TERMS: HoldTerms = HoldTerms {
 /// One `take` reads at most this much, unless a single batch is larger.
 pub(crate) const MAX_TAKE_BYTES: usize = 1 << 20;
 const BYTES_PER_MESSAGE: usize = 128 << 10;
+const HANDOVER_INTERVAL: Duration = Duration::from_millis(100);
 
 pub struct Delivery {
     pub message: Message,
@@ -54,18 +66,79 @@ pub struct Taken {
 
 pub(crate) struct Member {
     pub(crate) caller: Caller,
+    /// As it was at the start. Its options may have changed.
     pub(crate) queue: Arc<Queue>,
-    consumer: ShareConsumer,
+    token: Token,
     pub(super) locks: LockHolder,
+    /// Locked during a take.
+    takes: tokio::sync::Mutex<Takes>,
+}
+
+#[derive(Default)]
+struct Takes {
+    /// Grows after each failure, so that what the failed take has locked can be told from later deliveries.
+    generation: u64,
+    /// The partitions in which a failed take may have locked messages, with its member ID.
+    in_doubt: BTreeMap<i32, String>,
+    /// The partitions that wait for `handover::take_over`.
+    not_taken_over: BTreeSet<i32>,
 }
 
 impl Member {
     pub(crate) fn start(caller: &Caller, queue: Arc<Queue>) -> Self {
-        let consumer =
-            ShareConsumer { group: queue.storage.topic.clone(), member: Uuid::new_v4().simple().to_string() };
         // AMQP checks its own permissions, before each take.
-        let locks = LockHolder::start(Caller::of(&caller.broker), consumer.group.clone(), TERMS);
-        Self { caller: caller.clone(), queue, consumer, locks }
+        let locks = LockHolder::start(Caller::of(&caller.broker), queue.storage.topic.clone(), TERMS);
+        Self {
+            caller: caller.clone(),
+            queue,
+            token: Token::new(&caller.broker),
+            locks,
+            takes: Default::default(),
+        }
+    }
+
+    /// The queue with the options that are in effect. `None` once it is deleted, even if another one has its name.
+    pub(crate) fn current(&self) -> Option<Arc<Queue>> {
+        let current = known_topology(&self.caller.broker).queues.get(&self.queue.name).cloned();
+        current.filter(|it| {
+            Arc::ptr_eq(it, &self.queue)
+                || (&it.storage, &it.declaration) == (&self.queue.storage, &self.queue.declaration)
+        })
+    }
+
+    /// Makes the next take begin with the messages of consumers that are gone.
+    pub(crate) async fn succeed_others(&self) {
+        let topic = self.caller.broker.partitions.topic_by_id(self.queue.storage.topic_id);
+        self.takes.lock().await.not_taken_over.extend(0..topic.map_or(0, |it| it.partition_count() as i32));
+    }
+
+    /// Returns the messages to a partition that later ones must not overtake. The result says whether all are back.
+    async fn restore_order(
+        &self,
+        takes: &mut Takes,
+        queue: &Queue,
+        topic: &Topic,
+        index: i32,
+    ) -> Result<bool, ServiceError> {
+        let broker = &self.caller.broker;
+        if let Some(member) = takes.in_doubt.get(&index) {
+            let partition = (topic.id(), index);
+            let consumer = ShareConsumer { group: queue.storage.topic.clone(), member: member.clone() };
+            let call = EndLocks {
+                consumer,
+                partition,
+                except: self.locks.offsets(partition, member),
+                is_attempt: false,
+            };
+            unless_unsupported(call.send(broker, RouteTarget::Leader(&topic.info, index)).await)?;
+            takes.in_doubt.remove(&index);
+        }
+        if takes.not_taken_over.contains(&index) && !handover::take_over(broker, queue, topic, index).await? {
+            tokio::time::sleep(HANDOVER_INTERVAL).await;
+            return Ok(false);
+        }
+        takes.not_taken_over.remove(&index);
+        Ok(true)
     }
 
     /// The leaders of the queue's partitions, in random order. The local node stands in for a missing leader.
@@ -88,7 +161,8 @@ impl Member {
         let Caller { broker, context } = &self.caller;
         byte_rate::throttle(&self.caller, Quota::Fetch).await;
         let waits = self.leaders().await.unwrap_or_default().into_iter().map(|(node, partitions)| {
-            let wait = Wait { group: self.consumer.group.clone(), partitions, wait: REQUEST_TIMEOUT / 2 };
+            let wait =
+                Wait { group: self.queue.storage.topic.clone(), partitions, wait: REQUEST_TIMEOUT / 2 };
             wait.send_as(broker, RouteTarget::Node(node), &context.principal)
         });
         let waits = Vec::from_iter(waits);
@@ -103,20 +177,42 @@ impl Member {
         let topic =
             broker.partitions.topic_by_id(self.queue.storage.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
         let bytes = limit.saturating_mul(BYTES_PER_MESSAGE).min(MAX_TAKE_BYTES);
-        let (_reserved, mut taken, mut failure) =
-            (self.caller.budget().reserve(2 * bytes).await?, Taken::default(), None);
+        let queue = self.current().unwrap_or_else(|| Arc::clone(&self.queue));
+        let mut takes = self.takes.lock().await;
+        self.locks.returned().await;
+        let _reserved = self.caller.budget().reserve(2 * bytes).await?;
+        let mut taken = Taken::default();
+        let mut failure = None;
         let limit = FetchLimit { records: limit, bytes, whole_batches: false, is_empty: true };
-        for (node, partitions) in self.leaders().await? {
-            let take =
-                TakeShare { consumer: self.consumer.clone(), partitions, limit, lock_ms: LOCK_MS, consumers };
+        'leaders: for (node, partitions) in self.leaders().await? {
+            for (_, index) in &partitions {
+                if takes.in_doubt.contains_key(index) || takes.not_taken_over.contains(index) {
+                    let restored = Box::pin(self.restore_order(&mut takes, &queue, &topic, *index)).await;
+                    if restored.map_err(|error| failure = Some(error)) != Ok(true) {
+                        continue 'leaders;
+                    }
+                }
+            }
+            let member = handover::member_id(self.token.owner, takes.generation);
+            let consumer = ShareConsumer { group: queue.storage.topic.clone(), member };
+            let take = TakeShare {
+                consumer: consumer.clone(),
+                partitions: partitions.clone(),
+                limit,
+                lock_ms: LOCK_MS,
+                consumers,
+            };
             let all = take.send_as(broker, RouteTarget::Node(node), &context.principal).await;
+            if all.is_err() {
+                takes.generation += 1;
+                takes.in_doubt.extend(partitions.iter().map(|(_, index)| (*index, consumer.member.clone())));
+            }
             let mut bytes_left = 8 * MAX_TAKE_BYTES;
             for (index, batches) in all.map_err(|error| failure = Some(error)).unwrap_or_default() {
                 let memory = (&mut bytes_left, &mut taken.memory);
-                let decoded =
-                    deliveries(&self.caller, &self.consumer, (&topic, index), batches, memory).await;
+                let decoded = deliveries(&self.caller, &consumer, (&topic, index), batches, memory).await;
                 let decoded = decoded.map_err(|error| failure = Some(error)).unwrap_or_default();
-                taken.deliveries.extend(decoded.into_iter().map(|it| self.delivery(it)));
+                taken.deliveries.extend(decoded.into_iter().map(|it| delivery(&queue, it)));
             }
             if !taken.deliveries.is_empty() {
                 taken.deliveries.iter().for_each(|it| _ = self.locks.hold(it.lock.clone()));
@@ -125,12 +221,15 @@ impl Member {
         }
         failure.map_or(Ok(taken), Err)
     }
+}
 
-    fn delivery(&self, api::Delivery { record, delivery_count: count, receipt }: api::Delivery) -> Delivery {
-        let mut message = Message::of_record(record, &self.queue.name.name);
-        if count > 1 && self.queue.options.delivery_limit.is_some() {
-            message.properties.headers.get_or_insert_default().set("x-delivery-count", i64::from(count - 1));
-        }
-        Delivery { message, lock: receipt.into(), is_redelivered: count > 1 }
+fn delivery(
+    queue: &Queue,
+    api::Delivery { record, delivery_count: count, receipt }: api::Delivery,
+) -> Delivery {
+    let mut message = Message::of_record(record, &queue.name.name);
+    if count > 1 && queue.options.delivery_limit.is_some() {
+        message.properties.headers.get_or_insert_default().set("x-delivery-count", i64::from(count - 1));
     }
+    Delivery { message, lock: receipt.into(), is_redelivered: count > 1 }
 }

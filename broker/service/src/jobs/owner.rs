@@ -48,6 +48,7 @@ impl QueueOwner for JobQueues {
         settings.skipped_header = Some(STATE);
         if queue.shared().is_some() {
             settings.policy.runs_jobs = true;
+            settings.policy.reads_backlog = true;
             settings.cancelled_by =
                 |event| (State::of(event) == State::Cancelled).then(|| Status::of(event).event.job);
         }

@@ -310,6 +310,7 @@ impl Call for Confirm {
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<(), ServiceError> {
         join_all(broker.state::<Queues>().of_group(&self.group).iter().map(|queue| queue.stored())).await;
+        broker.state::<Queues>().unloaded.forget(&self.group, None);
         Ok(())
     }
 }

@@ -61,9 +61,17 @@ pub(crate) async fn of(
 pub(super) async fn local(
     broker: &Arc<Broker>,
     group: &str,
-    partitions: Vec<PartitionId>,
+    mut partitions: Vec<PartitionId>,
 ) -> Vec<(i32, Counted)> {
-    let open = |id: &PartitionId| broker.state::<Queues>().open(broker, group, *id, Absent::Load).ok()?;
+    let mut counted = Vec::new();
+    partitions.retain(|id| {
+        let unchanged = broker.state::<Queues>().unloaded.unchanged(broker, group, *id);
+        let empty = unchanged.map(|it| it.0).filter(|it| it.ready + it.delayed == 0);
+        empty
+            .inspect(|counts| counted.push((id.1, Counted { counts: *counts, oldest_age_ms: None })))
+            .is_none()
+    });
+    let open = |id: &PartitionId| broker.state::<Queues>().open(broker, group, *id, Absent::Count).ok()?;
     let (queues, end) = (Vec::from_iter(partitions.iter().filter_map(open)), Instant::now() + LOAD_TIMEOUT);
     for queue in &queues {
         while queue.is_behind(broker) && Instant::now() < end {
@@ -77,7 +85,7 @@ pub(super) async fn local(
     };
     // On timeout, the next request for counts resumes where this scan stopped.
     let _ = timeout(SCAN_TIMEOUT, scans).await;
-    let mut counted = Vec::new();
+
     for queue in queues {
         counted.extend(queue.count(broker).await.map(|it| (queue.id().1, it)));
     }

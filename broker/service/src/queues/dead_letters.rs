@@ -13,7 +13,7 @@ use consumer_groups::share::Cause;
 use futures_util::future::BoxFuture;
 use replication::Isolation;
 
-use super::{hosted::HostedQueue, settings::Settings};
+use super::{drops::DropReason, hosted::HostedQueue, settings::Settings};
 use crate::{
     append::{
         api::produce,
@@ -50,7 +50,9 @@ pub(crate) struct Dead {
 pub(crate) enum Fate {
     /// Its dead letter is committed.
     Moved,
-    Dropped,
+    Dropped(DropReason),
+    /// Its dead letter is written later.
+    Waiting(DropReason),
     /// It stays in its queue, and is delivered again.
     Kept,
 }
@@ -78,7 +80,10 @@ pub(super) async fn write(
         Some(destination) => return destination.write(broker, queue, dead).await,
         None => write_to_topic(broker, queue, settings, dead).await?,
     };
-    Ok(written.map_or_else(|| vec![Fate::Dropped; dead.len()], |count| vec![Fate::Moved; count]))
+    Ok(written.map_or_else(
+        || dead.iter().map(|it| Fate::Dropped(it.cause.into())).collect(),
+        |count| vec![Fate::Moved; count],
+    ))
 }
 
 /// Returns the number of records handled, or `None` if the group has no dead-letter topic for them.

@@ -5,14 +5,16 @@
 //! To store the queue's progress, this node needs a token called a lease. If the coordinator rejects the lease, the
 //! queue stops.
 
+mod dead_lettering;
+
 use std::{
+    collections::{BTreeMap, VecDeque},
     convert::Infallible,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
 use alluvium_protocol::ErrorCode;
-use alluvium_security::log_limit::LineLimit;
 use consumer_groups::{
     assigned::PartitionId,
     share::{
@@ -27,12 +29,14 @@ use tokio::{
     sync::{Notify, watch},
     time::{Instant, sleep, timeout, timeout_at},
 };
+use uuid::Uuid;
 
 use super::{
     AcquiredBatches, CATCH_UP_TIMEOUT, Consumer, Queues, ShareConsumer,
     counts::Counted,
-    dead_letters::{self, Dead, Fate},
     driver::Driver,
+    drops::{self, DropReason},
+    idle::Idle,
     lock,
     memory::QUEUE_BYTES,
     owner::owners,
@@ -47,7 +51,7 @@ use super::{
 use crate::{
     broker::Broker,
     clock::entropy,
-    configs::group_settings::{DEAD_LETTERS, Reset},
+    configs::group_settings::Reset,
     error::ServiceError,
     groups::coordinator_of,
     memory::{Budget, Share},
@@ -66,8 +70,6 @@ const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long to postpone a range of records that could not be re-read. Other records are delivered in the meantime.
 const READ_RETRY_MS: i64 = 10_000;
-/// Maximum number of dead-letter records per write.
-const MAX_DEAD_LETTERS: usize = 1000;
 
 /// How much data a queue has available for consumers.
 pub(super) enum Availability {
@@ -87,6 +89,8 @@ struct State {
     /// The error from the last log read, if it failed.
     unreadable: Option<ServiceError>,
     used: Instant,
+    /// When the queue was loaded, or last delivered or read a record.
+    active: Instant,
     /// The sequence number of the last change sent to the coordinator, and when it was sent.
     taken: (u64, Instant),
     /// The offset and timestamp of the oldest record in the backlog, cached from the last call to `count`.
@@ -102,6 +106,10 @@ pub(crate) struct HostedQueue {
     held: Mutex<usize>,
     pub(crate) driver: Option<Box<dyn Driver>>,
     pub(super) turns: Mutex<Turns>,
+    /// The topics that already have a copy of a dead letter that waits for another one, by offset.
+    pub(crate) partial_letters: Mutex<BTreeMap<i64, Vec<Uuid>>>,
+    /// The last members whose locks were ended by `unseen::EndLocks`. Lock this after `state`.
+    pub(super) fenced: Mutex<VecDeque<String>>,
     /// Lock this after `state`.
     pub(super) traces: Mutex<Traces>,
     /// Wakes waiting consumers.
@@ -130,6 +138,7 @@ impl HostedQueue {
             correction_ms: 0,
             unreadable: None,
             used: Instant::now(),
+            active: Instant::now(),
             taken: (0, Instant::now()),
             oldest: (-1, 0),
         };
@@ -142,6 +151,8 @@ impl HostedQueue {
             held: Mutex::new(0),
 
             turns: Mutex::default(),
+            partial_letters: Mutex::default(),
+            fenced: Mutex::default(),
             traces: Mutex::default(),
             readers: Notify::new(),
             feeding: Arc::default(),
@@ -185,6 +196,39 @@ impl HostedQueue {
     /// Keeps the queue from being unloaded as idle.
     pub(super) fn touch(&self) {
         lock(&self.state).used = Instant::now();
+    }
+
+    pub(super) fn last_active(&self) -> Instant {
+        lock(&self.state).active
+    }
+
+    /// Stops the queue if it has had no work for `min_idle`, and expects none for as long.
+    pub(super) fn unload_if_idle(self: &Arc<Self>, broker: &Broker, min_idle: Duration) -> bool {
+        let Ok(offsets) = self.offsets() else { return false };
+        let now_ms = broker.clock.now_ms();
+        let mut state = lock(&self.state);
+        let Ok(Some(queue)) = &state.queue else { return false };
+        let log = offsets.log_start..offsets.visible_to(state.settings.isolation);
+        let next_event =
+            Duration::from_millis(queue.next_deadline().saturating_sub(now_ms).max(0).unsigned_abs());
+        let is_stored =
+            !queue.is_changed() && matches!(*self.stored.borrow(), Ok(last) if last == state.taken.0);
+        let has_work = queue.is_busy() || will_scan(broker, (queue, &state.settings), log.end, now_ms);
+        if has_work || !is_stored || state.active.elapsed().min(next_event) < min_idle {
+            return false;
+        }
+        let queues = broker.state::<Queues>();
+        let counts = queue.counts(log, now_ms);
+        queues.unloaded.remember(
+            &self.group,
+            self.id(),
+            Idle { epoch: self.epoch, high_watermark: offsets.high_watermark, counts, next_event },
+        );
+        state.queue = Err(stopped_error());
+        drop(state);
+        queues.remove(self);
+        self.feeding.wake.notify_one();
+        true
     }
 
     /// Waits until the queue is loaded.
@@ -334,8 +378,11 @@ impl HostedQueue {
         limit: &mut FetchLimit,
         memory: &mut Share,
     ) -> Result<Vec<(RecordMeta, i16)>, ServiceError> {
-        let records =
-            self.change(broker, |queue, _, now_ms| queue.acquire(&member.into(), terms, limit, now_ms))?;
+        let records = self.change(broker, |queue, _, now_ms| {
+            let is_fenced = lock(&self.fenced).iter().any(|it| it == member);
+            if is_fenced { Vec::new() } else { queue.acquire(&member.into(), terms, limit, now_ms) }
+        })?;
+        lock(&self.state).active = Instant::now();
         let records = records.unwrap_or_default();
         let batches = records.chunk_by(|one, next| one.0.batch == next.0.batch);
         memory.charge(batches.map(|it| it[0].0.batch_bytes as usize).sum());
@@ -492,7 +539,7 @@ impl HostedQueue {
             let next = self.with(broker, |queue, settings, now_ms| {
                 if offsets.log_start > log_start {
                     let removed = std::mem::replace(&mut log_start, offsets.log_start)..offsets.log_start;
-                    self.report_expired(broker, queue.discard(removed));
+                    drops::report(broker, self, DropReason::Retention, queue.discard(removed));
                 }
                 let log = offsets.log_start..offsets.visible_to(settings.isolation);
                 // Records that are about to be read may turn out to be delayed, and then do not count.
@@ -501,7 +548,9 @@ impl HostedQueue {
                 {
                     queue.drop_head(queue.ready_length(log, |it| self.partition.size_from(it), now_ms), max);
                 }
-                self.report_dropped(broker, queue.take_dropped(), settings);
+                for (cause, records) in queue.take_dropped() {
+                    drops::report(broker, self, cause.into(), records);
+                }
                 if std::mem::take(&mut has_read) || queue.has_ready() {
                     self.readers.notify_waiters();
                 }
@@ -543,38 +592,6 @@ impl HostedQueue {
         }
     }
 
-    fn report_expired(&self, broker: &Broker, offsets: u64) {
-        if offsets > 0 {
-            broker.metrics.queue_expired.inc_by(offsets);
-            let (group, partition) = (&self.group, &self.partition);
-            tracing::warn!(
-                group,
-                ?partition,
-                offsets,
-                "records were deleted before their queue had finished processing them"
-            );
-        }
-    }
-
-    fn report_dropped(&self, broker: &Broker, records: u64, settings: &Settings) {
-        static LINES: LineLimit = LineLimit::new(5);
-        broker.metrics.queue_dropped.inc_by(records);
-        if records > 0
-            && !settings.expects_drops
-            && let Some(suppressed) = LINES.allow(broker.clock.now_ms())
-        {
-            let (group, partition) = (&self.group, &self.partition);
-            tracing::warn!(
-                group,
-                ?partition,
-                records,
-                suppressed,
-                "records were dropped: they were rejected or reached the delivery limit, and the group has no dead-letter topic for them \
-                 ({DEAD_LETTERS})"
-            );
-        }
-    }
-
     async fn read(
         self: &Arc<Self>,
         broker: &Arc<Broker>,
@@ -584,6 +601,7 @@ impl HostedQueue {
         let (before, page) = (scan.settings.clone(), scan.unfinished.as_ref().map(|_| scan.range.start));
         let new = page.is_none().then_some(scan.range.start);
         let read = local_log::run(&self.partition, new, move |it, waiting| scan.run(it, waiting)).await;
+        lock(&self.state).active = Instant::now();
         lock(&self.state).unreadable = read.as_ref().err().filter(|_| page.is_none()).cloned();
         match (read, page) {
             (Ok(reading::Scanned { range, mut records, key_hashes, cancelled }), _) => {
@@ -657,60 +675,6 @@ impl HostedQueue {
                     .await
             }
             false => Store { group, partition, lease, change }.send(broker, coordinator).await,
-        }
-    }
-
-    /// Ends the wait of the first records of `dead`.
-    async fn write_some(
-        self: &Arc<Self>,
-        broker: &Arc<Broker>,
-        settings: &Settings,
-        dead: &[Dead],
-    ) -> Result<(), ServiceError> {
-        let fates = dead_letters::write(broker, self, settings, dead).await?;
-        let changed = self.change(broker, |queue, _, now_ms| {
-            dead.iter().zip(fates).for_each(|(it, fate)| match fate {
-                Fate::Kept => queue.revive(it.offset, now_ms + STORE_DELAY.as_millis() as i64),
-                Fate::Moved | Fate::Dropped => queue.archive_failed(it.offset, fate == Fate::Moved),
-            })
-        });
-        changed.map(drop)
-    }
-
-    async fn write_dead_letters(self: &Arc<Self>, broker: &Arc<Broker>) -> Result<Infallible, ServiceError> {
-        let mut has_warned = false;
-        loop {
-            self.dead_lettering.notified().await;
-            let dead = self.with(broker, |queue, settings, _| {
-                // The records of one write are either all dropped, or none is.
-                let drops = queue.dead().next().is_some_and(|(.., cause)| settings.drops(cause));
-                let dead =
-                    queue.dead().filter(|(.., cause)| settings.drops(*cause) == drops).take(MAX_DEAD_LETTERS);
-                let dead = dead.map(|(offset, count, cause)| Dead {
-                    offset,
-                    count,
-                    cause,
-                    reason: queue.reason(offset),
-                });
-                (dead.collect::<Vec<_>>(), settings.clone())
-            })?;
-            let Some((dead, settings)) = dead.filter(|(dead, _)| !dead.is_empty()) else { continue };
-            let written = self.write_some(broker, &settings, &dead).await;
-            let had_warned = std::mem::replace(&mut has_warned, written.is_err());
-            match written {
-                Ok(()) => self.storing.notify_one(),
-                Err(ServiceError { reason, .. }) => {
-                    if !had_warned {
-                        tracing::warn!(
-                            group = self.group,
-                            topic = settings.dead_letters,
-                            "failed to write dead-letter records; will retry: {reason}"
-                        );
-                    }
-                    sleep(STORE_DELAY).await;
-                    self.dead_lettering.notify_one();
-                }
-            }
         }
     }
 }

@@ -3,9 +3,9 @@
 //!
 //! | usage | restriction |
 //! | --- | --- |
-//! | 50% | a queue reads ahead only when it has no records available, and in small steps |
+//! | 50% | a queue reads ahead only when it has no records available, and in small steps; `idle` queues are unloaded |
 //! | 75% | queues are not loaded just to count their records |
-//! | 90% | no more queues are loaded for an authenticated user that already has many |
+//! | 90% | no more queues are loaded for an authenticated user that already has many, or without a consumer |
 //! | 100% | no more queues are loaded |
 
 use std::{
@@ -41,7 +41,7 @@ pub(super) struct Memory {
 }
 
 impl Memory {
-    fn is_below(&self, broker: &Broker, quarters: usize) -> bool {
+    pub(super) fn is_below(&self, broker: &Broker, quarters: usize) -> bool {
         self.used.load(Ordering::Relaxed) < broker.budget.total() / 8 * quarters
     }
 
@@ -49,6 +49,11 @@ impl Memory {
     /// threshold is low, so that memory remains for prefetching the records to deliver.
     pub(super) fn is_usage_low(&self, broker: &Broker) -> bool {
         self.is_below(broker, 1)
+    }
+
+    /// Whether a queue may be loaded only to expire its records.
+    pub(super) fn has_spare(&self, broker: &Broker) -> bool {
+        self.used.load(Ordering::Relaxed) < per_user_limit(broker.budget.total() / 2)
     }
 
     /// Adds one to the number of queues that `user` holds. Dropping the returned `Arc` subtracts it again.

@@ -108,8 +108,18 @@ pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
                 || topic.has_queue() && (ttl_ms() > 0 || queue_length::limit(&broker, topic.name()).is_some())
         };
         for (topic, indexes) in led(&broker, has_work) {
-            // A queue that cannot be loaded now is tried again in the next round.
-            indexes.into_iter().for_each(|index| _ = open(&broker, &topic, index));
+            let queues = broker.state::<Queues>();
+            for index in indexes {
+                let id = (topic.id(), index);
+                let is_loaded =
+                    || matches!(queues.open(&broker, topic.name(), id, Absent::Leave), Ok(Some(_)));
+                if queues.unloaded.unchanged(&broker, topic.name(), id).is_none()
+                    && (queues.memory.has_spare(&broker) || is_loaded())
+                {
+                    // A queue that cannot be loaded now is tried again in the next round.
+                    let _ = open(&broker, &topic, index);
+                }
+            }
         }
     }
 }

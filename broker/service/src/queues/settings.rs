@@ -36,8 +36,6 @@ pub(crate) struct Settings {
     pub(super) copies_records: bool,
     /// Whether a record whose time to live has ended gets no dead letter, although others may.
     pub(crate) drops_expired: bool,
-    /// Whether clients drop records on purpose, so that no warning is logged.
-    pub(crate) expects_drops: bool,
     /// Whether the group or an owner has chosen `policy.delivery_limit`.
     pub(crate) has_delivery_limit: bool,
     pub(crate) length_limit: Option<Length>,
@@ -63,7 +61,7 @@ pub(crate) struct KeyFilter {
 }
 
 impl Settings {
-    pub(super) fn of(broker: &Broker, group: &str, topic: &str) -> Self {
+    pub(crate) fn of(broker: &Broker, group: &str, topic: &str) -> Self {
         let image = broker.node.metadata();
         let settings = GroupSettings::of(&broker.config, &image, group);
 
@@ -72,7 +70,7 @@ impl Settings {
         let mut own = Self {
             destination: None,
             drops_expired: false,
-            expects_drops: false,
+
             has_delivery_limit: settings.is_set("share.delivery.count.limit"),
             length_limit: None,
             max_ready: None,
@@ -98,6 +96,7 @@ impl Settings {
                 orders_by_key: settings.text("share.order") == "key",
                 batches_keys: false,
                 runs_jobs: false,
+                reads_backlog: false,
             },
             is_named: settings.kind != QueueKind::Plain,
 

@@ -3,17 +3,123 @@
 //! A new leader restores every stored lock, including that of a delivery that then failed. If that lock expired, it would
 //! use up a delivery attempt, which may be the record's only one.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
-use consumer_groups::{assigned::PartitionId, share::queue::receipts::Settlement};
+use alluvium_protocol::ErrorCode;
+use alluvium_security::Principal;
+use consumer_groups::{
+    assigned::PartitionId,
+    share::queue::{AckType, receipts::Settlement},
+};
+use serde::{Deserialize, Serialize};
 
 use super::{Queues, ShareConsumer, calls::GiveBack, driver::Report};
 use crate::{
     broker::Broker,
     error::ServiceError,
-    rpc::{Call, routing::RouteTarget},
+    lock,
+    partitions::Topic,
+    rpc::{self, Call, CallId, routing::RouteTarget},
     tasks,
 };
+
+/// The number of members that a queue remembers as fenced.
+const MAX_FENCED: usize = 64;
+
+pub(super) fn register(broker: &mut Broker) {
+    rpc::register::<EndLocks>(broker);
+    rpc::register::<LockOwners>(broker);
+}
+
+/// Ends a member's locks. A request of that member that arrives late acquires nothing.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct EndLocks {
+    pub(crate) consumer: ShareConsumer,
+    pub(crate) partition: PartitionId,
+    /// The offsets that stay locked, in order.
+    pub(crate) except: Vec<i64>,
+    /// Whether a client may have seen the records, so that the delivery counts as an attempt.
+    pub(crate) is_attempt: bool,
+}
+
+impl Call for EndLocks {
+    type Response = ();
+    const ID: CallId = CallId::Plain(33);
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<(), ServiceError> {
+        let Self { consumer: ShareConsumer { group, member }, partition, except, is_attempt } = self;
+        let Some(hosted) = broker.state::<Queues>().load(broker, &group, partition).await? else {
+            return Ok(());
+        };
+        if hosted.driver.is_some() && hosted.is_behind(broker) {
+            // The jobs that an earlier leader has started are locked only once they have been read.
+            return Err(ErrorCode::LeaderNotAvailable.into());
+        }
+        let settlement =
+            Settlement { ack_type: is_attempt.then_some(AckType::Release), delay_ms: None, reason: None };
+        let offsets = hosted.change(broker, |queue, _, now_ms| {
+            let mut fenced = lock(&hosted.fenced);
+            fenced.push_front(member.clone());
+            fenced.truncate(MAX_FENCED);
+            // Only the driver knows who holds a lock without an owner.
+            let own = queue
+                .locks()
+                .filter(|(_, owner)| *owner == member || owner.is_empty())
+                .map(|(offset, _)| offset);
+            let offsets = Vec::from_iter(own.filter(|it| except.binary_search(it).is_err()));
+            if hosted.driver.is_none() {
+                queue.settle(&member, &offsets, &settlement, now_ms);
+            }
+            offsets
+        })?;
+        // Storing also finds out whether another leader has taken over.
+        let Some(driver) = &hosted.driver else { return hosted.stored().await };
+        let reports = offsets.into_iter().flatten().map(|offset| (offset, Report::default())).collect();
+        driver.settle(broker, &hosted, &member, reports, settlement).await.map(drop)
+    }
+}
+
+/// The members that hold locks.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct LockOwners {
+    pub(crate) group: String,
+    pub(crate) partition: PartitionId,
+}
+
+impl Call for LockOwners {
+    type Response = Vec<String>;
+    const ID: CallId = CallId::Plain(34);
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Vec<String>, ServiceError> {
+        let Some(hosted) = broker.state::<Queues>().load(broker, &self.group, self.partition).await? else {
+            return Ok(Vec::new());
+        };
+        let owners = hosted.with(broker, |queue, _, _| {
+            BTreeSet::from_iter(queue.locks().map(|(_, owner)| owner))
+                .into_iter()
+                .map(str::to_owned)
+                .collect()
+        });
+        Ok(owners?.unwrap_or_default())
+    }
+}
+
+/// Returns, in the background, whatever a request has locked whose response was lost. Its member ID must have no other use.
+pub(super) fn give_back_unknown(
+    broker: &Arc<Broker>,
+    consumer: ShareConsumer,
+    topic: Arc<Topic>,
+    partitions: Vec<PartitionId>,
+) {
+    let broker = Arc::clone(broker);
+    tasks::spawn(async move {
+        for partition in partitions {
+            let call =
+                EndLocks { consumer: consumer.clone(), partition, except: Vec::new(), is_attempt: false };
+            let _ = call.send_with_retries(&broker, RouteTarget::Leader(&topic.info, partition.1)).await;
+        }
+    });
+}
 
 /// Asks the partition's current leader, in the background, to end the consumer's stored locks on these records. If that
 /// fails, the locks expire.

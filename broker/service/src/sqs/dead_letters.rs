@@ -16,6 +16,7 @@ use crate::{
     keys::checks::ID,
     queues::{
         dead_letters::{Dead, Destination, Fate, dead_letter, read},
+        drops::DropReason,
         hosted::HostedQueue,
     },
     schemas::validation::check_records,
@@ -33,10 +34,14 @@ impl Destination for DeadLetterQueue {
     ) -> BoxFuture<'a, Result<Vec<Fate>, ServiceError>> {
         Box::pin(async move {
             let Some(target) = &self.0 else {
-                return Ok(vec![
-                    if dead[0].cause == Cause::TimeToLive { Fate::Dropped } else { Fate::Kept };
-                    dead.len()
-                ]);
+                let fate = |it: &Dead| {
+                    if it.cause == Cause::TimeToLive {
+                        Fate::Dropped(DropReason::Expired)
+                    } else {
+                        Fate::Kept
+                    }
+                };
+                return Ok(dead.iter().map(fate).collect());
             };
             let (count, moved) = write_to_queue(broker, queue, target, dead).await?;
             Ok(dead[..count]

@@ -60,7 +60,7 @@ impl QueueOwner for SqsQueues {
             }
         }
         settings.drops_expired = definition.retention().is_some();
-        settings.expects_drops = true;
+
         settings.allow_many_locks(group);
     }
 

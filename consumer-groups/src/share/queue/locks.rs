@@ -86,6 +86,11 @@ impl Queue {
         }
     }
 
+    /// The offset and the owner of each lock.
+    pub fn locks(&self) -> impl Iterator<Item = (i64, &str)> {
+        self.locked.iter().map(|(offset, lock)| (*offset, &*lock.owner))
+    }
+
     /// Like `give_back`, but spares the locks that this leader granted: `owner` may have acquired a record again.
     pub fn give_back_restored(&mut self, owner: &str, mut offsets: Vec<i64>, now_ms: i64) {
         offsets.retain(|offset| self.locked.get(offset).is_some_and(|lock| lock.is_restored));

@@ -6,7 +6,7 @@ use std::{
     ops::Range,
 };
 
-use super::RecordMeta;
+use super::{RecordMeta, ready::Key};
 use crate::share::{Bits, FailedDeliveries, PAGE, Page};
 
 /// Number of delayed records cached per range of 1,024 offsets (page). Trades memory against re-reads of the log.
@@ -21,6 +21,8 @@ struct Entry {
     next: Vec<RecordMeta>,
     /// Earliest due time of the waiting records that are not in `next`.
     uncached_due_ms: i64,
+    /// The first of the due records that are not in memory; see `priority`.
+    evicted: Option<Key>,
 }
 
 impl Entry {
@@ -35,6 +37,8 @@ pub(super) struct Pages {
     entries: BTreeMap<i64, Entry>,
     /// (earliest due time, base offset) of each offset range that has delayed records.
     timers: BTreeSet<(i64, i64)>,
+    /// Each page's `evicted`.
+    evicted: BTreeSet<Key>,
     changed: BTreeSet<i64>,
 }
 
@@ -47,9 +51,10 @@ impl Pages {
         let mut pages = Self::default();
         for (base, page) in stored {
             let Some(Page { open, due_ms, .. }) = page else { continue };
-            pages
-                .entries
-                .insert(base, Entry { open, waiting: open, next: Vec::new(), uncached_due_ms: due_ms });
+            pages.entries.insert(
+                base,
+                Entry { open, waiting: open, next: Vec::new(), uncached_due_ms: due_ms, evicted: None },
+            );
             pages.timers.insert((due_ms, base));
         }
         pages
@@ -129,6 +134,7 @@ impl Pages {
             waiting: Bits::default(),
             next: Vec::new(),
             uncached_due_ms: i64::MAX,
+            evicted: None,
         };
         self.entries.entry(base_of(offset)).or_insert_with(new).open.set(offset, true);
         self.touch(offset);
@@ -173,6 +179,7 @@ impl Pages {
     pub(super) fn reset_page(&mut self, base: i64) -> impl Iterator<Item = i64> + use<> {
         let open = self.edit(base, |entry| {
             (entry.waiting, entry.next, entry.uncached_due_ms) = (Bits::default(), Vec::new(), i64::MAX);
+            entry.evicted = None;
             entry.open
         });
         self.touch(base);
@@ -180,7 +187,15 @@ impl Pages {
     }
 
     pub(super) fn postpone(&mut self, base: i64, until_ms: i64) {
-        self.edit(base, |entry| entry.uncached_due_ms = until_ms);
+        self.edit(base, |entry| (entry.uncached_due_ms, entry.evicted) = (until_ms, None));
+    }
+
+    pub(super) fn evict(&mut self, key: Key) {
+        self.edit(key.1, |entry| entry.evicted = Some(entry.evicted.map_or(key, |it| it.min(key))));
+    }
+
+    pub(super) fn first_evicted(&self) -> Option<Key> {
+        self.evicted.first().copied()
     }
 
     /// Defers a record until it is read from the log again. That read is scheduled for `until_ms` at the latest.
@@ -226,7 +241,13 @@ impl Pages {
         let base = base_of(offset);
         let entry = self.entries.get_mut(&base)?;
         let before = entry.due_ms();
+        let was_evicted = entry.evicted;
         let result = edit(entry);
+        let evicted = entry.evicted.filter(|_| entry.open != Bits::default());
+        if evicted != was_evicted {
+            was_evicted.inspect(|it| _ = self.evicted.remove(it));
+            self.evicted.extend(evicted);
+        }
         if entry.open == Bits::default() {
             self.entries.remove(&base);
             self.timers.remove(&(before, base));

@@ -5,7 +5,7 @@ use std::{cmp::Reverse, collections::BTreeMap, ops::Deref};
 use super::RecordMeta;
 
 /// A priority and an offset.
-type Key = (Reverse<u8>, i64);
+pub(super) type Key = (Reverse<u8>, i64);
 
 #[derive(Debug, Default)]
 pub(super) struct Ready {

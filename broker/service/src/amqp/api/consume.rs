@@ -1,8 +1,12 @@
 //! Consumes queues.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use replication::metadata::access::Quota;
+use tokio::time::Instant;
 
 use super::{
     AmqpError, Disposition, Lock, Mailbox, Session, Taken,
@@ -17,60 +21,69 @@ use crate::{
         reader::{MAX_TAKE_BYTES, Member},
         sessions::{self, Token},
     },
+    lock,
     memory::Share,
     rpc::routing::RetryBackoff,
 };
 
+/// A consumer gets an error if its queue cannot serve it for this long.
+const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// Takes messages from a queue, and keeps them locked until they get a disposition or it is dropped.
-pub struct Reader(Member);
+pub struct Reader {
+    member: Member,
+    /// The first and the last of the takes that have failed in a row.
+    failures: Mutex<Option<(Instant, Instant)>>,
+}
 
 impl Reader {
     /// False once the queue is deleted, even if another one has its name.
     pub fn exists(&self) -> bool {
-        let (topology, own) = (known_topology(&self.0.caller.broker), &self.0.queue);
-        topology.queues.get(&own.name).is_some_and(|it| it == own)
+        self.member.current().is_some()
     }
 
     /// How long a client may hold a message.
     pub fn consumer_timeout(&self) -> Option<Duration> {
-        self.0.queue.options.consumer_timeout
+        self.member.current()?.options.consumer_timeout
     }
 
     /// Whether it holds no message.
     pub fn is_idle(&self) -> bool {
-        self.0.locks.count() == 0
+        self.member.locks.count() == 0
     }
 
     fn authorize(&self) -> Result<(), AmqpError> {
-        require_queue(&self.0.caller, Operation::Read, &self.0.queue.name, Some(&self.0.queue))
+        require_queue(&self.member.caller, Operation::Read, &self.member.queue.name, Some(&self.member.queue))
     }
 
     /// Waits for a few seconds, or until the queue may have a message. Cancel-safe.
     pub async fn wait(&self) {
-        self.0.wait().await;
+        self.member.wait().await;
     }
 
-    /// Takes up to `limit` messages for a consumer. Takes none while the queue is unavailable or the quota is exceeded.
+    /// Takes up to `limit` messages for a consumer. Takes none during a failover, or while the quota is exceeded.
     /// Do not cancel this call, or the messages stay locked for ten seconds.
     pub async fn take(&self, limit: usize) -> Result<Taken, AmqpError> {
         self.authorize()?;
-        let Member { caller, queue, .. } = &self.0;
+        let caller = &self.member.caller;
+        let queue = self.member.current().unwrap_or_else(|| Arc::clone(&self.member.queue));
         if !byte_rate::charge(caller, Quota::Fetch, 0).is_zero() {
             return Ok(Taken::default());
         }
         let sharing = known_topology(&caller.broker).consumer_count(&queue.name);
         let sharing = if queue.options.has_single_active_consumer { 1 } else { sharing };
-        let mut taken = match self.0.take(limit, sharing).await {
+        let mut taken = match self.member.take(limit, sharing).await {
             Ok(taken) => taken,
-            Err(error) => return Ok(RetryBackoff::new().back_off(error).await.map(|()| Taken::default())?),
+            Err(error) => return self.back_off(error).await.map(|()| Taken::default()),
         };
+        *lock(&self.failures) = None;
         // Each take has messages of one priority.
         let has_room = |it: &Taken| {
             (1..limit).contains(&it.deliveries.len())
                 && it.memory.iter().map(Share::bytes).sum::<usize>() < MAX_TAKE_BYTES
         };
         while queue.options.max_priority > 0 && sharing == 1 && has_room(&taken) {
-            let more = self.0.take(limit - taken.deliveries.len(), 1).await.unwrap_or_default();
+            let more = self.member.take(limit - taken.deliveries.len(), 1).await.unwrap_or_default();
             if more.deliveries.is_empty() {
                 break;
             }
@@ -80,13 +93,25 @@ impl Reader {
         Ok(taken)
     }
 
+    async fn back_off(&self, error: ServiceError) -> Result<(), AmqpError> {
+        let now = Instant::now();
+        let since = lock(&self.failures)
+            .filter(|(_, last)| now - *last < 2 * UNAVAILABLE_TIMEOUT)
+            .map_or(now, |(first, _)| first);
+        *lock(&self.failures) = Some((since, now));
+        if now - since >= UNAVAILABLE_TIMEOUT {
+            return Err(error.of(format_args!("queue {} cannot be consumed", self.member.queue.name)).into());
+        }
+        Ok(RetryBackoff::new().back_off(error).await?)
+    }
+
     pub fn settle(&self, lock: Lock, disposition: Disposition) {
-        self.0.locks.settle(lock, disposition);
+        self.member.locks.settle(lock, disposition);
     }
 
     /// Waits until the dispositions so far are stored.
     pub async fn flush(&self) -> Result<(), AmqpError> {
-        Ok(self.0.locks.flush().await?)
+        Ok(self.member.locks.flush().await?)
     }
 }
 
@@ -107,13 +132,15 @@ pub enum SubscriptionState {
 
 impl Subscription {
     pub fn state(&self) -> SubscriptionState {
-        let Member { caller, queue, .. } = &self.reader.0;
+        let Member { caller, queue, .. } = &self.reader.member;
         let (topology, own) = (known_topology(&caller.broker), self.token.owner);
         let Some(all) = topology.consumers.get(&queue.name).filter(|it| it.contains_key(&own)) else {
             return SubscriptionState::Cancelled;
         };
         let first = || all.iter().map(|(owner, it)| (it.since, *owner)).min().map(|(_, owner)| owner);
-        match queue.options.has_single_active_consumer && first() != Some(own) {
+        let has_one_active =
+            topology.queues.get(&queue.name).is_some_and(|it| it.options.has_single_active_consumer);
+        match has_one_active && first() != Some(own) {
             true => SubscriptionState::Standby,
             false => SubscriptionState::Active,
         }
@@ -122,14 +149,15 @@ impl Subscription {
 
 impl Session {
     pub async fn open_reader(&self, queue: &str) -> Result<Arc<Reader>, AmqpError> {
-        Ok(Arc::new(Reader(Member::start(&self.caller, self.queue(queue, Operation::Read).await?))))
+        let member = Member::start(&self.caller, self.queue(queue, Operation::Read).await?);
+        Ok(Arc::new(Reader { member, failures: Mutex::default() }))
     }
 
     /// Takes one message, and counts those that are left. Finds none only if the queue is empty.
     pub async fn get(&self, reader: &Reader) -> Result<(Taken, u64), AmqpError> {
-        let (member, retries) = (&reader.0, RetryBackoff::new());
+        let (member, retries) = (&reader.member, RetryBackoff::new());
         reader.authorize()?;
-        self.touch(&member.queue).await?;
+        self.touch(member.current().as_ref().unwrap_or(&member.queue)).await?;
         byte_rate::throttle(&self.caller, Quota::Fetch).await;
         loop {
             // Counting also waits until the queue has read the newest messages, which may have a higher priority.
@@ -150,7 +178,9 @@ impl Session {
         is_exclusive: bool,
     ) -> Result<Subscription, AmqpError> {
         reader.authorize()?;
-        let (queue, token) = (&reader.0.queue, Token::new(&self.caller.broker));
+        reader.member.succeed_others().await;
+        let queue = &reader.member.queue;
+        let token = Token::new(&self.caller.broker);
         let (name, topic_id) = (queue.name.clone(), queue.storage.topic_id);
         let consume = Change::Consume { queue: name, topic_id, consumer: token.owner, is_exclusive };
         sessions::change(&self.caller.broker, consume).await.map(|()| Subscription { reader, token })

@@ -16,7 +16,8 @@ use crate::{
         Amqp,
         arguments::{DELAYED, MAX_TTL_MS},
         changes::not_found,
-        copies, replies,
+        copies::{self, Marks},
+        replies,
         routing::{Routed, route},
         topology::{Name, Topology},
     },
@@ -132,7 +133,8 @@ impl Session {
             broker,
             &topology,
             &queues,
-            (message, delay_ms.unwrap_or(0).clamp(0, MAX_TTL_MS)),
+            message,
+            Marks { delay_ms: delay_ms.unwrap_or(0).clamp(0, MAX_TTL_MS), own_deaths: 0 },
         )?;
         let copies = (tickets.len() > 1).then(|| self.caller.budget().charge(COPY_BYTES * tickets.len()));
         if is_routed { &broker.state::<Amqp>().routed } else { &broker.state::<Amqp>().unroutable }.inc();

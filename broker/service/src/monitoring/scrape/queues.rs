@@ -7,12 +7,26 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use super::families::Families;
-use crate::{broker::Broker, groups::Groups, queues::offsets};
+use crate::{
+    broker::Broker,
+    groups::Groups,
+    queues::{drops, offsets},
+};
 
 /// A queue is omitted from the scrape if its partition leaders do not respond within this time.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) async fn add(broker: &Arc<Broker>, families: &mut Families) {
+    for (key, count) in drops::local(broker, None) {
+        let labels = [("group", &*key.group), ("topic", &*key.topic), ("reason", key.reason.label())];
+        families.add(
+            "alluvium_queue_drops_total",
+            "counter",
+            "Records that a queue has dropped",
+            &labels,
+            count.cast_signed(),
+        );
+    }
     let groups = broker.state::<Groups>().with_queues(broker);
     let requests: Vec<_> =
         groups.iter().map(|group| timeout(TIMEOUT, offsets::describe(broker, group, None, true))).collect();

@@ -118,6 +118,8 @@ struct State {
     held: Held,
     unsent: BTreeMap<(Owner, Disposition), Vec<i64>>,
     dispositions: u64,
+    /// The value of `dispositions` after the last one that returned a record to its queue.
+    last_return: u64,
     is_closed: bool,
 }
 
@@ -219,6 +221,27 @@ impl LockHolder {
         }
         state.unsent.entry((owner, disposition)).or_default().push(offset);
         state.dispositions += 1;
+        if matches!(disposition, Disposition::Release | Disposition::Unsent) {
+            state.last_return = state.dispositions;
+        }
+    }
+
+    /// Waits until the records that were released or unsent so far are back in their queue.
+    pub(crate) async fn returned(&self) {
+        let last_return = lock(&self.0.state).last_return;
+        let _ = self.0.handled.subscribe().wait_for(|(count, _)| *count >= last_return).await;
+    }
+
+    /// The offsets that are held under a member ID, in order.
+    pub(crate) fn offsets(&self, partition: PartitionId, member: &str) -> Vec<i64> {
+        let state = lock(&self.0.state);
+        state
+            .held
+            .counts
+            .get(&Owner { partition, member: member.into() })
+            .into_iter()
+            .flat_map(|it| it.keys().copied())
+            .collect()
     }
 
     /// Waits until the dispositions so far are stored.

@@ -29,6 +29,7 @@ use crate::{
         AcquiredBatches, ShareConsumer,
         calls::{Take, Wait},
         driver::Report,
+        unseen,
     },
     read::api::rotate_randomly,
     rpc::{
@@ -210,6 +211,7 @@ impl Attempt {
         (node, take): (i32, Take),
         _reserved: Share,
     ) -> Result<Self, ServiceError> {
+        let partitions = take.partitions.clone();
         match take.send_as(&caller.broker, RouteTarget::Node(node), &caller.context.principal).await {
             Ok(all) => {
                 for (index, taken) in all {
@@ -219,7 +221,12 @@ impl Attempt {
                         .extend(deliveries(&caller, &consumer, (&topic, index), taken, memory).await?);
                 }
             }
-            Err(error) => self.failed = Some(error.of(format_args!("queue '{:.200}'", consumer.group))),
+            Err(error) => {
+                self.failed = Some(error.of(format_args!("queue '{:.200}'", consumer.group)));
+                if !caller.is_local(node) {
+                    unseen::give_back_unknown(&caller.broker, consumer, topic, partitions);
+                }
+            }
         }
         Ok(self)
     }

@@ -1,0 +1,46 @@
+//! Order by priority in a backlog of any length (`Policy::reads_backlog`).
+//!
+//! The queue reads to the end of the log, but keeps only the records in memory that come first. It evicts the others:
+//! their page remembers the first of them in the order of delivery, and is read again shortly before that one's turn.
+
+use std::ops::Range;
+
+use super::{Queue, RecordMeta, pages::base_of, ready::Key};
+use crate::share::PAGE;
+
+/// The window for records that have a priority. It is large because their pages may be read again for each priority.
+const MAX_PRIORITIZED: usize = 100_000;
+/// A page is read again once fewer records than this come before its first evicted one.
+const MIN_AHEAD: usize = 1024;
+
+impl Queue {
+    /// The next record to deliver, unless it has to be read again.
+    pub(super) fn first_ready(&self) -> Option<(&Key, &RecordMeta)> {
+        self.ready
+            .first_key_value()
+            .filter(|(key, _)| self.pages.first_evicted().is_none_or(|it| **key <= it))
+    }
+
+    /// The page whose evicted records are needed soon.
+    pub(super) fn wanted_again(&self) -> Option<Range<i64>> {
+        let first = self.pages.first_evicted()?;
+        let are_all_ahead = self.ready.last_key_value().is_none_or(|(last, _)| *last < first);
+        let ahead =
+            if are_all_ahead { self.ready.len() } else { self.ready.range(..first).take(MIN_AHEAD).count() };
+        let base = base_of(first.1);
+        (ahead < MIN_AHEAD).then(|| base..self.end.min(base + PAGE))
+    }
+
+    pub(super) fn evict_excess(&mut self) {
+        // A page that is read again fits.
+        let window = self.policy.lookahead + MIN_AHEAD + PAGE as usize;
+        while self.policy.reads_backlog
+            && self.ready.len() > window
+            && let Some((&key, last)) = self.ready.last_key_value()
+            && (last.priority == 0 || self.ready.len() > MAX_PRIORITIZED)
+        {
+            self.ready.remove(&key);
+            self.pages.evict(key);
+        }
+    }
+}
