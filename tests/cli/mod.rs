@@ -231,7 +231,7 @@ const PRINT_ROWS: [(&str, &str); 36] = [
 
 /// Commands that are tested separately from those in `PRINT_ROWS`. Some print free text or a stream. The others need
 /// files, dead-lettered records or a broker with ACLs.
-const PRINT_OTHERWISE: [&str; 38] = [
+const PRINT_OTHERWISE: [&str; 40] = [
     "queue redrive",
     "transaction list",
     "transaction describe",
@@ -253,6 +253,8 @@ const PRINT_OTHERWISE: [&str; 38] = [
     "quota set",
     "quota unset",
     "quota list",
+    "client list",
+    "client close",
     "cluster decommission",
     "cluster moves",
     "server",

@@ -1,5 +1,6 @@
 //! What holds across all protocols: each reads the records of the others, and a trace follows them.
 
+mod clients;
 mod limits;
 mod threads;
 mod traces;

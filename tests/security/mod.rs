@@ -3,6 +3,7 @@
 
 mod administration;
 mod amqp;
+mod clients;
 mod cluster;
 mod commands;
 mod grpc;

@@ -19,6 +19,7 @@ use alluvium_service::{
     operations::{
         amqp::{AmqpError, ReplyCode::*},
         append::wait_for_quota,
+        clients::CLOSE_REASON,
     },
 };
 use tokio::{
@@ -133,6 +134,7 @@ async fn run(client: Arc<Client>, frames: &mut Frames, lost: impl Future<Output 
         Err(end) = supervise(&client, &oldest_content) => end,
         Some(fault) = first_fault.recv() => End::Fault(fault),
         () = broker.stopping.wait() => ConnectionForced.because("broker forced connection closure with reason 'shutdown'").into(),
+        () = client.session.caller.context.connection.closed() => ConnectionForced.because(CLOSE_REASON).into(),
         () = lost => End::Lost,
     };
     let _ = client.has_ended.set(());

@@ -101,7 +101,12 @@ pub(crate) async fn open(
         .map_err(|it| NotAllowed.because(it))?;
     let max_channel = tune(frames, outbox, &caller).await?;
     let Method::Open { vhost } = next_method(frames).await? else { return Err(expected("open")) };
+    let connection = caller.context.connection.clone();
+    connection.set_user(&caller.context.principal);
     let session = Session::open(caller, if vhost.is_empty() { "/".to_owned() } else { vhost }).await?;
+    let [name, product, version] = ["connection_name", "product", "version"]
+        .map(|it| properties.get(it).and_then(Value::as_str).unwrap_or_default());
+    connection.describe("amqp", name, format!("{product} {version}").trim());
     outbox.send(0, &Reply::OpenOk);
     let supports = |name| matches!(properties.get("capabilities"), Some(Value::Table(it)) if it.get(name) == Some(&Value::Bool(true)));
     let changes_prefetch = properties.get("product").and_then(Value::as_str) == Some("py-amqp");

@@ -15,6 +15,7 @@ mod asyncapi;
 mod bench;
 mod bundle;
 mod certificates;
+mod client;
 mod cluster;
 mod complete;
 mod confirmation;
@@ -108,6 +109,8 @@ enum Command {
     /// Describe and manage the cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
+    #[command(subcommand)]
+    Client(client::ClientCommand),
     /// Create, list and delete users who authenticate with a password
     #[command(subcommand)]
     User(user::UserCommand),
@@ -276,6 +279,7 @@ async fn dispatch(context: &Context, command: Command) -> Exit {
         Command::Transaction(command) => {
             (command.name(), interruptible(transactions::run(context, command)).await)
         }
+        Command::Client(command) => (command.name(), interruptible(client::run(context, command)).await),
         Command::User(command) => (command.name(), interruptible(user::run(context, command)).await),
         Command::Acl(command) => (command.name(), interruptible(acl::run(context, command)).await),
         Command::Queue(command) => (command.name(), interruptible(queue::run(context, command)).await),
@@ -364,6 +368,7 @@ mod tests {
                 "asyncapi",
                 "transaction",
                 "cluster",
+                "client",
                 "user",
                 "acl",
                 "quota",

@@ -84,6 +84,7 @@ pub(crate) async fn run(
     mut respond: SendResponse<Bytes>,
 ) {
     let (head, body) = request.into_parts();
+    connection.caller.context.connection.describe("grpc", "", text(&head.headers, "user-agent"));
     let kind = text(&head.headers, "content-type").split(';').next().unwrap_or_default();
     if head.method != Method::POST || !["application/grpc", "application/grpc+proto"].contains(&kind) {
         let mut response = Response::new(());

@@ -54,6 +54,7 @@ pub(crate) async fn serve(
     let connection = Arc::new(Connection { caller, authenticator, user: ConnectionUser::default(), inflow });
     let (mut dead, mut stopping) =
         (Box::pin(until_dead(frames.ping_pong(), &connection.inflow)), Box::pin(broker.stopping.wait()));
+    let mut closed = Box::pin(connection.caller.context.connection.closed());
     let (mut calls, mut deadline, mut is_closing) = (JoinSet::new(), Instant::now() + SHORT_TIMEOUT, false);
     loop {
         // A client that has not authenticated counts against no user's limits, so it cannot stay.
@@ -78,6 +79,7 @@ pub(crate) async fn serve(
             }
             () = &mut stopping, if !is_closing => true,
             () = &mut dead => break,
+            () = &mut closed => break,
         };
         if closes {
             frames.graceful_shutdown();

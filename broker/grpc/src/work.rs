@@ -240,6 +240,7 @@ impl Worker<'_> {
     }
 
     async fn deliver(&self, topic: String) -> Result<(), Status> {
+        let mut consuming = None;
         let mut _memory;
         loop {
             self.user.check()?;
@@ -267,6 +268,8 @@ impl Worker<'_> {
                 }
                 Err(status) => return Err(status),
             };
+            // The worker is authorized now. It does not poll while it has no credit.
+            consuming.get_or_insert_with(|| self.user.context.connection.consume_queue(&self.queue));
             if !deliveries.is_empty() {
                 {
                     let mut state = lock(&self.state);

@@ -209,6 +209,7 @@ impl Guard {
         if let Some(Guests { sqs, .. }) =
             self.guests.filter(|it| head.method == Method::POST && (it.sqs.claims)(&head))
         {
+            describe_connection(&user, "sqs", &head.headers);
             let (headers, budget) = (head.headers.clone(), user.budget());
             let body = Box::pin(async move { body.read(&headers, sqs.max_body_bytes, &budget).await });
             let response =
@@ -219,6 +220,7 @@ impl Guard {
         if let Some(serve) = self.guests.and_then(|it| it.mqtt).filter(|_| mqtt::is_wanted(&head.headers)) {
             return Ok(mqtt::upgrade(head, user, self.authenticator.clone(), serve).await);
         }
+        describe_connection(&user, "http", &head.headers);
         let file = console::file(&head.method, head.uri.path()).filter(|_| !self.is_registry_only);
         if file.is_none_or(console::File::is_page)
             && let Err(error) = self.authenticate(&mut user, text(&head.headers, header::AUTHORIZATION)).await
@@ -264,6 +266,10 @@ impl Guard {
         }
         Ok(response)
     }
+}
+
+fn describe_connection(user: &User, protocol: &'static str, headers: &HeaderMap) {
+    user.context.connection.describe(protocol, "", text(headers, header::USER_AGENT));
 }
 
 const REQUESTED_WITH: &str = "x-requested-with";

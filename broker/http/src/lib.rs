@@ -13,6 +13,7 @@ mod asyncapi;
 
 mod body;
 mod brokers;
+mod clients;
 mod console;
 mod erased;
 mod exchanges;
@@ -43,6 +44,7 @@ mod users;
 use std::{
     net::{IpAddr, SocketAddr},
     sync::{Arc, LazyLock},
+    time::Duration,
 };
 
 use alluvium_config::{Config, Origin};
@@ -51,6 +53,7 @@ use alluvium_service::{
     access::{
         connections::{Admission, ByAddress},
         listener::Authenticator,
+        metered,
         port::Server,
         quotas,
     },
@@ -75,6 +78,9 @@ use self::{
 type Reply<T> = Result<Json<T>, crate::failure::HttpError>;
 
 const REGISTRY_LISTEN: &str = "schema.registry.listen";
+
+/// How long a request may continue after an operator has closed its connection. It may be the request that did so.
+const CLOSE_GRACE: Duration = Duration::from_millis(500);
 
 /// For TLS's ALPN, in order of preference. Browsers and curl offer HTTP/2 too, but need HTTP/1.1 here.
 const PROTOCOLS: [&[u8]; 3] = [b"http/1.1", b"http/1.0", b"h2"];
@@ -239,19 +245,34 @@ async fn serve_connection(
             None => return,
         },
     };
+    let stream = metered::register(stream, &mut user.caller);
     if let Some(serve) = http2.filter(|_| is_http2) {
         return serve(stream, user.caller.clone(), authenticator).await;
     }
     let write_timeout = WRITE_TIMEOUT.min(broker.config.connections_max_idle);
     let stream = Timed::new(stream, write_timeout, Some(Arc::clone(&user.connection.buffered)));
     let routes = TowerToHyperService::new(router);
+    let client = user.context.connection.clone();
     let respond = move |mut request: hyper::Request<_>| {
         user.connection.buffered.consumed();
         rest_proxy::strip_trailing_slash(request.uri_mut());
         request.extensions_mut().insert(user.clone());
         routes.call(request)
     };
-    connection::serve(stream, respond, broker.stopping.wait()).await;
+    let stop = async {
+        tokio::select! {
+            () = broker.stopping.wait() => {}
+            () = client.closed() => {}
+        }
+    };
+    let overdue = async {
+        client.closed().await;
+        tokio::time::sleep(CLOSE_GRACE).await;
+    };
+    tokio::select! {
+        () = connection::serve(stream, respond, stop) => {}
+        () = overdue => {}
+    }
 }
 
 fn guarded(router: Router, guard: Arc<Guard>) -> Router {
@@ -289,6 +310,7 @@ openapi::routes! {
     search,
     stats,
     brokers,
+    clients,
     history,
     users,
     access_keys,

@@ -291,7 +291,13 @@ async fn socket(
         .read_buffer_size(4096)
         .max_message_size(MESSAGE_BYTES)
         .max_frame_size(MESSAGE_BYTES)
-        .on_upgrade(|socket| serve_websocket(socket, user, topic, records)))
+        .on_upgrade(|socket| async move {
+            let connection = user.context.connection.clone();
+            tokio::select! {
+                () = serve_websocket(socket, user, topic, records) => {}
+                () = connection.closed() => {}
+            }
+        }))
 }
 
 async fn serve_websocket(mut socket: WebSocket, user: User, topic: String, mut records: Stream) {

@@ -35,7 +35,7 @@ use std::{
 
 use alluvium_security::{log_limit::LineLimit, sasl::Sasl, socket::Socket};
 use alluvium_service::{
-    access::{listener::Authenticator, quotas},
+    access::{listener::Authenticator, quotas, registry::Registration},
     broker::Context as RequestContext,
     memory::{Budget, Share},
     operations::{cluster::status, queues},
@@ -128,17 +128,23 @@ async fn serve_requests(
     mut thread: ThreadId,
     sasl: Option<&Sasl>,
 ) -> Close {
-    let Admitted { mut socket, context, incoming, session } = admitted;
+    let Admitted { mut socket, mut context, incoming, session } = admitted;
     let _place =
         match alluvium_service::access::connections::UserConnectionSlot::take(broker, &context.principal) {
             Ok(index) => index,
             Err(limit) => return Close::Limit(limit),
         };
-    let mut connection = Connection { incoming, session, ..Connection::new(Arc::clone(broker), context) };
     let stopping = broker.stopping.register();
+    let _registration = Registration::new(broker, &mut context);
+    context.connection.wake_on_close(&stopping);
+    api::describe_connection(&context);
+    let mut connection = Connection { incoming, session, ..Connection::new(Arc::clone(broker), context) };
     let close = loop {
         let paused = std::future::poll_fn(|context| {
             stopping.register(context.waker());
+            if connection.context.connection.is_closed() {
+                return Poll::Ready(Err(Close::Operator));
+            }
             if std::mem::replace(&mut thread, std::thread::current().id()) != thread {
                 // The worker has moved. A socket that cannot follow only costs wakeups.
                 _ = socket.register_here();
@@ -417,6 +423,7 @@ impl Connection {
         if self.received > before {
             self.last_active = Instant::now();
             self.broker.metrics.bytes_received.inc_by(self.received - before);
+            self.context.connection.count_received(self.received - before);
         }
         is_full
     }
@@ -702,6 +709,7 @@ impl Connection {
         let result = self.output.poll_write(stream, context, rounds, &mut written);
         self.broker.metrics.bytes_sent.inc_by(written);
         if written > 0 {
+            self.context.connection.count_sent(written);
             self.last_active = Instant::now();
         }
         match result {

@@ -117,7 +117,11 @@ impl Client {
                 self.finish_publishes().await?;
                 // The coordinator keeps a share group only while a stored session uses it.
                 self.must_save |= wanted.iter().any(|it| it.0.starts_with(SHARED));
+                let filters = Vec::from_iter(wanted.iter().map(|it| it.0.clone()));
                 let results = Box::pin(self.feed.subscribe(wanted)).await?;
+                for (filter, _) in filters.iter().zip(&results).filter(|it| it.1.is_ok()) {
+                    self.caller.context.connection.set_filter(filter, true);
+                }
                 self.replies.subscribed(
                     id,
                     results.into_iter().map(|it| it.map_err(|error| Reason::from(error).code)),
@@ -126,6 +130,7 @@ impl Client {
             }
             Packet::Unsubscribe(id, filters) => {
                 self.must_save |= filters.iter().any(|it| it.starts_with(SHARED));
+                filters.iter().for_each(|it| self.caller.context.connection.set_filter(it, false));
                 self.replies.unsubscribed(id, filters.iter().map(|it| self.feed.unsubscribe(it)).collect());
                 self.note_change(true);
             }

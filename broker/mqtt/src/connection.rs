@@ -6,7 +6,7 @@ use alluvium_service::{
     access::{listener::Authenticator, port::Stream},
     caller::Caller,
     memory::{Budget, Share},
-    operations::mqtt::Eviction,
+    operations::{clients::CLOSE_REASON, mqtt::Eviction},
 };
 use tokio::{
     io::{AsyncWriteExt, ReadHalf, WriteHalf},
@@ -170,6 +170,8 @@ async fn run(
     let (broker, budget, mut heard) =
         (Arc::clone(&client.caller.broker), client.caller.budget(), Instant::now());
     let mut stopping = Box::pin(broker.stopping.wait());
+    let connection = client.caller.context.connection.clone();
+    let mut closed = Box::pin(connection.closed());
     loop {
         let begun = Instant::now();
         client.check_user()?;
@@ -240,6 +242,7 @@ async fn run(
                 Eviction::TakenOver => Code::TakenOver.because("another connection has this client ID"),
                 Eviction::SessionLost => Code::Busy.because("this node has lost the session: connect again"),
             }),
+            () = &mut closed => return Err(Code::AdministrativeAction.because(CLOSE_REASON)),
             () = &mut stopping => return Err(Code::ShuttingDown.because("the broker is stopping")),
         }
         if !reads {

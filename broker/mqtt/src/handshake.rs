@@ -103,6 +103,8 @@ async fn accept(
     let (client_id, wanted_expiry, receive_maximum) =
         (session.client_id.clone(), session.expiry, session.receive_maximum);
     let opened = mqtt::open(&caller, session).await?;
+    let software = if replies.version == Version::V5 { "MQTT 5" } else { "MQTT 3" };
+    caller.context.connection.describe("mqtt", &client_id, software);
     replies.accept(Welcome {
         is_resumed: opened.resumed.is_some(),
         assigned_id: is_assigned.then_some(&client_id),

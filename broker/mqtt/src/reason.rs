@@ -27,6 +27,7 @@ pub(crate) enum Code {
     InvalidTopicAlias = 0x94,
     TooLarge = 0x95,
     QuotaExceeded = 0x97,
+    AdministrativeAction = 0x98,
     InvalidPayload = 0x99,
 }
 

@@ -6,8 +6,10 @@ pub(crate) mod byte_rate;
 pub mod connections;
 pub mod keys;
 pub mod listener;
+pub mod metered;
 pub mod port;
 pub mod quotas;
+pub mod registry;
 mod rules;
 
 use std::sync::{
@@ -30,6 +32,7 @@ use crate::{broker::Broker, context::Context, error::HasErrorCode};
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(quotas::Quotas::new(broker.config.security.quota_burst));
     broker.set_state(connections::ByUser::default());
+    broker.set_state(registry::Registry::new());
     keys::register(broker);
 }
 

@@ -1,5 +1,7 @@
 //! The identity and the connection of the client that sent a request.
 
+pub(crate) mod connection;
+pub(crate) mod sources;
 pub(crate) mod trace;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
@@ -28,6 +30,7 @@ pub struct Context {
     pub listener: usize,
     /// The client's address.
     pub peer: SocketAddr,
+    pub connection: self::connection::Connection,
     /// Size of the request in bytes.
     pub frame_bytes: usize,
     /// Whether another broker forwarded the request.
@@ -63,6 +66,7 @@ impl Context {
             software,
             listener,
             peer,
+            connection: Default::default(),
             frame_bytes: 0,
             is_forwarded: false,
             is_broker_request: false,

@@ -17,6 +17,7 @@ mod amqp;
 mod append;
 pub mod broker;
 pub mod caller;
+mod clients;
 pub mod clock;
 mod configs;
 mod context;

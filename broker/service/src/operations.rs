@@ -14,6 +14,7 @@
 pub use crate::admin::api::{cluster, security};
 pub use crate::amqp::api as amqp;
 pub use crate::append::api as append;
+pub use crate::clients::api as clients;
 pub use crate::configs::api as configs;
 pub use crate::groups::api as groups;
 pub use crate::jobs::api as jobs;

@@ -7,6 +7,7 @@ use crate::{broker::Broker, coordinators};
 /// Lower modules come first. A later owner of a queue overrides the settings of an earlier one.
 const MODULES: &[fn(&mut Broker)] = &[
     crate::access::register,
+    crate::clients::register,
     crate::admission::register,
     crate::coordinators::register,
     crate::topics::register,

@@ -14,6 +14,7 @@ use alluvium_service::{
     error::ServiceError,
     memory::Share,
     operations::{
+        clients::SourceKind,
         groups::{
             MemberUpdate, assigned_topic,
             routed::{Commits, commit, committed, consumer_heartbeat},
@@ -81,6 +82,7 @@ impl Instance {
         match consumer_heartbeat(&self.caller, &update).await {
             Ok(response) => {
                 self.member.1 = response.epoch;
+                self.caller.context.connection.polls(SourceKind::Group, &self.group);
                 let Some(assignment) = response.assignment else { return Ok(()) };
                 self.assign(assignment).await
             }

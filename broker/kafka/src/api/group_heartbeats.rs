@@ -14,7 +14,10 @@ use alluvium_protocol::messages::{
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    operations::groups::{MemberUpdate, member_heartbeat},
+    operations::{
+        clients::SourceKind,
+        groups::{MemberUpdate, member_heartbeat},
+    },
 };
 use consumer_groups::assigned::Kind;
 use uuid::Uuid;
@@ -27,7 +30,12 @@ pub(super) async fn consumer(
     if context.version == 0 && request.member_epoch == 0 && request.member_id.is_empty() {
         request.member_id = Uuid::new_v4().to_string().into();
     }
-    heartbeat(broker, context, Kind::Consumer, request).await
+    let group = request.group_id.clone();
+    let response = heartbeat(broker, context, Kind::Consumer, request).await;
+    if response.error_code == 0 && response.member_epoch > 0 {
+        context.connection.polls(SourceKind::Group, &group);
+    }
+    response
 }
 
 pub(super) async fn share(

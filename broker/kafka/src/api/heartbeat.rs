@@ -6,7 +6,7 @@ use std::sync::Arc;
 use alluvium_protocol::messages::heartbeat::{HeartbeatRequest, HeartbeatResponse};
 use alluvium_service::{
     broker::{Broker, Context},
-    operations::groups,
+    operations::{clients::SourceKind, groups},
 };
 use consumer_groups::request::Heartbeat;
 
@@ -19,5 +19,8 @@ pub async fn handle(broker: &Arc<Broker>, context: &Context, request: HeartbeatR
     };
     let error_code =
         groups::heartbeat(broker, context, heartbeat).await.err().map_or(0, |code| code.number());
+    if error_code == 0 {
+        context.connection.polls(SourceKind::Group, &request.group_id);
+    }
     HeartbeatResponse { error_code, ..HeartbeatResponse::default() }
 }

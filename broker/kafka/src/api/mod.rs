@@ -400,6 +400,7 @@ pub fn start(
         // Copy the client ID: it lives as long as the connection, and a slice would keep the whole request buffer
         // alive.
         context.client_id = Str::from(&*header.client_id);
+        describe_connection(context);
     }
     #[cfg(debug_assertions)]
     assert!(&*context.client_id != PANIC_CLIENT_ID, "test panic requested by a client");
@@ -411,9 +412,14 @@ pub fn start(
     }
     if key == ApiVersionsRequest::KEY {
         context.software = software(&body);
+        describe_connection(context);
     }
     let future = start_task(broker, context, header, body).map_err(malformed)?;
     Ok(Started::Task { api, future })
+}
+
+pub(crate) fn describe_connection(context: &Context) {
+    context.connection.describe("kafka", &context.client_id, &context.software);
 }
 
 /// Extracts the client software name and version from an ApiVersions request, for logging.

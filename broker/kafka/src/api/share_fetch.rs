@@ -20,7 +20,10 @@ use alluvium_protocol::{
 use alluvium_service::{
     broker::{Broker, BrokerAddress, Context},
     error::ServiceError,
-    operations::queues::{self, AckRanges, FetchLimits, SessionRequest, SessionResponse, ShareConsumer},
+    operations::{
+        clients::SourceKind,
+        queues::{self, AckRanges, FetchLimits, SessionRequest, SessionResponse, ShareConsumer},
+    },
 };
 use consumer_groups::share::queue::{AckType, RecordMeta};
 use log_store::LogSlice;
@@ -96,7 +99,7 @@ async fn serve(
     });
     let [group, member] = [request.group_id, request.member_id].map(|id| id.unwrap_or_default().to_string());
     let session = SessionRequest {
-        member: ShareConsumer { group, member },
+        member: ShareConsumer { group: group.clone(), member },
         epoch: request.share_session_epoch,
         partitions: partitions.collect(),
         forgotten: request.forgotten_topics_data.into_iter().map(|it| (it.topic_id, it.partitions)).collect(),
@@ -104,7 +107,10 @@ async fn serve(
         fetch,
     };
     match queues::share_fetch(broker, context, session).await {
-        Ok(response) => encode(response, request.batch_size),
+        Ok(response) => {
+            context.connection.polls(SourceKind::Queue, &group);
+            encode(response, request.batch_size)
+        }
         Err(error) => {
             let (error_code, error_message) = error.fields();
             ShareFetchResponse { error_code, error_message, ..Default::default() }

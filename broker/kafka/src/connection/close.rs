@@ -79,6 +79,8 @@ pub enum Close {
     /// another broker.
     #[error("this broker is cut off from its cluster: the client should ask another one")]
     Isolated,
+    #[error("closed by an operator")]
+    Operator,
     #[error("the server is shutting down")]
     Stopping,
 }
@@ -103,6 +105,7 @@ impl Close {
             Self::Credentials => ("credentials", false),
             Self::Rate => ("rate", true),
             Self::Isolated => ("cut_off", true),
+            Self::Operator => ("operator", false),
             Self::Stopping => ("stopping", false),
         }
     }

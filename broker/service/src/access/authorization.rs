@@ -62,6 +62,9 @@ impl ConnectionUser {
         }
         *slot = UserConnectionSlot::take(broker, &context.principal)
             .map_err(|limit| ServiceError::new(ErrorCode::ThrottlingQuotaExceeded, limit))?;
+        if slot.is_some() {
+            context.connection.set_user(&context.principal);
+        }
         Ok(true)
     }
 }

@@ -13,7 +13,7 @@ use tokio::{
 use super::{
     connections::{Admission, ByAddress},
     listener::Authenticator,
-    quotas,
+    metered, quotas,
 };
 use crate::{broker::Broker, caller::Caller, context::Context};
 
@@ -102,6 +102,7 @@ impl Port {
             spawn(Box::pin(async move {
                 let _slot = slot;
                 if let Some(stream) = Box::pin(open(stream, &mut caller, authenticator.as_deref())).await {
+                    let stream = metered::register(stream, &mut caller);
                     serve(stream, caller, authenticator).await;
                 }
             }));

@@ -21,6 +21,8 @@ use crate::{
         reader::{MAX_TAKE_BYTES, Member},
         sessions::{self, Token},
     },
+    context::{connection::Consuming, sources::SourceKind},
+    error::ServiceError,
     lock,
     memory::Share,
     rpc::routing::RetryBackoff,
@@ -119,6 +121,7 @@ impl Reader {
 pub struct Subscription {
     pub reader: Arc<Reader>,
     token: Token,
+    _consuming: Consuming,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -158,6 +161,7 @@ impl Session {
         let (member, retries) = (&reader.member, RetryBackoff::new());
         reader.authorize()?;
         self.touch(member.current().as_ref().unwrap_or(&member.queue)).await?;
+        self.caller.context.connection.polls(SourceKind::Queue, &member.queue.storage.topic);
         byte_rate::throttle(&self.caller, Quota::Fetch).await;
         loop {
             // Counting also waits until the queue has read the newest messages, which may have a higher priority.
@@ -183,7 +187,9 @@ impl Session {
         let token = Token::new(&self.caller.broker);
         let (name, topic_id) = (queue.name.clone(), queue.storage.topic_id);
         let consume = Change::Consume { queue: name, topic_id, consumer: token.owner, is_exclusive };
-        sessions::change(&self.caller.broker, consume).await.map(|()| Subscription { reader, token })
+        sessions::change(&self.caller.broker, consume).await?;
+        let consuming = self.caller.context.connection.consume_queue(&queue.storage.topic);
+        Ok(Subscription { reader, token, _consuming: consuming })
     }
 
     /// An auto-delete queue is deleted with its last consumer.

@@ -154,6 +154,7 @@ impl Feed {
             is_log_shed: false,
         };
         for (name, subscription) in subscriptions {
+            caller.context.connection.set_filter(&name, true);
             match name.starts_with(SHARED) {
                 true => {
                     if subscription.since == 0 {

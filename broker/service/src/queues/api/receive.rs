@@ -22,6 +22,7 @@ use crate::{
     access::byte_rate,
     caller::Caller,
     configs::group_settings::{GroupSettings, QueueKind},
+    context::sources::SourceKind,
     error::ServiceError,
     memory::{Share, exhausted},
     partitions::{Topic, local_log::corrupt},
@@ -105,6 +106,7 @@ pub async fn receive(
         consumer.member = Uuid::new_v4().simple().to_string();
         let topic = topics::find(caller, topic, false).await?;
         authorize(caller, &consumer.group, topic.info.id).await?;
+        caller.context.connection.polls(SourceKind::Queue, &consumer.group);
         check_lock(caller, options.lock_ms).await?;
         let (mut waits, mut failed) = (Vec::new(), None);
         let leaders = Vec::from_iter(

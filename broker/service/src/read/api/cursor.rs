@@ -29,6 +29,7 @@ use crate::{
     },
     caller::Caller,
     clock::entropy,
+    context::sources::SourceKind,
     error::ServiceError,
     memory::{Budget, Share},
     partitions::{Topic, local_log::corrupt},
@@ -172,6 +173,7 @@ impl Cursor {
                 }
                 _ => retries = RetryBackoff::new(),
             }
+            caller.context.connection.polls(SourceKind::Topic, self.topic.name());
             let is_over = !found.records.is_empty()
                 || started.elapsed() >= wait
                 || nodes.is_empty()

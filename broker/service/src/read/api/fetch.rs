@@ -30,7 +30,7 @@ use super::{
 use crate::{
     access::{AccessCheck, CLUSTER, quotas::TokenBucket},
     broker::Broker,
-    context::Context,
+    context::{Context, sources::SourceKind},
     error::HasErrorCode,
     partitions::{Topic, TopicCounters, TopicKey},
     tasks::blocking::run_cancellable,
@@ -216,6 +216,9 @@ impl Reads {
         let mut list = Vec::with_capacity(targets.len());
         for targets in targets.chunk_by(|left, right| left.as_ref().topic == right.as_ref().topic) {
             let topic = broker.partitions.authorized_topic(&targets[0].as_ref().topic, authorize);
+            if let Ok(topic) = &topic {
+                access.context.connection.polls(SourceKind::Topic, topic.name());
+            }
             list.extend(
                 targets.iter().map(|it| Read::new(broker, it.as_ref().wanted, topic.clone(), options.rack)),
             );

@@ -1,0 +1,151 @@
+//! Reaches the connections of each node.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use alluvium_security::Principal;
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+
+use super::api::{Client, Filter, Listing, Source};
+use crate::{
+    access::registry::Registry,
+    broker::Broker,
+    context::{
+        connection::{Details, State},
+        sources::{SourceKind, short},
+    },
+    error::ServiceError,
+    lock,
+    rpc::{Call, CallId, routing::RouteTarget},
+};
+
+/// Limits one node's response, and also the whole listing.
+const MAX_BYTES: usize = 2 << 20;
+
+pub(super) fn format_id(node: i32, number: u64) -> String {
+    format!("{node}-{number:010x}")
+}
+
+pub(super) fn parse_id(id: &str) -> Option<(i32, u64)> {
+    let (node, number) = id.split_once('-')?;
+    Some((node.parse().ok()?, u64::from_str_radix(number, 16).ok()?))
+}
+
+pub(super) fn nodes(broker: &Broker) -> BTreeSet<i32> {
+    broker.node.metadata().brokers.keys().copied().chain([broker.config.node_id]).collect()
+}
+
+/// Adds the client, unless that takes `bytes` beyond `MAX_BYTES`.
+fn add(clients: &mut Vec<Client>, bytes: &mut usize, client: Client) -> bool {
+    *bytes += 256 + client.user.len() + client.client_id.len() + client.software.len();
+    *bytes += client.consumes.iter().map(|it| 64 + it.name.len()).sum::<usize>();
+    let fits = *bytes <= MAX_BYTES;
+    if fits {
+        clients.push(client);
+    }
+    fits
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct ListClients {
+    pub(super) filter: Filter,
+    pub(super) only_queues: bool,
+}
+
+impl Call for ListClients {
+    /// The clients, and whether those are all.
+    type Response = (Vec<Client>, bool);
+    const ID: CallId = CallId::Plain(40);
+    const TIMEOUT: Option<Duration> = Some(Duration::from_secs(1));
+    const HAS_LARGE_RESPONSE: bool = true;
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
+        let mut clients = Vec::new();
+        let mut bytes = 0;
+        let visit = |state: &State| {
+            self.select(broker.config.node_id, state).is_none_or(|it| add(&mut clients, &mut bytes, it))
+        };
+        let is_complete = broker.state::<Registry>().all(visit).await;
+        Ok((clients, is_complete))
+    }
+}
+
+impl ListClients {
+    pub(super) async fn send_to_all(self, broker: &Arc<Broker>) -> Listing {
+        let (asked, silent_nodes): (Vec<i32>, Vec<i32>) = nodes(broker)
+            .into_iter()
+            .partition(|it| *it == broker.config.node_id || broker.node.is_alive(*it));
+        let calls = Vec::from_iter(asked.iter().map(|it| self.clone().send(broker, RouteTarget::Node(*it))));
+        let responses = join_all(calls).await;
+        let mut listing = Listing { clients: Vec::new(), silent_nodes, is_truncated: false };
+        let mut bytes = 0;
+        for (node, response) in asked.into_iter().zip(responses) {
+            match response {
+                Ok((clients, is_complete)) => {
+                    let fits = clients.into_iter().all(|it| add(&mut listing.clients, &mut bytes, it));
+                    listing.is_truncated |= !(fits && is_complete);
+                }
+                Err(_) => listing.silent_nodes.push(node),
+            }
+        }
+        listing.silent_nodes.sort_unstable();
+        listing
+    }
+
+    fn matches(&self, details: &Details) -> bool {
+        let Filter { protocol, user, consumes } = &self.filter;
+        let counts = |kind: SourceKind| !self.only_queues || matches!(kind, SourceKind::Queue);
+        let has =
+            |wanted: &str| details.sources.iter().any(|(kind, name)| counts(kind) && name == short(wanted));
+        protocol.as_deref().is_none_or(|it| it == details.protocol)
+            && user.as_deref().is_none_or(|it| short(it) == details.user)
+            && consumes.as_deref().is_none_or(has)
+    }
+
+    fn select(&self, node: i32, state: &State) -> Option<Client> {
+        let details = lock(&state.details);
+        if details.protocol.is_empty() || state.is_closed() || !self.matches(&details) {
+            return None;
+        }
+        let [bytes_in_rate, bytes_out_rate] = state.rates();
+        let sources = details.sources.iter();
+        let consumes =
+            sources.map(|(kind, name)| Source { kind: kind.name().into(), name: name.into() }).collect();
+        Some(Client {
+            id: format_id(node, state.number),
+            node,
+            protocol: details.protocol.to_owned(),
+            user: details.user.clone(),
+            address: state.peer.to_string(),
+            client_id: details.client_id.clone(),
+            software: details.software.clone(),
+            connected_ms: state.connected_ms,
+            bytes_in_rate,
+            bytes_out_rate,
+            consumes,
+        })
+    }
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct CloseClient {
+    pub(super) number: u64,
+}
+
+impl Call for CloseClient {
+    /// Whether the connection was open.
+    type Response = bool;
+    const ID: CallId = CallId::Plain(41);
+    const TIMEOUT: Option<Duration> = Some(Duration::from_secs(3));
+
+    async fn handle(self, broker: &Arc<Broker>, user: &Principal) -> Result<bool, ServiceError> {
+        let Some(state) = broker.state::<Registry>().find(self.number).filter(|it| it.close()) else {
+            return Ok(false);
+        };
+        let principal = user.as_str();
+        let subject = format_id(broker.config.node_id, self.number);
+        let client_user = lock(&state.details).user.clone();
+        tracing::info!(target: "audit", principal, subject, client_user, client_address = %state.peer, "closed a connection");
+        Ok(true)
+    }
+}
