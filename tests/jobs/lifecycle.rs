@@ -115,6 +115,24 @@ fn cancelled_jobs_do_not_hold_up_later_ones() {
 }
 
 #[test]
+fn early_progress_is_stored_without_a_further_report() {
+    let data = tempfile::tempdir().expect("a directory");
+    let mut broker = start_on(data.path());
+    submit(&broker.http, "id=a", "");
+    let job = take(&broker.http, "lock=1h");
+    for progress in ["begun", "half"] {
+        assert_eq!(settle(&broker.http, "renew", &job, json!({"progress": progress, "lock": "1h"})).0, 200);
+    }
+    eventually("the progress is stored", || {
+        get(&broker.http, "topics/q/records").to_string().contains("half")
+    });
+    broker.kill();
+    let broker = start_on(data.path());
+    assert_eq!(get(&broker.http, "jobs/q/a")["progress"], "half");
+    assert_eq!(settle(&broker.http, "ack", &job, json!({})).0, 200);
+}
+
+#[test]
 fn a_new_leader_ends_attempts_and_writes_dead_letters_without_a_worker() {
     let data = tempfile::tempdir().expect("a directory");
     let mut broker = start_on(data.path());

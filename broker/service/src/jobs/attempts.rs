@@ -9,7 +9,7 @@
 //! `follow` for it. These tasks are spawned, so that a client that disconnects does not cancel them.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     convert::Infallible,
     ops::{ControlFlow, Range},
     sync::{Arc, Mutex},
@@ -32,7 +32,9 @@ use super::{
     event::{Event, State, Status},
     owner::loaded,
     store::{self, Tracked},
-    transitions::{RENEWAL_INTERVAL_MS, acknowledged, cancellation, failure},
+    transitions::{
+        PROGRESS_INTERVAL_MS, RENEWAL_INTERVAL_MS, acknowledged, cancellation, failure, progressed,
+    },
 };
 use crate::{
     broker::Broker,
@@ -67,6 +69,8 @@ struct Attempt {
 #[derive(Default)]
 pub(super) struct Attempts {
     running: BTreeMap<i64, Attempt>,
+    /// Those whose latest progress is not stored yet.
+    unstored: BTreeSet<i64>,
     /// No lock expires before this time.
     next_expiry: Option<Instant>,
     /// Only the jobs below this offset can have an event that the queue does not know.
@@ -167,19 +171,27 @@ impl JobQueue {
 
     /// Makes the attempts and the queue agree with the status of the job at `offset`.
     fn follow(&self, broker: &Broker, offset: i64, job: &Tracked) {
-        let (mut attempts, now_ms) = (lock(&self.attempts), broker.clock.now_ms());
+        let attempts = &mut *lock(&self.attempts);
+        let now_ms = broker.clock.now_ms();
         // The ID may belong to a later job by now.
         let status = job.status.as_ref().filter(|it| it.event.job == offset);
         let known = attempts.running.get_mut(&offset);
         if status.zip(known.as_ref()).is_some_and(|(status, known)| status.offset <= known.status.offset) {
             return;
         }
+        let was_unstored = attempts.unstored.remove(&offset);
         let outcome = match status.map(|it| (it, &it.event)) {
             Some((status, event @ Event { state: State::Running, .. })) => {
                 if let Some(known) = known.filter(|it| {
                     it.status.event.worker == event.worker && it.status.event.attempt == event.attempt
                 }) {
-                    return known.status = status.clone();
+                    let latest = std::mem::replace(&mut known.status, status.clone()).event.progress;
+                    // The worker may have reported more during the append.
+                    if was_unstored && latest != event.progress {
+                        known.status.event.progress = latest;
+                        attempts.unstored.insert(offset);
+                    }
+                    return;
                 }
                 let lock_ms = event.lock_ms.unwrap_or_default().max(0);
                 let end_ms = status.time_ms.saturating_add(lock_ms.max(RENEWAL_INTERVAL_MS) + lock_ms);
@@ -294,6 +306,8 @@ impl JobQueue {
         detached(async move {
             let (indexed, policy) = (this.indexed(&broker)?, this.hosted.policy());
             let mut jobs = this.track(&member, &reports, &settlement).await?;
+            // `store_progress` may come first, with older progress.
+            let latest = Vec::from_iter(jobs.iter().map(|it| it.status.as_ref()?.event.progress.clone()));
             let decide = |at: usize, status: &Status| {
                 let ((offset, report), event) = (&reports[at], &status.event);
                 if (event.state, event.job, event.worker.as_ref()) != (State::Running, *offset, Some(&member))
@@ -301,7 +315,7 @@ impl JobQueue {
                     return None;
                 }
                 let next = acknowledged(status, &policy, &settlement, report, broker.clock.now_ms())?;
-                let progress = report.progress.clone().or(next.progress.clone());
+                let progress = report.progress.clone().or(latest[at].clone()).or(next.progress.clone());
                 Some((Event { worker: Some(member.clone()), progress, ..next }, report.result.clone()))
             };
             store::update(&broker, &indexed, &mut jobs, decide).await?;
@@ -334,8 +348,10 @@ impl JobQueue {
                 {
                     let event = &mut attempt.status.event;
                     let until = after_ms(settlement.delay_ms.or(event.lock_ms).unwrap_or_default());
+                    let is_new = report.progress.is_some() && report.progress != event.progress;
                     (attempt.until, event.progress) =
                         (Some(until), report.progress.clone().or(event.progress.take()));
+                    attempts.unstored.extend(is_new.then_some(*offset));
                     attempts.expire_at(until);
                 }
                 Some(job)
@@ -417,10 +433,12 @@ impl JobQueue {
     }
 
     /// Ends the attempts whose locks have expired, fails the jobs whose time to live has ended, and takes over those that
-    /// an earlier leader started.
+    /// an earlier leader started. Also stores the progress that is due.
     pub(super) async fn expire_jobs(&self, broker: &Arc<Broker>) -> Result<Infallible, ServiceError> {
         loop {
             sleep(EXPIRY_CHECK_INTERVAL).await;
+            // After an error, the progress is still due in the next round.
+            let _ = self.store_progress(broker).await;
             let (policy, now_ms) = (self.hosted.policy(), broker.clock.now_ms());
             let held = self.hosted.with(broker, |queue, _, _| queue.take_held_jobs())?.unwrap_or_default();
             for (records, has_expired) in [(held.started, false), (held.expired, true)] {
@@ -449,6 +467,28 @@ impl JobQueue {
                 Err(_) => lock(&self.attempts).expire_at(after_ms(RETRY_MS)),
             }
         }
+    }
+
+    /// Stores the progress that was reported too soon after its job's last event.
+    async fn store_progress(&self, broker: &Arc<Broker>) -> Result<(), ServiceError> {
+        let (known, mut jobs) = self.due_progress(broker.clock.now_ms());
+        if jobs.is_empty() {
+            return Ok(());
+        }
+        let decide = |at: usize, status: &Status| {
+            (status.offset == known[at].offset)
+                .then(|| (progressed(status, known[at].event.progress.clone()), None))
+        };
+        store::update(broker, &self.indexed(broker)?, &mut jobs, decide).await?;
+        known.iter().zip(&jobs).for_each(|(status, job)| self.follow(broker, status.event.job, job));
+        Ok(())
+    }
+
+    fn due_progress(&self, now_ms: i64) -> (Vec<Status>, Vec<Tracked>) {
+        let attempts = lock(&self.attempts);
+        let unstored = attempts.unstored.iter().filter_map(|it| attempts.running.get(it));
+        let due = unstored.filter(|it| now_ms - it.status.time_ms >= PROGRESS_INTERVAL_MS);
+        due.map(|it| (it.status.clone(), Tracked::new(it.id.clone(), Some(it.status.clone())))).unzip()
     }
 
     /// The job offset, number and cause of each attempt whose lock has expired, and its job.

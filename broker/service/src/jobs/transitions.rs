@@ -10,7 +10,7 @@ use super::event::{Event, State, Status};
 use crate::queues::driver::Report;
 
 /// Progress is stored at most this often.
-const PROGRESS_INTERVAL_MS: i64 = 1000;
+pub(super) const PROGRESS_INTERVAL_MS: i64 = 1000;
 /// A renewal is stored only if the last event is older than this and than the lock's duration. A new leader can derive
 /// an upper bound on the lock's end from that.
 pub(crate) const RENEWAL_INTERVAL_MS: i64 = 60_000;
@@ -37,6 +37,17 @@ pub(crate) fn acknowledged(
             is_needed.then(|| Event { is_update: true, lock_ms, ..status.next(State::Running) })?
         }
     })
+}
+
+/// The event that stores the progress of a running attempt, and keeps its lock.
+pub(super) fn progressed(status: &Status, progress: Option<String>) -> Event {
+    Event {
+        is_update: true,
+        worker: status.event.worker.clone(),
+        lock_ms: status.event.lock_ms,
+        progress,
+        ..status.next(State::Running)
+    }
 }
 
 /// The event that ends an attempt without success.
