@@ -149,6 +149,52 @@ tests:
             exp_annotations:
               summary: "the certificate of a for SSL expires within two weeks"
               runbook: RUNBOOKS.md#alluviumcertificateexpires
+  - interval: 1m
+    input_series:
+      - {series: 'alluvium_queue_drops_total{group="q",topic="q",reason="expired"}', values: '_x5 1x30 2x9'}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: AlluviumQueueDrops
+        exp_alerts:
+          - exp_labels: {group: "q", reason: "expired", severity: "ticket"}
+            exp_annotations:
+              summary: "queue q has dropped messages: expired"
+              runbook: RUNBOOKS.md#alluviumqueuedrops
+      - eval_time: 30m
+        alertname: AlluviumQueueDrops
+      - eval_time: 40m
+        alertname: AlluviumQueueDrops
+        exp_alerts:
+          - exp_labels: {group: "q", reason: "expired", severity: "ticket"}
+            exp_annotations:
+              summary: "queue q has dropped messages: expired"
+              runbook: RUNBOOKS.md#alluviumqueuedrops
+  - interval: 1m
+    input_series:
+      - {series: 'alluvium_mqtt_expired_total{instance="a"}', values: '0x5 3x30'}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: AlluviumMqttExpired
+        exp_alerts:
+          - exp_labels: {severity: "ticket"}
+            exp_annotations:
+              summary: "retention has deleted messages that MQTT sessions had not read"
+              runbook: RUNBOOKS.md#alluviummqttexpired
+      - eval_time: 30m
+        alertname: AlluviumMqttExpired
+  - interval: 1m
+    input_series:
+      - {series: 'alluvium_topic_unfinished_bytes{instance="a",topic="q"}', values: '20000000000x40'}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: AlluviumUnfinishedBacklog
+      - eval_time: 35m
+        alertname: AlluviumUnfinishedBacklog
+        exp_alerts:
+          - exp_labels: {topic: "q", severity: "ticket"}
+            exp_annotations:
+              summary: "topic q keeps 20GB for unfinished records"
+              runbook: RUNBOOKS.md#alluviumunfinishedbacklog
   # Controllers are counted per cluster: one cluster must neither mask nor trigger another's alert.
   - interval: 1m
     input_series:

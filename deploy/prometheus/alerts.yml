@@ -79,6 +79,30 @@ groups:
         annotations:
           summary: "group {{ $labels.consumergroup }} lags by {{ $value }} records"
           runbook: RUNBOOKS.md#alluviumgroupbehind
+      - alert: AlluviumQueueDrops
+        expr: |
+          # A series begins with its first drop, which increase() does not see.
+          sum by (job, cluster, namespace, service, group, reason) (
+            (alluvium_queue_drops_total unless last_over_time(alluvium_queue_drops_total[1h] offset 15m))
+            or increase(alluvium_queue_drops_total[15m])
+          ) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "queue {{ $labels.group }} has dropped messages: {{ $labels.reason }}"
+          runbook: RUNBOOKS.md#alluviumqueuedrops
+      - alert: AlluviumMqttExpired
+        expr: sum by (job, cluster, namespace, service) (increase(alluvium_mqtt_expired_total[15m])) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "retention has deleted messages that MQTT sessions had not read"
+          runbook: RUNBOOKS.md#alluviummqttexpired
+      - alert: AlluviumUnfinishedBacklog
+        expr: max by (job, cluster, namespace, service, topic) (alluvium_topic_unfinished_bytes) > 1e10
+        for: 30m
+        labels: {severity: ticket}
+        annotations:
+          summary: "topic {{ $labels.topic }} keeps {{ $value | humanize }}B for unfinished records"
+          runbook: RUNBOOKS.md#alluviumunfinishedbacklog
       - alert: AlluviumRestarts
         expr: changes(process_start_time_seconds{job="alluvium"}[1h]) > 3
         labels: {severity: ticket}
