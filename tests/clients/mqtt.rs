@@ -11,8 +11,12 @@ use crate::support::{
 };
 
 fn scenario(name: &str, arguments: &[String]) {
+    run_script("python/mqtt_client.py", name, arguments);
+}
+
+fn run_script(script: &str, name: &str, arguments: &[String]) {
     let mut python = Command::new(toolchain::paho());
-    python.arg("-B").arg(toolchain::sources().join("python/mqtt_client.py"));
+    python.arg("-B").arg(toolchain::sources().join(script));
     assert_eq!(run_checked(python.arg(name).args(arguments), "").stdout, "ok\n");
 }
 
@@ -52,4 +56,23 @@ fn tls_with_a_password() {
         "tls",
         &[format!("mqtts://{}", broker.mqtt), format!("https://{}", broker.http), broker.ca.clone()],
     );
+}
+
+fn beside_mosquitto(name: &str) {
+    let broker = Broker::ephemeral_with(&["--set=mqtt.listen=127.0.0.1:0"]);
+    let mut arguments = vec![broker.mqtt.clone()];
+    arguments.extend(free_addresses(1));
+    run_script("../mqtt/interop.py", name, &arguments);
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn a_mosquitto_bridge_with_default_settings_forwards_both_ways() {
+    beside_mosquitto("bridge");
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn paho_duplicates_qos_2_only_where_it_does_so_with_mosquitto() {
+    beside_mosquitto("reconnects");
 }

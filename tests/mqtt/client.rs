@@ -56,6 +56,7 @@ pub(crate) fn user_property(name: &str, value: &str) -> Vec<u8> {
 pub(crate) struct Connect<'a> {
     pub(crate) id: &'a str,
     pub(crate) is_v3: bool,
+    pub(crate) is_bridge: bool,
     /// With 0, the start is clean.
     pub(crate) expiry: u32,
     pub(crate) keep_alive: u16,
@@ -112,7 +113,7 @@ impl Client {
             | connect.credentials.map_or(0, |_| 0xc0);
         let mut body = [
             string("MQTT"),
-            vec![if connect.is_v3 { 4 } else { 5 }, flags],
+            vec![u8::from(connect.is_bridge) << 7 | if connect.is_v3 { 4 } else { 5 }, flags],
             connect.keep_alive.to_be_bytes().into(),
         ]
         .concat();

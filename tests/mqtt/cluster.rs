@@ -12,10 +12,10 @@ use std::{
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::client::*;
+use super::{SETTINGS, client::*, subscriptions::subscribe_all};
 use crate::support::{
     broker::{earlier, program},
-    cluster::StopMode,
+    cluster::{Cluster, StopMode},
     http::{each, ok},
     nodes::{Nodes, leader_of, random},
     seed::seed,
@@ -180,4 +180,32 @@ fn nodes_of_two_versions_use_mqtt_only_after_the_upgrade() {
     nodes.cluster.program = program();
     nodes.restart(0, StopMode::Stopped, Duration::ZERO);
     wait_for(|| Client::try_with(&urls[1], &Connect::default()).ok());
+}
+
+#[test]
+#[ignore = ".ci/run system"]
+fn a_persistent_session_exceeds_a_thousand_subscriptions_only_after_the_upgrade() {
+    let (mut nodes, urls) = Nodes::start("mqtt");
+    // The first is a commit with mqtt.version 1.
+    for (version, expected) in [(earlier(Some("da8a6fb3")), 1000), (program(), 1500)] {
+        nodes.cluster.program = version;
+        nodes.restart(0, StopMode::Stopped, Duration::ZERO);
+        let connect = Connect { id: "home", expiry: 3600, ..Connect::default() };
+        let mut home = wait_for(|| Client::try_with(&urls[1], &connect).ok());
+        eventually("the limit applies", || subscribe_all(&mut home, 0..1500) == expected);
+    }
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn the_topics_are_replicated_whatever_the_default_factor() {
+    let cluster = Cluster::start(&mut || {
+        SETTINGS.into_iter().chain(["--set=default.replication.factor=1"]).map(String::from).collect()
+    });
+    let node = cluster.nodes[0].as_ref().unwrap();
+    wait_for(|| Client::try_with(&node.mqtt, &Connect::default()).ok()).publish(QOS_1 | RETAIN, "t", "x");
+    for name in ["mqtt", "mqtt.retained", "__mqtt_sessions"] {
+        let topic = ok(&node.http, &format!("GET /v1/topics/{name}"), Value::Null);
+        assert_eq!(topic["partitions"][0]["replicas"].as_array().map(Vec::len), Some(3), "{name}");
+    }
 }

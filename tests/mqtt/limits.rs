@@ -88,3 +88,19 @@ fn mqtt_makes_its_topics_on_first_use_and_spares_one_that_it_cannot_use() {
         "again"
     );
 }
+
+#[test]
+fn the_messages_are_compacted_only_if_their_own_topic_says_so() {
+    let (broker, _client) = start(&["--set=log.cleanup.policy=compact"]);
+    let policy = || {
+        let all = ok(&broker.http, "GET /v1/topics/mqtt/settings", Value::Null);
+        all["settings"].as_array().unwrap().iter().find(|it| it["name"] == "cleanup.policy").unwrap()["value"]
+            .clone()
+    };
+    assert_eq!(policy(), "delete");
+    for (own, expected) in [(None, "delete"), (Some("compact"), "compact")] {
+        ok(&broker.http, "PATCH /v1/topics/mqtt/settings", json!({"cleanup.policy": own}));
+        Client::open(&broker.mqtt, "").disconnect();
+        assert_eq!(policy(), expected);
+    }
+}

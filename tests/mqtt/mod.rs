@@ -7,6 +7,7 @@ mod cluster;
 mod delivery;
 mod limits;
 mod sessions;
+mod subscriptions;
 
 use self::client::Client;
 use crate::support::broker::Broker;

@@ -112,11 +112,18 @@ fn messages_that_are_deleted_before_a_session_resumes_are_counted_once() {
     let mut device = Client::persistent(&broker.mqtt, "device");
     device.subscribe("t", 1);
     device.disconnect();
+    let mut display = Client::persistent(&broker.mqtt, "display");
+    display.subscribe("t", 0);
+    display.disconnect();
     ["a", "b", "c", "d", "e"].into_iter().for_each(|it| publisher.publish(QOS_1, "t", it));
     run_checked(
         Command::new(program()).args(["topic", "trim", "mqtt", "--before=3", "-y", "-B", &broker.bootstrap]),
         "",
     );
     assert_eq!(Client::persistent(&broker.mqtt, "device").payloads(2), "d e");
+    // With QoS 0, it was not due any of them.
+    let mut display = Client::persistent(&broker.mqtt, "display");
+    publisher.publish(QOS_1, "t", "f");
+    assert_eq!(display.payloads(1), "f");
     assert_eq!(broker.metric("alluvium_mqtt_expired_total"), 3);
 }

@@ -318,6 +318,7 @@ impl Config {
                 max_session_expiry: u32::try_from(number("mqtt.max.session.expiry.seconds"))
                     .unwrap_or(u32::MAX),
                 max_state_bytes: size("mqtt.max.state.bytes"),
+                max_subscriptions: size("mqtt.max.subscriptions"),
             },
             sqs_account_id: text("sqs.account.id"),
             metrics_partition_level: match text("metrics.partition.level").as_str() {

@@ -10,6 +10,8 @@ pub struct Mqtt {
     pub max_session_expiry: u32,
     /// `mqtt.max.state.bytes`.
     pub max_state_bytes: usize,
+    /// `mqtt.max.subscriptions`.
+    pub max_subscriptions: usize,
 }
 
 pub(super) fn retained_topic(topic: &str) -> String {

@@ -462,6 +462,12 @@ pub const SETTINGS: &[Setting] = &[
         "The memory for the subscriptions of this broker's MQTT clients. The retained messages may take as much again.",
     ),
     setting(
+        "mqtt.max.subscriptions",
+        Kind::Integer { min: 1, max: 100_000 },
+        "20000",
+        "The most subscriptions that one MQTT session may have.",
+    ),
+    setting(
         "sqs.account.id",
         Kind::Text,
         "000000000000",

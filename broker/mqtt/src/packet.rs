@@ -10,6 +10,8 @@ use crate::{
 };
 
 const MAX_FILTERS: usize = 1000;
+/// The protocol level of 3.1.1 with the bit by which mosquitto marks a bridge. In MQTT 5, it uses subscription options.
+const BRIDGE_LEVEL: u8 = 0x84;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Version {
@@ -92,8 +94,10 @@ fn message(
 /// Also returns the version in which to respond.
 pub(crate) fn connect(mut input: Bytes) -> (Version, Result<Connect, Reason>) {
     match (binary(&mut input).as_deref(), input.try_get_u8()) {
-        (Ok(b"MQTT"), Ok(4)) => (Version::V3, connect_in(Version::V3, &mut input)),
-        (Ok(b"MQTT"), Ok(5)) => (Version::V5, connect_in(Version::V5, &mut input)),
+        (Ok(b"MQTT"), Ok(level @ (4 | BRIDGE_LEVEL))) => {
+            (Version::V3, connect_in(Version::V3, level == BRIDGE_LEVEL, &mut input))
+        }
+        (Ok(b"MQTT"), Ok(5)) => (Version::V5, connect_in(Version::V5, false, &mut input)),
         (Ok(b"MQTT" | b"MQIsdp"), _) => {
             (Version::V3, Err(Code::UnsupportedVersion.because("use MQTT 3.1.1 or 5")))
         }
@@ -101,7 +105,7 @@ pub(crate) fn connect(mut input: Bytes) -> (Version, Result<Connect, Reason>) {
     }
 }
 
-fn connect_in(version: Version, input: &mut Bytes) -> Result<Connect, Reason> {
+fn connect_in(version: Version, is_bridge: bool, input: &mut Bytes) -> Result<Connect, Reason> {
     let (flags, keep_alive) = (input.try_get_u8()?, input.try_get_u16()?);
     let [is_reserved, is_clean, has_will, _, _, retain, has_password, has_user] =
         std::array::from_fn(|bit| flags >> bit & 1 == 1);
@@ -138,7 +142,7 @@ fn connect_in(version: Version, input: &mut Bytes) -> Result<Connect, Reason> {
     let expiry =
         own.number(SESSION_EXPIRY).unwrap_or(if version == Version::V3 && !is_clean { u32::MAX } else { 0 });
     let receive_maximum = own.number(RECEIVE_MAXIMUM).unwrap_or(u16::MAX.into()) as usize;
-    let session = operations::Connect { client_id, is_clean, expiry, will, receive_maximum };
+    let session = operations::Connect { client_id, is_clean, expiry, will, receive_maximum, is_bridge };
     if input.is_empty() {
         Ok(Connect { session, keep_alive, user, password, properties: own })
     } else {

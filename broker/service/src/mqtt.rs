@@ -19,6 +19,7 @@ pub(crate) mod logs;
 mod owner;
 pub(crate) mod retained;
 pub(crate) mod sessions;
+mod subscriptions;
 
 use prometheus::IntCounter;
 
@@ -38,7 +39,7 @@ pub(crate) fn register(broker: &mut Broker) {
             .counter("alluvium_mqtt_delivered_total", "MQTT messages that this broker sent to subscribers"),
         expired: broker.metrics.counter(
             "alluvium_mqtt_expired_total",
-            "Offsets deleted by retention before an MQTT session had read them",
+            "Upper bound on the messages that MQTT sessions have lost to retention",
         ),
     });
     broker.extend::<dyn QueueOwner>(&owner::SharedSubscriptions);

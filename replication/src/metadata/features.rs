@@ -99,7 +99,11 @@ pub const FEATURES: &[Feature] = &[
         meaning: "1: the schema registry and schema validation; set on first use",
     },
     Feature { name: SQS, newest: 1, meaning: "1: SQS queues and access keys; set on first use" },
-    Feature { name: MQTT, newest: 1, meaning: "1: MQTT messages and sessions; set on first use" },
+    Feature {
+        name: MQTT,
+        newest: 2,
+        meaning: "1: MQTT messages and sessions; 2: persistent sessions with more than 1,000 subscriptions; each set on first use",
+    },
 ];
 
 /// A cluster's finalized feature levels.

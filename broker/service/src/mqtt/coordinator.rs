@@ -21,7 +21,7 @@ use tokio::{
 use super::{
     connections::Roll,
     logs::{Log, Query},
-    sessions::{Owner, Record, Stored},
+    sessions::{Owner, PAGE_MARK, Record, Stored},
 };
 use crate::{
     broker::Broker,
@@ -140,10 +140,10 @@ impl View {
                 .run(broker)
                 .await?;
             for record in chunk.records {
-                self.apply(
-                    record.key.unwrap_or_default(),
-                    record.value.and_then(|it| postcard::from_bytes(&it).ok()),
-                );
+                let key = record.key.unwrap_or_default();
+                if !key.starts_with(&[PAGE_MARK]) {
+                    self.apply(key, record.value.and_then(|it| Stored::decode(&it)));
+                }
             }
             self.next = chunk.next;
             if chunk.next >= chunk.end {

@@ -112,13 +112,15 @@ impl Node {
         self.children.is_empty() && self.inboxes.is_empty()
     }
 
-    fn remove(&mut self, mut levels: std::str::Split<'_, char>, id: u64) {
-        let Some(level) = levels.next() else { return drop(self.inboxes.remove(&id)) };
-        let Some(child) = self.children.get_mut(level) else { return };
-        child.remove(levels, id);
+    /// Returns whether the inbox had the filter.
+    fn remove(&mut self, mut levels: std::str::Split<'_, char>, id: u64) -> bool {
+        let Some(level) = levels.next() else { return self.inboxes.remove(&id).is_some() };
+        let Some(child) = self.children.get_mut(level) else { return false };
+        let existed = child.remove(levels, id);
         if child.is_empty() {
             self.children.remove(level);
         }
+        existed
     }
 
     /// Visits the inboxes whose filters match the remaining `levels` of a subject.
@@ -216,7 +218,9 @@ impl Hub {
 
     pub(crate) fn remove(&self, inbox: &Inbox, filter: &str) {
         let state = &mut *lock(&self.state);
-        state.root.remove(filter.split('/'), inbox.id);
+        if !state.root.remove(filter.split('/'), inbox.id) {
+            return;
+        }
         state.bytes -= size_of_filter(filter);
         if let Some((user, bytes)) = state.bytes_by_user.remove_entry(&inbox.user) {
             state.bytes_by_user.extend(Some((user, bytes - size_of_filter(filter))).filter(|it| it.1 > 0));

@@ -16,7 +16,10 @@ use crate::{
     append::api::{append, wait_for_quota},
     broker::Broker,
     caller::Caller,
-    configs::topic_settings,
+    configs::{
+        api::{TOPIC, alter},
+        topic_settings,
+    },
     error::ServiceError,
     feature_levels,
     keys::checks::ID,
@@ -44,6 +47,8 @@ const INDEXED: (&str, &str) = ("key.index.enable", "true");
 const LARGE: (&str, &str) = ("max.message.bytes", "1114112");
 const DEDUPLICATED: (&str, &str) = ("dedupe.window.ms", "3600000");
 const COMPACTED: (&str, &str) = ("cleanup.policy", "compact");
+/// Compaction, if it is the brokers' default, would keep only the last message of each subject.
+const UNCOMPACTED: (&str, &str) = ("cleanup.policy", "delete");
 const SMALL_SEGMENTS: (&str, &str) = ("segment.bytes", "16777216");
 
 impl Log {
@@ -56,7 +61,7 @@ impl Log {
     }
 
     /// Creates the topic if it is missing.
-    pub(crate) async fn open(self, broker: &Broker) -> Result<Arc<Topic>, ServiceError> {
+    pub(crate) async fn open(self, broker: &Arc<Broker>) -> Result<Arc<Topic>, ServiceError> {
         let (name, retries) = (self.name(broker), RetryBackoff::new());
         let topic = loop {
             if let Some(topic) = broker.partitions.topic(name) {
@@ -79,19 +84,33 @@ impl Log {
             );
             return Err(ServiceError::new(ErrorCode::InvalidConfig, reason));
         }
+        // A user or an earlier version may have created the topic without a policy of its own.
+        if matches!(self, Self::Messages)
+            && topic.config.cleanup_policy.compact
+            && !topic.info.configs.contains_key(UNCOMPACTED.0)
+        {
+            let values = vec![(UNCOMPACTED.0.into(), Some(UNCOMPACTED.1.into()))];
+            alter(&Caller::of(broker), TOPIC, name, values).boxed().await?;
+        }
         Ok(topic)
     }
 
     async fn create(self, broker: &Broker, name: &str) -> Result<(), ServiceError> {
         feature_levels::raise(broker, (MQTT, 1)).await?;
         let configs: &[_] = match self {
-            Self::Messages => {
-                &[INDEXED, LARGE, ("retention.ms", "86400000"), ("segment.ms", "3600000"), DEDUPLICATED]
-            }
+            Self::Messages => &[
+                INDEXED,
+                LARGE,
+                UNCOMPACTED,
+                ("retention.ms", "86400000"),
+                ("segment.ms", "3600000"),
+                DEDUPLICATED,
+            ],
             Self::Retained => &[INDEXED, LARGE, COMPACTED, SMALL_SEGMENTS, DEDUPLICATED],
             Self::Sessions => &[INDEXED, LARGE, COMPACTED, SMALL_SEGMENTS],
         };
-        topics::create_for_broker(broker, name, 1, topic_settings::default_factor(broker), configs).await?;
+        let factor = topic_settings::default_factor(broker).max(topic_settings::internal_factor(broker));
+        topics::create_for_broker(broker, name, 1, factor, configs).await?;
         Ok(())
     }
 }

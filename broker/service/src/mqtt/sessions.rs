@@ -1,5 +1,8 @@
 //! The stored state of sessions. A session's key is its user and client ID, and its value a `Stored` in `postcard`, so fields
 //! can only be added at the end.
+//!
+//! From `mqtt.version` 2 on, a large session has its subscriptions in pages. Each is a record whose key is `PAGE_MARK`, its number
+//! in two bytes, and the session's key. Pages are written and deleted only in a batch with the session's conditional record.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -13,15 +16,19 @@ use super::logs;
 use crate::{
     append::api::{append, wait_for_quota},
     broker::Broker,
-    caller::{Caller, only},
+    caller::Caller,
     error::ServiceError,
-    keys::{
-        calls::{Page, ReadKey},
-        checks::EXPECT,
-    },
+    keys::{calls::ReadKey, checks::EXPECT},
     partitions::Topic,
     rpc::{Call, routing::RouteTarget},
 };
+
+/// No session's key begins with this, because it is not UTF-8.
+pub(super) const PAGE_MARK: u8 = 0xff;
+/// For the records of one write, with room for their IDs below the topic's `max.message.bytes`.
+const BATCH_BYTES: usize = 1_000_000;
+
+pub(crate) type Page = Arc<BTreeMap<String, Subscription>>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Owner {
@@ -49,6 +56,9 @@ pub(crate) struct Stored {
     pub(crate) will: Option<Will>,
     pub(crate) position: Position,
     pub(crate) exchanges: Exchanges,
+    /// It follows the other fields unless it is 0.
+    #[serde(skip)]
+    pub(crate) page_count: u16,
 }
 
 /// What a session has yet to receive.
@@ -58,15 +68,9 @@ pub(crate) struct Position {
     pub(crate) topic: Uuid,
     /// Each earlier message has been delivered, or is in `Exchanges::outgoing`.
     pub(crate) next: i64,
-    /// By filter, or for a shared one by its whole name.
+    /// By filter, or for a shared one by its whole name. A session that has pages, or that ends with its connection, has only
+    /// the shared ones here, for the coordinator.
     pub(crate) subscriptions: BTreeMap<String, Subscription>,
-}
-
-impl Position {
-    pub(crate) fn restarted(mut self, topic: Uuid) -> Self {
-        self.subscriptions.values_mut().for_each(|it| it.since = 0);
-        Self { topic, next: 0, ..self }
-    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,7 +124,20 @@ pub struct Incoming {
     pub is_stored: bool,
 }
 
+fn encode(value: &impl Serialize) -> Result<Bytes, ServiceError> {
+    Ok(postcard::to_stdvec(value).map_err(|_| ErrorCode::UnknownServerError)?.into())
+}
+
 impl Stored {
+    fn encode(&self) -> Result<Bytes, ServiceError> {
+        if self.page_count == 0 { encode(self) } else { encode(&(self, self.page_count)) }
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        let (stored, rest) = postcard::take_from_bytes::<Self>(bytes).ok()?;
+        Some(Self { page_count: postcard::from_bytes(rest).unwrap_or(0), ..stored })
+    }
+
     fn after(&self, seconds: u32) -> i64 {
         self.ended_ms.saturating_add(i64::from(seconds) * 1000)
     }
@@ -151,7 +168,9 @@ pub(crate) struct Record {
     key: Bytes,
     pub(crate) offset: i64,
     pub(crate) stored: Option<Stored>,
-    /// The size of the value that was last written.
+    /// As of `read_pages` or `store`.
+    pub(crate) pages: Vec<Page>,
+    /// The size of the values that were written since `store` last began.
     pub(crate) bytes: usize,
 }
 
@@ -161,7 +180,7 @@ impl Record {
         topic: Arc<Topic>,
         key: Bytes,
     ) -> Result<Self, ServiceError> {
-        let mut record = Self { topic, key, offset: -1, stored: None, bytes: 0 };
+        let mut record = Self { topic, key, offset: -1, stored: None, pages: Vec::new(), bytes: 0 };
         record.refresh(broker).await.map(|()| record)
     }
 
@@ -169,20 +188,86 @@ impl Record {
         broker.partitions.topic_by_id(self.topic.id()).map(drop).ok_or_else(logs::deleted)
     }
 
-    pub(crate) async fn refresh(&mut self, broker: &Arc<Broker>) -> Result<(), ServiceError> {
+    /// The offset and the value of a key's last record.
+    async fn read_key(&self, broker: &Arc<Broker>, key: Bytes) -> Result<(i64, Option<Bytes>), ServiceError> {
         self.check_topic(broker)?;
-        let call = ReadKey {
-            partition: (self.topic.id(), 0),
-            key: self.key.clone(),
-            from: None,
-            limit: 1,
-            max_bytes: 1,
-        };
-        let Page { mut records, last, .. } =
-            call.send_with_retries(broker, RouteTarget::Leader(&self.topic.info, 0)).await?;
-        let value = records.pop().and_then(|it| it.value);
-        (self.offset, self.stored) = (last, value.and_then(|it| postcard::from_bytes(&it).ok()));
+        let call = ReadKey { partition: (self.topic.id(), 0), key, from: None, limit: 1, max_bytes: 1 };
+        let mut read = call.send_with_retries(broker, RouteTarget::Leader(&self.topic.info, 0)).await?;
+        Ok((read.last, read.records.pop().and_then(|it| it.value)))
+    }
+
+    pub(crate) async fn refresh(&mut self, broker: &Arc<Broker>) -> Result<(), ServiceError> {
+        let (offset, value) = self.read_key(broker, self.key.clone()).await?;
+        (self.offset, self.stored) = (offset, value.and_then(|it| Stored::decode(&it)));
         Ok(())
+    }
+
+    fn page_count(&self) -> u16 {
+        self.stored.as_ref().map_or(0, |it| it.page_count)
+    }
+
+    fn page_key(&self, number: u16) -> Bytes {
+        [&[PAGE_MARK][..], &number.to_be_bytes()[..], &self.key[..]].concat().into()
+    }
+
+    fn page_record(&self, number: u16, value: Option<Bytes>) -> ProducedRecord {
+        ProducedRecord { key: Some(self.page_key(number)), value, ..ProducedRecord::default() }
+    }
+
+    /// If the pages change meanwhile, so does the session's record, and the next write fails.
+    pub(crate) async fn read_pages(&mut self, broker: &Arc<Broker>) -> Result<(), ServiceError> {
+        self.pages.clear();
+        for number in 0..self.page_count() {
+            let (_, value) = self.read_key(broker, self.page_key(number)).await?;
+            self.pages
+                .push(Arc::new(value.and_then(|it| postcard::from_bytes(&it).ok()).unwrap_or_default()));
+        }
+        Ok(())
+    }
+
+    /// Like `replace`, and also writes the pages that have changed. Changes that exceed a batch take several. A failure between
+    /// these leaves some pages as they were, so their retained messages can be sent again.
+    pub(crate) async fn store(
+        &mut self,
+        broker: &Arc<Broker>,
+        mut next: Stored,
+        pages: Vec<Page>,
+    ) -> Result<bool, ServiceError> {
+        self.bytes = 0;
+        next.page_count = pages.len() as u16;
+        let mut batch = Vec::new();
+        let mut room = 0;
+        for (at, page) in pages.iter().enumerate() {
+            if self.pages.get(at).is_some_and(|it| Arc::ptr_eq(it, page)) {
+                continue;
+            }
+            let record = self.page_record(at as u16, Some(encode(&**page)?));
+            if !batch.is_empty() && record.batch_bytes() > room {
+                let interim = self.interim(&next);
+                if !self.write(broker, Some(interim), std::mem::take(&mut batch)).await? {
+                    return Ok(false);
+                }
+            }
+            if batch.is_empty() {
+                let own_bytes = next.encode()?.len().max(self.interim(&next).encode()?.len());
+                room = BATCH_BYTES.saturating_sub(own_bytes);
+            }
+            room = room.saturating_sub(record.batch_bytes());
+            batch.push(record);
+        }
+        let is_stored = self.write(broker, Some(next), batch).await?;
+        if is_stored {
+            self.pages = pages;
+        }
+        Ok(is_stored)
+    }
+
+    /// The session while only some pages of `next` are written. It keeps its owner, and the subscriptions that are moving to pages.
+    /// It has the new exchanges, because a page may count their retained messages as sent.
+    fn interim(&self, next: &Stored) -> Stored {
+        let mut interim = self.stored.clone().unwrap_or_default();
+        interim.position.next = next.position.next;
+        Stored { exchanges: next.exchanges.clone(), page_count: next.page_count, ..interim }
     }
 
     /// Stores `next`, unless the session has another record by now. Reads that one then, and returns false.
@@ -191,25 +276,34 @@ impl Record {
         broker: &Arc<Broker>,
         next: Option<Stored>,
     ) -> Result<bool, ServiceError> {
+        self.write(broker, next, Vec::new()).await
+    }
+
+    /// Also appends the pages in `batch`, and deletes those that `next` no longer has.
+    async fn write(
+        &mut self,
+        broker: &Arc<Broker>,
+        next: Option<Stored>,
+        mut batch: Vec<ProducedRecord>,
+    ) -> Result<bool, ServiceError> {
         self.check_topic(broker)?;
-        let record = ProducedRecord {
+        for number in next.as_ref().map_or(0, |it| it.page_count)..self.page_count() {
+            batch.push(self.page_record(number, None));
+        }
+        batch.push(ProducedRecord {
             key: Some(self.key.clone()),
-            value: next
-                .as_ref()
-                .map(postcard::to_stdvec)
-                .transpose()
-                .map_err(|_| ErrorCode::UnknownServerError)?
-                .map(Bytes::from),
+            value: next.as_ref().map(Stored::encode).transpose()?,
             headers: vec![(EXPECT.into(), Some(self.offset.to_string().into()))],
             ..ProducedRecord::default()
-        };
-        self.bytes = record.value.as_ref().map_or(0, Bytes::len);
+        });
+        self.bytes += batch.iter().map(|it| it.value.as_ref().map_or(0, Bytes::len)).sum::<usize>();
         let caller = Caller::of(broker);
-        let appended = append(&caller, wait_for_quota(&caller).await, &self.topic, &[record], None).await?;
+        let mut appended = append(&caller, wait_for_quota(&caller).await, &self.topic, &batch, None).await?;
         if appended.conflict.is_some() {
             return self.refresh(broker).await.map(|()| false);
         }
-        (self.offset, self.stored) = (only(appended.results)?.1?, next);
+        self.offset = appended.results.pop().ok_or(ErrorCode::UnknownServerError)?.1?;
+        self.stored = next;
         Ok(true)
     }
 

@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use alluvium_formats::mqtt::{self, SHARED};
+use alluvium_formats::mqtt::SHARED;
 use alluvium_protocol::ErrorCode;
 use replication::metadata::access::{Quota, acl::Operation};
 pub use subscriptions::RetainHandling;
@@ -22,6 +22,7 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
+use uuid::Uuid;
 
 use super::{
     Claim, MEMORY_INTERVAL, Options, Source, check_subject,
@@ -39,11 +40,14 @@ use crate::{
         hub::{Inbox, Taken},
         logs::{self, Chunk, Entry, Log, Query},
         retained::Found,
-        sessions::{Position, Subscription},
+        sessions::{Page, Position, Record, Subscription},
+        subscriptions::Subscriptions,
     },
 };
 
 const CATCH_UP_BYTES: usize = 256 << 10;
+/// The leader compares each filter of a query with each record. A session with more reads all records, and matches them itself.
+const MAX_QUERY_FILTERS: usize = 256;
 /// A scan that finds no message returns after this long, so that the session's position advances.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Under memory pressure, a client that takes no message for this long loses those that are loaded for it.
@@ -88,22 +92,34 @@ enum Step {
     Nothing,
 }
 
+/// What a feed knows of its client.
+pub(super) struct Subscriber {
+    pub(super) tag: u64,
+    /// How many messages it takes at a time.
+    pub(super) window: usize,
+    pub(super) is_bridge: bool,
+    pub(super) is_persistent: bool,
+}
+
 pub struct Feed {
     caller: Caller,
     budget: Budget,
-    tag: u64,
+    subscriber: Subscriber,
     inbox: Arc<Inbox>,
-    /// How many messages the client takes at a time.
-    window: usize,
-    pub(super) position: Position,
+    topic: Uuid,
+    /// As in `Position`.
+    pub(super) next: i64,
+    subscriptions: Subscriptions,
+    /// Whether the subscriptions are stored in pages.
+    is_paged: bool,
     /// The log's end when the client connected. Earlier messages are not delivered with QoS 0.
     connected_at: i64,
     loaded: Option<Loaded>,
     reading: Option<JoinSet<Result<Read, ServiceError>>>,
     /// From this offset on, `reading` may lack the messages of filters that were added after it began.
     read_limit: i64,
-    /// The filters whose retained messages are being sent.
-    retaining: Vec<String>,
+    /// The filters whose retained messages are to be sent, in order. Some may have been unsubscribed since.
+    retaining: VecDeque<String>,
     members: BTreeMap<String, Member>,
     /// Rotates among the sources: the retained messages or the log, and each member.
     turn: usize,
@@ -128,24 +144,31 @@ impl Feed {
     pub(super) async fn open(
         caller: &Caller,
         registration: &Registration,
-        (tag, window): (u64, usize),
-        stored: Position,
+        subscriber: Subscriber,
+        topic: Uuid,
+        record: &Record,
     ) -> Result<Self, ServiceError> {
-        let (broker, budget, Position { topic, next, subscriptions }) =
-            (&caller.broker, caller.budget(), stored);
-        let end = if subscriptions.is_empty() { 0 } else { logs::end(broker, topic).await? };
+        let broker = &caller.broker;
+        let stored = record.stored.as_ref().map(|it| it.position.clone()).unwrap_or_default();
+        let mut subscriptions = Subscriptions::load(stored.subscriptions, &record.pages);
+        let end = if subscriptions.count() == 0 { 0 } else { logs::end(broker, topic).await? };
+        // The session continues at the start of a topic that has replaced its own.
+        let latest = if stored.topic == topic { end } else { 0 };
+        subscriptions.begin_by(latest);
         let mut feed = Self {
             caller: caller.clone(),
             inbox: Inbox::new(registration.id, Arc::clone(&registration.connection), caller),
-            budget,
-            tag,
-            window,
-            position: Position { topic, next: next.min(end), subscriptions: BTreeMap::new() },
+            budget: caller.budget(),
+            is_paged: subscriber.is_persistent && !record.pages.is_empty(),
+            subscriber,
+            topic,
+            next: stored.next.min(latest),
+            subscriptions,
             connected_at: end,
             loaded: None,
             reading: None,
             read_limit: i64::MAX,
-            retaining: Vec::new(),
+            retaining: VecDeque::new(),
             members: BTreeMap::new(),
             turn: 0,
             skips: 0,
@@ -153,29 +176,44 @@ impl Feed {
             shed_at: None,
             is_log_shed: false,
         };
-        for (name, subscription) in subscriptions {
-            caller.context.connection.set_filter(&name, true);
-            match name.starts_with(SHARED) {
-                true => {
-                    if subscription.since == 0 {
-                        // The topic may have replaced the one on which the group began.
-                        shared::begin(caller, &name, (topic, 0)).await?;
-                    }
-                    feed.members.insert(name.clone(), Member::new(caller)?);
-                }
-                false => _ = broker.state::<Mqtt>().hub.add(broker, &feed.inbox, &name, (topic, end))?,
+        let mut shared_names = Vec::new();
+        for (name, subscription) in feed.subscriptions.iter() {
+            caller.context.connection.set_filter(name, true);
+            if name.starts_with(SHARED) {
+                shared_names.push((name.clone(), subscription.since));
+            } else {
+                broker.state::<Mqtt>().hub.add(broker, &feed.inbox, name, (topic, end))?;
             }
             feed.retaining.extend(subscription.retained_after.is_some().then(|| name.clone()));
-            feed.position
-                .subscriptions
-                .insert(name, Subscription { since: subscription.since.min(end), ..subscription });
+        }
+        for (name, since) in shared_names {
+            if since == 0 {
+                // The topic may have replaced the one on which the group began.
+                shared::begin(caller, &name, (topic, 0)).await?;
+            }
+            feed.members.insert(name, Member::new(caller)?);
         }
         feed.load_retained().await.map(|()| feed)
     }
 
+    pub(super) fn to_stored(&self) -> (Position, Vec<Page>) {
+        let all = &self.subscriptions;
+        let subscriptions = if self.subscriber.is_persistent && !self.is_paged {
+            all.iter().map(|(name, it)| (name.clone(), it.clone())).collect()
+        } else {
+            self.members.keys().filter_map(|name| Some((name.clone(), all.get(name)?.clone()))).collect()
+        };
+        let pages = if self.is_paged { all.pages().to_vec() } else { Vec::new() };
+        (Position { topic: self.topic, next: self.next, subscriptions }, pages)
+    }
+
+    fn filter_count(&self) -> usize {
+        self.subscriptions.count() - self.members.len()
+    }
+
     /// The subscriptions that are not shared.
     fn filters(&self) -> impl Iterator<Item = (&String, &Subscription)> {
-        self.position.subscriptions.iter().filter(|(name, _)| !name.starts_with(SHARED))
+        self.subscriptions.iter().filter(|(name, _)| !name.starts_with(SHARED))
     }
 
     async fn load_retained(&mut self) -> Result<(), ServiceError> {
@@ -190,7 +228,7 @@ impl Feed {
     /// The next message that is in memory. Counts it as delivered.
     pub fn pop(&mut self) -> Result<Option<Delivery>, ServiceError> {
         self.shed_at = None;
-        if self.position.subscriptions.is_empty() {
+        if self.subscriptions.count() == 0 {
             return Ok(None);
         }
         if let Some(read) = self.reading.as_mut().and_then(JoinSet::try_join_next) {
@@ -295,7 +333,7 @@ impl Feed {
         let (message, expiry) = (&entry.message, entry.expiry_at(self.caller.broker.clock.now_ms()));
         let (mut qos, mut retain, mut subscription_ids) =
             (None, matches!(source, Source::Retained(_)), Vec::new());
-        for options in matching.filter(|it| !it.no_local || message.publisher != self.tag) {
+        for options in matching.filter(|it| !it.no_local || message.publisher != self.subscriber.tag) {
             (qos, retain) = (
                 qos.max(Some(options.qos.min(message.qos))),
                 retain || options.retain_as_published && message.retain,
@@ -314,10 +352,11 @@ impl Feed {
     }
 
     fn step_retained(&mut self) -> Step {
-        let Some((filter, subscription)) =
-            self.retaining.last().and_then(|it| Some((it, self.position.subscriptions.get_mut(it)?)))
+        let Some(filter) = self.retaining.front() else { return Step::Nothing };
+        let Some(subscription) = self.subscriptions.get_mut(filter).filter(|it| it.retained_after.is_some())
         else {
-            return Step::Nothing;
+            self.retaining.pop_front();
+            return Step::Skipped;
         };
         let (after, options) = (&mut subscription.retained_after, subscription.options);
         match self.caller.broker.state::<Mqtt>().retained.search(filter, after.as_deref().unwrap_or_default())
@@ -330,7 +369,7 @@ impl Feed {
                     .map_or(Step::Skipped, Step::Deliver);
             }
             Found::NothingUpTo(subject) => *after = Some(subject),
-            Found::End => (*after, _) = (None, self.retaining.pop()),
+            Found::End => (*after, _) = (None, self.retaining.pop_front()),
         }
         Step::Skipped
     }
@@ -338,25 +377,20 @@ impl Feed {
     fn step_log(&mut self) -> Step {
         if let Some(loaded) = &mut self.loaded {
             let Some(entry) = loaded.messages.pop_front() else {
-                (self.position.next, self.loaded) = (self.position.next.max(loaded.end), None);
+                (self.next, self.loaded) = (self.next.max(loaded.end), None);
                 return Step::Skipped;
             };
             if loaded.messages.is_empty() {
                 loaded.memory.release();
             }
             let offset = entry.offset;
-            if offset < self.position.next {
+            if offset < self.next {
                 return Step::Skipped;
             }
-            self.position.next = offset + 1;
-            let matching = self
-                .filters()
-                .filter(|(filter, it)| it.since <= offset && mqtt::matches(filter, &entry.message.subject));
-            let delivery = self.delivery(
-                Arc::clone(&entry),
-                Source::Message(offset),
-                matching.map(|(_, it)| &it.options),
-            );
+            self.next = offset + 1;
+            let matching = self.subscriptions.matching(&entry.message.subject);
+            let options = matching.into_iter().filter(|it| it.since <= offset).map(|it| &it.options);
+            let delivery = self.delivery(entry, Source::Message(offset), options);
             return delivery
                 .filter(|it| it.qos > 0 || offset >= self.connected_at)
                 .map_or(Step::Skipped, Step::Deliver);
@@ -364,18 +398,19 @@ impl Feed {
         if self.reading.is_some() {
             return if self.is_log_shed { Step::Reloading } else { Step::Nothing };
         }
-        if self.filters().next().is_none() {
+        if self.filter_count() == 0 {
             return Step::Nothing;
         }
-        match self.caller.broker.state::<Mqtt>().hub.take(&self.inbox, &mut self.position.next) {
+        match self.caller.broker.state::<Mqtt>().hub.take(&self.inbox, &mut self.next) {
             Taken::Messages(messages, memory) => {
                 self.loaded = Some(Loaded { messages, end: 0, memory });
             }
             Taken::Behind(end) => {
-                let filters = Some(self.filters().map(|(filter, _)| filter.clone()).collect());
+                let filters = (self.filter_count() <= MAX_QUERY_FILTERS)
+                    .then(|| self.filters().map(|(filter, _)| filter.clone()).collect());
                 let query = Query {
-                    topic: self.position.topic,
-                    from: self.position.next,
+                    topic: self.topic,
+                    from: self.next,
                     max_bytes: CATCH_UP_BYTES,
                     filters,
                     ..Query::default()
@@ -394,7 +429,7 @@ impl Feed {
 
     fn step_shared(&mut self, at: usize) -> Step {
         let Some((name, member)) = self.members.iter_mut().nth(at) else { return Step::Nothing };
-        let Some((entry, mut claim)) = member.pop(&self.caller, name, self.window) else {
+        let Some((entry, mut claim)) = member.pop(&self.caller, name, self.subscriber.window) else {
             return if member.is_shed { Step::Reloading } else { Step::Nothing };
         };
         let name = name.clone();
@@ -405,7 +440,7 @@ impl Feed {
         match self.delivery(
             entry,
             Source::Shared,
-            self.position.subscriptions.get(&name).map(|it| &it.options).into_iter(),
+            self.subscriptions.get(&name).map(|it| &it.options).into_iter(),
         ) {
             Some(delivery) => {
                 claim.note_sent();
@@ -450,13 +485,21 @@ impl Feed {
         let Read { loaded, expired } = read.ok_or(ErrorCode::BrokerNotAvailable)??;
         if !expired.is_empty() {
             // The position moves now, so that a read that is repeated does not count them again.
-            self.position.next = self.position.next.max(expired.end);
-            self.caller.broker.state::<Mqtt>().expired.inc_by(expired.end.abs_diff(expired.start));
+            self.next = self.next.max(expired.end);
+            self.caller.broker.state::<Mqtt>().expired.inc_by(self.most_lost_in(expired));
         }
         let loaded = self.loaded.insert(loaded);
         loaded.messages.retain(|it| it.offset < self.read_limit);
         loaded.end = loaded.end.min(self.read_limit);
         Ok(())
+    }
+
+    /// How many of these deleted messages the client may have been due. Their subjects are gone with them.
+    fn most_lost_in(&self, deleted: Range<i64>) -> u64 {
+        let starts = self
+            .filters()
+            .map(|(_, it)| if it.options.qos == 0 { it.since.max(self.connected_at) } else { it.since });
+        starts.min().map_or(0, |it| deleted.end.abs_diff(it.clamp(deleted.start, deleted.end)))
     }
 
     /// Reads a message again that an earlier connection has sent. It is `None` if it is gone or may no longer be delivered.
@@ -473,7 +516,7 @@ impl Feed {
 
     async fn read_again(&self, source: Source, qos: u8) -> Result<Option<Delivery>, ServiceError> {
         let (topic, from) = match source {
-            Source::Message(offset) => (self.position.topic, offset),
+            Source::Message(offset) => (self.topic, offset),
             Source::Retained(offset) => (Log::Retained.open(&self.caller.broker).await?.id(), offset),
             Source::Shared => return Ok(None),
         };
@@ -481,9 +524,8 @@ impl Feed {
         let Some(entry) = chunk.records.into_iter().find(|it| it.offset == from).and_then(Entry::of) else {
             return Ok(None);
         };
-        let (subject, own) = (entry.message.subject.clone(), Options { qos, ..Options::default() });
-        let matching =
-            self.filters().filter(|(filter, _)| mqtt::matches(filter, &subject)).map(|(_, it)| &it.options);
+        let own = Options { qos, ..Options::default() };
+        let matching = self.subscriptions.matching(&entry.message.subject).into_iter().map(|it| &it.options);
         // A message that has been sent no longer expires.
         let delivery = self.delivery_at_any_age(entry, source, matching.chain([&own]));
         Ok(delivery.map(|it| Delivery { qos, expiry: it.expiry.map(|it| it.max(1)), ..it }))

@@ -2,7 +2,10 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use alluvium_formats::{mqtt::Message, records::json::ProducedRecord};
+use alluvium_formats::{
+    mqtt::{self, Message},
+    records::json::ProducedRecord,
+};
 use futures_util::FutureExt;
 use replication::metadata::access::{Quota, acl::Operation};
 use uuid::Uuid;
@@ -30,6 +33,8 @@ use crate::{
 const MAX_PENDING_BYTES: usize = 2 << 20;
 /// What a message takes while it waits, besides its contents.
 const PENDING_BYTES: usize = 512;
+/// Where a mosquitto bridge reports whether it is connected, also with its will.
+const BRIDGE_STATE: &str = "$SYS/broker/connection/+/state";
 
 /// A message that has passed its checks.
 pub struct Publication {
@@ -89,7 +94,7 @@ impl<T> Publisher<T> {
         message.publisher = self.tag;
         async move {
             let broker = &caller.broker;
-            if message.subject.starts_with("$SYS/") {
+            if message.subject.starts_with("$SYS/") && !mqtt::matches(BRIDGE_STATE, &message.subject) {
                 return Err(ServiceError::new(
                     alluvium_protocol::ErrorCode::TopicAuthorizationFailed,
                     "$SYS is reserved",

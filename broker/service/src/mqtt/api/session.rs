@@ -13,7 +13,7 @@ use replication::metadata::access::Quota;
 use siphasher::sip::SipHasher13;
 use tokio::time::{Instant, sleep};
 
-use super::{Eviction, Exchanges, Feed, Publisher};
+use super::{Eviction, Exchanges, Feed, Publisher, feed::Subscriber};
 use crate::{
     access::byte_rate,
     broker::Broker,
@@ -24,7 +24,7 @@ use crate::{
         calls::TakeOver,
         connections::Registration,
         logs::Log,
-        sessions::{Owner, Position, Record, Stored, Will},
+        sessions::{Owner, Record, Stored, Will},
     },
     rpc::{
         Call,
@@ -47,6 +47,8 @@ pub struct Connect {
     pub will: Option<(Message, u32)>,
     /// How many unacknowledged messages the client takes.
     pub receive_maximum: usize,
+    /// Whether its ordinary subscriptions have No Local and Retain As Published, which 3.1.1 cannot ask for.
+    pub is_bridge: bool,
 }
 
 /// A connection's ownership of its session.
@@ -110,22 +112,27 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
             ));
         }
         let is_vacant = record.stored.as_ref().is_none_or(|it| it.owner.is_none() && !connect.is_clean);
-        let resumed = record.stored.clone().map(|it| match it.position.topic == topic {
-            true => (it.position, it.exchanges),
-            // The session continues at the start of the topic that has replaced its own.
-            false => (it.position.restarted(topic), Exchanges { outgoing: Vec::new(), ..it.exchanges }),
-        });
-        let (position, exchanges) =
-            resumed.clone().unwrap_or((Position { topic, ..Position::default() }, Exchanges::default()));
-        let next =
-            Stored { owner, ended_ms: 0, expiry, will: will.clone(), position: position.clone(), exchanges };
         if is_vacant {
-            let feed = Feed::open(caller, &registration, (tag, connect.receive_maximum), position).await?;
+            record.read_pages(broker).await?;
+            let resumed = record.stored.as_ref().map(|it| match it.position.topic == topic {
+                true => it.exchanges.clone(),
+                false => Exchanges { outgoing: Vec::new(), incoming: it.exchanges.incoming.clone() },
+            });
+            let subscriber = Subscriber {
+                tag,
+                window: connect.receive_maximum,
+                is_bridge: connect.is_bridge,
+                is_persistent: expiry > 0,
+            };
+            let feed = Feed::open(caller, &registration, subscriber, topic, &record).await?;
+            let (position, pages) = feed.to_stored();
+            let exchanges = resumed.clone().unwrap_or_default();
+            let next = Stored { owner, expiry, will: will.clone(), position, exchanges, ..Stored::default() };
             let confirmed = Instant::now();
-            if record.replace(broker, Some(next)).await? {
+            if record.store(broker, next, pages).await? {
                 let _ = registration.connection.claim.set((record.topic.id(), record.offset));
                 let session = Session { broker: Arc::clone(broker), registration, record, confirmed, expiry };
-                return Ok(Opened { session, publisher, feed, resumed: resumed.map(|it| it.1) });
+                return Ok(Opened { session, publisher, feed, resumed });
             }
         }
         retries
@@ -171,7 +178,7 @@ impl Session {
 
     /// The number of offsets by which the feed has passed the stored position.
     pub fn lag(&self, feed: &Feed) -> i64 {
-        self.own().map_or(0, |it| feed.position.next - it.position.next)
+        self.own().map_or(0, |it| feed.next - it.position.next)
     }
 
     /// Call this before each publish. Fails with FENCED_MEMBER_EPOCH if the connection has lost its session.
@@ -194,16 +201,14 @@ impl Session {
     ) -> Result<(), ServiceError> {
         loop {
             let (stored, begun) = (self.own().ok_or_else(fenced)?, Instant::now());
-            if (&stored.position, &stored.exchanges) == (&feed.position, &exchanges) {
+            let (position, pages) = feed.to_stored();
+            let has_same_pages = pages.iter().map(Arc::as_ptr).eq(self.record.pages.iter().map(Arc::as_ptr));
+            if has_same_pages && stored.position == position && stored.exchanges == exchanges {
                 return Ok(());
             }
-            let next = Stored {
-                position: feed.position.clone(),
-                exchanges: exchanges.clone(),
-                will: stored.will.clone(),
-                ..*stored
-            };
-            if self.record.replace(&self.broker, Some(next)).await? {
+            let next =
+                Stored { position, exchanges: exchanges.clone(), will: stored.will.clone(), ..*stored };
+            if self.record.store(&self.broker, next, pages).await? {
                 self.confirmed = begun;
                 byte_rate::charge(caller, Quota::Produce, self.record.bytes);
                 return Ok(());
@@ -213,7 +218,8 @@ impl Session {
 
     /// Stores the session without its connection, and publishes the will if it is due. Tries until the cluster is available.
     pub async fn close(mut self, feed: Feed, exchanges: Exchanges, keeps_will: bool) {
-        let (broker, position) = (Arc::clone(&self.broker), feed.position.clone());
+        let broker = Arc::clone(&self.broker);
+        let (position, pages) = feed.to_stored();
         drop(feed);
         let release = async {
             while let Some(stored) = self.own() {
@@ -228,7 +234,11 @@ impl Session {
                     expiry,
                     ..*stored
                 };
-                match self.record.replace(&broker, next.disconnected(broker.clock.now_ms())).await {
+                let written = match next.disconnected(broker.clock.now_ms()) {
+                    Some(next) => self.record.store(&broker, next, pages.clone()).await,
+                    None => self.record.replace(&broker, None).await,
+                };
+                match written {
                     Err(error) if error.error.is_retriable() => sleep(Duration::from_millis(500)).await,
                     Err(_) => return,
                     Ok(_) => {}

@@ -1,29 +1,28 @@
 //! Adds and removes a feed's subscriptions, within the session's limits and the user's ACLs.
 
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 
 use alluvium_formats::mqtt::{self, SHARED};
 use alluvium_protocol::ErrorCode;
-use replication::metadata::access::acl::Operation;
+use replication::metadata::{access::acl::Operation, features::MQTT};
 
 use super::Feed;
 use crate::{
     access::AccessCheck,
     error::ServiceError,
+    feature_levels,
     mqtt::{
         Mqtt,
         api::{Options, check_subject, shared},
-        hub::size_of_filter,
         logs,
         sessions::Subscription,
+        subscriptions::MAX_FILTER_LENGTH,
     },
 };
 
-const MAX_SUBSCRIPTIONS: usize = 1000;
+/// A session's own record holds this many subscriptions. More need pages, which older nodes cannot read.
+const MAX_INLINE: usize = 1000;
 const MAX_SHARED_SUBSCRIPTIONS: usize = 32;
-/// For all filters of a session, as `size_of_filter` counts them.
-const MAX_FILTER_BYTES: usize = 2 << 20;
-const MAX_FILTER_LENGTH: usize = 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetainHandling {
@@ -38,9 +37,17 @@ impl Feed {
         &mut self,
         wanted: Vec<(String, Options, RetainHandling)>,
     ) -> Result<Vec<Result<u8, ServiceError>>, ServiceError> {
-        let (end, mut results) = (logs::end(&self.caller.broker, self.position.topic).await?, Vec::new());
+        let (end, mut results) = (logs::end(&self.caller.broker, self.topic).await?, Vec::new());
         self.read_limit = self.read_limit.min(end);
+        let mut may_page = self.caller.broker.config.mqtt.max_subscriptions > MAX_INLINE;
         for (name, options, handling) in wanted {
+            if may_page && self.needs_pages() && self.subscriptions.get(&name).is_none() {
+                match feature_levels::raise(&self.caller.broker, (MQTT, 2)).await {
+                    Ok(()) => self.is_paged = true,
+                    Err(error) if error.error.is_retriable() => return Err(error),
+                    Err(_) => may_page = false,
+                }
+            }
             match self.add(name, options, handling, end).await {
                 Err(error)
                     if error.error.is_retriable() && error.error != ErrorCode::ThrottlingQuotaExceeded =>
@@ -51,6 +58,11 @@ impl Feed {
             }
         }
         self.load_retained().await.map(|()| results)
+    }
+
+    /// Whether a further subscription would not fit into the session's own record.
+    fn needs_pages(&self) -> bool {
+        self.subscriber.is_persistent && !self.is_paged && self.subscriptions.reaches(MAX_INLINE)
     }
 
     fn check(&self, name: &str, is_shared: bool) -> Result<(), ServiceError> {
@@ -66,13 +78,10 @@ impl Feed {
         if is_shared {
             AccessCheck::new(&self.caller.broker, &self.caller.context).require_group_read(name)?;
         }
-        let all = &self.position.subscriptions;
-        let is_full = || {
-            all.len() >= MAX_SUBSCRIPTIONS
-                || is_shared && self.members.len() >= MAX_SHARED_SUBSCRIPTIONS
-                || all.keys().map(|it| size_of_filter(it)).sum::<usize>() >= MAX_FILTER_BYTES
-        };
-        match !all.contains_key(name) && is_full() {
+        let is_full = self.subscriptions.reaches(self.caller.broker.config.mqtt.max_subscriptions)
+            || self.needs_pages()
+            || is_shared && self.members.len() >= MAX_SHARED_SUBSCRIPTIONS;
+        match is_full && self.subscriptions.get(name).is_none() {
             true => Err(ServiceError::new(
                 ErrorCode::ThrottlingQuotaExceeded,
                 "the session has too many subscriptions",
@@ -89,10 +98,13 @@ impl Feed {
         end: i64,
     ) -> Result<u8, ServiceError> {
         let (is_shared, log, broker) =
-            (name.starts_with(SHARED), (self.position.topic, end), Arc::clone(&self.caller.broker));
+            (name.starts_with(SHARED), (self.topic, end), Arc::clone(&self.caller.broker));
         self.check(&name, is_shared)?;
         options.qos = options.qos.min(if is_shared { 1 } else { 2 });
-        let known = self.position.subscriptions.get(&name).cloned();
+        if self.subscriber.is_bridge && !is_shared {
+            options = Options { no_local: true, retain_as_published: true, ..options };
+        }
+        let known = self.subscriptions.get(&name).cloned();
         let since = match &known {
             Some(known) => known.since,
             None if is_shared => {
@@ -103,29 +115,34 @@ impl Feed {
             }
             None => {
                 let since = broker.state::<Mqtt>().hub.add(&broker, &self.inbox, &name, log)?;
-                if self.filters().next().is_none() {
-                    self.position.next = since;
+                if self.filter_count() == 0 {
+                    self.next = since;
                 }
                 since
             }
         };
         let sends_retained = !is_shared
             && (handling == RetainHandling::Send || handling == RetainHandling::SendIfNew && known.is_none());
-        let retained_after = sends_retained.then(String::new).or(known.and_then(|it| it.retained_after));
-        if retained_after.is_some() && !self.retaining.contains(&name) {
-            self.retaining.insert(0, name.clone());
+        let pending = known.and_then(|it| it.retained_after);
+        if sends_retained && pending.is_none() {
+            self.retaining.push_back(name.clone());
         }
-        self.position.subscriptions.insert(name, Subscription { options, since, retained_after });
+        let retained_after = sends_retained.then(String::new).or(pending);
+        self.subscriptions.insert(name, Subscription { options, since, retained_after });
         Ok(options.qos)
     }
 
     /// Returns whether the subscription existed.
     pub fn unsubscribe(&mut self, name: &str) -> bool {
-        let existed = self.position.subscriptions.remove(name).is_some();
+        let existed = self.subscriptions.remove(name);
         if existed && self.members.remove(name).is_none() {
             self.caller.broker.state::<Mqtt>().hub.remove(&self.inbox, name);
-            self.retaining.retain(|it| it != name);
-            if self.filters().next().is_none() {
+            // A search at each call would take quadratic time.
+            if self.retaining.len() > 2 * self.filter_count() {
+                let mut seen = HashSet::new();
+                self.retaining.retain(|it| self.subscriptions.get(it).is_some() && seen.insert(it.clone()));
+            }
+            if self.filter_count() == 0 {
                 self.unload();
             }
         }
