@@ -102,6 +102,7 @@ async fn parent(dir: std::path::PathBuf, partitions: usize, idle: Duration) {
         partitions: vec![vec![1]; partitions],
         configs: BTreeMap::new(),
         is_pinned: false,
+        is_automatic: false,
     };
     let topic = node.create_topics(vec![topic], false).await.remove(0).expect("a topic");
     println!("{partitions} partitions created in {:?}", begun.elapsed());

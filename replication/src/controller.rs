@@ -88,7 +88,7 @@ impl Controller {
 
     /// Like `create_topics`, but does not wait for leaders.
     pub(crate) async fn commit_topics(
-self: &Arc<Self>,
+        self: &Arc<Self>,
         topics: Vec<NewTopic>,
         validate_only: bool,
     ) -> Vec<Result<Arc<TopicInfo>, MetadataError>> {
@@ -96,7 +96,7 @@ self: &Arc<Self>,
         let created = self.run_to_completion(async move {
             let change_lock = controller.change_lock().await?;
             Ok(controller.create_topics_now(&change_lock, topics, validate_only).await)
-});
+        });
         let fail = |error: MetadataError| (0..count).map(|_| Err(error.clone())).collect();
         created.await.unwrap_or_else(fail)
     }
@@ -162,7 +162,7 @@ self: &Arc<Self>,
             .for_each(|record| planned.apply(record));
         let topic = TopicInfo {
             name: Arc::from(new.name),
-            id: self.new_topic_id(),
+            id: self.new_topic_id(new.is_automatic),
             replicas: planned.number(&new.partitions),
             moves: Moves {
                 // A replication factor below the standard one counts as deliberate if the cluster has enough nodes for
@@ -191,7 +191,9 @@ self: &Arc<Self>,
             let change_lock = controller.change_lock().await?;
             let topics: Vec<_> = topics.into_iter().map(|topic| controller.topic(topic)).collect();
             let ids = topics.iter().flatten().map(|topic| topic.id);
-            let records: Vec<_> = ids.map(|id| MetadataRecord::TopicDeleted { id }).collect();
+            let mut records: Vec<_> = ids.map(|id| MetadataRecord::TopicDeleted { id }).collect();
+let image = controller.context.metadata();
+records.extend(topics.iter().flatten().filter_map(|topic| without_queue_settings(&image, topic)));
             if !records.is_empty() {
                 controller.commit_and_reconcile(&change_lock, &records).await?;
             }
@@ -286,6 +288,8 @@ self: &Arc<Self>,
             let Some(changes) = changes(&before, &configs) else { return Ok(()) };
             let needs_jobs = features::JOB_GROUP_SETTINGS.iter().any(|name| configs.contains_key(*name));
             let needed = [features::GROUPS].into_iter().chain(needs_jobs.then_some(features::JOBS));
+            let needed = needed
+                .chain(configs.contains_key(features::OVERRIDES_DECLARATION).then_some(features::POLICIES));
             let mut records =
                 Vec::from_iter(controller.first_use_of(&controller.context.metadata(), needed)?);
             records.push(MetadataRecord::GroupConfigs { group: group.clone(), configs });
@@ -411,11 +415,11 @@ self: &Arc<Self>,
 
     /// A random topic ID. Avoids IDs whose base64 form starts with a dash, which Kafka's tools would parse as an
     /// option.
-    fn new_topic_id(&self) -> Uuid {
+    fn new_topic_id(&self, is_automatic: bool) -> Uuid {
         loop {
             let (high, low) = ((self.context.options.entropy)(), (self.context.options.entropy)());
             let id = uuid::Builder::from_u128(u128::from(high) << 64 | u128::from(low))
-                .with_version(uuid::Version::Random)
+                .with_version(if is_automatic { uuid::Version::Custom } else { uuid::Version::Random })
                 .with_variant(uuid::Variant::RFC4122)
                 .into_uuid();
             // Skip IDs whose URL-safe base64 form starts with a dash. That is the case if the top six bits equal 62.
@@ -439,6 +443,13 @@ self: &Arc<Self>,
         // would on any other node.
         (self.context.peer_transport.is_none() || self.membership.is_active_controller()).then_some(kept)
     }
+}
+
+/// The settings of a queue end with its topic, so that the next queue of that name does not inherit them.
+fn without_queue_settings(image: &MetadataImage, topic: &TopicInfo) -> Option<MetadataRecord> {
+    let mut configs = image.group_configs.get(&*topic.name).filter(|_| topic.has_queue())?.clone();
+    configs.retain(|name, _| name.starts_with("consumer."));
+    Some(MetadataRecord::GroupConfigs { group: topic.name.to_string(), configs })
 }
 
 /// Settings in the form `a=1, b=2`.

@@ -254,6 +254,20 @@ impl TopicInfo {
         self.partitions.get(partition)?.get(place).copied()
     }
 
+    /// See `NewTopic::is_automatic`. The version in the topic's UUID stores that, so that older releases preserve it.
+    pub fn is_automatic(&self) -> bool {
+        self.id.get_version() == Some(uuid::Version::Custom)
+    }
+
+    /// Whether the topic keeps the unfinished records of the share group that has its name.
+    pub fn has_queue(&self) -> bool {
+        self.configs.get("jobs.enable").is_some_and(|it| it == "true")
+            || self
+                .configs
+                .get("retention.wait.for.groups")
+                .is_some_and(|all| all.split(',').any(|it| *it.trim() == *self.name))
+    }
+
     /// Partitions that have a replica on `node`.
     pub(crate) fn placed_on(&self, node: i32) -> impl Iterator<Item = (i32, ReplicaId)> {
         (0..self.partitions.len()).filter_map(move |partition| {
@@ -273,6 +287,8 @@ pub struct NewTopic {
     pub configs: Configs,
     /// Whether the user specified the replica assignment.
     pub is_pinned: bool,
+    /// Whether `auto.create.topics.enable` creates it.
+    pub is_automatic: bool,
 }
 
 /// Why the metadata was not changed.

@@ -132,6 +132,7 @@ fn new_topic(name: &str, partitions: usize) -> NewTopic {
         partitions: vec![vec![1]; partitions],
         configs: BTreeMap::new(),
         is_pinned: false,
+        is_automatic: false,
     }
 }
 

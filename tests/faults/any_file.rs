@@ -150,8 +150,13 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 
 async fn create(node: &Arc<Node>, name: &str, partitions: usize) {
     let configs = BTreeMap::from([("internal.segment.bytes".to_owned(), SEGMENT_BYTES.to_owned())]);
-    let topic =
-        NewTopic { name: name.to_owned(), partitions: vec![vec![1]; partitions], configs, is_pinned: false };
+    let topic = NewTopic {
+        name: name.to_owned(),
+        partitions: vec![vec![1]; partitions],
+        configs,
+        is_pinned: false,
+        is_automatic: false,
+    };
     node.create_topics(vec![topic], false).await.remove(0).expect("a topic");
 }
 

@@ -1,6 +1,6 @@
 //! `alluvium group`: implements `list` and `describe`, and dispatches the other subcommands.
 
-mod config;
+pub(super) mod config;
 mod delete;
 mod delete_offsets;
 mod export;
@@ -82,7 +82,9 @@ pub(super) async fn run(context: &Context, command: GroupCommand) -> Result<Exit
         GroupCommand::Describe(arguments) => interruptible(describe(context, &arguments)).await,
         GroupCommand::Lag(arguments) => lag::run(context, &arguments).await,
         GroupCommand::Seek(arguments) => interruptible(seek::run(context, &arguments)).await,
-        GroupCommand::Config(arguments) => interruptible(config::run(context, arguments)).await,
+        GroupCommand::Config(arguments) => {
+            interruptible(config::run(context, "group config", arguments)).await
+        }
         GroupCommand::Export(arguments) => interruptible(export::run(context, &arguments)).await,
         GroupCommand::Delete(arguments) => interruptible(delete::run(context, &arguments)).await,
         GroupCommand::DeleteOffsets(arguments) => {

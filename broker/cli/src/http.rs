@@ -48,6 +48,12 @@ pub(super) struct UrlArgs {
     url: Vec<Uri>,
 }
 
+impl UrlArgs {
+    pub(super) fn is_given(&self) -> bool {
+        !self.url.is_empty()
+    }
+}
+
 /// Encodes a path segment or a query value.
 pub(super) fn encoded(text: &str) -> String {
     utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()

@@ -1,5 +1,6 @@
-//! `alluvium queue`: creates and purges queues, shows and resets share group offsets, and redrives dead-letter records.
+//! `alluvium queue`: manages queues of every kind.
 
+mod details;
 mod named;
 mod redrive;
 
@@ -20,11 +21,13 @@ use alluvium_service::operations::queues::redrive::Selection;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use super::{
+use crate::{
     Context,
+    error::CommandError,
+    group::config,
+    http::UrlArgs,
     output::{Column, OutputMode, Report},
 };
-use crate::error::CommandError;
 
 const COUNTS: [Column; 5] = [
     Column::right("READY", "ready"),
@@ -34,22 +37,26 @@ const COUNTS: [Column; 5] = [
     Column::right("OLDEST-MS", "oldest_age_ms"),
 ];
 
-/// Create, inspect, reset and purge queues, and redrive dead-letter records
+/// Create, inspect, configure, purge and delete queues, and redrive dead-letter records
 #[derive(Subcommand)]
-#[command(
-    after_help = "`consume --share-group` receives records; `group config` and `group delete` work for queues, too."
-)]
+#[command(after_help = "`consume --share-group` receives records.")]
 pub(super) enum QueueCommand {
     /// Create a queue with its topic and dead-letter topic, or change its settings
     Create(named::CreateArgs),
     /// Drop the records that wait in a queue, or cancel its pending jobs
     Purge(named::PurgeArgs),
+    /// Show or change the policy of a queue; a change overrides its AMQP or SQS declaration
+    Config(config::ConfigArgs),
+    /// Delete a queue with its records, settings, bindings and dead-letter topic
+    Delete(named::DeleteArgs),
     /// List queues with their record counts by state
     List,
-    /// Show each partition's start offset and record counts by state
+    /// Show a queue's record counts, policy, bindings and consumers
     Describe {
         /// The share group
         group: String,
+        #[command(flatten)]
+        urls: UrlArgs,
     },
     /// Reset the start offsets of a queue that has no members; creates the queue if needed
     Seek {
@@ -71,6 +78,11 @@ pub(super) enum QueueCommand {
         /// Only records with this text in their key, value or headers
         #[arg(long, value_name = "TEXT")]
         filter: Option<String>,
+        /// The queue that holds them, if a dead-letter exchange routes to several
+        #[arg(long, value_name = "QUEUE")]
+        from: Option<String>,
+        #[command(flatten)]
+        urls: UrlArgs,
     },
 }
 
@@ -79,6 +91,8 @@ impl QueueCommand {
         match self {
             Self::Create(_) => "queue create",
             Self::Purge(_) => "queue purge",
+            Self::Config(_) => "queue config",
+            Self::Delete(_) => "queue delete",
             Self::List => "queue list",
             Self::Describe { .. } => "queue describe",
             Self::Seek { .. } => "queue seek",
@@ -91,10 +105,12 @@ pub(super) async fn run(context: &Context, command: QueueCommand) -> Result<Exit
     let command = match command {
         QueueCommand::Create(arguments) => return named::create(context, arguments).await,
         QueueCommand::Purge(arguments) => return named::purge(context, arguments).await,
+        QueueCommand::Config(arguments) => return configure(context, arguments).await,
+        QueueCommand::Delete(arguments) => return named::delete(context, arguments).await,
         other => other,
     };
     let client = Client::connect(&context.settings).await?;
-    let (QueueCommand::Describe { group }
+    let (QueueCommand::Describe { group, .. }
     | QueueCommand::Seek { group, .. }
     | QueueCommand::Redrive { group, .. }) = &command
     else {
@@ -105,17 +121,16 @@ pub(super) async fn run(context: &Context, command: QueueCommand) -> Result<Exit
     }
     let queues = client.share_group_offsets(group, true).await?;
     if queues.is_empty() {
-        return Err(kafka_failure(
-            ErrorCode::GroupIdNotFound.number(),
-            group,
-            &format!("share group '{group}'"),
-            None,
-        )
-        .into());
+        return Err(not_found(group).into());
     }
-    if let QueueCommand::Redrive { letters, filter, .. } = &command {
+    if let QueueCommand::Redrive { letters, filter, from, urls, .. } = &command {
         let selection =
             Selection::parse(letters, filter.clone()).map_err(|reason| Failure::usage(group, reason))?;
+        if from.is_some() || redrive::has_exchange(&client, group).await? {
+            let body =
+                json!({"letters": (!letters.is_empty()).then_some(letters), "filter": filter, "from": from});
+            return redrive::in_broker(context, urls, group, &body).await;
+        }
         return redrive::run(
             context,
             &client,
@@ -134,11 +149,32 @@ pub(super) async fn run(context: &Context, command: QueueCommand) -> Result<Exit
     // Omit the `COUNTS` columns from CSV, because scripts depend on its column count.
     columns.extend(COUNTS.into_iter().filter(|_| context.terminal.mode != OutputMode::Csv));
     let mut report = Report::new(command.name(), &columns);
+    let details = match &command {
+        QueueCommand::Describe { urls, .. } => details::fetch(context, urls, group).await,
+        _ => None,
+    };
     for (TopicPartition { topic, partition }, it) in queues {
-        let row = json!({"topic": *topic, "partition": partition, "start": it.start_offset});
+        let mut row = json!({"topic": *topic, "partition": partition, "start": it.start_offset});
+        details.iter().for_each(|queue| row["queue"] = queue.clone());
         report.row(with_counts(row, &[&it]));
     }
-    report.print(&context.terminal)
+    let exit = report.print(&context.terminal)?;
+    details.iter().try_for_each(|queue| details::print(context, queue)).map(|()| exit)
+}
+
+fn not_found(group: &str) -> Failure {
+    kafka_failure(ErrorCode::GroupIdNotFound.number(), group, &format!("share group '{group}'"), None)
+}
+
+/// Unlike `group config`, this stores nothing for a misspelled name.
+async fn configure(context: &Context, arguments: config::ConfigArgs) -> Result<Exit, CommandError> {
+    let offsets =
+        Client::connect(&context.settings).await?.share_group_offsets(&arguments.group, false).await;
+    // A user may be allowed to change the settings, but not to see the offsets.
+    if offsets.is_ok_and(|it| it.is_empty()) {
+        return Err(not_found(&arguments.group).into());
+    }
+    config::run(context, "queue config", arguments).await
 }
 
 async fn list(context: &Context, client: &Client) -> Result<Exit, CommandError> {

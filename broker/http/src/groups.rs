@@ -47,7 +47,7 @@ struct ListedGroup {
 /// A queue's record counts, by state.
 #[derive(Clone, Copy, Default, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
-struct QueueCounts {
+pub(super) struct QueueCounts {
     ready: i64,
     in_flight: i64,
     delayed: i64,
@@ -66,6 +66,10 @@ impl From<Counted> for QueueCounts {
 }
 
 impl QueueCounts {
+    pub(super) fn sum(partitions: &[Standing]) -> Option<Self> {
+        partitions.iter().try_fold(Self::default(), |sum, it| Some(sum.plus(it.counts?)))
+    }
+
     fn plus(self, other: Self) -> Self {
         Self {
             ready: self.ready + other.ready,
@@ -162,11 +166,26 @@ async fn describe_group(user: User, Path(group): Path<String>) -> Reply<Group> {
                 .collect(),
         })
         .collect();
-    let described = Group { kind: kind.map_or("classic", Kind::name), state, members, ..Group::default() };
+    let mut described =
+        Group { kind: kind.map_or("classic", Kind::name), state, members, ..Group::default() };
     if kind == Some(Kind::Share) {
         let partitions = queues_of(&user, &group).await?;
+        if described.state != "Empty" && queues::kind_of(&user, &group) != "share" {
+            let consumers =
+                queues::consumers(&user, &group).await?.into_iter().filter(|it| it.protocol == "amqp");
+            let assignment = BTreeMap::from([(
+                group.clone(),
+                partitions.iter().filter(|it| it.topic == group).map(|it| it.partition).collect(),
+            )]);
+            described.members.extend(consumers.map(|it| Member {
+                id: it.id,
+                client: it.client_id,
+                host: it.address,
+                assignment: assignment.clone(),
+            }));
+        }
         return Ok(Json(Group {
-            counts: partitions.iter().try_fold(QueueCounts::default(), |sum, it| Some(sum.plus(it.counts?))),
+            counts: QueueCounts::sum(&partitions),
             partitions,
             dead_letters: dead_letter_topic(&user, &group),
             ..described
@@ -269,7 +288,7 @@ async fn seek_group(user: User, Path(group): Path<String>, Sent(seek): Sent<Seek
     describe_group(user, Path(group)).await
 }
 
-/// Delete a group or a queue that has no members
+/// Delete a group that has no members, with its offsets
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/groups/{group}",
     responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn delete_group(user: User, Path(group): Path<String>) -> Result<StatusCode, HttpError> {

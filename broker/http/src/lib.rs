@@ -10,6 +10,7 @@ mod access_keys;
 mod acls;
 pub mod admin;
 mod asyncapi;
+mod queue_descriptions;
 
 mod body;
 mod brokers;
@@ -301,8 +302,7 @@ openapi::routes! {
     reading,
     groups,
     queues,
-    named_queues,
-    redrive,
+    named_queues, queue_descriptions, redrive,
     jobs,
     schedules,
     exchanges,

@@ -1,18 +1,25 @@
-//! Creates named queues, and purges queues.
+//! Creates, purges and deletes queues.
 
 use std::time::Duration;
 
+use alluvium_protocol::ErrorCode;
 use alluvium_service::{
     error::ServiceError,
-    operations::queues::{self, PurgeRanges, QueueSpec},
+    operations::{
+        amqp,
+        queues::{self, PurgeRanges, QueueSpec},
+        sqs,
+    },
 };
 use axum::{Json, http::StatusCode};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tokio::time::Instant;
 
-use super::{Reply, User, body::Sent, failure::HttpError};
 use crate::{
+    Reply, User,
+    body::Sent,
+    failure::HttpError,
     openapi::routes,
     parameters::{Path, Query, duration_ms},
 };
@@ -22,6 +29,7 @@ const PURGE_TIME: Duration = Duration::from_secs(2);
 
 routes! {
     put "/v1/queues/{group}" => create_queue,
+    delete "/v1/queues/{group}" => delete_queue,
     post "/v1/queues/{group}/purge" => purge,
 }
 
@@ -32,9 +40,11 @@ routes! {
 struct NewQueue {
     /// Whether the records are jobs, which have a status and a result. Only for a new queue.
     jobs: Option<bool>,
+    /// `amqp` or `sqs`: also declares the queue for the clients of that protocol.
+    protocol: Option<String>,
     /// Only for a new queue (default 1).
     partitions: Option<i32>,
-    /// Whether to create the dead-letter topic `NAME.dead` (default true).
+    /// Whether to create the dead-letter topic `NAME.dead` (default true, or false with `protocol`).
     dead_letters: Option<bool>,
     /// Maximum delivery attempts per record; 0 for no limit.
     attempts: Option<u16>,
@@ -88,8 +98,12 @@ async fn create_queue(
     let spec = QueueSpec {
         has_jobs: new.jobs.unwrap_or(false),
         partitions: new.partitions,
-        has_dead_letters: new.dead_letters.unwrap_or(true),
+        has_dead_letters: new.dead_letters.unwrap_or(new.protocol.is_none()),
         settings: settings.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect(),
+    };
+    let is_declared = match new.protocol {
+        Some(protocol) => declare(&user, &group, &protocol, &spec).await?,
+        None => false,
     };
     let it = queues::create(&user, &group, spec).await?;
     let queue = NamedQueue {
@@ -98,7 +112,52 @@ async fn create_queue(
         partitions: it.partitions,
         dead_letters: it.dead_letters,
     };
-    Ok((if it.is_new { StatusCode::CREATED } else { StatusCode::OK }, Json(queue)))
+    Ok((if it.is_new || is_declared { StatusCode::CREATED } else { StatusCode::OK }, Json(queue)))
+}
+
+/// Declares a queue as a client of the protocol does, with its defaults. Returns whether the queue is new.
+async fn declare(user: &User, name: &str, protocol: &str, spec: &QueueSpec) -> Result<bool, ServiceError> {
+    let is_new = queues::check_declarable(user, name, spec).await?;
+    let stem = name.strip_suffix(".fifo");
+    match protocol {
+        "amqp" => {
+            let session = amqp::Session::open(user.caller.clone(), "/".to_owned()).await?;
+            if session.topic_of(name).await.is_err() {
+                let flags = amqp::QueueFlags { is_durable: true, is_exclusive: false, is_auto_delete: false };
+                session.declare_queue(name, flags, Default::default()).await?;
+            }
+            let topic = session.topic_of(name).await?;
+            if topic != name {
+                let reason = format!(
+                    "the name '{name}' is taken, so the AMQP queue of that name is the queue '{topic}'"
+                );
+                return Err(ServiceError::new(ErrorCode::DuplicateResource, reason));
+            }
+        }
+        "sqs" if name.len() > 80 || stem.unwrap_or(name).contains('.') => {
+            return Err(ServiceError::invalid(
+                "an SQS queue's name has at most 80 characters, and no dot except in .fifo",
+            ));
+        }
+        "sqs" => {
+            let attributes = sqs::Attributes { fifo: stem.map(|_| Default::default()), ..Default::default() };
+            sqs::create(user, name, attributes, Default::default()).await?;
+        }
+        _ => return Err(ServiceError::invalid(format!("'protocol' is amqp or sqs, not '{protocol:.100}'"))),
+    }
+    Ok(is_new)
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct DeletedQueue {
+    deleted_topics: Vec<String>,
+}
+
+/// Delete a queue of any kind, with its records, settings, bindings and dead-letter topic
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/queues/{group}", responses((status = 200, body = DeletedQueue), (status = "default", body = crate::Failure))))]
+async fn delete_queue(user: User, Path(group): Path<String>) -> Reply<DeletedQueue> {
+    Ok(Json(DeletedQueue { deleted_topics: queues::delete(&user, &group).await? }))
 }
 
 #[derive(Deserialize)]

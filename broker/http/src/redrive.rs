@@ -24,6 +24,8 @@ struct Selected {
     letters: Option<Vec<String>>,
     /// Only records with this text in their key, value or headers.
     filter: Option<String>,
+    /// The queue that holds them, if a dead-letter exchange routes to several.
+    from: Option<String>,
 }
 
 #[derive(Default, Serialize)]
@@ -44,8 +46,9 @@ async fn redrive(user: User, Path(group): Path<String>, Sent(selected): Sent<Sel
     if selected.letters.as_ref().is_some_and(Vec::is_empty) {
         return Ok(Json(Redriven::default()));
     }
-    let selection = Selection::parse(&selected.letters.unwrap_or_default(), selected.filter)
+    let mut selection = Selection::parse(&selected.letters.unwrap_or_default(), selected.filter)
         .map_err(ServiceError::invalid)?;
+    selection.from = selected.from;
     let Totals { sent, omitted, rejected } = redrive::redrive(&user, group, selection).await?;
     Ok(Json(Redriven { sent, omitted, refused: rejected }))
 }

@@ -23,11 +23,14 @@ pub(crate) mod controller;
 pub(crate) mod copies;
 pub(crate) mod dead_letters;
 pub(crate) mod depth;
+mod describe;
 pub(crate) mod error;
 mod handover;
 mod owner;
+pub(crate) mod policy;
 mod rates;
 pub(crate) mod reader;
+mod redrive;
 pub(crate) mod replies;
 pub(crate) mod routing;
 pub(crate) mod sessions;
@@ -43,7 +46,8 @@ use self::{
     topology::{Binding, Name, Topology},
 };
 use crate::{
-    append::batcher::LengthCheck, broker::Broker, groups::GroupUser, lock, queues::owner::QueueOwner,
+    append::batcher::LengthCheck, broker::Broker, configs::queue_policy::PolicySource, groups::GroupUser,
+    lock, queues::owner::QueueOwner,
 };
 
 pub(crate) fn register(broker: &mut Broker) {
@@ -63,6 +67,7 @@ pub(crate) fn register(broker: &mut Broker) {
     });
     broker.extend::<dyn GroupUser>(&owner::AmqpQueues);
     broker.extend::<dyn LengthCheck>(&owner::AmqpQueues);
+    broker.extend::<dyn PolicySource>(&owner::AmqpQueues);
     broker.extend::<dyn QueueOwner>(&owner::AmqpQueues);
     broker.add_task("AMQP sessions", sessions::watch);
     broker.add_task("AMQP cleanup", cleanup::run);
@@ -88,6 +93,9 @@ impl Amqp {
         if !definitions.ptr_eq(&image.definitions) {
             Arc::make_mut(topology).follow(definitions, &image.definitions);
             *definitions = image.definitions.clone();
+        }
+        if !topology.settings.ptr_eq(&image.group_configs) {
+            Arc::make_mut(topology).follow_settings(&image.group_configs);
         }
         Arc::clone(topology)
     }

@@ -2,4 +2,6 @@
 
 pub mod api;
 pub(crate) mod group_settings;
+pub(crate) mod queue_policy;
+pub(crate) mod queue_topic;
 pub(crate) mod topic_settings;

@@ -57,8 +57,17 @@ pub(crate) fn register(broker: &mut Broker) {
     }
 }
 
+pub(crate) fn has_other_consumers(broker: &Broker, group: &str) -> bool {
+    broker.extensions::<dyn GroupUser>().iter().any(|it| it.has_consumers(broker, group))
+}
+
 /// A module that keeps state of its own for groups.
 pub(crate) trait GroupUser: Sync {
+    /// Whether the group has consumers that its coordinator does not know.
+    fn has_consumers(&self, _: &Broker, _group: &str) -> bool {
+        false
+    }
+
     /// Whether clients may not delete the group.
     fn needs(&self, _: &Broker, _group: &str) -> bool {
         false

@@ -5,11 +5,15 @@ pub(crate) mod calls;
 pub(crate) mod dead_letters;
 pub(crate) mod definition;
 mod owner;
+mod policy;
 
-use crate::{broker::Broker, configs::group_settings::DeadLetterOverride, queues::owner::QueueOwner};
+use crate::{
+    broker::Broker, configs::queue_policy::PolicySource, groups::GroupUser, queues::owner::QueueOwner,
+};
 
 pub(crate) fn register(broker: &mut Broker) {
     broker.extend::<dyn QueueOwner>(&owner::SqsQueues);
-    broker.extend::<dyn DeadLetterOverride>(&owner::SqsQueues);
+    broker.extend::<dyn GroupUser>(&owner::SqsQueues);
+    broker.extend::<dyn PolicySource>(&owner::SqsQueues);
     calls::register(broker);
 }

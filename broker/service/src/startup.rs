@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::{broker::Broker, coordinators};
 
-/// Lower modules come first. A later owner of a queue overrides the settings of an earlier one.
+/// Lower modules come first.
 const MODULES: &[fn(&mut Broker)] = &[
     crate::access::register,
     crate::clients::register,

@@ -1,7 +1,7 @@
 //! Topics: replica placement and creation, also on the broker's own behalf.
 
-pub(crate) mod creation;
 pub mod api;
+pub(crate) mod creation;
 pub(crate) mod ownership;
 
 use std::{
@@ -19,7 +19,6 @@ use replication::{
     ReplicationError,
     metadata::{MetadataError, NewTopic, TopicInfo},
 };
-use uuid::Uuid;
 
 use crate::{
     broker::Broker,
@@ -32,7 +31,7 @@ pub(crate) const MAX_PARTITIONS: i64 = 10_000;
 
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(Creations::default());
-creation::register(broker);
+    creation::register(broker);
 }
 
 #[derive(Default)]
@@ -73,9 +72,14 @@ pub(crate) fn place_replicas(
 
 /// Places the partitions of a new topic. No preferred leader is a broker that is down, because the partition would have to
 /// wait for an election timeout.
-pub(crate) fn place_topic(broker: &Broker, partitions: i32, factor: i16) -> Result<Vec<Vec<i32>>, MetadataError> {
+pub(crate) fn place_topic(
+    broker: &Broker,
+    partitions: i32,
+    factor: i16,
+) -> Result<Vec<Vec<i32>>, MetadataError> {
     let brokers = candidates(broker, factor);
-    let first = broker.node.metadata().topics.len() + Arc::strong_count(&broker.state::<Creations>().uncommitted) - 1;
+    let first =
+        broker.node.metadata().topics.len() + Arc::strong_count(&broker.state::<Creations>().uncommitted) - 1;
     let mut placed = place_replicas(&brokers, first, partitions, factor)?;
     for (turn, replicas) in (first..).zip(&mut placed) {
         let live = Vec::from_iter((0..replicas.len()).filter(|at| broker.node.is_alive(replicas[*at])));
@@ -108,9 +112,6 @@ pub(crate) fn candidates(broker: &Broker, factor: i16) -> Vec<Candidate> {
         false => by_racks(all.iter()).cloned().collect(),
     }
 }
-
-
-
 
 /// The configuration of the offsets and transaction state topics, as in Kafka.
 const COORDINATOR_CONFIGS: [(&str, &str); 3] =
@@ -145,11 +146,16 @@ pub(crate) async fn create_for_broker(
     if !broker.node.handles_metadata_changes() {
         return create_via_controller(broker, name, partitions, factor, configs).await;
     }
-    let placed =
-        place_topic(broker, partitions, factor)?;
+    let placed = place_topic(broker, partitions, factor)?;
     let configs: BTreeMap<_, _> =
         configs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-    let new = NewTopic { name: name.to_owned(), partitions: placed, configs, is_pinned: false };
+    let new = NewTopic {
+        name: name.to_owned(),
+        partitions: placed,
+        is_automatic: configs.is_empty(),
+        configs,
+        is_pinned: false,
+    };
     match creation::create_within_limits(broker, vec![new], false).await.pop() {
         Some(Err(MetadataError::TopicExists(name))) => match broker.node.metadata().topics.get(name.as_str())
         {

@@ -137,15 +137,19 @@ fn allowed_sources(fields: &Value) -> Parsed<Vec<String>> {
 }
 
 /// All attributes but the counts.
-pub(crate) fn describe(request: &Request, queue: &Queue) -> BTreeMap<&'static str, String> {
-    let (definition, attributes) = (&queue.definition, &queue.definition.attributes);
+pub(crate) fn describe(
+    request: &Request,
+    queue: &Queue,
+    attributes: &Attributes,
+) -> BTreeMap<&'static str, String> {
+    let definition = &queue.definition;
     let mut all = BTreeMap::from([
         ("QueueArn", request.arn(queue.name())),
         ("CreatedTimestamp", (definition.created_ms / 1000).to_string()),
         ("LastModifiedTimestamp", (definition.modified_ms / 1000).to_string()),
         ("DelaySeconds", attributes.delay.to_string()),
         ("MaximumMessageSize", attributes.max_message_bytes.to_string()),
-        ("MessageRetentionPeriod", definition.retention().unwrap_or(MAX_RETENTION).to_string()),
+        ("MessageRetentionPeriod", attributes.retention.unwrap_or(MAX_RETENTION).to_string()),
         ("ReceiveMessageWaitTimeSeconds", attributes.receive_wait.to_string()),
         ("VisibilityTimeout", attributes.visibility_timeout.to_string()),
         ("SqsManagedSseEnabled", false.to_string()),

@@ -50,11 +50,16 @@ pub(crate) async fn create(request: &Request) -> Result<Value> {
         }));
     }
     attributes::apply(&mut attributes, &given).and_then(|()| check_tags(&tags))?;
-    let mut queue = sqs::create(request, &name, attributes, tags).await?;
-    let current = attributes::describe(request, &queue);
-    attributes::apply(&mut queue.definition.attributes, &given)?;
-    let wanted = attributes::describe(request, &queue);
-    match given.keys().find(|it| current.get(&***it) != wanted.get(&***it)) {
+    let queue = sqs::create(request, &name, attributes, tags).await?;
+    let declared =
+        Attributes { retention: queue.definition.retention(), ..queue.definition.attributes.clone() };
+    let mut wanted = declared.clone();
+    attributes::apply(&mut wanted, &given)?;
+    let [wanted, declared, in_effect] =
+        [&wanted, &declared, &queue.attributes].map(|it| attributes::describe(request, &queue, it));
+    // An operator's settings do not break the declaration.
+    match given.keys().find(|it| ![declared.get(&***it), in_effect.get(&***it)].contains(&wanted.get(&***it)))
+    {
         Some(name) => Err(Kind::QueueNameExists.because(format!(
             "A queue already exists with the same name and a different value for attribute {name}"
         ))),
@@ -110,8 +115,8 @@ pub(crate) async fn list_sources(request: &Request) -> Result<Value> {
 
 pub(crate) async fn get_attributes(request: &Request) -> Result<Value> {
     let (queue, parameters) = find(request).await?;
-    let (names, mut all) =
-        (parameters.attribute_names.unwrap_or_default(), attributes::describe(request, &queue));
+    let names = parameters.attribute_names.unwrap_or_default();
+    let mut all = attributes::describe(request, &queue, &queue.attributes);
     let is_known = |name: &str| {
         name == "All" || all.contains_key(name) || COUNTS.contains(&name) || OPTIONAL.contains(&name)
     };
@@ -132,7 +137,9 @@ pub(crate) async fn get_attributes(request: &Request) -> Result<Value> {
 pub(crate) async fn set_attributes(request: &Request) -> Result<Value> {
     let Parameters { queue_url, attributes: given, .. } = request.parse()?;
     let given = given.ok_or_else(|| missing("Attributes"))?;
-    sqs::alter(request, queue_name(&queue_url)?, |it| attributes::apply(&mut it.attributes, &given)).await?;
+    let names = Vec::from_iter(given.keys().map(String::as_str));
+    sqs::alter(request, queue_name(&queue_url)?, &names, |it| attributes::apply(&mut it.attributes, &given))
+        .await?;
     Ok(json!({}))
 }
 
@@ -161,7 +168,7 @@ pub(crate) async fn tag(request: &Request) -> Result<Value> {
         definition.tags.extend(tags.clone().filter(|it| !it.is_empty()).ok_or_else(|| missing("Tags"))?);
         check_tags(&definition.tags)
     };
-    sqs::alter(request, queue_name(&queue_url)?, add).await.map(|()| json!({}))
+    sqs::alter(request, queue_name(&queue_url)?, &[], add).await.map(|()| json!({}))
 }
 
 pub(crate) async fn untag(request: &Request) -> Result<Value> {
@@ -171,5 +178,5 @@ pub(crate) async fn untag(request: &Request) -> Result<Value> {
         keys.iter().for_each(|key| _ = definition.tags.remove(key));
         Ok(())
     };
-    sqs::alter(request, queue_name(&queue_url)?, remove).await.map(|()| json!({}))
+    sqs::alter(request, queue_name(&queue_url)?, &[], remove).await.map(|()| json!({}))
 }

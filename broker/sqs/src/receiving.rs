@@ -69,7 +69,7 @@ pub(crate) async fn receive(request: &Request) -> Result<Value> {
         return Err(Kind::InvalidParameterValue
             .because(format!("A request can name at most {MAX_NAMES} attributes.")));
     }
-    let defaults = &queue.definition.attributes;
+    let defaults = &queue.attributes;
     let timeout = within("VisibilityTimeout", wanted.visibility_timeout, 0, MAX_VISIBILITY_TIMEOUT)?
         .unwrap_or(defaults.visibility_timeout);
     let wait =
@@ -101,7 +101,7 @@ fn to_json(
     wanted: &Receive,
     Delivery { record, delivery_count, receipt }: Delivery,
 ) -> (Value, Receipt) {
-    let (offset, is_fifo) = (record.offset, queue.definition.attributes.fifo.is_some());
+    let (offset, is_fifo) = (record.offset, queue.attributes.fifo.is_some());
     let Message { body, mut attributes, group, deduplication_id, envelope, source } =
         Message::of_record(record, queue.id());
     let count = i64::from(delivery_count) + source.as_ref().map_or(0, |(_, count)| *count);

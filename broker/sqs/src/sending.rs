@@ -72,7 +72,7 @@ pub(crate) async fn send_batch(request: &Request) -> Result<Value> {
         );
         return Err(Kind::BatchRequestTooLong.because(message));
     }
-    if let Some(fifo) = queue.definition.attributes.fifo {
+    if let Some(fifo) = queue.attributes.fifo {
         for entry in &entries {
             let group = entry.message_group_id.as_deref().ok_or_else(|| missing("MessageGroupId"))?;
             deduplication_id(fifo, entry.message_deduplication_id.clone(), group, "")?;
@@ -86,7 +86,7 @@ async fn send(request: &Request, queue: &Queue, entries: Vec<Entry>) -> Result<V
     let (principal, now_ms) = (&request.context.principal, request.broker.clock.now_ms());
     let sender = (!principal.is_anonymous()).then(|| principal.name());
     let (checked, valid) = batch::split(entries.into_iter().map(|entry| {
-        let outgoing = outgoing(entry, &queue.definition.attributes, sender)?;
+        let outgoing = outgoing(entry, &queue.attributes, sender)?;
         Ok(validate_record(&request.broker, &queue.topic, &outgoing.record, now_ms).map(|()| outgoing)?)
     }));
     let (records, rest): (Vec<_>, Vec<_>) =
@@ -98,7 +98,7 @@ async fn send(request: &Request, queue: &Queue, entries: Vec<Entry>) -> Result<V
     let results = appended.results.into_iter().zip(rest).map(|((partition, offset), (id, mut fields))| {
         let offset = offset?;
         fields["MessageId"] = id.unwrap_or_else(|| id_at(queue.id(), partition, offset)).to_string().into();
-        if queue.definition.attributes.fifo.is_some() {
+        if queue.attributes.fifo.is_some() {
             fields["SequenceNumber"] = sequence_number(offset).into();
         }
         Ok(fields)

@@ -35,6 +35,7 @@ fn new_topic(name: &str, partitions: usize) -> NewTopic {
         partitions: vec![vec![1]; partitions],
         configs: Configs::new(),
         is_pinned: false,
+        is_automatic: false,
     }
 }
 

@@ -49,6 +49,11 @@ pub const SQS: &str = "sqs.version";
 /// Enables the topics and calls of MQTT.
 pub const MQTT: &str = "mqtt.version";
 
+/// Enables group settings that override an AMQP or SQS declaration.
+pub const POLICIES: &str = "queue.policy.version";
+/// The mark among a group's settings that says that they do. An older version would apply the declaration.
+pub const OVERRIDES_DECLARATION: &str = "internal.overrides.declaration";
+
 /// The text with which the message of `MetadataError::FeatureUnconfirmed` ends. If the controller runs an older
 /// version, other nodes can recognize that error only by this text.
 pub const SILENT: &str = "which does not answer";
@@ -103,6 +108,11 @@ pub const FEATURES: &[Feature] = &[
         name: MQTT,
         newest: 2,
         meaning: "1: MQTT messages and sessions; 2: persistent sessions with more than 1,000 subscriptions; each set on first use",
+    },
+    Feature {
+        name: POLICIES,
+        newest: 1,
+        meaning: "1: queue settings that override an AMQP or SQS declaration; set on first use",
     },
 ];
 

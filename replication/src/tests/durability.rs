@@ -188,6 +188,7 @@ async fn partitions(bench: &Bench, topics: &[&str]) -> Vec<Arc<Partition>> {
         partitions: vec![vec![1]],
         configs: Default::default(),
         is_pinned: false,
+        is_automatic: false,
     };
     let created = bench.node.create_topics(topics.iter().map(topic).collect(), false).await;
     created.into_iter().map(|topic| bench.node.partition(topic.unwrap().id, 0).unwrap()).collect()
@@ -1107,6 +1108,7 @@ async fn failed_topic_creation_leaves_nothing_behind() {
         partitions: vec![vec![1]; partitions],
         configs: Default::default(),
         is_pinned: false,
+        is_automatic: false,
     };
     let rejected = bench.node.create_topics(vec![topic(3)], false).await;
     assert!(
@@ -1146,6 +1148,7 @@ async fn a_deletion_that_cannot_rename_reports_an_error() {
         partitions: vec![vec![1]],
         configs: Default::default(),
         is_pinned: false,
+        is_automatic: false,
     };
     let made = bench.node.create_topics(vec![topic()], false).await;
     assert!(made[0].is_err(), "over the files of the former one: {made:?}");
@@ -1173,6 +1176,7 @@ async fn metadata_outlives_a_full_disk() {
             partitions: vec![vec![1]],
             configs: Default::default(),
             is_pinned: false,
+            is_automatic: false,
         };
         assert!(bench.node.create_topics(vec![topic("before")], false).await[0].is_ok());
         bench.disk.fail_writes(".log", io::ErrorKind::StorageFull);
@@ -1207,6 +1211,7 @@ async fn a_failed_metadata_rewrite_reuses_no_replica_id() {
         partitions: vec![vec![1]],
         configs: Default::default(),
         is_pinned: false,
+        is_automatic: false,
     };
     let known = MetadataRecord::Broker(bench.node.metadata().brokers[&1].clone());
     for _ in 0..REWRITE_RECORDS.get().div_ceil(REWRITE_BATCH.get()) {

@@ -25,10 +25,13 @@ const SET_ON_GROUP: i8 = 8;
 #[derive(Args)]
 pub(crate) struct ConfigArgs {
     /// The group
-    group: String,
+    pub(crate) group: String,
     /// Settings to change; NAME= resets a setting to its default
     #[arg(value_name = "NAME=VALUE", value_parser = change)]
     changes: Vec<AlterableConfig>,
+    /// Set this setting to an empty value, such as a declared dead-letter exchange
+    #[arg(long, value_name = "NAME")]
+    empty: Vec<String>,
 }
 
 fn change(text: &str) -> Result<AlterableConfig, &'static str> {
@@ -55,10 +58,16 @@ pub(crate) async fn settings_of(
         .map(|()| result.configs)
 }
 
-pub(super) async fn run(
+pub(crate) async fn run(
     context: &Context,
-    ConfigArgs { group, changes }: ConfigArgs,
+    command: &'static str,
+    ConfigArgs { group, mut changes, empty }: ConfigArgs,
 ) -> Result<Exit, CommandError> {
+    changes.extend(empty.into_iter().map(|name| AlterableConfig {
+        name: name.into(),
+        config_operation: 0,
+        value: Some("".into()),
+    }));
     let client = Client::connect(&context.settings).await?;
     let mut settings = settings_of(&client, &group).await?;
     if !changes.is_empty() {
@@ -92,7 +101,7 @@ pub(super) async fn run(
         Column::left("SOURCE", "source").in_csv("from"),
         Column::left("DESCRIPTION", "meaning").in_csv("meaning").wide(),
     ];
-    let mut report = Report::new("group config", &columns);
+    let mut report = Report::new(command, &columns);
     for it in settings {
         let source = if it.config_source == SET_ON_GROUP { "group" } else { "default" };
         report.row(json!({"setting": *it.name, "value": it.value.as_deref(), "source": source, "meaning": it.documentation.as_deref()}));

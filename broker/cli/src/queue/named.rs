@@ -1,4 +1,4 @@
-//! `alluvium queue create` and `queue purge`.
+//! `alluvium queue create`, `queue purge` and `queue delete`.
 
 use alluvium_client::failure::{Exit, Failure};
 use clap::Args;
@@ -20,6 +20,9 @@ pub(crate) struct CreateArgs {
     /// Hold jobs, which have a status, a history and a result
     #[arg(long)]
     jobs: bool,
+    /// Declare it for the clients of this protocol, with their defaults and without NAME.dead
+    #[arg(long, value_parser = ["amqp", "sqs"], conflicts_with = "jobs")]
+    protocol: Option<String>,
     /// The number of partitions of a new queue [default: 1]
     #[arg(short, long, value_name = "N")]
     partitions: Option<i32>,
@@ -49,10 +52,12 @@ pub(crate) struct CreateArgs {
 }
 
 pub(super) async fn create(context: &Context, it: CreateArgs) -> Result<Exit, CommandError> {
-    let body = json!({
-        "jobs": it.jobs, "partitions": it.partitions, "dead_letters": !it.no_dead_letters, "attempts": it.attempts,
+    let mut body = json!({
+        "jobs": it.jobs, "partitions": it.partitions, "dead_letters": !it.no_dead_letters && it.protocol.is_none(), "attempts": it.attempts,
         "backoff": it.backoff, "lock": it.lock, "ttl": it.ttl, "max_records": it.max_records, "order": it.order,
     });
+    // An older broker rejects this field.
+    it.protocol.into_iter().for_each(|protocol| body["protocol"] = protocol.into());
     let request = Request::new(Method::PUT, format!("queues/{}", encoded(&it.name))).body(body.to_string());
     let columns = [
         Column::left("QUEUE", "name").in_csv("name"),
@@ -109,4 +114,40 @@ async fn purge_step(api: &Api, it: &PurgeArgs, cursor: &str) -> Result<Value, Fa
         (400, body) if lacks_cursors(&body) => api.call(&it.group, request()).await,
         (status, body) => Err(failure(&it.group, status, &body)),
     }
+}
+
+#[derive(Args)]
+pub(crate) struct DeleteArgs {
+    /// The queue
+    name: String,
+    #[command(flatten)]
+    consent: Consent,
+    #[command(flatten)]
+    urls: UrlArgs,
+}
+
+pub(super) async fn delete(
+    context: &Context,
+    DeleteArgs { name, consent, urls }: DeleteArgs,
+) -> Result<Exit, CommandError> {
+    let api = Api::connect(context, &urls).await?;
+    let request = |method| Request::new(method, format!("queues/{}", encoded(&name)));
+    let mut topics = match api.send(&request(Method::GET)).await? {
+        (200, queue) => queue["owned_topics"].clone(),
+        // Deleting does not need the permission to describe the group.
+        (403, _) if !consent.is_dry_run() => Value::Null,
+        (status, body) => return Err(failure(&name, status, &body).into()),
+    };
+    let target = match topics.as_array() {
+        Some(all) if !all.is_empty() => format!("{name}, with the topics {topics}"),
+        _ => name.clone(),
+    };
+    if consent.confirm_deletion(vec![target], "queue").await? {
+        topics = api.call(&name, request(Method::DELETE)).await?["deleted_topics"].take();
+    }
+    let columns =
+        [Column::left("QUEUE", "queue"), Column::left("TOPICS", "topics"), Column::left("RESULT", "result")];
+    let mut report = Report::new("queue delete", &columns);
+    report.row(json!({"queue": name, "topics": topics, "result": consent.result()}));
+    report.print(&context.terminal)
 }

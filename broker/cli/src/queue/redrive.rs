@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
 
 use alluvium_client::{
@@ -14,20 +15,24 @@ use alluvium_client::{
 };
 use alluvium_formats::records::json::{ConsumedRecord, ProducedRecord};
 use alluvium_protocol::{ErrorCode, messages::offset_commit::OffsetCommitRequest};
-use alluvium_service::operations::keys::REUSE;
-use alluvium_service::operations::queues::{
-    DEAD_LETTERS, redrive,
-    redrive::{Selection, Sent, Totals, Transport, redrive_group},
+use alluvium_service::operations::{
+    keys::REUSE,
+    queues::{
+        DEAD_LETTER_EXCHANGE, DEAD_LETTERS,
+        redrive::{self, Selection, Sent, Totals, Transport, redrive_group},
+    },
 };
-use serde_json::json;
+use hyper::Method;
+use serde_json::{Value, json};
 
-use super::super::{
+use crate::{
     Context,
+    error::CommandError,
     group::settings_of,
+    http::{Api, Request, UrlArgs, encoded},
     notice::warn,
     output::{Column, Report},
 };
-use crate::error::CommandError;
 
 /// Sends the selected dead-letter records back to their source partitions. The parameter `read` holds the topics that
 /// the group consumes.
@@ -75,7 +80,37 @@ pub(super) async fn run(
         progress: progress.collect(),
         fetcher: None,
     };
-    let Totals { sent, omitted, rejected } = redrive::run(transport, group, selection, ends).await?;
+    print(context, Some(&topic), redrive::run(transport, group, selection, ends).await?)
+}
+
+pub(super) async fn has_exchange(client: &Client, group: &str) -> Result<bool, Failure> {
+    let settings = settings_of(client, group).await?;
+    Ok(settings
+        .iter()
+        .any(|it| *it.name == *DEAD_LETTER_EXCHANGE && it.value.as_deref().is_some_and(|it| !it.is_empty())))
+}
+
+/// Only a broker can move the letters of a dead-letter exchange back.
+pub(super) async fn in_broker(
+    context: &Context,
+    urls: &UrlArgs,
+    group: &str,
+    body: &Value,
+) -> Result<Exit, CommandError> {
+    let mut request =
+        Request::new(Method::POST, format!("queues/{}/redrive", encoded(group))).body(body.to_string());
+    request.timeout = Duration::from_secs(3600);
+    let totals = Api::connect(context, urls).await?.call(group, request).await?;
+    let [sent, omitted, rejected] =
+        ["sent", "omitted", "refused"].map(|it| totals[it].as_u64().unwrap_or_default() as usize);
+    print(context, body["from"].as_str(), Totals { sent, omitted, rejected })
+}
+
+fn print(
+    context: &Context,
+    topic: Option<&str>,
+    Totals { sent, omitted, rejected }: Totals,
+) -> Result<Exit, CommandError> {
     let mut report = Report::new(
         "queue redrive",
         &[
@@ -85,7 +120,7 @@ pub(super) async fn run(
             Column::right("REJECTED", "refused").in_csv("refused"),
         ],
     );
-    report.row(json!({"topic": *topic, "sent": sent, "omitted": omitted, "refused": rejected}));
+    report.row(json!({"topic": topic, "sent": sent, "omitted": omitted, "refused": rejected}));
     report.print(&context.terminal).map(|exit| if rejected > 0 { Exit::Failed } else { exit })
 }
 

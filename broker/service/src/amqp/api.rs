@@ -1,6 +1,6 @@
 //! The operations of an AMQP connection. `broker/AMQP.md` lists the permissions that each one requires.
 
-mod access;
+pub(super) mod access;
 mod consume;
 mod declare;
 mod listing;
@@ -22,6 +22,7 @@ use super::{
 };
 pub use crate::amqp::{
     error::{AmqpError, ReplyCode},
+    policy::has_effect,
     reader::{Delivery, Taken},
     replies::{Mailbox, REPLY_QUEUE},
     topology::{Binding, Destination, Exchange, Name},
@@ -68,6 +69,11 @@ impl Session {
 
     pub fn name(&self, name: &str) -> Name {
         Name { vhost: self.vhost.clone(), name: name.to_owned() }
+    }
+
+    /// The name of a queue's topic and group.
+    pub async fn topic_of(&self, queue: &str) -> Result<String, AmqpError> {
+        Ok(self.queue(queue, access::Operation::Describe).await?.storage.topic.clone())
     }
 
     async fn topology(&self) -> Result<Arc<Topology>, AmqpError> {

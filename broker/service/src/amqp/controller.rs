@@ -4,44 +4,49 @@
 //! if the controller fails. A lock on the topic's name keeps `cleanup` from deleting one that is being created.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     sync::{Arc, Mutex},
 };
 
 use alluvium_protocol::ErrorCode;
+use futures_util::future::join_all;
 use replication::metadata::MetadataImage;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 use tokio::{sync::Notify, time::Instant};
 use uuid::Uuid;
 
-use super::{Amqp, changes::Plan, commits::{Changed, commit}, error::{AmqpError, ReplyCode::*}, topology::{Declaration, Key, Name, Storage}};
+use super::{
+    Amqp,
+    changes::Plan,
+    commits::{Changed, commit},
+    error::{AmqpError, ReplyCode::*},
+    known_topology, policy,
+    topology::{Declaration, Key, Name, Storage},
+};
 use crate::{
     broker::Broker,
     caller::Caller,
+    configs::{queue_policy::QueuePolicy, queue_topic},
     error::ServiceError,
-    feature_levels,
     groups::coordinator_of,
-    queues::{
-        api::{AWAITED_GROUPS, QUEUE_TOPIC},
-        named,
-        progress::DeleteGroup,
-    },
+    lock,
+    queues::{named, progress::DeleteGroup, storage},
+    read::api::rotate_randomly,
     rpc::Call,
-    topics::api::{self as topics, TopicSpec},
 };
 
 /// The number of topics that one commit deletes.
 const MAX_DELETIONS: usize = 64;
+const TO_ADOPT: &str = "READ on the existing topic and its group, and ALTER_CONFIGS if it is exclusive or its arguments change the policy";
 /// A body of 16 MiB, and its headers.
 const MAX_MESSAGE_BYTES: &str = "17825792";
-
 
 #[derive(Default)]
 pub(super) struct State {
     locked_topics: Mutex<HashSet<String>>,
-unlocked: Notify,
-/// When each queue with `x-expires` was last used, by its topic. A new controller starts counting again.
+    unlocked: Notify,
+    /// When each queue with `x-expires` was last used, by its topic. A new controller starts counting again.
     pub(super) used: Mutex<HashMap<Uuid, Instant>>,
     /// Wakes `cleanup`.
     pub(super) changed: Notify,
@@ -111,14 +116,17 @@ fn topic_names(NewQueue { name, declaration, .. }: &NewQueue) -> impl Iterator<I
 pub(super) async fn declare_queue(broker: &Arc<Broker>, new: NewQueue) -> Changed {
     for topic in topic_names(&new) {
         let locked = [broker.state::<Amqp>().controller.lock_topic(&topic).await];
-delete_loose_topics(broker, &locked).await?;
-let own = new.clone();
-let name = topic.clone();
-let storage = match commit(broker, move |plan, image| claim(plan, image, &own, name)).await? {
+        delete_loose_topics(broker, &locked).await?;
+        let own = new.clone();
+        let name = topic.clone();
+        let storage = match commit(broker, move |plan, image| claim(plan, image, &own, name)).await? {
             Err(error) => return Ok(Err(error)),
             Ok(Claim::Done) => return Ok(Ok(())),
             Ok(Claim::Taken) => continue,
-            Ok(Claim::Adoptable(topic_id)) => Storage { topic, topic_id, is_adopted: true },
+            Ok(Claim::Adoptable(topic_id)) => match adopt(broker, &new, topic_id).await? {
+                Ok(storage) => storage,
+                Err(error) => return Ok(Err(error)),
+            },
             Ok(Claim::Reserved) => match create_topic(broker, &topic).await {
                 Ok(topic_id) => Storage { topic, topic_id, is_adopted: false },
                 Err(error) if error.error == ErrorCode::TopicAlreadyExists => continue,
@@ -126,10 +134,6 @@ let storage = match commit(broker, move |plan, image| claim(plan, image, &own, n
             },
         };
         let topic = broker.partitions.topic_by_id(storage.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
-        if topic.config.has_jobs {
-            let reason = format!("topic '{}' holds jobs, so it cannot be an AMQP queue", topic.name());
-            return Ok(Err(PreconditionFailed.because(reason)));
-        }
         match named::reserve_group(broker, &topic).await {
             // A consumer group has this ID.
             Err(error) if error.error == ErrorCode::DuplicateResource && !storage.is_adopted => continue,
@@ -153,47 +157,64 @@ fn claim(plan: &mut Plan, image: &MetadataImage, new: &NewQueue, topic: String) 
     }
     let is_taken =
         plan.topology.by_topic.contains_key(&topic) || plan.topology.loose_topics.contains_key(&topic);
-    let refused = |missing: &str| {
-        AccessRefused.because(format!("access to queue {} refused: it needs {missing}", new.name))
-    };
     match image.topics.get(&*topic) {
         _ if is_taken || image.colliding(&topic).is_some_and(|it| *it.name != topic) => Ok(Claim::Taken),
         Some(_) if topic != new.name.qualified() => Ok(Claim::Taken),
-        Some(existing) if new.may_adopt => Ok(Claim::Adoptable(existing.id)),
-        Some(_) => Err(refused(
-            "READ on the existing topic and its group, and ALTER_CONFIGS if it is exclusive or has a length limit",
-        )),
+        Some(existing) if new.may_adopt || new.may_create => Ok(Claim::Adoptable(existing.id)),
+        Some(_) => Err(refused(new, TO_ADOPT)),
         None if new.may_create => {
             plan.set(Key::LooseTopic(topic), None::<Uuid>);
             Ok(Claim::Reserved)
         }
-        None => Err(refused("CREATE on the topic of that name")),
+        None => Err(refused(new, "CREATE on the topic of that name")),
     }
 }
 
 fn topic_configs(topic: &str) -> impl Iterator<Item = (&str, &str)> {
-    QUEUE_TOPIC.into_iter().chain([(AWAITED_GROUPS, topic), ("max.message.bytes", MAX_MESSAGE_BYTES)])
+    queue_topic::settings(topic).chain([("max.message.bytes", MAX_MESSAGE_BYTES)])
 }
 
 async fn create_topic(broker: &Arc<Broker>, name: &str) -> Result<Uuid, ServiceError> {
-    let configs = topic_configs(name).map(|(name, value)| (name.into(), Some(value.into()))).collect();
-    let topic = TopicSpec {
-        name: name.into(),
-        num_partitions: 1,
-        replication_factor: -1,
-        assignments: Vec::new(),
-        configs,
-    };
-    Ok(topics::create(&Caller::of(broker), topic).await?.id)
+    storage::forget_predecessor(broker, name).await?;
+    storage::create(&Caller::of(broker), name, 1, &Vec::from_iter(topic_configs(name))).await
 }
 
+/// Makes a queue of an existing topic.
+async fn adopt(broker: &Arc<Broker>, new: &NewQueue, topic_id: Uuid) -> Changed<Storage> {
+    let topic = broker.partitions.topic_by_id(topic_id).ok_or(ErrorCode::UnknownTopicId)?;
+    let name = &**topic.name();
+    if topic.config.has_jobs {
+        return Ok(Err(
+            PreconditionFailed.because(format!("topic '{name}' holds jobs, so it cannot be an AMQP queue"))
+        ));
+    }
+    let is_own = new.may_create
+        && storage::claim_if_unused(broker, &topic, &Vec::from_iter(topic_configs(name))).await?;
+    if !is_own && !new.may_adopt {
+        return Ok(Err(refused(new, TO_ADOPT)));
+    }
+    storage::forget_predecessor(broker, name).await?;
+    let checked = QueuePolicy::of(broker, &broker.node.metadata(), name)
+        .check_declaration(&policy::values(&new.declaration.arguments));
+    Ok(match checked {
+        Err(error) if !is_own => {
+            Err(PreconditionFailed
+                .because(format!("inequivalent arg for queue {}: {}", new.name, error.reason)))
+        }
+        _ => Ok(Storage { topic: name.to_owned(), topic_id, is_adopted: !is_own }),
+    })
+}
 
+fn refused(new: &NewQueue, missing: &str) -> AmqpError {
+    AccessRefused.because(format!("access to queue {} refused: it needs {missing}", new.name))
+}
 
 /// Deletes some of the loose topics whose lock no declaration holds.
 pub(super) async fn try_delete_loose_topics(broker: &Arc<Broker>) -> Result<(), ServiceError> {
     let state = &broker.state::<Amqp>().controller;
     let names = rotate_randomly(Vec::from_iter(known_topology(broker).loose_topics.keys().cloned()));
-    let locked = Vec::from_iter(names.into_iter().filter_map(|it| state.try_lock_topic(&it)).take(MAX_DELETIONS));
+    let locked =
+        Vec::from_iter(names.into_iter().filter_map(|it| state.try_lock_topic(&it)).take(MAX_DELETIONS));
     delete_loose_topics(broker, &locked).await
 }
 
@@ -207,7 +228,9 @@ async fn delete_loose_topics(broker: &Arc<Broker>, locked: &[TopicLock<'_>]) -> 
         let Some(id) = topology.loose_topics.get(name).copied() else { continue };
         // If the ID is unknown, a Kafka client may have created a topic of this name first.
         let own = image.topics.get(&**name).filter(|topic| {
-            let has_own_configs = || topic_configs(name).all(|(name, value)| topic.configs.get(name).is_some_and(|it| it == value));
+            let has_own_configs = || {
+                topic_configs(name).all(|(name, value)| topic.configs.get(name).is_some_and(|it| it == value))
+            };
             id.map_or_else(has_own_configs, |id| id == topic.id)
         });
         topics.extend(own.map(|it| it.id));
@@ -229,4 +252,3 @@ async fn delete_group(broker: &Arc<Broker>, name: &str, topic_id: Uuid) -> Resul
     };
     commit(broker, remove).await.map(drop)
 }
-

@@ -70,3 +70,15 @@ impl From<ServiceError> for AmqpError {
         code.because(reason)
     }
 }
+
+impl From<AmqpError> for ServiceError {
+    fn from(AmqpError { code, reason }: AmqpError) -> Self {
+        let code = match code {
+            ReplyCode::AccessRefused => ErrorCode::TopicAuthorizationFailed,
+            ReplyCode::NotFound => ErrorCode::ResourceNotFound,
+            _ if code.is_soft() => ErrorCode::InvalidRequest,
+            _ => ErrorCode::LeaderNotAvailable,
+        };
+        Self::new(code, reason)
+    }
+}

@@ -3,76 +3,131 @@
 use std::sync::Arc;
 
 use alluvium_formats::records::json::ProducedRecord;
+use alluvium_protocol::ErrorCode;
 use futures_util::future::BoxFuture;
-use replication::metadata::MetadataImage;
+use replication::metadata::{
+    Configs, MetadataImage,
+    access::acl::{Operation, ResourceType},
+    features::OVERRIDES_DECLARATION,
+};
 
-use super::{Amqp, copies, known_topology};
+use super::{
+    Amqp, api::access::dead_letter_resource, changes::Change, copies, describe, known_topology, policy,
+    redrive, sessions, topology::Queue,
+};
 use crate::{
+    access::AccessCheck,
     append::batcher::LengthCheck,
     broker::Broker,
-    configs::group_settings::GroupSettings,
+    caller::Caller,
+    configs::queue_policy::{Declared, PolicySource, QueuePolicy},
     error::ServiceError,
     groups::GroupUser,
     partitions::Topic,
     queues::{
+        description::QueueDescription,
+        driver::Driven,
         owner::{QueueName, QueueOwner},
+        redrive::{Selection, Totals},
         settings::Settings,
     },
 };
 
-const PRIORITY_LOOKAHEAD: usize = 100_000;
-/// A length limit is exact for the records that the queue has read.
-const LENGTH_LOOKAHEAD: u64 = 20_000;
-
 pub(super) struct AmqpQueues;
 
+fn find(broker: &Broker, topic: &str) -> Option<Arc<Queue>> {
+    known_topology(broker).by_topic.get(topic).cloned()
+}
+
+impl PolicySource for AmqpQueues {
+    fn declared(&self, broker: &Broker, image: &MetadataImage, queue: &str) -> Option<Declared> {
+        let topic_id = image.topics.get(queue).filter(|_| !image.definitions.is_empty())?.id;
+        // Not the topology of `image`: a caller with an old image would make the shared one go back and forth.
+        find(broker, queue).filter(|it| it.storage.topic_id == topic_id).map(|it| policy::declared(&it))
+    }
+
+    fn authorize(&self, access: &AccessCheck<'_>, queue: &str, next: &Configs) -> Result<(), ErrorCode> {
+        let Some(queue) = find(access.broker, queue) else {
+            // The controller may already know the queue, and checks again.
+            return Ok(());
+        };
+        let mut next = next.clone();
+        next.insert(OVERRIDES_DECLARATION.to_owned(), String::new());
+        let next = policy::options(&queue.declaration.arguments, Some(&next));
+        let [before, after] =
+            [&queue.options, &next].map(|it| (&it.dead_letter_exchange, &it.dead_letter_key));
+        if next.expires_ms.is_some() && next.expires_ms != queue.options.expires_ms {
+            access.require_or_cluster(
+                Operation::Delete,
+                (ResourceType::Topic, &queue.name.qualified()),
+                Operation::Delete,
+            )?;
+        }
+        let Some(target) = dead_letter_resource(&queue.name, &next).filter(|_| before != after) else {
+            return Ok(());
+        };
+        access.require_group_read(&queue.name.qualified()).and_then(|()| access.writes(&target))
+    }
+}
+
 impl QueueOwner for AmqpQueues {
-    /// The queue's arguments take precedence over the group's settings, and its defaults over the broker's.
     fn configure(
         &self,
         broker: &Broker,
         image: &MetadataImage,
         queue: QueueName<'_>,
-        group: GroupSettings<'_>,
+        _: &QueuePolicy<'_>,
         settings: &mut Settings,
     ) {
         let topology = broker.state::<Amqp>().topology_of(image);
         let Some(declared) = queue.shared().and_then(|name| topology.by_topic.get(name)) else { return };
         let options = &declared.options;
         let policy = &mut settings.policy;
-        match options.delivery_limit {
-            Some(returns) => policy.delivery_limit = returns as i16 + 1,
-            None if !settings.has_delivery_limit => policy.delivery_limit = i16::MAX,
-            None => {}
-        }
-        settings.has_delivery_limit = true;
-        if !group.is_set("share.lookahead.records") {
-            let for_length = options.max_length.map_or(0, |it| it.records.min(LENGTH_LOOKAHEAD) as usize + 1);
-            let for_priority = if options.max_priority > 0 { PRIORITY_LOOKAHEAD } else { 0 };
-            policy.lookahead = policy.lookahead.max(for_length).max(for_priority);
-        }
-        policy.ttl_ms = options.ttl_ms.map_or(policy.ttl_ms, |ms| ms.max(1));
+        // A length limit needs the sizes of all records that have been read.
+        policy.reads_backlog =
+            options.max_priority > 0 && options.max_length.is_none() && !policy.orders_by_key;
         if options.dead_letter_exchange.is_some() {
             policy.has_dead_letters = true;
             settings.destination = Some(declared.clone());
         }
         settings.length_limit = options.max_length;
         settings.max_ready = options.max_length.filter(|_| !options.rejects_overflow);
-
-        settings.allow_many_locks(group);
     }
 
-    fn has_work(&self, broker: &Broker, image: &MetadataImage, topic: &Topic, _: u64) -> bool {
-        broker
-            .state::<Amqp>()
-            .topology_of(image)
-            .by_topic
-            .get(&**topic.name())
-            .is_some_and(|it| it.options.works_alone())
+    fn describe(&self, caller: &Caller, description: &mut QueueDescription) {
+        describe::add(caller, description);
+    }
+
+    fn undeclare<'a>(&self, broker: &'a Arc<Broker>, queue: &'a str) -> Option<Driven<'a, ()>> {
+        let queue = find(broker, queue)?;
+        let delete = Change::DeleteQueue {
+            name: queue.name.clone(),
+            topic_id: queue.storage.topic_id,
+            if_unused: false,
+        };
+        Some(Box::pin(async move { Ok(sessions::change(broker, delete).await?) }))
+    }
+
+    fn redrive<'a>(
+        &self,
+        caller: &'a Caller,
+        queue: &str,
+        selection: &'a Selection,
+    ) -> Option<Driven<'a, Totals>> {
+        let queue = find(&caller.broker, queue).filter(|it| it.options.dead_letter_exchange.is_some())?;
+        Some(Box::pin(redrive::run(caller, queue, selection)))
+    }
+
+    fn has_work(&self, broker: &Broker, _: &MetadataImage, topic: &Topic, _: u64) -> bool {
+        find(broker, topic.name()).is_some_and(|it| it.options.works_alone())
     }
 }
 
 impl GroupUser for AmqpQueues {
+    fn has_consumers(&self, broker: &Broker, group: &str) -> bool {
+        find(broker, group).is_some_and(|it| known_topology(broker).consumer_count(&it.name) > 0)
+    }
+
     /// The queue would deliver its acknowledged messages again. Its group is deleted together with it.
     fn needs(&self, broker: &Broker, group: &str) -> bool {
         known_topology(broker).by_topic.contains_key(group)

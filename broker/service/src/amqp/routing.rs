@@ -61,6 +61,38 @@ pub(crate) fn route<'a>(topology: &'a Topology, exchange: &Name, message: &Messa
     Routed { queues, bindings }
 }
 
+/// The queues that a dead letter of this queue may reach, whatever its headers.
+pub(super) fn dead_letter_queues(topology: &Topology, queue: &Queue) -> Vec<Arc<Queue>> {
+    let key = queue.options.dead_letter_key.as_deref();
+    let mut unvisited =
+        Vec::from_iter(queue.options.dead_letter_exchange.iter().map(|it| queue.name.sibling(it)));
+    let mut visited = BTreeSet::new();
+    let mut queues = BTreeSet::new();
+    while let Some(name) = unvisited.pop() {
+        let Some(exchange) = topology.exchange(&name).filter(|_| visited.insert(name.clone())) else {
+            continue;
+        };
+        queues.extend(key.filter(|_| name.name.is_empty()).map(|it| name.sibling(it)));
+        let is_exact = key.is_some() && exchange.routing_type() != "headers";
+        let kind = if is_exact { exchange.routing_type() } else { "fanout" };
+        let matches = topology
+            .outbound
+            .get(&name)
+            .map(|it| matching(it, kind, key.as_slice(), &Message::default()))
+            .unwrap_or_default();
+        unvisited.extend(
+            exchange.alternate().filter(|_| matches.is_empty() || !is_exact).map(|it| name.sibling(it)),
+        );
+        for binding in matches {
+            match &binding.destination {
+                Destination::Queue(queue) => _ = queues.insert(queue.clone()),
+                Destination::Exchange(next) => unvisited.push(next.clone()),
+            }
+        }
+    }
+    queues.iter().filter_map(|it| topology.queues.get(it)).cloned().collect()
+}
+
 /// The routing key, and those in the headers `CC` and `BCC`.
 pub(crate) fn routing_keys(message: &Message) -> impl Iterator<Item = &str> {
     let listed = |name| match message.properties.header(name) {

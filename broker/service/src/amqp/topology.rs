@@ -8,11 +8,11 @@ use std::{fmt, sync::Arc};
 use alluvium_formats::amqp::table::Table;
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet, ordmap::DiffItem};
-use replication::metadata::definitions::Definitions;
+use replication::metadata::{Configs, definitions::Definitions};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::arguments::QueueOptions;
+use super::{arguments::QueueOptions, policy};
 
 /// The name of an exchange or a queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -93,6 +93,7 @@ pub(crate) struct Queue {
     pub(crate) name: Name,
     pub(crate) declaration: Declaration,
     pub(crate) storage: Storage,
+    /// From the arguments and the settings of the group.
     pub(crate) options: QueueOptions,
 }
 
@@ -147,6 +148,8 @@ pub(crate) struct Topology {
     /// The exclusive queues of each connection, and the queue of each consumer.
     pub(crate) owned: OrdMap<Owner, OrdSet<Name>>,
     pub(crate) loose_topics: OrdMap<String, Option<Uuid>>,
+    /// The settings of all groups, which the options of the queues reflect.
+    pub(super) settings: OrdMap<String, Configs>,
 }
 
 /// Changes the collection at `key`, which exists only while `change` returns true.
@@ -203,6 +206,18 @@ impl Topology {
         }
     }
 
+    /// Like `follow`, for the settings of groups.
+    pub(super) fn follow_settings(&mut self, after: &OrdMap<String, Configs>) {
+        let before = std::mem::replace(&mut self.settings, after.clone());
+        for DiffItem::Add(group, _) | DiffItem::Update { new: (group, _), .. } | DiffItem::Remove(group, _) in
+            before.diff(after)
+        {
+            if let Some(queue) = self.by_topic.get(group).cloned() {
+                self.set_queue(queue.name.clone(), Some((queue.declaration.clone(), queue.storage.clone())));
+            }
+        }
+    }
+
     pub(super) fn apply(&mut self, key: Key, value: Option<&Bytes>) {
         fn decoded<T: serde::de::DeserializeOwned>(value: Option<&Bytes>) -> Option<T> {
             postcard::from_bytes(value?).ok()
@@ -238,7 +253,7 @@ impl Topology {
         }
         let Some((declaration, storage)) = value else { return };
         declaration.owner.inspect(|owner| edit(&mut self.owned, owner, |all| include(all, &name, true)));
-        let options = QueueOptions::parse(&declaration.arguments).unwrap_or_default();
+        let options = policy::options(&declaration.arguments, self.settings.get(&storage.topic));
         let queue = Arc::new(Queue { name: name.clone(), declaration, storage, options });
         self.by_topic.insert(queue.storage.topic.clone(), Arc::clone(&queue));
         self.queues.insert(name, queue);

@@ -17,7 +17,7 @@ use replication::{
 };
 use uuid::Uuid;
 
-use crate::{broker::Broker, error::ServiceError};
+use crate::error::ServiceError;
 
 /// The setting that names a group's dead-letter topic (KIP-1191).
 pub const DEAD_LETTERS: &str = "errors.deadletterqueue.topic.name";
@@ -26,6 +26,17 @@ pub(crate) const COPIES_RECORDS: &str = "errors.deadletterqueue.copy.record.enab
 /// The setting that determines a new share group's start offset.
 pub const RESET: &str = "share.auto.offset.reset";
 
+pub(crate) const LOCK: &str = "share.record.lock.duration.ms";
+pub(crate) const DELIVERY_LIMIT: &str = "share.delivery.count.limit";
+pub(crate) const TIME_TO_LIVE: &str = "share.record.ttl.ms";
+pub(crate) const DELAY: &str = "share.delivery.delay.ms";
+pub(crate) const LOOKAHEAD: &str = "share.lookahead.records";
+pub(crate) const ORDER: &str = "share.order";
+/// The settings that take the place of `DEAD_LETTERS` in an AMQP queue.
+pub const DEAD_LETTER_EXCHANGE: &str = "amqp.dead.letter.exchange";
+pub(crate) const DEAD_LETTER_KEY: &str = "amqp.dead.letter.routing.key";
+
+const LIMIT: SettingKind = SettingKind::Long { min: -1 };
 const NUMBER: SettingKind = SettingKind::Int { min: 0, max: i32::MAX };
 
 /// A group setting that takes its default, range and description from the broker's `group.*` settings.
@@ -117,6 +128,70 @@ pub(crate) const GROUP_SETTINGS: &[TopicSetting] = &[
     ),
 ];
 
+/// The settings that only an AMQP queue has.
+pub(crate) const AMQP_SETTINGS: &[TopicSetting] = &[
+    TopicSetting::new(
+        "amqp.max.length",
+        LIMIT,
+        "-1",
+        "The maximum number of ready messages, or -1 for no limit.",
+    ),
+    TopicSetting::new(
+        "amqp.max.length.bytes",
+        LIMIT,
+        "-1",
+        "The maximum size of the ready messages' bodies, or -1 for no limit.",
+    ),
+    TopicSetting::new(
+        "amqp.overflow",
+        SettingKind::OneOf(&["drop-head", "reject-publish"]),
+        "drop-head",
+        "Whether a full queue gives up its oldest message or rejects the new one.",
+    ),
+    TopicSetting::new(
+        DEAD_LETTER_EXCHANGE,
+        SettingKind::Text,
+        "",
+        "The exchange for failed and expired messages. The default exchange is amq.default.",
+    ),
+    TopicSetting::new(
+        DEAD_LETTER_KEY,
+        SettingKind::Text,
+        "",
+        "The routing key of dead letters. If empty, they keep their own.",
+    ),
+    TopicSetting::new(
+        "amqp.dead.letter.strategy",
+        SettingKind::OneOf(&["at-most-once", "at-least-once"]),
+        "at-most-once",
+        "Whether a dead letter that has no route or finds its queue full is dropped or waits.",
+    ),
+    TopicSetting::new(
+        "amqp.expires.ms",
+        LIMIT,
+        "-1",
+        "The queue is deleted after this long without use, or never with -1.",
+    ),
+    TopicSetting::new(
+        "amqp.consumer.timeout.ms",
+        LIMIT,
+        "-1",
+        "How long an AMQP consumer may hold a message, or -1 for no limit.",
+    ),
+    TopicSetting::new(
+        "amqp.max.priority",
+        SettingKind::Int { min: 0, max: 255 },
+        "0",
+        "The highest priority that a new message can have.",
+    ),
+    TopicSetting::new(
+        "amqp.single.active.consumer",
+        SettingKind::Boolean,
+        "false",
+        "Whether only the earliest AMQP consumer gets messages.",
+    ),
+];
+
 /// The ranges of a named queue's settings. They replace those of `group.share.min.*` and `group.share.max.*`.
 const NAMED_QUEUE_RANGES: [(&str, i32, i32); 3] = [
     ("share.record.lock.duration.ms", 1000, MAX_LOCK_MS as i32),
@@ -149,8 +224,8 @@ impl QueueKind {
 
 /// Looks up a group setting by name.
 pub(crate) fn find(name: &str) -> Result<&'static TopicSetting, ServiceError> {
-    GROUP_SETTINGS.iter().find(|setting| setting.name == name).ok_or_else(|| {
-        let near = closest(name, GROUP_SETTINGS.iter().map(|setting| setting.name));
+    GROUP_SETTINGS.iter().chain(AMQP_SETTINGS).find(|setting| setting.name == name).ok_or_else(|| {
+        let near = closest(name, GROUP_SETTINGS.iter().chain(AMQP_SETTINGS).map(|setting| setting.name));
         let near =
             near.map(|near| format!("; {}", log_store::config::did_you_mean(name, near))).unwrap_or_default();
         invalid(format!("groups have no setting '{name}'{near}"))
@@ -161,36 +236,22 @@ fn invalid(reason: String) -> ServiceError {
     ServiceError::new(ErrorCode::InvalidConfig, reason)
 }
 
-/// A feature that chooses the dead-letter topic of its own queues.
-pub(crate) trait DeadLetterOverride: Sync {
-    fn topic<'a>(&self, image: &'a MetadataImage, group: &str) -> Option<&'a str>;
-}
-
 /// The settings of one group.
 #[derive(Clone, Copy)]
 pub(crate) struct GroupSettings<'a> {
     config: &'a Config,
-    own: Option<&'a Configs>,
-    /// Takes the place of `DEAD_LETTERS`.
-    dead_letter_queue: Option<&'a str>,
+    pub(super) own: Option<&'a Configs>,
     pub(crate) kind: QueueKind,
 }
 
 impl<'a> GroupSettings<'a> {
     pub(crate) fn of(config: &'a Config, image: &'a MetadataImage, group: &str) -> Self {
-        Self {
-            config,
-            own: image.group_configs.get(group),
-            dead_letter_queue: None,
-            kind: QueueKind::of(image, group),
-        }
+        Self { config, own: image.group_configs.get(group), kind: QueueKind::of(image, group) }
     }
 
-    /// Like `of`, as clients see them: with the dead-letter topic that is in effect.
-    pub(crate) fn shown(broker: &'a Broker, image: &'a MetadataImage, group: &str) -> Self {
-        let dead_letter_queue =
-            broker.extensions::<dyn DeadLetterOverride>().iter().find_map(|it| it.topic(image, group));
-        Self { dead_letter_queue, ..Self::of(&broker.config, image, group) }
+    /// The same group with other settings of its own.
+    pub(crate) fn with_own(self, own: Option<&'a Configs>) -> Self {
+        Self { own, ..self }
     }
 
     pub(crate) fn is_set(self, name: &str) -> bool {
@@ -198,9 +259,6 @@ impl<'a> GroupSettings<'a> {
     }
 
     pub(crate) fn text(self, name: &str) -> &'a str {
-        if let Some(queue) = self.dead_letter_queue.filter(|_| name == DEAD_LETTERS) {
-            return queue;
-        }
         let of_broker = || self.config.values.get(format!("group.{name}").as_str()).map(|(value, _)| value);
         let value = self.own.and_then(|own| own.get(name)).or_else(of_broker);
         value.map(String::as_str).unwrap_or_else(|| match (name, self.kind) {
@@ -231,10 +289,8 @@ pub(crate) fn checked(
         {
             setting.kind = SettingKind::Int { min, max };
         } else if setting.meaning.is_empty() {
-            let [min, max] = [".min.", ".max."].map(|bound| {
-                GroupSettings { config, own: None, dead_letter_queue: None, kind }
-                    .number(&name.replacen('.', bound, 1))
-            });
+            let [min, max] = [".min.", ".max."]
+                .map(|bound| GroupSettings { config, own: None, kind }.number(&name.replacen('.', bound, 1)));
             setting.kind = SettingKind::Int { min, max };
         }
         let invalid_value =
@@ -251,9 +307,12 @@ pub(crate) fn checked(
         if name == "share.max.records" && (normal == "0" || normal != "-1" && kind == QueueKind::Plain) {
             return Err(invalid_value("-1, or for a named queue (see 'alluvium queue create') at least 1"));
         }
+        if name.starts_with("amqp.") && (name.ends_with(".ms") && normal == "0" || normal.len() > 255) {
+            return Err(invalid_value(if normal == "0" { "-1, or at least 1" } else { "at most 255 bytes" }));
+        }
         *value = normal;
     }
-    let settings = GroupSettings { config, own: Some(&next), dead_letter_queue: None, kind };
+    let settings = GroupSettings { config, own: Some(&next), kind };
     for kind in ["consumer", "share"] {
         let (session, heartbeat) =
             (format!("{kind}.session.timeout.ms"), format!("{kind}.heartbeat.interval.ms"));

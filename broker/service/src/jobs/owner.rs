@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     broker::Broker,
-    configs::group_settings::{GroupSettings, QueueKind},
+    configs::{group_settings::QueueKind, queue_policy::QueuePolicy},
     lock,
     partitions::Topic,
     queues::{
@@ -39,7 +39,7 @@ impl QueueOwner for JobQueues {
         _: &Broker,
         image: &MetadataImage,
         queue: QueueName<'_>,
-        _: GroupSettings<'_>,
+        _: &QueuePolicy<'_>,
         settings: &mut Settings,
     ) {
         if QueueKind::of(image, queue.topic) != QueueKind::Jobs {

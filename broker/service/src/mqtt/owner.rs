@@ -6,10 +6,13 @@ use replication::metadata::MetadataImage;
 use super::logs::Log;
 use crate::{
     broker::Broker,
-    configs::group_settings::{GroupSettings, Reset},
+    configs::{
+        group_settings::{DELIVERY_LIMIT, Reset},
+        queue_policy::QueuePolicy,
+    },
     queues::{
         owner::{QueueName, QueueOwner},
-        settings::{KeyFilter, Settings},
+        settings::{KeyFilter, MAX_LOCKS, Settings},
     },
 };
 
@@ -21,7 +24,7 @@ impl QueueOwner for SharedSubscriptions {
         broker: &Broker,
         _: &MetadataImage,
         queue: QueueName<'_>,
-        group: GroupSettings<'_>,
+        policy: &QueuePolicy<'_>,
         settings: &mut Settings,
     ) {
         let Some(filter) = shared_filter(queue.group).filter(|_| queue.topic == Log::Messages.name(broker))
@@ -32,10 +35,12 @@ impl QueueOwner for SharedSubscriptions {
             pattern: filter.to_owned(),
             matches: |filter, key| subject_of(key).is_some_and(|it| matches(filter, it)),
         });
-        if !settings.has_delivery_limit {
+        if !policy.group.is_set(DELIVERY_LIMIT) {
             settings.policy.delivery_limit = i16::MAX;
         }
         settings.default_reset = Some(Reset::Latest);
-        settings.allow_many_locks(group);
+        if !policy.group.is_set("share.partition.max.record.locks") {
+            settings.policy.max_locks = MAX_LOCKS;
+        }
     }
 }

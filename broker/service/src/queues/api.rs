@@ -4,6 +4,8 @@
 //! such as an HTTP worker, has no share session and sends its requests to any node (see `receive` and `acknowledge`).
 
 mod acknowledge;
+mod delete;
+mod describe;
 mod holder;
 mod manage;
 mod receive;
@@ -17,9 +19,10 @@ mod share_offsets;
 mod undelivered;
 
 pub use acknowledge::{AckFailure, Receipt, acknowledge};
+pub use delete::delete;
+pub use describe::{consumers, describe, kind_of};
 pub use holder::{Disposition, HoldTerms, Lock, LockHolder, Unrenewed};
-pub(crate) use manage::{AWAITED_GROUPS, QUEUE_TOPIC};
-pub use manage::{CreatedQueue, PurgeRanges, QueueSpec, create, purge, purge_ranges};
+pub use manage::{CreatedQueue, PurgeRanges, QueueSpec, check_declarable, create, purge, purge_ranges};
 pub use receive::{Delivery, ReceiveOptions, Received, acquire, receive};
 pub(crate) use receive::{WAIT_BYTES, deliveries};
 pub use resume::{NOTE_INTERVAL, find_resumed, note_resumed, release_unless_resumed};
@@ -33,10 +36,11 @@ pub use undelivered::{Undelivered, give_back};
 pub use super::driver::Report;
 pub use super::{
     counts::Counted,
+    description::{Attribute, DeadLetterTarget, QueueBinding, QueueDescription, QueueSetting},
     offsets::{SharePartition, ShareTopic},
     retention::{prepare_retention, trim_large_queues},
 };
 pub use crate::{
-    configs::group_settings::{DEAD_LETTERS, RESET},
+    configs::group_settings::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS, RESET},
     queues::{AckRanges, AcquiredBatches, CATCH_UP_TIMEOUT, ShareConsumer},
 };

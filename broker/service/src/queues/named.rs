@@ -12,7 +12,7 @@ use alluvium_security::Principal;
 use consumer_groups::{assigned::PartitionId, share::queue::Queue};
 use replication::{
     Partition,
-    metadata::features::{JOBS, QUEUES},
+    metadata::features::{AMQP, JOBS, QUEUES},
 };
 
 use super::{Absent, Consumer, Queues, hosted::HostedQueue, owner::owners, progress::Begin};
@@ -20,7 +20,10 @@ use crate::{
     admission::queue_length,
     broker::Broker,
     caller::{Caller, START},
-    configs::group_settings::{GroupSettings, Reset},
+    configs::{
+        group_settings::{Reset, TIME_TO_LIVE},
+        queue_policy::{Origin, QueuePolicy},
+    },
     error::ServiceError,
     feature_levels,
     groups::coordinator_of,
@@ -81,7 +84,7 @@ pub(crate) async fn reserve_group(broker: &Arc<Broker>, topic: &Topic) -> Result
 
 /// The topics for which `is_selected` holds, with the partitions of each that this node leads.
 pub(super) fn led(broker: &Broker, is_selected: impl Fn(&Topic) -> bool) -> Vec<(Arc<Topic>, Vec<i32>)> {
-    if !broker.node.metadata().features.levels.contains_key(JOBS) {
+    if ![JOBS, AMQP].iter().any(|it| broker.node.metadata().features.levels.contains_key(*it)) {
         return Vec::new();
     }
     let topics = broker.partitions.topics().into_iter().filter(|topic| is_selected(topic)).map(|topic| {
@@ -101,11 +104,12 @@ pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
         let image = broker.node.metadata();
 
         let has_work = |topic: &Topic| {
-            let ttl_ms = || {
-                GroupSettings::of(&broker.config, &image, topic.name()).number::<i64>("share.record.ttl.ms")
-            };
+            let policy = QueuePolicy::of(&broker, &image, topic.name());
             owners(&broker).any(|it| it.has_work(&broker, &image, topic, round))
-                || topic.has_queue() && (ttl_ms() > 0 || queue_length::limit(&broker, topic.name()).is_some())
+                || policy.is_queue()
+                    && policy.origin(TIME_TO_LIVE) == Origin::Queue
+                    && policy.number::<i64>(TIME_TO_LIVE) > 0
+                || topic.has_queue() && queue_length::limit(&broker, topic.name()).is_some()
         };
         for (topic, indexes) in led(&broker, has_work) {
             let queues = broker.state::<Queues>();

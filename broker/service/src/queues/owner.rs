@@ -1,9 +1,16 @@
 //! What a feature can change about the queues that it owns.
 
+use std::sync::Arc;
+
 use replication::metadata::MetadataImage;
 
-use super::{driver::Driver, settings::Settings};
-use crate::{broker::Broker, configs::group_settings::GroupSettings, partitions::Topic};
+use super::{
+    description::QueueDescription,
+    driver::{Driven, Driver},
+    redrive::{Selection, Totals},
+    settings::Settings,
+};
+use crate::{broker::Broker, caller::Caller, configs::queue_policy::QueuePolicy, partitions::Topic};
 
 /// A share group's use of one topic.
 #[derive(Clone, Copy)]
@@ -21,13 +28,13 @@ impl<'a> QueueName<'a> {
 
 /// Each owner is asked about every queue, and a queue may have several.
 pub(crate) trait QueueOwner: Sync {
-    /// Overrides the settings that follow from those of the group. Runs again after each change of the metadata.
+    /// Completes the settings that follow from the policy. Runs again after each change of the metadata.
     fn configure(
         &self,
         broker: &Broker,
         image: &MetadataImage,
         queue: QueueName<'_>,
-        group: GroupSettings<'_>,
+        policy: &QueuePolicy<'_>,
         settings: &mut Settings,
     );
 
@@ -36,12 +43,25 @@ pub(crate) trait QueueOwner: Sync {
         false
     }
 
+    /// Adds the owner's declaration, and what else of it the caller may see.
+    fn describe(&self, _: &Caller, _: &mut QueueDescription) {}
+
+    /// Removes the owner's declaration of a queue, if it has one. The deletion is authorized.
+    fn undeclare<'a>(&self, _: &'a Arc<Broker>, _queue: &'a str) -> Option<Driven<'a, ()>> {
+        None
+    }
+
+    /// Moves dead letters back, if the owner has chosen their destination.
+    fn redrive<'a>(&self, _: &'a Caller, _queue: &str, _: &'a Selection) -> Option<Driven<'a, Totals>> {
+        None
+    }
+
     /// Called once when a queue is loaded.
     fn driver(&self, _: &Settings) -> Option<Box<dyn Driver>> {
         None
     }
 }
 
-pub(super) fn owners(broker: &Broker) -> impl Iterator<Item = &'static dyn QueueOwner> {
+pub(super) fn owners(broker: &Broker) -> impl Iterator<Item = &'static dyn QueueOwner> + Send {
     broker.extensions().iter().copied()
 }

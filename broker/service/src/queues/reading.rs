@@ -93,7 +93,10 @@ impl Scan {
     fn record_meta(&self, batch: &RecordBatch, record: Bounded<'_>) -> Option<RecordMeta> {
         let (offset, timestamp) =
             record.as_ref().map_or_else(|it| (it.offset, it.timestamp), |it| (it.offset, it.timestamp));
-        let (mut delay_ms, mut at_ms, mut priority) = (self.settings.policy.delay_ms, None, 0);
+        let mut queue_delay_ms = self.settings.policy.delay_ms;
+        let mut delay_ms = None;
+        let mut at_ms = None;
+        let mut priority = 0;
         let (policy, mut ttl_ms) = (&self.settings.policy, self.settings.policy.ttl_ms);
         let key = record.as_ref().ok().and_then(|it| it.key).filter(|_| policy.orders_by_key);
         let value_bytes = record.as_ref().map_or(batch.size(), |it| it.value.map_or(0, <[u8]>::len)) as u32;
@@ -105,7 +108,7 @@ impl Scan {
         let mut is_traced = false;
         for (name, value) in record.into_iter().flat_map(|it| it.headers) {
             match parse_delivery_header(name, value.unwrap_or_default()) {
-                Ok(Some(DeliveryOption::Delay(ms))) => delay_ms = ms,
+                Ok(Some(DeliveryOption::Delay(ms))) => delay_ms = Some(ms),
                 Ok(Some(DeliveryOption::At(ms))) => at_ms = Some(ms),
                 Ok(Some(DeliveryOption::Priority(level))) => priority = level,
                 Ok(Some(DeliveryOption::TimeToLive(ms))) => ttl_ms = ms,
@@ -113,6 +116,7 @@ impl Scan {
                     is_traced = value.and_then(Parent::sampled).is_some()
                 }
                 _ if self.settings.skipped_header == Some(name) => return None,
+                _ if self.settings.undelayed_header == Some(name) => queue_delay_ms = 0,
                 // Every job must reach a final state, so its own queue delivers it in any case.
                 _ if policy.runs_jobs => {}
                 _ if name == ONLY_GROUP && value.is_some_and(|group| group != self.group.as_bytes()) => {
@@ -121,6 +125,7 @@ impl Scan {
                 _ => {}
             }
         }
+        let delay_ms = delay_ms.unwrap_or(queue_delay_ms);
         // A record with no delay gets due time 0 instead of its timestamp. It is then due immediately, even if the
         // producer's clock is ahead.
         let due_ms = at_ms.unwrap_or(if delay_ms > 0 { timestamp.saturating_add(delay_ms) } else { 0 });

@@ -117,6 +117,8 @@ pub struct Selection {
     dead_letters: BTreeSet<(i32, i64)>,
     /// A substring that must occur in the key, the value or a header value.
     filter: Option<String>,
+    /// The queue that holds them, if a dead-letter exchange routes to several.
+    pub from: Option<String>,
 }
 
 impl Selection {
@@ -133,7 +135,11 @@ impl Selection {
         if filter.as_deref() == Some("") {
             return Err("the filter is empty: omit it to redrive all dead-letter records".to_owned());
         }
-        Ok(Self { dead_letters: dead_letters.iter().map(position).collect::<Result<_, _>>()?, filter })
+        Ok(Self {
+            dead_letters: dead_letters.iter().map(position).collect::<Result<_, _>>()?,
+            filter,
+            from: None,
+        })
     }
 
     fn is_all(&self) -> bool {
@@ -161,7 +167,7 @@ impl Selection {
         named.first().zip(named.last()).map_or(0..0, |(first, last)| *first..last + 1)
     }
 
-    fn has(&self, dead_letter: &ConsumedRecord) -> bool {
+    pub(crate) fn has(&self, dead_letter: &ConsumedRecord) -> bool {
         let headers = dead_letter.headers.iter().map(|(_, value)| value);
         let mut parts = headers.chain([&dead_letter.key, &dead_letter.value]).flatten();
         (self.dead_letters.is_empty()

@@ -15,7 +15,10 @@ use super::{
 };
 use crate::{
     broker::Broker,
-    configs::group_settings::{COPIES_RECORDS, DEAD_LETTERS, GroupSettings, QueueKind, Reset},
+    configs::{
+        group_settings::{COPIES_RECORDS, DEAD_LETTERS, LOCK, QueueKind, Reset},
+        queue_policy::QueuePolicy,
+    },
 };
 
 /// A lock that is longer than this is stored before its record is delivered. Others are stored within a second.
@@ -23,7 +26,7 @@ const LONG_LOCK_MS: i64 = 60_000;
 
 pub(crate) const MAX_LOCKS: usize = 120_000;
 
-/// A queue's effective settings, derived from the group and topic configuration, and then changed by its owners.
+/// A queue's effective settings, derived from its policy and its topic, and then completed by its owners.
 #[derive(Clone)]
 pub(crate) struct Settings {
     pub(crate) policy: Policy,
@@ -36,8 +39,6 @@ pub(crate) struct Settings {
     pub(super) copies_records: bool,
     /// Whether a record whose time to live has ended gets no dead letter, although others may.
     pub(crate) drops_expired: bool,
-    /// Whether the group or an owner has chosen `policy.delivery_limit`.
-    pub(crate) has_delivery_limit: bool,
     pub(crate) length_limit: Option<Length>,
     /// The length above which the queue drops its oldest records.
     pub(crate) max_ready: Option<Length>,
@@ -47,6 +48,8 @@ pub(crate) struct Settings {
     pub(crate) key_filter: Option<KeyFilter>,
     /// Records with this header are not delivered.
     pub(crate) skipped_header: Option<&'static [u8]>,
+    /// The queue's delay does not apply to records with this header, because they got it when they were sent.
+    pub(crate) undelayed_header: Option<&'static [u8]>,
     /// Returns the offset of an earlier record that this one cancels.
     pub(crate) cancelled_by: fn(&Record<'_>) -> Option<i64>,
     /// Whether sampled records get spans.
@@ -63,7 +66,7 @@ pub(crate) struct KeyFilter {
 impl Settings {
     pub(crate) fn of(broker: &Broker, group: &str, topic: &str) -> Self {
         let image = broker.node.metadata();
-        let settings = GroupSettings::of(&broker.config, &image, group);
+        let settings = QueuePolicy::on_topic(broker, &image, group, topic);
 
         let of_topic = || image.topics.get(topic)?.configs.get("delivery.delay.ms")?.parse().ok();
         let reads_committed = settings.text("share.isolation.level") == "read_committed";
@@ -71,7 +74,7 @@ impl Settings {
             destination: None,
             drops_expired: false,
 
-            has_delivery_limit: settings.is_set("share.delivery.count.limit"),
+            undelayed_header: None,
             length_limit: None,
             max_ready: None,
             default_reset: None,
@@ -81,7 +84,7 @@ impl Settings {
             is_traced: broker.exporter.is_some(),
             policy: Policy {
                 reads_committed,
-                lock_ms: settings.number("share.record.lock.duration.ms"),
+                lock_ms: lock_ms(&settings),
                 delivery_limit: settings.number("share.delivery.count.limit"),
                 max_locks: settings.number("share.partition.max.record.locks"),
                 lookahead: settings.number("share.lookahead.records"),
@@ -98,7 +101,7 @@ impl Settings {
                 runs_jobs: false,
                 reads_backlog: false,
             },
-            is_named: settings.kind != QueueKind::Plain,
+            is_named: settings.group.kind != QueueKind::Plain,
 
             isolation: if reads_committed { Isolation::ReadCommitted } else { Isolation::ReadUncommitted },
             may_renew: settings.text("share.renew.acknowledge.enable") == "true",
@@ -106,21 +109,20 @@ impl Settings {
             copies_records: settings.text(COPIES_RECORDS) == "true",
         };
         owners(broker)
-            .for_each(|it| it.configure(broker, &image, QueueName { group, topic }, settings, &mut own));
+            .for_each(|it| it.configure(broker, &image, QueueName { group, topic }, &settings, &mut own));
         own
-    }
-
-    /// Raises the default of `share.partition.max.record.locks` to its maximum.
-    pub(crate) fn allow_many_locks(&mut self, group: GroupSettings<'_>) {
-        if !group.is_set("share.partition.max.record.locks") {
-            self.policy.max_locks = MAX_LOCKS;
-        }
     }
 
     /// Whether a scan of the log has the same result under both settings.
     pub(super) fn scans_like(&self, other: &Self) -> bool {
         let [own, other] = [self, other].map(|it| {
-            (it.policy, it.isolation, it.key_filter.as_ref().map(|it| &it.pattern), it.skipped_header)
+            (
+                it.policy,
+                it.isolation,
+                it.key_filter.as_ref().map(|it| &it.pattern),
+                it.skipped_header,
+                it.undelayed_header,
+            )
         });
         own == other
     }
@@ -138,4 +140,9 @@ impl Settings {
                 || self.policy.orders_by_key
                 || self.policy.lock_ms > LONG_LOCK_MS)
     }
+}
+
+/// A visibility timeout of 0 is for SQS's receivers only.
+pub(super) fn lock_ms(policy: &QueuePolicy<'_>) -> i64 {
+    Some(policy.number(LOCK)).filter(|ms| *ms > 0).unwrap_or(1000)
 }

@@ -9,13 +9,19 @@ use alluvium_protocol::ErrorCode;
 pub use manage::{alter, create, delete};
 pub use messages::{change_visibility, count, delete_messages, purge};
 
-use super::definition::ENTRY;
 pub use super::definition::{Attributes, Definition, Fifo, MAX_MESSAGE_BYTES, Redrive};
-use crate::{access::AccessCheck, caller::Caller, error::ServiceError, partitions::Topic};
+use super::{definition::ENTRY, policy};
+use crate::{
+    access::AccessCheck, caller::Caller, configs::queue_policy::QueuePolicy, error::ServiceError,
+    partitions::Topic,
+};
 
 pub struct Queue {
     pub topic: Arc<Topic>,
+    /// What the queue's clients have declared.
     pub definition: Definition,
+    /// What is in effect. Here, no `retention` means no limit.
+    pub attributes: Attributes,
 }
 
 impl Queue {
@@ -35,7 +41,10 @@ impl Queue {
 
     fn lookup(caller: &Caller, name: &str) -> Option<Self> {
         let topic = caller.broker.partitions.topic(name)?;
-        Some(Self { definition: Definition::of(&caller.broker.node.metadata(), topic.id())?, topic })
+        let image = caller.broker.node.metadata();
+        let definition = Definition::of(&image, topic.id())?;
+        let attributes = policy::attributes(&definition, &QueuePolicy::of(&caller.broker, &image, name));
+        Some(Self { topic, definition, attributes })
     }
 }
 

@@ -5,16 +5,25 @@ use std::sync::Arc;
 use replication::metadata::MetadataImage;
 
 use super::{
+    api,
     dead_letters::DeadLetterQueue,
-    definition::{Definition, ENTRY, dead_letter_queue},
+    definition::{Attributes, Definition, ENTRY, dead_letter_queue},
+    policy,
 };
 use crate::{
     broker::Broker,
-    configs::group_settings::{DeadLetterOverride, GroupSettings},
+    caller::Caller,
+    configs::{
+        group_settings::{DEAD_LETTERS, DELAY, TIME_TO_LIVE},
+        queue_policy::{Declared, Origin, PolicySource, QueuePolicy, UNLIMITED},
+    },
+    groups::GroupUser,
     partitions::Topic,
     queues::{
+        description::{Attribute, QueueDescription},
+        driver::Driven,
         owner::{QueueName, QueueOwner},
-        settings::{MAX_LOCKS, Settings},
+        settings::Settings,
     },
 };
 
@@ -24,44 +33,59 @@ const EXPIRY_CHECKS: u64 = 900;
 pub(super) struct SqsQueues;
 
 impl QueueOwner for SqsQueues {
-    /// The attributes take precedence over the group's settings, and their defaults over the broker's.
     fn configure(
         &self,
         _: &Broker,
         image: &MetadataImage,
         queue: QueueName<'_>,
-        group: GroupSettings<'_>,
+        policy: &QueuePolicy<'_>,
         settings: &mut Settings,
     ) {
         let Some(definition) = queue.shared().and_then(|name| Definition::named(image, name)) else { return };
-        let attributes = &definition.attributes;
-        let policy = &mut settings.policy;
-        if let Some(redrive) = &attributes.redrive {
-            policy.has_dead_letters = true;
-            settings.dead_letters.clone_from(&redrive.queue);
+        let Attributes { redrive, fifo, .. } = &definition.attributes;
+        let target = redrive.as_ref().map(|it| it.queue.clone()).filter(|it| it == policy.text(DEAD_LETTERS));
+        if target.as_ref().is_some_and(|it| Definition::named(image, it).is_none()) {
+            // Messages stay while their dead-letter queue is missing.
+            settings.policy.delivery_limit = UNLIMITED;
         }
-        if attributes.redrive.is_some() || !policy.has_dead_letters {
-            settings.destination =
-                Some(Arc::new(DeadLetterQueue(attributes.redrive.as_ref().map(|it| it.queue.clone()))));
+        // SQS deletes expired messages, but another destination gets them unless SQS has set the period.
+        settings.drops_expired = target.is_some() && definition.retention().is_some()
+            || policy.origin(TIME_TO_LIVE) == Origin::Declaration("sqs");
+        if target.is_some() || !settings.policy.has_dead_letters {
+            settings.destination = Some(Arc::new(DeadLetterQueue(target)));
         }
-        policy.delivery_limit = match &attributes.redrive {
-            Some(redrive) if Definition::named(image, &redrive.queue).is_some() => redrive.max_receives,
-            None if policy.has_dead_letters || settings.has_delivery_limit => policy.delivery_limit,
-            _ => i16::MAX,
-        };
-        policy.ttl_ms = definition.retention().map_or(policy.ttl_ms, |seconds| i64::from(seconds) * 1000);
-        if attributes.fifo.is_some() {
-            policy.orders_by_key = true;
-            policy.batches_keys = true;
-            policy.delay_ms = policy.delay_ms.max(i64::from(attributes.delay) * 1000);
-            if !group.is_set("share.lookahead.records") {
-                // The queue looks this far for a message group that is not blocked.
-                policy.lookahead = MAX_LOCKS;
-            }
+        settings.policy.batches_keys = fifo.is_some();
+        if fifo.is_none() && policy.origin(DELAY) == Origin::Declaration("sqs") {
+            settings.undelayed_header = Some(b"sqs");
         }
-        settings.drops_expired = definition.retention().is_some();
+    }
 
-        settings.allow_many_locks(group);
+    fn describe(&self, Caller { broker, .. }: &Caller, description: &mut QueueDescription) {
+        let image = broker.node.metadata();
+        let Some(definition) = Definition::named(&image, &description.name) else { return };
+        let declared = &definition.attributes;
+        let mut all = vec![
+            Attribute::new("FifoQueue", &declared.fifo.is_some()),
+            Attribute::new("VisibilityTimeout", &declared.visibility_timeout),
+            Attribute::new("DelaySeconds", &declared.delay),
+            Attribute::new("MaximumMessageSize", &declared.max_message_bytes),
+            Attribute::new("ReceiveMessageWaitTimeSeconds", &declared.receive_wait),
+        ];
+        all.extend(definition.retention().map(|it| Attribute::new("MessageRetentionPeriod", &it)));
+        all.extend(declared.redrive.iter().map(|it| {
+            Attribute::new("RedrivePolicy", &format!("{} after {} receives", it.queue, it.max_receives))
+        }));
+        let in_effect = QueuePolicy::of(broker, &image, &description.name);
+        for attribute in &mut all {
+            attribute.has_effect =
+                policy::settings_of(&attribute.name).iter().all(|it| in_effect.origin(it) != Origin::Queue);
+        }
+        description.declarations.push(("sqs", all));
+    }
+
+    fn undeclare<'a>(&self, broker: &'a Arc<Broker>, queue: &'a str) -> Option<Driven<'a, ()>> {
+        Definition::named(&broker.node.metadata(), queue)?;
+        Some(Box::pin(async move { api::delete(&Caller::of(broker), queue).await }))
     }
 
     fn has_work(&self, _: &Broker, image: &MetadataImage, topic: &Topic, round: u64) -> bool {
@@ -70,8 +94,15 @@ impl QueueOwner for SqsQueues {
     }
 }
 
-impl DeadLetterOverride for SqsQueues {
-    fn topic<'a>(&self, image: &'a MetadataImage, group: &str) -> Option<&'a str> {
-        dead_letter_queue(image, group)
+impl PolicySource for SqsQueues {
+    fn declared(&self, _: &Broker, image: &MetadataImage, queue: &str) -> Option<Declared> {
+        policy::declared(image, queue)
+    }
+}
+
+impl GroupUser for SqsQueues {
+    /// The queue would deliver its deleted messages again.
+    fn needs(&self, broker: &Broker, group: &str) -> bool {
+        Definition::named(&broker.node.metadata(), group).is_some()
     }
 }

@@ -400,6 +400,7 @@ fn a_cut_link_is_relayed() {
             partitions: vec![vec![ids[0]]],
             configs: Configs::new(),
             is_pinned: true,
+            is_automatic: false,
         };
         let topic = controller.create_topics(vec![new], false).await.remove(0).unwrap();
         sleep_ms(4000).await;
@@ -460,6 +461,7 @@ fn only_a_quorum_confirms_the_metadata() {
             partitions: vec![others.into()],
             configs: Configs::new(),
             is_pinned: true,
+            is_automatic: false,
         };
         let controller =
             [a, b].map(|at| cluster.node(at)).into_iter().find(|it| it.is_metadata_leader()).unwrap();
@@ -487,6 +489,7 @@ fn a_controller_that_commits_nothing_is_replaced() {
             partitions: vec![vec![1, 2, 3]; 100],
             configs: Configs::new(),
             is_pinned: true,
+            is_automatic: false,
         };
         assert!(timeout(SECOND, old.create_topics(vec![large], false)).await.is_err());
         while cluster.node(other).controller_client.request_producer_ids().await.is_err() {
@@ -511,6 +514,7 @@ fn a_controller_that_cannot_begin_is_replaced() {
             partitions: vec![vec![1, 2, 3]; 100],
             configs: Configs::new(),
             is_pinned: true,
+            is_automatic: false,
         };
         let id = |at: usize| cluster.members[at].id;
         cluster.network.cut(id(at), id(other), true);
@@ -584,6 +588,7 @@ fn a_partition_without_a_quorum_delays_no_other_retention() {
             partitions: vec![nodes.into(); 8],
             configs: Configs::new(),
             is_pinned: true,
+            is_automatic: false,
         };
         let two = node.create_topics(vec![two], false).await.remove(0).unwrap();
         for index in 0..8 {
@@ -762,7 +767,13 @@ fn a_full_leader_hands_over_to_nodes_on_probation() {
         let (cluster, order @ [leader, a, b]) = Cluster::led_by_controller(89).await;
         cluster.network.corrupt_no_frames();
         let partitions = vec![order.map(|at| cluster.members[at].id).into(); 160];
-        let many = NewTopic { name: "many".to_owned(), partitions, configs: Configs::new(), is_pinned: true };
+        let many = NewTopic {
+            name: "many".to_owned(),
+            partitions,
+            configs: Configs::new(),
+            is_pinned: true,
+            is_automatic: false,
+        };
         cluster.node(leader).create_topics(vec![many], false).await.remove(0).unwrap();
         for at in [a, b] {
             cluster.slow_down(&[cluster.members[at].id], 4 * SECOND);
@@ -782,6 +793,7 @@ fn a_full_leader_hands_over_to_nodes_on_probation() {
                 partitions: partitions.clone(),
                 configs: Configs::new(),
                 is_pinned: true,
+                is_automatic: false,
             };
             let topic = cluster.elected().await.create_topics(vec![new], false).await.remove(0).unwrap();
             sleep_ms(1500).await;

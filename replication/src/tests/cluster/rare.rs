@@ -97,6 +97,7 @@ impl History {
             partitions: vec![vec![1, 2, 3]],
             configs: Configs::from([("cleanup.policy".to_owned(), policy.to_owned())]),
             is_pinned: true,
+            is_automatic: false,
         });
         let created = cluster.elected().await.create_topics(topics.collect(), false).await;
         cluster.topics = created.into_iter().map(|topic| (*topic.unwrap()).clone()).collect();

@@ -57,7 +57,13 @@ impl Cluster {
     }
 
     async fn create_topic(&self, name: &str, partitions: Vec<Vec<i32>>) -> Arc<TopicInfo> {
-        let new = NewTopic { name: name.to_owned(), partitions, configs: Configs::new(), is_pinned: true };
+        let new = NewTopic {
+            name: name.to_owned(),
+            partitions,
+            configs: Configs::new(),
+            is_pinned: true,
+            is_automatic: false,
+        };
         self.elected().await.create_topics(vec![new], false).await.remove(0).unwrap()
     }
 
@@ -371,8 +377,13 @@ fn the_balancer_respects_the_limit_of_a_new_node() {
     on_virtual_time(async {
         let mut cluster = Cluster::found(1, 3, Mutation::None).await;
         let partitions = vec![vec![1, 2, 3]; 8];
-        let topic =
-            NewTopic { name: "wide".to_owned(), partitions, configs: Configs::new(), is_pinned: false };
+        let topic = NewTopic {
+            name: "wide".to_owned(),
+            partitions,
+            configs: Configs::new(),
+            is_pinned: false,
+            is_automatic: false,
+        };
         cluster.elected().await.create_topics(vec![topic], false).await.remove(0).unwrap();
         cluster.members.push(Member { replica_limit: 2, ..Member::new(4) });
         cluster.heal().await;

@@ -514,6 +514,7 @@ fn a_late_node_initializes_no_separate_raft_group() {
             partitions: vec![vec![1, 2, 3]],
             configs: Configs::new(),
             is_pinned: true,
+            is_automatic: false,
         };
         let created = loop {
             if let Some(node) = cluster.controller()
@@ -730,6 +731,7 @@ fn a_node_that_lost_writes_rejoins() {
                     partitions: vec![nodes],
                     configs: Configs::new(),
                     is_pinned: true,
+                    is_automatic: false,
                 };
                 let node = cluster.elected().await;
                 let topic = node.create_topics(vec![new], false).await.remove(0).unwrap();
@@ -828,6 +830,7 @@ fn other_nodes_learn_the_leader_of_a_single_replica_partition() {
             partitions: vec![vec![2]],
             configs: Configs::new(),
             is_pinned: true,
+            is_automatic: false,
         };
         let node = cluster.elected().await;
         let topic = node.create_topics(vec![single], false).await.remove(0).unwrap();

@@ -1,15 +1,17 @@
 //! ACLs for AMQP. A queue is checked as the topic and the group of its name, and an exchange as the topic `exchange/NAME`.
 
-pub(super) use replication::metadata::access::acl::Operation;
+pub(crate) use replication::metadata::access::acl::Operation;
 use replication::metadata::access::acl::ResourceType::{Group, Topic};
 
 use crate::{
     access::AccessCheck,
     amqp::{
+        arguments::QueueOptions,
         error::{AmqpError, ReplyCode},
         topology::{Destination, Name, Queue},
     },
     caller::Caller,
+    configs::queue_policy,
 };
 
 fn refused(caller: &Caller, operation: Operation, kind: &str, name: &Name) -> AmqpError {
@@ -32,8 +34,16 @@ fn exchange_resource(name: &Name) -> String {
     format!("exchange/{qualified}")
 }
 
+/// The topic in the ACLs that a queue's dead letters are written to.
+pub(crate) fn dead_letter_resource(queue: &Name, options: &QueueOptions) -> Option<String> {
+    Some(match (options.dead_letter_exchange.as_deref()?, &options.dead_letter_key) {
+        ("", Some(target)) => queue.sibling(target).qualified(),
+        (exchange, _) => exchange_resource(&queue.sibling(exchange)),
+    })
+}
+
 /// Writes no audit log.
-pub(super) fn may_describe(access: &AccessCheck<'_>, destination: &Destination) -> bool {
+pub(crate) fn may_describe(access: &AccessCheck<'_>, destination: &Destination) -> bool {
     !access.is_checked()
         || access.may_describe_topic(&match destination {
             Destination::Queue(name) => name.qualified(),
@@ -50,7 +60,7 @@ pub(super) fn require_exchange(caller: &Caller, operation: Operation, name: &Nam
 }
 
 /// Nobody can guess the name of a server-named queue, so its creator needs no ACL.
-pub(super) fn require_queue(
+pub(crate) fn require_queue(
     caller: &Caller,
     operation: Operation,
     name: &Name,
@@ -71,12 +81,16 @@ pub(super) fn require_queue(
 }
 
 /// Whether the caller may create a queue's topic, and whether it may make a queue of one that exists. If that queue
-/// `affects_others` who use the topic, reading it is not enough. Writes no audit log.
+/// `affects_others` who use the topic, reading it is not enough.
 pub(super) fn may_create_and_adopt(caller: &Caller, name: &Name, affects_others: bool) -> (bool, bool) {
     let (access, topic) = (AccessCheck::new(&caller.broker, &caller.context), name.qualified());
     let may = |operation, kind| access.is_allowed(operation, (kind, &topic));
     let may_create =
         may(Operation::Create, Topic) || access.is_allowed(Operation::Create, crate::access::CLUSTER);
     let may_read = may(Operation::Read, Topic) && may(Operation::Read, Group);
-    (may_create, may_read && (!affects_others || may(Operation::AlterConfigs, Topic)))
+    let may_configure = || match caller.broker.partitions.topic(&topic) {
+        Some(_) => queue_policy::authorize(&access, &topic, Topic).is_ok(),
+        None => may(Operation::AlterConfigs, Topic) || may(Operation::AlterConfigs, Group),
+    };
+    (may_create, may_read && (!affects_others || may_configure()))
 }

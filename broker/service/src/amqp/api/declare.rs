@@ -16,6 +16,7 @@ use crate::{
         changes::{Change, check_not_reserved, invalid_argument, not_found},
         controller::NewQueue,
         depth::depth,
+        policy,
         replies::{self, REPLY_QUEUE},
         sessions,
         topology::{Declaration, Queue},
@@ -103,8 +104,6 @@ impl Session {
         let QueueFlags { is_durable, is_exclusive, is_auto_delete } = flags;
         let owner = is_exclusive.then_some(self.token.owner);
         let declaration = Declaration { is_durable, is_auto_delete, owner, creator, arguments };
-        let affects_others = is_exclusive || options.max_length.is_some();
-        let (may_create, may_adopt) = access::may_create_and_adopt(&self.caller, &name, affects_others);
         self.remove_if_stale(&name).await?;
         let existing = self.topology().await?.queues.get(&name).cloned();
         if let Some(queue) = existing {
@@ -113,6 +112,8 @@ impl Session {
             return self.state_of(&queue).await;
         }
         self.authorize_dead_letters(&name, &options)?;
+        let affects_others = is_exclusive || !policy::values(&declaration.arguments).is_empty();
+        let (may_create, may_adopt) = access::may_create_and_adopt(&self.caller, &name, affects_others);
         byte_rate::throttle(&self.caller, Quota::Mutation).await;
         byte_rate::charge(&self.caller, Quota::Mutation, 1);
         let may_create = may_create || declaration.creator.is_some();

@@ -21,7 +21,10 @@ use crate::{
     access::{AccessCheck, Resource},
     broker::Broker,
     caller::Caller,
-    configs::group_settings::{COPIES_RECORDS, DEAD_LETTERS, GroupSettings},
+    configs::{
+        group_settings::{COPIES_RECORDS, DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY, DEAD_LETTERS},
+        queue_policy::{self, PolicySource, QueuePolicy},
+    },
     context::Context,
     error::ServiceError,
     items::{Results, occurrences, single, split_denied, truncated, with_api},
@@ -88,7 +91,9 @@ pub async fn replace_configs(
     let access = AccessCheck::new(broker, context);
     let authorize = |(resource, changes): &Alteration| {
         // An omitted setting is reset to its default, so the omission must be authorized as a change.
-        let omitted = changes.iter().all(|it| &*it.name != COPIES_RECORDS).then_some((COPIES_RECORDS, None));
+        let guarded = [COPIES_RECORDS, DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY].into_iter();
+        let omitted =
+            guarded.filter(|name| changes.iter().all(|it| *it.name != **name)).map(|name| (name, None));
         authorize_changes(&access, resource.acl_resource(), changes.iter().map(new_value).chain(omitted))
     };
     let (resources, denied) = split_denied(resources, |(resource, _)| resource.clone(), authorize);
@@ -139,10 +144,21 @@ pub(crate) fn authorize_changes<'a>(
     resource: Resource<'_>,
     changes: impl Iterator<Item = (&'a str, Option<&'a str>)>,
 ) -> Result<(), ErrorCode> {
-    access.require(AlterConfigs, resource)?;
+    if resource.0 != Group {
+        return access.require(AlterConfigs, resource);
+    }
     let image = access.broker.node.metadata();
-    let now = GroupSettings::of(&access.broker.config, &image, resource.1);
-    for (name, value) in changes.filter(|_| resource.0 == Group) {
+    let now = QueuePolicy::of(access.broker, &image, resource.1);
+    match now.is_queue() {
+        true => queue_policy::authorize(access, resource.1, Group)?,
+        false => access.require(AlterConfigs, resource)?,
+    }
+    let mut next = now.own();
+    for (name, value) in changes {
+        match value {
+            Some(value) => next.insert(name.to_owned(), value.trim().to_owned()),
+            None => next.remove(name),
+        };
         let value = value.unwrap_or_default().trim();
         if name == DEAD_LETTERS && !value.is_empty() && value != now.text(name) {
             access.require(Operation::Read, resource)?;
@@ -152,5 +168,9 @@ pub(crate) fn authorize_changes<'a>(
             access.require(Operation::Read, resource)?;
         }
     }
-    Ok(())
+    access
+        .broker
+        .extensions::<dyn PolicySource>()
+        .iter()
+        .try_for_each(|it| it.authorize(access, resource.1, &next))
 }

@@ -10,7 +10,7 @@ use replication::cluster::placement::NODE_SETTINGS;
 use super::defaults;
 use crate::{
     broker::Broker,
-    configs::group_settings::{GROUP_SETTINGS, GroupSettings},
+    configs::queue_policy::{self, QueuePolicy},
 };
 
 /// Kafka leaves these broker settings unset by default, so that their `.minutes` or `.hours` variants apply. The
@@ -114,6 +114,14 @@ fn topic_entry(
         synonyms.push((Str::from_static(name), Str::from_static(setting.default), Source::Default));
     }
     let (value, source) = match (synonyms.first(), coarse) {
+        // A job topic does not inherit compaction.
+        (Some((_, value, _)), _)
+            if value.contains("compact")
+                && setting.name == "cleanup.policy"
+                && own.get("jobs.enable").is_some_and(|it| it == "true") =>
+        {
+            ("delete".to_owned(), Source::Default)
+        }
         (Some((_, value, source)), _) => (normal(value), *source),
         (None, Some((_, value))) => (value, Source::Default),
         (None, None) => (setting.default.to_owned(), Source::Default),
@@ -131,12 +139,13 @@ fn topic_entry(
 
 pub(super) fn group_entries(broker: &Broker, group: &str, keys: Option<&HashSet<&str>>) -> Vec<ConfigEntry> {
     let image = broker.node.metadata();
-    let settings = GroupSettings::shown(broker, &image, group);
+    let settings = QueuePolicy::of(broker, &image, group);
     let entry = |setting: &TopicSetting| {
         let (name, value) = (Str::from_static(setting.name), Str::from(settings.text(setting.name)));
         let of_broker = config::find(&format!("group.{name}"));
         let mut synonyms = Vec::from_iter(
-            settings.is_set(setting.name).then(|| (name.clone(), value.clone(), Source::Group)),
+            (settings.origin(setting.name) != queue_policy::Origin::Default)
+                .then(|| (name.clone(), value.clone(), Source::Group)),
         );
         if let Some(of_broker) = of_broker {
             let (name, (value, origin)) =
@@ -162,7 +171,7 @@ pub(super) fn group_entries(broker: &Broker, group: &str, keys: Option<&HashSet<
             kind: topic_type(setting.kind),
         }
     };
-    GROUP_SETTINGS.iter().filter(|it| keys.is_none_or(|keys| keys.contains(it.name))).map(entry).collect()
+    settings.settings().filter(|it| keys.is_none_or(|keys| keys.contains(it.name))).map(entry).collect()
 }
 
 /// Returns Kafka's `ConfigType` ID for a topic setting.

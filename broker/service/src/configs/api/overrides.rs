@@ -13,7 +13,7 @@ use replication::{
 use super::{BROKER, GROUP, ResourceKind, TOPIC};
 use crate::{
     broker::Broker,
-    configs::{group_settings, topic_settings},
+    configs::{group_settings, queue_policy::QueuePolicy, queue_topic, topic_settings},
     error::ServiceError,
 };
 
@@ -46,8 +46,14 @@ pub(super) async fn update(
             let topic = image.topics.get(name.as_str()).ok_or_else(|| {
                 ServiceError::new(ErrorCode::UnknownTopicOrPartition, format!("there is no topic '{name}'"))
             })?;
+            if !validate_only {
+                queue_topic::mark_owner(broker, &image, topic).await?;
+            }
+            let own = Arc::clone(broker);
+            let name = name.clone();
             let change = move |current: &Configs| -> Result<Configs, ServiceError> {
-                let next = normalized(&change(current, find_topic_setting)?).map_err(invalid)?;
+                let mut next = normalized(&change(current, find_topic_setting)?).map_err(invalid)?;
+                queue_topic::check(&own, &name, &mut next)?;
                 topic_settings::check_settings(Some(current), &next)?;
                 Ok(if validate_only { current.clone() } else { next })
             };
@@ -59,9 +65,10 @@ pub(super) async fn update(
         GROUP => {
             let (own, group) = (Arc::clone(broker), name.clone());
             let change = move |current: &Configs| -> Result<Configs, ServiceError> {
-                let (next, image) = (change(current, group_settings::find)?, own.node.metadata());
-                let kind = group_settings::QueueKind::of(&image, &group);
-                let next = group_settings::checked(&own.config, &image, kind, current, next)?;
+                let image = own.node.metadata();
+                let policy = QueuePolicy::of(&own, &image, &group);
+                let next = change(&policy.own(), group_settings::find)?;
+                let next = policy.checked(&own, &image, next)?;
                 Ok(if validate_only { current.clone() } else { next })
             };
             broker.node.alter_group(name.to_string(), change).await

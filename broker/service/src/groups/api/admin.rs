@@ -7,7 +7,7 @@ use std::{
 
 use alluvium_protocol::{ErrorCode, Str};
 use consumer_groups::{
-    GroupError, Request, Response,
+    GroupError, Request, Response, State,
     assigned::{Description, Kind},
     request::{GroupDescription, ListGroups, ListedGroup},
 };
@@ -26,7 +26,7 @@ use crate::{
     broker::Broker,
     context::Context,
     error::{HasErrorCode, ServiceError},
-    groups::{GroupUser, Groups},
+    groups::{GroupUser, Groups, has_other_consumers},
 };
 
 /// Bit set of all group operations: READ, DELETE, DESCRIBE, DESCRIBE_CONFIGS and ALTER_CONFIGS.
@@ -49,7 +49,12 @@ pub struct AssignedGroup {
 
 /// Lists the groups that this node coordinates. Without DESCRIBE on the cluster, a client sees only the groups that it
 /// may describe. If the error code is set, the list is incomplete.
-pub async fn list(broker: &Broker, context: &Context, filter: ListGroups) -> (Vec<ListedGroup>, ErrorCode) {
+pub async fn list(
+    broker: &Broker,
+    context: &Context,
+    mut filter: ListGroups,
+) -> (Vec<ListedGroup>, ErrorCode) {
+    let states = std::mem::take(&mut filter.states);
     let access = AccessCheck::new(broker, context);
     let (mut groups, mut code) = (Vec::new(), ErrorCode::None);
     for response in broker.state::<Groups>().submit_to_all(broker, Request::ListGroups(filter)).await {
@@ -59,6 +64,10 @@ pub async fn list(broker: &Broker, context: &Context, filter: ListGroups) -> (Ve
             Err(error) => code = error.code(),
         }
     }
+    groups.retain_mut(|it| {
+        it.state = shown_state(broker, &it.group_id, it.state);
+        states.is_empty() || states.iter().any(|wanted| wanted.eq_ignore_ascii_case(it.state.name()))
+    });
     if !access.is_allowed(Describe, CLUSTER) {
         groups.retain(|it| access.is_allowed(Describe, (Group, &it.group_id)));
     }
@@ -108,7 +117,10 @@ pub async fn describe_assigned(
             groups.describe(&group_id, kind)
         });
         let result = match description.await {
-            Ok(description) => authorize_assignments(&access, &image, kind, description),
+            Ok(mut description) => {
+                description.state = shown_state(broker, &group_id, description.state);
+                authorize_assignments(&access, &image, kind, description)
+            }
             Err(error) => Err(ServiceError::from(error).of(format_args!("group '{group_id:.200}'"))),
         };
         let authorized_operations =
@@ -188,4 +200,8 @@ fn authorized_operations(access: &AccessCheck<'_>, group_id: &str) -> i32 {
     let mut operations = ALL_OPERATIONS;
     access.narrow(&mut operations, (Group, group_id));
     operations
+}
+
+fn shown_state(broker: &Broker, group: &str, state: State) -> State {
+    if state == State::Empty && has_other_consumers(broker, group) { State::Stable } else { state }
 }

@@ -14,7 +14,7 @@ use crate::{
     access::AccessCheck,
     caller::{Caller, END, only},
     error::ServiceError,
-    groups::coordinator_of,
+    groups::{GroupUser, coordinator_of},
     items::truncated,
     read::api::leader_offsets,
     rpc::routing::RetryBackoff,
@@ -151,7 +151,19 @@ pub async fn delete(caller: &Caller, group: &str) -> Result<(), ServiceError> {
     let local = move |Caller { broker, context }| async move {
         check(only(super::delete(&broker, &context, vec![group_id]).await)?.1)
     };
-    on_coordinator(caller, group, "DeleteGroups", local, |node| remote::delete(caller, node, group)).await
+    on_coordinator(caller, group, "DeleteGroups", local, |node| remote::delete(caller, node, group))
+        .await
+        .map_err(|error| {
+            let is_needed =
+                caller.broker.extensions::<dyn GroupUser>().iter().any(|it| it.needs(&caller.broker, group));
+            match error.error == ErrorCode::NonEmptyGroup && is_needed {
+                true => ServiceError::new(
+                    error.error,
+                    format!("group '{group}' belongs to a queue: delete the queue instead"),
+                ),
+                false => error,
+            }
+        })
 }
 
 /// Sends the heartbeat of a member of a KIP-848 consumer group.

@@ -16,28 +16,21 @@ use crate::{
     caller::{Caller, END},
     configs::{
         api::{self as configs, GROUP, TOPIC},
-        group_settings::{self as settings, DEAD_LETTERS, QueueKind},
+        group_settings::{self as settings, DEAD_LETTER_EXCHANGE, DEAD_LETTERS, QueueKind},
+        queue_policy::{Origin, QueuePolicy},
+        queue_topic::{self, AWAITED_GROUPS},
     },
     error::ServiceError,
     feature_levels,
     partitions::Topic,
-    queues::{calls::Purge, named},
+    queues::{calls::Purge, named, storage},
     read::api::leader_offsets,
     rpc::{
         Call,
         routing::{RetryBackoff, RouteTarget},
     },
-    topics::api::{self as topics, TopicSpec},
+    topics::api as topics,
 };
-
-pub(crate) const AWAITED_GROUPS: &str = "retention.wait.for.groups";
-/// Finished records can be replayed for a while, and then their space is free.
-pub(crate) const QUEUE_TOPIC: [(&str, &str); 4] = [
-    ("retention.ms", "3600000"),
-    ("retention.bytes", "67108864"),
-    ("segment.bytes", "33554432"),
-    ("segment.ms", "3600000"),
-];
 
 /// A named queue: a topic and a share group of the same name, and a dead-letter topic `NAME.dead`.
 #[derive(Default)]
@@ -65,10 +58,18 @@ pub async fn create(caller: &Caller, name: &str, mut spec: QueueSpec) -> Result<
     let Caller { broker, context } = caller;
     let access = AccessCheck::new(broker, context);
     access.describes(name)?;
-    let image = broker.node.confirmed_metadata().await?;
-    let (existing, before) =
-        (broker.partitions.topic(name), image.group_configs.get(name).cloned().unwrap_or_default());
-    let has_own = spec.settings.contains_key(DEAD_LETTERS) || before.contains_key(DEAD_LETTERS);
+    broker.node.confirmed_metadata().await?;
+    let existing = broker.partitions.topic(name);
+    if existing.is_none() && access.creates(name).is_ok() {
+        storage::forget_predecessor(broker, name).await?;
+    }
+    let image = broker.node.metadata();
+    let mut policy = QueuePolicy::of(broker, &image, name);
+    let has_own = spec.settings.contains_key(DEAD_LETTERS)
+        || policy.origin(DEAD_LETTERS) != Origin::Default
+        || !policy.text(DEAD_LETTER_EXCHANGE).is_empty();
+    let current_dead_letters = policy.text(DEAD_LETTERS).to_owned();
+    let is_declared = !policy.declarations.is_empty();
     let dead_letters = (spec.has_dead_letters && !has_own).then(|| format!("{name}.dead"));
     if let Some(reason) = [name].into_iter().chain(dead_letters.as_deref()).find_map(topics::name_error) {
         return Err(ServiceError::new(ErrorCode::InvalidTopicException, reason));
@@ -93,10 +94,11 @@ pub async fn create(caller: &Caller, name: &str, mut spec: QueueSpec) -> Result<
             return conflict(format!("topic '{missing}' exists, but is not a dead-letter topic"));
         }
     }
-    let next = before.clone().into_iter().chain(spec.settings.clone()).collect();
-    settings::checked(&broker.config, &image, QueueKind::Named, &before, next)?;
+    let next = policy.own().into_iter().chain(spec.settings.clone()).collect();
+    policy.group.kind = QueueKind::Named;
+    policy.checked(broker, &image, next)?;
     spec.settings.extend(dead_letters.clone().map(|topic| (DEAD_LETTERS.to_owned(), topic)));
-    if !spec.has_dead_letters && !has_own {
+    if !spec.has_dead_letters && !has_own && !is_declared {
         // Store the choice, so that a later call does not add a dead-letter topic.
         spec.settings.insert(DEAD_LETTERS.to_owned(), String::new());
     }
@@ -108,8 +110,10 @@ pub async fn create(caller: &Caller, name: &str, mut spec: QueueSpec) -> Result<
         )?;
     }
 
+    let own_settings = Vec::from_iter(queue_topic::settings(name));
     match &existing {
-        Some(topic) if topic.has_queue() => {}
+        Some(topic)
+            if topic.has_queue() || storage::claim_if_unused(broker, topic, &own_settings).await? => {}
         Some(topic) => {
             let groups = [&topic.config.awaited_groups[..], &[name.to_owned()]].concat().join(",");
             configs::alter(caller, TOPIC, name, vec![(AWAITED_GROUPS.into(), Some(groups.into()))]).await?;
@@ -117,15 +121,7 @@ pub async fn create(caller: &Caller, name: &str, mut spec: QueueSpec) -> Result<
         None if spec.has_jobs => {
             create_topic(caller, name, spec.partitions, &[("jobs.enable", "true")]).await?
         }
-        None => {
-            create_topic(
-                caller,
-                name,
-                spec.partitions,
-                &[&QUEUE_TOPIC[..], &[(AWAITED_GROUPS, name)]].concat(),
-            )
-            .await?
-        }
+        None => create_topic(caller, name, spec.partitions, &own_settings).await?,
     }
     if let Some(missing) = missing {
         create_topic(caller, missing, None, &[("errors.deadletterqueue.group.enable", "true")]).await?;
@@ -147,10 +143,26 @@ pub async fn create(caller: &Caller, name: &str, mut spec: QueueSpec) -> Result<
         dead_letters: spec
             .settings
             .get(DEAD_LETTERS)
-            .or(before.get(DEAD_LETTERS))
+            .or(Some(&current_dead_letters))
             .filter(|it| !it.is_empty())
             .cloned(),
     })
+}
+
+/// Validates a queue that a protocol is to declare before `create`. Returns whether its topic is missing.
+pub async fn check_declarable(caller: &Caller, name: &str, spec: &QueueSpec) -> Result<bool, ServiceError> {
+    let Caller { broker, context } = caller;
+    AccessCheck::new(broker, context).describes(name)?;
+    if let Some(reason) = topics::name_error(name) {
+        return Err(ServiceError::new(ErrorCode::InvalidTopicException, reason));
+    }
+    let image = broker.node.confirmed_metadata().await?;
+    let is_new = !image.topics.contains_key(name);
+    if spec.has_jobs || is_new && spec.partitions.is_some_and(|it| it != 1) {
+        return Err(ServiceError::invalid("a new AMQP or SQS queue has one partition, and holds no jobs"));
+    }
+    settings::checked(&broker.config, &image, QueueKind::Named, &Configs::new(), spec.settings.clone())
+        .map(|_| is_new)
 }
 
 /// Succeeds also if a concurrent call has created the topic.
@@ -160,14 +172,7 @@ async fn create_topic(
     partitions: Option<i32>,
     configs: &[(&str, &str)],
 ) -> Result<(), ServiceError> {
-    let topic = TopicSpec {
-        name: name.into(),
-        num_partitions: partitions.unwrap_or(1),
-        replication_factor: -1,
-        assignments: Vec::new(),
-        configs: configs.iter().map(|(name, value)| ((*name).into(), Some((*value).into()))).collect(),
-    };
-    match topics::create(caller, topic).await {
+    match storage::create(caller, name, partitions.unwrap_or(1), configs).await {
         Err(error) if error.error != ErrorCode::TopicAlreadyExists => Err(error),
         _ => Ok(()),
     }

@@ -21,7 +21,7 @@ use super::{
 use crate::{
     access::byte_rate,
     caller::Caller,
-    configs::group_settings::{GroupSettings, QueueKind},
+    configs::{group_settings::QueueKind, queue_policy::QueuePolicy},
     context::sources::SourceKind,
     error::ServiceError,
     memory::{Share, exhausted},
@@ -30,6 +30,7 @@ use crate::{
         AcquiredBatches, ShareConsumer,
         calls::{Take, Wait},
         driver::Report,
+        settings::lock_ms,
         unseen,
     },
     read::api::rotate_randomly,
@@ -185,13 +186,13 @@ pub async fn receive(
         }
     }
     let image = caller.broker.node.metadata();
-    let settings = GroupSettings::of(&caller.broker.config, &image, &consumer.group);
-    let lock_ms = options.lock_ms.unwrap_or(settings.number("share.record.lock.duration.ms"));
+    let settings = QueuePolicy::on_topic(&caller.broker, &image, &consumer.group, topic);
+    let lock_ms = options.lock_ms.unwrap_or(lock_ms(&settings));
     Ok(Received {
         records,
         memory,
         lock_ms,
-        are_jobs: settings.kind == QueueKind::Jobs && consumer.group == topic,
+        are_jobs: settings.group.kind == QueueKind::Jobs && consumer.group == topic,
     })
 }
 

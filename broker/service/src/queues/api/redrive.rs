@@ -18,13 +18,14 @@ pub use crate::queues::{
 use crate::{
     append::api::{WithinQuota, append, validate_record, wait_for_quota},
     caller::Caller,
+    configs::{group_settings::DEAD_LETTER_EXCHANGE, queue_policy::QueuePolicy},
     error::ServiceError,
     groups::api::{
         authorize_join,
         routed::{self, Commits},
     },
     lock,
-    queues::Queues,
+    queues::{Queues, owner::owners},
     read::api::{Cursor, Positions, locate},
     tasks,
     topics::api::find,
@@ -33,7 +34,10 @@ use crate::{
 /// Sends dead-lettered records back to their queue (a redrive). Progress is stored as the committed offsets of the
 /// group `GROUP.redrive`, so the caller needs READ on that group. A node runs at most one redrive per queue at a time.
 pub async fn redrive(caller: &Caller, group: String, selection: Selection) -> Result<Totals, ServiceError> {
-    authorize_join(caller, &redrive_group(&group))?;
+    let has_exchange = !QueuePolicy::of(&caller.broker, &caller.broker.node.metadata(), &group)
+        .text(DEAD_LETTER_EXCHANGE)
+        .is_empty();
+    authorize_join(caller, &if has_exchange { group.clone() } else { redrive_group(&group) })?;
     let (broker, caller) = (Arc::clone(&caller.broker), caller.clone());
     if !lock(&broker.state::<Queues>().redrives).insert(group.clone()) {
         let reason = "a redrive of this queue is already in progress";
@@ -58,6 +62,12 @@ pub async fn progress(caller: &Caller, group: &str) -> Result<Vec<(i32, Sent)>, 
 }
 
 async fn run_in_broker(caller: Caller, group: String, selection: Selection) -> Result<Totals, ServiceError> {
+    if let Some(redriven) = owners(&caller.broker).find_map(|it| it.redrive(&caller, &group, &selection)) {
+        return redriven.await;
+    }
+    if selection.from.is_some() {
+        return Err(ServiceError::invalid("'from' is only for a queue with a dead-letter exchange"));
+    }
     let topics = super::routed::share_offsets(&caller, &group).await?.into_iter();
     let sources: BTreeSet<_> =
         topics.filter(|it| !it.partitions.is_empty()).map(|it| it.name.to_string()).collect();

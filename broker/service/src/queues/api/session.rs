@@ -21,7 +21,7 @@ use crate::{
         quotas::{TokenBucket, throttle_time_ms},
     },
     broker::{Broker, BrokerAddress},
-    configs::group_settings::{GroupSettings, Reset},
+    configs::{group_settings::Reset, queue_policy::QueuePolicy},
     context::Context,
     error::ServiceError,
     feature_levels,
@@ -29,6 +29,7 @@ use crate::{
     queues::{
         AckRanges, AcquiredBatches, Consumer, Queues, ShareConsumer,
         sessions::{FINAL_EPOCH, INITIAL_EPOCH},
+        settings::lock_ms,
     },
 };
 
@@ -133,8 +134,7 @@ pub async fn share_fetch(
     Ok(SessionResponse {
         leaders: add_current_leaders(broker, context, &mut results),
         partitions: results,
-        lock_timeout_ms: GroupSettings::of(&broker.config, &broker.node.metadata(), &member.group)
-            .number("share.record.lock.duration.ms"),
+        lock_timeout_ms: lock_ms(&QueuePolicy::of(broker, &broker.node.metadata(), &member.group)) as i32,
         throttle_time_ms: throttle_time_ms(delay),
     })
 }

@@ -21,11 +21,14 @@ use crate::{
     access::{AccessCheck, authorize_each},
     broker::Broker,
     caller::Caller,
-    configs::group_settings::{DEAD_LETTERS, GroupSettings, QueueKind},
+    configs::{
+        group_settings::{DEAD_LETTERS, QueueKind},
+        queue_policy::QueuePolicy,
+    },
     context::Context,
     error::ServiceError,
     feature_levels,
-    groups::{Groups, api::ByTopic},
+    groups::{self, Groups, api::ByTopic},
     queues::{calls, offsets},
 };
 
@@ -77,7 +80,8 @@ pub async fn describe_share_offsets(
 pub fn dead_letter_topic(caller: &Caller, group_id: &str) -> Option<String> {
     let Caller { broker, context } = caller;
     let image = broker.node.metadata();
-    let topic = GroupSettings::shown(broker, &image, group_id).text(DEAD_LETTERS);
+    let policy = QueuePolicy::of(broker, &image, group_id);
+    let topic = policy.text(DEAD_LETTERS);
     (!topic.is_empty() && AccessCheck::new(broker, context).is_allowed(Describe, (Group, group_id)))
         .then(|| topic.to_owned())
 }
@@ -172,6 +176,9 @@ async fn reset(
     group: Arc<str>,
     starts: StartOffsets,
 ) -> Result<(), ServiceError> {
+    if groups::has_other_consumers(broker, &group) {
+        return Err(ServiceError::new(ErrorCode::NonEmptyGroup, "the queue has consumers: stop them first"));
+    }
     feature_levels::raise(broker, (QUEUES, 1)).await?;
     broker.state::<Groups>().admit_queue(
         broker,

@@ -4,10 +4,7 @@ use std::collections::BTreeMap;
 
 use alluvium_protocol::ErrorCode;
 use replication::metadata::{
-    access::{
-        Quota,
-        acl::{Operation, ResourceType},
-    },
+    access::{Quota, acl::ResourceType},
     catalog::MAX_ENTRY_BYTES,
     features::SQS,
 };
@@ -17,21 +14,22 @@ use super::{Attributes, Definition, Queue, find_current};
 use crate::{
     access::{AccessCheck, byte_rate},
     caller::Caller,
+    configs::{
+        group_settings::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS},
+        queue_policy::{self, QueuePolicy, Values},
+        queue_topic,
+    },
     error::ServiceError,
     feature_levels,
     groups::coordinator_of,
     partitions::Topic,
-    queues::{
-        api::{AWAITED_GROUPS, QUEUE_TOPIC},
-        named,
-        progress::DeleteGroup,
-    },
+    queues::{named, progress::DeleteGroup, storage},
     rpc::{
         Call,
         routing::{RetryBackoff, RouteTarget},
     },
-    sqs::{calls::Define, definition::ENTRY},
-    topics::api::{self as topics, TopicSpec},
+    sqs::{calls::Define, definition::ENTRY, policy},
+    topics::api as topics,
 };
 
 /// A message of 1 MiB, and the headers that it may get as a dead letter.
@@ -39,10 +37,7 @@ const MAX_RECORD_BYTES: &str = "1114112";
 
 fn topic_configs<'a>(name: &'a str, attributes: &Attributes) -> impl Iterator<Item = (&'a str, &'a str)> {
     let index = attributes.fifo.map(|_| ("key.index.enable", "true"));
-    QUEUE_TOPIC
-        .into_iter()
-        .chain([(AWAITED_GROUPS, name), ("max.message.bytes", MAX_RECORD_BYTES)])
-        .chain(index)
+    queue_topic::settings(name).chain([("max.message.bytes", MAX_RECORD_BYTES)]).chain(index)
 }
 
 fn invalid(reason: String) -> ServiceError {
@@ -112,6 +107,13 @@ pub async fn create(
         Definition { attributes, tags, created_ms: now_ms, modified_ms: now_ms, is_adopted: false };
     check(caller, name, None, &definition)?;
     let attributes = &definition.attributes;
+    // Only a new topic can get the key index of a FIFO queue.
+    if let Some(topic) =
+        broker.partitions.topic(name).filter(|it| it.info.is_automatic() && attributes.fifo.is_none())
+        && AccessCheck::new(broker, context).creates(name).is_ok()
+    {
+        storage::claim_if_unused(broker, &topic, &Vec::from_iter(topic_configs(name, attributes))).await?;
+    }
     match broker.partitions.topic(name) {
         Some(topic) => check_adoption(caller, &topic, attributes)?,
         None => AccessCheck::new(broker, context).creates(name)?,
@@ -123,6 +125,9 @@ pub async fn create(
         check_adoption(caller, &topic, attributes)?;
     }
     definition.is_adopted = !is_own(&topic, attributes);
+    if definition.is_adopted {
+        check_policy(caller, name, policy::values(&definition), &[])?;
+    }
     if let Err(error) = named::reserve_group(broker, &topic).await {
         if is_new && error.error == ErrorCode::DuplicateResource {
             // If this fails, the next attempt uses the topic.
@@ -137,15 +142,8 @@ pub async fn create(
 
 /// Returns false if a concurrent call has created the topic.
 async fn create_topic(caller: &Caller, name: &str, attributes: &Attributes) -> Result<bool, ServiceError> {
-    let configs = topic_configs(name, attributes).map(|(name, value)| (name.into(), Some(value.into())));
-    let spec = TopicSpec {
-        name: name.into(),
-        num_partitions: 1,
-        replication_factor: -1,
-        assignments: Vec::new(),
-        configs: configs.collect(),
-    };
-    match topics::create(caller, spec).await {
+    storage::forget_predecessor(&caller.broker, name).await?;
+    match storage::create(caller, name, 1, &Vec::from_iter(topic_configs(name, attributes))).await {
         Err(error) if error.error == ErrorCode::TopicAlreadyExists => {
             caller.confirm_metadata().await.map(|()| false)
         }
@@ -165,7 +163,7 @@ fn check_adoption(caller: &Caller, topic: &Topic, attributes: &Attributes) -> Re
         return Ok(access.creates(name)?);
     }
     access.reads(name).and_then(|()| access.require_group_read(name))?;
-    access.require(Operation::AlterConfigs, (ResourceType::Topic, name))?;
+    queue_policy::authorize(&access, name, ResourceType::Topic)?;
     let reason = match &topic.config {
         _ if topic.is_internal() || name.starts_with("__") => "is internal",
         config if config.has_jobs => "holds jobs",
@@ -177,27 +175,54 @@ fn check_adoption(caller: &Caller, topic: &Topic, attributes: &Attributes) -> Re
     Err(ServiceError::new(ErrorCode::DuplicateResource, format!("topic '{name}' exists, and {reason}")))
 }
 
-/// Changes the attributes or tags of a queue. `change` may be called more than once.
+/// Fails if `values` contradict another declaration, or one of the queue's settings that are not `replaced`.
+fn check_policy(
+    Caller { broker, .. }: &Caller,
+    name: &str,
+    values: Values,
+    replaced: &[&str],
+) -> Result<(), ServiceError> {
+    let image = broker.node.metadata();
+    let mut own = image.group_configs.get(name).cloned().unwrap_or_default();
+    own.retain(|name, _| !replaced.contains(&&**name));
+    let mut others = QueuePolicy::of(broker, &image, name);
+    others.group = others.group.with_own(Some(&own));
+    others.declarations.retain(|it| it.protocol != "sqs");
+    let no_exchange =
+        values.iter().any(|it| it.0 == DEAD_LETTERS).then(|| (DEAD_LETTER_EXCHANGE, String::new()));
+    others.check_declaration(&no_exchange.into_iter().chain(values).collect())
+}
+
+/// Changes the attributes or tags of a queue. The `given` attributes replace the queue's own settings for them. `change` may be
+/// called more than once.
 pub async fn alter<E: From<ServiceError>>(
     caller: &Caller,
     name: &str,
+    given: &[&str],
     change: impl Fn(&mut Definition) -> Result<(), E>,
 ) -> Result<(), E> {
     let access = AccessCheck::new(&caller.broker, &caller.context);
-    access.require(Operation::AlterConfigs, (ResourceType::Topic, name)).map_err(ServiceError::from)?;
+    queue_policy::authorize(&access, name, ResourceType::Topic).map_err(ServiceError::from)?;
     byte_rate::throttle(caller, Quota::Mutation).await;
+    let replaced = Vec::from_iter(given.iter().flat_map(|it| policy::settings_of(it)).copied());
     let retries = RetryBackoff::new();
     loop {
-        let Queue { topic, definition } = find_current(caller, name).await?;
+        let Queue { topic, definition, .. } = find_current(caller, name).await?;
         let mut next = definition.clone();
         change(&mut next)?;
         if next.attributes != definition.attributes {
             next.modified_ms = caller.broker.clock.now_ms();
         }
         check(caller, name, Some(&definition.attributes), &next)?;
+        check_policy(
+            caller,
+            name,
+            policy::values(&next).into_iter().filter(|it| replaced.contains(&it.0)).collect(),
+            &replaced,
+        )?;
         if next == definition || define(caller, topic.id(), Some(&definition), Some(&next)).await? {
             byte_rate::charge(caller, Quota::Mutation, usize::from(next != definition));
-            return Ok(());
+            return Ok(storage::reset_settings(&caller.broker, name, &replaced).await?);
         }
         retries
             .back_off(ServiceError::new(ErrorCode::RequestTimedOut, "other requests keep changing the queue"))
@@ -209,7 +234,7 @@ pub async fn alter<E: From<ServiceError>>(
 pub async fn delete(caller: &Caller, name: &str) -> Result<(), ServiceError> {
     let retries = RetryBackoff::new();
     loop {
-        let Queue { topic, definition } = find_current(caller, name).await?;
+        let Queue { topic, definition, .. } = find_current(caller, name).await?;
         if !definition.is_adopted {
             topics::delete(caller, name).await?;
             let delete = DeleteGroup { group: name.to_owned(), topic_id: topic.id() };
@@ -217,8 +242,11 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<(), ServiceError> {
             let _ = delete.send_with_retries(&caller.broker, coordinator_of(name)).await;
             return Ok(());
         }
-        AccessCheck::new(&caller.broker, &caller.context)
-            .require(Operation::AlterConfigs, (ResourceType::Topic, name))?;
+        queue_policy::authorize(
+            &AccessCheck::new(&caller.broker, &caller.context),
+            name,
+            ResourceType::Topic,
+        )?;
         if define(caller, topic.id(), Some(&definition), None).await? {
             return Ok(());
         }

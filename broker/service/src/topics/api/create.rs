@@ -31,7 +31,6 @@ use crate::{
     error::ServiceError,
     items::{deadline_after, occurrences, single, split_denied, truncated, with_api},
     rpc::{kafka::on_controller, routing::RetryBackoff},
-    tasks,
     topics::{self, MAX_PARTITIONS},
 };
 
@@ -99,7 +98,7 @@ pub async fn create_topics(
     };
     let (topics, denied) = split_denied(topics, |it| it.name.clone(), authorize);
     let request = || remote::create_topics(&topics, validate_only, options.timeout_ms);
-    let local = create_locally(broker, &topics, validate_only, options.timeout_ms);
+    let local = create_locally(broker, context, &topics, validate_only, options.timeout_ms);
     let mut results = on_controller(broker, context, request, remote::created_topics, local).await;
     for (name, result) in &mut results {
         if let Ok(created) = result
@@ -114,6 +113,7 @@ pub async fn create_topics(
 
 async fn create_locally(
     broker: &Arc<Broker>,
+    context: &Context,
     topics: &[TopicSpec],
     validate_only: bool,
     timeout_ms: i32,
@@ -132,7 +132,7 @@ async fn create_locally(
                 ),
             )),
             Some(2..) => Err(ServiceError::invalid("duplicate topic in the request")),
-            Some(_) => check(broker, topic),
+            Some(_) => check(broker, context, topic),
         };
         match checked {
             Ok(new) => accepted.push(new),
@@ -154,7 +154,7 @@ fn requested_partitions(broker: &Broker, topic: &TopicSpec) -> i64 {
 }
 
 /// Runs the checks that do not depend on the other topics in the request.
-fn check(broker: &Broker, topic: &TopicSpec) -> Result<NewTopic, ServiceError> {
+fn check(broker: &Broker, context: &Context, topic: &TopicSpec) -> Result<NewTopic, ServiceError> {
     if let Some(reason) = topic_names::creation_error(&topic.name) {
         return Err(ServiceError::new(ErrorCode::InvalidTopicException, reason));
     }
@@ -188,6 +188,7 @@ fn check(broker: &Broker, topic: &TopicSpec) -> Result<NewTopic, ServiceError> {
         partitions,
         configs,
         is_pinned: !topic.assignments.is_empty(),
+        is_automatic: context.is_broker_request && topic.configs.is_empty(),
     })
 }
 
@@ -213,8 +214,7 @@ fn assign_replicas(broker: &Broker, topic: &TopicSpec) -> Result<Vec<Vec<i32>>, 
             ));
         }
     };
-    topics::place_topic(broker, count, factor)
-        .map_err(Into::into)
+    topics::place_topic(broker, count, factor).map_err(Into::into)
 }
 
 /// Validates and returns the replica assignment given in the request.
@@ -261,7 +261,7 @@ async fn create_validated(
         return Vec::new();
     }
     let creation = topics::creation::create_within_limits(broker, accepted.clone(), validate_only);
-let Ok(created) = tokio::time::timeout_at(deadline_after(timeout_ms), creation).await else {
+    let Ok(created) = tokio::time::timeout_at(deadline_after(timeout_ms), creation).await else {
         let reason = "timed out; topic creation continues in the background";
         let error = ServiceError::new(ErrorCode::RequestTimedOut, reason);
         return accepted.into_iter().map(|new| (new.name.into(), Err(error.clone()))).collect();

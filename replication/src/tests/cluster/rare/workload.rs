@@ -265,7 +265,13 @@ impl Workload {
             (0, Some(topic)) => node.delete_topic(topic.id).await,
             (1, Some(topic)) => node.alter_topic(topic.id, |_| Ok(configs)).await.map(drop),
             (0 | 1, None) => {
-                let new = NewTopic { name, partitions: vec![vec![1, 2, 3]], configs, is_pinned: true };
+                let new = NewTopic {
+                    name,
+                    partitions: vec![vec![1, 2, 3]],
+                    configs,
+                    is_pinned: true,
+                    is_automatic: false,
+                };
                 let topic = node.create_topics(vec![new], false).await.remove(0)?;
                 let leader = self.network.leader(topic.id).ok_or(ReplicationError::NotLeader)?;
                 Ok(leader.append_committed(batch(&["a"])).await.map(drop)?)

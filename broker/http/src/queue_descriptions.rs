@@ -1,0 +1,166 @@
+//! Lists and describes queues of every kind.
+
+use std::collections::BTreeMap;
+
+use alluvium_protocol::ErrorCode;
+use alluvium_service::{
+    error::ServiceError,
+    operations::{groups::routed, queues},
+};
+use axum::Json;
+use serde::Serialize;
+
+use crate::{
+    Reply, User,
+    clients::Client,
+    groups::{QueueCounts, queues_of},
+    openapi::routes,
+    parameters::Path,
+};
+
+routes! {
+    get "/v1/queues" => list_queues,
+    get "/v1/queues/{group}" => describe_queue,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct Queues {
+    queues: Vec<ListedQueue>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct ListedQueue {
+    name: String,
+    /// What has created it: `named`, `jobs`, `amqp`, `sqs`, or `share` for a plain share group.
+    kind: &'static str,
+    state: String,
+}
+
+/// List queues
+#[cfg_attr(test, utoipa::path(get, path = "/v1/queues", responses((status = 200, body = Queues), (status = "default", body = crate::Failure))))]
+async fn list_queues(user: User) -> Reply<Queues> {
+    let groups = routed::list(&user).await?.into_iter().filter(|(_, it)| it.kind == "share");
+    let queues =
+        groups.map(|(name, it)| ListedQueue { kind: queues::kind_of(&user, &name), name, state: it.state });
+    Ok(Json(Queues { queues: queues.collect() }))
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct Queue {
+    name: String,
+    kind: &'static str,
+    state: String,
+    /// Null unless all partition leaders respond.
+    counts: Option<QueueCounts>,
+    /// The topics that are deleted with the queue.
+    owned_topics: Vec<String>,
+    /// The policy that is in effect. Empty without the permission to describe settings.
+    settings: Vec<QueueSetting>,
+    dead_letters: DeadLetterTarget,
+    declarations: Vec<Declaration>,
+    bindings: Vec<QueueBinding>,
+    consumers: Vec<Client>,
+    /// The records that were dropped since the brokers started, by reason.
+    dropped: BTreeMap<String, u64>,
+    warnings: Vec<String>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct QueueSetting {
+    name: &'static str,
+    value: String,
+    /// `default`, `queue`, `amqp` or `sqs`.
+    source: &'static str,
+    /// The declared value that this one overrides.
+    declared: Option<String>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct DeadLetterTarget {
+    topic: Option<String>,
+    exchange: Option<String>,
+    routing_key: Option<String>,
+    /// The queues that the exchange may route them to.
+    queues: Vec<String>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct Declaration {
+    protocol: &'static str,
+    attributes: Vec<DeclaredAttribute>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct DeclaredAttribute {
+    name: String,
+    value: String,
+    /// False if it is ignored or overridden.
+    has_effect: bool,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct QueueBinding {
+    exchange: String,
+    routing_key: String,
+    arguments: String,
+}
+
+/// Show a queue's policy, declarations, bindings and consumers
+#[cfg_attr(test, utoipa::path(get, path = "/v1/queues/{group}", responses((status = 200, body = Queue), (status = "default", body = crate::Failure))))]
+async fn describe_queue(user: User, Path(group): Path<String>) -> Reply<Queue> {
+    let queue = queues::describe(&user, &group).await?;
+    let state = match routed::describe(&user, &group).await {
+        Ok(it) if it.kind.is_some_and(|kind| kind.name() == "share") => it.state,
+        Err(error) if error.error != ErrorCode::GroupIdNotFound => return Err(error.into()),
+        Err(_) if queue.kind != "share" => "Empty".to_owned(),
+        _ => {
+            return Err(ServiceError::new(
+                ErrorCode::GroupIdNotFound,
+                format!("there is no queue '{group:.200}'"),
+            )
+            .into());
+        }
+    };
+    let counts = QueueCounts::sum(&queues_of(&user, &group).await?);
+    let consumers = queues::consumers(&user, &group).await?;
+    let queues::DeadLetterTarget { topic, exchange, routing_key, queues } = queue.dead_letters;
+    let attribute =
+        |queues::Attribute { name, value, has_effect }| DeclaredAttribute { name, value, has_effect };
+    let declaration = |(protocol, all): (_, Vec<_>)| Declaration {
+        protocol,
+        attributes: all.into_iter().map(attribute).collect(),
+    };
+    let setting = |queues::QueueSetting { name, value, source, declared }| QueueSetting {
+        name,
+        value,
+        source,
+        declared,
+    };
+    let binding = |queues::QueueBinding { exchange, routing_key, arguments }| QueueBinding {
+        exchange,
+        routing_key,
+        arguments,
+    };
+    Ok(Json(Queue {
+        name: group,
+        kind: queue.kind,
+        state,
+        counts,
+        owned_topics: queue.owned_topics,
+        settings: queue.settings.into_iter().map(setting).collect(),
+        dead_letters: DeadLetterTarget { topic, exchange, routing_key, queues },
+        declarations: queue.declarations.into_iter().map(declaration).collect(),
+        bindings: queue.bindings.into_iter().map(binding).collect(),
+        consumers: consumers.into_iter().map(Client::from).collect(),
+        dropped: queue.dropped,
+        warnings: queue.warnings,
+    }))
+}

@@ -1,0 +1,128 @@
+//! Converts between a queue's arguments and the settings of its policy.
+
+use std::time::Duration;
+
+use alluvium_formats::amqp::table::Table;
+use consumer_groups::share::queue::length::Length;
+use replication::metadata::{Configs, features::OVERRIDES_DECLARATION};
+
+use super::{
+    arguments::{MAX_TTL_MS, QueueOptions},
+    topology::Queue,
+};
+use crate::configs::{
+    group_settings::{
+        DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY, DEAD_LETTERS, DELIVERY_LIMIT, LOOKAHEAD, TIME_TO_LIVE,
+    },
+    queue_policy::{Declared, UNLIMITED, Values},
+};
+
+/// The name of the default exchange where an empty name means none.
+pub(super) const DEFAULT_EXCHANGE: &str = "amq.default";
+const PRIORITY_LOOKAHEAD: u64 = 100_000;
+/// A length limit is exact for the records that the queue has read.
+const LENGTH_LOOKAHEAD: std::ops::RangeInclusive<u64> = 2000..=20_000;
+
+/// Each argument that has an effect, and its setting.
+const SETTINGS: [(&str, &str); 12] = [
+    ("x-message-ttl", TIME_TO_LIVE),
+    ("x-delivery-limit", DELIVERY_LIMIT),
+    ("x-max-length", "amqp.max.length"),
+    ("x-max-length-bytes", "amqp.max.length.bytes"),
+    ("x-overflow", "amqp.overflow"),
+    ("x-dead-letter-exchange", DEAD_LETTER_EXCHANGE),
+    ("x-dead-letter-routing-key", DEAD_LETTER_KEY),
+    ("x-dead-letter-strategy", "amqp.dead.letter.strategy"),
+    ("x-expires", "amqp.expires.ms"),
+    ("x-consumer-timeout", "amqp.consumer.timeout.ms"),
+    ("x-max-priority", "amqp.max.priority"),
+    ("x-single-active-consumer", "amqp.single.active.consumer"),
+];
+
+pub(super) fn setting_of(argument: &str) -> Option<&'static str> {
+    SETTINGS.iter().find(|it| it.0 == argument).map(|it| it.1)
+}
+
+/// Whether a queue argument of this name can have an effect.
+pub fn has_effect(argument: &str) -> bool {
+    argument == "x-queue-type" || setting_of(argument).is_some()
+}
+
+fn attempts(returns: Option<i64>) -> String {
+    returns.filter(|it| *it >= 0).map_or(UNLIMITED.into(), |it| it + 1).to_string()
+}
+
+/// The settings that valid arguments stand for.
+pub(super) fn values(arguments: &Table) -> Values {
+    let mut values = Values::new();
+    for (argument, name) in SETTINGS {
+        let Some(value) = arguments.get(argument) else { continue };
+        let text = match (name, value.as_str()) {
+            (TIME_TO_LIVE, _) => value.as_integer().unwrap_or(0).max(1).to_string(),
+            (DELIVERY_LIMIT, _) => attempts(value.as_integer()),
+            (DEAD_LETTER_EXCHANGE, Some("")) => DEFAULT_EXCHANGE.to_owned(),
+            ("amqp.dead.letter.strategy", text)
+                if !matches!(text, Some("at-least-once" | "at-most-once")) =>
+            {
+                continue;
+            }
+            _ => value.to_string(),
+        };
+        values.push((name, text));
+        values.extend((name == DEAD_LETTER_EXCHANGE).then(|| (DEAD_LETTERS, String::new())));
+    }
+    values
+}
+
+pub(super) fn declared(Queue { declaration, storage, options, .. }: &Queue) -> Declared {
+    let mut defaults = vec![(DELIVERY_LIMIT, attempts(options.delivery_limit))];
+    if let Some(Length { records, .. }) = options.max_length {
+        let for_length = records.clamp(*LENGTH_LOOKAHEAD.start(), *LENGTH_LOOKAHEAD.end()) + 1;
+        defaults.push((
+            LOOKAHEAD,
+            if options.max_priority > 0 { PRIORITY_LOOKAHEAD } else { for_length }.to_string(),
+        ));
+    }
+    Declared {
+        protocol: "amqp",
+        values: values(&declaration.arguments),
+        defaults,
+        is_adopted: storage.is_adopted,
+    }
+}
+
+/// The options that are in effect, given the settings of the queue's group. See `QueuePolicy` for their precedence.
+pub(super) fn options(arguments: &Table, settings: Option<&Configs>) -> QueueOptions {
+    let mut options = QueueOptions::parse(arguments).unwrap_or_default();
+    let Some(settings) = settings else { return options };
+    let unlimited = Length { records: u64::MAX, bytes: u64::MAX };
+    let mut max = options.max_length.unwrap_or(unlimited);
+    for (argument, name) in SETTINGS {
+        let applies = settings.contains_key(OVERRIDES_DECLARATION) || arguments.get(argument).is_none();
+        let Some(text) = settings.get(name).filter(|_| applies) else { continue };
+        let positive = text.parse().ok().filter(|it| *it > 0).map(|it: i64| it.min(MAX_TTL_MS));
+        let name = Some(text.clone()).filter(|it| !it.is_empty());
+        match argument {
+            "x-message-ttl" => options.ttl_ms = positive,
+            "x-delivery-limit" => {
+                options.delivery_limit = positive.filter(|it| *it < UNLIMITED.into()).map(|it| it - 1)
+            }
+            "x-max-length" => max.records = text.parse().unwrap_or(u64::MAX),
+            "x-max-length-bytes" => max.bytes = text.parse().unwrap_or(u64::MAX),
+            "x-overflow" => options.rejects_overflow = text == "reject-publish",
+            "x-dead-letter-exchange" if text == DEFAULT_EXCHANGE => {
+                options.dead_letter_exchange = Some(String::new())
+            }
+            "x-dead-letter-exchange" => options.dead_letter_exchange = name,
+            "x-dead-letter-routing-key" => options.dead_letter_key = name,
+            "x-dead-letter-strategy" => options.keeps_dead_letters = text == "at-least-once",
+            "x-expires" => options.expires_ms = positive,
+            "x-consumer-timeout" => {
+                options.consumer_timeout = positive.map(|ms| Duration::from_millis(ms.unsigned_abs()))
+            }
+            "x-max-priority" => options.max_priority = text.parse().unwrap_or(0),
+            _ => options.has_single_active_consumer = text == "true",
+        }
+    }
+    QueueOptions { max_length: Some(max).filter(|it| *it != unlimited), ..options }
+}

@@ -1,0 +1,237 @@
+//! A queue's one policy. It has the names of the group settings, and takes each value from the first of these that has one:
+//!
+//! 1. the group's own settings, which an operator or `queue create` has stored;
+//! 2. a protocol's declaration: AMQP's arguments, or SQS's attributes;
+//! 3. that protocol's defaults;
+//! 4. the broker's defaults.
+//!
+//! In a group without the mark `OVERRIDES_DECLARATION`, the declaration comes first. Older versions stored settings beside
+//! a declaration and ignored them, and an upgrade must not put those into effect.
+
+use alluvium_protocol::ErrorCode;
+use log_store::config::TopicSetting;
+use replication::metadata::{
+    Configs, MetadataImage,
+    access::acl::{Operation, ResourceType},
+    features::OVERRIDES_DECLARATION,
+};
+
+use super::group_settings::{
+    self, AMQP_SETTINGS, DEAD_LETTER_EXCHANGE, DEAD_LETTERS, DELIVERY_LIMIT, GROUP_SETTINGS, GroupSettings,
+    ORDER, QueueKind, RESET,
+};
+use crate::{access::AccessCheck, broker::Broker, error::ServiceError};
+
+/// The delivery limit that stands for none.
+pub(crate) const UNLIMITED: i16 = i16::MAX;
+/// The prefix of the marks among a group's settings. Clients neither see nor change them.
+const INTERNAL: &str = "internal.";
+/// The defaults of every declared queue. Its clients cannot choose these.
+const DECLARED_DEFAULTS: [(&str, &str); 3] = [
+    (RESET, "earliest"),
+    ("share.isolation.level", "read_committed"),
+    ("share.partition.max.record.locks", "120000"),
+];
+
+pub(crate) type Values = Vec<(&'static str, String)>;
+
+/// What a protocol says about a queue, as settings.
+pub(crate) struct Declared {
+    pub(crate) protocol: &'static str,
+    pub(crate) values: Values,
+    pub(crate) defaults: Values,
+    /// Whether the topic existed before the declaration.
+    pub(crate) is_adopted: bool,
+}
+
+/// A protocol whose clients declare queues.
+pub(crate) trait PolicySource: Sync {
+    fn declared(&self, broker: &Broker, image: &MetadataImage, queue: &str) -> Option<Declared>;
+
+    /// Checks the permissions that the protocol needs for the group's `next` settings, besides ALTER_CONFIGS.
+    fn authorize(&self, _: &AccessCheck<'_>, _queue: &str, _next: &Configs) -> Result<(), ErrorCode> {
+        Ok(())
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Queue,
+    Declaration(&'static str),
+    Default,
+}
+
+pub(crate) struct QueuePolicy<'a> {
+    pub(crate) group: GroupSettings<'a>,
+    /// Only older versions let them contradict each other. The last one then applies.
+    pub(crate) declarations: Vec<Declared>,
+}
+
+fn find<'a>(values: &'a Values, name: &str) -> Option<&'a str> {
+    values.iter().find(|it| it.0 == name).map(|it| &*it.1)
+}
+
+fn invalid(reason: String) -> ServiceError {
+    ServiceError::new(ErrorCode::InvalidConfig, reason)
+}
+
+impl<'a> QueuePolicy<'a> {
+    /// For any group. Without a declaration, the policy is the group's settings.
+    pub(crate) fn of(broker: &'a Broker, image: &'a MetadataImage, queue: &str) -> Self {
+        Self::on_topic(broker, image, queue, queue)
+    }
+
+    /// A declaration does not apply to other topics that the group consumes.
+    pub(crate) fn on_topic(broker: &'a Broker, image: &'a MetadataImage, group: &str, topic: &str) -> Self {
+        let sources = broker.extensions::<dyn PolicySource>().iter().filter(|_| group == topic);
+        Self {
+            group: GroupSettings::of(&broker.config, image, group),
+            declarations: sources.filter_map(|it| it.declared(broker, image, group)).collect(),
+        }
+    }
+
+    /// False for a plain share group.
+    pub(crate) fn is_queue(&self) -> bool {
+        self.group.kind != QueueKind::Plain || !self.declarations.is_empty()
+    }
+
+    /// The declaration that has created the queue's topic.
+    pub(crate) fn creator(&self) -> Option<&Declared> {
+        self.declarations.iter().find(|it| !it.is_adopted)
+    }
+
+    /// What has created the queue.
+    pub(crate) fn kind(&self) -> &'static str {
+        match (self.creator(), self.group.kind) {
+            (Some(creator), _) => creator.protocol,
+            (None, QueueKind::Jobs) => "jobs",
+            (None, QueueKind::Named) => "named",
+            (None, QueueKind::Plain) => self.declarations.first().map_or("share", |it| it.protocol),
+        }
+    }
+
+    pub(crate) fn has_protocol(&self, protocol: &str) -> bool {
+        self.declarations.iter().any(|it| it.protocol == protocol)
+    }
+
+    pub(crate) fn settings(&self) -> impl Iterator<Item = &'static TopicSetting> + use<> {
+        GROUP_SETTINGS.iter().chain(if self.has_protocol("amqp") { AMQP_SETTINGS } else { &[] })
+    }
+
+    /// The declared value and its protocol, even if it is overridden.
+    pub(crate) fn declared(&self, name: &str) -> Option<(&str, &'static str)> {
+        self.declarations.iter().rev().find_map(|it| Some((find(&it.values, name)?, it.protocol)))
+    }
+
+    pub(crate) fn get(&self, name: &str) -> (&str, Origin) {
+        let is_set = self.group.is_set(name);
+        match self.declared(name).filter(|_| !is_set || !self.group.is_set(OVERRIDES_DECLARATION)) {
+            Some((value, protocol)) => (value, Origin::Declaration(protocol)),
+            None if is_set => (self.group.text(name), Origin::Queue),
+            None => (self.protocol_default(name).unwrap_or_else(|| self.group.text(name)), Origin::Default),
+        }
+    }
+
+    fn protocol_default(&self, name: &str) -> Option<&str> {
+        // A queue that has chosen what becomes of its failed records keeps its limit when a protocol declares it.
+        let keeps_limit = name == DELIVERY_LIMIT && self.group.is_set(DEAD_LETTERS);
+        let mut all = self.creator().into_iter().chain(self.declarations.iter().filter(|_| !keeps_limit));
+        let common = || DECLARED_DEFAULTS.iter().find(|it| it.0 == name && !self.declarations.is_empty());
+        all.find_map(|it| find(&it.defaults, name)).or_else(|| Some(common()?.1))
+    }
+
+    pub(crate) fn text(&self, name: &str) -> &str {
+        self.get(name).0
+    }
+
+    pub(crate) fn number<T: std::str::FromStr + Default>(&self, name: &str) -> T {
+        self.text(name).trim().parse().unwrap_or_default()
+    }
+
+    pub(crate) fn origin(&self, name: &str) -> Origin {
+        self.get(name).1
+    }
+
+    /// Fails if a further declaration would void a value that is in effect.
+    pub(crate) fn check_declaration(&self, values: &Values) -> Result<(), ServiceError> {
+        for (name, value) in values {
+            let (current, origin) = self.get(name);
+            let by = if let Origin::Declaration(protocol) = origin {
+                format!(" by its {} declaration", protocol.to_uppercase())
+            } else {
+                String::new()
+            };
+            if origin != Origin::Default && current != value {
+                return Err(invalid(format!(
+                    "the queue has {name}='{current}'{by}, not '{value}': change that with 'alluvium queue config'"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// The group's own settings that are in effect.
+    pub(crate) fn own(&self) -> Configs {
+        let mut own = self.group.own.cloned().unwrap_or_default();
+        own.retain(|name, _| self.settings().any(|it| it.name == name) && self.origin(name) == Origin::Queue);
+        own
+    }
+
+    /// Validates a change of `own`, and returns what to store.
+    pub(crate) fn checked(
+        self,
+        broker: &Broker,
+        image: &MetadataImage,
+        next: Configs,
+    ) -> Result<Configs, ServiceError> {
+        let is_amqp = |name: &&String| name.starts_with("amqp.");
+        if let Some(name) = next.keys().find(is_amqp).filter(|_| !self.has_protocol("amqp")) {
+            return Err(invalid(format!(
+                "'{name:.100}' is a setting of AMQP queues, and this group is none"
+            )));
+        }
+        let kind = if self.is_queue() { QueueKind::Named } else { QueueKind::Plain };
+        let before = self.own();
+        let mut next = group_settings::checked(&broker.config, image, kind, &before, next)?;
+        if self.declared(ORDER).zip(next.get(ORDER)).is_some_and(|((declared, _), next)| declared != next) {
+            return Err(invalid(format!("'{ORDER}' cannot be changed: a FIFO queue orders by key")));
+        }
+        let max_records = next
+            .get("share.max.records")
+            .filter(|it| *it != "-1" && before.get("share.max.records") != Some(it));
+        if max_records.is_some() && self.group.kind == QueueKind::Plain {
+            return Err(invalid("'share.max.records' needs a topic that keeps the queue's records: run 'alluvium queue create'".to_owned()));
+        }
+        let overrides = next.keys().any(|name| is_amqp(&name) || self.declared(name).is_some());
+        let marks = self
+            .group
+            .own
+            .into_iter()
+            .flatten()
+            .filter(|(name, _)| name.starts_with(INTERNAL) && *name != OVERRIDES_DECLARATION);
+        next.extend(marks.map(|(name, value)| (name.clone(), value.clone())));
+        next.extend(overrides.then(|| (OVERRIDES_DECLARATION.to_owned(), true.to_string())));
+        let after = QueuePolicy { group: self.group.with_own(Some(&next)), declarations: self.declarations };
+        let targets = [DEAD_LETTERS, DEAD_LETTER_EXCHANGE];
+        if targets.iter().all(|it| !after.text(it).is_empty())
+            && targets.iter().any(|it| next.contains_key(*it))
+        {
+            let [topic, exchange] = targets.map(|it| after.text(it));
+            return Err(invalid(format!(
+                "dead letters cannot go to both the topic '{topic}' and the exchange '{exchange}': set '{DEAD_LETTERS}' or '{DEAD_LETTER_EXCHANGE}' to an empty value"
+            )));
+        }
+        Ok(next)
+    }
+}
+
+/// Changing a queue's policy requires ALTER_CONFIGS on its topic or on its group, by every protocol.
+pub(crate) fn authorize(
+    access: &AccessCheck<'_>,
+    queue: &str,
+    reported: ResourceType,
+) -> Result<(), ErrorCode> {
+    let mut both = [ResourceType::Group, ResourceType::Topic].into_iter();
+    let allowed = both.find(|kind| access.is_allowed(Operation::AlterConfigs, (*kind, queue)));
+    access.require(Operation::AlterConfigs, (allowed.unwrap_or(reported), queue))
+}

@@ -1,0 +1,96 @@
+//! Describes a queue of any kind.
+
+use replication::metadata::access::acl::{
+    Operation::{Describe, DescribeConfigs},
+    ResourceType,
+};
+
+use super::{QueueDescription, QueueSetting, delete::owned_topics};
+use crate::{
+    access::AccessCheck,
+    broker::Broker,
+    caller::Caller,
+    clients::{self, api::Client},
+    configs::{
+        group_settings::DEAD_LETTERS,
+        queue_policy::{Origin, QueuePolicy},
+        topic_settings::{internal_factor, replicas},
+    },
+    error::ServiceError,
+    partitions::Topic,
+    queues::{drops, owner::owners},
+};
+
+/// The `QueueDescription::kind` of a share group that the caller may describe.
+pub fn kind_of(Caller { broker, .. }: &Caller, name: &str) -> &'static str {
+    QueuePolicy::of(broker, &broker.node.metadata(), name).kind()
+}
+
+/// The connections of all protocols that consume a queue. Requires DESCRIBE on its group.
+pub async fn consumers(Caller { broker, context }: &Caller, name: &str) -> Result<Vec<Client>, ServiceError> {
+    AccessCheck::new(broker, context).require(Describe, (ResourceType::Group, name))?;
+    Ok(clients::consumers_of(broker, name).await)
+}
+
+/// Requires DESCRIBE on the group. The settings and declarations also need DESCRIBE_CONFIGS on the group or the topic. Does not check
+/// whether a plain share group exists.
+pub async fn describe(caller: &Caller, name: &str) -> Result<QueueDescription, ServiceError> {
+    let Caller { broker, context } = caller;
+    let access = AccessCheck::new(broker, context);
+    access.require(Describe, (ResourceType::Group, name))?;
+    let dropped = drops::of(broker, name).await;
+    // Without a controller, what this node knows is better than nothing.
+    let image = broker.node.confirmed_metadata().await.unwrap_or_else(|_| broker.node.metadata());
+    let policy = QueuePolicy::of(broker, &image, name);
+    let mut queue =
+        QueueDescription { name: name.to_owned(), kind: policy.kind(), dropped, ..Default::default() };
+    queue.owned_topics = owned_topics(broker, &image, name);
+    queue.dead_letters.topic = Some(policy.text(DEAD_LETTERS).to_owned()).filter(|it| !it.is_empty());
+    if let Some(topic) = queue.dead_letters.topic.as_deref().filter(|it| !image.topics.contains_key(*it)) {
+        queue.warnings.push(format!(
+            "The dead-letter topic '{topic}' does not exist, so failed records stay in the queue."
+        ));
+    }
+    if let Some(topic) = broker.partitions.topic(name).filter(|_| policy.is_queue()) {
+        queue.warnings.extend(topic_warnings(broker, &topic));
+    }
+    owners(broker).for_each(|it| it.describe(caller, &mut queue));
+    let may_see = |kind| access.is_allowed(DescribeConfigs, (kind, name));
+    match may_see(ResourceType::Group) || policy.is_queue() && may_see(ResourceType::Topic) {
+        true => queue.settings = settings(&policy),
+        false => queue.declarations.iter_mut().for_each(|(_, attributes)| attributes.clear()),
+    }
+    Ok(queue)
+}
+
+fn settings(policy: &QueuePolicy<'_>) -> Vec<QueueSetting> {
+    let settings =
+        policy.settings().map(|it| it.name).filter(|name| !name.starts_with("consumer.")).map(|name| {
+            let (value, origin) = policy.get(name);
+            let (source, declared) = match origin {
+                Origin::Queue => ("queue", policy.declared(name).map(|(value, _)| value.to_owned())),
+                Origin::Declaration(protocol) => (protocol, None),
+                Origin::Default => ("default", None),
+            };
+            QueueSetting { name, value: value.to_owned(), source, declared }
+        });
+    settings.collect()
+}
+
+fn topic_warnings(broker: &Broker, topic: &Topic) -> impl Iterator<Item = String> {
+    let config = &topic.config;
+    let has_retention =
+        config.cleanup_policy.delete && (config.retention_ms.is_some() || config.retention_bytes.is_some());
+    let all = [
+        (config.cleanup_policy.compact, "The topic is compacted, which deletes unfinished records too."),
+        (
+            has_retention && !topic.has_queue(),
+            "The topic's retention does not wait for the queue. 'alluvium queue create' makes it wait.",
+        ),
+        (
+            replicas(&topic.info, 0) < internal_factor(broker) as usize,
+            "The topic has too few replicas to stay available when a broker fails.",
+        ),
+    ];
+    all.into_iter().filter(|it| it.0).map(|it| it.1.to_owned())
+}

@@ -1,0 +1,155 @@
+//! Creates the topics of queues, and keeps them fit for that.
+
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use alluvium_protocol::ErrorCode;
+use uuid::Uuid;
+
+use crate::{
+    broker::Broker,
+    caller::{Caller, END},
+    configs::{
+        api::{self as configs, ConfigValues, GROUP, TOPIC},
+        group_settings::DEAD_LETTERS,
+        queue_policy::QueuePolicy,
+        queue_topic::{self, AWAITED_GROUPS, NOT_COMPACTED},
+        topic_settings::{default_factor, internal_factor},
+    },
+    error::ServiceError,
+    partitions::Topic,
+    read::api::leader_offsets,
+    rpc::routing::RetryBackoff,
+    topics::api::{self as topics, TopicSpec},
+};
+
+const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
+
+fn values(settings: &[(&str, &str)]) -> ConfigValues {
+    settings
+        .iter()
+        .chain([&NOT_COMPACTED])
+        .map(|(name, value)| ((*name).into(), Some((*value).into())))
+        .collect()
+}
+
+/// No default of the brokers makes the topic compacted, or gives it fewer replicas than the offsets topic has.
+pub(crate) async fn create(
+    caller: &Caller,
+    name: &str,
+    partitions: i32,
+    settings: &[(&str, &str)],
+) -> Result<Uuid, ServiceError> {
+    let replicas = internal_factor(&caller.broker);
+    let topic = TopicSpec {
+        name: name.into(),
+        num_partitions: partitions,
+        replication_factor: if default_factor(&caller.broker) < replicas { replicas } else { -1 },
+        assignments: Vec::new(),
+        configs: values(settings),
+    };
+    Ok(topics::create(caller, topic).await?.id)
+}
+
+/// Makes a topic the queue's own if a client has only looked it up, and so created it. Returns whether it has.
+pub(crate) async fn claim_if_unused(
+    broker: &Arc<Broker>,
+    topic: &Topic,
+    settings: &[(&str, &str)],
+) -> Result<bool, ServiceError> {
+    let is_declared = QueuePolicy::of(broker, &broker.node.metadata(), topic.name()).is_queue();
+    if !topic.info.is_automatic() || !topic.info.configs.is_empty() || is_declared {
+        return Ok(false);
+    }
+    let caller = Caller::of(broker);
+    let retries = RetryBackoff::new();
+    loop {
+        let ends = leader_offsets(
+            &caller,
+            &topic.info,
+            Vec::from_iter(0..topic.partition_count() as i32),
+            END,
+            false,
+        )
+        .await;
+        if ends.values().any(|end| *end > 0) {
+            return Ok(false);
+        }
+        if ends.len() == topic.partition_count() {
+            return configs::alter(&caller, TOPIC, topic.name(), values(settings)).await.map(|()| true);
+        }
+        retries.back_off(ErrorCode::LeaderNotAvailable.into()).await?;
+    }
+}
+
+/// Resets the queue's own settings that begin with one of `prefixes`.
+pub(crate) async fn reset_settings(
+    broker: &Arc<Broker>,
+    queue: &str,
+    prefixes: &[&str],
+) -> Result<(), ServiceError> {
+    let image = broker.node.metadata();
+    let names = image.group_configs.get(queue).into_iter().flat_map(|it| it.keys());
+    let resets = Vec::from_iter(
+        names
+            .filter(|name| prefixes.iter().any(|it| name.starts_with(it)))
+            .map(|it| (it.as_str().into(), None)),
+    );
+    if resets.is_empty() { Ok(()) } else { configs::alter(&Caller::of(broker), GROUP, queue, resets).await }
+}
+
+/// The prefixes of all settings of a queue.
+pub(crate) const POLICY: &[&str] = &["share.", "errors.", "amqp."];
+
+/// Call this before a queue is created. An older version kept the settings of a named queue whose topics were deleted.
+pub(crate) async fn forget_predecessor(broker: &Arc<Broker>, queue: &str) -> Result<(), ServiceError> {
+    let image = broker.node.metadata();
+    let dead_letters = image.group_configs.get(queue).and_then(|it| it.get(DEAD_LETTERS));
+    let is_left =
+        !image.topics.contains_key(queue) && dead_letters.is_some_and(|it| !image.topics.contains_key(&**it));
+    let has_amqp = QueuePolicy::of(broker, &image, queue).has_protocol("amqp");
+    reset_settings(
+        broker,
+        queue,
+        if is_left {
+            POLICY
+        } else if has_amqp {
+            &[]
+        } else {
+            &["amqp."]
+        },
+    )
+    .await
+}
+
+/// On the controller, completes the settings of the queue topics that an older version has created or changed.
+pub(super) async fn repair(broker: Weak<Broker>) {
+    let mut checked = -1;
+    loop {
+        tokio::time::sleep(REPAIR_INTERVAL).await;
+        let Some(broker) = broker.upgrade() else { return };
+        let image = broker.node.metadata();
+        if !broker.node.handles_metadata_changes()
+            || std::mem::replace(&mut checked, image.next_offset) == checked
+        {
+            continue;
+        }
+        for info in
+            image.topics.values().filter(|it| !it.has_queue() || !it.configs.contains_key(NOT_COMPACTED.0))
+        {
+            let policy = QueuePolicy::of(&broker, &image, &info.name);
+            let is_owned = policy.kind() != "jobs" && queue_topic::is_owned(&policy, info);
+            let Some(topic) = is_owned.then(|| broker.partitions.topic_by_id(info.id)).flatten() else {
+                continue;
+            };
+            let groups = [&topic.config.awaited_groups[..], &[info.name.to_string()]].concat().join(",");
+            let missing = values((!topic.has_queue()).then_some((AWAITED_GROUPS, &*groups)).as_slice());
+            if configs::alter(&Caller::of(&broker), TOPIC, &info.name, missing).await.is_err() {
+                checked = -1;
+                break;
+            }
+        }
+    }
+}
