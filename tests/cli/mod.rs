@@ -16,6 +16,7 @@ mod offsets;
 mod operations;
 mod outputs;
 mod produce;
+mod queue_import;
 mod readme;
 mod reference;
 mod schemas;
@@ -231,7 +232,10 @@ const PRINT_ROWS: [(&str, &str); 36] = [
 
 /// Commands that are tested separately from those in `PRINT_ROWS`. Some print free text or a stream. The others need
 /// files, dead-lettered records or a broker with ACLs.
-const PRINT_OTHERWISE: [&str; 40] = [
+const PRINT_OTHERWISE: [&str; 43] = [
+    "queue config",
+    "queue delete",
+    "queue import",
     "queue redrive",
     "transaction list",
     "transaction describe",

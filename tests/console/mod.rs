@@ -18,7 +18,7 @@ use crate::support::{
     toolchain::run_checked,
 };
 
-const PASSWORD: &str = "pässword";
+pub(crate) const PASSWORD: &str = "pässword";
 
 fn get(base: &str, path: &str) -> Value {
     ok(base, &format!("GET /v1/{path}"), Value::Null)
@@ -65,7 +65,7 @@ fn base_of(cluster: &Cluster, at: usize) -> String {
 
 /// Starts a broker with ACLs whose HTTP port needs authentication. `admin` is a super user, and so is the anonymous
 /// user of the Kafka listener at `Broker::bootstrap`.
-fn start_secured(more: &[&str]) -> Broker {
+pub(crate) fn start_secured(more: &[&str]) -> Broker {
     let settings = [
         "--listen",
         "PLAINTEXT://127.0.0.1:0,SASL_PLAINTEXT://127.0.0.1:0",
@@ -78,7 +78,7 @@ fn start_secured(more: &[&str]) -> Broker {
     broker
 }
 
-fn call_as(broker: &Broker, user: &str, line: &str, body: Value) -> (u16, Value) {
+pub(crate) fn call_as(broker: &Broker, user: &str, line: &str, body: Value) -> (u16, Value) {
     let authorization = format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{PASSWORD}")));
     let body = if body.is_null() { String::new() } else { body.to_string() };
     send(&broker.http, line, &[("Authorization", &authorization)], body.as_bytes())

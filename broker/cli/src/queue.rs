@@ -1,6 +1,7 @@
 //! `alluvium queue`: manages queues of every kind.
 
 mod details;
+mod import;
 mod named;
 mod redrive;
 
@@ -49,6 +50,8 @@ pub(super) enum QueueCommand {
     Config(config::ConfigArgs),
     /// Delete a queue with its records, settings, bindings and dead-letter topic
     Delete(named::DeleteArgs),
+    /// Import the exchanges, queues, bindings and policies in RabbitMQ's definitions.json
+    Import(import::ImportArgs),
     /// List queues with their record counts by state
     List,
     /// Show a queue's record counts, policy, bindings and consumers
@@ -93,6 +96,7 @@ impl QueueCommand {
             Self::Purge(_) => "queue purge",
             Self::Config(_) => "queue config",
             Self::Delete(_) => "queue delete",
+            Self::Import(_) => "queue import",
             Self::List => "queue list",
             Self::Describe { .. } => "queue describe",
             Self::Seek { .. } => "queue seek",
@@ -107,6 +111,7 @@ pub(super) async fn run(context: &Context, command: QueueCommand) -> Result<Exit
         QueueCommand::Purge(arguments) => return named::purge(context, arguments).await,
         QueueCommand::Config(arguments) => return configure(context, arguments).await,
         QueueCommand::Delete(arguments) => return named::delete(context, arguments).await,
+        QueueCommand::Import(arguments) => return import::run(context, arguments).await,
         other => other,
     };
     let client = Client::connect(&context.settings).await?;

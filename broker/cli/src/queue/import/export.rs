@@ -1,0 +1,95 @@
+//! Reads RabbitMQ's exported definitions. An error names its place, and quotes no value: the file holds credentials.
+
+use std::{io::Read, path::Path};
+
+use alluvium_formats::text_input::TextInput;
+use serde_json::{Map, Value};
+
+const MAX_BYTES: u64 = 256 << 20;
+
+pub(super) type Fields = Map<String, Value>;
+
+/// An object in the file.
+pub(super) struct Entry {
+    /// Such as `queues[3]`. It is empty for the whole file.
+    pub(super) place: String,
+    pub(super) fields: Fields,
+}
+
+pub(super) fn read(path: &Path) -> Result<Entry, String> {
+    let input = match path.to_str() {
+        Some("-") => TextInput::stdin(),
+        _ => TextInput::open(path).map_err(|it| it.to_string())?,
+    };
+    let mut text = Vec::new();
+    if input.take(MAX_BYTES + 1).read_to_end(&mut text).map_err(|it| it.to_string())? as u64 > MAX_BYTES {
+        return Err(format!("it has more than {} MiB", MAX_BYTES >> 20));
+    }
+    let sections = ["queues", "exchanges", "bindings", "policies", "vhosts", "users"];
+    match serde_json::from_slice::<Value>(&text).map_err(|it| format!("it is not valid JSON: {it}"))? {
+        Value::Object(fields) if sections.iter().any(|it| fields.contains_key(*it)) => {
+            Ok(Entry { place: String::new(), fields })
+        }
+        _ => Err(
+            "expected an object with queues, exchanges and bindings, from `rabbitmqctl export_definitions`"
+                .to_owned(),
+        ),
+    }
+}
+
+impl Entry {
+    pub(super) fn get(&self, key: &str) -> &Value {
+        self.fields.get(key).unwrap_or(&Value::Null)
+    }
+
+    fn place_of(&self, key: &str) -> String {
+        if self.place.is_empty() { key.to_owned() } else { format!("{}.{key}", self.place) }
+    }
+
+    pub(super) fn expected(&self, key: &str, what: &str) -> String {
+        let problem = if self.get(key).is_null() { " is missing" } else { "" };
+        format!("{}{problem}: expected {what}", self.place_of(key))
+    }
+
+    pub(super) fn text(&self, key: &str) -> Result<&str, String> {
+        self.get(key).as_str().ok_or_else(|| self.expected(key, "a string"))
+    }
+
+    pub(super) fn text_or<'a>(&'a self, key: &str, default: &'a str) -> Result<&'a str, String> {
+        if self.get(key).is_null() { Ok(default) } else { self.text(key) }
+    }
+
+    pub(super) fn flag(&self, key: &str, default: bool) -> Result<bool, String> {
+        match self.get(key) {
+            Value::Null => Ok(default),
+            value => value.as_bool().ok_or_else(|| self.expected(key, "true or false")),
+        }
+    }
+
+    /// A missing object is empty. Erlang's form, a list of pairs, counts too.
+    pub(super) fn object(&self, key: &str) -> Result<Self, String> {
+        let pair = |it: &Value| Some((it[0].as_str()?.to_owned(), it.get(1)?.clone()));
+        let fields = match self.get(key) {
+            Value::Null => Some(Fields::new()),
+            Value::Array(pairs) => pairs.iter().map(pair).collect::<Option<Fields>>(),
+            other => other.as_object().cloned(),
+        };
+        Ok(Self { place: self.place_of(key), fields: fields.ok_or_else(|| self.expected(key, "an object"))? })
+    }
+
+    /// A missing list is empty.
+    pub(super) fn list(&self, key: &str) -> Result<Vec<Self>, String> {
+        let entry = |(at, value): (usize, &Value)| {
+            let place = format!("{}[{at}]", self.place_of(key));
+            match value {
+                Value::Object(fields) => Ok(Self { place, fields: fields.clone() }),
+                _ => Err(format!("{place}: expected an object")),
+            }
+        };
+        match self.get(key) {
+            Value::Null => Ok(Vec::new()),
+            Value::Array(values) => values.iter().enumerate().map(entry).collect(),
+            _ => Err(self.expected(key, "a list")),
+        }
+    }
+}

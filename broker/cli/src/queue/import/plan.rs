@@ -1,0 +1,313 @@
+//! Decides, without I/O, what becomes of each entry of an export.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use alluvium_service::operations::amqp::has_effect;
+use serde_json::{Value, json};
+
+use super::{
+    ImportArgs,
+    export::Entry,
+    policies::{self, ATTEMPTS, Policy, Settings, UNLIMITED_ATTEMPTS},
+};
+
+const BUILT_IN_EXCHANGES: [&str; 6] =
+    ["", "amq.direct", "amq.fanout", "amq.headers", "amq.match", "amq.topic"];
+const EXCHANGE_TYPES: [&str; 5] = ["direct", "fanout", "headers", "topic", "x-delayed-message"];
+const QUEUE_TYPE: &str = "x-queue-type";
+/// The default of quorum queues since RabbitMQ 4.0, and of `x-queue-type=quorum` here.
+const QUORUM_ATTEMPTS: u64 = 21;
+const NO_COUNTERPART: &str = "has no counterpart";
+/// Each section, the kind of its entries, the key that names one, and the note.
+const SKIPPED_SECTIONS: [[&str; 4]; 4] = [
+    ["users", "user", "name", "password hashes cannot be converted; use `alluvium user create`"],
+    ["permissions", "permission", "user", "has no counterpart; use `alluvium acl create`"],
+    ["topic_permissions", "topic permission", "user", NO_COUNTERPART],
+    ["global_parameters", "global parameter", "name", NO_COUNTERPART],
+];
+/// The other top-level keys that are read, or that only describe the export.
+const KNOWN_KEYS: &str = "bindings exchanges parameters policies queues vhosts metadata default_queue_type description \
+    explanation original_cluster_name original_vhost_name product_name product_version rabbit_version \
+    rabbitmq_definition_format rabbitmq_version";
+
+#[derive(Default)]
+pub(super) struct Item {
+    pub(super) kind: String,
+    pub(super) vhost: String,
+    pub(super) name: String,
+    pub(super) place: String,
+    /// The body of the request that declares it.
+    pub(super) declaration: Option<String>,
+    pub(super) settings: Settings,
+    pub(super) is_used_policy: bool,
+    /// How it differs from RabbitMQ, or why it is skipped.
+    pub(super) notes: Vec<String>,
+}
+
+impl Item {
+    pub(super) fn declares(&self, kind: &str) -> bool {
+        self.kind == kind && self.declaration.is_some()
+    }
+
+    pub(super) fn label(&self) -> String {
+        match self.vhost.as_str() {
+            "" | "/" => format!("'{}'", self.name),
+            vhost => format!("'{}' in vhost '{vhost}'", self.name),
+        }
+    }
+
+    fn new(kind: &str, vhost: &str, name: &str) -> Self {
+        Self { kind: kind.to_owned(), vhost: vhost.to_owned(), name: name.to_owned(), ..Self::default() }
+    }
+
+    fn noting(mut self, note: &str) -> Self {
+        self.notes.push(note.to_owned());
+        self
+    }
+
+    fn declared(mut self, entry: &Entry, mut body: Value) -> Self {
+        body["vhost"] = self.vhost.as_str().into();
+        let unknown = entry.fields.keys().filter(|key| *key != "type" && body.get(key.as_str()).is_none());
+        self.notes.extend(unknown.map(|key| format!("the unknown key {key} is ignored")));
+        Self { place: entry.place.clone(), declaration: Some(body.to_string()), ..self }
+    }
+}
+
+/// Everything in the export, or the first mistake with its place.
+pub(super) fn items(export: &Entry, arguments: &ImportArgs) -> Result<Vec<Item>, String> {
+    let version = export.text_or("rabbitmq_version", export.text_or("rabbit_version", "")?)?;
+    let mut plan = Plan {
+        is_version_3: version.starts_with("3."),
+        omitted_type: arguments.default_queue_type.clone(),
+        ..Plan::default()
+    };
+    plan.read_vhosts(export, arguments.vhost.as_deref())?;
+    plan.read_policies(export)?;
+    for entry in export.list("exchanges")? {
+        if !BUILT_IN_EXCHANGES.contains(&entry.text("name")?) {
+            plan.add(plan.exchange(&entry)?);
+        }
+    }
+    for entry in export.list("queues")? {
+        plan.add(plan.queue(&entry)?);
+    }
+    for entry in export.list("bindings")? {
+        // Every queue is bound to the default exchange.
+        if !entry.text("source")?.is_empty() {
+            plan.add(plan.binding(&entry)?);
+        }
+    }
+    let mut items = plan.items;
+    for policy in plan.policies {
+        let kind = if policy.is_operator { "operator policy" } else { "policy" };
+        let item = Item::new(kind, &policy.vhost, &policy.name);
+        items.push(Item { is_used_policy: policy.is_used.get(), notes: policy.notes(), ..item });
+    }
+    add_skipped_sections(export, &mut items)?;
+    Ok(items)
+}
+
+fn add_skipped_sections(export: &Entry, items: &mut Vec<Item>) -> Result<(), String> {
+    for [section, kind, key, note] in SKIPPED_SECTIONS {
+        for entry in export.list(section)? {
+            items.push(Item::new(kind, entry.text_or("vhost", "")?, entry.text_or(key, "")?).noting(note));
+        }
+    }
+    for key in export.fields.keys() {
+        let mut known = KNOWN_KEYS.split(' ').chain(SKIPPED_SECTIONS.map(|it| it[0]));
+        if !known.any(|it| it == key.as_str()) && !export.object(key).is_ok_and(|it| it.fields.is_empty()) {
+            items.push(Item::new("section", "", key).noting(NO_COUNTERPART));
+        }
+    }
+    Ok(())
+}
+
+#[derive(Default)]
+struct Plan {
+    items: Vec<Item>,
+    /// The kind, virtual host and name of each item that has a declaration.
+    declared: BTreeSet<[String; 3]>,
+    policies: Vec<Policy>,
+    /// Where the export of a single virtual host goes.
+    single_vhost: Option<String>,
+    /// The default queue type of each virtual host whose default is not `classic`.
+    default_types: BTreeMap<String, String>,
+    /// The value of `--default-queue-type`.
+    omitted_type: Option<String>,
+    is_version_3: bool,
+}
+
+/// Also accepts the name of a type's Erlang module, such as `rabbit_quorum_queue`.
+fn type_name(value: &Value) -> Option<&str> {
+    let name = value.as_str().filter(|it| *it != "undefined")?;
+    Some(name.trim_start_matches("rabbit_").trim_end_matches("_queue"))
+}
+
+impl Plan {
+    fn add(&mut self, item: Item) {
+        if item.declaration.is_some() {
+            self.declared.insert([item.kind.clone(), item.vhost.clone(), item.name.clone()]);
+        }
+        self.items.push(item);
+    }
+
+    fn vhost_of(&self, entry: &Entry) -> Result<String, String> {
+        self.single_vhost.as_deref().map_or_else(|| entry.text("vhost"), Ok).map(str::to_owned)
+    }
+
+    fn read_vhosts(&mut self, export: &Entry, given: Option<&str>) -> Result<(), String> {
+        let is_whole_broker = export.fields.contains_key("vhosts")
+            || ["queues", "exchanges", "bindings"].iter().any(|it| !export.get(it)[0]["vhost"].is_null());
+        if is_whole_broker {
+            if given.is_some() {
+                return Err(
+                    "it names its virtual hosts, and --vhost is for the export of a single one".to_owned()
+                );
+            }
+            for entry in export.list("vhosts")? {
+                self.read_default_type(entry.text("name")?, &entry);
+            }
+            return Ok(());
+        }
+        let named = given.or(export.get("original_vhost_name").as_str());
+        let named = named.or(export.get("policies")[0]["vhost"].as_str());
+        if named.is_none() {
+            self.add(Item::new("vhost", "", "/").noting("is used because the file names none; see --vhost"));
+        }
+        let vhost = named.unwrap_or("/");
+        self.read_default_type(vhost, export);
+        self.single_vhost = Some(vhost.to_owned());
+        Ok(())
+    }
+
+    fn read_default_type(&mut self, vhost: &str, entry: &Entry) {
+        let key = "default_queue_type";
+        let default = type_name(&entry.get("metadata")[key]).or(type_name(entry.get(key)));
+        if let Some(default) = default.filter(|it| *it != "classic") {
+            self.default_types.insert(vhost.to_owned(), default.to_owned());
+            let note = "does not apply to queues that are declared later";
+            self.add(Item::new("default queue type", vhost, default).noting(note));
+        }
+    }
+
+    /// Operator policies are among the parameters, with shovels, federation upstreams and limits.
+    fn read_policies(&mut self, export: &Entry) -> Result<(), String> {
+        for entry in export.list("policies")? {
+            let vhost = self.vhost_of(&entry)?;
+            self.policies.push(Policy::parse(entry.text("name")?, vhost, &entry, false)?);
+        }
+        for entry in export.list("parameters")? {
+            let vhost = self.vhost_of(&entry)?;
+            let name = entry.text("name")?;
+            match entry.text("component")? {
+                "operator_policy" => {
+                    self.policies.push(Policy::parse(name, vhost, &entry.object("value")?, true)?)
+                }
+                component => self.add(Item::new(component, &vhost, name).noting(NO_COUNTERPART)),
+            }
+        }
+        Ok(())
+    }
+
+    fn exchange(&self, entry: &Entry) -> Result<Item, String> {
+        let name = entry.text("name")?;
+        let mut item = Item::new("exchange", &self.vhost_of(entry)?, name);
+        let kind = entry.text("type")?;
+        let arguments = entry.object("arguments")?;
+        if name.starts_with("amq.") {
+            return Ok(item.noting("skipped, because it is one of RabbitMQ's own"));
+        }
+        for kind in [kind, arguments.text_or("x-delayed-type", kind)?] {
+            if !EXCHANGE_TYPES.contains(&kind) {
+                return Ok(item.noting(&format!("skipped, because the type {kind} has no counterpart")));
+            }
+        }
+        for key in arguments.fields.keys().filter(|it| *it != "alternate-exchange" && *it != "x-delayed-type")
+        {
+            item.notes.push(format!("the argument {key} has no effect"));
+        }
+        // As an argument, it would make the clients' declarations inequivalent.
+        let selected = policies::select(&self.policies, &item.vhost, name, "exchanges", &mut item.notes)?;
+        if arguments.get("alternate-exchange").is_null()
+            && selected.iter().any(|it| it.definition.get("alternate-exchange").is_string())
+        {
+            item = item
+                .noting("loses its policy's alternate exchange, so it drops or returns unroutable messages");
+        }
+        let body = json!({
+            "name": name, "type": kind, "durable": entry.flag("durable", true)?, "internal": entry.flag("internal", false)?,
+            "auto_delete": entry.flag("auto_delete", false)?, "arguments": arguments.fields,
+        });
+        Ok(item.declared(entry, body))
+    }
+
+    fn queue(&self, entry: &Entry) -> Result<Item, String> {
+        let name = entry.text("name")?;
+        let mut item = Item::new("queue", &self.vhost_of(entry)?, name);
+        let exported = entry.object("arguments")?;
+        let default_type = self.default_types.get(&item.vhost).map(String::as_str);
+        let omitted_type = self.omitted_type.as_deref().or(default_type);
+        let kind = type_name(entry.get("type")).or(type_name(exported.get(QUEUE_TYPE)));
+        let kind = kind.or(default_type).or(omitted_type).unwrap_or("classic");
+        if name.starts_with("amq.") {
+            return Ok(item.noting("skipped, because it is server-named"));
+        } else if !["classic", "quorum"].contains(&kind) {
+            return Ok(item.noting(&format!("skipped, because the type {kind} has no counterpart")));
+        } else if exported.get("x-overflow") == "reject-publish-dlx" {
+            return Ok(item.noting("skipped, because x-overflow=reject-publish-dlx has no counterpart"));
+        }
+        let mut arguments = exported.fields.clone();
+        // RabbitMQ adds the default type to a client's arguments. Here, a declaration without a type is classic.
+        arguments.remove(QUEUE_TYPE);
+        for key in arguments.keys().filter(|it| !has_effect(it)) {
+            item.notes.push(format!("the argument {key} has no effect"));
+        }
+        let target = format!("{kind}_queues");
+        let selected = policies::select(&self.policies, &item.vhost, name, &target, &mut item.notes)?;
+        selected.iter().for_each(|it| it.is_used.set(true));
+        item.settings = policies::settings(&selected, &arguments, kind == "quorum");
+        if kind == "quorum" {
+            let declared_attempts = if omitted_type == Some(kind) {
+                item = item.noting(
+                    "clients must omit x-queue-type; if they send it, use --default-queue-type classic",
+                );
+                UNLIMITED_ATTEMPTS
+            } else {
+                arguments.insert(QUEUE_TYPE.to_owned(), kind.into());
+                QUORUM_ATTEMPTS
+            };
+            let attempts = if self.is_version_3 { UNLIMITED_ATTEMPTS } else { QUORUM_ATTEMPTS };
+            if attempts != declared_attempts && !arguments.contains_key("x-delivery-limit") {
+                item.settings.entry(ATTEMPTS).or_insert_with(|| attempts.to_string());
+            }
+        }
+        let body = json!({
+            "name": name, "durable": entry.flag("durable", true)?, "auto_delete": entry.flag("auto_delete", false)?,
+            "arguments": arguments,
+        });
+        Ok(item.declared(entry, body))
+    }
+
+    fn binding(&self, entry: &Entry) -> Result<Item, String> {
+        let vhost = self.vhost_of(entry)?;
+        let source = entry.text("source")?;
+        let destination = entry.text("destination")?;
+        let destination_type = entry.text_or("destination_type", "queue")?;
+        if !["queue", "exchange"].contains(&destination_type) {
+            return Err(entry.expected("destination_type", "queue or exchange"));
+        }
+        let key = entry.text_or("routing_key", "")?;
+        let item = Item::new("binding", &vhost, &format!("{source} -> {destination} [{key}]"));
+        for (kind, name) in [("exchange", source), (destination_type, destination)] {
+            let is_built_in = kind == "exchange" && BUILT_IN_EXCHANGES.contains(&name);
+            if !is_built_in && !self.declared.contains(&[kind, vhost.as_str(), name].map(str::to_owned)) {
+                return Ok(item.noting(&format!("skipped, because its {kind} is skipped or not in the file")));
+            }
+        }
+        let body = json!({
+            "source": source, "destination": destination, "destination_type": destination_type, "routing_key": key,
+            "arguments": entry.object("arguments")?.fields,
+        });
+        Ok(item.declared(entry, body))
+    }
+}
