@@ -11,7 +11,10 @@ use super::{
     client::{AUTO_DELETE, Client, DURABLE, EXCLUSIVE, Field::*, Outcome, PASSIVE},
     start,
 };
-use crate::support::{rabbitmq::RabbitMq, wait::wait_for};
+use crate::{
+    queues::model::check_over_amqp,
+    support::{rabbitmq::RabbitMq, seed::seed, wait::wait_for},
+};
 
 /// The reply code of an error, and the name with which its text begins.
 fn code<T>(outcome: Outcome<T>) -> String {
@@ -104,4 +107,7 @@ fn rabbitmq_does_the_same() {
     for steps in [errors, routing, limits] {
         assert_eq!(steps(&ours.amqp), steps(&theirs.url));
     }
+    let seed = seed();
+    check_over_amqp(&theirs.url, seed);
+    check_over_amqp(&ours.amqp, seed);
 }

@@ -11,7 +11,7 @@ mod lasting;
 mod probes;
 mod progress;
 mod queues;
-mod random;
+pub(crate) mod random;
 mod router;
 mod silent;
 mod thresholds;

@@ -7,6 +7,7 @@ mod http;
 mod inputs;
 mod isolation;
 mod jobs;
+pub(crate) mod model;
 mod redelivery;
 mod rest_proxy;
 mod shares;
