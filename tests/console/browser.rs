@@ -6,16 +6,23 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
+use alluvium_formats::amqp::{
+    properties::Properties,
+    table::{Table, Value as Field},
+};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 use super::{PASSWORD, base_of, produce, run, start, start_secured, with_http};
-use crate::support::{
-    broker::program,
-    cluster::{Cluster, StopMode},
-    ports::free_addresses,
-    tokens::Issuer,
-    toolchain::{self, run_within},
+use crate::{
+    amqp::{self, client::Client},
+    support::{
+        broker::{Broker, program},
+        cluster::{Cluster, StopMode},
+        ports::free_addresses,
+        tokens::Issuer,
+        toolchain::{self, run_within},
+    },
 };
 
 /// Runs a scenario. Its screenshots go to `target/tmp/console`.
@@ -121,8 +128,8 @@ fn topics_records_groups_and_dead_letters_are_managed_by_keyboard() {
 #[test]
 #[ignore = ".ci/run interop"]
 fn a_binding_leads_from_its_exchange_to_its_queue() {
-    let broker = crate::support::broker::Broker::ephemeral_with(&crate::amqp::SETTINGS);
-    let mut client = crate::amqp::client::Client::open_as(&broker.amqp, "", "", "eu").expect("a connection");
+    let broker = Broker::ephemeral_with(&amqp::SETTINGS);
+    let mut client = Client::open_as(&broker.amqp, "", "", "eu").expect("a connection");
     client.queue("billing", []);
     client
         .exchange("<b>shop</b>", "topic", 0, [])
@@ -133,8 +140,78 @@ fn a_binding_leads_from_its_exchange_to_its_queue() {
 
 #[test]
 #[ignore = ".ci/run interop"]
-fn a_job_is_followed_rerun_and_scheduled() {
-    browse("followJob", &start(&[]).http, &[]);
+fn queues_of_every_kind_are_managed_and_match_the_api_and_the_cli() {
+    let broker = Broker::ephemeral_with(&amqp::SETTINGS);
+    browse("manageQueues", &broker.http, &[&program().to_string_lossy(), &broker.bootstrap]);
+    browse("olderBroker", &broker.http, &[]);
+}
+
+fn properties_of_every_type() -> Properties {
+    let headers = Table::from([
+        ("large", Field::from(-9_007_199_254_740_993_i64)),
+        ("small", Field::Integer { tag: b'B', value: 200 }),
+        ("urgent", Field::Bool(true)),
+        ("ratio", Field::Float(0.1_f32.to_bits())),
+        ("weight", Field::Double(2.5_f64.to_bits())),
+        ("price", Field::Decimal { scale: 2, digits: 5 }),
+        ("raw", Field::Binary(vec![255_u8, 0].into())),
+        ("nested", Field::Table(Table::from([("tags", Field::Array(vec!["<b>".into(), Field::Void]))]))),
+    ]);
+    Properties {
+        content_type: Some("text/plain".into()),
+        headers: Some(headers),
+        delivery_mode: Some(2),
+        priority: Some(3),
+        timestamp: Some(1_771_027_200),
+        app_id: Some("<b>till</b>".into()),
+        ..Properties::default()
+    }
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn an_amqp_queue_shows_its_consumer_declaration_and_dead_letters() {
+    let broker = Broker::ephemeral_with(&amqp::SETTINGS);
+    let mut client = Client::open(&broker.amqp);
+    client.exchange("<b>morgue</b>", "fanout", 0, []).expect("an exchange");
+    for queue in ["failed", "audit"] {
+        client.queue(queue, []);
+        client.bind(queue, "<b>morgue</b>", "", []).expect("a binding");
+    }
+    client.queue(
+        "shipping",
+        [
+            ("x-dead-letter-exchange", Field::from("<b>morgue</b>")),
+            ("x-message-ttl", Field::from(3_600_000_i64)),
+            ("x-colour", Field::from("<b>red</b>")),
+        ],
+    );
+    client.bind("shipping", "amq.topic", "order.#", []).expect("a binding");
+    client.queue("lossy", []);
+    client.prefetch(1, false).expect("a prefetch limit");
+    for queue in ["lossy", "shipping"] {
+        client.try_publish(["", queue], &properties_of_every_type(), "poison").expect("publishing");
+        client.consume(queue, 0).expect("a consumer");
+        let tag = client.receive().tag;
+        client.reject(tag, false);
+    }
+    client.publish(["", "shipping"], "held second third");
+    assert_eq!(client.receive().body, "held");
+
+    browse("amqpQueue", &broker.http, &[&program().to_string_lossy(), &broker.bootstrap]);
+    browse("amqpRecord", &broker.http, &[]);
+    client.sync().expect("an open connection");
+    browse("closeClient", &broker.http, &[]);
+    assert!(client.sync().is_err(), "the connection is still open");
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn a_job_is_submitted_followed_rerun_and_scheduled() {
+    let broker = start(&[]);
+    for scenario in ["followJob", "submitJob"] {
+        browse(scenario, &broker.http, &[]);
+    }
 }
 
 #[test]

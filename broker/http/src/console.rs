@@ -37,11 +37,12 @@ const FILES: &[File] = files! {
     "image/svg+xml": "icon.svg";
     "text/css; charset=utf-8": "style.css";
     "text/javascript; charset=utf-8":
-        "acls.js" "api.js" "brokers.js" "bytes.js" "chart.js" "dead-letters.js" "diagnosis.js"
-        "dialog.js" "dom.js" "events.js" "export.js" "format.js" "group.js" "groups.js"
-        "diff.js" "exchanges.js" "schemas.js" "subject.js" "health.js" "job.js" "jobs.js" "live.js" "main.js" "overview.js" "pager.js" "palette.js" "produce.js"
-        "queues.js" "record.js" "records.js" "route.js" "security.js" "seek.js" "session.js"
-        "settings.js" "table.js" "topic.js" "topics.js";
+        "acls.js" "amqp.js" "api.js" "brokers.js" "bytes.js" "chart.js" "clients.js" "dead-letters.js"
+        "diagnosis.js" "dialog.js" "diff.js" "dom.js" "events.js" "exchanges.js" "export.js" "format.js"
+        "group.js" "groups.js" "headers.js" "health.js" "job.js" "jobs.js" "live.js" "main.js" "overview.js"
+        "pager.js" "palette.js" "produce.js" "queue-actions.js" "queue.js" "queues.js" "record.js"
+        "records.js" "route.js" "schemas.js" "security.js" "seek.js" "session.js" "settings.js" "subject.js"
+        "table.js" "topic.js" "topics.js";
 };
 
 pub(super) fn file(method: &Method, path: &str) -> Option<&'static File> {

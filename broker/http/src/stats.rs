@@ -107,6 +107,8 @@ struct TopicStats {
     /// -1 if records do not expire by age. This and `compacted` are null without DESCRIBE_CONFIGS.
     retention_ms: Option<i64>,
     compacted: Option<bool>,
+    /// Whether retention keeps the records that a queue or group has not finished. Null without DESCRIBE_CONFIGS.
+    keeps_unfinished: Option<bool>,
     /// The number of partitions in each condition.
     offline: usize,
     under_replicated: usize,
@@ -126,6 +128,7 @@ impl TopicStats {
             records: partitions.iter().map(|it| it.offsets.as_ref().map(|it| it.end - it.start)).sum(),
             rates: (*traffic).into(),
             retention_ms: retention.as_ref().map(|it| it.ms.unwrap_or(-1)),
+            keeps_unfinished: retention.as_ref().map(|it| it.keeps_unfinished),
             compacted: retention.map(|it| it.is_compacted),
             offline: partitions.iter().filter(|it| it.is_offline).count(),
             under_replicated: partitions.iter().filter(|it| it.is_under_replicated).count(),

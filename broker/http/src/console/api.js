@@ -52,15 +52,15 @@ function moveOn(failed) {
 /** @typedef {{ signal?: AbortSignal, body?: unknown, method?: string, timeout?: number }} Options */
 
 /**
- * `to` is relative to /v1, unless it begins with a slash, as the paths of the schema registry do.
+ * `to` is relative to /v1, unless it begins with a slash, as the paths of the schema registry do. A body is sent as JSON, unless it is a Blob.
  * @param {string} to @param {Options} options @param {AbortSignal[]} signals @param {string} [broker]
  */
 async function request(to, { method = "GET", body }, signals, broker = base) {
   const authorization = sessionStorage.getItem(CREDENTIALS);
   const response = await fetch(`${broker && `${broker}/`}${to.startsWith("/") ? to.slice(1) : `v1/${to}`}`, {
     method,
-    ...(body !== undefined && { body: JSON.stringify(body) }),
-    headers: { "Content-Type": "application/json", "X-Requested-With": "console", ...(authorization && { Authorization: authorization }) },
+    ...(body !== undefined && { body: body instanceof Blob ? body : JSON.stringify(body) }),
+    headers: { "Content-Type": body instanceof Blob ? "application/octet-stream" : "application/json", "X-Requested-With": "console", ...(authorization && { Authorization: authorization }) },
     credentials: "include",
     signal: AbortSignal.any(signals),
   });
@@ -87,6 +87,13 @@ export async function read(to, options = {}) {
   }
   throw new ApiError("No broker responds.", 0);
 }
+
+/** Like `read`, but returns null if the broker is too old to have the route. @param {string} to @param {Options} [options] */
+export const readIfSupported = (to, options) =>
+  read(to, options).catch((error) => {
+    if (error instanceof ApiError && (error.status === 405 || (error.status === 404 && error.code === "INVALID_REQUEST"))) return null;
+    throw error;
+  });
 
 /** Sends a change once. It is not retried, because it may have been applied. @param {string} method @param {string} to @param {unknown} [body] @returns {Promise<any>} */
 export async function send(method, to, body) {

@@ -19,7 +19,7 @@ export const toText = (bytes) => (typeof bytes === "string" ? bytes : (bytes?.ba
 export const toBase64 = (bytes) => (typeof bytes === "string" ? btoa(Array.from(toArray(bytes), (it) => String.fromCharCode(it)).join("")) : bytes.base64);
 
 /** @param {Uint8Array} bytes */
-const hex = (bytes) => Array.from(bytes, (it) => it.toString(16).padStart(2, "0")).join(" ");
+export const hex = (bytes) => Array.from(bytes, (it) => it.toString(16).padStart(2, "0")).join(" ");
 
 /** The first line's worth of a key or value. @param {Bytes} bytes @param {string} [absent] What to call a null. */
 export function preview(bytes, absent = "null") {

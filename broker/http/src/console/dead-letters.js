@@ -1,19 +1,20 @@
-// A queue's dead letters with their causes, and redriving one, a selection or all of them.
+// Where a queue's dead letters go, and redriving them: from a topic one, a selection or all, and from an exchange's queue all.
 
 import { read, send } from "./api.js";
 import { preview, toText } from "./bytes.js";
 import { ask, valuesOf } from "./dialog.js";
-import { badge, button, empty, h, link, path, replace, search, span } from "./dom.js";
+import { badge, button, card, empty, h, link, path, replace, search, span } from "./dom.js";
 import { count, dateTime, label, plural, printable } from "./format.js";
 import { failure } from "./live.js";
 import { pager } from "./pager.js";
+import { exchangeLink, readQueue, warnings } from "./queue.js";
 import { showRecord } from "./record.js";
 import { recordKey } from "./records.js";
 import { go } from "./route.js";
 import { table } from "./table.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { Child, LogRecord, Page, View } from "./types.js" */
+/** @import { Child, LogRecord, Page, Queue, View } from "./types.js" */
 /** @typedef {{ partition: number, below: number, ranges: [number, number][] }} Progress */
 
 /** @param {LogRecord} record @param {string} name */
@@ -21,6 +22,12 @@ const header = ({ headers }, name) => printable(toText(headers.findLast(([it]) =
 
 /** @param {string} queue @returns {Promise<Progress[]>} Empty if the user may not see the redrive's group. */
 const readProgress = (queue) => read(path`queues/${queue}/redrive`).then((it) => it.partitions, () => []);
+
+/** @param {Record<"sent" | "omitted" | "refused", number>} totals */
+function outcome({ sent, omitted, refused }) {
+  const problems = [omitted > 0 && `${count(omitted)} skipped, because the original record is not stored`, refused > 0 && `${count(refused)} rejected by the source topic`];
+  return `${[`${count(sent)} redriven`, ...problems].filter(Boolean).join("; ")}.`;
+}
 
 /** @param {Page} page @param {string} topic @param {Progress[]} progress @returns {Child} */
 function letters(page, topic, progress) {
@@ -37,13 +44,12 @@ function letters(page, topic, progress) {
     const what = letters ? plural(letters.length, "dead letter") : "all dead letters";
     const text = `${letters ? `The selection (${letters.slice(0, 5).join(", ")}${letters.length > 5 ? ", …" : ""})` : "Every dead letter that has not been redriven, whatever the search shows,"} goes back to its source topic, and ${label(queue)} delivers it again.`;
     ask(`Redrive ${what} of ${label(queue)}?`, h("p", {}, text), `Redrive ${what}`, async () => {
-      const { sent, omitted, refused } = await send("POST", path`queues/${queue}/redrive`, letters && { letters });
+      const totals = await send("POST", path`queues/${queue}/redrive`, letters && { letters });
       progress = await readProgress(queue);
       chosen.clear();
       done?.();
       draw();
-      const problems = [omitted > 0 && `${count(omitted)} skipped, because the original record is not stored`, refused > 0 && `${count(refused)} rejected by the source topic`];
-      return `${[`${count(sent)} redriven`, ...problems].filter(Boolean).join("; ")}.`;
+      return outcome(totals);
     });
   }
 
@@ -101,14 +107,40 @@ function letters(page, topic, progress) {
   return [toolbar, list.element];
 }
 
+/** @param {Queue} queue @param {string} exchange */
+function exchangeCard({ name, dead_letters: { routing_key: key, queues } }, exchange) {
+  /** @param {string} from */
+  function redrive(from) {
+    const text = `The dead letters of ${label(name)} that wait in ${label(from)} move back, and are delivered again. Other messages stay there.`;
+    ask(`Redrive from ${label(from)}?`, h("p", {}, text), "Redrive all dead letters", () => send("POST", path`queues/${name}/redrive`, { from }).then(outcome));
+  }
+  /** @type {Column<string>[]} */
+  const columns = [
+    { title: "Queue", style: "name wide", cell: (it) => link(path`queues/${it}`, label(it)) },
+    { title: "Records", cell: (it) => link(path`topics/${it}/records`, "Browse", span("hidden", ` ${it}`)) },
+    { title: "Redrive", style: "actions", cell: (it) => it !== name && button("Redrive", () => redrive(it), { "aria-label": `Redrive from ${it}` }) },
+  ];
+  return card("Dead-letter exchange", null,
+    h("p", { class: "padded" }, "Dead letters go to the exchange ", exchangeLink(exchange), key === null ? " with their own routing keys." : [" with the routing key ", h("code", {}, label(key)), "."]),
+    queues.length ? table("Dead-letter queues", columns, queues) : empty("No queue receives them", "To keep them, bind a queue to the exchange."));
+}
+
+/** @param {Page} page @param {Queue | null} queue @returns {Promise<Child>} */
+async function destination(page, queue) {
+  const { name, signal } = page;
+  if (queue && queue.dead_letters.exchange !== null) return exchangeCard(queue, queue.dead_letters.exchange);
+  const topic = queue ? queue.dead_letters.topic : (await read(path`groups/${name}`, { signal })).dead_letters;
+  if (topic) return letters(page, topic, await readProgress(name));
+  const [noun, setting] = queue?.kind === "amqp" ? ["exchange", "amqp.dead.letter.exchange"] : ["topic", "errors.deadletterqueue.topic.name"];
+  const advice = `Records that are rejected or reach the delivery limit are dropped${queue ? "" : ", unless it has a dead-letter exchange"}. To keep them, set`;
+  return h("div", { class: "card" }, empty(`This queue has no dead-letter ${noun}`, advice, link(path`queues/${name}/settings?filter=dead`, setting)));
+}
+
 /** @param {Page} page @returns {View} */
 export function deadLettersView(page) {
   const content = h("div", { class: "stack" }, h("div", { class: "card loading", "aria-busy": "true" }, "Loading…"));
-  const none = h("div", { class: "card" }, empty("This queue has no dead-letter topic", "Records that are rejected or reach the delivery limit are dropped. To keep them, set",
-    link(path`queues/${page.name}/settings?filter=deadletter`, "errors.deadletterqueue.topic.name")));
-  Promise.all([read(path`groups/${page.name}`, { signal: page.signal }), readProgress(page.name)]).then(
-    ([{ dead_letters: topic }, progress]) => replace(content, topic ? letters(page, topic, progress) : none),
-    (error) => replace(content, failure(error)),
-  );
+  readQueue(page.name, page.signal)
+    .then(async (queue) => replace(content, [warnings(queue), await destination(page, queue)]))
+    .catch((error) => replace(content, failure(error)));
   return { content };
 }

@@ -2,7 +2,7 @@
 
 import { button, h, notice, replace } from "./dom.js";
 import { label } from "./format.js";
-import { messageOf } from "./live.js";
+import { failure, messageOf } from "./live.js";
 
 /** @import { Attributes } from "./dom.js" */
 /** @import { Child } from "./types.js" */
@@ -46,6 +46,20 @@ export function dialog(title, content, style) {
   document.body.append(element);
   element.showModal();
   return element;
+}
+
+/**
+ * Stands in for a dialog until the data for it has arrived, and then calls `open`, unless the user has closed it.
+ * @template T @param {string} title @param {Promise<T>} loading @param {(data: T) => void} open
+ */
+export function whenLoaded(title, loading, open) {
+  const body = h("div", {}, h("div", { class: "loading" }, "Loading…"));
+  const element = dialog(title, body);
+  loading.then((data) => {
+    if (!element.open) return;
+    element.close();
+    open(data);
+  }, (error) => replace(body, failure(error)));
 }
 
 let toastTimer = 0;

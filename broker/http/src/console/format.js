@@ -4,6 +4,16 @@
 
 export const NONE = "–";
 const MAX_LONG = "9223372036854775807";
+/** The value with which each of these queue settings turns its limit off. */
+const NO_LIMIT = new Map(Object.entries({
+  "share.delivery.count.limit": "32767",
+  "share.record.ttl.ms": "0",
+  "share.max.records": "-1",
+  "amqp.max.length": "-1",
+  "amqp.max.length.bytes": "-1",
+  "amqp.expires.ms": "-1",
+  "amqp.consumer.timeout.ms": "-1",
+}));
 const WHOLE = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const SHORT = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 /** @type {[string, string, number][]} */
@@ -77,7 +87,7 @@ export const label = (name) => (name ? printable(name).replaceAll("\n", "\\n") :
 
 /** Writes a setting's value in the largest unit that divides it. @param {string} name @param {string} value */
 export function settingValue(name, value) {
-  if (value === MAX_LONG) return "unlimited";
+  if (value === MAX_LONG || value === NO_LIMIT.get(name)) return "unlimited";
   if (!/\.(ms|bytes)$/.test(name) || !/^-?\d+$/.test(value)) return value;
   const number = Number(value);
   if (number === -1 && name.includes("retention")) return "unlimited";
@@ -101,7 +111,7 @@ const SIZES = [
 /** Converts `7d` or `2 GiB` to the setting's own unit. Other text is left for the broker to check. @param {string} name @param {string} text */
 export function parseSetting(name, text) {
   const units = name.endsWith(".ms") ? DURATIONS : /\.bytes$|_byte_rate$/.test(name) ? SIZES : [];
-  if (/^\s*(unlimited|forever)\s*$/i.test(text)) return name.includes("retention") ? "-1" : MAX_LONG;
+  if (/^\s*(unlimited|forever)\s*$/i.test(text)) return name.includes("retention") ? "-1" : (NO_LIMIT.get(name) ?? MAX_LONG);
   const [, number, unit] = /^(\d{1,3}(?:,\d{3})+|\d+(?:\.\d+)?) *([a-z]+)$/.exec(text.trim().toLowerCase()) ?? [];
   const factor = units.find(([pattern]) => pattern.test(unit))?.[1];
   return number && factor ? String(Math.round(Number(number.replaceAll(",", "")) * factor)) : text.trim();

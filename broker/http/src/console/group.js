@@ -1,6 +1,6 @@
 // The page of a consumer group or a queue.
 
-import { now, read, send } from "./api.js";
+import { ApiError, now, read, send } from "./api.js";
 import { chart, headline, latest, windowChoice, windowOf } from "./chart.js";
 import { deadLettersView } from "./dead-letters.js";
 import { diagnosis } from "./diagnosis.js";
@@ -10,6 +10,8 @@ import { eventsTable, marksOf, readEvents } from "./events.js";
 import { amount, count, duration, label, NONE, short, sum } from "./format.js";
 import { stateBadge } from "./groups.js";
 import { live } from "./live.js";
+import { deleteQueue, purgeQueue } from "./queue-actions.js";
+import { consumersCard, declarationsView, dropsCard, hasConsumers, kindOf, readQueue, warnings } from "./queue.js";
 import { deadLetters } from "./queues.js";
 import { go, remember, tabs } from "./route.js";
 import { seek } from "./seek.js";
@@ -17,21 +19,38 @@ import { settingsList } from "./settings.js";
 import { PAGE_ROWS, table } from "./table.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { ClusterEvent, Group, History, Page, View } from "./types.js" */
+/** @import { ClusterEvent, Group, History, Page, Queue, View } from "./types.js" */
 
 /** @param {Group} group */
 const lagOf = ({ partitions }) => (partitions.some((it) => it.lag === null) ? null : sum(partitions, (it) => it.lag));
 
-/** @param {string} name @param {Group} group @param {History} history */
-function summary(name, group, history) {
-  const { kind, state, members, counts } = group;
-  const status = stateBadge({ name, state, members: 0, lag: lagOf(group) }, history);
+/** @param {Page} page @param {AbortSignal} signal @returns {Promise<{ group: Group, queue: Queue | null }>} */
+async function describe({ name, section }, signal) {
+  try {
+    const group = await read(path`groups/${name}`, { signal });
+    return { group, queue: group.kind === "share" ? await readQueue(name, signal) : null };
+  } catch (error) {
+    // A queue exists even if its share group does not.
+    const queue = section === "queues" && error instanceof ApiError && error.status === 404 && (await readQueue(name, signal));
+    if (!queue) throw error;
+    return { group: { kind: "share", state: queue.state, members: [], partitions: [], dead_letters: null }, queue };
+  }
+}
+
+/** @param {string} name @param {Group} group @param {Queue | null} queue @param {History} history */
+function summary(name, group, queue, history) {
+  const { kind, members } = group;
+  const { state, counts } = queue ?? group;
+  const status = queue && !hasConsumers(queue)
+    ? badge(lagOf(group) ? "warn" : "plain", "No consumers")
+    : stateBadge({ name, state: queue?.consumers.length ? "Stable" : state, members: 0, lag: lagOf(group) }, history);
   if (kind !== "share") {
     const behind = latest(history.groups[0]?.behind_ms);
     const age = behind == null ? NONE : behind < 1000 ? "< 1 s" : `≥ ${duration(Math.floor(behind / 1000) * 1000)}`;
     return figures({ State: status, Members: count(members.length), Lag: count(lagOf(group)), Behind: age, Protocol: kind });
   }
   return figures({
+    ...(queue && { Kind: kindOf(queue) }),
     State: status,
     Backlog: count(lagOf(group)),
     Ready: count(counts?.ready),
@@ -100,10 +119,10 @@ function progressView(page) {
   const { name } = page;
   /** @type {string[]} */
   let topics = [];
-  /** @param {AbortSignal} signal @returns {Promise<[Group, History, ClusterEvent[]]>} */
+  /** @param {AbortSignal} signal @returns {Promise<[{ group: Group, queue: Queue | null }, History, ClusterEvent[]]>} */
   const load = (signal) =>
-    Promise.all([read(path`groups/${name}`, { signal }), read(path`history?group=${name}&window=${windowOf(page)}`, { signal }), readEvents(signal, { group: name, limit: 20 })]);
-  const view = live(page.signal, load, ([group, history, rebalances]) => {
+    Promise.all([describe(page, signal), read(path`history?group=${name}&window=${windowOf(page)}`, { signal }), readEvents(signal, { group: name, limit: 20 })]);
+  const view = live(page.signal, load, ([{ group, queue }, history, rebalances]) => {
     const { kind, members, partitions } = group;
     const [isQueue, limit] = [kind === "share", Number(page.query.rows) || PAGE_ROWS];
     topics = [...new Set(partitions.map((it) => it.topic))];
@@ -115,33 +134,39 @@ function progressView(page) {
     // A list that does not fit shows the partitions that are furthest behind.
     const shown = partitions.length > limit ? partitions.toSorted((a, b) => (b.lag ?? 1e18) - (a.lag ?? 1e18)).slice(0, limit) : partitions;
     return [
-      !isQueue && diagnosis(name, group, history, rebalances, now()),
-      summary(name, group, history),
+      isQueue ? warnings(queue) : diagnosis(name, group, history, rebalances, now()),
+      summary(name, group, queue, history),
       charts(history, rebalances, isQueue),
+      queue && [dropsCard(queue), consumersCard(queue)],
       card("Partitions", null, shown.length ? table("Partitions", partitionColumns(group), shown, { key: (it) => `${it.topic}-${it.partition}` }) : empty("No offsets yet"), footer(partitions)),
-      card("Members", null,
+      (!queue || members.length > 0) && card("Members", null,
         members.length ? table("Members", MEMBER_COLUMNS, members.slice(0, limit), { key: (it) => it.id }) : empty("No members", isQueue && "Workers that use HTTP are not listed."),
         footer(members)),
       rebalances.length > 0 && card("Rebalances", null, eventsTable("Rebalances", rebalances.slice(0, 10))),
     ];
   });
-  return { content: view.element, actions: [windowChoice(page), button("Seek", () => seek(name, topics), { class: "primary" })] };
+  const purge = page.section === "queues" && button("Purge", () => purgeQueue(name), { class: "destructive" });
+  return { content: view.element, actions: [windowChoice(page), purge, button("Seek", () => seek(name, topics), { class: "primary" })] };
+}
+
+/** @param {string} name */
+function deleteGroup(name) {
+  confirmByName(`Delete group ${label(name)}?`, name, "Its offsets are deleted, so its consumers lose their positions. The records stay in their topics.", "Delete group", async () => {
+    await send("DELETE", path`groups/${name}`);
+    go("groups");
+    return `The group ${label(name)} was deleted.`;
+  });
 }
 
 /** @param {Page} page @returns {View} */
 function settingsView(page) {
   const { name, section } = page;
-  const noun = section === "queues" ? "queue" : "group";
-  const remove = () =>
-    confirmByName(`Delete ${noun} ${label(name)}?`, name, "Its offsets are deleted, so its consumers lose their positions. The records stay in their topics.", `Delete ${noun}`, async () => {
-      await send("DELETE", path`groups/${name}`);
-      go(section);
-      return `The ${noun} ${label(name)} was deleted.`;
-    });
-  const content = settingsList(page, path`groups/${name}`, (it) => it.name.startsWith("consumer.") === (noun === "group"));
-  return { content, actions: button(`Delete ${noun}`, remove, { class: "destructive" }) };
+  const isQueue = section === "queues";
+  const content = settingsList(page, path`groups/${name}`, (it) => it.name.startsWith("consumer.") !== isQueue);
+  const remove = isQueue ? deleteQueue : deleteGroup;
+  return { content, actions: button(isQueue ? "Delete queue" : "Delete group", () => remove(name), { class: "destructive" }) };
 }
 
 /** @param {Page} page @returns {View} */
 export const groupPage = (page) =>
-  tabs(page, { Progress: progressView, ...(page.section === "queues" && { "Dead letters": deadLettersView }), Settings: settingsView });
+  tabs(page, { Progress: progressView, ...(page.section === "queues" && { "Dead letters": deadLettersView, Declarations: declarationsView }), Settings: settingsView });

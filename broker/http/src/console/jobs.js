@@ -16,6 +16,27 @@ import { PAGE_ROWS, listing, selected, table } from "./table.js";
 /** @type {(keyof JobCounts)[]} */
 const STATES = ["pending", "running", "completed", "failed", "cancelled"];
 
+/** @param {string} [known] The queue. Without it, the dialog asks for one. */
+function submitJob(known) {
+  const content = [
+    !known && field("Queue", "queue", { required: true }, "It is created if it does not exist."),
+    textField("Payload", "payload"),
+    field("Job ID", "job", { placeholder: "random" }),
+    row(
+      field("Delay", "delay", { placeholder: "none" }, "Such as 30s or 1h30m"),
+      field("Priority", "priority", { type: "number", min: 0, max: 255, placeholder: 0 }, "Higher runs first"),
+      field("Time to live", "ttl", { placeholder: "default" })),
+  ];
+  ask(known ? `Submit a job to ${label(known)}` : "Submit a job", content, "Submit", async ({ queue: typed, payload, job: id, ...options }) => {
+    const queue = known ?? typed.trim();
+    const job = await send("POST", `${path`jobs/${queue}`}${search({ id, ...options })}`, new Blob([payload]));
+    // The response describes an existing job in full, or by its ID alone if the user may not read it.
+    if (id && (job.submitted_at || !job.state)) throw new Error("A job with this ID exists already, so nothing was submitted.");
+    go(path`jobs/${queue}?job=${job.id}`);
+    return "Job submitted.";
+  });
+}
+
 /** @param {Page} page @returns {View} */
 export function jobQueuesPage(page) {
   /** @type {Column<JobQueue>[]} */
@@ -31,7 +52,7 @@ export function jobQueuesPage(page) {
     key: (it) => it.name,
     empty: () => empty("No job queues yet", "The first job creates its queue:", h("code", {}, "alluvium job submit QUEUE PAYLOAD")),
   });
-  return { content: list.content };
+  return { content: list.content, actions: button("Submit job", () => submitJob(), { class: "primary" }) };
 }
 
 /** @param {Page} page @returns {View} */
@@ -65,7 +86,8 @@ function jobsView(page) {
   const toolbar = h("form", { class: "toolbar", role: "search", submit: find },
     h("input", { type: "search", name: "job", "aria-label": "Job ID", placeholder: "Job ID", required: true }),
     h("button", {}, "Open"));
-  return { content: [toolbar, view.element] };
+  const actions = [h("a", { class: "button", href: path`#/queues/${queue}` }, "Manage queue"), button("Submit job", () => submitJob(queue), { class: "primary" })];
+  return { content: [toolbar, view.element], actions };
 }
 
 /** @param {Page} page @returns {View} */

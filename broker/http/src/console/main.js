@@ -1,15 +1,16 @@
 // The frame of the console: navigation, the health banner, and the page for the URL.
 //
-//   pages       overview, topics, topic, records, schemas, subject, groups, group, queues, dead-letters, jobs, job, exchanges, brokers,
-//               security, acls, events
-//   dialogs     record, produce, export, seek, settings, palette, session
-//   components  table, pager, chart, bytes, diff, dialog, health, diagnosis
-//   basics      api (requests, failover), live (refreshing), route, dom, format
+//   pages       overview, topics, topic, records, schemas, subject, groups, group, queues, queue, dead-letters, jobs, job, exchanges,
+//               clients, brokers, security, acls, events
+//   dialogs     record, produce, export, seek, queue-actions, settings, palette, session
+//   components  table, pager, chart, bytes, headers, diff, dialog, health, diagnosis
+//   basics      api (requests, failover), live (refreshing), route, dom, format, amqp (decoding)
 //
 // A page returns its elements at once, and `live` fills them in.
 
 import { ApiError, cluster, currentBase, hasCredentials, read, setCredentials } from "./api.js";
 import { brokersPage } from "./brokers.js";
+import { clientsPage } from "./clients.js";
 import { button, h, link, notice, replace, span, update } from "./dom.js";
 import { eventsPage } from "./events.js";
 import { exchangePage, exchangesPage } from "./exchanges.js";
@@ -40,6 +41,7 @@ const SECTIONS = new Map([
   ["queues", { title: "Queues", list: queuesPage, item: groupPage }],
   ["jobs", { title: "Jobs", list: jobQueuesPage, item: jobQueuePage }],
   ["exchanges", { title: "Exchanges", list: exchangesPage, item: exchangePage }],
+  ["clients", { title: "Clients", list: clientsPage }],
   ["brokers", { title: "Brokers", list: brokersPage }],
   ["security", { title: "Security", list: securityPage }],
   ["events", { title: "Events", list: eventsPage }],

@@ -1,21 +1,29 @@
-// The list of queues (share groups), with their records by state.
+// The list of queues of every kind, with their records by state.
 
 import { read } from "./api.js";
 import { latest, sparkline } from "./chart.js";
-import { badge, empty, h, link, path, span } from "./dom.js";
-import { count, duration, rate } from "./format.js";
+import { badge, button, empty, h, link, path, span } from "./dom.js";
+import { count, duration, NONE, rate } from "./format.js";
 import { groupLink, incomplete, lagOf, loadGroups, topicLinks } from "./groups.js";
+import { createQueue } from "./queue-actions.js";
+import { hasConsumers, kindOf, readQueue } from "./queue.js";
 import { listing } from "./table.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { Counts, GroupRow, History, Page, View } from "./types.js" */
+/** @import { Counts, GroupRow, History, Page, Queue, View } from "./types.js" */
 
 const CONCURRENT_READS = 3;
 /** Counting is work for the leaders, so a longer list is refreshed less often. */
 const MS_PER_QUEUE = 300;
 
-/** @type {Map<string, { counts?: Counts, at: number, isLoading: boolean }>} */
+/** @type {Map<string, { queue?: Queue | null, counts?: Counts, at: number, isLoading: boolean }>} */
 const known = new Map();
+
+/** @param {string} name */
+async function describe(name) {
+  const queue = await readQueue(name);
+  return { queue, counts: (queue ?? (await read(path`groups/${name}`))).counts };
+}
 
 /** Reads the counts that are due, without holding up the table. @param {GroupRow[]} queues @param {() => void} redraw */
 function refreshCounts(queues, redraw) {
@@ -26,8 +34,8 @@ function refreshCounts(queues, redraw) {
     if (entry.isLoading || performance.now() - entry.at < maxAge) continue;
     if ([...known.values()].filter((it) => it.isLoading).length >= CONCURRENT_READS) return;
     known.set(name, { ...entry, isLoading: true });
-    void read(path`groups/${name}`).catch(() => ({})).then(({ counts }) => {
-      known.set(name, { counts, at: performance.now(), isLoading: false });
+    void describe(name).catch(() => ({})).then((described) => {
+      known.set(name, { ...described, at: performance.now(), isLoading: false });
       redraw();
     });
   }
@@ -40,12 +48,15 @@ export const deadLetters = (name, dead) => (dead ? link(path`queues/${name}/dead
 export function queueColumns(history, queues, redraw) {
   refreshCounts(queues, redraw);
   const counts = (/** @type {GroupRow} */ { name }) => known.get(name)?.counts;
+  const kind = (/** @type {GroupRow} */ { name }, queue = known.get(name)?.queue) => (queue ? kindOf(queue) : NONE);
+  const isUnattended = (/** @type {GroupRow} */ { name, lag }, queue = known.get(name)?.queue) => Boolean(lag && queue && !hasConsumers(queue));
   const series = (/** @type {GroupRow} */ { name }) => history.groups.find((it) => it.name === name);
   return {
     name: { title: "Queue", style: "name", sort: "name", cell: groupLink },
+    kind: { title: "Kind", cell: kind },
     topics: { title: "Topics", cell: topicLinks },
     trend: { title: "Trend", style: "minor", cell: (it) => sparkline(history, series(it)?.lag) },
-    backlog: { title: "Backlog", style: "number", sort: "lag", cell: (it) => span("inline", it.state === "Empty" && Boolean(it.lag) && badge("warn", "No workers"), lagOf(it)) },
+    backlog: { title: "Backlog", style: "number", sort: "lag", cell: (it) => span("inline", isUnattended(it) && badge("warn", "No workers"), lagOf(it)) },
     ready: { title: "Ready", style: "number", cell: (it) => count(counts(it)?.ready) },
     inFlight: { title: "In flight", style: "number", cell: (it) => count(counts(it)?.in_flight) },
     delayed: { title: "Delayed", style: "number", cell: (it) => count(counts(it)?.delayed) },
@@ -65,7 +76,7 @@ export function queuesPage(page) {
     columns: ({ history, groups }) => Object.values(queueColumns(history, groups, redraw)),
     key: (it) => it.name,
     above: incomplete,
-    empty: () => empty("No queues yet", "Any topic can be consumed as a queue:", h("code", {}, "alluvium consume TOPIC --share-group NAME")),
+    empty: () => empty("No queues yet", "Choose Create queue, or consume any topic as a queue:", h("code", {}, "alluvium consume TOPIC --share-group NAME")),
   });
-  return { content: list.content };
+  return { content: list.content, actions: button("Create queue", createQueue, { class: "primary" }) };
 }

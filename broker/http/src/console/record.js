@@ -5,12 +5,12 @@ import { detailed, download, preview, toArray, toBase64, toText } from "./bytes.
 import { dialog } from "./dialog.js";
 import { badge, button, figures, h, notice, path, replace, search, span } from "./dom.js";
 import { dateTime, printable, size } from "./format.js";
+import { headerSections } from "./headers.js";
 import { failure, messageOf } from "./live.js";
 import { produce } from "./produce.js";
 import { schemaLink } from "./schemas.js";
-import { table } from "./table.js";
 
-/** @import { Bytes, Child, LogRecord, Part } from "./types.js" */
+/** @import { Child, LogRecord, Part } from "./types.js" */
 
 /** Marks a record that `read_committed` consumers do not get, or not yet. @param {LogRecord} record */
 export const transactionBadge = ({ transaction }) =>
@@ -84,7 +84,6 @@ function section(record, original, part, absent) {
 function content(record, original, actions) {
   const { topic, partition, offset, timestamp, headers, transaction } = record;
   const url = new URL(path`#/topics/${topic}/records?record=${`${partition}:${offset}`}`, location.href).href;
-  const cell = (/** @type {Bytes} */ bytes) => (typeof bytes === "string" && bytes ? h("code", {}, printable(bytes)) : preview(bytes));
   return [
     figures({
       Partition: String(partition),
@@ -95,10 +94,7 @@ function content(record, original, actions) {
     }),
     section(record, original, "key", "null"),
     section(record, original, "value", "tombstone"),
-    headers.length > 0 && h("section", {},
-      h("header", {}, h("h3", {}, "Headers")),
-      table("Headers", [{ title: "Name", cell: (it) => cell(it[0]) }, { title: "Value", style: "wide", cell: (it) => cell(it[1]) }], headers.slice(0, 500)),
-      headers.length > 500 && notice("plain", "These are the first 500 headers. Export the record to get the rest.")),
+    headerSections(headers),
     h("div", { class: "buttons" }, copyButton("Copy link", url), actions ?? button("Send again", () => produce(topic, record, original))),
   ];
 }

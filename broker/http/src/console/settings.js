@@ -3,21 +3,46 @@
 import { read, send } from "./api.js";
 import { ask, field } from "./dialog.js";
 import { badge, button, empty, h, span } from "./dom.js";
-import { parseSetting, printable, settingValue } from "./format.js";
+import { label, parseSetting, printable, settingValue } from "./format.js";
+import { readQueue, warnings } from "./queue.js";
 import { listing, selected } from "./table.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { Page, Setting } from "./types.js" */
+/** @import { Page, Queue, Setting } from "./types.js" */
+
+/** @param {Setting} setting */
+const isDeclared = ({ source }) => source === "amqp" || source === "sqs";
+
+/** @param {Setting} setting */
+function sourceOf(setting) {
+  const { name, set, source, declared } = setting;
+  if (isDeclared(setting)) return badge("plain", `${source?.toUpperCase()} declaration`);
+  if (!set) return span("faint", "Default");
+  return [badge("good", "Changed"), declared != null && h("small", { class: "description" }, `declared as ${label(settingValue(name, declared))}`)];
+}
 
 /** @param {string} resource @param {Setting} setting */
-function edit(resource, { name, value, meaning }) {
+function edit(resource, setting) {
+  const { name, value, meaning, declared } = setting;
+  const overrides = isDeclared(setting) || declared != null;
+  const origin = overrides ? "declared value" : "default";
   const units = name.endsWith(".ms") ? "Milliseconds, or a duration such as 30s or 7d. " : name.endsWith(".bytes") ? "Bytes, or a size such as 2 GiB. " : "";
-  const content = [h("p", {}, meaning), field("Value", "value", { value: settingValue(name, value) }, `${units}Leave it empty to restore the default.`)];
+  const content = [
+    h("p", {}, meaning),
+    overrides && h("p", {}, "Your value overrides the declared one. Clients can keep declaring the queue as before.", name === "amqp.dead.letter.exchange" && ' Type "" for no exchange.'),
+    field("Value", "value", { value: settingValue(name, value) }, `${units}Leave it empty to restore the ${origin}.`),
+  ];
   const element = ask(`Change ${name}`, content, "Save", async (it) => {
-    await send("PATCH", `${resource}/settings`, { [name]: parseSetting(name, it.value) || null });
-    return `${name} was ${it.value.trim() ? "changed" : "reset to its default"}.`;
+    await send("PATCH", `${resource}/settings`, { [name]: it.value === '""' ? "" : parseSetting(name, it.value) || null });
+    return `${name} was ${it.value.trim() ? "changed" : `reset to its ${origin}`}.`;
   });
   element.querySelector("input")?.select();
+}
+
+/** Adds the source of the value, which only the queue's description has. @param {Setting} setting @param {Queue | null} [queue] @returns {Setting} */
+function withSource(setting, queue) {
+  const found = queue?.settings.find((it) => it.name === setting.name);
+  return found ? { ...setting, ...found, set: found.source !== "default" } : setting;
 }
 
 /** @param {Page} page @param {string} resource @param {(setting: Setting) => boolean} [applies] */
@@ -28,19 +53,24 @@ export function settingsList(page, resource, applies = () => true) {
   const columns = [
     { title: "Setting", style: "wide", cell: (it) => [h("code", {}, it.name), h("small", { class: "description" }, it.meaning)] },
     { title: "Value", cell: valueOf },
-    { title: "Source", cell: (it) => (it.set ? badge("good", "Changed") : span("faint", "Default")) },
+    { title: "Source", cell: sourceOf },
     { title: "Actions", style: "actions", cell: (it) => button("Edit", () => edit(resource, it), { "aria-label": `Edit ${it.name}` }) },
   ];
   return listing(page, {
     name: "Settings",
     async load(selection, signal) {
-      /** @type {{ settings: Setting[] }} */
-      const { settings } = await read(`${resource}/settings`, { signal });
-      const all = settings.filter(applies).sort((a, b) => Number(b.set) - Number(a.set) || a.name.localeCompare(b.name));
-      return { ...selected(all, selection, (it) => it.name), data: null };
+      /** @type {[{ settings: Setting[] }, Queue | null | undefined]} */
+      const [{ settings }, queue] = await Promise.all([
+        read(`${resource}/settings`, { signal }),
+        // A share group can be configured before it exists, and while its coordinator is down.
+        page.section === "queues" ? readQueue(page.name, signal).catch(() => undefined) : undefined,
+      ]);
+      const all = settings.filter(applies).map((it) => withSource(it, queue)).sort((a, b) => Number(b.set) - Number(a.set) || a.name.localeCompare(b.name));
+      return { ...selected(all, selection, (it) => it.name), data: queue };
     },
     columns: () => columns,
     key: (it) => it.name,
+    above: (queue) => queue !== undefined && warnings(queue),
     empty: () => empty("No settings"),
   }).content;
 }

@@ -12,9 +12,9 @@ import { listing } from "./table.js";
 /** @import { History, Page, Topic, Topics, View } from "./types.js" */
 
 /** @param {Topic} topic */
-export function retention({ retention_ms: ms, compacted }) {
+export function retention({ retention_ms: ms, compacted, keeps_unfinished: waits }) {
   if (ms === null) return NONE;
-  const age = settingValue("retention.ms", String(ms));
+  const age = settingValue("retention.ms", String(ms)) + (waits && ms >= 0 ? ", if finished" : "");
   return compacted ? (ms < 0 ? "compacted" : `compacted, ${age}`) : age;
 }
 

@@ -85,6 +85,7 @@ export interface Topic {
   rates: Rates;
   retention_ms: number | null;
   compacted: boolean | null;
+  keeps_unfinished?: boolean | null;
   offline: number;
   under_replicated: number;
 }
@@ -112,6 +113,36 @@ export interface Group {
   dead_letters: string | null;
   counts?: Counts;
 }
+
+export interface Queue {
+  name: string;
+  kind: string;
+  state: string;
+  counts: Counts | null;
+  owned_topics: string[];
+  settings: { name: string; value: string; source: string; declared: string | null }[];
+  dead_letters: { topic: string | null; exchange: string | null; routing_key: string | null; queues: string[] };
+  declarations: { protocol: string; attributes: { name: string; value: string; has_effect: boolean }[] }[];
+  bindings: { exchange: string; routing_key: string; arguments: string }[];
+  consumers: Client[];
+  dropped: Record<string, number>;
+  warnings: string[];
+}
+
+export interface Client {
+  id: string;
+  node: number;
+  protocol: string;
+  user: string | null;
+  address: string;
+  client_id: string | null;
+  software: string | null;
+  connected_ms: number;
+  bytes_in_rate: number;
+  bytes_out_rate: number;
+  consumes: { kind: string; name: string }[];
+}
+export type Clients = { clients: Client[]; silent_nodes: number[]; truncated: boolean };
 
 export interface LogRecord {
   topic: string;
@@ -143,7 +174,7 @@ export interface SearchPage {
   unavailable: number[];
 }
 
-export type Setting = { name: string; value: string; set: boolean; meaning: string };
+export type Setting = { name: string; value: string; set: boolean; meaning: string; source?: string; declared?: string | null };
 export type Acl = Record<"principal" | "operation" | "resource_type" | "name" | "pattern" | "permission" | "host", string>;
 export type Quota = { entity: Record<string, string | null>; values: Record<string, number> };
 

@@ -36,7 +36,7 @@ exports.chaos = async ({ page, open, sees, press }) => {
   await sees(/^Produced to partition/);
 };
 
-const LISTS = ["overview", "topics", "schemas", "groups", "queues", "jobs", "exchanges", "brokers", "security/users", "security/acls", "security/quotas", "security/check-access", "events"];
+const LISTS = ["overview", "topics", "schemas", "groups", "queues", "jobs", "exchanges", "clients", "brokers", "security/users", "security/acls", "security/quotas", "security/check-access", "events"];
 const ITEMS = [
   "topics/orders/records", "topics/orders/traffic", "topics/orders/partitions", "topics/orders/consumers", "topics/orders/settings",
   "groups/analytics/progress", "groups/analytics/settings",
@@ -47,7 +47,7 @@ const TOURS = {
     texts: { overview: "No topics yet", topics: "alluvium produce", schemas: "alluvium schema register", "schemas/missing": "Not found", groups: "--group NAME", queues: "--share-group NAME", jobs: "alluvium job submit", exchanges: "amqp.listen", "topics/missing": "Not found", "queues/missing": "Not found" },
   },
   healthy: {
-    pages: [...LISTS, ...ITEMS, "topics/orders/records?live=1", "topics/orders/records?record=0:0", "queues/mailers/progress", "queues/mailers/dead-letters", "queues/mailers/settings"],
+    pages: [...LISTS, ...ITEMS, "topics/orders/records?live=1", "topics/orders/records?record=0:0", "queues/mailers/progress", "queues/mailers/dead-letters", "queues/mailers/declarations", "queues/mailers/settings"],
     texts: { brokers: "3 of 3", "topics/orders/settings": "7 days" },
   },
   degraded: {

@@ -3,7 +3,7 @@ const assert = require("node:assert/strict");
 const { chromium } = require("playwright-core");
 const { user } = require("./user.cjs");
 
-const scenarios = { ...require("./manual.cjs"), ...require("./pages.cjs"), ...require("./jobs.cjs"), ...require("./schemas.cjs") };
+const scenarios = { ...require("./manual.cjs"), ...require("./pages.cjs"), ...require("./jobs.cjs"), ...require("./queues.cjs"), ...require("./schemas.cjs") };
 const [scenario, base, pictures, ...more] = process.argv.slice(2);
 
 (async () => {

@@ -58,6 +58,7 @@ pub struct Retention {
     /// `None` if records do not expire by age.
     pub ms: Option<i64>,
     pub is_compacted: bool,
+    pub keeps_unfinished: bool,
 }
 
 /// Returns `None` without DESCRIBE_CONFIGS on the topic.
@@ -66,6 +67,7 @@ pub fn retention(caller: &Caller, topic: &Topic) -> Option<Retention> {
     access.is_allowed(DescribeConfigs, (ResourceType::Topic, topic.name())).then(|| Retention {
         ms: topic.config.retention_ms.filter(|_| policy.delete),
         is_compacted: policy.compact,
+        keeps_unfinished: topic.config.waits_for_groups(),
     })
 }
 
