@@ -33,7 +33,7 @@ pub(super) fn start() -> (Nodes, Vec<String>) {
 }
 
 /// Connects to the first node from `first` on that accepts.
-fn connect(urls: &[String], first: usize) -> Client {
+pub(super) fn connect(urls: &[String], first: usize) -> Client {
     let mut urls = urls.iter().cycle().skip(first);
     wait_for(|| Client::open_as(urls.next()?, "", "", "/").ok())
 }

@@ -2,14 +2,19 @@
 
 pub(crate) mod client;
 mod cluster;
+mod dead_letters;
 mod delivery;
 mod length;
 mod libraries;
 mod limits;
 mod oracle;
+mod order;
+mod policy;
 mod routing;
 
 use std::process::Command;
+
+use alluvium_formats::amqp::table::{Table, Value};
 
 use crate::support::{
     broker::{Broker, program},
@@ -32,4 +37,16 @@ fn run_ok(brokers: &str, line: &str, input: &str) -> String {
 #[track_caller]
 fn assert_closed<T: std::fmt::Debug>(result: client::Outcome<T>, code: u16, words: &str) {
     assert!(matches!(&result, Err((it, text)) if *it == code && text.contains(words)), "{result:?}");
+}
+
+fn describe(broker: &Broker, queue: &str) -> serde_json::Value {
+    crate::support::http::ok(&broker.http, &format!("GET /v1/queues/{queue}"), serde_json::Value::Null)
+}
+
+/// The arguments of a queue whose dead letters go to the queue `target`, and `more`.
+fn dead_letters_to(target: &str, more: &[(&'static str, Value)]) -> Table {
+    let mut all =
+        Table::from([("x-dead-letter-exchange", "".into()), ("x-dead-letter-routing-key", target.into())]);
+    more.iter().for_each(|(name, value)| all.set(name, value.clone()));
+    all
 }

@@ -239,3 +239,16 @@ fn each_waiting_consumer_gets_a_record_within_its_one_request() {
     offsets.sort();
     assert_eq!(offsets, Vec::from_iter((0..8).map(|it| format!("\"{it}\""))));
 }
+
+#[test]
+fn an_urgent_job_overtakes_a_backlog() {
+    let broker = start();
+    run_ok(&broker.bootstrap, "queue create q --jobs", "");
+    for batch in 0..8 {
+        let jobs = (0..1000).map(|it| json!({"key": format!("{batch}-{it}"), "value": "x".repeat(200)}));
+        assert_eq!(append(&broker.http, "q", jobs.collect()).0, 200);
+    }
+    super::submit(&broker.http, "id=urgent&priority=1", "now");
+    assert_eq!(super::get(&broker.http, "groups/q")["counts"]["ready"], 8001);
+    assert_eq!([(); 2].map(|()| take(&broker.http, "")["job"].take()), ["urgent", "0-0"]);
+}

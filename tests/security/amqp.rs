@@ -54,6 +54,10 @@ fn clients_are_authenticated_and_each_step_needs_its_acl() {
     run_ok(&endpoints.open, "topic create invoices");
     run_ok(&endpoints.open, "acl create ann read topic:invoices group:invoices");
     assert_eq!(code(ann.declare("invoices", DURABLE, [("x-max-length", 0.into())])), 403);
+    let mut shorten = || code(ann.declare("invoices", DURABLE, [("x-message-ttl", 1.into())]));
+    assert_eq!(shorten(), 403);
+    run_ok(&endpoints.open, "acl create ann alter-configs group:invoices");
+    assert_eq!(shorten(), 200);
     let mut elsewhere = Client::open_as(&broker.amqp, "ann", PASSWORD, "invoices").unwrap();
     let (unnamed, ..) = elsewhere.declare("", EXCLUSIVE, []).unwrap();
     run_ok(&endpoints.open, &format!("topic describe {unnamed}"));
