@@ -309,7 +309,11 @@ fn all_signals_agree_about_disks_and_partitions() {
         },
         State {
             name: "a full disk",
-            enter: |site| fs::write(site.switch(3), "full").expect("writing the fault switch file"),
+            enter: |site| {
+                // The node must notice it without a write.
+                std::thread::sleep(std::time::Duration::from_secs(3));
+                fs::write(site.switch(3), "full").expect("writing the fault switch file");
+            },
             leave: |site| site.set_disk(3, ""),
             ..on_node_3
         },

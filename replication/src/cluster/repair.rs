@@ -281,6 +281,8 @@ pub(crate) async fn repair_replicas(repair: Weak<Repair>) {
             partition.raft_handle().inspect(|raft_handle| partition.check(raft_handle));
         }
         repair.request_repairs().await;
+        // Another program can fill the disk of a node that writes nothing.
+        repair.context.replicas.check_space().await;
         if repair.context.replicas.has_replaced().await
             && let Ok(image) = repair.controller_client.confirmed_metadata().await
         {

@@ -221,6 +221,12 @@ impl Replicas {
         }))
     }
 
+    /// Measures the free space, on a thread that may wait for the disk.
+    pub(crate) async fn check_space(&self) {
+        let space = Arc::clone(&self.space);
+        let _ = self.leaving.on_worker(move |_| space.state().is_ok()).await;
+    }
+
     pub(crate) fn progress(&self) -> &NodeProgress {
         &self.progress
     }

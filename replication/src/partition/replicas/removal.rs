@@ -244,7 +244,7 @@ impl Leaving {
         self.on_worker(move |disk| !unclaimed::unclaimed(disk, &data_dir).is_empty()).await.unwrap_or(false)
     }
 
-    async fn on_worker<T: Send + 'static>(
+    pub(super) async fn on_worker<T: Send + 'static>(
         &self,
         work: impl FnOnce(&dyn Disk) -> T + Send + 'static,
     ) -> Result<T, ReplicationError> {
