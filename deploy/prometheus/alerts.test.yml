@@ -178,7 +178,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: "ticket"}
             exp_annotations:
-              summary: "retention has deleted messages that MQTT sessions had not read"
+              summary: "MQTT sessions were away for longer than the retention, and may have lost messages"
               runbook: RUNBOOKS.md#alluviummqttexpired
       - eval_time: 30m
         alertname: AlluviumMqttExpired

@@ -83,7 +83,8 @@ groups:
         expr: |
           # A series begins with its first drop, which increase() does not see.
           sum by (job, cluster, namespace, service, group, reason) (
-            (alluvium_queue_drops_total unless last_over_time(alluvium_queue_drops_total[1h] offset 15m))
+            (alluvium_queue_drops_total unless alluvium_queue_drops_total offset 15m)
+            or (alluvium_queue_drops_total and on (job, instance) (time() - process_start_time_seconds < 900))
             or increase(alluvium_queue_drops_total[15m])
           ) > 0
         labels: {severity: ticket}
@@ -94,7 +95,7 @@ groups:
         expr: sum by (job, cluster, namespace, service) (increase(alluvium_mqtt_expired_total[15m])) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "retention has deleted messages that MQTT sessions had not read"
+          summary: "MQTT sessions were away for longer than the retention, and may have lost messages"
           runbook: RUNBOOKS.md#alluviummqttexpired
       - alert: AlluviumUnfinishedBacklog
         expr: max by (job, cluster, namespace, service, topic) (alluvium_topic_unfinished_bytes) > 1e10

@@ -191,9 +191,7 @@ impl Controller {
             let change_lock = controller.change_lock().await?;
             let topics: Vec<_> = topics.into_iter().map(|topic| controller.topic(topic)).collect();
             let ids = topics.iter().flatten().map(|topic| topic.id);
-            let mut records: Vec<_> = ids.map(|id| MetadataRecord::TopicDeleted { id }).collect();
-let image = controller.context.metadata();
-records.extend(topics.iter().flatten().filter_map(|topic| without_queue_settings(&image, topic)));
+            let records: Vec<_> = ids.map(|id| MetadataRecord::TopicDeleted { id }).collect();
             if !records.is_empty() {
                 controller.commit_and_reconcile(&change_lock, &records).await?;
             }
@@ -443,13 +441,6 @@ records.extend(topics.iter().flatten().filter_map(|topic| without_queue_settings
         // would on any other node.
         (self.context.peer_transport.is_none() || self.membership.is_active_controller()).then_some(kept)
     }
-}
-
-/// The settings of a queue end with its topic, so that the next queue of that name does not inherit them.
-fn without_queue_settings(image: &MetadataImage, topic: &TopicInfo) -> Option<MetadataRecord> {
-    let mut configs = image.group_configs.get(&*topic.name).filter(|_| topic.has_queue())?.clone();
-    configs.retain(|name, _| name.starts_with("consumer."));
-    Some(MetadataRecord::GroupConfigs { group: topic.name.to_string(), configs })
 }
 
 /// Settings in the form `a=1, b=2`.

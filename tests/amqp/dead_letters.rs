@@ -107,3 +107,15 @@ fn a_redrive_moves_only_its_own_letters_out_of_a_shared_queue() {
     assert!(!client.get("parked").flag);
     assert_eq!(["q", "parked"].map(|it| client.drain(it)), ["first", "y"]);
 }
+
+#[test]
+fn the_dead_letters_of_a_temporary_queue_leave_before_it_ends() {
+    let broker = start();
+    let [mut owner, mut other] = [(); 2].map(|()| Client::open(&broker.amqp));
+    let arguments = dead_letters_to("parked", &[("x-dead-letter-strategy", "at-least-once".into())]);
+    owner.declare("mine", super::client::EXCLUSIVE, arguments).unwrap();
+    reject(&mut owner, "mine", "last");
+    drop(owner);
+    other.queue("parked", []);
+    eventually("it arrives", || other.drain("parked") == "last");
+}

@@ -78,7 +78,7 @@ fn no_default_setting_or_second_protocol_voids_a_policy() {
     let broker = Broker::ephemeral_with(&[&SETTINGS[..], &["--set=log.cleanup.policy=compact"]].concat());
     let mut client = Client::open(&broker.amqp);
     run_ok(&broker.bootstrap, "queue create named --ttl 1h", "");
-    client.queue("amqp", dead_letters_to("named", &[]));
+    client.queue("amqp", dead_letters_to("amqp", &[]));
     Queue::create(&broker.http, "sqs", json!({}));
     for name in ["named", "amqp", "sqs"] {
         assert_eq!(describe(&broker, name)["warnings"], json!([]));
@@ -178,4 +178,23 @@ fn idle_queues_and_their_consumers_leave_memory_for_the_others() {
         client.try_publish(["", queue], &Properties { expiration, ..Properties::default() }, queue).unwrap();
         assert_eq!(client.receive().body, queue);
     }
+}
+
+#[test]
+fn a_queue_neither_inherits_a_dead_ones_settings_nor_removes_those_of_another_group() {
+    let broker = start();
+    let mut client = Client::open(&broker.amqp);
+    for line in [
+        "queue create gone --ttl 1s",
+        "topic delete gone --yes",
+        "queue seek plain gone.dead --to start",
+        "group config plain share.delivery.count.limit=9",
+    ] {
+        run_ok(&broker.bootstrap, line, "");
+    }
+    client.queue("gone", []);
+    assert_eq!(setting(&broker, "gone", "share.record.ttl.ms"), "0 default");
+    client.queue("plain", []);
+    run_ok(&broker.bootstrap, "queue delete plain --yes", "");
+    assert_eq!(setting(&broker, "plain", "share.delivery.count.limit"), "9 queue");
 }

@@ -48,6 +48,7 @@ fn a_setting_limits_the_subscriptions_and_a_clean_session_stores_none() {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn twelve_thousand_subscriptions_survive_a_kill_and_are_not_stored_with_each_message() {
     let data = tempfile::tempdir().expect("a directory");
     let mut broker = Broker::on(data.path(), &SETTINGS);

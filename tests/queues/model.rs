@@ -283,6 +283,7 @@ pub(crate) fn check_over_amqp(url: &str, seed: u64) {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn a_queue_follows_the_model_through_every_protocol() {
     check_every_kind(Cluster::alone(&mut settings), seed(), 1, 1);
 }

@@ -70,16 +70,16 @@ fn a_policy_does_not_redirect_the_dead_letters_of_other_topics() {
     let (broker, target) = start();
     ok(&broker.http, "PUT /v1/queues/workers", json!({}));
     ok(&broker.http, "POST /v1/topics/other/records", json!([{"value": "private"}]));
-    Queue::create(&broker.http, "workers", redrive_to("q", 1));
+    let second = json!({"QueueName": "workers", "Attributes": redrive_to("q", 1)});
+    super::assert_fails(target.call("CreateQueue", second), "workers.dead");
+    Queue::create(&broker.http, "workers", json!({}))
+        .ok("SetQueueAttributes", json!({"Attributes": redrive_to("q", 1)}));
     let received = ok(&broker.http, "POST /v1/queues/workers/receive?topic=other&wait=20s", Value::Null);
     ok(
         &broker.http,
         "POST /v1/queues/workers/reject",
         json!({"receipts": each(&received["records"], "receipt")}),
     );
-    assert_eq!(
-        ok(&broker.http, "GET /v1/topics/workers.dead/records?wait=20s", Value::Null)["records"][0]["value"],
-        "private"
-    );
+    broker.wait_for_log("records were dropped");
     assert_eq!(target.counts(), [0, 0, 0]);
 }

@@ -73,7 +73,7 @@ struct Queue {
 struct QueueSetting {
     name: &'static str,
     value: String,
-    /// `default`, `queue`, `amqp` or `sqs`.
+    /// `default`, `topic`, `queue`, `amqp` or `sqs`.
     source: &'static str,
     /// The declared value that this one overrides.
     declared: Option<String>,

@@ -338,3 +338,13 @@ fn priority_holds_behind_a_backlog_in_bounded_memory() {
         assert!(world.read as i64 <= 4 * records, "{}", world.read);
     }
 }
+
+#[test]
+fn an_evicted_record_expires() {
+    let mut world = World::new(Policy { reads_backlog: true, ..POLICY }, 9000, |_| (0, 0));
+    world.log[8000].expires_ms = 5;
+    world.take("a", 0);
+    world.now_ms = 2000;
+    world.take("a", 0);
+    assert_eq!(Vec::from_iter(world.queue.dead()), [(8000, 0, super::Cause::TimeToLive)]);
+}

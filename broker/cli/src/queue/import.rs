@@ -136,8 +136,13 @@ async fn declare_all(api: &Api, items: &[Item], rows: &mut [Value], report: &mut
     let progress = Progress::start("{spinner} {human_pos} declarations, {elapsed}");
     let mut done = 0;
     for kind in KINDS {
-        let requests = items.iter().enumerate().filter(|(_, item)| item.declares(kind));
-        let requests = requests.map(|(at, item)| async move { (at, declare(api, item).await) });
+        let failed = items.iter().zip(&*rows).filter(|(_, row)| row["result"] == "failed");
+        let failed = BTreeSet::from_iter(failed.map(|(it, _)| (&*it.kind, &*it.vhost, &*it.name)));
+        let mut requests = Vec::from_iter(items.iter().enumerate().filter(|(_, item)| item.declares(kind)));
+        for (at, _) in requests.extract_if(.., |(_, item)| binds_any(item, &failed)) {
+            rows[at]["result"] = "skipped".into();
+        }
+        let requests = requests.into_iter().map(|(at, item)| async move { (at, declare(api, item).await) });
         let mut results = stream::iter(requests).buffer_unordered(CONCURRENT_REQUESTS);
         while let Some((at, result)) = results.next().await {
             done += 1;
@@ -158,6 +163,14 @@ async fn declare_all(api: &Api, items: &[Item], rows: &mut [Value], report: &mut
     }
 }
 
+/// Whether the item is a binding to one of these destinations, each with its kind, virtual host and name.
+fn binds_any(item: &Item, destinations: &BTreeSet<(&str, &str, &str)>) -> bool {
+    let body: Value =
+        item.declaration.as_ref().and_then(|it| serde_json::from_str(it).ok()).unwrap_or_default();
+    let [kind, name] = ["destination_type", "destination"].map(|it| body[it].as_str().unwrap_or_default());
+    destinations.contains(&(kind, &*item.vhost, name))
+}
+
 /// Returns the topic of a queue, and otherwise null.
 async fn declare(api: &Api, item: &Item) -> Result<Value, Failure> {
     let body = item.declaration.clone().unwrap_or_default();
@@ -165,8 +178,17 @@ async fn declare(api: &Api, item: &Item) -> Result<Value, Failure> {
     request.timeout = DECLARE_TIMEOUT;
     let declared = api.call(&item.name, request).await?;
     if let Some(topic) = declared["topic"].as_str().filter(|_| !item.settings.is_empty()) {
+        let mut settings = item.settings.clone();
+        let (_, queue) = api.send(&Request::new(Method::GET, format!("queues/{}", encoded(topic)))).await?;
+        // An operator may have changed them since an earlier import.
+        for own in queue["settings"].as_array().into_iter().flatten().filter(|it| it["source"] == "queue") {
+            let name = own["name"].as_str().unwrap_or_default();
+            if settings.remove(name).is_some_and(|it| own["value"] != it) {
+                warn(printable::line(&format!("queue {} keeps its {name}={}", item.label(), own["value"])));
+            }
+        }
         let request = Request::new(Method::PATCH, format!("groups/{}/settings", encoded(topic)));
-        api.call(&item.name, request.body(json!(item.settings).to_string())).await.map_err(|failure| {
+        api.call(&item.name, request.body(json!(settings).to_string())).await.map_err(|failure| {
             let message = format!("declared, but without its policy: {}", failure.message);
             failure.with_message(message)
         })?;

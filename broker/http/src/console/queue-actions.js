@@ -1,7 +1,7 @@
 // The dialogs that create, purge and delete a queue.
 
 import { read, send } from "./api.js";
-import { ask, checkbox, choice, confirmByName, field, row, whenLoaded } from "./dialog.js";
+import { ask, choice, confirmByName, field, row, whenLoaded } from "./dialog.js";
 import { h, path } from "./dom.js";
 import { and, label, plural } from "./format.js";
 import { kindName, readQueue } from "./queue.js";
@@ -19,20 +19,23 @@ export function createQueue() {
       field("Lock", "lock", { placeholder }, "Such as 30s or 1h30m"),
       field("Retry backoff", "backoff", { placeholder }, "Doubles per attempt")),
     row(field("Time to live", "ttl", { placeholder }), field("Partitions", "partitions", { type: "number", min: 1, placeholder: 1 }), choice("Order", "order", { "": "default", key: "by key" })),
-    checkbox("Create a dead-letter topic", { name: "dead", checked: true }),
+    choice("Dead-letter topic", "dead", { "": "default: none for AMQP and SQS", yes: "create one", no: "none" }),
   ];
   ask("Create queue", content, "Create", async (it) => {
     const name = it.queue.trim();
     if (!name) throw new Error("A queue needs a name.");
     // The request would change the settings of an existing queue.
     if (await read(path`groups/${name}`).catch(() => null)) throw new Error(`A queue or group named ${label(name)} exists already.`);
+    if (await read(path`topics/${name}`).catch(() => null)) {
+      throw new Error(`A topic named ${label(name)} exists already. To consume it as a queue, run "alluvium queue create".`);
+    }
     const given = (/** @type {string[]} */ names, /** @type {(text: string) => unknown} */ parse) =>
       Object.fromEntries(names.filter((key) => it[key].trim()).map((key) => [key, parse(it[key].trim())]));
     await send("PUT", path`queues/${name}`, {
       ...(["amqp", "sqs"].includes(it.kind) ? { protocol: it.kind } : { jobs: it.kind === "jobs" }),
       ...given(["attempts", "partitions"], Number),
       ...given(["lock", "backoff", "ttl", "order"], String),
-      dead_letters: Boolean(it.dead),
+      ...(it.dead ? { dead_letters: it.dead === "yes" } : {}),
     });
     go(path`queues/${name}`);
     return `The queue ${label(name)} was created.`;

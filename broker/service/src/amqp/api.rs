@@ -17,6 +17,8 @@ use tokio::sync::watch;
 use super::{
     Amqp,
     changes::{Change, not_found},
+    depth::wait_for_dead_letters,
+    known_topology,
     sessions::{self, CUT_OFF_TIMEOUT, Token, current_topology},
     topology::{Queue, Topology},
 };
@@ -46,6 +48,12 @@ impl Session {
 
     /// Deletes the connection's exclusive queues. If this is not called or fails, that happens in the background.
     pub async fn close(&self) -> Result<(), AmqpError> {
+        let topology = known_topology(&self.caller.broker);
+        for name in topology.owned.get(&self.token.owner).map_or_else(Vec::new, Vec::from_iter) {
+            if let Some(queue) = topology.queues.get(name) {
+                wait_for_dead_letters(&self.caller.broker, queue).await;
+            }
+        }
         sessions::change(&self.caller.broker, Change::Release(vec![self.token.owner])).await
     }
 

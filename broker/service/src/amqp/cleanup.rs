@@ -27,6 +27,8 @@ const MIN_INTERVAL: Duration = Duration::from_millis(25);
 /// A round asks the leaders of this many expired queues for their messages, and waits this long for them.
 const MAX_CHECKS: usize = 256;
 const CHECK_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Messages that are published this long after their queue was due to expire are still dead-lettered.
+const EXPIRY_GRACE: Duration = Duration::from_secs(60);
 
 pub(crate) async fn run(broker: Weak<Broker>) {
     let mut silent_since = HashMap::new();
@@ -114,7 +116,12 @@ async fn messages_to_drop(broker: &Arc<Broker>, queue: &Queue) -> Option<u64> {
     let Depth { ready, others } = timeout(CHECK_TIMEOUT, depth(broker, queue)).await.ok()?.ok()?;
     let policy = Settings::of(broker, &queue.storage.topic, &queue.storage.topic).policy;
     let expire_first = policy.ttl_ms > 0 && Some(policy.ttl_ms) <= queue.options.expires_ms;
-    let has_pending = others > 0 || ready.records > 0 && expire_first;
+    // Publishers do not keep an unused queue for ever.
+    let used = lock(&broker.state::<Amqp>().controller.used).get(&queue.storage.topic_id).copied();
+    let patience =
+        Duration::from_millis(2 * queue.options.expires_ms.unwrap_or(0).unsigned_abs()) + EXPIRY_GRACE;
+    let has_pending =
+        others > 0 || ready.records > 0 && expire_first && used.is_some_and(|at| at.elapsed() < patience);
     (!policy.has_dead_letters || !has_pending).then_some(ready.records + others)
 }
 
@@ -124,7 +131,9 @@ fn ended_queues(broker: &Broker) -> Vec<Arc<Queue>> {
     let now = Instant::now();
     let topology = broker.state::<Amqp>().topology_of(&image);
     let mut used = lock(&broker.state::<Amqp>().controller.used);
-    used.retain(|id, _| image.topics_by_id.contains_key(id));
+    // A queue that gets an expiry later starts counting then.
+    let queue_of = |id: &_| topology.by_topic.get(&*image.topics_by_id.get::<uuid::Uuid>(id)?.name);
+    used.retain(|id, _| queue_of(id).is_some_and(|it| it.options.expires_ms.is_some()));
     let ended = topology.queues.values().filter(|queue| {
         let topic_id = queue.storage.topic_id;
         let has_expired = queue.options.expires_ms.is_some_and(|ms| {

@@ -129,7 +129,11 @@ pub(super) async fn declare_queue(broker: &Arc<Broker>, new: NewQueue) -> Change
             },
             Ok(Claim::Reserved) => match create_topic(broker, &topic).await {
                 Ok(topic_id) => Storage { topic, topic_id, is_adopted: false },
-                Err(error) if error.error == ErrorCode::TopicAlreadyExists => continue,
+                // The second is a collision with a topic that was created at the same time.
+                Err(ServiceError {
+                    error: ErrorCode::TopicAlreadyExists | ErrorCode::InvalidTopicException,
+                    ..
+                }) => continue,
                 Err(error) => return Err(error),
             },
         };
@@ -188,7 +192,11 @@ async fn adopt(broker: &Arc<Broker>, new: &NewQueue, topic_id: Uuid) -> Changed<
             PreconditionFailed.because(format!("topic '{name}' holds jobs, so it cannot be an AMQP queue"))
         ));
     }
+    // A temporary queue would take the topic away from the Kafka client that waits on it.
+    let Declaration { owner, is_auto_delete, arguments, .. } = &new.declaration;
+    let is_temporary = owner.is_some() || *is_auto_delete || arguments.get("x-expires").is_some();
     let is_own = new.may_create
+        && !is_temporary
         && storage::claim_if_unused(broker, &topic, &Vec::from_iter(topic_configs(name))).await?;
     if !is_own && !new.may_adopt {
         return Ok(Err(refused(new, TO_ADOPT)));

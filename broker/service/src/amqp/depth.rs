@@ -1,6 +1,6 @@
 //! Asks the leaders of a queue's partitions how many messages wait in it.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use consumer_groups::share::queue::length::Length;
 use futures_util::future::try_join_all;
@@ -29,4 +29,16 @@ pub(crate) async fn depth(broker: &Arc<Broker>, queue: &Queue) -> Result<Depth, 
         others: sum.others + it.others,
     };
     Ok(try_join_all(Vec::from_iter(each)).await?.into_iter().fold(Depth::default(), sum))
+}
+
+/// Gives the dead letters of a queue that is about to be deleted a moment to leave.
+pub(crate) async fn wait_for_dead_letters(broker: &Arc<Broker>, queue: &Queue) {
+    let left = async {
+        while queue.options.dead_letter_exchange.is_some()
+            && depth(broker, queue).await.is_ok_and(|it| it.others > 0)
+        {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let _ = Box::pin(tokio::time::timeout(Duration::from_secs(5), left)).await;
 }

@@ -17,8 +17,8 @@ use replication::metadata::{
 };
 
 use super::group_settings::{
-    self, AMQP_SETTINGS, DEAD_LETTER_EXCHANGE, DEAD_LETTERS, DELIVERY_LIMIT, GROUP_SETTINGS, GroupSettings,
-    ORDER, QueueKind, RESET,
+    self, AMQP_SETTINGS, DEAD_LETTER_EXCHANGE, DEAD_LETTERS, DELAY, DELIVERY_LIMIT, GROUP_SETTINGS,
+    GroupSettings, LOCK, ORDER, QueueKind, RESET,
 };
 use crate::{access::AccessCheck, broker::Broker, error::ServiceError};
 
@@ -125,7 +125,14 @@ impl<'a> QueuePolicy<'a> {
 
     pub(crate) fn get(&self, name: &str) -> (&str, Origin) {
         let is_set = self.group.is_set(name);
-        match self.declared(name).filter(|_| !is_set || !self.group.is_set(OVERRIDES_DECLARATION)) {
+        // Older versions applied both locks and both delays, each to some clients. The longer one is safe for all.
+        let is_longer = |declared: &str| {
+            [LOCK, DELAY].contains(&name)
+                && declared.parse().is_ok_and(|ms| self.group.number::<i64>(name) > ms)
+        };
+        let is_overridden =
+            |declared| is_set && (self.group.is_set(OVERRIDES_DECLARATION) || is_longer(declared));
+        match self.declared(name).filter(|(value, _)| !is_overridden(value)) {
             Some((value, protocol)) => (value, Origin::Declaration(protocol)),
             None if is_set => (self.group.text(name), Origin::Queue),
             None => (self.protocol_default(name).unwrap_or_else(|| self.group.text(name)), Origin::Default),
@@ -133,8 +140,8 @@ impl<'a> QueuePolicy<'a> {
     }
 
     fn protocol_default(&self, name: &str) -> Option<&str> {
-        // A queue that has chosen what becomes of its failed records keeps its limit when a protocol declares it.
-        let keeps_limit = name == DELIVERY_LIMIT && self.group.is_set(DEAD_LETTERS);
+        // A queue with a dead-letter topic keeps its limit when a protocol declares it.
+        let keeps_limit = name == DELIVERY_LIMIT && !self.group.text(DEAD_LETTERS).is_empty();
         let mut all = self.creator().into_iter().chain(self.declarations.iter().filter(|_| !keeps_limit));
         let common = || DECLARED_DEFAULTS.iter().find(|it| it.0 == name && !self.declarations.is_empty());
         all.find_map(|it| find(&it.defaults, name)).or_else(|| Some(common()?.1))
@@ -154,7 +161,7 @@ impl<'a> QueuePolicy<'a> {
 
     /// Fails if a further declaration would void a value that is in effect.
     pub(crate) fn check_declaration(&self, values: &Values) -> Result<(), ServiceError> {
-        for (name, value) in values {
+        for (name, value) in values.iter().filter(|_| self.is_queue()) {
             let (current, origin) = self.get(name);
             let by = if let Origin::Declaration(protocol) = origin {
                 format!(" by its {} declaration", protocol.to_uppercase())
@@ -163,7 +170,7 @@ impl<'a> QueuePolicy<'a> {
             };
             if origin != Origin::Default && current != value {
                 return Err(invalid(format!(
-                    "the queue has {name}='{current}'{by}, not '{value}': change that with 'alluvium queue config'"
+                    "the queue has {name}='{current}'{by}, which the declaration contradicts: change that with 'alluvium queue config'"
                 )));
             }
         }
@@ -203,12 +210,9 @@ impl<'a> QueuePolicy<'a> {
             return Err(invalid("'share.max.records' needs a topic that keeps the queue's records: run 'alluvium queue create'".to_owned()));
         }
         let overrides = next.keys().any(|name| is_amqp(&name) || self.declared(name).is_some());
-        let marks = self
-            .group
-            .own
-            .into_iter()
-            .flatten()
-            .filter(|(name, _)| name.starts_with(INTERNAL) && *name != OVERRIDES_DECLARATION);
+        let marks = self.group.own.into_iter().flatten().filter(|(name, _)| {
+            self.is_queue() && name.starts_with(INTERNAL) && *name != OVERRIDES_DECLARATION
+        });
         next.extend(marks.map(|(name, value)| (name.clone(), value.clone())));
         next.extend(overrides.then(|| (OVERRIDES_DECLARATION.to_owned(), true.to_string())));
         let after = QueuePolicy { group: self.group.with_own(Some(&next)), declarations: self.declarations };

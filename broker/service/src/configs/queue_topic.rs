@@ -30,8 +30,10 @@ pub(crate) fn settings(queue: &str) -> impl Iterator<Item = (&str, &str)> {
 
 /// Whether the queue has created the topic, so that they end together.
 pub(crate) fn is_owned(policy: &QueuePolicy<'_>, topic: &TopicInfo) -> bool {
+    // Under an older version, one of them may have been changed without the mark.
+    let is_changed = |(name, value): &&(&str, &str)| topic.configs.get(*name).is_none_or(|it| it != value);
     let has_retention =
-        || RETENTION.iter().all(|(name, value)| topic.configs.get(*name).is_some_and(|it| it == value));
+        || RETENTION.iter().filter(is_changed).count() <= usize::from(policy.group.is_set(DEAD_LETTERS));
     policy.creator().is_some()
         || match policy.group.kind {
             QueueKind::Plain => false,

@@ -6,6 +6,8 @@ pub(crate) const TICK: Duration = Duration::from_secs(5);
 /// How long a poll shows its client as a consumer.
 const POLL_TICKS: u8 = 6;
 const MAX_SOURCES: usize = 100;
+/// A queue that is left out would not show its consumer.
+const MAX_WITH_QUEUES: usize = 1000;
 /// Enough for any topic's name.
 const MAX_TEXT_BYTES: usize = 256;
 
@@ -94,7 +96,12 @@ impl Sources {
     fn entry(&mut self, kind: SourceKind, name: &str) -> Option<&mut Entry> {
         let at = match self.position(kind, name) {
             Ok(at) => at,
-            Err(_) if self.0.len() >= MAX_SOURCES => return None,
+            Err(_)
+                if self.0.len()
+                    >= if matches!(kind, SourceKind::Queue) { MAX_WITH_QUEUES } else { MAX_SOURCES } =>
+            {
+                return None;
+            }
             Err(at) => {
                 self.0.insert(at, Entry { kind, name: short(name).into(), subscriptions: 0, ticks_left: 0 });
                 at
@@ -132,6 +139,9 @@ mod tests {
         (0..2 * MAX_SOURCES).for_each(|at| sources.set_filter(&format!("{at}{}", "é".repeat(200)), true));
         assert_eq!(sources.iter().count(), MAX_SOURCES);
         assert!(sources.iter().all(|it| it.1.len() <= MAX_TEXT_BYTES));
-        assert!(!sources.hold("q"));
+        assert_eq!(
+            (0..2000).filter(|it| sources.hold(&it.to_string())).count(),
+            MAX_WITH_QUEUES - MAX_SOURCES
+        );
     }
 }

@@ -23,7 +23,7 @@ pub struct QueueDescription {
 pub struct QueueSetting {
     pub name: &'static str,
     pub value: String,
-    /// `default`, `queue`, or a protocol.
+    /// `default`, `topic`, `queue`, or a protocol.
     pub source: &'static str,
     /// The declared value that this one overrides.
     pub declared: Option<String>,

@@ -563,6 +563,12 @@ impl HostedQueue {
                     interval
                 });
                 let due_in = Duration::from_millis((queue.next_deadline() - now_ms).max(1).unsigned_abs());
+                // Evicted records expire, and delayed ones may have a higher priority.
+                let due_in = if settings.policy.reads_backlog && queue.has_ready() {
+                    due_in.min(STORE_DELAY)
+                } else {
+                    due_in
+                };
                 let wanted = queue.wanted(offsets.visible_to(settings.isolation), now_ms);
                 let wanted = broker.state::<Queues>().memory.allow(
                     broker,

@@ -11,6 +11,7 @@ use consumer_groups::{
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::storage;
 use crate::{
     broker::Broker,
     caller::Caller,
@@ -214,7 +215,7 @@ impl Call for Consumes {
     }
 }
 
-/// Deletes a share group, unless it consumes other topics than this one.
+/// Deletes a share group and its settings, unless it consumes other topics than this one.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct DeleteGroup {
     pub(crate) group: String,
@@ -228,13 +229,21 @@ impl Call for DeleteGroup {
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<(), ServiceError> {
         let Self { group, topic_id } = self;
         let image = broker.node.confirmed_metadata().await?;
-        let is_unused = broker.state::<Groups>().execute(broker, &group, |groups, _, _| {
-            let progress = groups.ledger_for(&group, false).map(|it| it.progress_by_partition(&group));
-            Ok(progress.is_ok_and(|it| {
-                it.keys().all(|(id, _)| *id == topic_id || !image.topics_by_id.contains_key(id))
-            }))
+        let found = broker.state::<Groups>().execute(broker, &group, |groups, _, _| {
+            let is_share = groups.ledger_for(&group, false).is_ok();
+            let progress = groups.ledger().progress_by_partition(&group);
+            Ok((
+                is_share,
+                progress.keys().all(|(id, _)| *id == topic_id || !image.topics_by_id.contains_key(id)),
+            ))
         });
-        if is_unused.await? {
+        let (is_share, is_unused) = found.await?;
+        // A new queue may already have the name.
+        if !is_unused || image.topics.get(&*group).is_some_and(|it| it.id != topic_id && it.has_queue()) {
+            return Ok(());
+        }
+        storage::reset_settings(broker, &group, storage::POLICY).await?;
+        if is_share {
             // A group that has Kafka consumers stays.
             let results =
                 groups::delete(broker, &Caller::of(broker).context, vec![group.as_str().into()]).await;

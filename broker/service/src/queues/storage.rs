@@ -6,8 +6,10 @@ use std::{
 };
 
 use alluvium_protocol::ErrorCode;
+use replication::metadata::features::OVERRIDES_DECLARATION;
 use uuid::Uuid;
 
+use super::progress::DeleteGroup;
 use crate::{
     broker::Broker,
     caller::{Caller, END},
@@ -19,9 +21,10 @@ use crate::{
         topic_settings::{default_factor, internal_factor},
     },
     error::ServiceError,
+    groups::coordinator_of,
     partitions::Topic,
     read::api::leader_offsets,
-    rpc::routing::RetryBackoff,
+    rpc::{Call, routing::RetryBackoff},
     topics::api::{self as topics, TopicSpec},
 };
 
@@ -101,27 +104,26 @@ pub(crate) async fn reset_settings(
 }
 
 /// The prefixes of all settings of a queue.
-pub(crate) const POLICY: &[&str] = &["share.", "errors.", "amqp."];
+pub(crate) const POLICY: &[&str] = &["share.", "errors.", "amqp.", "internal."];
 
-/// Call this before a queue is created. An older version kept the settings of a named queue whose topics were deleted.
+/// Call this before a queue is created or declared. A queue leaves its settings behind if only its topic is deleted, or only its
+/// declaration. Those that an operator has stored in advance stay.
 pub(crate) async fn forget_predecessor(broker: &Arc<Broker>, queue: &str) -> Result<(), ServiceError> {
     let image = broker.node.metadata();
-    let dead_letters = image.group_configs.get(queue).and_then(|it| it.get(DEAD_LETTERS));
-    let is_left =
-        !image.topics.contains_key(queue) && dead_letters.is_some_and(|it| !image.topics.contains_key(&**it));
-    let has_amqp = QueuePolicy::of(broker, &image, queue).has_protocol("amqp");
-    reset_settings(
-        broker,
-        queue,
-        if is_left {
-            POLICY
-        } else if has_amqp {
-            &[]
-        } else {
-            &["amqp."]
-        },
-    )
-    .await
+    let policy = QueuePolicy::of(broker, &image, queue);
+    // `queue create` stores one of these.
+    let was_named = policy.group.is_set(DEAD_LETTERS)
+        && ["", &format!("{queue}.dead")].contains(&policy.text(DEAD_LETTERS));
+    if was_named && !image.topics.contains_key(queue) {
+        DeleteGroup { group: queue.to_owned(), topic_id: Uuid::nil() }
+            .send_with_retries(broker, coordinator_of(queue))
+            .await?;
+        return Caller::of(broker).confirm_metadata().await;
+    }
+    match policy.group.is_set(OVERRIDES_DECLARATION) && !policy.has_protocol("amqp") {
+        true => reset_settings(broker, queue, if policy.is_queue() { &["amqp."] } else { POLICY }).await,
+        false => Ok(()),
+    }
 }
 
 /// On the controller, completes the settings of the queue topics that an older version has created or changed.

@@ -85,7 +85,14 @@ impl QueueOwner for SqsQueues {
 
     fn undeclare<'a>(&self, broker: &'a Arc<Broker>, queue: &'a str) -> Option<Driven<'a, ()>> {
         Definition::named(&broker.node.metadata(), queue)?;
-        Some(Box::pin(async move { api::delete(&Caller::of(broker), queue).await }))
+        let topic = broker.partitions.topic(queue)?.id();
+        Some(Box::pin(async move {
+            if broker.partitions.topic_by_id(topic).is_some() {
+                api::delete(&Caller::of(broker), queue).await
+            } else {
+                Ok(())
+            }
+        }))
     }
 
     fn has_work(&self, _: &Broker, image: &MetadataImage, topic: &Topic, round: u64) -> bool {

@@ -190,8 +190,13 @@ impl Pages {
         self.edit(base, |entry| (entry.uncached_due_ms, entry.evicted) = (until_ms, None));
     }
 
-    pub(super) fn evict(&mut self, key: Key) {
-        self.edit(key.1, |entry| entry.evicted = Some(entry.evicted.map_or(key, |it| it.min(key))));
+    /// The page is read again by `until_ms`.
+    pub(super) fn evict(&mut self, key: Key, until_ms: i64) {
+        self.edit(key.1, |entry| {
+            entry.evicted = Some(entry.evicted.map_or(key, |it| it.min(key)));
+            entry.uncached_due_ms = entry.uncached_due_ms.min(until_ms);
+            entry.next.retain(|record| record.due_ms < until_ms);
+        });
     }
 
     pub(super) fn first_evicted(&self) -> Option<Key> {

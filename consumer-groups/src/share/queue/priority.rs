@@ -12,6 +12,8 @@ use crate::share::PAGE;
 const MAX_PRIORITIZED: usize = 100_000;
 /// A page is read again once fewer records than this come before its first evicted one.
 const MIN_AHEAD: usize = 1024;
+/// An evicted record expires this late, so that its page is not read again for each record.
+const EXPIRY_SLACK_MS: i64 = 1000;
 
 impl Queue {
     /// The next record to deliver, unless it has to be read again.
@@ -39,8 +41,9 @@ impl Queue {
             && let Some((&key, last)) = self.ready.last_key_value()
             && (last.priority == 0 || self.ready.len() > MAX_PRIORITIZED)
         {
+            let expiry_ms = last.expiry().map_or(i64::MAX, |ms| ms.saturating_add(EXPIRY_SLACK_MS));
             self.ready.remove(&key);
-            self.pages.evict(key);
+            self.pages.evict(key, expiry_ms);
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::{
     access::byte_rate,
     amqp::{
         changes::Change,
-        depth::depth,
+        depth::{depth, wait_for_dead_letters},
         known_topology,
         reader::{MAX_TAKE_BYTES, Member},
         sessions::{self, Token},
@@ -196,6 +196,13 @@ impl Session {
     pub async fn unsubscribe(&self, subscriptions: Vec<Subscription>) -> Result<(), AmqpError> {
         if subscriptions.is_empty() {
             return Ok(());
+        }
+        for subscription in &subscriptions {
+            if let Some(queue) =
+                subscription.reader.member.current().filter(|it| it.declaration.is_auto_delete)
+            {
+                wait_for_dead_letters(&self.caller.broker, &queue).await;
+            }
         }
         sessions::change(
             &self.caller.broker,

@@ -15,7 +15,7 @@ use crate::{
         calls::{ReleaseIfGone, Touch},
         changes::{Change, check_not_reserved, invalid_argument, not_found},
         controller::NewQueue,
-        depth::depth,
+        depth::{depth, wait_for_dead_letters},
         policy,
         replies::{self, REPLY_QUEUE},
         sessions,
@@ -84,6 +84,7 @@ impl Session {
         }
         require_exchange(&self.caller, Operation::Read, &binding.source)?;
         binding.arguments.0.sort();
+        let binding = self.topology().await?.equivalent(&binding).unwrap_or(binding);
         self.change(if exists { Change::Bind(binding) } else { Change::Unbind(binding) }).await
     }
 
@@ -191,6 +192,9 @@ impl Session {
         let depth = depth(&self.caller.broker, &queue).await?;
         if if_empty && depth.ready.records + depth.others > 0 {
             return Err(ReplyCode::PreconditionFailed.because(format!("queue {} not empty", queue.name)));
+        }
+        if depth.others > 0 {
+            wait_for_dead_letters(&self.caller.broker, &queue).await;
         }
         let delete =
             Change::DeleteQueue { name: queue.name.clone(), topic_id: queue.storage.topic_id, if_unused };

@@ -9,10 +9,11 @@ use replication::metadata::{
         Operation::{self, *},
         ResourceType::{Group, Topic},
     },
+    features::POLICIES,
 };
 
 use super::{
-    ConfigChange, ConfigResource, ResourceKind,
+    ConfigChange, ConfigResource, GROUP, ResourceKind,
     changes::{DELETE, SET, apply, check_keys},
     overrides::{self, Find},
     remote,
@@ -27,6 +28,7 @@ use crate::{
     },
     context::Context,
     error::ServiceError,
+    feature_levels,
     items::{Results, occurrences, single, split_denied, truncated, with_api},
     rpc::kafka::on_controller,
 };
@@ -69,6 +71,7 @@ pub async fn alter_configs(
         authorize_changes(&access, resource.acl_resource(), changes.iter().map(new_value))
     };
     let (resources, denied) = split_denied(resources, |(resource, _)| resource.clone(), authorize);
+    let (resources, denied) = enable_overrides(broker, resources, denied, validate_only).await;
     let request = || remote::alter(&resources, validate_only);
     let local = alter_locally(broker, &resources, validate_only, Configs::clone);
     let mut results = on_controller(broker, context, request, remote::altered, local).await;
@@ -97,11 +100,38 @@ pub async fn replace_configs(
         authorize_changes(&access, resource.acl_resource(), changes.iter().map(new_value).chain(omitted))
     };
     let (resources, denied) = split_denied(resources, |(resource, _)| resource.clone(), authorize);
+    let (resources, denied) = enable_overrides(broker, resources, denied, validate_only).await;
     let request = || remote::replace(&resources, validate_only);
     let local = alter_locally(broker, &resources, validate_only, |_| Configs::new());
     let mut results = on_controller(broker, context, request, remote::replaced, local).await;
     results.extend(denied);
     results
+}
+
+/// Moves the changes to `failed` that override a queue's declaration while a node cannot apply that. An older controller would
+/// store them without effect.
+async fn enable_overrides(
+    broker: &Broker,
+    mut resources: Vec<Alteration>,
+    mut failed: Results<ConfigResource>,
+    validate_only: bool,
+) -> (Vec<Alteration>, Results<ConfigResource>) {
+    let image = broker.node.metadata();
+    let overrides = |(resource, changes): &Alteration| {
+        resource.kind == GROUP && {
+            let policy = QueuePolicy::of(broker, &image, &resource.name);
+            changes.iter().any(|it| it.kind != DELETE && policy.declared(&it.name).is_some())
+        }
+    };
+    if !validate_only
+        && resources.iter().any(overrides)
+        && let Err(error) = feature_levels::raise(broker, (POLICIES, 1)).await
+    {
+        failed.extend(
+            resources.extract_if(.., |it| overrides(it)).map(|(resource, _)| (resource, Err(error.clone()))),
+        );
+    }
+    (resources, failed)
 }
 
 fn new_value(change: &ConfigChange) -> (&str, Option<&str>) {

@@ -64,15 +64,16 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<Vec<String>, ServiceE
     }
     check_group(&own, name, is_queue).await?;
 
+    let declarations = Vec::from_iter(owners(broker).filter_map(|it| it.undeclare(broker, name)));
     // The queue's own topic goes last, because the queue is gone with it.
     let topic = broker.partitions.topic(name).filter(|_| is_queue);
     for topic in owned.iter().rev() {
         topics::delete(caller, topic).await?;
     }
-    for undeclared in Vec::from_iter(owners(broker).filter_map(|it| it.undeclare(broker, name))) {
+    for undeclared in declarations {
         undeclared.await?;
     }
-    if is_queue || access.is_allowed(AlterConfigs, (Group, name)) {
+    if !owns_topic && (is_queue || access.is_allowed(AlterConfigs, (Group, name))) {
         storage::reset_settings(broker, name, storage::POLICY).await?;
     }
     if let Some(topic) = topic.as_ref().filter(|it| !owns_topic && it.has_queue()) {

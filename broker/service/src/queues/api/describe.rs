@@ -7,12 +7,12 @@ use replication::metadata::access::acl::{
 
 use super::{QueueDescription, QueueSetting, delete::owned_topics};
 use crate::{
-    access::AccessCheck,
+    access::{AccessCheck, CLUSTER},
     broker::Broker,
     caller::Caller,
     clients::{self, api::Client},
     configs::{
-        group_settings::DEAD_LETTERS,
+        group_settings::{DEAD_LETTERS, DELAY},
         queue_policy::{Origin, QueuePolicy},
         topic_settings::{internal_factor, replicas},
     },
@@ -26,10 +26,19 @@ pub fn kind_of(Caller { broker, .. }: &Caller, name: &str) -> &'static str {
     QueuePolicy::of(broker, &broker.node.metadata(), name).kind()
 }
 
-/// The connections of all protocols that consume a queue. Requires DESCRIBE on its group.
+/// The connections of all protocols that consume a queue. Requires DESCRIBE on its group. Their users, rates and other
+/// sources also need DESCRIBE on the cluster.
 pub async fn consumers(Caller { broker, context }: &Caller, name: &str) -> Result<Vec<Client>, ServiceError> {
-    AccessCheck::new(broker, context).require(Describe, (ResourceType::Group, name))?;
-    Ok(clients::consumers_of(broker, name).await)
+    let access = AccessCheck::new(broker, context);
+    access.require(Describe, (ResourceType::Group, name))?;
+    let mut consumers = clients::consumers_of(broker, name).await;
+    if !access.is_allowed(Describe, CLUSTER) {
+        for it in &mut consumers {
+            it.consumes.retain(|source| source.name == name);
+            (it.user, it.bytes_in_rate, it.bytes_out_rate) = Default::default();
+        }
+    }
+    Ok(consumers)
 }
 
 /// Requires DESCRIBE on the group. The settings and declarations also need DESCRIBE_CONFIGS on the group or the topic. Does not check
@@ -57,16 +66,22 @@ pub async fn describe(caller: &Caller, name: &str) -> Result<QueueDescription, S
     owners(broker).for_each(|it| it.describe(caller, &mut queue));
     let may_see = |kind| access.is_allowed(DescribeConfigs, (kind, name));
     match may_see(ResourceType::Group) || policy.is_queue() && may_see(ResourceType::Topic) {
-        true => queue.settings = settings(&policy),
+        true => {
+            queue.settings =
+                settings(&policy, image.topics.get(name).and_then(|it| it.configs.get("delivery.delay.ms")))
+        }
         false => queue.declarations.iter_mut().for_each(|(_, attributes)| attributes.clear()),
     }
     Ok(queue)
 }
 
-fn settings(policy: &QueuePolicy<'_>) -> Vec<QueueSetting> {
+fn settings(policy: &QueuePolicy<'_>, topic_delay: Option<&String>) -> Vec<QueueSetting> {
     let settings =
         policy.settings().map(|it| it.name).filter(|name| !name.starts_with("consumer.")).map(|name| {
             let (value, origin) = policy.get(name);
+            if let Some(delay) = topic_delay.filter(|_| name == DELAY && value == "-1") {
+                return QueueSetting { name, value: delay.clone(), source: "topic", declared: None };
+            }
             let (source, declared) = match origin {
                 Origin::Queue => ("queue", policy.declared(name).map(|(value, _)| value.to_owned())),
                 Origin::Declaration(protocol) => (protocol, None),

@@ -16,7 +16,7 @@ use crate::{
     caller::{Caller, END},
     configs::{
         api::{self as configs, GROUP, TOPIC},
-        group_settings::{self as settings, DEAD_LETTER_EXCHANGE, DEAD_LETTERS, QueueKind},
+        group_settings::{self as settings, DEAD_LETTER_EXCHANGE, DEAD_LETTERS, DELIVERY_LIMIT, QueueKind},
         queue_policy::{Origin, QueuePolicy},
         queue_topic::{self, AWAITED_GROUPS},
     },
@@ -69,6 +69,7 @@ pub async fn create(caller: &Caller, name: &str, mut spec: QueueSpec) -> Result<
         || policy.origin(DEAD_LETTERS) != Origin::Default
         || !policy.text(DEAD_LETTER_EXCHANGE).is_empty();
     let current_dead_letters = policy.text(DEAD_LETTERS).to_owned();
+    let attempts = policy.text(DELIVERY_LIMIT).to_owned();
     let is_declared = !policy.declarations.is_empty();
     let dead_letters = (spec.has_dead_letters && !has_own).then(|| format!("{name}.dead"));
     if let Some(reason) = [name].into_iter().chain(dead_letters.as_deref()).find_map(topics::name_error) {
@@ -101,6 +102,10 @@ pub async fn create(caller: &Caller, name: &str, mut spec: QueueSpec) -> Result<
     if !spec.has_dead_letters && !has_own && !is_declared {
         // Store the choice, so that a later call does not add a dead-letter topic.
         spec.settings.insert(DEAD_LETTERS.to_owned(), String::new());
+        if !spec.has_jobs {
+            // A protocol that declares the queue would otherwise bring its own default.
+            spec.settings.entry(DELIVERY_LIMIT.to_owned()).or_insert(attempts);
+        }
     }
     if !spec.settings.is_empty() {
         configs::authorize_changes(

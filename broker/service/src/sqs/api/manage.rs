@@ -119,6 +119,7 @@ pub async fn create(
         None => AccessCheck::new(broker, context).creates(name)?,
     }
     feature_levels::raise(broker, (SQS, 1)).await?;
+    storage::forget_predecessor(broker, name).await?;
     let is_new = broker.partitions.topic(name).is_none() && create_topic(caller, name, attributes).await?;
     let topic = topics::find(caller, name, false).await?;
     if !is_new {
@@ -142,7 +143,6 @@ pub async fn create(
 
 /// Returns false if a concurrent call has created the topic.
 async fn create_topic(caller: &Caller, name: &str, attributes: &Attributes) -> Result<bool, ServiceError> {
-    storage::forget_predecessor(&caller.broker, name).await?;
     match storage::create(caller, name, 1, &Vec::from_iter(topic_configs(name, attributes))).await {
         Err(error) if error.error == ErrorCode::TopicAlreadyExists => {
             caller.confirm_metadata().await.map(|()| false)
@@ -204,7 +204,7 @@ pub async fn alter<E: From<ServiceError>>(
     let access = AccessCheck::new(&caller.broker, &caller.context);
     queue_policy::authorize(&access, name, ResourceType::Topic).map_err(ServiceError::from)?;
     byte_rate::throttle(caller, Quota::Mutation).await;
-    let replaced = Vec::from_iter(given.iter().flat_map(|it| policy::settings_of(it)).copied());
+
     let retries = RetryBackoff::new();
     loop {
         let Queue { topic, definition, .. } = find_current(caller, name).await?;
@@ -214,6 +214,14 @@ pub async fn alter<E: From<ServiceError>>(
             next.modified_ms = caller.broker.clock.now_ms();
         }
         check(caller, name, Some(&definition.attributes), &next)?;
+        let has_redrive = definition.attributes.redrive.is_some() || next.attributes.redrive.is_some();
+        let replaced = Vec::from_iter(
+            given
+                .iter()
+                .filter(|it| has_redrive || **it != "RedrivePolicy")
+                .flat_map(|it| policy::settings_of(it))
+                .copied(),
+        );
         check_policy(
             caller,
             name,
