@@ -35,6 +35,7 @@ fn number(record: &Value) -> u64 {
 
 /// Batches and records of very different sizes, in partitions of very different lengths.
 #[test]
+#[ignore = ".ci/run long"]
 fn pages_in_either_direction_hold_every_record_once_in_time_order() {
     let (broker, mut state) = (start(&[]), seed() | 1);
     let mut below = |bound: u64| {
@@ -77,6 +78,7 @@ fn pages_in_either_direction_hold_every_record_once_in_time_order() {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn the_newest_records_come_first_whatever_their_size() {
     let broker = start(&[]);
     for offset in 0..40 {

@@ -207,7 +207,7 @@ fn cluster_run(disk: Disk, scenario: Scenario) {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn a_cluster_survives_node_crashes() {
     cluster_run(Disk::Real, Scenario::Crashes);
 }

@@ -187,7 +187,7 @@ fn run(disk: Disk) {
 }
 
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run long"]
 fn compacted_topics_survive_kills_and_moves() {
     run(Disk::Real);
 }
