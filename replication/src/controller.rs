@@ -191,7 +191,9 @@ impl Controller {
             let change_lock = controller.change_lock().await?;
             let topics: Vec<_> = topics.into_iter().map(|topic| controller.topic(topic)).collect();
             let ids = topics.iter().flatten().map(|topic| topic.id);
-            let records: Vec<_> = ids.map(|id| MetadataRecord::TopicDeleted { id }).collect();
+            let mut records: Vec<_> = ids.map(|id| MetadataRecord::TopicDeleted { id }).collect();
+            let image = controller.context.metadata();
+            records.extend(topics.iter().flatten().filter_map(|topic| end_of_queue(&image, topic)));
             if !records.is_empty() {
                 controller.commit_and_reconcile(&change_lock, &records).await?;
             }
@@ -441,6 +443,12 @@ impl Controller {
         // would on any other node.
         (self.context.peer_transport.is_none() || self.membership.is_active_controller()).then_some(kept)
     }
+}
+
+fn end_of_queue(image: &MetadataImage, topic: &TopicInfo) -> Option<MetadataRecord> {
+    let mut configs = image.group_configs.get(&*topic.name).filter(|_| topic.has_queue())?.clone();
+    configs.insert(crate::metadata::QUEUE_ENDED.to_owned(), true.to_string());
+    Some(MetadataRecord::GroupConfigs { group: topic.name.to_string(), configs })
 }
 
 /// Settings in the form `a=1, b=2`.

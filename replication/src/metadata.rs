@@ -277,6 +277,9 @@ impl TopicInfo {
     }
 }
 
+/// The mark among a group's settings that says that they were those of a queue whose topic has been deleted.
+pub const QUEUE_ENDED: &str = "internal.queue.ended";
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewTopic {
     /// Must already be validated.

@@ -321,7 +321,10 @@ impl Node {
         Box::pin(self.controller.create_topics(topics, validate_only))
     }
 
-    pub fn commit_topics(&self, topics: Vec<NewTopic>) -> BoxFuture<'_, Vec<Result<Arc<TopicInfo>, MetadataError>>> {
+    pub fn commit_topics(
+        &self,
+        topics: Vec<NewTopic>,
+    ) -> BoxFuture<'_, Vec<Result<Arc<TopicInfo>, MetadataError>>> {
         Box::pin(self.controller.commit_topics(topics, false))
     }
 

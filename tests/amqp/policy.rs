@@ -163,13 +163,13 @@ fn a_queue_owns_a_topic_that_was_only_looked_up_and_no_other() {
 #[test]
 #[ignore = ".ci/run long"]
 fn idle_queues_and_their_consumers_leave_memory_for_the_others() {
-    let small = ["--set=queued.max.request.bytes=8388608", "--set=socket.request.max.bytes=1048576"];
+    let small = ["--set=queued.max.request.bytes=16777216", "--set=socket.request.max.bytes=1048576"];
     let broker = Broker::ephemeral_with(&[SETTINGS, small].concat());
     let mut client = Client::open(&broker.amqp);
     client.queue("busy", []);
     client.queue("delay", dead_letters_to("busy", &[]));
-    // The memory holds 256 queues.
-    for name in (0..300).map(|it| it.to_string()) {
+    // The memory holds 512 queues.
+    for name in (0..560).map(|it| it.to_string()) {
         client.queue(&name, dead_letters_to("busy", &[]));
         client.consume(&name, 2).unwrap();
     }
@@ -185,7 +185,7 @@ fn a_queue_neither_inherits_a_dead_ones_settings_nor_removes_those_of_another_gr
     let broker = start();
     let mut client = Client::open(&broker.amqp);
     for line in [
-        "queue create gone --ttl 1s",
+        "queue create gone --attempts 2",
         "topic delete gone --yes",
         "queue seek plain gone.dead --to start",
         "group config plain share.delivery.count.limit=9",
@@ -193,7 +193,7 @@ fn a_queue_neither_inherits_a_dead_ones_settings_nor_removes_those_of_another_gr
         run_ok(&broker.bootstrap, line, "");
     }
     client.queue("gone", []);
-    assert_eq!(setting(&broker, "gone", "share.record.ttl.ms"), "0 default");
+    assert_eq!(setting(&broker, "gone", "share.delivery.count.limit"), "32767 default");
     client.queue("plain", []);
     run_ok(&broker.bootstrap, "queue delete plain --yes", "");
     assert_eq!(setting(&broker, "plain", "share.delivery.count.limit"), "9 queue");

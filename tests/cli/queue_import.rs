@@ -103,8 +103,14 @@ fn policies_take_effect_and_clients_declare_as_before() {
     client.queue("billing", [("x-max-length", 9.into()), ("x-message-ttl", 600_000.into())]);
     client.publish(["amq.fanout", "order.paid"], "a b");
     assert_eq!(wait_for(|| client.try_get("dead", true).expect("an answer")).body, "a");
+    crate::support::http::ok(
+        &broker.http,
+        "PATCH /v1/groups/billing/settings",
+        json!({"amqp.max.length": 2}),
+    );
     assert_eq!(import(&broker, "--yes -O json", EXPORT).stdout, ran.stdout);
-    assert_eq!(client.drain("billing"), "b");
+    client.publish(["", "billing"], "c");
+    assert_eq!(client.drain("billing"), "b c", "the operator's setting stays");
 }
 
 #[test]

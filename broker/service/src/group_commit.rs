@@ -29,7 +29,9 @@ impl<T: 'static> GroupCommit<T> {
 
     /// The task for the broker's state of this type.
     pub(crate) async fn run(broker: Weak<Broker>, commit: fn(Arc<Broker>, Vec<T>) -> BoxFuture<'static, ()>) {
-        let Some(receiver) = broker.upgrade().map(|it| Arc::clone(&it.state::<Self>().receiver)) else { return };
+        let Some(receiver) = broker.upgrade().map(|it| Arc::clone(&it.state::<Self>().receiver)) else {
+            return;
+        };
         let mut receiver = receiver.lock().await;
         loop {
             let mut batch = Vec::new();

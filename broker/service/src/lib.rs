@@ -9,7 +9,6 @@
 //! }
 //! ```
 
-mod group_commit;
 pub mod access;
 mod admin;
 mod admission;
@@ -24,6 +23,7 @@ mod context;
 mod coordinators;
 pub mod error;
 mod feature_levels;
+mod group_commit;
 mod groups;
 mod health;
 mod items;

@@ -101,7 +101,8 @@ fn to_json(
     wanted: &Receive,
     Delivery { record, delivery_count, receipt }: Delivery,
 ) -> (Value, Receipt) {
-    let (offset, is_fifo) = (record.offset, queue.attributes.fifo.is_some());
+    let offset = record.offset;
+    let is_fifo = queue.attributes.fifo.is_some();
     let Message { body, mut attributes, group, deduplication_id, envelope, source } =
         Message::of_record(record, queue.id());
     let count = i64::from(delivery_count) + source.as_ref().map_or(0, |(_, count)| *count);

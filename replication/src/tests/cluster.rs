@@ -220,6 +220,7 @@ impl Cluster {
             partitions: vec![nodes.clone()],
             configs: Configs::new(),
             is_pinned: nodes.len() > 1,
+            is_automatic: false,
         };
         let created = controller.unwrap().create_topics(TOPICS.iter().map(new).collect(), false).await;
         cluster.topics = created.into_iter().map(|topic| (*topic.unwrap()).clone()).collect();

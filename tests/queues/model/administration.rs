@@ -172,6 +172,14 @@ impl Run {
         for line in others {
             self.http(&line, Value::Null);
         }
+        if matches!(self.kind, Kind::Share | Kind::Sqs | Kind::Mqtt) {
+            // The progress in a dead-letter topic that outlived the queue, if there was a redrive.
+            crate::support::http::send_json(
+                &self.node().http,
+                &format!("DELETE /v1/groups/{name}.redrive"),
+                Value::Null,
+            );
+        }
         self.check_nothing_is_left();
     }
 }

@@ -175,6 +175,9 @@ mod tests {
             (&*exchange, &*routing_key, properties.content_type),
             ("", "q", Some("text/plain".into()))
         );
-        assert_eq!(properties.headers, Some([("amqp", "no envelope".into()), ("empty", Value::Void)].into()));
+        assert_eq!(
+            properties.headers,
+            Some([("amqp", "no envelope".into()), ("empty", Value::Void), (RECORD_KEY, "k".into())].into())
+        );
     }
 }

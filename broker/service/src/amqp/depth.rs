@@ -37,8 +37,13 @@ pub(crate) async fn wait_for_dead_letters(broker: &Arc<Broker>, queue: &Queue) {
         while queue.options.dead_letter_exchange.is_some()
             && depth(broker, queue).await.is_ok_and(|it| it.others > 0)
         {
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            tokio::time::sleep(Duration::from_millis(25)).await;
         }
     };
-    let _ = Box::pin(tokio::time::timeout(Duration::from_secs(5), left)).await;
+    if Box::pin(tokio::time::timeout(Duration::from_millis(1500), left)).await.is_err() {
+        tracing::warn!(
+            group = queue.storage.topic,
+            "a queue is being deleted with delayed messages or dead letters that could not leave"
+        );
+    }
 }

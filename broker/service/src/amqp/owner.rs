@@ -66,6 +66,7 @@ impl PolicySource for AmqpQueues {
         let Some(target) = dead_letter_resource(&queue.name, &next).filter(|_| before != after) else {
             return Ok(());
         };
+        access.reads(&queue.name.qualified())?;
         access.require_group_read(&queue.name.qualified()).and_then(|()| access.writes(&target))
     }
 }

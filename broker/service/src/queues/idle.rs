@@ -10,6 +10,7 @@ use std::{
 };
 
 use consumer_groups::{assigned::PartitionId, share::queue::Counts};
+use imbl::ordmap::DiffItem;
 use replication::{FetchWaiter, Partition};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -20,7 +21,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// How long a queue has to be idle, when half and when three quarters of the memory is used.
 const MIN_IDLE: Duration = Duration::from_secs(10);
 const MIN_IDLE_WHEN_FULL: Duration = Duration::from_secs(1);
-/// A queue with records is loaded again after once to twice this time, because its policy may have changed. An empty one
+/// A queue with records is loaded again after once to twice this time, because its declaration may have changed. An empty one
 /// waits ten times as long.
 const RECHECK_MS: u64 = 60_000;
 const MAX_REMEMBERED: usize = 200_000;
@@ -105,10 +106,17 @@ impl Unloaded {
 }
 
 pub(super) async fn unload(broker: Weak<Broker>) {
+    let mut settings = imbl::OrdMap::new();
     for round in 1_u64.. {
         sleep(INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
         let queues = broker.state::<Queues>();
+        let before = std::mem::replace(&mut settings, broker.node.metadata().group_configs.clone());
+        for DiffItem::Add(group, _) | DiffItem::Update { new: (group, _), .. } | DiffItem::Remove(group, _) in
+            before.diff(&settings)
+        {
+            queues.unloaded.forget(group, None);
+        }
         if round.is_multiple_of(4) {
             drops::flush(&broker);
         }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use alluvium_protocol::ErrorCode;
-use replication::metadata::features::OVERRIDES_DECLARATION;
+use replication::metadata::QUEUE_ENDED;
 use uuid::Uuid;
 
 use super::progress::DeleteGroup;
@@ -15,7 +15,7 @@ use crate::{
     caller::{Caller, END},
     configs::{
         api::{self as configs, ConfigValues, GROUP, TOPIC},
-        group_settings::DEAD_LETTERS,
+        group_settings::{DEAD_LETTERS, TIME_TO_LIVE},
         queue_policy::QueuePolicy,
         queue_topic::{self, AWAITED_GROUPS, NOT_COMPACTED},
         topic_settings::{default_factor, internal_factor},
@@ -81,6 +81,7 @@ pub(crate) async fn claim_if_unused(
             return Ok(false);
         }
         if ends.len() == topic.partition_count() {
+            forget_predecessor(broker, topic.name()).await?;
             return configs::alter(&caller, TOPIC, topic.name(), values(settings)).await.map(|()| true);
         }
         retries.back_off(ErrorCode::LeaderNotAvailable.into()).await?;
@@ -111,19 +112,24 @@ pub(crate) const POLICY: &[&str] = &["share.", "errors.", "amqp.", "internal."];
 pub(crate) async fn forget_predecessor(broker: &Arc<Broker>, queue: &str) -> Result<(), ServiceError> {
     let image = broker.node.metadata();
     let policy = QueuePolicy::of(broker, &image, queue);
-    // `queue create` stores one of these.
+    // An older version has left no mark. Its named queues can be told by their dead-letter topic.
+    let dead_letters = policy.text(DEAD_LETTERS);
     let was_named = policy.group.is_set(DEAD_LETTERS)
-        && ["", &format!("{queue}.dead")].contains(&policy.text(DEAD_LETTERS));
-    if was_named && !image.topics.contains_key(queue) {
+        && !image.topics.contains_key(queue)
+        && (!image.topics.contains_key(dead_letters)
+            || dead_letters == format!("{queue}.dead") && policy.group.is_set(TIME_TO_LIVE));
+    if was_named || policy.group.is_set(QUEUE_ENDED) && !policy.is_queue() {
         DeleteGroup { group: queue.to_owned(), topic_id: Uuid::nil() }
             .send_with_retries(broker, coordinator_of(queue))
             .await?;
-        return Caller::of(broker).confirm_metadata().await;
+        Caller::of(broker).confirm_metadata().await?;
     }
-    match policy.group.is_set(OVERRIDES_DECLARATION) && !policy.has_protocol("amqp") {
-        true => reset_settings(broker, queue, if policy.is_queue() { &["amqp."] } else { POLICY }).await,
-        false => Ok(()),
-    }
+    let left: &[&str] = match policy.is_queue() {
+        true if policy.has_protocol("amqp") => &[],
+        true => &["amqp."],
+        false => &["amqp.", "internal."],
+    };
+    reset_settings(broker, queue, left).await
 }
 
 /// On the controller, completes the settings of the queue topics that an older version has created or changed.

@@ -111,7 +111,8 @@ fn check_limits<'a>(
     partitions: impl Iterator<Item = &'a Vec<i32>>,
     is_offsets: bool,
 ) -> Result<(), MetadataError> {
-    let (image, mut added) = (broker.node.metadata(), BTreeMap::new());
+    let image = broker.node.metadata();
+    let mut added = BTreeMap::new();
     partitions.flatten().for_each(|node| *added.entry(*node).or_insert(0) += 1);
     let reserved = match is_offsets || image.topics.contains_key(CONSUMER_OFFSETS) {
         true => 0,
@@ -120,7 +121,8 @@ fn check_limits<'a>(
         }
     };
     added.into_iter().try_for_each(|(node, more)| {
-        let (held, limit) = (image.replica_count(node) + reserved, broker.node.replica_limit(node));
+        let held = image.replica_count(node) + reserved;
+        let limit = broker.node.replica_limit(node);
         replication::cluster::placement::check_replica_limit(node, held, more, limit)
     })
 }

@@ -26,7 +26,7 @@ async function becomes(read, expected) {
 async function agree({ page, open, press, sees, api }, [program, brokers], name, counts) {
   await becomes(() => api(`queues/${name}`).then(countsOf), counts);
   const queue = await api(`queues/${name}`);
-  const [{ queue: printed }] = JSON.parse(execFileSync(program, ["queue", "describe", name, "-O", "json", "-B", brokers]));
+  const [{ queue: printed }] = JSON.parse(execFileSync(program, ["queue", "describe", name, "-O", "json", "-B", brokers])).data;
   const compared = (it) => [it.kind, countsOf(it), it.settings, it.dead_letters];
   assert.deepEqual(compared(printed), compared(queue));
 

@@ -158,7 +158,8 @@ impl Session {
 
     /// Takes one message, and counts those that are left. Finds none only if the queue is empty.
     pub async fn get(&self, reader: &Reader) -> Result<(Taken, u64), AmqpError> {
-        let (member, retries) = (&reader.member, RetryBackoff::new());
+        let member = &reader.member;
+        let retries = RetryBackoff::new();
         reader.authorize()?;
         self.touch(member.current().as_ref().unwrap_or(&member.queue)).await?;
         self.caller.context.connection.polls(SourceKind::Queue, &member.queue.storage.topic);
@@ -200,6 +201,7 @@ impl Session {
         for subscription in &subscriptions {
             if let Some(queue) =
                 subscription.reader.member.current().filter(|it| it.declaration.is_auto_delete)
+                && known_topology(&self.caller.broker).consumer_count(&queue.name) <= subscriptions.len()
             {
                 wait_for_dead_letters(&self.caller.broker, &queue).await;
             }

@@ -193,6 +193,9 @@ pub(crate) fn authorize_changes<'a>(
         if name == DEAD_LETTERS && !value.is_empty() && value != now.text(name) {
             access.require(Operation::Read, resource)?;
             access.require(Operation::Write, (Topic, value))?;
+            if !now.declarations.is_empty() {
+                access.reads(resource.1)?;
+            }
         }
         if name == COPIES_RECORDS && now.text(name) == "false" && !value.eq_ignore_ascii_case("false") {
             access.require(Operation::Read, resource)?;

@@ -73,10 +73,12 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<Vec<String>, ServiceE
     for undeclared in declarations {
         undeclared.await?;
     }
-    if !owns_topic && (is_queue || access.is_allowed(AlterConfigs, (Group, name))) {
+    if !is_queue && access.is_allowed(AlterConfigs, (Group, name)) {
         storage::reset_settings(broker, name, storage::POLICY).await?;
     }
     if let Some(topic) = topic.as_ref().filter(|it| !owns_topic && it.has_queue()) {
+        // Until then, the topic counts as a queue's, and rejects the change.
+        storage::reset_settings(broker, name, &[DEAD_LETTERS]).await?;
         let others =
             Vec::from_iter(topic.config.awaited_groups.iter().map(String::as_str).filter(|it| *it != name));
         let others = (!others.is_empty()).then(|| others.join(",").into());

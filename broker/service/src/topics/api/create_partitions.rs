@@ -11,7 +11,17 @@ use replication::metadata::{
 use tokio::time::Instant;
 
 use super::{MutationOptions, Mutations, Results, mutation, remote};
-use crate::{access::AccessCheck, broker::Broker, caller::Caller, context::Context, error::ServiceError, items::{deadline_after, occurrences, single, split_denied, truncated, with_api}, rpc::kafka::on_controller, tasks, topics::{MAX_PARTITIONS, creation, ownership::require_unowned, self}};
+use crate::{
+    access::AccessCheck,
+    broker::Broker,
+    caller::Caller,
+    context::Context,
+    error::ServiceError,
+    items::{deadline_after, occurrences, single, split_denied, truncated, with_api},
+    rpc::kafka::on_controller,
+    tasks,
+    topics::{self, MAX_PARTITIONS, creation, ownership::require_unowned},
+};
 
 pub struct NewPartitions {
     pub name: Str,

@@ -37,7 +37,8 @@ impl Feed {
         &mut self,
         wanted: Vec<(String, Options, RetainHandling)>,
     ) -> Result<Vec<Result<u8, ServiceError>>, ServiceError> {
-        let (end, mut results) = (logs::end(&self.caller.broker, self.topic).await?, Vec::new());
+        let end = logs::end(&self.caller.broker, self.topic).await?;
+        let mut results = Vec::new();
         self.read_limit = self.read_limit.min(end);
         let mut may_page = self.caller.broker.config.mqtt.max_subscriptions > MAX_INLINE;
         for (name, options, handling) in wanted {
