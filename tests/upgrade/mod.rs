@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use alluvium_formats::amqp::table::Value as Field;
 use bytes::Bytes;
 use crc32fast::Hasher;
 use kafka_protocol::{
@@ -30,7 +31,6 @@ use crate::support::{
     wait::eventually,
 };
 use crate::{amqp::client::Client, mqtt, sqs::Queue};
-use alluvium_formats::amqp::table::Value as Field;
 
 /// A record's CRC as stored in `NAME.json`. It covers offset, timestamp type, timestamp, key, value and headers, with
 /// length prefixes and -1 for null.
@@ -539,4 +539,34 @@ fn assert_cluster_opens_intact(format: &str) {
         (0..3).for_each(|at| cluster.end(at, StopMode::Killed));
         cluster.start_all(&mut settings);
     }
+}
+
+/// Format 17 wrote the queues `shadowed`, `unlimited` and `locked`, with settings beside their declarations.
+#[test]
+fn format_18_of_a_killed_node_opens_intact() {
+    let (_data, broker) = open_killed("format-18");
+    for (queue, name, expected) in [
+        ("overridden", "share.delivery.count.limit", "9"),
+        ("shadowed", "share.delivery.count.limit", "4"),
+        ("unlimited", "share.delivery.count.limit", "32767"),
+        ("locked", "share.record.lock.duration.ms", "600000"),
+    ] {
+        let described = ok(&broker.http, &format!("GET /v1/queues/{queue}"), Value::Null);
+        let setting = described["settings"].as_array().unwrap().iter().find(|it| it["name"] == name);
+        assert_eq!(
+            (&setting.unwrap()["value"], &described["owned_topics"]),
+            (&json!(expected), &json!([queue]))
+        );
+    }
+    assert_eq!(Client::open(&broker.amqp).drain("shadowed"), "waiting");
+    ok(&broker.http, "POST /v1/topics/mqtt/records", json!([{"key": "entity/1099", "value": "on"}]));
+    assert_eq!(mqtt::client::Client::persistent(&broker.mqtt, "home").payloads(1), "on");
+    eventually("no default can compact the old topic", || {
+        let settings = ok(&broker.http, "GET /v1/topics/shadowed/settings", Value::Null);
+        settings["settings"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .any(|it| it["name"] == "cleanup.policy" && it["set"] == true)
+    });
 }
