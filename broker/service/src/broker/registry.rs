@@ -66,6 +66,11 @@ impl Broker {
         self.registry.tasks.push((name, Arc::new(move |broker| run(broker).boxed())));
     }
 
+    #[cfg(test)]
+    pub(crate) fn keep_only_task(&mut self, name: &str) {
+        self.registry.tasks.retain(|it| it.0 == name);
+    }
+
     pub(crate) fn spawn_tasks(self: &Arc<Self>) {
         for (name, run) in self.registry.tasks.iter().cloned() {
             let broker = Arc::downgrade(self);

@@ -49,7 +49,9 @@ fn with_broker(timeout: Duration, test: impl AsyncFnOnce(&Arc<Broker>)) {
         groups.load_timeout = timeout;
         groups.coordinators.panic_delay = Duration::from_millis(10);
         broker.set_state(groups);
+        broker.keep_only_task("topic creation");
         let broker = Arc::new(broker);
+        broker.spawn_tasks();
         test(&broker).await;
         broker.node.shutdown().await;
     });
