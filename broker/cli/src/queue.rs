@@ -82,7 +82,7 @@ pub(super) enum QueueCommand {
         #[arg(long, value_name = "TEXT")]
         filter: Option<String>,
         /// The queue that holds them, if a dead-letter exchange routes to several
-        #[arg(long, value_name = "QUEUE")]
+        #[arg(long = "from-queue", value_name = "QUEUE")]
         from: Option<String>,
         #[command(flatten)]
         urls: UrlArgs,

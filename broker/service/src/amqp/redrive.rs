@@ -70,7 +70,7 @@ fn holder(caller: &Caller, queue: &Queue, from: Option<&str>) -> Result<Arc<Queu
             format!("'{name:.250}' is no other AMQP queue of this virtual host, or it is exclusive")
         }
         (count, None) => format!(
-            "the dead-letter exchange routes to {count} other queues: choose one with 'from' (--from)"
+            "the dead-letter exchange routes to {count} other queues: choose one with 'from' (--from-queue)"
         ),
     }))
 }
