@@ -147,6 +147,7 @@ fn min_isr_and_follower_fetching() {
     let admin = cluster.nodes[leader as usize - 1].as_ref().expect("a broker").admin.clone();
     let ready = |path: &str| http_get(&admin, path).starts_with("HTTP/1.1 200");
     eventually("all replicas are in sync", || ready("/readyz?strict=1"));
+    eventually("the probe has passed once", || ready("/readyz?caught-up=1"));
     cluster.end(gone as usize - 1, StopMode::Killed);
     eventually("no other broker may stop now", || !ready("/readyz?strict=1"));
     assert!(ready("/readyz") && ready("/readyz?caught-up=1"));
