@@ -3,6 +3,7 @@
 
 mod consumers;
 mod extensions;
+mod forwarding;
 mod http;
 mod inputs;
 mod isolation;

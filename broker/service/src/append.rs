@@ -3,11 +3,13 @@
 pub mod api;
 pub(crate) mod batcher;
 pub(crate) mod delivery_headers;
+mod producers;
 pub(crate) mod shared_batches;
 
 use crate::broker::Broker;
 
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(batcher::Batcher::default());
+    broker.set_state(producers::IdleProducers::default());
     broker.set_state(shared_batches::SharedBatches::default());
 }

@@ -33,6 +33,7 @@ use uuid::Uuid;
 pub use validation::validate_record;
 pub(crate) use validation::{validate_delivery_headers, validate_size};
 
+use super::producers;
 pub use crate::error::AppendError;
 pub use crate::partitions::TopicKey;
 use crate::{
@@ -58,33 +59,55 @@ pub async fn wait_for_quota(caller: &Caller) -> WithinQuota {
     WithinQuota(())
 }
 
-/// Appends a batch with `acks=all` and returns its base offset. Retries may duplicate the batch. Charges no quota.
+/// Appends a batch with `acks=all` and returns its base offset. Retries do not duplicate it. Charges no quota.
 pub(crate) async fn produce(
     caller: &Caller,
     topic: &TopicInfo,
     index: i32,
     batch: &RecordBatch,
 ) -> Result<i64, ServiceError> {
-    produce_within(caller, RetryBackoff::new(), topic, index, batch).await
+    produce_while(caller, topic, index, batch, &|| true)
+        .await?
+        .ok_or_else(|| ErrorCode::RequestTimedOut.into())
 }
 
-async fn produce_within(
+/// Like `produce`, but returns `None` instead of another attempt once the batch is no longer wanted.
+pub(super) async fn produce_while(
     caller: &Caller,
-    retries: RetryBackoff,
     topic: &TopicInfo,
     index: i32,
     batch: &RecordBatch,
-) -> Result<i64, ServiceError> {
-    let bytes = &batch.to_bytes();
-    retries
-        .route(&caller.broker, RouteTarget::Leader(topic, index), |node| {
-            produce_on(caller, node, topic.id, index, bytes.clone())
-        })
-        .await
+    is_wanted: &(dyn Fn() -> bool + Sync),
+) -> Result<Option<i64>, ServiceError> {
+    let broker = &caller.broker;
+    let partition = (topic.id, index);
+    let mut producer = (batch.producer_id() < 0).then(|| producers::borrow(broker, partition));
+    let mut bytes = producer.as_mut().map_or_else(|| batch.to_bytes(), |it| it.adopt(batch).to_bytes());
+    let retries = RetryBackoff::new();
+    while is_wanted() {
+        let produced = match RouteTarget::Leader(topic, index).node(broker).await {
+            Ok(node) => produce_on(caller, node, topic.id, index, bytes.clone()).await,
+            Err(error) => Err(error),
+        };
+        match produced {
+            Ok(offset) => {
+                if let Some(producer) = producer {
+                    producers::give_back(broker, partition, producer);
+                }
+                return Ok(Some(offset));
+            }
+            Err(error) if producer.is_some() && producers::is_rejected(&error) => {
+                producer = None;
+                bytes = batch.to_bytes();
+            }
+            Err(error) => retries.back_off(error).await?,
+        }
+    }
+    Ok(None)
 }
 
 /// One attempt of `produce`.
-pub(super) async fn produce_on(
+async fn produce_on(
     caller: &Caller,
     node: i32,
     topic: Uuid,

@@ -11,16 +11,15 @@ use alluvium_formats::records::json::ProducedRecord;
 use alluvium_protocol::ErrorCode;
 use consumer_groups::assigned::PartitionId;
 use futures_util::future::BoxFuture;
-use log_store::{RecordBatch, batch::BatchBuilder, producer_state::FIRST_SINGLE_USE};
+use log_store::{RecordBatch, batch::BatchBuilder};
 use tokio::{
     sync::{Notify, SetOnce},
     time::{sleep, timeout},
 };
 
-use super::api::produce;
+use super::{api::produce, producers::Producer};
 use crate::{
-    broker::Broker, caller::Caller, clock::entropy, error::ServiceError, lock, partitions::Topic,
-    traces::Appending,
+    broker::Broker, caller::Caller, error::ServiceError, lock, partitions::Topic, traces::Appending,
 };
 
 /// A message is read with its whole batch, so batches are kept small.
@@ -139,19 +138,10 @@ impl Writer {
     }
 }
 
-struct Producer {
-    id: i64,
-    sequence: i32,
-}
-
 impl Producer {
-    fn new() -> Self {
-        Self { id: entropy().cast_signed() & i64::MAX | FIRST_SINGLE_USE, sequence: 0 }
-    }
-
     fn pack(&mut self, records: &[&ProducedRecord], now_ms: i64) -> RecordBatch {
         let mut batch = BatchBuilder::default()
-            .producer(self.id, 0, self.sequence)
+            .producer(self.id, 0, self.advance(records.len() as i32))
             .capacity(records.iter().map(|it| it.batch_bytes()).sum());
         let mut headers = Vec::new();
         for record in records {
@@ -159,7 +149,6 @@ impl Producer {
             headers.extend(record.headers.iter().map(|(name, value)| (&name[..], value.as_deref())));
             batch.append(now_ms, record.key.as_deref(), record.value.as_deref(), &headers);
         }
-        self.sequence = self.sequence.wrapping_add(records.len() as i32) & i32::MAX;
         batch.build()
     }
 }

@@ -1,8 +1,8 @@
 //! Merges the small requests of one client into shared batches, because most of an append's cost is per batch.
 //!
 //! Requests are collected while earlier ones are in flight, but no longer than `MAX_WAIT`. A request on its own does not
-//! wait. A shared batch is tried once. If it fails, each request retries by itself, so that it gets its own error, and
-//! so that a cancelled request is not written later.
+//! wait. If the leader rejects a shared batch, each request is sent by itself, so that it gets its own error. The same
+//! happens if one is cancelled before a retry, so that it is not written later. That can store the others twice.
 
 use std::{
     collections::HashMap,
@@ -13,18 +13,19 @@ use std::{
 };
 
 use alluvium_formats::records::{json::ProducedRecord, pack};
+use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
 use consumer_groups::assigned::PartitionId;
 use futures_util::{FutureExt, future::join_all};
 use replication::metadata::TopicInfo;
 use tokio::{sync::oneshot, time::timeout};
 
-use super::api::produce_on;
+use super::api::produce_while;
 use crate::{
     caller::Caller,
+    error::ServiceError,
     lock,
     partitions::{Topic, TopicCounters},
-    rpc::routing::RouteTarget,
 };
 
 /// A queue's consumer reads a whole batch for one record, and may acquire all of it. So batches are kept small.
@@ -45,7 +46,7 @@ struct Source {
 
 struct Request {
     records: Vec<ProducedRecord>,
-    first_offset: oneshot::Sender<i64>,
+    first_offset: oneshot::Sender<Result<i64, ServiceError>>,
 }
 
 #[derive(Default)]
@@ -66,7 +67,7 @@ pub(super) async fn append(
     index: i32,
     records: &[ProducedRecord],
     positions: &[usize],
-) -> Option<i64> {
+) -> Option<Result<i64, ServiceError>> {
     let Caller { broker, context } = caller;
     let bytes: usize = positions.iter().map(|at| records[*at].batch_bytes()).sum();
     let may_share = bytes <= REQUEST_BYTES
@@ -121,17 +122,24 @@ async fn send(caller: Caller, topic: Arc<TopicInfo>, source: Source, turn: Arc<t
 }
 
 async fn send_batch(caller: &Caller, topic: &TopicInfo, index: i32, requests: Vec<Request>) {
-    let Ok(node) = RouteTarget::Leader(topic, index).node(&caller.broker).await else { return };
     let now_ms = caller.broker.clock.now_ms();
-    let batch = pack(requests.iter().flat_map(|it| &it.records), BATCH_BYTES, None, now_ms)[0].to_bytes();
-    let Ok(mut offset) = produce_on(caller, node, topic.id, index, batch).await else { return };
+    let batch = pack(requests.iter().flat_map(|it| &it.records), BATCH_BYTES, None, now_ms).remove(0);
+    let is_wanted = || requests.iter().all(|it| !it.first_offset.is_closed());
+    let mut offset = match produce_while(caller, topic, index, &batch, &is_wanted).await {
+        Ok(Some(offset)) => offset,
+        // Fewer records may still fit into a full queue.
+        Err(error) if error.error.is_retriable() && error.error != ErrorCode::ThrottlingQuotaExceeded => {
+            return requests.into_iter().for_each(|it| _ = it.first_offset.send(Err(error.clone())));
+        }
+        Ok(None) | Err(_) => return,
+    };
     if let Some(topic) = caller.broker.partitions.topic_by_id(topic.id) {
         // The leader has counted one request.
         TopicCounters::add(&topic.counters.produce_requests, requests.len() as u64 - 1);
     }
     for Request { records, first_offset } in requests {
         // The client may have gone.
-        _ = first_offset.send(offset);
+        _ = first_offset.send(Ok(offset));
         offset += records.len() as i64;
     }
 }

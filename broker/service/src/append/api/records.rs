@@ -17,11 +17,10 @@ use futures_util::{FutureExt, future::join_all};
 use log_store::producer_state::{FIRST_SINGLE_USE, RECENT_BATCHES};
 use replication::metadata::access::Quota;
 
-use super::{WithinQuota, authorize_append, keyed, produce_within, validation::validate_record};
+use super::{WithinQuota, authorize_append, keyed, produce, validation::validate_record};
 use crate::{
     access::byte_rate::charge, append::shared_batches, caller::Caller, context::trace::INHERITED_BYTES,
-    error::ServiceError, keys::checks::Conflict, partitions::Topic, rpc::routing::RetryBackoff,
-    traces::Appending,
+    error::ServiceError, keys::checks::Conflict, partitions::Topic, traces::Appending,
 };
 
 /// Limits for one call of `append`.
@@ -126,14 +125,13 @@ async fn validate_and_append(
         let may_share = producer.is_none() && batches.len() == 1;
         for batch in batches {
             if first.is_ok() {
-                let retries = RetryBackoff::new();
                 let shared = match may_share {
                     true => shared_batches::append(caller, topic, index, records, &positions).await,
                     false => None,
                 };
                 first = match shared {
-                    Some(offset) => Ok(offset),
-                    None => produce_within(caller, retries, &topic.info, index, &batch).boxed().await,
+                    Some(result) => result,
+                    None => produce(caller, &topic.info, index, &batch).boxed().await,
                 };
             }
             offsets.extend(

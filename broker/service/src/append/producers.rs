@@ -1,0 +1,63 @@
+//! Makes this node's retries of a batch harmless, for clients that send no idempotency key.
+//!
+//! A lost response or a change of leader leaves open whether a batch was stored. So each batch borrows an idempotent
+//! producer, and returns it once it is stored. A partition needs as many of them as it has had batches in flight.
+
+use std::{collections::HashMap, sync::Mutex};
+
+use alluvium_protocol::ErrorCode;
+use consumer_groups::assigned::PartitionId;
+use log_store::{BatchHeader, RecordBatch, producer_state::FIRST_SINGLE_USE};
+
+use crate::{admission::producer_memory, broker::Broker, clock::entropy, error::ServiceError, lock};
+
+pub(super) struct Producer {
+    pub(super) id: i64,
+    sequence: i32,
+}
+
+impl Producer {
+    pub(super) fn new() -> Self {
+        Self { id: entropy().cast_signed() & i64::MAX | FIRST_SINGLE_USE, sequence: 0 }
+    }
+
+    /// Returns the first of the next `count` sequence numbers.
+    pub(super) fn advance(&mut self, count: i32) -> i32 {
+        let first = self.sequence;
+        self.sequence = first.wrapping_add(count) & i32::MAX;
+        first
+    }
+
+    /// Returns `batch` as this producer's next batch.
+    pub(super) fn adopt(&mut self, batch: &RecordBatch) -> RecordBatch {
+        let base_sequence = self.advance(batch.record_count());
+        let header = BatchHeader { producer_id: self.id, producer_epoch: 0, base_sequence, ..batch.header() };
+        let mut batch = RecordBatch { head: header.encode(), records: batch.records.clone() };
+        batch.head = BatchHeader { crc: batch.computed_crc(), ..header }.encode();
+        batch
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct IdleProducers(Mutex<HashMap<PartitionId, Vec<Producer>>>);
+
+pub(super) fn borrow(broker: &Broker, partition: PartitionId) -> Producer {
+    let idle = lock(&broker.state::<IdleProducers>().0).get_mut(&partition).and_then(Vec::pop);
+    idle.unwrap_or_else(Producer::new)
+}
+
+/// Call this only if the producer's last batch is stored.
+pub(super) fn give_back(broker: &Broker, partition: PartitionId, producer: Producer) {
+    let mut idle = lock(&broker.state::<IdleProducers>().0);
+    if idle.len() == idle.capacity() && !idle.contains_key(&partition) {
+        idle.retain(|(topic, _), _| broker.partitions.topic_by_id(*topic).is_some());
+    }
+    idle.entry(partition).or_default().push(producer);
+}
+
+/// Whether the leader does not have the batch, and would take it without a producer. It has no memory for a new producer
+/// then, or has lost this one's last batches in an unclean election.
+pub(super) fn is_rejected(error: &ServiceError) -> bool {
+    matches!(error.error, ErrorCode::OutOfOrderSequenceNumber | ErrorCode::InvalidProducerEpoch)
+        || error.reason == producer_memory::EXHAUSTED
+}
