@@ -1,7 +1,7 @@
 //! What a sole consumer, and a crowd that reconnects, can rely on while nodes fail.
 
 use std::{
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     thread,
     time::Duration,
 };
@@ -82,15 +82,19 @@ fn a_delivery_that_no_client_saw_uses_no_attempt() {
         );
         let records = Value::from_iter((0..9000).map(|it| json!({"key": it.to_string(), "value": "x"})));
         ok(&base, &format!("POST /v1/topics/{queue}/records"), records);
-        let mut seen = 0;
-        while !is_done.load(Relaxed) {
-            let (_, received) =
-                send_json(&base, &format!("POST /v1/queues/{queue}/receive?wait=1"), Value::Null);
-            for record in received["records"].as_array().into_iter().flatten() {
-                assert_eq!(record["delivery_count"], 1);
-                seen += 1;
+        let seen = AtomicUsize::new(0);
+        let work = || {
+            while !is_done.load(Relaxed) {
+                let (_, received) =
+                    send_json(&base, &format!("POST /v1/queues/{queue}/receive?wait=1"), Value::Null);
+                for record in received["records"].as_array().into_iter().flatten() {
+                    assert_eq!(record["delivery_count"], 1);
+                    seen.fetch_add(1, Relaxed);
+                }
             }
-        }
+        };
+        thread::scope(|scope| (0..6).for_each(|_| drop(scope.spawn(work))));
+        let seen = seen.into_inner();
         eventually("only what was seen is locked", || {
             ok(&base, &format!("GET /v1/groups/{queue}"), Value::Null)["counts"]["in_flight"] == seen
         });
