@@ -118,10 +118,10 @@ async fn messages_to_drop(broker: &Arc<Broker>, queue: &Queue) -> Option<u64> {
     let expire_first = policy.ttl_ms > 0 && Some(policy.ttl_ms) <= queue.options.expires_ms;
     // Publishers do not keep an unused queue for ever.
     let used = lock(&broker.state::<Amqp>().controller.used).get(&queue.storage.topic_id).copied();
-    let patience =
+    let max_wait =
         Duration::from_millis(2 * queue.options.expires_ms.unwrap_or(0).unsigned_abs()) + EXPIRY_GRACE;
     let has_pending =
-        others > 0 || ready.records > 0 && expire_first && used.is_some_and(|at| at.elapsed() < patience);
+        others > 0 || ready.records > 0 && expire_first && used.is_some_and(|at| at.elapsed() < max_wait);
     (!policy.has_dead_letters || !has_pending).then_some(ready.records + others)
 }
 

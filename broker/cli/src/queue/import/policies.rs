@@ -105,7 +105,7 @@ impl Policy {
     }
 }
 
-/// RabbitMQ passes over a whole policy if it has a key for another type of queue.
+/// RabbitMQ ignores a whole policy if it has a key for another type of queue.
 fn supports(target: &str, key: &str) -> bool {
     match key {
         "max-age" | "stream-max-segment-size-bytes" | "initial-cluster-size" => false,

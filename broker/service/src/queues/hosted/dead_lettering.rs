@@ -19,7 +19,7 @@ use crate::{
 const MAX_DEAD_LETTERS: usize = 1000;
 
 impl HostedQueue {
-    /// Passes over the failed records again and again, so that those that have to wait do not hold up the others.
+    /// Tries the failed records in turn, so that those that have to wait do not hold up the others.
     pub(super) async fn write_dead_letters(
         self: &Arc<Self>,
         broker: &Arc<Broker>,
