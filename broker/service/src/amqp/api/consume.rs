@@ -5,6 +5,7 @@ use std::{
     time::Duration,
 };
 
+use alluvium_protocol::ErrorCode;
 use replication::metadata::access::Quota;
 use tokio::time::Instant;
 
@@ -25,6 +26,7 @@ use crate::{
     error::ServiceError,
     lock,
     memory::Share,
+    queues::CATCH_UP_TIMEOUT,
     rpc::routing::RetryBackoff,
 };
 
@@ -170,7 +172,12 @@ impl Session {
             if ready == 0 {
                 return Ok((Taken::default(), 0));
             }
+            let begun = Instant::now();
             match member.take(1, 1).await {
+                // The leader has stopped waiting for the queue to read its log.
+                Ok(taken) if taken.deliveries.is_empty() && begun.elapsed() >= CATCH_UP_TIMEOUT => {
+                    retries.back_off(ErrorCode::RequestTimedOut.into()).await?;
+                }
                 Ok(taken) => return Ok((taken, ready - 1)),
                 Err(error) => retries.back_off(error).await?,
             }
