@@ -260,6 +260,10 @@ impl JobQueue {
         })?;
         let records = records.iter().zip(&jobs).filter_map(|((record, _), job)| {
             self.follow(broker, record.offset, job);
+            let attempts = lock(&self.attempts);
+            if job.is_changed && attempts.running.contains_key(&record.offset) {
+                let _ = self.hosted.with(broker, |queue, _, now_ms| queue.keep_locked(*record, now_ms));
+            }
             job.status.as_ref().filter(|_| job.is_changed).map(|it| (*record, it.event.attempt))
         });
         Ok(AcquiredBatches { records: records.collect(), batches: batches.into() })

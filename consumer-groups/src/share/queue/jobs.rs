@@ -95,6 +95,19 @@ impl Queue {
         &mut self.held_jobs
     }
 
+    /// Locks a running job again, if the late outcome of an earlier attempt has unlocked it.
+    pub fn keep_locked(&mut self, record: RecordMeta, now_ms: i64) {
+        if !self.locked.contains_key(&record.offset) && self.pages.is_open(record.offset) {
+            self.remove_ready(record.offset);
+            self.hold(record, now_ms);
+        }
+    }
+
+    /// Whether jobs of an earlier leader wait for `take_held_jobs`. The queue may not read on until then.
+    pub fn has_started_jobs(&self) -> bool {
+        !self.held_jobs.started.is_empty()
+    }
+
     /// The caller must `resolve` each of these jobs.
     pub fn take_held_jobs(&mut self) -> HeldJobs {
         std::mem::take(&mut self.held_jobs)

@@ -1,7 +1,10 @@
 //! Stored locks, order by key, time to live and purging.
 
 use super::*;
-use crate::share::{Cause, Progress, ProgressWithLocks, queue::receipts::Settlement};
+use crate::share::{
+    Cause, Progress, ProgressWithLocks,
+    queue::{jobs::Outcome, receipts::Settlement},
+};
 
 const STORED: LockTerms = LockTerms { duration_ms: Some(60_000), is_stored: true };
 
@@ -34,6 +37,15 @@ fn a_late_give_back_ends_a_restored_lock_but_not_a_new_one() {
     assert_eq!(world.take("b", 9), [0; 0]);
     world.queue.give_back_restored("a", vec![0, 1], world.now_ms);
     assert_eq!(world.take("b", 9), [0]);
+}
+
+#[test]
+fn a_running_job_is_not_offered_after_a_late_outcome() {
+    let mut world = World::new(Policy { runs_jobs: true, ..POLICY }, 2, |_| (0, 0));
+    assert_eq!(world.take("a", 1), [0]);
+    world.queue.resolve(0, Outcome::Retry { attempts: 0, due_ms: 0 }, world.now_ms);
+    world.queue.keep_locked(RecordMeta::default(), world.now_ms);
+    assert_eq!(world.take("b", 9), [1]);
 }
 
 #[test]
