@@ -137,6 +137,7 @@ fn every_page_has_a_check() {
 #[test]
 #[ignore = ".ci/run interop"]
 fn the_examples_work_in_order_against_one_demo() {
+    install_tools();
     let demo = Demo::start();
     readme(&demo);
     for page in Page::all() {
@@ -145,6 +146,18 @@ fn the_examples_work_in_order_against_one_demo() {
     }
     demo.process.interrupt();
     assert_eq!(demo.process.end().code, 130);
+}
+
+/// This can take minutes, in which a running demo would take a core from the other tests.
+fn install_tools() {
+    toolchain::kafka_jars();
+    toolchain::python();
+    toolchain::pika();
+    toolchain::boto3();
+    toolchain::requests();
+    toolchain::grpcurl();
+    toolchain::grpc_python_stubs();
+    toolchain::opentelemetry();
 }
 
 fn readme(demo: &Demo) {
