@@ -6,18 +6,20 @@ use std::{
     io::{self, Read, Write},
     net::TcpStream,
     path::Path,
+    process::Command,
 };
 
 use serde_json::json;
 
 use super::{
     background::BackgroundProgram,
-    java::{java_with, tool},
+    java::java_with,
     target::{Target, fresh},
 };
 use crate::support::{
+    broker::program,
     ports::free_addresses,
-    toolchain::{kafka_broker_jars, run},
+    toolchain::{kafka_broker_jars, run_checked},
     wait::eventually,
 };
 
@@ -108,15 +110,17 @@ fn file_connectors_survive_a_worker_kill() {
     let wanted = lines(0..51_000);
     assert!(once.iter().copied().eq(wanted.lines()), "{} lines of {}", once.len(), written.lines().count());
 
-    let mut consume = tool(
-        "consumer.ConsoleConsumer",
-        &[
-            &["--bootstrap-server", &target.bootstrap, "--topic", &name, "--from-beginning"][..],
-            &["--isolation-level", "read_committed", "--timeout-ms", "3000"],
-        ]
-        .concat(),
-    );
-    // The console consumer stops on its timeout and reports that as a failure, so ignore the exit status.
-    let carried = run(&mut consume, "").stdout;
+    let mut consume = Command::new(program());
+    consume.args([
+        "consume",
+        &name,
+        "-B",
+        &target.bootstrap,
+        "--isolation=read_committed",
+        "-e",
+        "-f",
+        r"%v\n",
+    ]);
+    let carried = run_checked(&mut consume, "").stdout;
     assert!(carried == wanted, "{} lines are in the topic", carried.lines().count());
 }
