@@ -19,17 +19,18 @@ exports.firstLook = async ({ page, open, sees, press }) => {
 
 /** The demo kills broker 1, which served the page, then broker 2, and so on. */
 exports.chaos = async ({ page, open, sees, press }) => {
-  page.setDefaultTimeout(100_000);
-  // A browser that starts slowly finds broker 1 down already.
+  // If the browser starts slowly, broker 1 is killed before the page has loaded.
+  page.setDefaultTimeout(15_000);
   for (let tries = 0; ; tries++) {
     try {
       await open("");
       break;
     } catch (error) {
-      if (tries === 30 || !error.message.includes("net::ERR_")) throw error;
+      if (tries === 20) throw error;
       await page.waitForTimeout(1000);
     }
   }
+  page.setDefaultTimeout(100_000);
   await sees(/^Broker 1 (has been|is) down/);
   await map(page, 1, "leads 0 of").waitFor();
   await page.screenshot({ path: `${process.argv[4]}/chaos.png` });
