@@ -5,6 +5,7 @@ use std::{
     net::{TcpListener, TcpStream},
     path::Path,
     process::{Command, Stdio},
+    sync::{Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -40,7 +41,14 @@ pub(crate) fn start(folder: &Path, more: &[&str]) -> (Running, String, String) {
     start_with_burst(folder, &[&["--no-burst"], more].concat())
 }
 
+/// Six demos that start at once on two cores can take longer than a test waits.
+fn turn_to_start() -> MutexGuard<'static, ()> {
+    static TURN: Mutex<()> = Mutex::new(());
+    TURN.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 fn start_with_burst(folder: &Path, more: &[&str]) -> (Running, String, String) {
+    let _turn = turn_to_start();
     let mut demo = spawn(folder, &[&["--port", "0"], more].concat());
     let first = demo.line();
     let bootstrap =
@@ -366,6 +374,7 @@ fn every_page_of_the_console_has_data() {
 #[test]
 fn two_demos_start_at_the_same_time() {
     let folder = folder();
+    let _turn = turn_to_start();
     let mut demos = [(); 2].map(|()| spawn(folder.path(), &["--rate", "5", "--print-ready", "json"]));
     let mut addresses = std::collections::BTreeSet::new();
     for demo in &mut demos {
