@@ -59,7 +59,8 @@ pub async fn wait_for_quota(caller: &Caller) -> WithinQuota {
     WithinQuota(())
 }
 
-/// Appends a batch with `acks=all` and returns its base offset. Retries do not duplicate it. Charges no quota.
+/// Appends a batch with `acks=all` and returns its base offset. Charges no quota. Retries can duplicate the batch only if
+/// the leader rejects the borrowed producer.
 pub(crate) async fn produce(
     caller: &Caller,
     topic: &TopicInfo,
