@@ -9,3 +9,4 @@ pub mod records;
 pub mod sqs;
 pub mod text_input;
 pub mod time;
+pub mod time_zone;
