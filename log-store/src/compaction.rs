@@ -45,10 +45,16 @@ pub(crate) struct OffsetMap {
 }
 
 impl OffsetMap {
+    const SLOT_BYTES: usize = size_of::<(u64, u64, i64)>();
+
+    pub(crate) fn bytes_for(keys: u64, max_bytes: usize) -> usize {
+        let slots = usize::try_from(keys.saturating_mul(3) / 2).unwrap_or(usize::MAX);
+        slots.min(max_bytes / Self::SLOT_BYTES).max(64) * Self::SLOT_BYTES
+    }
+
     /// Sizes the map for `keys` keys, using at most `max_bytes`.
     pub(crate) fn with_key_capacity(keys: u64, max_bytes: usize) -> Self {
-        let max = max_bytes / size_of::<(u64, u64, i64)>();
-        let slots = usize::try_from(keys.saturating_mul(3) / 2).unwrap_or(usize::MAX).clamp(64, max.max(64));
+        let slots = Self::bytes_for(keys, max_bytes) / Self::SLOT_BYTES;
         Self { slots: vec![(0, 0, -1); slots], used: 0, hashers: [RandomState::new(), RandomState::new()] }
     }
 

@@ -29,6 +29,13 @@ use memmap2::{Advice, Mmap, MmapMut, MmapOptions};
 
 pub use self::platform::*;
 
+/// The machine's memory in bytes, if known.
+pub fn physical_memory() -> Option<u64> {
+    // SAFETY: the call takes no pointers.
+    let value = |name| u64::try_from(unsafe { libc::sysconf(name) }).ok().filter(|it| *it > 0);
+    value(libc::_SC_PHYS_PAGES)?.checked_mul(value(libc::_SC_PAGESIZE)?)
+}
+
 /// Makes the child process of `command` inherit `source` as descriptor `number`. On Linux, the child is also killed if
 /// the thread that starts it dies.
 pub fn supervise_child(command: &mut std::process::Command, source: std::os::fd::OwnedFd, number: i32) {

@@ -127,10 +127,12 @@ pub(crate) async fn compact_logs(cleaner: Weak<Cleaner>) {
                 let everywhere = cleaner.compacted_by_others(&partition).await;
                 let expiry_ms = (cleaner.context.options.expiry_now)();
                 let partition = Arc::clone(&partition);
+                *lock(&cleaner.map_bytes) = dirty_range.map_bytes(memory);
                 move || compact(&partition, dirty_range, limits, everywhere, expiry_ms)
             };
             let compacted = tasks::spawn_blocking(compact).await;
             let Some(cleaner) = cleaner.upgrade() else { return };
+            *lock(&cleaner.map_bytes) = 0;
             match compacted.unwrap_or_else(|panic| Err(ReplicationError::Storage(panic.to_string()))) {
                 Ok(Some(cleaned)) => cleaner.compacted(&partition, cleaned),
                 // The node is shutting down or the partition was deleted.
@@ -163,6 +165,8 @@ async fn next_log(cleaner: &Weak<Cleaner>) -> Option<(Arc<Partition>, DirtyRange
 pub(crate) struct Cleaner {
     context: Arc<NodeContext>,
     membership: Arc<Membership>,
+    /// The size of the running compaction's key map.
+    map_bytes: Mutex<usize>,
     runs: AtomicU64,
     read: AtomicU64,
     removed: AtomicU64,
@@ -180,11 +184,16 @@ impl Cleaner {
             runs: Default::default(),
             read: Default::default(),
             removed: Default::default(),
+            map_bytes: Mutex::default(),
             failed: Default::default(),
             compacted: Mutex::new(Subset::new(|_, partition| {
                 partition.open_log().is_some_and(|log| log.config().cleanup_policy.compact)
             })),
         })
+    }
+
+    pub(crate) fn map_bytes(&self) -> usize {
+        *lock(&self.map_bytes)
     }
 
     /// Returns the log with the highest dirty ratio among those due for compaction, and whether any due log is waiting

@@ -94,7 +94,7 @@ pub use membership::clocks::CLOCK_TOLERANCE_MS;
 pub use membership::health::{Assessment, NodeFault, PartitionName};
 pub use membership::heartbeat::Leader;
 pub use node::Node;
-pub use options::{ClusterOptions, NodeOptions, Tuning};
+pub use options::{CacheBytes, ClusterOptions, NodeOptions, Tuning};
 pub use partition::key_files::SealedSegment;
 pub use partition::{Isolation, Offsets, Partition, ReadOutcome};
 pub use peers::cancellation::Cancellation;

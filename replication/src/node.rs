@@ -13,6 +13,7 @@
 //! calls, and that would include openraft.
 
 pub(crate) mod markers;
+mod memory;
 pub(crate) mod start;
 
 use std::{collections::HashSet, fmt, ops::Range, sync::Arc, time::Duration};

@@ -119,7 +119,24 @@ impl ClusterOptions {
     }
 }
 
-/// The thresholds that a test can set for one node. A server uses the defaults.
+/// The sizes, or the limits, of a node's caches.
+#[derive(Clone, Copy, Debug)]
+pub struct CacheBytes {
+    /// The indexes of sealed segments.
+    pub segment_indexes: usize,
+    /// Batches that are in the WAL and wait for their segment.
+    pub write_behind: usize,
+    /// Batches that leaders keep for their followers, on all workers together.
+    pub replication: usize,
+}
+
+impl CacheBytes {
+    /// Each cache still has a maximum of its own.
+    pub(crate) const UNLIMITED: Self =
+        Self { segment_indexes: usize::MAX, write_behind: usize::MAX, replication: usize::MAX };
+}
+
+/// The thresholds of one node. A server sets only the limits of the caches.
 #[derive(Clone, Copy, Debug)]
 pub struct Tuning {
     /// A replica hibernates (stops its Raft task) after being idle for one to two times this duration. Short in tests,
@@ -132,6 +149,13 @@ pub struct Tuning {
     /// `producer_snapshot_bytes` bytes.
     pub(crate) producer_snapshot_entries: u64,
     pub(crate) producer_snapshot_bytes: u64,
+    pub(crate) caches: CacheBytes,
+}
+
+impl Tuning {
+    pub fn with_cache_limits(caches: CacheBytes) -> Self {
+        Self { caches, ..Self::default() }
+    }
 }
 
 impl Default for Tuning {
@@ -143,6 +167,7 @@ impl Default for Tuning {
             idle_after: after("idle node", 30),
             producer_snapshot_entries: Threshold::new("producer snapshot", 1..=256).get(),
             producer_snapshot_bytes: Threshold::new("producer snapshot", 0..=1 << 20).get(),
+            caches: CacheBytes::UNLIMITED,
         }
     }
 }

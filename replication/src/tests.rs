@@ -80,6 +80,7 @@ const TUNING: Tuning = Tuning {
     idle_after: Duration::from_millis(500),
     producer_snapshot_entries: 8,
     producer_snapshot_bytes: 0,
+    caches: crate::CacheBytes::UNLIMITED,
 };
 
 pub(crate) fn options(dir: &Path, clock: &Clock) -> NodeOptions {

@@ -52,6 +52,17 @@ pub struct DirtyRange {
     pub since_ms: i64,
 }
 
+impl DirtyRange {
+    /// The size of the key map for compacting this range.
+    pub fn map_bytes(&self, max_bytes: usize) -> usize {
+        OffsetMap::bytes_for(self.records(), max_bytes)
+    }
+
+    fn records(&self) -> u64 {
+        u64::try_from(self.upto - self.from).unwrap_or(0)
+    }
+}
+
 /// Parameters of one compaction run.
 pub struct CompactionJob<'a> {
     /// The range to compact.
@@ -145,8 +156,7 @@ impl Log {
     ) -> Result<Option<CompactionResult>, LogStoreError> {
         let CompactionJob { dirty_range, rules, memory, owns_directory, should_continue } = cleaning;
         let views = self.closed_views(dirty_range.upto);
-        let records = u64::try_from(dirty_range.upto - dirty_range.from).unwrap_or(0);
-        let mut keys = OffsetMap::with_key_capacity(records, *memory);
+        let mut keys = OffsetMap::with_key_capacity(dirty_range.records(), *memory);
         let mut upto = dirty_range.upto;
         for view in views.iter().filter(|view| view.stats.end_offset > dirty_range.from) {
             let completed = each_batch(view, *should_continue, |batch, header| {

@@ -71,6 +71,11 @@ impl SegmentPool {
         lock(&self.open).by_key.len()
     }
 
+    /// The memory of the open segments' indexes.
+    pub fn index_bytes(&self) -> usize {
+        lock(&self.open).index_bytes
+    }
+
     /// How many segments are open for writing.
     pub fn written_segments(&self) -> usize {
         self.written.len()

@@ -527,7 +527,8 @@ impl Opened {
         };
         let mut directory = DataDirectory::open(Arc::clone(&options.disk), &options.data_dir, &opener)?;
         let NodeOptions { open_segments, written_segments, .. } = *options;
-        let limits = PoolLimits { open_segments, written_segments, ..PoolLimits::default() };
+        let index_bytes = options.tuning.caches.segment_indexes.min(PoolLimits::default().index_bytes);
+        let limits = PoolLimits { open_segments, written_segments, index_bytes };
         let pool = SegmentPool::new(Arc::clone(&options.disk), limits);
         let directory_is_fresh = directory.is_fresh();
         let mut phase = None;

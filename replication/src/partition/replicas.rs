@@ -164,6 +164,10 @@ impl fmt::Debug for Replicas {
 }
 
 impl Replicas {
+    pub(crate) fn index_bytes(&self) -> usize {
+        self.pool.index_bytes()
+    }
+
     /// The sequence number of the WAL's last durable group commit (`round`).
     pub(crate) fn durable_round(&self) -> u64 {
         self.flusher.durable_round()
@@ -178,8 +182,11 @@ impl Replicas {
         restart_requests: mpsc::UnboundedSender<ReplicaId>,
         committed_before: LastCommits,
     ) -> Result<Arc<Self>, ReplicationError> {
+        let unsent_bytes = options.tuning.caches.replication / workers.len().max(1);
         let start = |runtime: &Worker| {
-            flusher.add_lane(|number| Lane::start(number, runtime.clone(), Arc::clone(flusher.queue())))
+            flusher.add_lane(|number| {
+                Lane::start(number, runtime.clone(), Arc::clone(flusher.queue()), unsent_bytes)
+            })
         };
         if options.runtimes.is_empty() {
             return Err(ReplicationError::Storage("a node needs a runtime".to_owned()));

@@ -143,8 +143,9 @@ impl Storage {
         })
         .unwrap();
         let runtime = tokio::runtime::Handle::current();
-        let lane = flusher
-            .add_lane(|number| Lane::start(number, crate::Worker::on(&runtime), Arc::clone(flusher.queue())));
+        let lane = flusher.add_lane(|number| {
+            Lane::start(number, crate::Worker::on(&runtime), Arc::clone(flusher.queue()), usize::MAX)
+        });
         let (state, log) = match recovered.groups.into_iter().next() {
             Some(group) => (group.state, group.log.unwrap()),
             None => {

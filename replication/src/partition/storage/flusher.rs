@@ -189,7 +189,7 @@ impl Flusher {
             let threads = if faults.simulated.is_some() { 1 } else { threads };
         }
         let files = Files::start(disk, data_dir, corrupt, tuning.idle_after, Arc::clone(&faults.fatal))?;
-        let write_behind = WriteBehind::new(&files, &space);
+        let write_behind = WriteBehind::new(&files, &space, tuning.caches.write_behind);
         let segment_writer =
             SegmentWriter::new(threads, Arc::clone(&write_behind), Arc::clone(&faults.fatal));
         let checkpoint_begun = monotonic();
@@ -326,6 +326,14 @@ impl Flusher {
             bytes: self.round_total_bytes.load(Ordering::Relaxed),
             queued_bytes: self.queue.queued_bytes(),
         }
+    }
+
+    pub(crate) fn delayed_bytes(&self) -> usize {
+        self.write_behind.bytes()
+    }
+
+    pub(crate) fn unsent_bytes(&self) -> usize {
+        lock(&self.lanes).iter().map(|lane| lane.unsent_bytes()).sum()
     }
 
     /// Makes all queued work durable, writes a checkpoint, and stops the threads.

@@ -37,6 +37,7 @@ pub(crate) struct Lane {
     finished: Mutex<Vec<Finished>>,
     complete: Notify,
     unsent_budget: Arc<Semaphore>,
+    max_unsent_bytes: usize,
     proposals: Proposals,
     window: Arc<Window>,
     has_committed: AtomicBool,
@@ -45,7 +46,13 @@ pub(crate) struct Lane {
 
 impl Lane {
     /// Creates the flush queue for `runtime` and spawns its submission and completion tasks.
-    pub(crate) fn start(number: usize, runtime: Worker, queue: Arc<Queue>) -> Arc<Self> {
+    pub(crate) fn start(
+        number: usize,
+        runtime: Worker,
+        queue: Arc<Queue>,
+        max_unsent_bytes: usize,
+    ) -> Arc<Self> {
+        let max_unsent_bytes = max_unsent_bytes.min(UNSENT_BYTES.get());
         let lane = Arc::new(Self {
             number,
             runtime: runtime.clone(),
@@ -54,7 +61,8 @@ impl Lane {
             submit_signal: Notify::new(),
             finished: Mutex::default(),
             complete: Notify::new(),
-            unsent_budget: Arc::new(Semaphore::new(UNSENT_BYTES.get())),
+            unsent_budget: Arc::new(Semaphore::new(max_unsent_bytes)),
+            max_unsent_bytes,
             proposals: Proposals::default(),
             window: Arc::default(),
             has_committed: AtomicBool::new(true),
@@ -85,6 +93,10 @@ impl Lane {
     /// bytes, shared by all leaders on this runtime.
     pub(crate) fn unsent_budget(&self) -> &Arc<Semaphore> {
         &self.unsent_budget
+    }
+
+    pub(crate) fn unsent_bytes(&self) -> usize {
+        self.max_unsent_bytes - self.unsent_budget.available_permits()
     }
 
     /// The connection on which this runtime's leaders send entries.

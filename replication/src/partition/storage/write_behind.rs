@@ -94,6 +94,7 @@ pub(crate) struct WriteBehind {
     pending: Mutex<Pending>,
     changed: Condvar,
     bytes: AtomicUsize,
+    max_bytes: usize,
     #[cfg(test)]
     simulated: tokio::sync::Notify,
 }
@@ -111,16 +112,21 @@ pub(crate) fn stop_after(partition: &Partition, error: &LogStoreError) {
 }
 
 impl WriteBehind {
-    pub(crate) fn new(files: &Arc<Files>, space: &Arc<Space>) -> Arc<Self> {
+    pub(crate) fn new(files: &Arc<Files>, space: &Arc<Space>, max_bytes: usize) -> Arc<Self> {
         Arc::new(Self {
             files: Arc::clone(files),
             space: Arc::clone(space),
             pending: Mutex::default(),
             changed: Condvar::new(),
             bytes: AtomicUsize::new(0),
+            max_bytes: max_bytes.min(MAX_BYTES.get()),
             #[cfg(test)]
             simulated: tokio::sync::Notify::new(),
         })
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed)
     }
 
     /// Adds `writes` to the partition's backlog. Returns `false` if the caller must write them now.
@@ -136,7 +142,7 @@ impl WriteBehind {
         queued.writes_in_a_row = if is_prompt { queued.writes_in_a_row.saturating_add(1) } else { 0 };
         let may_wait = queued.writes_in_a_row >= BUSY_WRITES.get()
             && queued.bytes + bytes <= 4 * PIECE_BYTES.get()
-            && self.bytes.load(Ordering::Relaxed) + bytes <= MAX_BYTES.get()
+            && self.bytes.load(Ordering::Relaxed) + bytes <= self.max_bytes
             && self.space.is_ample()
             && !partition.is_internal()
             && !partition.is_broken()
@@ -152,7 +158,7 @@ impl WriteBehind {
         let crosses = |before: usize, limit: usize| before < limit && before + bytes >= limit;
         let is_first = queued.bytes == 0;
         let is_due = crosses(queued.bytes, PIECE_BYTES.get());
-        let is_crowded = crosses(self.bytes.fetch_add(bytes, Ordering::Relaxed), MAX_BYTES.get() / 2);
+        let is_crowded = crosses(self.bytes.fetch_add(bytes, Ordering::Relaxed), self.max_bytes / 2);
         queued.bytes += bytes;
         if is_first || is_due || is_crowded {
             let mut pending = lock(&self.pending);
@@ -293,7 +299,7 @@ impl WriteBehind {
     fn write_due(&self, sweeps: bool) {
         let mut due = std::mem::take(&mut lock(&self.pending).due);
         if sweeps {
-            let is_crowded = self.bytes.load(Ordering::Relaxed) >= MAX_BYTES.get() / 2;
+            let is_crowded = self.bytes.load(Ordering::Relaxed) >= self.max_bytes / 2;
             let is_old = |it: &Partition| std::mem::replace(&mut lock(&it.backlog().queued).is_swept, true);
             due.extend(self.all_pending().into_iter().filter(|it| is_crowded || is_old(it)));
         }
