@@ -125,6 +125,8 @@ spec:
           # A rolling restart continues only once this node's replicas are in sync again.
           readinessProbe: {httpGet: {path: "/readyz?caught-up=1", port: admin}, periodSeconds: 5}
           resources:
+            limits:
+              memory: 1Gi
             requests:
               cpu: 500m
               memory: 1Gi

@@ -17,6 +17,7 @@ storage:
     # If empty, the default storage class is used.
     storageClass: ""
 
+# The broker sizes its memory pools by `limits.memory`, which defaults to `requests.memory`.
 resources:
   requests: {cpu: 500m, memory: 1Gi}
 

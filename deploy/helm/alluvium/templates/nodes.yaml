@@ -127,7 +127,11 @@ spec:
           livenessProbe: {httpGet: {path: /livez, port: admin}, periodSeconds: 10, failureThreshold: 6}
           # A rolling restart continues only once this node's replicas are in sync again.
           readinessProbe: {httpGet: {path: "/readyz?caught-up=1", port: admin}, periodSeconds: 5}
-          resources: {{- toYaml .Values.resources | nindent 12 }}
+          {{- $resources := deepCopy (.Values.resources | default dict) }}
+          {{- with ($resources.requests).memory }}
+          {{- $resources = merge $resources (dict "limits" (dict "memory" .)) }}
+          {{- end }}
+          resources: {{- toYaml $resources | nindent 12 }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
