@@ -323,7 +323,7 @@ async fn serve(
     }
     let mut accepting = Vec::new();
     let by_address = ByAddress::default();
-    let affordable = alluvium_service::limits::memory_budget(&broker.config) / HTTP_THREAD_BYTES;
+    let affordable = broker.budget.total() / HTTP_THREAD_BYTES;
     let http_threads = (0..node.workers().len().div_ceil(2).min(affordable).max(1))
         .filter(|_| http.is_some() || registry.is_some())
         .map(|number| RuntimeThread::start(&format!("http-{number}"), READER_NICE))
@@ -388,6 +388,7 @@ async fn serve(
         schema_registry = registry_url,
         data_dir = %broker.config.data_dir.display(),
         descriptors = limits.descriptors,
+        memory_bytes = broker.pools.total(),
         threads = node.workers().len(),
         open_to,
         "ready"

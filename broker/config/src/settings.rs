@@ -152,6 +152,13 @@ pub const SETTINGS: &[Setting] = &[
          that the process may use, within the CPU limit of its cgroup.",
     ),
     setting(
+        "node.memory.bytes",
+        integer(256 << 20, i64::MAX),
+        "",
+        "The memory in bytes that the node divides into pools (see SIZING.md). If unset, it follows the memory limit \
+         of the cgroup, `ulimit -d` and the physical memory.",
+    ),
+    setting(
         "log.dir",
         Kind::Text,
         "./alluvium-data",
@@ -459,7 +466,8 @@ pub const SETTINGS: &[Setting] = &[
         "mqtt.max.state.bytes",
         Kind::Integer { min: 1 << 16, max: i64::MAX },
         "134217728",
-        "The memory for the subscriptions of this broker's MQTT clients. The retained messages may take as much again.",
+        "The memory for the subscriptions of this broker's MQTT clients. The retained messages may take as much \
+         again. If unset, node.memory.bytes may lower it.",
     ),
     setting(
         "mqtt.max.subscriptions",
@@ -559,8 +567,8 @@ pub const SETTINGS: &[Setting] = &[
         "queued.max.request.bytes",
         integer(16 << 20, i64::MAX),
         "268435456",
-        "The memory budget in bytes for all client requests and responses. If unset, it is capped at a quarter of the \
-         cgroup memory limit.",
+        "The memory budget in bytes for all client requests and responses. If unset, it is capped at a quarter of \
+         node.memory.bytes.",
     ),
     setting(
         "fetch.max.bytes",

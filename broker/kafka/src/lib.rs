@@ -24,7 +24,8 @@ impl KafkaBroker {
     /// Creates the Kafka front end. It also handles requests forwarded by other nodes, until the returned `KafkaBroker`
     /// is dropped.
     pub fn new(broker: &Arc<Broker>) -> Arc<Self> {
-        let fetch_sessions = Sessions::new(broker.config.fetch_session_slots);
+        let fetch_sessions =
+            Sessions::new(broker.config.fetch_session_slots).with_budget(broker.fetch_session_budget.clone());
         let kafka = Arc::new(Self {
             broker: Arc::clone(broker),
             fetch_sessions,

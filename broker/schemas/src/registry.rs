@@ -20,7 +20,7 @@ mod settings;
 pub use self::{
     change::{Change, Decision, NewSchema, Outcome, subject_name},
     error::{Code, RegistryError},
-    image::{Entry, Image, Version, Wanted, is_in_context},
+    image::{Entry, Image, MemoryLimits, Version, Wanted, is_in_context},
     record::{Record, SchemaValue},
     settings::{Config, Mode},
 };

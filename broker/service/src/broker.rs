@@ -17,7 +17,14 @@ use replication::{Node, metadata::BrokerInfo};
 use self::registry::Registry;
 pub use crate::context::Context;
 use crate::{
-    clock::Clock, limits::Limits, memory::Budget, metrics::Metrics, partitions::Partitions,
+    clock::Clock,
+    limits::Limits,
+    memory::{
+        Budget,
+        pools::{Pool, Pools},
+    },
+    metrics::Metrics,
+    partitions::Partitions,
     stopping::Stopping,
 };
 
@@ -31,8 +38,10 @@ pub struct Broker {
     /// Looks up partitions by topic name or topic ID.
     pub(crate) partitions: Partitions,
     pub metrics: Metrics,
+    pub pools: Pools,
     /// Limits the memory used by client requests and responses.
     pub budget: Budget,
+    pub fetch_session_budget: Budget,
     /// Operating system resource limits.
     pub limits: Limits,
     /// The advertised address of each listener, in configuration order.
@@ -57,11 +66,14 @@ impl Broker {
         stopping: Arc<Stopping>,
         metrics: Metrics,
     ) -> Self {
+        let pools = Pools::new(&config, &limits);
         Self {
             partitions: Partitions::new(Arc::clone(&node), config.node_id, config.log_defaults.clone()),
             exporter: self::options::exporter(&config, &metrics),
             metrics,
-            budget: Budget::new(crate::limits::memory_budget(&config)),
+            budget: Budget::new(pools.limit(Pool::Requests)),
+            fetch_session_budget: Budget::new(pools.limit(Pool::FetchSessions)),
+            pools,
             next_worker: AtomicUsize::new(0),
             registry: Registry::default(),
             config,
@@ -80,6 +92,12 @@ impl Broker {
             user.is_deleted(access)
                 || client.access_key.as_ref().is_some_and(|id| !access.keys.contains_key(id))
         })
+    }
+
+    /// The lowest of the limits on client connections.
+    pub(crate) fn max_connections(&self) -> usize {
+        let by_descriptors = usize::try_from(self.limits.connections()).unwrap_or(usize::MAX);
+        self.config.max_connections.min(by_descriptors).min(self.pools.connections())
     }
 
     /// Sends the spans that are still buffered, and blocks for at most half a second.

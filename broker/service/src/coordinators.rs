@@ -53,10 +53,7 @@ use tokio::{
 };
 use uuid::Uuid;
 
-use crate::{
-    broker::Broker, clock::Clock, context::Context, limits::coordinator_memory, memory::state::StateMemory,
-    partitions::Lookup, tasks,
-};
+use crate::{broker::Broker, clock::Clock, context::Context, partitions::Lookup, tasks};
 
 /// Maximum size of the records in one batch. A single record may exceed it.
 const BATCH_BYTES: Threshold<usize> = Threshold::new("coordinator batch", 256..=512 << 10);
@@ -80,7 +77,7 @@ const RELOAD_DELAY: Duration = Duration::from_millis(200);
 const PANIC_DELAY: Duration = Duration::from_secs(10);
 
 pub(crate) fn register(broker: &mut Broker) {
-    broker.set_state(memory::CoordinatorMemory(StateMemory::new(coordinator_memory(&broker.config))));
+    memory::register(broker);
     if broker.config.peers.is_some() {
         broker.add_task("coordinator loading", kinds::follow_cluster);
     }

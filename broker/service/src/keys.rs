@@ -36,13 +36,14 @@ use consumer_groups::assigned::PartitionId;
 use replication::metadata::features::JOBS;
 
 use self::{file::KeyFile, index::IndexedPartition, lifecycle::lifecycle_of, memory::Memory};
-use crate::{broker::Broker, error::ServiceError, lock, partitions::Topic, tasks};
+use crate::{broker::Broker, error::ServiceError, lock, memory::pools::Pool, partitions::Topic, tasks};
 
 /// How often a replica looks for newly sealed segments.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(Keys::default());
+    broker.add_meter(Pool::KeyIndexes, |broker| broker.state::<Keys>().memory.used());
     broker.add_task("key files", build_files);
     calls::register(broker);
 }

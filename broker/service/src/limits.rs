@@ -2,15 +2,9 @@
 //! budgets. Creating a topic that exceeds a budget then fails with a clear message, before the broker can hit an
 //! operating system limit.
 
-use std::path::Path;
-
 use log_store::{segment::MAP_WINDOWS, sys};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use alluvium_config::{Config, Origin};
-
-/// The minimum memory budget in bytes. With less, an HTTP body of the maximum allowed size would be rejected.
-const MIN_BUDGET: usize = 64 << 20;
 /// File descriptors reserved for everything but segments and clients: the write-ahead log, indexes being written,
 /// segments being closed and the admin port. The reserve is a quarter of the limit, clamped to this range.
 const RESERVED_DESCRIPTORS: std::ops::RangeInclusive<u64> = 96..=512;
@@ -92,47 +86,6 @@ impl Limits {
     }
 }
 
-/// The memory budget for clients (`queued.max.request.bytes`). The default value is capped at a quarter of the
-/// process's memory limit. An explicit value is not capped.
-pub fn memory_budget(config: &Config) -> usize {
-    match quarter_of_memory().filter(|_| config.values["queued.max.request.bytes"].1 == Origin::Default) {
-        Some(quarter) => quarter.max(MIN_BUDGET).min(config.queued_max_bytes),
-        None => config.queued_max_bytes,
-    }
-}
-
-/// The memory limit for group and transaction state: 16 times the client budget, capped at a quarter of the process's
-/// memory limit.
-pub fn coordinator_memory(config: &Config) -> usize {
-    memory_budget(config).saturating_mul(16).min(quarter_of_memory().unwrap_or(usize::MAX)).max(MIN_BUDGET)
-}
-
-/// A quarter of the process's memory limit in bytes, or `None` if it has no limit.
-fn quarter_of_memory() -> Option<usize> {
-    let own = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let limits =
-        cgroup_memory(Path::new("/sys/fs/cgroup"), &own).into_iter().chain(getrlimit(Resource::Data).current);
-    limits.min().and_then(|limit| usize::try_from(limit / 4).ok())
-}
-
-/// The lowest memory limit among this process's cgroups (v1 or v2) and their ancestors. `own` is the contents of
-/// `/proc/self/cgroup`.
-fn cgroup_memory(root: &Path, own: &str) -> Option<u64> {
-    let limit_of = |line: &str| {
-        let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
-        let (root, file) = match controllers {
-            "" => (root.to_owned(), "memory.max"),
-            "memory" => (root.join("memory"), "memory.limit_in_bytes"),
-            _ => return None,
-        };
-        let read = |group: &Path| {
-            std::fs::read_to_string(root.join(group).join(file)).ok()?.trim().parse::<u64>().ok()
-        };
-        Path::new(path).ancestors().filter_map(read).min()
-    };
-    own.lines().filter_map(limit_of).min()
-}
-
 #[cfg(test)]
 mod tests {
     use replication::cluster::placement::check_replica_limit;
@@ -168,22 +121,6 @@ mod tests {
             0,
             "it never fits"
         );
-    }
-
-    #[test]
-    fn the_lowest_limit_of_a_cgroup_counts() {
-        let root = tempfile::tempdir().unwrap();
-        for (group, file, limit) in [
-            ("pod", "memory.max", "1000\n"),
-            ("pod/broker", "memory.max", "max\n"),
-            ("memory", "memory.limit_in_bytes", "2000\n"),
-        ] {
-            std::fs::create_dir_all(root.path().join(group)).unwrap();
-            std::fs::write(root.path().join(group).join(file), limit).unwrap();
-        }
-        let limits = ["0::/pod/broker\n", "0::/\n", "3:cpu:/pod\n2:memory:/docker/a\n", ""]
-            .map(|own| cgroup_memory(root.path(), own));
-        assert_eq!(limits, [Some(1000), None, Some(2000), None]);
     }
 
     #[test]

@@ -16,7 +16,9 @@
 //! that are sent straight from the page cache. A JoinGroup or SyncGroup request releases its memory before it waits for
 //! other members.
 
+pub mod pools;
 pub(crate) mod state;
+mod total;
 
 use std::{
     collections::HashMap,

@@ -11,6 +11,7 @@ pub mod api;
 pub(crate) mod calls;
 pub(crate) mod events;
 pub(crate) mod history;
+mod memory;
 pub(crate) mod report;
 pub(crate) mod sampler;
 pub(crate) mod scrape;
@@ -33,6 +34,7 @@ use crate::broker::Broker;
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(Monitor::default());
     calls::register(broker);
+    memory::register(broker);
 }
 
 #[derive(Default)]

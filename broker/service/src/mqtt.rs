@@ -21,16 +21,23 @@ pub(crate) mod retained;
 pub(crate) mod sessions;
 mod subscriptions;
 
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
 use prometheus::IntCounter;
 
-use crate::{broker::Broker, limits::memory_budget, memory::Budget, queues::owner::QueueOwner};
+use crate::{
+    broker::Broker,
+    memory::{Budget, pools::Pool},
+    queues::owner::QueueOwner,
+};
 
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(Mqtt {
         connections: Default::default(),
         hub: Default::default(),
         retained: Default::default(),
-        member_budget: Budget::new(memory_budget(&broker.config)),
+        session_bytes: AtomicUsize::new(0),
+        member_budget: Budget::new(broker.pools.limit(Pool::MqttShared)),
         published: broker
             .metrics
             .counter("alluvium_mqtt_published_total", "MQTT messages that clients published to this broker"),
@@ -42,6 +49,10 @@ pub(crate) fn register(broker: &mut Broker) {
             "Upper bound on the messages that MQTT sessions have lost to retention",
         ),
     });
+    broker.add_meter(Pool::MqttShared, |broker| broker.state::<Mqtt>().member_budget.used());
+    broker.add_meter(Pool::MqttSubscriptions, |broker| broker.state::<Mqtt>().hub.bytes());
+    broker.add_meter(Pool::MqttRetained, |broker| broker.state::<Mqtt>().retained.bytes());
+    broker.add_meter(Pool::MqttSessions, |broker| broker.state::<Mqtt>().session_bytes.load(Relaxed));
     broker.extend::<dyn QueueOwner>(&owner::SharedSubscriptions);
     broker.add_task("MQTT sessions", coordinator::run);
     calls::register(broker);
@@ -54,6 +65,8 @@ pub(crate) struct Mqtt {
     /// For the tasks of shared subscriptions. They last as long as their connections, so in the requests' budget they would make
     /// deliveries wait for memory that is never released.
     pub(crate) member_budget: Budget,
+    /// The memory of the list of sessions, while this node is their coordinator.
+    session_bytes: AtomicUsize,
     published: IntCounter,
     delivered: IntCounter,
     expired: IntCounter,

@@ -25,10 +25,17 @@ pub(crate) use self::{
     follower::{current, current_within},
     writer::change,
 };
-use crate::{broker::Broker, error::ServiceError, partitions::Topic, topics::ownership::registry_topic};
+use crate::{
+    broker::Broker, error::ServiceError, memory::pools::Pool, partitions::Topic,
+    topics::ownership::registry_topic,
+};
 
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(Schemas::default());
+    broker.add_meter(Pool::Schemas, |broker| broker.state::<Schemas>().known().map_or(0, |it| it.memory()));
+    broker.add_meter(Pool::SchemaCache, |broker| {
+        broker.state::<Schemas>().known().map_or(0, |it| it.cached_bytes())
+    });
     calls::register(broker);
 }
 

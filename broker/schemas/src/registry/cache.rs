@@ -7,8 +7,6 @@ use std::{
 
 use crate::Schema;
 
-const MEMORY: usize = 64 << 20;
-
 #[derive(Clone, Default)]
 pub(super) struct Cache(Arc<Mutex<Contents>>);
 
@@ -29,12 +27,16 @@ impl Cache {
         self.lock().schemas.get(&id).cloned()
     }
 
-    pub(super) fn insert(&self, id: i32, schema: &Arc<Schema>) {
+    pub(super) fn memory(&self) -> usize {
+        self.lock().memory
+    }
+
+    pub(super) fn insert(&self, id: i32, schema: &Arc<Schema>, max_bytes: usize) {
         let (memory, mut contents, mut evicted) = (schema.memory(), self.lock(), Vec::new());
         if contents.schemas.contains_key(&id) {
             return;
         }
-        while contents.memory + memory > MEMORY
+        while contents.memory + memory > max_bytes
             && let Some((oldest, freed)) = contents.order.pop_front()
         {
             contents.memory -= freed;

@@ -99,6 +99,21 @@ pub struct Image {
     /// The number of records that were unreadable or in conflict.
     pub skipped: u64,
     cache: Cache,
+    pub(super) limits: MemoryLimits,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct MemoryLimits {
+    /// For all versions. It limits registrations, and not what is loaded from the topic.
+    pub stored_bytes: usize,
+    /// For parsed schemas.
+    pub cached_bytes: usize,
+}
+
+impl Default for MemoryLimits {
+    fn default() -> Self {
+        Self { stored_bytes: 256 << 20, cached_bytes: 64 << 20 }
+    }
 }
 
 /// Each context of Confluent's registry has its own IDs, so only the default context can be served.
@@ -115,6 +130,14 @@ fn size_of_version(version: &Version) -> usize {
 }
 
 impl Image {
+    pub fn with_limits(limits: MemoryLimits) -> Self {
+        Self { limits, ..Self::default() }
+    }
+
+    pub fn cached_bytes(&self) -> usize {
+        self.cache.memory()
+    }
+
     /// Applies the next record of the topic.
     pub fn apply(&mut self, key: Option<&[u8]>, value: Option<&[u8]>) {
         self.skipped += u64::from(key.and_then(|key| self.try_apply(key, value)).is_none());
@@ -401,7 +424,7 @@ impl Image {
             let parsed = self.parse_new(Source::clone(&entry.source));
             let schema =
                 Arc::new(parsed.map_err(|reason| format!("schema {} cannot be parsed: {reason}", entry.id))?);
-            self.cache.insert(entry.id, &schema);
+            self.cache.insert(entry.id, &schema, self.limits.cached_bytes);
             Ok(schema)
         })
     }

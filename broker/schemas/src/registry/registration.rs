@@ -18,8 +18,6 @@ use crate::{
     wire::SchemaKey,
 };
 
-/// The size of all versions, which every node holds in memory.
-const REGISTRY_BYTES: usize = 256 << 20;
 /// What a permanently deleted ID still takes.
 const RETIRED_BYTES: usize = 128;
 /// The size of a schema's metadata and rules.
@@ -52,6 +50,11 @@ fn invalid(format: Format, reason: &str) -> RegistryError {
 }
 
 impl Image {
+    /// The estimated memory, without parsed schemas.
+    pub fn memory(&self) -> usize {
+        self.bytes + RETIRED_BYTES * self.retired.len()
+    }
+
     fn candidate(&self, new: &NewSchema, is_forced: bool) -> Result<Candidate, RegistryError> {
         let extras = [&new.metadata, &new.rule_set];
         if new.text.len() > SCHEMA_BYTES || extras.into_iter().flatten().any(|it| it.len() > EXTRA_BYTES) {
@@ -209,10 +212,10 @@ impl Image {
             return Err(Code::INVALID_SUBJECT
                 .because(format!("'{subject}' names a context, and only the default context exists")));
         }
-        if self.bytes + RETIRED_BYTES * self.retired.len() + candidate.source.text.len() > REGISTRY_BYTES {
+        if self.memory() + candidate.source.text.len() > self.limits.stored_bytes {
             let reason = format!(
                 "the registry holds {} MiB, which is its limit: delete versions permanently",
-                REGISTRY_BYTES >> 20
+                self.limits.stored_bytes >> 20
             );
             return Err(Code::TOO_LARGE.because(reason));
         }

@@ -68,6 +68,11 @@ impl ConnectionSlot {
                 broker.limits.descriptors
             ));
         }
+        if open >= broker.pools.connections() {
+            return Err(format!(
+                "{open} connections are open, the maximum for node.memory.bytes; raise it, or set max.connections"
+            ));
+        }
         let mut counts = by_address.lock().unwrap_or_else(PoisonError::into_inner);
         let count = counts.entry(address).or_default();
         let max = broker.config.max_connections_per_ip;
@@ -119,10 +124,7 @@ impl UserConnectionSlot {
         if user.is_anonymous() {
             return Ok(None);
         }
-        let all = broker
-            .config
-            .max_connections
-            .min(usize::try_from(broker.limits.connections()).unwrap_or(usize::MAX));
+        let all = broker.max_connections();
         let mut counts = lock(&broker.state::<ByUser>().0);
         let count = counts.entry(user.as_str().to_owned()).or_default();
         if *count >= per_user_limit(all) {

@@ -84,6 +84,11 @@ pub(crate) fn usage(broker: &Broker) -> f64 {
     pools(broker).iter().map(|pool| pool.entries() as f64 / pool.limit.max(1) as f64).fold(0.0, f64::max)
 }
 
+pub(super) fn used(broker: &Broker) -> usize {
+    let replicas = broker.node.partitions().into_iter();
+    replicas.map(|(.., it)| ENTRY_BYTES * (it.producer_count() + it.marker_only_producers())).sum()
+}
+
 /// Whether the memory limit lets this producer write to the partition. Producers that the partition already knows are
 /// always allowed.
 pub(crate) fn admits(broker: &Broker, context: &Context, partition: &Partition, producer: i64) -> bool {
@@ -107,7 +112,7 @@ pub(crate) fn admits(broker: &Broker, context: &Context, partition: &Partition, 
             ?partition,
             fullest = ?fullest.as_deref().unwrap_or(partition),
             suppressed,
-            "rejected a new producer: {EXHAUSTED}. To allow more, raise queued.max.request.bytes and the memory limit"
+            "rejected a new producer: {EXHAUSTED}. To allow more, raise node.memory.bytes and queued.max.request.bytes"
         );
     }
     false

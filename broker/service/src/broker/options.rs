@@ -6,13 +6,14 @@ use alluvium_config::{Config, topic_names::INTERNAL};
 use alluvium_tracing::{Collector, Exporter};
 use log_store::disk::Disk;
 use prometheus::Histogram;
-use replication::{NodeOptions, metadata::BrokerInfo};
+use replication::{CacheBytes, NodeOptions, Tuning, metadata::BrokerInfo};
 use tokio::runtime;
 
 use super::Endpoint;
 use crate::{
     clock::{Clock, entropy, system_ms},
     limits::Limits,
+    memory::pools::{Pool, Pools},
     metrics::Metrics,
 };
 
@@ -31,6 +32,9 @@ pub fn node_options(
         let (clock, begun) = (clock.clone(), clock.instant());
         Arc::new(move || clock.instant() - begun)
     };
+    let pools = Pools::new(config, limits);
+    let mut settings = config.node_settings();
+    settings.insert("log.cleaner.dedupe.buffer.size".to_owned(), pools.limit(Pool::Compaction).to_string());
     NodeOptions {
         data_dir: config.data_dir.clone(),
         wal_dir: config.wal_dir.clone(),
@@ -59,8 +63,12 @@ pub fn node_options(
         open_segments: usize::try_from(limits.open_segments()).unwrap_or(usize::MAX),
         written_segments: usize::try_from(limits.written_segments()).unwrap_or(usize::MAX),
         replica_limit: limits.partitions(),
-        tuning: Default::default(),
-        settings: config.node_settings(),
+        tuning: Tuning::with_cache_limits(CacheBytes {
+            segment_indexes: pools.limit(Pool::SegmentIndexes),
+            write_behind: pools.limit(Pool::WriteBehind),
+            replication: pools.limit(Pool::Replication),
+        }),
+        settings,
         cluster_id: config.cluster_id(),
         cluster: None,
     }

@@ -10,8 +10,10 @@ use futures_util::{FutureExt, future::BoxFuture};
 use replication::supervise;
 
 use super::Broker;
-use crate::tasks;
+use crate::{memory::pools::Pool, tasks};
 
+/// Returns the bytes of a pool that are in use.
+type Meter = fn(&Broker) -> usize;
 type Task = Arc<dyn Fn(Weak<Broker>) -> BoxFuture<'static, ()> + Send + Sync>;
 
 #[derive(Default)]
@@ -19,6 +21,7 @@ pub(super) struct Registry {
     /// Sorted by type.
     values: Vec<(TypeId, Box<dyn Any + Send + Sync>)>,
     tasks: Vec<(&'static str, Task)>,
+    meters: Vec<(Pool, Meter)>,
 }
 
 impl Registry {
@@ -56,6 +59,15 @@ impl Broker {
 
     pub(crate) fn extend<T: ?Sized + Sync + 'static>(&mut self, extension: &'static T) {
         self.set_state([self.extensions(), &[extension]].concat());
+    }
+
+    pub(crate) fn add_meter(&mut self, pool: Pool, meter: Meter) {
+        self.registry.meters.push((pool, meter));
+    }
+
+    /// The bytes in use of each pool.
+    pub(crate) fn memory_usage(&self) -> impl Iterator<Item = (Pool, usize)> {
+        self.registry.meters.iter().map(|(pool, meter)| (*pool, meter(self)))
     }
 
     /// Adds a loop that is restarted if it panics. It must end when the broker is dropped.

@@ -7,14 +7,27 @@
 use alluvium_security::log_limit::LineLimit;
 
 use super::Rejection;
-use crate::{broker::Broker, context::Context, memory::state::StateMemory};
+use crate::{
+    broker::Broker,
+    context::Context,
+    memory::{pools::Pool, state::StateMemory},
+};
 
-pub(super) struct CoordinatorMemory(pub(super) StateMemory);
+struct CoordinatorMemory(StateMemory);
+
+pub(super) fn register(broker: &mut Broker) {
+    broker.set_state(CoordinatorMemory(StateMemory::new(broker.pools.limit(Pool::Coordinators))));
+    broker.add_meter(Pool::Coordinators, used);
+}
+
+fn used(broker: &Broker) -> usize {
+    super::kinds::all(broker).map(|it| it.memory(broker)).sum()
+}
 
 /// Checks whether a client may add `bytes` of coordinator state.
 pub(crate) fn admit(broker: &Broker, context: &Context, bytes: usize) -> Result<(), Rejection> {
     static LINES: LineLimit = LineLimit::new(5);
-    let count = || super::kinds::all(broker).map(|it| it.memory(broker)).sum();
+    let count = || used(broker);
     if bytes == 0 || broker.state::<CoordinatorMemory>().0.try_add(&context.user_or_address(), bytes, count) {
         return Ok(());
     }
@@ -24,7 +37,7 @@ pub(crate) fn admit(broker: &Broker, context: &Context, bytes: usize) -> Result<
             limit = broker.state::<CoordinatorMemory>().0.limit(),
             suppressed,
             "rejected a new group, member, offset or transaction: the coordinators' memory, or this user's share of \
-             it, is exhausted. Delete unused groups, or raise queued.max.request.bytes and the memory limit"
+             it, is exhausted. Delete unused groups, or raise node.memory.bytes and queued.max.request.bytes"
         );
     }
     Err(Rejection::Unavailable)

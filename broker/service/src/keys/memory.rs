@@ -1,5 +1,5 @@
-//! Limits the memory of the loaded key indexes to half the size of the request memory budget. Like queues, they are not
-//! charged to that budget, because they stay loaded for minutes.
+//! Limits the memory of the loaded key indexes to their pool. Like queues, they are not charged to the request memory
+//! budget, because they stay loaded for minutes.
 //!
 //! Nearly all of that memory belongs to the active segments. Above the limit, a partition that uses more than its share
 //! rolls its active segment, whose entries then move into a file, and idle indexes are unloaded early. No request fails.
@@ -13,7 +13,7 @@ use std::{
 };
 
 use super::{Keys, index::IndexedPartition};
-use crate::{broker::Broker, error::ServiceError, lock};
+use crate::{broker::Broker, error::ServiceError, lock, memory::pools::Pool};
 
 /// An active segment whose entries take less than this is not rolled, so that segments do not become tiny.
 const MIN_SHARE: usize = 512 << 10;
@@ -47,7 +47,7 @@ impl Account {
     }
 
     fn limit(&self) -> usize {
-        self.broker.budget.total() / 2
+        self.broker.pools.limit(Pool::KeyIndexes)
     }
 
     fn is_above_limit(&self) -> bool {

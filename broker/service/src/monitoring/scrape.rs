@@ -67,6 +67,7 @@ pub(crate) async fn render(broker: &Arc<Broker>) -> String {
     let mut out = TextEncoder::new().encode_to_string(&broker.metrics.registry.gather()).unwrap_or_default();
     let mut families = Families::default();
     storage(broker, &mut families);
+    memory(broker, &mut families);
     idle_ratios(broker, &mut families);
     brokers(broker, &mut families);
     metadata(broker, &mut families);
@@ -90,6 +91,16 @@ pub(crate) async fn render(broker: &Arc<Broker>) -> String {
     }
     families.write(&mut out);
     out
+}
+
+fn memory(broker: &Broker, families: &mut Families) {
+    let help = "The limit of each memory pool, and its estimated usage";
+    for (pool, used) in broker.memory_usage() {
+        for (kind, bytes) in [("used", used), ("limit", super::memory::limit(broker, pool))] {
+            let labels = [("pool", pool.name()), ("kind", kind)];
+            families.add("alluvium_memory_pool_bytes", "gauge", help, &labels, bytes);
+        }
+    }
 }
 
 fn storage(broker: &Broker, families: &mut Families) {

@@ -5,7 +5,7 @@
 
 use std::{
     collections::{BTreeSet, HashMap},
-    sync::{Arc, Weak},
+    sync::{Arc, Weak, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
@@ -19,6 +19,7 @@ use tokio::{
 };
 
 use super::{
+    Mqtt,
     connections::Roll,
     logs::{Log, Query},
     sessions::{Owner, PAGE_MARK, Record, Stored},
@@ -28,6 +29,7 @@ use crate::{
     caller::Caller,
     error::ServiceError,
     groups::api::routed,
+    memory::pools::Pool,
     partitions::Topic,
     rpc::{Call, routing::RouteTarget},
     tasks,
@@ -50,9 +52,15 @@ struct Summary {
     groups: Vec<String>,
 }
 
+/// The estimated memory of a session in the `View`.
+fn size_of_session(key: &[u8], groups: &[String]) -> usize {
+    320 + key.len() + groups.iter().map(|it| 128 + 2 * it.len()).sum::<usize>()
+}
+
 #[derive(Default)]
 struct View {
     next: i64,
+    bytes: usize,
     sessions: HashMap<Bytes, Summary>,
     deadlines: BTreeSet<(i64, Bytes)>,
     /// The sessions that have a connection, by node.
@@ -70,6 +78,7 @@ pub(crate) async fn run(broker: Weak<Broker>) {
         if let Some(epoch) = epoch_of(&broker, &topic) {
             // After an error, the next attempt reads the sessions again.
             let _ = tasks::spawn_on(broker.worker(), coordinate(Arc::clone(&broker), topic, epoch)).await;
+            broker.state::<Mqtt>().session_bytes.store(0, Relaxed);
         }
     }
 }
@@ -89,6 +98,7 @@ async fn coordinate(broker: Arc<Broker>, topic: Arc<Topic>, epoch: i32) -> Resul
             view.groups.entry(group).or_insert((0, Instant::now()));
         }
         view.catch_up(&broker, &topic).await?;
+        broker.state::<Mqtt>().session_bytes.store(view.bytes, Relaxed);
         view.delete_unused_group(&broker).await;
         if dead.is_empty() && rolled.is_none_or(|it: Instant| it.elapsed() >= ROLL_INTERVAL) {
             (rolled, dead) = (Some(Instant::now()), view.call_roll(&broker, &topic).await);
@@ -154,6 +164,7 @@ impl View {
 
     fn apply(&mut self, key: Bytes, stored: Option<Stored>) {
         if let Some(Summary { owner, deadline, groups }) = self.sessions.remove(&key) {
+            self.bytes -= size_of_session(&key, &groups);
             owner.map(|it| self.connected.entry(it.node).or_default().remove(&it.connection));
             deadline.map(|at_ms| self.deadlines.remove(&(at_ms, key.clone())));
             for group in groups {
@@ -170,6 +181,7 @@ impl View {
         groups
             .iter()
             .for_each(|group| self.groups.entry(group.clone()).or_insert((0, Instant::now())).0 += 1);
+        self.bytes += size_of_session(&key, &groups);
         self.sessions.insert(key, Summary { owner, deadline, groups });
     }
 
@@ -199,7 +211,8 @@ impl View {
                 topic: topic.id(),
                 end: self.next,
                 connections,
-                is_full: self.sessions.len() >= MAX_SESSIONS,
+                is_full: self.sessions.len() >= MAX_SESSIONS
+                    || self.bytes >= broker.pools.limit(Pool::MqttSessions),
             };
             roll.send(broker, RouteTarget::Node(*node))
         });

@@ -26,7 +26,7 @@ use crate::{
     caller::Caller,
     error::ServiceError,
     lock,
-    memory::{Budget, Share},
+    memory::{Budget, Share, pools::Pool},
     tasks,
 };
 
@@ -155,6 +155,19 @@ struct State {
     next: i64,
 }
 
+impl State {
+    fn check_room(&self, inbox: &Inbox, bytes: usize, max: usize) -> Result<(), ServiceError> {
+        if self.bytes + bytes > max || self.bytes_by_user.get(&inbox.user).unwrap_or(&0) + bytes > max / 4 * 3
+        {
+            return Err(ServiceError::new(
+                ErrorCode::ThrottlingQuotaExceeded,
+                "the subscriptions exceed mqtt.max.state.bytes, or this user's three quarters of it",
+            ));
+        }
+        Ok(())
+    }
+}
+
 pub(crate) struct Hub {
     state: Mutex<State>,
     /// Limits the reads of the clients that are behind.
@@ -181,6 +194,24 @@ pub(crate) enum Taken {
 }
 
 impl Hub {
+    pub(super) fn bytes(&self) -> usize {
+        lock(&self.state).bytes
+    }
+
+    /// Fails if the pool has no room for a new subscription.
+    pub(crate) fn check_room(
+        &self,
+        broker: &Broker,
+        inbox: &Inbox,
+        filter: &str,
+    ) -> Result<(), ServiceError> {
+        lock(&self.state).check_room(
+            inbox,
+            size_of_filter(filter),
+            broker.pools.limit(Pool::MqttSubscriptions),
+        )
+    }
+
     /// Adds a filter that the inbox does not have yet. `end` is the log's end. Returns the offset from which the filter applies.
     pub(crate) fn add(
         &self,
@@ -190,15 +221,9 @@ impl Hub {
         (topic, end): (Uuid, i64),
     ) -> Result<i64, ServiceError> {
         let state = &mut *lock(&self.state);
-        let (bytes, max) = (size_of_filter(filter), broker.config.mqtt.max_state_bytes);
-        if state.bytes + bytes > max
-            || state.bytes_by_user.get(&inbox.user).unwrap_or(&0) + bytes > max / 4 * 3
-        {
-            return Err(ServiceError::new(
-                ErrorCode::ThrottlingQuotaExceeded,
-                "the subscriptions exceed mqtt.max.state.bytes, or this user's three quarters of it",
-            ));
-        }
+        let bytes = size_of_filter(filter);
+        // A stored session may exceed the pool, because a node with more memory may have accepted its subscriptions.
+        state.check_room(inbox, bytes, broker.config.mqtt.max_state_bytes)?;
         match state.topic {
             Some(tailed) if tailed != topic => return Err(ErrorCode::LeaderNotAvailable.into()),
             Some(_) => {}

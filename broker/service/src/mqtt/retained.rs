@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::logs::{Entry, Log, Query};
-use crate::{broker::Broker, error::ServiceError, lock};
+use crate::{broker::Broker, error::ServiceError, lock, memory::pools::Pool};
 
 /// An index that is older is loaded again, because compaction may have removed tombstones that it has not seen.
 const MAX_AGE: Duration = Duration::from_secs(600);
@@ -83,6 +83,10 @@ impl Index {
 }
 
 impl Retained {
+    pub(super) fn bytes(&self) -> usize {
+        lock(&self.index).bytes
+    }
+
     /// Reads every message that was acknowledged `tolerance` before the call. Concurrent calls share a read.
     pub(crate) async fn catch_up(
         &self,
@@ -97,7 +101,9 @@ impl Retained {
         let is_current = read.is_some_and(|it| it.elapsed() < MAX_AGE) && lock(&self.index).topic == topic;
         // Subscriptions that are being served keep the old index until the new one is complete.
         let mut fresh = (!is_current).then(|| Index { topic, ..Index::default() });
-        let (mut skipped, max_bytes) = (0, broker.config.mqtt.max_state_bytes.saturating_mul(2));
+        let mut skipped = 0;
+        // Not the pool's limit, so that nodes serve the same messages whatever their memory.
+        let max_bytes = broker.config.mqtt.max_state_bytes.saturating_mul(2);
         for round in 0.. {
             let from = fresh.as_ref().map_or_else(|| lock(&self.index).next, |it| it.next);
             let chunk = Query { topic, from, max_bytes: 1 << 20, confirms: round == 0, ..Query::default() }
@@ -132,17 +138,15 @@ impl Retained {
     /// Fails if the message would make the retained ones exceed their limit.
     pub(crate) fn check_room(&self, broker: &Broker, message: &Message) -> Result<(), ServiceError> {
         let mut index = lock(&self.index);
-        if index.bytes + size_of_entry(message) > broker.config.mqtt.max_state_bytes {
+        let limit = broker.pools.limit(Pool::MqttRetained);
+        if index.bytes + size_of_entry(message) > limit {
             index.sweep(broker.clock.now_ms());
         }
         let (old, new) = (
             index.by_subject.get(&message.subject).map_or(0, |it| size_of_entry(&it.message)),
             size_of_entry(message),
         );
-        match message.payload.is_empty()
-            || new <= old
-            || index.bytes + new - old <= broker.config.mqtt.max_state_bytes
-        {
+        match message.payload.is_empty() || new <= old || index.bytes + new - old <= limit {
             true => Ok(()),
             false => Err(ServiceError::new(
                 ErrorCode::ThrottlingQuotaExceeded,

@@ -1,5 +1,5 @@
-//! Limits the memory used by loaded queues. The limit is half the size of the request memory budget. Queue memory is
-//! not charged to that budget, because queues stay loaded for minutes.
+//! Limits the memory used by loaded queues to their pool. Queue memory is not charged to the request memory
+//! budget, because queues stay loaded for minutes.
 //!
 //! | usage | restriction |
 //! | --- | --- |
@@ -23,7 +23,7 @@ use consumer_groups::share::queue::{Queue, RECORD_BYTES};
 
 use super::settings::Settings;
 use super::{lock, reading::SCAN_OFFSETS};
-use crate::{access::connections::per_user_limit, broker::Broker, error::ServiceError};
+use crate::{access::connections::per_user_limit, broker::Broker, error::ServiceError, memory::pools::Pool};
 
 /// The memory used by an empty queue, including its tasks.
 pub(super) const QUEUE_BYTES: usize = 16 << 10;
@@ -41,8 +41,12 @@ pub(super) struct Memory {
 }
 
 impl Memory {
+    pub(super) fn used(&self) -> usize {
+        self.used.load(Ordering::Relaxed)
+    }
+
     pub(super) fn is_below(&self, broker: &Broker, quarters: usize) -> bool {
-        self.used.load(Ordering::Relaxed) < broker.budget.total() / 8 * quarters
+        self.used() < broker.pools.limit(Pool::Queues) / 4 * quarters
     }
 
     /// Whether memory usage is low enough for scans that only count the records in a queue's backlog. The usage
@@ -53,7 +57,7 @@ impl Memory {
 
     /// Whether a queue may be loaded only to expire its records.
     pub(super) fn has_spare(&self, broker: &Broker) -> bool {
-        self.used.load(Ordering::Relaxed) < per_user_limit(broker.budget.total() / 2)
+        self.used() < per_user_limit(broker.pools.limit(Pool::Queues))
     }
 
     /// Adds one to the number of queues that `user` holds. Dropping the returned `Arc` subtracts it again.
@@ -70,11 +74,9 @@ impl Memory {
     /// Whether `user` has reached the per-user limit on queue memory. The memory beyond that limit is reserved for
     /// other users.
     fn is_at_user_limit(&self, broker: &Broker, user: &Principal) -> bool {
-        let max = broker.budget.total() / 2;
+        let max = broker.pools.limit(Pool::Queues);
         let queues = || lock(&self.tickets).get(user.as_str()).map_or(0, Weak::strong_count);
-        !user.is_anonymous()
-            && self.used.load(Ordering::Relaxed) >= per_user_limit(max)
-            && queues() * QUEUE_BYTES >= max / 20
+        !user.is_anonymous() && self.used() >= per_user_limit(max) && queues() * QUEUE_BYTES >= max / 20
     }
 
     /// Fails if memory does not allow loading another queue. `user` is `None` if the queue would only be loaded to
@@ -85,8 +87,9 @@ impl Memory {
             Some(user) if self.is_at_user_limit(broker, user) => "this user",
             _ => return Ok(()),
         };
-        let reason =
-            format!("{who} has as many queues loaded as memory allows (queued.max.request.bytes): try again");
+        let reason = format!(
+            "{who} has as many queues loaded as memory allows (node.memory.bytes, queued.max.request.bytes): try again"
+        );
         Err(ServiceError::new(ErrorCode::RequestTimedOut, reason))
     }
 

@@ -7,7 +7,7 @@ use std::{
 
 use alluvium_formats::records;
 use alluvium_protocol::ErrorCode;
-use alluvium_schemas::registry::Image;
+use alluvium_schemas::registry::{Image, MemoryLimits};
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -23,6 +23,7 @@ use super::{Schemas, calls::ReadSchemas, writer::OWN_RECORD};
 use crate::{
     broker::Broker,
     error::ServiceError,
+    memory::pools::Pool,
     partitions::{Topic, local_log::corrupt},
     rpc::{
         leader_log::{self, LeaderLog, ReadFrom},
@@ -129,7 +130,12 @@ async fn load(broker: &Arc<Broker>, confirms: bool) -> Result<(), ServiceError> 
     let topic =
         if confirms { super::topic(broker).await? } else { broker.partitions.topic(registry_topic(broker)) };
     if let Some(topic) = topic {
-        let empty = || Loaded { topic: topic.id(), ..Loaded::default() };
+        let limits = MemoryLimits {
+            stored_bytes: broker.pools.limit(Pool::Schemas),
+            cached_bytes: broker.pools.limit(Pool::SchemaCache),
+        };
+        let empty =
+            || Loaded { topic: topic.id(), image: Arc::new(Image::with_limits(limits)), ..Loaded::default() };
         let known = before.as_deref().filter(|it| it.topic == topic.id()).cloned();
         loaded = match extend(broker, &topic, known.unwrap_or_else(empty), confirms).await? {
             Some(loaded) => loaded,

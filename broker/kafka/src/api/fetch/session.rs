@@ -9,7 +9,8 @@
 //! ```
 //! A session's partitions are read in order. A partition that returned records moves to the end, so that none
 //! starves. When the cache is full, a new session evicts one that has been idle for two minutes, or else a smaller
-//! one. A session with many unknown partitions is not cached, and the client falls back to full fetches.
+//! one. A session with many unknown partitions is not cached, nor is one that does not fit into the memory pool. The
+//! client then falls back to full fetches.
 
 use std::{
     collections::{BTreeMap, HashMap, hash_map::Entry},
@@ -22,6 +23,7 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     clock::entropy,
+    memory::{Budget, Share},
     operations::read::{FetchTarget, FetchedPartition, MAX_NAME, PartitionFetch, TopicKey},
 };
 
@@ -32,6 +34,10 @@ const IDLE_MS: i64 = 120_000;
 /// Maximum number of unknown partitions in a cached fetch session. A session with an overlong topic name is not cached
 /// either. Together these rules bound a session's size by the partitions that exist in the cluster.
 const MAX_UNKNOWN: usize = 64;
+/// The estimated memory of a session, and of each of its topics and partitions.
+const SESSION_BYTES: usize = 1536;
+const TOPIC_BYTES: usize = 512;
+const PARTITION_BYTES: usize = 192;
 
 /// One partition to fetch.
 #[derive(Clone, Debug)]
@@ -72,6 +78,7 @@ enum Kind {
 #[derive(Debug)]
 pub struct Sessions {
     slots: usize,
+    budget: Budget,
     sessions: Mutex<HashMap<i32, Session>>,
 }
 
@@ -83,6 +90,7 @@ struct Session {
     partitions: BTreeMap<u64, CachedPartition>,
     positions: HashMap<Arc<TopicKey>, HashMap<i32, u64>>,
     next_position: u64,
+    memory: Option<Share>,
 }
 
 #[derive(Debug)]
@@ -108,7 +116,19 @@ impl Session {
             partitions: BTreeMap::new(),
             positions: HashMap::new(),
             next_position: 0,
+            memory: None,
         }
+    }
+
+    /// Charges the session's current size. Returns whether it fits.
+    fn charge(&mut self, budget: &Budget) -> bool {
+        let bytes =
+            SESSION_BYTES + TOPIC_BYTES * self.positions.len() + PARTITION_BYTES * self.partitions.len();
+        if self.memory.as_ref().is_none_or(|it| it.bytes() != bytes) {
+            self.memory = None;
+            self.memory = (budget.used() + bytes <= budget.total()).then(|| budget.charge(bytes));
+        }
+        self.memory.is_some()
     }
 
     /// Returns the `Arc` that the session already holds for this topic key. Allocates a new one if the topic is not in
@@ -173,7 +193,12 @@ impl Session {
 impl Sessions {
     /// Creates a cache for at most `slots` sessions.
     pub fn new(slots: usize) -> Self {
-        Self { slots, sessions: Mutex::default() }
+        Self { slots, budget: Budget::new(usize::MAX), sessions: Mutex::default() }
+    }
+
+    /// Also limits the memory of the sessions.
+    pub(crate) fn with_budget(self, budget: Budget) -> Self {
+        Self { budget, ..self }
     }
 
     pub fn len(&self) -> usize {
@@ -192,7 +217,7 @@ impl Sessions {
     /// to.
     ///
     /// # Errors
-    /// - FETCH_SESSION_ID_NOT_FOUND if the session is unknown.
+    /// - FETCH_SESSION_ID_NOT_FOUND if the session is unknown, or has outgrown the memory pool.
     /// - INVALID_FETCH_SESSION_EPOCH if the request does not have the session's next epoch.
     /// - FETCH_SESSION_TOPIC_ID_ERROR if the session and the request disagree on whether to use topic IDs.
     pub fn begin(&self, request: &FetchRequest, by_id: bool, now_ms: i64) -> Result<FetchContext, ErrorCode> {
@@ -213,6 +238,10 @@ impl Sessions {
         if session.partitions.is_empty() {
             sessions.remove(&request.session_id);
             return Ok(FetchContext { targets: Vec::new(), kind: Kind::Sessionless });
+        }
+        if !session.charge(&self.budget) {
+            sessions.remove(&request.session_id);
+            return Err(ErrorCode::FetchSessionIdNotFound);
         }
         session.next_epoch = if session.next_epoch == i32::MAX { 1 } else { session.next_epoch + 1 };
         session.used_ms = now_ms;
@@ -273,6 +302,12 @@ impl Sessions {
                 session.partitions.remove(position);
             }
             session.put(key, target.fetch.wanted, (result.high_watermark, result.log_start_offset));
+        }
+        if !session.charge(&self.budget) {
+            sessions.retain(|_, it| now_ms - it.used_ms < IDLE_MS);
+            if !session.charge(&self.budget) {
+                return 0;
+            }
         }
         sessions.insert(id, session);
         id
@@ -498,6 +533,22 @@ mod tests {
                 .1,
             0
         );
+    }
+
+    #[test]
+    fn sessions_stay_within_their_pool() {
+        let budget = Budget::new(32 << 10);
+        let sessions = Sessions::new(10).with_budget(budget.clone());
+        let many = Vec::from_iter(0..100);
+        assert!(create(&sessions, &many, 0) > 0);
+        assert_eq!(create(&sessions, &many, 0), 0);
+        let small = create(&sessions, &[0], 0);
+        assert!(sessions.begin(&request(small, 1, &[1]), false, 0).is_ok());
+        let outgrown = sessions.begin(&request(small, 2, &many), false, 0);
+        assert_eq!(outgrown.unwrap_err(), ErrorCode::FetchSessionIdNotFound);
+        let later = create(&sessions, &many, IDLE_MS);
+        sessions.begin(&request(later, -1, &[]), false, IDLE_MS).unwrap();
+        assert_eq!(budget.used(), 0, "the idle session made room");
     }
 
     #[test]

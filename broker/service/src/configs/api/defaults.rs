@@ -2,7 +2,7 @@
 
 use alluvium_config::topic_names::{CONSUMER_OFFSETS, TRANSACTION_STATE};
 
-use crate::{broker::Broker, configs::topic_settings, limits};
+use crate::{broker::Broker, configs::topic_settings, memory::pools::Pool};
 
 /// The value in effect for a setting that is not set. `None` if that is the default in the settings table.
 pub(super) fn in_effect(broker: &Broker, name: &str) -> Option<String> {
@@ -17,8 +17,11 @@ pub(super) fn in_effect(broker: &Broker, name: &str) -> Option<String> {
         "offsets.topic.num.partitions" => topic(CONSUMER_OFFSETS)?.partitions.len().to_string(),
         "transaction.state.log.num.partitions" => topic(TRANSACTION_STATE)?.partitions.len().to_string(),
         "node.threads" => broker.node.workers().len().to_string(),
-        "queued.max.request.bytes" => limits::memory_budget(config).to_string(),
-        "max.connections" => broker.limits.connections().min(config.max_connections as u64).to_string(),
+        "queued.max.request.bytes" => broker.pools.limit(Pool::Requests).to_string(),
+        "node.memory.bytes" => broker.pools.total().to_string(),
+        "mqtt.max.state.bytes" => broker.pools.limit(Pool::MqttSubscriptions).to_string(),
+        "log.cleaner.dedupe.buffer.size" => broker.pools.limit(Pool::Compaction).to_string(),
+        "max.connections" => broker.max_connections().to_string(),
         "peer.ssl.required" => config.security.peer_tls.is_some().to_string(),
         // See `Config::resolve_default`.
         "http.listen" => config.values[name].0.clone(),

@@ -115,7 +115,9 @@ impl Feed {
                 end
             }
             None => {
-                let since = broker.state::<Mqtt>().hub.add(&broker, &self.inbox, &name, log)?;
+                let hub = &broker.state::<Mqtt>().hub;
+                hub.check_room(&broker, &self.inbox, &name)?;
+                let since = hub.add(&broker, &self.inbox, &name, log)?;
                 if self.filter_count() == 0 {
                     self.next = since;
                 }

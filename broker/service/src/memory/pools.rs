@@ -1,0 +1,209 @@
+//! Divides the node's memory (`node.memory.bytes`) into pools. `deploy/SIZING.md` has the resulting table.
+//!
+//! Each pool gets its share of the total, up to its maximum. What a pool leaves goes to the others. An explicit setting
+//! then replaces the limits of its pools, and takes nothing from the rest.
+//!
+//! Limits differ between nodes and between restarts. So they decide only what a client may add and what a cache keeps,
+//! and never what is loaded or replicated.
+
+use alluvium_config::{Config, Origin};
+
+use crate::limits::Limits;
+
+const MIB: usize = 1 << 20;
+/// A smaller total counts as this one, because an HTTP body of the maximum size needs 64 MiB for requests.
+const MIN_TOTAL: usize = 256 * MIB;
+/// The estimated memory of a connection, without its requests and responses.
+pub(crate) const CONNECTION_BYTES: usize = 16 << 10;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pool {
+    Requests,
+    Connections,
+    Coordinators,
+    Producers,
+    Queues,
+    KeyIndexes,
+    MqttSubscriptions,
+    MqttShared,
+    MqttRetained,
+    MqttSessions,
+    Schemas,
+    SchemaCache,
+    FetchSessions,
+    Compaction,
+    SegmentIndexes,
+    WriteBehind,
+    Replication,
+}
+
+/// Each pool, its name, and its share in 1024ths of the total. The remainder is for memory that belongs to no pool.
+const POOLS: [(Pool, &str, usize); 17] = [
+    (Pool::Requests, "requests", 256),
+    (Pool::Connections, "connections", 128),
+    (Pool::Coordinators, "coordinators", 80),
+    (Pool::Producers, "producers", 60),
+    (Pool::Queues, "queues", 48),
+    (Pool::KeyIndexes, "key_indexes", 32),
+    (Pool::MqttSubscriptions, "mqtt_subscriptions", 32),
+    (Pool::MqttShared, "mqtt_shared", 32),
+    (Pool::MqttRetained, "mqtt_retained", 32),
+    (Pool::MqttSessions, "mqtt_sessions", 16),
+    (Pool::Schemas, "schemas", 32),
+    (Pool::SchemaCache, "schema_cache", 24),
+    (Pool::FetchSessions, "fetch_sessions", 12),
+    (Pool::Compaction, "compaction", 16),
+    (Pool::SegmentIndexes, "segment_indexes", 8),
+    (Pool::WriteBehind, "write_behind", 8),
+    (Pool::Replication, "replication", 16),
+];
+
+impl Pool {
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        POOLS.into_iter().map(|(pool, ..)| pool)
+    }
+
+    pub(crate) fn name(self) -> &'static str {
+        POOLS[self as usize].1
+    }
+
+    fn share(self) -> usize {
+        POOLS[self as usize].2
+    }
+
+    fn maximum(self, config: &Config, workers: usize) -> Option<usize> {
+        let requests = config.queued_max_bytes;
+        Some(match self {
+            Self::Connections | Self::FetchSessions => return None,
+            Self::Requests | Self::MqttShared => requests,
+            Self::Coordinators => requests.saturating_mul(16),
+            Self::Producers => requests.saturating_mul(10),
+            Self::Queues | Self::KeyIndexes => requests / 2,
+            Self::MqttSubscriptions | Self::MqttRetained => config.mqtt.max_state_bytes,
+            Self::MqttSessions => 1024 * MIB,
+            Self::Schemas => 256 * MIB,
+            Self::SchemaCache | Self::Compaction => 64 * MIB,
+            Self::SegmentIndexes | Self::WriteBehind => 32 * MIB,
+            Self::Replication => workers * 32 * MIB,
+        })
+    }
+
+    /// The limit that an explicit setting gives this pool.
+    fn configured(self, config: &Config, limits: &Limits) -> Option<usize> {
+        match self {
+            Self::Requests | Self::MqttShared => explicit(config, "queued.max.request.bytes"),
+            Self::Queues | Self::KeyIndexes => explicit(config, "queued.max.request.bytes").map(|it| it / 2),
+            Self::MqttSubscriptions | Self::MqttRetained => explicit(config, "mqtt.max.state.bytes"),
+            Self::Compaction => explicit(config, "log.cleaner.dedupe.buffer.size"),
+            Self::Connections => explicit(config, "max.connections")
+                .map(|it| it.min(limits.connections() as usize).saturating_mul(CONNECTION_BYTES)),
+            _ => None,
+        }
+    }
+}
+
+fn explicit(config: &Config, name: &str) -> Option<usize> {
+    let (value, origin) = &config.values[name];
+    value.trim().parse().ok().filter(|_| *origin != Origin::Default)
+}
+
+/// The limits of a node's pools, in bytes.
+#[derive(Clone, Debug)]
+pub struct Pools {
+    total: usize,
+    limits: [usize; POOLS.len()],
+}
+
+impl Pools {
+    pub(crate) fn new(config: &Config, limits: &Limits) -> Self {
+        let detected = || usize::try_from(super::total::detect()?).ok();
+        let total = explicit(config, "node.memory.bytes").or_else(detected).unwrap_or(usize::MAX / 2);
+        let workers = config.threads.unwrap_or_else(|| limits.threads());
+        let derived = divide(total.max(MIN_TOTAL), |pool| pool.maximum(config, workers));
+        let limit = |pool: Pool| pool.configured(config, limits).unwrap_or(derived[pool as usize]);
+        Self { total, limits: POOLS.map(|(pool, ..)| limit(pool)) }
+    }
+
+    pub fn total(&self) -> usize {
+        self.total
+    }
+
+    pub fn limit(&self, pool: Pool) -> usize {
+        self.limits[pool as usize]
+    }
+
+    pub(crate) fn connections(&self) -> usize {
+        self.limit(Pool::Connections) / CONNECTION_BYTES
+    }
+}
+
+fn divide(total: usize, maximum: impl Fn(Pool) -> Option<usize>) -> [usize; POOLS.len()] {
+    let mut limits = POOLS.map(|(.., share)| total / 1024 * share);
+    let mut bounded = Vec::from_iter(Pool::all().filter_map(|pool| Some((pool, maximum(pool)?))));
+    // The pools that reach their maximum first leave their surplus to the later ones.
+    bounded.sort_by_key(|(pool, max)| max / pool.share());
+    let mut shares: usize = bounded.iter().map(|(pool, _)| pool.share()).sum();
+    let mut left = total / 1024 * shares;
+    for (pool, max) in bounded {
+        limits[pool as usize] = max.min(left / shares * pool.share());
+        left -= limits[pool as usize];
+        shares -= pool.share();
+    }
+    limits[Pool::Connections as usize] += left;
+    limits
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pools(total: usize, settings: &[(&str, &str)]) -> Pools {
+        let total = total.to_string();
+        let common = [("node.memory.bytes", total.as_str()), ("node.threads", "2")];
+        let config = Config::with(&[&common, settings].concat()).unwrap();
+        Pools::new(&config, &Limits { descriptors: 1 << 20, maps: 65_530 })
+    }
+
+    #[test]
+    fn the_manual_has_the_table() {
+        let manual = include_str!("../../../../deploy/SIZING.md");
+        let nodes = [512, 1024, 4096, 16_384].map(|it| pools(it * MIB, &[]));
+        let row = |name: &str, bytes: &dyn Fn(&Pools) -> usize| {
+            format!("| {name} | {} |", nodes.each_ref().map(|it| (bytes(it) / MIB).to_string()).join(" | "))
+        };
+        let mut rows =
+            Vec::from_iter(Pool::all().map(|pool| row(&format!("`{}`", pool.name()), &|it| it.limit(pool))));
+        rows.push(row("outside the pools", &|it| it.total - it.limits.iter().sum::<usize>()));
+        let table =
+            manual.lines().skip_while(|it| !it.starts_with("| pool | 512 MiB | 1 GiB | 4 GiB | 16 GiB |"));
+        let table = table.skip(2).take_while(|it| !it.is_empty());
+        assert_eq!(Vec::from_iter(table.map(|it| String::from_iter(it.split_inclusive('|').take(6)))), rows);
+    }
+
+    #[test]
+    fn the_pools_fit_any_total_and_grow_with_it() {
+        assert!(Pool::all().enumerate().all(|(at, pool)| pool as usize == at));
+        let mut smaller = pools(MIN_TOTAL, &[]);
+        while smaller.total < usize::MAX / 4 {
+            let larger = pools(smaller.total / 2 * 3, &[]);
+            assert!(larger.limits.iter().sum::<usize>() <= larger.total / 16 * 13, "{larger:?}");
+            assert!(Pool::all().all(|it| larger.limit(it) >= smaller.limit(it)), "{larger:?}");
+            smaller = larger;
+        }
+    }
+
+    #[test]
+    fn explicit_settings_win_and_other_pools_keep_their_share() {
+        for name in ["queued.max.request.bytes", "mqtt.max.state.bytes", "log.cleaner.dedupe.buffer.size"] {
+            let pools = pools(1024 * MIB, &[(name, "9223372036854775807"), ("max.connections", "50000")]);
+            assert!(pools.limits.contains(&(usize::MAX / 2)), "{name}");
+            assert_eq!(pools.connections(), 50_000);
+            assert!(Pool::all().all(|it| pools.limit(it) >= it.share() * MIB), "{name}");
+        }
+        let pools = pools(1024 * MIB, &[("queued.max.request.bytes", "268435456")]);
+        assert_eq!(
+            [Pool::Queues, Pool::KeyIndexes, Pool::MqttShared].map(|it| pools.limit(it) / MIB),
+            [128, 128, 256]
+        );
+    }
+}
