@@ -1,6 +1,7 @@
 //! Authentication, authorization, quotas and the audit log.
 
 pub mod audit;
+pub(crate) mod author;
 pub mod authorization;
 pub(crate) mod byte_rate;
 pub mod connections;
@@ -97,6 +98,26 @@ impl<'a> AccessCheck<'a> {
     /// Authorizes an operation that the client explicitly requested, and passes the decision to the audit log.
     pub(crate) fn require(&self, operation: Operation, resource: Resource<'_>) -> Result<(), ErrorCode> {
         self.audit_and_enforce(operation, resource, self.decide(operation, resource))
+    }
+
+    /// Like `require`, for an operation that needs no ACL, so that only a deny ACL prevents it.
+    pub(crate) fn require_not_denied(
+        &self,
+        operation: Operation,
+        resource: Resource<'_>,
+    ) -> Result<(), ErrorCode> {
+        let denial =
+            self.decide(operation, resource).filter(|it| !it.allows() && *it != Decision::NotAllowed);
+        self.audit_and_enforce(operation, resource, denial)
+    }
+
+    /// Whether the client may read a topic whose name has this prefix, existing or not. Visits all ACLs.
+    pub(crate) fn may_read_any_topic(&self, prefix: &str) -> bool {
+        let Some((_, access)) = &self.rules else { return true };
+        let may_read = |name: &str| self.is_allowed(Operation::Read, (ResourceType::Topic, name));
+        let named = access.acls.iter().map(|it| &*it.name).filter(|it| it.starts_with(prefix));
+        // The second name stands for the longer ones that no ACL mentions.
+        [prefix].into_iter().chain(named).any(|name| may_read(name) || may_read(&format!("{name}\0")))
     }
 
     /// Requires one of two permissions: `operation` on `resource`, or the operation given in `on_cluster` on the

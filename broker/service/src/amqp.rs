@@ -15,6 +15,7 @@
 
 pub mod api;
 pub(crate) mod arguments;
+mod authors;
 pub(crate) mod calls;
 pub(crate) mod changes;
 pub(crate) mod cleanup;
@@ -64,6 +65,10 @@ pub(crate) fn register(broker: &mut Broker) {
         unroutable: broker
             .metrics
             .counter("alluvium_amqp_unroutable_total", "AMQP messages that matched no queue"),
+        suspended: broker.metrics.counter(
+            "alluvium_amqp_suspended_total",
+            "Published AMQP messages that a suspended route would have forwarded",
+        ),
     });
     broker.extend::<dyn GroupUser>(&owner::AmqpQueues);
     broker.extend::<dyn LengthCheck>(&owner::AmqpQueues);
@@ -85,6 +90,7 @@ pub(crate) struct Amqp {
     controller: controller::State,
     routed: IntCounter,
     unroutable: IntCounter,
+    suspended: IntCounter,
 }
 
 impl Amqp {

@@ -31,6 +31,7 @@ pub(crate) mod progress;
 pub(crate) mod reading;
 pub(crate) mod redrive;
 mod retention;
+pub(crate) mod routes;
 pub(crate) mod sessions;
 pub(crate) mod settings;
 mod start;
@@ -92,6 +93,7 @@ pub(crate) fn register(broker: &mut Broker) {
     broker.add_task("queue topics", storage::repair);
     calls::register(broker);
     progress::register(broker);
+    routes::register(broker);
     rpc::register::<drops::CountDrops>(broker);
     unseen::register(broker);
 }

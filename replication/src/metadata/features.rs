@@ -54,6 +54,9 @@ pub const POLICIES: &str = "queue.policy.version";
 /// The mark among a group's settings that says that they do. An older version would apply the declaration.
 pub const OVERRIDES_DECLARATION: &str = "internal.overrides.declaration";
 
+/// Enables the authors of AMQP's and SQS's definitions, whose permissions a route needs when it forwards a message.
+pub const ROUTES: &str = "route.version";
+
 /// The text with which the message of `MetadataError::FeatureUnconfirmed` ends. If the controller runs an older
 /// version, other nodes can recognize that error only by this text.
 pub const SILENT: &str = "which does not answer";
@@ -113,6 +116,11 @@ pub const FEATURES: &[Feature] = &[
         name: POLICIES,
         newest: 1,
         meaning: "1: queue settings that override an AMQP or SQS declaration; set on first use",
+    },
+    Feature {
+        name: ROUTES,
+        newest: 1,
+        meaning: "1: AMQP and SQS routes that remember their users; set on first use with an authorizer",
     },
 ];
 

@@ -252,8 +252,12 @@ impl Consumers {
         let timeout_check = OptionFuture::from(self.timeout_check.map(sleep_until));
         tokio::select! {
             Some(ended) = self.tasks.join_next_with_id() => return self.on_task_end(ended),
-            Ok(()) = self.changes.changed(), if !self.all.is_empty() => self.follow_topology(),
+            Ok(()) = self.changes.changed(), if !self.all.is_empty() || !self.unacked.is_empty() => {
+                self.follow_topology();
+                return self.authorize();
+            }
             Some((message, consumer)) = reply => {
+                self.client.session.authorize_reply()?;
                 self.last_tag += 1;
                 let deliver = Reply::Deliver { consumer: &consumer, tag: self.last_tag, is_redelivered: false, message: &message };
                 self.client.outbox.send(self.channel, &deliver);
@@ -262,6 +266,12 @@ impl Consumers {
             else => std::future::pending().await,
         }
         Ok(())
+    }
+
+    /// A client that has lost its permission must not keep its messages, or its place as the only active consumer.
+    fn authorize(&self) -> Result<(), AmqpError> {
+        let mut in_use = self.readers.values().filter(|it| Arc::strong_count(it) > 1 && it.exists());
+        in_use.try_for_each(|it| it.authorize())
     }
 
     fn check_timeouts(&mut self) -> Result<(), AmqpError> {

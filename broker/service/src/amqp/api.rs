@@ -61,18 +61,15 @@ impl Session {
 
     /// Fails if the connection must end. Call this about once a second.
     pub fn check(&self) -> Result<(), AmqpError> {
-        let Caller { broker, context } = &self.caller;
-        if broker.has_deleted(context) {
-            return Err(ReplyCode::ConnectionForced.because("the user was deleted"));
-        }
-        if broker.state::<Amqp>().sessions.is_confirmed_within(CUT_OFF_TIMEOUT) {
+        access::require_user(&self.caller)?;
+        if self.caller.broker.state::<Amqp>().sessions.is_confirmed_within(CUT_OFF_TIMEOUT) {
             Ok(())
         } else {
             Err(sessions::cut_off())
         }
     }
 
-    /// Signals when `Subscription::state` may have changed.
+    /// Signals when `Subscription::state` or `Reader::authorize` may have changed.
     pub fn changes(&self) -> watch::Receiver<()> {
         self.caller.broker.state::<Amqp>().sessions.changes.subscribe()
     }

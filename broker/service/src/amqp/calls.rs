@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{
-    Amqp,
+    Amqp, authors,
     changes::Change,
     cleanup,
     commits::{Changed, commit},
@@ -15,9 +15,10 @@ use super::{
     error::AmqpError,
     handover::IsGone,
     sessions,
-    topology::{Binding, Name, Owner},
+    topology::{Binding, Key, Name, Owner, QueueUsers},
 };
 use crate::{
+    access::author::Author,
     broker::Broker,
     error::ServiceError,
     rpc::{self, Call, CallId, record::WireRecord},
@@ -29,6 +30,9 @@ const RATE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) fn register(broker: &mut Broker) {
     rpc::register::<Change>(broker);
     rpc::register::<NewQueue>(broker);
+    rpc::register::<AuthoredChange>(broker);
+    rpc::register::<AuthoredQueue>(broker);
+    rpc::register::<AddAuthor>(broker);
     rpc::register::<ReleaseIfGone>(broker);
     rpc::register::<Touch>(broker);
     rpc::register::<IsGone>(broker);
@@ -67,6 +71,68 @@ impl Call for NewQueue {
         let own = Arc::clone(broker);
         let declared = tasks::spawn(async move { controller::declare_queue(&own, self).await });
         committed(broker, declared.await.map_err(|_| replication::ReplicationError::Stopping)?)
+    }
+}
+
+/// Adds a binding, or an exchange with an alternate exchange. This and the next two calls need `route.version` 1.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct AuthoredChange {
+    pub(super) change: Change,
+    pub(super) author: Author,
+}
+
+impl Call for AuthoredChange {
+    type Response = Committed;
+    const ID: CallId = CallId::Plain(42);
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
+        let changed = commit(broker, |plan, _| {
+            plan.author = Some(self.author);
+            plan.apply(self.change)
+        });
+        committed(broker, changed.await)
+    }
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct AuthoredQueue {
+    pub(super) queue: NewQueue,
+    pub(super) users: QueueUsers,
+}
+
+impl Call for AuthoredQueue {
+    type Response = Committed;
+    const ID: CallId = CallId::Plain(43);
+
+    async fn handle(
+        mut self,
+        broker: &Arc<Broker>,
+        user: &Principal,
+    ) -> Result<Self::Response, ServiceError> {
+        self.queue.declaration.users = self.users;
+        self.queue.handle(broker, user).await
+    }
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct AddAuthor {
+    pub(super) key: Key,
+    pub(super) author: Author,
+    /// Whether it replaces the others.
+    pub(super) is_alone: bool,
+}
+
+impl Call for AddAuthor {
+    type Response = Committed;
+    const ID: CallId = CallId::Plain(44);
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
+        let own = Arc::clone(broker);
+        let changed = commit(broker, move |plan, _| {
+            authors::add(&own, plan, self);
+            Ok(())
+        });
+        committed(broker, changed.await)
     }
 }
 

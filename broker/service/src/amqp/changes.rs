@@ -15,6 +15,7 @@ use super::{
         Binding, Consumer, Declaration, Destination, Exchange, Key, Name, Owner, Queue, Storage, Topology,
     },
 };
+use crate::access::author::Author;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Change {
@@ -47,6 +48,10 @@ pub(crate) struct Plan {
     pub(crate) edits: Edits,
     /// The next metadata offset.
     offset: i64,
+    /// Of the routes that the plan adds.
+    pub(super) author: Option<Author>,
+    /// The part of an edit that names users, and does not count against a definition's size.
+    pub(super) user_bytes: usize,
 }
 
 fn encode(value: &impl Serialize) -> Bytes {
@@ -126,7 +131,7 @@ impl Queue {
 
 impl Plan {
     pub(crate) fn new(topology: &Topology, offset: i64) -> Self {
-        Self { topology: topology.clone(), edits: Vec::new(), offset }
+        Self { topology: topology.clone(), edits: Vec::new(), offset, author: None, user_bytes: 0 }
     }
 
     fn edit(&mut self, key: Key, value: Option<Bytes>) {
@@ -138,6 +143,12 @@ impl Plan {
         self.edit(key, Some(encode(&value)));
     }
 
+    pub(super) fn set_with_users(&mut self, key: Key, value: impl Serialize, users: Option<impl Serialize>) {
+        let users = users.as_ref().map(encode).unwrap_or_default();
+        self.user_bytes = users.len();
+        self.edit(key, Some([encode(&value), users].concat().into()));
+    }
+
     pub(crate) fn remove(&mut self, key: Key) {
         self.edit(key, None);
     }
@@ -146,7 +157,8 @@ impl Plan {
         if self.topology.loose_topics.contains_key(&storage.topic) {
             self.remove(Key::LooseTopic(storage.topic.clone()));
         }
-        self.set(Key::Queue(name.clone()), (declaration, storage));
+        let users = Some(&declaration.users).filter(|it| **it != Default::default());
+        self.set_with_users(Key::Queue(name.clone()), (declaration, storage), users);
     }
 
     /// After an error, the plan must be discarded.
@@ -209,7 +221,7 @@ impl Plan {
         let Some(current) = self.topology.exchange(&name) else {
             check_not_reserved("exchange", &name)?;
             new.check_arguments().map_err(|it| invalid_argument("exchange", &name, it))?;
-            self.set(Key::Exchange(name), new);
+            self.set_with_users(Key::Exchange(name), new, self.author.clone().map(|it| vec![it]));
             return Ok(());
         };
         let parts = [&new, &*current].map(|it| {
@@ -251,7 +263,7 @@ impl Plan {
                 .map_err(|it| invalid_argument("a binding of exchange", &binding.source, it))?;
         }
         if !self.has_binding(&binding) {
-            self.set(Key::Binding(binding), ());
+            self.set_with_users(Key::Binding(binding), (), self.author.clone().map(|it| vec![it]));
         }
         Ok(())
     }
@@ -343,8 +355,14 @@ mod tests {
             _ if plan.topology.queues.contains_key(&name(one)) => return Ok(()),
             _ => {
                 let (owner, arguments) = ((other == 0).then(|| owner(0)), Table::default());
-                let declaration =
-                    Declaration { is_durable: true, is_auto_delete: flag, owner, creator: None, arguments };
+                let declaration = Declaration {
+                    is_durable: true,
+                    is_auto_delete: flag,
+                    owner,
+                    creator: None,
+                    arguments,
+                    users: Default::default(),
+                };
                 plan.add_queue(
                     &name(one),
                     &declaration,
@@ -364,6 +382,7 @@ mod tests {
             let (mut follower, mut followed) = (Topology::default(), Definitions::default());
             for (change, follows) in steps {
                 let mut plan = Plan::new(&topology, 0);
+                plan.author = Author::from_text("::1 7 ann").filter(|_| change.1 % 2 == 0);
                 if step(&mut plan, change).is_err() {
                     continue;
                 }
@@ -384,6 +403,8 @@ mod tests {
                     Destination::Exchange(name) => exchanges.contains_key(name),
                 };
                 prop_assert!(inbound.keys().all(exists));
+                let is_defined = |hop: &crate::amqp::authors::Hop| definitions.contains_key(&encode(&hop.key()));
+                prop_assert!(topology.authors.keys().all(is_defined));
                 if follows {
                     follower.follow(&std::mem::replace(&mut followed, definitions.clone()), &definitions);
                     prop_assert_eq!(&follower, &topology);

@@ -68,7 +68,7 @@ async fn commit_all(broker: Arc<Broker>, requests: Vec<Request>) {
 fn check_limits(plan: &Plan, definitions: usize) -> Result<(), AmqpError> {
     let sizes =
         Vec::from_iter(plan.edits.iter().filter_map(|(key, value)| Some(key.len() + value.as_ref()?.len())));
-    if sizes.iter().any(|size| *size > MAX_DEFINITION_BYTES) {
+    if sizes.iter().any(|size| *size > MAX_DEFINITION_BYTES + plan.user_bytes) {
         return Err(PreconditionFailed.because("the names and arguments take more than 4 KiB"));
     }
     match 2 * sizes.len() > plan.edits.len() && definitions >= MAX_DEFINITIONS {

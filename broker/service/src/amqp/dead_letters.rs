@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::{
     copies::{self, Marks, OWN_DEATHS},
-    routing::{route, routing_keys},
+    routing::{Routed, route, routing_keys},
     sessions::current_topology,
     topology::{Queue, Topology},
 };
@@ -77,6 +77,8 @@ struct Letter {
     /// `None` if the topic rejects the message, for example for its size.
     copies: Vec<(Uuid, Option<Ticket>)>,
     is_routed: bool,
+    /// Whether a suspended route would have forwarded it.
+    is_incomplete: bool,
 }
 
 impl Letter {
@@ -92,7 +94,8 @@ impl Letter {
             header.and_then(|(_, it)| str::from_utf8(it.as_ref()?).ok()?.parse().ok()).unwrap_or(0);
         let message = Message::of_record(record, &queue.name.name);
         let message = dead_letter(message, &mut own_deaths, queue, cause, broker.clock.now_ms());
-        let mut targets = route(topology, &queue.name.sibling(&message.exchange), &message).queues;
+        let Routed { queues: mut targets, is_incomplete, .. } =
+            route(broker, topology, &queue.name.sibling(&message.exchange), &message);
         let is_routed = !targets.is_empty();
         targets.retain(|it| {
             !is_cycle(&message, own_deaths, &it.name.name) && !stored.contains(&it.storage.topic_id)
@@ -101,7 +104,7 @@ impl Letter {
             let tickets = copies::append(broker, topology, one, &message, Marks { delay_ms: 0, own_deaths });
             (one[0].storage.topic_id, tickets.ok().and_then(|mut it| it.pop()))
         });
-        Self { copies: copies.collect(), stored, is_routed }
+        Self { copies: copies.collect(), stored, is_routed, is_incomplete }
     }
 
     /// Waits for the copies. Sets `failure` if a queue is unavailable.
@@ -114,6 +117,9 @@ impl Letter {
                 Some(Err(error)) => (is_refused, must_wait, *failure) = (true, true, Some(error)),
                 _ => is_refused = true,
             }
+        }
+        if self.is_incomplete && self.stored.is_empty() {
+            return Fate::Waiting(DropReason::Suspended);
         }
         let reason = match (is_refused, self.stored.is_empty()) {
             (true, is_nowhere) if is_nowhere || must_wait => DropReason::Refused,

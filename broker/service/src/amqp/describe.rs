@@ -2,6 +2,7 @@
 
 use super::{
     api::access::may_describe,
+    authors::Hop,
     known_topology,
     policy::{self, DEFAULT_EXCHANGE},
     routing::dead_letter_queues,
@@ -39,6 +40,15 @@ pub(super) fn add(Caller { broker, context }: &Caller, description: &mut QueueDe
         description
             .warnings
             .push(format!("The dead-letter exchange routes to no queue, so dead letters {fate}."));
+    }
+    let source = queue.name.sibling(exchange);
+    let bindings = topology.outbound.get(&source).into_iter().flat_map(|it| it.values().flatten());
+    let offset = broker.node.metadata().next_offset;
+    let mut hops = bindings.cloned().map(Hop::Binding).chain([Hop::Alternate(source)]);
+    if hops.any(|it| it.is_suspended(broker, &topology, offset)) {
+        let warning = "A route from the dead-letter exchange is suspended, so dead letters that have no other \
+                       stay in this queue. 'alluvium queue routes --suspended' shows why.";
+        description.warnings.push(warning.to_owned());
     }
     targets.retain(|it| may_describe(&access, &Destination::Queue(it.name.clone())));
     let dead_letters = &mut description.dead_letters;

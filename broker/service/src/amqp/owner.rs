@@ -12,15 +12,24 @@ use replication::metadata::{
 };
 
 use super::{
-    Amqp, api::access::dead_letter_resource, changes::Change, copies, describe, known_topology, policy,
-    redrive, sessions, topology::Queue,
+    Amqp,
+    api::access::dead_letter_resource,
+    authors::{Hop, dead_letter_needs},
+    calls::AddAuthor,
+    changes::Change,
+    copies, describe, known_topology, policy, redrive, sessions,
+    topology::{Destination, Key, Queue},
 };
 use crate::{
-    access::AccessCheck,
+    access::{AccessCheck, author::Author},
     append::batcher::LengthCheck,
     broker::Broker,
     caller::Caller,
-    configs::queue_policy::{Declared, PolicySource, QueuePolicy},
+    configs::{
+        dead_letter_route::DeadLetterRoute,
+        group_settings::{DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY},
+        queue_policy::{Declared, PolicySource, QueuePolicy},
+    },
     error::ServiceError,
     groups::GroupUser,
     partitions::Topic,
@@ -29,6 +38,7 @@ use crate::{
         driver::Driven,
         owner::{QueueName, QueueOwner},
         redrive::{Selection, Totals},
+        routes::Route,
         settings::Settings,
     },
 };
@@ -44,6 +54,22 @@ impl PolicySource for AmqpQueues {
         let topic_id = image.topics.get(queue).filter(|_| !image.definitions.is_empty())?.id;
         // Not the topology of `image`: a caller with an old image would make the shared one go back and forth.
         find(broker, queue).filter(|it| it.storage.topic_id == topic_id).map(|it| policy::declared(&it))
+    }
+
+    fn dead_letter_route(
+        &self,
+        broker: &Broker,
+        _: &MetadataImage,
+        queue: &str,
+        _: &QueuePolicy<'_>,
+    ) -> Option<DeadLetterRoute> {
+        let queue = find(broker, queue)?;
+        Some(DeadLetterRoute {
+            destination: dead_letter_resource(&queue.name, &queue.options)?,
+            authors: queue.declaration.users.authors.clone(),
+            needs: dead_letter_needs(&queue.name, &queue.options)?,
+            settings: &[DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY],
+        })
     }
 
     fn authorize(&self, access: &AccessCheck<'_>, queue: &str, next: &Configs) -> Result<(), ErrorCode> {
@@ -117,6 +143,42 @@ impl QueueOwner for AmqpQueues {
     ) -> Option<Driven<'a, Totals>> {
         let queue = find(&caller.broker, queue).filter(|it| it.options.dead_letter_exchange.is_some())?;
         Some(Box::pin(redrive::run(caller, queue, selection)))
+    }
+
+    fn visit_routes(&self, broker: &Broker, queue: Option<&str>, visit: &mut dyn FnMut(Route)) {
+        let topology = known_topology(broker);
+        let describe = |hop: Hop| hop.describe(broker, &topology);
+        let Some(queue) = queue else {
+            return topology.authors.keys().cloned().filter_map(describe).for_each(visit);
+        };
+        let bindings = topology
+            .by_topic
+            .get(queue)
+            .and_then(|it| topology.inbound.get(&Destination::Queue(it.name.clone())));
+        bindings.into_iter().flatten().cloned().map(Hop::Binding).filter_map(describe).for_each(visit);
+    }
+
+    fn queues_with_authors(&self, broker: &Broker) -> Vec<String> {
+        let topology = known_topology(broker);
+        let queues = topology.queues.values().filter(|it| !it.declaration.users.authors.is_empty());
+        queues.map(|it| it.storage.topic.clone()).collect()
+    }
+
+    fn take_over<'a>(
+        &self,
+        Caller { broker, context }: &'a Caller,
+        route: &'a Route,
+    ) -> Option<Driven<'a, ()>> {
+        let key = match &route.key {
+            Some(key) => key.downcast_ref::<Hop>()?.key(),
+            None => {
+                let queue = find(broker, route.queue.as_ref()?)
+                    .filter(|it| it.options.dead_letter_exchange.is_some())?;
+                Key::Queue(queue.name.clone())
+            }
+        };
+        let add = AddAuthor { key, author: Author::of(broker, context)?, is_alone: true };
+        Some(Box::pin(async move { Ok(sessions::request(broker, add).await?) }))
     }
 
     fn has_work(&self, broker: &Broker, _: &MetadataImage, topic: &Topic, _: u64) -> bool {

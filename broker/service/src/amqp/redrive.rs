@@ -10,7 +10,7 @@ use futures_util::future::OptionFuture;
 use replication::metadata::access::{Quota, acl::Operation};
 
 use super::{
-    api::access::require_queue,
+    api::access::{require_queue, require_user},
     copies::{self, Marks},
     dead_letters::{DEATHS, field},
     depth::depth,
@@ -38,7 +38,7 @@ const RECEIVE: ReceiveOptions = ReceiveOptions {
     lock_ms: Some(LOCK_MS),
 };
 
-/// Requires what consuming the one queue and publishing to the other do.
+/// Requires what consuming the one queue and publishing to the other do, for each batch.
 pub(super) async fn run(
     caller: &Caller,
     queue: Arc<Queue>,
@@ -90,6 +90,9 @@ async fn move_back(
     let mut left = depth(broker, holder).await?.ready.records;
     while left > 0 {
         byte_rate::throttle(caller, Quota::Produce).await;
+        require_user(caller)?;
+        require_queue(caller, Operation::Write, &queue.name, Some(queue))?;
+        require_queue(caller, Operation::Read, &holder.name, Some(holder))?;
         let mut received = queues::acquire(&own, topic.clone(), topic, RECEIVE).await?;
         if received.records.is_empty() {
             break;

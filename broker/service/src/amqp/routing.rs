@@ -15,22 +15,38 @@ use imbl::OrdMap;
 
 use super::{
     arguments::match_mode,
+    authors::Hop,
     topology::{Binding, Bindings, Destination, Name, Queue, Topology},
 };
+use crate::broker::Broker;
 
 pub(crate) struct Routed<'a> {
     /// Each appears once.
     pub(crate) queues: Vec<Arc<Queue>>,
     /// The bindings that the message has matched.
     pub(crate) bindings: Vec<&'a Arc<Binding>>,
+    /// Whether it has left out a suspended route.
+    pub(crate) is_incomplete: bool,
 }
 
 /// The message follows bindings between exchanges and alternate exchanges, and visits each
 /// exchange once.
-pub(crate) fn route<'a>(topology: &'a Topology, exchange: &Name, message: &Message) -> Routed<'a> {
+pub(crate) fn route<'a>(
+    broker: &Broker,
+    topology: &'a Topology,
+    exchange: &Name,
+    message: &Message,
+) -> Routed<'a> {
     let mut keys = Vec::from_iter(routing_keys(message));
     keys.sort_unstable();
     keys.dedup();
+    let offset = (!topology.authors.is_empty()).then(|| broker.node.metadata().next_offset);
+    let mut is_incomplete = false;
+    let mut is_open = |hop: &dyn Fn() -> Hop| {
+        let is_suspended = offset.is_some_and(|it| hop().is_suspended(broker, topology, it));
+        is_incomplete |= is_suspended;
+        !is_suspended
+    };
     let (mut queues, mut bindings) = (Vec::new(), Vec::new());
     // Most messages visit only the first exchange, for which these collections allocate nothing.
     let (mut next, mut visited, mut unvisited) = (Some(Cow::Borrowed(exchange)), BTreeSet::new(), Vec::new());
@@ -39,9 +55,12 @@ pub(crate) fn route<'a>(topology: &'a Topology, exchange: &Name, message: &Messa
             queues.extend(keys.iter().filter_map(|key| topology.queues.get(&name.sibling(key))).cloned());
         } else if let Some(definition) = topology.exchange(&name) {
             let (by_key, kind) = (topology.outbound.get(&*name), definition.routing_type());
-            let matches = by_key.map(|it| matching(it, kind, &keys, message)).unwrap_or_default();
+            let mut matches = by_key.map(|it| matching(it, kind, &keys, message)).unwrap_or_default();
+            matches.retain(|it| is_open(&|| Hop::Binding(Arc::clone(it))));
             if matches.is_empty() {
-                unvisited.extend(definition.alternate().map(|it| name.sibling(it)));
+                let alternate =
+                    definition.alternate().filter(|_| is_open(&|| Hop::Alternate(Name::clone(&name))));
+                unvisited.extend(alternate.map(|it| name.sibling(it)));
             }
             for binding in &matches {
                 match &binding.destination {
@@ -58,7 +77,7 @@ pub(crate) fn route<'a>(topology: &'a Topology, exchange: &Name, message: &Messa
     queues.dedup_by_key(|it| Arc::as_ptr(it));
     bindings.sort_unstable_by_key(|it| Arc::as_ptr(it));
     bindings.dedup_by_key(|it| Arc::as_ptr(it));
-    Routed { queues, bindings }
+    Routed { queues, bindings, is_incomplete }
 }
 
 /// The queues that a dead letter of this queue may reach, whatever its headers.

@@ -19,13 +19,14 @@ use tokio::{
 
 use super::{
     Amqp,
-    calls::{Apply, Committed},
+    calls::{Apply, AuthoredChange, Committed},
     changes::{Change, Plan},
     error::{AmqpError, ReplyCode},
     known_topology,
     topology::{Owner, Topology},
 };
 use crate::{
+    access::author::Author,
     broker::Broker,
     clock::entropy,
     error::ServiceError,
@@ -50,7 +51,7 @@ pub(crate) struct Sessions {
     /// When the last successful confirmation began.
     confirmed: Mutex<Option<Instant>>,
     confirming: tokio::sync::Mutex<()>,
-    /// Signalled when the topology has changed.
+    /// Signalled when the topology, the users or the ACLs have changed.
     pub(crate) changes: watch::Sender<()>,
 }
 
@@ -123,12 +124,24 @@ pub(crate) async fn current_topology(broker: &Broker) -> Result<Arc<Topology>, A
 
 /// Makes a change. One that fails or changes nothing needs no request to the controller.
 pub(crate) async fn change(broker: &Arc<Broker>, change: Change) -> Result<(), AmqpError> {
+    change_as(broker, change, None).await
+}
+
+/// Like `change`, with the author of the route that it adds.
+pub(super) async fn change_as(
+    broker: &Arc<Broker>,
+    change: Change,
+    author: Option<Author>,
+) -> Result<(), AmqpError> {
     let mut plan = Plan::new(&*current_topology(broker).await?, 0);
     plan.apply(change.clone())?;
     if plan.edits.is_empty() {
         return Ok(());
     }
-    request(broker, change).await
+    match author {
+        Some(author) => request(broker, AuthoredChange { change, author }).await,
+        None => request(broker, change).await,
+    }
 }
 
 /// Sends a change to the controller, and waits until all nodes use it.
@@ -170,6 +183,7 @@ pub(super) async fn apply(broker: &Broker, offset: i64) -> Result<(), ServiceErr
 /// Renews the lease while this node has connections, and releases what its ended connections and consumers still own.
 pub(crate) async fn watch(broker: Weak<Broker>) {
     let (mut known, mut releasing) = (Arc::default(), tokio::task::JoinSet::new());
+    let mut known_access = Arc::default();
     loop {
         sleep(RENEW_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
@@ -178,7 +192,10 @@ pub(crate) async fn watch(broker: Weak<Broker>) {
             let _ = timeout(LEASE, sessions.confirm(&broker, RENEW_INTERVAL / 2)).await;
         }
         let (topology, node) = (known_topology(&broker), broker.config.node_id);
-        if !Arc::ptr_eq(&std::mem::replace(&mut known, Arc::clone(&topology)), &topology) {
+        let access = Arc::clone(&broker.node.metadata().access);
+        if !Arc::ptr_eq(&known, &topology) || !Arc::ptr_eq(&known_access, &access) {
+            known = Arc::clone(&topology);
+            known_access = access;
             sessions.changes.send_replace(());
         }
         let own = topology.owned.range(Owner { node, id: 0 }..=Owner { node, id: u64::MAX });

@@ -1,7 +1,8 @@
 //! Exchanges, queues, bindings and consumers, as decoded from the definitions in the metadata.
 //!
 //! A definition's key is a `Key`, and its value is the type that the variant names. Both are encoded with `postcard`, so
-//! variants and fields can only be added at the end.
+//! variants and fields can only be added at the end. From `route.version` 1 on, the value of a queue may be followed by its
+//! `QueueUsers`, and that of a binding or an exchange by a list of authors.
 
 use std::{fmt, sync::Arc};
 
@@ -12,7 +13,12 @@ use replication::metadata::{Configs, definitions::Definitions};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{arguments::QueueOptions, policy};
+use super::{
+    arguments::QueueOptions,
+    authors::{Authors, Hop},
+    policy,
+};
+use crate::access::author::Author;
 
 /// The name of an exchange or a queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -76,6 +82,17 @@ pub(crate) struct Declaration {
     /// The user who declared a server-named queue.
     pub(crate) creator: Option<String>,
     pub(crate) arguments: Table,
+    #[serde(skip)]
+    pub(crate) users: QueueUsers,
+}
+
+/// Empty unless ACLs applied to the declaration.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct QueueUsers {
+    /// Tells `Declaration::creator` from a later user of that name.
+    pub(crate) creator: Option<Author>,
+    /// Of the declared dead-letter exchange.
+    pub(crate) authors: Vec<Author>,
 }
 
 /// Where a queue's messages are.
@@ -144,6 +161,7 @@ pub(crate) struct Topology {
     /// By source, and then by routing key.
     pub(crate) outbound: OrdMap<Name, OrdMap<String, Bindings>>,
     pub(crate) inbound: OrdMap<Destination, Bindings>,
+    pub(crate) authors: OrdMap<Hop, Arc<Authors>>,
     pub(crate) consumers: OrdMap<Name, OrdMap<Owner, Consumer>>,
     /// The exclusive queues of each connection, and the queue of each consumer.
     pub(crate) owned: OrdMap<Owner, OrdSet<Name>>,
@@ -241,11 +259,31 @@ impl Topology {
         fn decoded<T: serde::de::DeserializeOwned>(value: Option<&Bytes>) -> Option<T> {
             postcard::from_bytes(value?).ok()
         }
+        fn with_users<T: serde::de::DeserializeOwned, U: serde::de::DeserializeOwned>(
+            value: Option<&Bytes>,
+        ) -> Option<(T, Option<U>)> {
+            let (value, rest) = postcard::take_from_bytes(value?).ok()?;
+            Some((value, postcard::from_bytes(rest).ok()))
+        }
         match key {
-            Key::Exchange(name) => _ = assign(&mut self.exchanges, &name, decoded(value).map(Arc::new)),
-            Key::Queue(name) => self.set_queue(name, decoded(value)),
+            Key::Exchange(name) => {
+                let (exchange, authors) = with_users(value).unzip();
+                assign(&mut self.exchanges, &name, exchange.map(Arc::new));
+                assign(&mut self.authors, &Hop::Alternate(name), authors.flatten().map(Authors::shared));
+            }
+            Key::Queue(name) => {
+                let queue = with_users(value).map(|((declaration, storage), users)| {
+                    (Declaration { users: users.unwrap_or_default(), ..declaration }, storage)
+                });
+                self.set_queue(name, queue);
+            }
             Key::Binding(binding) => {
                 let (binding, exists) = (Arc::new(binding), value.is_some());
+                assign(
+                    &mut self.authors,
+                    &Hop::Binding(Arc::clone(&binding)),
+                    decoded(value).map(Authors::shared),
+                );
                 edit(&mut self.inbound, &binding.destination, |all| include(all, &binding, exists));
                 edit(&mut self.outbound, &binding.source, |by_key| {
                     edit(by_key, &binding.routing_key, |all| include(all, &binding, exists));

@@ -324,7 +324,7 @@ pub(crate) fn checked(
 }
 
 /// Whether a topic can be used as a dead-letter topic. The topic must set `errors.deadletterqueue.group.enable`,
-/// because brokers write dead-letter records without ACL checks. It must not be compacted, because a compacted topic
+/// because the consumers whose records fail need no ACL on it. It must not be compacted, because a compacted topic
 /// rejects records without a key and keeps only the latest record per key. A key index would reject the keys of other
 /// partitions.
 pub(crate) fn takes_dead_letters(image: &MetadataImage, topic: &str) -> bool {

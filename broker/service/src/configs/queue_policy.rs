@@ -16,6 +16,7 @@ use replication::metadata::{
     features::OVERRIDES_DECLARATION,
 };
 
+use super::dead_letter_route::DeadLetterRoute;
 use super::group_settings::{
     self, AMQP_SETTINGS, DEAD_LETTER_EXCHANGE, DEAD_LETTERS, DELAY, DELIVERY_LIMIT, GROUP_SETTINGS,
     GroupSettings, LOCK, ORDER, QueueKind, RESET,
@@ -47,6 +48,15 @@ pub(crate) struct Declared {
 /// A protocol whose clients declare queues.
 pub(crate) trait PolicySource: Sync {
     fn declared(&self, broker: &Broker, image: &MetadataImage, queue: &str) -> Option<Declared>;
+
+    /// With the authors of the declaration. `None` unless the protocol forwards the queue's dead letters.
+    fn dead_letter_route(
+        &self,
+        broker: &Broker,
+        image: &MetadataImage,
+        queue: &str,
+        policy: &QueuePolicy<'_>,
+    ) -> Option<DeadLetterRoute>;
 
     /// Checks the permissions that the protocol needs for the group's `next` settings, besides ALTER_CONFIGS.
     fn authorize(&self, _: &AccessCheck<'_>, _queue: &str, _next: &Configs) -> Result<(), ErrorCode> {

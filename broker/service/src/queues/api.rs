@@ -13,6 +13,7 @@ pub mod redrive;
 pub(crate) mod remote;
 mod resume;
 pub mod routed;
+pub mod routes;
 mod session;
 pub(crate) mod sessionless;
 mod share_offsets;

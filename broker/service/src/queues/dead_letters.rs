@@ -68,13 +68,16 @@ pub(crate) trait Destination: Send + Sync {
     ) -> BoxFuture<'a, Result<Vec<Fate>, ServiceError>>;
 }
 
-/// Like `Destination::write`, for any queue.
+/// Like `Destination::write`, for any queue. Fails while the route is suspended, so that the records wait.
 pub(super) async fn write(
     broker: &Arc<Broker>,
     queue: &Arc<HostedQueue>,
     settings: &Settings,
     dead: &[Dead],
 ) -> Result<Vec<Fate>, ServiceError> {
+    if let Some(reason) = settings.suspension.as_deref().filter(|_| !settings.drops(dead[0].cause)) {
+        return Err(ServiceError::new(ErrorCode::TopicAuthorizationFailed, reason));
+    }
     let written = match &settings.destination {
         _ if settings.drops(dead[0].cause) => None,
         Some(destination) => return destination.write(broker, queue, dead).await,

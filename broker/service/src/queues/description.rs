@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use super::routes::Route;
+
 #[derive(Default)]
 pub struct QueueDescription {
     pub name: String,
@@ -14,6 +16,8 @@ pub struct QueueDescription {
     /// By protocol, in its own terms.
     pub declarations: Vec<(&'static str, Vec<Attribute>)>,
     pub bindings: Vec<QueueBinding>,
+    /// Empty without DESCRIBE on the cluster.
+    pub routes: Vec<Route>,
     /// By reason, since the nodes started.
     pub dropped: BTreeMap<String, u64>,
     /// What can make the queue lose records although its policy does not say so.

@@ -34,6 +34,8 @@ pub(crate) enum DropReason {
     Refused,
     Cycle,
     Retention,
+    /// Records only wait for this reason.
+    Suspended,
 }
 
 impl From<Cause> for DropReason {
@@ -66,6 +68,7 @@ impl DropReason {
             Self::MaxLength => ("max_length", "the queue reached its length limit"),
             Self::Unroutable => ("unroutable", "the dead-letter exchange has no route for them"),
             Self::Refused => ("dead_letter_refused", "the dead-letter queue is full or rejects them"),
+            Self::Suspended => ("suspended", "a route from the dead-letter exchange is suspended"),
             Self::Cycle => ("cycle", "they would be dead-lettered in a cycle"),
             Self::Retention => {
                 ("retention", "they were deleted before their queue had finished processing them")

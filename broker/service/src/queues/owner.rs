@@ -8,6 +8,7 @@ use super::{
     description::QueueDescription,
     driver::{Driven, Driver},
     redrive::{Selection, Totals},
+    routes::Route,
     settings::Settings,
 };
 use crate::{broker::Broker, caller::Caller, configs::queue_policy::QueuePolicy, partitions::Topic};
@@ -53,6 +54,19 @@ pub(crate) trait QueueOwner: Sync {
 
     /// Moves dead letters back, if the owner has chosen their destination.
     fn redrive<'a>(&self, _: &'a Caller, _queue: &str, _: &'a Selection) -> Option<Driven<'a, Totals>> {
+        None
+    }
+
+    /// Visits the routes besides dead letters that have an author: those into one queue, or all.
+    fn visit_routes(&self, _: &Broker, _queue: Option<&str>, _visit: &mut dyn FnMut(Route)) {}
+
+    /// The queues whose declarations may have a dead-letter route with an author.
+    fn queues_with_authors(&self, _: &Broker) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Makes the caller the author of a route, if the owner stores it. The change is authorized.
+    fn take_over<'a>(&self, _: &'a Caller, _: &'a Route) -> Option<Driven<'a, ()>> {
         None
     }
 

@@ -16,6 +16,7 @@ use super::{
 use crate::{
     broker::Broker,
     configs::{
+        dead_letter_route::DeadLetterRoute,
         group_settings::{COPIES_RECORDS, DEAD_LETTERS, LOCK, QueueKind, Reset},
         queue_policy::QueuePolicy,
     },
@@ -36,6 +37,8 @@ pub(crate) struct Settings {
     pub(crate) dead_letters: String,
     /// Takes the place of that topic.
     pub(crate) destination: Option<Arc<dyn Destination>>,
+    /// Why no dead letter may be written now.
+    pub(crate) suspension: Option<String>,
     pub(super) copies_records: bool,
     /// Whether a record whose time to live has ended gets no dead letter, although others may.
     pub(crate) drops_expired: bool,
@@ -70,7 +73,14 @@ impl Settings {
 
         let of_topic = || image.topics.get(topic)?.configs.get("delivery.delay.ms")?.parse().ok();
         let reads_committed = settings.text("share.isolation.level") == "read_committed";
+        let route = broker
+            .config
+            .security
+            .authorizer
+            .as_ref()
+            .and_then(|_| DeadLetterRoute::of(broker, &image, group, Some(topic)));
         let mut own = Self {
+            suspension: route.and_then(|it| it.suspension(broker)),
             destination: None,
             drops_expired: false,
 

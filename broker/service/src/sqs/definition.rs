@@ -7,6 +7,8 @@ use replication::metadata::MetadataImage;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::access::author::Author;
+
 /// The name of the catalog entry. Only job topics have other entries, and they cannot be SQS queues.
 pub(crate) const ENTRY: &str = "/sqs";
 
@@ -20,11 +22,15 @@ pub struct Definition {
     pub modified_ms: i64,
     /// Whether the topic existed before the queue, and so outlives it.
     pub is_adopted: bool,
+    /// Who has set the redrive policy. From `route.version` 1 on, it may follow the other fields.
+    #[serde(skip)]
+    pub(crate) author: Option<Author>,
 }
 
 impl Definition {
     pub(crate) fn of(image: &MetadataImage, topic: Uuid) -> Option<Self> {
-        postcard::from_bytes(image.catalog.get(topic, ENTRY)?).ok()
+        let (definition, rest) = postcard::take_from_bytes(image.catalog.get(topic, ENTRY)?).ok()?;
+        Some(Self { author: postcard::from_bytes(rest).ok(), ..definition })
     }
 
     pub(crate) fn named(image: &MetadataImage, name: &str) -> Option<Self> {
@@ -32,7 +38,11 @@ impl Definition {
     }
 
     pub(crate) fn encode(&self) -> Bytes {
-        postcard::to_stdvec(self).expect("a definition can be encoded").into()
+        let encoded = match &self.author {
+            Some(author) => postcard::to_stdvec(&(self, author)),
+            None => postcard::to_stdvec(self),
+        };
+        encoded.expect("a definition can be encoded").into()
     }
 
     /// After this many seconds, a message is deleted.

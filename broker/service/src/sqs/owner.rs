@@ -11,9 +11,11 @@ use super::{
     policy,
 };
 use crate::{
+    access::author::Author,
     broker::Broker,
     caller::Caller,
     configs::{
+        dead_letter_route::DeadLetterRoute,
         group_settings::{DEAD_LETTERS, DELAY, TIME_TO_LIVE},
         queue_policy::{Declared, Origin, PolicySource, QueuePolicy, UNLIMITED},
     },
@@ -23,6 +25,7 @@ use crate::{
         description::{Attribute, QueueDescription},
         driver::Driven,
         owner::{QueueName, QueueOwner},
+        routes::{Route, RouteKind},
         settings::Settings,
     },
 };
@@ -44,8 +47,11 @@ impl QueueOwner for SqsQueues {
         let Some(definition) = queue.shared().and_then(|name| Definition::named(image, name)) else { return };
         let Attributes { redrive, fifo, .. } = &definition.attributes;
         let target = redrive.as_ref().map(|it| it.queue.clone()).filter(|it| it == policy.text(DEAD_LETTERS));
-        if target.as_ref().is_some_and(|it| Definition::named(image, it).is_none()) {
-            // Messages stay while their dead-letter queue is missing.
+        if target
+            .as_ref()
+            .is_some_and(|it| Definition::named(image, it).is_none() || settings.suspension.is_some())
+        {
+            // Messages can still be received while they cannot be moved.
             settings.policy.delivery_limit = UNLIMITED;
         }
         // SQS deletes expired messages, but another destination gets them unless SQS has set the period.
@@ -95,6 +101,24 @@ impl QueueOwner for SqsQueues {
         }))
     }
 
+    fn queues_with_authors(&self, broker: &Broker) -> Vec<String> {
+        let image = broker.node.metadata();
+        let entries = image.catalog.iter().filter(|(_, name, _)| *name == ENTRY);
+        let names = entries.filter_map(|(id, ..)| Some(image.topics_by_id.get(&id)?.name.to_string()));
+        names.filter(|it| dead_letter_queue(&image, it).is_some()).collect()
+    }
+
+    fn take_over<'a>(&self, caller: &'a Caller, route: &'a Route) -> Option<Driven<'a, ()>> {
+        let queue = route.queue.as_deref().filter(|_| route.kind == RouteKind::DeadLetters)?;
+        dead_letter_queue(&caller.broker.node.metadata(), queue).filter(|it| *it == route.destination)?;
+        Some(Box::pin(api::alter(caller, queue, &[], |definition| {
+            if definition.attributes.redrive.as_ref().is_some_and(|it| it.queue == route.destination) {
+                definition.author = Author::of(&caller.broker, &caller.context);
+            }
+            Ok(())
+        })))
+    }
+
     fn has_work(&self, _: &Broker, image: &MetadataImage, topic: &Topic, round: u64) -> bool {
         dead_letter_queue(image, topic.name()).is_some()
             || round.is_multiple_of(EXPIRY_CHECKS) && image.catalog.get(topic.id(), ENTRY).is_some()
@@ -104,6 +128,17 @@ impl QueueOwner for SqsQueues {
 impl PolicySource for SqsQueues {
     fn declared(&self, _: &Broker, image: &MetadataImage, queue: &str) -> Option<Declared> {
         policy::declared(image, queue)
+    }
+
+    fn dead_letter_route(
+        &self,
+        _: &Broker,
+        image: &MetadataImage,
+        queue: &str,
+        in_effect: &QueuePolicy<'_>,
+    ) -> Option<DeadLetterRoute> {
+        policy::dead_letter_route(queue, &Definition::named(image, queue)?)
+            .filter(|it| it.destination == in_effect.text(DEAD_LETTERS))
     }
 }
 

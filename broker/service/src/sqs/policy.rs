@@ -5,6 +5,7 @@ use replication::metadata::MetadataImage;
 use super::definition::{Attributes, Definition, Redrive};
 use crate::{
     configs::{
+        dead_letter_route::DeadLetterRoute,
         group_settings::{DEAD_LETTERS, DELAY, DELIVERY_LIMIT, LOCK, LOOKAHEAD, ORDER, TIME_TO_LIVE},
         queue_policy::{Declared, QueuePolicy, UNLIMITED, Values},
     },
@@ -56,6 +57,11 @@ pub(super) fn declared(image: &MetadataImage, queue: &str) -> Option<Declared> {
         defaults,
         is_adopted: definition.is_adopted,
     })
+}
+
+pub(super) fn dead_letter_route(queue: &str, definition: &Definition) -> Option<DeadLetterRoute> {
+    let route = DeadLetterRoute::to_topic(queue, Some(queue), &definition.attributes.redrive.as_ref()?.queue);
+    Some(DeadLetterRoute { authors: Vec::from_iter(definition.author.clone()), ..route })
 }
 
 /// The attributes that are in effect, rounded up to seconds.

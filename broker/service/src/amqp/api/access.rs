@@ -28,7 +28,7 @@ fn require(access: &AccessCheck<'_>, operation: Operation, topic: &str) -> bool 
     }
 }
 
-fn exchange_resource(name: &Name) -> String {
+pub(crate) fn exchange_resource(name: &Name) -> String {
     let qualified =
         if name.name.is_empty() { name.sibling("amq.default").qualified() } else { name.qualified() };
     format!("exchange/{qualified}")
@@ -42,13 +42,23 @@ pub(crate) fn dead_letter_resource(queue: &Name, options: &QueueOptions) -> Opti
     })
 }
 
+pub(crate) fn resource_of(destination: &Destination) -> String {
+    match destination {
+        Destination::Queue(name) => name.qualified(),
+        Destination::Exchange(name) => exchange_resource(name),
+    }
+}
+
 /// Writes no audit log.
 pub(crate) fn may_describe(access: &AccessCheck<'_>, destination: &Destination) -> bool {
-    !access.is_checked()
-        || access.may_describe_topic(&match destination {
-            Destination::Queue(name) => name.qualified(),
-            Destination::Exchange(name) => exchange_resource(name),
-        })
+    !access.is_checked() || access.may_describe_topic(&resource_of(destination))
+}
+
+pub(crate) fn require_user(Caller { broker, context }: &Caller) -> Result<(), AmqpError> {
+    match broker.has_deleted(context) {
+        true => Err(ReplyCode::ConnectionForced.because("the user was deleted")),
+        false => Ok(()),
+    }
 }
 
 pub(super) fn require_exchange(caller: &Caller, operation: Operation, name: &Name) -> Result<(), AmqpError> {
@@ -59,7 +69,26 @@ pub(super) fn require_exchange(caller: &Caller, operation: Operation, name: &Nam
     }
 }
 
-/// Nobody can guess the name of a server-named queue, so its creator needs no ACL.
+/// Whether the caller has declared this server-named queue.
+pub(super) fn is_creator(Caller { broker, context }: &Caller, Queue { declaration, .. }: &Queue) -> bool {
+    declaration.creator.as_deref() == Some(context.principal.as_str())
+        && !declaration.users.creator.as_ref().is_some_and(|it| it.is_deleted(broker))
+}
+
+/// For a server-named queue or a reply address. Nobody can guess such a name, so it needs no ACL, but a deny ACL applies.
+pub(super) fn require_not_denied(
+    caller: &Caller,
+    operation: Operation,
+    name: &Name,
+) -> Result<(), AmqpError> {
+    let access = AccessCheck::new(&caller.broker, &caller.context);
+    let may = |kind| access.require_not_denied(operation, (kind, &name.qualified())).is_ok();
+    match !access.is_checked() || may(Topic) && (operation != Operation::Read || may(Group)) {
+        true => Ok(()),
+        false => Err(refused(caller, operation, "queue", name)),
+    }
+}
+
 pub(crate) fn require_queue(
     caller: &Caller,
     operation: Operation,
@@ -67,9 +96,11 @@ pub(crate) fn require_queue(
     queue: Option<&Queue>,
 ) -> Result<(), AmqpError> {
     let access = AccessCheck::new(&caller.broker, &caller.context);
-    let creator = queue.and_then(|it| it.declaration.creator.as_deref());
-    if !access.is_checked() || creator == Some(caller.context.principal.as_str()) {
+    if !access.is_checked() {
         return Ok(());
+    }
+    if queue.is_some_and(|it| is_creator(caller, it)) {
+        return require_not_denied(caller, operation, name);
     }
     let topic = name.qualified();
     let may_join = || operation != Operation::Read || access.require(operation, (Group, &topic)).is_ok();

@@ -10,8 +10,8 @@ use replication::metadata::access::Quota;
 use tokio::time::Instant;
 
 use super::{
-    AmqpError, Disposition, Lock, Mailbox, Session, Taken,
-    access::{Operation, require_queue},
+    AmqpError, Disposition, Lock, Mailbox, REPLY_QUEUE, Session, Taken,
+    access::{Operation, require_not_denied, require_queue, require_user},
 };
 use crate::{
     access::byte_rate,
@@ -56,7 +56,9 @@ impl Reader {
         self.member.locks.count() == 0
     }
 
-    fn authorize(&self) -> Result<(), AmqpError> {
+    /// Fails if the client may no longer take, hold or acknowledge messages.
+    pub fn authorize(&self) -> Result<(), AmqpError> {
+        require_user(&self.member.caller)?;
         require_queue(&self.member.caller, Operation::Read, &self.member.queue.name, Some(&self.member.queue))
     }
 
@@ -109,8 +111,11 @@ impl Reader {
         Ok(RetryBackoff::new().back_off(error).await?)
     }
 
+    /// A message goes back to its queue if the client may no longer finish it.
     pub fn settle(&self, lock: Lock, disposition: Disposition) {
-        self.member.locks.settle(lock, disposition);
+        let is_denied =
+            matches!(disposition, Disposition::Accept | Disposition::Reject) && self.authorize().is_err();
+        self.member.locks.settle(lock, if is_denied { Disposition::Release } else { disposition });
     }
 
     /// Waits until the dispositions so far are stored.
@@ -172,7 +177,7 @@ impl Session {
             if ready == 0 {
                 return Ok((Taken::default(), 0));
             }
-            let begun = Instant::now();
+            reader.authorize()?;
             match member.take(1, 1).await {
                 // The leader has stopped waiting for the queue to read its log.
                 Ok(taken) if taken.deliveries.is_empty() && begun.elapsed() >= CATCH_UP_TIMEOUT => {
@@ -218,6 +223,12 @@ impl Session {
             Change::Release(subscriptions.iter().map(|it| it.token.owner).collect()),
         )
         .await
+    }
+
+    /// Call this before a direct reply is delivered.
+    pub fn authorize_reply(&self) -> Result<(), AmqpError> {
+        require_user(&self.caller)?;
+        require_not_denied(&self.caller, Operation::Read, &self.name(REPLY_QUEUE))
     }
 
     pub fn open_mailbox(&self) -> Mailbox {

@@ -9,17 +9,21 @@ use super::{
     access::{self, Operation, require_exchange, require_queue},
 };
 use crate::{
-    access::byte_rate,
+    access::{
+        author::{Author, Need},
+        byte_rate,
+    },
     amqp::{
         arguments::QueueOptions,
-        calls::{ReleaseIfGone, Touch},
+        authors,
+        calls::{AuthoredQueue, ReleaseIfGone, Touch},
         changes::{Change, check_not_reserved, invalid_argument, not_found},
         controller::NewQueue,
         depth::{depth, wait_for_dead_letters},
         policy,
         replies::{self, REPLY_QUEUE},
         sessions,
-        topology::{Declaration, Queue},
+        topology::{Declaration, Key, Queue, QueueUsers},
     },
     caller::Caller,
     feature_levels,
@@ -47,6 +51,18 @@ impl Session {
         sessions::change(&self.caller.broker, change).await
     }
 
+    /// The caller as the author of a new route. It goes on without those of the `waivable` permissions that it lacks now.
+    async fn new_author(&self, waivable: &[Need]) -> Result<Option<Author>, AmqpError> {
+        let Caller { broker, context } = &self.caller;
+        let author = Author::of_definition(broker, context).await?;
+        Ok(author.map(|it| Author { is_exempt: it.denial(broker, waivable).is_some(), ..it }))
+    }
+
+    async fn join_authors(&self, key: Key) -> Result<(), AmqpError> {
+        let Caller { broker, context } = &self.caller;
+        authors::join(broker, key, Author::of(broker, context)).await
+    }
+
     /// With `None`, only checks that the exchange exists.
     pub async fn declare_exchange(&self, name: &str, exchange: Option<Exchange>) -> Result<(), AmqpError> {
         let name = self.name(name);
@@ -61,6 +77,18 @@ impl Session {
             require_exchange(&self.caller, Operation::Write, &name.sibling(alternate))?;
         }
         match exchange {
+            Some(exchange) if exchange.alternate().is_some() => {
+                let author = self
+                    .new_author(&[Need::topic(Operation::Read, access::exchange_resource(&name))])
+                    .await?;
+                sessions::change_as(
+                    &self.caller.broker,
+                    Change::DeclareExchange(name.clone(), exchange),
+                    author,
+                )
+                .await?;
+                self.join_authors(Key::Exchange(name)).await
+            }
             Some(exchange) => self.change(Change::DeclareExchange(name, exchange)).await,
             None if exists => Ok(()),
             None => Err(not_found("exchange", &name)),
@@ -75,17 +103,23 @@ impl Session {
 
     /// Adds the binding, or removes it if `exists` is false.
     pub async fn set_binding(&self, mut binding: Binding, exists: bool) -> Result<(), AmqpError> {
+        let mut is_exempt = false;
         match &binding.destination {
             Destination::Exchange(name) => require_exchange(&self.caller, Operation::Write, name)?,
             Destination::Queue(name) => match self.queue(&name.name, Operation::Write).await {
                 Err(error) if exists || error.code != ReplyCode::NotFound => return Err(error),
-                _ => {}
+                queue => is_exempt = queue.is_ok_and(|it| access::is_creator(&self.caller, &it)),
             },
         }
         require_exchange(&self.caller, Operation::Read, &binding.source)?;
         binding.arguments.0.sort();
         let binding = self.topology().await?.equivalent(&binding).unwrap_or(binding);
-        self.change(if exists { Change::Bind(binding) } else { Change::Unbind(binding) }).await
+        if !exists {
+            return self.change(Change::Unbind(binding)).await;
+        }
+        let author = self.new_author(&[]).await?.map(|it| Author { is_exempt, ..it });
+        sessions::change_as(&self.caller.broker, Change::Bind(binding.clone()), author.clone()).await?;
+        authors::join(&self.caller.broker, Key::Binding(binding), author).await
     }
 
     /// Declares a queue. An empty name asks the server to choose one.
@@ -104,30 +138,65 @@ impl Session {
         let options = QueueOptions::parse(&arguments).map_err(|it| invalid_argument("queue", &name, it))?;
         let QueueFlags { is_durable, is_exclusive, is_auto_delete } = flags;
         let owner = is_exclusive.then_some(self.token.owner);
-        let declaration = Declaration { is_durable, is_auto_delete, owner, creator, arguments };
+        let declaration = Declaration {
+            is_durable,
+            is_auto_delete,
+            owner,
+            creator,
+            arguments,
+            users: QueueUsers::default(),
+        };
         self.remove_if_stale(&name).await?;
         let existing = self.topology().await?.queues.get(&name).cloned();
         if let Some(queue) = existing {
             require_queue(&self.caller, Operation::Describe, &name, Some(&queue))?;
             queue.check_declaration(&declaration)?;
+            self.join_authors(Key::Queue(name)).await?;
             return self.state_of(&queue).await;
+        }
+        let is_server_named = declaration.creator.is_some();
+        if is_server_named {
+            access::require_not_denied(&self.caller, Operation::Create, &name)?;
         }
         self.authorize_dead_letters(&name, &options)?;
         let affects_others = is_exclusive || !policy::values(&declaration.arguments).is_empty();
         let (may_create, may_adopt) = access::may_create_and_adopt(&self.caller, &name, affects_others);
         byte_rate::throttle(&self.caller, Quota::Mutation).await;
         byte_rate::charge(&self.caller, Quota::Mutation, 1);
-        let may_create = may_create || declaration.creator.is_some();
+        let may_create = may_create || is_server_named;
         if options.needs_level_2() && (may_create || may_adopt) {
             feature_levels::raise(broker, (AMQP, 2)).await?;
         }
         let new = NewQueue { name: name.clone(), declaration, may_create, may_adopt };
-        sessions::request(broker, new).await?;
+        match self.users_of(&new, &options).await? {
+            Some(users) => sessions::request(broker, AuthoredQueue { queue: new, users }).await?,
+            None => sessions::request(broker, new).await?,
+        }
         match self.topology().await?.queues.get(&name) {
             // Counting loads the queue, so that its first messages expire in time.
             Some(queue) if queue.storage.is_adopted || options.works_alone() => self.state_of(queue).await,
             _ => Ok(QueueState { name: name.name, messages: 0, consumers: 0 }),
         }
+    }
+
+    /// `None` if the queue has no user to remember.
+    async fn users_of(
+        &self,
+        new: &NewQueue,
+        options: &QueueOptions,
+    ) -> Result<Option<QueueUsers>, AmqpError> {
+        let is_server_named = new.declaration.creator.is_some();
+        let needs = authors::dead_letter_needs(&new.name, options);
+        if !is_server_named && needs.is_none() || !new.may_create && !new.may_adopt {
+            return Ok(None);
+        }
+        let author = self.new_author(needs.as_deref().unwrap_or_default()).await?;
+        Ok(author.map(|it| QueueUsers {
+            creator: is_server_named.then(|| it.clone()),
+            authors: Vec::from_iter(
+                needs.map(|_| Author { is_exempt: it.is_exempt || is_server_named, ..it }),
+            ),
+        }))
     }
 
     /// Does at once what the cleanup would do soon. A client that reconnects declares its exclusive queues again.

@@ -8,7 +8,7 @@ use super::{
     AmqpError,
     ReplyCode::{AccessRefused, PreconditionFailed},
     Session,
-    access::{Operation, require_exchange, require_queue},
+    access::{Operation, require_exchange, require_not_denied, require_queue, require_user},
 };
 use crate::{
     access::byte_rate,
@@ -73,6 +73,7 @@ impl Session {
 
     /// `name` is the message's exchange.
     fn check_in(&self, topology: &Topology, name: &Name, message: &Message) -> Result<(), AmqpError> {
+        require_user(&self.caller)?;
         if !name.name.is_empty() {
             require_exchange(&self.caller, Operation::Write, name)?;
             if topology.exchange(name).ok_or_else(|| not_found("exchange", name))?.is_internal {
@@ -106,16 +107,20 @@ impl Session {
         let (broker, topology, name) =
             (&self.caller.broker, self.topology().await?, self.name(&message.exchange));
         self.check_in(&topology, &name, message)?;
-        let Routed { queues, bindings } = route(&topology, &name, message);
+        let Routed { queues, bindings, is_incomplete } = route(broker, &topology, &name, message);
         message.properties.headers.iter_mut().for_each(|it| _ = it.remove("BCC"));
         byte_rate::charge(&self.caller, Quota::Produce, bytes * queues.len().max(1));
         let mut is_routed = !queues.is_empty();
         if name.name.is_empty() {
             // Whoever knows the name of a server-named queue or a reply address may publish to it.
-            for queue in queues.iter().filter(|it| it.declaration.creator.is_none()) {
-                require_queue(&self.caller, Operation::Write, &queue.name, None)?;
+            for queue in &queues {
+                match queue.declaration.creator {
+                    Some(_) => require_not_denied(&self.caller, Operation::Write, &queue.name)?,
+                    None => require_queue(&self.caller, Operation::Write, &queue.name, None)?,
+                }
             }
             if let Some(address) = replies::parse_address(&message.routing_key) {
+                require_not_denied(&self.caller, Operation::Write, &self.name(replies::REPLY_QUEUE))?;
                 is_routed |= replies::send(broker, address, message).boxed().await;
             }
         }
@@ -139,6 +144,9 @@ impl Session {
         let copies = (tickets.len() > 1).then(|| self.caller.budget().charge(COPY_BYTES * tickets.len()));
         if is_routed { &broker.state::<Amqp>().routed } else { &broker.state::<Amqp>().unroutable }.inc();
         broker.state::<Amqp>().exchange_rates.count([&name]);
+        if is_incomplete {
+            broker.state::<Amqp>().suspended.inc();
+        }
         if !bindings.is_empty() {
             broker.state::<Amqp>().binding_rates.count(bindings);
         }

@@ -19,10 +19,11 @@ use super::{
     remote,
 };
 use crate::{
-    access::{AccessCheck, Resource},
+    access::{AccessCheck, Resource, author::Author},
     broker::Broker,
     caller::Caller,
     configs::{
+        dead_letter_route::{DESTINATION, Editor},
         group_settings::{COPIES_RECORDS, DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY, DEAD_LETTERS},
         queue_policy::{self, PolicySource, QueuePolicy},
     },
@@ -73,7 +74,7 @@ pub async fn alter_configs(
     let (resources, denied) = split_denied(resources, |(resource, _)| resource.clone(), authorize);
     let (resources, denied) = enable_overrides(broker, resources, denied, validate_only).await;
     let request = || remote::alter(&resources, validate_only);
-    let local = alter_locally(broker, &resources, validate_only, Configs::clone);
+    let local = alter_locally(broker, context, &resources, validate_only, Configs::clone);
     let mut results = on_controller(broker, context, request, remote::altered, local).await;
     results.extend(denied);
     results
@@ -102,7 +103,7 @@ pub async fn replace_configs(
     let (resources, denied) = split_denied(resources, |(resource, _)| resource.clone(), authorize);
     let (resources, denied) = enable_overrides(broker, resources, denied, validate_only).await;
     let request = || remote::replace(&resources, validate_only);
-    let local = alter_locally(broker, &resources, validate_only, |_| Configs::new());
+    let local = alter_locally(broker, context, &resources, validate_only, |_| Configs::new());
     let mut results = on_controller(broker, context, request, remote::replaced, local).await;
     results.extend(denied);
     results
@@ -142,6 +143,7 @@ fn new_value(change: &ConfigChange) -> (&str, Option<&str>) {
 /// applied on top of what it returns.
 async fn alter_locally(
     broker: &Arc<Broker>,
+    context: &Context,
     resources: &[Alteration],
     validate_only: bool,
     base: fn(&Configs) -> Configs,
@@ -154,12 +156,18 @@ async fn alter_locally(
                 return Err(ServiceError::invalid("duplicate resource in the request"));
             }
             check_keys(changes)?;
+            let editor = (!context.is_broker_request).then(|| Editor {
+                author: Author::of(broker, context),
+                sets_destination: changes
+                    .iter()
+                    .any(|it| it.kind == SET && DESTINATION.contains(&it.name.as_str())),
+            });
             let changes = changes.clone();
             let apply_all = move |current: &Configs, find: Find| {
                 let mut next = base(current);
                 changes.iter().try_for_each(|change| apply(&mut next, change, find)).map(|()| next)
             };
-            overrides::update(broker, resource.kind, &resource.name, validate_only, apply_all).await
+            overrides::update(broker, resource.kind, &resource.name, validate_only, editor, apply_all).await
         };
         results.push((resource.clone(), result.await));
     }

@@ -13,7 +13,12 @@ use replication::{
 use super::{BROKER, GROUP, ResourceKind, TOPIC};
 use crate::{
     broker::Broker,
-    configs::{group_settings, queue_policy::QueuePolicy, queue_topic, topic_settings},
+    configs::{
+        dead_letter_route::{Editor, mark_author},
+        group_settings,
+        queue_policy::QueuePolicy,
+        queue_topic, topic_settings,
+    },
     error::ServiceError,
 };
 
@@ -29,6 +34,7 @@ pub(super) async fn update(
     kind: ResourceKind,
     name: &Str,
     validate_only: bool,
+    editor: Option<Editor>,
     change: impl FnOnce(&Configs, Find) -> Result<Configs, ServiceError> + Send + 'static,
 ) -> Result<(), ServiceError> {
     match kind {
@@ -68,7 +74,8 @@ pub(super) async fn update(
                 let image = own.node.metadata();
                 let policy = QueuePolicy::of(&own, &image, &group);
                 let next = change(&policy.own(), group_settings::find)?;
-                let next = policy.checked(&own, &image, next)?;
+                let mut next = policy.checked(&own, &image, next)?;
+                mark_author(&own, &image, &group, editor, &mut next);
                 Ok(if validate_only { current.clone() } else { next })
             };
             broker.node.alter_group(name.to_string(), change).await
@@ -122,7 +129,7 @@ pub(crate) async fn set_node_state(
         next.insert("node.state".to_owned(), state.to_owned());
         Ok(next)
     };
-    update(broker, BROKER, &Str::from(node.to_string()), false, set).await
+    update(broker, BROKER, &Str::from(node.to_string()), false, None, set).await
 }
 
 /// Validates the dynamic broker settings that are not topic defaults.

@@ -5,7 +5,7 @@ use replication::metadata::access::acl::{
     ResourceType,
 };
 
-use super::{QueueDescription, QueueSetting, delete::owned_topics};
+use super::{QueueDescription, QueueSetting, delete::owned_topics, routes::is_visible};
 use crate::{
     access::{AccessCheck, CLUSTER},
     broker::Broker,
@@ -18,7 +18,11 @@ use crate::{
     },
     error::ServiceError,
     partitions::Topic,
-    queues::{drops, owner::owners},
+    queues::{
+        drops,
+        owner::owners,
+        routes::{self, Route, RouteFilter},
+    },
 };
 
 /// The `QueueDescription::kind` of a share group that the caller may describe.
@@ -64,6 +68,10 @@ pub async fn describe(caller: &Caller, name: &str) -> Result<QueueDescription, S
         queue.warnings.extend(topic_warnings(broker, &topic));
     }
     owners(broker).for_each(|it| it.describe(caller, &mut queue));
+    queue.routes =
+        routes::find(broker, RouteFilter { queue: Some(name.to_owned()), ..Default::default() }).await;
+    queue.warnings.extend(route_warnings(&access, &queue.routes));
+    queue.routes.retain(|it| is_visible(&access, it));
     let may_see = |kind| access.is_allowed(DescribeConfigs, (kind, name));
     match may_see(ResourceType::Group) || policy.is_queue() && may_see(ResourceType::Topic) {
         true => {
@@ -90,6 +98,16 @@ fn settings(policy: &QueuePolicy<'_>, topic_delay: Option<&String>) -> Vec<Queue
             QueueSetting { name, value: value.to_owned(), source, declared }
         });
     settings.collect()
+}
+
+/// One for each kind of route, because a queue can have thousands of bindings.
+fn route_warnings(access: &AccessCheck<'_>, routes: &[Route]) -> impl Iterator<Item = String> {
+    routes.chunk_by(|one, next| one.kind == next.kind).filter_map(move |same| {
+        let route = same.iter().find(|it| it.suspension.is_some())?;
+        let reason = route.suspension.as_deref().filter(|_| is_visible(access, route));
+        let reason = reason.unwrap_or("its user lacks a permission");
+        Some(format!("{}: {reason}. 'alluvium queue take-over' resumes it.", route.kind.consequence()))
+    })
 }
 
 fn topic_warnings(broker: &Broker, topic: &Topic) -> impl Iterator<Item = String> {

@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::{Attributes, Definition, Queue, find_current};
 use crate::{
-    access::{AccessCheck, byte_rate},
+    access::{AccessCheck, author::Author, byte_rate},
     caller::Caller,
     configs::{
         group_settings::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS},
@@ -56,7 +56,28 @@ async fn define(
     call.send_with_retries(&caller.broker, RouteTarget::Controller).await
 }
 
-/// The broker moves dead letters on behalf of the user who set the redrive policy.
+/// The broker moves dead letters on behalf of the user who set the redrive policy. Setting the same policy takes it over,
+/// unless it has no author, or the caller lacks its permissions.
+async fn set_author(
+    Caller { broker, context }: &Caller,
+    name: &str,
+    before: Option<&Attributes>,
+    next: &mut Definition,
+) -> Result<(), ServiceError> {
+    let is_same = before.is_some_and(|it| it.redrive == next.attributes.redrive);
+    let is_allowed = policy::dead_letter_route(name, next)
+        .zip(Author::of(broker, context))
+        .is_some_and(|(route, author)| author.denial(broker, &route.needs).is_none());
+    if !is_same || is_allowed && next.author.is_some() {
+        next.author = match next.attributes.redrive {
+            Some(_) => Author::of_definition(broker, context).await?,
+            None => None,
+        };
+    }
+    Ok(())
+}
+
+/// Validates a definition, and authorizes a new redrive policy.
 fn check(
     caller: &Caller,
     name: &str,
@@ -103,8 +124,15 @@ pub async fn create(
         return Ok(queue);
     }
     let now_ms = broker.clock.now_ms();
-    let mut definition =
-        Definition { attributes, tags, created_ms: now_ms, modified_ms: now_ms, is_adopted: false };
+    let mut definition = Definition {
+        attributes,
+        tags,
+        created_ms: now_ms,
+        modified_ms: now_ms,
+        is_adopted: false,
+        author: None,
+    };
+    Box::pin(set_author(caller, name, None, &mut definition)).await?;
     check(caller, name, None, &definition)?;
     let attributes = &definition.attributes;
     // Only a new topic can get the key index of a FIFO queue.
@@ -212,6 +240,9 @@ pub async fn alter<E: From<ServiceError>>(
         change(&mut next)?;
         if next.attributes != definition.attributes {
             next.modified_ms = caller.broker.clock.now_ms();
+        }
+        if given.contains(&"RedrivePolicy") || next.attributes.redrive != definition.attributes.redrive {
+            Box::pin(set_author(caller, name, Some(&definition.attributes), &mut next)).await?;
         }
         check(caller, name, Some(&definition.attributes), &next)?;
         let has_redrive = definition.attributes.redrive.is_some() || next.attributes.redrive.is_some();

@@ -1,0 +1,178 @@
+//! The users on whose behalf bindings, alternate exchanges and dead-letter exchanges forward messages.
+//!
+//! Clients repeat their declarations when they connect. Each user who does so with the route's permissions becomes one of its
+//! authors, so that an application can move to a new user without a gap.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicI64, Ordering::Relaxed},
+};
+
+use replication::metadata::access::acl::Operation::{Read, Write};
+
+use super::{
+    api::access::{dead_letter_resource, exchange_resource, resource_of},
+    arguments::QueueOptions,
+    calls::AddAuthor,
+    changes::Plan,
+    error::AmqpError,
+    known_topology, sessions,
+    topology::{Binding, Destination, Key, Name, Topology},
+};
+use crate::{
+    access::author::{Author, Need, suspension},
+    broker::Broker,
+    queues::routes::{Route, RouteKind},
+};
+
+/// A further author replaces the earliest.
+const MAX_AUTHORS: usize = 4;
+
+/// A way out of an exchange.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Hop {
+    Binding(Arc<Binding>),
+    /// To the alternate exchange of this one.
+    Alternate(Name),
+}
+
+#[derive(Debug)]
+pub(crate) struct Authors {
+    all: Vec<Author>,
+    /// The metadata offset of the last check, negated if the route was suspended. Most messages need no check of their own.
+    verdict: AtomicI64,
+}
+
+impl Authors {
+    pub(super) fn shared(all: Vec<Author>) -> Arc<Self> {
+        Arc::new(Self { all, verdict: AtomicI64::new(0) })
+    }
+}
+
+impl PartialEq for Authors {
+    fn eq(&self, other: &Self) -> bool {
+        self.all == other.all
+    }
+}
+
+impl Eq for Authors {}
+
+impl Hop {
+    /// The source and the destination in the ACLs.
+    fn ends(&self, topology: &Topology) -> [String; 2] {
+        match self {
+            Self::Binding(it) => [exchange_resource(&it.source), resource_of(&it.destination)],
+            Self::Alternate(name) => {
+                let alternate = topology.exchanges.get(name).and_then(|it| it.alternate());
+                [name, &name.sibling(alternate.unwrap_or_default())].map(exchange_resource)
+            }
+        }
+    }
+
+    fn needs(&self, topology: &Topology) -> Vec<Need> {
+        let [source, destination] = self.ends(topology);
+        match self {
+            Self::Binding(_) => vec![Need::topic(Read, source), Need::topic(Write, destination).waivable()],
+            Self::Alternate(_) => vec![Need::topic(Write, destination), Need::topic(Read, source).waivable()],
+        }
+    }
+
+    pub(super) fn key(&self) -> Key {
+        match self {
+            Self::Binding(it) => Key::Binding(Binding::clone(it)),
+            Self::Alternate(name) => Key::Exchange(name.clone()),
+        }
+    }
+
+    pub(super) fn is_suspended(&self, broker: &Broker, topology: &Topology, metadata_offset: i64) -> bool {
+        let Some(Authors { all, verdict }) = topology.authors.get(self).map(|it| &**it) else { return false };
+        let known = verdict.load(Relaxed);
+        if known.abs() == metadata_offset {
+            return known < 0;
+        }
+        let is_suspended = suspension(broker, all, &self.needs(topology)).is_some();
+        verdict.store(if is_suspended { -metadata_offset } else { metadata_offset }, Relaxed);
+        is_suspended
+    }
+
+    /// `None` without an author.
+    pub(super) fn describe(self, broker: &Broker, topology: &Topology) -> Option<Route> {
+        let authors = &topology.authors.get(&self)?.all;
+        let binding = if let Self::Binding(it) = &self { Some(it) } else { None };
+        let queue = match binding.map(|it| &it.destination) {
+            Some(Destination::Queue(name)) => topology.queues.get(name),
+            _ => None,
+        };
+        let [source, destination] = self.ends(topology);
+        let needs = self.needs(topology);
+        Some(Route {
+            kind: if binding.is_some() { RouteKind::Binding } else { RouteKind::AlternateExchange },
+            queue: queue.map(|it| it.storage.topic.clone()),
+            source,
+            destination,
+            routing_key: binding.map(|it| it.routing_key.clone()),
+            users: authors.iter().map(|it| it.name.clone()).collect(),
+            suspension: suspension(broker, authors, &needs),
+            needs,
+            key: Some(Box::new(self)),
+        })
+    }
+}
+
+/// `None` without a dead-letter exchange.
+pub(super) fn dead_letter_needs(queue: &Name, options: &QueueOptions) -> Option<Vec<Need>> {
+    Some(vec![
+        Need::topic(Write, dead_letter_resource(queue, options)?),
+        Need::topic(Read, queue.qualified()).waivable(),
+        Need::group(queue.qualified()).waivable(),
+    ])
+}
+
+/// The authors of a definition's route, and what they need. `None` if it has no authors.
+fn route_of<'a>(topology: &'a Topology, key: &Key) -> Option<(&'a [Author], Vec<Need>)> {
+    let hop = match key {
+        Key::Binding(binding) => Hop::Binding(Arc::new(binding.clone())),
+        Key::Exchange(name) => Hop::Alternate(name.clone()),
+        Key::Queue(name) => {
+            let declared = &topology.queues.get(name)?.declaration;
+            let authors = Some(&declared.users.authors[..]).filter(|it| !it.is_empty())?;
+            return Some((
+                authors,
+                dead_letter_needs(name, &QueueOptions::parse(&declared.arguments).ok()?)?,
+            ));
+        }
+        Key::Consumer(..) | Key::LooseTopic(_) => return None,
+    };
+    Some((&topology.authors.get(&hop)?.all, hop.needs(topology)))
+}
+
+/// Call this when a client has repeated a declaration.
+pub(super) async fn join(broker: &Arc<Broker>, key: Key, author: Option<Author>) -> Result<(), AmqpError> {
+    let topology = known_topology(broker);
+    let Some(author) = author else { return Ok(()) };
+    let Some((authors, needs)) = route_of(&topology, &key) else { return Ok(()) };
+    let is_allowed = |it: &Author| it.denial(broker, &needs).is_none();
+    if !is_allowed(&author) || authors.iter().any(|it| it.name == author.name && is_allowed(it)) {
+        return Ok(());
+    }
+    Box::pin(sessions::request(broker, AddAuthor { key, author, is_alone: false })).await
+}
+
+/// Does nothing if the route is gone.
+pub(super) fn add(broker: &Broker, plan: &mut Plan, AddAuthor { key, author, is_alone }: AddAuthor) {
+    let topology = plan.topology.clone();
+    let Some((earlier, needs)) = route_of(&topology, &key) else { return };
+    let stays = |it: &&Author| !is_alone && it.name != author.name && it.denial(broker, &needs).is_none();
+    let authors =
+        Vec::from_iter([&author].into_iter().chain(earlier.iter().filter(stays)).take(MAX_AUTHORS).cloned());
+    match &key {
+        Key::Queue(name) => {
+            let queue = &topology.queues[name];
+            let mut declaration = queue.declaration.clone();
+            declaration.users.authors = authors;
+            plan.add_queue(name, &declaration, queue.storage.clone());
+        }
+        Key::Exchange(name) => plan.set_with_users(key.clone(), &*topology.exchanges[name], Some(authors)),
+        _ => plan.set_with_users(key, (), Some(authors)),
+    }
+}

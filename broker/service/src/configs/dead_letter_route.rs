@@ -1,0 +1,110 @@
+//! On whose behalf a queue forwards its dead letters: the user who has last set their destination, in the group's settings or in
+//! a declaration.
+
+use replication::metadata::{
+    Configs, MetadataImage,
+    access::acl::Operation::{Read, Write},
+};
+
+use super::{
+    group_settings::{COPIES_RECORDS, DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY, DEAD_LETTERS},
+    queue_policy::{Origin, PolicySource, QueuePolicy},
+};
+use crate::{
+    access::author::{Author, Need, suspension},
+    broker::Broker,
+};
+
+/// The settings that choose the destination.
+pub(super) const DESTINATION: [&str; 3] = [DEAD_LETTERS, DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY];
+/// The mark among a group's settings that has the author of these.
+const AUTHOR: &str = "internal.dead.letter.author";
+
+pub(crate) struct DeadLetterRoute {
+    /// As a topic in the ACLs.
+    pub(crate) destination: String,
+    pub(crate) authors: Vec<Author>,
+    pub(crate) needs: Vec<Need>,
+    /// The names under which the policy has the destination.
+    pub(crate) settings: &'static [&'static str],
+}
+
+impl DeadLetterRoute {
+    /// The route of the records that the group consumes from `topic`. Without one, it has what all its topics share.
+    pub(crate) fn of(
+        broker: &Broker,
+        image: &MetadataImage,
+        group: &str,
+        topic: Option<&str>,
+    ) -> Option<Self> {
+        let policy = QueuePolicy::on_topic(broker, image, group, topic.unwrap_or_default());
+        let mut sources = broker.extensions::<dyn PolicySource>().iter().filter(|_| topic == Some(group));
+        let mut route =
+            sources.find_map(|it| it.dead_letter_route(broker, image, group, &policy)).or_else(|| {
+                let destination = Some(policy.text(DEAD_LETTERS)).filter(|it| !it.is_empty())?;
+                Some(Self::to_topic(
+                    group,
+                    topic.filter(|_| policy.text(COPIES_RECORDS) == "true"),
+                    destination,
+                ))
+            })?;
+        if route.own_setting(&policy).is_some() {
+            route.authors = Vec::from_iter(policy.group.own.and_then(author_in));
+        }
+        Some(route)
+    }
+
+    /// `source` is the topic whose records it copies.
+    pub(crate) fn to_topic(group: &str, source: Option<&str>, destination: &str) -> Self {
+        let mut needs = vec![Need::topic(Write, destination), Need::group(group)];
+        needs.extend(source.map(|it| Need::topic(Read, it)));
+        Self { destination: destination.to_owned(), authors: Vec::new(), needs, settings: &[DEAD_LETTERS] }
+    }
+
+    /// A setting of the group that chooses the destination. `None` if only a declaration does.
+    pub(crate) fn own_setting(&self, policy: &QueuePolicy<'_>) -> Option<&'static str> {
+        self.settings.iter().copied().find(|it| policy.origin(it) == Origin::Queue)
+    }
+
+    pub(crate) fn suspension(&self, broker: &Broker) -> Option<String> {
+        suspension(broker, &self.authors, &self.needs)
+    }
+}
+
+pub(crate) fn author_in(settings: &Configs) -> Option<Author> {
+    Author::from_text(settings.get(AUTHOR)?)
+}
+
+/// A client that changes a group's settings.
+pub(super) struct Editor {
+    pub(super) author: Option<Author>,
+    /// Whether its request sets the destination, possibly to the current one.
+    pub(super) sets_destination: bool,
+}
+
+/// Puts the author into the group's `next` settings. Without an `editor`, the broker changes them itself.
+pub(super) fn mark_author(
+    broker: &Broker,
+    image: &MetadataImage,
+    group: &str,
+    editor: Option<Editor>,
+    next: &mut Configs,
+) {
+    let policy = QueuePolicy::of(broker, image, group);
+    let before = policy.own();
+    let current = policy.group.own.and_then(author_in);
+    let may_take_over = |author: &Author| {
+        let route = DeadLetterRoute::of(broker, image, group, policy.is_queue().then_some(group));
+        current.is_some() && route.is_some_and(|it| author.denial(broker, &it.needs).is_none())
+    };
+    let author = match editor {
+        _ if !DESTINATION.iter().any(|it| next.contains_key(*it)) => None,
+        Some(editor) if DESTINATION.iter().any(|it| before.get(*it) != next.get(*it)) => editor.author,
+        Some(Editor { author: Some(author), sets_destination: true }) if may_take_over(&author) => {
+            Some(author)
+        }
+        _ => current,
+    };
+    next.remove(AUTHOR);
+    next.extend(author.map(|it| (AUTHOR.to_owned(), it.to_text())));
+}
