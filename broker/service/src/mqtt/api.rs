@@ -1,5 +1,6 @@
 //! The operations of an MQTT connection. `broker/MQTT.md` lists the permissions that each one requires.
 
+mod declined;
 mod feed;
 mod publisher;
 mod session;
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 pub use feed::{Delivery, Feed, RetainHandling};
 pub use publisher::{Publication, Publisher};
-use replication::metadata::access::acl::ResourceType;
+use replication::metadata::access::acl::{Operation, ResourceType};
 pub use session::{Connect, Opened, Session, open};
 pub use shared::Claim;
 
@@ -34,4 +35,11 @@ fn check_subject(
     } else {
         Ok(())
     }
+}
+
+/// Writes no audit log.
+fn may_read(caller: &Caller, subject: &str) -> bool {
+    let access = AccessCheck::new(&caller.broker, &caller.context);
+    !access.is_checked()
+        || access.is_allowed(Operation::Read, (ResourceType::Topic, &format!("mqtt/{subject}")))
 }

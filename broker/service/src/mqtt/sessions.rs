@@ -8,12 +8,15 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use alluvium_formats::{mqtt::Message, records::json::ProducedRecord};
 use alluvium_protocol::ErrorCode;
+use alluvium_security::log_limit::LineLimit;
 use bytes::Bytes;
+use replication::metadata::access::acl::Operation;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::logs;
 use crate::{
+    access::author::{Author, Login, Need},
     append::api::{append, wait_for_quota},
     broker::Broker,
     caller::Caller,
@@ -56,9 +59,12 @@ pub(crate) struct Stored {
     pub(crate) will: Option<Will>,
     pub(crate) position: Position,
     pub(crate) exchanges: Exchanges,
-    /// It follows the other fields unless it is 0.
+    /// It follows the other fields if it is not 0, or if there is a `login`.
     #[serde(skip)]
     pub(crate) page_count: u16,
+    /// Of the last connection, if ACLs applied to it. It follows `page_count`, where older versions ignore it.
+    #[serde(skip)]
+    pub(crate) login: Option<Login>,
 }
 
 /// What a session has yet to receive.
@@ -130,12 +136,17 @@ fn encode(value: &impl Serialize) -> Result<Bytes, ServiceError> {
 
 impl Stored {
     fn encode(&self) -> Result<Bytes, ServiceError> {
-        if self.page_count == 0 { encode(self) } else { encode(&(self, self.page_count)) }
+        match self.login {
+            Some(login) => encode(&(self, self.page_count, login)),
+            None if self.page_count == 0 => encode(self),
+            None => encode(&(self, self.page_count)),
+        }
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let (stored, rest) = postcard::take_from_bytes::<Self>(bytes).ok()?;
-        Some(Self { page_count: postcard::from_bytes(rest).unwrap_or(0), ..stored })
+        let (page_count, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+        Some(Self { page_count, login: postcard::from_bytes(rest).ok(), ..stored })
     }
 
     fn after(&self, seconds: u32) -> i64 {
@@ -324,7 +335,33 @@ impl Record {
         Ok(())
     }
 
-    /// Publishes the will if it is due, and deletes the session if it has expired.
+    /// The user of the last connection. A client ID cannot contain a NUL.
+    fn author(&self) -> Option<Author> {
+        Some(Author::new(str::from_utf8(&self.key).ok()?.rsplit_once('\0')?.0, self.stored.as_ref()?.login?))
+    }
+
+    /// Whether the session belongs to a user who was deleted, and whose name another one may have now.
+    pub(crate) fn is_orphaned(&self, broker: &Broker) -> bool {
+        self.author().is_some_and(|it| it.is_deleted(broker))
+    }
+
+    async fn may_publish_will(&self, broker: &Arc<Broker>, subject: &str) -> Result<bool, ServiceError> {
+        static LINES: LineLimit = LineLimit::new(10);
+        let denial =
+            || self.author()?.denial(broker, &[Need::topic(Operation::Write, format!("mqtt/{subject}"))]);
+        if denial().is_some() {
+            // This node may not know the user or its ACLs yet.
+            Box::pin(Caller::of(broker).confirm_metadata()).await?;
+        }
+        let Some(reason) = denial() else { return Ok(true) };
+        broker.metrics.denied.with_label_values(&["topic"]).inc();
+        if let Some(suppressed) = LINES.allow(broker.clock.now_ms()) {
+            tracing::warn!(reason, suppressed, "dropped the will of an MQTT client");
+        }
+        Ok(false)
+    }
+
+    /// Publishes the will if it is due and still allowed, and deletes the session if it has expired.
     pub(crate) async fn settle(&mut self, broker: &Arc<Broker>) -> Result<(), ServiceError> {
         loop {
             let now_ms = broker.clock.now_ms();
@@ -333,7 +370,9 @@ impl Record {
             else {
                 return Ok(());
             };
-            if let Some(Will { message, id, .. }) = stored.will.take_if(|it| it.is_due) {
+            if let Some(Will { message, id, .. }) = stored.will.take_if(|it| it.is_due)
+                && self.may_publish_will(broker, &message.subject).await?
+            {
                 let retain = message.retain;
                 match logs::publish_once(broker, message.into_record(), retain, id).await {
                     Err(error) if error.error.is_retriable() => return Err(error),

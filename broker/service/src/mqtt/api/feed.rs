@@ -16,7 +16,7 @@ use std::{
 
 use alluvium_formats::mqtt::SHARED;
 use alluvium_protocol::ErrorCode;
-use replication::metadata::access::{Quota, acl::Operation};
+use replication::metadata::access::Quota;
 pub use subscriptions::RetainHandling;
 use tokio::{
     task::JoinSet,
@@ -25,7 +25,7 @@ use tokio::{
 use uuid::Uuid;
 
 use super::{
-    Claim, MEMORY_INTERVAL, Options, Source, check_subject,
+    Claim, MEMORY_INTERVAL, Options, Source, may_read,
     shared::{self, Member},
 };
 use crate::{
@@ -340,14 +340,7 @@ impl Feed {
             );
             subscription_ids.extend(options.id);
         }
-        let qos = qos?;
-        let may_read = |access: &AccessCheck<'_>, resource: (_, &str)| {
-            access
-                .is_allowed(Operation::Read, resource)
-                .then_some(())
-                .ok_or(ErrorCode::TopicAuthorizationFailed)
-        };
-        check_subject(&self.caller, &message.subject, may_read).ok()?;
+        let qos = qos.filter(|_| may_read(&self.caller, &message.subject))?;
         Some(Delivery { entry, qos, retain, subscription_ids, expiry, source, claim: None })
     }
 
@@ -437,20 +430,17 @@ impl Feed {
             self.unsubscribe(&name);
             return Step::Skipped;
         }
-        match self.delivery(
-            entry,
-            Source::Shared,
-            self.subscriptions.get(&name).map(|it| &it.options).into_iter(),
-        ) {
-            Some(delivery) => {
+        let options = self.subscriptions.get(&name).map(|it| &it.options);
+        match self.delivery_at_any_age(entry, Source::Shared, options.into_iter()) {
+            Some(delivery) if delivery.expiry != Some(0) => {
                 claim.note_sent();
-                Step::Deliver(Delivery { claim: Some(claim), ..delivery })
+                return Step::Deliver(Delivery { claim: Some(claim), ..delivery });
             }
-            None => {
-                claim.accept();
-                Step::Skipped
-            }
+            Some(_) => claim.accept(),
+            // The client has lost its permission since the message was acquired, which therefore goes back.
+            None => drop(claim),
         }
+        Step::Skipped
     }
 
     /// Waits until `pop` may have a message. Call it after `pop` has returned `None`. Cancel-safe.

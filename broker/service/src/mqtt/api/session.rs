@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Eviction, Exchanges, Feed, Publisher, feed::Subscriber};
 use crate::{
-    access::byte_rate,
+    access::{author::Author, byte_rate},
     broker::Broker,
     caller::Caller,
     error::ServiceError,
@@ -104,14 +104,15 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
     );
     let mut record = Record::read(broker, Log::Sessions.open(broker).await?, key).await?;
     loop {
-        vacate(broker, &mut record, connect.is_clean).await?;
+        let is_clean = connect.is_clean || record.is_orphaned(broker);
+        vacate(broker, &mut record, is_clean).await?;
         if record.stored.is_none() && broker.state::<Mqtt>().connections.is_full.load(Ordering::Relaxed) {
             return Err(ServiceError::new(
                 ErrorCode::ThrottlingQuotaExceeded,
                 "the cluster has its maximum of MQTT sessions",
             ));
         }
-        let is_vacant = record.stored.as_ref().is_none_or(|it| it.owner.is_none() && !connect.is_clean);
+        let is_vacant = record.stored.as_ref().is_none_or(|it| it.owner.is_none() && !is_clean);
         if is_vacant {
             record.read_pages(broker).await?;
             let resumed = record.stored.as_ref().map(|it| match it.position.topic == topic {
@@ -127,7 +128,9 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
             let feed = Feed::open(caller, &registration, subscriber, topic, &record).await?;
             let (position, pages) = feed.to_stored();
             let exchanges = resumed.clone().unwrap_or_default();
-            let next = Stored { owner, expiry, will: will.clone(), position, exchanges, ..Stored::default() };
+            let login = Author::of(broker, &caller.context).map(|it| it.login);
+            let next =
+                Stored { owner, login, expiry, will: will.clone(), position, exchanges, ..Stored::default() };
             let confirmed = Instant::now();
             if record.store(broker, next, pages).await? {
                 let _ = registration.connection.claim.set((record.topic.id(), record.offset));

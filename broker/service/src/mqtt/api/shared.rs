@@ -13,7 +13,7 @@ use replication::metadata::features::QUEUES;
 use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 use uuid::Uuid;
 
-use super::MEMORY_INTERVAL;
+use super::{MEMORY_INTERVAL, declined::Declined};
 use crate::{
     caller::Caller,
     error::ServiceError,
@@ -143,12 +143,13 @@ impl Member {
 
 impl Acquirer {
     fn start(caller: &Caller, group: &str, window: usize) -> Self {
+        let declined = Declined::new(caller);
         // The feed checks the ACLs and charges the quota, for each message.
         let mut caller = caller.forwarded();
         caller.context.is_broker_request = true;
         let (sender, batches) = mpsc::channel(1);
         let holder = Arc::new(LockHolder::start(caller.clone(), group.to_owned(), TERMS));
-        let task = take(caller, group.to_owned(), window.clamp(1, MAX_BATCH), sender, holder);
+        let task = take(caller, group.to_owned(), window.clamp(1, MAX_BATCH), sender, holder, declined);
         Self { batches, current: None, _task: JoinSet::from_iter([task]) }
     }
 }
@@ -160,12 +161,14 @@ async fn take(
     max_records: usize,
     batches: mpsc::Sender<Batch>,
     holder: Arc<LockHolder>,
+    mut declined: Declined,
 ) {
     let (topic, budget) = (Log::Messages.name(&caller.broker).to_owned(), caller.budget());
     let mut options =
         ReceiveOptions { max_records, max_bytes: 2 << 20, max_wait: Duration::ZERO, lock_ms: Some(LOCK_MS) };
     let has_room = || budget.has_room_for(Transfer::Delivery);
     while let Ok(room) = batches.reserve().await {
+        options.max_wait = options.max_wait.min(declined.give_back(&group).await);
         while !has_room() {
             sleep(MEMORY_INTERVAL).await;
         }
@@ -184,14 +187,9 @@ async fn take(
             let claim =
                 Claim { lock: receipt.into(), disposition: Disposition::Unsent, holder: Arc::clone(&holder) };
             holder.hold(claim.lock.clone());
-            Some((
-                Arc::new(Entry {
-                    message: Message::of_record(key.as_deref(), value, &headers)?,
-                    offset,
-                    timestamp,
-                }),
-                claim,
-            ))
+            let message = Message::of_record(key.as_deref(), value, &headers)?;
+            let claim = declined.filter(&group, &message.subject, offset, claim)?;
+            Some((Arc::new(Entry { message, offset, timestamp }), claim))
         };
         let messages = Vec::from_iter(acquired.records.drain(..).filter_map(message)).into_iter();
         room.send(Batch { messages, _memory: std::mem::take(&mut acquired.memory) });
