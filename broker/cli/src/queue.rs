@@ -4,6 +4,7 @@ mod details;
 mod import;
 mod named;
 mod redrive;
+mod routes;
 
 use alluvium_client::{
     Client, TopicPartition,
@@ -52,6 +53,10 @@ pub(super) enum QueueCommand {
     Delete(named::DeleteArgs),
     /// Import the exchanges, queues, bindings and policies in RabbitMQ's definitions.json
     Import(import::ImportArgs),
+    /// List the dead-letter routes, bindings and alternate exchanges that depend on a user's permissions
+    Routes(routes::RoutesArgs),
+    /// Make the routes of a queue or a user depend on your permissions, which resumes suspended ones
+    TakeOver(routes::TakeOverArgs),
     /// List queues with their record counts by state
     List,
     /// Show a queue's record counts, policy, bindings and consumers
@@ -97,6 +102,8 @@ impl QueueCommand {
             Self::Config(_) => "queue config",
             Self::Delete(_) => "queue delete",
             Self::Import(_) => "queue import",
+            Self::Routes(_) => "queue routes",
+            Self::TakeOver(_) => "queue take-over",
             Self::List => "queue list",
             Self::Describe { .. } => "queue describe",
             Self::Seek { .. } => "queue seek",
@@ -112,6 +119,8 @@ pub(super) async fn run(context: &Context, command: QueueCommand) -> Result<Exit
         QueueCommand::Config(arguments) => return configure(context, arguments).await,
         QueueCommand::Delete(arguments) => return named::delete(context, arguments).await,
         QueueCommand::Import(arguments) => return import::run(context, arguments).await,
+        QueueCommand::Routes(arguments) => return routes::list(context, arguments).await,
+        QueueCommand::TakeOver(arguments) => return routes::take_over(context, arguments).await,
         other => other,
     };
     let client = Client::connect(&context.settings).await?;

@@ -19,6 +19,7 @@ mod console;
 mod erased;
 mod exchanges;
 mod failure;
+mod forwarding;
 mod groups;
 mod guard;
 pub mod guests;
@@ -302,7 +303,7 @@ openapi::routes! {
     reading,
     groups,
     queues,
-    named_queues, queue_descriptions, redrive,
+    named_queues, queue_descriptions, redrive, forwarding,
     jobs,
     schedules,
     exchanges,

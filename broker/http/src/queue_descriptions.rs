@@ -13,6 +13,7 @@ use serde::Serialize;
 use crate::{
     Reply, User,
     clients::Client,
+    forwarding::Route,
     groups::{QueueCounts, queues_of},
     openapi::routes,
     parameters::Path,
@@ -62,6 +63,8 @@ struct Queue {
     dead_letters: DeadLetterTarget,
     declarations: Vec<Declaration>,
     bindings: Vec<QueueBinding>,
+    /// Those that depend on a user's permissions. Empty without the permission to describe the cluster.
+    routes: Vec<Route>,
     consumers: Vec<Client>,
     /// The records that were dropped since the brokers started, by reason.
     dropped: BTreeMap<String, u64>,
@@ -160,6 +163,7 @@ async fn describe_queue(user: User, Path(group): Path<String>) -> Reply<Queue> {
         declarations: queue.declarations.into_iter().map(declaration).collect(),
         bindings: queue.bindings.into_iter().map(binding).collect(),
         consumers: consumers.into_iter().map(Client::from).collect(),
+        routes: queue.routes.into_iter().map(Route::from).collect(),
         dropped: queue.dropped,
         warnings: queue.warnings,
     }))

@@ -111,6 +111,16 @@ pub(super) fn print(context: &Context, queue: &Value) -> Result<(), CommandError
     )?;
     table(
         &[
+            ("ROUTE", "kind"),
+            ("SOURCE", "source"),
+            ("DESTINATION", "destination"),
+            ("USERS", "users"),
+            ("SUSPENDED", "suspended"),
+        ],
+        items(&queue["routes"]),
+    )?;
+    table(
+        &[
             ("CONSUMER", "id"),
             ("PROTOCOL", "protocol"),
             ("USER", "user"),

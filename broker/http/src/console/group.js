@@ -8,6 +8,7 @@ import { confirmByName } from "./dialog.js";
 import { badge, button, card, empty, figures, h, link, meter, path, span } from "./dom.js";
 import { eventsTable, marksOf, readEvents } from "./events.js";
 import { amount, count, duration, label, NONE, short, sum } from "./format.js";
+import { routesCard } from "./forwarding.js";
 import { stateBadge } from "./groups.js";
 import { live } from "./live.js";
 import { deleteQueue, purgeQueue } from "./queue-actions.js";
@@ -137,7 +138,7 @@ function progressView(page) {
       isQueue ? warnings(queue) : diagnosis(name, group, history, rebalances, now()),
       summary(name, group, queue, history),
       charts(history, rebalances, isQueue),
-      queue && [dropsCard(queue), consumersCard(queue)],
+      queue && [dropsCard(queue), routesCard(queue), consumersCard(queue)],
       card("Partitions", null, shown.length ? table("Partitions", partitionColumns(group), shown, { key: (it) => `${it.topic}-${it.partition}` }) : empty("No offsets yet"), footer(partitions)),
       (!queue || members.length > 0) && card("Members", null,
         members.length ? table("Members", MEMBER_COLUMNS, members.slice(0, limit), { key: (it) => it.id }) : empty("No members", isQueue && "Workers that use HTTP are not listed."),

@@ -114,6 +114,8 @@ export interface Group {
   counts?: Counts;
 }
 
+export type QueueRoute = { kind: string; source: string; destination: string; users: string[]; suspended: string | null };
+
 export interface Queue {
   name: string;
   kind: string;
@@ -125,6 +127,7 @@ export interface Queue {
   declarations: { protocol: string; attributes: { name: string; value: string; has_effect: boolean }[] }[];
   bindings: { exchange: string; routing_key: string; arguments: string }[];
   consumers: Client[];
+  routes?: QueueRoute[];
   dropped: Record<string, number>;
   warnings: string[];
 }

@@ -1,0 +1,82 @@
+//! Lists and takes over the routes that forward messages on a user's behalf.
+
+use alluvium_service::operations::queues::routes::{self as forwarding, RouteFilter, RouteKind};
+use axum::Json;
+use serde::{Deserialize, Serialize};
+
+use crate::{Reply, User, openapi::routes, parameters::Query};
+
+routes! {
+    get "/v1/routes" => list_routes,
+    post "/v1/routes/take-over" => take_over_routes,
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[serde(deny_unknown_fields)]
+struct RouteParams {
+    /// Only the dead-letter route and the bindings of this queue.
+    queue: Option<String>,
+    /// Only the routes of this user.
+    user: Option<String>,
+    /// Only `dead-letters`, `binding` or `alternate-exchange`.
+    #[cfg_attr(test, param(value_type = Option<String>))]
+    kind: Option<RouteKind>,
+    /// If true, only the routes that are suspended.
+    suspended: Option<bool>,
+}
+
+impl From<RouteParams> for RouteFilter {
+    fn from(RouteParams { queue, user, kind, suspended }: RouteParams) -> Self {
+        let user = user.map(|it| it.strip_prefix("User:").unwrap_or(&it).to_owned());
+        Self { queue, user, kind, only_suspended: suspended.unwrap_or(false) }
+    }
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct Routes {
+    routes: Vec<Route>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct Route {
+    /// `dead-letters`, `binding` or `alternate-exchange`.
+    #[cfg_attr(test, schema(value_type = String))]
+    kind: RouteKind,
+    /// The queue whose dead letters it forwards, or that it binds.
+    queue: Option<String>,
+    /// Both ends are named like topics in the ACLs.
+    source: String,
+    destination: String,
+    routing_key: Option<String>,
+    /// The route works while one of them has its permissions.
+    users: Vec<String>,
+    /// Why it forwards nothing, or null.
+    suspended: Option<String>,
+}
+
+impl From<forwarding::Route> for Route {
+    fn from(route: forwarding::Route) -> Self {
+        let forwarding::Route { kind, queue, source, destination, routing_key, users, suspension, .. } =
+            route;
+        Self { kind, queue, source, destination, routing_key, users, suspended: suspension }
+    }
+}
+
+/// List the dead-letter routes, bindings and alternate exchanges that depend on a user's permissions
+#[cfg_attr(test, utoipa::path(get, path = "/v1/routes", params(RouteParams),
+    responses((status = 200, body = Routes), (status = "default", body = crate::Failure))))]
+async fn list_routes(user: User, Query(query): Query<RouteParams>) -> Reply<Routes> {
+    let routes = forwarding::list(&user, query.into()).await?;
+    Ok(Json(Routes { routes: routes.into_iter().map(Route::from).collect() }))
+}
+
+/// Become the user of a queue's or a user's routes, which are returned as they were
+#[cfg_attr(test, utoipa::path(post, path = "/v1/routes/take-over", params(RouteParams),
+    responses((status = 200, body = Routes), (status = "default", body = crate::Failure))))]
+async fn take_over_routes(user: User, Query(query): Query<RouteParams>) -> Reply<Routes> {
+    let routes = forwarding::take_over(&user, query.into()).await?;
+    Ok(Json(Routes { routes: routes.into_iter().map(Route::from).collect() }))
+}
