@@ -232,7 +232,7 @@ const PRINT_ROWS: [(&str, &str); 36] = [
 
 /// Commands that are tested separately from those in `PRINT_ROWS`. Some print free text or a stream. The others need
 /// files, dead-lettered records or a broker with ACLs.
-const PRINT_OTHERWISE: [&str; 43] = [
+const PRINT_OTHERWISE: [&str; 45] = [
     "queue config",
     "queue delete",
     "queue import",
@@ -259,6 +259,8 @@ const PRINT_OTHERWISE: [&str; 43] = [
     "quota list",
     "client list",
     "client close",
+    "queue routes",
+    "queue take-over",
     "cluster decommission",
     "cluster moves",
     "server",

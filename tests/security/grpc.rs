@@ -16,7 +16,7 @@ use crate::grpc::{
     produce,
 };
 
-fn open_as(url: &str, user: &str, password: &str) -> Client {
+pub(super) fn open_as(url: &str, user: &str, password: &str) -> Client {
     let mut client = Client::open(url);
     client
         .metadata

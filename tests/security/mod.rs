@@ -12,6 +12,7 @@ mod mqtt;
 mod permissions;
 mod quotas;
 mod requests;
+mod revocation;
 mod sasl;
 mod schemas;
 mod sqs;

@@ -15,7 +15,7 @@ use crate::{
 const ADMIN: &str = "-X user=u0 -X password=canary-of-a-password -X sasl.mechanism=PLAIN";
 
 #[derive(Clone)]
-struct Signer {
+pub(super) struct Signer {
     base: String,
     id: String,
     secret: String,
@@ -30,6 +30,11 @@ impl Signer {
     /// Creates a user with a key.
     fn create(base: &str, endpoints: &Endpoints, user: &str) -> Self {
         run_ok(&endpoints.open, &format!("user create {user}"));
+        Self::of(base, endpoints, user)
+    }
+
+    /// Creates a key for a user who exists.
+    pub(super) fn of(base: &str, endpoints: &Endpoints, user: &str) -> Self {
         let printed = run_ok(&endpoints.secured, &format!("user key create {user} -O csv {ADMIN}"));
         let [_, id, secret] = Vec::from_iter(printed.lines().nth(1).expect("a row").split(','))[..] else {
             panic!("{printed}")
@@ -62,7 +67,7 @@ impl Signer {
         outcome(send(&self.base, "POST /", &headers, sent.to_string().as_bytes()))
     }
 
-    fn call(&self, action: &str, body: &Value) -> Result<Value, String> {
+    pub(super) fn call(&self, action: &str, body: &Value) -> Result<Value, String> {
         self.call_as(action, body, body)
     }
 }

@@ -1,0 +1,252 @@
+//! The authorization model for what outlasts a request: routes, wills, subscriptions and streams.
+//!
+//! A user starts an `Effect` with exactly the permissions that it lists, and a message goes through. Then the user loses one of
+//! them, or is replaced by another of the same name. The next message must not go through, and must meet its `Fate`.
+
+mod consumers;
+mod forwarding;
+mod operators;
+
+use std::{
+    sync::{Arc, Mutex},
+    thread,
+    time::Duration,
+};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use serde_json::{Value, json};
+
+use super::{Endpoints, PASSWORD, run_ok};
+use crate::{
+    amqp, mqtt,
+    support::{broker::Broker, http::send, seed::seed, wait::eventually},
+};
+
+/// How long a message gets to go through although it must not. A busy machine can hide a fault, but causes no failure.
+const QUIET: Duration = Duration::from_millis(1200);
+const OPERATOR: &str = "u0";
+const PORTS: [&str; 3] = ["http.listen=127.0.0.1:0", "amqp.listen=127.0.0.1:0", "mqtt.listen=127.0.0.1:0"];
+
+struct Effect {
+    name: &'static str,
+    needs: &'static [&'static str],
+    fate: Fate,
+    start: fn(&Case) -> Sender,
+}
+
+/// Makes a message with this text take the effect's way.
+type Sender = Box<dyn FnMut(&Case, &str)>;
+
+/// What becomes of a message after the revocation.
+#[derive(Clone, Copy, PartialEq)]
+enum Fate {
+    /// It goes through when the operator takes the route over.
+    Waits,
+    /// It never goes through, but later ones do when the operator has taken the route over.
+    Bypasses,
+    /// Another consumer gets it from the queue `@-from`.
+    StaysQueued,
+    Unseen,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Revocation {
+    Removed(&'static str),
+    Denied(&'static str),
+    UserReplaced,
+}
+
+struct Target {
+    endpoints: Endpoints,
+    http: String,
+    amqp: String,
+    mqtt: String,
+}
+
+impl Target {
+    fn at(broker: &Broker, endpoints: Endpoints) -> Arc<Self> {
+        Arc::new(Self {
+            endpoints,
+            http: broker.http.clone(),
+            amqp: broker.amqp.clone(),
+            mqtt: broker.mqtt.clone(),
+        })
+    }
+}
+
+fn start() -> (Broker, Arc<Target>) {
+    let (broker, endpoints) = super::start(&PORTS);
+    let target = Target::at(&broker, endpoints);
+    (broker, target)
+}
+
+/// A user with resources of its own. In names and commands, `@` stands for the user's name.
+#[derive(Clone)]
+struct Case {
+    target: Arc<Target>,
+    user: String,
+    /// What the user's consumer has received.
+    received: Arc<Mutex<String>>,
+}
+
+impl Case {
+    fn new(target: &Arc<Target>, user: &str, rights: &[&str]) -> Self {
+        let case = Self { target: Arc::clone(target), user: user.to_owned(), received: Arc::default() };
+        case.run("user create @");
+        case.run("acl create @ create,describe,alter-configs topic:@-* topic:exchange/@-* group:@-*");
+        rights.iter().for_each(|it| case.run(&format!("acl create @ {it}")));
+        case
+    }
+
+    fn name(&self, text: &str) -> String {
+        text.replace('@', &self.user)
+    }
+
+    fn run(&self, line: &str) {
+        run_ok(&self.target.endpoints.open, &self.name(line));
+    }
+
+    fn authorization(&self, user: &str) -> String {
+        format!("Basic {}", BASE64_STANDARD.encode(format!("{}:{PASSWORD}", self.name(user))))
+    }
+
+    fn try_http(&self, user: &str, line: &str, body: Value) -> (u16, Value) {
+        let body = if body.is_null() { String::new() } else { self.name(&body.to_string()) };
+        send(
+            &self.target.http,
+            &self.name(line),
+            &[("Authorization", &self.authorization(user))],
+            body.as_bytes(),
+        )
+    }
+
+    #[track_caller]
+    fn http(&self, user: &str, line: &str, body: Value) -> Value {
+        let (status, response) = self.try_http(user, line, body);
+        assert!(status < 300, "{line}: {status} {response}");
+        response
+    }
+
+    fn amqp(&self, user: &str) -> amqp::client::Client {
+        amqp::client::Client::open_as(&self.target.amqp, &self.name(user), PASSWORD, "/")
+            .expect("a connection")
+    }
+
+    fn mqtt(&self, user: &str, connect: mqtt::client::Connect<'_>) -> mqtt::client::Client {
+        let user = self.name(user);
+        mqtt::client::Client::with(
+            &self.target.mqtt,
+            &mqtt::client::Connect { credentials: Some((&user, PASSWORD)), ..connect },
+        )
+    }
+
+    fn produce(&self, text: &str) {
+        self.http(OPERATOR, "POST /v1/topics/@-from/records", json!([{"value": text}]));
+    }
+
+    /// Collects what `next` returns until it fails, which it does at the latest when the broker ends.
+    fn consume(&self, mut next: impl FnMut() -> Option<String> + Send + 'static) {
+        let received = Arc::clone(&self.received);
+        thread::spawn(move || {
+            while let Some(text) = next() {
+                received.lock().expect("no panic").push_str(&text);
+            }
+        });
+    }
+
+    /// Whether the message has reached the consumer, or the topic `@-to`.
+    fn has_passed(&self, text: &str) -> bool {
+        let (_, forwarded) = self.try_http(OPERATOR, "GET /v1/topics/@-to/records", Value::Null);
+        self.received.lock().expect("no panic").contains(text)
+            || forwarded["records"].to_string().contains(text)
+    }
+
+    fn revoke(&self, revocation: Revocation) {
+        match revocation {
+            Revocation::Removed(right) => self.run(&format!("acl delete @ {right} --yes")),
+            Revocation::Denied(right) => self.run(&format!("acl create @ {right} --deny")),
+            Revocation::UserReplaced => {
+                ["user delete @ --yes", "user create @"].into_iter().for_each(|it| self.run(it))
+            }
+        }
+    }
+}
+
+fn check(case: &Case, effect: &Effect, revocation: Revocation) {
+    let mut send = (effect.start)(case);
+    send(case, "allowed");
+    eventually("the first message goes through", || case.has_passed("allowed"));
+    case.revoke(revocation);
+    send(case, "revoked");
+    thread::sleep(QUIET);
+    assert!(!case.has_passed("revoked"), "a message went through after the revocation");
+    match effect.fate {
+        Fate::Unseen => {}
+        Fate::StaysQueued => eventually("another consumer gets the message", || {
+            case.http(OPERATOR, "POST /v1/queues/@-from/receive", Value::Null).to_string().contains("revoked")
+        }),
+        Fate::Waits | Fate::Bypasses => {
+            let taken = case.http(OPERATOR, "POST /v1/routes/take-over?user=@&suspended=true", Value::Null);
+            let cause = match revocation {
+                Revocation::Removed(right) | Revocation::Denied(right) => case.name(right),
+                Revocation::UserReplaced => "was deleted".to_owned(),
+            };
+            assert!(taken["routes"][0]["suspended"].to_string().contains(&cause), "{taken}");
+            send(case, "resumed");
+            eventually("the route works again", || {
+                case.has_passed("resumed") && case.has_passed("revoked") == (effect.fate == Fate::Waits)
+            });
+        }
+    }
+}
+
+/// Checks all effects at once. Consecutive rounds take each effect's revocations in turn.
+fn check_all(target: &Arc<Target>, round: usize) {
+    thread::scope(|scope| {
+        for (at, effect) in forwarding::EFFECTS.iter().chain(consumers::EFFECTS).enumerate() {
+            let of_rights =
+                effect.needs.iter().flat_map(|it| [Revocation::Removed(it), Revocation::Denied(it)]);
+            let revocations = Vec::from_iter(of_rights.chain([Revocation::UserReplaced]));
+            let revocation = revocations[(round + at) % revocations.len()];
+            let run = move || {
+                check(&Case::new(target, &format!("r{round}e{at}"), effect.needs), effect, revocation)
+            };
+            let named = thread::Builder::new().name(format!("{}, {revocation:?}", effect.name));
+            named.spawn_scoped(scope, run).expect("a thread");
+        }
+    });
+}
+
+/// The number of revocations of an effect that needs three permissions.
+const ROUNDS: usize = 7;
+
+#[test]
+fn each_effect_ends_with_a_permission() {
+    let (_broker, target) = start();
+    check_all(&target, seed() as usize % ROUNDS);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn each_effect_ends_with_each_of_its_permissions() {
+    let (_broker, target) = start();
+    (0..ROUNDS).for_each(|round| check_all(&target, round));
+}
+
+/// At least one of the two nodes is not the controller, and most queues have their leader on another.
+#[test]
+#[ignore = ".ci/run long"]
+fn effects_end_on_every_node() {
+    let mut secured = Vec::new();
+    let nodes = crate::support::cluster::Cluster::start(&mut || {
+        let address = crate::support::ports::free_addresses(1).remove(0);
+        let listener = format!("--listen=SASL_PLAINTEXT://{address}");
+        secured.push(address);
+        let settings = super::settings().into_iter().chain(PORTS.map(str::to_owned));
+        settings.map(|it| format!("--set={it}")).chain([listener]).collect()
+    });
+    for (at, secured) in secured.into_iter().enumerate().take(2) {
+        let endpoints = Endpoints { open: nodes.bootstrap[at].clone(), secured };
+        check_all(&Target::at(nodes.nodes[at].as_ref().expect("a node"), endpoints), at);
+    }
+}

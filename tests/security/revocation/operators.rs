@@ -1,0 +1,121 @@
+//! What operators see of a suspended route, and how a route changes hands.
+
+use serde_json::{Value, json};
+
+use super::{
+    Case, OPERATOR, PASSWORD, Revocation,
+    forwarding::{BINDS, TO_QUEUE, bind, binding, declare_relay, declared},
+    start,
+};
+use crate::{
+    security::{fails, run, run_ok},
+    support::{http::each, wait::eventually},
+};
+
+#[test]
+fn a_suspended_route_is_reported_and_taken_over_only_with_its_permissions() {
+    let (broker, target) = start();
+    let case = Case::new(&target, "ann", TO_QUEUE);
+    let mut send = declared(&case);
+    case.revoke(Revocation::Removed(TO_QUEUE[0]));
+    send(&case, "waiting");
+    let reason = "the user 'ann' may not write topic:ann-to (no ACL allows it)";
+    let at = &target.endpoints.secured;
+    let by = |user: &str, line: &str| {
+        format!(
+            "queue {line} --url {} -X user={user} -X password={PASSWORD} -X sasl.mechanism=PLAIN",
+            target.http
+        )
+    };
+    assert!(run(at, &by(OPERATOR, "describe ann-from"), "").stderr.contains(reason));
+    for format in ["table", "wide", "json", "jsonl", "csv", "name"] {
+        for line in ["routes --suspended", "take-over ann-from --dry-run"] {
+            assert!(
+                run_ok(at, &by(OPERATOR, &format!("{line} -O {format}"))).contains("ann-from"),
+                "{line} as {format}"
+            );
+        }
+    }
+    let own = case.http("ann", "GET /v1/queues/ann-from", Value::Null);
+    assert!(
+        own["routes"] == json!([]) && own["warnings"].to_string().contains("its user lacks a permission"),
+        "{own}"
+    );
+    broker.wait_for_log(&format!("will retry: {reason}"));
+    broker.wait_for_log("a route is suspended");
+    eventually("it is counted", || broker.metric("alluvium_suspended_routes") == 1);
+
+    fails(at, &by(OPERATOR, "take-over --yes"), 2, "--of-user");
+    case.run("acl create u1 read topic:ann-* group:ann-*");
+    declare_relay(&case, "u1", "", "ann-to");
+    for right in ["describe cluster", "write topic:ann-to", "alter-configs group:ann-from"] {
+        fails(at, &by("u1", "take-over ann-from --yes"), 5, "");
+        assert!(!case.has_passed("waiting"), "without {right}");
+        case.run(&format!("acl create u1 {right}"));
+    }
+    run_ok(at, &by("u1", "take-over --of-user ann --yes"));
+    eventually("the route works", || {
+        case.has_passed("waiting") && broker.metric("alluvium_suspended_routes") == 0
+    });
+}
+
+#[test]
+fn a_binding_works_while_one_of_the_last_four_users_who_declared_it_may_use_it() {
+    let (broker, target) = start();
+    let case = Case::new(&target, "ann", BINDS);
+    let mut send = binding(&case);
+    case.revoke(Revocation::Denied(BINDS[0]));
+    send(&case, "unrouted");
+    assert_eq!(broker.metric("alluvium_amqp_suspended_total"), 1);
+    BINDS.iter().for_each(|it| case.run(&format!("acl create * {it}")));
+    ["u1", "u2", "u3", "u4", "u5", "u3"].into_iter().for_each(|it| drop(bind(&case, it)));
+    let routes = case.http(OPERATOR, "GET /v1/routes?kind=binding", Value::Null);
+    assert_eq!(each(&routes["routes"], "users"), json!([["u5", "u4", "u3", "u2"]]));
+    case.run("acl create u5 all topic:* --deny");
+    send(&case, "routed");
+    assert_eq!(case.amqp(OPERATOR).drain("ann-to"), "routed");
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn thousands_of_dead_letters_wait_without_blocking_their_queue_until_the_permission_returns() {
+    let (_broker, target) = start();
+    let case = Case::new(&target, "ann", TO_QUEUE);
+    let mut send = declared(&case);
+    case.revoke(Revocation::Removed(TO_QUEUE[0]));
+    case.http(OPERATOR, "POST /v1/topics/ann-from/records", vec![json!({"value": "x"}); 5000].into());
+    eventually("all have expired", || {
+        case.http(OPERATOR, "GET /v1/queues/ann-from", Value::Null)["counts"]["dead_lettered"] == 5000
+    });
+    case.run("queue config ann-from share.record.ttl.ms=0");
+    send(&case, "live");
+    let mut operator = case.amqp(OPERATOR);
+    assert_eq!((operator.drain("ann-from"), operator.count("ann-to")), ("live".to_owned(), 0));
+    case.run("acl create ann write topic:ann-to");
+    eventually("all are forwarded", || operator.count("ann-to") == 5000);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_running_redrive_ends_with_its_permission() {
+    let (_broker, target) = start();
+    let case = Case::new(&target, "ann", &["read,write topic:ann-*", "read group:ann-*"]);
+    drop(declared(&case));
+    case.http(
+        OPERATOR,
+        "POST /v1/topics/ann-from/records",
+        vec![json!({"value": "fifteen letters"}); 1500].into(),
+    );
+    let mut operator = case.amqp(OPERATOR);
+    eventually("all have expired", || operator.count("ann-to") == 1500);
+    case.run("queue config ann-from share.record.ttl.ms=0");
+    // The redrive then pauses for five seconds after its first 1,000 messages.
+    case.run("quota set --for-user ann producer_byte_rate=1000");
+    std::thread::scope(|scope| {
+        let redrive = scope.spawn(|| case.try_http("ann", "POST /v1/queues/ann-from/redrive", Value::Null).0);
+        eventually("it has begun", || operator.count("ann-from") > 0);
+        case.revoke(Revocation::Denied("write topic:ann-from"));
+        assert_eq!(redrive.join().unwrap(), 403);
+    });
+    assert_eq!(["ann-from", "ann-to"].map(|it| operator.count(it)), [1000, 500]);
+}
