@@ -171,6 +171,17 @@ tests:
               runbook: RUNBOOKS.md#alluviumqueuedrops
   - interval: 1m
     input_series:
+      - {series: 'alluvium_suspended_routes{instance="a"}', values: '0x5 2x10'}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: AlluviumRouteSuspended
+        exp_alerts:
+          - exp_labels: {severity: "ticket"}
+            exp_annotations:
+              summary: "routes forward nothing, because their users lack a permission"
+              runbook: RUNBOOKS.md#alluviumroutesuspended
+  - interval: 1m
+    input_series:
       - {series: 'alluvium_mqtt_expired_total{instance="a"}', values: '0x5 3x30'}
     alert_rule_test:
       - eval_time: 10m

@@ -91,6 +91,13 @@ groups:
         annotations:
           summary: "queue {{ $labels.group }} has dropped messages: {{ $labels.reason }}"
           runbook: RUNBOOKS.md#alluviumqueuedrops
+      - alert: AlluviumRouteSuspended
+        expr: max by (job, cluster, namespace, service) (alluvium_suspended_routes) > 0
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "routes forward nothing, because their users lack a permission"
+          runbook: RUNBOOKS.md#alluviumroutesuspended
       - alert: AlluviumMqttExpired
         expr: sum by (job, cluster, namespace, service) (increase(alluvium_mqtt_expired_total[15m])) > 0
         labels: {severity: ticket}
