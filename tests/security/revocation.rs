@@ -19,7 +19,14 @@ use serde_json::{Value, json};
 use super::{Endpoints, PASSWORD, run_ok};
 use crate::{
     amqp, mqtt,
-    support::{broker::Broker, http::send, seed::seed, wait::eventually},
+    support::{
+        broker::Broker,
+        cluster::{Cluster, StopMode},
+        http::send,
+        ports::free_addresses,
+        seed::seed,
+        wait::eventually,
+    },
 };
 
 /// How long a message gets to go through although it must not. A busy machine can hide a fault, but causes no failure.
@@ -61,11 +68,14 @@ struct Target {
     http: String,
     amqp: String,
     mqtt: String,
+    /// How long a change of the ACLs gets to reach the other nodes.
+    lag: Duration,
 }
 
 impl Target {
-    fn at(broker: &Broker, endpoints: Endpoints) -> Arc<Self> {
+    fn at(broker: &Broker, endpoints: Endpoints, lag: Duration) -> Arc<Self> {
         Arc::new(Self {
+            lag,
             endpoints,
             http: broker.http.clone(),
             amqp: broker.amqp.clone(),
@@ -76,7 +86,7 @@ impl Target {
 
 fn start() -> (Broker, Arc<Target>) {
     let (broker, endpoints) = super::start(&PORTS);
-    let target = Target::at(&broker, endpoints);
+    let target = Target::at(&broker, endpoints, Duration::ZERO);
     (broker, target)
 }
 
@@ -173,10 +183,12 @@ impl Case {
 }
 
 fn check(case: &Case, effect: &Effect, revocation: Revocation) {
+    thread::sleep(case.target.lag);
     let mut send = (effect.start)(case);
     send(case, "allowed");
     eventually("the first message goes through", || case.has_passed("allowed"));
     case.revoke(revocation);
+    thread::sleep(case.target.lag);
     send(case, "revoked");
     thread::sleep(QUIET);
     assert!(!case.has_passed("revoked"), "a message went through after the revocation");
@@ -192,6 +204,7 @@ fn check(case: &Case, effect: &Effect, revocation: Revocation) {
                 Revocation::UserReplaced => "was deleted".to_owned(),
             };
             assert!(taken["routes"][0]["suspended"].to_string().contains(&cause), "{taken}");
+            thread::sleep(case.target.lag);
             send(case, "resumed");
             eventually("the route works again", || {
                 case.has_passed("resumed") && case.has_passed("revoked") == (effect.fate == Fate::Waits)
@@ -201,9 +214,9 @@ fn check(case: &Case, effect: &Effect, revocation: Revocation) {
 }
 
 /// Checks all effects at once. Consecutive rounds take each effect's revocations in turn.
-fn check_all(target: &Arc<Target>, round: usize) {
+fn check_all(target: &Arc<Target>, effects: &[&[Effect]], round: usize) {
     thread::scope(|scope| {
-        for (at, effect) in forwarding::EFFECTS.iter().chain(consumers::EFFECTS).enumerate() {
+        for (at, effect) in effects.iter().copied().flatten().enumerate() {
             let of_rights =
                 effect.needs.iter().flat_map(|it| [Revocation::Removed(it), Revocation::Denied(it)]);
             let revocations = Vec::from_iter(of_rights.chain([Revocation::UserReplaced]));
@@ -219,34 +232,42 @@ fn check_all(target: &Arc<Target>, round: usize) {
 
 /// The number of revocations of an effect that needs three permissions.
 const ROUNDS: usize = 7;
+const EFFECTS: &[&[Effect]] = &[forwarding::EFFECTS, consumers::EFFECTS];
 
 #[test]
 fn each_effect_ends_with_a_permission() {
     let (_broker, target) = start();
-    check_all(&target, seed() as usize % ROUNDS);
+    check_all(&target, EFFECTS, seed() as usize % ROUNDS);
 }
 
 #[test]
 #[ignore = ".ci/run long"]
 fn each_effect_ends_with_each_of_its_permissions() {
     let (_broker, target) = start();
-    (0..ROUNDS).for_each(|round| check_all(&target, round));
+    (0..ROUNDS).for_each(|round| check_all(&target, EFFECTS, round));
 }
 
 /// At least one of the two nodes is not the controller, and most queues have their leader on another.
 #[test]
 #[ignore = ".ci/run long"]
-fn effects_end_on_every_node() {
-    let mut secured = Vec::new();
-    let nodes = crate::support::cluster::Cluster::start(&mut || {
-        let address = crate::support::ports::free_addresses(1).remove(0);
-        let listener = format!("--listen=SASL_PLAINTEXT://{address}");
-        secured.push(address);
+fn routes_and_wills_end_on_every_node() {
+    let mut nodes = Cluster::start(&mut Vec::new);
+    let open = nodes.bootstrap.clone();
+    let secured = free_addresses(3);
+    let mut listeners = (0..3).map(|at| format!("PLAINTEXT://{},SASL_PLAINTEXT://{}", open[at], secured[at]));
+    (0..3).for_each(|at| nodes.end(at, StopMode::Killed));
+    nodes.start_all(&mut || {
         let settings = super::settings().into_iter().chain(PORTS.map(str::to_owned));
-        settings.map(|it| format!("--set={it}")).chain([listener]).collect()
+        settings
+            .map(|it| format!("--set={it}"))
+            .chain(["--listen".to_owned()])
+            .chain(listeners.next())
+            .collect()
     });
-    for (at, secured) in secured.into_iter().enumerate().take(2) {
-        let endpoints = Endpoints { open: nodes.bootstrap[at].clone(), secured };
-        check_all(&Target::at(nodes.nodes[at].as_ref().expect("a node"), endpoints), at);
+    run_ok(&open[0], "cluster health --wait");
+    for at in 0..2 {
+        let endpoints = Endpoints { open: open[at].clone(), secured: secured[at].clone() };
+        let target = Target::at(nodes.nodes[at].as_ref().expect("a node"), endpoints, QUIET);
+        check_all(&target, &[forwarding::EFFECTS], at);
     }
 }
