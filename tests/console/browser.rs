@@ -13,7 +13,7 @@ use alluvium_formats::amqp::{
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use super::{PASSWORD, base_of, produce, run, start, start_secured, with_http};
+use super::{PASSWORD, base_of, call_as, produce, run, start, start_secured, with_http};
 use crate::{
     amqp::{self, client::Client},
     support::{
@@ -238,6 +238,19 @@ fn a_user_is_created_and_granted_a_topic() {
         &broker.http,
         &[PASSWORD, &issuer.token(&json!({"sub": "ann", "exp": 1_u64 << 34}))],
     );
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn a_suspended_route_is_taken_over() {
+    let broker = start_secured(&[]);
+    run(&broker.bootstrap, "user create ann", PASSWORD);
+    run(&broker.bootstrap, "acl create ann all topic:* group:*", "");
+    assert_eq!(call_as(&broker, "ann", "PUT /v1/queues/tasks", json!({})).0, 201);
+    run(&broker.bootstrap, "user delete ann --yes", "");
+    browse("takeOverRoute", &broker.http, &[PASSWORD]);
+    let (_, queue) = call_as(&broker, "admin", "GET /v1/queues/tasks", Value::Null);
+    assert_eq!(queue["routes"][0]["users"], json!(["admin"]));
 }
 
 #[test]

@@ -223,3 +223,14 @@ exports.submitJob = async ({ open, press, type, sees, inspect, api }) => {
   const job = await api("jobs/prints/first");
   assert.deepEqual([job.payload, Object.fromEntries(job.headers)["alluvium-priority"]], [payload, "7"]);
 };
+
+exports.takeOverRoute = async ({ open, press, type, sees, inspect }, password) => {
+  await open("queues/tasks");
+  await type("User", "admin");
+  await type("Password", `${password}\n`);
+  await sees("the user 'ann' was deleted");
+  await inspect("suspended-route");
+  await press("Take over");
+  await press("Take over routes");
+  await sees("1 route taken over.");
+};
