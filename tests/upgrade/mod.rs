@@ -570,3 +570,39 @@ fn format_18_of_a_killed_node_opens_intact() {
             .any(|it| it["name"] == "cleanup.policy" && it["set"] == true)
     });
 }
+
+/// `ANONYMOUS` has made each kind of route and a delayed will twice: `old` in format 18, and `new` in this one.
+#[test]
+fn format_19_of_a_killed_node_opens_intact() {
+    assert_opens_intact("format-19", "killed");
+    let (temporary, _) = unpack("format-19", "killed");
+    let settings = [
+        "--set=log.retention.ms=-1",
+        "--set=offsets.retention.minutes=2147483647",
+        "--set=amqp.listen=127.0.0.1:0",
+        "--set=http.listen=127.0.0.1:0",
+        "--set=mqtt.listen=127.0.0.1:0",
+        "--set=authorizer.class.name=StandardAuthorizer",
+    ];
+    let broker = Broker::on(&temporary.path().join("data"), &settings);
+    // The fixture's ACLs allow everything, but no longer to write to the destinations or to publish the wills.
+    let suspended =
+        || each(&ok(&broker.http, "GET /v1/routes?suspended=true", Value::Null)["routes"], "source");
+    assert_eq!(suspended(), json!(["new-amqp", "new-named", "new-sqs", "exchange/new", "exchange/new"]));
+    let mut client = Client::open(&broker.amqp);
+    let mut subscriber = mqtt::client::Client::open(&broker.mqtt, "subscriber");
+    subscriber.subscribe("#", 1);
+    for age in ["new", "old"] {
+        client.publish([age, ""], "bound");
+        client.publish(["", &format!("{age}-amqp")], "expired");
+        // A clean start makes the will due.
+        mqtt::client::Client::open(&broker.mqtt, age);
+    }
+    eventually("the routes without a user work", || client.count("old-to") == 2);
+    assert_eq!((client.count("new-to"), subscriber.payloads(1)), (0, "old".to_owned()));
+    ok(&broker.http, "PATCH /v1/groups/old-amqp/settings", json!({"amqp.dead.letter.routing.key": "other"}));
+    assert_eq!(
+        ok(&broker.http, "GET /v1/queues/old-amqp", Value::Null)["routes"][0]["users"],
+        json!(["ANONYMOUS"])
+    );
+}
