@@ -16,6 +16,7 @@ mod revocation;
 mod sasl;
 mod schemas;
 mod sqs;
+mod storage;
 mod tls;
 
 use std::process::Command;

@@ -29,6 +29,8 @@ pub struct Security {
     pub admin_tls: Option<TlsSettings>,
     /// The period over which a client can accumulate unused quota for a burst.
     pub quota_burst: Duration,
+    /// `max.stored.bytes.per.user`.
+    pub max_stored_bytes: u64,
     /// `max.connection.creation.rate`.
     pub connection_rate: Option<f64>,
 }
@@ -180,6 +182,7 @@ impl Security {
             peer_tls: tls("the peer port", "peer.", ClientCertificates::Required)?,
             is_peer_tls_required: !is_set("peer.ssl.required") || checked.flag("peer.ssl.required"),
             admin_tls: tls("the admin port", "admin.", scrapers)?,
+            max_stored_bytes: checked.number("max.stored.bytes.per.user"),
             quota_burst: Duration::from_secs(windows * checked.number("quota.window.size.seconds")),
             connection_rate: (values[RATE].1 != Origin::Default).then(|| checked.number(RATE).max(1) as f64),
         })

@@ -323,6 +323,12 @@ pub const SETTINGS: &[Setting] = &[
         "Whether everyone may access a resource that has no ACLs.",
     ),
     setting(
+        "max.stored.bytes.per.user",
+        integer(1 << 20, i64::MAX),
+        "1073741824",
+        "With ACLs, the cap on a user's persistent MQTT sessions, and separately on its server-named AMQP queues.",
+    ),
+    setting(
         "quota.window.num",
         integer(1, I32_MAX),
         "11",

@@ -107,22 +107,26 @@ impl Authorizer {
 
     /// Whether the ACLs allow the client to write to at least one topic name, existing or not (KIP-679).
     pub fn may_write_any_topic(&self, acls: &Acls, requester: Requester<'_>) -> bool {
-        let write = Operation::Write;
+        self.allows_on_any_topic(acls, requester, Operation::Write)
+    }
+
+    /// Whether the ACLs allow the operation on at least one topic name, existing or not.
+    pub fn allows_on_any_topic(&self, acls: &Acls, requester: Requester<'_>, operation: Operation) -> bool {
         // Only wildcard ACLs match the empty name.
-        match self.decide(acls, requester, write, (ResourceType::Topic, "")) {
+        match self.decide(acls, requester, operation, (ResourceType::Topic, "")) {
             Decision::NotAllowed => {}
             decision => return decision.allows(),
         }
         let is_overridden = |allowed: &Acl| {
             let mut others = acls
                 .covering(ResourceType::Topic, &allowed.name)
-                .flat_map(|acls| applicable_acls(acls, requester, write));
+                .flat_map(|acls| applicable_acls(acls, requester, operation));
             others.any(|acl| {
                 acl.permission == Permission::Deny
                     && (acl.pattern == Pattern::Prefixed || allowed.pattern == Pattern::Literal)
             })
         };
-        let mut own = acls.patterns().flat_map(|acls| applicable_acls(acls, requester, write));
+        let mut own = acls.patterns().flat_map(|acls| applicable_acls(acls, requester, operation));
         own.any(|acl| {
             (acl.resource_type, acl.permission) == (ResourceType::Topic, Permission::Allow)
                 && !is_overridden(acl)

@@ -17,6 +17,7 @@ pub mod api;
 pub(crate) mod arguments;
 mod authors;
 pub(crate) mod calls;
+mod caps;
 pub(crate) mod changes;
 pub(crate) mod cleanup;
 pub(crate) mod commits;
@@ -36,6 +37,7 @@ pub(crate) mod replies;
 pub(crate) mod routing;
 pub(crate) mod sessions;
 pub(crate) mod topology;
+mod waiters;
 
 use std::sync::{Arc, Mutex};
 
@@ -59,6 +61,8 @@ pub(crate) fn register(broker: &mut Broker) {
         exchange_rates: Default::default(),
         binding_rates: Default::default(),
         controller: Default::default(),
+        caps: Default::default(),
+        waiters: Default::default(),
         routed: broker
             .metrics
             .counter("alluvium_amqp_routed_total", "AMQP messages that were routed to at least one queue"),
@@ -88,6 +92,8 @@ pub(crate) struct Amqp {
     pub(crate) exchange_rates: Rates<Name>,
     pub(crate) binding_rates: Rates<Arc<Binding>>,
     controller: controller::State,
+    caps: caps::State,
+    waiters: waiters::Waiters,
     routed: IntCounter,
     unroutable: IntCounter,
     suspended: IntCounter,
@@ -97,11 +103,14 @@ impl Amqp {
     pub(crate) fn topology_of(&self, image: &MetadataImage) -> Arc<Topology> {
         let (definitions, topology) = &mut *lock(&self.decoded);
         if !definitions.ptr_eq(&image.definitions) {
-            Arc::make_mut(topology).follow(definitions, &image.definitions);
+            if Arc::make_mut(topology).follow(definitions, &image.definitions) {
+                self.sessions.changes.send_replace(());
+            }
             *definitions = image.definitions.clone();
         }
         if !topology.settings.ptr_eq(&image.group_configs) {
             Arc::make_mut(topology).follow_settings(&image.group_configs);
+            self.sessions.changes.send_replace(());
         }
         Arc::clone(topology)
     }

@@ -20,6 +20,7 @@ mod owner;
 pub(crate) mod retained;
 pub(crate) mod sessions;
 mod subscriptions;
+mod usage;
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
@@ -36,6 +37,7 @@ pub(crate) fn register(broker: &mut Broker) {
         connections: Default::default(),
         hub: Default::default(),
         retained: Default::default(),
+        usage: Default::default(),
         session_bytes: AtomicUsize::new(0),
         member_budget: Budget::new(broker.pools.limit(Pool::MqttShared)),
         published: broker
@@ -62,6 +64,7 @@ pub(crate) struct Mqtt {
     pub(crate) connections: connections::Connections,
     pub(crate) hub: hub::Hub,
     pub(crate) retained: retained::Retained,
+    usage: usage::State,
     /// For the tasks of shared subscriptions. They last as long as their connections, so in the requests' budget they would make
     /// deliveries wait for memory that is never released.
     pub(crate) member_budget: Budget,

@@ -18,6 +18,7 @@ pub(crate) mod calls;
 pub(crate) mod counts;
 pub(crate) mod dead_letters;
 pub(crate) mod description;
+pub(crate) mod disk_use;
 pub(crate) mod driver;
 pub(crate) mod drops;
 pub(crate) mod hosted;

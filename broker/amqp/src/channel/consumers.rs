@@ -166,10 +166,13 @@ impl Consumers {
             (false, ..) => {
                 let reader = self.reader(queue).await?;
                 let subscription = self.client.session.subscribe(reader, is_exclusive).await?;
-                self.changes.mark_changed();
+                let state = subscription.state();
+                if state == SubscriptionState::Cancelled {
+                    self.changes.mark_changed();
+                }
                 self.all.push_front(Consumer {
                     tag: tag.clone(),
-                    state: subscription.state(),
+                    state,
                     subscription,
                     no_ack,
                     prefetch: self.prefetch,

@@ -14,7 +14,17 @@ pub(crate) fn charge(caller: &Caller, quota: Quota, bytes: usize) -> Duration {
 
 /// Sleeps until the caller is back within its quota, if earlier requests exceeded it.
 pub(crate) async fn throttle(caller: &Caller, quota: Quota) {
+    pause(caller, charge(caller, quota, 0)).await;
+}
+
+/// Charges `bytes`, and sleeps until the earlier requests are within the quota. Concurrent requests thus take turns.
+pub(crate) async fn admit(caller: &Caller, quota: Quota, bytes: usize) {
     let delay = charge(caller, quota, 0);
+    charge(caller, quota, bytes);
+    pause(caller, delay).await;
+}
+
+async fn pause(caller: &Caller, delay: Duration) {
     if !delay.is_zero() {
         caller.broker.metrics.throttle(caller.context.api, delay);
         tokio::time::sleep(delay).await;

@@ -12,10 +12,11 @@ pub use consume::{Reader, Subscription, SubscriptionState};
 pub use declare::{QueueFlags, QueueState};
 pub use listing::{ListedBinding, ListedExchange, list_exchanges};
 pub use publish::Publication;
-use tokio::sync::watch;
+use tokio::sync::{SetOnce, watch};
 
 use super::{
     Amqp,
+    caps::Holdings,
     changes::{Change, not_found},
     depth::wait_for_dead_letters,
     known_topology,
@@ -37,13 +38,20 @@ pub struct Session {
     pub caller: Caller,
     vhost: String,
     token: Token,
+    holdings: Holdings,
+    abandoned: SetOnce<()>,
 }
 
 impl Session {
     pub async fn open(caller: Caller, vhost: String) -> Result<Self, AmqpError> {
         let token = Token::new(&caller.broker);
         current_topology(&caller.broker).await?;
-        Ok(Self { caller, vhost, token })
+        Ok(Self { caller, vhost, token, holdings: Holdings::default(), abandoned: SetOnce::new() })
+    }
+
+    /// Fails the declarations that wait for their quota, because the client has gone.
+    pub fn abandon(&self) {
+        let _ = self.abandoned.set(());
     }
 
     /// Deletes the connection's exclusive queues. If this is not called or fails, that happens in the background.

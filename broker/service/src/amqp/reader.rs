@@ -14,6 +14,7 @@ use replication::metadata::access::Quota;
 use uuid::Uuid;
 
 use super::{
+    Amqp,
     handover::{self, unless_unsupported},
     known_topology,
     sessions::Token,
@@ -72,6 +73,7 @@ pub(crate) struct Member {
     pub(super) locks: LockHolder,
     /// Locked during a take.
     takes: tokio::sync::Mutex<Takes>,
+    polls: Arc<tokio::sync::Semaphore>,
 }
 
 #[derive(Default)]
@@ -90,6 +92,7 @@ impl Member {
         let locks = LockHolder::start(Caller::of(&caller.broker), queue.storage.topic.clone(), TERMS);
         Self {
             caller: caller.clone(),
+            polls: caller.broker.state::<Amqp>().waiters.of(queue.storage.topic_id),
             queue,
             token: Token::new(&caller.broker),
             locks,
@@ -156,10 +159,15 @@ impl Member {
         Ok(rotate_randomly(Vec::from_iter(leaders)).into_iter().collect())
     }
 
-    /// Waits for a few seconds, or until the queue may have a message for this reader. Cancel-safe.
+    /// Waits for its turn, and then for a few seconds or until the queue may have a message for this reader. Cancel-safe.
     pub(crate) async fn wait(&self) {
-        let Caller { broker, context } = &self.caller;
         byte_rate::throttle(&self.caller, Quota::Fetch).await;
+        let _turn = self.polls.acquire().await;
+        Box::pin(self.poll_leaders()).await;
+    }
+
+    async fn poll_leaders(&self) {
+        let Caller { broker, context } = &self.caller;
         let waits = self.leaders().await.unwrap_or_default().into_iter().map(|(node, partitions)| {
             let wait =
                 Wait { group: self.queue.storage.topic.clone(), partitions, wait: REQUEST_TIMEOUT / 2 };

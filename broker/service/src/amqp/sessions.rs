@@ -51,7 +51,7 @@ pub(crate) struct Sessions {
     /// When the last successful confirmation began.
     confirmed: Mutex<Option<Instant>>,
     confirming: tokio::sync::Mutex<()>,
-    /// Signalled when the topology, the users or the ACLs have changed.
+    /// Signalled when the topology, the users or the ACLs have changed. Mere additions wait for `watch`.
     pub(crate) changes: watch::Sender<()>,
 }
 
@@ -133,15 +133,18 @@ pub(super) async fn change_as(
     change: Change,
     author: Option<Author>,
 ) -> Result<(), AmqpError> {
-    let mut plan = Plan::new(&*current_topology(broker).await?, 0);
-    plan.apply(change.clone())?;
-    if plan.edits.is_empty() {
+    if !has_effect(broker, &change).await? {
         return Ok(());
     }
     match author {
         Some(author) => request(broker, AuthoredChange { change, author }).await,
         None => request(broker, change).await,
     }
+}
+
+pub(super) async fn has_effect(broker: &Broker, change: &Change) -> Result<bool, AmqpError> {
+    let mut plan = Plan::new(&*current_topology(broker).await?, 0);
+    plan.apply(change.clone()).map(|()| !plan.edits.is_empty())
 }
 
 /// Sends a change to the controller, and waits until all nodes use it.
@@ -176,7 +179,8 @@ pub(super) async fn apply(broker: &Broker, offset: i64) -> Result<(), ServiceErr
             _ => retries.back_off(ErrorCode::RequestTimedOut.into()).await?,
         }
     }
-    broker.state::<Amqp>().sessions.changes.send_replace(());
+    // This signals what may concern existing consumers.
+    known_topology(broker);
     Ok(())
 }
 

@@ -158,6 +158,8 @@ pub(crate) struct Topology {
     pub(crate) exchanges: OrdMap<Name, Arc<Exchange>>,
     pub(crate) queues: OrdMap<Name, Arc<Queue>>,
     pub(crate) by_topic: OrdMap<String, Arc<Queue>>,
+    /// The server-named queues of each user.
+    pub(crate) by_creator: OrdMap<String, OrdSet<Name>>,
     /// By source, and then by routing key.
     pub(crate) outbound: OrdMap<Name, OrdMap<String, Bindings>>,
     pub(crate) inbound: OrdMap<Destination, Bindings>,
@@ -230,8 +232,11 @@ impl Topology {
     }
 
     /// Applies the differences between two versions of the definitions. It takes time only for what has changed.
-    pub(super) fn follow(&mut self, before: &Definitions, after: &Definitions) {
+    /// Returns whether anything was replaced or removed.
+    pub(super) fn follow(&mut self, before: &Definitions, after: &Definitions) -> bool {
+        let mut affects_existing = false;
         for item in before.diff(after) {
+            affects_existing |= !matches!(item, DiffItem::Add(..));
             let (key, value) = match item {
                 DiffItem::Add(key, value) | DiffItem::Update { new: (key, value), .. } => (key, Some(value)),
                 DiffItem::Remove(key, _) => (key, None),
@@ -241,6 +246,7 @@ impl Topology {
                 self.apply(key, value);
             }
         }
+        affects_existing
     }
 
     /// Like `follow`, for the settings of groups.
@@ -300,6 +306,9 @@ impl Topology {
 
     fn set_queue(&mut self, name: Name, value: Option<(Declaration, Storage)>) {
         if let Some(old) = self.queues.remove(&name) {
+            if let Some(creator) = &old.declaration.creator {
+                edit(&mut self.by_creator, creator, |all| include(all, &name, false));
+            }
             // One diff may give the topic to another queue first.
             if self.by_topic.get(&old.storage.topic).is_some_and(|it| it.name == name) {
                 self.by_topic.remove(&old.storage.topic);
@@ -310,6 +319,9 @@ impl Topology {
         }
         let Some((declaration, storage)) = value else { return };
         declaration.owner.inspect(|owner| edit(&mut self.owned, owner, |all| include(all, &name, true)));
+        if let Some(creator) = &declaration.creator {
+            edit(&mut self.by_creator, creator, |all| include(all, &name, true));
+        }
         let options = policy::options(&declaration.arguments, self.settings.get(&storage.topic));
         let queue = Arc::new(Queue { name: name.clone(), declaration, storage, options });
         self.by_topic.insert(queue.storage.topic.clone(), Arc::clone(&queue));

@@ -23,6 +23,7 @@ use super::{
     connections::Roll,
     logs::{Log, Query},
     sessions::{Owner, PAGE_MARK, Record, Stored},
+    usage::{self, Sizes},
 };
 use crate::{
     broker::Broker,
@@ -53,7 +54,7 @@ struct Summary {
 }
 
 /// The estimated memory of a session in the `View`.
-fn size_of_session(key: &[u8], groups: &[String]) -> usize {
+pub(super) fn size_of_session(key: &[u8], groups: &[String]) -> usize {
     320 + key.len() + groups.iter().map(|it| 128 + 2 * it.len()).sum::<usize>()
 }
 
@@ -68,6 +69,7 @@ struct View {
     /// The number of sessions of each share group, and when that last fell.
     groups: HashMap<String, (usize, Instant)>,
     missed_rolls: HashMap<i32, u32>,
+    sizes: Sizes,
 }
 
 pub(crate) async fn run(broker: Weak<Broker>) {
@@ -97,7 +99,9 @@ async fn coordinate(broker: Arc<Broker>, topic: Arc<Topic>, epoch: i32) -> Resul
         for group in listings.try_recv().unwrap_or_default() {
             view.groups.entry(group).or_insert((0, Instant::now()));
         }
+        let questions = usage::take_questions(&broker);
         view.catch_up(&broker, &topic).await?;
+        view.sizes.answer(questions);
         broker.state::<Mqtt>().session_bytes.store(view.bytes, Relaxed);
         view.delete_unused_group(&broker).await;
         if dead.is_empty() && rolled.is_none_or(|it: Instant| it.elapsed() >= ROLL_INTERVAL) {
@@ -151,8 +155,11 @@ impl View {
                 .await?;
             for record in chunk.records {
                 let key = record.key.unwrap_or_default();
-                if !key.starts_with(&[PAGE_MARK]) {
-                    self.apply(key, record.value.and_then(|it| Stored::decode(&it)));
+                let is_session = !key.starts_with(&[PAGE_MARK]);
+                let stored = record.value.as_deref().filter(|_| is_session).and_then(Stored::decode);
+                self.sizes.apply(broker, &key, record.value.map_or(0, |it| it.len()), stored.as_ref());
+                if is_session {
+                    self.apply(key, stored);
                 }
             }
             self.next = chunk.next;

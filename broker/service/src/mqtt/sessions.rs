@@ -10,6 +10,7 @@ use alluvium_formats::{mqtt::Message, records::json::ProducedRecord};
 use alluvium_protocol::ErrorCode;
 use alluvium_security::log_limit::LineLimit;
 use bytes::Bytes;
+use replication::metadata::access::Quota;
 use replication::metadata::access::acl::Operation;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -17,6 +18,7 @@ use uuid::Uuid;
 use super::logs;
 use crate::{
     access::author::{Author, Login, Need},
+    access::byte_rate,
     append::api::{append, wait_for_quota},
     broker::Broker,
     caller::Caller,
@@ -181,8 +183,8 @@ pub(crate) struct Record {
     pub(crate) stored: Option<Stored>,
     /// As of `read_pages` or `store`.
     pub(crate) pages: Vec<Page>,
-    /// The size of the values that were written since `store` last began.
-    pub(crate) bytes: usize,
+    /// The client whose produce quota each write counts against.
+    pub(crate) payer: Option<Caller>,
 }
 
 impl Record {
@@ -191,7 +193,7 @@ impl Record {
         topic: Arc<Topic>,
         key: Bytes,
     ) -> Result<Self, ServiceError> {
-        let mut record = Self { topic, key, offset: -1, stored: None, pages: Vec::new(), bytes: 0 };
+        let mut record = Self { topic, key, offset: -1, stored: None, pages: Vec::new(), payer: None };
         record.refresh(broker).await.map(|()| record)
     }
 
@@ -244,7 +246,6 @@ impl Record {
         mut next: Stored,
         pages: Vec<Page>,
     ) -> Result<bool, ServiceError> {
-        self.bytes = 0;
         next.page_count = pages.len() as u16;
         let mut batch = Vec::new();
         let mut room = 0;
@@ -307,7 +308,9 @@ impl Record {
             headers: vec![(EXPECT.into(), Some(self.offset.to_string().into()))],
             ..ProducedRecord::default()
         });
-        self.bytes += batch.iter().map(|it| it.value.as_ref().map_or(0, Bytes::len)).sum::<usize>();
+        if let Some(payer) = &self.payer {
+            byte_rate::charge(payer, Quota::Produce, batch.iter().map(ProducedRecord::batch_bytes).sum());
+        }
         let caller = Caller::of(broker);
         let mut appended = append(&caller, wait_for_quota(&caller).await, &self.topic, &batch, None).await?;
         if appended.conflict.is_some() {

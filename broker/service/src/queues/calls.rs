@@ -42,6 +42,7 @@ pub(super) fn register(broker: &mut Broker) {
     rpc::register::<Purge>(broker);
     rpc::register::<Count>(broker);
     rpc::register::<Measure>(broker);
+    rpc::register::<super::disk_use::MeasureDisk>(broker);
     rpc::register::<Confirm>(broker);
 }
 

@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The number of topics whose groups are asked for their progress at once.
-const CONCURRENT_TOPICS: usize = 32;
+pub(super) const CONCURRENT_TOPICS: usize = 32;
 
 /// Call this before each retention check. Where a group's progress is unknown, that check deletes nothing.
 pub async fn prepare_retention(broker: &Arc<Broker>) {
@@ -52,23 +52,32 @@ async fn keep_unfinished(
     topics: Vec<(Arc<Topic>, Vec<i32>)>,
 ) -> Vec<(Arc<Topic>, u64)> {
     let held = stream::iter(topics).map(|(topic, indexes)| async move {
-        let own = topic.config.has_jobs.then(|| topic.name().to_string());
-        let mut all = Vec::new();
-        for group in topic.config.awaited_groups.iter().chain(&own) {
-            let starts = timeout(REQUEST_TIMEOUT / 2, progress(broker, &topic, group)).await;
-            all.push(starts.ok().flatten().unwrap_or_default());
-        }
+        let all = progress_of_groups(broker, &topic).await;
         let mut bytes = 0;
         for partition in indexes.into_iter().filter_map(|index| broker.partitions.replica(&topic, index).ok())
         {
-            let start =
-                all.iter().map(|it| it.get(&partition.index()).copied().unwrap_or(0)).min().unwrap_or(0);
+            let start = first_unfinished(&all, partition.index());
             partition.keep_from(start);
             bytes += partition.size_from(start);
         }
         (topic, bytes)
     });
     held.buffer_unordered(CONCURRENT_TOPICS).collect().await
+}
+
+/// The `progress` of each group that a topic waits for. It is empty where it is unknown.
+pub(super) async fn progress_of_groups(broker: &Arc<Broker>, topic: &Topic) -> Vec<BTreeMap<i32, i64>> {
+    let own = topic.config.has_jobs.then(|| topic.name().to_string());
+    let mut all = Vec::new();
+    for group in topic.config.awaited_groups.iter().chain(&own) {
+        let starts = timeout(REQUEST_TIMEOUT / 2, progress(broker, topic, group)).await;
+        all.push(starts.ok().flatten().unwrap_or_default());
+    }
+    all
+}
+
+pub(super) fn first_unfinished(groups: &[BTreeMap<i32, i64>], index: i32) -> i64 {
+    groups.iter().map(|it| it.get(&index).copied().unwrap_or(0)).min().unwrap_or(0)
 }
 
 /// The first offset of each partition that a group has not finished, as stored by its coordinator.

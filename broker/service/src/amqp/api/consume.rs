@@ -14,7 +14,7 @@ use super::{
     access::{Operation, require_not_denied, require_queue, require_user},
 };
 use crate::{
-    access::byte_rate,
+    access::{byte_rate, caps::slots::Slot},
     amqp::{
         changes::Change,
         depth::{depth, wait_for_dead_letters},
@@ -32,6 +32,8 @@ use crate::{
 
 /// A consumer gets an error if its queue cannot serve it for this long.
 const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// What a consumer's registration and its removal add to the metadata log.
+const CONSUMER_BYTES: usize = 256;
 
 /// Takes messages from a queue, and keeps them locked until they get a disposition or it is dropped.
 pub struct Reader {
@@ -62,7 +64,7 @@ impl Reader {
         require_queue(&self.member.caller, Operation::Read, &self.member.queue.name, Some(&self.member.queue))
     }
 
-    /// Waits for a few seconds, or until the queue may have a message. Cancel-safe.
+    /// Waits until the queue may have a message, or a poll has timed out. Cancel-safe.
     pub async fn wait(&self) {
         self.member.wait().await;
     }
@@ -129,6 +131,7 @@ pub struct Subscription {
     pub reader: Arc<Reader>,
     token: Token,
     _consuming: Consuming,
+    _slots: [Slot; 2],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -147,10 +150,13 @@ impl Subscription {
         let Some(all) = topology.consumers.get(&queue.name).filter(|it| it.contains_key(&own)) else {
             return SubscriptionState::Cancelled;
         };
-        let first = || all.iter().map(|(owner, it)| (it.since, *owner)).min().map(|(_, owner)| owner);
+        let has_earlier = || {
+            let place = (all[&own].since, own);
+            all.iter().any(|(owner, it)| (it.since, *owner) < place)
+        };
         let has_one_active =
             topology.queues.get(&queue.name).is_some_and(|it| it.options.has_single_active_consumer);
-        match has_one_active && first() != Some(own) {
+        match has_one_active && has_earlier() {
             true => SubscriptionState::Standby,
             false => SubscriptionState::Active,
         }
@@ -195,6 +201,8 @@ impl Session {
         is_exclusive: bool,
     ) -> Result<Subscription, AmqpError> {
         reader.authorize()?;
+        let slots = self.holdings.admit_consumer(&self.caller)?;
+        byte_rate::charge(&self.caller, Quota::Produce, CONSUMER_BYTES);
         reader.member.succeed_others().await;
         let queue = &reader.member.queue;
         let token = Token::new(&self.caller.broker);
@@ -202,7 +210,7 @@ impl Session {
         let consume = Change::Consume { queue: name, topic_id, consumer: token.owner, is_exclusive };
         sessions::change(&self.caller.broker, consume).await?;
         let consuming = self.caller.context.connection.consume_queue(&queue.storage.topic);
-        Ok(Subscription { reader, token, _consuming: consuming })
+        Ok(Subscription { reader, token, _consuming: consuming, _slots: slots })
     }
 
     /// An auto-delete queue is deleted with its last consumer.

@@ -1,7 +1,7 @@
 //! Declares, binds, purges and deletes exchanges and queues.
 
 use alluvium_formats::amqp::table::Table;
-use replication::metadata::{access::Quota, features::AMQP};
+use replication::metadata::features::AMQP;
 use uuid::Uuid;
 
 use super::{
@@ -11,7 +11,7 @@ use super::{
 use crate::{
     access::{
         author::{Author, Need},
-        byte_rate,
+        mutations,
     },
     amqp::{
         arguments::QueueOptions,
@@ -63,6 +63,22 @@ impl Session {
         authors::join(broker, key, Author::of(broker, context)).await
     }
 
+    /// Adds a definition, which counts against the mutation quota unless it exists.
+    async fn add(&self, change: Change, author: Option<Author>) -> Result<(), AmqpError> {
+        if sessions::has_effect(&self.caller.broker, &change).await? {
+            self.admit_mutation().await?;
+        }
+        sessions::change_as(&self.caller.broker, change, author).await
+    }
+
+    async fn admit_mutation(&self) -> Result<(), AmqpError> {
+        tokio::select! {
+            biased;
+            () = mutations::admit(&self.caller) => Ok(()),
+            _ = self.abandoned.wait() => Err(ReplyCode::ConnectionForced.because("the connection has ended")),
+        }
+    }
+
     /// With `None`, only checks that the exchange exists.
     pub async fn declare_exchange(&self, name: &str, exchange: Option<Exchange>) -> Result<(), AmqpError> {
         let name = self.name(name);
@@ -81,15 +97,10 @@ impl Session {
                 let author = self
                     .new_author(&[Need::topic(Operation::Read, access::exchange_resource(&name))])
                     .await?;
-                sessions::change_as(
-                    &self.caller.broker,
-                    Change::DeclareExchange(name.clone(), exchange),
-                    author,
-                )
-                .await?;
+                self.add(Change::DeclareExchange(name.clone(), exchange), author).await?;
                 self.join_authors(Key::Exchange(name)).await
             }
-            Some(exchange) => self.change(Change::DeclareExchange(name, exchange)).await,
+            Some(exchange) => self.add(Change::DeclareExchange(name, exchange), None).await,
             None if exists => Ok(()),
             None => Err(not_found("exchange", &name)),
         }
@@ -118,7 +129,7 @@ impl Session {
             return self.change(Change::Unbind(binding)).await;
         }
         let author = self.new_author(&[]).await?.map(|it| Author { is_exempt, ..it });
-        sessions::change_as(&self.caller.broker, Change::Bind(binding.clone()), author.clone()).await?;
+        self.add(Change::Bind(binding.clone()), author.clone()).await?;
         authors::join(&self.caller.broker, Key::Binding(binding), author).await
     }
 
@@ -161,8 +172,8 @@ impl Session {
         self.authorize_dead_letters(&name, &options)?;
         let affects_others = is_exclusive || !policy::values(&declaration.arguments).is_empty();
         let (may_create, may_adopt) = access::may_create_and_adopt(&self.caller, &name, affects_others);
-        byte_rate::throttle(&self.caller, Quota::Mutation).await;
-        byte_rate::charge(&self.caller, Quota::Mutation, 1);
+        self.admit_mutation().await?;
+        let _slot = if is_server_named { self.holdings.admit_queue(&self.caller, &name)? } else { None };
         let may_create = may_create || is_server_named;
         if options.needs_level_2() && (may_create || may_adopt) {
             feature_levels::raise(broker, (AMQP, 2)).await?;

@@ -11,10 +11,11 @@ use super::{
     access::{Operation, require_exchange, require_not_denied, require_queue, require_user},
 };
 use crate::{
-    access::byte_rate,
+    access::{byte_rate, caps::bytes::Reservation},
     amqp::{
         Amqp,
         arguments::{DELAYED, MAX_TTL_MS},
+        caps,
         changes::not_found,
         copies::{self, Marks},
         replies,
@@ -35,13 +36,16 @@ pub struct Publication {
     pub is_routed: bool,
     tickets: Vec<Ticket>,
     _copies: Option<Share>,
+    /// False if a queue gets no copy, because its creator has reached its cap.
+    is_admitted: bool,
+    _reservations: Vec<Reservation>,
 }
 
 impl Publication {
     /// Whether every copy is committed, or `None` while one is open. `Ok(false)` means that a queue is full.
     pub fn result(&self) -> Option<Result<bool, ServiceError>> {
         let mut results = self.tickets.iter().map(Ticket::result);
-        results.try_fold(Ok(true), |all, one| {
+        results.try_fold(Ok(self.is_admitted), |all, one| {
             let one = one?;
             Some(all.and_then(|all: bool| Ok(one? && all)))
         })
@@ -107,7 +111,7 @@ impl Session {
         let (broker, topology, name) =
             (&self.caller.broker, self.topology().await?, self.name(&message.exchange));
         self.check_in(&topology, &name, message)?;
-        let Routed { queues, bindings, is_incomplete } = route(broker, &topology, &name, message);
+        let Routed { mut queues, bindings, is_incomplete } = route(broker, &topology, &name, message);
         message.properties.headers.iter_mut().for_each(|it| _ = it.remove("BCC"));
         byte_rate::charge(&self.caller, Quota::Produce, bytes * queues.len().max(1));
         let mut is_routed = !queues.is_empty();
@@ -131,6 +135,12 @@ impl Session {
                 checked.map_err(|it| it.of(format_args!("queue {}", queue.name)))?;
             }
         }
+        let routed = queues.len();
+        let reservations = match name.name.is_empty() && caps::apply_to(&self.caller, &queues) {
+            true => self.holdings.admit_message(&self.caller, &mut queues, bytes).boxed().await,
+            false => Vec::new(),
+        };
+        let is_admitted = queues.len() == routed;
         let is_delayed = topology.exchanges.get(&name).is_some_and(|it| it.kind == DELAYED);
         let delay = message.properties.header("x-delay").filter(|_| is_delayed);
         let delay_ms = delay.and_then(|it| it.as_integer().or_else(|| it.as_str()?.parse().ok()));
@@ -150,6 +160,6 @@ impl Session {
         if !bindings.is_empty() {
             broker.state::<Amqp>().binding_rates.count(bindings);
         }
-        Ok(Publication { is_routed, tickets, _copies: copies })
+        Ok(Publication { is_routed, tickets, _copies: copies, is_admitted, _reservations: reservations })
     }
 }

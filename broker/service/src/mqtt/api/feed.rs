@@ -42,6 +42,7 @@ use crate::{
         retained::Found,
         sessions::{Page, Position, Record, Subscription},
         subscriptions::Subscriptions,
+        usage::Growth,
     },
 };
 
@@ -110,6 +111,7 @@ pub struct Feed {
     /// As in `Position`.
     pub(super) next: i64,
     subscriptions: Subscriptions,
+    pub(super) growth: Growth,
     /// Whether the subscriptions are stored in pages.
     is_paged: bool,
     /// The log's end when the client connected. Earlier messages are not delivered with QoS 0.
@@ -164,6 +166,7 @@ impl Feed {
             topic,
             next: stored.next.min(latest),
             subscriptions,
+            growth: Growth::default(),
             connected_at: end,
             loaded: None,
             reading: None,

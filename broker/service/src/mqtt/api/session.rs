@@ -25,6 +25,7 @@ use crate::{
         connections::Registration,
         logs::Log,
         sessions::{Owner, Record, Stored, Will},
+        usage::{Growth, min_session_bytes},
     },
     rpc::{
         Call,
@@ -77,6 +78,7 @@ fn fenced() -> ServiceError {
 /// Claims a client's session, and ends its earlier connection on any node. The same client ID of another user is another session.
 pub async fn open<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, ServiceError> {
     static LINES: LineLimit = LineLimit::new(1);
+    byte_rate::throttle(caller, Quota::Produce).await;
     claim(caller, connect).await.inspect_err(|ServiceError { error, reason, .. }| {
         // MQTT 3.1.1 has no way to tell the client why.
         if *error != ErrorCode::TopicAuthorizationFailed
@@ -102,7 +104,9 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
         Some(Owner { node: broker.config.node_id, connection: registration.id }),
         connect.expiry.min(broker.config.mqtt.max_session_expiry),
     );
+    let min_bytes = min_session_bytes(broker, &key);
     let mut record = Record::read(broker, Log::Sessions.open(broker).await?, key).await?;
+    record.payer = Some(caller.clone());
     loop {
         let is_clean = connect.is_clean || record.is_orphaned(broker);
         vacate(broker, &mut record, is_clean).await?;
@@ -114,6 +118,10 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
         }
         let is_vacant = record.stored.as_ref().is_none_or(|it| it.owner.is_none() && !is_clean);
         if is_vacant {
+            let growth = Growth::default();
+            if expiry > 0 {
+                growth.admit(caller, added_bytes(min_bytes, record.stored.as_ref(), will.as_ref())).await?;
+            }
             record.read_pages(broker).await?;
             let resumed = record.stored.as_ref().map(|it| match it.position.topic == topic {
                 true => it.exchanges.clone(),
@@ -145,6 +153,12 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
             ))
             .await?;
     }
+}
+
+/// What a claim adds to a persistent session. One with a small will always resumes.
+fn added_bytes(min_bytes: usize, before: Option<&Stored>, will: Option<&Will>) -> usize {
+    let size = |will: Option<&Will>| min_bytes.max(will.map_or(0, |it| it.message.size()));
+    size(will).saturating_sub(before.map_or(0, |it| size(it.will.as_ref())))
 }
 
 /// Ends the session's connection and publishes a will that is due. With `is_clean`, ends the session too.
@@ -196,33 +210,30 @@ impl Session {
     }
 
     /// Waits until the state is durable, and charges it to the produce quota. Fails like `confirm`.
-    pub async fn save(
-        &mut self,
-        caller: &Caller,
-        feed: &Feed,
-        exchanges: Exchanges,
-    ) -> Result<(), ServiceError> {
+    pub async fn save(&mut self, _: &Caller, feed: &Feed, exchanges: Exchanges) -> Result<(), ServiceError> {
         loop {
             let (stored, begun) = (self.own().ok_or_else(fenced)?, Instant::now());
             let (position, pages) = feed.to_stored();
             let has_same_pages = pages.iter().map(Arc::as_ptr).eq(self.record.pages.iter().map(Arc::as_ptr));
             if has_same_pages && stored.position == position && stored.exchanges == exchanges {
+                feed.growth.note_stored();
                 return Ok(());
             }
             let next =
                 Stored { position, exchanges: exchanges.clone(), will: stored.will.clone(), ..*stored };
             if self.record.store(&self.broker, next, pages).await? {
                 self.confirmed = begun;
-                byte_rate::charge(caller, Quota::Produce, self.record.bytes);
+                feed.growth.note_stored();
                 return Ok(());
             }
         }
     }
 
     /// Stores the session without its connection, and publishes the will if it is due. Tries until the cluster is available.
-    pub async fn close(mut self, feed: Feed, exchanges: Exchanges, keeps_will: bool) {
+    pub async fn close(mut self, mut feed: Feed, exchanges: Exchanges, keeps_will: bool) {
         let broker = Arc::clone(&self.broker);
         let (position, pages) = feed.to_stored();
+        let _growth = std::mem::take(&mut feed.growth);
         drop(feed);
         let release = async {
             while let Some(stored) = self.own() {

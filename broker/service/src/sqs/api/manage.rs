@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::{Attributes, Definition, Queue, find_current};
 use crate::{
-    access::{AccessCheck, author::Author, byte_rate},
+    access::{AccessCheck, author::Author, byte_rate, mutations},
     caller::Caller,
     configs::{
         group_settings::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS},
@@ -156,6 +156,7 @@ pub async fn create(
     definition.is_adopted = !is_own(&topic, attributes);
     if definition.is_adopted {
         check_policy(caller, name, policy::values(&definition), &[])?;
+        mutations::admit(caller).await;
     }
     if let Err(error) = named::reserve_group(broker, &topic).await {
         if is_new && error.error == ErrorCode::DuplicateResource {

@@ -17,6 +17,7 @@ use crate::{
         logs,
         sessions::Subscription,
         subscriptions::MAX_FILTER_LENGTH,
+        usage::SUBSCRIPTION_BYTES,
     },
 };
 
@@ -106,6 +107,9 @@ impl Feed {
             options = Options { no_local: true, retain_as_published: true, ..options };
         }
         let known = self.subscriptions.get(&name).cloned();
+        if known.is_none() && self.subscriber.is_persistent {
+            self.growth.admit(&self.caller, name.len() + SUBSCRIPTION_BYTES).await?;
+        }
         let since = match &known {
             Some(known) => known.since,
             None if is_shared => {

@@ -1,0 +1,163 @@
+//! What each user's persistent sessions store. The coordinator counts it, and the other nodes ask.
+
+use std::{
+    collections::HashMap,
+    hash::{BuildHasher, RandomState},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use alluvium_protocol::ErrorCode;
+use alluvium_security::{Principal, log_limit::LineLimit};
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+
+use super::{
+    Mqtt,
+    coordinator::size_of_session,
+    logs::Log,
+    sessions::{PAGE_MARK, Stored},
+};
+use crate::{
+    access::caps::{
+        self, CachedStanding,
+        bytes::{Measurement, Meters, Reservation},
+    },
+    access::connections::per_user_limit,
+    broker::Broker,
+    caller::Caller,
+    error::ServiceError,
+    lock,
+    memory::pools::Pool,
+    rpc::{Call, CallId, routing::RouteTarget},
+};
+
+/// What a session counts as at least. By default, one user can then have 90 % of the most sessions that a cluster can have.
+const SESSION_BYTES: usize = 1200;
+const DEFAULT_CAP: u64 = 1 << 30;
+/// What a stored subscription takes besides its filter.
+pub(super) const SUBSCRIPTION_BYTES: usize = 24;
+
+type Question = (String, oneshot::Sender<u64>);
+
+#[derive(Default)]
+pub(super) struct State {
+    meters: Meters,
+    questions: Mutex<Vec<Question>>,
+}
+
+/// What a connection has added to its session since that was last stored.
+#[derive(Default)]
+pub(super) struct Growth {
+    standing: CachedStanding,
+    reserved: Mutex<Vec<Reservation>>,
+}
+
+impl Growth {
+    /// Fails with THROTTLING_QUOTA_EXCEEDED at the user's cap.
+    pub(super) async fn admit(&self, caller: &Caller, bytes: usize) -> Result<(), ServiceError> {
+        static LINES: LineLimit = LineLimit::new(1);
+        if bytes == 0 || !caps::are_enforced(caller) {
+            return Ok(());
+        }
+        let meters = &caller.broker.state::<Mqtt>().usage.meters;
+        let user = caller.context.principal.as_str();
+        let reserved = meters.reserve((caller, &self.standing), user, bytes, |_| measure(caller)).await;
+        let reservation = reserved.inspect_err(|error| {
+            if let Some(suppressed) = LINES.allow(caller.broker.clock.now_ms()) {
+                tracing::warn!(suppressed, "a user's MQTT sessions are full: {}", error.reason);
+            }
+        })?;
+        lock(&self.reserved).extend(reservation);
+        Ok(())
+    }
+
+    pub(super) fn note_stored(&self) {
+        *lock(&self.reserved) = Vec::new();
+    }
+}
+
+/// A session counts for more on a small node, so that one user cannot fill the coordinator's memory unless the cap is raised.
+pub(super) fn min_session_bytes(broker: &Broker, key: &[u8]) -> usize {
+    let sessions = per_user_limit(broker.pools.limit(Pool::MqttSessions)) / size_of_session(key, &[]);
+    SESSION_BYTES.max(broker.config.security.max_stored_bytes.min(DEFAULT_CAP) as usize / sessions.max(1))
+}
+
+fn measure(caller: &Caller) -> Measurement {
+    let broker = Arc::clone(&caller.broker);
+    let call = MeasureSessions { user: caller.context.principal.name().to_owned() };
+    Box::pin(async move {
+        let topic = broker.partitions.topic(Log::Sessions.name(&broker))?;
+        match call.send(&broker, RouteTarget::Leader(&topic.info, 0)).await {
+            // A coordinator of an earlier version has no cap.
+            Err(error) if error.error == ErrorCode::UnsupportedVersion => Some(0),
+            measured => measured.ok(),
+        }
+    })
+}
+
+/// To the coordinator, which responds once it has read all sessions that were stored before.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct MeasureSessions {
+    user: String,
+}
+
+impl Call for MeasureSessions {
+    type Response = u64;
+    const ID: CallId = CallId::Plain(47);
+    const TIMEOUT: Option<Duration> = Some(Duration::from_secs(3));
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<u64, ServiceError> {
+        let (sender, answer) = oneshot::channel();
+        {
+            let mut questions = lock(&broker.state::<Mqtt>().usage.questions);
+            questions.retain(|(_, sender)| !sender.is_closed());
+            questions.push((self.user, sender));
+        }
+        Ok(answer.await.map_err(|_| ErrorCode::NotLeaderOrFollower)?)
+    }
+}
+
+pub(super) fn take_questions(broker: &Broker) -> Vec<Question> {
+    std::mem::take(&mut *lock(&broker.state::<Mqtt>().usage.questions))
+}
+
+/// The coordinator's count. It keeps only hashes of the keys and users.
+#[derive(Default)]
+pub(super) struct Sizes {
+    hasher: RandomState,
+    by_key: HashMap<u64, u64>,
+    by_user: HashMap<u64, u64>,
+}
+
+impl Sizes {
+    /// Follows the record of a page, or of a `session`. A tombstone has no bytes.
+    pub(super) fn apply(&mut self, broker: &Broker, key: &[u8], bytes: usize, session: Option<&Stored>) {
+        let (session_key, size) = match key {
+            [PAGE_MARK, _, _, rest @ ..] => (rest, if bytes > 0 { key.len() + bytes } else { 0 }),
+            _ if session.is_some_and(|it| it.expiry > 0) => {
+                (key, min_session_bytes(broker, key).max(key.len() + bytes))
+            }
+            _ => (key, 0),
+        };
+        let user = self.hash_user(session_key);
+        let before = replace(&mut self.by_key, self.hasher.hash_one(key), size as u64);
+        let total = self.by_user.get(&user).map_or(0, |it| it.saturating_sub(before));
+        replace(&mut self.by_user, user, total + size as u64);
+    }
+
+    pub(super) fn answer(&self, questions: Vec<Question>) {
+        for (user, sender) in questions {
+            let _ = sender.send(self.by_user.get(&self.hash_user(user.as_bytes())).copied().unwrap_or(0));
+        }
+    }
+
+    fn hash_user(&self, session_key: &[u8]) -> u64 {
+        self.hasher.hash_one(session_key.split(|it| *it == 0).next())
+    }
+}
+
+fn replace(sizes: &mut HashMap<u64, u64>, hash: u64, size: u64) -> u64 {
+    let before = if size > 0 { sizes.insert(hash, size) } else { sizes.remove(&hash) };
+    before.unwrap_or(0)
+}
