@@ -1,5 +1,7 @@
 //! Describes topics, their schemas and their consumers as an AsyncAPI 3.1 document. Its keys are sorted, so two can be compared.
 
+use std::collections::BTreeMap;
+
 use alluvium_protocol::ErrorCode;
 use alluvium_schemas::{Format, registry::Version, wire::Part};
 use alluvium_service::{
@@ -12,7 +14,10 @@ use alluvium_service::{
 };
 use axum::Json;
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde_json::{
+    Map, Value, json,
+    value::{RawValue, to_raw_value},
+};
 
 use super::{Reply, User};
 use crate::{openapi::routes, parameters::Query};
@@ -35,9 +40,12 @@ struct Selection {
 
 /// Describe topics, their latest schemas and their consumer groups as AsyncAPI 3.1
 #[cfg_attr(test, utoipa::path(get, path = "/v1/asyncapi.json", params(Selection), responses((status = 200, body = Object), (status = "default", body = crate::Failure))))]
-async fn asyncapi(user: User, Query(selection): Query<Selection>) -> Reply<Value> {
+async fn asyncapi(
+    user: User,
+    Query(selection): Query<Selection>,
+) -> Reply<BTreeMap<&'static str, Box<RawValue>>> {
     let (metadata, registry) = (topics::list(&user).await?, Registry::current(&user).await?);
-    let (mut channels, mut components, mut memory) = (Map::new(), Map::new(), user.budget().charge(0));
+    let (mut channels, mut components, mut memory) = (Map::new(), BTreeMap::new(), user.budget().charge(0));
     for topic in metadata.topics.iter().filter(|it| !it.is_internal) {
         let name = topic.name.as_deref().unwrap_or_default();
         if !name.starts_with(selection.prefix.as_deref().unwrap_or_default())
@@ -47,8 +55,8 @@ async fn asyncapi(user: User, Query(selection): Query<Selection>) -> Reply<Value
         }
         let versions = Part::BOTH.map(|part| registry.latest(&part.subject_of(name)));
         for version in versions.into_iter().flatten() {
-            let schema = component(&registry, version).await?;
-            memory.charge(schema.to_string().len());
+            let schema = to_text(&component(&registry, version).await?);
+            memory.charge(schema.get().len());
             if memory.bytes() > SCHEMA_BYTES {
                 let reason = format!(
                     "the schemas have more than {} MiB: select topics with a prefix",
@@ -78,14 +86,19 @@ async fn asyncapi(user: User, Query(selection): Query<Selection>) -> Reply<Value
             json!({"host": format!("{}:{}", it.host, it.port), "protocol": "kafka"}),
         )
     });
-    Ok(Json(json!({
-        "asyncapi": "3.1.0",
-        "info": {"title": "Alluvium topics", "version": "1"},
-        "servers": Map::from_iter(servers),
-        "channels": channels,
-        "operations": operations,
-        "components": {"schemas": components},
-    })))
+    Ok(Json(BTreeMap::from([
+        ("asyncapi", to_text(&"3.1.0")),
+        ("info", to_text(&json!({"title": "Alluvium topics", "version": "1"}))),
+        ("servers", to_text(&Map::from_iter(servers))),
+        ("channels", to_text(&channels)),
+        ("operations", to_text(&operations)),
+        ("components", to_text(&BTreeMap::from([("schemas", components)]))),
+    ])))
+}
+
+/// As a tree, a schema can take a hundred times its size.
+fn to_text(value: &impl serde::Serialize) -> Box<RawValue> {
+    to_raw_value(value).expect("the keys are strings")
 }
 
 fn channel(name: &str, topic: &TopicMetadata, [key, value]: [Option<&Version>; 2]) -> Value {

@@ -1,6 +1,7 @@
 //! Confluent's Schema Registry API. `broker/SCHEMAS.md` is the manual.
 
 mod schemas;
+mod server;
 mod settings;
 mod subjects;
 
@@ -53,6 +54,7 @@ pub(super) fn routes() -> Router {
     Router::new()
         .merge(subjects::routes())
         .merge(schemas::routes())
+        .merge(server::routes())
         .merge(settings::routes())
         .route("/contexts", get(async || Json(["."])))
         .route("/associations", no_associations.clone())
@@ -153,6 +155,8 @@ struct Options {
     force: bool,
     #[serde(deserialize_with = "flag")]
     default_to_global: bool,
+    #[serde(deserialize_with = "flag")]
+    fetch_max_id: bool,
     format: String,
     subject: String,
     subject_prefix: String,

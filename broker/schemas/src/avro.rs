@@ -3,6 +3,7 @@
 
 mod decode;
 mod encode;
+mod numbers;
 mod parse;
 mod resolution;
 
@@ -11,7 +12,10 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use serde_json::Value;
 
 pub(crate) use self::parse::without_comments;
-use crate::limits::DEPTH;
+use crate::{
+    limits::DEPTH,
+    tree::{self, SerdeRoom},
+};
 
 type Id = usize;
 
@@ -19,8 +23,10 @@ pub(crate) struct Avro {
     types: Vec<Type>,
     root: Id,
     /// The root, and the definition of each named type. They refer to named types by their full names.
-    outline: Value,
-    definitions: BTreeMap<String, Value>,
+    outline: tree::Value,
+    definitions: BTreeMap<String, tree::Value>,
+    /// At least the memory that the fields above take.
+    pub(crate) memory: usize,
 }
 
 enum Type {
@@ -63,7 +69,7 @@ struct Field {
     aliases: Vec<String>,
     of: Id,
     /// Only a default that fits the type. Other registries store schemas with invalid ones, so they are no error.
-    default: Option<Value>,
+    default: Option<tree::Value>,
 }
 
 impl Type {
@@ -103,7 +109,7 @@ impl Avro {
     }
 
     pub(crate) fn identity(&self) -> String {
-        serde_json::json!([self.outline, self.definitions]).to_string()
+        serde_json::to_string(&(&self.outline, &self.definitions)).expect("the keys are strings")
     }
 
     /// Confluent's serializers write a value of the schema `bytes` without its length.
@@ -118,20 +124,27 @@ impl Avro {
     }
 
     pub(crate) fn inlined(&self) -> Result<Value, String> {
-        let mut outline = self.outline.clone();
-        self.expand(&mut outline, &mut HashSet::new(), 0)?;
+        let mut room = SerdeRoom::default();
+        let mut outline = room.convert(&self.outline)?;
+        self.expand(&mut outline, &mut HashSet::new(), &mut room, 0)?;
         Ok(outline)
     }
 
     /// Replaces the first use of each name by its definition.
-    fn expand(&self, outline: &mut Value, defined: &mut HashSet<String>, depth: usize) -> Result<(), String> {
+    fn expand(
+        &self,
+        outline: &mut Value,
+        defined: &mut HashSet<String>,
+        room: &mut SerdeRoom,
+        depth: usize,
+    ) -> Result<(), String> {
         if depth > 2 * DEPTH {
             return Err("its types are nested too deeply to be inlined".to_owned());
         }
         if let Some((name, definition)) = outline.as_str().and_then(|it| self.definitions.get_key_value(it))
             && defined.insert(name.clone())
         {
-            *outline = definition.clone();
+            *outline = room.convert(definition)?;
             let (namespace, short) = name.rsplit_once('.').unwrap_or(("", name));
             outline["name"] = short.into();
             if depth > 0 || !namespace.is_empty() {
@@ -147,6 +160,6 @@ impl Avro {
             Some("map") => vec![&mut outline["values"]],
             _ => Vec::from_iter(outline.as_array_mut().into_iter().flatten()),
         };
-        nested.into_iter().try_for_each(|it| self.expand(it, defined, depth + 1))
+        nested.into_iter().try_for_each(|it| self.expand(it, defined, room, depth + 1))
     }
 }

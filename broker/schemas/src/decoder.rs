@@ -52,13 +52,21 @@ impl Decoder {
         self.schemas.insert(key, found);
     }
 
+    pub fn memory(&self) -> usize {
+        self.memory
+    }
+
+    pub fn clear(&mut self) {
+        *self = Self::new(self.style);
+    }
+
     pub fn is_full(&self) -> bool {
         self.memory > MEMORY
     }
 
     pub fn trim(&mut self) {
         if self.is_full() {
-            *self = Self::new(self.style);
+            self.clear();
         }
     }
 

@@ -14,16 +14,16 @@ use std::{
     sync::Arc,
 };
 
-use serde_json::Value;
-
 use self::{number::Bound, pattern::Pattern};
+use crate::tree::{MAX_VALUES, Number, Value};
 
 type Id = usize;
 
 pub(crate) struct JsonSchema {
     nodes: Vec<Node>,
     root: Id,
-    pattern_memory: usize,
+    /// At least the memory that this schema takes.
+    memory: usize,
     /// The length of the longest `anyOf` or `oneOf`.
     alternatives: usize,
     pub(crate) identity: String,
@@ -63,7 +63,7 @@ struct Assertions {
     values: Option<BTreeMap<String, Value>>,
     minimum: Option<Bound>,
     maximum: Option<Bound>,
-    multiple_of: Option<serde_json::Number>,
+    multiple_of: Option<Number>,
     length: Count,
     pattern: Option<Arc<Pattern>>,
     item_count: Count,
@@ -97,6 +97,7 @@ impl Default for Assertions {
 #[derive(Default)]
 struct Node {
     is: Assertions,
+    has_default: bool,
     prefix_items: Vec<Id>,
     items: Option<Id>,
     contains: Option<Id>,
@@ -125,6 +126,22 @@ impl Node {
             self.condition.iter().flat_map(|(test, then, other)| [Some(*test), *then, *other]).flatten();
         let lists = [&self.all_of, &self.any_of, &self.one_of].into_iter().flatten();
         lists.chain(self.dependent_schemas.values()).chain(&self.not).copied().chain(condition)
+    }
+
+    /// At least the memory of its lists and maps. Its values share their contents with the schema's tree.
+    fn memory(&self) -> usize {
+        /// A B-tree allocates for 11 entries at once, and may be half empty.
+        fn map<'a>(keys: impl ExactSizeIterator<Item = &'a String>, entry: usize) -> usize {
+            keys.len().div_ceil(5) * (11 * entry + 32) + keys.map(String::capacity).sum::<usize>()
+        }
+        let needs = self.is.dependent_required.values().flatten();
+        64 * self.edges().len()
+            + map(self.properties.keys(), 32)
+            + map(self.dependent_schemas.keys(), 32)
+            + map(self.is.required.iter(), 24)
+            + map(self.is.dependent_required.keys(), 48)
+            + self.is.values.as_ref().map_or(0, |it| map(it.keys(), 48))
+            + needs.map(|it| 96 + it.len()).sum::<usize>()
     }
 
     /// The subschema that this one only refers to.
@@ -171,7 +188,7 @@ impl Node {
 
 impl JsonSchema {
     pub(crate) fn memory(&self) -> usize {
-        self.nodes.len() * size_of::<Node>() + self.pattern_memory
+        self.memory
     }
 }
 
@@ -187,7 +204,7 @@ fn type_of(value: &Value) -> Types {
         Value::Object(_) => OBJECT,
         Value::Array(_) => ARRAY,
         Value::String(_) => STRING,
-        Value::Number(number) if number.as_f64().is_some_and(|it| it.fract() == 0.0) => INTEGER,
+        Value::Number(number) if number.is_integer() => INTEGER,
         Value::Number(_) => FRACTION,
     }
 }
@@ -203,10 +220,8 @@ fn names_of(mut types: Types) -> String {
     if names.is_empty() { "nothing".to_owned() } else { names.join(" or ") }
 }
 
-/// A tree of values takes up to a hundred times the memory of its text.
-const MAX_VALUES: usize = 1 << 19;
-
-pub(crate) fn parse_value(json: &[u8]) -> Result<Value, String> {
+/// This tree takes up to a hundred times the memory of its text.
+pub(crate) fn parse_value(json: &[u8]) -> Result<serde_json::Value, String> {
     if json.len() > MAX_VALUES && count_values(json) > MAX_VALUES {
         return Err(format!("it has more than {MAX_VALUES} JSON values"));
     }
@@ -227,14 +242,4 @@ fn count_values(json: &[u8]) -> usize {
         }
     }
     count
-}
-
-/// Names a value in a message.
-pub(crate) fn brief(value: &Value) -> String {
-    match value {
-        Value::Array(_) => "an array".to_owned(),
-        Value::Object(_) => "an object".to_owned(),
-        Value::String(text) => Value::from(&text[..text.floor_char_boundary(60)]).to_string(),
-        other => other.to_string(),
-    }
 }

@@ -5,25 +5,31 @@
 //! registry   records of the schemas topic -> Image; a Change to an Image -> records
 //! Source     a schema's text and references -> Schema
 //! Schema     compatibility, validation, and conversion between payloads and JSON: avro, protobuf, json
+//! tree       JSON with exact numbers and known memory, for Avro and JSON Schema
 //! wire       the schema ID in front of a payload, or in a header
 //! ```
 //! Avro and JSON Schema are implemented here because their libraries cannot limit the time and the recursion that a schema or
-//! a record causes. `limits` has those limits.
+//! a record causes. `limits` has those limits, and `work` stops what is no longer needed.
 
 mod avro;
 mod compatibility;
 mod decoder;
+mod file;
 mod json;
 pub mod limits;
 mod protobuf;
 pub mod registry;
 mod schema;
 mod source;
+mod tree;
 pub mod wire;
+mod work;
 
 pub use self::{
     compatibility::{Level, Policy, Problem},
     decoder::{Decoder, Notes},
+    file::SchemaRequest,
     schema::{Encoder, Encoders, JsonStyle, Schema, fuzz},
     source::{Format, Reference, Source},
+    work::Cancellation,
 };

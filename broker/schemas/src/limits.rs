@@ -1,5 +1,7 @@
 //! Limits on schemas, and on the work that a schema or a record may cause.
 
+use crate::work::checkpoint;
+
 /// The size of one schema's text.
 pub const SCHEMA_BYTES: usize = 1 << 20;
 /// A schema's direct and indirect references: their number, their total size and the longest chain.
@@ -10,12 +12,19 @@ pub(crate) const REFERENCE_DEPTH: usize = 64;
 pub(crate) const PARTS: usize = 50_000;
 /// The length of a subject, a type name or a URI.
 pub(crate) const NAME_BYTES: usize = 1024;
+/// The text that parsing derives from a schema: full names, absolute URIs, and the values of `enum`.
+pub(crate) const DERIVED_BYTES: usize = 8 << 20;
+/// Operations that may need more memory than this run one at a time.
+pub const SMALL_WORK_BYTES: usize = 8 << 20;
 /// How deeply the values of a record may be nested.
 pub(crate) const DEPTH: usize = 100;
 /// The size of a key or value as JSON.
 pub(crate) const JSON_BYTES: usize = 16 << 20;
 /// The stack that a thread needs for any function of this crate, in an unoptimized build.
 pub const STACK_BYTES: usize = 32 << 20;
+
+/// Cancelled work stops within this many steps.
+const CHECKPOINT_STEPS: usize = 1024;
 
 /// The size that a payload may have as JSON. Names and defaults come from the schema, so a few bytes can become many.
 pub(crate) fn json_bytes(payload: usize) -> usize {
@@ -32,6 +41,7 @@ pub(crate) struct Steps {
 impl Steps {
     /// For a comparison of two schemas, or for all defaults of one.
     pub(crate) fn for_schemas() -> Self {
+        checkpoint();
         Self { left: 2_000_000, cause: None }
     }
 
@@ -41,10 +51,14 @@ impl Steps {
 
     /// A schema with many `alternatives` may try each for every value.
     pub(crate) fn for_record_with(bytes: usize, alternatives: usize) -> Self {
+        checkpoint();
         Self { left: (20_000 + (50 + alternatives.min(500)) * bytes).min(50_000_000), cause: None }
     }
 
     pub(crate) fn take(&mut self, steps: usize) -> bool {
+        if steps > self.left % CHECKPOINT_STEPS {
+            checkpoint();
+        }
         self.left = self.left.saturating_sub(steps);
         self.left > 0
     }

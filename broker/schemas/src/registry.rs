@@ -8,7 +8,9 @@
 //!    permanent deletion leaves a record with the ID.
 //! 2. A version stays as long as another version references it.
 
+mod attachment;
 mod cache;
+mod capacity;
 mod change;
 mod deletion;
 mod error;
@@ -18,6 +20,8 @@ mod registration;
 mod settings;
 
 pub use self::{
+    attachment::Attachment,
+    capacity::topic_of,
     change::{Change, Decision, NewSchema, Outcome, subject_name},
     error::{Code, RegistryError},
     image::{Entry, Image, MemoryLimits, Version, Wanted, is_in_context},

@@ -13,6 +13,7 @@ use crate::{
     protobuf::Protobuf,
     source::{Dependencies, without_mark},
     wire::{self, Framed, Part, SchemaKey},
+    work,
 };
 
 /// How Avro values look as JSON. The other formats have one style each.
@@ -36,6 +37,11 @@ enum Parsed {
     Protobuf(Protobuf),
 }
 
+/// A subschema of three bytes takes about 800 once it is parsed.
+fn turn_for(source: &Source, dependencies: &Dependencies) -> impl Sized + use<> {
+    work::turn(300 * (source.text.len() + dependencies.iter().map(|it| it.1.text.len()).sum::<usize>()))
+}
+
 impl Schema {
     /// `find` looks up a reference. The error names the cause and its place.
     pub fn parse(
@@ -43,6 +49,7 @@ impl Schema {
         find: &dyn Fn(&Reference) -> Option<Arc<Source>>,
     ) -> Result<Self, String> {
         let dependencies = source.dependencies(find)?;
+        let _turn = turn_for(&source, &dependencies);
         let parsed = match source.format {
             Format::Avro => Parsed::Avro(Avro::parse(&source.text, &dependencies)?),
             Format::Json => Parsed::Json(JsonSchema::parse(&source.text, &dependencies)?),
@@ -56,14 +63,14 @@ impl Schema {
     }
 
     /// An estimate of the memory that the parsed schema takes.
-    pub(crate) fn memory(&self) -> usize {
+    pub fn memory(&self) -> usize {
         let text = self.source.text.len() + self.dependencies.iter().map(|it| it.1.text.len()).sum::<usize>();
         let more = match &self.parsed {
-            Parsed::Avro(_) => 0,
+            Parsed::Avro(avro) => avro.memory,
             Parsed::Json(json) => json.memory(),
-            Parsed::Protobuf(protobuf) => protobuf.memory(),
+            Parsed::Protobuf(protobuf) => 18 * text + protobuf.memory(),
         };
-        1000 + 20 * text + more
+        2000 + 2 * text + more
     }
 
     /// The text to store: JSON without whitespace, and Protobuf as source text.
@@ -109,6 +116,7 @@ impl Schema {
 
     /// The schema with its references inlined. `place` is the JSON pointer at which a JSON Schema will stand.
     pub fn inlined(&self, place: &str) -> Result<Value, String> {
+        let _turn = turn_for(&self.source, &self.dependencies);
         match &self.parsed {
             Parsed::Avro(avro) => avro.inlined(),
             Parsed::Json(_) => JsonSchema::inlined(&self.source.text, &self.dependencies, place),
@@ -241,6 +249,8 @@ impl Encoders {
 
 /// Reads `SCHEMA \0 PAYLOAD` in each format.
 pub fn fuzz(input: &[u8]) {
+    crate::tree::fuzz(input);
+    drop(crate::SchemaRequest::from_file(&String::from_utf8_lossy(input), "", None));
     let (text, payload) = input.split_at(input.iter().position(|it| *it == 0).unwrap_or(input.len()));
     let payload = payload.get(1..).unwrap_or_default();
     for format in Format::ALL {

@@ -4,7 +4,11 @@ use std::{collections::HashMap, fmt, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{REFERENCE_DEPTH, REFERENCED_BYTES, REFERENCES};
+use crate::{
+    limits::{REFERENCE_DEPTH, REFERENCED_BYTES, REFERENCES},
+    tree::{Counted, LEVELS, MAX_VALUES, Value},
+    work::checkpoint,
+};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
@@ -112,15 +116,22 @@ pub(crate) fn without_mark(text: &str) -> &str {
     text.trim_start_matches('\u{feff}')
 }
 
-pub(crate) fn parse_json(text: &str) -> Result<serde_json::Value, String> {
-    serde_json::from_str(without_mark(text)).map_err(|error| match error.to_string() {
-        deep if deep.starts_with("recursion limit") => {
-            format!(
-                "it is nested more than 127 levels deep at line {} column {}",
-                error.line(),
-                error.column()
-            )
+/// Parses the JSON of a schema and its references, which share one limit.
+#[derive(Default)]
+pub(crate) struct Trees {
+    values: usize,
+    pub(crate) memory: usize,
+}
+
+impl Trees {
+    pub(crate) fn parse(&mut self, text: &str) -> Result<Value, String> {
+        checkpoint();
+        let counted = Counted::new(without_mark(text).as_bytes(), LEVELS)?;
+        self.values += counted.values;
+        self.memory += counted.memory();
+        if self.values > MAX_VALUES {
+            return Err(format!("the schema and its references have more than {MAX_VALUES} JSON values"));
         }
-        other => format!("it is not JSON: {other}"),
-    })
+        counted.parse()
+    }
 }

@@ -13,6 +13,7 @@ pub(crate) mod calls;
 pub(crate) mod decoding;
 mod follower;
 mod threads;
+mod turns;
 pub(crate) mod validation;
 mod writer;
 
@@ -20,7 +21,7 @@ use std::sync::Arc;
 
 use alluvium_schemas::registry::Image;
 
-use self::{follower::Follower, threads::Threads};
+use self::{follower::Follower, threads::Threads, turns::Turns};
 pub(crate) use self::{
     follower::{current, current_within},
     writer::change,
@@ -39,16 +40,17 @@ pub(crate) fn register(broker: &mut Broker) {
     calls::register(broker);
 }
 
-#[derive(Default)]
 pub(crate) struct Schemas {
     follower: Follower,
     /// Held from a decision until its records are committed or lost.
-    writing: Arc<tokio::sync::Mutex<()>>,
-    /// Separate threads, so that a slow comparison of schemas delays neither producers nor loading.
-    loading: Threads,
-    pub(crate) parsing: Threads,
-    validating: Threads,
-    decoding: Threads,
+    writing: Turns,
+    threads: Threads,
+}
+
+impl Default for Schemas {
+    fn default() -> Self {
+        Self { follower: Follower::default(), writing: Turns::new(1, 1), threads: Threads::default() }
+    }
 }
 
 impl Schemas {

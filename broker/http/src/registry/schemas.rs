@@ -14,7 +14,10 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
-use serde_json::{Value, json};
+use serde_json::{
+    Value, json,
+    value::{RawValue, to_raw_value},
+};
 
 use super::{Options, Rejection, Reply};
 use crate::{
@@ -50,21 +53,24 @@ fn key_of(text: &str) -> Result<SchemaKey, Rejection> {
     Ok(key.map_err(|_| Code::SCHEMA_NOT_FOUND.because(format!("Schema {text:.100} not found")))?)
 }
 
-async fn list(user: User, Query(options): Query<Options>) -> Reply {
+async fn list(user: User, Query(options): Query<Options>) -> Result<Json<Vec<Box<RawValue>>>, Rejection> {
     let (registry, mut described) = (Registry::current(&user).await?, Vec::new());
     let listed = Vec::from_iter(options.page(registry.subjects().flat_map(|mut versions| {
         versions.retain(|it| options.has_prefix(it) && options.shows(it));
         versions.split_off(if options.latest_only { versions.len().saturating_sub(1) } else { 0 })
     })));
-    let bytes = listed.iter().map(|it| 4 * it.entry.source.text.len() + 2000).sum();
+    let bytes = listed.iter().map(|it| 3 * it.memory()).sum();
     if bytes > user.budget().total() / 2 {
         return Err(exhausted().of("the list is too large: use offset and limit").into());
     }
     let _memory = user.budget().reserve(bytes).await?;
     for version in listed {
-        described.push(options.describe(&registry, version).await?);
+        // As a tree, metadata can take a hundred times its size.
+        let version = options.describe(&registry, version).await?;
+        described.push(to_raw_value(&version).expect("a value has a JSON form"));
+        tokio::task::yield_now().await;
     }
-    Ok(Json(described.into()))
+    Ok(Json(described))
 }
 
 async fn schema(user: User, Path(id): Path<String>, Query(options): Query<Options>) -> Reply {
@@ -76,9 +82,14 @@ async fn schema(user: User, Path(id): Path<String>, Query(options): Query<Option
     let (registry, entry) = Registry::find(&user, key_of(&id)?).await?;
     let version =
         registry.uses(&entry).find(|it| Some(&*it.subject) == subject).or(registry.uses(&entry).next());
+    let max_id = match options.fetch_max_id {
+        true => Some(Registry::current(&user).await?.highest_id()),
+        false => None,
+    };
     let mut described = options.describe(&registry, version.expect("a visible schema has a version")).await?;
     if let Some(fields) = described.as_object_mut() {
         fields.remove("deleted");
+        fields.extend(max_id.map(|it| ("maxId".to_owned(), it.into())));
     }
     Ok(Json(described))
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use alluvium_schemas::registry::{Change, Code, Outcome, Wanted};
 use alluvium_service::{
     error::ServiceError,
-    operations::schemas::{Registry, change},
+    operations::schemas::{Registry, change, run},
 };
 use axum::{
     Json, Router,
@@ -70,15 +70,18 @@ async fn with_metadata(
     Query(options): Query<Options>,
     Query(pairs): Query<Vec<(String, String)>>,
 ) -> Reply {
-    let named = |wanted: &'static str| pairs.iter().filter(move |it| it.0 == wanted).map(|it| it.1.as_str());
+    let named = |wanted: &'static str| pairs.iter().filter(move |it| it.0 == wanted).map(|it| it.1.clone());
+    let wanted = Vec::from_iter(named("key").zip(named("value")));
     let registry = Registry::current(&user).await?;
-    let found = registry.versions(target.subject(), options.deleted)?.into_iter().rfind(|version| {
-        named("key").zip(named("value")).all(|(key, value)| {
-            version.entry.metadata.as_ref().is_some_and(|it| it["properties"][key] == value)
+    let versions = Vec::from_iter(registry.versions(target.subject(), options.deleted)?.into_iter().cloned());
+    let find = move || {
+        versions.into_iter().rfind(|version| {
+            version.entry.metadata.as_ref().map_or(wanted.is_empty(), |it| it.has_properties(&wanted))
         })
-    });
+    };
+    let found = run(&user, find).await?;
     let found = found.ok_or_else(|| Code::SCHEMA_NOT_FOUND.because("No version has this metadata."))?;
-    Ok(Json(options.describe(&registry, found).await?))
+    Ok(Json(options.describe(&registry, &found).await?))
 }
 
 async fn referenced_by(user: User, target: Target, Query(options): Query<Options>) -> Reply {

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use super::{Avro, Decimal, Id, Type};
+use super::{Avro, Decimal, Id, Type, numbers::look_like_digits};
 use crate::{
     JsonStyle,
     limits::{DEPTH, Mismatch, Steps, json_bytes},
@@ -25,6 +25,7 @@ impl Avro {
     }
 
     pub(crate) fn decode(&self, payload: &[u8], style: JsonStyle) -> Result<Vec<u8>, Mismatch> {
+        let _turn = crate::work::turn(12 * payload.len());
         self.read::<true>(payload, style)
     }
 
@@ -72,6 +73,22 @@ impl<'a, const WRITES: bool> Reader<'a, WRITES> {
         }
     }
 
+    /// The escape of a control character has six bytes.
+    fn require_room(&self, text: &[u8]) -> Result<(), Mismatch> {
+        let is_long_escape = |it: &&u8| **it < b' ' && !b"\n\r\t".contains(it);
+        let exceeds = |escapes: usize| self.out.len() + text.len() + 5 * escapes > self.limit;
+        match WRITES && exceeds(text.len()) && exceeds(text.iter().filter(is_long_escape).count()) {
+            true => Err(Mismatch::too_large_as_json(self.limit)),
+            false => Ok(()),
+        }
+    }
+
+    fn put_latin1(&mut self, prefix: &str, bytes: &[u8]) -> Result<(), Mismatch> {
+        self.require_room(bytes)?;
+        self.put_json(&String::from_iter(prefix.chars().chain(bytes.iter().copied().map(char::from))));
+        Ok(())
+    }
+
     fn put_float(&mut self, value: impl serde::Serialize + Into<f64> + Copy) {
         match value.into() {
             f64::INFINITY => self.put("\"Infinity\""),
@@ -106,6 +123,7 @@ impl<'a, const WRITES: bool> Reader<'a, WRITES> {
         let length = self.length()?;
         let text =
             str::from_utf8(self.take(length)?).map_err(|_| Mismatch::new("the string is not UTF-8"))?;
+        self.require_room(text.as_bytes())?;
         self.put_json(text);
         Ok(text)
     }
@@ -124,7 +142,7 @@ impl<'a, const WRITES: bool> Reader<'a, WRITES> {
                 let (minus, point) = (if unscaled < 0 { "-" } else { "" }, if scale > 0 { "." } else { "" });
                 write!(self.out, "\"{minus}{whole}{point}{fraction}\"").expect("a vector takes any output");
             }
-            None => self.put_json(&String::from_iter(bytes.iter().copied().map(char::from))),
+            None => self.put_latin1("", bytes)?,
         }
         Ok(())
     }
@@ -149,6 +167,13 @@ impl<'a, const WRITES: bool> Reader<'a, WRITES> {
             Type::Long => self.long().map(|it| self.put_json(&it))?,
             Type::Float => self.little_endian(4).map(|it| self.put_float(f32::from_bits(it as u32)))?,
             Type::Double => self.little_endian(8).map(|it| self.put_float(f64::from_bits(it)))?,
+            Type::Bytes(Some(decimal))
+                if WRITES && self.style == JsonStyle::Plain && !decimal.is_shown(self.style) =>
+            {
+                let bytes = self.length().and_then(|it| self.take(it))?;
+                // A leading zero keeps the value, and tells these bytes from digits.
+                self.put_latin1(if look_like_digits(bytes) { "\0" } else { "" }, bytes)?;
+            }
             Type::Bytes(decimal) => self.length().and_then(|it| self.bytes(it, *decimal))?,
             Type::Fixed(_, size, decimal) => self.bytes(*size, *decimal)?,
             Type::String => _ = self.string()?,

@@ -1,13 +1,25 @@
 //! Writes JSON in Avro's binary encoding. A union's value may name its branch, and a field with a default may be left out.
 
-use serde_json::{Map, Value};
-
-use super::{Avro, Decimal, Field, Id, Type, unqualified};
+use super::{
+    Avro, Decimal, Field, Id, Type,
+    numbers::{float, integer, look_like_digits, unscaled},
+    unqualified,
+};
 use crate::{
     JsonStyle,
     limits::{DEPTH, JSON_BYTES, Mismatch, Steps},
+    tree::{Counted, Digits, Object, Value},
     wire::put_zigzag,
+    work,
 };
+
+/// What has become of the numbers in a value, from the best to the worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Rounding {
+    Exact,
+    Slight,
+    ToFloat,
+}
 
 struct Writer<'a> {
     avro: &'a Avro,
@@ -15,61 +27,34 @@ struct Writer<'a> {
     style: JsonStyle,
     /// Whether the value is a default from the schema, where unions name no branch and unknown fields do no harm.
     is_default: bool,
+    /// Only while a union compares its branches.
+    rounding: Option<Rounding>,
     out: &'a mut Vec<u8>,
 }
 
 impl Avro {
     pub(crate) fn encode(&self, json: &[u8], style: JsonStyle, out: &mut Vec<u8>) -> Result<(), String> {
-        let value = crate::json::parse_value(json)?;
+        // Each level can be inside an object that names a union's branch.
+        let counted = Counted::new(json, 2 * DEPTH + 1)?;
+        let _turn = work::turn(2 * counted.memory());
+        let value = counted.parse()?;
         if self.is_raw() {
             out.extend(latin1(&value).ok_or("expected a string of the characters U+0000 to U+00FF")?);
             return Ok(());
         }
         let steps = &mut Steps::for_record(json.len());
-        Ok(Writer { avro: self, steps, style, is_default: false, out }.value(self.root, &value, 0)?)
+        Ok(Writer { avro: self, steps, style, is_default: false, rounding: None, out }
+            .value(self.root, &value, 0)?)
     }
 
     pub(super) fn is_default(&self, of: Id, value: &Value, steps: &mut Steps) -> bool {
         let (style, out) = (JsonStyle::Specified, &mut Vec::new());
-        Writer { avro: self, steps, style, is_default: true, out }.value(of, value, 0).is_ok()
+        Writer { avro: self, steps, style, is_default: true, rounding: None, out }.value(of, value, 0).is_ok()
     }
 }
 
 fn latin1(value: &Value) -> Option<Vec<u8>> {
     value.as_str()?.chars().map(|it| u8::try_from(it).ok()).collect()
-}
-
-fn float(value: &Value) -> Option<f64> {
-    match value.as_str() {
-        Some(name @ ("NaN" | "Infinity" | "-Infinity")) => name.parse().ok(),
-        _ => value.as_f64(),
-    }
-}
-
-/// Also takes `7.0`, as tools write whole numbers in a column with gaps, while that is exact.
-fn integer(value: &Value) -> Option<i64> {
-    value.as_i64().or(value.as_f64().filter(|it| it.fract() == 0.0 && it.abs() < 9e15).map(|it| it as i64))
-}
-
-/// The unscaled value in two's complement, in `size` bytes or as few as possible.
-fn unscaled(value: &Value, Decimal { precision, scale }: Decimal, size: Option<usize>) -> Option<Vec<u8>> {
-    let text = match value {
-        Value::String(text) => text.clone(),
-        // A longer number may have been rounded when it was parsed.
-        Value::Number(number) if number.is_f64() => {
-            number.as_f64().map(|it| it.to_string()).filter(|it| it.len() <= 16)?
-        }
-        Value::Number(number) => number.to_string(),
-        _ => return None,
-    };
-    let (whole, fraction) = text.split_once('.').unwrap_or((&text, ""));
-    let fraction = Some(fraction.trim_end_matches('0')).filter(|it| it.len() <= scale as usize)?;
-    whole.ends_with(|it: char| it.is_ascii_digit()).then_some(())?;
-    let number: i128 = format!("{whole}{fraction:0<0$}", scale as usize).parse().ok()?;
-    (number.unsigned_abs() < 10_u128.pow(precision)).then_some(())?;
-    let needed = (128 - (number ^ (number >> 127)).leading_zeros() as usize) / 8 + 1;
-    let padding = size.filter(|it| *it <= JSON_BYTES).map_or(Some(0), |it| it.checked_sub(needed))?;
-    Some([&vec![(number >> 127) as u8; padding], &number.to_be_bytes()[16 - needed..]].concat())
 }
 
 impl Writer<'_> {
@@ -81,15 +66,30 @@ impl Writer<'_> {
 
     fn bytes(&mut self, value: &Value, decimal: Option<Decimal>, size: Option<usize>) -> Option<Vec<u8>> {
         self.steps.take(value.as_str().map_or(0, str::len) / 16);
-        let bytes = match decimal.filter(|it| it.is_shown(self.style)) {
-            Some(decimal) => unscaled(value, decimal, size),
-            None => latin1(value),
+        let bytes = match (decimal.filter(|_| self.style == JsonStyle::Plain), value.as_str()) {
+            (None, _) => latin1(value),
+            // Digits in a string would be stored as their character codes.
+            (Some(decimal), Some(text)) if !decimal.is_shown(self.style) => {
+                latin1(value).filter(|_| size.is_some() || !look_like_digits(text.as_bytes()))
+            }
+            (Some(decimal), _) => unscaled(value, decimal, size).inspect(|it| _ = self.steps.take(it.len())),
         };
         bytes.filter(|it| size.is_none_or(|size| size == it.len()))
     }
 
+    /// Notes `rounding` unless the number that is stored equals `value`.
+    fn note(&mut self, value: &Value, stored: impl std::fmt::LowerExp, rounding: Rounding) {
+        if let (Some(worst), Value::Number(number)) = (&mut self.rounding, value) {
+            let is_same = Digits::of(&stored) == Some(number.value())
+                && format!("{stored:e}").starts_with('-') == number.text().starts_with('-');
+            *worst = if is_same { *worst } else { rounding.max(*worst) };
+        }
+    }
+
     fn value(&mut self, id: Id, value: &Value, depth: usize) -> Result<(), Mismatch> {
-        if !self.steps.take(1) || self.out.len() > 4 * JSON_BYTES {
+        if !self.steps.take(1 + value.as_number().map_or(0, |it| it.steps()))
+            || self.out.len() > 2 * JSON_BYTES
+        {
             return Err(Mismatch::too_costly());
         }
         let of = &self.avro.types[id];
@@ -99,23 +99,27 @@ impl Writer<'_> {
                 self.out.push((*it).into());
                 Some(())
             }
-            (Type::Int, _) => {
-                integer(value).filter(|it| i32::try_from(*it).is_ok()).map(|it| put_zigzag(it, self.out))
+            (Type::Int | Type::Long, _) => {
+                integer(value).filter(|it| matches!(of, Type::Long) || i32::try_from(*it).is_ok()).map(|it| {
+                    self.note(value, it, Rounding::Slight);
+                    put_zigzag(it, self.out);
+                })
             }
-            (Type::Long, _) => integer(value).map(|it| put_zigzag(it, self.out)),
-            (Type::Float, _) => float(value)
-                .filter(|it| it.is_finite() == (*it as f32).is_finite())
-                .map(|it| self.out.extend((it as f32).to_bits().swap_bytes().to_be_bytes())),
-            (Type::Double, _) => {
-                float(value).map(|it| self.out.extend(it.to_bits().swap_bytes().to_be_bytes()))
-            }
+            (Type::Float, _) => float(value, self.is_default).map(|it: f32| {
+                self.note(value, it, Rounding::ToFloat);
+                self.out.extend(it.to_bits().swap_bytes().to_be_bytes());
+            }),
+            (Type::Double, _) => float(value, self.is_default).map(|it: f64| {
+                self.note(value, it, Rounding::Slight);
+                self.out.extend(it.to_bits().swap_bytes().to_be_bytes());
+            }),
             (Type::String, _) => value.as_str().map(|it| self.put_sized(it.as_bytes())),
             (Type::Bytes(decimal), _) => self.bytes(value, *decimal, None).map(|it| self.put_sized(&it)),
             (Type::Fixed(_, size, decimal), _) => {
                 self.bytes(value, *decimal, Some(*size)).map(|it| self.out.extend(it))
             }
             (Type::Enum(_, symbols), Value::String(it)) => {
-                symbols.positions.get(it).map(|at| put_zigzag(*at as i64, self.out))
+                symbols.positions.get(&**it).map(|at| put_zigzag(*at as i64, self.out))
             }
             (Type::Union(branches), _) => return self.union(branches, value, depth),
             _ if depth == DEPTH => return Err(Mismatch::too_deep()),
@@ -140,15 +144,19 @@ impl Writer<'_> {
             }
             _ => None,
         };
-        written.ok_or_else(|| {
-            Mismatch::new(format!("expected {}, not {}", self.describe(of), crate::json::brief(value)))
-        })
+        written.ok_or_else(|| Mismatch::new(format!("expected {}, not {}", self.describe(of), value.brief())))
     }
 
     fn describe(&self, of: &Type) -> String {
         match of {
             Type::Bytes(Some(it)) | Type::Fixed(_, _, Some(it)) if it.is_shown(self.style) => {
                 format!("a decimal with up to {} digits, {} of them after the point", it.precision, it.scale)
+            }
+            Type::Bytes(Some(it)) | Type::Fixed(_, _, Some(it)) if self.style == JsonStyle::Plain => {
+                format!(
+                    "a number without quotes, with up to {} digits, {} of them after the point",
+                    it.precision, it.scale
+                )
             }
             Type::Fixed(_, size, _) => format!("a string of {size} characters from U+0000 to U+00FF"),
             Type::Bytes(_) => "a string of the characters U+0000 to U+00FF".to_owned(),
@@ -170,19 +178,14 @@ impl Writer<'_> {
         Ok(())
     }
 
-    fn record(
-        &mut self,
-        fields: &[Field],
-        object: &Map<String, Value>,
-        depth: usize,
-    ) -> Result<(), Mismatch> {
+    fn record(&mut self, fields: &[Field], object: &Object, depth: usize) -> Result<(), Mismatch> {
         // A misspelt field would otherwise be lost without notice.
         if !self.is_default && fields.iter().filter(|it| object.contains_key(&it.name)).count() < object.len()
         {
             let known =
                 std::collections::HashSet::<&str>::from_iter(fields.iter().map(|it| it.name.as_str()));
             self.steps.take(fields.len());
-            let unknown = object.keys().find(|it| !known.contains(it.as_str())).map_or("", String::as_str);
+            let unknown = object.iter().find(|it| !known.contains(it.0)).map_or("", |it| it.0);
             return Err(Mismatch::new("the schema has no such field").within(unknown));
         }
         fields.iter().try_for_each(|field| {
@@ -190,8 +193,15 @@ impl Writer<'_> {
                 (Some(value), _) => self.value(field.of, value, depth),
                 (None, Some(default)) => {
                     let (steps, out) = (&mut *self.steps, &mut *self.out);
-                    Writer { avro: self.avro, steps, style: JsonStyle::Specified, is_default: true, out }
-                        .value(field.of, default, depth)
+                    Writer {
+                        avro: self.avro,
+                        steps,
+                        style: JsonStyle::Specified,
+                        is_default: true,
+                        rounding: None,
+                        out,
+                    }
+                    .value(field.of, default, depth)
                 }
                 (None, None) => Err(Mismatch::new("the field is missing, and has no default")),
             };
@@ -209,25 +219,50 @@ impl Writer<'_> {
                 |spell: fn(&str) -> &str| branches.iter().position(|it| spell(types[*it].name()) == name);
             Some((find(|it| it).or_else(|| find(unqualified))?, inner))
         });
-        let is_candidate = |at: &usize| matches!(types[branches[*at]], Type::Null) == value.is_null();
+        let is_candidate = |at: &usize| match &types[branches[*at]] {
+            // In a union, the default "1.5" is a string.
+            Type::Float | Type::Double if self.is_default && value.as_str().is_some() => {
+                float::<f64>(value, false).is_some()
+            }
+            other => matches!(other, Type::Null) == value.is_null(),
+        };
         let bare = (0..branches.len()).filter(is_candidate).map(|at| (at, value));
         // The form that `decode` writes comes first, so that a value returns to its branch.
         let attempts: Vec<_> = match self.style == JsonStyle::Plain && self.avro.is_optional(branches) {
             true => bare.chain(named).collect(),
             false => named.into_iter().chain(bare).collect(),
         };
-        let (start, mut first) = (self.out.len(), None);
+        // If the value does not name its branch, it gets the first of those that change its numbers least.
+        let compares = named.is_none() && attempts.len() > 1;
+        let outer = self.rounding;
+        let start = self.out.len();
+        let mut first = None;
+        let mut best: Option<(Option<Rounding>, Vec<u8>)> = None;
         for (at, value) in &attempts {
+            self.rounding = if compares && !self.is_default { Some(Rounding::Exact) } else { outer };
             put_zigzag(*at as i64, self.out);
             match self.value(branches[*at], value, depth) {
-                Ok(()) => return Ok(()),
+                Ok(()) if !compares || self.rounding <= Some(Rounding::Exact) => {
+                    self.rounding = outer.and(outer.max(self.rounding));
+                    return Ok(());
+                }
+                Ok(()) if best.as_ref().is_none_or(|it| self.rounding < it.0) => {
+                    self.steps.take((self.out.len() - start) / 4);
+                    best = Some((self.rounding, self.out[start..].to_vec()));
+                }
+                Ok(()) => {}
                 Err(mismatch) if self.steps.are_used_up() => return Err(mismatch),
                 Err(mismatch) => _ = first.get_or_insert(mismatch),
             }
             self.out.truncate(start);
         }
-        Err(first.filter(|_| attempts.len() == 1 || named.is_some()).unwrap_or_else(|| {
-            Mismatch::new(format!("no branch of the union takes {}", crate::json::brief(value)))
-        }))
+        if let Some((rounding, bytes)) = best {
+            self.rounding = outer.and(outer.max(rounding));
+            self.out.extend(bytes);
+            return Ok(());
+        }
+        Err(first
+            .filter(|_| attempts.len() == 1 || named.is_some())
+            .unwrap_or_else(|| Mismatch::new(format!("no branch of the union takes {}", value.brief()))))
     }
 }

@@ -2,35 +2,55 @@
 
 use std::collections::{HashMap, HashSet};
 
-use serde_json::{Map, Value};
-
-use super::{Avro, Decimal, Field, Id, Name, Symbols, Type};
+use super::{Avro, Decimal, Field, Id, Name, Symbols, Type, unqualified};
 use crate::{
-    limits::{Mismatch, NAME_BYTES, PARTS, Steps},
-    source::{Dependencies, parse_json},
+    limits::{DERIVED_BYTES, Mismatch, NAME_BYTES, PARTS, Steps},
+    source::{Dependencies, Trees},
+    tree::{Object, Value},
 };
 
-type Object = Map<String, Value>;
+/// What a type or a field takes in memory, and an alias or a symbol, without their text.
+const PART_BYTES: usize = size_of::<Type>() + size_of::<Field>() + 100;
+const WORD_BYTES: usize = 128;
+
 /// A type, and its outline.
 type Parsed = Result<(Id, Value), Mismatch>;
 
 struct Parser {
     avro: Avro,
-    /// Each named type, and the number of the document that defines it.
-    names: HashMap<String, (Id, usize)>,
-    document: usize,
+    /// The named types so far, and those that the current document defines further on.
+    names: HashMap<String, Id>,
+    later: HashMap<String, Id>,
+    trees: Trees,
     parts: usize,
+    name_bytes: usize,
 }
 
 impl Avro {
     pub(crate) fn parse(text: &str, dependencies: &Dependencies) -> Result<Self, String> {
-        let avro = Self { types: Vec::new(), root: 0, outline: Value::Null, definitions: Default::default() };
-        let mut parser = Parser { avro, names: HashMap::new(), document: 0, parts: 0 };
+        let avro = Self {
+            types: Vec::new(),
+            root: 0,
+            outline: Value::Null,
+            definitions: Default::default(),
+            memory: 0,
+        };
+        let mut parser = Parser {
+            avro,
+            names: HashMap::new(),
+            later: HashMap::new(),
+            trees: Trees::default(),
+            parts: 0,
+            name_bytes: 0,
+        };
         for (reference, source) in dependencies {
             parser.document(&source.text).map_err(|reason| format!("{reference}: {reason}"))?;
         }
         (parser.avro.root, parser.avro.outline) = parser.document(text)?;
         parser.avro.drop_invalid_defaults()?;
+        parser.avro.types.shrink_to_fit();
+        let words: usize = parser.avro.types.iter().map(memory_of_words).sum();
+        parser.avro.memory = parser.trees.memory + PART_BYTES * parser.parts + 5 * parser.name_bytes + words;
         Ok(parser.avro)
     }
 
@@ -60,6 +80,16 @@ impl Avro {
             }
         }
     }
+}
+
+fn memory_of_words(of: &Type) -> usize {
+    let memory = |words: &[String]| words.iter().map(|it| WORD_BYTES + 2 * it.len()).sum::<usize>();
+    let nested = match of {
+        Type::Enum(_, symbols) => memory(&symbols.names),
+        Type::Record(_, fields) => fields.iter().map(|it| it.name.len() + memory(&it.aliases)).sum(),
+        _ => 0,
+    };
+    nested + of.named().map_or(0, |it| memory(&it.aliases))
 }
 
 /// Java's parser allows comments, so files with a licence header are common. Lines and columns stay as they are.
@@ -130,23 +160,74 @@ fn qualified(name: &str, namespace: &str) -> String {
 fn decimal(object: &Object) -> Option<Decimal> {
     let number = |key| object.get(key)?.as_u64().and_then(|it| u32::try_from(it).ok());
     let (precision, scale) = (number("precision")?, number("scale").unwrap_or(0));
-    (object.get("logicalType")? == "decimal" && scale <= precision).then_some(Decimal { precision, scale })
+    (object.get("logicalType")?.as_str()? == "decimal" && scale <= precision)
+        .then_some(Decimal { precision, scale })
 }
 
-/// A copy of the attributes, without those that hold nested types.
-fn without(object: &Object, keys: &[&str]) -> Value {
-    let kept = object.iter().filter(|(key, _)| !keys.contains(&key.as_str()));
-    Value::Object(kept.map(|(key, value)| (key.clone(), value.clone())).collect())
+fn full_name(object: &Object, namespace: &str) -> Result<String, Mismatch> {
+    let own = object.get("namespace").and_then(Value::as_str).unwrap_or(namespace);
+    let full = qualified(text(object, "name")?, own);
+    check_name(unqualified(&full))?;
+    if primitive(&full).is_some() || full.len() > NAME_BYTES {
+        return Err(Mismatch::new(format!("a type cannot be named '{full:.100}'")));
+    }
+    Ok(full)
+}
+
+fn namespace_of(full: &str) -> &str {
+    full.rsplit_once('.').map_or("", |it| it.0)
 }
 
 impl Parser {
     fn document(&mut self, text: &str) -> Result<(Id, Value), String> {
-        self.document += 1;
         let json = match primitive(text.trim()) {
             Some(_) => text.trim().into(),
-            None => parse_json(&without_comments(text))?,
+            None => self.trees.parse(&without_comments(text))?,
         };
+        self.declare(&json, "")?;
         Ok(self.schema(&json, "")?)
+    }
+
+    /// Numbers the named types, so that they can be used before their definitions. `schema` reports what is invalid.
+    fn declare(&mut self, json: &Value, namespace: &str) -> Result<(), Mismatch> {
+        let Value::Object(object) = json else {
+            return json.as_array().into_iter().flatten().try_for_each(|it| self.declare(it, namespace));
+        };
+        match json["type"].as_str() {
+            None => self.declare(&json["type"], namespace),
+            Some("array") => self.declare(&json["items"], namespace),
+            Some("map") => self.declare(&json["values"], namespace),
+            Some(kind @ ("record" | "error" | "enum" | "fixed")) => {
+                let Ok(full) = full_name(object, namespace) else { return Ok(()) };
+                self.count_name(&full)?;
+                if !self.names.contains_key(&full)
+                    && !self.later.contains_key(&full)
+                    && self.later.len() < PARTS
+                {
+                    let id = self.add_placeholder(&full);
+                    self.later.insert(full.clone(), id);
+                }
+                let fields = json["fields"].as_array().filter(|_| matches!(kind, "record" | "error"));
+                fields.into_iter().flatten().try_for_each(|it| self.declare(&it["type"], namespace_of(&full)))
+            }
+            Some(_) => Ok(()),
+        }
+    }
+
+    /// A long namespace is written once, and repeated in every full name.
+    fn count_name(&mut self, full: &str) -> Result<(), Mismatch> {
+        self.name_bytes += full.len();
+        match self.name_bytes <= DERIVED_BYTES {
+            true => Ok(()),
+            false => Err(Mismatch::new(format!(
+                "the full names of the types have more than {} MiB",
+                DERIVED_BYTES >> 20
+            ))),
+        }
+    }
+
+    fn add_placeholder(&mut self, full: &str) -> Id {
+        self.add(Type::Record(Name { full: full.to_owned(), aliases: Vec::new() }, Vec::new()))
     }
 
     fn add(&mut self, new: Type) -> Id {
@@ -169,10 +250,13 @@ impl Parser {
         if let Some(primitive) = primitive(name) {
             return Ok((self.add(primitive), name.into()));
         }
-        let found = self.names.get_key_value(&qualified(name, namespace)).or(self.names.get_key_value(name));
-        found.map(|(full, (id, _))| (*id, full.as_str().into())).ok_or_else(|| {
-            Mismatch::new(format!("the type '{name:.100}' is not defined before its use, nor in a reference"))
-        })
+        let full = qualified(name, namespace);
+        let mut scopes = [&self.names, &self.later].into_iter();
+        let id = *scopes.find_map(|it| it.get(&full).or(it.get(name))).ok_or_else(|| {
+            Mismatch::new(format!("the type '{name:.100}' is not defined in the schema, nor in a reference"))
+        })?;
+        self.count_name(&full)?;
+        Ok((id, self.avro.types[id].name().into()))
     }
 
     fn union(&mut self, branches: &[Value], namespace: &str) -> Parsed {
@@ -191,45 +275,42 @@ impl Parser {
             ids.push(id);
             outlines.push(outline);
         }
-        Ok((self.add(Type::Union(ids)), outlines.into()))
+        Ok((self.add(Type::Union(ids)), Value::Array(outlines.into())))
     }
 
     fn complex(&mut self, object: &Object, namespace: &str) -> Parsed {
         let Value::String(kind) = required(object, "type")? else {
-            return self.schema(&object["type"], namespace).map_err(|it| it.within("type"));
+            return self.schema(required(object, "type")?, namespace).map_err(|it| it.within("type"));
         };
-        match kind.as_str() {
+        match &**kind {
             "record" | "error" | "enum" | "fixed" => self.named(kind, object, namespace),
             "array" | "map" => {
                 let key = if kind == "array" { "items" } else { "values" };
-                let mut outline = without(object, &[key]);
-                let nested;
-                (nested, outline[key]) =
+                let (nested, outline) =
                     self.schema(required(object, key)?, namespace).map_err(|it| it.within(key))?;
+                let outline = Value::Object(object.with(key, &outline));
                 Ok((self.add(if kind == "array" { Type::Array(nested) } else { Type::Map(nested) }), outline))
             }
             name => match primitive(name).filter(|_| object.len() > 1) {
-                Some(Type::Bytes(_)) => Ok((self.add(Type::Bytes(decimal(object))), without(object, &[]))),
-                Some(other) => Ok((self.add(other), without(object, &[]))),
+                Some(Type::Bytes(_)) => {
+                    Ok((self.add(Type::Bytes(decimal(object))), Value::Object(object.clone())))
+                }
+                Some(other) => Ok((self.add(other), Value::Object(object.clone()))),
                 None => self.by_name(name, namespace),
             },
         }
     }
 
     fn named(&mut self, kind: &str, object: &Object, namespace: &str) -> Parsed {
-        let own = object.get("namespace").and_then(Value::as_str).unwrap_or(namespace);
-        let full = qualified(text(object, "name")?, own);
-        let (namespace, short) = full.rsplit_once('.').unwrap_or(("", &full));
-        check_name(short)?;
-        if primitive(&full).is_some() || full.len() > NAME_BYTES {
-            return Err(Mismatch::new(format!("a type cannot be named '{full:.100}'")));
-        }
+        let full = full_name(object, namespace)?;
         let name = Name { full: full.clone(), aliases: texts(object, "aliases")? };
         // The fields of a record can refer to the record.
-        let id = self.add(Type::Record(name.clone(), Vec::new()));
-        let earlier = self.names.insert(full.clone(), (id, self.document));
-        let mut outline = without(object, &["fields", "namespace"]);
-        outline["name"] = full.as_str().into();
+        let id = self.later.remove(&full).unwrap_or_else(|| self.add_placeholder(&full));
+        let is_repeated = self.names.insert(full.clone(), id).is_some();
+        let reference = Value::from(full.as_str());
+        let dropped: &[_] =
+            if matches!(kind, "fixed" | "enum") { &["namespace", "fields"] } else { &["namespace"] };
+        let mut outline = object.without(dropped).with("name", &reference);
         self.avro.types[id] = match kind {
             "fixed" => {
                 let size = required(object, "size")?.as_u64().filter(|it| *it <= i32::MAX as u64);
@@ -238,19 +319,21 @@ impl Parser {
             }
             "enum" => Type::Enum(name, symbols(object)?),
             _ => {
-                let fields;
-                (fields, outline["fields"]) = self.fields(object, namespace)?;
+                let (fields, outlines) = self.fields(object, namespace_of(&full))?;
+                outline = outline.with("fields", &outlines);
                 Type::Record(name, fields)
             }
         };
-        // Two references may each contain the same definition.
-        if let Some((_, document)) = earlier
-            && (document == self.document || self.avro.definitions.get(&full) != Some(&outline))
+        // Java accepts an equal definition again, which two references may each contain.
+        let essence = |it: &Object| it.without(&["doc", "aliases"]);
+        if is_repeated
+            && self.avro.definitions.get(&full).and_then(Value::as_object).map(essence)
+                != Some(essence(&outline))
         {
             return Err(Mismatch::new(format!("the type '{full:.100}' is defined twice")));
         }
-        self.avro.definitions.insert(full.clone(), outline);
-        Ok((id, full.into()))
+        self.avro.definitions.insert(full, Value::Object(outline));
+        Ok((id, reference))
     }
 
     fn fields(&mut self, record: &Object, namespace: &str) -> Result<(Vec<Field>, Value), Mismatch> {
@@ -267,17 +350,16 @@ impl Parser {
                 if !names.insert(name) {
                     return Err(Mismatch::new("two fields have this name"));
                 }
-                let (of, mut outline);
-                outline = without(object, &["type"]);
-                (of, outline["type"]) = self.schema(required(object, "type")?, namespace)?;
+                let (of, outline) = self.schema(required(object, "type")?, namespace)?;
                 let (aliases, default) = (texts(object, "aliases")?, object.get("default").cloned());
                 fields.push(Field { name: name.to_owned(), aliases, of, default });
-                outlines.push(outline);
+                outlines.push(Value::Object(object.with("type", &outline)));
                 Ok(())
             };
             parse().map_err(|it| it.within(name))?;
         }
-        Ok((fields, outlines.into()))
+        fields.shrink_to_fit();
+        Ok((fields, Value::Array(outlines.into())))
     }
 }
 
@@ -290,8 +372,9 @@ fn symbols(object: &Object) -> Result<Symbols, Mismatch> {
             return Err(Mismatch::new(format!("the symbol '{name:.100}' is listed twice")));
         }
     }
-    let default = object.get("default").filter(|it| !it.is_null());
-    if default.is_some_and(|it| it.as_str().is_none_or(|it| !positions.contains_key(it))) {
+    // Java ignores a default that is no string.
+    let default = object.get("default").and_then(Value::as_str);
+    if default.is_some_and(|it| !positions.contains_key(it)) {
         return Err(Mismatch::new("the default of an enum must be one of its symbols"));
     }
     Ok(Symbols { names, positions, has_default: default.is_some() })

@@ -3,12 +3,12 @@
 use std::{collections::HashMap, rc::Rc};
 
 use percent_encoding::percent_decode_str;
-use serde_json::Value;
 
 use super::Id;
 use crate::{
-    limits::{NAME_BYTES, PARTS},
-    source::{Dependencies, parse_json},
+    limits::{DERIVED_BYTES, NAME_BYTES, PARTS},
+    source::{Dependencies, Trees},
+    tree::Value,
 };
 
 /// The keywords whose value is a subschema or a list of them, and those whose value maps names to subschemas.
@@ -59,21 +59,27 @@ pub(super) struct Documents<'a> {
     by_address: HashMap<*const Value, Id>,
     /// The roots of documents, subschemas with an `$id`, and anchors.
     by_uri: HashMap<String, Id>,
+    uri_bytes: usize,
 }
 
 /// The JSON of a schema, with an empty name, and of each reference.
 pub(super) fn parse_all<'a>(
     text: &str,
     dependencies: &'a Dependencies,
+    trees: &mut Trees,
 ) -> Result<Vec<(&'a str, Value)>, String> {
-    let referenced = dependencies.iter().rev().map(|(reference, source)| {
-        Ok((&*reference.name, parse_json(&source.text).map_err(|reason| format!("{reference}: {reason}"))?))
-    });
-    [parse_json(text).map(|it| ("", it))].into_iter().chain(referenced).collect()
+    let mut all = vec![("", trees.parse(text)?)];
+    for (reference, source) in dependencies.iter().rev() {
+        all.push((
+            &reference.name,
+            trees.parse(&source.text).map_err(|reason| format!("{reference}: {reason}"))?,
+        ));
+    }
+    Ok(all)
 }
 
 pub(super) fn is_schema(value: &Value) -> bool {
-    value.is_object() || value.is_boolean()
+    matches!(value, Value::Object(_) | Value::Bool(_))
 }
 
 /// RFC 3986, section 5.2, for references without a fragment.
@@ -130,6 +136,19 @@ impl<'a> Documents<'a> {
         format!("{document:.100}#{path:.500}")
     }
 
+    /// A long base is written once, and repeated in every absolute URI.
+    fn add_uri(&mut self, uri: String, id: Id) -> Result<(), String> {
+        self.uri_bytes += uri.len();
+        if self.uri_bytes > DERIVED_BYTES {
+            return Err(format!(
+                "the absolute URIs of the subschemas have more than {} MiB",
+                DERIVED_BYTES >> 20
+            ));
+        }
+        self.by_uri.entry(uri).or_insert(id);
+        Ok(())
+    }
+
     fn scan(&mut self, mut place: Place<'a>) -> Result<Id, String> {
         let (id, value) = (self.places.len(), place.value);
         if let Some(known) = self.id_of(value) {
@@ -152,7 +171,7 @@ impl<'a> Documents<'a> {
         let (uri, anchor) = own.map_or(("", ""), |it| it.split_once('#').unwrap_or((it, "")));
         if !uri.is_empty() {
             place.base = join(&place.base, uri).into();
-            self.by_uri.entry(place.base.to_string()).or_insert(id);
+            self.add_uri(place.base.to_string(), id)?;
         }
         if place.base.len() > NAME_BYTES {
             return Err(format!("the URI '{:.100}..' is longer than {NAME_BYTES} bytes", place.base));
@@ -162,17 +181,15 @@ impl<'a> Documents<'a> {
             .flatten()
             .filter(|it| !it.is_empty())
         {
-            self.by_uri.entry(format!("{}#{anchor}", place.base)).or_insert(id);
+            self.add_uri(format!("{}#{anchor}", place.base), id)?;
         }
         let (draft, base) = (place.draft, Rc::clone(&place.base));
         self.places.push(place);
         self.by_address.insert(value, id);
-        for (keyword, nested) in value.as_object().into_iter().flatten() {
+        for (keyword, nested) in value.entries() {
             let children = match nested {
-                Value::Object(map) if WITH_MAPS.contains(&&**keyword) => {
-                    map.iter().map(|(key, it)| (&**key, it)).collect()
-                }
-                _ if !WITH_SCHEMAS.contains(&&**keyword) => continue,
+                Value::Object(map) if WITH_MAPS.contains(&keyword) => map.iter().collect(),
+                _ if !WITH_SCHEMAS.contains(&keyword) => continue,
                 Value::Array(list) => list.iter().map(|it| ("", it)).collect(),
                 one => vec![("", one)],
             };
@@ -213,11 +230,15 @@ impl<'a> Documents<'a> {
         })?;
         let missing = || format!("'{reference:.200}' does not lead to a schema");
         let anchor_in = |id: Id| self.by_uri.get(&format!("{}#{fragment}", self.places[id].base)).copied();
-        let has = |id: &Id, anchor: &str| self.places[*id].value.get(anchor).is_some_and(|it| it != false);
+        let has = |id: &Id, anchor: &str| {
+            self.places[*id].value.get(anchor).is_some_and(|it| it.as_bool() != Some(false))
+        };
         if !fragment.is_empty() && !fragment.starts_with('/') {
             let near = anchor_in(document).ok_or_else(missing)?;
-            let is_dynamic =
-                |id: &Id| keyword == "$dynamicRef" && self.places[*id].value["$dynamicAnchor"] == *fragment;
+            let is_dynamic = |id: &Id| {
+                keyword == "$dynamicRef"
+                    && self.places[*id].value["$dynamicAnchor"].as_str() == Some(&*fragment)
+            };
             return Ok(anchor_in(0).filter(|it| is_dynamic(it) && is_dynamic(&near)).unwrap_or(near));
         }
         if keyword == "$recursiveRef" && has(&document, "$recursiveAnchor") && has(&0, "$recursiveAnchor") {

@@ -2,18 +2,22 @@
 //!
 //! Each keyword of the reader must follow from a keyword of the writer. That is sound but not complete: what cannot be shown
 //! counts as incompatible. Recursive schemas are compared by assuming that a pair holds while it is being checked.
+//!
+//! One exception follows Confluent: a reader may require a property for which it has a default.
 
+mod branches;
 mod keywords;
 mod writer;
 
 use std::collections::{HashMap, HashSet};
 
 use self::writer::Writer;
-use super::{Id, JsonSchema, Node, brief, resolved, validate::Validator};
+use super::{Id, JsonSchema, Node, resolved, validate::Validator};
 use crate::{
     Policy, Problem,
     compatibility::MAX_PROBLEMS,
     limits::{DEPTH, Steps},
+    tree::Value,
 };
 
 /// Empty if the reader accepts everything.
@@ -104,14 +108,14 @@ impl<'a> Inclusion<'a> {
     /// The exact answer for a writer that has a finite list of values.
     fn listed_values(&mut self, writer: &Writer, reader: Id, path: &str) -> Option<Problems> {
         let values = self.values_of(writer)?;
-        let rejected = values.iter().filter(|it| !self.reader_accepts(reader, it)).take(10).map(brief);
+        let rejected = values.iter().filter(|it| !self.reader_accepts(reader, it)).take(10).map(Value::brief);
         let rejected = Vec::from_iter(rejected).join(", ");
         let problem =
             || Problem::new(path, "VALUES_NARROWED", format!("the reader rejects {rejected}"), WIDEN);
         Some(Vec::from_iter((!rejected.is_empty()).then(problem)))
     }
 
-    fn reader_accepts(&mut self, reader: Id, value: &serde_json::Value) -> bool {
+    fn reader_accepts(&mut self, reader: Id, value: &Value) -> bool {
         Validator { nodes: self.readers, steps: &mut self.steps }.check(reader, value, None, 0).is_ok()
     }
 
@@ -130,12 +134,17 @@ impl<'a> Inclusion<'a> {
 
     fn alternatives(&mut self, writer: &Writer, branches: &[Id], is_exclusive: bool, path: &str) -> Problems {
         let mut nearest: Option<Problems> = None;
-        for (at, branch) in branches.iter().enumerate() {
-            if self.is_disjoint(writer, *branch, 0) {
+        let candidates = self.candidates(writer, branches);
+        let is_only = candidates.len() == 1;
+        for (at, branch) in candidates.iter().enumerate() {
+            if !is_only && self.is_disjoint(writer, *branch, 0) {
                 continue;
             }
             let mut problems = self.includes(writer, *branch, path);
-            let mut others = branches.iter().enumerate().filter(|it| it.0 != at);
+            if is_only && !problems.is_empty() && self.is_disjoint(writer, *branch, 0) {
+                continue;
+            }
+            let mut others = candidates.iter().enumerate().filter(|it| it.0 != at);
             if problems.is_empty() && is_exclusive && !others.all(|it| self.is_disjoint(writer, *it.1, 0)) {
                 let remedy = "give each branch a required property with its own 'const', use 'anyOf', or set compatibilityPolicy to LENIENT";
                 problems.push(Problem::new(
@@ -208,6 +217,9 @@ impl<'a> Inclusion<'a> {
                         &self.writers[resolved(self.writers, pair.0)],
                         &self.readers[resolved(self.readers, pair.1)],
                     );
+                    if theirs.one_of.len() != ours.one_of.len() || theirs.any_of.len() != ours.any_of.len() {
+                        return false;
+                    }
                     let edges = [theirs.edges(), ours.edges()];
                     self.steps.take(
                         (edges[0].len()

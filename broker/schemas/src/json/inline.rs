@@ -6,7 +6,10 @@ use super::{
     Id, JsonSchema,
     documents::{Documents, Draft, REFERRING, WITH_MAPS, WITH_SCHEMAS, parse_all},
 };
-use crate::{limits::PARTS, source::Dependencies};
+use crate::{
+    source::{Dependencies, Trees},
+    tree::{self, SerdeRoom},
+};
 
 /// Keywords that name places, which no longer exist.
 const DROPPED: [&str; 8] =
@@ -18,18 +21,18 @@ struct Inliner<'a> {
     /// The targets of references, which become `definitions`.
     targets: Vec<Id>,
     is_target: std::collections::HashSet<Id>,
-    copies: usize,
+    room: SerdeRoom,
 }
 
 impl JsonSchema {
     pub(crate) fn inlined(text: &str, dependencies: &Dependencies, place: &str) -> Result<Value, String> {
-        let all = parse_all(text, dependencies)?;
+        let all = parse_all(text, dependencies, &mut Trees::default())?;
         let mut inliner = Inliner {
             documents: Documents::of(&all)?,
             place,
             targets: Vec::new(),
             is_target: [0].into(),
-            copies: 0,
+            room: SerdeRoom::default(),
         };
         let mut root = inliner.copy(&all[0].1)?;
         while let Some(id) = inliner.targets.pop() {
@@ -40,35 +43,35 @@ impl JsonSchema {
 }
 
 impl Inliner<'_> {
-    fn copy(&mut self, value: &Value) -> Result<Value, String> {
-        let (Some(id), Value::Object(object)) = (self.documents.id_of(value), value) else {
+    fn copy(&mut self, value: &tree::Value) -> Result<Value, String> {
+        let (Some(id), tree::Value::Object(object)) = (self.documents.id_of(value), value) else {
             return match value {
-                Value::Array(list) => list.iter().map(|it| self.copy(it)).collect(),
-                other => Ok(other.clone()),
+                tree::Value::Array(list) => list.iter().map(|it| self.copy(it)).collect(),
+                other => self.room.convert(other),
             };
         };
-        self.copies += 1;
-        if self.copies > 2 * PARTS {
-            return Err("it is too large with its references inlined".to_owned());
-        }
+        self.room.take_object(object)?;
         let (mut copy, mut references) = (Map::new(), Vec::new());
         let is_only_ref = self.documents.places[id].draft <= Draft::Seven && object.contains_key("$ref");
-        for (keyword, nested) in object.iter().filter(|it| !DROPPED.contains(&&**it.0)) {
+        for (keyword, nested) in object.iter().filter(|it| !DROPPED.contains(&it.0)) {
             let nested = match nested {
-                Value::String(reference) if REFERRING.contains(&&**keyword) => {
+                tree::Value::String(reference) if REFERRING.contains(&keyword) => {
                     references.push(self.reference(id, keyword, reference)?);
                     continue;
                 }
-                _ if is_only_ref && !["title", "description"].contains(&&**keyword) => continue,
-                Value::Object(map) if WITH_MAPS.contains(&&**keyword) => Value::Object(
-                    map.iter()
-                        .map(|(key, it)| Ok((key.clone(), self.copy(it)?)))
-                        .collect::<Result<_, String>>()?,
-                ),
-                _ if WITH_SCHEMAS.contains(&&**keyword) => self.copy(nested)?,
-                _ => nested.clone(),
+                _ if is_only_ref && !["title", "description"].contains(&keyword) => continue,
+                tree::Value::Object(map) if WITH_MAPS.contains(&keyword) => {
+                    self.room.take_object(map)?;
+                    Value::Object(
+                        map.iter()
+                            .map(|(key, it)| Ok((key.to_owned(), self.copy(it)?)))
+                            .collect::<Result<_, String>>()?,
+                    )
+                }
+                _ if WITH_SCHEMAS.contains(&keyword) => self.copy(nested)?,
+                _ => self.room.convert(nested)?,
             };
-            copy.insert(keyword.clone(), nested);
+            copy.insert(keyword.to_owned(), nested);
         }
         if copy.is_empty() && references.len() == 1 && id != 0 {
             return Ok(references.remove(0));

@@ -2,8 +2,6 @@
 
 use std::{cmp::Ordering, collections::BTreeMap};
 
-use serde_json::{Map, Value};
-
 use super::{
     ANY, Assertions, Count, Id, JsonSchema, Node, TYPE_NAMES, Types,
     documents::{Documents, Draft, REFERRING, parse_all},
@@ -12,8 +10,9 @@ use super::{
     resolved, type_of,
 };
 use crate::{
-    limits::{DEPTH, Steps},
-    source::Dependencies,
+    limits::{DEPTH, DERIVED_BYTES, Steps},
+    source::{Dependencies, Trees},
+    tree::{Number, Object, Value},
 };
 
 /// The keywords that mean nothing in a schema that declares draft 7 or an earlier one.
@@ -29,9 +28,12 @@ const NEWER: [&str; 7] = [
 
 impl JsonSchema {
     pub(crate) fn parse(text: &str, dependencies: &Dependencies) -> Result<Self, String> {
-        let all = parse_all(text, dependencies)?;
-        let (mut documents, mut patterns, mut nodes) =
-            (Documents::of(&all)?, Patterns::default(), Vec::new());
+        let mut trees = Trees::default();
+        let all = parse_all(text, dependencies, &mut trees)?;
+        let mut documents = Documents::of(&all)?;
+        let mut patterns = Patterns::default();
+        let mut nodes = Vec::new();
+        let mut listed_bytes = 0;
         // Resolving a reference can add places.
         while nodes.len() < documents.places.len() {
             let id = nodes.len();
@@ -46,8 +48,19 @@ impl JsonSchema {
                 }
                 _ => Err("a schema must be an object or a boolean".to_owned()),
             };
-            nodes.push(node.map_err(|reason| format!("{}: {reason}", documents.path(id)))?);
+            let node = node.map_err(|reason| format!("{}: {reason}", documents.path(id)))?;
+            // A `$ref` can lead into a listed value, whose text then counts again.
+            listed_bytes += node.is.values.iter().flatten().map(|it| it.0.len()).sum::<usize>();
+            if listed_bytes > DERIVED_BYTES {
+                return Err(format!(
+                    "the values of 'enum' and 'const' have more than {} MiB",
+                    DERIVED_BYTES >> 20
+                ));
+            }
+            nodes.reserve(documents.places.len() - id);
+            nodes.push(node);
         }
+        nodes.shrink_to_fit();
         let mut heights = vec![None; nodes.len()];
         for id in 0..nodes.len() {
             height(&nodes, id, &mut heights, 0).ok_or_else(|| {
@@ -60,14 +73,12 @@ impl JsonSchema {
         let alternatives = nodes.iter().map(|it| it.any_of.len().max(it.one_of.len())).max().unwrap_or(0);
         let root = &all[0].1;
         let title = root["title"].as_str().map(str::to_owned);
-        Ok(Self {
-            nodes,
-            root: 0,
-            pattern_memory: patterns.memory(),
-            alternatives,
-            identity: root.to_string(),
-            title,
-        })
+        let identity = root.to_string();
+        let own: usize = nodes.iter().map(|it| size_of::<Node>() + it.memory()).sum();
+        // Only listed values keep parts of the trees alive.
+        let shared = trees.memory.min(24 * listed_bytes);
+        let memory = own + shared + patterns.memory() + identity.capacity();
+        Ok(Self { nodes, root: 0, memory, alternatives, identity, title })
     }
 }
 
@@ -109,7 +120,7 @@ struct Keywords<'a, 'b> {
     documents: &'b mut Documents<'a>,
     patterns: &'b mut Patterns,
     id: Id,
-    object: &'a Map<String, Value>,
+    object: &'a Object,
 }
 
 fn strings(value: &Value) -> Option<Vec<String>> {
@@ -146,14 +157,21 @@ impl<'a> Keywords<'a, '_> {
 
     fn map(&self, keyword: &str) -> Result<BTreeMap<String, Id>, String> {
         let read = |map: &Value| {
-            map.as_object()?.iter().map(|(key, it)| Some((key.clone(), self.documents.id_of(it)?))).collect()
+            map.as_object()?
+                .iter()
+                .map(|(key, it)| Some((key.to_owned(), self.documents.id_of(it)?)))
+                .collect()
         };
         Ok(self.get(keyword, "an object whose values are schemas", read)?.unwrap_or_default())
     }
 
     fn count(&self, [lower, upper]: [&str; 2], default: Count) -> Result<Count, String> {
         let read = |it: &Value| {
-            it.as_u64().or(it.as_f64().filter(|it| it.fract() == 0.0 && *it >= 0.0).map(|it| it as u64))
+            it.as_u64().or(it
+                .as_number()
+                .map(Number::to_f64)
+                .filter(|it| it.fract() == 0.0 && *it >= 0.0)
+                .map(|it| it as u64))
         };
         let get = |keyword| self.get(keyword, "a whole number, 0 or more", read);
         Ok((get(lower)?.unwrap_or(default.0), get(upper)?.unwrap_or(default.1)))
@@ -173,6 +191,7 @@ impl<'a> Keywords<'a, '_> {
 
     fn node(mut self) -> Result<Node, String> {
         let (mut node, draft) = (Node::default(), self.documents.places[self.id].draft);
+        node.has_default = self.object.contains_key("default");
         for keyword in REFERRING {
             if let Some(reference) = self.get(keyword, "a string", Value::as_str)? {
                 node.all_of.push(self.documents.resolve(self.id, keyword, reference)?);
@@ -198,7 +217,7 @@ impl<'a> Keywords<'a, '_> {
     }
 
     fn scalars(&mut self, node: &mut Node) -> Result<(), String> {
-        let bits = |name: &Value| TYPE_NAMES.iter().find(|it| name == it.0).map(|it| it.1);
+        let bits = |name: &Value| TYPE_NAMES.iter().find(|it| name.as_str() == Some(it.0)).map(|it| it.1);
         let types = |it: &Value| {
             bits(it).or_else(|| it.as_array()?.iter().try_fold(0, |all, it| Some(all | bits(it)?)))
         };
@@ -214,7 +233,7 @@ impl<'a> Keywords<'a, '_> {
         node.is.minimum = self.bound(["minimum", "exclusiveMinimum"], Ordering::Greater)?;
         node.is.maximum = self.bound(["maximum", "exclusiveMaximum"], Ordering::Less)?;
         node.is.multiple_of = self.get("multipleOf", "a number above 0", |it| {
-            it.as_number().filter(|it| it.as_f64() > Some(0.0)).cloned()
+            it.as_number().filter(|it| it.to_f64() > 0.0).cloned()
         })?;
         node.is.length = self.count(["minLength", "maxLength"], node.is.length)?;
         node.is.pattern = self
@@ -247,11 +266,13 @@ impl<'a> Keywords<'a, '_> {
         node.is.property_count = self.count(["minProperties", "maxProperties"], node.is.property_count)?;
         node.is.required.extend(self.get("required", "a list of names", strings)?.unwrap_or_default());
         for keyword in ["dependencies", "dependentRequired"] {
-            for (name, needs) in self.get(keyword, "an object", Value::as_object)?.into_iter().flatten() {
+            for (name, needs) in
+                self.get(keyword, "an object", Value::as_object)?.into_iter().flat_map(Object::iter)
+            {
                 match (self.documents.id_of(needs), strings(needs)) {
-                    (Some(id), _) => _ = node.dependent_schemas.insert(name.clone(), id),
+                    (Some(id), _) => _ = node.dependent_schemas.insert(name.to_owned(), id),
                     (_, Some(names)) => {
-                        node.is.dependent_required.entry(name.clone()).or_default().extend(names)
+                        node.is.dependent_required.entry(name.to_owned()).or_default().extend(names)
                     }
                     _ => return Err(format!("'{keyword}' must have a list of names for '{name:.100}'")),
                 }

@@ -5,7 +5,7 @@ use std::{collections::HashMap, sync::Arc};
 use fancy_regex::{Regex, RegexBuilder};
 
 use super::dialect::{Translated, translate};
-use crate::limits::Steps;
+use crate::{limits::Steps, work::checkpoint};
 
 const MAX_PATTERNS: usize = 500;
 const MAX_SOURCE_BYTES: usize = 8 << 10;
@@ -71,6 +71,7 @@ impl Patterns {
             for Translated { text, backtracks } in &forms {
                 // Each part of a backtracking pattern is an automaton of its own.
                 let automata = if *backtracks { 1 + text.matches(['(', '|']).count() } else { 1 };
+                checkpoint();
                 let mut builder = RegexBuilder::new(text);
                 builder.delegate_size_limit(bytes / automata).delegate_dfa_size_limit(SIZES[0] / automata);
                 match builder.backtrack_limit(BACKTRACKS).build() {

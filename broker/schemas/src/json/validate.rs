@@ -1,21 +1,39 @@
 //! Checks a JSON value against a schema.
 
-use std::{
-    cmp::Ordering,
-    collections::{BTreeSet, HashSet},
-};
-
-use serde_json::{Map, Value};
+use std::{cmp::Ordering, collections::HashSet};
 
 use super::{
-    ANY_COUNT, Assertions, Count, Id, JsonSchema, Node, brief, names_of,
+    ANY_COUNT, Assertions, Count, Id, JsonSchema, Node, names_of,
     number::{canonical, is_multiple},
-    parse_value, type_of,
+    type_of,
 };
-use crate::limits::{DEPTH, Mismatch, Steps};
+use crate::{
+    limits::{DEPTH, Mismatch, Steps},
+    tree::{Counted, LEVELS, Object, Value},
+    work,
+};
 
 /// The positions of the items or properties that subschemas have evaluated. Only `unevaluated..` keywords need them.
-type Evaluated<'a> = Option<&'a mut BTreeSet<usize>>;
+type Evaluated<'a> = Option<&'a mut Positions>;
+
+/// A bit for each position, because each of a hundred nested subschemas can have a set for the same array.
+#[derive(Default)]
+pub(super) struct Positions(Vec<u64>);
+
+impl Positions {
+    /// Whether the position is new.
+    fn insert(&mut self, at: usize) -> bool {
+        self.0.resize(self.0.len().max(at / 64 + 1), 0);
+        let before = self.0[at / 64];
+        self.0[at / 64] |= 1 << (at % 64);
+        self.0[at / 64] != before
+    }
+
+    fn extend(&mut self, other: Self) {
+        self.0.resize(self.0.len().max(other.0.len()), 0);
+        self.0.iter_mut().zip(other.0).for_each(|(ours, theirs)| *ours |= theirs);
+    }
+}
 
 pub(super) struct Validator<'a> {
     pub(super) nodes: &'a [Node],
@@ -24,7 +42,11 @@ pub(super) struct Validator<'a> {
 
 impl JsonSchema {
     pub(crate) fn validate(&self, json: &[u8]) -> Result<(), String> {
-        let (value, steps) = (parse_value(json)?, &mut Steps::for_record_with(json.len(), self.alternatives));
+        let counted = Counted::new(json, LEVELS)?;
+        // `uniqueItems` keeps the text of every item.
+        let _turn = work::turn(3 * counted.memory());
+        let value = counted.parse()?;
+        let steps = &mut Steps::for_record_with(json.len(), self.alternatives);
         let result = Validator { nodes: &self.nodes, steps }.check(self.root, &value, None, 0);
         // Below `not`, a check that was cut short would count as a success.
         Ok(if steps.are_used_up() { Err(steps.mismatch()) } else { result }?)
@@ -48,12 +70,17 @@ impl Validator<'_> {
         outer: Evaluated<'_>,
         depth: usize,
     ) -> Result<(), Mismatch> {
-        if !self.steps.take(if depth > 10 * DEPTH { usize::MAX } else { 1 }) {
+        if !self.steps.take(if depth > 10 * DEPTH {
+            usize::MAX
+        } else {
+            1 + value.as_number().map_or(0, |it| it.steps())
+        }) {
             return Err(Mismatch::too_costly());
         }
         let node = &self.nodes[id];
-        let rest = if value.is_array() { node.unevaluated_items } else { node.unevaluated_properties };
-        let mut own = (outer.is_some() || rest.is_some()).then(BTreeSet::new);
+        let rest =
+            if value.as_array().is_some() { node.unevaluated_items } else { node.unevaluated_properties };
+        let mut own = (outer.is_some() || rest.is_some()).then(Positions::default);
         self.assertions(&node.is, value)?;
         match value {
             Value::Array(items) => self.items(node, items, own.as_mut(), depth + 1)?,
@@ -63,16 +90,16 @@ impl Validator<'_> {
         self.in_place(node, value, &mut own, depth + 1)?;
         if let (Some(rest), Some(evaluated)) = (rest, &mut own) {
             let items = value.as_array().into_iter().flatten().map(|it| (None, it));
-            let properties = value.as_object().into_iter().flatten().map(|(name, it)| (Some(name), it));
+            let properties = value.entries().map(|(name, it)| (Some(name), it));
             for (at, (name, nested)) in items.chain(properties).enumerate() {
                 if self.steps.take(1) && evaluated.insert(at) {
                     self.check(rest, nested, None, depth + 1)
-                        .map_err(|it| it.within(name.cloned().unwrap_or(at.to_string())))?;
+                        .map_err(|it| it.within(name.map_or(at.to_string(), str::to_owned)))?;
                 }
             }
         }
         if let (Some(outer), Some(own)) = (outer, own) {
-            self.steps.take(own.len());
+            self.steps.take(own.0.len());
             outer.extend(own);
         }
         Ok(())
@@ -87,11 +114,11 @@ impl Validator<'_> {
     fn assertions(&mut self, is: &Assertions, value: &Value) -> Result<(), Mismatch> {
         require(is.types != 0, || "the schema allows no value here".to_owned())?;
         require(is.types & type_of(value) != 0, || {
-            format!("expected {}, not {}", names_of(is.types), brief(value))
+            format!("expected {}, not {}", names_of(is.types), value.brief())
         })?;
         if let Some(values) = &is.values {
             require(values.contains_key(&self.canonical(value)), || {
-                format!("{} is not among the allowed values", brief(value))
+                format!("{} is not among the allowed values", value.brief())
             })?;
         }
         match value {
@@ -100,12 +127,14 @@ impl Validator<'_> {
                     [(&is.minimum, Ordering::Greater, "minimum"), (&is.maximum, Ordering::Less, "maximum")]
                 {
                     if let Some(bound) = bound {
+                        self.steps.take(bound.limit.steps());
                         require(bound.admits(number, side), || {
                             format!("{number} does not meet the {name} {}", bound.limit)
                         })?;
                     }
                 }
                 is.multiple_of.iter().try_for_each(|it| {
+                    self.steps.take(it.steps());
                     require(is_multiple(number, it), || format!("{number} is no multiple of {it}"))
                 })
             }
@@ -116,16 +145,21 @@ impl Validator<'_> {
                 let mut patterns = is.pattern.iter();
                 patterns.try_for_each(|it| {
                     require(it.matches(text, self.steps), || {
-                        format!("{} does not match '{:.100}'", brief(value), it.source)
+                        format!("{} does not match '{:.100}'", value.brief(), it.source)
                     })
                 })
             }
             Value::Array(items) => {
                 within(items.len(), is.item_count, "items")?;
-                let mut seen = HashSet::new();
-                require(!is.is_unique || items.iter().all(|it| seen.insert(self.canonical(it))), || {
-                    "its items are not unique".to_owned()
-                })
+                let mut seen = HashSet::with_capacity(if is.is_unique && self.steps.take(items.len() / 64) {
+                    items.len()
+                } else {
+                    0
+                });
+                require(
+                    !is.is_unique || items.iter().all(|it| seen.insert(self.canonical(it).into_boxed_str())),
+                    || "its items are not unique".to_owned(),
+                )
             }
             Value::Object(object) => {
                 within(object.len(), is.property_count, "properties")?;
@@ -136,7 +170,7 @@ impl Validator<'_> {
                     .required
                     .iter()
                     .chain(dependent)
-                    .find(|it| !self.steps.take(1) || !object.contains_key(*it))
+                    .find(|it| !self.steps.take(1) || !object.contains_key(it))
                 {
                     Some(name) => Err(Mismatch::new("the required property is missing").within(name)),
                     None => Ok(()),
@@ -169,7 +203,7 @@ impl Validator<'_> {
     fn properties(
         &mut self,
         node: &Node,
-        object: &Map<String, Value>,
+        object: &Object,
         mut evaluated: Evaluated<'_>,
         depth: usize,
     ) -> Result<(), Mismatch> {
@@ -178,7 +212,7 @@ impl Validator<'_> {
                 return Err(Mismatch::too_costly());
             }
             if let Some(id) = node.property_names {
-                self.check(id, &name.as_str().into(), None, depth).map_err(|it| it.within(name))?;
+                self.check(id, &name.into(), None, depth).map_err(|it| it.within(name))?;
             }
             for id in node.schemas_of(name, self.steps) {
                 self.check(id, value, None, depth).map_err(|it| it.within(name))?;
@@ -192,7 +226,7 @@ impl Validator<'_> {
         &mut self,
         node: &Node,
         value: &Value,
-        evaluated: &mut Option<BTreeSet<usize>>,
+        evaluated: &mut Option<Positions>,
         depth: usize,
     ) -> Result<(), Mismatch> {
         self.steps.take(node.dependent_schemas.len() + node.any_of.len() / 16 + node.one_of.len() / 16);
@@ -206,7 +240,7 @@ impl Validator<'_> {
             let matching =
                 node.any_of.iter().filter(|id| self.check(**id, value, evaluated.as_mut(), depth).is_ok());
             require(matching.take(wanted).count() > 0, || {
-                format!("{} matches no schema of 'anyOf'", brief(value))
+                format!("{} matches no schema of 'anyOf'", value.brief())
             })?;
         }
         if !node.one_of.is_empty() {
@@ -215,11 +249,11 @@ impl Validator<'_> {
                 .iter()
                 .filter(|id| self.check(**id, value, evaluated.as_mut(), depth).is_ok())
                 .count();
-            require(count == 1, || format!("{} matches {count} schemas of 'oneOf'", brief(value)))?;
+            require(count == 1, || format!("{} matches {count} schemas of 'oneOf'", value.brief()))?;
         }
         if let Some(id) = node.not {
             require(self.check(id, value, None, depth).is_err(), || {
-                format!("{} matches the schema of 'not'", brief(value))
+                format!("{} matches the schema of 'not'", value.brief())
             })?;
         }
         let Some((test, then, other)) = node.condition else { return Ok(()) };

@@ -116,7 +116,9 @@ impl Image {
         spellings.chain([key.to_bytes()]).map(|key| Record { key, value: None }).collect()
     }
 
-    fn require_room_for_settings(&self) -> Result<(), RegistryError> {
+    fn require_room_for_settings(&self, subject: Option<&str>) -> Result<(), RegistryError> {
+        // The settings of the whole registry can always be changed.
+        subject.map_or(Ok(()), |_| self.require_room(0))?;
         match self.configs.len() + self.modes.len() < MAX_SETTINGS {
             true => Ok(()),
             false => Err(Code::NOT_PERMITTED
@@ -128,7 +130,7 @@ impl Image {
         self.require_writable(subject)?;
         let (key, own) = (Key::new(KeyType::Config, subject), self.own_config(subject));
         let Some(config) = config else { return Ok(own.map(|_| self.tombstones(&key)).unwrap_or_default()) };
-        own.map_or_else(|| self.require_room_for_settings(), |_| Ok(()))?;
+        own.map_or_else(|| self.require_room_for_settings(subject), |_| Ok(()))?;
         let mut fields =
             Config(serde_json::from_str(config).unwrap_or_default()).over(own.cloned().unwrap_or_default()).0;
         fields.insert("subject".to_owned(), subject.into());
@@ -143,7 +145,7 @@ impl Image {
     ) -> Result<Vec<Record>, RegistryError> {
         let (key, own) = (Key::new(KeyType::Mode, subject), self.own_mode(subject));
         let Some(mode) = mode else { return Ok(own.map(|_| self.tombstones(&key)).unwrap_or_default()) };
-        own.map_or_else(|| self.require_room_for_settings(), |_| Ok(()))?;
+        own.map_or_else(|| self.require_room_for_settings(subject), |_| Ok(()))?;
         let in_use = match subject {
             Some(subject) => self.versions(subject, false).next(),
             None => self.all_versions().find(|it| !it.is_deleted),

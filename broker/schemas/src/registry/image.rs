@@ -8,8 +8,9 @@ use serde_json::{Map, Value};
 use uuid::Uuid;
 
 use super::{
-    Code, Config, Mode, RegistryError,
+    Attachment, Code, Config, Mode, RegistryError,
     cache::Cache,
+    capacity::memory_of_setting,
     record::{Key, KeyType, SchemaValue, UsedId, guid_of},
 };
 use crate::{Level, Reference, Schema, Source, wire::SchemaKey};
@@ -19,8 +20,8 @@ pub struct Entry {
     pub id: i32,
     pub guid: Uuid,
     pub source: Arc<Source>,
-    pub metadata: Option<Value>,
-    pub rule_set: Option<Value>,
+    pub metadata: Option<Attachment>,
+    pub rule_set: Option<Attachment>,
     /// See `Schema::fingerprint`. Other registries store none.
     pub(super) fingerprint: Option<String>,
 }
@@ -94,7 +95,7 @@ pub struct Image {
     pub(super) conflicts: OrdMap<Place, SchemaValue>,
     /// Other spellings of a key in the topic. Compaction tells them apart, so each needs its own tombstone.
     pub(super) spellings: OrdMap<Key, OrdSet<Bytes>>,
-    /// The size of all versions as records.
+    /// The memory of all versions, configs and modes.
     pub(super) bytes: usize,
     /// The number of records that were unreadable or in conflict.
     pub skipped: u64,
@@ -119,14 +120,6 @@ impl Default for MemoryLimits {
 /// Each context of Confluent's registry has its own IDs, so only the default context can be served.
 pub fn is_in_context(subject: &str) -> bool {
     subject.starts_with(":.")
-}
-
-fn size_of_version(version: &Version) -> usize {
-    let Entry { source, metadata, rule_set, .. } = &*version.entry;
-    let extras: usize = [metadata, rule_set].into_iter().flatten().map(|it| 10 * it.to_string().len()).sum();
-    let references: usize =
-        source.references.iter().map(|it| 100 + it.name.len() + 2 * it.subject.len()).sum();
-    500 + version.subject.len() + source.text.len() + extras + references
 }
 
 impl Image {
@@ -157,11 +150,11 @@ impl Image {
                     None => self.remove(&place),
                 }
             }
-            (KeyType::Config, subject) if value.is_none() => _ = self.configs.remove(subject),
-            (KeyType::Config, subject) => _ = self.configs.insert(subject.clone(), Config::stored(fields()?)),
-            (KeyType::Mode, subject) if value.is_none() => _ = self.modes.remove(subject),
+            (KeyType::Config, subject) if value.is_none() => self.store_config(subject, None),
+            (KeyType::Config, subject) => self.store_config(subject, Some(Config::stored(fields()?))),
+            (KeyType::Mode, subject) if value.is_none() => self.store_mode(subject, None),
             (KeyType::Mode, subject) => {
-                _ = self.modes.insert(subject.clone(), Mode::named(fields()?.get("mode")?.as_str()?).ok()?)
+                self.store_mode(subject, Some(Mode::named(fields()?.get("mode")?.as_str()?).ok()?))
             }
             (KeyType::DeleteSubject | KeyType::ClearSubject, _) if value.is_none() => {}
             (KeyType::DeleteSubject, Some(subject)) => {
@@ -200,6 +193,20 @@ impl Image {
         }
         self.note_spelling(key, spelling, value.is_some());
         Some(())
+    }
+
+    fn store_config(&mut self, subject: &Option<String>, config: Option<Config>) {
+        let memory = |it: &Config| memory_of_setting(subject.as_deref(), Some(it));
+        self.bytes -= self.configs.remove(subject).as_ref().map_or(0, memory);
+        self.bytes += config.as_ref().map_or(0, memory);
+        self.configs.extend(config.map(|it| (subject.clone(), it)));
+    }
+
+    fn store_mode(&mut self, subject: &Option<String>, mode: Option<Mode>) {
+        let memory = |_| memory_of_setting(subject.as_deref(), None);
+        self.bytes -= self.modes.remove(subject).map_or(0, memory);
+        self.bytes += mode.map_or(0, memory);
+        self.modes.extend(mode.map(|it| (subject.clone(), it)));
     }
 
     fn note_spelling(&mut self, key: Key, spelling: &[u8], is_live: bool) {
@@ -255,7 +262,7 @@ impl Image {
         self.ids.entry(id).or_insert_with(|| (Arc::clone(&entry), OrdSet::new())).1.insert(place.clone());
         let version =
             Version { subject: Arc::clone(&place.0), number: place.1, entry, is_deleted: value.deleted };
-        self.bytes += size_of_version(&version);
+        self.bytes += version.memory();
         self.subjects.entry(place.0).or_default().insert(place.1, version);
         Some(())
     }
@@ -275,7 +282,7 @@ impl Image {
         if self.subjects[&place.0].is_empty() {
             self.subjects.remove(&place.0);
         }
-        self.bytes -= size_of_version(&version);
+        self.bytes -= version.memory();
         let Entry { id, guid, source, fingerprint, .. } = &*version.entry;
         self.ids[id].1.remove(place);
         if self.ids[id].1.is_empty() {
@@ -291,6 +298,11 @@ impl Image {
                 self.cache = Cache::default();
             }
         }
+    }
+
+    /// The highest ID that a schema has had.
+    pub fn highest_id(&self) -> i32 {
+        self.highest_id
     }
 
     /// The number of subjects and of schemas.

@@ -4,9 +4,9 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
-use serde_json::Value;
 use uuid::Uuid;
 
+use super::Attachment;
 use crate::{Format, Reference, Source};
 
 /// A null value deletes its key.
@@ -80,9 +80,9 @@ pub struct SchemaValue {
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub references: Vec<Reference>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub metadata: Option<Value>,
+    pub metadata: Option<Attachment>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub rule_set: Option<Value>,
+    pub rule_set: Option<Attachment>,
     pub schema: String,
     #[serde(default, deserialize_with = "or_default")]
     pub deleted: bool,
@@ -97,13 +97,13 @@ impl SchemaValue {
 }
 
 /// The MD5 digest of the text, the references, the metadata and the rules.
-pub(super) fn guid_of(source: &Source, extras: [&Option<Value>; 2]) -> Uuid {
+pub(super) fn guid_of(source: &Source, extras: [&Option<Attachment>; 2]) -> Uuid {
     let mut hash = md5::Context::new();
     hash.consume(&source.text);
     for Reference { name, subject, version } in &source.references {
         hash.consume([name.as_bytes(), subject.as_bytes(), &version.to_be_bytes()].concat());
     }
-    extras.into_iter().flatten().for_each(|it| hash.consume(it.to_string()));
+    extras.into_iter().flatten().for_each(|it| hash.consume(it.text()));
     Uuid::from_bytes(hash.finalize().0)
 }
 

@@ -5,21 +5,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use serde_json::Value;
-
 use super::{
-    Code, Decision, Entry, Image, Mode, NewSchema, Outcome, RegistryError, SchemaValue, Version, Wanted,
-    record::guid_of,
+    Attachment, Code, Decision, Entry, Image, Mode, NewSchema, Outcome, RegistryError, SchemaValue, Version,
+    Wanted, capacity::memory_of_version, record::guid_of,
 };
 use crate::{
     Format, Problem, Schema, Source,
     compatibility::MAX_PROBLEMS,
     limits::{NAME_BYTES, REFERENCES, SCHEMA_BYTES},
+    source::without_mark,
+    tree,
     wire::SchemaKey,
 };
 
-/// What a permanently deleted ID still takes.
-const RETIRED_BYTES: usize = 128;
 /// The size of a schema's metadata and rules.
 const EXTRA_BYTES: usize = 64 << 10;
 /// For comparing a schema with all versions of its subject.
@@ -31,18 +29,16 @@ struct Candidate {
     /// `None` if a forced import cannot be parsed.
     schema: Option<Schema>,
     fingerprint: Option<String>,
-    metadata: Option<Value>,
-    rule_set: Option<Value>,
+    metadata: Option<Attachment>,
+    rule_set: Option<Attachment>,
     /// Whether the request has metadata and rules. Empty ones stand for none, but are not inherited.
     is_given: [bool; 2],
 }
 
-fn has_content(value: &Value) -> bool {
-    match value {
-        Value::Object(fields) => fields.values().any(has_content),
-        Value::Array(items) => !items.is_empty(),
-        other => !other.is_null(),
-    }
+/// A fingerprint has numbers only as doubles, but a JSON Schema validates with all their digits.
+fn long_numbers(source: &Source) -> Option<Vec<tree::Number>> {
+    let text = (source.format == Format::Json).then(|| without_mark(&source.text))?;
+    Some(tree::parse(text).ok()?.long_numbers())
 }
 
 fn invalid(format: Format, reason: &str) -> RegistryError {
@@ -50,11 +46,6 @@ fn invalid(format: Format, reason: &str) -> RegistryError {
 }
 
 impl Image {
-    /// The estimated memory, without parsed schemas.
-    pub fn memory(&self) -> usize {
-        self.bytes + RETIRED_BYTES * self.retired.len()
-    }
-
     fn candidate(&self, new: &NewSchema, is_forced: bool) -> Result<Candidate, RegistryError> {
         let extras = [&new.metadata, &new.rule_set];
         if new.text.len() > SCHEMA_BYTES || extras.into_iter().flatten().any(|it| it.len() > EXTRA_BYTES) {
@@ -89,8 +80,12 @@ impl Image {
             return Err(Code::TOO_LARGE
                 .because(format!("the descriptor has more than {} MiB as text", (4 * SCHEMA_BYTES) >> 20)));
         }
-        let [metadata, rule_set] =
-            extras.map(|it| serde_json::from_str(it.as_ref()?).ok().filter(has_content));
+        let attachment = |name: &str, json: &Option<String>| {
+            let parsed = json.as_deref().map_or(Ok(None), Attachment::requested);
+            parsed.map_err(|reason| Code::INVALID_SCHEMA.because(format!("Invalid {name}: {reason}")))
+        };
+        let metadata = attachment("metadata", &new.metadata)?;
+        let rule_set = attachment("ruleSet", &new.rule_set)?;
         Ok(Candidate {
             fingerprint: schema.as_ref().map(Schema::fingerprint),
             source,
@@ -108,7 +103,9 @@ impl Image {
         (!candidate.is_given[0] || candidate.metadata == entry.metadata)
             && (!candidate.is_given[1] || candidate.rule_set == entry.rule_set)
             && (candidate.source == *entry.source
-                || candidate.fingerprint.is_some() && candidate.fingerprint == fingerprint())
+                || candidate.fingerprint.is_some()
+                    && candidate.fingerprint == fingerprint()
+                    && long_numbers(&candidate.source) == long_numbers(&entry.source))
     }
 
     pub fn look_up(
@@ -154,10 +151,14 @@ impl Image {
         let Some(new) = candidate.schema.as_ref().filter(|_| level.is_backward || level.is_forward) else {
             return found;
         };
-        let group = |metadata: &Option<Value>| metadata.as_ref()?["properties"].get(config.group()?).cloned();
+        let group = |metadata: &Option<Attachment>| {
+            let name = config.group()?;
+            metadata.as_ref()?.properties().get(name).cloned()
+        };
+        let own_group = group(&candidate.metadata);
         let earlier = self.versions(subject, false).rev().filter(|it| match only {
             Some(only) => it.number == only.number,
-            None => group(&candidate.metadata).is_none_or(|own| Some(own) == group(&it.entry.metadata)),
+            None => own_group.is_none() || own_group == group(&it.entry.metadata),
         });
         for version in earlier.take(if level.is_transitive { usize::MAX } else { 1 }) {
             let number = version.number;
@@ -212,13 +213,6 @@ impl Image {
             return Err(Code::INVALID_SUBJECT
                 .because(format!("'{subject}' names a context, and only the default context exists")));
         }
-        if self.memory() + candidate.source.text.len() > self.limits.stored_bytes {
-            let reason = format!(
-                "the registry holds {} MiB, which is its limit: delete versions permanently",
-                self.limits.stored_bytes >> 20
-            );
-            return Err(Code::TOO_LARGE.because(reason));
-        }
         let next = self.versions(subject, true).next_back().map_or(Some(1), |it| it.number.checked_add(1));
         let version = new
             .version
@@ -238,6 +232,11 @@ impl Image {
             }
         };
         let Candidate { source, fingerprint, metadata, rule_set, .. } = candidate;
+        let bytes = memory_of_version(subject, &source, [&metadata, &rule_set]);
+        self.require_room(bytes)?;
+        if !is_import {
+            self.require_room_in_topic(subject, bytes)?;
+        }
         let value = match known {
             Some(entry) => {
                 Version { subject: subject.into(), number: version, entry, is_deleted: false }.value()

@@ -89,6 +89,24 @@ fn a_change_inside_a_reference_counts_and_a_diamond_is_defined_once() {
 }
 
 #[test]
+fn what_java_accepts_is_accepted() {
+    let suit = json!({"type": "enum", "name": "Suit", "symbols": ["A", "B"], "default": 1});
+    let card = |first: &Value, second: &Value| {
+        let fields = json!([{"name": "a", "type": ["null", first]}, {"name": "b", "type": second}, {"name": "c", "type": "float", "default": "1.5"}]);
+        parse(Avro, record("game.Card", fields))
+    };
+    let usual = card(&suit, &json!("Suit"));
+    for schema in
+        [card(&json!("Suit"), &suit), card(&json!({"type": "game.Suit"}), &suit), card(&suit, &suit)]
+    {
+        assert_eq!(encode(&schema, r#"{"a":"B","b":"A"}"#), Ok(framed(b"\x02\x02\0\0\0\xc0\x3f")));
+        assert_eq!(problems(&schema, &usual), "");
+        assert_eq!(schema.inlined(""), usual.inlined(""));
+    }
+    assert_fails(try_parse(Avro, &json!(["Suit", suit]).to_string(), &[]), "contains 'Suit' twice");
+}
+
+#[test]
 fn errors_name_their_place() {
     for (schema, words) in [
         (of_field(json!("strng")), "/f: the type 'strng' is not defined"),

@@ -46,6 +46,7 @@ fn a_reader_must_accept_all_that_the_writer_does() {
             "",
         ),
         (json!({"oneOf": [text, {"maxLength": 1}]}), text.clone(), "ONE_OF_OVERLAPS /"),
+        (json!({"required": ["a"], "properties": {"a": {"default": 1}}}), json!({}), ""),
         (tree(&number), tree(&json!({"type": "integer"})), ""),
         (tree(&text), tree(&number), "TYPE_NARROWED /value"),
         (conditional(9), conditional(5), ""),
@@ -65,6 +66,26 @@ fn a_reader_must_accept_all_that_the_writer_does() {
             .len()
     };
     assert_eq!([json!({}), json!({"anyOf": [{"properties": {"a": number}}]})].map(lenient), [0, 1]);
+}
+
+#[test]
+fn each_of_hundreds_of_branches_can_get_a_property() {
+    for has_constant in [true, false] {
+        let events = |properties: Value| {
+            let branches = (0..500).map(|at| {
+                let mut branch = closed(properties.clone());
+                let name = if has_constant { "kind".to_owned() } else { format!("kind{at}") };
+                branch["properties"][&name] = if has_constant { json!({"const": at}) } else { json!({}) };
+                branch["required"] = json!(["id", name]);
+                branch
+            });
+            parse(Json, json!({"oneOf": Value::from_iter(branches)}))
+        };
+        let old = events(json!({"id": {}}));
+        let new = events(json!({"id": {}, "note": {}}));
+        assert_eq!(problems(&new, &old), "");
+        assert_eq!(problems(&old, &new), "PROPERTY_REMOVED_FROM_CLOSED_CONTENT_MODEL /note");
+    }
 }
 
 #[test]

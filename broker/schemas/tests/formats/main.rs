@@ -1,9 +1,12 @@
 //! Tests the three formats and the registry's state through the crate's public API.
 
 mod avro;
+mod files;
 mod json;
+mod memory;
 mod protobuf;
 mod registry;
+mod values;
 
 use std::sync::Arc;
 

@@ -81,6 +81,20 @@ impl Registry {
 }
 
 #[test]
+fn the_last_digit_of_a_long_number_makes_a_new_json_schema() {
+    let mut registry = Registry::default();
+    let ids = ["100000000000000000001", "100000000000000000002", "100000000000000000002.0"].map(|it| {
+        let schema = NewSchema {
+            format: Format::Json,
+            text: format!(r#"{{"maximum":{it}}}"#),
+            ..NewSchema::default()
+        };
+        registry.register("s", schema).unwrap().0
+    });
+    assert_eq!(ids, [1, 2, 2]);
+}
+
+#[test]
 fn layout_does_not_make_a_new_schema_but_docs_and_defaults_do() {
     let mut registry = Registry::default();
     let mut id_of = |subject: usize, format, text: &str| {

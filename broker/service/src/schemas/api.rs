@@ -15,12 +15,13 @@ use alluvium_schemas::{
     Encoder, Encoders, JsonStyle, Schema,
     registry::{
         Change, Code, Config, Entry, Image, Mode, NewSchema, Outcome, RegistryError, Version, Wanted,
+        topic_of,
     },
     wire::SchemaKey,
 };
 use replication::metadata::access::acl::{Operation, ResourceType};
 
-use super::Schemas;
+use super::{Schemas, threads::Work};
 pub use crate::schemas::decoding::decode;
 use crate::{
     access::{AccessCheck, CLUSTER, Resource},
@@ -65,7 +66,7 @@ impl From<SchemaError> for ServiceError {
 }
 
 fn resource_of(subject: &str) -> Resource<'_> {
-    (ResourceType::Topic, subject.strip_suffix("-value").or(subject.strip_suffix("-key")).unwrap_or(subject))
+    (ResourceType::Topic, topic_of(subject))
 }
 
 fn require(caller: &Caller, operation: Operation, subject: Option<&str>) -> Result<(), ServiceError> {
@@ -94,6 +95,10 @@ pub fn is_registry_topic(caller: &Caller, topic: &str) -> bool {
     topic == ownership::registry_topic(&caller.broker)
 }
 
+pub fn cluster_id(caller: &Caller) -> String {
+    caller.broker.node.metadata().cluster_id.as_str().to_owned()
+}
+
 /// Makes a change, which every node shows once this returns.
 pub async fn change(caller: &Caller, change: Change) -> Result<Outcome, SchemaError> {
     match &change {
@@ -110,7 +115,7 @@ pub async fn change(caller: &Caller, change: Change) -> Result<Outcome, SchemaEr
         Change::Adopt => require(caller, Operation::Alter, None)?,
     }
     let image = schemas::current(&caller.broker).await?;
-    Ok(schemas::change(&caller.broker, image, change).await??)
+    Ok(schemas::change(caller, image, change).await??)
 }
 
 fn authorize_references(caller: &Caller, schema: &NewSchema) -> Result<(), ServiceError> {
@@ -148,6 +153,10 @@ impl<'a> Registry<'a> {
 
     pub fn caller(&self) -> &'a Caller {
         self.caller
+    }
+
+    pub fn highest_id(&self) -> i32 {
+        self.image.highest_id()
     }
 
     fn is_visible(&self, subject: &str) -> bool {
@@ -269,7 +278,7 @@ pub async fn run<T: Send + 'static>(
     caller: &Caller,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ServiceError> {
-    caller.broker.state::<Schemas>().parsing.run(work).await
+    caller.broker.state::<Schemas>().threads.run(Work::Parsing, &caller.context.user_or_address(), work).await
 }
 
 /// `wanted` is a schema ID, or `latest` for the latest version of `subject`.

@@ -72,8 +72,8 @@ impl Call for WriteSchemas {
     const ID: CallId = CallId::Nested(26, 1);
     const TIMEOUT: Option<Duration> = Some(REQUEST_TIMEOUT);
 
-    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
-        writer::write(broker, self.topic, self.change).await
+    async fn handle(self, broker: &Arc<Broker>, user: &Principal) -> Result<Self::Response, ServiceError> {
+        writer::write(broker, user.as_str(), self.topic, self.change).await
     }
 }
 

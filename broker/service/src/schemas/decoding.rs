@@ -11,11 +11,13 @@ use alluvium_schemas::{Decoder, JsonStyle, Notes, wire::SchemaKey};
 use bytes::Bytes;
 use log_store::{RecordBatch, batch::record::Record};
 
-use super::{Schemas, api::Registry};
-use crate::{caller::Caller, error::ServiceError, partitions::local_log::corrupt};
+use super::{Schemas, api::Registry, threads::Work};
+use crate::{caller::Caller, error::ServiceError, memory::Share, partitions::local_log::corrupt};
 
 /// The different schemas that one batch can use.
 const MAX_SCHEMAS: usize = 1000;
+/// The schemas that a reader keeps between batches. Larger ones stay only in the cache, which can evict them.
+const KEPT_BYTES: usize = 64 << 10;
 const RESPONSE_TIME: Duration = Duration::from_secs(2);
 
 /// Calls `step` with each record of a batch in `offsets`: as it is stored, as the client sees it, and its notes. Runs
@@ -24,12 +26,12 @@ const RESPONSE_TIME: Duration = Duration::from_secs(2);
 /// Fails, so that the read is retried, if the registry is needed but unavailable.
 pub(crate) async fn fold<S: Send + 'static>(
     caller: &Caller,
-    decoder: &mut Decoder,
+    kept: &mut Decoder,
     (batch, offsets, time): (&RecordBatch, Range<i64>, Duration),
     mut state: S,
     step: impl Fn(&mut S, Record<'_>, Record<'_>, Notes) -> ControlFlow<()> + Send + 'static,
 ) -> Result<(S, Option<i64>), ServiceError> {
-    decoder.trim();
+    let mut decoder = kept.clone();
     let mut keys = BTreeSet::new();
     bounded::for_each(batch, |record| {
         keys.extend(
@@ -41,8 +43,12 @@ pub(crate) async fn fold<S: Send + 'static>(
         if keys.len() < MAX_SCHEMAS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     })
     .map_err(corrupt)?;
-    look_up(caller, decoder, keys).await?;
-    let (batch, decoder) = (batch.clone(), decoder.clone());
+    let _memory = look_up(caller, &mut decoder, keys).await?;
+    match decoder.memory() <= KEPT_BYTES {
+        true => kept.clone_from(&decoder),
+        false => kept.clear(),
+    }
+    let batch = batch.clone();
     let decode = move || {
         let (started, mut is_first, mut stopped_at) = (Instant::now(), true, None);
         let read = bounded::for_each(&batch, |stored| {
@@ -63,14 +69,21 @@ pub(crate) async fn fold<S: Send + 'static>(
         });
         read.map(|()| (state, stopped_at)).map_err(corrupt)
     };
-    caller.broker.state::<Schemas>().decoding.run(decode).await?
+    caller
+        .broker
+        .state::<Schemas>()
+        .threads
+        .run(Work::Decoding, &caller.context.user_or_address(), decode)
+        .await?
 }
 
+/// Charges the schemas to the user while the result is held.
 async fn look_up(
     caller: &Caller,
     decoder: &mut Decoder,
     keys: BTreeSet<SchemaKey>,
-) -> Result<(), ServiceError> {
+) -> Result<Share, ServiceError> {
+    let mut memory = caller.budget().charge(0);
     let mut registry = Registry::known(caller);
     if keys.iter().any(|key| registry.entry(*key).is_err()) {
         registry = Registry::current(caller).await?;
@@ -81,9 +94,10 @@ async fn look_up(
             Ok(entry) => registry.parse(&entry).await?.map(|schema| (entry.id, schema)),
             Err(_) => Err(format!("{key} is not registered, or not visible to this user")),
         };
+        memory.charge(found.as_ref().map_or(0, |it| it.1.memory()));
         decoder.insert(key, found);
     }
-    Ok(())
+    Ok(memory)
 }
 
 /// Decodes records that have been read already. What cannot be decoded stays as it is, with the reason.
@@ -95,7 +109,7 @@ pub async fn decode(caller: &Caller, records: Vec<&mut ConsumedRecord>) -> Vec<N
         (Decoder::new(JsonStyle::Plain), Vec::from_iter(records.iter().map(|it| (**it).clone())));
     let keys = BTreeSet::from_iter(copies.iter().flat_map(|it| decoder.missing(it.into())));
     let decoded = async {
-        look_up(caller, &mut decoder, keys.into_iter().take(MAX_SCHEMAS).collect()).await?;
+        let _memory = look_up(caller, &mut decoder, keys.into_iter().take(MAX_SCHEMAS).collect()).await?;
         let decode = move || {
             let (started, mut bytes, mut decoded) = (Instant::now(), 0, Vec::new());
             for mut record in copies {
@@ -108,7 +122,12 @@ pub async fn decode(caller: &Caller, records: Vec<&mut ConsumedRecord>) -> Vec<N
             }
             decoded
         };
-        caller.broker.state::<Schemas>().decoding.run(decode).await
+        caller
+            .broker
+            .state::<Schemas>()
+            .threads
+            .run(Work::Decoding, &caller.context.user_or_address(), decode)
+            .await
     };
     let (mut decoded, reason) = match decoded.await {
         Ok(decoded) => (

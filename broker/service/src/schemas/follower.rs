@@ -19,7 +19,7 @@ use tokio::{
 };
 use uuid::Uuid;
 
-use super::{Schemas, calls::ReadSchemas, writer::OWN_RECORD};
+use super::{Schemas, calls::ReadSchemas, threads::Work, writer::OWN_RECORD};
 use crate::{
     broker::Broker,
     error::ServiceError,
@@ -177,8 +177,8 @@ async fn extend(
             true => (Loaded { offset: end, ..loaded }, end > loaded.offset),
             false => broker
                 .state::<Schemas>()
-                .loading
-                .run(move || apply(loaded, batches))
+                .threads
+                .run(Work::Loading, "", move || apply(loaded, batches))
                 .await?
                 .map_err(corrupt)?,
         };

@@ -19,7 +19,7 @@ use log_store::{
     config::{SchemaRules, SubjectStrategy},
 };
 
-use super::Schemas;
+use super::{Schemas, threads::Work};
 use crate::{
     broker::Broker,
     error::{AppendError, ServiceError},
@@ -180,12 +180,13 @@ pub(crate) fn passes_at_once(broker: &Broker, topic: &Topic, batch: &RecordBatch
 /// Runs `visit` on the known image, and again on the current one if that could change the result.
 async fn check(
     broker: &Arc<Broker>,
+    user: &str,
     topic: &Topic,
     visit: impl Fn(&mut Checker) -> Result<(), String> + Clone + Send + 'static,
 ) -> Result<(), AppendError> {
     let run = async |image| {
         let (mut checker, visit) = (Checker::new(image, topic, true), visit.clone());
-        let checked = broker.state::<Schemas>().validating.run(move || {
+        let checked = broker.state::<Schemas>().threads.run(Work::Validating, user, move || {
             checker.started = Instant::now();
             visit(&mut checker).map(|()| (checker.invalid, checker.may_be_stale))
         });
@@ -210,11 +211,12 @@ async fn check(
 
 pub(crate) async fn check_batch(
     broker: &Arc<Broker>,
+    user: &str,
     topic: &Topic,
     batch: &RecordBatch,
 ) -> Result<(), AppendError> {
     let batch = batch.clone();
-    check(broker, topic, move |checker| {
+    check(broker, user, topic, move |checker| {
         bounded::for_each(&batch, |record| checker.record(record.ok().map(Parts::from)))
     })
     .await
@@ -231,5 +233,5 @@ pub(crate) async fn check_records(
         let _ = records.iter().try_for_each(|it| checker.record(Some(it.into())));
         Ok(())
     };
-    Ok(check(broker, topic, visit).await?)
+    Ok(check(broker, topic.name(), topic, visit).await?)
 }

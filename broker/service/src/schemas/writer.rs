@@ -14,6 +14,7 @@ use super::{
     Schemas,
     calls::{CatchUp, WriteSchemas},
     follower,
+    threads::Work,
 };
 use crate::{
     admission::replicas::check_writable,
@@ -39,16 +40,18 @@ type Changed = Result<Result<Outcome, RegistryError>, ServiceError>;
 
 async fn decide(
     broker: &Broker,
+    user: &str,
     image: Arc<Image>,
     change: Change,
 ) -> Result<Result<Decision, RegistryError>, ServiceError> {
-    broker.state::<Schemas>().parsing.run(move || image.decide(&change)).await
+    broker.state::<Schemas>().threads.run(Work::Parsing, user, move || image.decide(&change)).await
 }
 
 /// Has the leader make a change. `image` must be current.
-pub(crate) async fn change(broker: &Arc<Broker>, image: Arc<Image>, mut change: Change) -> Changed {
+pub(crate) async fn change(caller: &Caller, image: Arc<Image>, mut change: Change) -> Changed {
+    let broker = &caller.broker;
     // Most registrations repeat an earlier one, and neither these nor rejected ones need the leader.
-    let expected = match decide(broker, image, change.clone()).await? {
+    let expected = match decide(broker, &caller.context.user_or_address(), image, change.clone()).await? {
         Ok(Decision { records, outcome }) if !records.is_empty() => outcome,
         settled => return Ok(settled.map(|it| it.outcome)),
     };
@@ -59,7 +62,7 @@ pub(crate) async fn change(broker: &Arc<Broker>, image: Arc<Image>, mut change: 
     let (retries, mut is_retry) = (RetryBackoff::new(), false);
     let result = loop {
         let call = WriteSchemas { topic: topic.id(), change: change.clone() };
-        match call.send(broker, RouteTarget::Leader(&topic.info, 0)).await {
+        match call.send_as(broker, RouteTarget::Leader(&topic.info, 0), &caller.context.principal).await {
             // An earlier attempt made the deletion, and its response was lost.
             Ok(Err(error)) if is_retry && is_gone(error.code) => break Ok(expected),
             Ok(result) => break result,
@@ -133,9 +136,8 @@ fn require_owned(topic: &Topic) -> Result<(), RegistryError> {
 }
 
 /// Serves `WriteSchemas` on the leader.
-pub(super) async fn write(broker: &Arc<Broker>, topic: Uuid, change: Change) -> Changed {
-    let turn =
-        timeout(REQUEST_TIMEOUT / 2, Arc::clone(&broker.state::<Schemas>().writing).lock_owned()).await;
+pub(super) async fn write(broker: &Arc<Broker>, user: &str, topic: Uuid, change: Change) -> Changed {
+    let turn = timeout(REQUEST_TIMEOUT / 2, broker.state::<Schemas>().writing.take(user)).await;
     let (turn, broker) = (turn.map_err(|_| ErrorCode::RequestTimedOut)?, Arc::clone(broker));
     // The task keeps its turn until the append has ended, even if the caller gives up.
     let written = tasks::spawn(async move {
@@ -171,7 +173,8 @@ async fn write_in_turn(broker: &Arc<Broker>, topic: Uuid, change: Change) -> Cha
         }
         let adopts_first = loaded.may_lack_ids() && !matches!(change, Change::Adopt);
         let next = if adopts_first { Change::Adopt } else { change.clone() };
-        let Decision { records, outcome } = match decide(broker, Arc::clone(&loaded.image), next).await? {
+        // All changes wait for this one, so it must not queue behind its user's other work.
+        let Decision { records, outcome } = match decide(broker, "", Arc::clone(&loaded.image), next).await? {
             Ok(decision) => decision,
             Err(error) => return Ok(Err(error)),
         };

@@ -10,6 +10,7 @@ use crate::{
         ANY_COUNT, ARRAY, Assertions, Count, FRACTION, Id, NUMBER, Node, OBJECT, STRING, names_of,
         number::{Bound, is_multiple},
     },
+    tree::Number,
 };
 
 impl<'a> Inclusion<'a> {
@@ -28,7 +29,7 @@ impl<'a> Inclusion<'a> {
                 .is_none_or(|ours| any(&|it| bound(it).as_ref().is_some_and(|it| it.implies(ours, side))))
         };
         let is_multiple = is.multiple_of.as_ref().is_none_or(|ours| {
-            writer.types & FRACTION == 0 && is_multiple(&1.into(), ours)
+            writer.types & FRACTION == 0 && is_multiple(&Number::Whole(1), ours)
                 || any(&|it| it.multiple_of.as_ref().is_some_and(|it| is_multiple(it, ours)))
         });
         let [length, items, properties] = [
@@ -196,7 +197,13 @@ impl<'a> Inclusion<'a> {
     fn requirements(&mut self, writer: &Writer, reader: &'a Node, path: &str) -> Problems {
         let required = self.required_of(writer);
         self.steps.take(reader.is.required.len());
-        let mut added = Vec::from_iter(reader.is.required.iter().filter(|it| !required.contains(it)));
+        let has_default = |name: &str| {
+            let mut aliases =
+                std::iter::successors(reader.properties.get(name).copied(), |it| self.readers[*it].alias_of);
+            aliases.any(|it| self.readers[it].has_default)
+        };
+        let mut added =
+            Vec::from_iter(reader.is.required.iter().filter(|it| !required.contains(it) && !has_default(it)));
         for (name, needs) in &reader.is.dependent_required {
             if !self.lacks(writer, name) {
                 let theirs = self.nodes(writer).filter_map(|it| it.is.dependent_required.get(name)).flatten();
@@ -214,7 +221,7 @@ impl<'a> Inclusion<'a> {
                 &below(path, name),
                 "REQUIRED_PROPERTY_ADDED",
                 reason,
-                "make it optional in the reader",
+                "make it optional in the reader, or give it a default",
             )
         }));
         for (name, ours) in &reader.dependent_schemas {

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use serde_json::Value;
-
 use super::Inclusion;
-use crate::json::{
-    ANY, ARRAY, BOOLEAN, Id, NULL, NUMBER, Node, OBJECT, STRING, Types, type_of, validate::Validator,
+use crate::{
+    json::{
+        ANY, ARRAY, BOOLEAN, Id, NULL, NUMBER, Node, OBJECT, STRING, Types, type_of, validate::Validator,
+    },
+    tree::Value,
 };
 
 #[derive(Clone)]
@@ -15,8 +16,18 @@ pub(super) struct Writer {
     pub(super) all: Vec<Id>,
     excluded: Vec<Id>,
     pub(super) types: Types,
-    /// The `anyOf` and `oneOf` (true) for which a branch has been chosen.
-    chosen: Vec<(Id, bool)>,
+    /// The `anyOf` and `oneOf` (true) for which a branch has been chosen, with that branch.
+    chosen: Vec<((Id, bool), Id)>,
+}
+
+impl Writer {
+    /// `excluded`, and the other branches of each `oneOf`.
+    fn exclusions(&self, nodes: &[Node]) -> impl Iterator<Item = Id> {
+        let exclusive = self.chosen.iter().filter(|it| it.0.1);
+        let others = exclusive
+            .flat_map(move |((id, _), chosen)| nodes[*id].one_of.iter().filter(move |it| *it != chosen));
+        self.excluded.iter().chain(others).copied()
+    }
 }
 
 impl<'a> Inclusion<'a> {
@@ -61,7 +72,7 @@ impl<'a> Inclusion<'a> {
 
     /// All values, if they can be listed.
     pub(super) fn values_of(&mut self, writer: &Writer) -> Option<Vec<Value>> {
-        let few = [Value::Null, true.into(), false.into()];
+        let few = [Value::Null, Value::Bool(true), Value::Bool(false)];
         let listed = match self.nodes(writer).find_map(|it| it.is.values.as_ref()) {
             Some(values) => Vec::from_iter(values.values()),
             None if writer.types & !(NULL | BOOLEAN) == 0 => Vec::from_iter(&few),
@@ -73,7 +84,7 @@ impl<'a> Inclusion<'a> {
             let mut fits = |id: &Id| validator.check(*id, value, None, 0).is_ok();
             writer.types & type_of(value) != 0
                 && writer.all.iter().all(&mut fits)
-                && !writer.excluded.iter().any(fits)
+                && !writer.exclusions(self.writers).any(|it| fits(&it))
         };
         Some(listed.into_iter().filter(is_written).cloned().collect())
     }
@@ -89,7 +100,8 @@ impl<'a> Inclusion<'a> {
 
     fn open_choice(&self, writer: &Writer) -> Option<(Id, bool)> {
         let mut choices = writer.all.iter().flat_map(|id| [(*id, true), (*id, false)]);
-        choices.find(|it| !self.branches(*it).is_empty() && !writer.chosen.contains(it))
+        choices
+            .find(|it| !self.branches(*it).is_empty() && writer.chosen.iter().all(|chosen| chosen.0 != *it))
     }
 
     /// Splits the writer's values by the branches of an `anyOf` or `oneOf`, or by type if the reader has branches.
@@ -98,9 +110,8 @@ impl<'a> Inclusion<'a> {
             let branches = self.branches(choice);
             let case = |branch: &Id| {
                 let mut case = self.narrowed(writer, &[*branch]);
-                case.chosen.push(choice);
-                case.excluded.extend(branches.iter().filter(|it| choice.1 && *it != branch));
-                self.steps.take(case.excluded.len() / 4).then_some(case)
+                case.chosen.push((choice, *branch));
+                self.steps.take(4 + case.chosen.len()).then_some(case)
             };
             return branches.iter().map(case).collect();
         }
@@ -131,7 +142,7 @@ impl<'a> Inclusion<'a> {
             || writer.types & reader.is.types == OBJECT
                 && nesting < 2
                 && self.has_disjoint_property(writer, reader, nesting)
-            || writer.excluded.iter().any(|it| self.is_equal(*it, id))
+            || writer.exclusions(self.writers).any(|it| self.is_equal(it, id))
     }
 
     /// A property that either side requires, and whose values differ.

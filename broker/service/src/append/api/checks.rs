@@ -100,12 +100,17 @@ pub(super) async fn check_long(
 }
 
 /// Checks the schemas of a batch once it has passed the `earlier` checks. Stops if the result's receiver is dropped.
-pub(super) fn check_schemas(broker: &Arc<Broker>, topic: &Arc<Topic>, earlier: CheckResult) -> CheckResult {
+pub(super) fn check_schemas(
+    broker: &Arc<Broker>,
+    user: String,
+    topic: &Arc<Topic>,
+    earlier: CheckResult,
+) -> CheckResult {
     let ((mut sender, check_result), broker, topic) =
         (oneshot::channel(), Arc::clone(broker), Arc::clone(topic));
     let check = async move {
         Some(match earlier.await.ok()? {
-            Ok(checked) => match validation::check_batch(&broker, &topic, &checked.batch).await {
+            Ok(checked) => match validation::check_batch(&broker, &user, &topic, &checked.batch).await {
                 Ok(()) => Ok(checked),
                 Err(error) => Err(Rejection::Schema(error, checked.batch.header())),
             },

@@ -298,7 +298,7 @@ impl<'a> Submission<'a> {
             (Validated::Whole(batch), None) => _ = sender.send(Ok(Checked { batch, verification: None })),
         }
         if needs_schemas {
-            check_result = check_schemas(self.broker, topic, check_result);
+            check_result = check_schemas(self.broker, self.context.user_or_address(), topic, check_result);
         }
         let admitted = admitted.map(|it| (Arc::clone(self.broker), it));
         self.pending.checks.push(Check { slot, partition, acks, completion, check_result, admitted });
