@@ -4,6 +4,7 @@
 mod api;
 mod cluster;
 mod commands;
+mod metadata;
 mod migration;
 mod records;
 mod validation;

@@ -4,11 +4,13 @@ use std::{fs::File, io::Read, path::PathBuf};
 
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_formats::text_input::decode_text;
-use alluvium_schemas::{Format, Reference, limits::SCHEMA_BYTES};
+use alluvium_schemas::{Format, Reference, SchemaRequest, limits::SCHEMA_BYTES};
 use clap::Args;
-use serde_json::{Value, json};
 
-use crate::http::UrlArgs;
+use crate::{http::UrlArgs, notice::note};
+
+/// Room for the largest schema in UTF-16, and with the escapes of an export.
+const FILE_BYTES: usize = 4 * SCHEMA_BYTES;
 
 #[derive(Args)]
 pub(crate) struct SchemaFile {
@@ -37,23 +39,6 @@ fn reference(text: &str) -> Result<Reference, &'static str> {
     Ok(Reference { name: name.to_owned(), subject: subject.to_owned(), version })
 }
 
-/// `None` if the text is valid as Avro and as JSON Schema.
-fn format_of(text: &str) -> Option<Format> {
-    if !text.trim_start().starts_with(['{', '[', '"']) {
-        return Some(Format::Protobuf);
-    }
-    let json: Value = serde_json::from_str(text).ok()?;
-    let has_any = |keys: &[&str]| keys.iter().any(|it| json.get(it).is_some());
-    match json["type"].as_str() {
-        _ if !json.is_object() => Some(Format::Avro),
-        Some("record" | "enum" | "fixed" | "map" | "int" | "long" | "float" | "double" | "bytes") => {
-            Some(Format::Avro)
-        }
-        Some("object" | "number" | "integer") | None => Some(Format::Json),
-        _ => has_any(&["$schema", "$id", "title"]).then_some(Format::Json),
-    }
-}
-
 impl SchemaFile {
     /// The body of a request with this schema.
     pub(super) fn body(&self) -> Result<String, Failure> {
@@ -63,14 +48,15 @@ impl SchemaFile {
             "-" => Box::new(std::io::stdin()),
             _ => Box::new(File::open(&self.path).map_err(|it| invalid(it.to_string()))?),
         };
-        // UTF-16 takes two bytes for each one of ASCII.
         let mut bytes = Vec::new();
-        input
-            .take(2 * SCHEMA_BYTES as u64 + 4)
-            .read_to_end(&mut bytes)
-            .map_err(|it| invalid(it.to_string()))?;
+        input.take(FILE_BYTES as u64 + 1).read_to_end(&mut bytes).map_err(|it| invalid(it.to_string()))?;
         let too_large = || invalid(format!("a schema may have {} MiB", SCHEMA_BYTES >> 20));
-        if bytes.len() > 2 * SCHEMA_BYTES + 2 {
+        if bytes.starts_with(b"Obj\x01") {
+            return Err(invalid(
+                "it is an Avro data file: extract its schema, as 'avro-tools getschema' does".to_owned(),
+            ));
+        }
+        if bytes.len() > FILE_BYTES {
             return Err(too_large());
         }
         // A file from an older Windows editor has accents in its comments and docs.
@@ -80,18 +66,20 @@ impl SchemaFile {
         } else {
             decode_text(&bytes).map_err(invalid)?
         };
-        if text.len() > SCHEMA_BYTES {
+        let extension = self.path.extension().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
+        let mut request = SchemaRequest::from_file(&text, &extension, self.schema_type).map_err(invalid)?;
+        if request.schema.len() > SCHEMA_BYTES {
             return Err(too_large());
         }
-        let extension = self.path.extension().map(|it| it.to_ascii_lowercase());
-        let by_name = match extension.as_ref().and_then(|it| it.to_str()) {
-            Some("avsc" | "avro") => Some(Format::Avro),
-            Some("proto") => Some(Format::Protobuf),
-            _ => None,
-        };
-        let fallback = if extension.is_some_and(|it| it == "json") { Format::Json } else { Format::Avro };
-        let format = self.schema_type.or(by_name).or_else(|| format_of(&text)).unwrap_or(fallback);
-        Ok(json!({"schemaType": format, "schema": text, "references": self.reference}).to_string())
+        if request.was_wrapped {
+            note(format!(
+                "{name} is a registry's export; using the {} schema in it",
+                request.schema_type.name()
+            ));
+        }
+        request.references.retain(|own| self.reference.iter().all(|it| it.name != own.name));
+        request.references.extend(self.reference.iter().cloned());
+        serde_json::to_string(&request).map_err(|it| invalid(it.to_string()))
     }
 
     /// Names the file in an error that concerns its contents.
