@@ -216,6 +216,13 @@ fn a_job_is_submitted_followed_rerun_and_scheduled() {
 
 #[test]
 #[ignore = ".ci/run interop"]
+fn schemas_are_checked_registered_and_configured() {
+    let broker = start(&[]);
+    browse("registerSchemas", &broker.http, &[]);
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
 fn schemas_are_compared_and_their_records_decoded() {
     let broker = start(&[]);
     for scenario in ["compareSchemas", "decodeRecords"] {

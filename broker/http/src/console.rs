@@ -42,8 +42,8 @@ const FILES: &[File] = files! {
         "forwarding.js"
         "group.js" "groups.js" "headers.js" "health.js" "job.js" "jobs.js" "live.js" "main.js" "overview.js"
         "pager.js" "palette.js" "produce.js" "queue-actions.js" "queue.js" "queues.js" "record.js"
-        "records.js" "route.js" "schemas.js" "security.js" "seek.js" "session.js" "settings.js" "subject.js"
-        "table.js" "topic.js" "topics.js";
+        "records.js" "route.js" "schema-actions.js" "schemas.js" "security.js" "seek.js" "session.js"
+        "settings.js" "subject.js" "table.js" "topic.js" "topics.js";
 };
 
 pub(super) fn file(method: &Method, path: &str) -> Option<&'static File> {

@@ -1,21 +1,16 @@
 // The subjects of the schema registry, and what other pages need from it.
 
 import { read } from "./api.js";
-import { empty, h, link, path, replace, search, span } from "./dom.js";
-import { capitalized, count, label, NONE } from "./format.js";
+import { button, empty, h, link, path, replace, search, span } from "./dom.js";
+import { capitalized, count, label } from "./format.js";
+import { levelName, registerSchema, setCompatibility, TYPES } from "./schema-actions.js";
 import { listing, selected } from "./table.js";
 
 /** @import { Column } from "./table.js" */
 /** @import { Page, Part, Subject, SubjectVersion, View } from "./types.js" */
 
-/** @type {Record<string, string>} */
-const TYPES = { AVRO: "Avro", PROTOBUF: "Protobuf", JSON: "JSON Schema" };
-
 /** The registry may omit the type of an Avro schema. @param {string} [type] */
 export const typeName = (type = "AVRO") => TYPES[type] ?? type;
-
-/** @param {string | undefined} level */
-export const levelName = (level) => (level ? capitalized(level.toLowerCase().replace("_", " ")) : NONE);
 
 /** @param {SubjectVersion} to */
 export const versionLink = ({ subject, version }, text = `${label(subject)}, version ${version}`) => link(path`schemas/${subject}?version=${version}`, text);
@@ -62,5 +57,5 @@ export function schemasPage(page) {
     key: (it) => it.subject,
     empty: () => empty("No schemas yet", "Set a serializer's schema.registry.url to this address, or run", h("code", {}, "alluvium schema register orders-value order.avsc")),
   });
-  return { content: list.content };
+  return { content: list.content, actions: [button("Default compatibility", () => setCompatibility()), button("New schema", () => registerSchema(), { class: "primary" })] };
 }

@@ -2,14 +2,15 @@
 
 import { ApiError, read } from "./api.js";
 import { detailed, download, indented } from "./bytes.js";
-import { options } from "./dialog.js";
+import { options, whenLoaded } from "./dialog.js";
 import { differences } from "./diff.js";
 import { badge, button, card, figures, h, notice, path, replace, search, span } from "./dom.js";
 import { count, label, NONE, plural } from "./format.js";
 import { failure, live, messageOf } from "./live.js";
 import { copyButton } from "./record.js";
 import { remember } from "./route.js";
-import { levelName, typeName, versionLink, versionsWithId } from "./schemas.js";
+import { levelName, registerSchema, setCompatibility } from "./schema-actions.js";
+import { typeName, versionLink, versionsWithId } from "./schemas.js";
 import { PAGE_ROWS, table } from "./table.js";
 
 /** @import { Child, Page, Schema, View } from "./types.js" */
@@ -152,5 +153,6 @@ export function subjectPage(page) {
       h("nav", { class: "buttons versions", "aria-label": "Versions" }, links, shown.length < versions.length && button("Show more", showMore)),
     ];
   });
-  return { content: [summary.element, below] };
+  const newVersion = () => whenLoaded("New version", readSchema(page, chosen ?? "latest"), (it) => registerSchema({ ...it, schema: indented(textOf(it)) }));
+  return { content: [summary.element, below], actions: [button("Set compatibility", () => setCompatibility(name)), button("New version", newVersion, { class: "primary" })] };
 }

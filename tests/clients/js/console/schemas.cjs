@@ -56,6 +56,64 @@ exports.compareSchemas = async ({ page, base, open, sees, press, type, inspect }
   assert((await changes()).length < 2100);
 };
 
+exports.registerSchemas = async ({ page, base, open, sees, press, type, inspect }) => {
+  const subject = `new/${MARKUP}`;
+  const get = (path) => registry(base, "GET", path.replace("SUBJECT", encodeURIComponent(subject)));
+  const field = (label) => page.getByRole("dialog").getByLabel(label, { exact: true });
+  async function setLevel(button, level, result) {
+    await press(button);
+    await field("Level").selectOption({ label: level });
+    await inspect("compatibility");
+    await press("Save");
+    await sees(`The compatibility level is now ${result}.`);
+  }
+  await register(base, "address", avro("Address"));
+
+  await open("schemas");
+  await setLevel("Default compatibility", "Full", "full");
+  await press("New schema");
+  await type("Subject", subject);
+  await field("Schema").fill('{"id": 1}');
+  await press("Register");
+  await sees("This is JSON, but not a schema");
+  await field("Schema").fill(avro("Order", ID, '{"name":"to","type":"Address"}'));
+  await press("Check");
+  await sees("the type 'Address' is not defined");
+  await type("References", "Address=address");
+  await press("Check");
+  await sees("The schema is valid and compatible.");
+  assert.deepEqual(await get("subjects"), ["address"]);
+  await press("Register");
+  await sees(`The schema is version 1 of ${subject}, with ID 2.`);
+
+  await press("New version");
+  const changed = (await field("Schema").inputValue()).replace('"to"', '"from"');
+  await field("Schema").fill(changed);
+  await press("Check");
+  await sees("READER_FIELD_MISSING_DEFAULT_VALUE at /from");
+  await inspect("incompatible-schema");
+  await press("Register");
+  await sees("incompatible with an earlier schema");
+  await press("Cancel");
+  await setLevel("Set compatibility", "None", "none");
+  await press("New version");
+  await field("Schema").fill(changed);
+  await press("Register");
+  await sees("From version 1 to version 2");
+  const exported = await get("subjects/SUBJECT/versions/2");
+  assert.equal(exported.schema, avro("Order", ID, '{"name":"from","type":"Address"}'));
+  await setLevel("Set compatibility", "Default (Full)", "full");
+  assert.deepEqual(await get("config/SUBJECT?defaultToGlobal=true"), { compatibilityLevel: "FULL" });
+
+  await open("schemas");
+  await press("New schema");
+  await type("Subject", "copy");
+  await field("Type").selectOption("JSON");
+  await field("Schema").fill(JSON.stringify(exported));
+  await press("Register");
+  await sees(`The schema is version 1 of copy, with ID ${exported.id}.`);
+};
+
 exports.decodeRecords = async ({ page, base, open, sees, press, type, inspect, api }) => {
   await api("topics", { name: "payments", partitions: 1 });
   const id = await register(base, "payments-value", avro("Payment", ID, '{"name":"payer","type":"string"}'));
