@@ -29,7 +29,7 @@ use crate::{
     batch::{
         BatchError, CODEC_MASK, DELETE_HORIZON_BIT, HEADER_BYTES, LENGTH_OVERHEAD,
         compression::{self, Codec},
-        record::{Header, Record, put_record},
+        record::{Record, put_record_with},
     },
     coverage,
 };
@@ -282,9 +282,8 @@ fn rewrite(
             true => 0,
             false => record.timestamp.wrapping_sub(header.base_timestamp),
         };
-        let headers: Vec<Header<'_>> = record.headers.collect();
         let offset_delta = (record.offset - base_offset) as i32;
-        put_record(&mut bytes, offset_delta, timestamp_delta, record.key, record.value, &headers);
+        put_record_with(&mut bytes, offset_delta, timestamp_delta, record.key, record.value, record.headers);
         header.record_count += 1;
         largest = largest.max(record.timestamp);
     }

@@ -346,6 +346,8 @@ impl<'a> Iterator for Headers<'a> {
     }
 }
 
+impl ExactSizeIterator for Headers<'_> {}
+
 /// Reads the records of one batch in order. Ends after the first one that is malformed.
 #[derive(Clone, Debug)]
 pub struct Records<'a> {
@@ -421,6 +423,18 @@ pub fn put_record(
     value: Option<&[u8]>,
     headers: &[Header<'_>],
 ) {
+    put_record_with(into, offset_delta, timestamp_delta, key, value, headers.iter().copied());
+}
+
+/// Like `put_record`, for headers that may stay encoded. A list of them can take 16 times as much memory.
+pub(crate) fn put_record_with<'a>(
+    into: &mut Vec<u8>,
+    offset_delta: i32,
+    timestamp_delta: i64,
+    key: Option<&[u8]>,
+    value: Option<&[u8]>,
+    headers: impl ExactSizeIterator<Item = Header<'a>> + Clone,
+) {
     let nullable = |bytes: Option<&[u8]>| varlong_size(nullable_length(bytes)) + bytes.map_or(0, <[u8]>::len);
     let length = 1
         + varlong_size(timestamp_delta)
@@ -428,7 +442,7 @@ pub fn put_record(
         + nullable(key)
         + nullable(value)
         + varlong_size(headers.len() as i64)
-        + headers.iter().map(|(key, value)| nullable(Some(key)) + nullable(*value)).sum::<usize>();
+        + headers.clone().map(|(key, value)| nullable(Some(key)) + nullable(value)).sum::<usize>();
     into.reserve(length + 5);
     put_varlong(into, length as i64);
     into.push(0);
@@ -439,7 +453,7 @@ pub fn put_record(
     put_varlong(into, headers.len() as i64);
     for (key, value) in headers {
         put_nullable(into, Some(key));
-        put_nullable(into, *value);
+        put_nullable(into, value);
     }
 }
 
