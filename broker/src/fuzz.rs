@@ -105,6 +105,7 @@ fn json_records(input: &[u8]) {
         (TextInput::new(String::new(), Box::new(Cursor::new(input.to_vec()))), JsonReader::default());
     while reader.next(&mut text).map_or_else(|error| !error.last, |record| record.is_some()) {}
     has_text(input, "ü");
+    assert!(alluvium_formats::json_shape::Shape::of(input).values() <= input.len());
     if let (Ok(json), Ok(value)) =
         (serde_json::from_slice::<&RawValue>(input), serde_json::from_slice::<serde_json::Value>(input))
     {

@@ -1,6 +1,7 @@
 //! Text formats that the command line and the front ends share: records as JSON, encodings, times, offset expressions and patterns.
 
 pub mod amqp;
+pub mod json_shape;
 pub mod mqtt;
 pub mod offset_spec;
 pub mod patterns;

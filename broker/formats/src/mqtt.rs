@@ -113,12 +113,13 @@ impl Message {
         let escaped = |name: String| if is_reserved(&name) { format!("{ESCAPE}{name}") } else { name };
         let own =
             self.user_properties.into_iter().map(|(name, value)| (escaped(name).into(), Some(value.into())));
-        let headers = own
-            .chain(known.into_iter().filter(|it| it.1.is_some()).map(|(name, value)| (name.into(), value)));
+        let known = known.into_iter().filter(|it| it.1.is_some());
+        let mut headers = Vec::with_capacity(own.len() + 4);
+        headers.extend(own.chain(known.map(|(name, value)| (name.into(), value))));
         ProducedRecord {
             key: Some(self.subject.into()),
             value: Some(self.payload),
-            headers: headers.collect(),
+            headers,
             ..ProducedRecord::default()
         }
     }
@@ -152,6 +153,7 @@ impl Message {
                 }
             }
         }
+        message.user_properties.shrink_to_fit();
         Some(message)
     }
 

@@ -3,6 +3,7 @@
 pub mod bounded;
 pub mod json;
 pub mod json_errors;
+pub mod json_parts;
 pub mod json_text;
 pub mod matcher;
 
@@ -20,6 +21,22 @@ use log_store::{
 };
 
 use self::json::{ConsumedRecord, ProducedRecord};
+
+/// A record header's name and value.
+pub type Header = (Bytes, Option<Bytes>);
+
+/// The memory of a decoded header besides its bytes: the pair, and the reference counts of its parts. In a batch, it can
+/// take as little as two bytes.
+pub const HEADER_MEMORY: usize = 128;
+/// The same for a record, with its share of a list's spare capacity.
+pub const RECORD_MEMORY: usize = 320;
+
+/// The memory of a decoded record that has these parts.
+pub fn memory_of_parts(key: &Option<Bytes>, value: &Option<Bytes>, headers: &[Header]) -> usize {
+    let len = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
+    let headers: usize = headers.iter().map(|(name, value)| HEADER_MEMORY + name.len() + len(value)).sum();
+    RECORD_MEMORY + len(key) + len(value) + headers
+}
 
 /// Copies the bytes of all slices into one buffer. May block on disk I/O.
 pub fn joined(slices: &[LogSlice]) -> io::Result<Bytes> {
@@ -104,6 +121,9 @@ impl ConsumedRecord {
 
     /// `keep` turns each part of the record into bytes that outlive it.
     fn with(topic: &Arc<str>, partition: i32, record: Record<'_>, keep: impl Fn(&[u8]) -> Bytes) -> Self {
+        // `collect` would allocate room for at least four.
+        let mut headers = Vec::with_capacity(record.headers.len());
+        headers.extend(record.headers.map(|(name, value)| (keep(name), value.map(&keep))));
         Self {
             topic: Arc::clone(topic),
             partition,
@@ -111,7 +131,7 @@ impl ConsumedRecord {
             timestamp: record.timestamp,
             key: record.key.map(&keep),
             value: record.value.map(&keep),
-            headers: record.headers.map(|(name, value)| (keep(name), value.map(&keep))).collect(),
+            headers,
         }
     }
 }
@@ -147,6 +167,10 @@ const BATCH_OVERHEAD: usize = 61;
 const FIELD_OVERHEAD: usize = 24;
 
 impl ProducedRecord {
+    pub fn memory(&self) -> usize {
+        memory_of_parts(&self.key, &self.value, &self.headers)
+    }
+
     /// An upper bound on the size of a batch that contains only this record.
     pub fn batch_bytes(&self) -> usize {
         let len = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);

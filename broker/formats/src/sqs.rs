@@ -8,7 +8,10 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip128::SipHasher13;
 use uuid::{Builder, Uuid};
 
-use crate::records::json::{ConsumedRecord, ProducedRecord};
+use crate::{
+    json_shape::Shape,
+    records::json::{ConsumedRecord, ProducedRecord},
+};
 
 const ENVELOPE: &str = "sqs";
 /// The prefix for attributes whose names would mean something else as headers.
@@ -16,6 +19,10 @@ const ESCAPE: &str = "sqs.";
 const DEAD_LETTER: &str = "__dlq.errors.";
 const RECORD_ID: &str = "alluvium-id";
 const STRING: &str = "String";
+/// An envelope that SQS has written stays within these limits.
+const MAX_ENVELOPE_BYTES: usize = 128 << 10;
+const MAX_ENVELOPE_VALUES: usize = 64;
+const MAX_DATA_TYPE_BYTES: usize = 256;
 
 /// The contents of the header `sqs`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,8 +93,12 @@ pub fn id_at(topic: Uuid, partition: i32, offset: i64) -> Uuid {
 impl Envelope {
     /// Fills in the ID and the time. A Kafka producer can write any header, so one that is malformed counts as absent.
     fn of(record: &ConsumedRecord, topic: Uuid) -> Self {
-        let mut own: Self =
-            header(record, ENVELOPE).and_then(|it| serde_json::from_str(it).ok()).unwrap_or_default();
+        let json = header(record, ENVELOPE).filter(|it| {
+            it.len() <= MAX_ENVELOPE_BYTES && Shape::of(it.as_bytes()).values() <= MAX_ENVELOPE_VALUES
+        });
+        let mut own: Self = json.and_then(|it| serde_json::from_str(it).ok()).unwrap_or_default();
+        // A type is copied for each header of its name.
+        own.types.retain(|_, data_type| data_type.len() <= MAX_DATA_TYPE_BYTES);
         own.id.get_or_insert_with(|| id_at(topic, record.partition, record.offset));
         own.sent.get_or_insert(record.timestamp.max(0));
         own

@@ -119,6 +119,52 @@ pub fn pick(
             break;
         }
     }
-    picked.memory = picked.memory.max(shared.len());
+    picked.records.shrink_to_fit();
+    let overhead: usize = picked.records.iter().map(|it| OVERHEAD * (1 + it.headers.len())).sum();
+    picked.memory = picked.memory.max(shared.len() + overhead);
     Ok(picked)
+}
+
+#[cfg(test)]
+mod tests {
+    use allocation_counter::measure;
+    use log_store::batch::BatchBuilder;
+    use proptest::{prelude::*, sample::select};
+
+    use super::*;
+    use crate::{amqp, mqtt};
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+
+        #[test]
+        fn the_densest_stored_records_fit_their_charge(
+            records in 1..10_usize,
+            headers in prop_oneof![0..6_usize, 250..600_usize],
+            part in select(&[&b""[..], b"a", b"\xff"][..]),
+        ) {
+            let mut batch = BatchBuilder::default();
+            for _ in 0..records {
+                batch.append(0, Some(b"k"), None, &vec![(part, Some(part)); headers]);
+            }
+            let bytes = batch.build().to_bytes();
+            let topic = Arc::from("t");
+            let read = || pick(Bytes::copy_from_slice(&bytes), (&topic, 0), &mut (1 << 30), |_| true).unwrap();
+            let DecodedRecords { records, memory, .. } = read();
+
+            let mut picked = None;
+            let real = measure(|| picked = Some(read()));
+            prop_assert!(real.bytes_current as usize <= memory, "{real:?} for {memory}");
+
+            let mut messages = Vec::with_capacity(records.len());
+            let real = measure(|| {
+                messages.extend(read().records.into_iter().map(|it| amqp::message::Message::of_record(it, "q")));
+            });
+            prop_assert!(real.bytes_current as usize <= memory, "AMQP: {real:?} for {memory}");
+
+            let mut message = None;
+            let real = measure(|| message = mqtt::Message::of_record(Some(b"k"), None, &records[0].headers).map(Box::new));
+            prop_assert!(real.bytes_current as usize <= message.unwrap().size(), "MQTT: {real:?}");
+        }
+    }
 }

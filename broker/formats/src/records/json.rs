@@ -21,7 +21,10 @@ use bytes::Bytes;
 use log_store::config::closest;
 use serde_json::{Map, Value, value::RawValue};
 
-use super::json_text::{Fields, canonical};
+use super::{
+    json_parts::parse_headers,
+    json_text::{Fields, canonical},
+};
 use crate::{
     text_input::{InputError, TextInput},
     time::{Instant, TIME_FORMS},
@@ -108,8 +111,7 @@ enum ArrayState {
 /// Maximum size of one record's JSON text.
 const MAX_RECORD_BYTES: usize = 100 << 20;
 
-/// Maximum size of a field other than key and value. These fields are parsed into a tree, which uses many times more
-/// memory than the text.
+/// Maximum size of a field other than key and value.
 const FIELD_BYTES: usize = 1 << 20;
 
 /// The warning for a record without a `value` field.
@@ -349,10 +351,14 @@ pub fn parse_record(text: &[u8]) -> Result<ProducedRecord, String> {
 fn parse_with_hint(text: &[u8]) -> Result<ProducedRecord, RecordError> {
     // Concatenating files can put a byte-order mark in the middle of the input.
     let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
-    let Fields(fields) = serde_json::from_slice(text).map_err(|error| match error.is_data() {
-        true => RecordError { reason: "it is not a JSON object".to_owned(), hint: Some(Hint::SendAsValue) },
-        false => not_json(text, &error),
-    })?;
+    let no_object =
+        || RecordError { reason: "it is not a JSON object".to_owned(), hint: Some(Hint::SendAsValue) };
+    // The parser's error would quote the whole string.
+    if text.trim_ascii_start().starts_with(b"\"") {
+        return Err(no_object());
+    }
+    let Fields(fields) = serde_json::from_slice(text)
+        .map_err(|error| if error.is_data() { no_object() } else { not_json(text, &error) })?;
     let has = |field: &str| fields.iter().any(|(name, _)| name == field);
     if !["value", "key", "payload"].iter().any(|field| has(field)) {
         let present: Vec<String> =
@@ -369,7 +375,11 @@ fn parse_with_hint(text: &[u8]) -> Result<ProducedRecord, RecordError> {
             "partition" | "timestamp" | "ts" | "headers" if json.get().len() > FIELD_BYTES => {
                 return Err(format!("field '{field}' has more than {FIELD_BYTES} bytes").into());
             }
-            "partition" | "timestamp" | "ts" | "headers" => {
+            // A list or an object is invalid here, and its tree could be far larger than its text.
+            "partition" | "timestamp" | "ts" if json.get().starts_with(['[', '{']) => {
+                Value::from(format!("{:.100}", json.get()))
+            }
+            "partition" | "timestamp" | "ts" => {
                 serde_json::from_str(json.get()).map_err(|_| type_error("valid JSON"))?
             }
             _ => Value::Null,
@@ -393,7 +403,7 @@ fn parse_with_hint(text: &[u8]) -> Result<ProducedRecord, RecordError> {
             "key" => record.key = parse_bytes(field, json, canonical)?,
             "value" | "payload" => record.value = parse_value(field, json)?,
             "headers" => {
-                record.headers = parse_headers(value)
+                record.headers = parse_headers(json)
                     .ok_or_else(|| type_error("[[\"name\", \"value\"], ..] with text or null as values"))?;
             }
             field if IGNORED_FIELDS.contains(&field) => {}
@@ -475,7 +485,9 @@ fn parse_bytes(
         serde_json::from_str::<String>(json.get())
             .map_err(|_| format!("field '{field}' contains an unpaired Unicode surrogate"))
     };
-    let fields = serde_json::from_str(json.get()).map(|Fields(fields)| fields).unwrap_or_default();
+    // The error for a string would quote all of it.
+    let object = json.get().starts_with('{').then(|| serde_json::from_str(json.get()).ok()).flatten();
+    let fields = object.map(|Fields(fields)| fields).unwrap_or_default();
     let bytes = match (json.get(), &fields[..]) {
         ("null", _) => return Ok(None),
         (text, _) if text.starts_with('"') => string(json)?.into_bytes(),
@@ -486,32 +498,6 @@ fn parse_bytes(
         _ => as_text(json).into_bytes(),
     };
     Ok(Some(bytes.into()))
-}
-
-/// Parses headers given as `[name, value]` pairs, as an object, in `rpk` format (`{"key": .., "value": ..}`), or in
-/// `kcat` format (alternating names and values).
-fn parse_headers(value: &Value) -> Option<Vec<(Bytes, Option<Bytes>)>> {
-    let header = |name: &Value, value: &Value| Some((json_to_bytes(name)??, json_to_bytes(value)?));
-    match value {
-        Value::Null => Some(Vec::new()),
-        Value::Object(object) => {
-            object.iter().map(|(name, value)| header(&Value::from(name.as_str()), value)).collect()
-        }
-        Value::Array(items) if items.first().is_some_and(Value::is_string) => {
-            let pairs = items.chunks_exact(2);
-            pairs.remainder().is_empty().then_some(())?;
-            pairs.map(|pair| header(&pair[0], &pair[1])).collect()
-        }
-        Value::Array(items) => items
-            .iter()
-            .map(|item| match item {
-                Value::Array(pair) if pair.len() == 2 => header(&pair[0], &pair[1]),
-                Value::Object(pair) if pair.len() == 2 => header(pair.get("key")?, pair.get("value")?),
-                _ => None,
-            })
-            .collect(),
-        _ => None,
-    }
 }
 
 /// Returns `Some(None)` for null, and `None` for a value of the wrong type.

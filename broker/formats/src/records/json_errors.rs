@@ -37,6 +37,29 @@ pub fn explain<T: DeserializeOwned>(json: &str, error: &serde_json::Error) -> St
     }
 }
 
+/// Rejects text whose error in serde_json could take many times its memory: that quotes a misplaced string in full, with
+/// six bytes or more for each unprintable character. Call it before parsing a large text.
+///
+/// # Errors
+/// Why the text is not a `T`.
+pub fn check_long_strings<T: DeserializeOwned>(json: &str) -> Result<(), String> {
+    const LONG: usize = 64 << 10;
+    let may_grow = || !json.is_ascii() || json.contains('\x7f') || json.contains('\\');
+    if json.len() <= LONG
+        || !may_grow()
+        || crate::json_shape::Shape::of(json.as_bytes()).longest_string <= LONG
+    {
+        return Ok(());
+    }
+    match T::deserialize(Input::Json(json.trim(), 0)) {
+        Ok(_) => Ok(()),
+        Err(Mismatch::Syntax) => {
+            serde_json::from_str(json).map(|IgnoredAny| ()).map_err(|it| explain::<T>(json, &it))
+        }
+        Err(mismatch) => Err(mismatch.to_string()),
+    }
+}
+
 /// Explains why the (name, value) pairs of a URL's query or path are not a `T`. Returns `None` if they are.
 pub fn explain_parameters<T: DeserializeOwned>(pairs: &[(String, String)]) -> Option<String> {
     T::deserialize(Input::Parameters(pairs)).err().map(|mismatch| mismatch.to_string())

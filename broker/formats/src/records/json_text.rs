@@ -62,17 +62,21 @@ pub fn canonical_with_numbers(json: &RawValue) -> String {
 }
 
 fn rewritten(json: &RawValue, number: fn(&str) -> Option<String>) -> String {
-    let (mut rest, mut out) = (json.get(), String::new());
+    let mut rest = json.get();
+    let mut out = Vec::with_capacity(rest.len());
     loop {
         let (between, quoted) = rest.split_at(rest.find('"').unwrap_or(rest.len()));
         for part in between.split_inclusive(PUNCTUATION) {
             let word = part.trim_end_matches(PUNCTUATION);
-            out += number(word.trim()).as_deref().unwrap_or(word.trim());
-            out += &part[word.len()..];
+            out.extend_from_slice(number(word.trim()).as_deref().unwrap_or(word.trim()).as_bytes());
+            out.extend_from_slice(&part.as_bytes()[word.len()..]);
         }
         let mut strings = serde_json::Deserializer::from_str(quoted).into_iter::<String>();
-        let Some(Ok(string)) = strings.next() else { return out + quoted };
-        out += &serde_json::Value::String(string).to_string();
+        let Some(Ok(string)) = strings.next() else {
+            out.extend_from_slice(quoted.as_bytes());
+            return String::from_utf8(out).expect("all pieces are text");
+        };
+        serde_json::to_writer(&mut out, &string).expect("writing to memory");
         rest = &quoted[strings.byte_offset()..];
     }
 }
