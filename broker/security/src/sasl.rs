@@ -9,6 +9,8 @@
 pub mod oauth;
 pub mod plain;
 pub mod scram;
+#[cfg(test)]
+mod tests;
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -18,6 +20,12 @@ use self::{
     oauth::{Issuer, OauthSettings},
     plain::{FixedUsers, Passwords},
 };
+
+/// An upper bound on the memory of an exchange in which the client has sent `bytes`. The mechanisms take up to two thirds,
+/// and the rest is for the front end's buffers.
+pub fn working_memory(bytes: usize) -> usize {
+    (48 << 10) + 12 * bytes
+}
 
 /// A SASL mechanism.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

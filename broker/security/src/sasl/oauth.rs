@@ -12,7 +12,7 @@ use arc_swap::ArcSwap;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use self::keys::{Key, part_of};
+use self::keys::{Key, header_of};
 use super::{AUTHZID_MISMATCH, Authenticated, gs2_header};
 
 /// The error challenge sent for a rejected token.
@@ -94,8 +94,7 @@ impl Issuer {
     /// Authenticates a client's OAUTHBEARER message.
     pub(super) async fn check(&self, message: &str) -> Result<Authenticated, String> {
         let (authzid, token) = token(message).ok_or("a malformed OAUTHBEARER message")?;
-        let header =
-            part_of(token, 0).filter(|it| it["alg"].is_string()).ok_or("the token is no signed JWT")?;
+        let header = header_of(token)?;
         let matches_key_id = |(id, _): &&(Option<String>, _)| {
             header["kid"].is_null() || id.as_deref() == header["kid"].as_str()
         };

@@ -137,10 +137,10 @@ impl Challenge {
             return Err(AUTHZID_MISMATCH.to_owned());
         }
         let (Credential { salt, iterations, .. }, _) = look_up(access, &user, scram);
-        let nonce = format!("{nonce}{own_nonce}");
-        let response = format!("r={nonce},s={},i={iterations}", BASE64.encode(salt.0));
+        let nonce = [nonce, own_nonce].concat();
+        let response = ["r=", &nonce, ",s=", &BASE64.encode(salt.0), ",i=", &iterations.to_string()].concat();
         let (header, transcript) =
-            (BASE64.encode(&first[..first.len() - bare.len()]), format!("{bare},{response}"));
+            (BASE64.encode(&first[..first.len() - bare.len()]), [bare, &response].join(","));
         Ok((response, Self { scram, user, header, nonce, transcript }))
     }
 
@@ -154,7 +154,7 @@ impl Challenge {
         }
         let proof = BASE64.decode(proof).map_err(|_| MALFORMED)?;
         let (Credential { stored_key, server_key, .. }, is_known) = look_up(access, &self.user, self.scram);
-        let transcript = format!("{},{signed}", self.transcript);
+        let transcript = [&*self.transcript, signed].join(",");
         let client_key = xor(&proof, &sign(self.scram, &stored_key.0, &transcript));
         match constant_time_eq(&hash(self.scram, &client_key), &stored_key.0)
             && proof.len() == client_key.len()

@@ -1,9 +1,14 @@
 //! Parses JWKS public keys and verifies token signatures.
 
+use alluvium_formats::json_shape::Shape;
 use aws_lc_rs::signature::{ECDSA_P521_SHA512_FIXED, UnparsedPublicKey};
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use jsonwebtoken::{AlgorithmFamily, DecodingKey, Validation, jwk::Jwk};
 use serde_json::Value;
+
+/// Limits on a token's header, which is parsed before the signature is verified. They leave room for a key and its certificates.
+const MAX_HEADER_VALUES: usize = 64;
+const MAX_HEADER_OBJECTS: usize = 8;
 
 /// A signature verification key.
 pub(super) enum Key {
@@ -17,8 +22,21 @@ fn decode(text: &str) -> Option<Vec<u8>> {
     BASE64_URL_SAFE_NO_PAD.decode(text.trim_end_matches('=').replace('+', "-").replace('/', "_")).ok()
 }
 
+/// Decodes a token's header without verifying it.
+pub(super) fn header_of(token: &str) -> Result<Value, String> {
+    let json = token.split('.').next().and_then(decode).unwrap_or_default();
+    let shape = Shape::of(&json);
+    if shape.values() > MAX_HEADER_VALUES || shape.objects > MAX_HEADER_OBJECTS {
+        return Err(format!(
+            "the token's header has more than {MAX_HEADER_VALUES} values or {MAX_HEADER_OBJECTS} objects"
+        ));
+    }
+    let header = serde_json::from_slice::<Value>(&json).ok().filter(|it| it["alg"].is_string());
+    header.ok_or_else(|| "the token is no signed JWT".to_owned())
+}
+
 /// Decodes a token's header (part 0) or claims (part 1) without verifying it.
-pub(super) fn part_of(token: &str, part: usize) -> Option<Value> {
+fn part_of(token: &str, part: usize) -> Option<Value> {
     serde_json::from_slice(&decode(token.split('.').nth(part)?)?).ok()
 }
 
