@@ -58,6 +58,19 @@ impl Parent {
 mod tests {
     use super::*;
 
+    proptest::proptest! {
+        #[test]
+        fn a_context_allocates_at_most_one_state(members in 0..400_usize, repeats in 1..50_usize) {
+            let parent = format!("00-{:032}-{:016}-01", 1, 1);
+            let state = "a=b,".repeat(members);
+            let headers = [(TRACEPARENT, &parent), (TRACESTATE, &state)]
+                .map(|(name, value)| (name.as_bytes(), Some(value.as_bytes())))
+                .repeat(repeats);
+            let real = allocation_counter::measure(|| assert!(Parent::of(headers.iter().copied()).is_some()));
+            assert!(real.bytes_max as usize <= MAX_STATE_BYTES, "{real:?}");
+        }
+    }
+
     #[test]
     fn only_a_valid_and_sampled_parent_counts() {
         let (trace, span) = ("0123456789abcdef0123456789abcdef", "00000000000000ff");

@@ -1,5 +1,7 @@
 //! The TLS and SASL settings of a listener, which all front ends share.
 
+mod login;
+
 use std::{net::IpAddr, sync::Arc};
 
 use alluvium_protocol::ErrorCode;
@@ -17,6 +19,7 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
+pub use self::login::LoginMemory;
 use super::audit;
 use crate::{broker::Broker, caller::Caller, context::Context, error::ServiceError, tasks};
 
@@ -74,6 +77,8 @@ impl Authenticator {
         message: Vec<u8>,
     ) -> Result<Option<i64>, ServiceError> {
         let settings = &self.sasl.as_ref().ok_or(ErrorCode::UnsupportedSaslMechanism)?.settings;
+        let mut memory = LoginMemory::default();
+        memory.add(broker, context, message.len())?;
         let (credentials, arrived) = (Credentials::of(broker), Instant::now());
         let (own, users, address) = (Arc::clone(self), credentials.clone(), context.peer.ip());
         let step = async move {

@@ -36,7 +36,7 @@ impl Replies {
 
     pub(super) fn deliver(&self, broker: &Broker, id: u128, record: WireRecord) -> bool {
         let Some(mailbox) = lock(&self.0).get(&id).cloned() else { return false };
-        let Some(memory) = broker.budget.try_take(record.size()) else { return false };
+        let Some(memory) = broker.budget.try_take(record.memory()) else { return false };
         // A local publisher's properties may be slices of its connection's buffer, which the budget does not cover.
         let headers = record
             .headers

@@ -2,14 +2,17 @@
 
 use std::sync::Arc;
 
-use alluvium_formats::records::json::ProducedRecord;
+use alluvium_formats::records::{HEADER_MEMORY, RECORD_MEMORY, json::ProducedRecord};
 use alluvium_tracing::{CONTEXT_HEADERS, TRACEPARENT};
 use bytes::Bytes;
 
 /// A longer header is not copied to records. It is the limit of W3C Baggage.
 const MAX_HEADER_BYTES: usize = 8192;
-/// What the copied headers take in memory, for each record.
-pub(crate) const INHERITED_BYTES: usize = 512;
+
+/// The memory of the result of `RequestTrace::applied_to`, which shares the bytes of the original records.
+pub(crate) fn inherited_memory(copies: &[ProducedRecord]) -> usize {
+    copies.iter().map(|it| RECORD_MEMORY + HEADER_MEMORY * it.headers.len()).sum()
+}
 
 /// The trace headers of an HTTP request or a gRPC call.
 #[derive(Clone, Debug)]
@@ -35,15 +38,42 @@ impl RequestTrace {
         max_bytes: usize,
     ) -> Option<Vec<ProducedRecord>> {
         let mut bytes = 0;
-        let apply = |record: &ProducedRecord| {
+        let mut apply = |record: &ProducedRecord| {
             let (mut copy, lacks) =
                 (record.clone(), |wanted: &[u8]| record.headers.iter().all(|(name, _)| name != wanted));
             if lacks(TRACEPARENT.as_bytes()) {
+                copy.headers.reserve_exact(self.0.len());
                 copy.headers.extend(self.0.iter().filter(|(name, _)| lacks(name)).cloned());
             }
             bytes += copy.batch_bytes();
             (copy.batch_bytes() <= max_record_bytes && bytes <= max_bytes).then_some(copy)
         };
-        records.iter().map(apply).collect()
+        let mut copies = Vec::with_capacity(records.len());
+        for record in records {
+            copies.push(apply(record)?);
+        }
+        Some(copies)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+
+        #[test]
+        fn records_that_inherit_a_context_fit_their_charge(records in 1..20_usize, headers in 0..200_usize) {
+            let value = [b','; MAX_HEADER_BYTES];
+            let trace = RequestTrace::of(|_| [&value[..]].into_iter()).unwrap();
+            let record = ProducedRecord { headers: vec![Default::default(); headers], ..ProducedRecord::default() };
+            let records = vec![record; records];
+            let mut copies = None;
+            let real = allocation_counter::measure(|| copies = trace.applied_to(&records, usize::MAX, usize::MAX));
+            prop_assert!(real.bytes_max as usize <= inherited_memory(&copies.unwrap()), "{real:?}");
+        }
     }
 }

@@ -154,7 +154,7 @@ impl Job {
     pub(crate) fn size(&self) -> usize {
         let statuses: usize = self.history.iter().chain([&self.status]).map(Status::size).sum();
         statuses
-            + self.record.as_ref().map_or(0, WireRecord::size)
+            + self.record.as_ref().map_or(0, WireRecord::memory)
             + self.result.as_ref().map_or(0, Bytes::len)
     }
 

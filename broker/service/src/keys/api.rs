@@ -55,7 +55,7 @@ pub async fn read_key(
     let bytes = records.iter().map(WireRecord::size).sum();
     byte_rate::charge(caller, Quota::Fetch, bytes);
     memory.release();
-    memory.charge(bytes);
+    memory.charge(records.iter().map(WireRecord::memory).sum());
     let records =
         records.into_iter().map(|WireRecord { offset, timestamp, key, value, headers }| ConsumedRecord {
             topic: topic.name().clone(),

@@ -141,7 +141,7 @@ fn scan(
                 if let Some(record) = record.ok().filter(|it| it.offset >= unread.start && is_wanted(it.key))
                 {
                     let record = WireRecord::from(record);
-                    left.returned_bytes = left.returned_bytes.saturating_sub(record.size());
+                    left.returned_bytes = left.returned_bytes.saturating_sub(record.memory());
                     unread.start = record.offset + 1;
                     found.push(record);
                 }

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use alluvium_formats::records::json::{ConsumedRecord, ProducedRecord};
+use alluvium_formats::records::{
+    json::{ConsumedRecord, ProducedRecord},
+    memory_of_parts,
+};
 use bytes::Bytes;
 use log_store::batch::record::Record;
 use serde::{Deserialize, Serialize};
@@ -18,6 +21,12 @@ pub(crate) struct WireRecord {
 }
 
 impl WireRecord {
+    /// What counts against the memory budget.
+    pub(crate) fn memory(&self) -> usize {
+        memory_of_parts(&self.key, &self.value, &self.headers)
+    }
+
+    /// What counts against a quota.
     pub(crate) fn size(&self) -> usize {
         let headers = self.headers.iter().flat_map(|(name, value)| [name].into_iter().chain(value));
         size_of::<Self>() + headers.chain(&self.key).chain(&self.value).map(Bytes::len).sum::<usize>()
@@ -35,5 +44,32 @@ impl From<Record<'_>> for WireRecord {
 impl From<ProducedRecord> for WireRecord {
     fn from(ProducedRecord { timestamp, key, value, headers, .. }: ProducedRecord) -> Self {
         Self { offset: -1, timestamp, key, value, headers }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alluvium_formats::records::for_each;
+    use log_store::batch::BatchBuilder;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+
+        #[test]
+        fn a_record_with_dense_headers_fits_its_charge(count in 0..600_usize, part in "a?") {
+            let mut batch = BatchBuilder::default();
+            batch.append(0, Some(b"k"), None, &vec![(part.as_bytes(), Some(part.as_bytes())); count]);
+            for_each(&batch.build(), |stored| {
+                let record = WireRecord::from(stored);
+                let encoded = postcard::to_stdvec(&record).unwrap();
+                let local = allocation_counter::measure(|| drop(WireRecord::from(stored)));
+                let remote = allocation_counter::measure(|| drop(postcard::from_bytes::<WireRecord>(&encoded).unwrap()));
+                assert!(local.bytes_max.max(remote.bytes_max) as usize <= record.memory(), "{local:?} {remote:?}");
+            })
+            .unwrap();
+        }
     }
 }

@@ -60,6 +60,7 @@ pub(super) async fn append(
             record.key.as_ref().or(id).map(|it| partition_of_key(it, topic.partition_count()) as i32);
         let index = record.partition.or(hashed).unwrap_or(keyless);
         if id.is_none() {
+            record.headers.reserve_exact(1);
             record.headers.push((ID.into(), Some(format!("{request}-{at}").into())));
         }
         by_partition.entry(index).or_default().push((at, record.into()));
@@ -72,7 +73,9 @@ pub(super) async fn append(
     }
     let bytes = by_partition.values().flatten().map(|(_, it)| it.size()).sum();
     charge(caller, Quota::Produce, bytes);
-    let _memory = caller.budget().charge(2 * bytes);
+    // The copies share their bytes, but each has its own list of headers.
+    let headers: usize = records.iter().map(|it| it.headers.len()).sum();
+    let _memory = caller.budget().charge(2 * (bytes + headers * alluvium_formats::records::HEADER_MEMORY));
     let appends = by_partition.into_iter().map(|(index, records)| async move {
         let (positions, records): (Vec<_>, Vec<_>) = records.into_iter().unzip();
         (index, positions, send(caller, topic, index, &records, is_conditional).await)

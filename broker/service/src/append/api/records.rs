@@ -19,7 +19,7 @@ use replication::metadata::access::Quota;
 
 use super::{WithinQuota, authorize_append, keyed, produce, validation::validate_record};
 use crate::{
-    access::byte_rate::charge, append::shared_batches, caller::Caller, context::trace::INHERITED_BYTES,
+    access::byte_rate::charge, append::shared_batches, caller::Caller, context::trace::inherited_memory,
     error::ServiceError, keys::checks::Conflict, partitions::Topic, traces::Appending,
 };
 
@@ -50,13 +50,16 @@ pub async fn append(
 ) -> Result<AppendedRecords, ServiceError> {
     authorize_append(caller, &topic.info.name)?;
     let max_bytes = topic.config.max_message_bytes as usize;
+    // A front end has reserved the records' memory, but `Budget::reserve` grants at most a quarter of the budget.
+    let memory: usize = records.iter().map(ProducedRecord::memory).sum();
+    let _excess = memory.checked_sub(caller.broker.budget.total() / 4).map(|it| caller.budget().charge(it));
     // A retry may have another context, which must not split the records into other batches. Conditions need one batch.
     let is_one_batch = || producer.is_some() || keyed::is_conditional(records);
     let traced =
         caller.context.trace.as_ref().and_then(|it| {
             it.applied_to(records, max_bytes, if is_one_batch() { max_bytes } else { MAX_BYTES })
         });
-    let _memory = traced.as_ref().map(|it| caller.budget().charge(it.len() * INHERITED_BYTES));
+    let _memory = traced.as_ref().map(|it| caller.budget().charge(inherited_memory(it)));
     let (records, appending) =
         (traced.as_deref().unwrap_or(records), Appending::begin(&caller.broker, caller.context.api));
     let appended = validate_and_append(caller, topic, records, producer).await?;

@@ -31,8 +31,8 @@ use crate::{
 
 /// A connection is not read while its uncommitted messages take this much memory.
 const MAX_PENDING_BYTES: usize = 2 << 20;
-/// What a message takes while it waits, besides its contents.
-const PENDING_BYTES: usize = 512;
+/// What a message takes while it waits, besides its record.
+const PENDING_BYTES: usize = 128;
 /// Where a mosquitto bridge reports whether it is connected, also with its will.
 const BRIDGE_STATE: &str = "$SYS/broker/connection/+/state";
 
@@ -120,7 +120,10 @@ impl<T> Publisher<T> {
             let bytes = record.batch_bytes() * (1 + usize::from(retained.is_some()));
             byte_rate::charge(caller, Quota::Produce, bytes);
             broker.state::<Mqtt>().published.inc();
-            Ok(Publication { record, topic, retained, memory: caller.budget().charge(bytes + PENDING_BYTES) })
+            let memory = caller
+                .budget()
+                .charge(Publication::memory_of(&record) * (1 + usize::from(retained.is_some())));
+            Ok(Publication { record, topic, retained, memory })
         }
     }
 
@@ -200,6 +203,12 @@ impl<T> Publisher<T> {
 }
 
 impl Publication {
+    /// The memory of a waiting message. Its payload keeps the packet alive, of which the other parts are copies.
+    pub fn memory_of(record: &ProducedRecord) -> usize {
+        PENDING_BYTES + record.memory() + record.batch_bytes()
+            - record.value.as_ref().map_or(0, |it| it.len())
+    }
+
     /// Appends the message, unless an earlier attempt with this ID has done so. The connection's `Publisher` must be idle.
     pub async fn publish_once(self, caller: &Caller, id: u64) -> Result<(), ServiceError> {
         let appending = Appending::begin(&caller.broker, "MQTT");
