@@ -63,6 +63,8 @@ use crate::{
 const MAX_PIPELINED: usize = 256;
 /// Maximum total size of a connection's in-flight requests. A single request may exceed it.
 const MAX_PIPELINED_BYTES: usize = 32 << 20;
+/// A request that decoding enlarges by at most this much is served even if the memory budget is exhausted.
+const SMALL_GROWTH: usize = 16 << 10;
 /// No new request starts while at least this many response bytes are unsent.
 const MAX_UNSENT: usize = 4 << 20;
 /// Bounds for the adaptive socket read size.
@@ -157,7 +159,14 @@ async fn serve_requests(
         };
         let Connection { context, incoming, session, .. } = &mut connection;
         let sasl = sasl.expect("only a listener with SASL has sessions");
-        let authentication = Authentication { broker, sasl, socket: &mut socket, context, incoming };
+        let authentication = Authentication {
+            broker,
+            sasl,
+            socket: &mut socket,
+            context,
+            incoming,
+            memory: Default::default(),
+        };
         match Box::pin(authentication.reauthenticate(handshake, session.as_ref())).await {
             Ok(renewed) => *session = Some(renewed),
             Err(close) => break close,
@@ -561,7 +570,7 @@ impl Connection {
         self.running.is_none() && self.may_take_more() && self.held.is_some() && self.produces.is_empty()
     }
 
-    fn start(&mut self, frame: Frame, context: &mut Context<'_>) -> Result<(), Close> {
+    fn start(&mut self, mut frame: Frame, context: &mut Context<'_>) -> Result<(), Close> {
         if let Some(session) = &self.session {
             if session.is_renewed_by(&frame.body) {
                 self.renewal = Some(frame.body);
@@ -574,7 +583,15 @@ impl Connection {
             self.check_stale_lookups()?;
         }
         let number = self.first_produce + self.produces.len() as u64;
-        let started = api::start(&self.broker, &mut self.context, frame.body, number, &self.completions)?;
+        let (started, decoded) =
+            api::start(&self.broker, &mut self.context, frame.body, number, &self.completions)?;
+        // Frames are admitted by their length. Many that grow afterwards, and then wait, would overdraw the budget.
+        let has_grown =
+            matches!(started, Started::Task { .. }) && decoded > SMALL_GROWTH + frame.share.bytes() / 4;
+        if has_grown && self.budget.try_take(1).is_none() {
+            return Err(Close::Memory);
+        }
+        frame.share.charge(decoded);
         match started {
             Started::Produce(mut produce) => {
                 let now = Instant::now();

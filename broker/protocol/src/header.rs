@@ -71,6 +71,16 @@ pub fn decode_request<R: Request>(mut body: Reader) -> Result<R, DecodeError> {
     R::read(&mut body)
 }
 
+/// Like `decode_request`, but also returns the memory that the request has allocated.
+///
+/// # Errors
+/// The body is malformed.
+pub fn decode_counted<R: Request>(mut body: Reader) -> Result<(R, usize), DecodeError> {
+    let before = body.allowance();
+    let request = R::read(&mut body)?;
+    Ok((request, before - body.allowance()))
+}
+
 /// Encodes a request frame, including its length prefix.
 pub fn encode_request<R: Request>(request: &R, version: i16, correlation_id: i32, client_id: &Str) -> Bytes {
     let mut writer = Writer::new(version, version >= R::FLEXIBLE);

@@ -12,8 +12,8 @@ pub mod primitive;
 
 pub use error_code::ErrorCode;
 pub use header::{
-    RequestHeader, decode_request, decode_response, encode_request, encode_response, encode_response_once,
-    repeat_response,
+    RequestHeader, decode_counted, decode_request, decode_response, encode_request, encode_response,
+    encode_response_once, repeat_response,
 };
 pub use messages::Request;
 pub use primitive::{DecodeError, Piece, Reader, Records, Str, Writer};

@@ -104,7 +104,7 @@ pub struct Reader {
 /// of bytes.
 const ALLOWANCE: usize = 32 << 20;
 
-/// The memory that decoding a request of `length` bytes may allocate. The memory budget is charged only for the frame
+/// The memory that decoding a request of `length` bytes may allocate. The memory budget admits a frame by its
 /// length, so the decoded request must not be much larger. The limit is `2 * length + min(8 * length + 64 KiB, 4 MiB)`,
 /// capped at `ALLOWANCE`. The second term is for small requests, whose short names grow when decoded. Legitimate large
 /// requests are mostly record batches, which do not grow.
@@ -136,6 +136,10 @@ impl Reader {
     /// Number of unread bytes.
     pub fn remaining(&self) -> usize {
         self.bytes.len()
+    }
+
+    pub(crate) fn allowance(&self) -> usize {
+        self.allowance
     }
 
     /// Checks that everything was read.
@@ -218,7 +222,8 @@ impl Reader {
                     // broker to close the connection.
                     Cow::Owned(replaced) => {
                         self.spend(replaced.capacity())?;
-                        Ok(Some(Str::from(replaced)))
+                        // With spare capacity, `Bytes` would allocate a reference count.
+                        Ok(Some(Str::from(&*replaced)))
                     }
                 }
             }
@@ -556,12 +561,10 @@ impl<T: Field> Field for Option<Vec<T>> {
     const MIN_WIRE_SIZE: usize = 1;
 
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        /// Cap on preallocated elements, because an element can be far larger in memory than on the wire.
-        const MAX_PREALLOCATED: usize = 64;
         let Some(count) = reader.count(T::MIN_WIRE_SIZE)? else { return Ok(None) };
-        let mut elements = Vec::with_capacity(count.min(MAX_PREALLOCATED));
+        reader.spend(count.saturating_mul(size_of::<T>()))?;
+        let mut elements = Vec::with_capacity(count);
         for _ in 0..count {
-            reader.spend(size_of::<T>())?;
             elements.push(T::read(reader)?);
         }
         Ok(Some(elements))

@@ -15,7 +15,7 @@ pub use alluvium_protocol::apis::APIS;
 use alluvium_protocol::{
     DecodeError, ErrorCode, Piece, Request, RequestHeader, Str,
     apis::Api,
-    decode_request, encode_response,
+    decode_counted, decode_request, encode_response,
     header::key_and_version,
     messages::{
         add_offsets_to_txn::AddOffsetsToTxnRequest, add_partitions_to_txn::AddPartitionsToTxnRequest,
@@ -126,16 +126,18 @@ use produce::PendingProduce;
 
 macro_rules! apis {
     ($($request:ty => $handler:expr;)*) => {
-        /// Starts the handler of a request other than Produce.
+        /// Starts the handler of a request other than Produce, and sets `decoded` to the memory of the decoded request.
         fn start_task(
             broker: &Arc<KafkaBroker>,
             context: &Context,
             header: RequestHeader,
             body: alluvium_protocol::Reader,
+            decoded: &mut usize,
         ) -> Result<Pin<Box<dyn Future<Output = HandlerResult> + Send>>, DecodeError> {
             match header.api_key {
                 $(<$request as Request>::KEY => {
-                    let request: $request = decode_request(body)?;
+                    let (request, memory) = decode_counted::<$request>(body)?;
+                    *decoded = memory;
                     let (broker, context) = (Arc::clone(broker), context.clone());
                     Ok(Box::pin(async move {
                         Ok(match Reply::<<$request as Request>::Response>::from($handler(&broker, &context, request).await) {
@@ -327,7 +329,9 @@ pub(crate) async fn handle_frame(broker: Arc<KafkaBroker>, mut context: Context,
         return error_response(frame, ErrorCode::ClusterAuthorizationFailed).map(joined).unwrap_or_default();
     }
     let completions = Arc::default();
-    let response = match start(&broker, &mut context, frame, 0, &completions) {
+    let started = start(&broker, &mut context, frame, 0, &completions);
+    let _decoded = broker.budget.charge(started.as_ref().map_or(0, |it| it.1));
+    let response = match started.map(|it| it.0) {
         Ok(Started::Task { future, .. }) => future.await.ok(),
         Ok(Started::Produce(mut produce)) => {
             produce.complete(&completions).await;
@@ -358,7 +362,8 @@ fn position(key: i16) -> Option<usize> {
 }
 
 /// Decodes a frame and starts handling the request. For Produce, append results arrive in the `completions` queue,
-/// tagged with the request's sequence number on the connection (`number`).
+/// tagged with the request's sequence number on the connection (`number`). Also returns the memory that the request
+/// holds besides its frame.
 ///
 /// # Errors
 /// The reason why the connection must be closed.
@@ -368,7 +373,7 @@ pub fn start(
     frame: Bytes,
     number: u64,
     completions: &Arc<CompletionQueue>,
-) -> Result<Started, Close> {
+) -> Result<(Started, usize), Close> {
     let Some((key, version)) = key_and_version(&frame) else {
         let reason = format!("a frame of {} bytes", frame.len());
         return Err(Close::Malformed { api: "request header", version: -1, reason });
@@ -385,7 +390,7 @@ pub fn start(
         && let Some(correlation_id) = correlation_id
     {
         let pieces = encode_response::<ApiVersionsRequest>(&api_versions::unsupported(), 0, correlation_id);
-        return Ok(Started::Task { api, future: Box::pin(std::future::ready(Ok(pieces.into()))) });
+        return Ok((Started::Task { api, future: Box::pin(std::future::ready(Ok(pieces.into()))) }, 0));
     }
     if version < row.served_from || version > row.max {
         return Err(unsupported(row.name, client_of(&frame, context)));
@@ -408,14 +413,16 @@ pub fn start(
     if key == ProduceRequest::KEY {
         let request: ProduceRequest = decode_request(body).map_err(malformed)?;
         let produce = produce::start(broker, context, header.correlation_id, request, number, completions)?;
-        return Ok(Started::Produce(PendingProduce { api, ..produce }));
+        let memory = produce.memory();
+        return Ok((Started::Produce(PendingProduce { api, ..produce }), memory));
     }
     if key == ApiVersionsRequest::KEY {
         context.software = software(&body);
         describe_connection(context);
     }
-    let future = start_task(broker, context, header, body).map_err(malformed)?;
-    Ok(Started::Task { api, future })
+    let mut decoded = 0;
+    let future = start_task(broker, context, header, body, &mut decoded).map_err(malformed)?;
+    Ok((Started::Task { api, future }, decoded))
 }
 
 pub(crate) fn describe_connection(context: &Context) {

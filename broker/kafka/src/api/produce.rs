@@ -120,6 +120,17 @@ impl PendingProduce {
         PendingAppend::split(token)
     }
 
+    /// The memory of the response, which has replaced the decoded request.
+    pub(crate) fn memory(&self) -> usize {
+        let partition = |it: &PartitionResponse| {
+            size_of_val(it)
+                + size_of_val(&it.record_errors[..])
+                + it.error_message.as_ref().map_or(0, |text| text.len())
+        };
+        let topic = |it: &TopicResponse| size_of_val(it) + it.partitions.iter().map(partition).sum::<usize>();
+        self.response.responses.iter().map(topic).sum()
+    }
+
     pub fn is_finished(&self) -> bool {
         self.append.is_finished()
     }

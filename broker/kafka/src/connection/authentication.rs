@@ -77,6 +77,7 @@ pub(super) struct Authentication<'a> {
     pub(super) socket: &'a mut Socket,
     pub(super) context: &'a mut Context,
     pub(super) incoming: &'a mut BytesMut,
+    pub(super) memory: listener::LoginMemory,
 }
 
 impl Authentication<'_> {
@@ -87,7 +88,7 @@ impl Authentication<'_> {
             // A client may repeat ApiVersions until it gets a successful response.
             let mut has_versions = false;
             while !has_versions && matches!(key_and_version(&frame), Some((ApiVersionsRequest::KEY, _))) {
-                if let Started::Task { future, .. } =
+                if let (Started::Task { future, .. }, _) =
                     api::start(self.broker, self.context, frame, 0, &Arc::default())?
                 {
                     let response = api::joined(future.await?.pieces);
@@ -207,8 +208,10 @@ impl Authentication<'_> {
         match decode::<SaslAuthenticateRequest>(frame.clone()) {
             Ok((header, request)) => Ok((Some(header), request.auth_bytes)),
             Err(close) => {
-                self.send(api::error_response(frame, ErrorCode::IllegalSaslState).unwrap_or_default())
-                    .await?;
+                let response =
+                    api::joined(api::error_response(frame, ErrorCode::IllegalSaslState).unwrap_or_default());
+                self.charge(response.len())?;
+                self.socket.send(&response).await?;
                 Err(close)
             }
         }
@@ -263,10 +266,15 @@ impl Authentication<'_> {
                 }
             }
             self.incoming.reserve(1024);
-            if self.socket.read_buf(self.incoming).await? == 0 {
-                return Err(Close::Client);
+            match self.socket.read_buf(self.incoming).await? {
+                0 => return Err(Close::Client),
+                bytes => self.charge(bytes)?,
             }
         }
+    }
+
+    fn charge(&mut self, bytes: usize) -> Result<(), Close> {
+        self.memory.add(self.broker, self.context, bytes).map_err(|_| Close::Memory)
     }
 }
 

@@ -61,6 +61,11 @@ pub enum Close {
     /// The client's unread responses hold memory that other clients need.
     #[error("the client is not reading its responses, and memory is low")]
     Unread,
+    /// A login or a decoded request needs more memory than the client's user or address has left.
+    #[error(
+        "the broker's memory for clients, or this client's share of it, is exhausted (queued.max.request.bytes)"
+    )]
+    Memory,
     /// The client's user has too many connections.
     #[error("{0}")]
     Limit(String),
@@ -99,7 +104,7 @@ impl Close {
             Self::AcksZeroFailed(_) => ("unanswered", true),
             Self::Idle => ("idle", false),
             Self::Slow | Self::Unread => ("slow", true),
-            Self::Limit(_) => ("limit", true),
+            Self::Limit(_) | Self::Memory => ("limit", true),
             Self::Handshake(_) => ("handshake", true),
             Self::Authentication(_) => ("sign_in", true),
             Self::Credentials => ("credentials", false),

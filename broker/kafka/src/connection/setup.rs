@@ -64,7 +64,11 @@ async fn establish(
     let mut admitted = Admitted::new(socket, context);
     if let Some(sasl) = &authenticator.sasl {
         let Admitted { socket, context, incoming, session } = &mut admitted;
-        *session = Some(Authentication { broker, sasl, socket, context, incoming }.first().await?);
+        *session = Some(
+            Authentication { broker, sasl, socket, context, incoming, memory: Default::default() }
+                .first()
+                .await?,
+        );
     }
     Ok(admitted)
 }

@@ -30,6 +30,8 @@ use crate::primitive::{Field, Reader, Records, Str, Writer};
 pub(super) struct Rng {
     pub version: i16,
     state: u64,
+    /// If set, strings and bytes are empty, and lists take their lengths from this many elements.
+    dense: Option<u64>,
 }
 
 impl Rng {
@@ -82,14 +84,14 @@ impl Sample for Uuid {
 
 impl Sample for Str {
     fn sample(rng: &mut Rng) -> Self {
-        let length = rng.roll(4) as usize * rng.roll(60) as usize;
+        let length = if rng.dense.is_some() { 0 } else { rng.roll(4) as usize * rng.roll(60) as usize };
         Self::from("abc\u{e9}\u{4e16}".chars().cycle().take(length).collect::<String>())
     }
 }
 
 impl Sample for Bytes {
     fn sample(rng: &mut Rng) -> Self {
-        (0..rng.roll(200)).map(|byte| byte as u8).collect()
+        (0..rng.roll(if rng.dense.is_some() { 1 } else { 200 })).map(|byte| byte as u8).collect()
     }
 }
 
@@ -102,7 +104,9 @@ impl Sample for Records {
 
 impl<T: Sample> Sample for Vec<T> {
     fn sample(rng: &mut Rng) -> Self {
-        (0..rng.roll(4)).map(|_| T::sample(rng)).collect()
+        let length = rng.roll(rng.dense.map_or(4, |left| left + 2));
+        rng.dense = rng.dense.map(|left| left.saturating_sub(length));
+        (0..length).map(|_| T::sample(rng)).collect()
     }
 }
 
@@ -130,7 +134,7 @@ fn agrees<Ours: Field + Sample + PartialEq + std::fmt::Debug, Theirs: Decodable 
     for version in versions {
         let flexible = version >= flexible_from;
         for seed in 0..200 {
-            let message = Ours::sample(&mut Rng { version, state: seed });
+            let message = Ours::sample(&mut Rng { version, state: seed, dense: None });
             let bytes = write(&message, version, flexible);
             let mut reader = Reader::new(bytes.clone(), version, flexible);
             let read = Ours::read(&mut reader)
@@ -162,7 +166,7 @@ fn survives<Ours: Field + Sample>(versions: std::ops::RangeInclusive<i16>, flexi
     for version in versions {
         let flexible = version >= flexible_from;
         for seed in 0..40 {
-            let mut rng = Rng { version, state: seed };
+            let mut rng = Rng { version, state: seed, dense: None };
             let bytes = write(&Ours::sample(&mut rng), version, flexible);
             for length in 0..bytes.len() {
                 drop(Ours::read(&mut Reader::new(bytes.slice(..length), version, flexible)));
@@ -183,6 +187,21 @@ fn survives<Ours: Field + Sample>(versions: std::ops::RangeInclusive<i16>, flexi
     }
 }
 
+/// The densest requests allocate no more than what the connection charges for them.
+fn fits_its_charge<R: Request + Sample>(versions: std::ops::RangeInclusive<i16>) {
+    for version in versions {
+        let flexible = version >= R::FLEXIBLE;
+        for seed in 0..4 {
+            let bytes =
+                write(&R::sample(&mut Rng { version, state: seed, dense: Some(300) }), version, flexible);
+            let reader = Reader::new(bytes.clone(), version, flexible);
+            let mut charge = 0;
+            let real = allocation_counter::measure(|| charge = crate::decode_counted::<R>(reader).unwrap().1);
+            assert!(real.bytes_max as usize <= charge, "v{version} seed {seed}: {real:?} for {charge}");
+        }
+    }
+}
+
 macro_rules! messages {
     ($($test:ident: $request:ident / $response:ident, $versions:expr;)*) => {$(
         /// Runs the round-trip and malformed-input checks on all versions of the request and response.
@@ -192,6 +211,7 @@ macro_rules! messages {
             agrees::<$response, theirs::$response>($versions, $request::FLEXIBLE);
             survives::<$request>($versions, $request::FLEXIBLE);
             survives::<$response>($versions, $request::FLEXIBLE);
+            fits_its_charge::<$request>($versions);
             assert_eq!($request::KEY, <theirs::$request as kafka_protocol::protocol::Request>::KEY);
         }
     )*};
@@ -255,4 +275,11 @@ messages! {
     alter_user_scram_credentials: AlterUserScramCredentialsRequest / AlterUserScramCredentialsResponse, 0..=0;
     update_features: UpdateFeaturesRequest / UpdateFeaturesResponse, 0..=2;
     list_partition_reassignments: ListPartitionReassignmentsRequest / ListPartitionReassignmentsResponse, 0..=0;
+}
+
+#[test]
+fn the_other_requests_fit_their_charge() {
+    fits_its_charge::<super::alter_partition_reassignments::AlterPartitionReassignmentsRequest>(0..=1);
+    fits_its_charge::<super::describe_quorum::DescribeQuorumRequest>(0..=2);
+    fits_its_charge::<super::elect_leaders::ElectLeadersRequest>(0..=2);
 }
