@@ -7,6 +7,7 @@ use alluvium_service::{
     access::authorization::ConnectionUser,
     caller::Caller,
     clock::entropy,
+    memory::Share,
     operations::mqtt::{Exchanges, Feed, Incoming, Opened, Outgoing, Publisher, Session, Source},
 };
 use tokio::time::{Instant, timeout};
@@ -47,6 +48,7 @@ pub(crate) struct Client {
     /// Whether `replies` may be sent only after that.
     pub(crate) must_save: bool,
     keeps_will: bool,
+    pub(crate) will_memory: Option<Share>,
     /// Set by DISCONNECT.
     pub(crate) has_left: bool,
 }
@@ -73,6 +75,7 @@ impl Client {
             save_at: None,
             must_save: false,
             keeps_will: true,
+            will_memory: None,
             has_left: false,
         }
     }

@@ -133,6 +133,7 @@ async fn read_rest(client: &mut Client, input: &mut Input<ReadHalf<Box<dyn Strea
         match input.next(MAX_PACKET_BYTES)? {
             Some((first, body)) => {
                 bytes += body.len() + 256;
+                let _memory = input.charge_decoded(&body);
                 let packet = packet::decode(client.replies.version, first, body)?;
                 // Without a cluster to answer, this would delay a shutdown.
                 let Ok(handled) = timeout(CLOSE_TIMEOUT, client.handle(packet)).await else { break };
@@ -187,6 +188,7 @@ async fn run(
             else {
                 break pause;
             };
+            let _memory = input.charge_decoded(&body);
             client.handle(packet::decode(client.replies.version, first, body)?).await?;
             heard = begun;
             if client.has_left {

@@ -4,7 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use alluvium_formats::records::json::encode_base64;
 use alluvium_service::{
-    access::{authorization::ConnectionUser, listener::Authenticator},
+    access::{
+        authorization::ConnectionUser,
+        listener::{Authenticator, LoginMemory},
+    },
     caller::Caller,
     clock::entropy,
     operations::mqtt,
@@ -23,6 +26,8 @@ use crate::{
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_CONNECT_BYTES: usize = 256 << 10;
 const MAX_CLIENT_ID_BYTES: usize = 256;
+/// A will of up to this size counts as part of its connection.
+const SMALL_WILL_BYTES: usize = 4 << 10;
 
 /// Returns the client, or what to send before its connection is closed.
 pub(crate) async fn open(
@@ -38,8 +43,11 @@ pub(crate) async fn open(
             }
         }
     };
-    let (version, connect) =
-        packet::connect(timeout(CONNECT_TIMEOUT, first).await.ok().flatten().ok_or_else(Vec::new)?);
+    let body = timeout(CONNECT_TIMEOUT, first).await.ok().flatten().ok_or_else(Vec::new)?;
+    let mut memory = LoginMemory::default();
+    let admitted = memory.add(&caller.broker, &caller.context, body.len());
+    let (version, connect) = packet::connect(body);
+    let connect = admitted.map_err(Reason::from).and(connect);
     let mut replies = Replies::new(version);
     if let Some(bytes) = connect.as_ref().ok().and_then(|it| it.properties.number(MAX_PACKET_SIZE)) {
         replies.max_bytes = bytes as usize;
@@ -102,6 +110,10 @@ async fn accept(
     let expires_ms = connection.authenticate(authenticator.as_ref(), &mut caller, &authorization).await?;
     let (client_id, wanted_expiry, receive_maximum) =
         (session.client_id.clone(), session.expiry, session.receive_maximum);
+    let will_memory = match session.will.as_ref().map_or(0, |(message, _)| message.size()) {
+        ..=SMALL_WILL_BYTES => None,
+        bytes => Some(caller.budget().reserve(bytes).await?),
+    };
     let opened = mqtt::open(&caller, session).await?;
     let software = if replies.version == Version::V5 { "MQTT 5" } else { "MQTT 3" };
     caller.context.connection.describe("mqtt", &client_id, software);
@@ -114,6 +126,7 @@ async fn accept(
     let replies = std::mem::replace(replies, Replies::new(replies.version));
     let mut client =
         Box::new(Client::new((caller, connection, expires_ms), opened, replies, receive_maximum));
+    client.will_memory = will_memory;
     client.keep_alive = (keep_alive > 0).then(|| Duration::from_millis(1500 * u64::from(keep_alive)));
     Ok(client)
 }

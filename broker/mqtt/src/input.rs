@@ -10,6 +10,7 @@ use tokio::{
 };
 
 use crate::{
+    packet,
     properties::varint,
     reason::{Code, Reason},
 };
@@ -79,6 +80,11 @@ impl<R: AsyncRead + Unpin> Input<R> {
         };
         (self.start, self.begun) = (self.start + body.end, None);
         Ok(Some((input[0], Bytes::copy_from_slice(&input[body]))))
+    }
+
+    /// Charges a packet while it is handled. One that fits the buffer of an idle connection is exempt too.
+    pub(crate) fn charge_decoded(&self, body: &[u8]) -> Option<Share> {
+        (body.len() > IDLE_BYTES).then(|| self.budget.charge(packet::memory_of(body.len())))
     }
 
     /// Prepares the next read, and returns false if that has to wait for memory. Call it after `next` has returned `None`.

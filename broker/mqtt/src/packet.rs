@@ -91,6 +91,12 @@ fn message(
     })
 }
 
+/// An upper bound on the memory of a packet's body of `bytes`, and of what it decodes to. The limits on filters and user
+/// properties bound the second term.
+pub(crate) fn memory_of(bytes: usize) -> usize {
+    2 * bytes + (1024 + 48 * bytes).min(96 << 10)
+}
+
 /// Also returns the version in which to respond.
 pub(crate) fn connect(mut input: Bytes) -> (Version, Result<Connect, Reason>) {
     match (binary(&mut input).as_deref(), input.try_get_u8()) {
@@ -135,7 +141,12 @@ fn connect_in(version: Version, is_bridge: bool, input: &mut Bytes) -> Result<Co
             &[PAYLOAD_FORMAT, MESSAGE_EXPIRY, CONTENT_TYPE, RESPONSE_TOPIC, CORRELATION, WILL_DELAY],
         )?;
         let delay = properties.number(WILL_DELAY).unwrap_or(0);
-        will = Some((message(string(input)?, binary(input)?, (qos, retain), properties)?, delay));
+        let mut message = message(string(input)?, binary(input)?, (qos, retain), properties)?;
+        // Slices would keep the whole packet for as long as the connection lasts.
+        message.payload = Bytes::copy_from_slice(&message.payload);
+        message.correlation = message.correlation.as_deref().map(Bytes::copy_from_slice);
+        message.user_properties.shrink_to_fit();
+        will = Some((message, delay));
     }
     let (user, password) =
         (has_user.then(|| string(input)).transpose()?, has_password.then(|| binary(input)).transpose()?);
@@ -233,5 +244,55 @@ fn subscription(
             Ok((filter, options, *handling))
         }
         _ => malformed("the options of a subscription are invalid"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use allocation_counter::measure;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn user_properties(count: usize, text: &str) -> Vec<u8> {
+        let mut one = vec![USER];
+        put_binary(&mut one, text.as_bytes());
+        put_binary(&mut one, text.as_bytes());
+        let mut all = Vec::new();
+        put_varint(&mut all, count * one.len());
+        [all, one.repeat(count)].concat()
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+
+        #[test]
+        fn the_densest_packets_fit_their_charge(
+            count in prop_oneof![0..3_usize, 0..=256_usize],
+            text in "|a|mqtt|a{200}",
+            filters in 1..=MAX_FILTERS,
+        ) {
+            let properties = user_properties(count, &text);
+            let publish = [&b"\0\x01a"[..], &properties, b"x"].concat();
+            let list = |filter: &[u8]| [&b"\0\x01"[..], &properties, &filter.repeat(filters)].concat();
+            let decoded = |first, body: &[u8]| decode(Version::V5, first, Bytes::copy_from_slice(body)).ok().unwrap();
+            for (first, body) in [(0x30, &publish), (0x82, &list(&[0; 3])), (0xa2, &list(&[0; 2]))] {
+                let real = measure(|| drop(decoded(first, body)));
+                prop_assert!(real.bytes_max as usize <= memory_of(body.len()), "{first:x}: {real:?}");
+            }
+
+            let mut record = None;
+            let real = measure(|| {
+                let Packet::Publish(_, message) = decoded(0x30, &publish) else { panic!("not PUBLISH") };
+                record = Some(message.into_record());
+            });
+            prop_assert!(real.bytes_current as usize <= operations::Publication::memory_of(&record.unwrap()), "{real:?}");
+
+            let body = [&b"\0\x04MQTT\x05\x06\0\0"[..], &properties, b"\0\0", &properties, b"\0\x01w\0\x01x"].concat();
+            let mut will = None;
+            let real = measure(|| will = connect(Bytes::copy_from_slice(&body)).1.ok().unwrap().session.will);
+            prop_assert!(real.bytes_max as usize <= alluvium_security::sasl::working_memory(body.len()), "{real:?}");
+            prop_assert!(real.bytes_current as usize <= will.unwrap().0.size(), "{real:?}");
+        }
     }
 }
