@@ -32,8 +32,9 @@ use tokio::{
 use crate::{
     channel::{self, Command},
     content::{self, Content, MEMORY_TIMEOUT, Step},
-    frame::{End, Fault, Frame, Frames, Payload},
+    frame::{End, Fault, Frame, Payload},
     handshake::{self, Client},
+    input::Frames,
     method::{CONNECTION, Method, MethodId, PUBLISH},
     outbox::Outbox,
     reply::Reply,
@@ -41,7 +42,6 @@ use crate::{
 
 const PROTOCOL_HEADER: &[u8; 8] = b"AMQP\0\0\x09\x01";
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
-const HANDSHAKE_FRAME_BYTES: usize = 16 << 10;
 /// How long the server waits for its channels before it closes a connection, and then for the client.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The published messages of one connection that are not committed yet take at most this much memory.
@@ -67,7 +67,7 @@ pub(crate) async fn serve(
     }
     let (outbox, stall_timeout) =
         (Arc::new(Outbox::new(caller.budget())), caller.broker.config.connections_max_idle);
-    let mut frames = Frames::new(reading, HANDSHAKE_FRAME_BYTES, HANDSHAKE_TIMEOUT);
+    let mut frames = Frames::new(reading, HANDSHAKE_TIMEOUT);
     let (lost, is_lost) = tokio::sync::oneshot::channel();
     let mut writer = pin!(async {
         outbox.write_to(writing, stall_timeout).await;
@@ -195,7 +195,8 @@ impl Connection<'_> {
             wait_for_quota(&self.client.session.caller).await;
             self.contents.values_mut().for_each(|(_, begun)| *begun += paused.elapsed());
             *lock(self.oldest_content) = self.contents.values().map(|(_, begun)| *begun).min();
-            frames.fill().await?;
+            let reserved = self.contents.values().map(|(content, _)| content.reserved_bytes()).max();
+            frames.fill(reserved.unwrap_or(0)).await?;
         }
     }
 

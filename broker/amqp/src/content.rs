@@ -28,10 +28,12 @@ pub(crate) async fn reserve(
     let bytes = (COMMAND_BYTES + TABLE_GROWTH * frame_bytes + body_bytes).min(budget.largest());
     match budget.try_take(bytes) {
         Some(memory) => Ok(memory),
-        None => Box::pin(timeout(MEMORY_TIMEOUT, budget.take(bytes))).await.map_err(|_| {
-            ResourceError.because("the broker's memory for clients is exhausted (queued.max.request.bytes)")
-        }),
+        None => Box::pin(timeout(MEMORY_TIMEOUT, budget.take(bytes))).await.map_err(|_| exhausted()),
     }
+}
+
+pub(crate) fn exhausted() -> AmqpError {
+    ResourceError.because("the broker's memory for clients is exhausted (queued.max.request.bytes)")
 }
 
 pub(crate) struct Publish {
@@ -69,6 +71,11 @@ pub(crate) enum Step {
 }
 
 impl Content {
+    /// The part of the body that has its memory, and has not arrived yet.
+    pub(crate) fn reserved_bytes(&self) -> usize {
+        if let Self::Body { missing, .. } = self { *missing } else { 0 }
+    }
+
     pub(crate) async fn add(self, frame: Frame, budget: &Budget) -> Result<Step, AmqpError> {
         let (mut publish, body, missing) = match (self, frame.payload) {
             (

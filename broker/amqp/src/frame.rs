@@ -1,4 +1,4 @@
-//! Frames, and reading them from a socket.
+//! Frames.
 //!
 //! ```text
 //!  u8 type | u16 channel | u32 size | payload | u8 0xCE
@@ -8,15 +8,9 @@
 //!  8 heartbeat   nothing
 //! ```
 
-use std::time::Duration;
-
 use alluvium_formats::amqp::{properties::Properties, wire::Malformed};
 use alluvium_service::operations::amqp::{AmqpError, ReplyCode};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use tokio::{
-    io::{AsyncRead, AsyncReadExt},
-    time::timeout,
-};
 
 use crate::method::{BASIC, Method, MethodId};
 
@@ -29,9 +23,6 @@ const PREFIX_BYTES: usize = 7;
 /// The size of a frame without its payload.
 pub(crate) const OVERHEAD: usize = PREFIX_BYTES + 1;
 pub(crate) const MAX_FRAME_BYTES: usize = 128 << 10;
-/// The size of a read, which is larger while the client sends faster than it is read.
-const READ_BYTES: usize = 16 << 10;
-const BUSY_READ_BYTES: usize = 128 << 10;
 
 /// Why a connection or a channel is closed.
 #[derive(Debug)]
@@ -64,8 +55,13 @@ pub(crate) struct Frame {
 }
 
 impl Frame {
+    /// The size of the first frame's payload, or 0 if `buffer` does not have it yet.
+    pub(crate) fn announced_bytes(buffer: &[u8]) -> usize {
+        buffer.get(3..PREFIX_BYTES).map_or(0, |mut size| size.get_u32() as usize)
+    }
+
     /// Removes the first frame from `buffer`, if it is complete.
-    fn split(buffer: &mut BytesMut, max_bytes: usize) -> Result<Option<Self>, Fault> {
+    pub(crate) fn split(buffer: &mut BytesMut, max_bytes: usize) -> Result<Option<Self>, Fault> {
         let Some(mut prefix) = buffer.get(..PREFIX_BYTES) else { return Ok(None) };
         let (kind, channel, bytes) = (prefix.get_u8(), prefix.get_u16(), prefix.get_u32() as usize);
         let invalid = |reason| Err(ReplyCode::FrameError.because(reason).into());
@@ -132,52 +128,6 @@ pub(crate) enum End {
 impl<T: Into<Fault>> From<T> for End {
     fn from(fault: T) -> Self {
         Self::Fault(fault.into())
-    }
-}
-
-pub(crate) struct Frames {
-    pub(crate) socket: Box<dyn AsyncRead + Send + Unpin>,
-    buffer: BytesMut,
-    is_busy: bool,
-    pub(crate) max_bytes: usize,
-    /// How long the client may stay silent.
-    pub(crate) timeout: Duration,
-}
-
-impl Frames {
-    pub(crate) fn new(
-        socket: impl AsyncRead + Send + Unpin + 'static,
-        max_bytes: usize,
-        timeout: Duration,
-    ) -> Self {
-        Self { socket: Box::new(socket), buffer: BytesMut::new(), is_busy: false, max_bytes, timeout }
-    }
-
-    /// The next frame, if it has been read already.
-    pub(crate) fn buffered(&mut self) -> Result<Option<Frame>, Fault> {
-        Frame::split(&mut self.buffer, self.max_bytes)
-    }
-
-    /// Cancel-safe.
-    pub(crate) async fn fill(&mut self) -> Result<(), End> {
-        if !self.is_busy && self.buffer.is_empty() && self.buffer.try_reclaim(2 * READ_BYTES) {
-            self.buffer = BytesMut::new();
-        }
-        self.buffer.reserve(if self.is_busy { BUSY_READ_BYTES } else { READ_BYTES });
-        let Ok(Ok(bytes @ 1..)) = timeout(self.timeout, self.socket.read_buf(&mut self.buffer)).await else {
-            return Err(End::Lost);
-        };
-        self.is_busy = bytes >= READ_BYTES;
-        Ok(())
-    }
-
-    pub(crate) async fn next(&mut self) -> Result<Frame, End> {
-        loop {
-            match self.buffered()? {
-                Some(frame) => return Ok(frame),
-                None => self.fill().await?,
-            }
-        }
     }
 }
 

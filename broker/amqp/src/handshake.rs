@@ -5,7 +5,11 @@ use std::{sync::Arc, time::Duration};
 use alluvium_formats::amqp::table::{Table, Value};
 use alluvium_security::sasl::Mechanism;
 use alluvium_service::{
-    access::{audit, connections::UserConnectionSlot, listener::Authenticator},
+    access::{
+        audit,
+        connections::UserConnectionSlot,
+        listener::{Authenticator, LoginMemory},
+    },
     caller::Caller,
     operations::amqp::{AmqpError, ReplyCode::*, Session},
 };
@@ -14,7 +18,9 @@ use tokio::sync::SetOnce;
 
 use crate::{
     blocking::BlockedChannels,
-    frame::{End, Fault, Frames, MAX_FRAME_BYTES, Payload},
+    content::exhausted,
+    frame::{End, Fault, MAX_FRAME_BYTES, Payload},
+    input::Frames,
     method::Method,
     outbox::Outbox,
     reply::Reply,
@@ -51,13 +57,14 @@ pub(crate) struct Client {
     _slot: Option<UserConnectionSlot>,
 }
 
-async fn next_method(frames: &mut Frames) -> Result<Method, End> {
+/// Also returns the size of its frame.
+async fn next_method(frames: &mut Frames) -> Result<(Method, usize), End> {
     loop {
         let frame = frames.next().await?;
         match frame.payload {
             Payload::Heartbeat => {}
             Payload::Method(_, Method::Close) => return Err(End::Closed),
-            Payload::Method(_, method) if frame.channel == 0 => return Ok(method),
+            Payload::Method(_, method) if frame.channel == 0 => return Ok((method, frame.bytes)),
             _ => return Err(UnexpectedFrame.because("the connection is not open yet").into()),
         }
     }
@@ -86,9 +93,11 @@ pub(crate) async fn open(
         ("capabilities", Value::Table(CAPABILITIES.map(|name| (name, Value::Bool(true))).into())),
     ]);
     outbox.send(0, &Reply::Start { properties: &properties, mechanisms });
-    let Method::StartOk { properties, mechanism, response } = next_method(frames).await? else {
+    let (Method::StartOk { properties, mechanism, response }, bytes) = next_method(frames).await? else {
         return Err(expected("start-ok"));
     };
+    let mut memory = LoginMemory::default();
+    memory.add(&caller.broker, &caller.context, bytes).map_err(|_| exhausted())?;
     if !mechanisms.split(' ').any(|it| it == mechanism) {
         return Err(CommandInvalid
             .because(format!("the mechanism '{mechanism}' is not one of {mechanisms}"))
@@ -100,7 +109,7 @@ pub(crate) async fn open(
     let slot = UserConnectionSlot::take(&caller.broker, &caller.context.principal)
         .map_err(|it| NotAllowed.because(it))?;
     let max_channel = tune(frames, outbox, &caller).await?;
-    let Method::Open { vhost } = next_method(frames).await? else { return Err(expected("open")) };
+    let Method::Open { vhost } = next_method(frames).await?.0 else { return Err(expected("open")) };
     let connection = caller.context.connection.clone();
     connection.set_user(&caller.context.principal);
     let session = Session::open(caller, if vhost.is_empty() { "/".to_owned() } else { vhost }).await?;
@@ -153,7 +162,7 @@ async fn tune(frames: &mut Frames, outbox: &Outbox, caller: &Caller) -> Result<u
         0,
         &Reply::Tune { max_channel: MAX_CHANNEL, max_frame_bytes, heartbeat_seconds: HEARTBEAT_SECONDS },
     );
-    let Method::TuneOk { max_channel, max_frame_bytes, heartbeat_seconds } = next_method(frames).await?
+    let Method::TuneOk { max_channel, max_frame_bytes, heartbeat_seconds } = next_method(frames).await?.0
     else {
         return Err(expected("tune-ok"));
     };
@@ -167,6 +176,7 @@ async fn tune(frames: &mut Frames, outbox: &Outbox, caller: &Caller) -> Result<u
     }
     let heartbeat = (heartbeat_seconds > 0).then(|| Duration::from_secs(heartbeat_seconds.into()));
     (frames.max_bytes, frames.timeout) = (max_frame_bytes, heartbeat.map_or(Duration::MAX, |it| 2 * it));
+    frames.budget = Some(caller.budget());
     outbox.tune(caller.budget(), max_frame_bytes, heartbeat.map_or(Duration::MAX, |it| it / 2));
     Ok(if max_channel == 0 { MAX_CHANNEL } else { max_channel })
 }

@@ -13,6 +13,7 @@ mod connection;
 mod content;
 mod frame;
 mod handshake;
+mod input;
 mod method;
 mod outbox;
 mod reply;
