@@ -22,8 +22,10 @@ const MESSAGE_BYTES: usize = 16 << 20;
 /// For the rest of a message once it has begun, and for the only message of a call.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// An empty record takes two bytes in a message, and these many once it is decoded and converted. The same for a header.
-const ITEM_BYTES: usize = 400;
-const NESTED_BYTES: usize = 50;
+const ITEM_BYTES: usize = 600;
+const HEADER_BYTES: usize = 220;
+/// The field number of `Record::headers`.
+const HEADERS: u32 = 3;
 const MAX_ITEMS: usize = 250_010;
 const MAX_NESTED: usize = 1_000_000;
 
@@ -98,12 +100,10 @@ impl Inbox {
         Ok(bytes.freeze())
     }
 
-    /// The next message, with its bytes and the memory for processing it.
-    pub(crate) async fn next<M: Message + Default>(
-        &mut self,
-    ) -> Result<Option<(M, Bytes, [Share; 2])>, Status> {
-        if !self.has_more().await? {
-            return Ok(None);
+    /// The bytes of a message that the call cannot go on without.
+    async fn read(&mut self) -> Result<(Bytes, Share), Status> {
+        if !timeout(MESSAGE_TIMEOUT, self.has_more()).await.map_err(|_| too_slow())?? {
+            return Err(Code::InvalidArgument.because("the call has no request"));
         }
         let mut memory = self.budget.charge(0);
         let read = async {
@@ -116,28 +116,35 @@ impl Inbox {
             }
         };
         let bytes = timeout(MESSAGE_TIMEOUT, read).await.map_err(|_| too_slow())??;
+        Ok((bytes, memory))
+    }
+
+    async fn decode<M: Message + Default>(
+        &mut self,
+        (bytes, memory): (Bytes, Share),
+    ) -> Result<(M, Bytes, [Share; 2]), Status> {
         let work = self.budget.reserve(working_memory(&bytes)?).await?;
         let message = M::decode(bytes.clone()).map_err(|it| Code::InvalidArgument.because(it.to_string()))?;
-        Ok(Some((message, bytes, [memory, work])))
+        Ok((message, bytes, [memory, work]))
     }
 
-    /// Like `next`, for a message that the call cannot begin without.
+    /// The next message, with its bytes and the memory for processing it.
     pub(crate) async fn first<M: Message + Default>(&mut self) -> Result<(M, Bytes, [Share; 2]), Status> {
-        timeout(MESSAGE_TIMEOUT, self.has_more()).await.map_err(|_| too_slow())??;
-        self.next().await?.ok_or_else(|| Code::InvalidArgument.because("the call has no request"))
+        let encoded = self.read().await?;
+        self.decode(encoded).await
     }
 
-    /// Fails if the client sends more.
-    pub(crate) async fn end(&mut self) -> Result<(), Status> {
+    /// Like `first`, but fails if the client sends more. The message stays encoded while the client keeps that open.
+    pub(crate) async fn last<M: Message + Default>(&mut self) -> Result<(M, Bytes, [Share; 2]), Status> {
+        let encoded = self.read().await?;
         match timeout(MESSAGE_TIMEOUT, self.has_more()).await.map_err(|_| too_slow())?? {
             true => Err(Code::InvalidArgument.because("the method takes one request")),
-            false => Ok(()),
+            false => self.decode(encoded).await,
         }
     }
 
     pub(crate) async fn only<M: Message + Default>(&mut self) -> Result<(M, [Share; 2]), Status> {
-        let (message, _, memory) = self.first().await?;
-        self.end().await.map(|()| (message, memory))
+        self.last().await.map(|(message, _, memory)| (message, memory))
     }
 }
 
@@ -146,13 +153,13 @@ fn too_slow() -> Status {
         .because(format!("the request did not arrive within {} s", MESSAGE_TIMEOUT.as_secs()))
 }
 
-/// Calls `visit` with the contents of each field that has a length, up to anything malformed.
-fn for_each_sized<'a>(mut rest: &'a [u8], mut visit: impl FnMut(&'a [u8])) -> Option<()> {
+/// Calls `visit` with the number and contents of each field that has a length, up to anything malformed.
+fn for_each_sized<'a>(mut rest: &'a [u8], mut visit: impl FnMut(u32, &'a [u8])) -> Option<()> {
     while !rest.is_empty() {
         match decode_key(&mut rest).ok()? {
-            (_, WireType::LengthDelimited) => {
+            (tag, WireType::LengthDelimited) => {
                 let length = decode_varint(&mut rest).ok()?.try_into().ok()?;
-                visit(rest.split_off(..length)?);
+                visit(tag, rest.split_off(..length)?);
             }
             (tag, other) => skip_field(other, tag, &mut rest, DecodeContext::default()).ok()?,
         }
@@ -162,13 +169,18 @@ fn for_each_sized<'a>(mut rest: &'a [u8], mut visit: impl FnMut(&'a [u8])) -> Op
 
 /// An upper bound on the memory for a decoded request. Requests have lists only on their first two levels.
 fn working_memory(message: &[u8]) -> Result<usize, Status> {
-    let (mut items, mut nested) = (0, 0);
-    for_each_sized(message, |item| {
+    let mut items = 0;
+    let mut nested = 0;
+    let mut headers = 0;
+    for_each_sized(message, |_, item| {
         items += 1;
-        for_each_sized(item, |_| nested += 1);
+        for_each_sized(item, |tag, _| {
+            nested += 1;
+            headers += usize::from(tag == HEADERS);
+        });
     });
     match items <= MAX_ITEMS && nested <= MAX_NESTED + 2 * items {
-        true => Ok(2 * message.len() + ITEM_BYTES * items + NESTED_BYTES * nested),
+        true => Ok(2 * message.len() + ITEM_BYTES * items + HEADER_BYTES * headers),
         false => Err(Code::ResourceExhausted
             .because("the message has more than 250,000 items or a million headers: split it")),
     }
@@ -180,9 +192,54 @@ pub fn fuzz(input: &[u8]) {
     let Ok(memory) = working_memory(input) else { return };
     if let Ok(ProduceRequest { records, .. }) = Message::decode(input) {
         let headers: usize = records.iter().map(|it| it.headers.len()).sum();
-        assert!(ITEM_BYTES * records.len() + NESTED_BYTES * headers <= memory);
+        assert!(ITEM_BYTES * records.len() + HEADER_BYTES * headers <= memory);
     }
     if let Ok(WorkRequest { verdicts, .. }) = Message::decode(input) {
         assert!(ITEM_BYTES * verdicts.len() <= memory);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alluvium_formats::records::json::ProducedRecord;
+    use proptest::{prelude::*, sample::select};
+
+    use super::*;
+    use crate::messages::{Header, SettleRequest, SubmitRequest};
+
+    fn repeated(tag: u32, contents: &[u8], count: usize) -> Vec<u8> {
+        let mut field = Vec::new();
+        prost::encoding::bytes::encode(tag, &contents.to_vec(), &mut field);
+        field.repeat(count)
+    }
+
+    fn assert_fits<M: Message + Default, T>(message: Vec<u8>, convert: fn(M) -> T) {
+        let charge = working_memory(&message).ok().unwrap();
+        let real = allocation_counter::measure(|| drop(convert(M::decode(&message[..]).unwrap())));
+        // The smallest list has room for four items, which the charge for the call covers.
+        assert!(real.bytes_max as usize <= charge + crate::call::CALL_BYTES / 32, "{real:?} for {charge}");
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+
+        #[test]
+        fn the_densest_requests_fit_their_charge(
+            (items, headers) in prop_oneof![(0..9_u32, 0..3_u32), (0..2_u32, 3..11_u32)],
+            has_headers: bool,
+            item in select(&[&b""[..], b"\n\x01a"][..]),
+        ) {
+            // A list has the most spare capacity just above a power of two.
+            let [items, headers] = [items, headers].map(|power| (1_usize << power) / 2 + 1);
+            let record = repeated(HEADERS, item, headers * usize::from(has_headers));
+            assert_fits(repeated(2, &record, items), |it: ProduceRequest| {
+                Vec::from_iter(it.records.into_iter().map(ProducedRecord::from))
+            });
+            assert_fits(repeated(9, item, headers), |it: SubmitRequest| {
+                Vec::from_iter(it.headers.into_iter().map(Header::into_pair))
+            });
+            assert_fits(repeated(2, item, items), |it: SettleRequest| it);
+            assert_fits(repeated(4, item, items), |it: WorkRequest| it);
+        }
     }
 }

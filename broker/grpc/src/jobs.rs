@@ -56,8 +56,7 @@ fn described(id: String, job: jobs::Job) -> Job {
 
 pub(crate) async fn submit(user: &User, mut inbox: Inbox, outbox: &Outbox) -> Result<(), Status> {
     let within_quota = wait_for_quota(user).await;
-    let (request, bytes, memory) = inbox.first().await?;
-    inbox.end().await?;
+    let (request, bytes, memory) = inbox.last().await?;
     let SubmitRequest {
         queue,
         payload,

@@ -43,10 +43,7 @@ pub(crate) async fn produce(
     while !is_stream || has_next(user, &mut inbox).await? {
         // A throttled client waits before its request is read and after it is freed, so it holds no memory.
         let within_quota = wait_for_quota(user).await;
-        let (request, bytes, memory) = inbox.first().await?;
-        if !is_stream {
-            inbox.end().await?;
-        }
+        let (request, bytes, memory) = if is_stream { inbox.first().await? } else { inbox.last().await? };
         let response = append_all(user, within_quota, request, &bytes).await?;
         drop((bytes, memory));
         wait_for_quota(user).await;

@@ -1,8 +1,15 @@
 //! Reads and parses the body of a request, within the memory budget.
 
-use std::{io, sync::Arc, time::Duration};
+#[cfg(test)]
+mod tests;
 
-use alluvium_formats::{records::json_errors::explain, text_input::decode_text};
+use std::{borrow::Cow, io, sync::Arc, time::Duration};
+
+use alluvium_formats::{
+    json_shape::Shape,
+    records::json_errors::{check_long_strings, explain},
+    text_input::decode_text,
+};
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
     error::ServiceError,
@@ -28,6 +35,8 @@ use crate::{
 pub(super) const BODY_BYTES: usize = 16 << 20;
 /// Maximum size of any other request body.
 pub(super) const SMALL_BODY_BYTES: usize = 2 << 20;
+/// The memory for parsing the smallest body.
+const PARSER_BYTES: usize = 2 << 10;
 /// Timeouts for receiving a body, and for draining the body of a rejected request.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -113,11 +122,14 @@ fn read_error(error: &(dyn std::error::Error + 'static)) -> ServiceError {
     }
 }
 
-/// Estimates the memory needed to parse a body and encode it into batches: three copies of its bytes, plus overhead per
-/// item.
+/// An upper bound on the memory for parsing a body: copies of its bytes, plus overhead per item.
 pub(super) fn estimate_working_memory(body: &[u8]) -> usize {
-    let items = body.iter().filter(|byte| matches!(byte, b',' | b'\n')).count();
-    3 * body.len() + 200 * items
+    let items = body.iter().filter(|byte| matches!(byte, b',' | b'\n' | b'{')).count();
+    // Unescaping a string and converting UTF-16 each take a further buffer, which grows by doubling.
+    let is_utf16 =
+        matches!(body, [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, 1.., 0, ..] | [1.., 0, 1.., 0, ..]);
+    let copies = 3 + 3 * usize::from(body.contains(&b'\\')) + 4 * usize::from(is_utf16);
+    PARSER_BYTES + copies * body.len() + 220 * items
 }
 
 impl Drop for UnreadBody {
@@ -139,8 +151,14 @@ impl Drop for UnreadBody {
 pub(super) struct Sent<T>(pub(super) T);
 
 pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, ServiceError> {
-    let text = decode_text(body).map_err(|reason| ServiceError::invalid(reason).of("the body"))?;
+    let invalid = |reason: String| ServiceError::invalid(reason).of("the body");
+    let plain = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
+    let text = match (plain.trim_ascii_start(), str::from_utf8(plain)) {
+        ([b'{' | b'[', 1.., ..], Ok(text)) => Cow::Borrowed(text),
+        _ => Cow::Owned(decode_text(body).map_err(invalid)?),
+    };
     let text = if text.trim().is_empty() { "{}" } else { &text };
+    check_long_strings::<T>(text).map_err(invalid)?;
     serde_json::from_str(text).map_err(|error| {
         let is_a_name = !text.contains(['{', '[', '\n']) && text.contains('.');
         let advice = if is_a_name {
@@ -150,6 +168,20 @@ pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, ServiceError>
         };
         ServiceError::invalid(format!("the body: {}{advice}", explain::<T>(text, &error)))
     })
+}
+
+/// Like `parse`, for a type that contains a `serde_json::Value`. Also returns the reservation for that tree.
+pub(super) async fn parse_tree<T: DeserializeOwned>(
+    body: &[u8],
+    budget: &Budget,
+) -> Result<(T, Share), ServiceError> {
+    const MAX_VALUES: usize = 20_000;
+    let shape = Shape::of(decode_text(body).unwrap_or_default().as_bytes());
+    if shape.values() > MAX_VALUES {
+        return Err(ServiceError::invalid(format!("the body has more than {MAX_VALUES} values")));
+    }
+    let memory = budget.reserve(shape.tree_bytes()).await?;
+    Ok((parse(body)?, memory))
 }
 
 /// Maximum number of records, or of receipts (the tokens that acknowledge queue messages), in a request.

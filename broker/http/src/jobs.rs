@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use alluvium_formats::records::json::{ProducedRecord, bytes_to_json, headers_to_json};
+use alluvium_formats::records::{
+    json::{ProducedRecord, bytes_to_json},
+    json_parts::{Part, header_parts},
+};
 use alluvium_service::{
     error::ServiceError,
     operations::{
@@ -73,7 +76,8 @@ struct Job {
     result: Option<Value>,
     /// The name-value pairs of the job's record, which include its delay, priority and time to live. Not in lists.
     #[serde(skip_serializing_if = "Option::is_none")]
-    headers: Option<Value>,
+    #[cfg_attr(test, schema(value_type = Option<Value>))]
+    headers: Option<Vec<[Part; 2]>>,
     /// The last 200 changes of state since the submission, oldest first. Not in lists.
     #[serde(skip_serializing_if = "Option::is_none")]
     history: Option<Vec<JobChange>>,
@@ -108,7 +112,8 @@ impl Job {
     fn described(id: String, job: jobs::Job) -> Self {
         let [payload, result] =
             [job.payload(), job.result.as_ref()].map(|it| it.map(|bytes| bytes_to_json(Some(bytes))));
-        let headers = Some(headers_to_json(job.headers()));
+        let copy = bytes::Bytes::copy_from_slice;
+        let headers = Some(header_parts(job.headers().map(|(name, value)| (copy(name), value.map(copy)))));
         let history = job.history.into_iter().map(|Status { time_ms, event, .. }| JobChange {
             time: time_ms,
             state: event.state.name(),

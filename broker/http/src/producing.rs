@@ -266,7 +266,27 @@ pub(super) fn from_json(body: &[u8]) -> Result<Vec<ProducedRecord>, ServiceError
             .map_err(|reason| record_parse_error(format_args!("records[{at}]"), &reason)),
         false => Err(ServiceError::invalid(format!("records[{at}] is not an object with 'value' or 'key'"))),
     });
-    records.collect()
+    collect(records)
+}
+
+/// Fails as soon as the records have too many headers, which take ten times more memory than their JSON.
+fn collect(
+    records: impl Iterator<Item = Result<ProducedRecord, ServiceError>>,
+) -> Result<Vec<ProducedRecord>, ServiceError> {
+    const MAX_HEADERS: usize = 1_000_000;
+    let mut all = Vec::with_capacity(records.size_hint().0);
+    let mut headers = 0;
+    for record in records {
+        let record = record?;
+        headers += record.headers.len();
+        if headers > MAX_HEADERS {
+            let reason =
+                format!("records[{}]: the request has more than a million headers: split it", all.len());
+            return Err(ServiceError::new(ErrorCode::MessageTooLarge, reason));
+        }
+        all.push(record);
+    }
+    Ok(all)
 }
 
 /// Builds the error for a malformed record from its location and the parser's message.
@@ -274,11 +294,26 @@ fn record_parse_error(location: std::fmt::Arguments<'_>, reason: &str) -> Servic
     ServiceError::invalid(format!("{location}: {reason}"))
 }
 
-fn from_lines(body: Bytes) -> Result<Vec<ProducedRecord>, ServiceError> {
+pub(super) fn from_lines(body: Bytes) -> Result<Vec<ProducedRecord>, ServiceError> {
     let (mut text, mut reader) =
         (TextInput::new("the body".to_owned(), Box::new(Cursor::new(body))), JsonReader::default());
     let lines = std::iter::from_fn(|| reader.next(&mut text).transpose());
-    let records: Result<_, _> =
-        lines.take(MAX_RECORDS + 1).map(|line| line.map(|(_, record)| record)).collect();
-    records.map_err(|it| record_parse_error(format_args!("line {}", it.number), &it.reason))
+    collect(lines.take(MAX_RECORDS + 1).map(|line| {
+        line.map(|(_, record)| record)
+            .map_err(|it| record_parse_error(format_args!("line {}", it.number), &it.reason))
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_has_at_most_a_million_headers() {
+        let record = |count| {
+            Ok(ProducedRecord { headers: vec![Default::default(); count], ..ProducedRecord::default() })
+        };
+        let error = collect([1_000_000, 1].into_iter().map(record)).map(drop).unwrap_err();
+        assert!(error.reason.starts_with("records[1]: "), "{}", error.reason);
+    }
 }

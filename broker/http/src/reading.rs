@@ -3,7 +3,10 @@
 use std::{convert::Infallible, mem::take, time::Duration};
 
 use alluvium_formats::{
-    records::json::{ConsumedRecord, bytes_to_json, headers_to_json},
+    records::{
+        json::ConsumedRecord,
+        json_parts::{Part, header_parts},
+    },
     time::parse_duration,
 };
 use alluvium_schemas::{JsonStyle, Notes};
@@ -32,7 +35,7 @@ use futures_util::{
     stream::{self, BoxStream},
 };
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
     Failure, User,
@@ -68,10 +71,13 @@ pub(super) struct Record {
     offset: i64,
     /// Milliseconds since the Unix epoch.
     timestamp: i64,
-    key: Value,
-    value: Value,
+    #[cfg_attr(test, schema(value_type = serde_json::Value))]
+    key: Part,
+    #[cfg_attr(test, schema(value_type = serde_json::Value))]
+    value: Part,
     /// A list of name-value pairs.
-    headers: Value,
+    #[cfg_attr(test, schema(value_type = serde_json::Value))]
+    headers: Vec<[Part; 2]>,
     /// With `decode`: the ID of the schema with which the key or value was turned into JSON text.
     #[serde(skip_serializing_if = "Option::is_none")]
     key_schema_id: Option<i32>,
@@ -93,8 +99,8 @@ impl From<(ConsumedRecord, Notes)> for Record {
     fn from((record, notes): (ConsumedRecord, Notes)) -> Self {
         let ConsumedRecord { topic, partition, offset, timestamp, key, value, headers } = record;
         let Notes { key_schema_id, value_schema_id, key_error, value_error } = notes;
-        let [key, value] = [key, value].map(|bytes| bytes_to_json(bytes.as_deref()));
-        let headers = headers_to_json(headers.iter().map(|(name, value)| (&name[..], value.as_deref())));
+        let [key, value] = [key, value].map(Part);
+        let headers = header_parts(headers);
         Self {
             topic: topic.to_string(),
             partition,
@@ -258,9 +264,7 @@ async fn tail(
         Some(text(&headers, "last-event-id").to_owned()).filter(|id| !id.is_empty()).or(query.offset);
     let cursor = query.cursor(&user, &topic, "end").await?;
     let events = follow(user, cursor)?.map(|streamed| match streamed {
-        Ok(Streamed { record: Some(record), next }) => {
-            Event::default().id(next).data(json!(record).to_string())
-        }
+        Ok(Streamed { record: Some(record), next }) => Event::default().id(next).data(to_text(&record)),
         // Include a payload, because Firefox ignores the ID of an event without data.
         Ok(Streamed { record: None, next }) => Event::default()
             .event("position")
@@ -307,7 +311,7 @@ async fn serve_websocket(mut socket: WebSocket, user: User, topic: String, mut r
     loop {
         let response = tokio::select! {
             streamed = records.next() => match streamed {
-                Some(streamed) => streamed.map(|it| json!(it)),
+                Some(streamed) => streamed.map(|it| to_text(&it)),
                 None => break,
             },
             message = socket.recv() => match message {
@@ -333,7 +337,7 @@ async fn serve_websocket(mut socket: WebSocket, user: User, topic: String, mut r
                 Err(_) => break,
             },
         };
-        let response = response.unwrap_or_else(|error| json!(Failure::from(error))).to_string();
+        let response = response.unwrap_or_else(|error| to_text(&Failure::from(error)));
         write_buffer.charge(response.len().saturating_sub(write_buffer.bytes()));
         if socket.send(Message::text(response)).await.is_err() {
             return;
@@ -350,14 +354,20 @@ fn close_frame(error: axum::Error) -> Option<CloseFrame> {
     })
 }
 
-async fn append_message(user: &User, topic: &str, message: Message) -> Result<Value, ServiceError> {
+async fn append_message(user: &User, topic: &str, message: Message) -> Result<String, ServiceError> {
     authorize_append(user, topic)?;
     let (within_quota, message) = (wait_for_quota(user).await, message.into_data());
     let memory = user.budget().reserve(estimate_working_memory(&message)).await?;
     let records = from_json(&message)?;
     let results = append(user, within_quota, &*find(user, topic, false).await?, &records, None).await?;
     let (_, Json(produced)) = Produced::of(results, warnings_of(&records));
-    drop((memory, records));
+    let response = to_text(&produced);
+    drop((memory, records, produced));
     wait_for_quota(user).await;
-    Ok(json!(produced))
+    Ok(response)
+}
+
+/// Unlike `json!`, this builds no tree.
+fn to_text(message: &impl Serialize) -> String {
+    serde_json::to_string(message).expect("all keys are strings")
 }

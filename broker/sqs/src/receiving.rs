@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use alluvium_formats::{
-    records::json::encode_base64,
+    records::json::{ConsumedRecord, encode_base64},
     sqs::{Attribute, Message},
 };
 use alluvium_protocol::ErrorCode;
@@ -28,6 +28,8 @@ use crate::{
 
 const MAX_BYTES: usize = 4 << 20;
 const MAX_NAMES: usize = 100;
+/// The memory of a header as a message attribute in a response, besides its bytes.
+const ATTRIBUTE_BYTES: usize = 1200;
 /// The message attribute that marks a body which is not UTF-8.
 const ENCODING: &str = "alluvium-encoding";
 
@@ -82,6 +84,8 @@ pub(crate) async fn receive(request: &Request) -> Result<Value> {
         lock_ms: Some(i64::from(timeout.max(1)) * 1000),
     };
     let mut acquired = acquire(request, queue.name().to_owned(), queue.name(), options).await?;
+    let _memory =
+        request.budget().charge(acquired.records.iter().map(|it| attributes_memory(&it.record)).sum());
     let (messages, receipts): (Vec<_>, Vec<_>) = acquired
         .records
         .drain(..)
@@ -93,6 +97,13 @@ pub(crate) async fn receive(request: &Request) -> Result<Value> {
         let _ = sqs::change_visibility(request, &queue, &receipts).await;
     }
     Ok(Value::from_iter((!messages.is_empty()).then_some(("Messages", messages))))
+}
+
+/// Other protocols can store far more headers than SQS has attributes.
+fn attributes_memory(record: &ConsumedRecord) -> usize {
+    let bytes =
+        record.headers.iter().map(|(name, value)| name.len() + value.as_ref().map_or(0, |it| it.len()));
+    bytes.map(|bytes| ATTRIBUTE_BYTES + 3 * bytes).sum()
 }
 
 fn to_json(
@@ -221,4 +232,31 @@ pub(crate) async fn change_batch(request: &Request) -> Result<Value> {
     let entries = entries.unwrap_or_default();
     let ids = batch::ids("ChangeMessageVisibilityBatch", entries.iter().map(|it| &it.id))?;
     batch::response(ids, change(request, &queue_url, &entries).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+
+        #[test]
+        fn the_headers_that_kafka_can_store_fit_their_charge(
+            count in prop_oneof![5..9_usize, 9..300_usize],
+            is_one_name: bool,
+            (types, label) in prop_oneof![(1..2_usize, 0..250_usize), (1..2_usize, 5000..9000_usize), (500..900_usize, 0..1_usize)],
+        ) {
+            let types = Map::from_iter((0..types).map(|it| (it.to_string(), "x".repeat(label).into())));
+            let envelope = ("sqs".into(), Some(json!({"types": types}).to_string().into()));
+            let headers = (0..count).map(|it| (if is_one_name { 0 } else { it }.to_string().into(), Some("v".into())));
+            let headers = headers.chain([envelope]).collect();
+            let record = ConsumedRecord { topic: "q".into(), partition: 0, offset: 0, timestamp: 0, key: None, value: None, headers };
+            let charge = attributes_memory(&record);
+            let real = allocation_counter::measure(|| drop(contents::to_json(Message::of_record(record, uuid::Uuid::nil()).attributes)));
+            prop_assert!(real.bytes_max as usize <= charge, "{real:?} for {charge}");
+        }
+    }
 }

@@ -2,6 +2,7 @@
 
 use std::{ops::Deref, sync::Arc};
 
+use alluvium_formats::{json_shape::Shape, records::json_errors::check_long_strings};
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
     access::{authorization::ConnectionUser, listener::Authenticator},
@@ -47,27 +48,25 @@ impl Deref for Request {
     }
 }
 
-/// The number of commas outside of strings.
-fn count_values(body: &[u8]) -> usize {
-    let (mut count, mut in_string, mut is_escaped) = (0, false, false);
-    for byte in body {
-        in_string ^= *byte == b'"' && !is_escaped;
-        is_escaped = *byte == b'\\' && !is_escaped;
-        count += usize::from(*byte == b',' && !in_string);
+/// The memory for handling a request, besides the copies of its text, which are reserved with the body.
+pub(crate) fn working_memory(body: &[u8]) -> Result<usize> {
+    match Shape::of(body) {
+        shape if shape.commas <= MAX_VALUES => Ok(REQUEST_BYTES + shape.tree_bytes()),
+        _ => {
+            Err(Kind::InvalidParameterValue
+                .because(format!("The request has more than {MAX_VALUES} values.")))
+        }
     }
-    count
 }
 
 pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
-    if body.len() > MAX_VALUES && count_values(body) > MAX_VALUES {
-        return Err(
-            Kind::InvalidParameterValue.because(format!("The request has more than {MAX_VALUES} values."))
-        );
-    }
-    serde_json::from_slice(if body.is_empty() { b"{}" } else { body }).map_err(|error| {
-        Kind::InvalidParameterValue
-            .because(format!("The request body is not valid: {:.300}.", error.to_string()))
-    })
+    let invalid = |reason: String| {
+        Kind::InvalidParameterValue.because(format!("The request body is not valid: {reason:.300}."))
+    };
+    let text =
+        str::from_utf8(if body.is_empty() { b"{}" } else { body }).map_err(|it| invalid(it.to_string()))?;
+    check_long_strings::<T>(text).map_err(invalid)?;
+    serde_json::from_str(text).map_err(|it| invalid(it.to_string()))
 }
 
 impl Request {
@@ -161,7 +160,7 @@ pub async fn serve(
         // Until now, the body counted against the client's address.
         let bytes = of_address.into_iter().map(|it| it.bytes()).sum::<usize>();
         budget = caller.budget();
-        let _memory = budget.reserve(REQUEST_BYTES + bytes).await?;
+        let _memory = budget.reserve(working_memory(&body)? + bytes).await?;
         let is_secure =
             authenticator.is_some_and(|it| it.tls.is_some()) || header(&head, "x-forwarded-proto") == "https";
         let origin = format!("{}://{:.300}", if is_secure { "https" } else { "http" }, header(&head, "host"));

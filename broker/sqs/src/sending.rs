@@ -201,3 +201,29 @@ pub(crate) fn fuzz(input: &[u8]) {
             .and_then(|entry| outgoing(entry, &Attributes { fifo, ..Attributes::default() }, None));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::request::working_memory;
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(16))]
+
+        #[test]
+        fn the_densest_requests_fit_their_charge(count in 1..600_usize) {
+            let attributes = Vec::from_iter((0..count).map(|it| format!(r#""{it}":{{}}"#))).join(",");
+            for entries in [
+                vec!["{}"; count].join(","),
+                vec![r#"{"MessageAttributes":{"":{}},"MessageSystemAttributes":{"":[null,null,null]}}"#; count].join(","),
+                format!(r#"{{"MessageAttributes":{{{attributes}}}}}"#),
+            ] {
+                let body = format!(r#"{{"Entries":[{entries}]}}"#);
+                let real = allocation_counter::measure(|| assert!(parse::<Batch<Entry>>(body.as_bytes()).is_ok()));
+                prop_assert!(real.bytes_max as usize <= working_memory(body.as_bytes()).ok().unwrap(), "{real:?} for {body:.60}");
+            }
+        }
+    }
+}

@@ -8,7 +8,12 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{Options, Rejection, Reply, Target};
-use crate::{User, body::parse, erased::erased, parameters::Query};
+use crate::{
+    User,
+    body::{parse, parse_tree},
+    erased::erased,
+    parameters::Query,
+};
 
 pub(super) fn routes() -> Router {
     let (config, mode) = (
@@ -33,7 +38,8 @@ async fn config(user: User, Target { subject, .. }: Target, Query(options): Quer
 }
 
 async fn configure(user: User, Target { subject, .. }: Target, body: Bytes) -> Reply {
-    let Config(mut fields) = Config::requested(parse(&body)?)?;
+    let (requested, _memory) = parse_tree(&body, &user.budget()).await?;
+    let Config(mut fields) = Config::requested(requested)?;
     if fields.is_empty() {
         return Err(Code::INVALID_CONFIG
             .because("the body needs a setting, such as {\"compatibility\": \"FULL\"}")
