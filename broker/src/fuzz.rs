@@ -86,8 +86,15 @@ fn kafka_request(frame: &[u8]) {
 /// Also reads the input as the `amqp` header of a record, which a Kafka producer can set to anything.
 fn amqp_frames(input: &[u8]) {
     alluvium_amqp::decode_all(input);
-    Message::of_parts(None, None, vec![("amqp".into(), Some(Bytes::copy_from_slice(input)))], "q")
-        .to_record();
+    let mut message =
+        Message::of_parts(None, None, vec![("amqp".into(), Some(Bytes::copy_from_slice(input)))], "q");
+    message.to_record();
+    if let Some(table) = &mut message.properties.headers {
+        // This decodes every value.
+        let length = table.to_string().len();
+        table.sort();
+        assert_eq!(table.to_string().len(), length);
+    }
 }
 
 fn cron_schedule(input: &[u8]) {

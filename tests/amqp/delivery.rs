@@ -23,7 +23,7 @@ fn expiring(ms: &'static str) -> Properties {
 /// The queue, reason and count of each entry of `x-death`.
 fn deaths(message: &Incoming) -> Vec<String> {
     let Some(Value::Array(deaths)) = message.properties.header("x-death") else { return Vec::new() };
-    let shown = |death: &Value| match death {
+    let shown = |death: Value| match death {
         Value::Table(it) => {
             ["queue", "reason", "count"].map(|name| it.get(name).expect(name).to_string()).join(" ")
         }
@@ -178,7 +178,7 @@ fn a_retry_queue_returns_rejected_messages_after_its_ttl() {
     assert_eq!(deaths(&third), ["retry expired 2", "work rejected 2"]);
     assert_eq!(
         (third.properties.header("x-first-death-reason"), &third.properties.expiration),
-        (Some(&"rejected".into()), &None)
+        (Some("rejected".into()), &None)
     );
 }
 
@@ -202,7 +202,7 @@ fn messages_die_of_age_length_and_failed_deliveries_but_do_not_circle() {
     client.publish(["", "poison"], "poison");
     for count in [None, Some(1.into())] {
         let delivery = client.get("poison");
-        assert_eq!(delivery.properties.header("x-delivery-count"), count.as_ref());
+        assert_eq!(delivery.properties.header("x-delivery-count"), count);
         client.reject(delivery.tag, true);
     }
     client.consume("dead", 2).unwrap();

@@ -92,7 +92,7 @@ fn limits(url: &str) -> Vec<String> {
         client.queue(name, [(name, limit.into()), ("x-dead-letter-exchange", "amq.fanout".into())]);
         client.publish(["", name], "aaa bb cccc");
         let letter = wait_for(|| client.try_get("dead", true).expect("an answer"));
-        let header = |name| letter.properties.header(name).map(Value::to_string);
+        let header = |name| letter.properties.header(name).map(|it| it.to_string());
         let death = ["x-first-death-reason", "x-first-death-queue", "x-last-death-exchange"].map(header);
         thread::sleep(Duration::from_millis(10));
         seen.push(format!("{} {:?} {death:?}, then {}", letter.body, letter.route, client.drain(name)));

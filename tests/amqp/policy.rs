@@ -148,7 +148,7 @@ fn a_queue_owns_a_topic_that_was_only_looked_up_and_no_other() {
     }
     run_ok(&broker.bootstrap, "queue seek written written --to start", "");
     client.consume("written", 0).unwrap();
-    assert_eq!(client.receive().properties.header("x-record-key"), Some(&"sensors/7".into()));
+    assert_eq!(client.receive().properties.header("x-record-key"), Some("sensors/7".into()));
     assert_eq!(each(&describe(&broker, "written")["consumers"], "protocol"), json!(["amqp"]));
     assert!(run_ok(&broker.bootstrap, "queue list", "").contains("Stable"));
     assert_rejected(

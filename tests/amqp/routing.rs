@@ -54,7 +54,7 @@ fn each_type_of_exchange_routes_one_copy_to_each_queue() {
     client
         .try_publish(
             ["", "a"],
-            &with_headers([("BCC", Value::Array(vec!["b".into(), "a".into()]))]),
+            &with_headers([("BCC", Value::Array(["b", "a"].into_iter().map(Value::from).collect()))]),
             "copied",
         )
         .unwrap();

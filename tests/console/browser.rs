@@ -155,7 +155,13 @@ fn properties_of_every_type() -> Properties {
         ("weight", Field::Double(2.5_f64.to_bits())),
         ("price", Field::Decimal { scale: 2, digits: 5 }),
         ("raw", Field::Binary(vec![255_u8, 0].into())),
-        ("nested", Field::Table(Table::from([("tags", Field::Array(vec!["<b>".into(), Field::Void]))]))),
+        (
+            "nested",
+            Field::Table(Table::from([(
+                "tags",
+                Field::Array(["<b>".into(), Field::Void].into_iter().collect()),
+            )])),
+        ),
     ]);
     Properties {
         content_type: Some("text/plain".into()),

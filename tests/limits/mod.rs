@@ -1,6 +1,7 @@
 //! Clients cannot exhaust the broker's resources, and deleted records are erased from disk.
 
 mod coordinators;
+mod decoding;
 mod erasure;
 mod jobs;
 mod producers;

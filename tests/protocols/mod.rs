@@ -127,7 +127,7 @@ fn each_protocol_reads_what_each_other_sent_before_a_kill() {
         );
         let message = by_amqp.get("mqtt");
         assert_eq!(
-            (&*message.body, message.properties.header("from").and_then(|it| it.as_str())),
+            (&*message.body, message.properties.headers.as_ref().and_then(|it| it.text("from"))),
             (sender, Some(sender))
         );
         let message = by_mqtt.take();

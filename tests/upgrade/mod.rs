@@ -437,7 +437,7 @@ fn format_13_of_a_killed_node_opens_intact() {
     assert_eq!((&*waiting.body, &*waiting.route[1], waiting.flag), ("waiting", "order.paid", false));
     assert_eq!(
         (waiting.properties.header("size"), waiting.properties.priority),
-        (Some(&Field::Integer { tag: b'I', value: 2 }), Some(3))
+        (Some(Field::Integer { tag: b'I', value: 2 }), Some(3))
     );
     let mut others = Vec::new();
     eventually("the held message returns", || {

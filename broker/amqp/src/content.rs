@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use alluvium_formats::amqp::message::Message;
+use alluvium_formats::{amqp::message::Message, records::HEADER_MEMORY};
 use alluvium_service::{
     memory::{Budget, Share},
     operations::amqp::{AmqpError, ReplyCode::*},
@@ -14,18 +14,18 @@ use crate::frame::{Frame, Payload};
 const MAX_BODY_BYTES: usize = 16 << 20;
 /// The memory of a command besides its frames.
 const COMMAND_BYTES: usize = 1024;
-/// A decoded table takes up to this many times its size on the wire, except for contrived ones.
-const TABLE_GROWTH: usize = 8;
+/// The frame itself, its table without `BCC`, the record's envelope, and the batch.
+const FRAME_COPIES: usize = 4;
 /// How long a connection waits for memory, or for the rest of a message whose memory it holds.
 pub(crate) const MEMORY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Waits for the memory of a method or header frame, and of the body that it announces.
+/// Waits for the memory of a method or header frame, and of the record that it announces.
 pub(crate) async fn reserve(
     budget: &Budget,
     frame_bytes: usize,
-    body_bytes: usize,
+    record_bytes: usize,
 ) -> Result<Share, AmqpError> {
-    let bytes = (COMMAND_BYTES + TABLE_GROWTH * frame_bytes + body_bytes).min(budget.largest());
+    let bytes = (COMMAND_BYTES + FRAME_COPIES * frame_bytes + record_bytes).min(budget.largest());
     match budget.try_take(bytes) {
         Some(memory) => Ok(memory),
         None => Box::pin(timeout(MEMORY_TIMEOUT, budget.take(bytes))).await.map_err(|_| exhausted()),
@@ -91,7 +91,8 @@ impl Content {
                         Self::Skipped { missing: body_bytes },
                     ));
                 };
-                let memory = reserve(budget, frame.bytes, missing).await?;
+                let headers = HEADER_MEMORY * properties.text_header_count();
+                let memory = reserve(budget, frame.bytes, missing + headers).await?;
                 let message =
                     Message { exchange, routing_key, properties: *properties, ..Message::default() };
                 let publish = Publish { message, is_mandatory, bytes: frame.bytes + missing, memory };
@@ -116,5 +117,87 @@ impl Content {
         }
         publish.message.body = body.into();
         Ok(Step::Complete(publish))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use allocation_counter::measure;
+    use alluvium_formats::{amqp::wire::put_long_string, records::pack};
+    use bytes::BytesMut;
+    use futures_util::FutureExt;
+    use proptest::{collection::vec, prelude::*, sample::select};
+
+    use super::*;
+    use crate::{
+        frame::{HEADER, MAX_FRAME_BYTES, METHOD, put_frame},
+        method::{Method, Request},
+    };
+
+    /// The smallest values of each kind.
+    const VALUES: &[&[u8]] = &[b"V", b"t\x02", b"b\0", b"S\0\0\0\0", b"A\0\0\0\x01V", b"F\0\0\0\x02\0V"];
+
+    /// The contents of a table, which has the values as its fields or in one array.
+    fn dense_tables() -> impl Strategy<Value = Vec<u8>> {
+        (vec(select(VALUES), 1..3), 1..1100_usize, any::<bool>()).prop_map(|(values, count, is_array)| {
+            if !is_array {
+                return [vec![0], values.join(&0)].concat().repeat(count);
+            }
+            let mut field = b"\0A".to_vec();
+            put_long_string(&mut field, &values.concat().repeat(count));
+            field
+        })
+    }
+
+    fn frame(kind: u8, before: &[u8], table: &[u8], after: &[u8]) -> BytesMut {
+        let mut bytes = Vec::new();
+        put_frame(&mut bytes, kind, 1, |out| {
+            out.extend(before);
+            put_long_string(out, table);
+            out.extend(after);
+        });
+        bytes[..].into()
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+
+        #[test]
+        fn the_densest_headers_fit_their_charge_from_frame_to_delivery(table in dense_tables()) {
+            let budget = Budget::new(1 << 30);
+            let mut input = frame(HEADER, b"\0\x3c\0\0\0\0\0\0\0\0\0\0\x20\0", &table, b"");
+            let mut stored = None;
+            let real = measure(|| {
+                let frame = Frame::split(&mut input, MAX_FRAME_BYTES).unwrap().unwrap();
+                let begun = Content::Begun { exchange: String::new(), routing_key: String::new(), is_mandatory: false };
+                let Some(Ok(Step::Complete(publish))) = begun.add(frame, &budget).now_or_never() else { panic!("incomplete") };
+                let record = publish.message.to_record();
+                drop(pack([&record].into_iter(), 1 << 20, None, 0));
+                stored = Some((record, publish.memory.bytes()));
+            });
+            let (record, charge) = stored.unwrap();
+            prop_assert!(real.bytes_max as usize <= charge, "{real:?} for {charge}");
+
+            let charge = record.memory();
+            let real = measure(|| drop(Message::of_parts(record.key, record.value, record.headers, "q")));
+            prop_assert!(real.bytes_max as usize <= charge, "{real:?} for {charge}");
+        }
+
+        #[test]
+        fn the_densest_logins_and_arguments_fit_their_charge(table in dense_tables()) {
+            let mut login = frame(METHOD, b"\0\x0a\0\x0b", &table, b"\0\0\0\0\0");
+            let real = measure(|| drop(Frame::split(&mut login, MAX_FRAME_BYTES).unwrap().unwrap()));
+            prop_assert!(real.bytes_max as usize <= alluvium_security::sasl::working_memory(table.len()) / 3, "{real:?}");
+
+            let mut bind = frame(METHOD, b"\0\x32\0\x14\0\0\0\0\0\0", &table, b"");
+            let charge = reserve(&Budget::new(1 << 30), table.len(), 0).now_or_never().unwrap().unwrap().bytes();
+            let real = measure(|| {
+                let frame = Frame::split(&mut bind, MAX_FRAME_BYTES).unwrap().unwrap();
+                let Payload::Method(_, Method::Request { request, .. }) = frame.payload else { panic!("no request") };
+                let Request::Bind { mut arguments, .. } = *request else { panic!("no binding") };
+                arguments.sort();
+            });
+            prop_assert!(real.bytes_max as usize <= charge, "{real:?} for {charge}");
+        }
     }
 }

@@ -113,12 +113,12 @@ pub(crate) async fn open(
     let connection = caller.context.connection.clone();
     connection.set_user(&caller.context.principal);
     let session = Session::open(caller, if vhost.is_empty() { "/".to_owned() } else { vhost }).await?;
-    let [name, product, version] = ["connection_name", "product", "version"]
-        .map(|it| properties.get(it).and_then(Value::as_str).unwrap_or_default());
+    let [name, product, version] =
+        ["connection_name", "product", "version"].map(|it| properties.text(it).unwrap_or_default());
     connection.describe("amqp", name, format!("{product} {version}").trim());
     outbox.send(0, &Reply::OpenOk);
-    let supports = |name| matches!(properties.get("capabilities"), Some(Value::Table(it)) if it.get(name) == Some(&Value::Bool(true)));
-    let changes_prefetch = properties.get("product").and_then(Value::as_str) == Some("py-amqp");
+    let supports = |name| matches!(properties.get("capabilities"), Some(Value::Table(it)) if it.get(name) == Some(Value::Bool(true)));
+    let changes_prefetch = properties.text("product") == Some("py-amqp");
     Ok(Client {
         session,
         outbox: Arc::clone(outbox),
@@ -142,8 +142,7 @@ async fn authenticate(
             // The response is a table without its length.
             let sized = [&(response.len() as u32).to_be_bytes(), &response[..]].concat();
             let table = Table::decode(&mut sized.into()).unwrap_or_default();
-            let [user, password] =
-                ["LOGIN", "PASSWORD"].map(|name| table.get(name).and_then(Value::as_str).unwrap_or_default());
+            let [user, password] = ["LOGIN", "PASSWORD"].map(|name| table.text(name).unwrap_or_default());
             format!("\0{user}\0{password}").into()
         }
         _ => response.into(),

@@ -51,20 +51,20 @@ fn is_reserved(name: &[u8]) -> bool {
 
 impl Message {
     pub fn to_record(&self) -> ProducedRecord {
-        let (mut properties, mut headers) = (self.properties.clone(), Vec::new());
+        let mut properties = self.properties.clone();
+        let common = common_properties(&mut properties).into_iter().flatten().count();
+        let mut headers = Vec::with_capacity(common + properties.text_header_count() + 1);
         for (name, value) in COMMON_PROPERTIES.into_iter().zip(common_properties(&mut properties)) {
             headers.extend(value.take().map(|value| (name.into(), Some(value))));
         }
-        if let Some(Table(fields)) = &mut properties.headers {
-            fields.retain(|(name, value)| match value {
-                Value::Text(text) if !is_reserved(name) => {
-                    headers.push((name.clone(), Some(text.clone())));
-                    false
-                }
-                _ => true,
-            });
+        if let Some(table) = &mut properties.headers {
+            *table =
+                table.without_texts(|name| !is_reserved(name), |name, text| headers.push((name, Some(text))));
         }
-        let mut envelope = Vec::with_capacity(self.exchange.len() + 32);
+        // With a large table, the buffer must not double for the properties after it.
+        let table_bytes = properties.headers.as_ref().map_or(0, Table::size);
+        let mut envelope =
+            Vec::with_capacity(self.exchange.len() + 32 + table_bytes + table_bytes.min(2 << 10));
         envelope.push(ENVELOPE_VERSION);
         wire::put_short_string(&mut envelope, self.exchange.as_bytes());
         properties.encode(&mut envelope);
@@ -108,16 +108,17 @@ impl Message {
             let left = room.checked_sub(FIELD_BYTES + name.len() + value.as_ref().map_or(0, Bytes::len));
             left.filter(|_| name.len() <= 255).map(|left| room = left).is_some()
         });
-        for (name, value) in headers {
-            match (COMMON_PROPERTIES.iter().position(|it| name == it), value) {
-                (Some(at), Some(value)) if value.len() <= 255 => {
-                    *common_properties(&mut message.properties)[at] = Some(value)
-                }
-                (_, value) => {
-                    let table = message.properties.headers.get_or_insert_default();
-                    table.0.push((name, value.map_or(Value::Void, Value::Text)));
-                }
+        headers.retain_mut(|(name, value)| match COMMON_PROPERTIES.iter().position(|it| *name == *it) {
+            Some(at) if value.as_ref().is_some_and(|it| it.len() <= 255) => {
+                *common_properties(&mut message.properties)[at] = value.take();
+                false
             }
+            _ => true,
+        });
+        if !headers.is_empty() {
+            let fields =
+                headers.into_iter().map(|(name, value)| (name, value.map_or(Value::Void, Value::Text)));
+            message.properties.headers.get_or_insert_default().extend(fields);
         }
         Self { body: value.unwrap_or_default(), ..message }
     }
@@ -150,7 +151,7 @@ mod tests {
             let mut record = message.to_record();
             record.headers.push(("alluvium-ttl".into(), Some("5".into())));
             let mut both = [Message::of_parts(record.key, record.value, record.headers, "q"), message];
-            both.iter_mut().flat_map(|it| &mut it.properties.headers).for_each(|it| it.0.sort());
+            both.iter_mut().flat_map(|it| &mut it.properties.headers).for_each(Table::sort);
             prop_assert_eq!(&both[0], &both[1]);
         }
     }

@@ -94,7 +94,12 @@ properties! {
 }
 
 impl Properties {
-    pub fn header(&self, name: &str) -> Option<&Value> {
+    /// How many of the headers can become headers of the record.
+    pub fn text_header_count(&self) -> usize {
+        self.headers.as_ref().map_or(0, Table::text_count)
+    }
+
+    pub fn header(&self, name: &str) -> Option<Value> {
         self.headers.as_ref()?.get(name)
     }
 }

@@ -1,11 +1,16 @@
 //! Field tables, with the type tags that RabbitMQ and its clients use. They differ from those in the specification.
+//!
+//! Tables and arrays stay encoded, because a `Value` takes up to 40 times its size on the wire. They are validated when
+//! they are received, and each value is decoded when it is read.
 
-use std::fmt;
+mod encoded;
+
+use std::{cmp::Ordering, fmt};
 
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
-use super::wire::{Malformed, long_string, put_long_string, put_short_string, put_sized, short_string};
+use super::wire::{Malformed, long_string, put_long_string, put_short_string};
 
 const MAX_DEPTH: usize = 32;
 
@@ -30,7 +35,7 @@ pub enum Value {
     Binary(Bytes),
     /// Seconds since the Unix epoch.
     Timestamp(u64),
-    Array(Vec<Value>),
+    Array(Array),
     Table(Table),
     Void,
 }
@@ -63,32 +68,25 @@ impl Value {
         self == other || self.as_integer().is_some_and(|value| other.as_integer() == Some(value))
     }
 
-    fn decode(input: &mut Bytes, depth: usize) -> Result<Self, Malformed> {
-        if depth > MAX_DEPTH {
-            return Err(Malformed("tables and arrays are nested more than 32 deep"));
-        }
-        Ok(match input.try_get_u8()? {
-            b't' => Self::Bool(input.try_get_u8()? != 0),
-            b'f' => Self::Float(input.try_get_u32()?),
-            b'd' => Self::Double(input.try_get_u64()?),
-            b'D' => Self::Decimal { scale: input.try_get_u8()?, digits: input.try_get_u32()? },
-            b'S' => Self::Text(long_string(input)?),
-            b'x' => Self::Binary(long_string(input)?),
-            b'T' => Self::Timestamp(input.try_get_u64()?),
-            b'F' => Self::Table(Table::decode_at(input, depth + 1)?),
-            b'V' => Self::Void,
-            b'A' => {
-                let (mut items, mut values) = (long_string(input)?, Vec::new());
-                while !items.is_empty() {
-                    values.push(Self::decode(&mut items, depth + 1)?);
-                }
-                Self::Array(values)
-            }
-            tag => match integer_type(tag).ok_or(Malformed("a table has a field of an unknown type"))? {
-                (width, true) => Self::Integer { tag, value: input.try_get_int(width)? },
-                (width, false) => Self::Integer { tag, value: input.try_get_uint(width)?.cast_signed() },
+    /// Decodes a valid value that lies within `container`.
+    fn within(container: &Bytes, mut input: &[u8]) -> Self {
+        let contents = move || container.slice_ref(&input[encoded::PREFIX_BYTES..]);
+        match input.get_u8() {
+            b't' => Self::Bool(input.get_u8() != 0),
+            b'f' => Self::Float(input.get_u32()),
+            b'd' => Self::Double(input.get_u64()),
+            b'D' => Self::Decimal { scale: input.get_u8(), digits: input.get_u32() },
+            b'S' => Self::Text(contents()),
+            b'x' => Self::Binary(contents()),
+            b'T' => Self::Timestamp(input.get_u64()),
+            b'F' => Self::Table(Table(contents())),
+            b'A' => Self::Array(Array(contents())),
+            tag => match integer_type(tag) {
+                Some((width, true)) => Self::Integer { tag, value: input.get_int(width) },
+                Some((width, false)) => Self::Integer { tag, value: input.get_uint(width).cast_signed() },
+                None => Self::Void,
             },
-        })
+        }
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
@@ -112,7 +110,7 @@ impl Value {
             }
             Self::Array(values) => {
                 out.put_u8(b'A');
-                put_sized(out, |out| values.iter().for_each(|value| value.encode(out)));
+                put_long_string(out, &values.0);
             }
             Self::Table(table) => {
                 out.put_u8(b'F');
@@ -145,7 +143,11 @@ impl fmt::Display for Value {
             Self::Timestamp(seconds) => seconds.fmt(formatter),
             Self::Text(bytes) | Self::Binary(bytes) => String::from_utf8_lossy(bytes).fmt(formatter),
             Self::Array(values) => {
-                write!(formatter, "[{}]", Vec::from_iter(values.iter().map(Self::to_string)).join(", "))
+                formatter.write_str("[")?;
+                for (at, value) in values.iter().enumerate() {
+                    write!(formatter, "{}{value}", separator(at))?;
+                }
+                formatter.write_str("]")
             }
             Self::Table(table) => write!(formatter, "{{{table}}}"),
             Self::Void => formatter.write_str("null"),
@@ -153,56 +155,177 @@ impl fmt::Display for Value {
     }
 }
 
+fn separator(position: usize) -> &'static str {
+    if position == 0 { "" } else { ", " }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Array(Bytes);
+
+impl Array {
+    pub fn iter(&self) -> impl Iterator<Item = Value> {
+        encoded::values(&self.0).map(|it| Value::within(&self.0, it))
+    }
+}
+
+impl FromIterator<Value> for Array {
+    fn from_iter<I: IntoIterator<Item = Value>>(values: I) -> Self {
+        let mut out = Vec::new();
+        values.into_iter().for_each(|it| it.encode(&mut out));
+        Self(out.into_boxed_slice().into())
+    }
+}
+
 /// Names and values, in the order in which they were sent.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Table(pub Vec<(Bytes, Value)>);
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Table(Bytes);
 
 impl Table {
-    pub fn get(&self, name: impl AsRef<[u8]>) -> Option<&Value> {
-        self.0.iter().find(|(it, _)| it == name.as_ref()).map(|(_, value)| value)
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
+    /// The size of the fields on the wire, and in memory.
+    pub fn size(&self) -> usize {
+        self.0.len()
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (&[u8], Value)> {
+        encoded::fields(&self.0).map(|(name, value)| (name, Value::within(&self.0, value)))
+    }
+
+    fn find(&self, name: &[u8]) -> Option<&[u8]> {
+        encoded::fields(&self.0).find(|it| it.0 == name).map(|it| it.1)
+    }
+
+    pub fn get(&self, name: impl AsRef<[u8]>) -> Option<Value> {
+        self.find(name.as_ref()).map(|it| Value::within(&self.0, it))
+    }
+
+    /// A field that is a long string in UTF-8.
+    pub fn text(&self, name: &str) -> Option<&str> {
+        str::from_utf8(encoded::text(self.find(name.as_bytes())?)?).ok()
+    }
+
+    /// The strings in a field that is an array.
+    pub fn texts<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+        let array =
+            self.find(name.as_bytes()).filter(|it| it[0] == b'A').map(|it| &it[encoded::PREFIX_BYTES..]);
+        encoded::values(array.unwrap_or_default()).filter_map(|it| str::from_utf8(encoded::text(it)?).ok())
+    }
+
+    /// The number of fields that are long strings.
+    pub(super) fn text_count(&self) -> usize {
+        encoded::fields(&self.0).filter_map(|it| encoded::text(it.1)).count()
+    }
+
+    /// Passes the long strings whose names are wanted to `take`, and returns the other fields.
+    pub(super) fn without_texts(
+        &self,
+        is_wanted: fn(&[u8]) -> bool,
+        mut take: impl FnMut(Bytes, Bytes),
+    ) -> Self {
+        self.rebuilt(encoded::fields(&self.0).filter(|(name, value)| {
+            let Some(text) = encoded::text(value).filter(|_| is_wanted(name)) else { return true };
+            take(self.0.slice_ref(name), self.0.slice_ref(text));
+            false
+        }))
+    }
+
+    /// A table of some of this one's encoded fields.
+    fn rebuilt<'a>(&self, fields: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> Self {
+        let mut out = Vec::with_capacity(self.size());
+        for (name, value) in fields {
+            put_short_string(&mut out, name);
+            out.put_slice(value);
+        }
+        Self(out.into())
+    }
+
+    /// Removes all fields of this name, and returns the first.
     pub fn remove(&mut self, name: &str) -> Option<Value> {
-        self.0.extract_if(.., |(it, _)| it == name).fold(None, |first, (_, value)| first.or(Some(value)))
+        let first = self.get(name)?;
+        *self = self.rebuilt(encoded::fields(&self.0).filter(|it| it.0 != name.as_bytes()));
+        Some(first)
     }
 
     pub fn set(&mut self, name: &'static str, value: impl Into<Value>) {
         self.remove(name);
-        self.0.push((name.into(), value.into()));
+        self.extend([(name, value.into())]);
+    }
+
+    /// Sorts by name, and then by value.
+    pub fn sort(&mut self) {
+        let mut end = 0;
+        let mut starts = Vec::with_capacity(encoded::fields(&self.0).count());
+        for (name, value) in encoded::fields(&self.0) {
+            starts.push(end as u32);
+            end += 1 + name.len() + value.len();
+        }
+        let field = |start: &u32| encoded::fields(&self.0[*start as usize..]).next();
+        starts
+            .sort_unstable_by_key(|it| field(it).map(|(name, value)| (name, Value::within(&self.0, value))));
+        *self = self.rebuilt(starts.iter().filter_map(field));
     }
 
     pub fn decode(input: &mut Bytes) -> Result<Self, Malformed> {
-        Self::decode_at(input, 0)
-    }
-
-    fn decode_at(input: &mut Bytes, depth: usize) -> Result<Self, Malformed> {
-        let (mut fields, mut table) = (long_string(input)?, Self::default());
-        while !fields.is_empty() {
-            table.0.push((short_string(&mut fields)?, Value::decode(&mut fields, depth)?));
-        }
-        Ok(table)
+        encoded::normalized(long_string(input)?).map(Self)
     }
 
     pub fn encode(&self, out: &mut Vec<u8>) {
-        put_sized(out, |out| {
-            for (name, value) in &self.0 {
-                put_short_string(out, name);
-                value.encode(out);
-            }
-        });
+        put_long_string(out, &self.0);
+    }
+}
+
+/// Each call copies the table.
+impl<N: AsRef<[u8]>> Extend<(N, Value)> for Table {
+    fn extend<I: IntoIterator<Item = (N, Value)>>(&mut self, fields: I) {
+        let mut added = Vec::new();
+        for (name, value) in fields {
+            put_short_string(&mut added, name.as_ref());
+            value.encode(&mut added);
+        }
+        self.0 = [&self.0[..], &added].concat().into();
+    }
+}
+
+impl<N: AsRef<[u8]>> FromIterator<(N, Value)> for Table {
+    fn from_iter<I: IntoIterator<Item = (N, Value)>>(fields: I) -> Self {
+        let mut table = Self::default();
+        table.extend(fields);
+        table
     }
 }
 
 impl<const N: usize> From<[(&'static str, Value); N]> for Table {
     fn from(fields: [(&'static str, Value); N]) -> Self {
-        Self(fields.map(|(name, value)| (name.into(), value)).into())
+        Self::from_iter(fields)
     }
 }
 
+/// The keys of stored bindings have their arguments in the order of the decoded values, which is not that of the bytes.
+macro_rules! ordered_by_values {
+    ($($type:ty)*) => {$(
+        impl Ord for $type {
+            fn cmp(&self, other: &Self) -> Ordering {
+                self.iter().cmp(other.iter())
+            }
+        }
+
+        impl PartialOrd for $type {
+            fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+                Some(self.cmp(other))
+            }
+        }
+    )*};
+}
+ordered_by_values!(Array Table);
+
 impl fmt::Display for Table {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let fields = self.0.iter().map(|(name, value)| format!("{}={value}", String::from_utf8_lossy(name)));
-        formatter.write_str(&Vec::from_iter(fields).join(", "))
+        self.iter().enumerate().try_for_each(|(at, (name, value))| {
+            write!(formatter, "{}{}={value}", separator(at), String::from_utf8_lossy(name))
+        })
     }
 }
 
@@ -229,6 +352,10 @@ pub(super) mod tests {
     use super::*;
 
     pub(in crate::amqp) fn tables() -> impl Strategy<Value = Table> {
+        fields().prop_map(Table::from_iter)
+    }
+
+    fn fields() -> impl Strategy<Value = Vec<(Bytes, Value)>> {
         let bytes = || vec(any::<u8>(), 0..6).prop_map(Bytes::from);
         let names = || prop_oneof![bytes(), "amqp|reply-to|alluvium-ttl|a".prop_map(Bytes::from)];
         let leaf = prop_oneof![
@@ -246,14 +373,30 @@ pub(super) mod tests {
         ];
         let value = leaf.prop_recursive(3, 16, 3, move |inner| {
             prop_oneof![
-                vec(inner.clone(), 0..3).prop_map(Value::Array),
-                vec((bytes(), inner), 0..3).prop_map(|fields| Value::Table(Table(fields))),
+                vec(inner.clone(), 0..3).prop_map(|it| Value::Array(Array::from_iter(it))),
+                vec((bytes(), inner), 0..3).prop_map(|fields| Value::Table(Table::from_iter(fields))),
             ]
         });
-        vec((names(), value), 0..6).prop_map(Table)
+        vec((names(), value), 0..6)
+    }
+
+    #[test]
+    fn any_nonzero_byte_is_the_same_true() {
+        let decoded = Table::decode(&mut Bytes::from_static(b"\0\0\0\x09\x01aA\0\0\0\x02t\x07"));
+        assert_eq!(decoded, Ok([("a", Value::Array(Array::from_iter([Value::Bool(true)])))].into()));
     }
 
     proptest! {
+        #[test]
+        fn a_table_behaves_like_a_list_of_its_fields(mut fields in fields()) {
+            let mut table = Table::from_iter(fields.clone());
+            prop_assert_eq!(table.remove("a"), fields.iter().find(|it| it.0 == "a").map(|it| it.1.clone()));
+            fields.retain(|it| it.0 != "a");
+            table.sort();
+            fields.sort();
+            prop_assert!(table.iter().eq(fields.iter().map(|(name, value)| (&name[..], value.clone()))));
+        }
+
         #[test]
         fn a_table_is_decoded_as_it_was_encoded_and_not_if_truncated(table in tables()) {
             let mut bytes = Vec::new();
@@ -266,7 +409,7 @@ pub(super) mod tests {
 
     #[test]
     fn deep_nesting_is_rejected() {
-        let nested = |depth| (0..depth).fold(Value::Void, |inner, _| Value::Array(vec![inner]));
+        let nested = |depth| (0..depth).fold(Value::Void, |inner, _| Value::Array(Array::from_iter([inner])));
         for (depth, is_accepted) in [(MAX_DEPTH, true), (MAX_DEPTH + 1, false)] {
             let mut bytes = Vec::new();
             Table::from([("a", nested(depth))]).encode(&mut bytes);

@@ -6,7 +6,7 @@ use bytes::{BufMut, Bytes, TryGetError};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Malformed(pub &'static str);
 
-const TRUNCATED: Malformed = Malformed("a field is truncated");
+pub(super) const TRUNCATED: Malformed = Malformed("a field is truncated");
 
 impl From<TryGetError> for Malformed {
     fn from(_: TryGetError) -> Self {

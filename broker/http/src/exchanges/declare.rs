@@ -174,12 +174,12 @@ fn parse_arguments(json: Option<&RawValue>) -> Result<Table, ServiceError> {
 }
 
 fn table_of(fields: Map<String, JsonValue>) -> Result<Table, ServiceError> {
-    let mut table = Table::default();
+    let mut table = Vec::new();
     for (name, json) in fields {
         check_length("the name of an argument", &name, 0)?;
-        table.0.push((name.into(), value_of(json)?));
+        table.push((name, value_of(json)?));
     }
-    Ok(table)
+    Ok(Table::from_iter(table))
 }
 
 fn value_of(json: JsonValue) -> Result<Value, ServiceError> {

@@ -54,7 +54,7 @@ fn rounded(rate: f64) -> f64 {
     (rate * 100.0).round() / 100.0
 }
 
-fn as_text(Table(fields): &Table) -> BTreeMap<String, String> {
+fn as_text(fields: &Table) -> BTreeMap<String, String> {
     fields
         .iter()
         .map(|(name, value)| (String::from_utf8_lossy(name).into_owned(), value.to_string()))

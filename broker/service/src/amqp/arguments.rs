@@ -55,14 +55,14 @@ pub(crate) type Invalid = (&'static str, String);
 fn integer(table: &Table, name: &'static str, min: i64, max: i64) -> Result<Option<i64>, Invalid> {
     let checked = |value: &Value| value.as_integer().filter(|it| (min..=max).contains(it));
     let invalid = |value| (name, format!("expected an integer from {min} to {max}, not '{value}'"));
-    table.get(name).map(|value| checked(value).ok_or_else(|| invalid(value))).transpose()
+    table.get(name).map(|value| checked(&value).ok_or_else(|| invalid(value))).transpose()
 }
 
 fn text<'a>(table: &'a Table, name: &'static str) -> Result<Option<&'a str>, Invalid> {
     let invalid = |value| (name, format!("expected a string of at most 255 bytes, not '{value}'"));
     table
         .get(name)
-        .map(|value| value.as_str().filter(|it| it.len() <= 255).ok_or_else(|| invalid(value)))
+        .map(|value| table.text(name).filter(|it| it.len() <= 255).ok_or_else(|| invalid(value)))
         .transpose()
 }
 
@@ -104,7 +104,7 @@ impl QueueOptions {
                 .filter(|it| *it >= 0),
             has_single_active_consumer: match table.get("x-single-active-consumer") {
                 None => false,
-                Some(Value::Bool(is_set)) => *is_set,
+                Some(Value::Bool(is_set)) => is_set,
                 Some(other) => {
                     return Err(("x-single-active-consumer", format!("expected a boolean, not '{other}'")));
                 }
@@ -135,13 +135,13 @@ impl Exchange {
     /// The type by which the exchange routes.
     pub(crate) fn routing_type(&self) -> &str {
         match &*self.kind {
-            DELAYED => self.arguments.get(DELAYED_TYPE).and_then(Value::as_str).unwrap_or_default(),
+            DELAYED => self.arguments.text(DELAYED_TYPE).unwrap_or_default(),
             kind => kind,
         }
     }
 
     pub(crate) fn alternate(&self) -> Option<&str> {
-        self.arguments.get(ALTERNATE_EXCHANGE)?.as_str()
+        self.arguments.text(ALTERNATE_EXCHANGE)
     }
 
     pub(crate) fn check_arguments(&self) -> Result<(), Invalid> {

@@ -86,13 +86,17 @@ fn check_equivalent<const N: usize>(
     [received, current]: [([(&'static str, Value); N], &Table); 2],
     names: &[&'static str],
 ) -> Result<(), AmqpError> {
-    let flags =
-        received.0.iter().zip(&current.0).map(|((name, new), (_, old))| (*name, Some(new), Some(old)));
+    let flags = received
+        .0
+        .iter()
+        .zip(&current.0)
+        .map(|((name, new), (_, old))| (*name, Some(new.clone()), Some(old.clone())));
     let arguments = names.iter().map(|name| (*name, received.1.get(name), current.1.get(name)));
-    let is_same =
-        |new: Option<&Value>, old| new.zip(old).map_or(new == old, |(new, old)| new.is_equivalent(old));
-    let shown = |value: Option<&Value>| value.map_or("none".to_owned(), |it| format!("'{it}'"));
-    match flags.chain(arguments).find(|(_, new, old)| !is_same(*new, *old)) {
+    let is_same = |new: Option<&Value>, old: Option<&Value>| {
+        new.zip(old).map_or(new == old, |(new, old)| new.is_equivalent(old))
+    };
+    let shown = |value: Option<Value>| value.map_or("none".to_owned(), |it| format!("'{it}'"));
+    match flags.chain(arguments).find(|(_, new, old)| !is_same(new.as_ref(), old.as_ref())) {
         Some((argument, new, old)) => Err(PreconditionFailed.because(format!(
             "inequivalent arg '{argument}' for {kind} {name}: received {} but current is {}",
             shown(new),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use alluvium_formats::{
     amqp::message::Message,
-    records::{json::ProducedRecord, partition_of_key},
+    records::{HEADER_MEMORY, json::ProducedRecord, partition_of_key},
 };
 use consumer_groups::share::queue::length::Length;
 
@@ -23,6 +23,7 @@ use crate::{
     },
     broker::Broker,
     error::ServiceError,
+    memory::Budget,
     partitions::Topic,
 };
 
@@ -38,6 +39,29 @@ pub(super) const OWN_DEATHS: &[u8] = b"alluvium-deaths";
 pub(crate) struct Marks {
     pub(crate) delay_ms: i64,
     pub(crate) own_deaths: u16,
+}
+
+/// The memory that the copies of a message need while they wait. They share their bytes, but not their lists of headers.
+#[derive(Clone, Copy)]
+pub(crate) enum Demand {
+    /// It is charged without waiting.
+    Usual(usize),
+    /// It has to be granted first.
+    Large(usize),
+    TooLarge,
+}
+
+impl Demand {
+    pub(crate) fn of(budget: &Budget, message: &Message, copies: usize) -> Self {
+        const COPY_BYTES: usize = 512;
+        const USUAL_HEADERS: usize = 64;
+        let headers = message.properties.text_header_count();
+        match copies * (COPY_BYTES + headers * HEADER_MEMORY) {
+            bytes if headers <= USUAL_HEADERS || copies < 2 => Self::Usual(bytes),
+            bytes if bytes <= budget.total() / 4 => Self::Large(bytes),
+            _ => Self::TooLarge,
+        }
+    }
 }
 
 pub(crate) fn expiration_ms(message: &Message) -> Result<Option<i64>, AmqpError> {
@@ -77,6 +101,7 @@ pub(crate) fn append(
             (OWN_DEATHS, own_deaths.into()),
         ];
         let set = options.into_iter().filter(|(_, value)| *value > 0);
+        copy.headers.reserve_exact(set.clone().count());
         copy.headers.extend(set.map(|(name, value)| (name.into(), Some(value.to_string().into()))));
         validate_record(broker, &topic, &copy, broker.clock.now_ms())
             .map_err(|it| it.of(format_args!("queue {}", queue.name)))?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use alluvium_formats::{
     amqp::{
         message::Message,
-        table::{Table, Value},
+        table::{Array, Table, Value},
     },
     records::json::ConsumedRecord,
 };
@@ -15,7 +15,7 @@ use futures_util::future::{BoxFuture, OptionFuture};
 use uuid::Uuid;
 
 use super::{
-    copies::{self, Marks, OWN_DEATHS},
+    copies::{self, Demand, Marks, OWN_DEATHS},
     routing::{Routed, route, routing_keys},
     sessions::current_topology,
     topology::{Queue, Topology},
@@ -25,6 +25,7 @@ use crate::{
     broker::Broker,
     error::ServiceError,
     lock,
+    memory::{Share, exhausted},
     queues::{
         dead_letters::{Dead, Destination, Fate, read},
         drops::DropReason,
@@ -33,6 +34,8 @@ use crate::{
 };
 
 pub(super) const DEATHS: &str = "x-death";
+/// Once the copies of dead letters take this much memory, the next ones wait until those are stored.
+const MAX_ROUND_BYTES: usize = 16 << 20;
 
 impl Destination for Queue {
     fn write<'a>(
@@ -48,11 +51,22 @@ impl Destination for Queue {
                 .map_err(|it| ServiceError::new(ErrorCode::NotController, it.reason))?;
             let mut fates =
                 vec![Fate::Dropped(DropReason::Retention); dead.partition_point(|it| it.offset < next)];
-            let letters = Vec::from_iter(found.into_iter().map(|record| {
+            let mut letters = Vec::new();
+            let mut bytes = 0;
+            for record in found {
                 let at = dead.partition_point(|it| it.offset < record.offset);
                 let stored = lock(&queue.partial_letters).get(&record.offset).cloned().unwrap_or_default();
-                (at, Letter::publish(broker, &topology, self, (record, dead[at].cause), stored))
-            }));
+                let publish = || Letter::publish(broker, &topology, self, (record, dead[at].cause), stored);
+                let Some(letter) = (bytes < MAX_ROUND_BYTES).then(publish).flatten() else {
+                    if at == 0 {
+                        return Err(exhausted());
+                    }
+                    fates.truncate(at);
+                    break;
+                };
+                bytes += letter.memory.bytes();
+                letters.push((at, letter));
+            }
             let mut failure = None;
             for (at, mut letter) in letters {
                 fates[at] = letter.fate(self.options.keeps_dead_letters, &mut failure).await;
@@ -77,18 +91,20 @@ struct Letter {
     /// `None` if the topic rejects the message, for example for its size.
     copies: Vec<(Uuid, Option<Ticket>)>,
     is_routed: bool,
+    memory: Share,
     /// Whether a suspended route would have forwarded it.
     is_incomplete: bool,
 }
 
 impl Letter {
+    /// Returns `None` if there is no memory for its copies now.
     fn publish(
         broker: &Arc<Broker>,
         topology: &Topology,
         queue: &Queue,
         (record, cause): (ConsumedRecord, Cause),
         stored: Vec<Uuid>,
-    ) -> Self {
+    ) -> Option<Self> {
         let header = record.headers.iter().rfind(|(name, _)| name == OWN_DEATHS);
         let mut own_deaths =
             header.and_then(|(_, it)| str::from_utf8(it.as_ref()?).ok()?.parse().ok()).unwrap_or(0);
@@ -100,11 +116,20 @@ impl Letter {
         targets.retain(|it| {
             !is_cycle(&message, own_deaths, &it.name.name) && !stored.contains(&it.storage.topic_id)
         });
+        let demand = Demand::of(&broker.budget, &message, targets.len());
+        let memory = match demand {
+            Demand::Usual(bytes) => broker.budget.charge(bytes),
+            Demand::Large(bytes) => broker.budget.has_capacity().then(|| broker.budget.try_take(bytes))??,
+            Demand::TooLarge => broker.budget.charge(0),
+        };
         let copies = targets.chunks(1).map(|one| {
+            if matches!(demand, Demand::TooLarge) {
+                return (one[0].storage.topic_id, None);
+            }
             let tickets = copies::append(broker, topology, one, &message, Marks { delay_ms: 0, own_deaths });
             (one[0].storage.topic_id, tickets.ok().and_then(|mut it| it.pop()))
         });
-        Self { copies: copies.collect(), stored, is_routed, is_incomplete }
+        Some(Self { copies: copies.collect(), stored, is_routed, memory, is_incomplete })
     }
 
     /// Waits for the copies. Sets `failure` if a queue is unavailable.
@@ -150,12 +175,14 @@ fn dead_letter(
     message.properties.headers.iter_mut().for_each(|it| _ = it.remove("BCC"));
     let keys = Value::Array(routing_keys(&message).map(Value::from).collect());
     let mut headers = message.properties.headers.take().unwrap_or_default();
-    let mut deaths =
-        if let Some(Value::Array(deaths)) = headers.remove(DEATHS) { deaths } else { Vec::new() };
-    let is_same = |it: &Value| field(it, "queue") == Some(&name) && field(it, "reason") == Some(&reason);
+    let deaths =
+        if let Some(Value::Array(deaths)) = headers.remove(DEATHS) { deaths } else { Array::default() };
+    let is_same = |it: Value| {
+        field(&it, "queue").as_ref() == Some(&name) && field(&it, "reason").as_ref() == Some(&reason)
+    };
     let earlier = deaths.iter().position(is_same);
     *own_deaths = own_deaths.saturating_add(earlier.is_none_or(|at| at >= usize::from(*own_deaths)).into());
-    let mut death = match earlier.map(|at| deaths.remove(at)) {
+    let mut death = match earlier.and_then(|at| deaths.iter().nth(at)) {
         Some(Value::Table(earlier)) => earlier,
         _ => Table::from([
             ("queue", name.clone()),
@@ -165,12 +192,12 @@ fn dead_letter(
             ("routing-keys", keys),
         ]),
     };
-    death.set("count", death.get("count").and_then(Value::as_integer).unwrap_or(0).saturating_add(1));
+    death.set("count", death.get("count").and_then(|it| it.as_integer()).unwrap_or(0).saturating_add(1));
     if let Some(expiration) = message.properties.expiration.take() {
         death.set("original-expiration", Value::Text(expiration));
     }
-    deaths.insert(0, Value::Table(death));
-    headers.set(DEATHS, Value::Array(deaths));
+    let others = deaths.iter().enumerate().filter(|(at, _)| Some(*at) != earlier).map(|it| it.1);
+    headers.set(DEATHS, Value::Array([Value::Table(death)].into_iter().chain(others).collect()));
     for (first, last, value) in [
         ("x-first-death-queue", "x-last-death-queue", name),
         ("x-first-death-reason", "x-last-death-reason", reason),
@@ -189,17 +216,17 @@ fn dead_letter(
     Message { exchange: queue.options.dead_letter_exchange.clone().unwrap_or_default(), ..message }
 }
 
-pub(super) fn field<'a>(death: &'a Value, name: &str) -> Option<&'a Value> {
+pub(super) fn field(death: &Value, name: &str) -> Option<Value> {
     if let Value::Table(table) = death { table.get(name) } else { None }
 }
 
 /// Whether the message has died in `target` since it was published, and no consumer has rejected it after that.
 fn is_cycle(message: &Message, own_deaths: u16, target: &str) -> bool {
     let Some(Value::Array(deaths)) = message.properties.header(DEATHS) else { return false };
-    let is = |death, name, text| field(death, name).and_then(Value::as_str) == Some(text);
+    let is = |death: &Value, name, text| matches!(death, Value::Table(it) if it.text(name) == Some(text));
     deaths
         .iter()
         .take(own_deaths.into())
         .take_while(|it| !is(it, "reason", "rejected"))
-        .any(|it| is(it, "queue", target))
+        .any(|it| is(&it, "queue", target))
 }

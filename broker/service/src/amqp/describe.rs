@@ -29,7 +29,7 @@ pub(super) fn add(Caller { broker, context }: &Caller, description: &mut QueueDe
     description.bindings.extend(bindings.map(|it| QueueBinding {
         exchange: it.source.name.clone(),
         routing_key: it.routing_key.clone(),
-        arguments: if it.arguments.0.is_empty() { String::new() } else { it.arguments.to_string() },
+        arguments: it.arguments.to_string(),
     }));
 
     let Some(exchange) = queue.options.dead_letter_exchange.as_deref() else { return };
@@ -68,7 +68,7 @@ fn attributes(Queue { name, declaration, .. }: &Queue, in_effect: &QueuePolicy<'
         Attribute::new("exclusive", &declaration.owner.is_some()),
         Attribute::new("auto_delete", &declaration.is_auto_delete),
     ];
-    for (argument, value) in &declaration.arguments.0 {
+    for (argument, value) in declaration.arguments.iter() {
         let argument = String::from_utf8_lossy(argument);
         let is_applied = policy::setting_of(&argument)
             .is_none_or(|it| matches!(in_effect.origin(it), Origin::Declaration(_)));

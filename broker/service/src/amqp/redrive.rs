@@ -142,12 +142,12 @@ async fn move_back(
 /// If the message has last died in `queue`, returns it with the exchange and the routing key that it had there.
 fn revived(message: Message, queue: &str) -> Option<Message> {
     let Value::Array(deaths) = message.properties.header(DEATHS)? else { return None };
-    let death = deaths.first().filter(|it| field(it, "queue").and_then(Value::as_str) == Some(queue))?;
-    let Value::Array(keys) = field(death, "routing-keys")? else { return None };
-    let short = |value: &Value| value.as_str().filter(|it| it.len() <= 255).map(str::to_owned);
+    let death = deaths.iter().next().filter(|it| field(it, "queue") == Some(queue.into()))?;
+    let Value::Array(keys) = field(&death, "routing-keys")? else { return None };
+    let short = |value: Value| value.as_str().filter(|it| it.len() <= 255).map(str::to_owned);
     Some(Message {
-        exchange: short(field(death, "exchange")?)?,
-        routing_key: short(keys.first()?)?,
+        exchange: short(field(&death, "exchange")?)?,
+        routing_key: short(keys.iter().next()?)?,
         ..message
     })
 }

@@ -114,13 +114,8 @@ pub(super) fn dead_letter_queues(topology: &Topology, queue: &Queue) -> Vec<Arc<
 
 /// The routing key, and those in the headers `CC` and `BCC`.
 pub(crate) fn routing_keys(message: &Message) -> impl Iterator<Item = &str> {
-    let listed = |name| match message.properties.header(name) {
-        Some(Value::Array(keys)) => &keys[..],
-        _ => &[],
-    };
-    [&*message.routing_key]
-        .into_iter()
-        .chain(listed("CC").iter().chain(listed("BCC")).filter_map(Value::as_str))
+    let listed = message.properties.headers.iter().flat_map(|it| it.texts("CC").chain(it.texts("BCC")));
+    [&*message.routing_key].into_iter().chain(listed)
 }
 
 fn matching<'a>(
@@ -132,7 +127,12 @@ fn matching<'a>(
     let all = by_key.values().flatten();
     match kind {
         "direct" => keys.iter().filter_map(|key| by_key.get(*key)).flatten().collect(),
-        "topic" => keys.iter().flat_map(|key| matching_patterns(by_key, key)).flatten().collect(),
+        "topic" => {
+            // Thousands of keys in `CC` can all match a pattern that has thousands of bindings.
+            let mut seen = BTreeSet::new();
+            let patterns = keys.iter().flat_map(|key| matching_patterns(by_key, key));
+            patterns.filter(|it| keys.len() == 1 || seen.insert(std::ptr::from_ref(*it))).flatten().collect()
+        }
         "headers" => all.filter(|it| has_headers(message, &it.arguments)).collect(),
         _ => all.collect(),
     }
@@ -175,9 +175,9 @@ fn has_headers(message: &Message, arguments: &Table) -> bool {
     let mode = match_mode(arguments).unwrap_or_default();
     let is_compared =
         |name: &[u8]| !name.starts_with(b"x-") || mode.ends_with("-with-x") && name != b"x-match";
-    let mut results = arguments.0.iter().filter(|(name, _)| is_compared(name)).map(|(name, wanted)| {
+    let mut results = arguments.iter().filter(|(name, _)| is_compared(name)).map(|(name, wanted)| {
         let value = message.properties.headers.as_ref().and_then(|it| it.get(name));
-        value.is_some_and(|value| *wanted == Value::Void || wanted.is_equivalent(value))
+        value.is_some_and(|value| wanted == Value::Void || wanted.is_equivalent(&value))
     });
     if mode.starts_with("any") { results.any(|it| it) } else { results.all(|it| it) }
 }
@@ -212,6 +212,18 @@ mod tests {
             let expected = BTreeSet::from_iter(patterns.iter().filter(|it| matches(&words(it), &words(&key))));
             prop_assert_eq!(BTreeSet::from_iter(matching_patterns(&by_pattern, &key)), expected);
         }
+    }
+
+    #[test]
+    fn a_binding_is_listed_once_however_many_keys_match_it() {
+        let binding = Binding {
+            source: Name::default(),
+            destination: Destination::Queue(Name::default()),
+            routing_key: "#".to_owned(),
+            arguments: Table::default(),
+        };
+        let by_key = OrdMap::unit("#".to_owned(), Bindings::unit(Arc::new(binding)));
+        assert_eq!(matching(&by_key, "topic", &["a", "b", "c"], &Message::default()).len(), 1);
     }
 
     #[test]

@@ -210,18 +210,17 @@ impl Topology {
 
     /// The stored binding that differs from this one only in the width of integers, which each client library chooses.
     pub(super) fn equivalent(&self, binding: &Binding) -> Option<Binding> {
-        let wanted = &binding.arguments.0;
+        let wanted = &binding.arguments;
         let has_integers = wanted.iter().any(|(_, value)| value.as_integer().is_some());
         let all =
             self.inbound.get(&binding.destination).filter(|all| has_integers && !all.contains(binding))?;
         let found = all.iter().find(|it| {
-            (&it.source, &it.routing_key, it.arguments.0.len())
-                == (&binding.source, &binding.routing_key, wanted.len())
+            (&it.source, &it.routing_key) == (&binding.source, &binding.routing_key)
+                && it.arguments.iter().count() == wanted.iter().count()
                 && it
                     .arguments
-                    .0
                     .iter()
-                    .zip(wanted)
+                    .zip(wanted.iter())
                     .all(|(stored, new)| stored.0 == new.0 && stored.1.is_equivalent(&new.1))
         });
         found.map(|it| Binding::clone(it))

@@ -123,7 +123,7 @@ impl Session {
             },
         }
         require_exchange(&self.caller, Operation::Read, &binding.source)?;
-        binding.arguments.0.sort();
+        binding.arguments.sort();
         let binding = self.topology().await?.equivalent(&binding).unwrap_or(binding);
         if !exists {
             return self.change(Change::Unbind(binding)).await;

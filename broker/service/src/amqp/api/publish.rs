@@ -17,7 +17,7 @@ use crate::{
         arguments::{DELAYED, MAX_TTL_MS},
         caps,
         changes::not_found,
-        copies::{self, Marks},
+        copies::{self, Demand, Marks},
         replies,
         routing::{Routed, route},
         topology::{Name, Topology},
@@ -27,9 +27,6 @@ use crate::{
     memory::Share,
     schemas::validation::check_records,
 };
-
-/// What a further copy of a message takes in memory while it waits. The body is shared.
-const COPY_BYTES: usize = 512;
 
 /// A message on its way into its queues.
 pub struct Publication {
@@ -144,6 +141,18 @@ impl Session {
         let is_delayed = topology.exchanges.get(&name).is_some_and(|it| it.kind == DELAYED);
         let delay = message.properties.header("x-delay").filter(|_| is_delayed);
         let delay_ms = delay.and_then(|it| it.as_integer().or_else(|| it.as_str()?.parse().ok()));
+        let copies = match (queues.len() > 1).then(|| Demand::of(&broker.budget, message, queues.len())) {
+            None => None,
+            Some(Demand::Usual(bytes)) => Some(self.caller.budget().charge(bytes)),
+            Some(Demand::Large(bytes)) => Some(self.caller.budget().reserve(bytes).boxed().await?),
+            Some(Demand::TooLarge) => {
+                let reason = format!(
+                    "the message has too many headers to be copied to {} queues (queued.max.request.bytes)",
+                    queues.len()
+                );
+                return Err(PreconditionFailed.because(reason));
+            }
+        };
         let tickets = copies::append(
             broker,
             &topology,
@@ -151,7 +160,6 @@ impl Session {
             message,
             Marks { delay_ms: delay_ms.unwrap_or(0).clamp(0, MAX_TTL_MS), own_deaths: 0 },
         )?;
-        let copies = (tickets.len() > 1).then(|| self.caller.budget().charge(COPY_BYTES * tickets.len()));
         if is_routed { &broker.state::<Amqp>().routed } else { &broker.state::<Amqp>().unroutable }.inc();
         broker.state::<Amqp>().exchange_rates.count([&name]);
         if is_incomplete {

@@ -545,7 +545,7 @@ fn catch_up(
             let expired = query.from..start.min(next);
             let is_over = next >= end || next <= query.from || Instant::now() >= deadline;
             if is_over || !records.is_empty() || !expired.is_empty() {
-                let memory = budget.charge(records.iter().map(|it| it.size()).sum());
+                let memory = budget.charge(records.iter().map(|it| it.memory()).sum());
                 let messages = records.into_iter().filter_map(Entry::of).collect();
                 return Ok(Read { loaded: Loaded { messages, end: next, memory }, expired });
             }

@@ -1,0 +1,172 @@
+//! What the running broker charges for dense input. The tests beside each decoder compare charges with allocations.
+
+use std::io::Write;
+
+use alluvium_formats::amqp::{
+    properties::Properties,
+    table::{Table, Value},
+};
+use alluvium_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
+
+use super::{open, run_ok};
+use crate::{
+    amqp::{
+        self,
+        client::{Client, Field::*, frame, method},
+    },
+    mqtt::client as mqtt,
+    support::{broker::Broker, wait::eventually, wire::Wire},
+};
+
+fn nulls(count: usize) -> Table {
+    [("a", Value::Array(std::iter::repeat_n(Value::Void, count).collect()))].into()
+}
+
+fn with_headers(headers: Table) -> Properties {
+    Properties { headers: Some(headers), ..Properties::default() }
+}
+
+#[test]
+fn amqp_tables_in_a_transaction_take_no_more_than_their_charge() {
+    let broker = Broker::ephemeral_with(&amqp::SETTINGS);
+    let mut client = Client::open(&broker.amqp);
+    client.call((90, 10), &[]).unwrap();
+    let before = broker.anonymous_bytes();
+    let properties = with_headers(nulls(127_000));
+    (0..16).for_each(|_| client.try_publish(["", "q"], &properties, "").unwrap());
+    client.sync().unwrap();
+    let grown = broker.anonymous_bytes().saturating_sub(before);
+    assert!(grown < broker.budgeted_bytes() + (16 << 20), "{grown}");
+}
+
+#[test]
+fn an_unfinished_amqp_frame_is_charged() {
+    let broker = Broker::ephemeral_with(&amqp::SETTINGS);
+    let mut client = Client::open(&broker.amqp);
+    client.write(&frame(1, 1, &vec![0; 120_000])[..110_000]).unwrap();
+    eventually("just the frame is charged", || (120_000..200_000).contains(&broker.budgeted_bytes()));
+    drop(client);
+    eventually("the memory is freed", || broker.budgeted_bytes() == 0);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn the_copies_of_many_amqp_headers_are_limited() {
+    let broker = Broker::ephemeral_with(
+        &[&amqp::SETTINGS[..], &["--set=queued.max.request.bytes=134217728"]].concat(),
+    );
+    let mut client = Client::open(&broker.amqp);
+    for queue in (0..16).map(|it| it.to_string()) {
+        client.queue(&queue, []);
+        client.bind(&queue, "amq.fanout", "", []).unwrap();
+    }
+    client.queue("dying", [("x-message-ttl", 1.into()), ("x-dead-letter-exchange", "amq.fanout".into())]);
+    let texts = |count| with_headers(std::iter::repeat_n(("", Value::from("")), count).collect());
+    // The first dead letter is refused, and the others need several rounds.
+    for count in [20_000, 5000, 5000, 5000, 5000] {
+        client.try_publish(["", "dying"], &texts(count), &count.to_string()).unwrap();
+    }
+    eventually("the dead letters arrive", || client.count("0") >= 4);
+    client.try_publish(["amq.fanout", ""], &texts(5000), "direct").unwrap();
+    assert_eq!(client.drain("0"), "5000 5000 5000 5000 direct");
+    client.try_publish(["amq.fanout", ""], &texts(20_000), "").unwrap();
+    assert!(matches!(client.sync(), Err((406, reason)) if reason.contains("too many headers")));
+}
+
+#[test]
+fn large_logins_are_charged_and_do_not_lock_others_out() {
+    let broker = Broker::ephemeral_with(&[
+        "--listen=SASL_PLAINTEXT://127.0.0.1:0",
+        "--set=sasl.enabled.mechanisms=PLAIN",
+        r#"--set=sasl.jaas.config=PlainLoginModule required user_ann="secret";"#,
+        "--set=amqp.listen=127.0.0.1:0",
+        "--set=queued.max.request.bytes=134217728",
+    ]);
+    let start_ok =
+        method((10, 11), &[Arguments(&nulls(16_000)), Text("PLAIN"), LongText("\0ann\0secret"), Text("")]);
+    let large_login = || {
+        let mut stream = amqp::client::connect(&broker.amqp).unwrap();
+        stream.write_all(&[&b"AMQP\0\0\x09\x01"[..], &start_ok].concat()).unwrap();
+        stream
+    };
+    let waiting = large_login();
+    eventually("the AMQP login is charged", || broker.budgeted_bytes() > 16_000);
+    drop(waiting);
+
+    let unfinished = [&500_000_u32.to_be_bytes()[..], &vec![0; 499_000]].concat();
+    let flood = [(); 24].map(|()| open(&broker.bootstrap, &unfinished));
+    broker.wait_for_log("share of it, is exhausted");
+    assert!(broker.budgeted_bytes() < 64 << 20);
+    Client::open_as(&broker.amqp, "ann", "secret", "/").unwrap().close().unwrap();
+    drop(flood);
+    eventually("the memory is freed", || broker.budgeted_bytes() == 0);
+}
+
+/// Each further topic takes nine bytes, and eight times as many once it is decoded.
+fn dense_fetch(topics: usize) -> FetchRequest {
+    let mut topics = vec![FetchTopic { name: "absent".into(), ..FetchTopic::default() }; topics];
+    topics[0].name = "t".into();
+    topics[0].partitions = vec![FetchPartition { partition_max_bytes: 1000, ..FetchPartition::default() }];
+    FetchRequest { max_wait_ms: 60_000, min_bytes: 1, topics, ..FetchRequest::default() }
+}
+
+#[test]
+fn a_waiting_kafka_request_is_charged_for_its_arrays() {
+    let broker = Broker::ephemeral();
+    run_ok(&broker, "topic create t", "");
+    let mut wire = Wire::open(&broker.bootstrap);
+    wire.send(&dense_fetch(1000), 12);
+    eventually("the arrays are charged", || broker.budgeted_bytes() >= 1000 * size_of::<FetchTopic>() as u64);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn mqtt_sessions_that_catch_up_on_many_properties_take_no_more_than_their_charge() {
+    let broker = Broker::ephemeral_with(&["--set=mqtt.listen=127.0.0.1:0"]);
+    let ids = Vec::from_iter((0..12).map(|it| it.to_string()));
+    for id in &ids {
+        let mut client = mqtt::Client::persistent(&broker.mqtt, id);
+        client.subscribe("t", 1);
+        client.disconnect();
+    }
+    let mut sender = mqtt::Client::open(&broker.mqtt, "sender");
+    let properties = mqtt::user_property("", "").repeat(256);
+    (1..=1500).for_each(|id| sender.start_publish((mqtt::QOS_1, id), "t", &properties, "").unwrap());
+    (1..=1500).for_each(|_| assert_eq!(sender.code_of(mqtt::PUBACK).unwrap(), 0));
+    let before = broker.anonymous_bytes();
+    let _slow = Vec::from_iter(ids.iter().map(|id| {
+        let receives_one =
+            mqtt::Connect { id, expiry: 3600, properties: vec![33, 0, 1], ..Default::default() };
+        let mut client = mqtt::Client::with(&broker.mqtt, &receives_one);
+        client.peek();
+        client
+    }));
+    let grown = broker.anonymous_bytes().saturating_sub(before);
+    assert!(grown < broker.budgeted_bytes() + (48 << 20), "{grown}");
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn kafka_requests_that_grow_after_their_admission_do_not_overdraw_the_budget() {
+    let broker = Broker::ephemeral_with(&["--set=queued.max.request.bytes=134217728"]);
+    run_ok(&broker, "topic create t", "");
+    let request = alluvium_protocol::encode_request(&dense_fetch(50_000), 12, 0, &"".into());
+    let (most, last) = request.split_at(request.len() - 1);
+    let mut streams = [(); 40].map(|()| open(&broker.bootstrap, most));
+    eventually("all frames are admitted", || broker.budgeted_bytes() >= 40 * 450_000);
+    streams.iter_mut().for_each(|it| it.write_all(last).unwrap());
+    broker.wait_for_log("share of it, is exhausted");
+    assert!(broker.budgeted_bytes() < 112 << 20);
+}
+
+#[test]
+fn a_large_mqtt_will_is_charged_while_its_client_is_connected() {
+    let broker = Broker::ephemeral_with(&["--set=mqtt.listen=127.0.0.1:0"]);
+    let will = "w".repeat(30_000);
+    let mut client =
+        mqtt::Client::with(&broker.mqtt, &mqtt::Connect { will: Some((&will, 0)), ..Default::default() });
+    client.publish(mqtt::QOS_1, "t", "");
+    assert!(broker.budgeted_bytes() >= 60_000);
+    client.disconnect();
+    eventually("the memory is freed", || broker.budgeted_bytes() < 30_000);
+}
