@@ -48,7 +48,7 @@ pub const TARGETS: [Target; 11] = [
         parse: json_records,
         seeds: &[br#"[{"key":{"a": "\u00fc"},"value":{"base64":"YQ=="},"headers":[["h",null]],"timestamp":"2013-01-15T10:00:00Z"}]"#],
     },
-    Target { name: "cron", parse: cron_schedule, seeds: &[b"*/5 30 2-4 L * MON#2", b"@daily"] },
+    Target { name: "cron", parse: cron_schedule, seeds: &[b"*/5 30 2-4 L * MON#2", b"@daily", b"cron(0/5 22-2 L-3 * ? *)", b"0 0 * * FRI-MON/2", b"@every 1h", b"rate(2 days)"] },
     Target {
         name: "schemas",
         parse: alluvium_schemas::fuzz,
@@ -102,7 +102,7 @@ fn cron_schedule(input: &[u8]) {
     if let Ok(ticks) = Ticks::parse(&String::from_utf8_lossy(input), "America/Sao_Paulo") {
         assert!(
             ticks.after(NOW_MS).is_none_or(|it| it > NOW_MS)
-                && ticks.until(NOW_MS).is_none_or(|it| it <= NOW_MS)
+                && ticks.latest(NOW_MS - 3_600_000, NOW_MS).is_none_or(|it| it <= NOW_MS)
         );
     }
 }

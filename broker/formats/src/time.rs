@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use chrono::{DateTime, Datelike, NaiveDate, Timelike};
+use jiff::{Timestamp, civil::Date, tz::Offset};
 
 const SECOND: i64 = 1_000;
 const DAY: i64 = 86_400 * SECOND;
@@ -99,9 +99,8 @@ impl Instant {
             return None;
         }
         let (year, month, day) = (digits(&date[..4])?, digits(&date[5..7])?, digits(&date[8..])?);
-        let date =
-            NaiveDate::from_ymd_opt(year.try_into().ok()?, month.try_into().ok()?, day.try_into().ok()?)?;
-        let midnight = i64::from(date.to_epoch_days()) * DAY;
+        let date = Date::new(year.try_into().ok()?, month.try_into().ok()?, day.try_into().ok()?).ok()?;
+        let midnight = date.duration_since(Date::constant(1970, 1, 1)).as_secs() * SECOND;
         if rest.is_empty() {
             return Some(Self { ms: midnight, remark: Some(UTC_ASSUMED) });
         }
@@ -190,10 +189,11 @@ pub struct Rfc3339(pub i64);
 
 impl fmt::Display for Rfc3339 {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A record timestamp can be any i64, but `chrono` supports only years up to about 262,000. The calendar repeats
+        // A record timestamp can be any i64, but `jiff` supports only years up to 9999. The calendar repeats
         // every 400 years, so convert the time modulo 400 years and add the whole cycles back to the year.
         const CYCLE: i64 = 146_097 * DAY;
-        let time = DateTime::from_timestamp_millis(self.0.rem_euclid(CYCLE)).ok_or(fmt::Error)?;
+        let time = Timestamp::from_millisecond(self.0.rem_euclid(CYCLE)).map_err(|_| fmt::Error)?;
+        let time = Offset::UTC.to_datetime(time);
         let year = i64::from(time.year()) + 400 * self.0.div_euclid(CYCLE);
         write!(
             formatter,
@@ -203,7 +203,7 @@ impl fmt::Display for Rfc3339 {
             time.hour(),
             time.minute(),
             time.second(),
-            time.timestamp_subsec_millis()
+            time.millisecond()
         )
     }
 }

@@ -15,8 +15,8 @@ pub fn find(name: &str) -> Result<TimeZone, String> {
 }
 
 fn find_in(system: &TimeZoneDatabase, name: &str) -> Option<TimeZone> {
-    // These are in the system's directory too, but differ between machines.
-    const NOT_ZONES: [&str; 4] = ["localtime", "posixrules", "posix", "right"];
+    // These are in the system's directory too, but name no place, or differ between machines.
+    const NOT_ZONES: [&str; 5] = ["Factory", "localtime", "posixrules", "posix", "right"];
     let area = name.split('/').next()?;
     if NOT_ZONES.iter().any(|it| it.eq_ignore_ascii_case(area)) {
         return None;

@@ -45,10 +45,13 @@ struct Schedule {
     creator: String,
     /// The next tick, in milliseconds since the Unix epoch.
     next_at: Option<i64>,
+    /// How the pattern is read, if cron dialects disagree on it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<&'static str>,
 }
 
 impl From<Described> for Schedule {
-    fn from(Described { name, schedule, creator, next_ms }: Described) -> Self {
+    fn from(Described { name, schedule, creator, next_ms, warning }: Described) -> Self {
         let schedules::Schedule { cron, time_zone, payload, priority } = schedule;
         Self {
             name,
@@ -58,6 +61,7 @@ impl From<Described> for Schedule {
             priority,
             creator,
             next_at: next_ms,
+            warning,
         }
     }
 }

@@ -3,8 +3,8 @@
 use std::fmt::Write;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use chrono::NaiveDate;
 use http::request::Parts;
+use jiff::{civil::DateTime, tz::Offset};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
 use crate::{
@@ -40,13 +40,14 @@ pub(crate) fn sha256(bytes: &[u8]) -> String {
 /// Parses `20270131T080000Z`.
 pub(crate) fn time_ms(text: &str) -> Option<i64> {
     let number = |range| {
-        text.get(range).filter(|it: &&str| it.bytes().all(|it| it.is_ascii_digit()))?.parse::<u32>().ok()
+        text.get(range).filter(|it: &&str| it.bytes().all(|it| it.is_ascii_digit()))?.parse::<i16>().ok()
     };
     if text.get(8..9) != Some("T") || text.get(15..) != Some("Z") {
         return None;
     }
-    let date = NaiveDate::from_ymd_opt(number(0..4)?.cast_signed(), number(4..6)?, number(6..8)?)?;
-    Some(date.and_hms_opt(number(9..11)?, number(11..13)?, number(13..15)?)?.and_utc().timestamp_millis())
+    let pair = |at: usize| i8::try_from(number(at..at + 2)?).ok();
+    let time = DateTime::new(number(0..4)?, pair(4)?, pair(6)?, pair(9)?, pair(11)?, pair(13)?, 0).ok()?;
+    Some(Offset::UTC.to_timestamp(time).ok()?.as_millisecond())
 }
 
 pub(crate) fn canonical_query(query: &str) -> String {

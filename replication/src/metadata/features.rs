@@ -92,8 +92,8 @@ pub const FEATURES: &[Feature] = &[
     },
     Feature {
         name: JOBS,
-        newest: 1,
-        meaning: "1: the key index, jobs, schedules, named queues and long locks; set on first use",
+        newest: 2,
+        meaning: "1: the key index, jobs, schedules, named queues and long locks; 2: more cron dialects; each set on first use",
     },
     Feature {
         name: AMQP,

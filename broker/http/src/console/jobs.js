@@ -104,7 +104,7 @@ function schedulesView({ name: queue, signal }) {
   /** @type {Column<Schedule>[]} */
   const columns = [
     { title: "Schedule", style: "name", cell: (it) => label(it.name) },
-    { title: "Pattern", cell: (it) => h("code", {}, it.cron) },
+    { title: "Pattern", cell: (it) => [h("code", {}, it.cron), it.warning && h("small", { class: "description" }, it.warning)] },
     { title: "Time zone", cell: (it) => it.time_zone },
     { title: "Next", cell: (it) => (it.next_at === null ? "Never" : h("time", {}, dateTime(it.next_at))) },
     { title: "Payload", style: "wide clipped", cell: (it) => preview(it.payload, "none") },

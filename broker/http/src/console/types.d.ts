@@ -196,7 +196,7 @@ export type Child = Node | string | null | undefined | false | Child[];
 export type JobCounts = Record<"pending" | "running" | "completed" | "failed" | "cancelled", number>;
 export type JobQueue = { name: string; counts: JobCounts | null };
 export type JobChange = { time: number; state: string; attempt: number; error?: string };
-export type Schedule = { name: string; cron: string; time_zone: string; payload: Bytes; next_at: number | null };
+export type Schedule = { name: string; cron: string; time_zone: string; payload: Bytes; next_at: number | null; warning?: string };
 
 export interface Job {
   id: string;

@@ -4,6 +4,13 @@
 //! leader submits the latest tick again, and the ID makes that a duplicate. So it goes back no further than the topic is
 //! sure to remember the ID.
 
+mod calendar;
+mod pattern;
+#[cfg(test)]
+mod tests;
+mod ticks;
+mod time_slice;
+
 use std::{
     collections::HashMap,
     sync::{
@@ -16,18 +23,18 @@ use std::{
 use alluvium_formats::{
     records::{json::ProducedRecord, partition_of_key},
     time::Rfc3339,
+    time_zone,
 };
 use alluvium_protocol::ErrorCode;
 use alluvium_security::log_limit::LineLimit;
 use bytes::Bytes;
-use chrono::{DateTime, TimeZone};
-use chrono_tz::{TZ_VARIANTS, Tz};
-use croner::Cron;
 use replication::CLOCK_TOLERANCE_MS;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 use uuid::Uuid;
 
+pub use self::ticks::Ticks;
+pub(crate) use self::{pattern::warning, time_slice::TimeSlice};
 use crate::{
     append::{
         api::{append, wait_for_quota},
@@ -41,11 +48,12 @@ use crate::{
     tasks,
 };
 
-const MAX_PATTERN_BYTES: usize = 200;
 /// After an outage, a tick that is older than this is skipped.
 const MAX_CATCH_UP_MS: i64 = 60 * 60 * 1000;
 /// How often to look for changes of the schedules and of leadership.
 const CHECK_INTERVAL_MS: i64 = 500;
+/// How often to look for new rules in the time zone database.
+const ZONE_CHECK_INTERVAL_MS: i64 = 60_000;
 
 /// What a user defines.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,45 +75,6 @@ pub(crate) struct Stored {
     pub(crate) created_ms: i64,
 }
 
-/// The ticks of a schedule.
-pub struct Ticks(Cron, Tz);
-
-impl Ticks {
-    /// # Errors
-    /// The pattern or the time zone is invalid.
-    pub fn parse(cron: &str, time_zone: &str) -> Result<Self, String> {
-        let invalid = |reason: &str| {
-            format!(
-                "the cron pattern '{cron:.200}' is invalid: {}; expected [SECOND] MINUTE HOUR DAY MONTH WEEKDAY, such as \
-                 '30 2 * * MON-FRI', or @hourly, @daily, @weekly or @monthly",
-                reason.trim_end_matches('.')
-            )
-        };
-        if cron.len() > MAX_PATTERN_BYTES || !cron.is_ascii() {
-            return Err(invalid(&format!("it must be at most {MAX_PATTERN_BYTES} ASCII characters")));
-        }
-        let pattern = cron.parse().map_err(|error: croner::errors::CronError| invalid(&error.to_string()))?;
-        let zone = TZ_VARIANTS.iter().find(|it| it.name().eq_ignore_ascii_case(time_zone)).ok_or_else(|| {
-            format!("unknown time zone '{time_zone:.100}': expected an IANA name, such as Europe/Berlin or UTC")
-        })?;
-        Ok(Self(pattern, *zone))
-    }
-
-    /// The first tick after a time.
-    pub fn after(&self, ms: i64) -> Option<i64> {
-        Some(self.0.find_next_occurrence(&self.whole_second(ms)?, false).ok()?.timestamp_millis())
-    }
-
-    /// The last tick at or before a time.
-    pub fn until(&self, ms: i64) -> Option<i64> {
-        Some(self.0.find_previous_occurrence(&self.whole_second(ms)?, true).ok()?.timestamp_millis())
-    }
-
-    fn whole_second(&self, ms: i64) -> Option<DateTime<Tz>> {
-        self.1.timestamp_opt(ms.div_euclid(1000), 0).single()
-    }
-}
-
 /// A schedule as one node follows it.
 struct Followed {
     value: Bytes,
@@ -117,11 +86,23 @@ struct Followed {
 }
 
 impl Followed {
-    fn new(value: &Bytes) -> Option<Self> {
+    fn new(name: &str, value: &Bytes, now_ms: i64) -> Option<Self> {
+        static LINES: LineLimit = LineLimit::new(5);
         let stored: Stored = postcard::from_bytes(value).ok()?;
-        let ticks = Ticks::parse(&stored.schedule.cron, &stored.schedule.time_zone).ok()?;
+        let ticks = Ticks::parse(&stored.schedule.cron, &stored.schedule.time_zone);
+        if let Err(reason) = &ticks
+            && let Some(suppressed) = LINES.allow(now_ms)
+        {
+            tracing::warn!(name, suppressed, "this node cannot run a schedule: {reason}");
+        }
+        let ticks = ticks.ok()?;
         let next_ms = Arc::new(ticks.after(stored.created_ms).unwrap_or(i64::MAX).into());
         Some(Self { value: value.clone(), stored, ticks, next_ms, submission: None })
+    }
+
+    fn is_current(&self, value: &Bytes) -> bool {
+        self.value == value
+            && time_zone::find(&self.stored.schedule.time_zone).is_ok_and(|it| it == self.ticks.zone)
     }
 
     fn check(&mut self, broker: &Arc<Broker>, topic: Uuid, name: &str, now_ms: i64) {
@@ -136,7 +117,8 @@ impl Followed {
         };
         let Some(topic) = broker.partitions.topic_by_id(topic).filter(leads) else { return };
         let following_ms = self.ticks.after(now_ms).unwrap_or(i64::MAX);
-        let Some(tick_ms) = self.ticks.until(now_ms).filter(|it| now_ms - it <= catch_up_ms(&topic)) else {
+        let from_ms = self.next_ms.load(Ordering::Relaxed).max(now_ms - catch_up_ms(&topic));
+        let Some(tick_ms) = self.ticks.latest(from_ms, now_ms) else {
             return self.next_ms.store(following_ms, Ordering::Relaxed);
         };
         let id = format!("{name}@{}Z", Rfc3339(tick_ms).to_string().trim_end_matches(".000Z"));
@@ -197,6 +179,7 @@ async fn submit(broker: &Arc<Broker>, topic: &Topic, stored: Stored, id: &str) -
 pub(crate) async fn run(broker: Weak<Broker>) {
     let (mut followed, mut catalog) = (HashMap::<(Uuid, String), Followed>::new(), Default::default());
     let mut checked_ms = 0;
+    let mut loaded_ms = 0;
     while let Some(broker) = broker.upgrade() {
         let (image, now_ms) = (broker.node.metadata(), broker.clock.now_ms());
         // If the other nodes have outvoted this node's clock, the next ticks were computed from a wrong time.
@@ -204,18 +187,25 @@ pub(crate) async fn run(broker: Weak<Broker>) {
         if is_set_back {
             followed.clear();
         }
-        if is_set_back || image.catalog != catalog {
-            catalog = image.catalog.clone();
-            let entries =
-                catalog.iter().filter(|(_, name, _)| is_schedule(name)).filter_map(|(topic, name, value)| {
-                    let known = followed.remove(&(topic, name.to_owned())).filter(|it| it.value == value);
-                    Some(((topic, name.to_owned()), known.or_else(|| Followed::new(value))?))
-                });
-            followed = entries.collect();
-        }
         // With a clock that is not trusted, the node would submit ticks of the future.
-        if broker.clock.untrusted_skew_ms() <= CLOCK_TOLERANCE_MS && !broker.stopping.is_set() {
-            followed.iter_mut().for_each(|((topic, name), it)| it.check(&broker, *topic, name, now_ms));
+        let is_trusted = broker.clock.untrusted_skew_ms() <= CLOCK_TOLERANCE_MS;
+        let mut slice = TimeSlice::start();
+        if is_set_back || image.catalog != catalog || now_ms - loaded_ms >= ZONE_CHECK_INTERVAL_MS {
+            catalog = image.catalog.clone();
+            loaded_ms = now_ms;
+            let mut before = std::mem::take(&mut followed);
+            for (topic, name, value) in Vec::from_iter(catalog.iter().filter(|it| is_schedule(it.1))) {
+                let key = (topic, name.to_owned());
+                let known = before.remove(&key).filter(|it| it.is_current(value));
+                followed.extend(known.or_else(|| Followed::new(name, value, now_ms)).map(|it| (key, it)));
+                slice.yield_if_over().await;
+            }
+        }
+        if is_trusted && !broker.stopping.is_set() {
+            for ((topic, name), it) in &mut followed {
+                it.check(&broker, *topic, name, now_ms);
+                slice.yield_if_over().await;
+            }
         }
         // Ticks are whole seconds, so wake just after each half second.
         let pause_ms = if followed.is_empty() {
@@ -231,52 +221,4 @@ pub(crate) async fn run(broker: Weak<Broker>) {
 /// The catalog entries of other features begin with a slash, which a schedule's name cannot contain.
 fn is_schedule(entry: &str) -> bool {
     !entry.starts_with('/')
-}
-
-#[cfg(test)]
-mod tests {
-    use alluvium_formats::time::Instant;
-    use proptest::prelude::*;
-
-    use super::*;
-
-    fn ticks(cron: &str, from: &str, count: usize) -> Vec<String> {
-        let ticks = Ticks::parse(cron, "europe/berlin").unwrap();
-        let all = std::iter::successors(Some(Instant::parse(from).unwrap().ms), |ms| ticks.after(*ms))
-            .skip(1)
-            .take(count);
-        let all = all.inspect(|ms| assert_eq!(ticks.until(ms + 999), Some(*ms)));
-        all.map(|ms| Rfc3339(ms).to_string()[5..16].to_owned()).collect()
-    }
-
-    #[test]
-    fn a_daily_tick_fires_once_on_the_days_when_the_clocks_change() {
-        assert_eq!(
-            ticks("30 2 * * *", "2027-03-27T00:00Z", 3),
-            ["03-27T01:30", "03-28T01:00", "03-29T00:30"]
-        );
-        assert_eq!(
-            ticks("30 2 * * *", "2027-10-30T00:00Z", 3),
-            ["10-30T00:30", "10-31T00:30", "11-01T01:30"]
-        );
-        assert_eq!(ticks("@hourly", "2027-10-30T23:30Z", 3), ["10-31T00:00", "10-31T01:00", "10-31T02:00"]);
-    }
-
-    #[test]
-    fn the_second_pass_of_a_repeated_hour_has_no_other_latest_tick() {
-        let (daily, ms) =
-            (Ticks::parse("30 2 * * *", "Europe/Berlin").unwrap(), |text| Instant::parse(text).unwrap().ms);
-        assert_eq!(daily.until(ms("2027-10-31T01:45Z")), Some(ms("2027-10-31T00:30Z")));
-        assert_eq!(daily.after(ms("2027-10-31T01:15Z")), Some(ms("2027-11-01T01:30Z")));
-    }
-
-    proptest! {
-        #[test]
-        fn any_pattern_is_rejected_or_moves_forward(cron in "(([0-9*]{1,2}([-/,#][0-9L]{1,2})?|[LW?]|MON|@daily) ){1,7}") {
-            let now_ms = 1_800_000_000_000;
-            if let Some(next_ms) = Ticks::parse(&cron, "UTC").ok().and_then(|it| it.after(now_ms)) {
-                prop_assert!(next_ms > now_ms);
-            }
-        }
-    }
 }

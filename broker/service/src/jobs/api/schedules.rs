@@ -2,6 +2,7 @@
 
 use alluvium_protocol::ErrorCode;
 use bytes::Bytes;
+use replication::metadata::features::JOBS;
 
 use super::{authorize_read, find, find_or_create};
 pub use crate::jobs::schedules::{Schedule, Ticks};
@@ -9,7 +10,11 @@ use crate::{
     append::api::authorize_append,
     caller::Caller,
     error::ServiceError,
-    jobs::{calls::SetSchedule, schedules::Stored},
+    feature_levels,
+    jobs::{
+        calls::SetSchedule,
+        schedules::{Stored, TimeSlice, warning},
+    },
     partitions::Topic,
     rpc::{
         Call,
@@ -27,6 +32,8 @@ pub struct Described {
     /// The principal that submits the jobs.
     pub creator: String,
     pub next_ms: Option<i64>,
+    /// How an ambiguous pattern is read.
+    pub warning: Option<&'static str>,
 }
 
 fn described(caller: &Caller, name: &str, Stored { schedule, creator, .. }: Stored) -> Described {
@@ -34,18 +41,16 @@ fn described(caller: &Caller, name: &str, Stored { schedule, creator, .. }: Stor
     let creator = context_of(&creator).map(|it| it.principal.as_str().to_owned()).unwrap_or_default();
     Described {
         name: name.to_owned(),
+        warning: warning(&schedule.cron),
         schedule,
         creator,
         next_ms: ticks.and_then(|it| it.after(caller.broker.clock.now_ms())),
     }
 }
 
-async fn stored(caller: &Caller, topic: &Topic) -> Result<Vec<(String, Stored)>, ServiceError> {
+async fn stored(caller: &Caller, topic: &Topic, name: &str) -> Result<Option<Stored>, ServiceError> {
     let image = caller.broker.node.confirmed_metadata().await?;
-    let entries = image.catalog.of_topic(topic.id());
-    Ok(entries
-        .filter_map(|(name, value)| Some((name.to_owned(), postcard::from_bytes(value).ok()?)))
-        .collect())
+    Ok(image.catalog.get(topic.id(), name).and_then(|it| postcard::from_bytes(it).ok()))
 }
 
 /// Creates or replaces a schedule, and creates its queue as a submission would.
@@ -57,13 +62,15 @@ pub async fn set(
 ) -> Result<Described, ServiceError> {
     authorize_append(caller, queue)?;
     let now_ms = caller.broker.clock.now_ms();
-    check(name, &schedule, now_ms).map_err(ServiceError::invalid)?;
+    let ticks = check(name, &schedule, now_ms).map_err(ServiceError::invalid)?;
     let topic = find_or_create(caller, queue).await?;
+    if ticks.level > 1 {
+        feature_levels::raise(&caller.broker, (JOBS, ticks.level)).await?;
+    }
     // If only the payload changes, a tick that is due at this moment must still run.
     let is_same = |it: &Schedule| (&it.cron, &it.time_zone) == (&schedule.cron, &schedule.time_zone);
-    let before =
-        stored(caller, &topic).await?.into_iter().find(|(other, it)| other == name && is_same(&it.schedule));
-    let created_ms = before.map_or(now_ms, |(_, it)| it.created_ms);
+    let before = stored(caller, &topic, name).await?.filter(|it| is_same(&it.schedule));
+    let created_ms = before.map_or(now_ms, |it| it.created_ms);
     let stored = Stored { schedule, creator: client_id_for(&caller.context)?.to_string(), created_ms };
     store(
         caller,
@@ -75,7 +82,7 @@ pub async fn set(
     Ok(described(caller, name, stored))
 }
 
-fn check(name: &str, schedule: &Schedule, now_ms: i64) -> Result<(), String> {
+fn check(name: &str, schedule: &Schedule, now_ms: i64) -> Result<Ticks, String> {
     let is_legal = |it: char| it.is_alphanumeric() || "._-".contains(it);
     if !(1..=MAX_NAME_BYTES).contains(&name.len())
         || !name.chars().all(is_legal)
@@ -91,8 +98,11 @@ fn check(name: &str, schedule: &Schedule, now_ms: i64) -> Result<(), String> {
             payload.len()
         ));
     }
-    let next = Ticks::parse(&schedule.cron, &schedule.time_zone)?.after(now_ms);
-    next.map(drop).ok_or_else(|| format!("the cron pattern '{}' matches no future time", schedule.cron))
+    let ticks = Ticks::parse(&schedule.cron, &schedule.time_zone)?;
+    ticks
+        .after(now_ms)
+        .map(|_| ticks)
+        .ok_or_else(|| format!("the cron pattern '{}' matches no future time", schedule.cron))
 }
 
 async fn store(caller: &Caller, topic: &Topic, name: &str, value: Option<Bytes>) -> Result<(), ServiceError> {
@@ -103,22 +113,27 @@ async fn store(caller: &Caller, topic: &Topic, name: &str, value: Option<Bytes>)
 
 pub async fn list(caller: &Caller, queue: &str) -> Result<Vec<Described>, ServiceError> {
     authorize_read(caller, queue)?;
-    let all = stored(caller, &*find(caller, queue).await?).await?;
-    Ok(all.into_iter().map(|(name, it)| described(caller, &name, it)).collect())
+    let topic = find(caller, queue).await?;
+    let image = caller.broker.node.confirmed_metadata().await?;
+    let mut all = Vec::new();
+    let mut slice = TimeSlice::start();
+    for (name, value) in Vec::from_iter(image.catalog.of_topic(topic.id())) {
+        all.extend(postcard::from_bytes(value).ok().map(|it| described(caller, name, it)));
+        slice.yield_if_over().await;
+    }
+    Ok(all)
 }
 
 pub async fn get(caller: &Caller, queue: &str, name: &str) -> Result<Described, ServiceError> {
-    list(caller, queue).await?.into_iter().find(|it| it.name == name).ok_or_else(|| unknown(queue, name))
+    authorize_read(caller, queue)?;
+    let stored = stored(caller, &*find(caller, queue).await?, name).await?;
+    Ok(described(caller, name, stored.ok_or_else(|| unknown(queue, name))?))
 }
 
 pub async fn delete(caller: &Caller, queue: &str, name: &str) -> Result<(), ServiceError> {
     authorize_append(caller, queue)?;
     let topic = find(caller, queue).await?;
-    stored(caller, &topic)
-        .await?
-        .iter()
-        .find(|(other, _)| other == name)
-        .ok_or_else(|| unknown(queue, name))?;
+    stored(caller, &topic, name).await?.ok_or_else(|| unknown(queue, name))?;
     store(caller, &topic, name, None).await
 }
 

@@ -1,0 +1,166 @@
+//! Parses the dialects of cron.
+//!
+//! Invariant: a pattern that `croner` accepts by default has `croner`'s meaning, which is all that a node with level 1 of
+//! `jobs.version` knows. Only the other patterns are read as Quartz, Spring, AWS or Kubernetes would read them.
+
+use alluvium_formats::time::parse_duration;
+use croner::{Cron, CronError, parser::CronParser};
+
+use super::calendar::Calendar;
+
+const MAX_PATTERN_BYTES: usize = 200;
+const MAX_INTERVAL_MS: i64 = 366 * 86_400_000;
+
+/// Indexes among the fields `SECOND MINUTE HOUR DAY MONTH WEEKDAY YEAR`.
+const DAY: usize = 3;
+const WEEKDAY: usize = 5;
+
+pub(super) enum Pattern {
+    Calendar(Box<Calendar>),
+    /// Each multiple of this many seconds since the Unix epoch.
+    Interval(i64),
+}
+
+impl Pattern {
+    /// Also returns the level of `jobs.version` that can read the pattern.
+    pub(super) fn parse(text: &str) -> Result<(Self, i16), String> {
+        if text.len() > MAX_PATTERN_BYTES || !text.is_ascii() {
+            return Err(format!("it must be at most {MAX_PATTERN_BYTES} ASCII characters"));
+        }
+        match text.parse::<Cron>() {
+            Ok(cron) => Ok((Self::Calendar(Calendar::new(cron, None).into()), 1)),
+            Err(_) => Ok((dialect(&text.trim().to_ascii_uppercase())?, 2)),
+        }
+    }
+}
+
+/// Spring and Quartz write patterns alike, but number the weekdays differently.
+pub(crate) fn warning(text: &str) -> Option<&'static str> {
+    let fields = Vec::from_iter(text.split_whitespace());
+    let [_, _, _, "?", _, weekdays, ..] = fields[..] else { return None };
+    let mut ranges = weekdays.split(',').filter_map(|it| it.split(['#', '/']).next());
+    let has_number = ranges.any(|it| it.contains(|it: char| it.is_ascii_digit()));
+    (has_number && !text.contains('(')).then_some(
+        "weekday 1 is taken as Monday, as in cron and Spring. In Quartz it is Sunday; write names, such as MON-FRI",
+    )
+}
+
+fn dialect(text: &str) -> Result<Pattern, String> {
+    let argument_of = |name: &str| text.strip_prefix(name)?.strip_prefix('(')?.strip_suffix(')');
+    if text.starts_with("TZ=") || text.starts_with("CRON_TZ=") {
+        return Err("give the time zone separately, as --time-zone or time_zone".to_owned());
+    }
+    if let Some(duration) = text.strip_prefix("@EVERY") {
+        return interval(parse_duration(&duration.trim().to_ascii_lowercase()));
+    }
+    if let Some(rate) = argument_of("RATE") {
+        return interval(rate_ms(rate));
+    }
+    let enclosed = argument_of("CRON");
+    let mut fields = Vec::from_iter(enclosed.unwrap_or(text).split_whitespace());
+    // AWS has a year and no second, and requires `?` as the day or the weekday.
+    let is_aws = enclosed.is_some() || matches!(fields[..], [_, _, "?", _, _, _] | [_, _, _, _, "?", _]);
+    match (fields.len(), is_aws) {
+        (5, false) | (6, true) => fields.insert(0, "0"),
+        (6 | 7, false) => {}
+        (count, true) => return Err(format!("cron(...) has 6 fields, from minute to year, not {count}")),
+        _ if text.starts_with('@') => return Err("this name is not supported".to_owned()),
+        (count, false) => return Err(format!("it must have 5 to 7 fields, not {count}")),
+    }
+    Ok(Pattern::Calendar(calendar(fields, is_aws)?.into()))
+}
+
+fn rate_ms(rate: &str) -> Option<i64> {
+    let (count, unit) = rate.trim().split_once(' ')?;
+    let unit_ms = match unit.trim() {
+        "MINUTE" | "MINUTES" => 60_000,
+        "HOUR" | "HOURS" => 3_600_000,
+        "DAY" | "DAYS" => 86_400_000,
+        _ => return None,
+    };
+    count.parse::<i64>().ok()?.checked_mul(unit_ms)
+}
+
+fn interval(ms: Option<i64>) -> Result<Pattern, String> {
+    let ms = ms.filter(|it| (1000..=MAX_INTERVAL_MS).contains(it) && it % 1000 == 0).ok_or(
+        "an interval has whole seconds, from 1 second to 366 days, as in '@every 1h30m' or 'rate(5 minutes)'",
+    )?;
+    Ok(Pattern::Interval(ms / 1000))
+}
+
+fn calendar(mut fields: Vec<&str>, is_aws: bool) -> Result<Calendar, String> {
+    fields.iter_mut().filter(|it| **it == "?").for_each(|it| *it = "*");
+    if fields[WEEKDAY] == "L" {
+        fields[WEEKDAY] = "SAT";
+    }
+    let mut before_last = None;
+    if let Some(days) = fields[DAY].strip_prefix("L-") {
+        let days = days.parse::<i8>().ok().filter(|it| (0..=30).contains(it) && fields[WEEKDAY] == "*");
+        before_last = Some(days.ok_or("the day L-N takes an N up to 30, and no other day or weekday")?);
+        fields[DAY] = "*";
+    }
+    // With AWS's numbering, `croner` wraps the weekdays itself.
+    let cycles = if is_aws { &CYCLES[..WEEKDAY] } else { &CYCLES[..] };
+    let expanded = fields.iter().enumerate().map(|(at, field)| {
+        let expand =
+            |term: &str| cycles.get(at).and_then(|it| it.expand(term)).unwrap_or_else(|| term.into());
+        Vec::from_iter(field.split(',').map(expand)).join(",")
+    });
+    let parser = CronParser::builder().sloppy_ranges(true).alternative_weekdays(is_aws).build();
+    let cron = parser.parse(&Vec::from_iter(expanded).join(" ")).map_err(|error| match error {
+        CronError::ComponentError(reason) | CronError::IllegalCharacters(reason) => reason,
+        other => other.to_string(),
+    })?;
+    Ok(Calendar::new(cron, before_last))
+}
+
+/// The values of a field, after whose last the first follows again.
+struct Cycle {
+    first: usize,
+    length: usize,
+    names: &'static [&'static str],
+}
+
+const CYCLES: [Cycle; 6] = [
+    Cycle { first: 0, length: 60, names: &[] },
+    Cycle { first: 0, length: 60, names: &[] },
+    Cycle { first: 0, length: 24, names: &[] },
+    Cycle { first: 1, length: 31, names: &[] },
+    Cycle {
+        first: 1,
+        length: 12,
+        names: &["JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC"],
+    },
+    Cycle { first: 0, length: 7, names: &["SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT"] },
+];
+
+impl Cycle {
+    /// Lists the values of a range that wraps around, such as `22-2`. Returns `None` for what `croner` can judge itself.
+    fn expand(&self, term: &str) -> Option<String> {
+        if let Some(rest) = term.strip_prefix('+') {
+            return Some(format!("+{}", self.expand(rest)?));
+        }
+        let (range, step) = term.split_once('/').unwrap_or((term, "1"));
+        let step = step.parse::<usize>().ok().filter(|it| *it > 0)?;
+        let (start, end) = match range.split_once('-') {
+            Some((start, end)) => {
+                self.index(start).zip(self.index(end)).filter(|(start, end)| start > end)?
+            }
+            // `croner` would continue `MON/2` to 7, which is Sunday again.
+            None if self.is_week() && range != term => (self.index(range)?, self.length - 1),
+            None => return None,
+        };
+        let steps = (0..=(end + self.length - start) % self.length).step_by(step);
+        Some(Vec::from_iter(steps.map(|it| (self.first + (start + it) % self.length).to_string())).join(","))
+    }
+
+    fn index(&self, value: &str) -> Option<usize> {
+        let named = self.names.iter().position(|it| *it == value);
+        let index = named.or_else(|| value.parse::<usize>().ok()?.checked_sub(self.first))?;
+        (index < self.length + usize::from(self.is_week())).then_some(index)
+    }
+
+    fn is_week(&self) -> bool {
+        self.length == 7
+    }
+}
