@@ -49,6 +49,7 @@ pub const TARGETS: [Target; 11] = [
         seeds: &[br#"[{"key":{"a": "\u00fc"},"value":{"base64":"YQ=="},"headers":[["h",null]],"timestamp":"2013-01-15T10:00:00Z"}]"#],
     },
     Target { name: "cron", parse: cron_schedule, seeds: &[b"*/5 30 2-4 L * MON#2", b"@daily", b"cron(0/5 22-2 L-3 * ? *)", b"0 0 * * FRI-MON/2", b"@every 1h", b"rate(2 days)"] },
+    Target { name: "search", parse: search_condition, seeds: &[br#"a.b[0] >= 7 and c = "x or y" || d != 'z'"#] },
     Target {
         name: "schemas",
         parse: alluvium_schemas::fuzz,
@@ -95,6 +96,11 @@ fn amqp_frames(input: &[u8]) {
         table.sort();
         assert_eq!(table.to_string().len(), length);
     }
+}
+
+fn search_condition(input: &[u8]) {
+    let matcher = alluvium_formats::records::matcher::Matcher::default();
+    assert!(!matcher.with_field(&String::from_utf8_lossy(input)).is_ok_and(|it| it.is_empty()));
 }
 
 fn cron_schedule(input: &[u8]) {

@@ -96,6 +96,15 @@ fn an_empty_cluster_says_what_to_try() {
 
 #[test]
 #[ignore = ".ci/run interop"]
+fn searches_buttons_and_counts_fit_what_the_broker_has() {
+    let broker = start(&[]);
+    for scenario in ["searchWithoutSpaces", "withoutAcls", "eventOfOnePartition"] {
+        browse(scenario, &broker.http, &[]);
+    }
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
 fn one_order_is_found_among_a_million() {
     let broker = start(&[]);
     run(&broker.bootstrap, "topic create orders -p 4", "");

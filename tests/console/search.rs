@@ -165,3 +165,19 @@ fn one_direction_is_the_reverse_of_the_other_if_timestamps_are_equal() {
     backward.reverse();
     assert_eq!((forward.len(), &forward), (30, &backward));
 }
+
+#[test]
+fn comparisons_are_joined_and_may_also_be_text() {
+    let broker = start(&[]);
+    let values = [r#"{"city":"Kyoto","cents":5000}"#, r#"{"city":"Kyoto","cents":7}"#, "paid cents=7"];
+    produce(&broker.http, "t", values.map(|it| json!({"partition": 0, "value": it})));
+    for (request, offsets) in [
+        (json!({"field": "city = Kyoto and cents > 4000"}), json!([0])),
+        (json!({"field": "cents = 7 or cents = 5000"}), json!([1, 0])),
+        (json!({"text_or_field": "cents=7"}), json!([2, 1])),
+        (json!({"text_or_field": "paid"}), json!([2])),
+        (json!({"text": "cents=7"}), json!([2])),
+    ] {
+        assert_eq!(each(&all(&broker.http, "t", request.clone()).0.into(), "offset"), offsets, "{request}");
+    }
+}

@@ -234,3 +234,33 @@ fn a_paused_broker_does_not_report_the_others_as_down() {
         assert_ne!(outage["reported_by"], 3, "{outage}");
     }
 }
+
+#[test]
+fn mqtt_sessions_are_listed_as_an_internal_topic() {
+    let broker = start(&[]);
+    run(&broker.bootstrap, "topic create __mqtt_sessions", "");
+    let listed = |query: &str| {
+        each(&get(&broker.http, &format!("stats/topics?filter=mqtt{query}"))["topics"], "internal")
+    };
+    eventually("the topic is listed", || listed("&internal=true") != json!([]));
+    assert_eq!([listed("&internal=true"), listed("")], [json!([true]), json!([])]);
+    assert!(!run(&broker.bootstrap, "topic list", "").contains("__mqtt_sessions"));
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn the_progress_of_a_redrive_is_not_lag() {
+    let broker = start(&[]);
+    let base = &broker.http;
+    run(&broker.bootstrap, "queue create mail", "");
+    run(&broker.bootstrap, "produce mail hello", "");
+    for (count, then) in [(1, "queue redrive mail"), (2, "consume mail.dead -g other.redrive -o start -n 1")]
+    {
+        run(&broker.bootstrap, "consume mail --share-group mail -n 1 --reject", "");
+        run(&broker.bootstrap, &format!("consume mail.dead -o start -n {count}"), "");
+        run(&broker.bootstrap, then, "");
+    }
+    let listed = |field| each(&get(base, "stats/groups?topic=mail.dead&filter=redrive")["groups"], field);
+    eventually("the lag is sampled", || listed("name") == json!(["mail.redrive", "other.redrive"]));
+    assert_eq!(listed("lag"), json!([null, 1]));
+}

@@ -14,6 +14,7 @@ use alluvium_client::{
     connection::kafka_failure,
     failure::{Exit, Failure},
 };
+use alluvium_config::topic_names::is_listed_as_internal;
 use alluvium_formats::{
     offset_spec::{Bound, OffsetSpec, timestamp_hint},
     time::UTC_ASSUMED,
@@ -165,8 +166,10 @@ async fn list(context: &Context, arguments: &ListArgs) -> Result<Exit, CommandEr
         matches_topic(text, topic)
             || (arguments.internal && matches_pattern(text, topic.name.as_deref().unwrap_or_default()))
     };
+    let is_internal =
+        |topic: &MetadataTopic| topic.is_internal || topic.name.as_deref().is_some_and(is_listed_as_internal);
     let shown = |topic: &MetadataTopic| match arguments.topics.is_empty() {
-        true => arguments.internal || !topic.is_internal,
+        true => arguments.internal || !is_internal(topic),
         false => arguments.topics.iter().any(|text| meant(text, topic)),
     };
     for text in &arguments.topics {
@@ -192,7 +195,7 @@ async fn list(context: &Context, arguments: &ListArgs) -> Result<Exit, CommandEr
             "bytes": topic.partitions.iter().filter_map(bytes).reduce(|one, other| one + other),
             "partitions": topic.partitions.len(),
             "replicas": topic.partitions.first().map_or(0, |partition| partition.replica_nodes.len()),
-            "internal": topic.is_internal,
+            "internal": is_internal(topic),
             "topic_id": topic.topic_id.to_string(),
         }));
     }

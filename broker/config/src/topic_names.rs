@@ -6,6 +6,8 @@ pub const CONSUMER_OFFSETS: &str = "__consumer_offsets";
 pub const TRANSACTION_STATE: &str = "__transaction_state";
 /// The topic in which Apache Kafka stores share group state. Its name is reserved here.
 const SHARE_GROUP_STATE: &str = "__share_group_state";
+/// The topic that holds MQTT sessions.
+pub const MQTT_SESSIONS: &str = "__mqtt_sessions";
 /// Topics that clients may not produce to.
 pub const INTERNAL: [&str; 3] = [CONSUMER_OFFSETS, TRANSACTION_STATE, SHARE_GROUP_STATE];
 /// Reserved, because the metadata log's directory is named like a partition of this topic.
@@ -17,6 +19,11 @@ pub const MAX_NAME: usize = 249;
 /// Whether this is an internal topic, which clients may not produce to.
 pub fn is_internal(name: &str) -> bool {
     INTERNAL.contains(&name)
+}
+
+/// Whether lists and totals treat this topic as internal. Only ACLs protect `MQTT_SESSIONS`.
+pub fn is_listed_as_internal(name: &str) -> bool {
+    is_internal(name) || name == MQTT_SESSIONS
 }
 
 /// Returns an error message if the topic name is invalid.

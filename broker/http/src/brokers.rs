@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use alluvium_config::topic_names::is_listed_as_internal;
 use alluvium_service::operations::{
     configs::{self, BROKER},
     monitoring::{self, PartitionStatus, TopicStatus},
@@ -178,7 +179,7 @@ async fn cluster_stats(user: User, Query(query): Query<ClusterParams>) -> Reply<
     let affected_topics = affected.len();
     affected.truncate(MAX_LISTED);
     let (mut user_topics, internal): (Vec<&TopicStatus>, Vec<_>) =
-        status.topics.iter().map(|it| &**it).partition(|it| !it.topic.is_internal());
+        status.topics.iter().map(|it| &**it).partition(|it| !is_listed_as_internal(it.topic.name()));
     let listed = |topics: &[&TopicStatus], is_listed: fn(&PartitionStatus) -> bool, limit| {
         let indexes =
             topics.iter().flat_map(|topic| (0..topic.partitions.len()).map(move |index| (topic, index)));

@@ -41,9 +41,11 @@ struct SearchRequest {
     key: Option<String>,
     /// `NAME` or `NAME=VALUE`.
     header: Option<String>,
-    /// A comparison on the JSON value, with `=`, `!=`, `<`, `<=`, `>` or `>=`.
+    /// A comparison on the JSON value, with `=`, `!=`, `<`, `<=`, `>` or `>=`. Join several with `and` and `or`.
     #[cfg_attr(test, schema(example = "customer.id = 7"))]
     field: Option<String>,
+    /// Matches the records that either `text` or `field` would.
+    text_or_field: Option<String>,
     match_case: bool,
     /// Match and show keys and values that name a schema as JSON text.
     decode: bool,
@@ -51,7 +53,7 @@ struct SearchRequest {
 
 impl SearchRequest {
     fn matcher(&self) -> Result<Matcher, String> {
-        let conditions = [&self.text, &self.key, &self.header, &self.field];
+        let conditions = [&self.text, &self.key, &self.header, &self.field, &self.text_or_field];
         if conditions.into_iter().flatten().any(|it| it.len() > MAX_CONDITION_BYTES) {
             return Err(format!("a condition may have at most {MAX_CONDITION_BYTES} bytes"));
         }
@@ -59,6 +61,7 @@ impl SearchRequest {
         let matcher = self.text.iter().fold(matcher, |matcher, it| matcher.with_text(it));
         let matcher = self.key.iter().fold(matcher, |matcher, it| matcher.with_key(it));
         let matcher = self.header.iter().fold(matcher, |matcher, it| matcher.with_header(it));
+        let matcher = self.text_or_field.iter().fold(matcher, |matcher, it| matcher.with_text_or_field(it));
         self.field.iter().try_fold(matcher, |matcher, it| matcher.with_field(it))
     }
 }

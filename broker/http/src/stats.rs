@@ -1,8 +1,12 @@
 //! Endpoints for the current sizes, rates and lag of topics and groups.
 
-use std::cmp::Ordering;
+use std::{cmp::Ordering, collections::HashSet};
 
-use alluvium_service::operations::monitoring::{self, PartitionStatus, TopicStatus, Traffic};
+use alluvium_config::topic_names::is_listed_as_internal;
+use alluvium_service::operations::{
+    monitoring::{self, PartitionStatus, TopicStatus, Traffic},
+    queues::redrive::redrive_group,
+};
 use axum::Json;
 use serde::{Deserialize, Serialize};
 
@@ -119,7 +123,7 @@ impl TopicStats {
         let retention = monitoring::retention(user, topic);
         Self {
             name: topic.name().to_string(),
-            internal: topic.is_internal(),
+            internal: is_listed_as_internal(topic.name()),
             partitions: partitions.len(),
             replicas: partitions
                 .first()
@@ -142,7 +146,8 @@ impl TopicStats {
 async fn list_topic_stats(user: User, Query(query): Query<TopicParams>) -> Reply<TopicList> {
     let (mut all, is_selected) = (monitoring::topics(&user).await?, name_filter(query.filter.as_deref()));
     all.retain(|it| {
-        is_selected(it.topic.name()) && (query.internal == Some(true) || !it.topic.is_internal())
+        is_selected(it.topic.name())
+            && (query.internal == Some(true) || !is_listed_as_internal(it.topic.name()))
     });
     let mut topics = Vec::from_iter(all.iter().map(|it| TopicStats::of(&user, it)));
     let total =
@@ -275,7 +280,7 @@ struct GroupStats {
     state: String,
     members: usize,
     topics: Vec<String>,
-    /// In records, as last sampled; null if the group has no offsets yet. For a queue, its backlog.
+    /// In records, as last sampled; null if the group has no offsets yet, or records a queue's redrives. For a queue, its backlog.
     lag: Option<i64>,
     /// A lower bound on the age of the oldest unconsumed record.
     behind_ms: Option<i64>,
@@ -288,20 +293,28 @@ struct GroupStats {
     responses((status = 200, body = GroupList), (status = "default", body = crate::Failure))))]
 async fn list_group_stats(user: User, Query(query): Query<GroupParams>) -> Reply<GroupList> {
     let (all, is_selected) = (monitoring::groups(&user).await?, name_filter(query.filter.as_deref()));
+    // Nothing is expected to consume dead letters, so the progress of their redrives is not lag.
+    let queues = all.groups.iter().filter(|(_, it)| it.kind == "share");
+    let redrives: HashSet<_> = queues.map(|(name, _)| redrive_group(name)).collect();
     let groups = all.groups.into_iter().filter_map(|(name, mut it)| {
         it.lags.retain(|it| query.topic.as_ref().is_none_or(|only| *it.topic == **only));
         let is_listed = is_selected(&name)
             && query.queues.is_none_or(|queues| queues == (it.kind == "share"))
             && (query.topic.is_none() || !it.lags.is_empty());
+        let lags = if it.kind != "share" && it.members == 0 && redrives.contains(&name) {
+            &[]
+        } else {
+            &it.lags[..]
+        };
         is_listed.then(|| GroupStats {
             name,
             kind: it.kind,
             state: it.state,
             members: it.members,
             topics: it.lags.iter().map(|it| it.topic.to_string()).collect(),
-            lag: it.lags.iter().map(|it| it.lag).reduce(i64::saturating_add),
-            behind_ms: it.lags.iter().map(|it| it.behind_ms).max(),
-            partial: it.lags.iter().any(|it| it.is_partial),
+            lag: lags.iter().map(|it| it.lag).reduce(i64::saturating_add),
+            behind_ms: lags.iter().map(|it| it.behind_ms).max(),
+            partial: lags.iter().any(|it| it.is_partial),
         })
     });
     let mut groups = Vec::from_iter(groups);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use alluvium_config::topic_names::is_listed_as_internal;
 use alluvium_service::{
     caller::{Caller, END, START},
     error::ServiceError,
@@ -54,10 +55,10 @@ struct ListedTopic {
     responses((status = 200, body = Topics), (status = "default", body = crate::Failure))))]
 async fn list_topics(user: User) -> Reply<Topics> {
     let topics = topics::list(&user).await?.topics.into_iter().map(|topic| ListedTopic {
+        internal: topic.name.as_deref().is_some_and(is_listed_as_internal),
         name: topic.name.unwrap_or_default().to_string(),
         partitions: topic.partitions.len(),
         replicas: topic.partitions.first().map_or(0, |first| first.replicas.len()),
-        internal: topic.is_internal,
     });
     Ok(Json(Topics { topics: topics.collect() }))
 }

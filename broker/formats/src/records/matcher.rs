@@ -1,11 +1,14 @@
 //! Selects records by text, key, header or JSON field.
 
+mod comparison;
+
 use std::{borrow::Cow, cmp::Ordering, fmt};
 
 use log_store::batch::record::Record;
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
+use self::comparison::{Alternatives, Comparison, Number};
 use super::any_text;
 
 /// Conditions that must all hold. The default matches every record.
@@ -15,32 +18,8 @@ pub struct Matcher {
     text: Option<String>,
     key: Option<String>,
     header: Option<(String, Option<String>)>,
-    field: Option<Comparison>,
-}
-
-#[derive(Debug)]
-struct Comparison {
-    path: Vec<String>,
-    /// The orders of the field's value relative to `operand` that match.
-    orders: &'static [Ordering],
-    operand: String,
-    /// The operand as a number, unless it was quoted.
-    number: Option<Number>,
-}
-
-/// A JSON number. Whole numbers compare exactly, because IDs often exceed the precision of a float.
-#[derive(Clone, Copy, Debug)]
-struct Number(Option<i128>, f64);
-
-impl Number {
-    fn parse(text: &str) -> Option<Self> {
-        let is_numeric = text.starts_with(|it: char| it == '-' || it.is_ascii_digit());
-        Some(Self(text.parse().ok(), text.parse().ok().filter(|_| is_numeric)?))
-    }
-
-    fn compare(self, other: Self) -> Option<Ordering> {
-        self.0.zip(other.0).map_or(self.1.partial_cmp(&other.1), |(a, b)| Some(a.cmp(&b)))
-    }
+    field: Option<Alternatives>,
+    text_or_field: Option<(String, Alternatives)>,
 }
 
 impl Matcher {
@@ -66,47 +45,32 @@ impl Matcher {
     }
 
     /// Requires a comparison such as `customer.id = 7` to hold for the JSON value. A path leads into every item of a
-    /// list, unless it names an index. Field names always match case.
+    /// list, unless it names an index. Field names always match case. `and` and `or` join comparisons.
     ///
     /// # Errors
     /// The text is not a comparison.
     pub fn with_field(self, text: &str) -> Result<Self, String> {
-        use Ordering::{Equal, Greater, Less};
-        const OPERATORS: [(&str, &[Ordering]); 7] = [
-            ("!=", &[Less, Greater]),
-            ("<=", &[Less, Equal]),
-            (">=", &[Greater, Equal]),
-            ("==", &[Equal]),
-            ("=", &[Equal]),
-            ("<", &[Less]),
-            (">", &[Greater]),
-        ];
-        let invalid = || {
-            format!(
-                "'{text:.100}' is not a comparison: write a field, one of = != < <= > >=, and a value, as in customer.id = 7"
-            )
-        };
-        let (path, rest) = text.split_at(text.find(['!', '<', '>', '=']).ok_or_else(invalid)?);
-        let (operand, orders) = OPERATORS
-            .iter()
-            .find_map(|(it, orders)| Some((rest.strip_prefix(it)?.trim(), *orders)))
-            .ok_or_else(invalid)?;
-        let path = path.trim().replace('[', ".").replace(']', "");
-        let path = Vec::from_iter(
-            path.trim_start_matches("$.").trim_start_matches('.').split('.').map(str::to_owned),
-        );
-        if operand.is_empty() || path.iter().any(String::is_empty) {
-            return Err(invalid());
-        }
-        let single_quoted = || Some(operand.strip_prefix('\'')?.strip_suffix('\'')?.to_owned());
-        let quoted = serde_json::from_str::<String>(operand).ok().or_else(single_quoted);
-        let number = Number::parse(operand);
-        let operand = self.fold(quoted.as_deref().unwrap_or(operand)).into_owned();
-        Ok(Self { field: Some(Comparison { path, orders, operand, number }), ..self })
+        Ok(Self { field: Some(self.alternatives(text)?), ..self })
+    }
+
+    /// Requires `text` as in `with_text`, or else that it holds as in `with_field`. `id=7` can be meant either way.
+    pub fn with_text_or_field(self, text: &str) -> Self {
+        let either = (self.fold(text).into_owned(), self.alternatives(text).unwrap_or_default());
+        Self { text_or_field: Some(either), ..self }
+    }
+
+    fn alternatives(&self, text: &str) -> Result<Alternatives, String> {
+        let mut alternatives = comparison::parse(text)?;
+        alternatives.iter_mut().flatten().for_each(|it| it.operand = self.fold(&it.operand).into_owned());
+        Ok(alternatives)
     }
 
     pub fn is_empty(&self) -> bool {
-        self.text.is_none() && self.key.is_none() && self.header.is_none() && self.field.is_none()
+        self.text.is_none()
+            && self.key.is_none()
+            && self.header.is_none()
+            && self.field.is_none()
+            && self.text_or_field.is_none()
     }
 
     fn fold<'a>(&self, text: &'a str) -> Cow<'a, str> {
@@ -129,17 +93,26 @@ impl Matcher {
                     equals(Some(it.0), name) && value.as_ref().is_none_or(|value| equals(it.1, value))
                 })
             })
-            && self.text.as_ref().is_none_or(|text| {
-                let headers = record.headers.flat_map(|(name, value)| [Some(name), value]);
-                let mut parts = [record.value, record.key].into_iter().chain(headers).flatten();
-                parts.any(|part| any_text(part, |it| self.fold(it).contains(text.as_str())))
-            })
-            && self.field.as_ref().is_none_or(|comparison| {
-                let json = record.value.and_then(|it| str::from_utf8(it).ok());
-                json.is_some_and(|json| {
-                    Descent { matcher: self, comparison, path: &comparison.path }.holds(json)
-                })
-            })
+            && self.text.as_ref().is_none_or(|text| self.contains(record, text))
+            && self.field.as_ref().is_none_or(|field| self.holds(record, field))
+            && self
+                .text_or_field
+                .as_ref()
+                .is_none_or(|(text, field)| self.holds(record, field) || self.contains(record, text))
+    }
+
+    fn contains(&self, record: &Record<'_>, text: &str) -> bool {
+        let headers = record.headers.flat_map(|(name, value)| [Some(name), value]);
+        let mut parts = [record.value, record.key].into_iter().chain(headers).flatten();
+        parts.any(|part| any_text(part, |it| self.fold(it).contains(text)))
+    }
+
+    fn holds(&self, record: &Record<'_>, alternatives: &Alternatives) -> bool {
+        let Some(json) = record.value.and_then(|it| str::from_utf8(it).ok()) else { return false };
+        let holds = |comparison: &Comparison| {
+            Descent { matcher: self, comparison, path: &comparison.path }.holds(json)
+        };
+        alternatives.iter().any(|all| all.iter().all(holds))
     }
 }
 
@@ -305,6 +278,10 @@ mod tests {
             "tags > 2",
             "paid = true",
             "note = null",
+            "customer.name = Müller and total > 9",
+            "paid=true && tags = 'new' AND items.sku = \"a\"",
+            "paid = true or id = 1 and id = 2",
+            "id = 1 || total > 9",
         ] {
             assert!(holds(text), "{text}");
         }
@@ -317,12 +294,38 @@ mod tests {
             "customer = 7",
             "customer.name > 3",
             "paid.x = true",
+            "customer.name != x and total > 99",
+            "id = 1 or paid = true and id = 2",
             "customer.name = mül",
         ] {
             assert!(!holds(text), "{text}");
         }
-        for text in ["customer.id", "= 7", "a..b = 1", "a =", "a ! b"] {
+        for text in [
+            "customer.id",
+            "= 7",
+            "a..b = 1",
+            "a =",
+            "a ! b",
+            "a = and b = 1",
+            "(a = 1 or a = 2) and b = 3",
+            &["a = 1"; 17].join(" or "),
+        ] {
             assert!(Matcher::default().with_field(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_conjunction_may_be_part_of_a_name_or_value() {
+        let book = r#"{"title": "War and Peace", "rule": "a and b = 1", "terms and fees": 2, "state": "OR"}"#;
+        for text in [
+            "title = War and Peace",
+            "title = War and Peace and rule != x",
+            "rule = 'a and b = 1'",
+            r#"rule == "a and b = 1" and title > a"#,
+            "terms and fees = 2",
+            "state = OR and title > a",
+        ] {
+            assert!(matches(&Matcher::default().with_field(text).expect(text), book), "{text}");
         }
     }
 
@@ -357,7 +360,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_comparison_and_value_are_handled(text in r#"[a0-1ü.\[\]$ '"]{0,6}[!<>=]{0,3}[a0-1e ü'"-]{0,5}"#, value in r#"[a01,:"\[\]{}\\]{0,24}"#) {
+        fn any_comparison_and_value_are_handled(text in r#"[a0-1ü.\[\]$ '"]{0,6}[!<>=]{0,3}[a0-1e ü'"-]{0,5}( (and|or) [aü=' ]{0,5}){0,3}"#, value in r#"[a01,:"\[\]{}\\]{0,24}"#) {
             if let Ok(matcher) = Matcher::default().with_field(&text) {
                 prop_assert!(!matches(&matcher, &value) || value.starts_with(['[', '{']), "a scalar has a field");
             }

@@ -78,10 +78,12 @@ export function aclsView(page) {
     { title: "From", cell: (it) => (it.host === "*" ? span("faint", "any address") : label(it.host)) },
     { title: "Actions", style: "actions", cell: (it) => button("Delete", () => remove(it), { "aria-label": `Delete: ${described(it)}` }) },
   ];
+  const actions = [button("New ACL", newAcl, { hidden: true }), button("Grant a topic", () => grant(), { class: "primary", hidden: true })];
   const list = listing(page, {
     name: "ACLs",
     async load(selection, signal) {
       const acls = await readAcls(signal);
+      for (const action of actions) action.hidden = acls === null;
       return { ...selected(acls ?? [], selection, described), data: acls !== null };
     },
     columns: () => columns,
@@ -91,7 +93,7 @@ export function aclsView(page) {
         ? empty("No ACLs yet", "Choose Grant a topic to let a user produce or consume.")
         : empty("ACLs are not enabled", "Every client may do everything. To enable them, start the brokers with", h("code", {}, "authorizer.class.name and super.users")),
   });
-  return { content: list.content, actions: [button("New ACL", newAcl), button("Grant a topic", () => grant(), { class: "primary" })] };
+  return { content: list.content, actions };
 }
 
 /** @param {Page} page @returns {View} */

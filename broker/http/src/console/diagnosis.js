@@ -22,6 +22,7 @@ export function diagnosis(name, { state, members, partitions }, history, rebalan
   const unknown = partitions.filter((it) => it.lag === null).length;
   if (unknown) return say("bad", "Its lag is not known.", `The leader of ${plural(unknown, "partition")} does not respond.`);
   if (!partitions.length) return say("plain", "It has not committed an offset yet.", "Lag appears with the first commit.");
+  if (state === "Empty" && name.endsWith(".redrive")) return say("plain", "It records the progress of redrives.", "Its lag counts the dead letters from the first that was not redriven.");
   if (!lag) return say("good", "Caught up.", "It has consumed every record.");
   if (state === "Empty") return say("warn", `${plural(lag, "record")} waiting, and no members.`, "The lag remains until a consumer joins the group.");
   const storm = rebalances.filter((it) => now - it.time < STORM_MS).length;

@@ -3,7 +3,7 @@
 import { now, read } from "./api.js";
 import { options } from "./dialog.js";
 import { badge, empty, h, link, path, search, span } from "./dom.js";
-import { capitalized, clock, count, dateTime, label, printable } from "./format.js";
+import { capitalized, clock, count, dateTime, label, plural, printable } from "./format.js";
 import { listing, selected, table } from "./table.js";
 
 /** @import { Column } from "./table.js" */
@@ -35,7 +35,7 @@ function described(event) {
   if (group !== null) return ["Group ", link(path`groups/${group}`, label(group)), ` rebalanced: ${shortened(message)}`];
   // The names of internal topics' partitions tell a reader nothing.
   const named = partitions.filter((it) => !it.startsWith("__")).slice(0, 3);
-  const others = total > named.length && `${count(total - named.length)} ${named.length ? "more" : "partitions"}`;
+  const others = total > named.length && (named.length ? `${count(total - named.length)} more` : plural(total, "partition"));
   return [textOf(event), total > 0 && span("faint", ` · ${[named.join(", "), others].filter(Boolean).join(" and ")}`)];
 }
 

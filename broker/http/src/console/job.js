@@ -1,7 +1,7 @@
 // One job, with its attempts, payload and result.
 
 import { read, send } from "./api.js";
-import { toText } from "./bytes.js";
+import { indented, toText } from "./bytes.js";
 import { ask } from "./dialog.js";
 import { badge, button, card, figures, h, link, path } from "./dom.js";
 import { capitalized, count, dateTime, label, printable } from "./format.js";
@@ -22,7 +22,7 @@ export const jobLink = (queue, id) => link(path`jobs/${queue}?job=${id}`, label(
 
 /** @param {string} title @param {Bytes | undefined} bytes */
 function contents(title, bytes) {
-  const text = toText(bytes ?? null);
+  const text = typeof bytes === "string" ? indented(bytes) : toText(bytes ?? null);
   return text && card(typeof bytes === "string" ? title : `${title} (base64)`, text.length > SHOWN && `The first ${count(SHOWN)} characters`,
     h("pre", { class: "contents", tabindex: 0 }, printable(text.slice(0, SHOWN))));
 }

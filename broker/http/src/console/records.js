@@ -25,10 +25,15 @@ const LIVE_RECORDS = 2 * PAGE_RECORDS;
 /** @param {LogRecord} record */
 export const recordKey = ({ partition, offset }) => `${partition}:${offset}`;
 
+/** A comparison with spaces around its operator is hardly meant as text, but `user=ann` may be. @param {string} filter */
+function conditionOf(filter) {
+  if (/^[\p{L}\d_$.[\]-]+ (=|==|!=|<|<=|>|>=) \S/u.test(filter)) return "field";
+  return /.[=<>]./.test(filter) ? "text_or_field" : "text";
+}
+
 /** @param {Record<string, string>} query @returns {Request} */
 function requestOf({ filter, in: mode, case: matchesCase, partition, offset }) {
-  // A comparison with spaces around its operator is hardly meant as text.
-  const condition = mode && Object.hasOwn(MODES, mode) ? mode : /^[\p{L}\d_$.[\]-]+ (=|==|!=|<|<=|>|>=) \S/u.test(filter ?? "") ? "field" : "text";
+  const condition = mode && Object.hasOwn(MODES, mode) ? mode : conditionOf(filter ?? "");
   return {
     ...(filter && { [condition]: filter, match_case: Boolean(matchesCase) }),
     partition: partition ? Number(partition) : null,

@@ -21,15 +21,15 @@ function newUser() {
   });
 }
 
-/** @param {User} user */
-function userActions({ name }) {
+/** @param {User} user @param {boolean} hasAcls */
+function userActions({ name }, hasAcls) {
   const to = path`users/${name}`;
   const changePassword = () =>
     ask(`Change the password of ${label(name)}`, passwordField(), "Save", ({ password }) => send("PATCH", to, { password }).then(() => "The password was changed."));
   const remove = () =>
     confirmByName(`Delete user ${label(name)}?`, name, "Its connections are closed. Its ACLs and quotas stay, and apply to a new user of the same name.", "Delete user",
       () => send("DELETE", to).then(() => `User ${label(name)} was deleted.`));
-  return Object.entries({ "Grant a topic": () => grant(name), "Change password": changePassword, Delete: remove })
+  return Object.entries({ ...(hasAcls && { "Grant a topic": () => grant(name) }), "Change password": changePassword, Delete: remove })
     .map(([text, click]) => button(text, click, { "aria-label": `${text}: ${label(name)}` }));
 }
 
@@ -54,7 +54,7 @@ function usersView(page) {
       { title: "User", style: "name", cell: (it) => h("strong", {}, label(it.name)) },
       { title: "Mechanisms", style: acls ? "minor" : "wide", cell: (it) => span("faint", it.mechanisms.join(", ")) },
       acls !== null && { title: "ACLs", style: "wide", cell: (it) => access(it, acls) },
-      { title: "Actions", style: "actions", cell: userActions },
+      { title: "Actions", style: "actions", cell: (it) => userActions(it, acls !== null) },
     ],
     key: (it) => it.name,
     above: ({ isOpen }) => isOpen && notice("plain", h("strong", {}, "This port does not authenticate clients."), " Users take effect on listeners with SASL."),

@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use alluvium_config::topic_names::is_listed_as_internal;
 use replication::cluster::placement::NodeState;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
@@ -153,7 +154,7 @@ impl Sampler {
                 let [records_in, records_out, bytes_in, bytes_out] =
                     std::array::from_fn(|at| now[at].saturating_sub(before[at]) as f32 / seconds);
                 all.push((topic.id(), Traffic { records_in, records_out, bytes_in, bytes_out }));
-                topics.extend(all.last().filter(|_| !topic.is_internal()));
+                topics.extend(all.last().filter(|_| !is_listed_as_internal(topic.name())));
             }
         }
         lock(&broker.state::<Monitor>().latest).traffic = Arc::new(all);

@@ -56,7 +56,7 @@ impl Log {
         match self {
             Self::Messages => &broker.config.mqtt.topic,
             Self::Retained => &broker.config.mqtt.retained_topic,
-            Self::Sessions => "__mqtt_sessions",
+            Self::Sessions => alluvium_config::topic_names::MQTT_SESSIONS,
         }
     }
 

@@ -42,6 +42,29 @@ exports.findOrder = async ({ page, open, sees, press, type, inspect, settled }) 
   await page.getByRole("group", { name: "Value" }).getByText('"Müller"').waitFor();
 };
 
+exports.searchWithoutSpaces = async ({ open, sees, type, api }) => {
+  await api("topics/shop/records", { records: [{ value: { order: 4576 } }, { value: { order: 1 } }, { value: "sent order=4576" }] });
+  await open("topics/shop/records");
+  await type("Search", "order=4576\n");
+  await sees(/^2 results in 3 of 3 records/);
+};
+
+exports.withoutAcls = async ({ page, open, sees, api }) => {
+  await api("users", { name: "ann", password: "secret" });
+  for (const [where, text] of [["security/acls", "ACLs are not enabled"], ["security/users", "Change password"]]) {
+    await open(where);
+    await sees(text);
+    assert.equal(await page.getByRole("button", { name: /New ACL|Grant a topic/ }).count(), 0, where);
+  }
+};
+
+exports.eventOfOnePartition = async ({ page, open, sees }) => {
+  const event = { time: 0, kind: "replicas", group: null, message: "leaders moved", partitions: ["__consumer_offsets-0"], count: 1, reported_by: 1 };
+  await page.route("**/v1/events*", (route) => route.fulfill({ json: { events: [event] } }));
+  await open("events");
+  await sees(/· 1 partition$/);
+};
+
 exports.createAndProduce = async ({ page, open, sees, press, type, toggle, inspect, api }) => {
   await open("topics");
   await press("New topic");
@@ -255,6 +278,7 @@ exports.followJob = async ({ page, open, sees, press, type, inspect, api }) => {
   await api("queues/reports/release", { ...first, error: MARKUP, delay: 0 });
   await api("queues/reports/ack", { ...(await take()), result: "7 pages" });
   await sees("7 pages");
+  assert.equal(await page.locator("pre.contents").first().innerText(), JSON.stringify({ text: MARKUP }, null, 2));
   assert.deepEqual(await page.locator("td .badge").allInnerTexts(), ["Submitted", "Running", "Pending", "Running", "Completed"]);
   await inspect("job");
   await press("Run again");

@@ -161,7 +161,10 @@ pub async fn brokers(caller: &Caller) -> Result<Brokers, ServiceError> {
     urls.extend(broker.state::<Monitor>().http_url.get().map(|url| (broker.config.node_id, url.clone())));
     let down_since = lock(&broker.state::<Monitor>().history).events.down_since.clone();
     let is_user_topic = |id| {
-        image.topics_by_id.get(id).is_some_and(|it| !alluvium_config::topic_names::is_internal(&it.name))
+        image
+            .topics_by_id
+            .get(id)
+            .is_some_and(|it| !alluvium_config::topic_names::is_listed_as_internal(&it.name))
     };
     let brokers = image.brokers.values().map(|info| {
         let (report, is_alive) = (reports.get(&info.id), !assessment.down_nodes.contains(&info.id));
