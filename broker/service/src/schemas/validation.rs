@@ -22,6 +22,7 @@ use log_store::{
 use super::{Schemas, threads::Work};
 use crate::{
     broker::Broker,
+    caller::Caller,
     error::{AppendError, ServiceError},
     partitions::Topic,
 };
@@ -224,7 +225,7 @@ pub(crate) async fn check_batch(
 
 /// For front ends whose clients send records, which are checked before any is written.
 pub(crate) async fn check_records(
-    broker: &Arc<Broker>,
+    caller: &Caller,
     topic: &Topic,
     records: &[ProducedRecord],
 ) -> Result<(), ServiceError> {
@@ -233,5 +234,5 @@ pub(crate) async fn check_records(
         let _ = records.iter().try_for_each(|it| checker.record(Some(it.into())));
         Ok(())
     };
-    Ok(check(broker, topic.name(), topic, visit).await?)
+    Ok(check(&caller.broker, &caller.context.user_or_address(), topic, visit).await?)
 }

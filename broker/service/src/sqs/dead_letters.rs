@@ -77,7 +77,7 @@ async fn write_to_queue(
         letter[0].headers.extend(target.config.has_key_index.then(id));
         let mut checked = validate_record(broker, &target, &letter[0], broker.clock.now_ms());
         if checked.is_ok() && target.config.schemas.validates_any() {
-            checked = check_records(broker, &target, &letter).await;
+            checked = check_records(&Caller::of(broker), &target, &letter).await;
         }
         match checked {
             Ok(()) => {

@@ -128,7 +128,7 @@ impl Session {
         for queue in &queues {
             let topic = broker.partitions.topic_by_id(queue.storage.topic_id);
             if let Some(topic) = topic.filter(|it| it.config.schemas.validates_any()) {
-                let checked = check_records(broker, &topic, &[message.to_record()]).boxed().await;
+                let checked = check_records(&self.caller, &topic, &[message.to_record()]).boxed().await;
                 checked.map_err(|it| it.of(format_args!("queue {}", queue.name)))?;
             }
         }

@@ -103,7 +103,7 @@ async fn validate_and_append(
         by_partition.entry(index).or_default().push(at);
     }
     if topic.config.schemas.validates_any() {
-        crate::schemas::validation::check_records(&caller.broker, topic, records).boxed().await?;
+        crate::schemas::validation::check_records(caller, topic, records).boxed().await?;
     }
     if keyed::is_needed(topic, records) {
         return keyed::append(caller, topic, records, producer, keyless as i32).boxed().await;

@@ -115,7 +115,7 @@ impl<T> Publisher<T> {
                 validate_record(broker, topic, &record, broker.clock.now_ms())?;
             }
             if topic.config.schemas.validates_any() {
-                check_records(broker, &topic, std::slice::from_ref(&record)).boxed().await?;
+                check_records(caller, &topic, std::slice::from_ref(&record)).boxed().await?;
             }
             let bytes = record.batch_bytes() * (1 + usize::from(retained.is_some()));
             byte_rate::charge(caller, Quota::Produce, bytes);
