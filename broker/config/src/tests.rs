@@ -326,6 +326,18 @@ fn unenforceable_kafka_settings_are_rejected_together() {
 }
 
 #[test]
+fn properties_may_be_latin_1() {
+    let bytes = b"# r\xe9seau\nbroker.rack=Z\xfcrich\nlog.dir=/donn\xc3\xa9es\n";
+    for name in ["server.properties", "kafka.conf"] {
+        let config = in_file(name, bytes).unwrap();
+        assert_eq!(config.rack.as_deref(), Some("Zürich"));
+        assert_eq!(config.data_dir, Path::new("/données"));
+    }
+    assert_eq!(crate::client_text(bytes), Ok(String::new()));
+    assert_eq!(crate::client_text(b"[client]\n# \xe9").unwrap_err(), "not valid UTF-8 in line 2");
+}
+
+#[test]
 fn properties_are_read_as_java_reads_them() {
     let text = "! a comment\n  num.partitions : 5\r\nbroker.rack = a\\u00e9\\ \\\n    b\nlog.dir=C\\:\\\\data\nnode.id 9\n\nnum.partitions=6";
     let config = in_file("x.properties", text.as_bytes()).unwrap();

@@ -261,10 +261,27 @@ fn invalid(reason: &str) -> io::Error {
 
 /// Decodes UTF-8 or UTF-16 file contents. Windows editors write both, with a leading byte-order mark.
 pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
+    String::from_utf8(without_utf16(bytes)?).map_err(|error| {
+        let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
+        format!("not valid UTF-8 in line {}", valid.split(|byte| *byte == b'\n').count())
+    })
+}
+
+/// Like `decode_text`, but a line that is not UTF-8 is Latin-1, which is the encoding of Java's properties files.
+pub fn decode_properties(bytes: &[u8]) -> Result<String, String> {
+    let decode = |line: &[u8]| match str::from_utf8(line) {
+        Ok(text) => text.to_owned(),
+        Err(_) => line.iter().copied().map(char::from).collect(),
+    };
+    Ok(without_utf16(bytes)?.split_inclusive(|byte| b"\r\n".contains(byte)).map(decode).collect())
+}
+
+/// Removes a byte-order mark, and converts UTF-16.
+fn without_utf16(bytes: &[u8]) -> Result<Vec<u8>, String> {
     let mut text = Vec::new();
     let mut input = TextInput::new(String::new(), Box::new(io::Cursor::new(bytes.to_vec())));
     input.read_to_end(&mut text).map_err(|error| error.to_string())?;
-    String::from_utf8(text).map_err(|_| "not valid UTF-8".to_owned())
+    Ok(text)
 }
 
 #[cfg(test)]
