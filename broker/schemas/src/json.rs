@@ -2,6 +2,7 @@
 
 mod dialect;
 mod documents;
+mod fields;
 mod inclusion;
 mod inline;
 mod number;

@@ -14,6 +14,7 @@
 mod avro;
 mod compatibility;
 mod decoder;
+pub mod fields;
 mod file;
 mod json;
 pub mod limits;

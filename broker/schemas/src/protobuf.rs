@@ -2,6 +2,7 @@
 
 mod builtin;
 mod compare;
+mod fields;
 mod json;
 mod payload;
 mod print;

@@ -1,5 +1,7 @@
 //! A parsed schema of any format.
 
+mod fields;
+
 use std::sync::Arc;
 
 use alluvium_formats::records::{json::ProducedRecord, json_text::canonical};

@@ -1,0 +1,80 @@
+//! The types of a schema's fields, in terms that all formats share. Input without types of its own, such as CSV, needs them to
+//! build the JSON that an `Encoder` with `JsonStyle::Plain` takes.
+
+use std::ops::RangeInclusive;
+
+/// The values that a field takes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FieldType {
+    /// The alternatives besides null.
+    pub branches: Vec<Branch>,
+    pub is_nullable: bool,
+    pub presence: Presence,
+}
+
+/// What it means to leave a field out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Presence {
+    Required,
+    Optional,
+    /// Readers see the field's default value.
+    Defaulted,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Branch {
+    pub kind: Kind,
+    /// If set, the JSON is an object that has the value under this key.
+    pub wrapper: Option<String>,
+}
+
+impl From<Kind> for Branch {
+    fn from(kind: Kind) -> Self {
+        Self { kind, wrapper: None }
+    }
+}
+
+/// A type, and its form in JSON. Each `unit_ns` is the length of the unit that the JSON number counts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Text,
+    NonEmptyText,
+    Enum(Vec<String>),
+    Boolean,
+    Integer(RangeInclusive<i128>),
+    Float,
+    Double,
+    /// A number that keeps all its digits.
+    Decimal,
+    /// The same in a string.
+    DecimalText,
+    /// `confluent.type.Decimal`.
+    DecimalMessage,
+    /// Days since 1970.
+    Date,
+    /// `google.type.Date`.
+    DateMessage,
+    Time {
+        unit_ns: i128,
+    },
+    /// `google.type.TimeOfDay`.
+    TimeMessage,
+    Timestamp {
+        unit_ns: i128,
+    },
+    LocalTimestamp {
+        unit_ns: i128,
+    },
+    /// A string in RFC 3339.
+    TimestampText,
+    /// A UUID as a string of 16 characters, one for each byte.
+    UuidBytes,
+    /// An object or an array.
+    Nested,
+}
+
+impl Kind {
+    pub(crate) fn integer<T: Into<i128>>(min: T, max: T) -> Self {
+        Self::Integer(min.into()..=max.into())
+    }
+}
