@@ -10,15 +10,17 @@ use std::{
 };
 
 use alluvium_client::failure::{Exit, Failure};
-use alluvium_formats::{records::json::json_to_bytes, time::Rfc3339};
+use alluvium_formats::{printable, records::json::json_to_bytes, time::Rfc3339};
 use clap::{Args, Subcommand};
 use hyper::Method;
+use log_store::config::closest;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{
     Context,
     http::{Api, Request, UrlArgs, encoded},
+    notice::note,
     output::{Column, OutputMode, Report},
     produce::positive_duration,
 };
@@ -239,13 +241,27 @@ async fn submit(context: &Context, arguments: SubmitArgs) -> Result<Exit, Comman
         .with("priority", priority)
         .with("ttl", ttl);
     let api = Api::connect(context, &urls).await?;
-    let job = api.call(&queue, request).await?;
+    let job = call_creating(&api, &queue, &queue, request).await?;
     match waits {
         true => {
             wait(context, "job submit", &api, (&queue, job["id"].as_str().unwrap_or_default()), None).await
         }
         false => report("job submit", [job]).print(&context.terminal),
     }
+}
+
+/// Sends a request that creates a missing queue, and says so if it did, because the name may be misspelled.
+async fn call_creating(api: &Api, queue: &str, item: &str, request: Request) -> Result<Value, Failure> {
+    let (status, listed) = api.send(&Request::new(Method::GET, "topics".to_owned())).await?;
+    let response = api.call(item, request).await?;
+    let names = Vec::from_iter(
+        listed["topics"].as_array().into_iter().flatten().filter_map(|it| it["name"].as_str()),
+    );
+    if status == 200 && !names.contains(&queue) {
+        let similar = closest(queue, names).map(|it| format!("; did you mean '{it}'?"));
+        note(format!("created the job queue '{queue}'{}", similar.unwrap_or_default()));
+    }
+    Ok(response)
 }
 
 async fn wait(
@@ -273,7 +289,11 @@ async fn wait(
         break (job, Some(Failure::local(exit, error, id, format!("job '{id}' {message}"))));
     };
     if is_for_people(context) {
-        io::stdout().write_all(&json_to_bytes(&job["result"]).flatten().unwrap_or_default())?;
+        let result = json_to_bytes(&job["result"]).flatten().unwrap_or_default();
+        match context.terminal.stdout_is_terminal {
+            true => write!(io::stdout(), "{}", printable::lines(&String::from_utf8_lossy(&result)))?,
+            false => io::stdout().write_all(&result)?,
+        }
         io::stdout().flush()?;
         return failure.map_or(Ok(Exit::Success), |it| Err(it.into()));
     }

@@ -71,7 +71,9 @@ pub(super) async fn run(context: &Context, command: ScheduleCommand) -> Result<E
         Set { name, cron, payload, time_zone, priority, .. } => {
             let body =
                 json!({"cron": cron, "time_zone": time_zone, "payload": payload, "priority": priority});
-            let schedule = api.call(name, one(Method::PUT, name).body(body.to_string())).await?;
+            let schedule =
+                super::call_creating(&api, queue, name, one(Method::PUT, name).body(body.to_string()))
+                    .await?;
             if let Some(warning) = schedule["warning"].as_str() {
                 context.terminal.warn(warning);
             }
