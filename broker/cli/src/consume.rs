@@ -22,7 +22,10 @@ use alluvium_formats::{
     time::{Rfc3339, UTC_ASSUMED},
 };
 use alluvium_protocol::ErrorCode;
-use alluvium_schemas::Notes;
+use alluvium_schemas::{
+    Notes,
+    wire::{Part, Parts, SchemaKey},
+};
 use clap::Args;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -162,6 +165,10 @@ impl Sink<'_> {
         }
     }
 
+    fn is_table(&self) -> bool {
+        matches!(self, Sink::Rows(rows, _) if rows.is_table())
+    }
+
     fn flush(&mut self) -> Result<(), CommandError> {
         let shown = if matches!(self, Sink::Jsonl(_)) {
             alluvium_formats::printable::json
@@ -291,6 +298,10 @@ pub(super) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
         }
     };
     let mut reading = ConsumeState {
+        holds_rows: sink.is_table() && stops.is_some() && times.1.is_none() && arguments.group.is_none(),
+        may_suggest_decoding: !arguments.decode
+            && !arguments.hex
+            && (sink.is_table() || context.terminal.stdout_is_terminal),
         sink,
         decoding,
         terminal: &context.terminal,
@@ -316,6 +327,12 @@ pub(super) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
     };
     if let Some(group) = &arguments.share_group {
         return shared::consume(&client, group, &names, &arguments, reading).await;
+    }
+    // If records are about to arrive, a table's header waits for their widths.
+    let has_backlog =
+        watermarks.iter().any(|(partition, (_, end))| starts.get(partition).is_some_and(|it| it < end));
+    if !(reading.sink.is_table() && has_backlog && (arguments.group.is_none() || reading.stops.is_some())) {
+        reading.sink.flush()?;
     }
     match &arguments.group {
         None => consume_partitions(client, reading, starts, options).await,
@@ -358,9 +375,18 @@ fn spec_of(context: &Context, arguments: &ConsumeArgs) -> Result<OffsetSpec, Fai
     Ok(spec)
 }
 
+/// The schema that a record names. Binary integers also begin with a zero byte, but their ID would be 0.
+fn schema_of(record: &ConsumedRecord) -> Option<SchemaKey> {
+    let named = Part::BOTH.into_iter().filter_map(|part| Parts::from(record).framed(part)?.ok());
+    named.map(|it| it.key).rfind(|it| *it != SchemaKey::Id(0))
+}
+
 /// The output sink, limits and progress of a `consume` run.
 struct ConsumeState<'a> {
     sink: Sink<'a>,
+    /// Whether a table collects the rows of several fetches, to align them. Only a read that ends soon and commits nothing does.
+    holds_rows: bool,
+    may_suggest_decoding: bool,
     decoding: Option<Decoding>,
     terminal: &'a Terminal,
     /// The lowest offset to output. If the requested start offset is beyond a partition's end, fetching starts at that
@@ -397,6 +423,15 @@ impl ConsumeState<'_> {
 
     fn print(&mut self, record: &ConsumedRecord) -> Result<(), CommandError> {
         let human = matches!(self.terminal.mode, OutputMode::Table | OutputMode::Wide);
+        if self.may_suggest_decoding
+            && let Some(schema) = schema_of(record)
+        {
+            self.may_suggest_decoding = false;
+            note(format!(
+                "records of '{}' seem to be encoded with {schema}; --decode prints them as JSON",
+                record.topic
+            ));
+        }
         match self.decoding.as_mut().map(|it| it.decode(record)) {
             Some((decoded, notes)) => self.sink.record(&decoded, &notes, human),
             None => self.sink.record(record, &Notes::default(), human),
@@ -440,7 +475,7 @@ impl ConsumeState<'_> {
             note("scanning to the end of the log for late records in the time range; press Ctrl-C to stop");
             self.silent_since = None;
         }
-        self.sink.flush()
+        if self.holds_rows { Ok(()) } else { self.sink.flush() }
     }
 
     fn wants(&self, record: &ConsumedRecord) -> bool {
@@ -518,7 +553,6 @@ async fn consume_partitions(
     options: FetchOptions,
 ) -> Result<Exit, CommandError> {
     reading.positions = starts;
-    reading.sink.flush()?;
     if reading.is_done() {
         return reading.finish(Exit::Success);
     }
@@ -550,7 +584,6 @@ async fn consume_group(
     mut membership: Membership<'_>,
     mut reading: ConsumeState<'_>,
 ) -> Result<Exit, CommandError> {
-    reading.sink.flush()?;
     let ended = tokio::select! {
         ended = membership.read(&mut reading) => ended,
         () = interrupted() => Ok(Exit::Interrupted),

@@ -6,6 +6,8 @@
 //! ```
 //! Only data goes to stdout. In `json` failures are in the document, in every other mode they go to stderr.
 
+mod streamed_table;
+
 use std::{
     io::{self, IsTerminal, Write},
     time::Duration,
@@ -19,6 +21,7 @@ use serde_json::Value;
 use tokio::task::JoinHandle;
 use unicode_width::UnicodeWidthStr;
 
+use self::streamed_table::StreamedTable;
 use crate::error::CommandError;
 
 /// How results are printed.
@@ -312,6 +315,7 @@ pub(crate) struct RowStream<'a> {
     columns: Vec<Column>,
     terminal: &'a Terminal,
     out: Box<dyn Write + 'a>,
+    table: StreamedTable,
     rows: u64,
     failures: Vec<Failure>,
 }
@@ -350,19 +354,9 @@ impl<'a> RowStream<'a> {
             OutputMode::Csv => {
                 write_csv(&mut out, columns.iter().map(|column| column.csv_header.to_lowercase()))?
             }
-            OutputMode::Table | OutputMode::Wide => {
-                let headers: Vec<String> = columns.iter().map(|column| column.header.to_owned()).collect();
-                write_line(
-                    &mut out,
-                    &columns.iter().collect::<Vec<_>>(),
-                    &stream_widths(&columns),
-                    &headers,
-                    terminal.color,
-                )?;
-            }
-            OutputMode::Jsonl | OutputMode::Name => {}
+            OutputMode::Table | OutputMode::Wide | OutputMode::Jsonl | OutputMode::Name => {}
         }
-        Ok(Self { columns, terminal, out, rows: 0, failures: Vec::new() })
+        Ok(Self { columns, terminal, out, table: StreamedTable::default(), rows: 0, failures: Vec::new() })
     }
 
     pub(crate) fn row(&mut self, row: &Value) -> Result<(), CommandError> {
@@ -382,9 +376,9 @@ impl<'a> RowStream<'a> {
                 )?;
             }
             OutputMode::Table | OutputMode::Wide => {
-                let cells: Vec<String> = self.columns.iter().map(|column| table_cell(row, column)).collect();
-                let columns: Vec<&Column> = self.columns.iter().collect();
-                write_line(&mut self.out, &columns, &stream_widths(&self.columns), &cells, false)?;
+                if self.table.add(self.columns.iter().map(|column| table_cell(row, column)).collect()) {
+                    self.flush()?;
+                }
             }
             OutputMode::Name => {
                 if let Some(column) = self.columns.first() {
@@ -419,7 +413,14 @@ impl<'a> RowStream<'a> {
     }
 
     pub(crate) fn flush(&mut self) -> Result<(), CommandError> {
+        if self.is_table() {
+            self.table.write(&self.columns, self.terminal, &mut self.out)?;
+        }
         Ok(self.out.flush()?)
+    }
+
+    pub(crate) fn is_table(&self) -> bool {
+        matches!(self.terminal.mode, OutputMode::Table | OutputMode::Wide)
     }
 
     /// Ends the stream and returns the exit code.
@@ -429,13 +430,16 @@ impl<'a> RowStream<'a> {
             self.terminal.write_json(&mut self.out, &self.failures)?;
             self.out.write_all(b"}\n")?;
         }
-        self.out.flush()?;
+        self.flush()?;
         Ok(exit_of(&self.failures))
     }
 }
 
-fn stream_widths(columns: &[Column]) -> Vec<usize> {
-    columns.iter().map(|column| column.width.max(column.header.len())).collect()
+impl Drop for RowStream<'_> {
+    /// A command that fails still prints the rows that it has.
+    fn drop(&mut self) {
+        drop(self.flush());
+    }
 }
 
 /// Output settings for stdout and stderr.
