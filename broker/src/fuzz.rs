@@ -23,7 +23,7 @@ pub struct Target {
     pub seeds: &'static [&'static [u8]],
 }
 
-pub const TARGETS: [Target; 11] = [
+pub const TARGETS: [Target; 13] = [
     Target {
         name: "amqp",
         parse: amqp_frames,
@@ -69,6 +69,16 @@ pub const TARGETS: [Target; 11] = [
             br#"{"DelaySeconds":"5","RedrivePolicy":"{\"deadLetterTargetArn\":\"arn:a:q\",\"maxReceiveCount\":\"2\"}"}"#,
             b"AWS4-HMAC-SHA256 Credential=K/20270131/r/sqs/aws4_request, SignedHeaders=host, Signature=00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff",
             b"20270131T080000Z",
+        ],
+    },
+    Target {
+        name: "tables",
+        parse: alluvium_cli::fuzz,
+        seeds: &[
+            b"sep=;\r\nat;n;n\r\n2/1/24 9:30:00.5 pm +01;\"a\"\"\";\xfc\r\n15-Jan-2024\r\n1/31/2024",
+            b"d,n\n20240115,\"1,200\"\n1.2.2024,-1.5e3\0{\"type\":\"map\",\"values\":[\"long\",\"float\",{\"type\":\"int\",\"logicalType\":\"date\"}]}",
+            b"[{\"1\":1358244000}]",
+            b"topic,partition,offset\nt,0,\"1,200\",\nt 1 2.0",
         ],
     },
     Target {

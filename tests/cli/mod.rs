@@ -20,6 +20,7 @@ mod queue_import;
 mod readme;
 mod reference;
 mod schemas;
+mod tables;
 mod topics;
 
 use std::{

@@ -20,10 +20,10 @@ mod cluster;
 mod complete;
 mod confirmation;
 mod consume;
-mod csv_input;
 mod demo;
 mod doctor;
 mod dump;
+mod encoding;
 mod error;
 mod exchange;
 mod generate;
@@ -41,6 +41,7 @@ mod schema;
 mod seek;
 mod server;
 mod settings;
+mod table;
 mod topic;
 mod transactions;
 mod user;
@@ -53,12 +54,12 @@ use alluvium_config::{Sources, config_files, unknown_variables};
 use alluvium_service::clock::Clock;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-pub use self::server::Server;
 use self::{
     error::CommandError,
     output::{OutputMode, Terminal, process_env},
     settings::{GlobalArgs, Settings},
 };
+pub use self::{server::Server, table::fuzz};
 
 /// A Kafka-compatible commit log: broker, client and tools in one program.
 #[derive(Parser)]

@@ -27,13 +27,12 @@ use serde_json::json;
 use tokio::{sync::mpsc, time::Instant};
 
 use super::{
-    Context,
-    csv_input::{CsvArgs, CsvReader},
-    interrupted,
+    Context, encoding, interrupted,
     notice::{note, warn},
     output::{Column, Progress, Report},
     record_format::{RecordFormat, RecordReader},
     schema::codecs::{EncodeArgs, with_stack},
+    table::{self, Notes, TableArgs, TableReader},
 };
 use crate::error::CommandError;
 
@@ -43,7 +42,8 @@ use crate::error::CommandError;
      (-f): %k key (none if empty), %v value, %p partition, %d timestamp; %K %V lengths that are read first, such as -f \
      '%V{big32}%v', which keeps every byte; \\n \\t \\xNN.\nJSON (--jsonl): \
      {\"key\":\"k\",\"value\":\"v\",\"timestamp\":1700000000000,\"headers\":[[\"name\",\"value\"]]}, one per line or \
-     in an array; also what `consume --jsonl`, `kcat -J` and `rpk` print.\nTimestamps: 2013-01-15T10:00:00Z, or an \
+     in an array; also what `consume --jsonl`, `kcat -J` and `rpk` print. With --key-column or --timestamp-column, each JSON \
+     object is a value instead.\nTimestamps: 2013-01-15T10:00:00Z, or an \
      epoch time whose digit count gives the unit: seconds (10), milliseconds (13), micro- or nanoseconds."
 )]
 pub(super) struct ProduceArgs {
@@ -72,9 +72,12 @@ pub(super) struct ProduceArgs {
     #[arg(long)]
     jsonl: bool,
     #[command(flatten)]
-    table: CsvArgs,
+    pub(super) table: TableArgs,
     #[command(flatten)]
-    encoding: EncodeArgs,
+    schemas: EncodeArgs,
+    /// The input's character encoding, such as windows-1251 or shift_jis [default: UTF-8 or UTF-16]
+    #[arg(long, value_name = "NAME", value_parser = encoding::parse_label, conflicts_with_all = ["values", "tombstone"])]
+    encoding: Option<&'static encoding_rs::Encoding>,
     /// In lines, formats and CSV, the text that stands for null, as `consume --null` writes it
     #[arg(long, value_name = "TEXT", conflicts_with = "jsonl")]
     null: Option<String>,
@@ -117,8 +120,13 @@ pub(super) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
         })?;
         headers.push((Bytes::from(name.to_owned()), Some(Bytes::from(value.to_owned()))));
     }
-    let reader = match (&arguments.format, arguments.jsonl) {
-        _ if arguments.table.csv => Reader::Csv(arguments.table.clone(), arguments.null.clone()),
+    let mut reader = match (&arguments.format, arguments.jsonl) {
+        _ if arguments.table.is_table() => Reader::Table(Box::new(table::Options {
+            arguments: arguments.table.clone(),
+            null: arguments.null.clone(),
+            from_line: arguments.from_line,
+            ..Default::default()
+        })),
         (_, true) => Reader::Json(JsonReader::default()),
         (format, false) => {
             let format = format.as_deref().unwrap_or("%v\\n");
@@ -130,6 +138,16 @@ pub(super) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
             )
         }
     };
+    if arguments.encoding.is_some() && matches!(&reader, Reader::Format(it) if it.is_binary()) {
+        return Err(Failure::usage(
+            "--encoding",
+            "--encoding cannot convert a --format with lengths or binary numbers",
+        )
+        .into());
+    }
+    if arguments.table.describes_times() && !arguments.table.is_table() {
+        warn(table::NO_TIMES);
+    }
     if let Some(name) =
         arguments.values.iter().find(|value| value.contains('.') && std::path::Path::new(value).is_file())
     {
@@ -154,7 +172,10 @@ pub(super) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
     if arguments.tx.is_some() && arguments.acks != -1 {
         return Err(Failure::usage("--tx", "--tx needs --acks all").into());
     }
-    let encoders = arguments.encoding.encoders(context, &arguments.topic).await?;
+    let encoders = arguments.schemas.encoders(context, &arguments.topic).await?;
+    if let Reader::Table(options) = &mut reader {
+        options.encoders = encoders.clone();
+    }
     let (key, partition) = (arguments.key.clone().map(Bytes::from), arguments.partition);
     let complete = move |mut record: ProducedRecord| {
         record.key = record.key.or_else(|| key.clone());
@@ -218,10 +239,16 @@ async fn missing(client: &Client, topic: &str, failure: Failure) -> Failure {
 }
 
 fn open_input(arguments: &ProduceArgs) -> Result<TextInput, Failure> {
-    let Some(path) = &arguments.file else { return Ok(TextInput::stdin()) };
-    TextInput::open(path).map_err(|error| {
-        let name = path.display().to_string();
-        Failure::usage(&name, format!("{name}: {error}"))
+    let text = match &arguments.file {
+        None => TextInput::stdin(),
+        Some(path) => TextInput::open(path).map_err(|error| {
+            let name = path.display().to_string();
+            Failure::usage(&name, format!("{name}: {error}"))
+        })?,
+    };
+    Ok(match arguments.encoding {
+        Some(stated) => encoding::decoded(text, stated),
+        None => text,
     })
 }
 
@@ -229,8 +256,7 @@ fn open_input(arguments: &ProduceArgs) -> Result<TextInput, Failure> {
 enum Reader {
     Json(JsonReader),
     Format(RecordReader),
-    /// CSV input: the CSV options, and the cell text that represents null (`--null`).
-    Csv(CsvArgs, Option<String>),
+    Table(Box<table::Options>),
 }
 
 /// Returns the next record with its line or record number.
@@ -241,10 +267,13 @@ impl Reader {
         match self {
             Self::Json(mut reader) => Box::new(move || reader.next(&mut text)),
             Self::Format(mut reader) => Box::new(move || reader.next(&mut text)),
-            Self::Csv(arguments, null) => match CsvReader::start(text, &arguments, null) {
-                Ok(mut reader) => Box::new(move || reader.next()),
-                Err(invalid) => Box::new(move || Err(invalid.clone())),
-            },
+            Self::Table(options) => {
+                let notes = Notes::to_stderr(text.name().to_owned());
+                match TableReader::start(text, &options, notes) {
+                    Ok(mut reader) => Box::new(move || reader.next()),
+                    Err(invalid) => Box::new(move || Err(invalid.clone())),
+                }
+            }
         }
     }
 }
@@ -293,7 +322,7 @@ impl Input {
         complete: impl Fn(ProducedRecord) -> Result<ProducedRecord, String> + Send + 'static,
     ) -> Self {
         let unit = match &reader {
-            Reader::Json(_) | Reader::Csv(..) => "line",
+            Reader::Json(_) | Reader::Table(_) => "line",
             Reader::Format(reader) => reader.unit(),
         };
         let name = text.name().to_owned();
@@ -596,7 +625,7 @@ async fn produce_stream(
                         notify(format!("{}: {remark}", input.position(number)));
                         remarks.push(remark);
                     }
-                    let are_lines = arguments.format.is_none() && !arguments.jsonl && !arguments.table.csv;
+                    let are_lines = arguments.format.is_none() && !arguments.jsonl && !arguments.table.is_table();
                     if are_lines && number == 1 && let Some(warning) = input_format_warning(&input.name, record.value.as_deref().unwrap_or_default()) {
                         warn(format!("{}: {warning}", input.name));
                     }

@@ -69,6 +69,13 @@ enum Piece {
     Headers(Option<Vec<Piece>>),
 }
 
+impl Piece {
+    fn is_binary(&self) -> bool {
+        matches!(self, Self::Field(Field::TopicLength | Field::KeyLength | Field::ValueLength, _))
+            || matches!(self, Self::Field(_, Style::Big(_) | Style::Little(_)))
+    }
+}
+
 /// A parsed format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RecordFormat {
@@ -199,10 +206,6 @@ impl RecordFormat {
     }
 
     fn framing(&self) -> Framing {
-        let is_binary = |piece: &Piece| {
-            matches!(piece, Piece::Field(Field::TopicLength | Field::KeyLength | Field::ValueLength, _))
-                || matches!(piece, Piece::Field(_, Style::Big(_) | Style::Little(_)))
-        };
         let literals = self.pieces.iter().filter_map(|piece| match piece {
             Piece::Literal(literal) => Some(literal),
             _ => None,
@@ -210,7 +213,7 @@ impl RecordFormat {
         let ends = literals.flatten().filter(|byte| **byte == b'\n').count();
         let last = matches!(self.pieces.last(), Some(Piece::Literal(literal)) if literal.ends_with(b"\n"));
         match (ends, last) {
-            _ if self.pieces.iter().any(is_binary) => Framing::Bytes,
+            _ if self.pieces.iter().any(Piece::is_binary) => Framing::Bytes,
             (0, _) => Framing::Bytes,
             (1, true) => Framing::Lines,
             _ => Framing::Text,
@@ -356,7 +359,8 @@ fn write_text(bytes: &[u8], style: Style, out: &mut Vec<u8>) {
 }
 
 /// Shown for a line that is not UTF-8. Only a note, since the encoding may be intentional.
-const NOT_UTF8: &str = "the line is not UTF-8 and is sent unchanged; iconv -f WINDOWS-1252 -t UTF-8 FILE converts a Windows file";
+const NOT_UTF8: &str =
+    "the line is not UTF-8 and is sent unchanged; --encoding windows-1252, or iconv, converts a Windows file";
 
 /// Maximum value of a length field in the input.
 const MAX_FIELD_BYTES: u64 = 100 << 20;
@@ -385,6 +389,10 @@ pub(crate) struct RecordReader {
 }
 
 impl RecordReader {
+    pub(crate) fn is_binary(&self) -> bool {
+        self.pieces.iter().any(Piece::is_binary)
+    }
+
     /// The unit of the positions that `next` returns, for error messages.
     pub(crate) fn unit(&self) -> &'static str {
         if self.framing == Framing::Bytes { "record" } else { "line" }

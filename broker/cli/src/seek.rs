@@ -1,15 +1,8 @@
 //! `alluvium group seek`: resets the committed offsets of a group that has no members.
-//!
-//! ```text
-//! --to-file FILE     orders 0 42 | orders,0,42 (kafka-consumer-groups --export) | group,topic,partition,offset
-//!                    | a table with a header line, as `group lag` prints it, in which `committed` is the offset
-//! ```
 
-use std::{
-    collections::BTreeMap,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+pub(crate) mod file;
+
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 use alluvium_client::{
     Client, TopicPartition,
@@ -19,7 +12,6 @@ use alluvium_client::{
 };
 use alluvium_formats::{
     offset_spec::{Bound, SeekTarget, timestamp_hint},
-    text_input::TextInput,
     time::UTC_ASSUMED,
 };
 use alluvium_protocol::{
@@ -72,7 +64,7 @@ enum Destination<'a> {
 impl SeekArgs {
     fn destination(&self, now_ms: i64) -> Result<Destination<'_>, Failure> {
         if let Some(path) = &self.to_file {
-            return read_offsets(path, &self.group).map(Destination::Offsets);
+            return file::read_offsets(path, &self.group).map(Destination::Offsets);
         }
         if let Some(other) = &self.to_group {
             return Ok(Destination::Group(other));
@@ -276,203 +268,4 @@ async fn commit_offsets(
         }
     }
     Ok(codes)
-}
-
-/// Column indexes in an offsets file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Columns {
-    group: Option<usize>,
-    topic: usize,
-    partition: usize,
-    offset: usize,
-}
-
-impl Columns {
-    /// Finds the columns from a header line, as written by this CLI, Kafka's tools or a spreadsheet.
-    fn of_headers(fields: &[&str]) -> Option<Self> {
-        let names: Vec<String> =
-            fields.iter().map(|field| field.to_lowercase().replace(['-', '_', ' '], "")).collect();
-        let find =
-            |wanted: &[&str]| wanted.iter().find_map(|wanted| names.iter().position(|name| name == wanted));
-        Some(Self {
-            group: find(&["group", "groupid"]),
-            topic: find(&["topic"])?,
-            partition: find(&["partition"])?,
-            offset: find(&["offset", "newoffset", "committed", "committedoffset", "currentoffset"])?,
-        })
-    }
-
-    /// Infers the columns from the field count, for a file without a header.
-    fn of_fields(fields: &[&str]) -> Option<Self> {
-        match fields.len() {
-            3 => Some(Self { group: None, topic: 0, partition: 1, offset: 2 }),
-            4 => Some(Self { group: Some(0), topic: 1, partition: 2, offset: 3 }),
-            _ => None,
-        }
-    }
-}
-
-/// Offsets read from a file, keyed by group name. Rows that name no group are under the key `None`.
-type OffsetsOfGroups = BTreeMap<Option<String>, BTreeMap<TopicPartition, i64>>;
-
-/// Reads the offsets of `group` from a file. If the file has no group column, or contains only one group of any name,
-/// all of its offsets are used.
-fn read_offsets(path: &Path, group: &str) -> Result<BTreeMap<TopicPartition, i64>, Failure> {
-    let name = path.display().to_string();
-    let mut text =
-        TextInput::open(path).map_err(|error| Failure::usage(&name, format!("{name}: {error}")))?;
-    let mut groups = parse_offsets(&mut text).map_err(|reason| {
-        Failure::usage(&name, format!("{name}, line {}: {reason}; nothing was moved", text.number()))
-            .hint("a line has TOPIC PARTITION OFFSET, such as: orders 0 42")
-    })?;
-    if let Some(own) = groups.remove(&Some(group.to_owned())) {
-        return Ok(own);
-    }
-    match groups.len() {
-        0 => Err(Failure::usage(&name, format!("{name} contains no offsets"))),
-        1 => Ok(groups.pop_first().map(|(_, offsets)| offsets).unwrap_or_default()),
-        _ => {
-            let others: Vec<&str> = groups.keys().flatten().map(String::as_str).collect();
-            let message = format!("{name} has offsets of {}, none of '{group}'", others.join(", "));
-            Err(Failure::usage(&name, message))
-        }
-    }
-}
-
-/// Parses an offsets file. On error, `text.number()` is the offending line.
-fn parse_offsets(text: &mut TextInput) -> Result<OffsetsOfGroups, String> {
-    let mut groups = OffsetsOfGroups::new();
-    let mut headers = None;
-    let mut line = Vec::new();
-    let mut first = true;
-    while text.next_line(&mut line)? {
-        let line = String::from_utf8_lossy(&line);
-        if line.trim_start().starts_with('{') {
-            add_json(&line, &mut groups)?;
-            continue;
-        }
-        let separator = [',', ';', '\t'].into_iter().find(|separator| line.contains(*separator));
-        let fields: Vec<&str> = match separator {
-            Some(separator) => line.split(separator).map(|field| field.trim().trim_matches('"')).collect(),
-            None => line.split_whitespace().collect(),
-        };
-        if fields.iter().all(|field| field.is_empty()) {
-            continue;
-        }
-        if std::mem::take(&mut first) {
-            headers = Columns::of_headers(&fields);
-            if headers.is_some() {
-                continue;
-            }
-        }
-        let invalid = || format!("'{}' is not TOPIC PARTITION OFFSET", line.trim());
-        let columns = headers.or_else(|| Columns::of_fields(&fields)).ok_or_else(invalid)?;
-        let field = |at: usize| fields.get(at).copied().filter(|field| !field.is_empty()).ok_or_else(invalid);
-        // Spreadsheets may export integers as `42.0`.
-        let number = |at: usize| field(at).map(|field| field.strip_suffix(".0").unwrap_or(field));
-        // Skip partitions with no committed offset, which tables show as empty or `-`.
-        if headers.is_some() && matches!(fields.get(columns.offset), None | Some(&("" | "-"))) {
-            continue;
-        }
-        let partition = TopicPartition {
-            topic: field(columns.topic)?.into(),
-            partition: number(columns.partition)?.parse().map_err(|_| invalid())?,
-        };
-        let offset = number(columns.offset)?.parse().ok().filter(|offset: &i64| *offset >= 0);
-        let group = columns.group.map(field).transpose()?.map(str::to_owned);
-        let offsets = groups.entry(group).or_default();
-        if offsets.insert(partition.clone(), offset.ok_or_else(invalid)?).is_some() {
-            return Err(format!("{partition} is listed twice"));
-        }
-    }
-    Ok(groups)
-}
-
-/// Parses one line of `group lag -O json` or `-O jsonl` output into `groups`.
-fn add_json(line: &str, groups: &mut OffsetsOfGroups) -> Result<(), String> {
-    let json: serde_json::Value =
-        serde_json::from_str(line).map_err(|_| "expected single-line JSON; convert it with jq -c . FILE")?;
-    for row in json["data"].as_array().map_or(std::slice::from_ref(&json), Vec::as_slice) {
-        let partition = row["partition"].as_i64().and_then(|it| i32::try_from(it).ok());
-        let offset = ["committed", "offset"].iter().find_map(|name| row.get(name));
-        let (Some(topic), Some(partition), Some(offset)) = (row["topic"].as_str(), partition, offset) else {
-            return Err("a row lacks 'topic', 'partition' or 'committed'".to_owned());
-        };
-        if !offset.is_null() {
-            let offset = offset
-                .as_i64()
-                .filter(|it| *it >= 0)
-                .ok_or_else(|| format!("{topic}-{partition} has no offset"))?;
-            let offsets = groups.entry(row["group"].as_str().map(str::to_owned)).or_default();
-            offsets.insert(TopicPartition { topic: topic.into(), partition }, offset);
-        }
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use std::io::Cursor;
-
-    use proptest::{collection::vec, prelude::*};
-
-    use super::*;
-
-    fn parse(text: &[u8]) -> Result<OffsetsOfGroups, (u64, String)> {
-        let mut text = TextInput::new("offsets".to_owned(), Box::new(Cursor::new(text.to_vec())));
-        parse_offsets(&mut text).map_err(|reason| (text.number(), reason))
-    }
-
-    #[test]
-    fn parses_offset_files_from_other_tools() {
-        let orders = |partition| TopicPartition { topic: "orders".into(), partition };
-        let expected = BTreeMap::from([(orders(0), 2), (orders(1), 3)]);
-        for (text, group) in [
-            ("orders 0 2\norders 1 3\n", None),
-            ("orders,0,2\r\norders,1,3", None),
-            ("\u{feff}orders;0;2\n\n;;\norders;1;3\n", None),
-            ("\"orders\"\t\"0\"\t2\n\"orders\"\t\"1\"\t3\n", None),
-            ("topic,partition,offset\norders,0,2.0\norders,1,3.0\n", None),
-            ("TOPIC   PARTITION  NEW-OFFSET\norders  0          2\norders  1          3\n", None),
-            ("accounting,orders,0,2\naccounting,orders,1,3\n", Some("accounting")),
-            (
-                r#"{"data":[{"committed":2,"group":"g","partition":0,"topic":"orders"},{"committed":3,"group":"g","partition":1,"topic":"orders"},{"committed":null,"partition":2,"topic":"orders"}]}"#,
-                Some("g"),
-            ),
-            (
-                "group,topic,partition,committed,log-end,lag\naccounting,orders,0,2,9,7\naccounting,orders,1,3,3,0\n\
-                 accounting,orders,2,,3,3\n",
-                Some("accounting"),
-            ),
-            (
-                "GROUP       TOPIC   PARTITION  COMMITTED  LOG-END  LAG\naccounting  orders          0          2        9    7\n\
-                 accounting  orders          1          3        3    0\naccounting  orders          2          -        3    3\n",
-                Some("accounting"),
-            ),
-        ] {
-            let groups = parse(text.as_bytes()).unwrap_or_else(|error| panic!("{text}: {error:?}"));
-            let expected = OffsetsOfGroups::from([(group.map(str::to_owned), expected.clone())]);
-            assert_eq!(groups, expected, "{text}");
-        }
-    }
-
-    #[test]
-    fn errors_report_the_line_number() {
-        for (text, line) in [
-            ("orders 0 2\norders 1\n", 2),
-            ("\n\norders 0 -2\n", 3),
-            ("orders 0 many\n", 1),
-            ("topic,partition,offset\n\norders,0,2\norders,x,2\n", 4),
-            ("orders 0 2\norders 0 3\n", 2),
-        ] {
-            assert_eq!(parse(text.as_bytes()).expect_err(text).0, line, "{text}");
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn never_panics(text in vec("[a-z0-9,;\t\" .-]{0,12}|topic,partition,offset", 0..5)) {
-            let _ = parse(text.join("\n").as_bytes());
-        }
-    }
 }

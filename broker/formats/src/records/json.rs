@@ -148,7 +148,9 @@ impl Hint {
             (Self::SendAsValue, Some(Layout::Objects)) => {
                 "to send each object as a value: jq -c . FILE | alluvium produce TOPIC"
             }
-            (Self::SendAsValue, _) => "to send each line as it is, leave out --jsonl",
+            (Self::SendAsValue, _) => {
+                "to send each line as it is, leave out --jsonl; --key-column takes its key from a field"
+            }
         }
     }
 }
@@ -160,9 +162,15 @@ pub struct JsonReader {
     record: Vec<u8>,
     /// The line number reported for the previous array element.
     number: u64,
+    has_values: bool,
 }
 
 impl JsonReader {
+    /// A reader for plain objects, each of which is a record's value.
+    pub fn of_values() -> Self {
+        Self { has_values: true, ..Self::default() }
+    }
+
     /// Returns the next record and the line it starts on, or `None` at the end. Records that share a line get
     /// consecutive line numbers, so that each has a unique position to resume from.
     ///
@@ -226,12 +234,24 @@ impl JsonReader {
                 number
             }
         };
-        match parse_with_hint(&self.record) {
+        let parsed = if self.has_values { self.plain_value() } else { parse_with_hint(&self.record) };
+        match parsed {
             Ok(record) => Ok(Some((number, record))),
             Err(RecordError { reason, hint }) => {
                 Err(InputError { number, reason, hint: hint.map(|hint| hint.text(self.layout)), last: false })
             }
         }
+    }
+
+    /// A line stays as it is. An object in another layout loses its indentation.
+    fn plain_value(&self) -> Result<ProducedRecord, RecordError> {
+        let text = self.record.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&self.record);
+        let json: &RawValue = serde_json::from_slice(text).map_err(|error| match not_json(text, &error) {
+            RecordError { hint: Some(_), .. } => "not JSON; --csv reads a table".to_owned().into(),
+            other => other,
+        })?;
+        let value = if self.layout == Some(Layout::Lines) { json.get().to_owned() } else { canonical(json) };
+        Ok(ProducedRecord { value: Some(value.into()), ..ProducedRecord::default() })
     }
 
     /// Reads the next line that is not blank.

@@ -1,0 +1,307 @@
+//! Converts a cell to the JSON for its field's type. A value is converted exactly, or with a note, or not at all.
+
+mod numeric;
+mod temporal;
+
+use alluvium_schemas::fields::{FieldType, Kind, Presence};
+use serde_json::{Value, value::RawValue};
+
+use super::{
+    Notes, TableArgs,
+    convention::{Convention, Evidence, Reading},
+    dates::{Order, Written},
+    numbers::{Mark, Number},
+};
+
+pub(super) enum CellError {
+    Invalid(String),
+    /// The cell is ambiguous, and a later row may settle it.
+    Unsettled,
+}
+
+/// `None` if the text is not a value of the type.
+type Converted<T = String> = Result<Option<T>, CellError>;
+
+/// What all columns share.
+pub(super) struct Context {
+    arguments: TableArgs,
+    /// The decimal separator that goes with the file's field separator.
+    usual_mark: Mark,
+    marks: Evidence<Mark>,
+    orders: Evidence<Order>,
+    pub(super) can_read_ahead: bool,
+    pub(super) notes: Notes,
+}
+
+impl Context {
+    pub(super) fn new(arguments: TableArgs, usual_mark: Mark, notes: Notes) -> Self {
+        Self {
+            arguments,
+            usual_mark,
+            marks: Evidence::default(),
+            orders: Evidence::default(),
+            can_read_ahead: true,
+            notes,
+        }
+    }
+}
+
+/// Converts the cells of one column.
+pub(super) struct Converter {
+    pub(super) at: usize,
+    /// Such as `column 'id'`.
+    label: String,
+    of: FieldType,
+    marks: Evidence<Mark>,
+    orders: Evidence<Order>,
+}
+
+impl Converter {
+    pub(super) fn new(at: usize, label: String, mut of: FieldType) -> Self {
+        // The branch that changes a cell least comes first.
+        of.branches.sort_by_key(|it| match it.kind {
+            Kind::Text | Kind::NonEmptyText if it.wrapper.is_none() => 0,
+            Kind::Enum(_) => 1,
+            Kind::Integer(_) => 2,
+            Kind::Double | Kind::Decimal => 3,
+            Kind::Boolean => 5,
+            _ => 4,
+        });
+        Self { at, label, of, marks: Evidence::default(), orders: Evidence::default() }
+    }
+
+    pub(super) fn has_dates(&self) -> bool {
+        self.of.branches.iter().any(|it| temporal::has_date(&it.kind))
+    }
+
+    /// Records the convention that a cell shows, without converting it. Returns whether that is new for the column.
+    pub(super) fn observe(&mut self, text: &str, line: u64, context: &mut Context) -> bool {
+        if self.has_dates()
+            && let Reading::Only(order, _) = Reading::of(|it| Written::parse(text.trim(), it))
+        {
+            context.orders.add(order, line);
+            return self.orders.add(order, line);
+        }
+        if self.of.branches.iter().any(|it| numeric::is_numeric(&it.kind))
+            && let Reading::Only(mark, _) = Reading::of(|it| Number::parse(text.trim(), it))
+        {
+            context.marks.add(mark, line);
+            return self.marks.add(mark, line);
+        }
+        false
+    }
+
+    /// The JSON for a cell, or `None` to leave its field out.
+    pub(super) fn json(
+        &mut self,
+        text: Option<&str>,
+        context: &mut Context,
+    ) -> Result<Option<String>, CellError> {
+        let mut cell = self.cell(text.unwrap_or_default(), context);
+        let of = cell.of;
+        if let Some(text) = text {
+            for branch in &of.branches {
+                match (cell.convert(text, &branch.kind)?, &branch.wrapper) {
+                    (Some(json), Some(key)) => return Ok(Some(format!("{{{}:{json}}}", quoted(key)))),
+                    (Some(json), None) => return Ok(Some(json)),
+                    (None, _) => {}
+                }
+            }
+        }
+        match of.presence {
+            _ if !cell.text.is_empty() => Err(cell.mismatch()),
+            _ if of.is_nullable => Ok(Some("null".to_owned())),
+            Presence::Optional => Ok(None),
+            Presence::Defaulted => {
+                cell.note("default", || "so the field gets its default value".to_owned());
+                Ok(None)
+            }
+            Presence::Required => Err(cell.invalid("but the schema requires a value")),
+        }
+    }
+
+    /// A record's timestamp.
+    pub(super) fn timestamp_ms(&mut self, text: &str, context: &mut Context) -> Result<i64, CellError> {
+        let mut cell = self.cell(text, context);
+        cell.timestamp_ms()?.ok_or_else(|| cell.mismatch())
+    }
+
+    fn cell<'a>(&'a mut self, text: &'a str, context: &'a mut Context) -> Cell<'a> {
+        let Self { at, label, of, marks, orders } = self;
+        Cell { text: text.trim(), at: *at, label, of, marks, orders, context }
+    }
+}
+
+/// A cell, with the state of its column.
+struct Cell<'a> {
+    /// Without spaces around it.
+    text: &'a str,
+    at: usize,
+    label: &'a str,
+    of: &'a FieldType,
+    marks: &'a mut Evidence<Mark>,
+    orders: &'a mut Evidence<Order>,
+    context: &'a mut Context,
+}
+
+/// How to read an ambiguous cell if its column has shown no convention.
+enum Fallback<C> {
+    /// The standard notation, which needs no note.
+    Standard(C),
+    /// The custom, for which no later rows are read.
+    Customary(C),
+    /// Read ahead, and then guess this, or fail.
+    ReadAhead(Option<C>),
+}
+
+impl Cell<'_> {
+    fn convert(&mut self, untrimmed: &str, kind: &Kind) -> Converted {
+        let text = self.text;
+        let is_any = |words: [&str; 5]| words.iter().any(|it| it.eq_ignore_ascii_case(text));
+        Ok(match kind {
+            Kind::Text => Some(quoted(untrimmed)),
+            Kind::NonEmptyText => (!untrimmed.is_empty()).then(|| quoted(untrimmed)),
+            Kind::Enum(symbols) => symbol(untrimmed, symbols).map(quoted),
+            _ if text.is_empty() => None,
+            Kind::Boolean if is_any(["true", "t", "yes", "y", "1"]) => Some("true".to_owned()),
+            Kind::Boolean => is_any(["false", "f", "no", "n", "0"]).then(|| "false".to_owned()),
+            Kind::UuidBytes => text
+                .parse::<uuid::Uuid>()
+                .ok()
+                .map(|it| quoted(&String::from_iter(it.into_bytes().map(char::from)))),
+            Kind::Nested => (text.starts_with(['[', '{']) && serde_json::from_str::<&RawValue>(text).is_ok())
+                .then(|| text.to_owned()),
+            _ if numeric::is_numeric(kind) => self.numeric(kind)?,
+            _ => self.temporal(kind)?,
+        })
+    }
+
+    /// Reads the cell by its column's convention. `evidence` selects the column's evidence and that of the whole file.
+    fn settle<C: Convention, T: PartialEq>(
+        &mut self,
+        evidence: fn(&mut Self) -> [&mut Evidence<C>; 2],
+        fallback: Fallback<C>,
+        read: impl Fn(C) -> Option<T>,
+    ) -> Converted<T> {
+        let line = self.context.notes.line;
+        let [column, file] = evidence(self);
+        let applied = column.applied;
+        match Reading::of(&read) {
+            Reading::Invalid => Ok(None),
+            Reading::Same(value) => Ok(Some(value)),
+            Reading::Only(shown, value) => {
+                column.add(shown, line);
+                file.add(shown, line);
+                let Some((other, earlier)) = applied.filter(|it| it.0 != shown) else {
+                    return Ok(Some(value));
+                };
+                Err(self.invalid(&format!(
+                    "with {}, but line {earlier} was read with {}; check the records from there on, and use {}",
+                    shown.describe(),
+                    other.describe(),
+                    C::FLAGS
+                )))
+            }
+            Reading::Ambiguous => {
+                if let Some((convention, _)) = applied {
+                    return Ok(read(convention));
+                }
+                let shown = column.shown.clone();
+                let chosen = self.choose(&shown, fallback)?;
+                evidence(self)[0].applied = Some((chosen, line));
+                Ok(read(chosen))
+            }
+        }
+    }
+
+    fn choose<C: Convention>(&mut self, shown: &[(C, u64)], fallback: Fallback<C>) -> Result<C, CellError> {
+        let (chosen, reason) = match (shown, fallback) {
+            ([], Fallback::Standard(standard)) => return Ok(standard),
+            ([(only, _)], Fallback::Standard(standard)) if *only == standard => return Ok(standard),
+            ([(only, line)], _) => (*only, format!("as in line {line}")),
+            ([], Fallback::ReadAhead(_)) if self.context.can_read_ahead => {
+                // A pipe may not deliver more rows for a long time.
+                self.note("ahead", || {
+                    "which has two readings; looking for a later row that decides".to_owned()
+                });
+                return Err(CellError::Unsettled);
+            }
+            ([], Fallback::Customary(guess) | Fallback::ReadAhead(Some(guess))) => {
+                (guess, "as a guess".to_owned())
+            }
+            ([(_, one), (_, other)], _) => {
+                return Err(self.invalid(&format!(
+                    "which is ambiguous, and lines {one} and {other} disagree; use {}",
+                    C::FLAGS
+                )));
+            }
+            _ => return Err(self.invalid(&format!("which is ambiguous; use {}", C::FLAGS))),
+        };
+        self.note(C::FLAGS, || {
+            format!("which is read with {}, {reason}; {} states it", chosen.describe(), C::FLAGS)
+        });
+        Ok(chosen)
+    }
+
+    fn note(&mut self, subject: &'static str, clause: impl FnOnce() -> String) {
+        self.context.notes.note(subject, Some(self.at), || sentence(self.label, self.text, &clause()));
+    }
+
+    fn invalid(&self, clause: &str) -> CellError {
+        CellError::Invalid(sentence(self.label, self.text, clause))
+    }
+
+    fn mismatch(&self) -> CellError {
+        const NULLS: [&str; 8] = ["NA", "N/A", "#N/A", "NULL", "None", "NaN", "\\N", "-"];
+        let expected = Vec::from_iter(self.of.branches.iter().map(|it| self.expected(&it.kind))).join(" or ");
+        self.invalid(&match NULLS.iter().any(|it| it.eq_ignore_ascii_case(self.text)) {
+            _ if expected.is_empty() => "but its field's type cannot be filled from text".to_owned(),
+            true => format!("which is not {expected}; --null '{}' reads it as null", self.text),
+            false => format!("which is not {expected}"),
+        })
+    }
+
+    fn expected(&self, kind: &Kind) -> String {
+        let arguments = &self.context.arguments;
+        match kind {
+            Kind::Enum(symbols) => return format!("one of {:.200}", symbols.join(", ")),
+            Kind::Integer(range) if *range.end() < i128::MAX => {
+                return format!("a whole number from {} to {}", range.start(), range.end());
+            }
+            Kind::Integer(_) => "a whole number",
+            Kind::Text | Kind::NonEmptyText => "text",
+            Kind::Boolean => "true or false",
+            Kind::UuidBytes => "a UUID",
+            Kind::Nested => "a JSON object or array",
+            Kind::Time { .. } | Kind::TimeMessage => "a time of day, such as 17:30:00",
+            _ if temporal::has_date(kind) && !arguments.date_format.is_empty() => {
+                "a valid date in the form of --date-format"
+            }
+            _ if temporal::has_date(kind) => {
+                "a valid date, such as 2013-01-15 or 2013-01-15T10:00:00Z (--date-format names another form)"
+            }
+            _ if arguments.decimal_separator == Some(Mark::Comma) => "a number, such as -1234,5",
+            _ => "a number, such as -1234.5",
+        }
+        .to_owned()
+    }
+}
+
+fn sentence(label: &str, text: &str, clause: &str) -> String {
+    match text {
+        "" => format!("{label} is empty, {clause}"),
+        _ => format!("{label} has '{text:.100}', {clause}"),
+    }
+}
+
+pub(super) fn quoted(text: &str) -> String {
+    Value::from(text).to_string()
+}
+
+/// The symbol that is equal to the text, or the only one that differs in case.
+fn symbol<'a>(text: &str, symbols: &'a [String]) -> Option<&'a str> {
+    let exact = |text: &str| symbols.iter().find(|it| *it == text);
+    let mut similar = symbols.iter().filter(|it| it.eq_ignore_ascii_case(text.trim()));
+    let found = exact(text).or_else(|| exact(text.trim()));
+    found.or_else(|| similar.next().filter(|_| similar.next().is_none())).map(String::as_str)
+}

@@ -1,0 +1,236 @@
+//! Assigns a table's columns to the key, the timestamp and the fields of the value, and builds a record from each row.
+
+use alluvium_formats::records::json::ProducedRecord;
+use alluvium_schemas::{
+    Encoder,
+    fields::{Branch, FieldType, Kind, Presence},
+};
+use log_store::config::closest;
+
+use super::{
+    Notes, Options, Row,
+    cells::{CellError, Context, Converter, quoted},
+    csv::Header,
+};
+
+#[derive(Default)]
+pub(super) struct Columns {
+    fields: Vec<Field>,
+    key: Option<Key>,
+    timestamp: Option<Converter>,
+}
+
+struct Field {
+    /// A JSON string.
+    name: String,
+    /// Whether the column is after the last one with a name. Spreadsheets leave such columns empty.
+    is_trailing: bool,
+    converter: Converter,
+}
+
+enum Key {
+    Text(usize),
+    Typed(Converter),
+}
+
+impl Columns {
+    pub(super) fn of_objects(options: &Options) -> Self {
+        let arguments = &options.arguments;
+        Self {
+            fields: Vec::new(),
+            key: arguments.key_column.as_ref().map(|it| Key::new(0, it, format!("field '{it}'"), options)),
+            timestamp: arguments
+                .timestamp_column
+                .as_ref()
+                .map(|it| Converter::new(1, format!("field '{it}'"), only(Kind::TimestampText))),
+        }
+    }
+
+    pub(super) fn of_header(header: &Header, options: &Options, notes: &mut Notes) -> Result<Self, String> {
+        let arguments = &options.arguments;
+        let names = &header.names;
+        let label = |at: usize| format!("column '{:.100}'", names[at]);
+        let key = arguments.key_column.as_ref().map(|it| position(it, names)).transpose()?;
+        let timestamp = arguments.timestamp_column.as_ref().map(|it| position(it, names)).transpose()?;
+        let skipped: Vec<_> =
+            arguments.skip_columns.iter().map(|it| position(it, names)).collect::<Result<_, _>>()?;
+        let mut schema = options.encoders.value.as_ref().map(|it| SchemaFields::new(it, names));
+        let mut fields = Vec::new();
+        for (at, name) in names.iter().enumerate().filter(|it| !skipped.contains(&it.0)) {
+            let is_trailing = at >= header.named;
+            let (field, of) = match schema.as_mut().map(|it| it.take(name)) {
+                Some(Ok(found)) => found,
+                Some(Err(_)) if [key, timestamp].contains(&Some(at)) => continue,
+                Some(Err(reason)) if !is_trailing => {
+                    return Err(format!("{reason}; --skip-columns {} leaves the column out", at + 1));
+                }
+                _ => (name.clone(), only(Kind::Text)),
+            };
+            if field != *name {
+                notes.note("renamed", Some(at), || format!("{} fills the field '{field:.100}'", label(at)));
+            }
+            fields.push(Field {
+                name: quoted(&field),
+                is_trailing,
+                converter: Converter::new(at, label(at), of),
+            });
+        }
+        Ok(Self {
+            fields,
+            key: key.map(|at| Key::new(at, &names[at], label(at), options)),
+            timestamp: timestamp.map(|at| Converter::new(at, label(at), only(Kind::TimestampText))),
+        })
+    }
+
+    pub(super) fn has_times(&self) -> bool {
+        self.timestamp.is_some()
+            || self.fields.iter().any(|it| it.converter.has_dates())
+            || matches!(&self.key, Some(Key::Typed(it)) if it.has_dates())
+    }
+
+    /// Records the conventions that a row shows. Returns whether any is new for its column.
+    pub(super) fn observe(&mut self, row: &Row, context: &mut Context) -> bool {
+        let key = if let Some(Key::Typed(it)) = &mut self.key { Some(it) } else { None };
+        let mut is_news = false;
+        for converter in
+            self.fields.iter_mut().map(|it| &mut it.converter).chain(key).chain(&mut self.timestamp)
+        {
+            is_news |=
+                row.cells[converter.at].as_ref().is_some_and(|it| converter.observe(it, row.line, context));
+        }
+        is_news
+    }
+
+    pub(super) fn record(&mut self, row: &Row, context: &mut Context) -> Result<ProducedRecord, CellError> {
+        let filled = |at: usize| row.cells[at].as_deref().filter(|it| !it.is_empty());
+        let key = match &mut self.key {
+            Some(Key::Text(at)) => filled(*at).map(str::to_owned),
+            Some(Key::Typed(it)) if filled(it.at).is_some() => it.json(filled(it.at), context)?,
+            _ => None,
+        };
+        let timestamp = self
+            .timestamp
+            .as_mut()
+            .and_then(|it| Some(it.timestamp_ms(filled(it.at)?, context)))
+            .transpose()?;
+        let value = match &row.value {
+            Some(value) => value.clone(),
+            None => self.value(row, context)?.into(),
+        };
+        Ok(ProducedRecord {
+            key: key.map(Into::into),
+            value: Some(value),
+            timestamp,
+            ..ProducedRecord::default()
+        })
+    }
+
+    fn value(&mut self, row: &Row, context: &mut Context) -> Result<String, CellError> {
+        let mut object = String::from("{");
+        for Field { name, is_trailing, converter } in &mut self.fields {
+            let text = row.cells[converter.at].as_deref();
+            if *is_trailing && text.is_none_or(|it| it.trim().is_empty()) {
+                continue;
+            }
+            if let Some(json) = converter.json(text, context)? {
+                let comma = if object.len() > 1 { "," } else { "" };
+                object.extend([comma, name.as_str(), ":", json.as_str()]);
+            }
+        }
+        Ok(object + "}")
+    }
+}
+
+impl Key {
+    /// With a key schema, the cell is the whole key, or the value of the key's only field or of the field with its name.
+    fn new(at: usize, name: &str, label: String, options: &Options) -> Self {
+        let typed = options.encoders.key.as_ref().and_then(|encoder| {
+            let mut whole = encoder.field_type(None)?;
+            // The encoder reads these itself, as JSON or as a string.
+            if whole
+                .branches
+                .iter()
+                .any(|it| matches!(it.kind, Kind::Text | Kind::NonEmptyText | Kind::Enum(_)))
+            {
+                return None;
+            }
+            let fields = encoder.field_names();
+            if let Some(field) =
+                similar(name, &fields).or((fields.len() == 1).then_some(0)).map(|it| &fields[it])
+            {
+                let inner =
+                    encoder.field_type(Some(field))?.branches.into_iter().filter(|it| it.wrapper.is_none());
+                whole.branches.extend(inner.map(|it| Branch { wrapper: Some(field.clone()), ..it }));
+            }
+            Some(whole)
+        });
+        typed.map_or(Self::Text(at), |it| Self::Typed(Converter::new(at, label, it)))
+    }
+}
+
+/// Finds the field for each column.
+struct SchemaFields<'a> {
+    encoder: &'a Encoder,
+    declared: Vec<String>,
+    /// The declared fields that have no column yet.
+    unfilled: Vec<String>,
+    lacks_required: bool,
+}
+
+impl<'a> SchemaFields<'a> {
+    fn new(encoder: &'a Encoder, columns: &[String]) -> Self {
+        let declared = encoder.field_names();
+        let unfilled = Vec::from_iter(declared.iter().filter(|it| !columns.contains(it)).cloned());
+        let is_required = |name: &String| {
+            encoder.field_type(Some(name)).is_some_and(|it| it.presence == Presence::Required)
+        };
+        Self { encoder, declared, lacks_required: unfilled.iter().any(is_required), unfilled }
+    }
+
+    /// A JSON Schema may allow any name. A column then keeps its own, unless the record would be invalid.
+    fn take(&mut self, column: &str) -> Result<(String, FieldType), String> {
+        let is_declared = self.declared.iter().any(|it| it == column);
+        let may_rename =
+            !is_declared && (self.lacks_required || self.encoder.field_type(Some(column)).is_none());
+        let name = match may_rename.then(|| similar(column, &self.unfilled)).flatten() {
+            Some(at) => self.unfilled.remove(at),
+            None => column.to_owned(),
+        };
+        let of = self.encoder.field_type(Some(&name)).ok_or_else(|| {
+            format!(
+                "the header names '{column:.100}', which is no field of the schema ({})",
+                suggestion(column, "schema", &self.declared)
+            )
+        })?;
+        Ok((name, of))
+    }
+}
+
+fn only(kind: Kind) -> FieldType {
+    FieldType { branches: vec![kind.into()], is_nullable: true, presence: Presence::Required }
+}
+
+/// The position of `wanted`, or of the only name that differs from it as `Order ID` does from `order_id`.
+fn similar(wanted: &str, names: &[String]) -> Option<usize> {
+    let folded = |name: &str| name.to_lowercase().replace([' ', '_', '-'], "");
+    names.iter().position(|it| it == wanted).or_else(|| {
+        let wanted = folded(wanted);
+        let mut all = (0..names.len()).filter(|at| folded(&names[*at]) == wanted);
+        all.next().filter(|_| all.next().is_none())
+    })
+}
+
+/// Finds the column that a flag names or numbers.
+fn position(wanted: &str, names: &[String]) -> Result<usize, String> {
+    similar(wanted, names)
+        .or_else(|| wanted.parse::<usize>().ok()?.checked_sub(1).filter(|it| *it < names.len()))
+        .ok_or_else(|| format!("no column is named '{wanted}'; {}", suggestion(wanted, "header", names)))
+}
+
+pub(super) fn suggestion(wanted: &str, owner: &str, names: &[String]) -> String {
+    match closest(&wanted[..wanted.floor_char_boundary(100)], names.iter().map(String::as_str)) {
+        Some(near) => format!("did you mean '{near}'?"),
+        None if names.is_empty() => format!("the {owner} has no fields"),
+        None => format!("the {owner} has {:.300}", names.join(", ")),
+    }
+}

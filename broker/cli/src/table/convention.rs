@@ -1,0 +1,60 @@
+//! Tracks which of two conventions a column follows, such as day first or month first.
+
+/// One of two ways to write a value.
+pub(crate) trait Convention: Copy + PartialEq {
+    const BOTH: [Self; 2];
+    /// The flags that state either.
+    const FLAGS: &str;
+
+    fn describe(self) -> &'static str;
+}
+
+/// What a text means under the two conventions.
+pub(crate) enum Reading<C, T> {
+    Invalid,
+    Same(T),
+    /// The text shows its convention.
+    Only(C, T),
+    Ambiguous,
+}
+
+impl<C: Convention, T: PartialEq> Reading<C, T> {
+    pub(crate) fn of(read: impl Fn(C) -> Option<T>) -> Self {
+        match C::BOTH.map(read) {
+            [None, None] => Self::Invalid,
+            [Some(value), None] => Self::Only(C::BOTH[0], value),
+            [None, Some(value)] => Self::Only(C::BOTH[1], value),
+            [Some(one), Some(other)] if one == other => Self::Same(one),
+            [Some(_), Some(_)] => Self::Ambiguous,
+        }
+    }
+}
+
+/// What the cells so far have shown.
+pub(super) struct Evidence<C> {
+    /// Each convention, with the first line that showed it.
+    pub(super) shown: Vec<(C, u64)>,
+    /// The convention by which an ambiguous cell was read, and the first such line.
+    pub(super) applied: Option<(C, u64)>,
+}
+
+impl<C> Default for Evidence<C> {
+    fn default() -> Self {
+        Self { shown: Vec::new(), applied: None }
+    }
+}
+
+impl<C: Convention> Evidence<C> {
+    /// Returns whether the convention is new.
+    pub(super) fn add(&mut self, convention: C, line: u64) -> bool {
+        let is_new = self.shown.iter().all(|it| it.0 != convention);
+        if is_new {
+            self.shown.push((convention, line));
+        }
+        is_new
+    }
+
+    pub(super) fn unanimous(&self) -> Option<C> {
+        self.shown.first().filter(|_| self.shown.len() == 1).map(|it| it.0)
+    }
+}

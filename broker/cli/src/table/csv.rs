@@ -1,0 +1,303 @@
+//! Reads a CSV file's separator, header and text, and reports rows that do not fit the header.
+
+use std::{
+    collections::{HashMap, HashSet},
+    io::{self, Chain, Cursor, Read},
+};
+
+use alluvium_formats::text_input::{InputError, TextInput};
+
+use super::{Notes, Options, Row, fatal_error, numbers, row_error, rows::Splitter};
+
+/// Candidate separators in tie-break order. Tab is first because column names are more likely to contain commas than
+/// tabs.
+const SEPARATORS: [u8; 4] = *b"\t;,|";
+const MAX_HEADER_BYTES: usize = 1 << 20;
+const NOT_UTF8: &str = "text that is not UTF-8 is read as Windows-1252; --encoding names another encoding";
+const UNKNOWN_ENCODING: &str = "the text is not UTF-8, and does not look like Windows-1252; name its encoding, such as \
+     --encoding shift_jis, gbk, euc-kr or windows-1251";
+const ONE_COLUMN: &str = "the header has one column, but this row has a separator: is the first line a title, or --separator wrong?";
+const CUT_NUMBER: &str = "a number that contains the separator needs quotes";
+
+pub(super) fn parse_separator(text: &str) -> Result<u8, &'static str> {
+    match text.as_bytes() {
+        b"\\t" | b"tab" => Ok(b'\t'),
+        [one] if !b"\"\r\n".contains(one) => Ok(*one),
+        _ => Err("expected one ASCII character, or tab"),
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Header {
+    /// Unique, and not empty.
+    pub(super) names: Vec<String>,
+    /// The number of columns, without those at the end that the file does not name.
+    pub(super) named: usize,
+}
+
+/// A row's line and cells.
+type Cells = (u64, Vec<String>);
+
+pub(super) struct Csv {
+    text: Chain<Cursor<Vec<u8>>, TextInput>,
+    splitter: Splitter,
+    pub(super) header: Header,
+    null: Option<String>,
+    from_line: u64,
+    /// The first row of a file without a header.
+    unread: Option<Cells>,
+    /// Whether the last row was the header.
+    follows_header: bool,
+    /// The row after the header if it has no number, until the next row is read.
+    possible_header: Option<Cells>,
+}
+
+impl Csv {
+    /// `None` if the input has no row.
+    pub(super) fn start(
+        mut text: TextInput,
+        options: &Options,
+        notes: &mut Notes,
+    ) -> Result<Option<Self>, InputError> {
+        let arguments = &options.arguments;
+        let invalid = |error: io::Error| fatal_error(1, error.to_string());
+        let mut first = first_row(&mut text).map_err(invalid)?;
+        if [&b"{\""[..], b"[{", b"[\n", b"{\n", b"[\r", b"{\r"]
+            .iter()
+            .any(|it| first.trim_ascii_start().starts_with(it))
+        {
+            return Err(fatal_error(1, "the input looks like JSON; use --jsonl".to_owned()));
+        }
+        // Excel declares the separator in a leading `sep=;` line.
+        let declared =
+            first.trim_ascii_start().strip_prefix(b"sep=").filter(|it| it.len() == 2).map(|it| it[0]);
+        if declared.is_some() {
+            first.retain(|it| b"\r\n".contains(it));
+            first.extend(first_row(&mut text).map_err(invalid)?);
+        }
+        let has_header = !arguments.no_header && arguments.columns.is_empty();
+        let bare = Vec::from_iter(first.split(|it| *it == b'"').step_by(2)).join(&b'"');
+        let separator =
+            arguments.separator.or(declared).unwrap_or_else(|| separator_of(&bare, has_header, notes));
+        let mut csv = Self {
+            text: Cursor::new(first).chain(text),
+            splitter: Splitter::new(separator, is_spaced(&bare, separator)),
+            header: Header::default(),
+            null: options.null.clone(),
+            from_line: options.from_line,
+            unread: None,
+            follows_header: has_header,
+            possible_header: None,
+        };
+        let Some((line, cells)) = csv.cells(notes)? else { return Ok(None) };
+        if has_header {
+            check_header(&cells, notes);
+            csv.header = Header::new(&cells, notes);
+        } else {
+            csv.header =
+                Header::new(&given_names(options, cells.len()).map_err(|it| fatal_error(1, it))?, notes);
+            csv.unread = Some((line, cells));
+        }
+        Ok(Some(csv))
+    }
+
+    pub(super) fn separator(&self) -> u8 {
+        self.splitter.separator
+    }
+
+    pub(super) fn next(&mut self, notes: &mut Notes) -> Result<Option<Row>, InputError> {
+        let row = if self.unread.is_some() { self.unread.take() } else { self.cells(notes)? };
+        let Some((line, mut cells)) = row else { return Ok(None) };
+        self.check_width(&cells, notes).map_err(|it| row_error(line, it))?;
+        self.check_second_header(line, &cells, notes);
+        cells.resize(self.header.names.len(), String::new());
+        let cells = cells.into_iter().map(|it| (Some(&it) != self.null.as_ref()).then_some(it)).collect();
+        Ok(Some(Row { line, cells, value: None }))
+    }
+
+    /// Skips blank rows, which spreadsheets export as a line of separators.
+    fn cells(&mut self, notes: &mut Notes) -> Result<Option<Cells>, InputError> {
+        loop {
+            let line = self.splitter.line;
+            notes.line = line;
+            let Some(cells) = self.splitter.next(&mut self.text).map_err(|it| fatal_error(line, it))? else {
+                return Ok(None);
+            };
+            if cells.iter().any(|it| !it.trim_ascii().is_empty()) {
+                let cells: Option<_> = cells.into_iter().map(|it| decode(it, notes)).collect();
+                return Ok(Some((
+                    line,
+                    cells.ok_or_else(|| fatal_error(line, UNKNOWN_ENCODING.to_owned()))?,
+                )));
+            }
+        }
+    }
+
+    fn check_width(&self, cells: &[String], notes: &mut Notes) -> Result<(), String> {
+        let Header { names, named } = &self.header;
+        let has_text_from = |at: usize| cells.iter().skip(at).any(|it| !it.trim().is_empty());
+        let counts = || format!("the row has {} cells, and the header {named}", cells.len());
+        let may_be_cut =
+            || self.separator() == b',' && cells.windows(2).any(|it| numbers::may_be_cut(&it[0], &it[1]));
+        if has_text_from(names.len()) {
+            return Err(match cells.iter().any(|it| it.starts_with(" \"")) {
+                true => format!("{}; a quote counts only right after the separator", counts()),
+                false if may_be_cut() => format!("{}; {CUT_NUMBER}", counts()),
+                false => counts(),
+            });
+        }
+        if (cells.len() > names.len() || has_text_from(*named)) && may_be_cut() {
+            notes.warn("cut", || format!("{}; {CUT_NUMBER}", counts()));
+        }
+        if cells.len() < *named {
+            notes.warn("short", || {
+                format!("{}; here and below, missing cells at the end are taken as empty", counts())
+            });
+        }
+        if names.len() == 1 && cells[0].bytes().any(|it| SEPARATORS.contains(&it)) {
+            notes.note("one column", None, || ONE_COLUMN.to_owned());
+        }
+        Ok(())
+    }
+
+    /// A second header row has no numbers, and has text above a number or below a gap in the first.
+    fn check_second_header(&mut self, line: u64, cells: &[String], notes: &mut Notes) {
+        if let Some((earlier, above)) = self.possible_header.take() {
+            let is_label = |(at, (label, cell)): (usize, (&String, &String))| {
+                let is_gap = at > 0 && self.header.names.get(at) == Some(&numbered(at));
+                !label.trim().is_empty()
+                    && Some(label) != self.null.as_ref()
+                    && (is_gap || numbers::is_number(cell))
+            };
+            if above.iter().zip(cells).enumerate().any(is_label) {
+                notes.line = earlier;
+                notes.warn("second header", || {
+                    format!("this row is taken as data, although it looks like a second header row; --from-line {line} skips it, and --columns names the columns")
+                });
+            }
+        }
+        if std::mem::take(&mut self.follows_header)
+            && line >= self.from_line
+            && !cells.iter().any(|it| numbers::is_number(it))
+        {
+            self.possible_header = Some((line, cells.to_vec()));
+        }
+    }
+}
+
+impl Header {
+    fn new(cells: &[String], notes: &mut Notes) -> Self {
+        let written: HashSet<&str> = cells.iter().map(|it| it.trim()).collect();
+        let mut counts = HashMap::new();
+        let name = |(at, cell): (usize, &String)| {
+            let base = if cell.trim().is_empty() { numbered(at) } else { cell.trim().to_owned() };
+            let count = counts.entry(base.clone()).or_insert(0);
+            loop {
+                *count += 1;
+                let name = format!("{base}_{count}");
+                if *count == 1 {
+                    return base;
+                } else if !written.contains(name.as_str()) {
+                    notes.warn("repeated", || format!("two columns are named '{base:.100}'; a repeated name gets a number, as in '{name:.110}'"));
+                    return name;
+                }
+            }
+        };
+        Self {
+            names: cells.iter().enumerate().map(name).collect(),
+            named: cells.iter().rposition(|it| !it.trim().is_empty()).map_or(0, |it| it + 1),
+        }
+    }
+}
+
+fn numbered(at: usize) -> String {
+    format!("column {}", at + 1)
+}
+
+/// The names for a file without a header, whose first row has `width` cells.
+fn given_names(options: &Options, width: usize) -> Result<Vec<String>, String> {
+    match &options.encoders.value {
+        _ if !options.arguments.columns.is_empty() => Ok(options.arguments.columns.clone()),
+        None => Ok((0..width).map(numbered).collect()),
+        Some(encoder) => {
+            Some(encoder.field_names()).filter(|it| encoder.has_field_order() && !it.is_empty()).ok_or_else(
+                || "the schema gives its fields no order; name the columns with --columns".to_owned(),
+            )
+        }
+    }
+}
+
+fn check_header(cells: &[String], notes: &mut Notes) {
+    const TAKEN: &str = "the first line is taken as the header, although";
+    if let Some(number) = cells.iter().find(|it| numbers::is_number(it)) {
+        notes.warn("header", || {
+            format!("{TAKEN} '{number:.40}' is a number; use --no-header or --columns if it is data")
+        });
+    }
+    if cells.len() > 1 && cells[1..].iter().all(|it| it.trim().is_empty()) {
+        notes.warn("header", || {
+            format!("{TAKEN} it names only '{:.40}'; tail -n +2 FILE skips a title line", cells[0])
+        });
+    }
+}
+
+/// Decodes a cell as UTF-8, or else as Windows-1252. `None` if it is unlikely to be either.
+fn decode(cell: Vec<u8>, notes: &mut Notes) -> Option<String> {
+    let cell = match String::from_utf8(cell) {
+        Ok(text) => return Some(text),
+        Err(error) => error.into_bytes(),
+    };
+    const UNASSIGNED: [u8; 5] = [0x81, 0x8d, 0x8f, 0x90, 0x9d];
+    // Western text has a few such bytes among ASCII letters. Other scripts have whole words of them.
+    let is_high = |it: &u8| !it.is_ascii() && *it != 0xa0;
+    let has_run =
+        |length| cell.windows(length).any(|it| it.iter().all(is_high) && it[0] != it[1] && it[1] != it[2]);
+    let has_letters = cell.iter().any(u8::is_ascii_lowercase);
+    if has_run(if has_letters { 5 } else { 3 }) || cell.iter().any(|it| UNASSIGNED.contains(it)) {
+        return None;
+    }
+    let text = encoding_rs::WINDOWS_1252.decode_without_bom_handling(&cell).0.into_owned();
+    notes.note("encoding", None, || format!("'{text:.40}': {NOT_UTF8}"));
+    Some(text)
+}
+
+/// Reads through the first row that is not blank, including its line terminator.
+fn first_row(text: &mut TextInput) -> io::Result<Vec<u8>> {
+    let mut row: Vec<u8> = Vec::new();
+    let mut is_quoted = false;
+    let mut has_text = false;
+    for byte in text.bytes_of_text().take(MAX_HEADER_BYTES) {
+        let byte = byte?;
+        // The quote in `5" disk` opens nothing.
+        is_quoted ^= byte == b'"' && (is_quoted || !row.last().is_some_and(u8::is_ascii_alphanumeric));
+        row.push(byte);
+        if b"\r\n".contains(&byte) && has_text && !is_quoted {
+            break;
+        }
+        has_text |= !byte.is_ascii_whitespace();
+    }
+    Ok(row)
+}
+
+/// Picks the separator that occurs most often in a row's text outside quotes. In data, commas between digits count last.
+fn separator_of(bare: &[u8], is_header: bool, notes: &mut Notes) -> u8 {
+    let in_numbers = bare.windows(3).filter(|it| matches!(it, [b'0'..=b'9', b',', b'0'..=b'9'])).count();
+    let rank = |separator: &u8| {
+        let count = bare.iter().filter(|it| *it == separator).count();
+        (if *separator == b',' && !is_header { count - in_numbers } else { count }, count > 0)
+    };
+    let separator = SEPARATORS.into_iter().rev().max_by_key(rank).unwrap_or(b',');
+    if !is_header && SEPARATORS.iter().filter(|it| bare.contains(it)).count() > 1 {
+        notes.note("separator", None, || {
+            format!("'{}' is taken as the separator; --separator names another", separator.escape_ascii())
+        });
+    }
+    separator
+}
+
+/// Whether a space follows every separator, as in `id, name`.
+fn is_spaced(bare: &[u8], separator: u8) -> bool {
+    let mut later =
+        bare.split(|it| *it == separator).skip(1).filter(|it| !it.trim_ascii().is_empty()).peekable();
+    later.peek().is_some() && later.all(|it| it.starts_with(b" "))
+}

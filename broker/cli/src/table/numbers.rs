@@ -1,0 +1,141 @@
+//! Reads numbers as spreadsheets write them. The digits never pass through a floating-point type.
+
+use super::convention::Convention;
+
+/// Thousands separators, besides the mark that is not the decimal separator.
+const GROUPING: [char; 6] = [' ', '\u{a0}', '\u{202f}', '\u{2009}', '\'', '’'];
+/// Beyond the range of a double.
+const MAX_EXPONENT: i64 = 1000;
+/// From this many digits, spreadsheets round a whole number and write it with an exponent.
+const ROUNDED_DIGITS: usize = 12;
+
+/// The decimal separator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mark {
+    Point,
+    Comma,
+}
+
+impl Convention for Mark {
+    const BOTH: [Self; 2] = [Self::Point, Self::Comma];
+    const FLAGS: &str = "--decimal-separator point or comma";
+
+    fn describe(self) -> &'static str {
+        match self {
+            Self::Point => "a decimal point and thousands commas",
+            Self::Comma => "a decimal comma and thousands points",
+        }
+    }
+}
+
+impl Mark {
+    pub(super) fn parse(text: &str) -> Result<Self, &'static str> {
+        match text {
+            "." | "point" => Ok(Self::Point),
+            "," | "comma" => Ok(Self::Comma),
+            _ => Err("expected point or comma"),
+        }
+    }
+
+    /// Spreadsheets separate cells with semicolons where numbers have a decimal comma.
+    pub(crate) fn usual_with(separator: u8) -> Self {
+        if separator == b';' { Self::Comma } else { Self::Point }
+    }
+
+    pub(crate) fn thousands(self) -> char {
+        if self == Self::Point { ',' } else { '.' }
+    }
+}
+
+/// `digits` times ten to the power of `exponent`.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Number {
+    sign: &'static str,
+    /// Without leading zeros, so empty for 0.
+    digits: String,
+    exponent: i64,
+}
+
+impl Number {
+    pub(crate) fn parse(text: &str, mark: Mark) -> Option<Self> {
+        let (sign, text) = match text.strip_prefix(['-', '−']) {
+            Some(rest) => ("-", rest),
+            None => ("", text.strip_prefix('+').unwrap_or(text)),
+        };
+        let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
+        let exponent: i64 = exponent.parse().ok().filter(|it| (-MAX_EXPONENT..=MAX_EXPONENT).contains(it))?;
+        let (whole, fraction) =
+            mantissa.split_once(if mark == Mark::Point { '.' } else { ',' }).unwrap_or((mantissa, ""));
+        let digits = match whole.chars().find(|it| !it.is_ascii_digit()) {
+            None => whole.to_owned(),
+            Some(it) if (it == mark.thousands() || GROUPING.contains(&it)) && mantissa == text => {
+                ungrouped(whole, it)?
+            }
+            Some(_) => return None,
+        } + fraction;
+        are_digits(&digits).then(|| Self {
+            sign,
+            digits: digits.trim_start_matches('0').to_owned(),
+            exponent: exponent - fraction.len() as i64,
+        })
+    }
+
+    /// The number in JSON, without an exponent.
+    pub(super) fn plain(&self) -> String {
+        let Self { sign, digits, exponent } = self;
+        let places = exponent.unsigned_abs() as usize;
+        match exponent {
+            0.. if digits.is_empty() => format!("{sign}0"),
+            0.. => format!("{sign}{digits}{}", "0".repeat(places)),
+            _ => {
+                let padded = "0".repeat((places + 1).saturating_sub(digits.len())) + digits;
+                let (whole, fraction) = padded.split_at(padded.len() - places);
+                format!("{sign}{whole}.{fraction}")
+            }
+        }
+    }
+
+    /// Whether it looks like `1.23457E+15`, which is what a spreadsheet leaves of a long ID.
+    pub(super) fn may_be_rounded(&self) -> bool {
+        self.exponent > 0 && self.digits.len() + self.exponent as usize >= ROUNDED_DIGITS
+    }
+
+    pub(crate) fn whole(&self) -> Option<i128> {
+        let plain = self.plain();
+        let (whole, fraction) = plain.split_once('.').unwrap_or((&plain, ""));
+        whole.parse().ok().filter(|_| fraction.bytes().all(|it| it == b'0'))
+    }
+
+    pub(super) fn is_zero(&self) -> bool {
+        self.digits.is_empty()
+    }
+
+    /// Whether `nearest`, which is this number in floating point, has all its significant digits.
+    pub(super) fn is_kept_by(&self, nearest: f64) -> bool {
+        let digits = self.digits.trim_end_matches('0');
+        let shown = format!("{:.*e}", digits.len().clamp(1, 800) - 1, nearest.abs());
+        shown.replace('.', "").starts_with(digits)
+    }
+}
+
+pub(super) fn are_digits(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|it| it.is_ascii_digit())
+}
+
+/// Joins groups of three digits, or India's groups of two and a last one of three.
+fn ungrouped(text: &str, separator: char) -> Option<String> {
+    let groups = Vec::from_iter(text.split(separator));
+    let [first, middle @ .., last] = &groups[..] else { return None };
+    let have = |size: usize| (1..=size).contains(&first.len()) && middle.iter().all(|it| it.len() == size);
+    (last.len() == 3 && !first.starts_with('0') && (have(3) || separator == ',' && have(2)))
+        .then(|| groups.concat())
+}
+
+pub(super) fn is_number(text: &str) -> bool {
+    Mark::BOTH.into_iter().any(|it| Number::parse(text.trim(), it).is_some())
+}
+
+/// Whether two neighbouring cells could be one number with a comma.
+pub(crate) fn may_be_cut(left: &str, right: &str) -> bool {
+    !left.is_empty() && !right.is_empty() && is_number(&format!("{left},{right}"))
+}

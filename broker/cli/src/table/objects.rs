@@ -1,0 +1,82 @@
+//! Reads plain JSON objects. Each is a record's value, and its row has two cells: the key and the time.
+
+use std::collections::BTreeMap;
+
+use alluvium_formats::{
+    records::{json::JsonReader, json_text::canonical},
+    text_input::{InputError, TextInput},
+};
+use serde_json::value::RawValue;
+
+use super::{Notes, Options, Row, columns::suggestion, row_error};
+
+type Object<'a> = BTreeMap<String, &'a RawValue>;
+
+pub(super) struct Objects {
+    text: TextInput,
+    reader: JsonReader,
+    null: Option<String>,
+    /// The field of each cell, and whether any object has had it.
+    fields: [(Option<String>, bool); 2],
+}
+
+impl Objects {
+    pub(super) fn new(text: TextInput, options: &Options) -> Self {
+        let fields = [&options.arguments.key_column, &options.arguments.timestamp_column]
+            .map(|it| (it.clone(), false));
+        Self { text, reader: JsonReader::of_values(), null: options.null.clone(), fields }
+    }
+
+    pub(super) fn next(&mut self, notes: &mut Notes) -> Result<Option<Row>, InputError> {
+        let Some((line, record)) = self.reader.next(&mut self.text)? else { return Ok(None) };
+        notes.line = line;
+        let cells = self.cells(record.value.as_deref().unwrap_or_default(), notes);
+        Ok(Some(Row { line, cells: cells.map_err(|it| row_error(line, it))?, value: record.value }))
+    }
+
+    fn cells(&mut self, json: &[u8], notes: &mut Notes) -> Result<Vec<Option<String>>, String> {
+        let object: Object<'_> = serde_json::from_slice(json).map_err(|_| "it is not a JSON object")?;
+        let mut cells = vec![None, None];
+        for (at, (name, was_seen)) in self.fields.iter_mut().enumerate() {
+            let Some(name) = name.as_deref() else { continue };
+            match find(&object, name) {
+                Some(json) => {
+                    *was_seen = true;
+                    cells[at] = text_of(json)?.filter(|it| Some(it) != self.null.as_ref());
+                }
+                None if *was_seen => notes.note("missing", Some(at), || {
+                    format!(
+                        "an object without the field '{name}' gets {}",
+                        ["no key", "the current time"][at]
+                    )
+                }),
+                None => {
+                    let names = Vec::from_iter(object.into_keys());
+                    return Err(format!(
+                        "no field is named '{name}'; {}",
+                        suggestion(name, "object", &names)
+                    ));
+                }
+            }
+        }
+        Ok(cells)
+    }
+}
+
+/// Finds a field by its name, or by a path such as `customer.id`.
+fn find<'a>(object: &Object<'a>, name: &str) -> Option<&'a RawValue> {
+    object.get(name).copied().or_else(|| {
+        let (first, rest) = name.split_once('.')?;
+        let inner: &'a RawValue = object.get(first).copied()?;
+        find(&serde_json::from_str(inner.get()).ok()?, rest)
+    })
+}
+
+fn text_of(json: &RawValue) -> Result<Option<String>, &'static str> {
+    match json.get().starts_with(['"', 'n']) {
+        true => {
+            serde_json::from_str(json.get()).map_err(|_| "a field contains an unpaired Unicode surrogate")
+        }
+        false => Ok(Some(canonical(json))),
+    }
+}
