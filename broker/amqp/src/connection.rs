@@ -148,6 +148,7 @@ async fn run(client: Arc<Client>, frames: &mut Frames, lost: impl Future<Output 
         let _ = closing.session.close().await;
     });
     if !matches!(end, End::Closed) {
+        client.session.abandon();
         let _ = timeout(CLOSE_TIMEOUT, closed).await;
         return end;
     }

@@ -106,7 +106,7 @@ impl Client {
 
     pub(crate) async fn save(&mut self) -> Result<(), Reason> {
         let exchanges = self.exchanges();
-        Box::pin(self.session.save(&self.caller, &self.feed, exchanges)).await?;
+        Box::pin(self.session.save(&self.feed, exchanges)).await?;
         (self.must_save, self.save_at) = (false, None);
         Ok(())
     }

@@ -101,7 +101,13 @@ pub fn cluster_id(caller: &Caller) -> String {
 
 /// Makes a change, which every node shows once this returns.
 pub async fn change(caller: &Caller, change: Change) -> Result<Outcome, SchemaError> {
-    match &change {
+    authorize_change(caller, &change)?;
+    let image = schemas::current(&caller.broker).await?;
+    Ok(schemas::change(caller, image, change).await??)
+}
+
+pub(super) fn authorize_change(caller: &Caller, change: &Change) -> Result<(), ServiceError> {
+    match change {
         Change::Register { subject, schema } => {
             require(caller, Operation::Write, Some(subject))?;
             authorize_references(caller, schema)?;
@@ -114,8 +120,7 @@ pub async fn change(caller: &Caller, change: Change) -> Result<Outcome, SchemaEr
         }
         Change::Adopt => require(caller, Operation::Alter, None)?,
     }
-    let image = schemas::current(&caller.broker).await?;
-    Ok(schemas::change(caller, image, change).await??)
+    Ok(())
 }
 
 fn authorize_references(caller: &Caller, schema: &NewSchema) -> Result<(), ServiceError> {

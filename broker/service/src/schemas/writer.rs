@@ -6,7 +6,7 @@ use alluvium_protocol::ErrorCode;
 use alluvium_schemas::registry::{Change, Code, Decision, Image, Outcome, Record, RegistryError};
 use futures_util::future::join_all;
 use log_store::{batch::BatchBuilder, config::SCHEMA_OWNER};
-use replication::{Acks, Completion, ReplicationError, metadata::features::SCHEMAS};
+use replication::{Acks, Completion, ReplicationError, metadata::access::Quota, metadata::features::SCHEMAS};
 use tokio::{sync::oneshot, time::timeout};
 use uuid::Uuid;
 
@@ -17,6 +17,7 @@ use super::{
     threads::Work,
 };
 use crate::{
+    access::byte_rate,
     admission::replicas::check_writable,
     broker::Broker,
     caller::Caller,
@@ -47,14 +48,22 @@ async fn decide(
     broker.state::<Schemas>().threads.run(Work::Parsing, user, move || image.decide(&change)).await
 }
 
-/// Has the leader make a change. `image` must be current.
+/// Has the leader make a change, which counts against the caller's produce quota. `image` must be current.
 pub(crate) async fn change(caller: &Caller, image: Arc<Image>, mut change: Change) -> Changed {
     let broker = &caller.broker;
     // Most registrations repeat an earlier one, and neither these nor rejected ones need the leader.
-    let expected = match decide(broker, &caller.context.user_or_address(), image, change.clone()).await? {
-        Ok(Decision { records, outcome }) if !records.is_empty() => outcome,
+    let (expected, bytes) = match decide(broker, &caller.context.user_or_address(), image, change.clone())
+        .await?
+    {
+        Ok(Decision { records, outcome }) if !records.is_empty() => {
+            let sizes = records.iter().map(|it| it.key.len() + it.value.as_deref().map_or(0, <[u8]>::len));
+            (outcome, sizes.sum())
+        }
         settled => return Ok(settled.map(|it| it.outcome)),
     };
+    byte_rate::admit(caller, Quota::Produce, bytes).await;
+    // A permission may have been revoked during that wait.
+    super::api::authorize_change(caller, &change)?;
     let topic = match owned_topic(broker, matches!(change, Change::Adopt)).await? {
         Ok(topic) => topic,
         Err(error) => return Ok(Err(error)),

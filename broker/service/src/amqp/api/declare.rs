@@ -67,6 +67,12 @@ impl Session {
     async fn add(&self, change: Change, author: Option<Author>) -> Result<(), AmqpError> {
         if sessions::has_effect(&self.caller.broker, &change).await? {
             self.admit_mutation().await?;
+            // A permission may have been revoked during that wait.
+            match &change {
+                Change::DeclareExchange(name, _) => require_exchange(&self.caller, Operation::Create, name)?,
+                Change::Bind(binding) => require_exchange(&self.caller, Operation::Read, &binding.source)?,
+                _ => {}
+            }
         }
         sessions::change_as(&self.caller.broker, change, author).await
     }
@@ -165,6 +171,7 @@ impl Session {
             self.join_authors(Key::Queue(name)).await?;
             return self.state_of(&queue).await;
         }
+        self.admit_mutation().await?;
         let is_server_named = declaration.creator.is_some();
         if is_server_named {
             access::require_not_denied(&self.caller, Operation::Create, &name)?;
@@ -172,7 +179,6 @@ impl Session {
         self.authorize_dead_letters(&name, &options)?;
         let affects_others = is_exclusive || !policy::values(&declaration.arguments).is_empty();
         let (may_create, may_adopt) = access::may_create_and_adopt(&self.caller, &name, affects_others);
-        self.admit_mutation().await?;
         let _slot = if is_server_named { self.holdings.admit_queue(&self.caller, &name)? } else { None };
         let may_create = may_create || is_server_named;
         if options.needs_level_2() && (may_create || may_adopt) {

@@ -7,6 +7,7 @@ use replication::metadata::features::JOBS;
 use super::{authorize_read, find, find_or_create};
 pub use crate::jobs::schedules::{Schedule, Ticks};
 use crate::{
+    access::mutations,
     append::api::authorize_append,
     caller::Caller,
     error::ServiceError,
@@ -64,13 +65,16 @@ pub async fn set(
     let now_ms = caller.broker.clock.now_ms();
     let ticks = check(name, &schedule, now_ms).map_err(ServiceError::invalid)?;
     let topic = find_or_create(caller, queue).await?;
+    mutations::admit(caller).await;
+    // A permission may have been revoked during that wait.
+    authorize_append(caller, queue)?;
     if ticks.level > 1 {
         feature_levels::raise(&caller.broker, (JOBS, ticks.level)).await?;
     }
     // If only the payload changes, a tick that is due at this moment must still run.
     let is_same = |it: &Schedule| (&it.cron, &it.time_zone) == (&schedule.cron, &schedule.time_zone);
     let before = stored(caller, &topic, name).await?.filter(|it| is_same(&it.schedule));
-    let created_ms = before.map_or(now_ms, |it| it.created_ms);
+    let created_ms = before.map_or(caller.broker.clock.now_ms(), |it| it.created_ms);
     let stored = Stored { schedule, creator: client_id_for(&caller.context)?.to_string(), created_ms };
     store(
         caller,

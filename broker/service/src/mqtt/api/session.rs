@@ -210,7 +210,7 @@ impl Session {
     }
 
     /// Waits until the state is durable, and charges it to the produce quota. Fails like `confirm`.
-    pub async fn save(&mut self, _: &Caller, feed: &Feed, exchanges: Exchanges) -> Result<(), ServiceError> {
+    pub async fn save(&mut self, feed: &Feed, exchanges: Exchanges) -> Result<(), ServiceError> {
         loop {
             let (stored, begun) = (self.own().ok_or_else(fenced)?, Instant::now());
             let (position, pages) = feed.to_stored();
