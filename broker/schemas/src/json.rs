@@ -16,7 +16,7 @@ use std::{
 };
 
 use self::{number::Bound, pattern::Pattern};
-use crate::tree::{MAX_VALUES, Number, Value};
+use crate::tree::{Number, Value};
 
 type Id = usize;
 
@@ -219,28 +219,4 @@ fn names_of(mut types: Types) -> String {
         }
     }
     if names.is_empty() { "nothing".to_owned() } else { names.join(" or ") }
-}
-
-/// This tree takes up to a hundred times the memory of its text.
-pub(crate) fn parse_value(json: &[u8]) -> Result<serde_json::Value, String> {
-    if json.len() > MAX_VALUES && count_values(json) > MAX_VALUES {
-        return Err(format!("it has more than {MAX_VALUES} JSON values"));
-    }
-    serde_json::from_slice(json).map_err(|error| format!("it is not JSON: {error}"))
-}
-
-/// An upper estimate. An object counts more, because its first entry allocates for several.
-fn count_values(json: &[u8]) -> usize {
-    let (mut count, mut is_quoted, mut is_escaped) = (0, false, false);
-    for byte in json {
-        match byte {
-            _ if is_escaped => is_escaped = false,
-            b'\\' => is_escaped = true,
-            b'"' => is_quoted = !is_quoted,
-            b',' | b'[' if !is_quoted => count += 1,
-            b'{' if !is_quoted => count += 4,
-            _ => {}
-        }
-    }
-    count
 }

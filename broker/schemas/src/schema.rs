@@ -12,11 +12,15 @@ use crate::{
     Format, Policy, Problem, Reference, Source,
     avro::{Avro, without_comments},
     json::JsonSchema,
-    protobuf::Protobuf,
+    protobuf::{MovedMessage, Protobuf},
     source::{Dependencies, without_mark},
     wire::{self, Framed, Part, SchemaKey},
     work,
 };
+
+/// Begins the fingerprint of a Protobuf schema whose message indexes depend on its spelling. Older versions stored one fingerprint
+/// for all spellings, without this mark.
+pub(crate) const INDEXED: &str = "i";
 
 /// How Avro values look as JSON. The other formats have one style each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +55,8 @@ impl Schema {
         find: &dyn Fn(&Reference) -> Option<Arc<Source>>,
     ) -> Result<Self, String> {
         let dependencies = source.dependencies(find)?;
-        let _turn = turn_for(&source, &dependencies);
+        // Protobuf counts its memory itself.
+        let _turn = (source.format != Format::Protobuf).then(|| turn_for(&source, &dependencies));
         let parsed = match source.format {
             Format::Avro => Parsed::Avro(Avro::parse(&source.text, &dependencies)?),
             Format::Json => Parsed::Json(JsonSchema::parse(&source.text, &dependencies)?),
@@ -70,7 +75,7 @@ impl Schema {
         let more = match &self.parsed {
             Parsed::Avro(avro) => avro.memory,
             Parsed::Json(json) => json.memory(),
-            Parsed::Protobuf(protobuf) => 18 * text + protobuf.memory(),
+            Parsed::Protobuf(protobuf) => protobuf.memory(),
         };
         2000 + 2 * text + more
     }
@@ -105,13 +110,28 @@ impl Schema {
         let mut hash = Context::new(&SHA256);
         hash.update(serde_json::json!([self.format(), references]).to_string().as_bytes());
         hash.update(identity.as_bytes());
-        hash.finish().as_ref()[..20].iter().map(|byte| format!("{byte:02x}")).collect()
+        let digits: String = hash.finish().as_ref()[..20].iter().map(|byte| format!("{byte:02x}")).collect();
+        match &self.parsed {
+            Parsed::Protobuf(protobuf) if protobuf.has_mixed_level() => format!("{INDEXED}{digits}"),
+            _ => digits,
+        }
+    }
+
+    /// Empty unless this is Protobuf.
+    pub fn moved_messages(&self) -> Vec<MovedMessage> {
+        match &self.parsed {
+            Parsed::Protobuf(protobuf) => protobuf.moved_messages(),
+            _ => Vec::new(),
+        }
     }
 
     /// A Protobuf schema as a `FileDescriptorProto` in base64.
     pub fn serialized(&self) -> Option<String> {
         match &self.parsed {
-            Parsed::Protobuf(protobuf) => Some(protobuf.serialized()),
+            Parsed::Protobuf(protobuf) => {
+                let _turn = work::turn(protobuf.memory());
+                Some(protobuf.serialized())
+            }
             _ => None,
         }
     }
@@ -255,6 +275,7 @@ pub fn fuzz(input: &[u8]) {
     drop(crate::SchemaRequest::from_file(&String::from_utf8_lossy(input), "", None));
     let (text, payload) = input.split_at(input.iter().position(|it| *it == 0).unwrap_or(input.len()));
     let payload = payload.get(1..).unwrap_or_default();
+    crate::protobuf::fuzz(input);
     for format in Format::ALL {
         let source = Source { format, text: String::from_utf8_lossy(text).into(), references: Vec::new() };
         let Ok(schema) = Schema::parse(Arc::new(source), &|_| None).map(Arc::new) else { continue };

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashSet};
 
 use prost_reflect::{Cardinality, FieldDescriptor, Kind, MessageDescriptor, OneofDescriptor};
 
-use super::{Protobuf, messages_of};
+use super::{Protobuf, mapping::Field, messages_of};
 use crate::{Problem, compatibility::MAX_PROBLEMS};
 
 const NEW_NUMBER: &str = "keep the field as it is, and add one with a new number";
@@ -105,7 +105,8 @@ fn fields(
             // A string must be UTF-8, and bytes need not be.
             (Kind::String, Kind::Bytes) => report("FIELD_KIND_CHANGED", names(), NEW_NUMBER),
             (Kind::Message(ours), Kind::Message(theirs))
-                if ours.full_name() == theirs.full_name() || field.is_map() && written.is_map() =>
+                if ours.full_name() == theirs.full_name()
+                    || [&field, &written].into_iter().all(|it| Field::of(it).map().is_some()) =>
             {
                 open.push((ours, theirs));
             }
@@ -113,7 +114,7 @@ fn fields(
             (Kind::Message(_), _) | (Kind::Enum(_), Kind::Enum(_)) => {
                 report("FIELD_NAMED_TYPE_CHANGED", names(), NEW_NUMBER)
             }
-            _ if written.is_packed() && !field.is_list() => {
+            _ if Field::of(&written).is_packed && !field.is_list() => {
                 report(
                     "FIELD_LABEL_CHANGED",
                     "the writer has a packed list, and the reader a single number".to_owned(),
@@ -145,7 +146,7 @@ fn oneofs(ours: &MessageDescriptor, theirs: &MessageDescriptor, problems: &mut V
         // The writer can set one field of each origin at the same time, and the reader would keep only the last.
         let written = oneof.fields().filter_map(|it| theirs.get_field(it.number()));
         let origins = BTreeSet::from_iter(
-            written.map(|it| oneof_of(&it).map(|it| it.name().to_owned()).ok_or(it.number())),
+            written.map(|it| oneof_of(&it).and(it.field_descriptor_proto().oneof_index).ok_or(it.number())),
         );
         let is_existing = existing.contains(oneof.name());
         if origins.len() > 1 || is_existing && origins.iter().any(Result::is_err) {

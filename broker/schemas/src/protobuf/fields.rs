@@ -2,7 +2,7 @@
 
 use prost_reflect::{Cardinality, FieldDescriptor, Kind as Type, MessageDescriptor};
 
-use super::Protobuf;
+use super::{Protobuf, mapping::Field};
 use crate::{
     fields::{Branch, FieldType, Kind, Presence},
     wire::{Framed, SchemaKey},
@@ -34,8 +34,8 @@ impl Protobuf {
             return Some(FieldType { branches, is_nullable: false, presence: Presence::Optional });
         }
         message
-            .get_field_by_json_name(name)
-            .or_else(|| message.get_field_by_name(name))
+            .get_field_by_name(name)
+            .or_else(|| message.get_field_by_json_name(name))
             .map(|it| of_field(&it))
     }
 
@@ -49,7 +49,9 @@ fn of_field(field: &FieldDescriptor) -> FieldType {
     let (mut branches, presence) = match field.cardinality() {
         Cardinality::Repeated => (vec![Kind::Nested.into()], Presence::Optional),
         Cardinality::Required => (of_type(&field.kind()), Presence::Required),
-        Cardinality::Optional if field.supports_presence() => (of_type(&field.kind()), Presence::Optional),
+        Cardinality::Optional if Field::of(field).has_presence => {
+            (of_type(&field.kind()), Presence::Optional)
+        }
         Cardinality::Optional => (of_type(&field.kind()), Presence::Defaulted),
     };
     // A table has a column for each member of a oneof, and all but one are empty.

@@ -1,61 +1,144 @@
-//! Writes a message in Protobuf's JSON mapping. The library's serializer would unpack nested `Any` messages without a limit, and
-//! fail for one whose type the schema lacks, so it gets only the other well-known types.
+//! Writes a message in Protobuf's JSON mapping, straight from the wire format. prost-reflect's decoded messages take hundreds of
+//! bytes for each value, and its serializer changes NaN and -0.0 in wrappers.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, HashMap},
+    io,
+};
 
 use alluvium_formats::records::json::encode_base64;
-use bytes::Bytes;
-use prost_reflect::{DynamicMessage, Kind, MapKey, MessageDescriptor, ReflectMessage, Value};
+use bytes::Buf;
+use prost_reflect::{DynamicMessage, Kind, MessageDescriptor};
 use serde::Serialize;
 
-use super::payload::Walk;
-use crate::limits::{Mismatch, json_bytes};
+use super::{
+    mapping::{Field, Form, is_null, well_known},
+    payload::{EIGHT_BYTES, Entry, FOUR_BYTES, GROUP, SIZED, VARINT, Walk, entries, take},
+};
+use crate::{
+    limits::{DEPTH, Mismatch, json_bytes},
+    wire::varint,
+};
 
-/// A decoded message takes up to a few hundred bytes of memory for each value.
 const MAX_VALUES: usize = 1 << 18;
-/// The messages of `google.protobuf` that are not written as their fields, besides `Any` and the wrappers, whose names end in `Value`.
-const SPECIAL: [&str; 4] = ["Duration", "FieldMask", "Struct", "Timestamp"];
 
 struct Writer {
-    /// Shared by the whole record, with the contents of each `Any`.
+    /// Shared by the whole record, with the contents of each `Any` and extension.
     walk: Walk,
     limit: usize,
     out: Vec<u8>,
 }
 
-pub(super) fn write(kind: MessageDescriptor, payload: &[u8]) -> Result<Vec<u8>, Mismatch> {
+/// At least what `write` allocates for a payload of this size. The output grows by doubling.
+pub(super) fn memory(bytes: usize) -> usize {
+    3 * json_bytes(bytes) + 2 * bytes + 250 * MAX_VALUES.min(bytes / 2)
+}
+
+/// Fails instead of growing beyond its limit.
+struct Limited<'a>(&'a mut Vec<u8>, usize);
+
+impl io::Write for Limited<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.0.len() + bytes.len() > self.1 { Ok(0) } else { self.0.write(bytes) }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+pub(super) fn write(kind: &MessageDescriptor, payload: &[u8]) -> Result<Vec<u8>, Mismatch> {
     let mut writer =
         Writer { walk: Walk::new(payload.len()), limit: json_bytes(payload.len()), out: Vec::new() };
-    let message = writer.parse(kind, Bytes::copy_from_slice(payload), 0)?;
-    writer.message(&message, 0).map(|()| writer.out)
+    let whole = writer.check(kind, payload, 0)?;
+    writer.message(kind, &[whole], 0).map(|()| writer.out)
 }
 
-fn is_special(kind: &MessageDescriptor) -> bool {
-    kind.package_name() == "google.protobuf"
-        && (SPECIAL.contains(&kind.name()) || kind.name().ends_with("Value") && kind.name() != "EnumValue")
+/// The entries of one field, out of sorted ones.
+fn numbered<'a, 'b>(all: &'b [Entry<'a>], number: u32) -> &'b [Entry<'a>] {
+    &all[all.partition_point(|it| it.number < number)..all.partition_point(|it| it.number <= number)]
 }
 
-fn is_any(kind: &MessageDescriptor) -> bool {
-    kind.full_name() == "google.protobuf.Any"
+/// Of several values for a scalar, the last counts.
+fn last<'a>(values: &[Entry<'a>]) -> &'a [u8] {
+    values.last().map_or(&[], |it| it.bytes)
+}
+
+fn text(bytes: &[u8]) -> Result<&str, Mismatch> {
+    str::from_utf8(bytes).map_err(|_| Mismatch::new("the string is not UTF-8"))
+}
+
+/// The value of an integer, an enum or a boolean, or the bits of a floating-point number. No bytes stand for the default.
+fn integer(field: &Field, mut bytes: &[u8]) -> i128 {
+    let bits = match field.wire_type {
+        VARINT => varint(&mut bytes),
+        FOUR_BYTES => bytes.try_get_u32_le().ok().map(u64::from),
+        EIGHT_BYTES => bytes.try_get_u64_le().ok(),
+        _ => None,
+    };
+    let Some(bits) = bits else {
+        return field.kind.as_enum().map_or(0, |it| it.default_value().number().into());
+    };
+    let zigzag = |bits: u64| i128::from(bits >> 1) ^ -i128::from(bits & 1);
+    match field.kind {
+        Kind::Int32 | Kind::Sfixed32 | Kind::Enum(_) => (bits as i32).into(),
+        Kind::Int64 | Kind::Sfixed64 => bits.cast_signed().into(),
+        Kind::Uint32 => (bits as u32).into(),
+        Kind::Sint32 => zigzag((bits as u32).into()),
+        Kind::Sint64 => zigzag(bits),
+        Kind::Bool => (bits != 0).into(),
+        _ => bits.into(),
+    }
 }
 
 impl Writer {
-    fn parse(
+    fn check<'a>(
         &mut self,
-        kind: MessageDescriptor,
-        payload: Bytes,
+        kind: &MessageDescriptor,
+        bytes: &'a [u8],
         depth: usize,
-    ) -> Result<DynamicMessage, Mismatch> {
-        self.walk.message(Some(&kind), &mut &payload[..], None, depth)?;
+    ) -> Result<Entry<'a>, Mismatch> {
+        self.walk.message(Some(kind), &mut &bytes[..], None, depth)?;
         if self.walk.values > MAX_VALUES {
             return Err(Mismatch::new(format!("it has more than {MAX_VALUES} values")));
         }
-        DynamicMessage::decode(kind, payload).map_err(|it| Mismatch::new(it.to_string()))
+        Ok(Entry { number: 0, wire_type: SIZED, bytes })
+    }
+
+    /// The entries of a message by number. A message that occurs several times is merged, and a field of a oneof clears the others.
+    fn read<'a>(
+        &mut self,
+        kind: &MessageDescriptor,
+        parts: &[Entry<'a>],
+    ) -> Result<Vec<Entry<'a>>, Mismatch> {
+        let mut all = parts.iter().flat_map(|it| entries(it.bytes)).collect::<Result<Vec<_>, _>>()?;
+        let searched: usize = all.iter().filter(|it| it.wire_type == GROUP).map(|it| it.bytes.len()).sum();
+        self.walk.spend(1 + kind.fields().len() / 16 + searched / 4)?;
+        if kind.oneofs().len() > 0 && all.len() > 1 {
+            let mut chosen = HashMap::new();
+            all.reverse();
+            all.retain(|entry| {
+                let oneof =
+                    kind.get_field(entry.number).and_then(|it| it.field_descriptor_proto().oneof_index);
+                oneof.is_none_or(|oneof| {
+                    let number = chosen.entry(oneof).or_insert(Some(entry.number));
+                    number.take_if(|it| *it != entry.number);
+                    number.is_some()
+                })
+            });
+            all.reverse();
+        }
+        all.sort_by_key(|it| it.number);
+        Ok(all)
     }
 
     fn put(&mut self, value: impl Serialize) -> Result<(), Mismatch> {
-        serde_json::to_writer(&mut self.out, &value)
-            .map_err(|it| Mismatch::new(format!("{:.300}", it.to_string())))
+        serde_json::to_writer(Limited(&mut self.out, self.limit), &value).map_err(|error| {
+            match error.is_io() {
+                true => Mismatch::too_large_as_json(self.limit),
+                false => Mismatch::new(format!("{:.300}", error.to_string())),
+            }
+        })
     }
 
     fn separate(&mut self) {
@@ -69,105 +152,167 @@ impl Writer {
         self.put(name).map(|()| self.out.push(b':'))
     }
 
-    fn message(&mut self, message: &DynamicMessage, depth: usize) -> Result<(), Mismatch> {
-        if is_special(&message.descriptor()) {
-            return self.put(message);
+    fn message(
+        &mut self,
+        kind: &MessageDescriptor,
+        parts: &[Entry<'_>],
+        depth: usize,
+    ) -> Result<(), Mismatch> {
+        if depth > DEPTH {
+            return Err(Mismatch::too_deep());
+        }
+        let all = self.read(kind, parts)?;
+        let only = match Form::of(kind) {
+            Form::Wrapper => kind.get_field(1),
+            Form::Value => all.iter().find_map(|it| kind.get_field(it.number)),
+            Form::Text => {
+                let kind = well_known(kind.full_name());
+                let mut known = Vec::new();
+                all.iter().filter(|it| kind.get_field(it.number).is_some()).for_each(|it| it.put(&mut known));
+                return self.put(
+                    DynamicMessage::decode(kind, &known[..]).map_err(|it| Mismatch::new(it.to_string()))?,
+                );
+            }
+            form @ (Form::Any | Form::Fields) => {
+                self.out.push(b'{');
+                let write = if form == Form::Any { Self::any } else { Self::fields };
+                return write(self, kind, &all, depth + 1).map(|()| self.out.push(b'}'));
+            }
+        };
+        let Some(field) = only.as_ref().map(Field::of) else { return self.put(()) };
+        self.field(&field, numbered(&all, field.number), depth + 1)?;
+        match Form::of(kind) == Form::Value && field.kind == Kind::Double && self.out.ends_with(b"\"") {
+            true => Err(Mismatch::new("the number of a google.protobuf.Value is not finite")),
+            false => Ok(()),
+        }
+    }
+
+    /// Includes default values, so that a search for `count = 0` finds them.
+    fn fields(&mut self, kind: &MessageDescriptor, all: &[Entry<'_>], depth: usize) -> Result<(), Mismatch> {
+        for declared in kind.fields() {
+            let field = Field::of(&declared);
+            let values = numbered(all, field.number);
+            if !field.has_presence || !values.is_empty() {
+                self.key(declared.name())?;
+                self.field(&field, values, depth).map_err(|it| it.within(declared.name()))?;
+            }
+        }
+        let by_number = all.chunk_by(|left, right| left.number == right.number);
+        for values in by_number.filter(|it| kind.get_field(it[0].number).is_none()) {
+            self.walk.spend(kind.extensions().len() / 16)?;
+            let Some(extension) = kind.get_extension(values[0].number) else { continue };
+            let field = Field::of_extension(&extension);
+            self.key(extension.json_name())?;
+            self.extension(&field, values, depth).map_err(|it| it.within(extension.json_name()))?;
+        }
+        Ok(())
+    }
+
+    /// Validation takes extensions for unknown fields.
+    fn extension(&mut self, field: &Field, values: &[Entry<'_>], depth: usize) -> Result<(), Mismatch> {
+        for Entry { wire_type, bytes, .. } in values {
+            if *wire_type != field.wire_type
+                && !(*wire_type == SIZED && field.is_repeated && field.wire_type != GROUP)
+            {
+                return Err(Mismatch::new(format!(
+                    "it has the wire type {wire_type}, not {}",
+                    field.wire_type
+                )));
+            }
+            field.kind.as_message().map(|it| self.check(it, bytes, depth)).transpose()?;
+        }
+        self.field(field, values, depth)
+    }
+
+    fn any(&mut self, any: &MessageDescriptor, all: &[Entry<'_>], depth: usize) -> Result<(), Mismatch> {
+        let url = text(last(numbered(all, 1)))?;
+        let payload = last(numbered(all, 2));
+        self.key("@type").and_then(|()| self.put(url))?;
+        let Some(kind) = any.parent_pool().get_message_by_name(url.rsplit('/').next().unwrap_or_default())
+        else {
+            return self.key("value").and_then(|()| self.put(encode_base64(payload)));
+        };
+        let packed = [self.check(&kind, payload, depth)?];
+        match Form::of(&kind) {
+            Form::Fields => self.read(&kind, &packed).and_then(|all| self.fields(&kind, &all, depth + 1)),
+            _ => self.key("value").and_then(|()| self.message(&kind, &packed, depth)),
+        }
+    }
+
+    fn field(&mut self, field: &Field, values: &[Entry<'_>], depth: usize) -> Result<(), Mismatch> {
+        if !field.is_repeated {
+            return self.value(field, values, depth);
+        }
+        if let Some((entry, pair)) = field.kind.as_message().zip(field.map()) {
+            return self.map(entry, &pair, values, depth);
+        }
+        self.out.push(b'[');
+        for value in values {
+            let mut rest = value.bytes;
+            if value.wire_type == field.wire_type {
+                self.separate();
+                self.value(field, &[*value], depth)?;
+                continue;
+            }
+            while !rest.is_empty() {
+                self.separate();
+                self.value(field, &[Entry { bytes: take(&mut rest, field.wire_type)?, ..*value }], depth)?;
+            }
+        }
+        self.out.push(b']');
+        Ok(())
+    }
+
+    fn map(
+        &mut self,
+        kind: &MessageDescriptor,
+        [key, value]: &[Field; 2],
+        all: &[Entry<'_>],
+        depth: usize,
+    ) -> Result<(), Mismatch> {
+        let mut sorted = BTreeMap::new();
+        for entry in all {
+            let bytes = last(numbered(&self.read(kind, &[*entry])?, 1));
+            sorted.insert((integer(key, bytes), if key.kind == Kind::String { bytes } else { &[] }), entry);
         }
         self.out.push(b'{');
-        if is_any(&message.descriptor()) {
-            self.any(message, depth + 1)
-        } else {
-            self.fields(message, depth + 1)
-        }?;
+        for ((number, bytes), entry) in sorted {
+            match key.kind {
+                Kind::String => self.key(text(bytes)?),
+                Kind::Bool => self.key(&(number != 0).to_string()),
+                _ => self.key(&number.to_string()),
+            }?;
+            let pair = self.read(kind, &[*entry])?;
+            self.value(value, numbered(&pair, 2), depth)?;
+        }
         self.out.push(b'}');
         Ok(())
     }
 
-    /// Includes default values, so that a search for `count = 0` finds them.
-    fn fields(&mut self, message: &DynamicMessage, depth: usize) -> Result<(), Mismatch> {
-        for field in
-            message.descriptor().fields().filter(|it| !it.supports_presence() || message.has_field(it))
-        {
-            self.key(field.name())?;
-            self.value(&message.get_field(&field), &field.kind(), depth)
-                .map_err(|it| it.within(field.name()))?;
-        }
-        message.extensions().try_for_each(|(extension, value)| {
-            self.key(extension.json_name())?;
-            self.value(value, &extension.kind(), depth)
-        })
-    }
-
-    fn any(&mut self, any: &DynamicMessage, depth: usize) -> Result<(), Mismatch> {
-        let url =
-            any.get_field_by_number(1).and_then(|it| it.as_str().map(str::to_owned)).unwrap_or_default();
-        let payload = any.get_field_by_number(2).and_then(|it| it.as_bytes().cloned()).unwrap_or_default();
-        self.key("@type").and_then(|()| self.put(&url))?;
-        match any.descriptor().parent_pool().get_message_by_name(url.rsplit('/').next().unwrap_or_default()) {
-            Some(kind) if is_special(&kind) || is_any(&kind) => {
-                let packed = self.parse(kind, payload, depth)?;
-                self.key("value").and_then(|()| self.message(&packed, depth))
+    fn value(&mut self, field: &Field, values: &[Entry<'_>], depth: usize) -> Result<(), Mismatch> {
+        let number = integer(field, last(values));
+        match &field.kind {
+            Kind::Message(kind) => self.message(kind, values, depth),
+            Kind::String => self.put(text(last(values))?),
+            Kind::Bytes => self.put(encode_base64(last(values))),
+            Kind::Bool => self.put(number != 0),
+            Kind::Float => self.float(f32::from_bits(number as u32)),
+            Kind::Double => self.float(f64::from_bits(number as u64)),
+            Kind::Int64 | Kind::Uint64 | Kind::Sint64 | Kind::Fixed64 | Kind::Sfixed64 => {
+                self.put(number.to_string())
             }
-            Some(kind) => self.parse(kind, payload, depth).and_then(|packed| self.fields(&packed, depth + 1)),
-            None => self.key("value").and_then(|()| self.put(encode_base64(&payload))),
+            kind if is_null(kind) => self.put(()),
+            Kind::Enum(it) if let Some(known) = it.get_value(number as i32) => self.put(known.name()),
+            _ => self.put(number),
         }
     }
 
-    fn value(&mut self, value: &Value, kind: &Kind, depth: usize) -> Result<(), Mismatch> {
-        if self.out.len() > self.limit {
-            return Err(Mismatch::too_large_as_json(self.limit));
-        }
-        let special = |number: f64| {
-            if number.is_nan() {
-                "NaN"
-            } else if number > 0.0 {
-                "Infinity"
-            } else {
-                "-Infinity"
-            }
-        };
-        match (value, kind) {
-            (Value::Bool(it), _) => self.put(it),
-            (Value::I32(it), _) => self.put(it),
-            (Value::U32(it), _) => self.put(it),
-            (Value::I64(it), _) => self.put(it.to_string()),
-            (Value::U64(it), _) => self.put(it.to_string()),
-            (Value::F32(it), _) if it.is_finite() => self.put(it),
-            (Value::F64(it), _) if it.is_finite() => self.put(it),
-            (Value::F32(it), _) => self.put(special((*it).into())),
-            (Value::F64(it), _) => self.put(special(*it)),
-            (Value::String(it), _) => self.put(it),
-            (Value::Bytes(it), _) => self.put(encode_base64(it)),
-            (Value::EnumNumber(_), Kind::Enum(it)) if it.full_name() == "google.protobuf.NullValue" => {
-                self.put(())
-            }
-            (Value::EnumNumber(number), Kind::Enum(it)) if let Some(known) = it.get_value(*number) => {
-                self.put(known.name())
-            }
-            (Value::EnumNumber(number), _) => self.put(number),
-            (Value::Message(it), _) => self.message(it, depth),
-            (Value::List(items), _) => {
-                self.out.push(b'[');
-                for item in items {
-                    self.separate();
-                    self.value(item, kind, depth)?;
-                }
-                self.out.push(b']');
-                Ok(())
-            }
-            (Value::Map(entries), _) => {
-                let of = kind.as_message().map_or(Kind::Bytes, |it| it.map_entry_value_field().kind());
-                self.out.push(b'{');
-                for (key, value) in BTreeMap::from_iter(entries) {
-                    match key {
-                        MapKey::String(text) => self.key(text),
-                        other => self.key(&Value::from(other.clone()).to_string()),
-                    }?;
-                    self.value(value, &of, depth)?;
-                }
-                self.out.push(b'}');
-                Ok(())
-            }
+    fn float(&mut self, number: impl Serialize + Into<f64> + Copy) -> Result<(), Mismatch> {
+        match number.into() {
+            f64::INFINITY => self.put("Infinity"),
+            f64::NEG_INFINITY => self.put("-Infinity"),
+            it if it.is_nan() => self.put("NaN"),
+            _ => self.put(number),
         }
     }
 }

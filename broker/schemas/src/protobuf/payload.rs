@@ -1,70 +1,35 @@
-//! Validates Protobuf messages, and encodes them from JSON.
+//! Reads and writes the wire format, and validates messages.
 
-use prost::Message;
-use prost_reflect::{Cardinality, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor};
+use prost::encoding::encode_varint;
+use prost_reflect::{Cardinality, FieldDescriptor, Kind, MessageDescriptor};
 
-use super::{Protobuf, messages_of};
+use super::{Protobuf, adapt::is_proto3, encode, json};
 use crate::{
     limits::{DEPTH, Mismatch, Steps},
-    wire::{Framed, put_zigzag, varint, zigzag},
+    tree::{Counted, LEVELS},
+    wire::{Framed, varint},
+    work::turn,
 };
 
-const VARINT: u64 = 0;
-const EIGHT_BYTES: u64 = 1;
-const SIZED: u64 = 2;
-const GROUP: u64 = 3;
+pub(super) const VARINT: u64 = 0;
+pub(super) const EIGHT_BYTES: u64 = 1;
+pub(super) const SIZED: u64 = 2;
+pub(super) const GROUP: u64 = 3;
 const GROUP_END: u64 = 4;
-const FOUR_BYTES: u64 = 5;
+pub(super) const FOUR_BYTES: u64 = 5;
 
 impl Protobuf {
-    /// Reads the message indexes: their count, then a position for each level. A count of 0 means the first message.
-    fn select(&self, indexes: &mut &[u8]) -> Option<MessageDescriptor> {
-        let count = zigzag(indexes).filter(|it| (0..=DEPTH as i64).contains(it))?;
-        let mut next = || usize::try_from(zigzag(indexes)?).ok();
-        let first = self.file.messages().nth(if count == 0 { 0 } else { next()? })?;
-        (1..count).try_fold(first, |outer, _| outer.child_messages().nth(next()?))
-    }
-
     pub(crate) fn message_of<'a>(
         &self,
         framed: &Framed<'a>,
     ) -> Result<(MessageDescriptor, &'a [u8]), String> {
         let mut payload = framed.payload;
         let message = match framed.indexes {
-            Some([]) => self.file.messages().next(),
+            Some([]) => self.select(&mut &[0][..]),
             Some(mut indexes) => self.select(&mut indexes),
             None => self.select(&mut payload),
         };
         Ok((message.ok_or("its message indexes name no message of the schema")?, payload))
-    }
-
-    pub(crate) fn indexes_of(&self, name: Option<&str>) -> Result<Vec<u8>, String> {
-        let all = messages_of(&self.file);
-        let named = |name: &str| {
-            all.iter()
-                .find(|it| it.full_name() == name.trim_start_matches('.'))
-                .or(all.iter().find(|it| it.name() == name))
-        };
-        let message = name.map_or(all.first(), named).ok_or_else(|| {
-            let names = Vec::from_iter(
-                all.iter().filter(|it| !it.is_map_entry()).take(10).map(MessageDescriptor::full_name),
-            );
-            format!(
-                "the schema has no message '{:.100}'; it has: {}",
-                name.unwrap_or_default(),
-                names.join(", ")
-            )
-        })?;
-        // The path alternates between a field number of the descriptor and a position.
-        let positions = Vec::from_iter(message.path().iter().skip(1).step_by(2).map(|it| i64::from(*it)));
-        let mut out = Vec::new();
-        match positions[..] {
-            [0] => out.push(0),
-            _ => {
-                [positions.len() as i64].into_iter().chain(positions).for_each(|it| put_zigzag(it, &mut out))
-            }
-        }
-        Ok(out)
     }
 
     pub(crate) fn validate(&self, framed: &Framed<'_>) -> Result<(), String> {
@@ -74,15 +39,15 @@ impl Protobuf {
 
     pub(crate) fn decode(&self, framed: &Framed<'_>) -> Result<Vec<u8>, String> {
         let (message, payload) = self.message_of(framed)?;
-        Ok(super::json::write(message, payload)?)
+        let _turn = turn(json::memory(payload.len()));
+        Ok(json::write(&message, payload)?)
     }
 
     pub(crate) fn encode(&self, mut indexes: &[u8], json: &[u8], out: &mut Vec<u8>) -> Result<(), String> {
         let kind = self.select(&mut indexes).ok_or("the schema has no message")?;
-        crate::json::parse_value(json)?;
-        let message =
-            DynamicMessage::deserialize(kind.clone(), &mut serde_json::Deserializer::from_slice(json));
-        let payload = message.map_err(|it| format!("{:.300}", it.to_string()))?.encode_to_vec();
+        let counted = Counted::new(json, LEVELS)?;
+        let _turn = turn(encode::memory(&counted, json.len()));
+        let payload = encode::message(&kind, &counted.parse()?, 0)?;
         Walk::new(payload.len()).message(Some(&kind), &mut &payload[..], None, 0)?;
         out.extend(payload);
         Ok(())
@@ -93,6 +58,7 @@ impl Protobuf {
 pub(super) struct Walk {
     steps: Steps,
     pub(super) values: usize,
+    pub(super) messages: usize,
 }
 
 fn truncated() -> Mismatch {
@@ -103,10 +69,13 @@ fn wire_type_of(field: &FieldDescriptor) -> u64 {
     if field.is_group() { GROUP } else { field.kind().wire_type() as u64 }
 }
 
-/// Takes one value that is not a group. Returns the contents of a sized one.
-fn take<'a>(rest: &mut &'a [u8], wire_type: u64) -> Result<&'a [u8], Mismatch> {
+/// Takes one value that is not a group. A sized one is returned without its length.
+pub(super) fn take<'a>(rest: &mut &'a [u8], wire_type: u64) -> Result<&'a [u8], Mismatch> {
     let length = match wire_type {
-        VARINT => varint(rest).map(|_| 0),
+        VARINT => {
+            let before = *rest;
+            return varint(rest).map(|_| &before[..before.len() - rest.len()]).ok_or_else(truncated);
+        }
         EIGHT_BYTES => Some(8),
         FOUR_BYTES => Some(4),
         SIZED => varint(rest).and_then(|it| usize::try_from(it).ok()),
@@ -115,9 +84,67 @@ fn take<'a>(rest: &mut &'a [u8], wire_type: u64) -> Result<&'a [u8], Mismatch> {
     length.and_then(|it| rest.split_off(..it)).ok_or_else(truncated)
 }
 
+/// One occurrence of a field.
+#[derive(Clone, Copy)]
+pub(super) struct Entry<'a> {
+    pub(super) number: u32,
+    pub(super) wire_type: u64,
+    /// Without its tags and its length.
+    pub(super) bytes: &'a [u8],
+}
+
+impl<'a> Entry<'a> {
+    fn take(rest: &mut &'a [u8]) -> Result<Self, Mismatch> {
+        let tag = varint(rest).ok_or_else(truncated)?;
+        let wire_type = tag & 7;
+        let bytes = if wire_type == GROUP { take_group(rest) } else { take(rest, wire_type) }?;
+        Ok(Self { number: (tag >> 3) as u32, wire_type, bytes })
+    }
+
+    pub(super) fn put(&self, out: &mut Vec<u8>) {
+        encode_varint(u64::from(self.number) << 3 | self.wire_type, out);
+        if self.wire_type == SIZED {
+            encode_varint(self.bytes.len() as u64, out);
+        }
+        out.extend(self.bytes);
+        if self.wire_type == GROUP {
+            encode_varint(u64::from(self.number) << 3 | GROUP_END, out);
+        }
+    }
+}
+
+fn take_group<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], Mismatch> {
+    let start = *rest;
+    let mut inner = 0_usize;
+    loop {
+        let contents = &start[..start.len() - rest.len()];
+        match varint(rest).ok_or_else(truncated)? & 7 {
+            GROUP_END if inner == 0 => return Ok(contents),
+            GROUP_END => inner -= 1,
+            GROUP => inner += 1,
+            other => _ = take(rest, other)?,
+        }
+    }
+}
+
+/// Ends after an error.
+pub(super) fn entries(mut message: &[u8]) -> impl Iterator<Item = Result<Entry<'_>, Mismatch>> {
+    std::iter::from_fn(move || {
+        (!message.is_empty()).then(|| Entry::take(&mut message).inspect_err(|_| message = &[]))
+    })
+}
+
+pub(super) fn put_sized(number: u32, bytes: &[u8], out: &mut Vec<u8>) {
+    Entry { number, wire_type: SIZED, bytes }.put(out);
+}
+
 impl Walk {
     pub(super) fn new(bytes: usize) -> Self {
-        Self { steps: Steps::for_record(bytes), values: 0 }
+        Self { steps: Steps::for_record(bytes), values: 0, messages: 0 }
+    }
+
+    pub(super) fn spend(&mut self, steps: usize) -> Result<(), Mismatch> {
+        if self.steps.take(steps) { Ok(()) } else { Err(Mismatch::too_costly()) }
     }
 
     pub(super) fn message(
@@ -128,13 +155,12 @@ impl Walk {
         depth: usize,
     ) -> Result<(), Mismatch> {
         let is_required = |it: &FieldDescriptor| it.cardinality() == Cardinality::Required;
-        let proto2 = message.filter(|it| it.parent_file().syntax() == prost_reflect::Syntax::Proto2);
+        let proto2 = message.filter(|it| !is_proto3(&it.parent_file()));
         let mut missing = std::collections::BTreeSet::from_iter(
             proto2.into_iter().flat_map(|it| it.fields()).filter(is_required).map(|it| it.number()),
         );
-        if !self.steps.take(1 + proto2.map_or(0, |it| it.fields().len() / 8)) {
-            return Err(Mismatch::too_costly());
-        }
+        self.spend(1 + proto2.map_or(0, |it| it.fields().len() / 8) + missing.len())?;
+        self.messages += 1;
         if depth >= DEPTH - 1 {
             return Err(Mismatch::too_deep());
         }

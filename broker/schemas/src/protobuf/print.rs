@@ -1,18 +1,23 @@
 //! Prints a descriptor as source text that compiles to the same descriptor. Nested messages keep their order, because records
-//! name them by position.
+//! name them by position; see `indexes`.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use prost_reflect::{
     DynamicMessage, EnumDescriptor, ExtensionDescriptor, FieldDescriptor, FileDescriptor, Kind,
-    MessageDescriptor, Syntax, Value,
+    MessageDescriptor, Value,
     prost_types::{
         FieldDescriptorProto,
         field_descriptor_proto::{Label, Type},
     },
 };
 
-const MAX_FIELD_NUMBER: u32 = (1 << 29) - 1;
+use super::{
+    adapt::{Imports, default_json_name, is_proto3, json_name},
+    indexes::{PLACEHOLDER, implied_messages},
+    mapping::{Field, MAX_NUMBER},
+    payload::GROUP,
+};
 
 #[derive(Default)]
 struct Printer {
@@ -20,17 +25,20 @@ struct Printer {
     depth: usize,
     /// Whether to leave out options and extensions, which need imports.
     is_bare: bool,
+    is_proto3: bool,
+    /// The full names of the messages that a field is yet to imply.
+    implied: HashSet<String>,
 }
 
-pub(super) fn file(file: &FileDescriptor) -> String {
-    let (mut printer, proto) = (Printer::default(), file.file_descriptor_proto());
+pub(super) fn file(file: &FileDescriptor, imports: &Imports) -> String {
+    let mut printer = Printer::default();
     printer.syntax(file);
     if !file.package_name().is_empty() {
         printer.line(format!("package {};", file.package_name()));
     }
-    let public = HashSet::<i32>::from_iter(proto.public_dependency.iter().copied());
+    let public = HashSet::<i32>::from_iter(imports.public.iter().copied());
     // Descriptors from different compilers list imports in different orders.
-    for (name, at) in BTreeSet::from_iter(proto.dependency.iter().zip(0..)) {
+    for (name, at) in BTreeSet::from_iter(imports.names.iter().zip(0..)) {
         printer.line(format!(
             "import {}{};",
             if public.contains(&at) { "public " } else { "" },
@@ -165,25 +173,12 @@ fn type_name(kind: &Kind) -> String {
     }
 }
 
-/// What the compiler derives from a field's name.
-fn json_name(name: &str) -> String {
-    let mut words = name.split('_');
-    let capitalized =
-        |word: &str| word.get(..1).map_or(word.to_owned(), |first| first.to_ascii_uppercase() + &word[1..]);
-    words.next().map(str::to_owned).into_iter().chain(words.map(capitalized)).collect()
-}
-
 fn range(first: i64, last: i64, max: i64) -> String {
     match last {
         _ if last == first => first.to_string(),
         _ if last >= max => format!("{first} to max"),
         _ => format!("{first} to {last}"),
     }
-}
-
-/// The nested message that a map or a group declares.
-fn implied(field: &FieldDescriptor) -> Option<MessageDescriptor> {
-    field.kind().as_message().filter(|_| field.is_map() || field.is_group()).cloned()
 }
 
 impl Printer {
@@ -211,7 +206,7 @@ impl Printer {
     }
 
     fn syntax(&mut self, file: &FileDescriptor) {
-        self.line(format!("syntax = \"proto{}\";", if file.syntax() == Syntax::Proto3 { 3 } else { 2 }));
+        self.line(format!("syntax = \"proto{}\";", if is_proto3(file) { 3 } else { 2 }));
     }
 
     fn options(&self, options: &DynamicMessage) -> Vec<String> {
@@ -232,58 +227,60 @@ impl Printer {
     }
 
     fn types(&mut self, file: &FileDescriptor) {
-        file.messages().for_each(|it| self.message(&it));
+        self.is_proto3 = is_proto3(file);
+        self.implied = implied_messages(file);
+        self.declared(file.messages(), file.extensions()).into_iter().for_each(|it| self.declare(it));
         file.enums().for_each(|it| self.enumeration(&it));
     }
 
-    fn message(&mut self, message: &MessageDescriptor) {
-        self.block(format!("message {}", message.name()), |this| this.body(message));
+    /// The messages of one level that need a declaration, and whether that is a placeholder.
+    fn declared(
+        &mut self,
+        all: impl Iterator<Item = MessageDescriptor>,
+        extensions: impl Iterator<Item = ExtensionDescriptor>,
+    ) -> Vec<(MessageDescriptor, bool)> {
+        for omitted in extensions.filter(|it| self.is_bare && it.is_group()) {
+            self.implied.remove(type_name(&omitted.kind()).trim_start_matches('.'));
+        }
+        let mut all = Vec::from_iter(all.map(|it| (it.clone(), self.implied.contains(it.full_name()))));
+        all.truncate(all.iter().rposition(|it| !it.1).map_or(0, |last| last + 1));
+        all.retain(|it| !(self.is_bare && it.1));
+        for (entry, is_placeholder) in all.iter_mut().filter(|it| it.0.is_map_entry()) {
+            self.implied.remove(entry.full_name());
+            *is_placeholder = false;
+        }
+        all
+    }
+
+    fn declare(&mut self, (message, is_placeholder): (MessageDescriptor, bool)) {
+        match is_placeholder {
+            true => self.line(format!("message {}{PLACEHOLDER} {{}}", message.name())),
+            false => self.block(format!("message {}", message.name()), |this| this.body(&message)),
+        }
     }
 
     fn body(&mut self, message: &MessageDescriptor) {
         self.statements(&message.options());
-        let proto = message.descriptor_proto();
-        let fields = Vec::from_iter(
-            proto.field.iter().filter_map(|it| message.get_field(it.number().cast_unsigned())),
-        );
-        let mut unprinted =
-            HashSet::<String>::from_iter(message.child_messages().map(|it| it.full_name().to_owned()));
-        let (mut nested, mut oneofs) = (message.child_messages(), HashSet::new());
-        let declared = HashSet::<String>::from_iter(
-            fields.iter().filter_map(implied).map(|it| it.full_name().to_owned()),
-        );
-        for field in &fields {
-            let oneof =
-                field.containing_oneof().filter(|_| !field.field_descriptor_proto().proto3_optional());
-            let together = match &oneof {
-                Some(oneof) if !oneofs.insert(oneof.name().to_owned()) => continue,
-                Some(oneof) => oneof.fields().collect(),
-                None => vec![field.clone()],
-            };
-            for own in together
-                .iter()
-                .filter_map(implied)
-                .filter(|it| unprinted.contains(it.full_name()))
-                .collect::<Vec<_>>()
-            {
-                for earlier in nested.by_ref().take_while(|it| *it != own) {
-                    if !declared.contains(earlier.full_name()) && unprinted.remove(earlier.full_name()) {
-                        self.message(&earlier);
-                    }
-                }
-            }
-            match oneof {
+        let declared = self.declared(message.child_messages(), message.child_extensions());
+        let print = |this: &mut Self, it: FieldDescriptor| {
+            this.field(&Field::of(&it), it.field_descriptor_proto(), &it.options(), Some(message))
+        };
+        let mut oneofs = HashSet::new();
+        for proto in &message.descriptor_proto().field {
+            let Some(field) = message.get_field(proto.number().cast_unsigned()) else { continue };
+            match field.containing_oneof().filter(|_| !proto.proto3_optional()) {
+                Some(_) if !oneofs.insert(proto.oneof_index) => {}
                 Some(oneof) => self.block(format!("oneof {}", oneof.name()), |this| {
                     this.statements(&oneof.options());
-                    together.iter().for_each(|it| this.field(it, true));
+                    oneof.fields().for_each(|it| print(this, it));
                 }),
-                None => self.field(field, false),
+                None => print(self, field),
             }
         }
-        nested.filter(|it| !declared.contains(it.full_name())).for_each(|it| self.message(&it));
+        declared.into_iter().for_each(|it| self.declare(it));
         message.child_enums().for_each(|it| self.enumeration(&it));
         let numbers =
-            |it: std::ops::Range<u32>| range(it.start.into(), i64::from(it.end) - 1, MAX_FIELD_NUMBER.into());
+            |it: std::ops::Range<u32>| range(it.start.into(), i64::from(it.end) - 1, MAX_NUMBER.into());
         message.reserved_ranges().for_each(|it| self.line(format!("reserved {};", numbers(it))));
         message.reserved_names().for_each(|it| self.line(format!("reserved {};", quoted(it.as_bytes()))));
         if !self.is_bare {
@@ -293,16 +290,12 @@ impl Printer {
     }
 
     /// The label and the options of a field.
-    fn attributes(
-        &self,
-        proto: &FieldDescriptorProto,
-        syntax: Syntax,
-        options: &DynamicMessage,
-    ) -> (&'static str, String) {
+    fn attributes(&self, proto: &FieldDescriptorProto, options: &DynamicMessage) -> (&'static str, String) {
         let label = match proto.label() {
+            _ if proto.oneof_index.is_some() && !proto.proto3_optional() => "",
             Label::Repeated => "repeated ",
             Label::Required => "required ",
-            Label::Optional if syntax == Syntax::Proto2 || proto.proto3_optional() => "optional ",
+            Label::Optional if !self.is_proto3 || proto.proto3_optional() => "optional ",
             Label::Optional => "",
         };
         let default = proto.default_value.as_ref().map(|it| match proto.r#type() {
@@ -310,43 +303,48 @@ impl Printer {
             Type::Bytes => format!("default = \"{it}\""),
             _ => format!("default = {it}"),
         });
-        let json =
-            proto.json_name.as_ref().filter(|it| proto.extendee.is_none() && **it != json_name(proto.name()));
+        let json = Some(json_name(proto))
+            .filter(|it| proto.extendee.is_none() && *it != default_json_name(proto.name()));
         let json = json.map(|it| format!("json_name = {}", quoted(it.as_bytes())));
         (label, self.bracketed(default.into_iter().chain(json).collect(), options))
     }
 
-    fn field(&mut self, field: &FieldDescriptor, is_in_oneof: bool) {
-        let (label, options) =
-            self.attributes(field.field_descriptor_proto(), field.parent_file().syntax(), &field.options());
-        let (label, number) = (if is_in_oneof { "" } else { label }, field.number());
-        let kind = match implied(field) {
-            Some(group)
-                if field.is_group() && group.parent_message().as_ref() == Some(field.parent_message()) =>
-            {
+    fn field(
+        &mut self,
+        field: &Field,
+        proto: &FieldDescriptorProto,
+        options: &DynamicMessage,
+        owner: Option<&MessageDescriptor>,
+    ) {
+        let (label, options) = self.attributes(proto, options);
+        let number = field.number;
+        let nested = field.kind.as_message().filter(|it| it.parent_message().as_ref() == owner);
+        let kind = match nested {
+            Some(group) if field.wire_type == GROUP && self.implied.remove(group.full_name()) => {
                 return self.block(format!("{label}group {} = {number}{options}", group.name()), |this| {
-                    this.body(&group)
+                    this.body(group)
                 });
             }
-            Some(entry) if field.is_map() => {
-                format!("map<{}>", Vec::from_iter(entry.fields().map(|it| type_name(&it.kind()))).join(", "))
+            Some(entry)
+                if self.implied.contains(entry.full_name())
+                    && let Some(pair) = field.map() =>
+            {
+                format!("map<{}>", pair.map(|it| type_name(&it.kind)).join(", "))
             }
-            _ => format!("{label}{}", type_name(&field.kind())),
+            _ => format!("{label}{}", type_name(&field.kind)),
         };
-        self.line(format!("{kind} {} = {number}{options};", field.name()));
+        self.line(format!("{kind} {} = {number}{options};", proto.name()));
     }
 
     fn extensions(&mut self, all: impl Iterator<Item = ExtensionDescriptor>) {
         for it in all {
-            let (label, options) =
-                self.attributes(it.field_descriptor_proto(), it.parent_file().syntax(), &it.options());
             self.block(format!("extend .{}", it.containing_message().full_name()), |this| {
-                this.line(format!(
-                    "{label}{} {} = {}{options};",
-                    type_name(&it.kind()),
-                    it.name(),
-                    it.number()
-                ));
+                this.field(
+                    &Field::of_extension(&it),
+                    it.field_descriptor_proto(),
+                    &it.options(),
+                    it.parent_message().as_ref(),
+                )
             });
         }
     }

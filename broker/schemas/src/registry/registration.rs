@@ -13,6 +13,7 @@ use crate::{
     Format, Problem, Schema, Source,
     compatibility::MAX_PROBLEMS,
     limits::{NAME_BYTES, REFERENCES, SCHEMA_BYTES},
+    schema::INDEXED,
     source::without_mark,
     tree,
     wire::SchemaKey,
@@ -39,6 +40,17 @@ struct Candidate {
 fn long_numbers(source: &Source) -> Option<Vec<tree::Number>> {
     let text = (source.format == Format::Json).then(|| without_mark(&source.text))?;
     Some(tree::parse(text).ok()?.long_numbers())
+}
+
+impl Candidate {
+    fn has_own_indexes(&self) -> bool {
+        self.fingerprint.as_ref().is_some_and(|it| it.starts_with(INDEXED))
+    }
+
+    /// Whether a stored fingerprint was computed in the same way as this schema's.
+    fn is_comparable(&self, stored: &str) -> bool {
+        !self.has_own_indexes() || stored.starts_with(INDEXED)
+    }
 }
 
 fn invalid(format: Format, reason: &str) -> RegistryError {
@@ -98,8 +110,13 @@ impl Image {
 
     /// Metadata and rules that the request leaves out match any.
     fn matches(&self, candidate: &Candidate, entry: &Entry) -> bool {
-        let fingerprint =
-            || entry.fingerprint.clone().or_else(|| Some(self.parse(entry).ok()?.fingerprint()));
+        let fingerprint = || {
+            entry
+                .fingerprint
+                .clone()
+                .filter(|it| candidate.is_comparable(it))
+                .or_else(|| Some(self.parse(entry).ok()?.fingerprint()))
+        };
         (!candidate.is_given[0] || candidate.metadata == entry.metadata)
             && (!candidate.is_given[1] || candidate.rule_set == entry.rule_set)
             && (candidate.source == *entry.source
@@ -121,7 +138,12 @@ impl Image {
             self.candidate(new, false)?;
         }
         found.ok_or_else(|| {
-            Code::SCHEMA_NOT_FOUND.because(format!("Schema not found in subject '{subject}'."))
+            let advice = match candidate.has_own_indexes() {
+true => " A map before a nested message gives a .proto file and its generated code different message indexes: \
+                         let the producer register its schema, or set use.latest.version.",
+false => "",
+};
+Code::SCHEMA_NOT_FOUND.because(format!("Schema not found in subject '{subject}'.{advice}"))
         })
     }
 
@@ -329,8 +351,8 @@ impl Image {
     ) -> Result<Option<Arc<Entry>>, RegistryError> {
         let known = self.entries(SchemaKey::Id(id)).next();
         let was_this = |(guid, fingerprint): &(uuid::Uuid, Option<String>)| match fingerprint {
-            Some(_) => *fingerprint == candidate.fingerprint,
-            None => {
+            Some(stored) if candidate.is_comparable(stored) => *fingerprint == candidate.fingerprint,
+            _ => {
                 new.guid == Some(*guid)
                     || *guid == guid_of(&candidate.source, [&candidate.metadata, &candidate.rule_set])
             }

@@ -1,3 +1,7 @@
+mod indexes;
+mod language;
+mod values;
+
 use std::sync::Arc;
 
 use alluvium_schemas::{Encoder, Format::Protobuf, JsonStyle, Schema};
@@ -24,6 +28,7 @@ fn changes_that_break_the_wire_format_are_incompatible() {
         ("string a = 1;", "bytes a = 1;", "FIELD_KIND_CHANGED p.M.a"),
         ("A a = 1;", "B a = 1;", "FIELD_NAMED_TYPE_CHANGED p.M.a"),
         ("int32 a = 1;", "repeated int32 a = 1;", "FIELD_LABEL_CHANGED p.M.a"),
+        ("int32 a = 1;", "repeated int32 a = 1 [packed = false];", ""),
         ("map<string, int64> b = 1;", "map<string, int32> a = 1;", ""),
         ("map<string, double> a = 1;", "map<string, int32> a = 1;", "FIELD_KIND_CHANGED p.M.AEntry.value"),
         ("", "message N {}", "MESSAGE_REMOVED p.M.N"),
@@ -85,12 +90,12 @@ pub(super) const EVERYTHING: [&str; 2] = [
 ];
 
 #[test]
-fn message_indexes_count_map_entries_and_survive_a_descriptor() {
+fn message_indexes_skip_map_entries_and_survive_a_descriptor() {
     let text = parse(Protobuf, EVERYTHING[0]);
     for schema in [parse(Protobuf, text.serialized().unwrap()), text] {
         let encoder = |name| Encoder::new(1, Arc::clone(&schema), Some(name), JsonStyle::Plain);
         let encoded = encoder("a.b.M.Second.Third").unwrap().encode(br#"{"n": "-1"}"#).unwrap();
-        assert_eq!(encoded, framed(b"\x06\0\x04\0\x08\x01"));
+        assert_eq!(encoded, framed(b"\x06\0\x02\0\x08\x01"));
         assert_eq!(decode(&schema, &encoded).unwrap(), r#"{"n":"-1"}"#);
         assert_fails(encoder("Fourth"), "it has: a.b.M, a.b.M.First");
         assert_fails(decode(&schema, &framed(b"\x02\x02")), "name no message");
