@@ -8,7 +8,7 @@ mod subjects;
 use std::collections::HashMap;
 
 use alluvium_schemas::{
-    Format, Reference,
+    Format, Reference, normalized,
     registry::{Code, NewSchema, RegistryError, Version, subject_name},
 };
 use alluvium_service::{
@@ -27,6 +27,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json, value::RawValue};
 
 use crate::{
+    User,
     admin::pages::text,
     body::parse,
     failure::{HttpError, status_of},
@@ -137,7 +138,7 @@ fn flag<'a, D: Deserializer<'a>>(value: D) -> Result<bool, D::Error> {
     Ok(String::deserialize(value)?.eq_ignore_ascii_case("true"))
 }
 
-/// The query parameters of all endpoints. Clients send others too, which are ignored. Schemas are always normalized.
+/// The query parameters of all endpoints. Clients send others too, which are ignored.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Options {
@@ -157,6 +158,8 @@ struct Options {
     default_to_global: bool,
     #[serde(deserialize_with = "flag")]
     fetch_max_id: bool,
+    #[serde(deserialize_with = "flag")]
+    normalize: bool,
     format: String,
     subject: String,
     subject_prefix: String,
@@ -182,6 +185,21 @@ impl Options {
         version
             .subject
             .starts_with(prefix.strip_prefix(":*:").or(prefix.strip_prefix(":.:")).unwrap_or(prefix))
+    }
+
+    /// Layout never tells schemas apart, so `normalize` affects only the message indexes of Protobuf. An import keeps those.
+    async fn normalized(
+        &self,
+        user: &User,
+        target: &Target,
+        schema: NewSchema,
+    ) -> Result<NewSchema, Rejection> {
+        if !self.normalize || schema.format != Format::Protobuf || schema.id.is_some() {
+            return Ok(schema);
+        }
+        operations::authorize_subject(user, target.subject())?;
+        let normalize = move || NewSchema { text: normalized(&schema.text).unwrap_or(schema.text), ..schema };
+        Ok(operations::run(user, normalize).await?)
     }
 
     /// A version, with its schema in the requested format.

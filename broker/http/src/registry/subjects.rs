@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use alluvium_schemas::registry::{Change, Code, Outcome, Wanted};
+use alluvium_schemas::{
+    Format, is_descriptor,
+    registry::{Change, Code, Outcome, Wanted},
+};
 use alluvium_service::{
     error::ServiceError,
     operations::schemas::{Registry, change, run},
@@ -90,8 +93,13 @@ async fn referenced_by(user: User, target: Target, Query(options): Query<Options
     Ok(Json(options.page(BTreeSet::from_iter(referrers.map(|it| it.entry.id))).collect()))
 }
 
-async fn register(user: User, target: Target, Query(options): Query<Options>, body: Bytes) -> Reply {
-    let (subject, schema) = (target.subject().to_owned(), new_schema(&body, &options)?);
+async fn register(user: User, target: Target, Query(mut options): Query<Options>, body: Bytes) -> Reply {
+    let subject = target.subject().to_owned();
+    let schema = options.normalized(&user, &target, new_schema(&body, &options)?).await?;
+    // Python's client caches the response, and its deserializer expects the form that its serializer sent.
+    if options.format.is_empty() && schema.format == Format::Protobuf && is_descriptor(&schema.text) {
+        options.format = "serialized".to_owned();
+    }
     let Outcome::Registered { id, version } = change(&user, Change::Register { subject, schema }).await?
     else {
         return Err(ServiceError::invalid("the leader responded to another request").into());
@@ -101,20 +109,16 @@ async fn register(user: User, target: Target, Query(options): Query<Options>, bo
     if registry.version(target.subject(), Wanted::Number(version), true).is_err() {
         registry = Registry::current(&user).await.unwrap_or(registry);
     }
-    Ok(Json(
-        match registry
-            .version(target.subject(), Wanted::Number(version), true)
-            .ok()
-            .filter(|it| it.entry.id == id)
-        {
-            Some(stored) => options.describe(&registry, stored).await?,
-            None => json!({"id": id, "version": version}),
-        },
-    ))
+    let described = match registry.version(target.subject(), Wanted::Number(version), true) {
+        Ok(stored) if stored.entry.id == id => options.describe(&registry, stored).await.ok(),
+        _ => None,
+    };
+    Ok(Json(described.unwrap_or_else(|| json!({"id": id, "version": version}))))
 }
 
 async fn look_up(user: User, target: Target, Query(options): Query<Options>, body: Bytes) -> Reply {
-    let (schema, registry) = (new_schema(&body, &options)?, Registry::current(&user).await?);
+    let schema = options.normalized(&user, &target, new_schema(&body, &options)?).await?;
+    let registry = Registry::current(&user).await?;
     let found = registry.look_up(target.subject(), schema, options.deleted).await?;
     Ok(Json(options.describe(&registry, &found).await?))
 }
