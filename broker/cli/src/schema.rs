@@ -3,6 +3,7 @@
 pub(super) mod codecs;
 mod file;
 mod import;
+mod indexes;
 
 use std::io::{self, IsTerminal, Write};
 
@@ -43,6 +44,8 @@ pub(super) enum SchemaCommand {
     Import(ImportArgs),
     /// Take over the schemas topic of a stopped registry, or of a restored backup, and skip 1,000 IDs
     Adopt(UrlArgs),
+    /// List the nested Protobuf messages to which older versions gave other message indexes
+    Indexes(UrlArgs),
 }
 
 #[derive(Args)]
@@ -130,6 +133,7 @@ impl SchemaCommand {
             Self::Mode(_) => "schema mode",
             Self::Import(_) => "schema import",
             Self::Adopt(_) => "schema adopt",
+            Self::Indexes(_) => "schema indexes",
         }
     }
 
@@ -143,7 +147,8 @@ impl SchemaCommand {
             | Self::Config(ConfigArgs { urls, .. })
             | Self::Mode(ModeArgs { urls, .. })
             | Self::Import(ImportArgs { urls, .. })
-            | Self::Adopt(urls) => urls,
+            | Self::Adopt(urls)
+            | Self::Indexes(urls) => urls,
         }
     }
 }
@@ -214,6 +219,7 @@ pub(super) async fn run(context: &Context, command: SchemaCommand) -> Result<Exi
             report
         }
         SchemaCommand::Import(arguments) => import::run(name, api, &arguments).await?,
+        SchemaCommand::Indexes(_) => indexes::run(name, api).await?,
         SchemaCommand::Adopt(_) => {
             let adopted = api.call("schemas", Request::new(Method::POST, "schemas/adopt".to_owned())).await?;
             note(format!(

@@ -62,7 +62,10 @@ fn source_of(described: Value) -> Result<(i32, Arc<Source>), String> {
 }
 
 /// Fetches the references of a schema, and parses it. The inner error says why the schema cannot be used.
-async fn parse(api: &Api, described: Value) -> Result<Result<(i32, Arc<Schema>), String>, Failure> {
+pub(super) async fn parse(
+    api: &Api,
+    described: Value,
+) -> Result<Result<(i32, Arc<Schema>), String>, Failure> {
     let (id, source) = match source_of(described) {
         Ok(found) => found,
         Err(reason) => return Ok(Err(reason)),
