@@ -74,7 +74,7 @@ use crate::{
     error::ServiceError,
     groups::GroupUser,
     lock,
-    memory::Budget,
+    memory::{Budget, pools::Pool},
     partitions::{Lookup, TopicCounters},
     rpc,
 };
@@ -87,6 +87,7 @@ const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(Queues::default());
+    broker.add_meter(Pool::Queues, |broker| broker.state::<Queues>().memory.used());
     broker.extend::<dyn GroupUser>(&LoadedQueues);
     broker.extend::<dyn QueueLength>(&length::NamedQueues);
     broker.add_task("named queues", named::keep_loaded);
