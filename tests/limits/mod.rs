@@ -4,6 +4,7 @@ mod coordinators;
 mod decoding;
 mod erasure;
 mod jobs;
+mod pools;
 mod producers;
 
 use std::{

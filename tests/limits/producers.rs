@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Sends one batch per producer ID. Returns the last batch's error code and offset.
-fn produce(
+pub(super) fn produce(
     connection: &mut Connection,
     partition: i32,
     producers: std::ops::Range<i64>,

@@ -1,0 +1,130 @@
+//! The memory pools follow one total.
+
+mod flood;
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use super::run_ok;
+use crate::{
+    mqtt::client::{Client, QOS_1, RETAIN},
+    support::{
+        broker::{Broker, http_get},
+        cluster::{Cluster, StopMode},
+        http::{ok, send_json},
+        wait::eventually,
+    },
+};
+
+const PORTS: [&str; 2] = ["--set=http.listen=127.0.0.1:0", "--set=mqtt.listen=127.0.0.1:0"];
+const SMALL: &str = "--set=node.memory.bytes=268435456";
+const LARGE: &str = "--set=node.memory.bytes=4294967296";
+const WARNING: &str = "the memory pools add up to";
+
+/// The bytes of each pool. `kind` is `used` or `limit`.
+fn pools(broker: &Broker, kind: &str) -> BTreeMap<String, u64> {
+    let separator = format!("\",kind=\"{kind}\"}} ");
+    let sample = |line: &str| {
+        let (pool, bytes) =
+            line.strip_prefix("alluvium_memory_pool_bytes{pool=\"")?.split_once(&separator)?;
+        Some((pool.to_owned(), bytes.parse().ok()?))
+    };
+    http_get(&broker.admin, "/metrics").lines().filter_map(sample).collect()
+}
+
+/// Registers a schema of 500 kB. Returns the status.
+fn register(broker: &Broker, number: usize) -> u16 {
+    let schema =
+        json!({"type": "record", "name": format!("r{number}"), "doc": "x".repeat(500_000), "fields": []});
+    send_json(
+        &broker.http,
+        &format!("POST /subjects/s{number}/versions"),
+        json!({"schema": schema.to_string()}),
+    )
+    .0
+}
+
+/// Publishes a retained message of 500 kB. Returns the reason code.
+fn retain(client: &mut Client, number: usize) -> u8 {
+    client
+        .publish_with(QOS_1 | RETAIN, &format!("r/{number}"), &[], &"x".repeat(500_000))
+        .expect("a response")
+}
+
+/// A filter that counts as 32 kB.
+fn deep_filter(number: usize) -> String {
+    format!("{number}{}", "/a".repeat(120))
+}
+
+#[test]
+fn the_metric_has_the_pools_of_the_manual() {
+    let broker = Broker::ephemeral_with(&["--set=node.memory.bytes=1073741824"]);
+    let table = include_str!("../../deploy/SIZING.md").lines().skip_while(|it| !it.starts_with("| pool |"));
+    let rows = table.skip(2).map_while(|row| {
+        let (pool, cells) = row.strip_prefix("| `")?.split_once("` | ")?;
+        Some((pool.to_owned(), cells.split(" | ").nth(1)?.parse::<u64>().ok()? << 20))
+    });
+    let documented = BTreeMap::from_iter(rows);
+    assert_eq!(pools(&broker, "limit"), documented);
+    assert!(pools(&broker, "used").keys().eq(documented.keys()));
+    assert!(!broker.log().contains(WARNING));
+    run_ok(&broker, "cluster config set log.cleaner.dedupe.buffer.size=2000000", "");
+    eventually("the dynamic setting wins", || pools(&broker, "limit")["compaction"] == 2_000_000);
+}
+
+#[test]
+fn a_setting_above_the_detected_total_wins_with_a_warning() {
+    let settings = ["--set=mqtt.max.state.bytes=1073741824", "--set=node.threads=2"];
+    let broker = Broker::ephemeral_after_shell("ulimit -d 1048576", &settings);
+    let limits = pools(&broker, "limit");
+    assert_eq!([limits["requests"], limits["mqtt_retained"]], [144 << 20, 1 << 30]);
+    broker.wait_for_log(WARNING);
+}
+
+/// Stores more than the pools of a `SMALL` node hold.
+fn store(large: &Broker) {
+    let mut client = Client::persistent(&large.mqtt, "stored");
+    assert!((0..20).all(|it| register(large, it) == 200 && retain(&mut client, it) == 0));
+    assert!((0..300).all(|it| client.subscribe(&deep_filter(it), 1) == 1));
+    client.disconnect();
+}
+
+fn assert_serves_but_adds_nothing(small: &Broker) {
+    assert_eq!(ok(&small.http, "GET /subjects", Value::Null).as_array().map(Vec::len), Some(20));
+    assert_eq!(register(small, 19), 200, "a known schema");
+    assert!((400..500).contains(&register(small, 20)));
+    let mut reader = Client::open(&small.mqtt, "reader");
+    reader.subscribe("r/#", 1);
+    assert!((0..20).all(|_| reader.take().payload.len() == 500_000));
+    assert_eq!(retain(&mut reader, 20), 0x97);
+    let mut resumed = Client::persistent(&small.mqtt, "stored");
+    reader.publish(QOS_1, &deep_filter(299), "delivered");
+    assert_eq!(resumed.take().payload, "delivered");
+    assert_eq!(resumed.subscribe("more", 1), 0x97);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn stored_state_loads_after_a_restart_with_less_memory() {
+    let data = tempfile::tempdir().expect("a directory");
+    let mut broker = Broker::on(data.path(), &[PORTS[0], PORTS[1], LARGE]);
+    store(&broker);
+    broker.kill();
+    assert_serves_but_adds_nothing(&Broker::restart(
+        data.path(),
+        &broker.bootstrap,
+        &[PORTS[0], PORTS[1], SMALL],
+    ));
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_small_node_serves_what_large_ones_accepted() {
+    let settings = |total| Vec::from([PORTS[0], PORTS[1], total].map(str::to_owned));
+    let mut cluster = Cluster::start(&mut || settings(LARGE));
+    store(cluster.nodes[0].as_ref().expect("a node"));
+    cluster.end(2, StopMode::Killed);
+    cluster.start_all(&mut || settings(SMALL));
+    assert_serves_but_adds_nothing(cluster.nodes[2].as_ref().expect("a node"));
+}

@@ -1,0 +1,253 @@
+//! A node with 1 GiB serves a client while others fill all of its pools.
+
+use std::{
+    io::Write,
+    net::TcpStream,
+    thread,
+    time::{Duration, Instant},
+};
+
+use kafka_protocol::messages::{GroupId, JoinGroupRequest, join_group_request::JoinGroupRequestProtocol};
+use log_store::batch::BatchBuilder;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde_json::{Value, json};
+
+use super::{PORTS, deep_filter, pools, register, retain, run_ok};
+use crate::{
+    limits::producers::produce,
+    mqtt::client::{Client, Connect},
+    support::{
+        broker::Broker,
+        http::{ok, send_json},
+        peer::{self, Connection},
+        wait::{DEADLINE, eventually},
+    },
+};
+
+/// The kernel enforces this cap, which also counts unused address space.
+#[test]
+#[ignore = ".ci/run long"]
+fn all_pools_fit_under_a_data_limit_of_1_gib() {
+    survives("ulimit -d 1048576", &[]);
+}
+
+/// These are the larger pools of a cgroup with 1 GiB, which counts only resident memory.
+#[test]
+#[ignore = ".ci/run long"]
+fn all_pools_fit_into_1_gib_of_resident_memory() {
+    survives("true", &["--set=node.memory.bytes=1073741824"]);
+}
+
+fn survives(shell: &str, settings: &[&str]) {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("more descriptors");
+    let common = ["--set=node.threads=2", "--set=log.cleaner.backoff.ms=100"];
+    let broker = Broker::ephemeral_after_shell(shell, &[&PORTS[..], &common, settings].concat());
+    for topic in [
+        "calm",
+        "t -p 40",
+        "work",
+        "keyed -p 8 -c key.index.enable=true",
+        "compacted -c cleanup.policy=compact -c segment.bytes=8388608",
+    ] {
+        run_ok(&broker, &format!("topic create {topic}"), "");
+    }
+    let mut calm = Connection::open_from("127.0.0.99", &broker.bootstrap);
+    eventually("a group commits", || {
+        peer::coordinator(&mut calm, "calm").is_ok()
+            && peer::commit(&mut calm, "calm", "calm", 0).is_ok_and(|it| it == 0)
+    });
+    let mut peak = 0;
+    thread::scope(|scope| {
+        let flood = scope.spawn(|| Flood { broker: &broker, held: Vec::new(), filled: Vec::new() }.run());
+        while !flood.is_finished() {
+            round_trip(&mut calm).unwrap_or_else(|error| panic!("{error}\n{}", broker.log()));
+            peak = peak.max(broker.anonymous_bytes());
+            thread::sleep(Duration::from_millis(50));
+        }
+    });
+    println!("peak: {} MiB", peak >> 20);
+    assert!(peak < 960 << 20, "the code and the kernel need the rest");
+    assert!(!broker.log().contains("panicked"), "{}", broker.log());
+}
+
+fn round_trip(client: &mut Connection) -> std::io::Result<()> {
+    let (code, offset) = peer::produce(client, "calm", 0, peer::batch(&["x".repeat(1000)]))?;
+    assert_eq!(code, 0);
+    assert_eq!(peer::fetch(client, "calm", 0, offset, 5000)?.records.len(), 1);
+    assert_eq!(peer::commit(client, "calm", "calm", offset)?, 0);
+    Ok(())
+}
+
+struct Flood<'a> {
+    broker: &'a Broker,
+    held: Vec<TcpStream>,
+    /// Each pool, and the usage that it has reached.
+    filled: Vec<(&'static str, u64)>,
+}
+
+impl Flood<'_> {
+    fn run(mut self) {
+        self.registry();
+        self.mqtt();
+        self.queues();
+        self.kafka_state();
+        let mut writer = self.connect(50);
+        self.reach("key_indexes", 70, |_, at| write_keys(&mut writer, "keyed", at % 8, at));
+        self.requests();
+        self.connections();
+        let used = pools(self.broker, "used");
+        assert!(self.filled.iter().all(|(pool, bytes)| used[*pool] >= *bytes), "{used:?} {:?}", self.filled);
+        // The storage pools are in use only while records are written and compacted.
+        self.reach("compaction", 90, |_, at| write_keys(&mut writer, "compacted", 0, at));
+    }
+
+    /// Each address counts as a user.
+    fn connect(&self, user: usize) -> Connection {
+        Connection::open_from(&format!("127.0.0.{}", 2 + user), &self.broker.bootstrap)
+    }
+
+    /// Repeats `step` until `percent` of the pool are in use. Returns the number of steps.
+    fn reach(&mut self, pool: &'static str, percent: u64, mut step: impl FnMut(&mut Self, usize)) -> usize {
+        let wanted = pools(self.broker, "limit")[pool] / 100 * percent;
+        let begun = Instant::now();
+        let mut steps = 0;
+        while pools(self.broker, "used")[pool] < wanted {
+            assert!(begun.elapsed() < 3 * DEADLINE, "{pool}: {:?}", pools(self.broker, "used"));
+            step(self, steps);
+            steps += 1;
+        }
+        println!(
+            "{pool}: {} MiB after {:.1?}, {} MiB resident",
+            wanted >> 20,
+            begun.elapsed(),
+            self.broker.anonymous_bytes() >> 20
+        );
+        self.filled.push((pool, wanted));
+        steps
+    }
+
+    /// Reaches `percent`, which is about what the users of `step` may take, and then asks for 150 % of the pool.
+    fn fill(&mut self, pool: &'static str, percent: u64, mut step: impl FnMut(&mut Self, usize)) {
+        let steps = self.reach(pool, percent, &mut step);
+        (steps..steps * 150 / percent as usize).for_each(|at| step(self, at));
+        // Some pools learn of their usage with a delay.
+        let [used, limit] = ["used", "limit"].map(|kind| pools(self.broker, kind)[pool]);
+        assert!(used <= limit / 3 * 4, "{pool}: {used} of {limit}");
+    }
+
+    fn registry(&mut self) {
+        self.fill("schemas", 90, |flood, at| _ = register(flood.broker, at));
+        self.fill("schema_cache", 60, |flood, at| {
+            let line = format!("POST /compatibility/subjects/s{at}/versions/1");
+            send_json(&flood.broker.http, &line, json!({"schema": "\"int\""}));
+        });
+    }
+
+    fn mqtt(&mut self) {
+        let url = &self.broker.mqtt;
+        let mut publisher = Client::open(url, "publisher");
+        self.fill("mqtt_retained", 90, |_, at| _ = retain(&mut publisher, at));
+        self.fill("mqtt_subscriptions", 70, |flood, at| {
+            let mut client = Client::open(url, "");
+            (0..32).for_each(|it| _ = client.subscribe(&deep_filter(32 * at + it), 0));
+            flood.held.push(client.socket);
+        });
+        self.fill("mqtt_shared", 60, |flood, _| {
+            let mut client = Client::open(url, "");
+            (0..32).for_each(|it| _ = client.subscribe(&format!("$share/g{it}/none"), 1));
+            flood.held.push(client.socket);
+        });
+        self.reach("connections", 40, |flood, _| {
+            flood.held.extend((0..100).map(|_| Client::open(url, "").socket))
+        });
+        self.fill("mqtt_sessions", 70, |_, at| {
+            in_parallel(512, |it| {
+                let id = format!("{:256}", 512 * at + it);
+                let _ = Client::try_with(url, &Connect { id: &id, expiry: 3600, ..Connect::default() })
+                    .map(Client::disconnect);
+            });
+        });
+    }
+
+    fn queues(&mut self) {
+        let base = &self.broker.http;
+        ok(base, "POST /v1/topics/work/records", json!(vec![json!({"value": ""}); 15_000]));
+        self.reach("queues", 90, |_, at| {
+            in_parallel(16, |it| {
+                let line =
+                    format!("POST /v1/queues/q{at}-{it}/receive?topic=work&limit=100&wait=2&lock=3600");
+                let (status, response) = send_json(base, &line, Value::Null);
+                assert!(status == 200 || status >= 500, "{response}");
+            });
+        });
+    }
+
+    fn kafka_state(&mut self) {
+        let mut users = Vec::from_iter((0..8).map(|it| self.connect(it)));
+        self.fill("producers", 70, |_, at| {
+            let first = 1000 * (at as i64 + 1);
+            produce(&mut users[at % 8], 0, first..first + 1000, 0);
+        });
+        let protocol =
+            JoinGroupRequestProtocol::default().with_name("p".into()).with_metadata(vec![0; 200_000].into());
+        self.fill("coordinators", 90, |_, at| {
+            let request = JoinGroupRequest::default()
+                .with_group_id(GroupId(format!("g{at}").into()))
+                .with_session_timeout_ms(600_000)
+                .with_rebalance_timeout_ms(600_000)
+                .with_protocol_type("other".into())
+                .with_protocols(vec![protocol.clone()]);
+            users[at % 8].call(&request, 3).expect("a response");
+        });
+        let mut fetch = peer::fetch_request("t", 1, 0, 0).with_session_epoch(0);
+        let first = fetch.topics[0].partitions[0].clone();
+        fetch.topics[0].partitions.extend((2..100).map(|it| first.clone().with_partition(it)));
+        self.fill("fetch_sessions", 90, |_, _| {
+            (0..50).for_each(|_| drop(users[0].call(&fetch, 11).expect("a response")))
+        });
+    }
+
+    /// Sends frames that lack their last byte.
+    fn requests(&mut self) {
+        let frame = [&1_000_000_u32.to_be_bytes()[..], &[0, 0, 0, 9], &vec![0; 999_995]].concat();
+        self.fill("requests", 70, |flood, _| {
+            for _ in 0..8 {
+                let mut socket = TcpStream::connect(&flood.broker.bootstrap).expect("a connection");
+                socket.set_write_timeout(Some(Duration::from_millis(20))).expect("a timeout");
+                drop(socket.write_all(&frame));
+                flood.held.push(socket);
+            }
+        });
+    }
+
+    fn connections(&mut self) {
+        eventually("connections are rejected", || {
+            self.held.extend((0..100).flat_map(|_| TcpStream::connect(&self.broker.bootstrap)));
+            let [used, limit] = ["used", "limit"].map(|kind| pools(self.broker, kind)["connections"]);
+            assert!(used <= limit);
+            self.broker.log().contains("connection rejected")
+        });
+    }
+}
+
+fn write_keys(writer: &mut Connection, topic: &str, partition: usize, round: usize) {
+    let mut batch = BatchBuilder::default();
+    for key in 10_000 * round as u32..10_000 * (round as u32 + 1) {
+        batch.append(peer::now_ms(), Some(&key.to_be_bytes()), Some(b""), &[]);
+    }
+    let (code, _) =
+        peer::produce(writer, topic, partition as i32, batch.build().to_bytes()).expect("a response");
+    assert_eq!(code, 0);
+    // The usage of key indexes is measured periodically.
+    thread::sleep(Duration::from_millis(100));
+}
+
+fn in_parallel(count: usize, work: impl Fn(usize) + Sync) {
+    thread::scope(|scope| {
+        for first in 0..16 {
+            let work = &work;
+            scope.spawn(move || (first..count).step_by(16).for_each(work));
+        }
+    });
+}
