@@ -128,3 +128,23 @@ fn a_small_node_serves_what_large_ones_accepted() {
     cluster.start_all(&mut || settings(SMALL));
     assert_serves_but_adds_nothing(cluster.nodes[2].as_ref().expect("a node"));
 }
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_message_for_many_queues_is_not_copied_for_all_at_once() {
+    let broker = Broker::ephemeral_with(&[
+        "--set=amqp.listen=127.0.0.1:0",
+        "--set=queued.max.request.bytes=134217728",
+    ]);
+    let mut client = crate::amqp::client::Client::open(&broker.amqp);
+    for queue in (0..400).map(|it| format!("q{it}")) {
+        client.queue(&queue, []);
+        client.bind(&queue, "amq.fanout", "", []).expect("a binding");
+    }
+    client.select_confirms().expect("confirms");
+    let before = broker.peak_resident_bytes();
+    client.publish(["amq.fanout", ""], &"x".repeat(1_000_000));
+    assert_eq!(client.confirms(1), [true]);
+    let grown = broker.peak_resident_bytes() - before;
+    assert!(grown < 200 << 20, "{grown}");
+}

@@ -9,7 +9,7 @@ pub(crate) mod shared_batches;
 use crate::broker::Broker;
 
 pub(crate) fn register(broker: &mut Broker) {
-    broker.set_state(batcher::Batcher::default());
+    broker.set_state(batcher::Batcher::new(broker));
     broker.set_state(producers::IdleProducers::default());
     broker.set_state(shared_batches::SharedBatches::default());
 }

@@ -13,7 +13,7 @@ use consumer_groups::assigned::PartitionId;
 use futures_util::future::BoxFuture;
 use log_store::{RecordBatch, batch::BatchBuilder};
 use tokio::{
-    sync::{Notify, SetOnce},
+    sync::{Notify, Semaphore, SemaphorePermit, SetOnce},
     time::{sleep, timeout},
 };
 
@@ -24,6 +24,8 @@ use crate::{
 
 /// A message is read with its whole batch, so batches are kept small.
 const BATCH_BYTES: usize = 128 << 10;
+/// Batches in flight are counted in these units. A smaller batch never waits for others.
+const UNIT_BYTES: usize = 16 << 10;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often a writer that waits for disk space looks again.
@@ -62,8 +64,27 @@ struct Writer {
     arrived: Arc<Notify>,
 }
 
-#[derive(Default)]
-pub(crate) struct Batcher(Mutex<HashMap<PartitionId, Writer>>);
+pub(crate) struct Batcher {
+    writers: Mutex<HashMap<PartitionId, Writer>>,
+    /// Limits the batches in flight. A message is charged once, but copied into a batch for each of its queues.
+    units: Semaphore,
+    max_units: usize,
+}
+
+impl Batcher {
+    pub(crate) fn new(broker: &Broker) -> Self {
+        let max_units = broker.budget.total().min(1 << 40) / 8 / UNIT_BYTES;
+        Self { writers: Mutex::default(), units: Semaphore::new(max_units), max_units }
+    }
+
+    async fn admit(&self, records: &[ProducedRecord]) -> Option<SemaphorePermit<'_>> {
+        match records.iter().map(|it| it.batch_bytes()).sum::<usize>() / UNIT_BYTES {
+            0 => None,
+            // One unavailable partition must not take all units.
+            units => self.units.acquire_many(units.min(self.max_units / 4) as u32).await.ok(),
+        }
+    }
+}
 
 /// A record that is on its way into its partition.
 pub(crate) struct Ticket {
@@ -101,7 +122,7 @@ pub(crate) fn append(
     protocol: &'static str,
     records: impl IntoIterator<Item = (Arc<Topic>, i32, ProducedRecord)>,
 ) -> Vec<Ticket> {
-    let mut writers = lock(&broker.state::<Batcher>().0);
+    let mut writers = lock(&broker.state::<Batcher>().writers);
     let tickets = records.into_iter().map(|(topic, index, record)| {
         let id = (topic.id(), index);
         let writer = writers.entry(id).or_insert_with(|| {
@@ -155,7 +176,7 @@ impl Producer {
 
 /// Runs a writer until it is idle.
 async fn serve(broker: Arc<Broker>, id: PartitionId, arrived: Arc<Notify>) {
-    let (mut producer, mut is_idle, writers) = (Producer::new(), false, &broker.state::<Batcher>().0);
+    let (mut producer, mut is_idle, writers) = (Producer::new(), false, &broker.state::<Batcher>().writers);
     loop {
         let next = {
             let mut writers = lock(writers);
@@ -200,6 +221,7 @@ async fn write(
 ) -> Result<Vec<usize>, ServiceError> {
     let Some(topic) = broker.partitions.topic_by_id(topic_id) else { return Ok(Vec::new()) };
     wait_for_space(broker, (topic_id, index), outcome).await?;
+    let mut permit = broker.state::<Batcher>().admit(records).await;
     let mut rejected = Vec::new();
     for check in broker.extensions::<dyn LengthCheck>() {
         rejected.extend(check.overflow(broker, &topic, records).await?);
@@ -225,6 +247,8 @@ async fn write(
                 }
                 () = fills_up() => {}
             }
+            // A full disk must not hold up the partitions on other nodes.
+            drop(permit.take());
             wait_for_space(broker, (topic_id, index), outcome).await?;
         }
     }
@@ -241,7 +265,7 @@ async fn wait_for_space(broker: &Broker, id: PartitionId, outcome: &Outcome) -> 
             ));
         }
         let _ = outcome.blocked.set(());
-        if let Some(writer) = lock(&broker.state::<Batcher>().0).get(&id) {
+        if let Some(writer) = lock(&broker.state::<Batcher>().writers).get(&id) {
             writer.waiting.iter().for_each(|batch| _ = batch.outcome.blocked.set(()));
         }
         sleep(SPACE_INTERVAL).await;
