@@ -10,7 +10,7 @@ use prost::Message;
 use prost_reflect::prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorProto};
 
 use super::{
-    adapt::{each_enum, each_message, each_options, each_type_name, scopes},
+    adapt::{each_enum, each_message, each_options, each_type_name},
     descriptor::largest_options,
     payload::Walk,
     tokens::tokens,
@@ -85,12 +85,14 @@ impl Size {
     /// Every part stores its full name and its path twice, so long names multiply.
     fn add(&mut self, count: usize, bytes: usize, scope: &str) {
         self.parts += count;
-        self.bytes += count * (bytes + 2 * scope.len() + 16 * depth(scope));
+        if count > 0 {
+            self.bytes += count * (bytes + 2 * scope.len() + 16 * depth(scope));
+        }
     }
 }
 
 fn depth(scope: &str) -> usize {
-    if scope.len() > NAME_BYTES { 0 } else { scopes(scope).count() }
+    if scope.len() > NAME_BYTES { 0 } else { 1 + scope.bytes().filter(|it| *it == b'.').count() }
 }
 
 impl Cost {
@@ -184,6 +186,9 @@ impl Cost {
 
     /// Returns the steps for checking the numbers of its fields.
     fn hold_message(&mut self, name: &str, message: &DescriptorProto, size: &mut Size) -> usize {
+        if size.bytes > MEMORY {
+            return 0;
+        }
         size.add(1, TYPE_BYTES, name);
         size.add(message.field.len(), FIELD_BYTES, name);
         size.add(message.extension.len(), TYPE_BYTES + name.len(), name);

@@ -4,6 +4,7 @@
 use std::{
     collections::{BTreeMap, HashMap},
     io,
+    sync::MutexGuard,
 };
 
 use alluvium_formats::records::json::encode_base64;
@@ -16,8 +17,9 @@ use super::{
     payload::{EIGHT_BYTES, Entry, FOUR_BYTES, GROUP, SIZED, VARINT, Walk, entries, take},
 };
 use crate::{
-    limits::{DEPTH, Mismatch, json_bytes},
+    limits::{DEPTH, Mismatch, SMALL_WORK_BYTES, json_bytes},
     wire::varint,
+    work::turn,
 };
 
 const MAX_VALUES: usize = 1 << 18;
@@ -25,13 +27,14 @@ const MAX_VALUES: usize = 1 << 18;
 struct Writer {
     /// Shared by the whole record, with the contents of each `Any` and extension.
     walk: Walk,
-    limit: usize,
+    bytes: usize,
+    turn: Option<MutexGuard<'static, ()>>,
     out: Vec<u8>,
 }
 
-/// At least what `write` allocates for a payload of this size. The output grows by doubling.
-pub(super) fn memory(bytes: usize) -> usize {
-    3 * json_bytes(bytes) + 2 * bytes + 250 * MAX_VALUES.min(bytes / 2)
+/// At least what `write` allocates for a payload of `bytes`, until it has put one more value behind `output` bytes.
+pub(super) fn memory(bytes: usize, values: usize, output: usize) -> usize {
+    3 * output + 20 * bytes + 250 * values
 }
 
 /// Fails instead of growing beyond its limit.
@@ -49,7 +52,7 @@ impl io::Write for Limited<'_> {
 
 pub(super) fn write(kind: &MessageDescriptor, payload: &[u8]) -> Result<Vec<u8>, Mismatch> {
     let mut writer =
-        Writer { walk: Walk::new(payload.len()), limit: json_bytes(payload.len()), out: Vec::new() };
+        Writer { walk: Walk::new(payload.len()), bytes: payload.len(), turn: None, out: Vec::new() };
     let whole = writer.check(kind, payload, 0)?;
     writer.message(kind, &[whole], 0).map(|()| writer.out)
 }
@@ -92,6 +95,14 @@ fn integer(field: &Field, mut bytes: &[u8]) -> i128 {
 }
 
 impl Writer {
+    /// Few records become as large as they could, so only those wait for their turn.
+    fn count_memory(&mut self) {
+        let memory = memory(self.bytes, self.walk.values, self.out.len());
+        if memory > SMALL_WORK_BYTES && self.turn.is_none() {
+            self.turn = turn(memory);
+        }
+    }
+
     fn check<'a>(
         &mut self,
         kind: &MessageDescriptor,
@@ -102,6 +113,7 @@ impl Writer {
         if self.walk.values > MAX_VALUES {
             return Err(Mismatch::new(format!("it has more than {MAX_VALUES} values")));
         }
+        self.count_memory();
         Ok(Entry { number: 0, wire_type: SIZED, bytes })
     }
 
@@ -133,11 +145,11 @@ impl Writer {
     }
 
     fn put(&mut self, value: impl Serialize) -> Result<(), Mismatch> {
-        serde_json::to_writer(Limited(&mut self.out, self.limit), &value).map_err(|error| {
-            match error.is_io() {
-                true => Mismatch::too_large_as_json(self.limit),
-                false => Mismatch::new(format!("{:.300}", error.to_string())),
-            }
+        self.count_memory();
+        let limit = json_bytes(self.bytes);
+        serde_json::to_writer(Limited(&mut self.out, limit), &value).map_err(|error| match error.is_io() {
+            true => Mismatch::too_large_as_json(limit),
+            false => Mismatch::new(format!("{:.300}", error.to_string())),
         })
     }
 

@@ -39,7 +39,6 @@ impl Protobuf {
 
     pub(crate) fn decode(&self, framed: &Framed<'_>) -> Result<Vec<u8>, String> {
         let (message, payload) = self.message_of(framed)?;
-        let _turn = turn(json::memory(payload.len()));
         Ok(json::write(&message, payload)?)
     }
 

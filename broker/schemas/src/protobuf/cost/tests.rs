@@ -134,8 +134,8 @@ proptest! {
             prop_assert_eq!(measure(|| schema.validate(&framed).unwrap()).bytes_max, 0);
             let mut output = 0;
             let decoding = measure(|| output = schema.decode(&framed).unwrap().len()).bytes_max as usize;
-            let unused = 3 * (crate::limits::json_bytes(payload.len()) - output);
-            prop_assert!(decoding <= json::memory(payload.len()) - unused, "{shape}: {decoding}");
+            let values = if shape.contains("u0000") { 1 } else { count };
+            prop_assert!(decoding <= json::memory(payload.len(), values, output), "{shape}: {decoding}");
         }
     }
 }
