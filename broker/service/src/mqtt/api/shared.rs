@@ -168,10 +168,12 @@ async fn take(
         ReceiveOptions { max_records, max_bytes: 2 << 20, max_wait: Duration::ZERO, lock_ms: Some(LOCK_MS) };
     let has_room = || budget.has_room_for(Transfer::Delivery);
     while let Ok(room) = batches.reserve().await {
-        options.max_wait = options.max_wait.min(declined.give_back(&group).await);
         while !has_room() {
+            // The declined messages may be what holds the memory.
+            declined.give_back(&group).await;
             sleep(MEMORY_INTERVAL).await;
         }
+        options.max_wait = options.max_wait.min(declined.give_back(&group).await);
         let acquired = receive(&caller, group.clone(), &topic, options, has_room).await;
         let is_first = std::mem::replace(&mut options.max_wait, Duration::from_secs(60)).is_zero();
         let Some(mut acquired) = acquired.ok().filter(|it| !it.records.is_empty()) else {
