@@ -166,7 +166,7 @@ impl Case {
 
     /// Whether the message has reached the consumer, or the topic `@-to`.
     fn has_passed(&self, text: &str) -> bool {
-        let (_, forwarded) = self.try_http(OPERATOR, "GET /v1/topics/@-to/records", Value::Null);
+        let (_, forwarded) = self.try_http(OPERATOR, "GET /v1/topics/@-to/records?offset=start", Value::Null);
         self.received.lock().expect("no panic").contains(text)
             || forwarded["records"].to_string().contains(text)
     }
