@@ -41,11 +41,11 @@ struct Decoding {
 impl Read for Decoding {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         while !self.is_malformed && !self.has_ended {
-            let piece = self.input.bytes().fill_buf()?;
+            let piece = TextInput::bytes(&mut self.input).fill_buf()?;
             self.has_ended = piece.is_empty();
             let (result, read, written) =
                 self.decoder.decode_to_utf8_without_replacement(piece, into, self.has_ended);
-            self.input.bytes().consume(read);
+            TextInput::bytes(&mut self.input).consume(read);
             self.is_malformed = matches!(result, DecoderResult::Malformed(..));
             if written > 0 {
                 return Ok(written);
