@@ -1,6 +1,8 @@
 //! Recognizes the schema in a file that a user brings. Nearly every JSON object is a valid JSON Schema that accepts all
 //! values, so a file must show that it is meant as one.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -69,7 +71,7 @@ impl SchemaRequest {
         let Ok(json) = tree::parse(&bare) else { return Self::plain(text, extension, stated) };
         let listed = json.as_array().or(json["data"].as_array().filter(|_| json.get("command").is_some()));
         match listed {
-            Some([only]) if is_export(only) => Self::exported(&only.to_string(), stated),
+            Some([only]) if is_export(only) => Self::exported(only_item(&bare)?, stated),
             Some(all @ [first, ..]) if is_export(first) => Err(format!(
                 "it is a list of {} exported schemas: save one in a file of its own, or use 'alluvium schema import'",
                 all.len()
@@ -127,6 +129,14 @@ impl SchemaRequest {
         let schema = if schema_type == Format::Json { bare } else { text.to_owned() };
         Ok(Self { schema_type, schema, ..Self::default() })
     }
+}
+
+/// The text of the one item in a list, or in a command's output.
+fn only_item(json: &str) -> Result<&str, String> {
+    let fields = serde_json::from_str::<BTreeMap<String, &RawValue>>(json).unwrap_or_default();
+    let list = fields.get("data").copied().map_or(json, RawValue::get);
+    let [item]: [&RawValue; 1] = serde_json::from_str(list).map_err(|error| error.to_string())?;
+    Ok(item.get())
 }
 
 fn is_export(json: &Value) -> bool {

@@ -33,5 +33,5 @@ pub use self::{
     protobuf::{MovedMessage, is_descriptor, normalized},
     schema::{Encoder, Encoders, JsonStyle, Schema, fuzz},
     source::{Format, Reference, Source},
-    work::Cancellation,
+    work::{Cancellation, Stopwatch},
 };

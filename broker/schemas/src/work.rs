@@ -4,18 +4,21 @@
 //! for a result, and a cache could keep it.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard, TryLockError,
         atomic::{AtomicBool, Ordering},
     },
+    time::{Duration, Instant},
 };
 
 use crate::limits::SMALL_WORK_BYTES;
 
 thread_local! {
     static CURRENT: RefCell<Option<Cancellation>> = const { RefCell::new(None) };
+    /// How long this thread has waited for turns.
+    static WAITED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
 /// Lets another thread stop the functions of this crate.
@@ -55,9 +58,39 @@ pub(crate) fn turn(bytes: usize) -> Option<MutexGuard<'static, ()>> {
     static TURN: Mutex<()> = Mutex::new(());
     let turn = (bytes > SMALL_WORK_BYTES).then(|| {
         // Without this, a thread with a batch of large records could take its turn again before a waiting one wakes.
-        let _next = NEXT.lock().unwrap_or_else(PoisonError::into_inner);
-        TURN.lock().unwrap_or_else(PoisonError::into_inner)
+        let _next = wait_for(&NEXT);
+        wait_for(&TURN)
     });
     checkpoint();
     turn
+}
+
+/// Polls, so that cancelled work stops waiting.
+fn wait_for(mutex: &'static Mutex<()>) -> MutexGuard<'static, ()> {
+    loop {
+        match mutex.try_lock() {
+            Ok(guard) => return guard,
+            Err(TryLockError::Poisoned(cancelled)) => return cancelled.into_inner(),
+            Err(TryLockError::WouldBlock) => checkpoint(),
+        }
+        let started = Instant::now();
+        std::thread::sleep(Duration::from_millis(1));
+        WAITED.set(WAITED.get() + started.elapsed());
+    }
+}
+
+/// Measures time on one thread, without its waits for a turn, so that other users' work cannot use up a time limit.
+pub struct Stopwatch {
+    started: Instant,
+    waited: Duration,
+}
+
+impl Stopwatch {
+    pub fn start() -> Self {
+        Self { started: Instant::now(), waited: WAITED.get() }
+    }
+
+    pub fn elapsed(&self) -> Duration {
+        (self.started.elapsed() + self.waited).saturating_sub(WAITED.get())
+    }
 }

@@ -2,7 +2,7 @@
 //
 //   pages       overview, topics, topic, records, schemas, subject, groups, group, queues, queue, dead-letters, jobs, job, exchanges,
 //               clients, brokers, security, acls, events
-//   dialogs     record, produce, export, seek, queue-actions, settings, palette, session
+//   dialogs     record, produce, export, seek, queue-actions, schema-actions, settings, palette, session
 //   components  table, pager, chart, bytes, headers, diff, dialog, health, diagnosis
 //   basics      api (requests, failover), live (refreshing), route, dom, format, amqp (decoding)
 //

@@ -1,12 +1,13 @@
 //! Reads Avro's binary encoding, to validate it or to write it as JSON.
 
-use std::io::Write;
+use std::{io::Write, sync::MutexGuard};
 
 use super::{Avro, Decimal, Id, Type, numbers::look_like_digits};
 use crate::{
     JsonStyle,
-    limits::{DEPTH, Mismatch, Steps, json_bytes},
+    limits::{DEPTH, Mismatch, SMALL_WORK_BYTES, Steps, json_bytes},
     wire::zigzag,
+    work::turn,
 };
 
 /// Without `WRITES`, nothing is allocated.
@@ -17,6 +18,7 @@ struct Reader<'a, const WRITES: bool> {
     style: JsonStyle,
     limit: usize,
     out: Vec<u8>,
+    turn: Option<MutexGuard<'static, ()>>,
 }
 
 impl Avro {
@@ -25,7 +27,6 @@ impl Avro {
     }
 
     pub(crate) fn decode(&self, payload: &[u8], style: JsonStyle) -> Result<Vec<u8>, Mismatch> {
-        let _turn = crate::work::turn(12 * payload.len());
         self.read::<true>(payload, style)
     }
 
@@ -38,6 +39,7 @@ impl Avro {
             style,
             limit: json_bytes(rest.len()),
             out: Vec::new(),
+            turn: if WRITES { turn(12 * rest.len()) } else { None },
         };
         match self.is_raw() {
             true => reader.bytes(rest.len(), None)?,
@@ -153,6 +155,10 @@ impl<'a, const WRITES: bool> Reader<'a, WRITES> {
         }
         if WRITES && self.out.len() > self.limit {
             return Err(Mismatch::too_large_as_json(self.limit));
+        }
+        // Names come from the schema, so a small payload can become large too.
+        if WRITES && 2 * self.out.len() > SMALL_WORK_BYTES && self.turn.is_none() {
+            self.turn = turn(2 * self.out.len());
         }
         match &self.avro.types[id] {
             Type::Null => self.put("null"),

@@ -279,10 +279,10 @@ impl Parser {
     }
 
     fn complex(&mut self, object: &Object, namespace: &str) -> Parsed {
-        let Value::String(kind) = required(object, "type")? else {
+        let Some(kind) = required(object, "type")?.as_str() else {
             return self.schema(required(object, "type")?, namespace).map_err(|it| it.within("type"));
         };
-        match &**kind {
+        match kind {
             "record" | "error" | "enum" | "fixed" => self.named(kind, object, namespace),
             "array" | "map" => {
                 let key = if kind == "array" { "items" } else { "values" };

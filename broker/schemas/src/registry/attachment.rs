@@ -47,7 +47,7 @@ impl Attachment {
 
     pub fn has_properties(&self, wanted: &[(String, String)]) -> bool {
         let properties = self.properties();
-        wanted.iter().all(|(key, value)| properties[key.as_str()].as_str() == Some(value))
+        wanted.iter().all(|(key, value)| properties[key.as_str()].as_str() == Some(value.as_str()))
     }
 }
 

@@ -1,16 +1,13 @@
 //! Registers, looks up and checks schemas.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use super::{
     Attachment, Code, Decision, Entry, Image, Mode, NewSchema, Outcome, RegistryError, SchemaValue, Version,
     Wanted, capacity::memory_of_version, record::guid_of,
 };
 use crate::{
-    Format, Problem, Schema, Source,
+    Format, Problem, Schema, Source, Stopwatch,
     compatibility::MAX_PROBLEMS,
     limits::{NAME_BYTES, REFERENCES, SCHEMA_BYTES},
     schema::INDEXED,
@@ -168,7 +165,7 @@ Code::SCHEMA_NOT_FOUND.because(format!("Schema not found in subject '{subject}'.
     }
 
     fn problems(&self, subject: &str, candidate: &Candidate, only: Option<&Version>) -> Vec<String> {
-        let (config, started, mut found) = (self.config(Some(subject)), Instant::now(), Vec::new());
+        let (config, started, mut found) = (self.config(Some(subject)), Stopwatch::start(), Vec::new());
         let level = config.level();
         let Some(new) = candidate.schema.as_ref().filter(|_| level.is_backward || level.is_forward) else {
             return found;

@@ -4,15 +4,12 @@
 //! reads, WRITE registers, and ALTER_CONFIGS deletes and configures. A schema is visible if one of its subjects is. A change
 //! to the whole registry requires ALTER on the cluster.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use alluvium_formats::records::json::ProducedRecord;
 use alluvium_protocol::ErrorCode;
 use alluvium_schemas::{
-    Encoder, Encoders, JsonStyle, Schema,
+    Encoder, Encoders, JsonStyle, Schema, Stopwatch,
     registry::{
         Change, Code, Config, Entry, Image, Mode, NewSchema, Outcome, RegistryError, Version, Wanted,
         topic_of,
@@ -323,7 +320,7 @@ pub async fn encode(
         return Ok(records);
     }
     let encode = move || {
-        let (mut bytes, started) = (0, Instant::now());
+        let (mut bytes, started) = (0, Stopwatch::start());
         for (at, record) in records.iter_mut().enumerate() {
             encoders
                 .encode(record)

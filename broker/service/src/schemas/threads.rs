@@ -22,7 +22,7 @@ const TIME_LIMIT: Duration = Duration::from_secs(20);
 type Job = Box<dyn FnOnce() + Send>;
 
 /// Each kind has its own slots, so that a slow comparison of schemas delays neither producers nor loading.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 pub(super) enum Work {
     Loading,
     Parsing,
@@ -74,7 +74,7 @@ impl Threads {
         }));
         let result = match kind {
             Work::Loading => result.await,
-            _ => timeout(self.time_limit, result).await.map_err(|_| too_slow(kind))?,
+            _ => timeout(self.time_limit, result).await.map_err(|_| too_slow())?,
         };
         result.ok().flatten().ok_or_else(|| {
             ServiceError::new(
@@ -85,9 +85,10 @@ impl Threads {
     }
 }
 
-fn too_slow(kind: Work) -> ServiceError {
-    let code = if kind == Work::Validating { ErrorCode::InvalidRecord } else { ErrorCode::InvalidRequest };
-    ServiceError::new(code, format!("the schema takes more than {} s to process", TIME_LIMIT.as_secs()))
+/// Retriable, because the time includes waiting for other users' large operations.
+fn too_slow() -> ServiceError {
+    let reason = format!("the work on a schema did not finish within {} s", TIME_LIMIT.as_secs());
+    ServiceError::new(ErrorCode::RequestTimedOut, reason)
 }
 
 fn start() -> Result<mpsc::Sender<Job>, ServiceError> {
@@ -129,7 +130,7 @@ mod tests {
         let threads = Threads { time_limit: Duration::from_millis(5), ..Threads::default() };
         for _ in 0..=SLOTS {
             let stopped = timeout(TIME_LIMIT, threads.run(Work::Validating, "ann", endless)).await.unwrap();
-            assert_eq!(stopped.unwrap_err().error, ErrorCode::InvalidRecord);
+            assert_eq!(stopped.unwrap_err().error, ErrorCode::RequestTimedOut);
         }
     }
 }

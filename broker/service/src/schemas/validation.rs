@@ -1,16 +1,11 @@
 //! Checks that produced records carry the ID of a schema in their subject, and optionally that their data fits it.
 
-use std::{
-    collections::HashMap,
-    ops::ControlFlow,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::HashMap, ops::ControlFlow, sync::Arc, time::Duration};
 
 use alluvium_formats::records::{self, bounded, json::ProducedRecord};
 use alluvium_protocol::{ErrorCode, Str};
 use alluvium_schemas::{
-    Schema,
+    Schema, Stopwatch,
     registry::Image,
     wire::{Framed, Part, Parts, SchemaKey},
 };
@@ -50,14 +45,14 @@ struct Checker {
     /// Whether a newer image could accept a record that this one rejects.
     may_be_stale: bool,
     position: i32,
-    started: Instant,
+    started: Stopwatch,
     untimed_bytes: usize,
 }
 
 impl Checker {
     fn new(image: Arc<Image>, topic: &Topic, may_parse: bool) -> Self {
         let (last, subjects, invalid) = Default::default();
-        let (topic, rules, started) = (Arc::clone(topic.name()), topic.config.schemas, Instant::now());
+        let (topic, rules, started) = (Arc::clone(topic.name()), topic.config.schemas, Stopwatch::start());
         Self {
             image,
             topic,
@@ -188,7 +183,7 @@ async fn check(
     let run = async |image| {
         let (mut checker, visit) = (Checker::new(image, topic, true), visit.clone());
         let checked = broker.state::<Schemas>().threads.run(Work::Validating, user, move || {
-            checker.started = Instant::now();
+            checker.started = Stopwatch::start();
             visit(&mut checker).map(|()| (checker.invalid, checker.may_be_stale))
         });
         checked
