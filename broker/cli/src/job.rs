@@ -30,6 +30,8 @@ use crate::error::CommandError;
 const MAX_PAYLOAD_BYTES: u64 = 16 << 20;
 /// The length of one long poll.
 const POLL: Duration = Duration::from_secs(20);
+/// How long the check for a new queue may delay a request.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(3);
 const STATES: [&str; 5] = ["pending", "running", "completed", "failed", "cancelled"];
 const COLUMNS: [Column; 6] = [
     Column::left("ID", "id"),
@@ -252,12 +254,15 @@ async fn submit(context: &Context, arguments: SubmitArgs) -> Result<Exit, Comman
 
 /// Sends a request that creates a missing queue, and says so if it did, because the name may be misspelled.
 async fn call_creating(api: &Api, queue: &str, item: &str, request: Request) -> Result<Value, Failure> {
-    let (status, listed) = api.send(&Request::new(Method::GET, "topics".to_owned())).await?;
+    // Unlike the description of one topic, the list waits for no partition leader.
+    let listing = api.call(queue, Request::new(Method::GET, "topics".to_owned()));
+    let listed =
+        tokio::time::timeout(LISTING_TIMEOUT, listing).await.ok().and_then(Result::ok).unwrap_or_default();
     let response = api.call(item, request).await?;
     let names = Vec::from_iter(
         listed["topics"].as_array().into_iter().flatten().filter_map(|it| it["name"].as_str()),
     );
-    if status == 200 && !names.contains(&queue) {
+    if listed["topics"].is_array() && !names.contains(&queue) {
         let similar = closest(queue, names).map(|it| format!("; did you mean '{it}'?"));
         note(format!("created the job queue '{queue}'{}", similar.unwrap_or_default()));
     }
