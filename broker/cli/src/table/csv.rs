@@ -248,11 +248,13 @@ fn decode(cell: Vec<u8>, notes: &mut Notes) -> Option<String> {
         Err(error) => error.into_bytes(),
     };
     const UNASSIGNED: [u8; 5] = [0x81, 0x8d, 0x8f, 0x90, 0x9d];
+    const SPACE_AND_QUOTES: [u8; 3] = [0xa0, 0xab, 0xbb];
     // Western text has a few such bytes among ASCII letters. Other scripts have whole words of them.
-    let is_high = |it: &u8| !it.is_ascii() && *it != 0xa0;
+    let is_high = |it: &u8| !it.is_ascii() && !SPACE_AND_QUOTES.contains(it);
     let has_run =
         |length| cell.windows(length).any(|it| it.iter().all(is_high) && it[0] != it[1] && it[1] != it[2]);
-    let has_letters = cell.iter().any(u8::is_ascii_lowercase);
+    let has_letters = cell.iter().any(u8::is_ascii_lowercase)
+        || cell.windows(2).any(|it| it.iter().all(u8::is_ascii_uppercase));
     if has_run(if has_letters { 5 } else { 3 }) || cell.iter().any(|it| UNASSIGNED.contains(it)) {
         return None;
     }

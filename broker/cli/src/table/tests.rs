@@ -278,6 +278,7 @@ fn rows_are_read_as_people_save_them() {
         assert_eq!(loaded.values[0], first, "{table}");
     }
     load("--csv", None, b"Gr\xf6\xdfe,n\n1,2").assert_note("line 1: 'Größe'");
+    load("--csv", None, b"\xab\xc9\xbb,GR\xd6\xdf\xc9\n1,2").assert_note("Windows-1252");
     load("--csv", None, b"\xc8\xec\xff,n\n1,2").assert_error("--encoding");
 }
 
