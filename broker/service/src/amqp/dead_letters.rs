@@ -143,7 +143,7 @@ impl Letter {
                 _ => is_refused = true,
             }
         }
-        if self.is_incomplete && self.stored.is_empty() {
+        if self.is_incomplete && (is_at_least_once || self.stored.is_empty()) {
             return Fate::Waiting(DropReason::Suspended);
         }
         let reason = match (is_refused, self.stored.is_empty()) {
