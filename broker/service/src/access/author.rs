@@ -68,12 +68,12 @@ impl Author {
         AccessCheck::new(broker, context).is_checked().then(|| Self::new(context.principal.name(), login))
     }
 
-    /// Like `of`, for an AMQP or SQS definition. Those get no author while a node runs an older version.
-    pub(crate) async fn of_definition(
+    /// Call this before an AMQP or SQS definition is stored. It gets no author while a node runs an older version.
+    pub(crate) async fn storable(
         broker: &Broker,
-        context: &Context,
+        author: Option<Self>,
     ) -> Result<Option<Self>, ServiceError> {
-        let Some(author) = Self::of(broker, context) else { return Ok(None) };
+        let Some(author) = author else { return Ok(None) };
         match feature_levels::raise(broker, (ROUTES, 1)).await {
             Err(error) if error.error == ErrorCode::UnsupportedVersion => Ok(None),
             raised => raised.map(|()| Some(author)),

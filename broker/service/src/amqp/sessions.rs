@@ -136,7 +136,7 @@ pub(super) async fn change_as(
     if !has_effect(broker, &change).await? {
         return Ok(());
     }
-    match author {
+    match Author::storable(broker, author).await? {
         Some(author) => request(broker, AuthoredChange { change, author }).await,
         None => request(broker, change).await,
     }

@@ -52,10 +52,10 @@ impl Session {
     }
 
     /// The caller as the author of a new route. It goes on without those of the `waivable` permissions that it lacks now.
-    async fn new_author(&self, waivable: &[Need]) -> Result<Option<Author>, AmqpError> {
+    fn new_author(&self, waivable: &[Need]) -> Option<Author> {
         let Caller { broker, context } = &self.caller;
-        let author = Author::of_definition(broker, context).await?;
-        Ok(author.map(|it| Author { is_exempt: it.denial(broker, waivable).is_some(), ..it }))
+        Author::of(broker, context)
+            .map(|it| Author { is_exempt: it.denial(broker, waivable).is_some(), ..it })
     }
 
     async fn join_authors(&self, key: Key) -> Result<(), AmqpError> {
@@ -100,9 +100,8 @@ impl Session {
         }
         match exchange {
             Some(exchange) if exchange.alternate().is_some() => {
-                let author = self
-                    .new_author(&[Need::topic(Operation::Read, access::exchange_resource(&name))])
-                    .await?;
+                let author =
+                    self.new_author(&[Need::topic(Operation::Read, access::exchange_resource(&name))]);
                 self.add(Change::DeclareExchange(name.clone(), exchange), author).await?;
                 self.join_authors(Key::Exchange(name)).await
             }
@@ -134,7 +133,7 @@ impl Session {
         if !exists {
             return self.change(Change::Unbind(binding)).await;
         }
-        let author = self.new_author(&[]).await?.map(|it| Author { is_exempt, ..it });
+        let author = self.new_author(&[]).map(|it| Author { is_exempt, ..it });
         self.add(Change::Bind(binding.clone()), author.clone()).await?;
         authors::join(&self.caller.broker, Key::Binding(binding), author).await
     }
@@ -207,7 +206,8 @@ impl Session {
         if !is_server_named && needs.is_none() || !new.may_create && !new.may_adopt {
             return Ok(None);
         }
-        let author = self.new_author(needs.as_deref().unwrap_or_default()).await?;
+        let author = self.new_author(needs.as_deref().unwrap_or_default());
+        let author = Author::storable(&self.caller.broker, author).await?;
         Ok(author.map(|it| QueueUsers {
             creator: is_server_named.then(|| it.clone()),
             authors: Vec::from_iter(

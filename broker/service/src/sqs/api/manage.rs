@@ -70,7 +70,7 @@ async fn set_author(
         .is_some_and(|(route, author)| author.denial(broker, &route.needs).is_none());
     if !is_same || is_allowed && next.author.is_some() {
         next.author = match next.attributes.redrive {
-            Some(_) => Author::of_definition(broker, context).await?,
+            Some(_) => Author::storable(broker, Author::of(broker, context)).await?,
             None => None,
         };
     }
