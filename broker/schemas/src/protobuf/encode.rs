@@ -15,6 +15,7 @@ use super::{
 use crate::{
     limits::{DEPTH, Mismatch},
     tree::{Counted, Digits, Object, Value},
+    work::checkpoint,
 };
 
 type Encoded = Result<Vec<u8>, Mismatch>;
@@ -166,6 +167,7 @@ fn map_entry([keys, values]: &[Field; 2], key: &str, json: &Value, depth: usize)
 
 /// One value, without its tag and length.
 fn value(field: &Field, json: &Value, depth: usize) -> Encoded {
+    checkpoint();
     let zigzag = |it: i64| ((it << 1) ^ (it >> 63)).cast_unsigned();
     let extend = |it: i32| i64::from(it).cast_unsigned();
     let bits = match &field.kind {
@@ -204,12 +206,13 @@ fn number_text(json: &Value) -> Option<Cow<'_, str>> {
     json.as_number().map(|it| it.text()).or(json.as_str().map(Cow::from))
 }
 
-/// The nearest value. A number that is too large does not become infinite.
+/// The nearest value. A number that is out of range becomes neither infinite nor zero.
 fn float<T: FromStr + Into<f64> + Copy>(json: &Value) -> Option<T> {
     let text = number_text(json)?;
-    text.parse()
-        .ok()
-        .filter(|it: &T| (*it).into().is_finite() || !text.contains(|it: char| it.is_ascii_digit()))
+    let has_magnitude = text.bytes().take_while(|it| !b"eE".contains(it)).any(|it| matches!(it, b'1'..=b'9'));
+    let nearest: T = text.parse().ok()?;
+    let wide: f64 = nearest.into();
+    (!has_magnitude || wide.is_finite() && wide != 0.0).then_some(nearest)
 }
 
 /// The exact value, also of `1.0` and `1e18`.

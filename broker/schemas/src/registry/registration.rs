@@ -20,6 +20,8 @@ use crate::{
 const EXTRA_BYTES: usize = 64 << 10;
 /// For comparing a schema with all versions of its subject.
 const TIME_LIMIT: Duration = Duration::from_secs(5);
+const INDEX_ADVICE: &str = " A map before a nested message gives a .proto file and its generated code different message \
+    indexes: let the producer register its schema, or set use.latest.version.";
 
 /// A schema from a request, as it would be stored.
 struct Candidate {
@@ -135,12 +137,8 @@ impl Image {
             self.candidate(new, false)?;
         }
         found.ok_or_else(|| {
-            let advice = match candidate.has_own_indexes() {
-true => " A map before a nested message gives a .proto file and its generated code different message indexes: \
-                         let the producer register its schema, or set use.latest.version.",
-false => "",
-};
-Code::SCHEMA_NOT_FOUND.because(format!("Schema not found in subject '{subject}'.{advice}"))
+            let advice = if candidate.has_own_indexes() { INDEX_ADVICE } else { "" };
+            Code::SCHEMA_NOT_FOUND.because(format!("Schema not found in subject '{subject}'.{advice}"))
         })
     }
 

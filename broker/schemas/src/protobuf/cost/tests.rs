@@ -69,12 +69,6 @@ fn check_schema(text: &str) -> Option<String> {
     });
     let kept = parsed.map_or(0, |it| it.memory());
     let report = format!("peak {} of {}, kept {} of {kept}", real.bytes_max, cost.peak, real.bytes_current);
-    println!(
-        "{:>40} {report} {:.2} {:.2}",
-        &text[text.len().saturating_sub(40)..],
-        real.bytes_max as f64 / cost.peak as f64,
-        real.bytes_current as f64 / kept as f64
-    );
     (real.bytes_max > cost.peak as u64 || real.bytes_current > kept as i64).then_some(report)
 }
 
