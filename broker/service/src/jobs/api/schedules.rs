@@ -64,13 +64,13 @@ pub async fn set(
     authorize_append(caller, queue)?;
     let now_ms = caller.broker.clock.now_ms();
     let ticks = check(name, &schedule, now_ms).map_err(ServiceError::invalid)?;
+    if ticks.level > 1 {
+        feature_levels::raise(&caller.broker, (JOBS, ticks.level)).await?;
+    }
     let topic = find_or_create(caller, queue).await?;
     mutations::admit(caller).await;
     // A permission may have been revoked during that wait.
     authorize_append(caller, queue)?;
-    if ticks.level > 1 {
-        feature_levels::raise(&caller.broker, (JOBS, ticks.level)).await?;
-    }
     // If only the payload changes, a tick that is due at this moment must still run.
     let is_same = |it: &Schedule| (&it.cron, &it.time_zone) == (&schedule.cron, &schedule.time_zone);
     let before = stored(caller, &topic, name).await?.filter(|it| is_same(&it.schedule));

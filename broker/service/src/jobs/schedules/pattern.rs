@@ -34,15 +34,25 @@ impl Pattern {
     }
 }
 
-/// Spring and Quartz write patterns alike, but number the weekdays differently.
+/// Says how a pattern is read if dialects disagree on it.
 pub(crate) fn warning(text: &str) -> Option<&'static str> {
     let fields = Vec::from_iter(text.split_whitespace());
+    if looks_like_aws(&fields) && !text.contains('(') {
+        return Some(
+            "the fields are taken as AWS's, from minute to year, with Sunday as 1; cron(...) states that",
+        );
+    }
     let [_, _, _, "?", _, weekdays, ..] = fields[..] else { return None };
     let mut ranges = weekdays.split(',').filter_map(|it| it.split(['#', '/']).next());
     let has_number = ranges.any(|it| it.contains(|it: char| it.is_ascii_digit()));
     (has_number && !text.contains('(')).then_some(
         "weekday 1 is taken as Monday, as in cron and Spring. In Quartz it is Sunday; write names, such as MON-FRI",
     )
+}
+
+/// AWS has a year and no second, and requires `?` as the day or the weekday.
+fn looks_like_aws(fields: &[&str]) -> bool {
+    matches!(fields, [_, _, "?", _, _, _] | [_, _, _, _, "?", _])
 }
 
 fn dialect(text: &str) -> Result<Pattern, String> {
@@ -58,8 +68,7 @@ fn dialect(text: &str) -> Result<Pattern, String> {
     }
     let enclosed = argument_of("CRON");
     let mut fields = Vec::from_iter(enclosed.unwrap_or(text).split_whitespace());
-    // AWS has a year and no second, and requires `?` as the day or the weekday.
-    let is_aws = enclosed.is_some() || matches!(fields[..], [_, _, "?", _, _, _] | [_, _, _, _, "?", _]);
+    let is_aws = enclosed.is_some() || looks_like_aws(&fields);
     match (fields.len(), is_aws) {
         (5, false) | (6, true) => fields.insert(0, "0"),
         (6 | 7, false) => {}

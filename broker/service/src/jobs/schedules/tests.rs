@@ -89,11 +89,11 @@ fn an_invalid_pattern_is_rejected_with_its_reason() {
 }
 
 #[test]
-fn only_a_weekday_that_quartz_reads_differently_has_a_warning() {
-    for cron in ["0 0 12 ? * 2-6", "0 15 10 ? * 6L 2030"] {
+fn only_a_pattern_that_dialects_read_differently_has_a_warning() {
+    for cron in ["0 0 12 ? * 2-6", "0 15 10 ? * 6L 2030", "0 0 ? * * *"] {
         assert!(warning(cron).is_some(), "{cron}");
     }
-    for cron in ["0 0 12 ? * MON#2", "0 12 * * 2", "0 0 12 * * 2", "0 12 ? * 2 2030"] {
+    for cron in ["0 0 12 ? * MON#2", "0 12 * * 2", "0 0 12 * * 2", "cron(0 12 ? * 2 2030)"] {
         assert_eq!(warning(cron), None, "{cron}");
     }
 }
