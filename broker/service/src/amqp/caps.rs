@@ -34,6 +34,8 @@ const QUEUES: Cap = Cap { what: "server-named queues", unauthorized: 100, author
 const CONSUMERS: Cap = Cap { what: "consumers on this node", unauthorized: 500, authorized: 10_000 };
 /// What each connection of an authorized user may have in any case, so that any number of devices can share a login.
 const PER_CONNECTION: usize = 8;
+/// A queue's replica takes about a seventh of this, outside the memory pools.
+const NODE_BYTES_PER_QUEUE: usize = 512 << 10;
 /// What a message takes on disk besides its frames, if it has a batch of its own.
 const RECORD_BYTES: usize = 128;
 
@@ -89,7 +91,8 @@ impl Holdings {
         own.retain(|(name, slot)| slot.strong_count() > 0 || topology.queues.contains_key(name));
         let has_few = own.len() < PER_CONNECTION;
         let half_of_node = (caller.broker.limits.partitions() / 2) as usize;
-        let cap = Cap { authorized: QUEUES.authorized.min(half_of_node), ..QUEUES };
+        let by_memory = caller.broker.pools.total() / NODE_BYTES_PER_QUEUE;
+        let cap = Cap { authorized: QUEUES.authorized.min(half_of_node).min(by_memory), ..QUEUES };
         let held = slot.earlier + topology.by_creator.get(user).map_or(0, |it| it.len());
         // A client could otherwise leave a few more behind with each new connection.
         let is_unused =
@@ -142,7 +145,7 @@ impl Holdings {
                 let measure = |cap| measure(Arc::clone(broker), creator.clone(), cap);
                 match state
                     .meters
-                    .reserve((caller, &self.standing), creator, bytes + RECORD_BYTES, measure)
+                    .reserve(caller, &self.standing, creator, bytes + RECORD_BYTES, measure)
                     .await
                 {
                     Ok(reservation) => reservations.extend(reservation),

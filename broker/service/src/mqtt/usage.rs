@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use alluvium_formats::mqtt::SHARED;
 use alluvium_protocol::ErrorCode;
 use alluvium_security::{Principal, log_limit::LineLimit};
 use serde::{Deserialize, Serialize};
@@ -36,7 +37,7 @@ use crate::{
 const SESSION_BYTES: usize = 1200;
 const DEFAULT_CAP: u64 = 1 << 30;
 /// What a stored subscription takes besides its filter.
-pub(super) const SUBSCRIPTION_BYTES: usize = 24;
+const SUBSCRIPTION_BYTES: usize = 24;
 
 type Question = (String, oneshot::Sender<u64>);
 
@@ -62,7 +63,7 @@ impl Growth {
         }
         let meters = &caller.broker.state::<Mqtt>().usage.meters;
         let user = caller.context.principal.as_str();
-        let reserved = meters.reserve((caller, &self.standing), user, bytes, |_| measure(caller)).await;
+        let reserved = meters.reserve(caller, &self.standing, user, bytes, |_| measure(caller)).await;
         let reservation = reserved.inspect_err(|error| {
             if let Some(suppressed) = LINES.allow(caller.broker.clock.now_ms()) {
                 tracing::warn!(suppressed, "a user's MQTT sessions are full: {}", error.reason);
@@ -77,10 +78,26 @@ impl Growth {
     }
 }
 
-/// A session counts for more on a small node, so that one user cannot fill the coordinator's memory unless the cap is raised.
+/// What the coordinator's `memory` counts as, so that one user cannot fill its pool unless the cap is raised.
+fn weigh(broker: &Broker, memory: usize) -> usize {
+    let cap = broker.config.security.max_stored_bytes.min(DEFAULT_CAP) as usize;
+    memory * cap / per_user_limit(broker.pools.limit(Pool::MqttSessions))
+}
+
 pub(super) fn min_session_bytes(broker: &Broker, key: &[u8]) -> usize {
-    let sessions = per_user_limit(broker.pools.limit(Pool::MqttSessions)) / size_of_session(key, &[]);
-    SESSION_BYTES.max(broker.config.security.max_stored_bytes.min(DEFAULT_CAP) as usize / sessions.max(1))
+    SESSION_BYTES.max(weigh(broker, size_of_session(key, &[])))
+}
+
+pub(super) fn subscription_bytes(broker: &Broker, name: &str) -> usize {
+    name.len() + SUBSCRIPTION_BYTES + group_bytes(broker, name)
+}
+
+/// The coordinator lists each session's shared subscriptions.
+fn group_bytes(broker: &Broker, name: &str) -> usize {
+    if !name.starts_with(SHARED) {
+        return 0;
+    }
+    weigh(broker, size_of_session(&[], &[name.to_owned()]) - size_of_session(&[], &[]))
 }
 
 fn measure(caller: &Caller) -> Measurement {
@@ -136,7 +153,9 @@ impl Sizes {
         let (session_key, size) = match key {
             [PAGE_MARK, _, _, rest @ ..] => (rest, if bytes > 0 { key.len() + bytes } else { 0 }),
             _ if session.is_some_and(|it| it.expiry > 0) => {
-                (key, min_session_bytes(broker, key).max(key.len() + bytes))
+                let names = session.into_iter().flat_map(|it| it.position.subscriptions.keys());
+                let groups: usize = names.map(|it| group_bytes(broker, it)).sum();
+                (key, min_session_bytes(broker, key).max(key.len() + bytes) + groups)
             }
             _ => (key, 0),
         };

@@ -79,7 +79,8 @@ impl Meters {
     /// Counts `bytes` for `owner`, if they fit below the caller's cap. `measure` gets that cap. Returns `None` if there is none.
     pub(crate) async fn reserve(
         &self,
-        (caller, standing): (&Caller, &CachedStanding),
+        caller: &Caller,
+        standing: &CachedStanding,
         owner: &str,
         bytes: usize,
         measure: impl Fn(u64) -> Measurement + Send + Sync,

@@ -17,7 +17,7 @@ use crate::{
         logs,
         sessions::Subscription,
         subscriptions::MAX_FILTER_LENGTH,
-        usage::SUBSCRIPTION_BYTES,
+        usage::subscription_bytes,
     },
 };
 
@@ -108,7 +108,7 @@ impl Feed {
         }
         let known = self.subscriptions.get(&name).cloned();
         if known.is_none() && self.subscriber.is_persistent {
-            self.growth.admit(&self.caller, name.len() + SUBSCRIPTION_BYTES).await?;
+            self.growth.admit(&self.caller, subscription_bytes(&broker, &name)).await?;
         }
         let since = match &known {
             Some(known) => known.since,
