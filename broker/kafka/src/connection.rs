@@ -586,9 +586,12 @@ impl Connection {
         let (started, decoded) =
             api::start(&self.broker, &mut self.context, frame.body, number, &self.completions)?;
         // Frames are admitted by their length. Many that grow afterwards, and then wait, would overdraw the budget.
-        let has_grown =
-            matches!(started, Started::Task { .. }) && decoded > SMALL_GROWTH + frame.share.bytes() / 4;
-        if has_grown && self.budget.try_take(1).is_none() {
+        // Ordinary requests for many partitions grow too, but by less than twice their size.
+        let is_overdrawn = || match decoded > SMALL_GROWTH + 2 * frame.share.bytes() {
+            true => self.budget.try_take(1).is_none(),
+            false => self.budget.used() > self.budget.total() / 8 * 9,
+        };
+        if decoded > SMALL_GROWTH && matches!(started, Started::Task { .. }) && is_overdrawn() {
             return Err(Close::Memory);
         }
         frame.share.charge(decoded);
