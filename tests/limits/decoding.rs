@@ -62,13 +62,13 @@ fn the_copies_of_many_amqp_headers_are_limited() {
     }
     client.queue("dying", [("x-message-ttl", 1.into()), ("x-dead-letter-exchange", "amq.fanout".into())]);
     let texts = |count| with_headers(std::iter::repeat_n(("", Value::from("")), count).collect());
-    // The first dead letter is refused, and the others need several rounds.
-    for count in [20_000, 5000, 5000, 5000, 5000] {
+    // These need several rounds, and the last one two for itself.
+    for count in [5000, 5000, 5000, 5000, 20_000] {
         client.try_publish(["", "dying"], &texts(count), &count.to_string()).unwrap();
     }
-    eventually("the dead letters arrive", || client.count("0") >= 4);
+    eventually("the dead letters arrive", || (0..16).all(|it| client.count(&it.to_string()) == 5));
     client.try_publish(["amq.fanout", ""], &texts(5000), "direct").unwrap();
-    assert_eq!(client.drain("0"), "5000 5000 5000 5000 direct");
+    assert_eq!(client.drain("0"), "5000 5000 5000 5000 20000 direct");
     client.try_publish(["amq.fanout", ""], &texts(20_000), "").unwrap();
     assert!(matches!(client.sync(), Err((406, reason)) if reason.contains("too many headers")));
 }

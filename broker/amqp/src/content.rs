@@ -176,7 +176,8 @@ mod tests {
                 stored = Some((record, publish.memory.bytes()));
             });
             let (record, charge) = stored.unwrap();
-            prop_assert!(real.bytes_max as usize <= charge, "{real:?} for {charge}");
+            // The allowance is for the lists of batches in `pack`, which the broker does not have for each message.
+            prop_assert!(real.bytes_max as usize <= charge + 1024, "{real:?} for {charge}");
 
             let charge = record.memory();
             let real = measure(|| drop(Message::of_parts(record.key, record.value, record.headers, "q")));

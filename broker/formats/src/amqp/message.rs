@@ -61,10 +61,10 @@ impl Message {
             *table =
                 table.without_texts(|name| !is_reserved(name), |name, text| headers.push((name, Some(text))));
         }
-        // With a large table, the buffer must not double for the properties after it.
+        // With a large table, the buffer should not double for the properties after it.
         let table_bytes = properties.headers.as_ref().map_or(0, Table::size);
         let mut envelope =
-            Vec::with_capacity(self.exchange.len() + 32 + table_bytes + table_bytes.min(2 << 10));
+            Vec::with_capacity(self.exchange.len() + 32 + table_bytes + (table_bytes / 8).min(2 << 10));
         envelope.push(ENVELOPE_VERSION);
         wire::put_short_string(&mut envelope, self.exchange.as_bytes());
         properties.encode(&mut envelope);

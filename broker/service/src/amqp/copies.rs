@@ -48,7 +48,8 @@ pub(crate) enum Demand {
     Usual(usize),
     /// It has to be granted first.
     Large(usize),
-    TooLarge,
+    /// Only this many copies fit at once.
+    TooLarge(usize),
 }
 
 impl Demand {
@@ -56,10 +57,11 @@ impl Demand {
         const COPY_BYTES: usize = 512;
         const USUAL_HEADERS: usize = 64;
         let headers = message.properties.text_header_count();
-        match copies * (COPY_BYTES + headers * HEADER_MEMORY) {
+        let each = COPY_BYTES + headers * HEADER_MEMORY;
+        match copies * each {
             bytes if headers <= USUAL_HEADERS || copies < 2 => Self::Usual(bytes),
             bytes if bytes <= budget.total() / 4 => Self::Large(bytes),
-            _ => Self::TooLarge,
+            _ => Self::TooLarge((budget.total() / 4 / each).max(1)),
         }
     }
 }

@@ -92,6 +92,8 @@ struct Letter {
     copies: Vec<(Uuid, Option<Ticket>)>,
     is_routed: bool,
     memory: Share,
+    /// Whether further queues get it in a later round, because their copies do not fit into memory.
+    has_rest: bool,
     /// Whether a suspended route would have forwarded it.
     is_incomplete: bool,
 }
@@ -116,20 +118,22 @@ impl Letter {
         targets.retain(|it| {
             !is_cycle(&message, own_deaths, &it.name.name) && !stored.contains(&it.storage.topic_id)
         });
-        let demand = Demand::of(&broker.budget, &message, targets.len());
-        let memory = match demand {
-            Demand::Usual(bytes) => broker.budget.charge(bytes),
-            Demand::Large(bytes) => broker.budget.has_capacity().then(|| broker.budget.try_take(bytes))??,
-            Demand::TooLarge => broker.budget.charge(0),
-        };
-        let copies = targets.chunks(1).map(|one| {
-            if matches!(demand, Demand::TooLarge) {
-                return (one[0].storage.topic_id, None);
+        let count = targets.len();
+        let memory = loop {
+            match Demand::of(&broker.budget, &message, targets.len()) {
+                Demand::Usual(bytes) => break broker.budget.charge(bytes),
+                Demand::Large(bytes) => {
+                    break broker.budget.has_capacity().then(|| broker.budget.try_take(bytes))??;
+                }
+                Demand::TooLarge(fitting) => targets.truncate(fitting),
             }
+        };
+        let has_rest = targets.len() < count;
+        let copies = targets.chunks(1).map(|one| {
             let tickets = copies::append(broker, topology, one, &message, Marks { delay_ms: 0, own_deaths });
             (one[0].storage.topic_id, tickets.ok().and_then(|mut it| it.pop()))
         });
-        Some(Self { copies: copies.collect(), stored, is_routed, memory, is_incomplete })
+        Some(Self { copies: copies.collect(), stored, is_routed, memory, has_rest, is_incomplete })
     }
 
     /// Waits for the copies. Sets `failure` if a queue is unavailable.
@@ -140,8 +144,13 @@ impl Letter {
             match OptionFuture::from(ticket.as_ref().map(Ticket::wait)).await {
                 Some(Ok(true)) => self.stored.push(*topic),
                 Some(Err(error)) => (is_refused, must_wait, *failure) = (true, true, Some(error)),
+                // A queue that has refused it must not take the place of the others again.
+                _ if self.has_rest && !is_at_least_once => self.stored.push(*topic),
                 _ => is_refused = true,
             }
+        }
+        if self.has_rest {
+            return Fate::Waiting(DropReason::Refused);
         }
         if self.is_incomplete && (is_at_least_once || self.stored.is_empty()) {
             return Fate::Waiting(DropReason::Suspended);

@@ -145,7 +145,7 @@ impl Session {
             None => None,
             Some(Demand::Usual(bytes)) => Some(self.caller.budget().charge(bytes)),
             Some(Demand::Large(bytes)) => Some(self.caller.budget().reserve(bytes).boxed().await?),
-            Some(Demand::TooLarge) => {
+            Some(Demand::TooLarge(_)) => {
                 let reason = format!(
                     "the message has too many headers to be copied to {} queues (queued.max.request.bytes)",
                     queues.len()
