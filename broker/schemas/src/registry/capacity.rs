@@ -51,7 +51,7 @@ impl Image {
             return Ok(());
         }
         Err(Code::TOO_LARGE.because(format!(
-            "the registry holds {} MiB, which is its limit: delete versions permanently",
+            "the registry holds {} MiB, which is its limit for node.memory.bytes: delete versions permanently",
             self.limits.stored_bytes >> 20
         )))
     }

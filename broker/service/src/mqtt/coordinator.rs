@@ -55,7 +55,7 @@ struct Summary {
 
 /// The estimated memory of a session in the `View`.
 pub(super) fn size_of_session(key: &[u8], groups: &[String]) -> usize {
-    320 + key.len() + groups.iter().map(|it| 128 + 2 * it.len()).sum::<usize>()
+    360 + key.len() + groups.iter().map(|it| 128 + 2 * it.len()).sum::<usize>()
 }
 
 #[derive(Default)]

@@ -194,7 +194,7 @@ impl Feed {
                 // The topic may have replaced the one on which the group began.
                 shared::begin(caller, &name, (topic, 0)).await?;
             }
-            feed.members.insert(name, Member::new(caller)?);
+            feed.members.insert(name, Member::resume(caller)?);
         }
         feed.load_retained().await.map(|()| feed)
     }

@@ -110,10 +110,14 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
     loop {
         let is_clean = connect.is_clean || record.is_orphaned(broker);
         vacate(broker, &mut record, is_clean).await?;
-        if record.stored.is_none() && broker.state::<Mqtt>().connections.is_full.load(Ordering::Relaxed) {
+        // The other sessions end with their connections, which have a pool of their own.
+        if expiry > 0
+            && record.stored.is_none()
+            && broker.state::<Mqtt>().connections.is_full.load(Ordering::Relaxed)
+        {
             return Err(ServiceError::new(
                 ErrorCode::ThrottlingQuotaExceeded,
-                "the cluster has its maximum of MQTT sessions",
+                "the cluster has its maximum of MQTT sessions, which depends on node.memory.bytes",
             ));
         }
         let is_vacant = record.stored.as_ref().is_none_or(|it| it.owner.is_none() && !is_clean);

@@ -103,11 +103,21 @@ pub(super) async fn begin(
 
 impl Member {
     pub(super) fn new(caller: &Caller) -> Result<Self, ServiceError> {
+        Self::admit(caller, 0)
+    }
+
+    /// A stored session may exceed the pool, because a node with more memory may have accepted its subscriptions.
+    pub(super) fn resume(caller: &Caller) -> Result<Self, ServiceError> {
+        Self::admit(caller, caller.broker.config.queued_max_bytes / 8 * 5)
+    }
+
+    /// The pool's limit applies once all members take `free_bytes`.
+    fn admit(caller: &Caller, free_bytes: usize) -> Result<Self, ServiceError> {
         let budget = caller.broker.state::<Mqtt>().member_budget.of(&caller.context);
-        if !budget.has_capacity() {
+        if budget.used() >= free_bytes && !budget.has_capacity() {
             return Err(ServiceError::new(
                 ErrorCode::ThrottlingQuotaExceeded,
-                "the shared subscriptions exceed queued.max.request.bytes, or this user's five eighths of it",
+                "the shared subscriptions exceed their pool (node.memory.bytes, queued.max.request.bytes), or this user's five eighths of it",
             ));
         }
         Ok(Self { _memory: budget.charge(WAIT_BYTES), acquirer: None, is_shed: false })
