@@ -184,6 +184,7 @@ impl Session {
                 return Ok((Taken::default(), 0));
             }
             reader.authorize()?;
+            let begun = Instant::now();
             match member.take(1, 1).await {
                 // The leader has stopped waiting for the queue to read its log.
                 Ok(taken) if taken.deliveries.is_empty() && begun.elapsed() >= CATCH_UP_TIMEOUT => {
