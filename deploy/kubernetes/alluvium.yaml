@@ -116,6 +116,8 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: NODE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
+            - name: ALLUVIUM_NODE_MEMORY_BYTES
+              valueFrom: {resourceFieldRef: {resource: requests.memory, divisor: "1"}}
           ports:
             - {name: kafka, containerPort: 9092}
             - {name: peers, containerPort: 9093}
@@ -125,8 +127,6 @@ spec:
           # A rolling restart continues only once this node's replicas are in sync again.
           readinessProbe: {httpGet: {path: "/readyz?caught-up=1", port: admin}, periodSeconds: 5}
           resources:
-            limits:
-              memory: 1Gi
             requests:
               cpu: 500m
               memory: 1Gi

@@ -153,7 +153,7 @@ pub const SETTINGS: &[Setting] = &[
     ),
     setting(
         "node.memory.bytes",
-        integer(256 << 20, i64::MAX),
+        integer(0, i64::MAX),
         "",
         "The memory in bytes that the node divides into pools (see SIZING.md). If unset, it follows the memory limit \
          of the cgroup, `ulimit -d` and the physical memory.",

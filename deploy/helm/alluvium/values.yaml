@@ -17,7 +17,7 @@ storage:
     # If empty, the default storage class is used.
     storageClass: ""
 
-# The broker sizes its memory pools by `limits.memory`, which defaults to `requests.memory`.
+# The broker sizes its memory pools by `limits.memory`, or by `requests.memory` if there is no limit.
 resources:
   requests: {cpu: 500m, memory: 1Gi}
 

@@ -110,6 +110,10 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: NODE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
+            {{- if and ((.Values.resources).requests).memory (not ((.Values.resources).limits).memory) }}
+            - name: ALLUVIUM_NODE_MEMORY_BYTES
+              valueFrom: {resourceFieldRef: {resource: requests.memory, divisor: "1"}}
+            {{- end }}
             {{- with $security.adminSecret }}
             # Environment variables keep the password off the command line, and let `config` override these settings.
             - name: ADMIN_PASSWORD
@@ -127,11 +131,7 @@ spec:
           livenessProbe: {httpGet: {path: /livez, port: admin}, periodSeconds: 10, failureThreshold: 6}
           # A rolling restart continues only once this node's replicas are in sync again.
           readinessProbe: {httpGet: {path: "/readyz?caught-up=1", port: admin}, periodSeconds: 5}
-          {{- $resources := deepCopy (.Values.resources | default dict) }}
-          {{- with ($resources.requests).memory }}
-          {{- $resources = merge $resources (dict "limits" (dict "memory" .)) }}
-          {{- end }}
-          resources: {{- toYaml $resources | nindent 12 }}
+          resources: {{- toYaml .Values.resources | nindent 12 }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
