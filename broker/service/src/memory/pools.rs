@@ -4,10 +4,11 @@
 //! then replaces the limits of its pools, and takes nothing from the rest.
 //!
 //! Limits differ between nodes and between restarts. So they decide only what a client may add and what a cache keeps,
-//! and never what is loaded or replicated.
+//! and never what is replicated. Stored MQTT state borrows from the other pools (`mqtt::borrowing`).
 
 use alluvium_config::{Config, Origin};
 
+use super::total::SystemMemory;
 use crate::limits::Limits;
 
 const MIB: usize = 1 << 20;
@@ -89,10 +90,15 @@ impl Pool {
     }
 
     /// The limit that an explicit setting gives this pool.
-    fn configured(self, config: &Config, limits: &Limits) -> Option<usize> {
+    fn configured(self, config: &Config, limits: &Limits, system: SystemMemory) -> Option<usize> {
+        let requests = explicit(config, "queued.max.request.bytes");
+        let coordinators =
+            requests.map(|it| it.saturating_mul(16).min(system.process_limit() / 4).max(64 * MIB));
         match self {
-            Self::Requests | Self::MqttShared => explicit(config, "queued.max.request.bytes"),
-            Self::Queues | Self::KeyIndexes => explicit(config, "queued.max.request.bytes").map(|it| it / 2),
+            Self::Requests | Self::MqttShared => requests,
+            Self::Coordinators => coordinators,
+            Self::Producers => coordinators.map(|it| it / 8 * 5),
+            Self::Queues | Self::KeyIndexes => requests.map(|it| it / 2),
             Self::MqttSubscriptions | Self::MqttRetained => explicit(config, "mqtt.max.state.bytes"),
             Self::Compaction => explicit(config, "log.cleaner.dedupe.buffer.size"),
             Self::Connections => explicit(config, "max.connections")
@@ -116,11 +122,14 @@ pub struct Pools {
 
 impl Pools {
     pub(crate) fn new(config: &Config, limits: &Limits) -> Self {
-        let detected = || usize::try_from(super::total::detect()?).ok();
-        let total = explicit(config, "node.memory.bytes").or_else(detected).unwrap_or(usize::MAX / 2);
+        Self::within(config, limits, SystemMemory::detect())
+    }
+
+    fn within(config: &Config, limits: &Limits, system: SystemMemory) -> Self {
+        let total = explicit(config, "node.memory.bytes").filter(|it| *it > 0).unwrap_or(system.usable());
         let workers = config.threads.unwrap_or_else(|| limits.threads());
         let derived = divide(total.max(MIN_TOTAL), |pool| pool.maximum(config, workers));
-        let limit = |pool: Pool| pool.configured(config, limits).unwrap_or(derived[pool as usize]);
+        let limit = |pool: Pool| pool.configured(config, limits, system).unwrap_or(derived[pool as usize]);
         Self { total, limits: POOLS.map(|(pool, ..)| limit(pool)) }
     }
 
@@ -158,10 +167,10 @@ mod tests {
     use super::*;
 
     fn pools(total: usize, settings: &[(&str, &str)]) -> Pools {
-        let total = total.to_string();
-        let common = [("node.memory.bytes", total.as_str()), ("node.threads", "2")];
+        let system = SystemMemory { cgroup: Some(total as u64), ..SystemMemory::default() };
+        let common = [("node.threads", "2")];
         let config = Config::with(&[&common, settings].concat()).unwrap();
-        Pools::new(&config, &Limits { descriptors: 1 << 20, maps: 65_530 })
+        Pools::within(&config, &Limits { descriptors: 1 << 20, maps: 65_530 }, system)
     }
 
     #[test]
@@ -202,8 +211,9 @@ mod tests {
         }
         let pools = pools(1024 * MIB, &[("queued.max.request.bytes", "268435456")]);
         assert_eq!(
-            [Pool::Queues, Pool::KeyIndexes, Pool::MqttShared].map(|it| pools.limit(it) / MIB),
-            [128, 128, 256]
+            [Pool::Queues, Pool::KeyIndexes, Pool::MqttShared, Pool::Coordinators, Pool::Producers]
+                .map(|it| pools.limit(it) / MIB),
+            [128, 128, 256, 256, 160]
         );
     }
 }

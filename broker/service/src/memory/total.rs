@@ -8,12 +8,37 @@ use rustix::process::{Resource, getrlimit};
 /// for each active replica.
 const UNUSED_ADDRESS_SPACE: u64 = 512 << 20;
 
-/// The lowest of the cgroup's limit, the usable part of `RLIMIT_DATA` and the physical memory.
-pub(super) fn detect() -> Option<u64> {
-    let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let cgroup = cgroup_memory(Path::new("/sys/fs/cgroup"), &own);
-    let data = getrlimit(Resource::Data).current.map(|it| it - UNUSED_ADDRESS_SPACE.min(it / 16 * 7));
-    [cgroup, data, log_store::sys::physical_memory()].into_iter().flatten().min()
+/// What the operating system allows, in bytes.
+#[derive(Clone, Copy, Default)]
+pub(super) struct SystemMemory {
+    pub(super) cgroup: Option<u64>,
+    /// `RLIMIT_DATA`.
+    pub(super) data: Option<u64>,
+    pub(super) physical: Option<u64>,
+}
+
+impl SystemMemory {
+    pub(super) fn detect() -> Self {
+        let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+        Self {
+            cgroup: cgroup_memory(Path::new("/sys/fs/cgroup"), &own),
+            data: getrlimit(Resource::Data).current,
+            physical: log_store::sys::physical_memory(),
+        }
+    }
+
+    pub(super) fn usable(self) -> usize {
+        let data = self.data.map(|it| it - UNUSED_ADDRESS_SPACE.min(it / 16 * 7));
+        lowest(&[self.cgroup, data, self.physical])
+    }
+
+    pub(super) fn process_limit(self) -> usize {
+        lowest(&[self.cgroup, self.data])
+    }
+}
+
+fn lowest(limits: &[Option<u64>]) -> usize {
+    limits.iter().flatten().filter_map(|it| usize::try_from(*it).ok()).fold(usize::MAX / 2, usize::min)
 }
 
 /// The lowest memory limit among this process's cgroups (v1 or v2) and their ancestors. `own` is the contents of
