@@ -1,6 +1,6 @@
 //! What the running broker charges for dense input. The tests beside each decoder compare charges with allocations.
 
-use std::io::Write;
+use std::io::{Read, Write};
 
 use alluvium_formats::amqp::{
     properties::Properties,
@@ -15,7 +15,12 @@ use crate::{
         client::{Client, Field::*, frame, method},
     },
     mqtt::client as mqtt,
-    support::{broker::Broker, wait::eventually, wire::Wire},
+    support::{
+        broker::Broker,
+        peer,
+        wait::{DEADLINE, eventually},
+        wire::Wire,
+    },
 };
 
 fn nulls(count: usize) -> Table {
@@ -147,7 +152,7 @@ fn mqtt_sessions_that_catch_up_on_many_properties_take_no_more_than_their_charge
 
 #[test]
 #[ignore = ".ci/run long"]
-fn kafka_requests_that_grow_after_their_admission_do_not_overdraw_the_budget() {
+fn kafka_requests_that_grow_after_their_admission_wait_for_memory() {
     let broker = Broker::ephemeral_with(&["--set=queued.max.request.bytes=134217728"]);
     run_ok(&broker, "topic create t", "");
     let request = alluvium_protocol::encode_request(&dense_fetch(50_000), 12, 0, &"".into());
@@ -155,8 +160,19 @@ fn kafka_requests_that_grow_after_their_admission_do_not_overdraw_the_budget() {
     let mut streams = [(); 40].map(|()| open(&broker.bootstrap, most));
     eventually("all frames are admitted", || broker.budgeted_bytes() >= 40 * 450_000);
     streams.iter_mut().for_each(|it| it.write_all(last).unwrap());
-    broker.wait_for_log("share of it, is exhausted");
-    assert!(broker.budgeted_bytes() < 112 << 20);
+    eventually("the user's share is used up", || broker.budgeted_bytes() >= 96 << 20);
+    for _ in 0..20 {
+        std::thread::sleep(std::time::Duration::from_millis(50));
+        assert!(broker.budgeted_bytes() < 112 << 20);
+    }
+    let mut other = peer::Connection::open_from("127.0.0.2", &broker.bootstrap);
+    assert_eq!(peer::produce(&mut other, "t", 0, peer::batch(&["x".to_owned()])).unwrap().0, 0);
+    std::thread::scope(|scope| {
+        for mut stream in streams {
+            stream.set_read_timeout(Some(DEADLINE)).unwrap();
+            scope.spawn(move || stream.read_exact(&mut [0; 8]).expect("a response"));
+        }
+    });
 }
 
 #[test]

@@ -63,8 +63,10 @@ use crate::{
 const MAX_PIPELINED: usize = 256;
 /// Maximum total size of a connection's in-flight requests. A single request may exceed it.
 const MAX_PIPELINED_BYTES: usize = 32 << 20;
-/// A request that decoding enlarges by at most this much is served even if the memory budget is exhausted.
+/// A request that decoding enlarges by at most this much is served even if the memory budget is overdrawn.
 const SMALL_GROWTH: usize = 16 << 10;
+/// How often any other request checks whether it may start.
+const OVERDRAFT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// No new request starts while at least this many response bytes are unsent.
 const MAX_UNSENT: usize = 4 << 20;
 /// Bounds for the adaptive socket read size.
@@ -197,6 +199,8 @@ struct Frame {
     body: Bytes,
     share: Share,
     arrived: Instant,
+    /// Whether decoding is known to add more than `SMALL_GROWTH`.
+    grows: bool,
 }
 
 struct Connection {
@@ -206,7 +210,7 @@ struct Connection {
     session: Option<Session>,
     /// A SaslHandshake frame for re-authentication. It is handled once all earlier responses are sent.
     renewal: Option<Bytes>,
-    /// Fires when the client's throttle time ends.
+    /// Fires when the client's throttle time ends, or when `held` checks the memory budget again.
     delayed: Option<Pin<Box<Sleep>>>,
     incoming: BytesMut,
     read_bytes: usize,
@@ -498,7 +502,7 @@ impl Connection {
                     // a new buffer.
                     self.incoming = BytesMut::from(&self.incoming[..]);
                 }
-                Ok(Some(Frame { body, share: frame.share, arrived: self.last_active }))
+                Ok(Some(Frame { body, share: frame.share, arrived: self.last_active, grows: false }))
             }
             unfinished => {
                 self.frame = unfinished;
@@ -582,18 +586,20 @@ impl Connection {
         if api::is_lookup(&frame.body) {
             self.check_stale_lookups()?;
         }
+        if frame.grows && self.budget.is_overdrawn() {
+            self.postpone(frame, context);
+            return Ok(());
+        }
         let number = self.first_produce + self.produces.len() as u64;
         let (started, decoded) =
-            api::start(&self.broker, &mut self.context, frame.body, number, &self.completions)?;
-        // Frames are admitted by their length. Many that grow afterwards, and then wait, would overdraw the budget.
-        // Ordinary requests for many partitions grow too, but by less than twice their size.
-        let is_overdrawn = || match decoded > SMALL_GROWTH + 2 * frame.share.bytes() {
-            true => self.budget.try_take(1).is_none(),
-            false => self.budget.used() > self.budget.total() / 8 * 9,
-        };
-        if decoded > SMALL_GROWTH && matches!(started, Started::Task { .. }) && is_overdrawn() {
-            return Err(Close::Memory);
+            api::start(&self.broker, &mut self.context, frame.body.clone(), number, &self.completions)?;
+        // Frames are admitted by their length, so many could grow at once. A task has no effect until it is polled.
+        frame.grows = decoded > SMALL_GROWTH && matches!(started, Started::Task { .. });
+        if frame.grows && self.budget.is_overdrawn() {
+            self.postpone(frame, context);
+            return Ok(());
         }
+        drop(frame.body);
         frame.share.charge(decoded);
         match started {
             Started::Produce(mut produce) => {
@@ -622,6 +628,13 @@ impl Connection {
                 self.poll_running(context)
             }
         }
+    }
+
+    /// Keeps a request encoded until there may be memory for it.
+    fn postpone(&mut self, frame: Frame, context: &Context<'_>) {
+        self.held = Some(frame);
+        self.delayed = Some(Box::pin(tokio::time::sleep(OVERDRAFT_POLL_INTERVAL)));
+        context.waker().wake_by_ref();
     }
 
     /// librdkafka tries no other broker while it is connected to this one. So if this broker's metadata may be stale

@@ -97,7 +97,7 @@ impl Budget {
         self.of_user(context.user_or_address())
     }
 
-    fn of_user(&self, name: String) -> Self {
+    pub(crate) fn of_user(&self, name: String) -> Self {
         let mut users = lock(&self.shared.users);
         if users.len() == users.capacity() {
             users.retain(|_, held| held.strong_count() > 0);
@@ -205,6 +205,13 @@ impl Budget {
     /// Whether memory pressure is currently restricting clients.
     pub fn is_under_pressure(&self) -> bool {
         self.left(4, 3) == 0
+    }
+
+    /// Whether more is charged than request frames alone can reserve. A request can therefore keep its frame while it
+    /// waits for this to end.
+    pub fn is_overdrawn(&self) -> bool {
+        let held = self.user.as_ref().map_or(0, |held| held.load(Ordering::SeqCst));
+        self.used() / 9 > self.shared.total / 8 || held > self.largest() + self.shared.total / 32
     }
 
     /// Bytes currently reserved.

@@ -61,7 +61,7 @@ pub enum Close {
     /// The client's unread responses hold memory that other clients need.
     #[error("the client is not reading its responses, and memory is low")]
     Unread,
-    /// A login or a decoded request needs more memory than the client's user or address has left.
+    /// A login needs more memory than the client's address has left.
     #[error(
         "the broker's memory for clients, or this client's share of it, is exhausted (queued.max.request.bytes)"
     )]

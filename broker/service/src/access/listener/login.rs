@@ -28,7 +28,8 @@ impl LoginMemory {
             return Ok(());
         }
         self.share = None;
-        let budget = broker.budget.of(context);
+        // Not the user's, whose own traffic would prevent its re-authentication.
+        let budget = broker.budget.of_user(context.peer.ip().to_string());
         if !budget.has_room_for(Transfer::LargePacket) {
             return Err(exhausted());
         }
