@@ -242,6 +242,7 @@ async fn run(
             () = sleep_until(wake_at) => {}
             eviction = client.session.evicted() => return Err(match eviction {
                 Eviction::TakenOver => Code::TakenOver.because("another connection has this client ID"),
+                Eviction::Memory => Code::Busy.because("this node has no memory for the session's subscriptions"),
                 Eviction::SessionLost => Code::Busy.because("this node has lost the session: connect again"),
             }),
             () = &mut closed => return Err(Code::AdministrativeAction.because(CLOSE_REASON)),

@@ -11,6 +11,7 @@
 //! 3. A will is published only after the session's record says that it is due, and with an ID that makes repetitions harmless.
 
 pub mod api;
+mod borrowing;
 pub(crate) mod calls;
 pub(crate) mod connections;
 pub(crate) mod coordinator;
@@ -57,6 +58,7 @@ pub(crate) fn register(broker: &mut Broker) {
     broker.add_meter(Pool::MqttSessions, |broker| broker.state::<Mqtt>().session_bytes.load(Relaxed));
     broker.extend::<dyn QueueOwner>(&owner::SharedSubscriptions);
     broker.add_task("MQTT sessions", coordinator::run);
+    broker.add_task("MQTT memory", borrowing::reclaim);
     calls::register(broker);
 }
 

@@ -4,7 +4,7 @@ use std::{
     collections::{HashMap, HashSet},
     sync::{
         Arc, Mutex, OnceLock,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
 };
 
@@ -21,6 +21,8 @@ pub enum Eviction {
     TakenOver,
     /// The coordinator has ended the connection while this node was silent, or the messages cannot be read.
     SessionLost,
+    /// The session has borrowed memory from another pool, which needs it now.
+    Memory,
 }
 
 #[derive(Default)]
@@ -28,6 +30,8 @@ pub(crate) struct Connection {
     pub(crate) eviction: SetOnce<Eviction>,
     /// The topic and offset of the record with which it has claimed its session.
     pub(crate) claim: OnceLock<(Uuid, i64)>,
+    /// The size of its subscriptions, if they exceeded their pool when it resumed them.
+    pub(super) borrowed_bytes: AtomicUsize,
     released: SetOnce<()>,
 }
 
@@ -74,6 +78,17 @@ impl Connections {
         let Some(connection) = lock(&self.by_id).get(&id).cloned() else { return };
         let _ = connection.eviction.set(Eviction::TakenOver);
         connection.released.wait().await;
+    }
+
+    /// Ends connections that have borrowed `bytes` together, and returns their number.
+    pub(super) fn evict_borrowers(&self, mut bytes: usize) -> usize {
+        let mut count = 0;
+        for connection in lock(&self.by_id).values() {
+            let borrowed = connection.borrowed_bytes.load(Ordering::Relaxed).min(bytes);
+            bytes -= borrowed;
+            count += usize::from(borrowed > 0 && connection.eviction.set(Eviction::Memory).is_ok());
+        }
+        count
     }
 
     /// Ends the connections that have lost their sessions, and returns those of the roll that do not exist.

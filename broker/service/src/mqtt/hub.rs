@@ -161,7 +161,7 @@ impl State {
         {
             return Err(ServiceError::new(
                 ErrorCode::ThrottlingQuotaExceeded,
-                "the subscriptions exceed mqtt.max.state.bytes, or this user's three quarters of it",
+                "the subscriptions exceed mqtt.max.state.bytes (or its default for node.memory.bytes), or this user's three quarters of it",
             ));
         }
         Ok(())
@@ -222,7 +222,7 @@ impl Hub {
     ) -> Result<i64, ServiceError> {
         let state = &mut *lock(&self.state);
         let bytes = size_of_filter(filter);
-        // A stored session may exceed the pool, because a node with more memory may have accepted its subscriptions.
+        // A stored session may exceed the pool: see `borrowing`.
         state.check_room(inbox, bytes, broker.config.mqtt.max_state_bytes)?;
         match state.topic {
             Some(tailed) if tailed != topic => return Err(ErrorCode::LeaderNotAvailable.into()),

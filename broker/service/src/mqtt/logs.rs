@@ -184,7 +184,7 @@ pub(crate) async fn end(broker: &Arc<Broker>, topic: Uuid) -> Result<i64, Servic
 }
 
 /// A message in one of the logs.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub struct Entry {
     pub message: Message,
     pub(crate) offset: i64,

@@ -12,7 +12,10 @@ use alluvium_protocol::ErrorCode;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::logs::{Entry, Log, Query};
+use super::{
+    borrowing,
+    logs::{Entry, Log, Query},
+};
 use crate::{broker::Broker, error::ServiceError, lock, memory::pools::Pool};
 
 /// An index that is older is loaded again, because compaction may have removed tombstones that it has not seen.
@@ -26,6 +29,8 @@ struct Index {
     next: i64,
     by_subject: BTreeMap<String, Arc<Entry>>,
     bytes: usize,
+    /// Whether messages are missing because no memory could be borrowed for them.
+    is_partial: bool,
     /// When expired messages were last removed.
     swept: Option<Instant>,
 }
@@ -49,9 +54,24 @@ fn size_of_entry(message: &Message) -> usize {
     message.size() + message.subject.len() + 128
 }
 
+/// The sizes that the index may always have, and with borrowed memory.
+fn limits(broker: &Broker) -> (usize, usize) {
+    let setting = broker.config.mqtt.max_state_bytes;
+    let pool = broker.pools.limit(Pool::MqttRetained);
+    let ceiling = setting.saturating_mul(2);
+    (if pool < setting { pool } else { ceiling }, ceiling)
+}
+
 impl Index {
     fn remove(&mut self, subject: &str) {
         self.bytes -= self.by_subject.remove(subject).map_or(0, |it| size_of_entry(&it.message));
+    }
+
+    /// Replaces `entry` with this index's copy, so that a second index takes little memory.
+    fn share(&self, entry: &mut Arc<Entry>) {
+        if let Some(own) = self.by_subject.get(&entry.message.subject).filter(|it| **it == *entry) {
+            *entry = Arc::clone(own);
+        }
     }
 
     /// Removes the expired messages, at most once a second.
@@ -87,6 +107,25 @@ impl Retained {
         lock(&self.index).bytes
     }
 
+    /// Returns up to `bytes` of borrowed memory by forgetting the newest messages. Returns their number.
+    pub(super) fn unload(&self, broker: &Broker, bytes: usize) -> usize {
+        let mut index = lock(&self.index);
+        let target = index.bytes.saturating_sub(bytes).max(limits(broker).0);
+        if index.bytes <= target {
+            return 0;
+        }
+        let mut entries = Vec::from_iter(index.by_subject.values().cloned());
+        entries.sort_unstable_by_key(|it| it.offset);
+        let before = entries.len();
+        while index.bytes > target
+            && let Some(newest) = entries.pop()
+        {
+            index.remove(&newest.message.subject);
+        }
+        index.is_partial = true;
+        before - entries.len()
+    }
+
     /// Reads every message that was acknowledged `tolerance` before the call. Concurrent calls share a read.
     pub(crate) async fn catch_up(
         &self,
@@ -98,12 +137,15 @@ impl Retained {
             return Ok(());
         }
         let (begun, topic) = (Instant::now(), Log::Retained.open(broker).await?.id());
-        let is_current = read.is_some_and(|it| it.elapsed() < MAX_AGE) && lock(&self.index).topic == topic;
+        let (floor, ceiling) = limits(broker);
+        let is_partial = lock(&self.index).is_partial;
+        let has_room_again = is_partial && borrowing::balance(broker) >= floor.cast_signed();
+        let is_current = !has_room_again
+            && read.is_some_and(|it| it.elapsed() < MAX_AGE)
+            && lock(&self.index).topic == topic;
         // Subscriptions that are being served keep the old index until the new one is complete.
         let mut fresh = (!is_current).then(|| Index { topic, ..Index::default() });
         let mut skipped = 0;
-        // Not the pool's limit, so that nodes serve the same messages whatever their memory.
-        let max_bytes = broker.config.mqtt.max_state_bytes.saturating_mul(2);
         for round in 0.. {
             let from = fresh.as_ref().map_or_else(|| lock(&self.index).next, |it| it.next);
             let chunk = Query { topic, from, max_bytes: 1 << 20, confirms: round == 0, ..Query::default() }
@@ -113,10 +155,23 @@ impl Retained {
                 fresh = Some(Index { topic, ..Index::default() });
                 continue;
             }
-            let (mut current, now_ms) = (lock(&self.index), broker.clock.now_ms());
+            let mut entries = Vec::from_iter(chunk.records.into_iter().filter_map(Entry::of));
+            let added: usize = entries.iter().map(|it| size_of_entry(&it.message)).sum();
+            let loaded = self.bytes();
+            let max_bytes = match added > 0 && fresh.as_ref().map_or(loaded, |it| it.bytes) + added > floor {
+                true => loaded.saturating_add_signed(borrowing::balance(broker)).clamp(floor, ceiling),
+                false => ceiling,
+            };
+            let now_ms = broker.clock.now_ms();
+            let mut current = lock(&self.index);
+            if fresh.is_some() {
+                entries.iter_mut().for_each(|it| current.share(it));
+            }
             let index = fresh.as_mut().unwrap_or(&mut current);
-            let entries = chunk.records.into_iter().filter_map(Entry::of);
-            skipped += entries.filter(|it| !index.apply(Arc::clone(it), max_bytes, now_ms)).count();
+            let missing =
+                entries.into_iter().filter(|it| !index.apply(Arc::clone(it), max_bytes, now_ms)).count();
+            index.is_partial |= missing > 0 && max_bytes < ceiling;
+            skipped += missing;
             index.next = chunk.next;
             if chunk.next >= chunk.end {
                 break;
@@ -128,7 +183,7 @@ impl Retained {
         if skipped > 0 {
             tracing::warn!(
                 skipped,
-                "retained MQTT messages are not served, because they exceed twice mqtt.max.state.bytes"
+                "retained MQTT messages are not served, because they exceed twice mqtt.max.state.bytes, or what node.memory.bytes leaves"
             );
         }
         *read = Some(begun);
@@ -150,7 +205,7 @@ impl Retained {
             true => Ok(()),
             false => Err(ServiceError::new(
                 ErrorCode::ThrottlingQuotaExceeded,
-                "the retained messages exceed mqtt.max.state.bytes",
+                "the retained messages exceed mqtt.max.state.bytes (or its default for node.memory.bytes)",
             )),
         }
     }

@@ -9,7 +9,7 @@ use std::{
     future::poll_fn,
     ops::Range,
     pin::pin,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     task::Poll,
     time::Duration,
 };
@@ -35,15 +35,16 @@ use crate::{
     error::ServiceError,
     memory::{Budget, Share, Transfer},
     mqtt::{
-        Mqtt,
+        Mqtt, borrowing,
         connections::Registration,
-        hub::{Inbox, Taken},
+        hub::{Inbox, Taken, size_of_filter},
         logs::{self, Chunk, Entry, Log, Query},
         retained::Found,
         sessions::{Page, Position, Record, Subscription},
         subscriptions::Subscriptions,
         usage::Growth,
     },
+    queues::api::WAIT_BYTES,
 };
 
 const CATCH_UP_BYTES: usize = 256 << 10;
@@ -196,7 +197,24 @@ impl Feed {
             }
             feed.members.insert(name, Member::resume(caller)?);
         }
+        registration.connection.borrowed_bytes.store(feed.borrow_memory()?, Relaxed);
         feed.load_retained().await.map(|()| feed)
+    }
+
+    /// Returns the size of the subscriptions whose pool is exceeded. Fails if the other pools cannot lend it.
+    fn borrow_memory(&self) -> Result<usize, ServiceError> {
+        let [filters, members] = borrowing::of_sessions(&self.caller.broker);
+        let bytes = self.subscriptions.iter().map(|(name, _)| match name.starts_with(SHARED) {
+            true => WAIT_BYTES.min(members),
+            false => size_of_filter(name).min(filters),
+        });
+        match bytes.sum::<usize>() {
+            1.. if borrowing::balance(&self.caller.broker) < 0 => Err(ServiceError::new(
+                ErrorCode::ThrottlingQuotaExceeded,
+                "this node has no memory for the session's subscriptions (node.memory.bytes)",
+            )),
+            bytes => Ok(bytes),
+        }
     }
 
     pub(super) fn to_stored(&self) -> (Position, Vec<Page>) {
