@@ -49,8 +49,8 @@ type Sender = Box<dyn FnMut(&Case, &str)>;
 enum Fate {
     /// It goes through when the operator takes the route over.
     Waits,
-    /// It never goes through, but later ones do when the operator has taken the route over.
-    Bypasses,
+    /// Its publisher gets a nack. Later ones go through when the operator has taken the route over.
+    Nacked,
     /// Another consumer gets it from the queue `@-from`.
     StaysQueued,
     Unseen,
@@ -197,7 +197,7 @@ fn check(case: &Case, effect: &Effect, revocation: Revocation) {
         Fate::StaysQueued => eventually("another consumer gets the message", || {
             case.http(OPERATOR, "POST /v1/queues/@-from/receive", Value::Null).to_string().contains("revoked")
         }),
-        Fate::Waits | Fate::Bypasses => {
+        Fate::Waits | Fate::Nacked => {
             let taken = case.http(OPERATOR, "POST /v1/routes/take-over?user=@&suspended=true", Value::Null);
             let cause = match revocation {
                 Revocation::Removed(right) | Revocation::Denied(right) => case.name(right),

@@ -36,6 +36,7 @@ mod redrive;
 pub(crate) mod replies;
 pub(crate) mod routing;
 pub(crate) mod sessions;
+mod subscribers;
 pub(crate) mod topology;
 mod waiters;
 

@@ -32,17 +32,17 @@ pub(super) const EFFECTS: &[Effect] = &[
         start: |case| dead_letter_exchange(case, OPERATOR, "@"),
     },
     Effect { name: "redrive policy", needs: TO_QUEUE, fate: Fate::Waits, start: redrive_policy },
-    Effect { name: "binding", needs: BINDS, fate: Fate::Bypasses, start: binding },
+    Effect { name: "binding", needs: BINDS, fate: Fate::Nacked, start: binding },
     Effect {
         name: "binding between exchanges",
         needs: &["read topic:exchange/@-first", "write topic:exchange/@-in"],
-        fate: Fate::Bypasses,
+        fate: Fate::Nacked,
         start: exchange_binding,
     },
     Effect {
         name: "alternate exchange",
         needs: &["read topic:exchange/@-first", "write topic:exchange/@-in"],
-        fate: Fate::Bypasses,
+        fate: Fate::Nacked,
         start: alternate,
     },
     Effect { name: "will", needs: &["write topic:mqtt/@/*"], fate: Fate::Unseen, start: will },
@@ -110,9 +110,11 @@ pub(super) fn bind(case: &Case, user: &str) -> Client {
 }
 
 fn publisher(mut operator: Client, exchange: &'static str) -> Sender {
+    operator.select_confirms().expect("confirm mode");
     Box::new(move |case, text| {
         operator.publish([&case.name(exchange), ""], text);
-        operator.sync().expect("the publisher is not affected");
+        let is_confirmed = operator.next().expect("a confirm").id == (60, 80);
+        assert_eq!(is_confirmed, text != "revoked", "{text}");
     })
 }
 

@@ -8,6 +8,7 @@ use super::{
     start,
 };
 use crate::{
+    amqp::client::DURABLE,
     security::{fails, run, run_ok},
     support::{http::each, wait::eventually},
 };
@@ -65,7 +66,7 @@ fn a_binding_works_while_one_of_the_last_four_users_who_declared_it_may_use_it()
     let case = Case::new(&target, "ann", BINDS);
     let mut send = binding(&case);
     case.revoke(Revocation::Denied(BINDS[0]));
-    send(&case, "unrouted");
+    send(&case, "revoked");
     assert_eq!(broker.metric("alluvium_amqp_suspended_total"), 1);
     BINDS.iter().for_each(|it| case.run(&format!("acl create * {it}")));
     ["u1", "u2", "u3", "u4", "u5", "u3"].into_iter().for_each(|it| drop(bind(&case, it)));
@@ -74,6 +75,45 @@ fn a_binding_works_while_one_of_the_last_four_users_who_declared_it_may_use_it()
     case.run("acl create u5 all topic:* --deny");
     send(&case, "routed");
     assert_eq!(case.amqp(OPERATOR).drain("ann-to"), "routed");
+}
+
+#[test]
+fn publishers_get_nacks_only_if_others_depend_on_a_suspended_binding() {
+    let (_broker, target) = start();
+    let case = Case::new(&target, "ann", &["read topic:exchange/orders", "all topic:@-* topic:exchange/@-*"]);
+    let mut operator = case.amqp(OPERATOR);
+    operator.exchange("orders", "direct", 0, [("alternate-exchange", "amq.fanout".into())]).unwrap();
+    ["billing", "other", "unrouted"].into_iter().for_each(|it| operator.queue(it, []));
+    operator.bind("unrouted", "amq.fanout", "", []).unwrap();
+    operator.bind("other", "orders", "both", []).unwrap();
+
+    let mut ann = case.amqp("ann");
+    let unnamed = ann.declare("", DURABLE, []).unwrap().0;
+    ann.queue("ann-own", []);
+    ann.exchange("ann-own", "fanout", 0, []).unwrap();
+    ann.bind(&unnamed, "orders", "unnamed", []).unwrap();
+    ann.bind("ann-own", "orders", "named", []).unwrap();
+    ann.bind("ann-own", "ann-own", "", []).unwrap();
+    let chain = json!({"source": "orders", "destination": "ann-own", "destination_type": "exchange", "routing_key": "chain"});
+    case.http("ann", "POST /v1/amqp/bindings", chain);
+    let admin = Case::new(&target, "admin", &["all topic:* group:*"]);
+    for key in ["billing", "both"] {
+        admin.amqp("@").bind("billing", "orders", key, []).unwrap();
+    }
+    case.run("user delete ann --yes");
+    case.run("user delete admin --yes");
+
+    operator.select_confirms().unwrap();
+    let mut is_confirmed = |key: &str| {
+        operator.publish(["orders", key], key);
+        operator.next().unwrap().id == (60, 80)
+    };
+    assert_eq!(["billing", "both"].map(&mut is_confirmed), [false; 2]);
+    assert_eq!(["unnamed", "named", "chain"].map(&mut is_confirmed), [true; 3]);
+    case.run("acl create u1 read topic:ann-own");
+    assert_eq!(["named", "chain"].map(&mut is_confirmed), [false; 2]);
+    let queues = ["billing", "ann-own", unnamed.as_str(), "other", "unrouted"];
+    assert_eq!(queues.map(|it| operator.drain(it)), ["", "", "", "both", "unnamed named chain"]);
 }
 
 #[test]

@@ -31,6 +31,8 @@ pub(crate) struct Author {
     pub(crate) login: Login,
     /// Whether the user did without the permissions that are `Need::waivable`. Only a deny ACL takes those away then.
     pub(crate) is_exempt: bool,
+    /// Whether the user has bound a destination of its own, in order to receive the messages itself.
+    pub(crate) is_subscriber: bool,
 }
 
 /// A permission that an author must keep.
@@ -59,7 +61,7 @@ impl Need {
 
 impl Author {
     pub(crate) fn new(name: &str, login: Login) -> Self {
-        Self { name: name.to_owned(), login, is_exempt: false }
+        Self { name: name.to_owned(), login, is_exempt: false, is_subscriber: false }
     }
 
     /// `None` if ACLs do not apply to the client.

@@ -16,7 +16,7 @@ use super::{
     calls::AddAuthor,
     changes::Plan,
     error::AmqpError,
-    known_topology, sessions,
+    known_topology, sessions, subscribers,
     topology::{Binding, Destination, Key, Name, Topology},
 };
 use crate::{
@@ -36,10 +36,19 @@ pub(crate) enum Hop {
     Alternate(Name),
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum HopState {
+    Open,
+    /// Suspended, and nobody else depends on it. Messages are routed as if it were deleted.
+    Unsubscribed,
+    /// Suspended. A message that matches it stays with its publisher, or in the queue in which it has died.
+    Blocked,
+}
+
 #[derive(Debug)]
 pub(crate) struct Authors {
-    all: Vec<Author>,
-    /// The metadata offset of the last check, negated if the route was suspended. Most messages need no check of their own.
+    pub(super) all: Vec<Author>,
+    /// The metadata offset of the last check, above two bits for its `HopState`. Most messages need no check of their own.
     verdict: AtomicI64,
 }
 
@@ -84,15 +93,21 @@ impl Hop {
         }
     }
 
-    pub(super) fn is_suspended(&self, broker: &Broker, topology: &Topology, metadata_offset: i64) -> bool {
-        let Some(Authors { all, verdict }) = topology.authors.get(self).map(|it| &**it) else { return false };
+    pub(super) fn state(&self, broker: &Broker, topology: &Topology, metadata_offset: i64) -> HopState {
+        let Some(Authors { all, verdict }) = topology.authors.get(self).map(|it| &**it) else {
+            return HopState::Open;
+        };
         let known = verdict.load(Relaxed);
-        if known.abs() == metadata_offset {
-            return known < 0;
+        if known >> 2 == metadata_offset {
+            return [HopState::Open, HopState::Unsubscribed, HopState::Blocked][(known & 3) as usize];
         }
-        let is_suspended = suspension(broker, all, &self.needs(topology)).is_some();
-        verdict.store(if is_suspended { -metadata_offset } else { metadata_offset }, Relaxed);
-        is_suspended
+        let state = match suspension(broker, all, &self.needs(topology)) {
+            None => HopState::Open,
+            Some(_) if subscribers::serves_only(broker, topology, self, all) => HopState::Unsubscribed,
+            Some(_) => HopState::Blocked,
+        };
+        verdict.store((metadata_offset << 2) | state as i64, Relaxed);
+        state
     }
 
     /// `None` without an author.

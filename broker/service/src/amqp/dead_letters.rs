@@ -15,6 +15,7 @@ use futures_util::future::{BoxFuture, OptionFuture};
 use uuid::Uuid;
 
 use super::{
+    authors::HopState,
     copies::{self, Demand, Marks, OWN_DEATHS},
     routing::{Routed, route, routing_keys},
     sessions::current_topology,
@@ -94,8 +95,7 @@ struct Letter {
     memory: Share,
     /// Whether further queues get it in a later round, because their copies do not fit into memory.
     has_rest: bool,
-    /// Whether a suspended route would have forwarded it.
-    is_incomplete: bool,
+    route: HopState,
 }
 
 impl Letter {
@@ -112,7 +112,7 @@ impl Letter {
             header.and_then(|(_, it)| str::from_utf8(it.as_ref()?).ok()?.parse().ok()).unwrap_or(0);
         let message = Message::of_record(record, &queue.name.name);
         let message = dead_letter(message, &mut own_deaths, queue, cause, broker.clock.now_ms());
-        let Routed { queues: mut targets, is_incomplete, .. } =
+        let Routed { queues: mut targets, state, .. } =
             route(broker, topology, &queue.name.sibling(&message.exchange), &message);
         let is_routed = !targets.is_empty();
         targets.retain(|it| {
@@ -133,7 +133,7 @@ impl Letter {
             let tickets = copies::append(broker, topology, one, &message, Marks { delay_ms: 0, own_deaths });
             (one[0].storage.topic_id, tickets.ok().and_then(|mut it| it.pop()))
         });
-        Some(Self { copies: copies.collect(), stored, is_routed, memory, has_rest, is_incomplete })
+        Some(Self { copies: copies.collect(), stored, is_routed, memory, has_rest, route: state })
     }
 
     /// Waits for the copies. Sets `failure` if a queue is unavailable.
@@ -152,7 +152,7 @@ impl Letter {
         if self.has_rest {
             return Fate::Waiting(DropReason::Refused);
         }
-        if self.is_incomplete && (is_at_least_once || self.stored.is_empty()) {
+        if self.route == HopState::Blocked || self.route == HopState::Unsubscribed && self.stored.is_empty() {
             return Fate::Waiting(DropReason::Suspended);
         }
         let reason = match (is_refused, self.stored.is_empty()) {

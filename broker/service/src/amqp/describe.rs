@@ -2,7 +2,7 @@
 
 use super::{
     api::access::may_describe,
-    authors::Hop,
+    authors::{Hop, HopState},
     known_topology,
     policy::{self, DEFAULT_EXCHANGE},
     routing::dead_letter_queues,
@@ -45,8 +45,8 @@ pub(super) fn add(Caller { broker, context }: &Caller, description: &mut QueueDe
     let bindings = topology.outbound.get(&source).into_iter().flat_map(|it| it.values().flatten());
     let offset = broker.node.metadata().next_offset;
     let mut hops = bindings.cloned().map(Hop::Binding).chain([Hop::Alternate(source)]);
-    if hops.any(|it| it.is_suspended(broker, &topology, offset)) {
-        let warning = "A route from the dead-letter exchange is suspended, so dead letters that have no other \
+    if hops.any(|it| it.state(broker, &topology, offset) != HopState::Open) {
+        let warning = "A route from the dead-letter exchange is suspended, so dead letters that need it \
                        stay in this queue. 'alluvium queue routes --suspended' shows why.";
         description.warnings.push(warning.to_owned());
     }

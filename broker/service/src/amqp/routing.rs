@@ -15,7 +15,7 @@ use imbl::OrdMap;
 
 use super::{
     arguments::match_mode,
-    authors::Hop,
+    authors::{Hop, HopState},
     topology::{Binding, Bindings, Destination, Name, Queue, Topology},
 };
 use crate::broker::Broker;
@@ -25,8 +25,8 @@ pub(crate) struct Routed<'a> {
     pub(crate) queues: Vec<Arc<Queue>>,
     /// The bindings that the message has matched.
     pub(crate) bindings: Vec<&'a Arc<Binding>>,
-    /// Whether it has left out a suspended route.
-    pub(crate) is_incomplete: bool,
+    /// The worst among the routes that it has matched.
+    pub(crate) state: HopState,
 }
 
 /// The message follows bindings between exchanges and alternate exchanges, and visits each
@@ -41,11 +41,11 @@ pub(crate) fn route<'a>(
     keys.sort_unstable();
     keys.dedup();
     let offset = (!topology.authors.is_empty()).then(|| broker.node.metadata().next_offset);
-    let mut is_incomplete = false;
-    let mut is_open = |hop: &dyn Fn() -> Hop| {
-        let is_suspended = offset.is_some_and(|it| hop().is_suspended(broker, topology, it));
-        is_incomplete |= is_suspended;
-        !is_suspended
+    let mut state = HopState::Open;
+    let mut check = |hop: &dyn Fn() -> Hop| {
+        let own = offset.map_or(HopState::Open, |it| hop().state(broker, topology, it));
+        state = state.max(own);
+        own
     };
     let (mut queues, mut bindings) = (Vec::new(), Vec::new());
     // Most messages visit only the first exchange, for which these collections allocate nothing.
@@ -56,10 +56,16 @@ pub(crate) fn route<'a>(
         } else if let Some(definition) = topology.exchange(&name) {
             let (by_key, kind) = (topology.outbound.get(&*name), definition.routing_type());
             let mut matches = by_key.map(|it| matching(it, kind, &keys, message)).unwrap_or_default();
-            matches.retain(|it| is_open(&|| Hop::Binding(Arc::clone(it))));
-            if matches.is_empty() {
-                let alternate =
-                    definition.alternate().filter(|_| is_open(&|| Hop::Alternate(Name::clone(&name))));
+            let mut is_matched = false;
+            matches.retain(|it| {
+                let own = check(&|| Hop::Binding(Arc::clone(it)));
+                is_matched |= own != HopState::Unsubscribed;
+                own == HopState::Open
+            });
+            if !is_matched {
+                let alternate = definition
+                    .alternate()
+                    .filter(|_| check(&|| Hop::Alternate(Name::clone(&name))) == HopState::Open);
                 unvisited.extend(alternate.map(|it| name.sibling(it)));
             }
             for binding in &matches {
@@ -77,7 +83,7 @@ pub(crate) fn route<'a>(
     queues.dedup_by_key(|it| Arc::as_ptr(it));
     bindings.sort_unstable_by_key(|it| Arc::as_ptr(it));
     bindings.dedup_by_key(|it| Arc::as_ptr(it));
-    Routed { queues, bindings, is_incomplete }
+    Routed { queues, bindings, state }
 }
 
 /// The queues that a dead letter of this queue may reach, whatever its headers.

@@ -45,7 +45,7 @@ impl RouteKind {
     pub(super) fn consequence(self) -> &'static str {
         match self {
             Self::DeadLetters => "The dead-letter route is suspended, so failed records stay in the queue",
-            Self::Binding => "A binding is suspended, so it matches no message",
+            Self::Binding => "A binding is suspended, so it forwards no message",
             Self::AlternateExchange => "An alternate exchange is suspended, so it gets no message",
         }
     }

@@ -70,7 +70,7 @@ pub(super) fn require_exchange(caller: &Caller, operation: Operation, name: &Nam
 }
 
 /// Whether the caller has declared this server-named queue.
-pub(super) fn is_creator(Caller { broker, context }: &Caller, Queue { declaration, .. }: &Queue) -> bool {
+pub(crate) fn is_creator(Caller { broker, context }: &Caller, Queue { declaration, .. }: &Queue) -> bool {
     declaration.creator.as_deref() == Some(context.principal.as_str())
         && !declaration.users.creator.as_ref().is_some_and(|it| it.is_deleted(broker))
 }

@@ -22,7 +22,7 @@ use crate::{
         depth::{depth, wait_for_dead_letters},
         policy,
         replies::{self, REPLY_QUEUE},
-        sessions,
+        sessions, subscribers,
         topology::{Declaration, Key, Queue, QueueUsers},
     },
     caller::Caller,
@@ -129,11 +129,13 @@ impl Session {
         }
         require_exchange(&self.caller, Operation::Read, &binding.source)?;
         binding.arguments.sort();
-        let binding = self.topology().await?.equivalent(&binding).unwrap_or(binding);
+        let topology = self.topology().await?;
+        let binding = topology.equivalent(&binding).unwrap_or(binding);
         if !exists {
             return self.change(Change::Unbind(binding)).await;
         }
-        let author = self.new_author(&[]).map(|it| Author { is_exempt, ..it });
+        let is_subscriber = subscribers::is_subscriber(&self.caller, &topology, &binding);
+        let author = self.new_author(&[]).map(|it| Author { is_exempt, is_subscriber, ..it });
         self.add(Change::Bind(binding.clone()), author.clone()).await?;
         authors::join(&self.caller.broker, Key::Binding(binding), author).await
     }

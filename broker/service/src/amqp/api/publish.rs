@@ -15,6 +15,7 @@ use crate::{
     amqp::{
         Amqp,
         arguments::{DELAYED, MAX_TTL_MS},
+        authors::HopState,
         caps,
         changes::not_found,
         copies::{self, Demand, Marks},
@@ -33,13 +34,13 @@ pub struct Publication {
     pub is_routed: bool,
     tickets: Vec<Ticket>,
     _copies: Option<Share>,
-    /// False if a queue gets no copy, because its creator has reached its cap.
+    /// False if a queue gets no copy, because its route is blocked or its creator has reached its cap.
     is_admitted: bool,
     _reservations: Vec<Reservation>,
 }
 
 impl Publication {
-    /// Whether every copy is committed, or `None` while one is open. `Ok(false)` means that a queue is full.
+    /// Whether every copy is committed, or `None` while one is open. `Ok(false)` means that a queue has not taken it.
     pub fn result(&self) -> Option<Result<bool, ServiceError>> {
         let mut results = self.tickets.iter().map(Ticket::result);
         results.try_fold(Ok(self.is_admitted), |all, one| {
@@ -108,7 +109,7 @@ impl Session {
         let (broker, topology, name) =
             (&self.caller.broker, self.topology().await?, self.name(&message.exchange));
         self.check_in(&topology, &name, message)?;
-        let Routed { mut queues, bindings, is_incomplete } = route(broker, &topology, &name, message);
+        let Routed { mut queues, bindings, state } = route(broker, &topology, &name, message);
         message.properties.headers.iter_mut().for_each(|it| _ = it.remove("BCC"));
         byte_rate::charge(&self.caller, Quota::Produce, bytes * queues.len().max(1));
         let mut is_routed = !queues.is_empty();
@@ -137,7 +138,7 @@ impl Session {
             true => self.holdings.admit_message(&self.caller, &mut queues, bytes).boxed().await,
             false => Vec::new(),
         };
-        let is_admitted = queues.len() == routed;
+        let is_admitted = queues.len() == routed && state != HopState::Blocked;
         let is_delayed = topology.exchanges.get(&name).is_some_and(|it| it.kind == DELAYED);
         let delay = message.properties.header("x-delay").filter(|_| is_delayed);
         let delay_ms = delay.and_then(|it| it.as_integer().or_else(|| it.as_str()?.parse().ok()));
@@ -162,7 +163,7 @@ impl Session {
         )?;
         if is_routed { &broker.state::<Amqp>().routed } else { &broker.state::<Amqp>().unroutable }.inc();
         broker.state::<Amqp>().exchange_rates.count([&name]);
-        if is_incomplete {
+        if state != HopState::Open {
             broker.state::<Amqp>().suspended.inc();
         }
         if !bindings.is_empty() {

@@ -1,0 +1,76 @@
+//! Tells a subscriber's own bindings from those that others depend on.
+//!
+//! A suspended binding makes publishers keep their messages, which its queue would otherwise miss unnoticed. But if it serves only
+//! the user who has lost the permission, it must not hold anybody up. In doubt, others depend on it.
+
+use std::sync::Arc;
+
+use replication::metadata::access::acl::{
+    EVERY,
+    Operation::{All, Create, Read},
+    Permission,
+    ResourceType::Topic,
+};
+
+use super::{
+    api::access::{exchange_resource, is_creator, resource_of},
+    authors::Hop,
+    topology::{Binding, Destination, Queue, Topology},
+};
+use crate::{
+    access::{AccessCheck, CLUSTER, author::Author},
+    broker::Broker,
+    caller::Caller,
+};
+
+/// Whether the caller binds for itself. The answer is stored, because the ACLs that it follows from may be revoked.
+pub(super) fn is_subscriber(caller: &Caller, topology: &Topology, binding: &Binding) -> bool {
+    if let Some(queue) = private_queue(topology, &binding.destination) {
+        return queue.declaration.owner.is_some() || is_creator(caller, queue);
+    }
+    let access = AccessCheck::new(&caller.broker, &caller.context);
+    !access.is_allowed(Create, CLUSTER)
+        && !access.is_allowed(Create, (Topic, &exchange_resource(&binding.source)))
+        && has_reader(&caller.broker, &binding.destination, |it| it == caller.context.principal.name())
+}
+
+/// Whether the messages of a route are meant for nobody but its authors.
+pub(super) fn serves_only(broker: &Broker, topology: &Topology, hop: &Hop, authors: &[Author]) -> bool {
+    let Hop::Binding(binding) = hop else { return false };
+    if !authors.iter().all(|it| it.is_subscriber) {
+        return false;
+    }
+    let is_other = |name: &str| authors.iter().all(|it| it.name != name);
+    let is_unshared =
+        |to: &Destination| private_queue(topology, to).is_some() || !has_reader(broker, to, is_other);
+    let Destination::Exchange(name) = &binding.destination else { return is_unshared(&binding.destination) };
+    // Some frameworks put an exchange in front of each queue.
+    let mut onward = topology.outbound.get(name).into_iter().flat_map(|it| it.values().flatten());
+    topology.exchanges.get(name).is_none_or(|it| it.alternate().is_none())
+        && onward.all(|next| {
+            let binders = topology.authors.get(&Hop::Binding(Arc::clone(next)));
+            binders.is_some_and(|it| !it.all.iter().any(|it| is_other(&it.name)))
+                && matches!(next.destination, Destination::Queue(_))
+                && is_unshared(&next.destination)
+        })
+}
+
+/// An exclusive or server-named queue.
+fn private_queue<'a>(topology: &'a Topology, destination: &Destination) -> Option<&'a Queue> {
+    let Destination::Queue(name) = destination else { return None };
+    let queue: &Queue = topology.queues.get(name)?;
+    (queue.declaration.owner.is_some() || queue.declaration.creator.is_some()).then_some(queue)
+}
+
+/// Whether an ACL for the destination's name, or for a prefix of it, lets such a user read it.
+fn has_reader(broker: &Broker, destination: &Destination, is_wanted: impl Fn(&str) -> bool) -> bool {
+    let image = broker.node.metadata();
+    let name = resource_of(destination);
+    let mut acls = image.access.acls.covering(Topic, &name).flat_map(|it| it.values().flatten());
+    acls.any(|acl| {
+        acl.permission == Permission::Allow
+            && matches!(acl.operation, All | Read)
+            && &*acl.name != EVERY
+            && acl.principal.strip_prefix("User:").is_some_and(&is_wanted)
+    })
+}
