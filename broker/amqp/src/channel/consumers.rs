@@ -61,7 +61,7 @@ impl Unacked {
     }
 
     pub(super) fn settle(self, disposition: Disposition) {
-        self.reader.settle(self.lock, disposition);
+        self.reader.settle_held(self.lock, disposition);
     }
 }
 

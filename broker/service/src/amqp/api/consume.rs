@@ -1,12 +1,12 @@
 //! Consumes queues.
 
 use std::{
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
 use alluvium_protocol::ErrorCode;
-use replication::metadata::access::Quota;
+use replication::metadata::access::{Access, Quota};
 use tokio::time::Instant;
 
 use super::{
@@ -40,6 +40,8 @@ pub struct Reader {
     member: Member,
     /// The first and the last of the takes that have failed in a row.
     failures: Mutex<Option<(Instant, Instant)>>,
+    /// Whether the client may finish messages, and the users and ACLs that this follows from.
+    verdict: Mutex<(Weak<Access>, bool)>,
 }
 
 impl Reader {
@@ -113,11 +115,24 @@ impl Reader {
         Ok(RetryBackoff::new().back_off(error).await?)
     }
 
-    /// A message goes back to its queue if the client may no longer finish it.
     pub fn settle(&self, lock: Lock, disposition: Disposition) {
+        self.member.locks.settle(lock, disposition);
+    }
+
+    /// For a message that the client has held. It goes back to its queue if the client has lost its permission meanwhile.
+    pub fn settle_held(&self, lock: Lock, disposition: Disposition) {
         let is_denied =
-            matches!(disposition, Disposition::Accept | Disposition::Reject) && self.authorize().is_err();
-        self.member.locks.settle(lock, if is_denied { Disposition::Release } else { disposition });
+            matches!(disposition, Disposition::Accept | Disposition::Reject) && !self.may_finish();
+        self.settle(lock, if is_denied { Disposition::Release } else { disposition });
+    }
+
+    fn may_finish(&self) -> bool {
+        let image = self.member.caller.broker.node.metadata();
+        let mut verdict = lock(&self.verdict);
+        if verdict.0.as_ptr() != Arc::as_ptr(&image.access) {
+            *verdict = (Arc::downgrade(&image.access), self.authorize().is_ok());
+        }
+        verdict.1
     }
 
     /// Waits until the dispositions so far are stored.
@@ -166,7 +181,7 @@ impl Subscription {
 impl Session {
     pub async fn open_reader(&self, queue: &str) -> Result<Arc<Reader>, AmqpError> {
         let member = Member::start(&self.caller, self.queue(queue, Operation::Read).await?);
-        Ok(Arc::new(Reader { member, failures: Mutex::default() }))
+        Ok(Arc::new(Reader { member, failures: Mutex::default(), verdict: Mutex::default() }))
     }
 
     /// Takes one message, and counts those that are left. Finds none only if the queue is empty.
