@@ -72,7 +72,14 @@ impl DeadLetterRoute {
 }
 
 pub(crate) fn author_in(settings: &Configs) -> Option<Author> {
-    Author::from_text(settings.get(AUTHOR)?)
+    let author = Author::from_text(settings.get(AUTHOR)?)?;
+    // A controller of an older version keeps the marks when it changes the destination.
+    authored_values(settings).all(|(mark, value)| settings.get(&mark) == Some(&value)).then_some(author)
+}
+
+/// The marks that say which destination the author has set.
+fn authored_values(settings: &Configs) -> impl Iterator<Item = (String, String)> {
+    DESTINATION.into_iter().filter_map(move |it| Some((format!("{AUTHOR}.{it}"), settings.get(it)?.clone())))
 }
 
 /// A client that changes a group's settings.
@@ -105,6 +112,27 @@ pub(super) fn mark_author(
         }
         _ => current,
     };
-    next.remove(AUTHOR);
-    next.extend(author.map(|it| (AUTHOR.to_owned(), it.to_text())));
+    set_author(next, author);
+}
+
+fn set_author(settings: &mut Configs, author: Option<Author>) {
+    settings.retain(|name, _| !name.starts_with(AUTHOR));
+    let Some(author) = author else { return };
+    let marks = Vec::from_iter(authored_values(settings));
+    settings.extend(marks);
+    settings.insert(AUTHOR.to_owned(), author.to_text());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_destination_that_an_older_controller_has_changed_has_no_author() {
+        let mut settings = Configs::from([(DEAD_LETTERS.to_owned(), "first".to_owned())]);
+        set_author(&mut settings, Author::from_text("::1 7 ann"));
+        assert_eq!(author_in(&settings).unwrap().name, "ann");
+        settings.insert(DEAD_LETTERS.to_owned(), "second".to_owned());
+        assert_eq!(author_in(&settings), None);
+    }
 }
