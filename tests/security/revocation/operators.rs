@@ -118,6 +118,28 @@ fn publishers_get_nacks_only_if_others_depend_on_a_suspended_binding() {
 
 #[test]
 #[ignore = ".ci/run long"]
+fn a_user_who_cannot_read_a_queue_may_route_its_dead_letters_but_not_to_itself() {
+    let (_broker, target) = start();
+    let case = Case::new(&target, "ann", &["write topic:@-*", "read group:@-from topic:@-to"]);
+    case.http("ann", "PUT /v1/queues/ann-from", json!({}));
+    case.run("queue config ann-from share.record.ttl.ms=1");
+    case.produce("expired");
+    eventually("it is forwarded", || {
+        case.http(OPERATOR, "GET /v1/topics/ann-from.dead/records?offset=start", Value::Null)["records"][0]["value"]
+            == "expired"
+    });
+    case.run("topic create ann-to --config errors.deadletterqueue.group.enable=true");
+    case.http(
+        "ann",
+        "PATCH /v1/groups/ann-from/settings",
+        json!({"errors.deadletterqueue.topic.name": "ann-to"}),
+    );
+    let routes = case.http(OPERATOR, "GET /v1/routes?suspended=true", Value::Null);
+    assert_eq!(each(&routes["routes"], "destination"), json!(["ann-to"]));
+}
+
+#[test]
+#[ignore = ".ci/run long"]
 fn thousands_of_dead_letters_wait_without_blocking_their_queue_until_the_permission_returns() {
     let (_broker, target) = start();
     let case = Case::new(&target, "ann", TO_QUEUE);

@@ -82,21 +82,31 @@ impl Author {
         }
     }
 
-    /// The form in a group's settings: `HOST USER-ID NAME`.
+    /// The form in a group's settings: `HOST USER-ID IS-EXEMPT NAME`.
     pub(crate) fn to_text(&self) -> String {
         let id = self.login.user_id.map(|it| it.to_string()).unwrap_or_default();
-        format!("{} {id} {}", self.login.host, self.name)
+        format!("{} {id} {} {}", self.login.host, self.is_exempt, self.name)
     }
 
     pub(crate) fn from_text(text: &str) -> Option<Self> {
         let (host, rest) = text.split_once(' ')?;
-        let (id, name) = rest.split_once(' ')?;
-        Some(Self::new(name, Login { user_id: id.parse().ok(), host: host.parse().ok()? }))
+        let (id, rest) = rest.split_once(' ')?;
+        let (is_exempt, name) = rest.split_once(' ')?;
+        let login = Login { user_id: id.parse().ok(), host: host.parse().ok()? };
+        Some(Self { is_exempt: is_exempt.parse().ok()?, ..Self::new(name, login) })
     }
 
     pub(crate) fn is_deleted(&self, broker: &Broker) -> bool {
         let user = self.login.user_id.map(|id| StoredUser { name: self.name.as_str().into(), id });
         user.is_some_and(|it| it.is_deleted(&broker.node.metadata().access))
+    }
+
+    pub(crate) fn may_read_any_topic(&self, broker: &Broker) -> bool {
+        let image = broker.node.metadata();
+        let principal = Principal::user(&self.name);
+        let requester = Requester { principal: principal.as_str(), host: Some(self.login.host) };
+        let authorizer = broker.config.security.authorizer.as_ref();
+        authorizer.is_none_or(|it| it.allows_on_any_topic(&image.access.acls, requester, Operation::Read))
     }
 
     /// Why the broker may not act for this user now.
@@ -143,8 +153,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_author_survives_its_text_form(name in "[ a-z0-9=,é]{0,12}", user_id: Option<u64>, host: IpAddr) {
-            let author = Author::new(&name, Login { user_id, host });
+        fn an_author_survives_its_text_form(name in "[ a-z0-9=,é]{0,12}", user_id: Option<u64>, host: IpAddr, is_exempt: bool) {
+            let author = Author { is_exempt, ..Author::new(&name, Login { user_id, host }) };
             prop_assert_eq!(Author::from_text(&author.to_text()), Some(author));
         }
     }

@@ -386,7 +386,7 @@ mod tests {
             let (mut follower, mut followed) = (Topology::default(), Definitions::default());
             for (change, follows) in steps {
                 let mut plan = Plan::new(&topology, 0);
-                plan.author = Author::from_text("::1 7 ann").filter(|_| change.1 % 2 == 0);
+                plan.author = Author::from_text("::1 7 false ann").filter(|_| change.1 % 2 == 0);
                 if step(&mut plan, change).is_err() {
                     continue;
                 }

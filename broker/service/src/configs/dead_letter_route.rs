@@ -57,7 +57,7 @@ impl DeadLetterRoute {
     /// `source` is the topic whose records it copies.
     pub(crate) fn to_topic(group: &str, source: Option<&str>, destination: &str) -> Self {
         let mut needs = vec![Need::topic(Write, destination), Need::group(group)];
-        needs.extend(source.map(|it| Need::topic(Read, it)));
+        needs.extend(source.map(|it| Need::topic(Read, it).waivable()));
         Self { destination: destination.to_owned(), authors: Vec::new(), needs, settings: &[DEAD_LETTERS] }
     }
 
@@ -104,9 +104,20 @@ pub(super) fn mark_author(
         let route = DeadLetterRoute::of(broker, image, group, policy.is_queue().then_some(group));
         current.is_some() && route.is_some_and(|it| author.denial(broker, &it.needs).is_none())
     };
+    // A user who only sets queues up has no READ to lose, and gets to see nothing through the route.
+    let only_provisions = |author: &Author| {
+        let Some(destination) = next.get(DEAD_LETTERS).filter(|it| !it.is_empty()) else { return false };
+        let may_read = |topic: &str| author.denial(broker, &[Need::topic(Read, topic)]).is_none();
+        match policy.is_queue() {
+            true => !may_read(group) && !may_read(destination),
+            false => !author.may_read_any_topic(broker),
+        }
+    };
     let author = match editor {
         _ if !DESTINATION.iter().any(|it| next.contains_key(*it)) => None,
-        Some(editor) if DESTINATION.iter().any(|it| before.get(*it) != next.get(*it)) => editor.author,
+        Some(editor) if DESTINATION.iter().any(|it| before.get(*it) != next.get(*it)) => {
+            editor.author.map(|it| Author { is_exempt: only_provisions(&it), ..it })
+        }
         Some(Editor { author: Some(author), sets_destination: true }) if may_take_over(&author) => {
             Some(author)
         }
@@ -130,7 +141,7 @@ mod tests {
     #[test]
     fn a_destination_that_an_older_controller_has_changed_has_no_author() {
         let mut settings = Configs::from([(DEAD_LETTERS.to_owned(), "first".to_owned())]);
-        set_author(&mut settings, Author::from_text("::1 7 ann"));
+        set_author(&mut settings, Author::from_text("::1 7 false ann"));
         assert_eq!(author_in(&settings).unwrap().name, "ann");
         settings.insert(DEAD_LETTERS.to_owned(), "second".to_owned());
         assert_eq!(author_in(&settings), None);
