@@ -26,6 +26,19 @@ pub const STACK_BYTES: usize = 32 << 20;
 /// Cancelled work stops within this many steps.
 const CHECKPOINT_STEPS: usize = 1024;
 
+/// Some limits apply only to new schemas, because earlier versions stored schemas without them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    New,
+    Stored,
+}
+
+impl Origin {
+    pub(crate) fn limit(self, for_new: usize) -> usize {
+        if self == Self::New { for_new } else { usize::MAX }
+    }
+}
+
 /// The size that a payload may have as JSON. Names and defaults come from the schema, so a few bytes can become many.
 pub(crate) fn json_bytes(payload: usize) -> usize {
     JSON_BYTES.min((256 << 10) + 200 * payload)

@@ -12,8 +12,9 @@ use crate::{
     Format, Policy, Problem, Reference, Source,
     avro::{Avro, without_comments},
     json::JsonSchema,
+    limits::Origin,
     protobuf::{MovedMessage, Protobuf},
-    source::{Dependencies, without_mark},
+    source::{Dependencies, Find, without_mark},
     wire::{self, Framed, Part, SchemaKey},
     work,
 };
@@ -48,18 +49,45 @@ fn turn_for(source: &Source, dependencies: &Dependencies) -> impl Sized + use<> 
     work::turn(300 * (source.text.len() + dependencies.iter().map(|it| it.1.text.len()).sum::<usize>()))
 }
 
+/// The text as it is stored, unless it is a Protobuf descriptor.
+pub(crate) fn stored_layout(source: &Source) -> String {
+    let text = without_mark(&source.text);
+    // Only the bare name of an Avro primitive is not JSON.
+    let compact = |text: &str| {
+        serde_json::from_str::<&RawValue>(text)
+            .map_or_else(|_| Value::from(text.trim()).to_string(), canonical)
+    };
+    match source.format {
+        Format::Protobuf => text.replace("\r\n", "\n").replace('\r', "\n"),
+        Format::Avro => compact(&without_comments(text)),
+        Format::Json => compact(text),
+    }
+}
+
 impl Schema {
     /// `find` looks up a reference. The error names the cause and its place.
     pub fn parse(
         source: Arc<Source>,
         find: &dyn Fn(&Reference) -> Option<Arc<Source>>,
     ) -> Result<Self, String> {
+        Self::parse_as(source, find, Origin::New)
+    }
+
+    /// Like `parse`, for a schema that a registry has stored already.
+    pub fn parse_stored(
+        source: Arc<Source>,
+        find: &dyn Fn(&Reference) -> Option<Arc<Source>>,
+    ) -> Result<Self, String> {
+        Self::parse_as(source, find, Origin::Stored)
+    }
+
+    pub(crate) fn parse_as(source: Arc<Source>, find: Find<'_>, origin: Origin) -> Result<Self, String> {
         let dependencies = source.dependencies(find)?;
         // Protobuf counts its memory itself.
         let _turn = (source.format != Format::Protobuf).then(|| turn_for(&source, &dependencies));
         let parsed = match source.format {
-            Format::Avro => Parsed::Avro(Avro::parse(&source.text, &dependencies)?),
-            Format::Json => Parsed::Json(JsonSchema::parse(&source.text, &dependencies)?),
+            Format::Avro => Parsed::Avro(Avro::parse(&source.text, &dependencies, origin)?),
+            Format::Json => Parsed::Json(JsonSchema::parse(&source.text, &dependencies, origin)?),
             Format::Protobuf => Parsed::Protobuf(Protobuf::parse(&source.text, &dependencies)?),
         };
         Ok(Self { source, dependencies, parsed })
@@ -82,17 +110,9 @@ impl Schema {
 
     /// The text to store: JSON without whitespace, and Protobuf as source text.
     pub(crate) fn stored_text(&self) -> String {
-        let text = without_mark(&self.source.text);
-        // Only the bare name of an Avro primitive is not JSON.
-        let compact = |text: &str| {
-            serde_json::from_str::<&RawValue>(text)
-                .map_or_else(|_| Value::from(text.trim()).to_string(), canonical)
-        };
         match &self.parsed {
             Parsed::Protobuf(protobuf) if protobuf.was_descriptor => protobuf.text(),
-            Parsed::Protobuf(_) => text.replace("\r\n", "\n").replace('\r', "\n"),
-            Parsed::Avro(_) => compact(&without_comments(text)),
-            Parsed::Json(_) => compact(text),
+            _ => stored_layout(&self.source),
         }
     }
 

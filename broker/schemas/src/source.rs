@@ -5,7 +5,7 @@ use std::{collections::HashMap, fmt, sync::Arc};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    limits::{REFERENCE_DEPTH, REFERENCED_BYTES, REFERENCES},
+    limits::{Origin, REFERENCE_DEPTH, REFERENCED_BYTES, REFERENCES},
     tree::{Counted, LEVELS, MAX_VALUES, Value},
     work::checkpoint,
 };
@@ -117,19 +117,23 @@ pub(crate) fn without_mark(text: &str) -> &str {
 }
 
 /// Parses the JSON of a schema and its references, which share one limit.
-#[derive(Default)]
 pub(crate) struct Trees {
+    max_values: usize,
     values: usize,
     pub(crate) memory: usize,
 }
 
 impl Trees {
+    pub(crate) fn new(origin: Origin) -> Self {
+        Self { max_values: origin.limit(MAX_VALUES), values: 0, memory: 0 }
+    }
+
     pub(crate) fn parse(&mut self, text: &str) -> Result<Value, String> {
         checkpoint();
-        let counted = Counted::new(without_mark(text).as_bytes(), LEVELS)?;
+        let counted = Counted::up_to(without_mark(text).as_bytes(), LEVELS, self.max_values)?;
         self.values += counted.values;
         self.memory += counted.memory();
-        if self.values > MAX_VALUES {
+        if self.values > self.max_values {
             return Err(format!("the schema and its references have more than {MAX_VALUES} JSON values"));
         }
         counted.parse()

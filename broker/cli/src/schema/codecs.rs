@@ -87,7 +87,7 @@ pub(super) async fn parse(
             }
         }
     }
-    let parsed = with_stack(|| Schema::parse(source, &|it| sources.get(it).cloned()));
+    let parsed = with_stack(|| Schema::parse_stored(source, &|it| sources.get(it).cloned()));
     Ok(parsed
         .map(|it| (id, Arc::new(it)))
         .map_err(|reason| format!("schema {id} cannot be parsed: {reason}")))

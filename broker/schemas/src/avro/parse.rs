@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use super::{Avro, Decimal, Field, Id, Name, Symbols, Type, unqualified};
 use crate::{
-    limits::{DERIVED_BYTES, Mismatch, NAME_BYTES, PARTS, Steps},
+    limits::{DERIVED_BYTES, Mismatch, NAME_BYTES, Origin, PARTS, Steps},
     source::{Dependencies, Trees},
     tree::{Object, Value},
 };
@@ -24,10 +24,11 @@ struct Parser {
     trees: Trees,
     parts: usize,
     name_bytes: usize,
+    origin: Origin,
 }
 
 impl Avro {
-    pub(crate) fn parse(text: &str, dependencies: &Dependencies) -> Result<Self, String> {
+    pub(crate) fn parse(text: &str, dependencies: &Dependencies, origin: Origin) -> Result<Self, String> {
         let avro = Self {
             types: Vec::new(),
             root: 0,
@@ -39,9 +40,10 @@ impl Avro {
             avro,
             names: HashMap::new(),
             later: HashMap::new(),
-            trees: Trees::default(),
+            trees: Trees::new(origin),
             parts: 0,
             name_bytes: 0,
+            origin,
         };
         for (reference, source) in dependencies {
             parser.document(&source.text).map_err(|reason| format!("{reference}: {reason}"))?;
@@ -217,7 +219,7 @@ impl Parser {
     /// A long namespace is written once, and repeated in every full name.
     fn count_name(&mut self, full: &str) -> Result<(), Mismatch> {
         self.name_bytes += full.len();
-        match self.name_bytes <= DERIVED_BYTES {
+        match self.name_bytes <= self.origin.limit(DERIVED_BYTES) {
             true => Ok(()),
             false => Err(Mismatch::new(format!(
                 "the full names of the types have more than {} MiB",

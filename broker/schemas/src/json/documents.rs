@@ -6,7 +6,7 @@ use percent_encoding::percent_decode_str;
 
 use super::Id;
 use crate::{
-    limits::{DERIVED_BYTES, NAME_BYTES, PARTS},
+    limits::{DERIVED_BYTES, NAME_BYTES, Origin, PARTS},
     source::{Dependencies, Trees},
     tree::Value,
 };
@@ -60,6 +60,7 @@ pub(super) struct Documents<'a> {
     /// The roots of documents, subschemas with an `$id`, and anchors.
     by_uri: HashMap<String, Id>,
     uri_bytes: usize,
+    max_uri_bytes: usize,
 }
 
 /// The JSON of a schema, with an empty name, and of each reference.
@@ -109,8 +110,8 @@ fn join(base: &str, reference: &str) -> String {
 
 impl<'a> Documents<'a> {
     /// The first document gets the ID 0.
-    pub(super) fn of(all: &'a [(&'a str, Value)]) -> Result<Self, String> {
-        let mut this = Self::default();
+    pub(super) fn of(all: &'a [(&'a str, Value)], origin: Origin) -> Result<Self, String> {
+        let mut this = Self { max_uri_bytes: origin.limit(DERIVED_BYTES), ..Self::default() };
         for (name, value) in all {
             let uri = name.trim_end_matches('#');
             let base = this.places.first().map_or(String::new(), |root| join(&root.base, uri));
@@ -139,7 +140,7 @@ impl<'a> Documents<'a> {
     /// A long base is written once, and repeated in every absolute URI.
     fn add_uri(&mut self, uri: String, id: Id) -> Result<(), String> {
         self.uri_bytes += uri.len();
-        if self.uri_bytes > DERIVED_BYTES {
+        if self.uri_bytes > self.max_uri_bytes {
             return Err(format!(
                 "the absolute URIs of the subschemas have more than {} MiB",
                 DERIVED_BYTES >> 20

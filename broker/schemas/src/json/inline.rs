@@ -7,6 +7,7 @@ use super::{
     documents::{Documents, Draft, REFERRING, WITH_MAPS, WITH_SCHEMAS, parse_all},
 };
 use crate::{
+    limits::Origin,
     source::{Dependencies, Trees},
     tree::{self, SerdeRoom},
 };
@@ -26,9 +27,9 @@ struct Inliner<'a> {
 
 impl JsonSchema {
     pub(crate) fn inlined(text: &str, dependencies: &Dependencies, place: &str) -> Result<Value, String> {
-        let all = parse_all(text, dependencies, &mut Trees::default())?;
+        let all = parse_all(text, dependencies, &mut Trees::new(Origin::Stored))?;
         let mut inliner = Inliner {
-            documents: Documents::of(&all)?,
+            documents: Documents::of(&all, Origin::Stored)?,
             place,
             targets: Vec::new(),
             is_target: [0].into(),

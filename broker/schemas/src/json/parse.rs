@@ -10,7 +10,7 @@ use super::{
     resolved, type_of,
 };
 use crate::{
-    limits::{DEPTH, DERIVED_BYTES, Steps},
+    limits::{DEPTH, DERIVED_BYTES, Origin, Steps},
     source::{Dependencies, Trees},
     tree::{Number, Object, Value},
 };
@@ -27,10 +27,10 @@ const NEWER: [&str; 7] = [
 ];
 
 impl JsonSchema {
-    pub(crate) fn parse(text: &str, dependencies: &Dependencies) -> Result<Self, String> {
-        let mut trees = Trees::default();
+    pub(crate) fn parse(text: &str, dependencies: &Dependencies, origin: Origin) -> Result<Self, String> {
+        let mut trees = Trees::new(origin);
         let all = parse_all(text, dependencies, &mut trees)?;
-        let mut documents = Documents::of(&all)?;
+        let mut documents = Documents::of(&all, origin)?;
         let mut patterns = Patterns::default();
         let mut nodes = Vec::new();
         let mut listed_bytes = 0;
@@ -51,7 +51,7 @@ impl JsonSchema {
             let node = node.map_err(|reason| format!("{}: {reason}", documents.path(id)))?;
             // A `$ref` can lead into a listed value, whose text then counts again.
             listed_bytes += node.is.values.iter().flatten().map(|it| it.0.len()).sum::<usize>();
-            if listed_bytes > DERIVED_BYTES {
+            if listed_bytes > origin.limit(DERIVED_BYTES) {
                 return Err(format!(
                     "the values of 'enum' and 'const' have more than {} MiB",
                     DERIVED_BYTES >> 20

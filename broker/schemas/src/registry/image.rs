@@ -13,7 +13,7 @@ use super::{
     capacity::memory_of_setting,
     record::{Key, KeyType, SchemaValue, UsedId, guid_of},
 };
-use crate::{Level, Reference, Schema, Source, wire::SchemaKey};
+use crate::{Level, Reference, Schema, Source, limits::Origin, schema::stored_layout, wire::SchemaKey};
 
 /// The schema that an ID stands for.
 pub struct Entry {
@@ -269,7 +269,8 @@ impl Image {
 
     /// Karapace stores one ID with the layout of each request.
     fn is_same(&self, entry: &Entry, source: &Source) -> bool {
-        let fingerprint = |source: &Source| self.parse_new(source.clone()).ok().map(|it| it.fingerprint());
+        let fingerprint =
+            |source: &Source| self.parse_as(source.clone(), Origin::Stored).ok().map(|it| it.fingerprint());
         *entry.source == *source
             || fingerprint(source).is_some_and(|it| Some(it) == fingerprint(&entry.source))
     }
@@ -421,9 +422,20 @@ impl Image {
         }
     }
 
+    /// Serializers register on every start, so a schema that is stored may exceed the limits for new ones.
     pub(super) fn parse_new(&self, source: Source) -> Result<Schema, String> {
+        self.parse_as(source.clone(), Origin::New).or_else(|reason| {
+            let stored = Source { text: stored_layout(&source), ..source };
+            match self.ids.values().any(|it| *it.0.source == stored) {
+                true => self.parse_as(stored, Origin::Stored),
+                false => Err(reason),
+            }
+        })
+    }
+
+    fn parse_as(&self, source: Source, origin: Origin) -> Result<Schema, String> {
         let find = |it: &Reference| Some(Arc::clone(&self.stored(&it.subject, it.version)?.entry.source));
-        Schema::parse(Arc::new(source), &find)
+        Schema::parse_as(Arc::new(source), &find, origin)
     }
 
     /// The parsed schema, if that takes no time.
@@ -433,7 +445,7 @@ impl Image {
 
     pub fn parse(&self, entry: &Entry) -> Result<Arc<Schema>, String> {
         self.cached(entry).map(Ok).unwrap_or_else(|| {
-            let parsed = self.parse_new(Source::clone(&entry.source));
+            let parsed = self.parse_as(Source::clone(&entry.source), Origin::Stored);
             let schema =
                 Arc::new(parsed.map_err(|reason| format!("schema {} cannot be parsed: {reason}", entry.id))?);
             self.cache.insert(entry.id, &schema, self.limits.cached_bytes);

@@ -11,8 +11,6 @@ pub(crate) const MAX_VALUES: usize = 1 << 19;
 pub(crate) const LEVELS: usize = 127;
 /// A value or a key in its parent, and the header and padding of its own allocation.
 const VALUE_BYTES: usize = 48;
-/// A double that is written out in full has up to 1,077 characters.
-const NUMBER_BYTES: usize = 2000;
 
 /// JSON text within the limits. Its syntax is not checked yet.
 pub(crate) struct Counted<'a> {
@@ -23,8 +21,9 @@ pub(crate) struct Counted<'a> {
     keys: usize,
 }
 
+/// For text whose size is limited already.
 pub(crate) fn parse(text: &str) -> Result<Value, String> {
-    Counted::new(text.as_bytes(), LEVELS)?.parse()
+    Counted::up_to(text.as_bytes(), LEVELS, usize::MAX)?.parse()
 }
 
 fn place(json: &[u8], at: usize) -> String {
@@ -48,6 +47,10 @@ fn end_of_string(json: &[u8], mut at: usize) -> (usize, bool) {
 
 impl<'a> Counted<'a> {
     pub(crate) fn new(json: &'a [u8], levels: usize) -> Result<Self, String> {
+        Self::up_to(json, levels, MAX_VALUES)
+    }
+
+    pub(crate) fn up_to(json: &'a [u8], levels: usize, max_values: usize) -> Result<Self, String> {
         let text = str::from_utf8(json)
             .map_err(|it| format!("it is not JSON: invalid UTF-8 at {}", place(json, it.valid_up_to())))?;
         let mut this = Self { text, lengths: Vec::new(), values: 0, keys: 0 };
@@ -76,8 +79,8 @@ impl<'a> Counted<'a> {
                 b':' => this.keys += 1,
                 _ => {}
             }
-            if this.values > MAX_VALUES || this.lengths.len() > MAX_VALUES {
-                return Err(format!("it has more than {MAX_VALUES} JSON values"));
+            if this.values > max_values || this.lengths.len() > max_values {
+                return Err(format!("it has more than {max_values} JSON values"));
             }
             at += 1;
         }
@@ -98,10 +101,7 @@ impl<'a> Counted<'a> {
         let place = place(self.text.as_bytes(), parser.at);
         Err(match serde_json::from_str::<IgnoredAny>(self.text) {
             Err(error) => format!("it is not JSON: {error}"),
-            Ok(_) if parser.peek() == Some(b'"') => {
-                format!("the string at {place} has an unpaired Unicode surrogate")
-            }
-            Ok(_) => format!("the number at {place} has more than {NUMBER_BYTES} characters"),
+            Ok(_) => format!("the string at {place} has an unpaired Unicode surrogate"),
         })
     }
 }
@@ -191,9 +191,7 @@ impl Parser<'_> {
             b"0" | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..] if let Ok(whole) = text.parse() => {
                 Number::Whole(whole)
             }
-            _ if length <= NUMBER_BYTES && serde_json::from_str::<IgnoredAny>(text).is_ok() => {
-                Number::Text(text.into())
-            }
+            _ if serde_json::from_str::<IgnoredAny>(text).is_ok() => Number::Text(text.into()),
             _ => return None,
         };
         self.at += length;

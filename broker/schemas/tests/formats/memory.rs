@@ -142,6 +142,21 @@ fn what_grows_when_it_is_parsed_or_shown_has_a_limit() {
 }
 
 #[test]
+fn a_stored_schema_may_exceed_the_limits_for_new_ones() {
+    for (format, text) in [(Avro, schema_text(3, "0", 9000)), (Json, schema_text(16, "0", 5000))] {
+        let mut image = Image::default();
+        let schema = NewSchema { format, text: format!("{text}\n"), ..NewSchema::default() };
+        let again = Change::Register { subject: "s".into(), schema };
+        assert_eq!(change(&mut image, &again), Err(Code::INVALID_SCHEMA));
+        let key = json!({"keytype": "SCHEMA", "subject": "s", "version": 1, "magic": 1});
+        let value = json!({"subject": "s", "version": 1, "id": 1, "schemaType": format, "schema": text});
+        image.apply(Some(key.to_string().as_bytes()), Some(value.to_string().as_bytes()));
+        image.parse(&image.all_versions().next().unwrap().entry).unwrap();
+        assert!(image.decide(&again).is_ok_and(|it| it.records.is_empty()));
+    }
+}
+
+#[test]
 fn one_topic_cannot_fill_the_registry() {
     let mut image = Image::with_limits(MemoryLimits { stored_bytes: 100_000, cached_bytes: 0 });
     let mut register = |subject: &str, at: usize| {
