@@ -158,6 +158,7 @@ fn is_json_schema(json: &Value) -> bool {
         || is_type(&json["type"])
         || json["type"].as_array().is_some_and(|it| !it.is_empty() && it.iter().all(is_type))
         || has_any(DISTINCT_KEYWORDS)
+        || json["required"].as_array().or(json["enum"].as_array()).is_some()
         || has_only_keywords && has_any(COMMON_KEYWORDS)
         || json.get("swagger").is_none() && nested.any(|it| is_json_schema(it.1))
 }

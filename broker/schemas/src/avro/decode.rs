@@ -2,7 +2,7 @@
 
 use std::{io::Write, sync::MutexGuard};
 
-use super::{Avro, Decimal, Id, Type, numbers::look_like_digits};
+use super::{Avro, Decimal, Id, Type};
 use crate::{
     JsonStyle,
     limits::{DEPTH, Mismatch, SMALL_WORK_BYTES, Steps, json_bytes},
@@ -85,12 +85,6 @@ impl<'a, const WRITES: bool> Reader<'a, WRITES> {
         }
     }
 
-    fn put_latin1(&mut self, prefix: &str, bytes: &[u8]) -> Result<(), Mismatch> {
-        self.require_room(bytes)?;
-        self.put_json(&String::from_iter(prefix.chars().chain(bytes.iter().copied().map(char::from))));
-        Ok(())
-    }
-
     fn put_float(&mut self, value: impl serde::Serialize + Into<f64> + Copy) {
         match value.into() {
             f64::INFINITY => self.put("\"Infinity\""),
@@ -144,7 +138,10 @@ impl<'a, const WRITES: bool> Reader<'a, WRITES> {
                 let (minus, point) = (if unscaled < 0 { "-" } else { "" }, if scale > 0 { "." } else { "" });
                 write!(self.out, "\"{minus}{whole}{point}{fraction}\"").expect("a vector takes any output");
             }
-            None => self.put_latin1("", bytes)?,
+            None => {
+                self.require_room(bytes)?;
+                self.put_json(&String::from_iter(bytes.iter().copied().map(char::from)));
+            }
         }
         Ok(())
     }
@@ -173,13 +170,6 @@ impl<'a, const WRITES: bool> Reader<'a, WRITES> {
             Type::Long => self.long().map(|it| self.put_json(&it))?,
             Type::Float => self.little_endian(4).map(|it| self.put_float(f32::from_bits(it as u32)))?,
             Type::Double => self.little_endian(8).map(|it| self.put_float(f64::from_bits(it)))?,
-            Type::Bytes(Some(decimal))
-                if WRITES && self.style == JsonStyle::Plain && !decimal.is_shown(self.style) =>
-            {
-                let bytes = self.length().and_then(|it| self.take(it))?;
-                // A leading zero keeps the value, and tells these bytes from digits.
-                self.put_latin1(if look_like_digits(bytes) { "\0" } else { "" }, bytes)?;
-            }
             Type::Bytes(decimal) => self.length().and_then(|it| self.bytes(it, *decimal))?,
             Type::Fixed(_, size, decimal) => self.bytes(*size, *decimal)?,
             Type::String => _ = self.string()?,

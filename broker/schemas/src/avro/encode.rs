@@ -2,7 +2,7 @@
 
 use super::{
     Avro, Decimal, Field, Id, Type,
-    numbers::{float, integer, look_like_digits, unscaled},
+    numbers::{float, integer, unscaled},
     unqualified,
 };
 use crate::{
@@ -68,10 +68,7 @@ impl Writer<'_> {
         self.steps.take(value.as_str().map_or(0, str::len) / 16);
         let bytes = match (decimal.filter(|_| self.style == JsonStyle::Plain), value.as_str()) {
             (None, _) => latin1(value),
-            // Digits in a string would be stored as their character codes.
-            (Some(decimal), Some(text)) if !decimal.is_shown(self.style) => {
-                latin1(value).filter(|_| size.is_some() || !look_like_digits(text.as_bytes()))
-            }
+            (Some(decimal), Some(_)) if !decimal.is_shown(self.style) => latin1(value),
             (Some(decimal), _) => unscaled(value, decimal, size).inspect(|it| _ = self.steps.take(it.len())),
         };
         bytes.filter(|it| size.is_none_or(|size| size == it.len()))

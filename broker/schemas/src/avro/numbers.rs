@@ -19,7 +19,7 @@ pub(super) fn integer(value: &Value) -> Option<i64> {
     }
 }
 
-/// The nearest `f32` or `f64`, unless that turns the number into infinity or zero. Java reads a default from a string too.
+/// The nearest `f32` or `f64`, unless that turns the number into infinity. Java reads a default from a string too.
 pub(super) fn float<F: std::str::FromStr + Into<f64> + Copy>(value: &Value, is_default: bool) -> Option<F> {
     let text = match value {
         Value::String(name) if ["NaN", "Infinity", "-Infinity"].contains(&&**name) => {
@@ -30,21 +30,15 @@ pub(super) fn float<F: std::str::FromStr + Into<f64> + Copy>(value: &Value, is_d
     };
     let float: F = text.parse().ok()?;
     let wide: f64 = float.into();
-    let is_in_range =
-        wide.is_finite() && (wide != 0.0 || is_default || Digits::parse(&text)?.digits.is_empty());
-    is_in_range.then_some(float)
-}
-
-/// Whether the characters of a string, or bytes that are shown as one, would be taken for a number.
-pub(super) fn look_like_digits(bytes: &[u8]) -> bool {
-    str::from_utf8(bytes).ok().and_then(Digits::parse).is_some()
+    wide.is_finite().then_some(float)
 }
 
 /// The unscaled value in two's complement, in `size` bytes or as few as possible.
 pub(super) fn unscaled(value: &Value, decimal: Decimal, size: Option<usize>) -> Option<Vec<u8>> {
     let fits = |it: &Digits| it.power + i64::from(decimal.scale) >= 0;
     let number = match value {
-        Value::String(text) => Digits::parse(text).filter(fits)?,
+        // In a union with `string`, a code such as "12E3" stays a string.
+        Value::String(text) if !text.contains(['e', 'E']) => Digits::parse(text).filter(fits)?,
         Value::Number(number) => Some(number.written()).filter(fits).or_else(|| {
             // With so few digits, only the printing of a double has added the others.
             Some(number.value()).filter(|it| fits(it) && it.digits.len() <= f64::DIGITS as usize)

@@ -2,8 +2,10 @@
 
 use std::{borrow::Cow, cmp::Ordering, fmt, sync::Arc};
 
-/// Programs print a double with up to this many significant digits.
+/// Most programs print a double with up to this many significant digits.
 const DOUBLE_DIGITS: usize = 17;
+/// The significant digits of a double that is written out in full.
+const EXACT_DIGITS: usize = 767;
 /// Larger exponents count as this one.
 const MAX_EXPONENT: i64 = 1 << 60;
 
@@ -90,12 +92,15 @@ impl Number {
         Digits::parse(&self.text()).unwrap_or_default()
     }
 
-    /// As written, except that a fraction with the length of a double is that double: C prints 0.1 as 0.10000000000000001.
+    /// As written, except that a fraction that is a printed double is that double: C prints 0.1 as 0.10000000000000001.
     pub(crate) fn value(&self) -> Digits {
         let written = self.written();
+        let length = written.digits.len();
+        let printed = || Digits::parse(&format!("{:.*e}", length - 1, self.to_f64()));
         let is_double = written.power < 0
-            && (DOUBLE_DIGITS - 1..=DOUBLE_DIGITS).contains(&written.digits.len())
-            && self.to_f64().is_normal();
+            && length >= DOUBLE_DIGITS - 1
+            && self.to_f64().is_normal()
+            && (length <= DOUBLE_DIGITS || length <= EXACT_DIGITS && printed().as_ref() == Some(&written));
         is_double.then(|| Digits::of(self.to_f64())).flatten().filter(|it| it.power < 0).unwrap_or(written)
     }
 

@@ -17,7 +17,7 @@ fn schemas_are_recognized_and_exports_unwrapped() {
         (format!("/* Licence */ {AVRO}"), Avro, false),
         ("// Orders\n{\"type\": \"object\"}".into(), Json, false),
         (json!({"type": "array", "items": "long"}).to_string(), Avro, false),
-        (json!({"required": ["id"]}).to_string(), Json, false),
+        (json!({"name": "Order", "required": ["id"]}).to_string(), Json, false),
         (json!({"version": 1, "properties": {"schema": {"type": "string"}}}).to_string(), Json, false),
         (json!({"type": "object", "schema": "a keyword of its own"}).to_string(), Json, false),
         (proto.into(), Protobuf, false),

@@ -162,27 +162,36 @@ fn a_number_that_would_change_is_rejected() {
         (json!("long"), "1.00000000000000000001"),
         (json!("long"), "9223372036854775808"),
         (json!("int"), "1e-999"),
-        (json!("float"), "1e-60"),
         (json!("float"), "1e39"),
-        (json!("double"), "1e-999"),
         (json!("double"), "1e999"),
         (decimal(30, 2), "1.50000000000000000001"),
         (decimal(30, 2), "1e99999999999999999999"),
-        (decimal(76, 2), r#""19.50""#),
     ] {
         assert_fails(encode(&parse(Avro, record("R", &of)), format!(r#"{{"f":{value}}}"#)), "/f: expected");
     }
-    let wide = parse(Avro, decimal(76, 0));
-    assert_eq!(encode(&wide, decode(&wide, &framed(b"\x027")).unwrap()), Ok(framed(b"\x04\x007")));
     assert_fails(encode(&parse(Json, json!({"type": "integer"})), "9007199254740992.5"), "expected integer");
-    assert_fails(encode(&parse(Avro, "double"), "1".repeat(2001)), "line 1 column 1 has more than 2000");
 }
 
 #[test]
-fn a_double_with_seventeen_digits_is_its_shortest_form() {
+fn a_float_is_rounded_and_a_wide_decimal_keeps_its_bytes() {
+    for (of, value, expected) in [
+        (json!("float"), "1e-60", "0.0"),
+        (json!("double"), format!("0.{}", "3".repeat(3000)).as_str(), "0.3333333333333333"),
+        (decimal(76, 0), r#""7""#, r#""7""#),
+        (json!([decimal(9, 2), "string"]), r#""12E3""#, r#"{"string":"12E3"}"#),
+    ] {
+        let schema = parse(Avro, of);
+        assert_eq!(decode(&schema, &encode(&schema, value).unwrap()).as_deref(), Ok(expected));
+    }
+}
+
+#[test]
+fn a_double_with_more_digits_is_its_shortest_form() {
     let price = parse(Json, json!({"type": "number", "multipleOf": 0.01, "minimum": 19.99}));
-    assert!(encode(&price, "19.989999999999998").is_ok());
-    assert_eq!(encode(&parse(Avro, decimal(9, 2)), "19.989999999999998"), Ok(framed(b"\x04\x07\xcf")));
+    for printed in ["19.989999999999998", "1.998999999999999844e+01"] {
+        assert!(encode(&price, printed).is_ok());
+        assert_eq!(encode(&parse(Avro, decimal(9, 2)), printed), Ok(framed(b"\x04\x07\xcf")));
+    }
 }
 
 #[test]
