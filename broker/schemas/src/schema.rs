@@ -45,7 +45,7 @@ enum Parsed {
 }
 
 /// A subschema of three bytes takes about 800 once it is parsed.
-fn turn_for(source: &Source, dependencies: &Dependencies) -> impl Sized + use<> {
+fn turn_for(source: &Source, dependencies: &Dependencies) -> work::Turn {
     work::turn(300 * (source.text.len() + dependencies.iter().map(|it| it.1.text.len()).sum::<usize>()))
 }
 
@@ -84,10 +84,10 @@ impl Schema {
     pub(crate) fn parse_as(source: Arc<Source>, find: Find<'_>, origin: Origin) -> Result<Self, String> {
         let dependencies = source.dependencies(find)?;
         // Protobuf counts its memory itself.
-        let _turn = (source.format != Format::Protobuf).then(|| turn_for(&source, &dependencies));
+        let turn = || turn_for(&source, &dependencies);
         let parsed = match source.format {
-            Format::Avro => Parsed::Avro(Avro::parse(&source.text, &dependencies, origin)?),
-            Format::Json => Parsed::Json(JsonSchema::parse(&source.text, &dependencies, origin)?),
+            Format::Avro => Parsed::Avro(Avro::parse(&source.text, &dependencies, origin, turn())?),
+            Format::Json => Parsed::Json(JsonSchema::parse(&source.text, &dependencies, origin, turn())?),
             Format::Protobuf => Parsed::Protobuf(Protobuf::parse(&source.text, &dependencies)?),
         };
         Ok(Self { source, dependencies, parsed })

@@ -51,9 +51,11 @@ pub(crate) fn checkpoint() {
     }
 }
 
+pub(crate) type Turn = Option<MutexGuard<'static, ()>>;
+
 /// If `bytes` is much memory, waits until no other thread of the process needs much. A thread may hold only one turn.
 #[must_use]
-pub(crate) fn turn(bytes: usize) -> Option<MutexGuard<'static, ()>> {
+pub(crate) fn turn(bytes: usize) -> Turn {
     static NEXT: Mutex<()> = Mutex::new(());
     static TURN: Mutex<()> = Mutex::new(());
     let turn = (bytes > SMALL_WORK_BYTES).then(|| {
@@ -63,6 +65,13 @@ pub(crate) fn turn(bytes: usize) -> Option<MutexGuard<'static, ()>> {
     });
     checkpoint();
     turn
+}
+
+/// Takes a turn for work that has grown to `bytes`, unless it has one.
+pub(crate) fn grow(held: &mut Turn, bytes: usize) {
+    if bytes > SMALL_WORK_BYTES && held.is_none() {
+        *held = turn(bytes);
+    }
 }
 
 /// Polls, so that cancelled work stops waiting.

@@ -1,13 +1,13 @@
 //! Reads Avro's binary encoding, to validate it or to write it as JSON.
 
-use std::{io::Write, sync::MutexGuard};
+use std::io::Write;
 
 use super::{Avro, Decimal, Id, Type};
 use crate::{
     JsonStyle,
-    limits::{DEPTH, Mismatch, SMALL_WORK_BYTES, Steps, json_bytes},
+    limits::{DEPTH, Mismatch, Steps, json_bytes},
     wire::zigzag,
-    work::turn,
+    work::{Turn, grow, turn},
 };
 
 /// Without `WRITES`, nothing is allocated.
@@ -18,7 +18,7 @@ struct Reader<'a, const WRITES: bool> {
     style: JsonStyle,
     limit: usize,
     out: Vec<u8>,
-    turn: Option<MutexGuard<'static, ()>>,
+    turn: Turn,
 }
 
 impl Avro {
@@ -154,8 +154,8 @@ impl<'a, const WRITES: bool> Reader<'a, WRITES> {
             return Err(Mismatch::too_large_as_json(self.limit));
         }
         // Names come from the schema, so a small payload can become large too.
-        if WRITES && 2 * self.out.len() > SMALL_WORK_BYTES && self.turn.is_none() {
-            self.turn = turn(2 * self.out.len());
+        if WRITES {
+            grow(&mut self.turn, 2 * self.out.len());
         }
         match &self.avro.types[id] {
             Type::Null => self.put("null"),

@@ -10,7 +10,7 @@ use crate::{
     limits::{DEPTH, JSON_BYTES, Mismatch, Steps},
     tree::{Counted, Digits, Object, Value},
     wire::put_zigzag,
-    work,
+    work::{self, Turn},
 };
 
 /// What has become of the numbers in a value, from the best to the worst.
@@ -30,26 +30,29 @@ struct Writer<'a> {
     /// Only while a union compares its branches.
     rounding: Option<Rounding>,
     out: &'a mut Vec<u8>,
+    turn: &'a mut Turn,
 }
 
 impl Avro {
     pub(crate) fn encode(&self, json: &[u8], style: JsonStyle, out: &mut Vec<u8>) -> Result<(), String> {
         // Each level can be inside an object that names a union's branch.
         let counted = Counted::new(json, 2 * DEPTH + 1)?;
-        let _turn = work::turn(2 * counted.memory());
+        let turn = &mut work::turn(2 * counted.memory());
         let value = counted.parse()?;
         if self.is_raw() {
             out.extend(latin1(&value).ok_or("expected a string of the characters U+0000 to U+00FF")?);
             return Ok(());
         }
         let steps = &mut Steps::for_record(json.len());
-        Ok(Writer { avro: self, steps, style, is_default: false, rounding: None, out }
+        Ok(Writer { avro: self, steps, style, is_default: false, rounding: None, out, turn }
             .value(self.root, &value, 0)?)
     }
 
-    pub(super) fn is_default(&self, of: Id, value: &Value, steps: &mut Steps) -> bool {
+    pub(super) fn is_default(&self, of: Id, value: &Value, steps: &mut Steps, turn: &mut Turn) -> bool {
         let (style, out) = (JsonStyle::Specified, &mut Vec::new());
-        Writer { avro: self, steps, style, is_default: true, rounding: None, out }.value(of, value, 0).is_ok()
+        Writer { avro: self, steps, style, is_default: true, rounding: None, out, turn }
+            .value(of, value, 0)
+            .is_ok()
     }
 }
 
@@ -90,6 +93,9 @@ impl Writer<'_> {
             return Err(Mismatch::too_costly());
         }
         let of = &self.avro.types[id];
+        // Defaults and the padding of decimals come from the schema, so a small value can become large too.
+        let padding = if let Type::Fixed(_, size, Some(_)) = of { *size } else { 0 };
+        work::grow(self.turn, 3 * (self.out.len() + padding));
         let written = match (of, value) {
             (Type::Null, Value::Null) => Some(()),
             (Type::Boolean, Value::Bool(it)) => {
@@ -197,6 +203,7 @@ impl Writer<'_> {
                         is_default: true,
                         rounding: None,
                         out,
+                        turn: self.turn,
                     }
                     .value(field.of, default, depth)
                 }

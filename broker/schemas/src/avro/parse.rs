@@ -7,6 +7,7 @@ use crate::{
     limits::{DERIVED_BYTES, Mismatch, NAME_BYTES, Origin, PARTS, Steps},
     source::{Dependencies, Trees},
     tree::{Object, Value},
+    work::Turn,
 };
 
 /// What a type or a field takes in memory, and an alias or a symbol, without their text.
@@ -28,7 +29,12 @@ struct Parser {
 }
 
 impl Avro {
-    pub(crate) fn parse(text: &str, dependencies: &Dependencies, origin: Origin) -> Result<Self, String> {
+    pub(crate) fn parse(
+        text: &str,
+        dependencies: &Dependencies,
+        origin: Origin,
+        mut turn: Turn,
+    ) -> Result<Self, String> {
         let avro = Self {
             types: Vec::new(),
             root: 0,
@@ -49,14 +55,14 @@ impl Avro {
             parser.document(&source.text).map_err(|reason| format!("{reference}: {reason}"))?;
         }
         (parser.avro.root, parser.avro.outline) = parser.document(text)?;
-        parser.avro.drop_invalid_defaults()?;
+        parser.avro.drop_invalid_defaults(&mut turn)?;
         parser.avro.types.shrink_to_fit();
         let words: usize = parser.avro.types.iter().map(memory_of_words).sum();
         parser.avro.memory = parser.trees.memory + PART_BYTES * parser.parts + 5 * parser.name_bytes + words;
         Ok(parser.avro)
     }
 
-    fn drop_invalid_defaults(&mut self) -> Result<(), String> {
+    fn drop_invalid_defaults(&mut self, turn: &mut Turn) -> Result<(), String> {
         let mut steps = Steps::for_schemas();
         // A default may rely on those of its own record type, so repeat until none is dropped.
         loop {
@@ -64,7 +70,11 @@ impl Avro {
             for (id, of) in self.types.iter().enumerate() {
                 let Type::Record(_, fields) = of else { continue };
                 for (at, field) in fields.iter().enumerate() {
-                    if field.default.as_ref().is_some_and(|it| !self.is_default(field.of, it, &mut steps)) {
+                    if field
+                        .default
+                        .as_ref()
+                        .is_some_and(|it| !self.is_default(field.of, it, &mut steps, turn))
+                    {
                         invalid.push((id, at));
                     }
                 }

@@ -13,6 +13,7 @@ use crate::{
     limits::{DEPTH, DERIVED_BYTES, Origin, Steps},
     source::{Dependencies, Trees},
     tree::{Number, Object, Value},
+    work::Turn,
 };
 
 /// The keywords that mean nothing in a schema that declares draft 7 or an earlier one.
@@ -27,11 +28,16 @@ const NEWER: [&str; 7] = [
 ];
 
 impl JsonSchema {
-    pub(crate) fn parse(text: &str, dependencies: &Dependencies, origin: Origin) -> Result<Self, String> {
+    pub(crate) fn parse(
+        text: &str,
+        dependencies: &Dependencies,
+        origin: Origin,
+        turn: Turn,
+    ) -> Result<Self, String> {
         let mut trees = Trees::new(origin);
         let all = parse_all(text, dependencies, &mut trees)?;
         let mut documents = Documents::of(&all, origin)?;
-        let mut patterns = Patterns::default();
+        let mut patterns = Patterns::new(turn);
         let mut nodes = Vec::new();
         let mut listed_bytes = 0;
         // Resolving a reference can add places.

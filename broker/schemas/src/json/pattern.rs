@@ -5,7 +5,10 @@ use std::{collections::HashMap, sync::Arc};
 use fancy_regex::{Regex, RegexBuilder};
 
 use super::dialect::{Translated, translate};
-use crate::{limits::Steps, work::checkpoint};
+use crate::{
+    limits::Steps,
+    work::{Turn, checkpoint, grow},
+};
 
 const MAX_PATTERNS: usize = 500;
 const MAX_SOURCE_BYTES: usize = 8 << 10;
@@ -47,9 +50,15 @@ impl Pattern {
 pub(super) struct Patterns {
     known: HashMap<String, Arc<Pattern>>,
     memory: usize,
+    turn: Turn,
 }
 
 impl Patterns {
+    /// `turn` is that of the parser, which a short pattern can make necessary.
+    pub(super) fn new(turn: Turn) -> Self {
+        Self { turn, ..Self::default() }
+    }
+
     pub(super) fn memory(&self) -> usize {
         self.memory
     }
@@ -72,6 +81,7 @@ impl Patterns {
                 // Each part of a backtracking pattern is an automaton of its own.
                 let automata = if *backtracks { 1 + text.matches(['(', '|']).count() } else { 1 };
                 checkpoint();
+                grow(&mut self.turn, self.memory + 2 * bytes);
                 let mut builder = RegexBuilder::new(text);
                 builder.delegate_size_limit(bytes / automata).delegate_dfa_size_limit(SIZES[0] / automata);
                 match builder.backtrack_limit(BACKTRACKS).build() {
