@@ -42,7 +42,7 @@ fn a_stated_encoding_is_converted_and_checked() {
     run_ok("topic create encodings --partitions 1");
     // The second byte of ポ is the separator.
     let japanese = b"a|b\n\x93\x8c\x8b\x9e|\x83\x7c\n";
-    let ran = produce("--csv", japanese);
+    let ran = produce("--csv", b"a\n\x8f\x5a\n");
     assert!(ran.code == 2 && ran.stderr.contains("--encoding"), "{ran:?}");
     assert_eq!(produce("--csv --encoding cp932", japanese).code, 0);
     assert_eq!(produce("--key-column k --encoding windows-1251", b"{\"k\":\"\xe4\xe0\"}").code, 0);

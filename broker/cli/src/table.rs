@@ -18,6 +18,7 @@ mod objects;
 pub(crate) mod rows;
 #[cfg(test)]
 mod tests;
+mod widths;
 
 use std::{collections::VecDeque, io::Cursor, sync::Arc};
 

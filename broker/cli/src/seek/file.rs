@@ -11,8 +11,8 @@ use alluvium_client::{TopicPartition, failure::Failure};
 use alluvium_formats::text_input::TextInput;
 
 use crate::table::{
-    numbers::{Mark, Number, may_be_cut},
-    rows::Splitter,
+    numbers::{Mark, Number, are_digits, may_be_cut},
+    rows::Rows,
 };
 
 /// Column indexes in an offsets file.
@@ -105,7 +105,9 @@ pub(crate) fn parse_offsets(text: &mut TextInput) -> Result<OffsetsOfGroups, Str
         }
         let invalid = || format!("'{:.200}' is not TOPIC PARTITION OFFSET", line.trim());
         let columns = header.or_else(|| Columns::of_fields(&fields)).ok_or_else(invalid)?;
-        if *first_row.get_or_insert(columns) != columns || may_have_cut_number(&fields, columns, separator) {
+        // Among rows without a group, `orders,0,1,200` is not about the topic `0`.
+        let is_shifted = first_row.get_or_insert(columns).width < columns.width && are_digits(&fields[1]);
+        if is_shifted || may_have_cut_number(&fields, columns, separator) {
             return Err(format!(
                 "'{:.200}' does not have the columns of the first line; write numbers without separators",
                 line.trim()
@@ -148,7 +150,8 @@ fn split(line: &str) -> Result<(u8, Vec<String>), String> {
     };
     match b";,\t".iter().copied().find(separates) {
         Some(separator) => {
-            let cells = Splitter::new(separator, true).next(&mut line.as_bytes())?.unwrap_or_default();
+            let row = Rows::new(separator, true).next(&mut line.as_bytes());
+            let cells = row.map_err(|it| it.to_string())?.unwrap_or_default();
             Ok((separator, cells.iter().map(|it| String::from_utf8_lossy(it).trim().to_owned()).collect()))
         }
         // A no-break space is a thousands separator, unless the line has no other spaces.
@@ -169,7 +172,11 @@ fn may_have_cut_number(fields: &[String], columns: Columns, separator: u8) -> bo
         && fields.len() > columns.width
         && match separator {
             b',' => has_more_text || fields.len() != columns.cells && is_cut(&fields[columns.offset..]),
-            b' ' => fields[..columns.offset + 2].windows(2).any(is_cut),
+            // The last column may be text with spaces.
+            b' ' => {
+                fields[columns.width - 1..].iter().any(|it| are_digits(it))
+                    && fields[..columns.offset + 2].windows(2).any(is_cut)
+            }
             _ => false,
         }
 }
@@ -290,6 +297,13 @@ mod tests {
                 let groups = parse(format!("{header}{row}").as_bytes()).expect(row);
                 assert_eq!(Vec::from_iter(groups[&None].values()), [&offset], "{header}{row}");
             }
+        }
+    }
+
+    #[test]
+    fn rows_may_differ_in_width_for_other_reasons() {
+        for text in ["t,1,200\ng,t,1,300", "topic partition offset lag client\nt 1 200 100 my app"] {
+            assert_eq!(Vec::from_iter(parse(text.as_bytes()).expect(text)[&None].values()), [&200]);
         }
     }
 

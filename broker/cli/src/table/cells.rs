@@ -9,7 +9,7 @@ use serde_json::{Value, value::RawValue};
 use super::{
     Notes, TableArgs,
     convention::{Convention, Evidence, Reading},
-    dates::{Order, Written},
+    dates::{Order, Written, has_points},
     numbers::{Mark, Number},
 };
 
@@ -53,7 +53,8 @@ pub(super) struct Converter {
     label: String,
     of: FieldType,
     marks: Evidence<Mark>,
-    orders: Evidence<Order>,
+    /// Of dates without and with points, which follow different customs.
+    orders: [Evidence<Order>; 2],
 }
 
 impl Converter {
@@ -67,7 +68,7 @@ impl Converter {
             Kind::Boolean => 5,
             _ => 4,
         });
-        Self { at, label, of, marks: Evidence::default(), orders: Evidence::default() }
+        Self { at, label, of, marks: Evidence::default(), orders: Default::default() }
     }
 
     pub(super) fn has_dates(&self) -> bool {
@@ -80,7 +81,7 @@ impl Converter {
             && let Reading::Only(order, _) = Reading::of(|it| Written::parse(text.trim(), it))
         {
             context.orders.add(order, line);
-            return self.orders.add(order, line);
+            return self.orders[usize::from(has_points(text))].add(order, line);
         }
         if self.of.branches.iter().any(|it| numeric::is_numeric(&it.kind))
             && let Reading::Only(mark, _) = Reading::of(|it| Number::parse(text.trim(), it))
@@ -140,7 +141,7 @@ struct Cell<'a> {
     label: &'a str,
     of: &'a FieldType,
     marks: &'a mut Evidence<Mark>,
-    orders: &'a mut Evidence<Order>,
+    orders: &'a mut [Evidence<Order>; 2],
     context: &'a mut Context,
 }
 

@@ -1,4 +1,4 @@
-//! Reads a CSV file's separator, header and text, and reports rows that do not fit the header.
+//! Reads a CSV file's separator, header and text.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -7,7 +7,7 @@ use std::{
 
 use alluvium_formats::text_input::{InputError, TextInput};
 
-use super::{Notes, Options, Row, fatal_error, numbers, row_error, rows::Splitter};
+use super::{Notes, Options, Row, fatal_error, numbers, row_error, rows::Rows, widths::Widths};
 
 /// Candidate separators in tie-break order. Tab is first because column names are more likely to contain commas than
 /// tabs.
@@ -17,7 +17,6 @@ const NOT_UTF8: &str = "text that is not UTF-8 is read as Windows-1252; --encodi
 const UNKNOWN_ENCODING: &str = "the text is not UTF-8, and does not look like Windows-1252; name its encoding, such as \
      --encoding shift_jis, gbk, euc-kr or windows-1251";
 const ONE_COLUMN: &str = "the header has one column, but this row has a separator: is the first line a title, or --separator wrong?";
-const CUT_NUMBER: &str = "a number that contains the separator needs quotes";
 
 pub(super) fn parse_separator(text: &str) -> Result<u8, &'static str> {
     match text.as_bytes() {
@@ -40,12 +39,13 @@ type Cells = (u64, Vec<String>);
 
 pub(super) struct Csv {
     text: Chain<Cursor<Vec<u8>>, TextInput>,
-    splitter: Splitter,
+    rows: Rows,
+    widths: Widths,
     pub(super) header: Header,
     null: Option<String>,
     from_line: u64,
-    /// The first row of a file without a header.
-    unread: Option<Cells>,
+    /// The first row of a file without a header, or one that was read ahead.
+    unread: Option<Result<Cells, InputError>>,
     /// Whether the last row was the header.
     follows_header: bool,
     /// The row after the header if it has no number, until the next row is read.
@@ -81,7 +81,8 @@ impl Csv {
             arguments.separator.or(declared).unwrap_or_else(|| separator_of(&bare, has_header, notes));
         let mut csv = Self {
             text: Cursor::new(first).chain(text),
-            splitter: Splitter::new(separator, is_spaced(&bare, separator)),
+            widths: Widths::default(),
+            rows: Rows::new(separator, is_spaced(&bare, separator)),
             header: Header::default(),
             null: options.null.clone(),
             from_line: options.from_line,
@@ -96,19 +97,30 @@ impl Csv {
         } else {
             csv.header =
                 Header::new(&given_names(options, cells.len()).map_err(|it| fatal_error(1, it))?, notes);
-            csv.unread = Some((line, cells));
+            csv.unread = Some(Ok((line, cells)));
         }
         Ok(Some(csv))
     }
 
     pub(super) fn separator(&self) -> u8 {
-        self.splitter.separator
+        self.rows.separator
     }
 
     pub(super) fn next(&mut self, notes: &mut Notes) -> Result<Option<Row>, InputError> {
-        let row = if self.unread.is_some() { self.unread.take() } else { self.cells(notes)? };
-        let Some((line, mut cells)) = row else { return Ok(None) };
-        self.check_width(&cells, notes).map_err(|it| row_error(line, it))?;
+        let row = self.unread.take().or_else(|| self.cells(notes).transpose());
+        let Some((line, mut cells)) = row.transpose()? else { return Ok(None) };
+        if self.widths.is_unsettled(&cells, &self.header, self.separator()) {
+            self.unread = self.cells(notes).transpose();
+            if let Some(Ok((_, following))) = &self.unread {
+                self.widths.observe(following);
+            }
+        }
+        notes.line = line;
+        self.widths.check(&cells, &self.header, self.separator(), notes).map_err(|it| row_error(line, it))?;
+        self.widths.observe(&cells);
+        if self.header.names.len() == 1 && cells[0].bytes().any(|it| SEPARATORS.contains(&it)) {
+            notes.note("one column", None, || ONE_COLUMN.to_owned());
+        }
         self.check_second_header(line, &cells, notes);
         cells.resize(self.header.names.len(), String::new());
         let cells = cells.into_iter().map(|it| (Some(&it) != self.null.as_ref()).then_some(it)).collect();
@@ -118,9 +130,10 @@ impl Csv {
     /// Skips blank rows, which spreadsheets export as a line of separators.
     fn cells(&mut self, notes: &mut Notes) -> Result<Option<Cells>, InputError> {
         loop {
-            let line = self.splitter.line;
+            let row = self.rows.next(&mut self.text);
+            let line = self.rows.line;
             notes.line = line;
-            let Some(cells) = self.splitter.next(&mut self.text).map_err(|it| fatal_error(line, it))? else {
+            let Some(cells) = row.map_err(|it| fatal_error(line, it.to_string()))? else {
                 return Ok(None);
             };
             if cells.iter().any(|it| !it.trim_ascii().is_empty()) {
@@ -131,33 +144,6 @@ impl Csv {
                 )));
             }
         }
-    }
-
-    fn check_width(&self, cells: &[String], notes: &mut Notes) -> Result<(), String> {
-        let Header { names, named } = &self.header;
-        let has_text_from = |at: usize| cells.iter().skip(at).any(|it| !it.trim().is_empty());
-        let counts = || format!("the row has {} cells, and the header {named}", cells.len());
-        let may_be_cut =
-            || self.separator() == b',' && cells.windows(2).any(|it| numbers::may_be_cut(&it[0], &it[1]));
-        if has_text_from(names.len()) {
-            return Err(match cells.iter().any(|it| it.starts_with(" \"")) {
-                true => format!("{}; a quote counts only right after the separator", counts()),
-                false if may_be_cut() => format!("{}; {CUT_NUMBER}", counts()),
-                false => counts(),
-            });
-        }
-        if (cells.len() > names.len() || has_text_from(*named)) && may_be_cut() {
-            notes.warn("cut", || format!("{}; {CUT_NUMBER}", counts()));
-        }
-        if cells.len() < *named {
-            notes.warn("short", || {
-                format!("{}; here and below, missing cells at the end are taken as empty", counts())
-            });
-        }
-        if names.len() == 1 && cells[0].bytes().any(|it| SEPARATORS.contains(&it)) {
-            notes.note("one column", None, || ONE_COLUMN.to_owned());
-        }
-        Ok(())
     }
 
     /// A second header row has no numbers, and has text above a number or below a gap in the first.
@@ -241,7 +227,7 @@ fn check_header(cells: &[String], notes: &mut Notes) {
     }
 }
 
-/// Decodes a cell as UTF-8, or else as Windows-1252. `None` if it is unlikely to be either.
+/// Decodes a cell as UTF-8, or else as Windows-1252. `None` if it is invalid in both.
 fn decode(cell: Vec<u8>, notes: &mut Notes) -> Option<String> {
     let cell = match String::from_utf8(cell) {
         Ok(text) => return Some(text),
@@ -255,11 +241,14 @@ fn decode(cell: Vec<u8>, notes: &mut Notes) -> Option<String> {
         |length| cell.windows(length).any(|it| it.iter().all(is_high) && it[0] != it[1] && it[1] != it[2]);
     let has_letters = cell.iter().any(u8::is_ascii_lowercase)
         || cell.windows(2).any(|it| it.iter().all(u8::is_ascii_uppercase));
-    if has_run(if has_letters { 5 } else { 3 }) || cell.iter().any(|it| UNASSIGNED.contains(it)) {
+    if cell.iter().any(|it| UNASSIGNED.contains(it)) {
         return None;
     }
     let text = encoding_rs::WINDOWS_1252.decode_without_bom_handling(&cell).0.into_owned();
     notes.note("encoding", None, || format!("'{text:.40}': {NOT_UTF8}"));
+    if has_run(if has_letters { 5 } else { 3 }) {
+        notes.warn("script", || format!("'{text:.40}' may be garbled: {UNKNOWN_ENCODING}"));
+    }
     Some(text)
 }
 

@@ -118,7 +118,7 @@ impl Number {
     }
 }
 
-pub(super) fn are_digits(text: &str) -> bool {
+pub(crate) fn are_digits(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|it| it.is_ascii_digit())
 }
 

@@ -224,7 +224,7 @@ fn dates_are_read_by_flags_or_by_their_column() {
     for (flags, cells, first, note) in [
         ("", "2/1/2024 9:30 pm|1/31/2024", "2024-02-01T21:30", "month first, as in line 3"),
         ("", "2/1/2024|31/1/2024", "2024-01-02T00:00", "day first, as in line 3"),
-        ("", "2.1.2024", "2024-01-02T00:00", "day first, as a guess"),
+        ("", "2.1.2024|1/15/2024", "2024-01-02T00:00", "day first, as a guess"),
         ("", "1/15/24 12:05am", "2024-01-15T00:05", "read as 2024-01-15"),
         ("", "20240115", "2024-01-15T00:00", "taken as UTC"),
         ("", "Mon, 15 Jan 2024 09:30:00 +05:30", "2024-01-15T04:00", ""),
@@ -268,6 +268,7 @@ fn rows_are_read_as_people_save_them() {
         ("", ",,\na,b,,\n1,x,,,", json!({"a": "1", "b": "x"}), ""),
         ("", "a,b\n1,200,", json!({"a": "1", "b": "200"}), "needs quotes"),
         ("", "a, b\n1, \"x, y\"", json!({"a": "1", "b": "x, y"}), ""),
+        ("", "a, b\n\"1\" , \"x\" y", json!({"a": "1", "b": "\"x\" y"}), ""),
         ("", "a,b\n1, x", json!({"a": "1", "b": " x"}), ""),
         ("", "a,b\n,kg\nx,2", json!({"a": "", "b": "kg"}), "--from-line 3"),
         ("--no-header", "19,5;2,5", json!({"column 1": "19,5", "column 2": "2,5"}), "';' is taken"),
@@ -279,7 +280,22 @@ fn rows_are_read_as_people_save_them() {
     }
     load("--csv", None, b"Gr\xf6\xdfe,n\n1,2").assert_note("line 1: 'Größe'");
     load("--csv", None, b"\xab\xc9\xbb,GR\xd6\xdf\xc9\n1,2").assert_note("Windows-1252");
-    load("--csv", None, b"\xc8\xec\xff,n\n1,2").assert_error("--encoding");
+    load("--csv", None, b"\xc8\xec\xff,n\n1,2").assert_note("may be garbled");
+    load("--csv", None, b"\xbd\x96\xbe,n\n1,2").assert_note("'½–¾'");
+    load("--csv", None, b"\x8f\x5a,n\n1,2").assert_error("--encoding");
+}
+
+#[test]
+fn other_rows_tell_a_cut_number_from_a_needless_empty_cell() {
+    let loaded = |rows| load("--csv", None, format!("item,price,rest\n{rows}"));
+    loaded("a,5,new\nb,1,200,").assert_error("line 3: the row has 4 cells, and the header 3; a number");
+    loaded("b,1,200,300.50,\na,5,").assert_error("line 2: the row has 5 cells");
+    loaded("b,19,5,\na,5,").assert_error("line 2: the row has 4 cells");
+    for rows in ["a,5,7\nb,1,200,", "b,1,200,\na,5,,", "a,5,\nb,1,200,,,", "a,5\nb,1,200"] {
+        let loaded = loaded(rows);
+        loaded.assert_note("'1,200' is taken as two cells");
+        assert_eq!(loaded.values.len(), 2, "{rows}");
+    }
 }
 
 #[test]

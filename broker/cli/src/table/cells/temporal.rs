@@ -124,7 +124,7 @@ impl Cell<'_> {
                 false => Fallback::ReadAhead(self.context.orders.unanimous()),
             };
             self.settle(
-                |it| [&mut *it.orders, &mut it.context.orders],
+                |it| [&mut it.orders[usize::from(dates::has_points(it.text))], &mut it.context.orders],
                 fallback,
                 |it| Written::parse(text, it),
             )?

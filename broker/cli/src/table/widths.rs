@@ -1,0 +1,78 @@
+//! Judges rows that have more or fewer cells than the header.
+//!
+//! Under a header of three columns, `x,1,200,` has either a needless empty cell, or the number `1,200` and an empty last
+//! column. The other rows decide: a number that is cut widens its row, and moves digits into a column that has none.
+
+use super::{Notes, csv::Header, numbers};
+
+const CUT_NUMBER: &str = "a number that contains the separator needs quotes";
+
+/// What the rows so far have shown.
+#[derive(Default)]
+pub(super) struct Widths {
+    /// For each cell of the widest row, whether its column has had a number.
+    has_numbers: Vec<bool>,
+}
+
+impl Widths {
+    pub(super) fn observe(&mut self, cells: &[String]) {
+        self.has_numbers.resize(self.has_numbers.len().max(cells.len()), false);
+        for (seen, cell) in self.has_numbers.iter_mut().zip(cells) {
+            *seen = *seen || cell.ends_with(|it: char| it.is_ascii_digit()) && numbers::is_number(cell);
+        }
+    }
+
+    /// Whether the row needs another to be compared with.
+    pub(super) fn is_unsettled(&self, cells: &[String], header: &Header, separator: u8) -> bool {
+        self.has_numbers.is_empty()
+            && cells.len() > header.names.len()
+            && cuts(cells, separator).next().is_some()
+    }
+
+    pub(super) fn check(
+        &self,
+        cells: &[String],
+        header: &Header,
+        separator: u8,
+        notes: &mut Notes,
+    ) -> Result<(), String> {
+        let Header { names, named } = header;
+        let has_text_from = |at: usize| cells.iter().skip(at).any(|it| !it.trim().is_empty());
+        let counts = || format!("the row has {} cells, and the header {named}", cells.len());
+        let is_wide = cells.len() > names.len();
+        let is_shifted = self.is_shifted(cells, separator);
+        if has_text_from(names.len()) || is_wide && is_shifted {
+            return Err(match cells.iter().any(|it| it.starts_with(" \"")) {
+                true => format!("{}; a quote counts only right after the separator", counts()),
+                false if cuts(cells, separator).next().is_some() => format!("{}; {CUT_NUMBER}", counts()),
+                false => counts(),
+            });
+        }
+        if (is_wide || is_shifted || has_text_from(*named))
+            && let Some(at) = cuts(cells, separator).last()
+        {
+            notes.warn("cut", || {
+                format!("'{:.40},{:.40}' is taken as two cells; {CUT_NUMBER}", cells[at - 1], cells[at])
+            });
+        }
+        if cells.len() < *named {
+            notes.warn("short", || {
+                format!("{}; here and below, missing cells at the end are taken as empty", counts())
+            });
+        }
+        Ok(())
+    }
+
+    /// Whether cut numbers explain both why the row is the widest, and why it has digits where no other row has.
+    fn is_shifted(&self, cells: &[String], separator: u8) -> bool {
+        let widest = self.has_numbers.len();
+        (1..cells.len()).contains(&widest)
+            && cuts(cells, separator).count() >= cells.len() - widest
+            && cuts(cells, separator).any(|at| self.has_numbers.get(at) != Some(&true))
+    }
+}
+
+/// The cells that could be the rest of a number in the cell before.
+fn cuts(cells: &[String], separator: u8) -> impl Iterator<Item = usize> {
+    (1..cells.len()).filter(move |at| separator == b',' && numbers::may_be_cut(&cells[at - 1], &cells[*at]))
+}
