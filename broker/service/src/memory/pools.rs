@@ -15,7 +15,7 @@ const MIB: usize = 1 << 20;
 /// A smaller total counts as this one, because an HTTP body of the maximum size needs 64 MiB for requests.
 const MIN_TOTAL: usize = 256 * MIB;
 /// The estimated memory of a connection, without its requests and responses.
-pub(crate) const CONNECTION_BYTES: usize = 16 << 10;
+pub(crate) const CONNECTION_BYTES: usize = 12 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pool {
@@ -41,7 +41,7 @@ pub enum Pool {
 /// Each pool, its name, and its share in 1024ths of the total. The remainder is for memory that belongs to no pool.
 const POOLS: [(Pool, &str, usize); 17] = [
     (Pool::Requests, "requests", 256),
-    (Pool::Connections, "connections", 128),
+    (Pool::Connections, "connections", 160),
     (Pool::Coordinators, "coordinators", 80),
     (Pool::Producers, "producers", 60),
     (Pool::Queues, "queues", 48),
@@ -195,10 +195,15 @@ mod tests {
         let mut smaller = pools(MIN_TOTAL, &[]);
         while smaller.total < usize::MAX / 4 {
             let larger = pools(smaller.total / 2 * 3, &[]);
-            assert!(larger.limits.iter().sum::<usize>() <= larger.total / 16 * 13, "{larger:?}");
+            assert!(larger.limits.iter().sum::<usize>() <= larger.total / 32 * 27, "{larger:?}");
             assert!(Pool::all().all(|it| larger.limit(it) >= smaller.limit(it)), "{larger:?}");
             smaller = larger;
         }
+    }
+
+    #[test]
+    fn one_user_can_connect_12_000_devices_to_a_node_with_1_gib() {
+        assert!(crate::access::connections::per_user_limit(pools(1024 * MIB, &[]).connections()) >= 12_000);
     }
 
     #[test]
