@@ -24,6 +24,8 @@ use crate::{
     },
 };
 
+const STORED_SESSIONS: usize = 64;
+
 /// The kernel enforces this cap, which also counts unused address space.
 #[test]
 #[ignore = ".ci/run long"]
@@ -89,7 +91,9 @@ struct Flood<'a> {
 impl Flood<'_> {
     fn run(mut self) {
         self.registry();
+        self.store_sessions();
         self.mqtt();
+        self.borrow();
         self.queues();
         self.kafka_state();
         let mut writer = self.connect(50);
@@ -100,6 +104,57 @@ impl Flood<'_> {
         assert!(self.filled.iter().all(|(pool, bytes)| used[*pool] >= *bytes), "{used:?} {:?}", self.filled);
         // The storage pools are in use only while records are written and compacted.
         self.reach("compaction", 90, |_, at| write_keys(&mut writer, "compacted", 0, at));
+        self.return_borrowed();
+    }
+
+    /// Each takes 2 MiB while it is connected.
+    fn store_sessions(&self) {
+        for at in 0..STORED_SESSIONS {
+            let mut client = Client::persistent(&self.broker.mqtt, &format!("stored{at}"));
+            for it in 0..32 {
+                assert_eq!(client.subscribe(&format!("s{}", deep_filter(32 * at + it)), 0), 0);
+                assert_eq!(client.subscribe(&format!("$share/g{it}/none"), 1), 1);
+            }
+            client.disconnect();
+        }
+    }
+
+    fn resume(&self, at: usize) -> Option<Client> {
+        let connect = Connect { id: &format!("stored{at}"), expiry: 3600, ..Connect::default() };
+        Client::try_with(&self.broker.mqtt, &connect).ok()
+    }
+
+    /// Loads stored MQTT state beyond its pools, while most others are empty.
+    fn borrow(&mut self) {
+        let resumed = Vec::from_iter((0..STORED_SESSIONS).filter_map(|at| self.resume(at)));
+        assert!(resumed.len() >= STORED_SESSIONS / 2, "{}", resumed.len());
+        self.held.extend(resumed.into_iter().map(|it| it.socket));
+        let mut writer = self.connect(0);
+        for at in 0..520 {
+            let mut batch = BatchBuilder::default();
+            batch.append(peer::now_ms(), Some(format!("k/{at}").as_bytes()), Some(&vec![0; 500_000]), &[]);
+            let written = peer::produce(&mut writer, "mqtt.retained", 0, batch.build().to_bytes());
+            assert_eq!(written.expect("a response").0, 0);
+        }
+        eventually("the retained messages exceed their pool", || {
+            retain(&mut Client::open(&self.broker.mqtt, ""), 0);
+            pools(self.broker, "used")["mqtt_retained"] > pools(self.broker, "limit")["mqtt_retained"]
+        });
+    }
+
+    fn return_borrowed(&mut self) {
+        self.broker.wait_for_log("unloaded MQTT state");
+        let sum = |kind| {
+            let pools = pools(self.broker, kind);
+            pools.values().sum::<u64>() - pools["requests"]
+        };
+        eventually("the pools fit their sum", || sum("used") <= sum("limit"));
+        let retained = pools(self.broker, "used")["mqtt_retained"];
+        self.held.clear();
+        eventually("the stored state is served again", || {
+            self.resume(0).is_some_and(|mut it| it.is_resumed && it.subscribe("none", 0) == 0)
+                && pools(self.broker, "used")["mqtt_retained"] > retained
+        });
     }
 
     /// Each address counts as a user.
@@ -158,7 +213,7 @@ impl Flood<'_> {
             (0..32).for_each(|it| _ = client.subscribe(&format!("$share/g{it}/none"), 1));
             flood.held.push(client.socket);
         });
-        self.reach("connections", 40, |flood, _| {
+        self.reach("connections", 30, |flood, _| {
             flood.held.extend((0..100).map(|_| Client::open(url, "").socket))
         });
         self.fill("mqtt_sessions", 70, |_, at| {
