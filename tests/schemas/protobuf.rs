@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{run_ok, start};
-use crate::support::http::send_json;
+use crate::support::http::{ok, send, send_json};
 
 const WRITTEN: &str = "syntax = 'proto3'; message Order { map<string, string> labels = 1; message Created {} message Cancelled {} }";
 const FROM_JAVA: &str = "syntax = 'proto3'; message Order { repeated LabelsEntry labels = 1;
@@ -21,18 +21,35 @@ fn each_serializer_gets_an_id_whose_text_has_its_message_indexes() {
         .1
     };
     assert_eq!(post("/versions", WRITTEN)["id"], 1);
-    let missing = post("", FROM_JAVA);
-    assert!(missing["error_code"] == 40403 && missing.to_string().contains("message indexes"), "{missing}");
-    assert_eq!(post("/versions", FROM_JAVA)["id"], 2);
+    let identify = |path: &str| {
+        let found = post(path, FROM_JAVA);
+        json!([found["id"], found["version"], found["schema"]])
+    };
+    for (mode, id, text) in
+        [("READONLY", 1, WRITTEN), ("READWRITE", 2, FROM_JAVA), ("READONLY", 2, FROM_JAVA)]
+    {
+        ok(&broker.http, "PUT /mode/s", json!({"mode": mode}));
+        for path in ["", "?deleted=true", "/versions"] {
+            assert_eq!(identify(path), json!([id, 1, text]), "{mode} {path}");
+        }
+    }
+    ok(&broker.http, "DELETE /mode/s", Value::Null);
+    assert_eq!(ok(&broker.http, "GET /subjects/s/versions", Value::Null), json!([1]));
+    assert_eq!(ok(&broker.http, "GET /schemas/ids/2", Value::Null)["schema"], FROM_JAVA);
+    assert_eq!(post("", &FROM_JAVA.replace("Created", "Paid"))["error_code"], 40403);
     for path in ["?normalize=true", "/versions?normalize=true"] {
         assert_eq!(post(path, FROM_JAVA)["id"], 1, "{path}");
     }
 
     let descriptor = post("?format=serialized", FROM_JAVA)["schema"].take();
-    let registered = post("/versions", descriptor.as_str().expect("base64"));
+    assert_eq!(post("/versions", descriptor.as_str().expect("base64"))["schema"], FROM_JAVA);
+    let body = json!({"schemaType": "PROTOBUF", "schema": descriptor}).to_string();
+    let python = [("Confluent-Client-Version", "python/2.16.0")];
+    let registered = send(&broker.http, "POST /subjects/s/versions", &python, body.as_bytes()).1;
     assert_eq!([&registered["id"], &registered["schema"]], [&json!(2), &descriptor]);
 
     run_ok(&broker.bootstrap, "schema delete s 1 --yes", "");
+    assert_eq!(post("", FROM_JAVA)["error_code"], 40401);
     let listed = run_ok(&broker.bootstrap, "schema indexes -O jsonl", "");
     let rows = listed.lines().map(|line| {
         let row: Value = serde_json::from_str(line).expect("JSON");

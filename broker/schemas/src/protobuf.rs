@@ -37,7 +37,10 @@ pub use self::{
     descriptor::is_descriptor,
     indexes::{MovedMessage, normalized},
 };
-use crate::source::{Dependencies, without_mark};
+use crate::{
+    limits::Origin,
+    source::{Dependencies, without_mark},
+};
 
 /// The file name that Confluent's clients give a schema.
 const ROOT: &str = "default";
@@ -54,8 +57,13 @@ pub(crate) struct Protobuf {
 }
 
 impl Protobuf {
-    pub(crate) fn parse(text: &str, dependencies: &Dependencies) -> Result<Self, String> {
-        Self::parse_counting(without_mark(text), dependencies, &mut Cost::default())
+    pub(crate) fn parse(text: &str, dependencies: &Dependencies, origin: Origin) -> Result<Self, String> {
+        let parse = |mut cost: Cost| Self::parse_counting(without_mark(text), dependencies, &mut cost);
+        // The limits decide whether options are dropped, so a schema within them must be read as it was when it was new.
+        match parse(Cost::default()) {
+            Err(_) if origin == Origin::Stored => parse(Cost::unlimited()),
+            parsed => parsed,
+        }
     }
 
     fn parse_counting(text: &str, dependencies: &Dependencies, cost: &mut Cost) -> Result<Self, String> {
@@ -86,9 +94,14 @@ impl Protobuf {
     }
 
     pub(crate) fn identity(&self) -> String {
-        self.unresolved
-            .as_ref()
-            .map_or_else(|| self.text(), |it| Vec::from_iter(it.split_whitespace()).join(" "))
+        self.unresolved.as_deref().map_or_else(|| self.text(), without_layout)
+    }
+
+    pub(crate) fn identity_without_indexes(&self) -> String {
+        match &self.unresolved {
+            Some(text) => without_layout(normalized(text).as_ref().unwrap_or(text)),
+            None => print::without_positions(&self.file, &self.imports),
+        }
     }
 
     pub(crate) fn inlined(&self) -> String {
@@ -99,6 +112,10 @@ impl Protobuf {
         let restored = adapt::restore(&self.file, &self.imports);
         encode_base64(&descriptor::with_options(&restored, &self.file.encode_to_vec()))
     }
+}
+
+fn without_layout(text: &str) -> String {
+    Vec::from_iter(text.split_whitespace()).join(" ")
 }
 
 /// The messages of a file, nested ones too.
@@ -115,5 +132,5 @@ fn messages_of(file: &FileDescriptor) -> Vec<MessageDescriptor> {
 pub(crate) fn fuzz(input: &[u8]) {
     let descriptor = encode_base64(input);
     drop([normalized(&descriptor), normalized(&String::from_utf8_lossy(input))]);
-    drop(Protobuf::parse(&descriptor, &Vec::new()).map(|it| it.serialized()));
+    drop(Protobuf::parse(&descriptor, &Vec::new(), Origin::New).map(|it| it.serialized()));
 }

@@ -26,5 +26,6 @@ pub use self::{
     error::{Code, RegistryError},
     image::{Entry, Image, MemoryLimits, Version, Wanted, is_in_context},
     record::{Record, SchemaValue},
+    registration::Spelling,
     settings::{Config, Mode},
 };

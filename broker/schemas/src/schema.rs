@@ -88,7 +88,7 @@ impl Schema {
         let parsed = match source.format {
             Format::Avro => Parsed::Avro(Avro::parse(&source.text, &dependencies, origin, turn())?),
             Format::Json => Parsed::Json(JsonSchema::parse(&source.text, &dependencies, origin, turn())?),
-            Format::Protobuf => Parsed::Protobuf(Protobuf::parse(&source.text, &dependencies)?),
+            Format::Protobuf => Parsed::Protobuf(Protobuf::parse(&source.text, &dependencies, origin)?),
         };
         Ok(Self { source, dependencies, parsed })
     }
@@ -119,22 +119,32 @@ impl Schema {
     /// Equal for schemas that differ only in layout, comments, the order of JSON keys or the spelling of names. Docs,
     /// defaults and options count.
     pub(crate) fn fingerprint(&self) -> String {
-        let identity = match &self.parsed {
-            Parsed::Avro(avro) => avro.identity(),
-            Parsed::Json(json) => json.identity.clone(),
-            Parsed::Protobuf(protobuf) => protobuf.identity(),
-        };
+        match &self.parsed {
+            Parsed::Avro(avro) => self.digest(&avro.identity()),
+            Parsed::Json(json) => self.digest(&json.identity),
+            Parsed::Protobuf(protobuf) => {
+                let mark = if protobuf.has_mixed_level() { INDEXED } else { "" };
+                format!("{mark}{}", self.digest(&protobuf.identity()))
+            }
+        }
+    }
+
+    /// Equal for all spellings of a Protobuf schema. `None` if they cannot differ in their message indexes.
+    pub(crate) fn fingerprint_without_indexes(&self) -> Option<String> {
+        match &self.parsed {
+            Parsed::Protobuf(it) if it.has_mixed_level() => Some(self.digest(&it.identity_without_indexes())),
+            _ => None,
+        }
+    }
+
+    fn digest(&self, identity: &str) -> String {
         let mut references = Vec::from_iter(&self.source.references);
         references.sort();
         references.dedup();
         let mut hash = Context::new(&SHA256);
         hash.update(serde_json::json!([self.format(), references]).to_string().as_bytes());
         hash.update(identity.as_bytes());
-        let digits: String = hash.finish().as_ref()[..20].iter().map(|byte| format!("{byte:02x}")).collect();
-        match &self.parsed {
-            Parsed::Protobuf(protobuf) if protobuf.has_mixed_level() => format!("{INDEXED}{digits}"),
-            _ => digits,
-        }
+        hash.finish().as_ref()[..20].iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
     /// Empty unless this is Protobuf.

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use alluvium_schemas::{
     Format, is_descriptor,
-    registry::{Change, Code, Outcome, Wanted},
+    registry::{Change, Code, Outcome, Version, Wanted},
+    wire::SchemaKey,
 };
 use alluvium_service::{
     error::ServiceError,
@@ -12,6 +13,7 @@ use alluvium_service::{
 };
 use axum::{
     Json, Router,
+    http::HeaderMap,
     response::{IntoResponse, Response},
     routing::{get, post},
 };
@@ -93,11 +95,23 @@ async fn referenced_by(user: User, target: Target, Query(options): Query<Options
     Ok(Json(options.page(BTreeSet::from_iter(referrers.map(|it| it.entry.id))).collect()))
 }
 
-async fn register(user: User, target: Target, Query(mut options): Query<Options>, body: Bytes) -> Reply {
+async fn register(
+    user: User,
+    target: Target,
+    Query(mut options): Query<Options>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Reply {
     let subject = target.subject().to_owned();
     let schema = options.normalized(&user, &target, new_schema(&body, &options)?).await?;
     // Python's client caches the response, and its deserializer expects the form that its serializer sent.
-    if options.format.is_empty() && schema.format == Format::Protobuf && is_descriptor(&schema.text) {
+    let is_python =
+        headers.get("confluent-client-version").is_some_and(|it| it.as_bytes().starts_with(b"python/"));
+    if is_python
+        && options.format.is_empty()
+        && schema.format == Format::Protobuf
+        && is_descriptor(&schema.text)
+    {
         options.format = "serialized".to_owned();
     }
     let Outcome::Registered { id, version } = change(&user, Change::Register { subject, schema }).await?
@@ -105,13 +119,14 @@ async fn register(user: User, target: Target, Query(mut options): Query<Options>
         return Err(ServiceError::invalid("the leader responded to another request").into());
     };
     // The schema is committed, so a failure to describe it must not fail the request.
-    let mut registry = Registry::known(&user);
-    if registry.version(target.subject(), Wanted::Number(version), true).is_err() {
-        registry = Registry::current(&user).await.unwrap_or(registry);
-    }
-    let described = match registry.version(target.subject(), Wanted::Number(version), true) {
-        Ok(stored) if stored.entry.id == id => options.describe(&registry, stored).await.ok(),
-        _ => None,
+    let described = match Registry::find(&user, SchemaKey::Id(id)).await {
+        Ok((registry, entry)) => {
+            let stored = registry.version(target.subject(), Wanted::Number(version), true);
+            let is_deleted = stored.is_ok_and(|it| it.is_deleted);
+            let registered = Version { subject: target.subject().into(), number: version, entry, is_deleted };
+            options.describe(&registry, &registered).await.ok()
+        }
+        Err(_) => None,
     };
     Ok(Json(described.unwrap_or_else(|| json!({"id": id, "version": version}))))
 }

@@ -55,6 +55,7 @@ pub(super) fn token_bytes(token: &str, depth: usize, is_in_value: bool) -> usize
 
 #[derive(Default)]
 pub(super) struct Cost {
+    is_unlimited: bool,
     kept: usize,
     /// The most that was in use at once.
     peak: usize,
@@ -96,18 +97,28 @@ fn depth(scope: &str) -> usize {
 }
 
 impl Cost {
+    /// For a schema that was stored before the limits on memory and steps existed.
+    pub(super) fn unlimited() -> Self {
+        Self { is_unlimited: true, ..Self::default() }
+    }
+
     pub(super) fn kept(&self) -> usize {
         self.kept
     }
 
     /// The pool was dropped.
     pub(super) fn restart(&mut self) {
-        *self = Self { peak: self.peak, turn: self.turn.take(), ..Self::default() };
+        *self = Self {
+            is_unlimited: self.is_unlimited,
+            peak: self.peak,
+            turn: self.turn.take(),
+            ..Self::default()
+        };
     }
 
     /// Counts memory that is freed before the next call.
     pub(super) fn borrow(&mut self, bytes: usize) -> Result<(), String> {
-        if self.kept + bytes > MEMORY {
+        if self.kept + bytes > MEMORY && !self.is_unlimited {
             return Err(format!(
                 "it needs more than {} MiB of memory with its imports: split it",
                 MEMORY >> 20
@@ -124,7 +135,11 @@ impl Cost {
 
     fn take(&mut self, steps: usize, cause: &str) -> Result<(), String> {
         self.steps += steps;
-        if self.steps > STEPS { Err(format!("it takes too many steps to check its {cause}")) } else { Ok(()) }
+        if self.steps > STEPS && !self.is_unlimited {
+            Err(format!("it takes too many steps to check its {cause}"))
+        } else {
+            Ok(())
+        }
     }
 
     pub(super) fn decode_descriptor(&mut self, bytes: usize, walk: &Walk) -> Result<(), String> {
@@ -186,7 +201,7 @@ impl Cost {
 
     /// Returns the steps for checking the numbers of its fields.
     fn hold_message(&mut self, name: &str, message: &DescriptorProto, size: &mut Size) -> usize {
-        if size.bytes > MEMORY {
+        if size.bytes > MEMORY && !self.is_unlimited {
             return 0;
         }
         size.add(1, TYPE_BYTES, name);

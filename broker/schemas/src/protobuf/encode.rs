@@ -206,13 +206,12 @@ fn number_text(json: &Value) -> Option<Cow<'_, str>> {
     json.as_number().map(|it| it.text()).or(json.as_str().map(Cow::from))
 }
 
-/// The nearest value. A number that is out of range becomes neither infinite nor zero.
+/// The nearest value. A number that is too large does not become infinite.
 fn float<T: FromStr + Into<f64> + Copy>(json: &Value) -> Option<T> {
     let text = number_text(json)?;
-    let has_magnitude = text.bytes().take_while(|it| !b"eE".contains(it)).any(|it| matches!(it, b'1'..=b'9'));
-    let nearest: T = text.parse().ok()?;
-    let wide: f64 = nearest.into();
-    (!has_magnitude || wide.is_finite() && wide != 0.0).then_some(nearest)
+    text.parse()
+        .ok()
+        .filter(|it: &T| (*it).into().is_finite() || !text.contains(|it: char| it.is_ascii_digit()))
 }
 
 /// The exact value, also of `1.0` and `1e18`.

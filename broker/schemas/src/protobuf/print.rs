@@ -25,13 +25,22 @@ struct Printer {
     depth: usize,
     /// Whether to leave out options and extensions, which need imports.
     is_bare: bool,
+    /// Whether to leave out the declarations that only keep the message indexes.
+    omits_positions: bool,
     is_proto3: bool,
     /// The full names of the messages that a field is yet to imply.
     implied: HashSet<String>,
 }
 
 pub(super) fn file(file: &FileDescriptor, imports: &Imports) -> String {
-    let mut printer = Printer::default();
+    print_file(Printer::default(), file, imports)
+}
+
+pub(super) fn without_positions(file: &FileDescriptor, imports: &Imports) -> String {
+    print_file(Printer { omits_positions: true, ..Printer::default() }, file, imports)
+}
+
+fn print_file(mut printer: Printer, file: &FileDescriptor, imports: &Imports) -> String {
     printer.syntax(file);
     if !file.package_name().is_empty() {
         printer.line(format!("package {};", file.package_name()));
@@ -81,7 +90,7 @@ pub(super) fn with_imports(root: &FileDescriptor) -> String {
                 .push(file),
         }
     }
-    let mut printer = Printer { is_bare: true, ..Printer::default() };
+    let mut printer = Printer { is_bare: true, omits_positions: true, ..Printer::default() };
     printer.syntax(root);
     let is_one_package = packages.len() == 1;
     if is_one_package && !root.package_name().is_empty() {
@@ -244,7 +253,7 @@ impl Printer {
         }
         let mut all = Vec::from_iter(all.map(|it| (it.clone(), self.implied.contains(it.full_name()))));
         all.truncate(all.iter().rposition(|it| !it.1).map_or(0, |last| last + 1));
-        all.retain(|it| !(self.is_bare && it.1));
+        all.retain(|it| !(self.omits_positions && it.1));
         for (entry, is_placeholder) in all.iter_mut().filter(|it| it.0.is_map_entry()) {
             self.implied.remove(entry.full_name());
             *is_placeholder = false;
@@ -261,7 +270,11 @@ impl Printer {
 
     fn body(&mut self, message: &MessageDescriptor) {
         self.statements(&message.options());
-        let declared = self.declared(message.child_messages(), message.child_extensions());
+        let mut declared = self.declared(message.child_messages(), message.child_extensions());
+        // Before the maps and groups, a message has the same position for protoc and for older nodes.
+        if message.child_messages().any(|it| self.implied.contains(it.full_name())) {
+            declared.drain(..).for_each(|it| self.declare(it));
+        }
         let print = |this: &mut Self, it: FieldDescriptor| {
             this.field(&Field::of(&it), it.field_descriptor_proto(), &it.options(), Some(message))
         };

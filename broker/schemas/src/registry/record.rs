@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use uuid::Uuid;
 
 use super::Attachment;
-use crate::{Format, Reference, Source};
+use crate::{Format, Reference, Source, schema::INDEXED};
 
 /// A null value deletes its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,13 +86,24 @@ pub struct SchemaValue {
     pub schema: String,
     #[serde(default, deserialize_with = "or_default")]
     pub deleted: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none", alias = "indexedFingerprint")]
     pub fingerprint: Option<String>,
 }
 
 impl SchemaValue {
     pub(super) fn record(&self) -> Record {
-        Key::of_version(&self.subject, self.version).with(self)
+        #[derive(Serialize)]
+        #[serde(rename_all = "camelCase")]
+        struct Stored {
+            #[serde(flatten)]
+            value: SchemaValue,
+            /// Older nodes cannot compare it. They find no `fingerprint`, and compute their own.
+            #[serde(skip_serializing_if = "Option::is_none")]
+            indexed_fingerprint: Option<String>,
+        }
+        let mut value = self.clone();
+        let indexed_fingerprint = value.fingerprint.take_if(|it| it.starts_with(INDEXED));
+        Key::of_version(&self.subject, self.version).with(&Stored { value, indexed_fingerprint })
     }
 }
 

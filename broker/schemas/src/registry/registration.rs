@@ -1,7 +1,10 @@
 //! Registers, looks up and checks schemas.
 
+mod spelling;
+
 use std::{sync::Arc, time::Duration};
 
+pub use self::spelling::Spelling;
 use super::{
     Attachment, Code, Decision, Entry, Image, Mode, NewSchema, Outcome, RegistryError, SchemaValue, Version,
     Wanted, capacity::memory_of_version, record::guid_of,
@@ -20,8 +23,6 @@ use crate::{
 const EXTRA_BYTES: usize = 64 << 10;
 /// For comparing a schema with all versions of its subject.
 const TIME_LIMIT: Duration = Duration::from_secs(5);
-const INDEX_ADVICE: &str = " A map before a nested message gives a .proto file and its generated code different message \
-    indexes: let the producer register its schema, or set use.latest.version.";
 
 /// A schema from a request, as it would be stored.
 struct Candidate {
@@ -42,13 +43,15 @@ fn long_numbers(source: &Source) -> Option<Vec<tree::Number>> {
 }
 
 impl Candidate {
-    fn has_own_indexes(&self) -> bool {
-        self.fingerprint.as_ref().is_some_and(|it| it.starts_with(INDEXED))
+    /// Metadata and rules that the request leaves out match any.
+    fn has_attachments_of(&self, entry: &Entry) -> bool {
+        (!self.is_given[0] || self.metadata == entry.metadata)
+            && (!self.is_given[1] || self.rule_set == entry.rule_set)
     }
 
     /// Whether a stored fingerprint was computed in the same way as this schema's.
     fn is_comparable(&self, stored: &str) -> bool {
-        !self.has_own_indexes() || stored.starts_with(INDEXED)
+        stored.starts_with(INDEXED) || !self.fingerprint.as_ref().is_some_and(|it| it.starts_with(INDEXED))
     }
 }
 
@@ -107,7 +110,6 @@ impl Image {
         })
     }
 
-    /// Metadata and rules that the request leaves out match any.
     fn matches(&self, candidate: &Candidate, entry: &Entry) -> bool {
         let fingerprint = || {
             entry
@@ -116,8 +118,7 @@ impl Image {
                 .filter(|it| candidate.is_comparable(it))
                 .or_else(|| Some(self.parse(entry).ok()?.fingerprint()))
         };
-        (!candidate.is_given[0] || candidate.metadata == entry.metadata)
-            && (!candidate.is_given[1] || candidate.rule_set == entry.rule_set)
+        candidate.has_attachments_of(entry)
             && (candidate.source == *entry.source
                 || candidate.fingerprint.is_some()
                     && candidate.fingerprint == fingerprint()
@@ -137,8 +138,7 @@ impl Image {
             self.candidate(new, false)?;
         }
         found.ok_or_else(|| {
-            let advice = if candidate.has_own_indexes() { INDEX_ADVICE } else { "" };
-            Code::SCHEMA_NOT_FOUND.because(format!("Schema not found in subject '{subject}'.{advice}"))
+            Code::SCHEMA_NOT_FOUND.because(format!("Schema not found in subject '{subject}'."))
         })
     }
 
@@ -222,6 +222,12 @@ impl Image {
                 outcome: Outcome::Registered { id: it.entry.id, version: it.number },
             });
         }
+        if !is_import
+            && new.id.is_none()
+            && let Some(spelling) = self.spelling(&candidate, self.versions(subject, false).filter(is_wanted))
+        {
+            return self.register_spelling(spelling, new, candidate);
+        }
         if candidate.schema.is_none() && !(is_import && new.is_forced) {
             self.candidate(new, false)?;
         }
@@ -230,14 +236,12 @@ impl Image {
             return Err(Code::INVALID_SUBJECT
                 .because(format!("'{subject}' names a context, and only the default context exists")));
         }
-        let next = self.versions(subject, true).next_back().map_or(Some(1), |it| it.number.checked_add(1));
-        let version = new
-            .version
-            .or(next)
-            .ok_or_else(|| Code::NOT_PERMITTED.because("all version numbers are used"))?;
+        let version = new.version.map_or_else(|| self.next_version(subject), Ok)?;
         let known = match (is_import, new.id) {
             (true, Some(id)) => self.check_import(subject, version, id, new, &candidate)?,
-            (false, None) if Some(version) == next => self.check_next(subject, &mut candidate)?,
+            (false, None) if version == self.next_version(subject)? => {
+                self.check_next(subject, &mut candidate)?
+            }
             (true, None) => {
                 return Err(Code::NOT_PERMITTED
                     .because(format!("subject '{subject}' is in IMPORT mode, so a schema needs an id")));
@@ -248,13 +252,32 @@ impl Image {
                 )));
             }
         };
+        let value = self.new_version(subject, version, new, candidate, known)?;
+        Ok(Decision { outcome: Outcome::Registered { id: value.id, version }, records: vec![value.record()] })
+    }
+
+    fn next_version(&self, subject: &str) -> Result<i32, RegistryError> {
+        let next = self.versions(subject, true).next_back().map_or(Some(1), |it| it.number.checked_add(1));
+        next.ok_or_else(|| Code::NOT_PERMITTED.because("all version numbers are used"))
+    }
+
+    /// `known` is the entry that has this schema already.
+    fn new_version(
+        &self,
+        subject: &str,
+        version: i32,
+        new: &NewSchema,
+        candidate: Candidate,
+        known: Option<Arc<Entry>>,
+    ) -> Result<SchemaValue, RegistryError> {
+        let is_import = self.mode(Some(subject)) == Mode::Import;
         let Candidate { source, fingerprint, metadata, rule_set, .. } = candidate;
         let bytes = memory_of_version(subject, &source, [&metadata, &rule_set]);
         self.require_room(bytes)?;
         if !is_import {
             self.require_room_in_topic(subject, bytes)?;
         }
-        let value = match known {
+        Ok(match known {
             Some(entry) => {
                 Version { subject: subject.into(), number: version, entry, is_deleted: false }.value()
             }
@@ -288,8 +311,7 @@ impl Image {
                     fingerprint,
                 }
             }
-        };
-        Ok(Decision { outcome: Outcome::Registered { id: value.id, version }, records: vec![value.record()] })
+        })
     }
 
     /// Checks the next version of a subject. Returns the entry that has this schema already.
@@ -322,17 +344,21 @@ impl Image {
                 problems.join("\n")
             )));
         }
+        Ok(self.known_entry(subject, candidate))
+    }
+
+    fn known_entry(&self, subject: &str, candidate: &Candidate) -> Option<Arc<Entry>> {
         let guid = guid_of(&candidate.source, [&candidate.metadata, &candidate.rule_set]);
         let mut similar = (self.versions(subject, true).map(|it| &it.entry))
             .chain(candidate.fingerprint.iter().flat_map(|it| self.with_fingerprint(it)))
             .chain(self.entries(SchemaKey::Guid(guid)));
-        Ok(similar
+        similar
             .find(|it| {
                 it.metadata == candidate.metadata
                     && it.rule_set == candidate.rule_set
                     && self.matches(candidate, it)
             })
-            .cloned())
+            .cloned()
     }
 
     /// Returns the entry that has the ID already.

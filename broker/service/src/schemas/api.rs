@@ -9,10 +9,10 @@ use std::{sync::Arc, time::Duration};
 use alluvium_formats::records::json::ProducedRecord;
 use alluvium_protocol::ErrorCode;
 use alluvium_schemas::{
-    Encoder, Encoders, JsonStyle, Schema, Stopwatch,
+    Encoder, Encoders, Format, JsonStyle, Schema, Stopwatch,
     registry::{
-        Change, Code, Config, Entry, Image, Mode, NewSchema, Outcome, RegistryError, Version, Wanted,
-        topic_of,
+        Change, Code, Config, Entry, Image, Mode, NewSchema, Outcome, RegistryError, Spelling, Version,
+        Wanted, topic_of,
     },
     wire::SchemaKey,
 };
@@ -100,7 +100,35 @@ pub fn cluster_id(caller: &Caller) -> String {
 pub async fn change(caller: &Caller, change: Change) -> Result<Outcome, SchemaError> {
     authorize_change(caller, &change)?;
     let image = schemas::current(&caller.broker).await?;
-    Ok(schemas::change(caller, image, change).await??)
+    match (schemas::change(caller, Arc::clone(&image), change.clone()).await?, change) {
+        // Serializers register on every start, so any spelling of a version succeeds even if nothing can be stored.
+        (Err(error), Change::Register { subject, schema })
+            if cannot_store(&error)
+                && schema.format == Format::Protobuf
+                && schema.id.or(schema.version).is_none() =>
+        {
+            let spelling = run(caller, move || image.look_up_spelling(&subject, &schema, false)).await?;
+            let found = closest_version(spelling.ok_or(error)?);
+            Ok(Outcome::Registered { id: found.entry.id, version: found.number })
+        }
+        (outcome, _) => Ok(outcome?),
+    }
+}
+
+fn cannot_store(error: &RegistryError) -> bool {
+    [Code::NOT_PERMITTED, Code::TOO_LARGE].contains(&error.code)
+}
+
+/// Without an ID of its own, a spelling gets the original's, which is right for top-level messages.
+fn closest_version(spelling: Spelling) -> Version {
+    if spelling.entry.is_none() {
+        tracing::warn!(
+            subject = &*spelling.original.subject,
+            id = spelling.original.entry.id,
+            "a client's Protobuf schema has other message indexes than its ID, and cannot be stored: records whose type is a nested message may be misread"
+        );
+    }
+    spelling.version()
 }
 
 pub(super) fn authorize_change(caller: &Caller, change: &Change) -> Result<(), ServiceError> {
@@ -233,6 +261,7 @@ impl<'a> Registry<'a> {
         ))
     }
 
+    /// Gives another spelling of a Protobuf version its ID, if the caller may register it.
     pub async fn look_up(
         &self,
         subject: &str,
@@ -241,8 +270,29 @@ impl<'a> Registry<'a> {
     ) -> Result<Version, SchemaError> {
         authorize_subject(self.caller, subject)?;
         authorize_references(self.caller, &schema)?;
-        let subject = subject.to_owned();
-        Ok(self.compute(move |image| image.look_up(&subject, &schema, with_deleted).cloned()).await??)
+        let request = Arc::new((subject.to_owned(), schema));
+        let shared = Arc::clone(&request);
+        let find = move |image: &Image| {
+            let (subject, schema) = &*shared;
+            let exact = image.look_up(subject, schema, with_deleted).cloned();
+            let is_final = schema.format != Format::Protobuf || exact.as_ref().is_ok_and(|it| !it.is_deleted);
+            let with_deleted = with_deleted && exact.is_err();
+            (exact, if is_final { None } else { image.look_up_spelling(subject, schema, with_deleted) })
+        };
+        let (exact, spelling) = self.compute(find.clone()).await?;
+        let Some(mut spelling) = spelling else { return Ok(exact?) };
+        if spelling.entry.is_none()
+            && !spelling.original.is_deleted
+            && self.access.is_allowed(Operation::Write, resource_of(subject))
+        {
+            // With the number, a version that is deleted meanwhile does not come back as a new one.
+            let schema = NewSchema { id: None, version: Some(spelling.original.number), ..request.1.clone() };
+            let register = Change::Register { subject: subject.to_owned(), schema };
+            if schemas::change(self.caller, Arc::clone(&self.image), register).await?.is_ok() {
+                spelling = Self::current(self.caller).await?.compute(find).await?.1.unwrap_or(spelling);
+            }
+        }
+        Ok(closest_version(spelling))
     }
 
     /// The reasons why a schema is incompatible with one version, or with those that the subject's level names.

@@ -6,6 +6,7 @@ use proptest::prelude::*;
 
 use super::Cost;
 use crate::{
+    limits::Origin,
     protobuf::{Protobuf, encode, json, payload::put_sized},
     tree::{Counted, LEVELS},
     wire::{Framed, SchemaKey},
@@ -83,7 +84,7 @@ fn record_schema() -> Protobuf {
     let text = "import 'google/protobuf/struct.proto'; import 'google/protobuf/field_mask.proto';
         message M { repeated M m = 1; repeated int64 n = 2; map<int32, M> k = 3; optional google.protobuf.Value v = 4;
         optional google.protobuf.FieldMask f = 5; optional string s = 6; extensions 7; } extend M { optional M e = 7; }";
-    Protobuf::parse(text, &Vec::new()).unwrap()
+    Protobuf::parse(text, &Vec::new(), Origin::New).unwrap()
 }
 
 proptest! {

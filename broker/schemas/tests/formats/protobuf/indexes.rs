@@ -7,7 +7,7 @@ use alluvium_schemas::{
     Encoder,
     Format::Protobuf,
     JsonStyle, Schema, normalized,
-    registry::{Image, NewSchema},
+    registry::{Change, Image, NewSchema, Outcome},
     wire::{Part, Parts},
 };
 use prost::Message;
@@ -64,11 +64,38 @@ fn indexes_count_what_the_client_declared() {
 }
 
 #[test]
+fn another_spelling_of_an_earlier_version_does_not_become_the_latest() {
+    let mut image = Image::default();
+    let later = format!("{WRITTEN} message Invoice {{}}");
+    let generated = compiled("order.proto", WRITTEN);
+    for (text, expected) in [(WRITTEN, (1, 1)), (&later, (2, 2)), (&generated, (3, 1)), (FROM_JAVA, (3, 1))] {
+        let schema = NewSchema { format: Protobuf, text: text.into(), ..NewSchema::default() };
+        let decision = image.decide(&Change::Register { subject: "s".into(), schema }).unwrap();
+        assert!(
+            matches!(decision.outcome, Outcome::Registered { id, version } if (id, version) == expected),
+            "{text}"
+        );
+        for record in decision.records {
+            let value: serde_json::Value = serde_json::from_slice(record.value.as_ref().unwrap()).unwrap();
+            assert_eq!(value.get("fingerprint"), None, "an older node would compare it with its own");
+            image.apply(Some(&record.key), record.value.as_deref());
+        }
+    }
+    assert_eq!(Vec::from_iter(image.versions("s", false).map(|it| it.entry.id)), [1, 2]);
+}
+
+#[test]
+fn a_descriptor_is_stored_as_text_that_protoc_counts_in_the_same_way() {
+    let text = "message Order { map<int32, int32> a = 1; message Created {} map<int32, int32> b = 2; }";
+    assert_eq!(parse(Protobuf, compiled("order.proto", text)).moved_messages(), []);
+}
+
+#[test]
 fn a_stored_version_matches_only_spellings_with_its_indexes() {
     let mut image = Image::default();
     for (id, text) in [(1, WRITTEN), (2, FROM_JAVA)] {
         let key = json!({"keytype": "SCHEMA", "subject": "s", "version": id, "magic": 1});
-        // 5cac63cc stored this fingerprint for both.
+        // Older versions stored this fingerprint for both.
         let value = json!({"subject": "s", "version": id, "id": id, "schemaType": "PROTOBUF", "schema": text, "fingerprint": "a58dac2724303f2154d971f696049608219f4675"});
         image.apply(Some(key.to_string().as_bytes()), Some(value.to_string().as_bytes()));
     }

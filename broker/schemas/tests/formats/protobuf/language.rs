@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use alluvium_schemas::Format::Protobuf;
+use alluvium_schemas::{Format::Protobuf, Schema, Source};
 
 use super::message;
 use crate::{assert_fails, decode, encode, framed, parse, problems, try_parse, with_stack};
@@ -104,6 +104,15 @@ fn work_that_would_multiply_is_rejected_before_it_starts() {
             assert_fails(try_parse(Protobuf, &expand(shape, count), &[]), words);
         }
     });
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_stored_file_may_take_more_steps_than_a_new_one() {
+    let text = expand("enum E { |V@ = @;| reserved 1|,1@|; }", 4500);
+    assert_fails(try_parse(Protobuf, &text, &[]), "too many steps");
+    let source = Source { format: Protobuf, text, references: Vec::new() };
+    assert_eq!(Schema::parse_stored(source.into(), &|_| None).err(), None);
 }
 
 #[test]
