@@ -141,7 +141,7 @@ mod tests {
         fn the_densest_stored_records_fit_their_charge(
             records in 1..10_usize,
             headers in prop_oneof![0..6_usize, 250..600_usize],
-            part in select(&[&b""[..], b"a", b"\xff"][..]),
+            part in select(vec![&b""[..], b"a", b"\xff"]),
         ) {
             let mut batch = BatchBuilder::default();
             for _ in 0..records {

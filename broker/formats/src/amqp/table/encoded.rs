@@ -72,7 +72,7 @@ fn validate(
             [tag @ (b'A' | b'F'), ..] => {
                 validate(&value[PREFIX_BYTES..], *tag == b'F', depth + 1, normalize)?
             }
-            [b't', 2..] => normalize(value),
+            [b't', 2..=u8::MAX] => normalize(value),
             _ => {}
         }
     }
