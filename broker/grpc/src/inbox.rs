@@ -227,7 +227,7 @@ mod tests {
         fn the_densest_requests_fit_their_charge(
             (items, headers) in prop_oneof![(0..9_u32, 0..3_u32), (0..2_u32, 3..11_u32)],
             has_headers: bool,
-            item in select(&[&b""[..], b"\n\x01a"][..]),
+            item in select(vec![&b""[..], b"\n\x01a"]),
         ) {
             // A list has the most spare capacity just above a power of two.
             let [items, headers] = [items, headers].map(|power| (1_usize << power) / 2 + 1);

@@ -72,7 +72,7 @@ proptest! {
     }
 
     #[test]
-    fn a_record_in_a_response_is_no_larger_than_decoded(count in counts(), part in select(&[&b""[..], b"\xff"][..])) {
+    fn a_record_in_a_response_is_no_larger_than_decoded(count in counts(), part in select(vec![&b""[..], b"\xff"])) {
         let part = Bytes::from_static(part);
         let headers = vec![(part.clone(), Some(part.clone())); count];
         let record = ConsumedRecord { topic: "t".into(), partition: 0, offset: 0, timestamp: 0, key: None, value: Some(part), headers };
