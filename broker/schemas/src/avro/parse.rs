@@ -263,7 +263,7 @@ impl Parser {
             return Ok((self.add(primitive), name.into()));
         }
         let full = qualified(name, namespace);
-        let mut scopes = [&self.names, &self.later].into_iter();
+        let mut scopes = std::iter::once(&self.names).chain(Some(&self.later));
         let id = *scopes.find_map(|it| it.get(&full).or(it.get(name))).ok_or_else(|| {
             Mismatch::new(format!("the type '{name:.100}' is not defined in the schema, nor in a reference"))
         })?;

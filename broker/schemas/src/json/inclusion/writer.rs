@@ -22,7 +22,7 @@ pub(super) struct Writer {
 
 impl Writer {
     /// `excluded`, and the other branches of each `oneOf`.
-    fn exclusions(&self, nodes: &[Node]) -> impl Iterator<Item = Id> {
+    fn exclusions<'n>(&'n self, nodes: &'n [Node]) -> impl Iterator<Item = Id> {
         let exclusive = self.chosen.iter().filter(|it| it.0.1);
         let others = exclusive
             .flat_map(move |((id, _), chosen)| nodes[*id].one_of.iter().filter(move |it| *it != chosen));
