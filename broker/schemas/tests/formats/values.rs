@@ -53,7 +53,7 @@ fn avro_values() -> impl Strategy<Value = (Value, Vec<u8>)> {
         (0..2_i64).prop_map(|it| (json!({"type": "enum", "name": "E", "symbols": ["null", "NaN"]}), varint(it))),
         (1..255_u8, vec(any::<u8>(), 0..15), 0..=38_u32)
             .prop_map(|(first, rest, scale)| (decimal(38, scale), sized(&[vec![first], rest].concat()))),
-        (any::<i128>(), 2..127, 38..40).prop_map(|(number, shift, precision): (i128, u32, u32)| {
+        (any::<i128>(), 2..127_u32, 38..40_u32).prop_map(|(number, shift, precision): (i128, u32, u32)| {
             let of = json!({"type": "fixed", "name": "F", "size": 16, "logicalType": "decimal", "precision": precision, "scale": 9});
             (of, (number >> shift).to_be_bytes().to_vec())
         }),

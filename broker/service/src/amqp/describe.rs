@@ -74,7 +74,7 @@ fn attributes(Queue { name, declaration, .. }: &Queue, in_effect: &QueuePolicy<'
             .is_none_or(|it| matches!(in_effect.origin(it), Origin::Declaration(_)));
         attributes.push(Attribute {
             has_effect: policy::has_effect(&argument) && is_applied,
-            ..Attribute::new(&argument, value)
+            ..Attribute::new(&argument, &value)
         });
     }
     attributes

@@ -34,7 +34,7 @@ fn nested(schema: &Schema) -> String {
     let name = |position: u8| {
         let value = framed(&[4, 0, 2 * position]);
         let framed = Parts::new(None, Some(&value), std::iter::empty()).framed(Part::Value).expect("a value");
-        framed.and_then(|it| schema.record_name(&it)).expect("a message").replace("Order.", "")
+        schema.record_name(&framed.expect("a frame")).expect("a message").replace("Order.", "")
     };
     [0, 1, 2].map(name).join(" ")
 }
