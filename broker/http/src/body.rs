@@ -126,8 +126,10 @@ fn read_error(error: &(dyn std::error::Error + 'static)) -> ServiceError {
 pub(super) fn estimate_working_memory(body: &[u8]) -> usize {
     let items = body.iter().filter(|byte| matches!(byte, b',' | b'\n' | b'{')).count();
     // Unescaping a string and converting UTF-16 each take a further buffer, which grows by doubling.
-    let is_utf16 =
-        matches!(body, [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, 1.., 0, ..] | [1.., 0, 1.., 0, ..]);
+    let is_utf16 = matches!(
+        body,
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, 1..=255, 0, ..] | [1..=255, 0, 1..=255, 0, ..]
+    );
     let copies = 3 + 3 * usize::from(body.contains(&b'\\')) + 4 * usize::from(is_utf16);
     PARSER_BYTES + copies * body.len() + 220 * items
 }
@@ -154,7 +156,7 @@ pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, ServiceError>
     let invalid = |reason: String| ServiceError::invalid(reason).of("the body");
     let plain = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
     let text = match (plain.trim_ascii_start(), str::from_utf8(plain)) {
-        ([b'{' | b'[', 1.., ..], Ok(text)) => Cow::Borrowed(text),
+        ([b'{' | b'[', 1..=255, ..], Ok(text)) => Cow::Borrowed(text),
         _ => Cow::Owned(decode_text(body).map_err(invalid)?),
     };
     let text = if text.trim().is_empty() { "{}" } else { &text };
