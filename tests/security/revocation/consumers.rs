@@ -71,7 +71,7 @@ fn kafka_fetch(case: &Case) -> Sender {
         let response = wire.try_call(&request, 11)?;
         let text = format!("{response:?}");
         request.topics[0].partitions[0].fetch_offset += i64::from(text.contains("allowed"));
-        (response.topics[0].partitions[0].error_code == 0).then_some(text)
+        (response.responses[0].partitions[0].error_code == 0).then_some(text)
     });
     sender
 }

@@ -6,7 +6,7 @@ use alluvium_schemas::{
     Encoder,
     Format::{Avro, Json},
     JsonStyle,
-    wire::{Framed, SchemaKey},
+    wire::{Part, Parts},
 };
 use proptest::{
     collection::{btree_set, vec},
@@ -102,7 +102,9 @@ proptest! {
     fn avro_values_survive((of, payload) in avro_values()) {
         let schema = parse(Avro, record("Top", &of));
         for style in [JsonStyle::Plain, JsonStyle::Specified] {
-            let json = schema.decode(&Framed { key: SchemaKey::Id(1), indexes: None, payload: &payload }, style).unwrap();
+            let value = framed(&payload);
+            let parts = Parts::new(None, Some(&value), std::iter::empty());
+            let json = schema.decode(&parts.framed(Part::Value).unwrap().unwrap(), style).unwrap();
             let encoded = Encoder::new(1, Arc::clone(&schema), None, style).unwrap().encode(&json);
             prop_assert_eq!(encoded, Ok(framed(&payload)), "{}", String::from_utf8_lossy(&json));
         }
