@@ -224,7 +224,7 @@ fn a_pattern_that_an_older_node_would_ignore_waits_for_the_upgrade() {
     };
     let set =
         |cron| insist(&bases[1..], 0, "PUT /v1/jobs/q/schedules/s", &[], &json!({"cron": cron}).to_string());
-    change_version(earlier(Some("91ccb9c7")));
+    change_version(earlier(Some("da8a6fb3")));
     assert_eq!(set("*/15 * * * *").0, 200);
     let (_, refusal) = set("0/15 * * * *");
     assert!(refusal.to_string().contains("upgrade it first"), "{refusal}");
