@@ -102,6 +102,7 @@ fn publishers_get_nacks_only_if_others_depend_on_a_suspended_binding() {
     }
     case.run("user delete ann --yes");
     case.run("user delete admin --yes");
+    case.run("acl create u2 read topic:* group:mirror");
 
     operator.select_confirms().unwrap();
     let mut is_confirmed = |key: &str| {
@@ -110,10 +111,38 @@ fn publishers_get_nacks_only_if_others_depend_on_a_suspended_binding() {
     };
     assert_eq!(["billing", "both"].map(&mut is_confirmed), [false; 2]);
     assert_eq!(["unnamed", "named", "chain"].map(&mut is_confirmed), [true; 3]);
-    case.run("acl create u1 read topic:ann-own");
-    assert_eq!(["named", "chain"].map(&mut is_confirmed), [false; 2]);
+    for rights in ["read topic:ann-own", "read topic:* group:*", "all topic:* group:ann-own"] {
+        case.run(&format!("acl create u1 {rights}"));
+        assert_eq!(["named", "chain"].map(&mut is_confirmed), [false; 2], "{rights}");
+        case.run(&format!("acl delete u1 {rights} --yes"));
+    }
     let queues = ["billing", "ann-own", unnamed.as_str(), "other", "unrouted"];
     assert_eq!(queues.map(|it| operator.drain(it)), ["", "", "", "both", "unnamed named chain"]);
+}
+
+#[test]
+fn routes_to_the_default_exchange_obey_a_denial_on_the_queue_that_a_message_names() {
+    let (broker, target) = start();
+    let case = Case::new(&target, "ann", &["read,write topic:exchange/* topic:@-*"]);
+    let mut operator = case.amqp(OPERATOR);
+    ["open", "closed"].into_iter().for_each(|it| operator.queue(it, []));
+    let mut ann = case.amqp("ann");
+    ann.queue("ann-from", [("x-message-ttl", 1.into()), ("x-dead-letter-exchange", "".into())]);
+    ann.bind("ann-from", "amq.fanout", "", []).unwrap();
+    ann.exchange("ann-in", "fanout", 0, [("alternate-exchange", "".into())]).unwrap();
+    case.revoke(Revocation::Denied("write topic:closed"));
+
+    ann.select_confirms().unwrap();
+    let routes = [["ann-in", "closed"], ["ann-in", "open"], ["amq.fanout", "closed"], ["amq.fanout", "open"]];
+    let confirmed = routes.map(|route| {
+        ann.publish(route, route[0]);
+        ann.next().unwrap().id == (60, 80)
+    });
+    eventually("the other queue gets its messages", || operator.count("open") == 2);
+    assert_eq!((confirmed, operator.count("closed")), ([false, true, true, true], 0));
+    broker.wait_for_log("the user 'ann' may not write topic:closed");
+    case.http(OPERATOR, "POST /v1/routes/take-over?user=ann", Value::Null);
+    eventually("the dead letter has waited", || operator.drain("closed") == "amq.fanout");
 }
 
 #[test]

@@ -8,6 +8,7 @@ use std::sync::{
     atomic::{AtomicI64, Ordering::Relaxed},
 };
 
+use alluvium_security::log_limit::LineLimit;
 use replication::metadata::access::acl::Operation::{Read, Write};
 
 use super::{
@@ -17,11 +18,12 @@ use super::{
     changes::Plan,
     error::AmqpError,
     known_topology, sessions, subscribers,
-    topology::{Binding, Destination, Key, Name, Topology},
+    topology::{Binding, Destination, Key, Name, Queue, Topology},
 };
 use crate::{
     access::author::{Author, Need, suspension},
     broker::Broker,
+    configs::dead_letter_route::DeadLetterRoute,
     queues::routes::{Route, RouteKind},
 };
 
@@ -141,6 +143,34 @@ pub(super) fn dead_letter_needs(queue: &Name, options: &QueueOptions) -> Option<
         Need::topic(Read, queue.qualified()).waivable(),
         Need::group(queue.qualified()).waivable(),
     ])
+}
+
+/// The authors of a dead-letter route on which each message names its own queue. Empty for any other route.
+pub(super) fn relaying_dead_letters(broker: &Broker, queue: &Queue) -> Vec<Author> {
+    if queue.options.dead_letter_exchange.as_deref() != Some("") || queue.options.dead_letter_key.is_some() {
+        return Vec::new();
+    }
+    let topic = queue.storage.topic.as_str();
+    let route = DeadLetterRoute::of(broker, &broker.node.metadata(), topic, Some(topic));
+    route.map(|it| it.authors).unwrap_or_default()
+}
+
+/// WRITE on the default exchange lets a route reach any queue, except those that a deny ACL closes to its authors.
+pub(super) fn may_relay(broker: &Broker, authors: &[Author], queue: &Name) -> bool {
+    static LINES: LineLimit = LineLimit::new(1);
+    if authors.is_empty() {
+        return true;
+    }
+    let needs = [
+        Need::topic(Write, exchange_resource(&queue.sibling(""))),
+        Need::topic(Write, queue.qualified()).waivable(),
+    ];
+    let exempt = Vec::from_iter(authors.iter().map(|it| Author { is_exempt: true, ..it.clone() }));
+    let Some(reason) = suspension(broker, &exempt, &needs) else { return true };
+    if let Some(suppressed) = LINES.allow(broker.clock.now_ms()) {
+        tracing::warn!(reason, suppressed, "a route to the default exchange may not forward a message");
+    }
+    false
 }
 
 /// The authors of a definition's route, and what they need. `None` if it has no authors.

@@ -15,7 +15,7 @@ use futures_util::future::{BoxFuture, OptionFuture};
 use uuid::Uuid;
 
 use super::{
-    authors::HopState,
+    authors::{self, HopState},
     copies::{self, Demand, Marks, OWN_DEATHS},
     routing::{Routed, route, routing_keys},
     sessions::current_topology,
@@ -112,8 +112,9 @@ impl Letter {
             header.and_then(|(_, it)| str::from_utf8(it.as_ref()?).ok()?.parse().ok()).unwrap_or(0);
         let message = Message::of_record(record, &queue.name.name);
         let message = dead_letter(message, &mut own_deaths, queue, cause, broker.clock.now_ms());
+        let relaying = authors::relaying_dead_letters(broker, queue);
         let Routed { queues: mut targets, state, .. } =
-            route(broker, topology, &queue.name.sibling(&message.exchange), &message);
+            route(broker, topology, &queue.name.sibling(&message.exchange), &message, &relaying);
         let is_routed = !targets.is_empty();
         targets.retain(|it| {
             !is_cycle(&message, own_deaths, &it.name.name) && !stored.contains(&it.storage.topic_id)

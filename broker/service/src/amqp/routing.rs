@@ -15,10 +15,10 @@ use imbl::OrdMap;
 
 use super::{
     arguments::match_mode,
-    authors::{Hop, HopState},
+    authors::{Hop, HopState, may_relay},
     topology::{Binding, Bindings, Destination, Name, Queue, Topology},
 };
-use crate::broker::Broker;
+use crate::{access::author::Author, broker::Broker};
 
 pub(crate) struct Routed<'a> {
     /// Each appears once.
@@ -30,18 +30,20 @@ pub(crate) struct Routed<'a> {
 }
 
 /// The message follows bindings between exchanges and alternate exchanges, and visits each
-/// exchange once.
+/// exchange once. `relaying` has the authors of the route that has brought it to the default exchange, if one has.
 pub(crate) fn route<'a>(
     broker: &Broker,
     topology: &'a Topology,
     exchange: &Name,
     message: &Message,
+    mut relaying: &'a [Author],
 ) -> Routed<'a> {
     let mut keys = Vec::from_iter(routing_keys(message));
     keys.sort_unstable();
     keys.dedup();
     let offset = (!topology.authors.is_empty()).then(|| broker.node.metadata().next_offset);
     let mut state = HopState::Open;
+    let mut is_denied = false;
     let mut check = |hop: &dyn Fn() -> Hop| {
         let own = offset.map_or(HopState::Open, |it| hop().state(broker, topology, it));
         state = state.max(own);
@@ -52,7 +54,12 @@ pub(crate) fn route<'a>(
     let (mut next, mut visited, mut unvisited) = (Some(Cow::Borrowed(exchange)), BTreeSet::new(), Vec::new());
     while let Some(name) = next {
         if name.name.is_empty() {
-            queues.extend(keys.iter().filter_map(|key| topology.queues.get(&name.sibling(key))).cloned());
+            for queue in keys.iter().filter_map(|key| topology.queues.get(&name.sibling(key))) {
+                match may_relay(broker, relaying, &queue.name) {
+                    true => queues.push(Arc::clone(queue)),
+                    false => is_denied = true,
+                }
+            }
         } else if let Some(definition) = topology.exchange(&name) {
             let (by_key, kind) = (topology.outbound.get(&*name), definition.routing_type());
             let mut matches = by_key.map(|it| matching(it, kind, &keys, message)).unwrap_or_default();
@@ -66,6 +73,10 @@ pub(crate) fn route<'a>(
                 let alternate = definition
                     .alternate()
                     .filter(|_| check(&|| Hop::Alternate(Name::clone(&name))) == HopState::Open);
+                if alternate == Some("") {
+                    let authors = topology.authors.get(&Hop::Alternate(Name::clone(&name)));
+                    relaying = authors.map(|it| it.all.as_slice()).unwrap_or_default();
+                }
                 unvisited.extend(alternate.map(|it| name.sibling(it)));
             }
             for binding in &matches {
@@ -83,7 +94,7 @@ pub(crate) fn route<'a>(
     queues.dedup_by_key(|it| Arc::as_ptr(it));
     bindings.sort_unstable_by_key(|it| Arc::as_ptr(it));
     bindings.dedup_by_key(|it| Arc::as_ptr(it));
-    Routed { queues, bindings, state }
+    Routed { queues, bindings, state: if is_denied { HopState::Blocked } else { state } }
 }
 
 /// The queues that a dead letter of this queue may reach, whatever its headers.

@@ -6,10 +6,10 @@
 use std::sync::Arc;
 
 use replication::metadata::access::acl::{
-    EVERY,
+    Acl, Acls, EVERY,
     Operation::{All, Create, Read},
     Permission,
-    ResourceType::Topic,
+    ResourceType::{self, Group, Topic},
 };
 
 use super::{
@@ -31,7 +31,7 @@ pub(super) fn is_subscriber(caller: &Caller, topology: &Topology, binding: &Bind
     let access = AccessCheck::new(&caller.broker, &caller.context);
     !access.is_allowed(Create, CLUSTER)
         && !access.is_allowed(Create, (Topic, &exchange_resource(&binding.source)))
-        && has_reader(&caller.broker, &binding.destination, |it| it == caller.context.principal.name())
+        && is_named_reader(caller, &binding.destination)
 }
 
 /// Whether the messages of a route are meant for nobody but its authors.
@@ -62,15 +62,33 @@ fn private_queue<'a>(topology: &'a Topology, destination: &Destination) -> Optio
     (queue.declaration.owner.is_some() || queue.declaration.creator.is_some()).then_some(queue)
 }
 
-/// Whether an ACL for the destination's name, or for a prefix of it, lets such a user read it.
-fn has_reader(broker: &Broker, destination: &Destination, is_wanted: impl Fn(&str) -> bool) -> bool {
+/// Whether an ACL for the destination's name, or for a prefix of it, lets the caller read it.
+fn is_named_reader(caller: &Caller, destination: &Destination) -> bool {
+    let image = caller.broker.node.metadata();
+    let acls = read_acls(&image.access.acls, Topic, &resource_of(destination));
+    acls.iter().any(|it| &*it.name != EVERY && &*it.principal == caller.context.principal.as_str())
+}
+
+/// Whether the ACLs suggest that such a user consumes the queue. One who may read every topic also needs the queue's group, which
+/// a mirror lacks. ALL on every topic marks an administrator, unless an ACL names that group.
+fn has_reader(broker: &Broker, queue: &Destination, is_wanted: impl Fn(&str) -> bool) -> bool {
     let image = broker.node.metadata();
-    let name = resource_of(destination);
-    let mut acls = image.access.acls.covering(Topic, &name).flat_map(|it| it.values().flatten());
-    acls.any(|acl| {
-        acl.permission == Permission::Allow
-            && matches!(acl.operation, All | Read)
-            && &*acl.name != EVERY
-            && acl.principal.strip_prefix("User:").is_some_and(&is_wanted)
+    let name = resource_of(queue);
+    let on_topic = read_acls(&image.access.acls, Topic, &name);
+    let on_group = read_acls(&image.access.acls, Group, &name);
+    let is_for = |acl: &Acl| acl.principal.strip_prefix("User:").is_some_and(&is_wanted);
+    let is_for_all = |acl: &Acl| acl.principal.strip_prefix("User:") == Some(EVERY);
+    let is_worker = |topic: &Acl, group: &Acl| {
+        is_for(group)
+            && (topic.principal == group.principal || is_for_all(topic) || is_for_all(group))
+            && (topic.operation == Read || &*group.name != EVERY)
+    };
+    on_topic.iter().any(|topic| {
+        is_for(topic) && (&*topic.name != EVERY || on_group.iter().any(|it| is_worker(topic, it)))
     })
+}
+
+fn read_acls<'a>(acls: &'a Acls, kind: ResourceType, name: &str) -> Vec<&'a Acl> {
+    let covering = acls.covering(kind, name).flat_map(|it| it.values().flatten());
+    covering.filter(|it| it.permission == Permission::Allow && matches!(it.operation, All | Read)).collect()
 }

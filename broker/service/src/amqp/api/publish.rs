@@ -109,7 +109,7 @@ impl Session {
         let (broker, topology, name) =
             (&self.caller.broker, self.topology().await?, self.name(&message.exchange));
         self.check_in(&topology, &name, message)?;
-        let Routed { mut queues, bindings, state } = route(broker, &topology, &name, message);
+        let Routed { mut queues, bindings, state } = route(broker, &topology, &name, message, &[]);
         message.properties.headers.iter_mut().for_each(|it| _ = it.remove("BCC"));
         byte_rate::charge(&self.caller, Quota::Produce, bytes * queues.len().max(1));
         let mut is_routed = !queues.is_empty();
