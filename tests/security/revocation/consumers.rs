@@ -55,6 +55,7 @@ pub(super) const EFFECTS: &[Effect] = &[
         fate: Fate::Unseen,
         start: |case| mqtt(case, "$share/g/@/#"),
     },
+    Effect { name: "wait for a job", needs: READS, fate: Fate::Unseen, start: job_wait },
 ];
 
 fn queue(case: &Case, protocol: Option<&str>) -> Sender {
@@ -146,6 +147,20 @@ fn sqs_poll(case: &Case) -> Sender {
     let request = json!({"QueueUrl": case.name("@-from"), "WaitTimeSeconds": 20});
     case.consume(move || Some(user.call("ReceiveMessage", &request).ok()?.to_string()));
     sender
+}
+
+fn job_wait(case: &Case) -> Sender {
+    case.http(OPERATOR, "PUT /v1/queues/@-from", json!({"jobs": true, "dead_letters": false}));
+    for id in ["revoked", "allowed"] {
+        case.http(OPERATOR, &format!("POST /v1/jobs/@-from?id={id}"), json!("payload"));
+        let own = case.clone();
+        let mut line = Some(format!("GET /v1/jobs/@-from/{id}?wait=60"));
+        case.consume(move || {
+            let (_, job) = own.try_http("@", &line.take()?, Value::Null);
+            (job["state"] == "cancelled").then(|| job.to_string())
+        });
+    }
+    Box::new(|case, id| _ = case.http(OPERATOR, &format!("DELETE /v1/jobs/@-from/{id}"), Value::Null))
 }
 
 pub(super) fn subscribe(case: &Case, user: &str, filter: &str) {

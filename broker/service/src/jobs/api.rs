@@ -167,7 +167,10 @@ async fn read(caller: &Caller, topic: &Topic, id: &str, action: Action) -> Resul
     let job = job.ok_or_else(|| {
         ServiceError::new(ErrorCode::ResourceNotFound, format!("queue '{}' has no job '{id}'", topic.name()))
     })?;
-    // The ACLs may have changed during a wait.
+    // The users and the ACLs may have changed during a wait.
+    if caller.broker.has_deleted(&caller.context) {
+        return Err(ErrorCode::TopicAuthorizationFailed.into());
+    }
     authorize_read(caller, topic.name())?;
     byte_rate::charge(
         caller,
