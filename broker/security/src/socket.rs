@@ -1,5 +1,7 @@
 //! A client socket, either plaintext or TLS.
 
+mod buffered;
+
 use std::{
     io,
     os::fd::AsFd,
@@ -8,15 +10,17 @@ use std::{
 };
 
 use tokio::{
-    io::{AsyncRead, AsyncWriteExt, BufReader, ReadBuf},
+    io::{AsyncRead, AsyncWriteExt, ReadBuf},
     net::TcpStream,
 };
 use tokio_rustls::server::TlsStream;
 
+pub use self::buffered::BufferedStream;
+
 pub enum Socket {
     Plain(TcpStream),
     /// Buffered, because rustls would otherwise read only 4 KiB per system call.
-    Tls(Box<TlsStream<BufReader<TcpStream>>>),
+    Tls(Box<TlsStream<BufferedStream>>),
 }
 
 impl Socket {
@@ -24,7 +28,7 @@ impl Socket {
     pub fn register_here(&mut self) -> io::Result<()> {
         let stream = match self {
             Self::Plain(stream) => stream,
-            Self::Tls(stream) => stream.get_mut().0.get_mut(),
+            Self::Tls(stream) => &mut stream.get_mut().0.stream,
         };
         *stream = TcpStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?;
         Ok(())

@@ -9,12 +9,10 @@ use std::{
 };
 
 use alluvium_protocol::Piece;
+use alluvium_security::socket::BufferedStream;
 use bytes::{Buf, Bytes};
 use log_store::{LogSlice, disk::Advice, sys::copy_mapped};
-use tokio::{
-    io::{AsyncWrite, BufReader},
-    net::TcpStream,
-};
+use tokio::io::AsyncWrite;
 use tokio_rustls::server::TlsStream;
 
 use super::{Output, PIECE_BYTES, ReadAhead, TURN_BYTES, prepare};
@@ -26,7 +24,7 @@ impl Output {
     /// The TLS counterpart of `Output::poll_write`.
     pub(super) fn poll_write_tls(
         &mut self,
-        stream: &mut TlsStream<BufReader<TcpStream>>,
+        stream: &mut TlsStream<BufferedStream>,
         context: &mut Context<'_>,
         rounds: u64,
         written: &mut u64,

@@ -2,13 +2,18 @@
 
 mod login;
 
-use std::{net::IpAddr, sync::Arc};
+use std::{
+    future::poll_fn,
+    net::IpAddr,
+    sync::{Arc, atomic::Ordering},
+    task::Poll,
+};
 
 use alluvium_protocol::ErrorCode;
 use alluvium_security::{
     Principal, StoredUser,
     sasl::{Expected, Mechanism, Next, Sasl},
-    socket::Socket,
+    socket::{BufferedStream, Socket},
     tls,
     tls::{HANDSHAKE_TIME, Tls},
 };
@@ -50,8 +55,22 @@ impl Authenticator {
             audit::rejected(broker, context, "SSL", &reason);
             HandshakeError::Rejected(reason)
         };
-        let stream = tokio::io::BufReader::with_capacity(32 << 10, stream);
-        let stream = match timeout(HANDSHAKE_TIME, tls.accept_for(protocols, stream)).await {
+        let (stream, received) = BufferedStream::counted(stream);
+        let mut accept = Box::pin(tls.accept_for(protocols, stream));
+        let mut memory = LoginMemory::default();
+        // rustls buffers up to 64 KiB of an unfinished message.
+        let charged = poll_fn(|task| {
+            let polled = accept.as_mut().poll(task);
+            let bytes = received.swap(0, Ordering::Relaxed);
+            if polled.is_pending()
+                && let Err(error) = memory.add(broker, context, bytes)
+            {
+                return Poll::Ready(Err(std::io::Error::new(std::io::ErrorKind::InvalidData, error.reason)));
+            }
+            polled
+        });
+        let accepted = timeout(HANDSHAKE_TIME, charged).await;
+        let stream = match accepted {
             Ok(Ok(stream)) => stream,
             // Not an authentication failure: load balancer health checks connect and immediately disconnect.
             Ok(Err(error)) if error.kind() != std::io::ErrorKind::InvalidData => {
