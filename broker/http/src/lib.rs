@@ -42,6 +42,7 @@ mod settings;
 mod stats;
 mod topics;
 mod users;
+mod websocket;
 
 use std::{
     net::{IpAddr, SocketAddr},

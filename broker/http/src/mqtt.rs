@@ -4,17 +4,19 @@ use std::sync::Arc;
 
 use alluvium_service::access::{listener::Authenticator, port::Server};
 use axum::{
-    extract::{
-        FromRequestParts, WebSocketUpgrade,
-        ws::{Message, WebSocket},
-    },
+    extract::FromRequestParts,
     http::{HeaderMap, header, request::Parts},
     response::{IntoResponse, Response},
 };
 use futures_util::{SinkExt, StreamExt};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+use tungstenite::Message;
 
-use crate::{admin::pages::text, guard::User};
+use crate::{
+    admin::pages::text,
+    guard::User,
+    websocket::{Upgrade, WebSocket},
+};
 
 const SUBPROTOCOL: &str = "mqtt";
 /// A packet of the largest size, and a few small ones.
@@ -31,20 +33,15 @@ pub(super) async fn upgrade(
     authenticator: Option<Arc<Authenticator>>,
     serve: Server,
 ) -> Response {
-    let upgrade = match WebSocketUpgrade::from_request_parts(&mut head, &()).await {
-        Ok(upgrade) => upgrade.protocols([SUBPROTOCOL]).read_buffer_size(4096).write_buffer_size(0),
+    let upgrade = match Upgrade::from_request_parts(&mut head, &()).await {
+        Ok(upgrade) => upgrade.with_protocol(SUBPROTOCOL),
         Err(rejection) => return rejection.into_response(),
     };
     (user.caller.context.client_id, user.caller.context.api) = ("mqtt".into(), "MQTT");
-    upgrade.max_message_size(MAX_MESSAGE_BYTES).max_frame_size(MAX_MESSAGE_BYTES).on_upgrade(
-        async move |socket| {
-            let (own, theirs) = tokio::io::duplex(PIPE_BYTES);
-            tokio::join!(
-                serve(Box::new(theirs), user.caller.clone(), authenticator),
-                pump(socket, own, &user)
-            );
-        },
-    )
+    upgrade.accept(Arc::clone(&user.connection.buffered), MAX_MESSAGE_BYTES, async move |socket| {
+        let (own, theirs) = tokio::io::duplex(PIPE_BYTES);
+        tokio::join!(serve(Box::new(theirs), user.caller.clone(), authenticator), pump(socket, own, &user));
+    })
 }
 
 /// Copies bytes in both directions, until the MQTT connection has ended.

@@ -1,6 +1,6 @@
 //! Reading records by long polling, server-sent events or WebSocket.
 
-use std::{convert::Infallible, mem::take, time::Duration};
+use std::{convert::Infallible, mem::take, sync::Arc, time::Duration};
 
 use alluvium_formats::{
     records::{
@@ -20,10 +20,6 @@ use alluvium_service::{
 };
 use axum::{
     Json,
-    extract::{
-        WebSocketUpgrade,
-        ws::{CloseFrame, Message, WebSocket, close_code},
-    },
     http::HeaderMap,
     response::{
         IntoResponse, Response, Sse,
@@ -31,11 +27,15 @@ use axum::{
     },
 };
 use futures_util::{
-    StreamExt,
+    SinkExt, StreamExt,
     stream::{self, BoxStream},
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use tungstenite::{
+    Message,
+    protocol::{CloseFrame, frame::coding::CloseCode},
+};
 
 use super::{
     Failure, User,
@@ -47,6 +47,7 @@ use crate::{admin::pages::text, failure::HttpError};
 use crate::{
     openapi::routes,
     parameters::{Path, Query},
+    websocket::{Upgrade, WebSocket},
 };
 
 const MAX_WAIT: Duration = Duration::from_secs(60);
@@ -288,20 +289,16 @@ async fn socket(
     user: User,
     Path(topic): Path<String>,
     Query(query): Query<ReadParams>,
-    upgrade: WebSocketUpgrade,
+    upgrade: Upgrade,
 ) -> Result<Response, HttpError> {
     let records = follow(user.clone(), query.cursor(&user, &topic, "end").await?)?;
-    Ok(upgrade
-        .read_buffer_size(4096)
-        .max_message_size(MESSAGE_BYTES)
-        .max_frame_size(MESSAGE_BYTES)
-        .on_upgrade(|socket| async move {
-            let connection = user.context.connection.clone();
-            tokio::select! {
-                () = serve_websocket(socket, user, topic, records) => {}
-                () = connection.closed() => {}
-            }
-        }))
+    Ok(upgrade.accept(Arc::clone(&user.connection.buffered), MESSAGE_BYTES, |socket| async move {
+        let connection = user.context.connection.clone();
+        tokio::select! {
+            () = serve_websocket(socket, user, topic, records) => {}
+            () = connection.closed() => {}
+        }
+    }))
 }
 
 async fn serve_websocket(mut socket: WebSocket, user: User, topic: String, mut records: Stream) {
@@ -314,7 +311,7 @@ async fn serve_websocket(mut socket: WebSocket, user: User, topic: String, mut r
                 Some(streamed) => streamed.map(|it| to_text(&it)),
                 None => break,
             },
-            message = socket.recv() => match message {
+            message = socket.next() => match message {
                 // The WebSocket library replies to control frames during the next read.
                 Some(Ok(Message::Ping(payload) | Message::Pong(payload))) => {
                     user.connection.buffered.consumed_control_frame(payload.len());
@@ -322,7 +319,7 @@ async fn serve_websocket(mut socket: WebSocket, user: User, topic: String, mut r
                 }
                 Some(Ok(Message::Close(_))) => continue,
                 Some(Err(error)) => {
-                    close_reason = close_frame(error);
+                    close_reason = close_frame(&error);
                     break;
                 }
                 None => break,
@@ -347,9 +344,9 @@ async fn serve_websocket(mut socket: WebSocket, user: User, topic: String, mut r
 }
 
 /// Returns a close frame for the client if the error was caused by an oversized message.
-fn close_frame(error: axum::Error) -> Option<CloseFrame> {
-    matches!(error.into_inner().downcast_ref(), Some(tungstenite::Error::Capacity(_))).then(|| CloseFrame {
-        code: close_code::SIZE,
+fn close_frame(error: &tungstenite::Error) -> Option<CloseFrame> {
+    matches!(error, tungstenite::Error::Capacity(_)).then(|| CloseFrame {
+        code: CloseCode::Size,
         reason: format!("a message must be at most {} MiB", MESSAGE_BYTES >> 20).into(),
     })
 }

@@ -59,9 +59,18 @@ impl Buffered {
     }
 
     fn add(&self, bytes: usize) -> io::Result<()> {
-        let (buffered, share) = &mut *self.lock();
-        *buffered += bytes;
-        let more = buffered.saturating_sub(FREE_BYTES + share.bytes());
+        let buffered = {
+            let mut state = self.lock();
+            state.0 += bytes;
+            state.0
+        };
+        self.reserve(buffered)
+    }
+
+    /// Charges a buffer of at least `bytes`.
+    pub(crate) fn reserve(&self, bytes: usize) -> io::Result<()> {
+        let share = &mut self.lock().1;
+        let more = bytes.saturating_sub(FREE_BYTES + share.bytes());
         if more == 0 || share.try_grow(more) { Ok(()) } else { Err(io::ErrorKind::OutOfMemory.into()) }
     }
 }
