@@ -107,6 +107,32 @@ fn large_logins_are_charged_and_do_not_lock_others_out() {
     eventually("the memory is freed", || broker.budgeted_bytes() == 0);
 }
 
+#[test]
+fn an_unfinished_tls_handshake_is_charged() {
+    let (_folder, certs) = crate::security::tls::certificates();
+    let keystore = format!("--set=ssl.keystore.location={certs}/broker.pem");
+    let broker = Broker::ephemeral_with(&[&keystore, "--listen", "SSL://127.0.0.1:0"]);
+    // A record of 16,000 bytes, which begins a ClientHello of 65,520.
+    let record = [&b"\x16\x03\x01\x3e\x80\x01\0\xff\xf0"[..], &[0; 15_996]].concat();
+    let stream = open(&broker.bootstrap, &record.repeat(4));
+    eventually("the handshake is charged", || broker.budgeted_bytes() >= 64_000);
+    drop(stream);
+    eventually("the memory is freed", || broker.budgeted_bytes() == 0);
+}
+
+#[test]
+fn a_websocket_frame_is_charged_when_it_is_announced() {
+    let broker = Broker::ephemeral_with(&["--set=mqtt.listen=127.0.0.1:0"]);
+    let upgrade = "GET /mqtt HTTP/1.1\r\nHost: localhost\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\
+                   Sec-WebSocket-Protocol: mqtt\r\nSec-WebSocket-Version: 13\r\n\
+                   Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n";
+    let bytes = [upgrade.as_bytes(), b"\x82\xff", &1_000_000_u64.to_be_bytes(), b"mask"].concat();
+    let stream = open(&broker.http, &bytes);
+    eventually("the frame is charged", || broker.budgeted_bytes() > 900_000);
+    drop(stream);
+    eventually("the memory is freed", || broker.budgeted_bytes() < 100_000);
+}
+
 /// Each further topic takes nine bytes, and eight times as many once it is decoded.
 fn dense_fetch(topics: usize) -> FetchRequest {
     let mut topics = vec![FetchTopic { name: "absent".into(), ..FetchTopic::default() }; topics];

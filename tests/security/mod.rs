@@ -17,7 +17,7 @@ mod sasl;
 mod schemas;
 mod sqs;
 mod storage;
-mod tls;
+pub(crate) mod tls;
 
 use std::process::Command;
 
