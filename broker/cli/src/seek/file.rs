@@ -85,6 +85,7 @@ pub(super) fn read_offsets(path: &Path, group: &str) -> Result<BTreeMap<TopicPar
 pub(crate) fn parse_offsets(text: &mut TextInput) -> Result<OffsetsOfGroups, String> {
     let mut groups = OffsetsOfGroups::new();
     let mut header = None;
+    let mut header_separator = None;
     let mut first_row = None;
     let mut line = Vec::new();
     while text.next_line(&mut line)? {
@@ -93,13 +94,14 @@ pub(crate) fn parse_offsets(text: &mut TextInput) -> Result<OffsetsOfGroups, Str
             add_json(&line, &mut groups)?;
             continue;
         }
-        let (separator, fields) = split(&line)?;
+        let (separator, fields) = split(&line, header_separator)?;
         if filled(&fields) == 0 || line.len() == 5 && line.starts_with("sep=") {
             continue;
         }
         if first_row.or(header).is_none() {
             header = Columns::of_headers(&fields);
             if header.is_some() {
+                header_separator = Some(separator);
                 continue;
             }
         }
@@ -137,18 +139,21 @@ fn filled(fields: &[String]) -> usize {
     fields.iter().rposition(|it| !it.is_empty()).map_or(0, |it| it + 1)
 }
 
-/// A line's separator and its fields.
-fn split(line: &str) -> Result<(u8, Vec<String>), String> {
+/// A line's separator and its fields. The header's separator is tried first, because a cell's text may contain the others.
+fn split(line: &str, header_separator: Option<u8>) -> Result<(u8, Vec<String>), String> {
     let bare = Vec::from_iter(line.split('"').step_by(2)).join("\"").into_bytes();
     let words = Vec::from_iter(line.split_ascii_whitespace().map(str::to_owned));
     let in_numbers = bare.windows(3).filter(|it| matches!(it, [b'0'..=b'9', b',', b'0'..=b'9'])).count();
     let separates = |separator: &u8| {
+        if *separator == b' ' {
+            return words.len() >= 3 && !line.contains('\t') && !words[..2].concat().contains([',', ';']);
+        }
         let count = bare.iter().filter(|it| *it == separator).count();
         // The commas in `orders 0 1,200,000` do not.
         let are_thousands = *separator == b',' && count == in_numbers && words.len() >= 3;
         count >= 2 && !are_thousands || count == 1 && line.trim().len() == 1
     };
-    match b";,\t".iter().copied().find(separates) {
+    match header_separator.into_iter().chain(*b";,\t").find(separates).filter(|it| *it != b' ') {
         Some(separator) => {
             let row = Rows::new(separator, true).next(&mut line.as_bytes());
             let cells = row.map_err(|it| it.to_string())?.unwrap_or_default();
@@ -304,6 +309,15 @@ mod tests {
     fn rows_may_differ_in_width_for_other_reasons() {
         for text in ["t,1,200\ng,t,1,300", "topic partition offset lag client\nt 1 200 100 my app"] {
             assert_eq!(Vec::from_iter(parse(text.as_bytes()).expect(text)[&None].values()), [&200]);
+        }
+    }
+
+    #[test]
+    fn other_separators_in_a_cell_do_not_hide_its_row() {
+        for (separator, note) in [(",", "a;b;c"), ("\t", "a, b, c"), (" ", "a,b,c")] {
+            let text = "group topic partition offset note\ng t 0 5 ".replace(' ', separator) + note;
+            let groups = parse(text.as_bytes()).expect(&text);
+            assert_eq!(Vec::from_iter(groups.values().flat_map(BTreeMap::values)), [&5], "{text}");
         }
     }
 
