@@ -170,8 +170,9 @@ pub(super) fn clock(text: &str) -> Option<(Time, Option<Offset>)> {
     let minute = number(parts.next()?)?;
     let seconds = parts.next().unwrap_or("0");
     let (second, fraction) = seconds.split_once(['.', ',']).unwrap_or((seconds, "0"));
-    let nanosecond =
-        format!("{fraction:0<9}").parse().ok().filter(|_| are_digits(fraction) && fraction.len() <= 9)?;
+    let nanosecond = format!("{fraction:0<9.9}").parse().ok().filter(|_| are_digits(fraction))?;
+    // Times since 1970 do not count leap seconds.
+    let second = number(second).filter(|it| *it <= 60)?.min(59);
     let suffix = text[end..].to_ascii_lowercase();
     let mut rest = suffix.trim_start();
     let halves = [("am", 0), ("a.m.", 0), ("pm", 12), ("p.m.", 12)];
@@ -180,7 +181,7 @@ pub(super) fn clock(text: &str) -> Option<(Time, Option<Offset>)> {
         rest = rest[name.len()..].trim_start();
     }
     let offset = if rest.is_empty() { None } else { Some(offset(rest)?) };
-    Some((Time::new(hour, minute, number(second)?, nanosecond).ok()?, offset))
+    Some((Time::new(hour, minute, second, nanosecond).ok()?, offset))
 }
 
 fn offset(text: &str) -> Option<Offset> {
