@@ -293,6 +293,7 @@ fn other_rows_tell_a_cut_number_from_a_needless_empty_cell() {
     loaded("a,5,new\nb,1,200,").assert_error("line 3: the row has 4 cells, and the header 3; a number");
     loaded("b,1,200,300.50,\na,5,").assert_error("line 2: the row has 5 cells");
     loaded("b,19,5,\na,5,").assert_error("line 2: the row has 4 cells");
+    loaded("a,5,\nb,\"1,200\",300,").assert_note("");
     for rows in ["a,5,7\nb,1,200,", "b,1,200,\na,5,,", "a,5,\nb,1,200,,,", "a,5\nb,1,200"] {
         let loaded = loaded(rows);
         loaded.assert_note("'1,200' is taken as two cells");

@@ -72,7 +72,11 @@ impl Widths {
     }
 }
 
-/// The cells that could be the rest of a number in the cell before.
+/// The cells that could be the rest of a number in the cell before. A cell with a comma had quotes, so it is whole.
 fn cuts(cells: &[String], separator: u8) -> impl Iterator<Item = usize> {
-    (1..cells.len()).filter(move |at| separator == b',' && numbers::may_be_cut(&cells[at - 1], &cells[*at]))
+    (1..cells.len()).filter(move |at| {
+        separator == b','
+            && !cells[at - 1..=*at].iter().any(|it| it.contains(','))
+            && numbers::may_be_cut(&cells[at - 1], &cells[*at])
+    })
 }
