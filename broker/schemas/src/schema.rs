@@ -23,6 +23,11 @@ use crate::{
 /// for all spellings, without this mark.
 pub(crate) const INDEXED: &str = "i";
 
+/// The part of a fingerprint that all spellings of a Protobuf schema share. `None` if their message indexes cannot differ.
+pub(crate) fn without_indexes(fingerprint: &str) -> Option<&str> {
+    Some(fingerprint.strip_prefix(INDEXED)?.split_once('-')?.0)
+}
+
 /// How Avro values look as JSON. The other formats have one style each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JsonStyle {
@@ -122,18 +127,11 @@ impl Schema {
         match &self.parsed {
             Parsed::Avro(avro) => self.digest(&avro.identity()),
             Parsed::Json(json) => self.digest(&json.identity),
-            Parsed::Protobuf(protobuf) => {
-                let mark = if protobuf.has_mixed_level() { INDEXED } else { "" };
-                format!("{mark}{}", self.digest(&protobuf.identity()))
+            Parsed::Protobuf(protobuf) if protobuf.has_mixed_level() => {
+                let shared = self.digest(&protobuf.identity_without_indexes());
+                format!("{INDEXED}{shared}-{}", self.digest(&protobuf.identity()))
             }
-        }
-    }
-
-    /// Equal for all spellings of a Protobuf schema. `None` if they cannot differ in their message indexes.
-    pub(crate) fn fingerprint_without_indexes(&self) -> Option<String> {
-        match &self.parsed {
-            Parsed::Protobuf(it) if it.has_mixed_level() => Some(self.digest(&it.identity_without_indexes())),
-            _ => None,
+            Parsed::Protobuf(protobuf) => self.digest(&protobuf.identity()),
         }
     }
 

@@ -1,6 +1,6 @@
 //! An immutable view of the registry. A clone is cheap, and shares what has not changed.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
@@ -24,6 +24,8 @@ pub struct Entry {
     pub rule_set: Option<Attachment>,
     /// See `Schema::fingerprint`. Other registries store none.
     pub(super) fingerprint: Option<String>,
+    /// Stands in for a stored fingerprint that is missing or not comparable.
+    pub(super) computed_fingerprint: OnceLock<Box<str>>,
 }
 
 #[derive(Clone)]
@@ -36,7 +38,7 @@ pub struct Version {
 
 impl Version {
     pub fn value(&self) -> SchemaValue {
-        let Entry { id, guid, source, metadata, rule_set, fingerprint } = &*self.entry;
+        let Entry { id, guid, source, metadata, rule_set, fingerprint, .. } = &*self.entry;
         SchemaValue {
             subject: self.subject.to_string(),
             version: self.number,
@@ -247,7 +249,15 @@ impl Image {
             None => {
                 let SchemaValue { guid, metadata, rule_set, fingerprint, .. } = value;
                 let guid = guid.unwrap_or_else(|| guid_of(&source, [&metadata, &rule_set]));
-                Arc::new(Entry { id, guid, source: Arc::new(source), metadata, rule_set, fingerprint })
+                Arc::new(Entry {
+                    id,
+                    guid,
+                    source: Arc::new(source),
+                    metadata,
+                    rule_set,
+                    fingerprint,
+                    computed_fingerprint: OnceLock::new(),
+                })
             }
         };
         let cache = self.stored(&place.0, place.1).filter(|it| it.entry.id == id).map(|_| self.cache.clone());

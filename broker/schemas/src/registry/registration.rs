@@ -110,18 +110,20 @@ impl Image {
         })
     }
 
+    /// An entry's fingerprint, for comparing with the candidate's. A request compares all versions, so each is parsed at most once.
+    fn fingerprint_of<'a>(&self, entry: &'a Entry, candidate: &Candidate) -> Option<&'a str> {
+        let stored = entry.fingerprint.as_deref().filter(|it| candidate.is_comparable(it));
+        if stored.is_none() && entry.computed_fingerprint.get().is_none() {
+            _ = entry.computed_fingerprint.set(self.parse(entry).ok()?.fingerprint().into());
+        }
+        stored.or(entry.computed_fingerprint.get().map(|it| &**it))
+    }
+
     fn matches(&self, candidate: &Candidate, entry: &Entry) -> bool {
-        let fingerprint = || {
-            entry
-                .fingerprint
-                .clone()
-                .filter(|it| candidate.is_comparable(it))
-                .or_else(|| Some(self.parse(entry).ok()?.fingerprint()))
-        };
         candidate.has_attachments_of(entry)
             && (candidate.source == *entry.source
                 || candidate.fingerprint.is_some()
-                    && candidate.fingerprint == fingerprint()
+                    && candidate.fingerprint.as_deref() == self.fingerprint_of(entry, candidate)
                     && long_numbers(&candidate.source) == long_numbers(&entry.source))
     }
 

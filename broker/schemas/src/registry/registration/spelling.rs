@@ -5,7 +5,10 @@
 use std::sync::Arc;
 
 use super::Candidate;
-use crate::registry::{Decision, Entry, Image, NewSchema, Outcome, RegistryError, SchemaValue, Version};
+use crate::{
+    registry::{Decision, Entry, Image, NewSchema, Outcome, RegistryError, SchemaValue, Version},
+    schema::without_indexes,
+};
 
 pub struct Spelling {
     /// The version that differs only in its message indexes.
@@ -34,10 +37,10 @@ impl Image {
         candidate: &Candidate,
         mut versions: impl DoubleEndedIterator<Item = &'a Version>,
     ) -> Option<Spelling> {
-        let wanted = candidate.schema.as_ref()?.fingerprint_without_indexes()?;
+        let wanted = without_indexes(candidate.fingerprint.as_deref()?)?;
         let original = versions.rfind(|it| {
-            let fingerprint = || self.parse(&it.entry).ok()?.fingerprint_without_indexes();
-            candidate.has_attachments_of(&it.entry) && fingerprint().as_ref() == Some(&wanted)
+            candidate.has_attachments_of(&it.entry)
+                && self.fingerprint_of(&it.entry, candidate).and_then(without_indexes) == Some(wanted)
         })?;
         let entry = self.versions(&original.subject, true).map(|it| &it.entry).find(|it| {
             it.metadata == original.entry.metadata

@@ -85,6 +85,18 @@ fn another_spelling_of_an_earlier_version_does_not_become_the_latest() {
 }
 
 #[test]
+fn a_spelling_is_found_without_parsing_the_stored_versions() {
+    let mut image = Image::default();
+    let new = |text: &str| NewSchema { format: Protobuf, text: text.into(), ..NewSchema::default() };
+    let register = Change::Register { subject: "s".into(), schema: new(WRITTEN) };
+    for record in image.decide(&register).unwrap().records {
+        image.apply(Some(&record.key), record.value.as_deref());
+    }
+    let found = image.look_up_spelling("s", &new(FROM_JAVA), false).unwrap();
+    assert!(image.cached(&found.original.entry).is_none());
+}
+
+#[test]
 fn a_descriptor_is_stored_as_text_that_protoc_counts_in_the_same_way() {
     let text = "message Order { map<int32, int32> a = 1; message Created {} map<int32, int32> b = 2; }";
     assert_eq!(parse(Protobuf, compiled("order.proto", text)).moved_messages(), []);
