@@ -56,6 +56,14 @@ fn a_stated_encoding_is_converted_and_checked() {
 }
 
 #[test]
+fn skipped_title_lines_do_not_decide_the_separator() {
+    run_ok("topic create titled --partitions 1");
+    let table = "Report\r\n\r\nA;B\r\n1;2\r\n";
+    assert_eq!(succeed(shared(), "produce titled --csv --columns a,b --from-line 4", table).stderr, "");
+    assert_eq!(run_ok("consume titled -e -f %v").stdout, r#"{"a":"1","b":"2"}"#);
+}
+
+#[test]
 fn long_keys_do_not_shift_the_values() {
     run_ok("topic create long-keys --partitions 2");
     let records = "0,a,VALUE\n1,0b9e6f0e-4a53-4f0c-9d0e-7d1c2f3a4b5c,VALUE\n1,b,VALUE\n";

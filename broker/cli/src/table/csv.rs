@@ -13,6 +13,7 @@ use super::{Notes, Options, Row, fatal_error, numbers, row_error, rows::Rows, wi
 /// tabs.
 const SEPARATORS: [u8; 4] = *b"\t;,|";
 const MAX_HEADER_BYTES: usize = 1 << 20;
+const MAX_TITLE_ROWS: u64 = 20;
 const NOT_UTF8: &str = "text that is not UTF-8 is read as Windows-1252; --encoding names another encoding";
 const UNKNOWN_ENCODING: &str = "the text is not UTF-8, and does not look like Windows-1252; name its encoding, such as \
      --encoding shift_jis, gbk, euc-kr or windows-1251";
@@ -76,7 +77,7 @@ impl Csv {
             first.extend(first_row(&mut text).map_err(invalid)?);
         }
         let has_header = !arguments.no_header && arguments.columns.is_empty();
-        let bare = Vec::from_iter(first.split(|it| *it == b'"').step_by(2)).join(&b'"');
+        let bare = sample_row(&mut first, &mut text, options).map_err(invalid)?;
         let separator =
             arguments.separator.or(declared).unwrap_or_else(|| separator_of(&bare, has_header, notes));
         let mut csv = Self {
@@ -116,7 +117,11 @@ impl Csv {
             }
         }
         notes.line = line;
-        self.widths.check(&cells, &self.header, self.separator(), notes).map_err(|it| row_error(line, it))?;
+        // A warning is given once, so a row that is not sent must not take it.
+        let mut unsent = (line < self.from_line).then(|| Notes::to(|_, _| {}));
+        self.widths
+            .check(&cells, &self.header, self.separator(), unsent.as_mut().unwrap_or(&mut *notes))
+            .map_err(|it| row_error(line, it))?;
         self.widths.observe(&cells);
         if self.header.names.len() == 1 && cells[0].bytes().any(|it| SEPARATORS.contains(&it)) {
             notes.note("one column", None, || ONE_COLUMN.to_owned());
@@ -268,6 +273,26 @@ fn first_row(text: &mut TextInput) -> io::Result<Vec<u8>> {
         has_text |= !byte.is_ascii_whitespace();
     }
     Ok(row)
+}
+
+/// The text outside quotes of the row that shows the separator. That is the row in `read`, unless it is a title: a row that
+/// `--from-line` skips, and that is too short for `--columns`. Further rows are appended to `read`.
+fn sample_row(read: &mut Vec<u8>, text: &mut TextInput, options: &Options) -> io::Result<Vec<u8>> {
+    let mut start = 0;
+    for _ in 1..options.from_line.min(MAX_TITLE_ROWS) {
+        let fits = |separator: u8| {
+            read[start..].split(|it| *it == separator).count() >= options.arguments.columns.len()
+        };
+        if SEPARATORS.into_iter().chain(options.arguments.separator).any(fits) {
+            break;
+        }
+        let row = first_row(text)?;
+        if !row.trim_ascii().is_empty() {
+            start = read.len();
+        }
+        read.extend(row);
+    }
+    Ok(Vec::from_iter(read[start..].split(|it| *it == b'"').step_by(2)).join(&b'"'))
 }
 
 /// Picks the separator that occurs most often in a row's text outside quotes. In data, commas between digits count last.
