@@ -50,7 +50,7 @@ fn indexes_count_what_the_client_declared() {
         (&compiled("order.proto", WRITTEN), "LabelsEntry Created Cancelled"),
         (&compiled("order.proto", group), "Item Created Cancelled"),
         (&normalized(FROM_JAVA).unwrap(), "Created Cancelled LabelsEntry"),
-        (&normalized(&compiled("default", WRITTEN)).unwrap(), "Created Cancelled Cancelled"),
+        (&normalized(&compiled("default", WRITTEN)).unwrap(), "Created Cancelled LabelsEntry"),
     ] {
         let schema = parse(Protobuf, text);
         assert_eq!(nested(&schema), expected, "{text}");
