@@ -16,7 +16,7 @@ use crate::{
     },
     mqtt::client as mqtt,
     support::{
-        broker::Broker,
+        broker::{Broker, http_get},
         peer,
         wait::{DEADLINE, eventually},
         wire::Wire,
@@ -131,6 +131,35 @@ fn a_websocket_frame_is_charged_when_it_is_announced() {
     eventually("the frame is charged", || broker.budgeted_bytes() > 900_000);
     drop(stream);
     eventually("the memory is freed", || broker.budgeted_bytes() < 100_000);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn grpc_calls_that_wait_for_memory_are_limited() {
+    let broker = Broker::ephemeral_with(&[
+        "--set=queued.max.request.bytes=33554432",
+        "--set=socket.request.max.bytes=8388608",
+    ]);
+    // The first call adds three headers to HPACK's table, and the others repeat the last one.
+    let first = b"\x83\x86\x44\x1c/grpc.health.v1.Health/Check\x5f\x10application/grpc\x40\x01a\0";
+    let other = [&b"\x83\x86\xc0\xbf"[..], &[0xbe; 300]].concat();
+    let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
+    for stream in (1..400_u32).step_by(2) {
+        let block = if stream == 1 { &first[..] } else { &other[..] };
+        bytes.extend(
+            [&(block.len() as u32).to_be_bytes()[1..], b"\x01\x04", &stream.to_be_bytes(), block].concat(),
+        );
+    }
+    let before = broker.peak_resident_bytes();
+    let _streams = [(); 40].map(|()| open(&broker.http, &bytes));
+    eventually("calls are rejected", || {
+        http_get(&broker.admin, "/metrics")
+            .lines()
+            .any(|it| it.starts_with("alluvium_grpc_calls") && it.contains("\"14\""))
+    });
+    std::thread::sleep(std::time::Duration::from_secs(2));
+    let grown = broker.peak_resident_bytes() - before;
+    assert!(grown < 96 << 20, "{grown}");
 }
 
 /// Each further topic takes nine bytes, and eight times as many once it is decoded.

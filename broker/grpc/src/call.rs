@@ -2,13 +2,14 @@
 
 use std::{ops::Deref, sync::Arc, time::Duration};
 
-use alluvium_service::{caller::Caller, error::ServiceError};
+use alluvium_service::{caller::Caller, error::ServiceError, memory::Share};
 use bytes::Bytes;
 use h2::{RecvStream, server::SendResponse};
 use http::{HeaderMap, Method, Request, Response, StatusCode, header};
 use prost::Message;
 
 use crate::{
+    admission::metadata_memory,
     connection::Connection,
     health,
     inbox::Inbox,
@@ -22,7 +23,7 @@ use crate::{
 
 /// The longest that a request may wait for records or for a job.
 const MAX_WAIT: Duration = Duration::from_secs(60);
-/// What a call takes besides its messages: its task, its metadata and its HTTP/2 state.
+/// What a call takes besides its messages and metadata: its task and its HTTP/2 state.
 pub(crate) const CALL_BYTES: usize = 32 << 10;
 
 /// The client of a call.
@@ -80,6 +81,7 @@ pub(crate) fn timeout_of(text: &str) -> Option<Duration> {
 pub(crate) async fn run(
     connection: Arc<Connection>,
     busy: Busy,
+    waiting: Share,
     request: Request<RecvStream>,
     mut respond: SendResponse<Bytes>,
 ) {
@@ -107,7 +109,8 @@ pub(crate) async fn run(
         user.caller.context.trace = alluvium_service::traces::RequestTrace::of(|name| {
             head.headers.get_all(name).into_iter().map(|it| it.as_bytes())
         });
-        let _memory = user.budget().reserve(CALL_BYTES).await?;
+        let _memory = user.budget().reserve(CALL_BYTES + metadata_memory(&head.headers)).await?;
+        drop(waiting);
         let inbox = Inbox::new(body, Arc::clone(&connection.inflow), busy, user.budget());
         route(head.uri.path(), &user, inbox, &outbox.with(user.budget())).await
     };
@@ -121,6 +124,10 @@ pub(crate) async fn run(
         }
     };
     let code = writer.drive(&connection.caller, in_time).await;
+    count(&connection, code);
+}
+
+pub(crate) fn count(connection: &Connection, code: Code) {
     connection.caller.broker.metrics.grpc_calls.with_label_values(&[&(code as u8).to_string()]).inc();
 }
 

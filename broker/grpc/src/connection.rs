@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use alluvium_service::{
     access::{authorization::ConnectionUser, listener::Authenticator},
     caller::Caller,
+    memory::exhausted,
 };
 use bytes::Bytes;
 use h2::{Ping, PingPong, server::Builder};
@@ -15,8 +16,10 @@ use tokio::{
 };
 
 use crate::{
+    admission::Admission,
     call,
     inflow::{CONNECTION_WINDOW, Inflow, Metered},
+    outbox,
 };
 
 /// For the handshake, for the first call, and for the calls that remain after GOAWAY.
@@ -24,7 +27,7 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A worker's records are released only once its connection is known to be dead.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
-const MAX_CALLS: u32 = 200;
+pub(crate) const MAX_CALLS: u32 = 200;
 /// Smaller than the connection's window, so that a throttled call does not block the others.
 const CALL_WINDOW: u32 = 256 << 10;
 const METADATA_BYTES: u32 = 32 << 10;
@@ -45,6 +48,7 @@ pub(crate) async fn serve(
 ) {
     (caller.context.client_id, caller.context.api) = ("grpc".into(), "gRPC");
     let (broker, inflow) = (Arc::clone(&caller.broker), Inflow::new(caller.budget()));
+    let mut admission = Admission::new(caller.budget());
     let mut builder = Builder::new();
     builder.max_concurrent_streams(MAX_CALLS).max_header_list_size(METADATA_BYTES);
     builder.initial_window_size(CALL_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
@@ -62,7 +66,13 @@ pub(crate) async fn serve(
         let closes = tokio::select! {
             accepted = frames.accept() => {
                 let Some(Ok((request, respond))) = accepted else { break };
-                calls.spawn(call::run(Arc::clone(&connection), connection.inflow.busy(), request, respond));
+                match admission.admit(request.headers(), calls.len()) {
+                    Some(memory) => {
+                        calls.spawn(call::run(Arc::clone(&connection), connection.inflow.busy(), memory, request, respond));
+                    }
+                    None if admission.is_overdrawn() => break,
+                    None => call::count(&connection, outbox::reject(respond, &exhausted().into())),
+                }
                 false
             }
             Some(_) = calls.join_next() => {

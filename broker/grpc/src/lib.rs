@@ -9,6 +9,7 @@
 
 #![recursion_limit = "256"]
 
+mod admission;
 mod call;
 mod connection;
 mod health;

@@ -63,6 +63,12 @@ fn response(mut headers: HeaderMap) -> Response<()> {
     response
 }
 
+/// Ends a call that has not begun.
+pub(crate) fn reject(mut respond: SendResponse<Bytes>, status: &Status) -> Code {
+    drop(respond.send_response(response(status.trailers()), true));
+    status.code
+}
+
 impl Writer {
     pub(crate) fn new(respond: SendResponse<Bytes>) -> Self {
         Self { respond, stream: None, items: mpsc::unbounded_channel(), unsent: Bytes::new() }
