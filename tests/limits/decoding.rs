@@ -81,7 +81,8 @@ fn the_copies_of_many_amqp_headers_are_limited() {
 #[test]
 fn large_logins_are_charged_and_do_not_lock_others_out() {
     let broker = Broker::ephemeral_with(&[
-        "--listen=SASL_PLAINTEXT://127.0.0.1:0",
+        "--listen",
+        "SASL_PLAINTEXT://127.0.0.1:0",
         "--set=sasl.enabled.mechanisms=PLAIN",
         r#"--set=sasl.jaas.config=PlainLoginModule required user_ann="secret";"#,
         "--set=amqp.listen=127.0.0.1:0",
