@@ -109,11 +109,20 @@ pub(super) fn bind(case: &Case, user: &str) -> Client {
     operator
 }
 
+/// Returns whether the message is confirmed. It is mandatory, so it comes back before its nack if no queue has got it.
+pub(super) fn publish(client: &mut Client, route: [&str; 2], text: &str) -> bool {
+    client.publish(route, text);
+    let first = client.next().expect("a confirm or a return").id;
+    if first == (60, 50) {
+        assert_eq!(client.next().expect("a confirm").id, (60, 120), "{text}");
+    }
+    first == (60, 80)
+}
+
 fn publisher(mut operator: Client, exchange: &'static str) -> Sender {
     operator.select_confirms().expect("confirm mode");
     Box::new(move |case, text| {
-        operator.publish([&case.name(exchange), ""], text);
-        let is_confirmed = operator.next().expect("a confirm").id == (60, 80);
+        let is_confirmed = publish(&mut operator, [&case.name(exchange), ""], text);
         assert_eq!(is_confirmed, text != "revoked", "{text}");
     })
 }

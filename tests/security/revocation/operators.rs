@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{
     Case, OPERATOR, PASSWORD, Revocation,
-    forwarding::{BINDS, TO_QUEUE, bind, binding, declare_relay, declared},
+    forwarding::{BINDS, TO_QUEUE, bind, binding, declare_relay, declared, publish},
     start,
 };
 use crate::{
@@ -105,10 +105,7 @@ fn publishers_get_nacks_only_if_others_depend_on_a_suspended_binding() {
     case.run("acl create u2 read topic:* group:mirror");
 
     operator.select_confirms().unwrap();
-    let mut is_confirmed = |key: &str| {
-        operator.publish(["orders", key], key);
-        operator.next().unwrap().id == (60, 80)
-    };
+    let mut is_confirmed = |key: &str| publish(&mut operator, ["orders", key], key);
     assert_eq!(["billing", "both"].map(&mut is_confirmed), [false; 2]);
     assert_eq!(["unnamed", "named", "chain"].map(&mut is_confirmed), [true; 3]);
     for rights in ["read topic:ann-own", "read topic:* group:*", "all topic:* group:ann-own"] {
@@ -134,10 +131,7 @@ fn routes_to_the_default_exchange_obey_a_denial_on_the_queue_that_a_message_name
 
     ann.select_confirms().unwrap();
     let routes = [["ann-in", "closed"], ["ann-in", "open"], ["amq.fanout", "closed"], ["amq.fanout", "open"]];
-    let confirmed = routes.map(|route| {
-        ann.publish(route, route[0]);
-        ann.next().unwrap().id == (60, 80)
-    });
+    let confirmed = routes.map(|route| publish(&mut ann, route, route[0]));
     eventually("the other queue gets its messages", || operator.count("open") == 2);
     assert_eq!((confirmed, operator.count("closed")), ([false, true, true, true], 0));
     broker.wait_for_log("the user 'ann' may not write topic:closed");
