@@ -93,8 +93,9 @@ impl<'a> Inclusion<'a> {
         }
         self.depth += 1;
         let mut problems = self.listed_values(writer, reader, path).unwrap_or_else(|| {
-            let whole = self.each_keyword(writer, reader, path);
-            if whole.is_empty() {
+            let splits_first = self.splits_first(writer, reader);
+            let whole = if splits_first { Vec::new() } else { self.each_keyword(writer, reader, path) };
+            if whole.is_empty() && !splits_first {
                 return whole;
             }
             let Some(cases) = self.cases(writer, reader) else { return whole };

@@ -10,6 +10,9 @@ use crate::{
     tree::Value,
 };
 
+/// Comparing every pair of this many branches is cheap.
+const FEW_BRANCHES: usize = 16;
+
 #[derive(Clone)]
 pub(super) struct Writer {
     /// The value fits all of these, and none of `excluded`.
@@ -102,6 +105,15 @@ impl<'a> Inclusion<'a> {
         let mut choices = writer.all.iter().flat_map(|id| [(*id, true), (*id, false)]);
         choices
             .find(|it| !self.branches(*it).is_empty() && writer.chosen.iter().all(|chosen| chosen.0 != *it))
+    }
+
+    /// Whether to compare only the writer's cases. As a whole, it would be split again for each of the reader's many branches.
+    pub(super) fn splits_first(&self, writer: &Writer, reader: Id) -> bool {
+        let reader = &self.readers[reader];
+        let chosen = writer.chosen.iter().map(|it| self.branches(it.0).len());
+        reader.any_of.len().max(reader.one_of.len()) > FEW_BRANCHES
+            && chosen.fold(1, usize::saturating_mul) <= FEW_BRANCHES
+            && self.has_open_choice(writer)
     }
 
     /// Splits the writer's values by the branches of an `anyOf` or `oneOf`, or by type if the reader has branches.
