@@ -74,6 +74,14 @@ pub(crate) fn grow(held: &mut Turn, bytes: usize) {
     }
 }
 
+/// Like `turn`, for a step that takes no other turn. Its thread may hold one already.
+#[must_use]
+pub(crate) fn inner_turn(bytes: usize) -> Turn {
+    static TURN: Mutex<()> = Mutex::new(());
+    checkpoint();
+    (bytes > SMALL_WORK_BYTES).then(|| wait_for(&TURN))
+}
+
 /// Polls, so that cancelled work stops waiting.
 fn wait_for(mutex: &'static Mutex<()>) -> MutexGuard<'static, ()> {
     loop {

@@ -84,7 +84,8 @@ fn count_of(rest: &str) -> Option<u64> {
 }
 
 /// An automaton repeats its states for a count. With `loops`, an empty lookahead makes the engine count in a loop instead.
-pub(super) fn translate(mut rest: &str, loops: bool) -> Result<Translated, &'static str> {
+/// Without `captures`, unnamed groups capture nothing.
+pub(super) fn translate(mut rest: &str, loops: bool, captures: bool) -> Result<Translated, &'static str> {
     let (mut out, mut is_in_class) = (String::new(), false);
     let mut backtracks = rest.match_indices("(?").any(|(at, _)| !rest[at..].starts_with("(?:"));
     // The last atom, and each open group: where it begins, and the most repetitions in it.
@@ -124,6 +125,9 @@ pub(super) fn translate(mut rest: &str, loops: bool) -> Result<Translated, &'sta
                 }
                 groups.last_mut().into_iter().for_each(|it| it.1 = it.1.max(atom.1));
                 out.push(char);
+                if char == '(' && !captures && !is_in_class && !rest.starts_with(['?', '*']) {
+                    out.push_str("?:");
+                }
             }
         }
     }

@@ -1,13 +1,16 @@
 //! The regular expressions of a schema, with limits on their number, their size and their backtracking.
 
+mod form;
+mod stack;
+
 use std::{collections::HashMap, sync::Arc};
 
-use fancy_regex::{Regex, RegexBuilder};
+use fancy_regex::Regex;
 
-use super::dialect::{Translated, translate};
+use self::form::{Form, KEPT_STACK_BYTES};
 use crate::{
     limits::Steps,
-    work::{Turn, checkpoint, grow},
+    work::{Turn, checkpoint, grow, inner_turn},
 };
 
 const MAX_PATTERNS: usize = 500;
@@ -15,13 +18,22 @@ const MAX_SOURCE_BYTES: usize = 8 << 10;
 /// A pattern gets the smallest of these sizes that it fits into, and a schema's patterns get `MEMORY` together.
 const SIZES: [usize; 3] = [64 << 10, 512 << 10, 8 << 20];
 const MEMORY: usize = 64 << 20;
-const BACKTRACKS: usize = 20_000;
+/// Most patterns fit into this size, and then count as less memory.
+const SMALL_SIZE: usize = 8 << 10;
+/// The compiled patterns that a schema keeps. Further ones are compiled for each match.
+const KEPT_BYTES: usize = 96 << 20;
+/// The stack of one match.
+const MAX_STACK_BYTES: usize = 96 << 20;
+/// A match that needs its pattern compiled takes a step for this much memory.
+const BYTES_PER_STEP: usize = 1024;
 /// A large or backtracking pattern is matched only against strings up to this length.
 const COSTLY_TEXT_BYTES: usize = 64 << 10;
 
 pub(super) struct Pattern {
     pub(super) source: String,
-    regex: Regex,
+    form: Form,
+    size: usize,
+    regex: Option<Regex>,
     is_costly: bool,
 }
 
@@ -37,18 +49,30 @@ impl Pattern {
         if !steps.take(if self.is_costly { 20 + text.len() * 8 } else { 1 + text.len() / 4 }) {
             return false;
         }
-        let decided =
-            (!self.is_costly || text.len() <= COSTLY_TEXT_BYTES).then(|| self.regex.is_match(text).ok());
+        let decided = (!self.is_costly || text.len() <= COSTLY_TEXT_BYTES).then(|| self.decide(text, steps));
         decided.flatten().unwrap_or_else(|| {
             steps.give_up("a pattern takes too many steps for one of its strings, or a complex one has to check more than 64 KiB");
             false
         })
+    }
+
+    fn decide(&self, text: &str, steps: &mut Steps) -> Option<bool> {
+        let stack = self.form.stack_bytes(text);
+        match &self.regex {
+            Some(regex) if stack <= KEPT_STACK_BYTES => regex.is_match(text).ok(),
+            _ if stack > MAX_STACK_BYTES || !steps.take((self.size + stack) / BYTES_PER_STEP) => None,
+            _ => {
+                let _turn = inner_turn(self.form.memory(self.size) + stack);
+                self.form.compile(self.size).ok()?.is_match(text).ok()
+            }
+        }
     }
 }
 
 #[derive(Default)]
 pub(super) struct Patterns {
     known: HashMap<String, Arc<Pattern>>,
+    sizes: usize,
     memory: usize,
     turn: Turn,
 }
@@ -74,36 +98,41 @@ impl Patterns {
         }
         let failed =
             |reason: &str| format!("the pattern '{source:.100}' is invalid or too large: {reason:.200}");
-        let forms = [translate(source, false).map_err(failed)?, translate(source, true).map_err(failed)?];
+        let with_loops = Form::of(source, true).ok();
+        // The library takes a count after a lookahead only as a loop.
+        let plain = Form::of(source, false).or_else(|it| with_loops.clone().ok_or_else(|| failed(&it)))?;
+        let mut attempts = Vec::from_iter((!plain.is_costly).then_some((SMALL_SIZE, &plain)));
+        for size in SIZES {
+            attempts.push((size, &plain));
+            attempts.extend(with_loops.as_ref().map(|it| (size, it)));
+        }
+        attempts.retain(|it| self.sizes + it.0 <= MEMORY);
         let mut reason = format!("the patterns of a schema may take {} MiB", MEMORY >> 20);
-        for bytes in SIZES.into_iter().filter(|it| self.memory + it <= MEMORY) {
-            for Translated { text, backtracks } in &forms {
-                // Each part of a backtracking pattern is an automaton of its own.
-                let automata = if *backtracks { 1 + text.matches(['(', '|']).count() } else { 1 };
-                checkpoint();
-                grow(&mut self.turn, self.memory + 2 * bytes);
-                let mut builder = RegexBuilder::new(text);
-                builder.delegate_size_limit(bytes / automata).delegate_dfa_size_limit(SIZES[0] / automata);
-                match builder.backtrack_limit(BACKTRACKS).build() {
-                    Ok(regex) => {
-                        let pattern = Arc::new(Pattern {
-                            source: source.to_owned(),
-                            regex,
-                            is_costly: *backtracks || bytes > SIZES[0],
-                        });
-                        self.memory += bytes;
-                        self.known.insert(source.to_owned(), Arc::clone(&pattern));
-                        return Ok(pattern);
-                    }
-                    Err(error)
-                        if bytes == SIZES[2] || matches!(error, fancy_regex::Error::ParseError(..)) =>
-                    {
-                        reason = error.to_string()
-                    }
-                    Err(_) => {}
-                }
+        for (size, form) in attempts {
+            checkpoint();
+            grow(&mut self.turn, self.memory + form.memory(size));
+            match form.compile(size) {
+                Ok(regex) => return Ok(self.add(source, form.clone(), size, regex)),
+                Err(error) if size == SIZES[2] => reason = error,
+                Err(_) => {}
             }
         }
         Err(failed(&reason))
+    }
+
+    fn add(&mut self, source: &str, form: Form, size: usize, regex: Regex) -> Arc<Pattern> {
+        let is_kept =
+            self.memory + form.memory(size) <= KEPT_BYTES && form.stack_bytes("") <= KEPT_STACK_BYTES;
+        self.sizes += size;
+        self.memory += 1024 + 10 * source.len() + if is_kept { form.memory(size) } else { 0 };
+        let pattern = Arc::new(Pattern {
+            source: source.to_owned(),
+            is_costly: form.is_costly || size > SIZES[0],
+            regex: is_kept.then_some(regex),
+            form,
+            size,
+        });
+        self.known.insert(source.to_owned(), Arc::clone(&pattern));
+        pattern
     }
 }

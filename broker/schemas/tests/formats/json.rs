@@ -128,6 +128,10 @@ fn usual_patterns_and_titled_enums_are_within_the_limits() {
     for (pattern, valid, invalid) in [
         (r"^[\p{L}\p{Z}\p{N}_.:/=+\-@]{1,256}$", "é".repeat(256), "é".repeat(257)),
         ("^.{0,10000}$", "a".repeat(9999), "a".repeat(10_001)),
+        ("^(?=a){1,6}", "a".into(), "b".into()),
+        (r"^((?!ab).)*$", "a".repeat(9999), "aab".into()),
+        (r"^(a|b)([(])\1$", "a(a".into(), "a(b".into()),
+        (r"(^)?[(]\((a)$", "((a".into(), "?(a".into()),
         (r"^(?!\s*$).+", "a".repeat(9999), " ".into()),
         (r"^(\x41|[^]\0){1,200}$", "A\n\0".into(), "AB".into()),
         (r"^[^\uD800-\uDFFF<]+$", "a".into(), "<".into()),

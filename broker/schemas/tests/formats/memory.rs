@@ -118,8 +118,20 @@ proptest! {
 #[test]
 fn patterns_take_no_more_than_they_count() {
     let text = String::from_iter((0..600_u32).map(|it| if it.pow(3) % 7 < 3 { 'a' } else { 'b' }));
-    for pattern in ["a", r"^\p{L}+$", "[ab]*a[ab]{20}c", "^.{0,55}$", "^.{0,450}$", &"(?=[ab]+c?)".repeat(40)]
-    {
+    for pattern in [
+        "a",
+        r"^\p{L}+$",
+        "[ab]*a[ab]{20}c",
+        "^.{0,55}$",
+        "^.{0,450}$",
+        &"(?=[ab]+c?)".repeat(40),
+        r"^(\p{L})+$",
+        r"^(?<a>\p{L})+$",
+        "(?:(?=)|c){900000}",
+        &format!("(?=a){}a*(?!a)", r"\pL".repeat(200)),
+        "(?:(?:(?=)|c){30}.)*(?=)",
+        &format!("{}[ab]{{4}}{{4}}{{4}}{{4}}|a", "([ab]?)".repeat(200)),
+    ] {
         let mut schema = None;
         let used =
             measure(|| drop(encode(schema.insert(parse(Json, json!({"pattern": pattern}))), json!(text))));
@@ -142,6 +154,7 @@ fn what_grows_when_it_is_parsed_or_shown_has_a_limit() {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn a_stored_schema_may_exceed_the_limits_for_new_ones() {
     for (format, text) in [(Avro, schema_text(3, "0", 9000)), (Json, schema_text(16, "0", 5000))] {
         let mut image = Image::default();
