@@ -13,7 +13,7 @@ use super::{
     adapt::{each_enum, each_message, each_options, each_type_name},
     descriptor::largest_options,
     payload::Walk,
-    tokens::tokens,
+    tokens::{is_word, tokens},
 };
 use crate::{
     limits::{DEPTH, NAME_BYTES, PARTS},
@@ -32,13 +32,17 @@ const VALUE_BYTES: usize = 700;
 const RANGE_BYTES: usize = 200;
 /// The errors of one part. prost-reflect collects all before it returns.
 const ERROR_BYTES: usize = 1000;
+/// One of protox's errors, while the list of them grows.
+const SYNTAX_ERROR_BYTES: usize = 400;
 /// A message in an option's value, while that option is interpreted or printed.
 const OPTION_BYTES: usize = 1200;
 
 /// What protox allocates for a token within `depth` brackets: its syntax tree, its descriptor and its source locations.
 pub(super) fn token_bytes(token: &str, depth: usize, is_in_value: bool) -> usize {
     let locations = |count: usize| count * (300 + 8 * depth);
-    match token {
+    let parsed = match token {
+        // After an error, protox resumes at these words, even within a value.
+        "message" | "enum" | "option" | "import" | "package" | "service" | "extend" => 600,
         // A number is printed again without its exponent.
         _ if is_in_value => {
             100 + if token.parse::<f64>().is_ok() && token.contains(['e', 'E']) { 1000 } else { 0 }
@@ -46,10 +50,21 @@ pub(super) fn token_bytes(token: &str, depth: usize, is_in_value: bool) -> usize
         "{" => 2500 + locations(2),
         "=" => 800 + locations(4),
         "," | "reserved" | "extensions" | "rpc" => 400 + locations(4),
-        "message" | "enum" | "option" | "import" | "package" | "service" | "extend" => 600,
         "optional" | "repeated" | "required" | "stream" => locations(1),
         _ if token.starts_with(|it: char| it.is_ascii_alphanumeric() || it == ';') => 30,
         _ => 250,
+    };
+    parsed + SYNTAX_ERROR_BYTES * lexical_errors(token)
+}
+
+/// At least the errors that protox collects for a token: for a letter behind a number, or for a stray character.
+fn lexical_errors(token: &str) -> usize {
+    match token.as_bytes() {
+        [b'0'..=b'9' | b'.', ..] => {
+            token.split(|it: char| it.is_ascii_digit() || it == '.').filter(|it| !it.is_empty()).count()
+        }
+        [first, ..] if is_word(*first) || b"\"'(){}[]<>,:;=+-/".contains(first) => 0,
+        _ => token.len(),
     }
 }
 
