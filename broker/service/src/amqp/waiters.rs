@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use crate::lock;
 
-const POLLS_PER_QUEUE: usize = 64;
+const POLLS_PER_QUEUE: usize = 16;
 
 #[derive(Default)]
 pub(super) struct Waiters(Mutex<Lines>);
