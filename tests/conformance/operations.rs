@@ -495,8 +495,10 @@ fn default_replication_factor_is_kept_or_rejected() {
     assert_eq!(wire.call(&named(&["by-itself"]), 12).topics[0].error_code, 38);
     assert_eq!(wire.call(&named(&["by-itself"]), 12).topics[0].error_code, 38, "nothing was created");
     create(&mut wire, "numbered", 1, &[]);
-    let offsets = wire.call(&named(&["__consumer_offsets"]), 12).topics.remove(0);
-    assert_eq!((offsets.error_code, offsets.partitions.len()), (0, 50));
+    eventually("the offsets topic is created", || {
+        let offsets = wire.call(&named(&["__consumer_offsets"]), 12).topics.remove(0);
+        (offsets.error_code, offsets.partitions.len()) == (0, 50)
+    });
 }
 
 #[test]

@@ -84,7 +84,8 @@ fn a_burst_beyond_the_budget_fails_calls_but_no_connection() {
     let limits = ["--set=queued.max.request.bytes=33554432", "--set=socket.request.max.bytes=8388608"];
     let broker = Broker::ephemeral_with(&[SETTINGS, limits].concat());
     let clients = Vec::from_iter((0..16).map(|_| Client::open(&broker.http)));
-    clients[0].call("Topics/Produce", produce("t", "first")).unwrap();
+    // A connection without a call is closed after 10 s, which the burst can take to send.
+    clients.iter().for_each(|it| drop(it.call("Topics/Produce", produce("t", "first")).unwrap()));
     let request = produce("t", &"x".repeat(200_000));
     let calls = clients.iter().flat_map(|it| [it; 12]).map(|it| it.stream("Topics/Produce", request.clone()));
     let mut stored = 0;
