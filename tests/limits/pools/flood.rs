@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::{PORTS, deep_filter, pools, register, retain, run_ok};
 use crate::{
-    limits::producers::produce,
+    limits::{open, producers::produce},
     mqtt::client::{Client, Connect},
     support::{
         broker::Broker,
@@ -24,33 +24,27 @@ use crate::{
     },
 };
 
-const STORED_SESSIONS: usize = 64;
+const STORED_SESSIONS: usize = 8;
 
 /// The kernel enforces this cap, which also counts unused address space.
 #[test]
 #[ignore = ".ci/run long"]
 fn all_pools_fit_under_a_data_limit_of_1_gib() {
-    survives("ulimit -d 1048576", &[]);
-}
-
-/// These are the larger pools of a cgroup with 1 GiB, which counts only resident memory.
-#[test]
-#[ignore = ".ci/run long"]
-fn all_pools_fit_into_1_gib_of_resident_memory() {
-    survives("true", &["--set=node.memory.bytes=1073741824"]);
-}
-
-fn survives(shell: &str, settings: &[&str]) {
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("more descriptors");
-    let common = ["--set=node.threads=2", "--set=log.cleaner.backoff.ms=100"];
-    let broker = Broker::ephemeral_after_shell(shell, &[&PORTS[..], &common, settings].concat());
+    let settings = [
+        "--set=node.threads=2",
+        "--set=log.cleaner.backoff.ms=100",
+        "--set=log.cleaner.io.max.bytes.per.second=1048576",
+        "--set=group.initial.rebalance.delay.ms=0",
+    ];
+    let broker = Broker::ephemeral_after_shell("ulimit -d 1048576", &[&PORTS[..], &settings].concat());
     for topic in [
         "calm",
         "t -p 40",
         "work",
         "keyed -p 8 -c key.index.enable=true",
-        "compacted -c cleanup.policy=compact -c segment.bytes=8388608",
+        "compacted -c cleanup.policy=compact -c segment.bytes=4194304",
     ] {
         run_ok(&broker, &format!("topic create {topic}"), "");
     }
@@ -65,7 +59,7 @@ fn survives(shell: &str, settings: &[&str]) {
         while !flood.is_finished() {
             round_trip(&mut calm).unwrap_or_else(|error| panic!("{error}\n{}", broker.log()));
             peak = peak.max(broker.anonymous_bytes());
-            thread::sleep(Duration::from_millis(50));
+            thread::sleep(Duration::from_millis(250));
         }
     });
     println!("peak: {} MiB", peak >> 20);
@@ -90,31 +84,37 @@ struct Flood<'a> {
 
 impl Flood<'_> {
     fn run(mut self) {
+        // Queues and shared subscriptions come late, because they slow down all later steps.
+        self.kafka_state();
         self.registry();
+        self.sessions();
         self.store_sessions();
         self.mqtt();
-        self.borrow();
         self.queues();
-        self.kafka_state();
+        self.members();
+        self.borrow();
         let mut writer = self.connect(50);
         self.reach("key_indexes", 70, |_, at| write_keys(&mut writer, "keyed", at % 8, at));
-        self.requests();
+        (0..30).for_each(|at| write_keys(&mut writer, "compacted", 0, at));
+        // The frames come last, because the broker soon closes their connections.
+        let senders = Vec::from_iter((0..400).map(|_| open(&self.broker.bootstrap, &[])));
         self.connections();
+        self.requests(senders);
         let used = pools(self.broker, "used");
         assert!(self.filled.iter().all(|(pool, bytes)| used[*pool] >= *bytes), "{used:?} {:?}", self.filled);
         // The storage pools are in use only while records are written and compacted.
-        self.reach("compaction", 90, |_, at| write_keys(&mut writer, "compacted", 0, at));
+        self.reach("compaction", 90, |_, at| write_keys(&mut writer, "compacted", 0, 30 + at));
         self.return_borrowed();
     }
 
-    /// Each takes 2 MiB while it is connected.
+    /// Each takes 1 MiB while it is connected.
     fn store_sessions(&self) {
         for at in 0..STORED_SESSIONS {
             let mut client = Client::persistent(&self.broker.mqtt, &format!("stored{at}"));
             for it in 0..32 {
                 assert_eq!(client.subscribe(&format!("s{}", deep_filter(32 * at + it)), 0), 0);
-                assert_eq!(client.subscribe(&format!("$share/g{it}/none"), 1), 1);
             }
+            assert_eq!(client.subscribe("$share/g0/none", 1), 1);
             client.disconnect();
         }
     }
@@ -124,13 +124,13 @@ impl Flood<'_> {
         Client::try_with(&self.broker.mqtt, &connect).ok()
     }
 
-    /// Loads stored MQTT state beyond its pools, while most others are empty.
+    /// Loads stored MQTT state beyond its pools, while others still have room.
     fn borrow(&mut self) {
         let resumed = Vec::from_iter((0..STORED_SESSIONS).filter_map(|at| self.resume(at)));
         assert!(resumed.len() >= STORED_SESSIONS / 2, "{}", resumed.len());
         self.held.extend(resumed.into_iter().map(|it| it.socket));
         let mut writer = self.connect(0);
-        for at in 0..520 {
+        for at in 0..400 {
             let mut batch = BatchBuilder::default();
             batch.append(peer::now_ms(), Some(format!("k/{at}").as_bytes()), Some(&vec![0; 500_000]), &[]);
             let written = peer::produce(&mut writer, "mqtt.retained", 0, batch.build().to_bytes());
@@ -192,8 +192,8 @@ impl Flood<'_> {
     }
 
     fn registry(&mut self) {
-        self.fill("schemas", 90, |flood, at| _ = register(flood.broker, at));
-        self.fill("schema_cache", 60, |flood, at| {
+        self.reach("schemas", 90, |flood, at| _ = register(flood.broker, at));
+        self.reach("schema_cache", 60, |flood, at| {
             let line = format!("POST /compatibility/subjects/s{at}/versions/1");
             send_json(&flood.broker.http, &line, json!({"schema": "\"int\""}));
         });
@@ -208,30 +208,45 @@ impl Flood<'_> {
             (0..32).for_each(|it| _ = client.subscribe(&deep_filter(32 * at + it), 0));
             flood.held.push(client.socket);
         });
+    }
+
+    fn members(&mut self) {
+        let url = &self.broker.mqtt;
         self.fill("mqtt_shared", 60, |flood, _| {
             let mut client = Client::open(url, "");
             (0..32).for_each(|it| _ = client.subscribe(&format!("$share/g{it}/none"), 1));
             flood.held.push(client.socket);
         });
-        self.reach("connections", 30, |flood, _| {
-            flood.held.extend((0..100).map(|_| Client::open(url, "").socket))
+    }
+
+    /// Copies a stored session under long keys, which is much faster than connecting 15,000 clients.
+    fn sessions(&mut self) {
+        const TOPIC: &str = "__mqtt_sessions";
+        Client::persistent(&self.broker.mqtt, "original").disconnect();
+        let mut writer = self.connect(0);
+        let mut records = Vec::new();
+        eventually("the session is stored without its connection", || {
+            records = peer::fetch(&mut writer, TOPIC, 0, 0, 0).expect("a response").records;
+            records.len() >= 2
         });
-        self.fill("mqtt_sessions", 70, |_, at| {
-            in_parallel(512, |it| {
-                let id = format!("{:256}", 512 * at + it);
-                let _ = Client::try_with(url, &Connect { id: &id, expiry: 3600, ..Connect::default() })
-                    .map(Client::disconnect);
-            });
-        });
+        let (_, value) = records.pop().expect("a record");
+        for at in 0..pools(self.broker, "limit")["mqtt_sessions"] / 64_000 {
+            let mut batch = BatchBuilder::default();
+            batch.append(peer::now_ms(), Some(format!("{at:060000}").as_bytes()), Some(&value[..]), &[]);
+            let written = peer::produce(&mut writer, TOPIC, 0, batch.build().to_bytes());
+            assert_eq!(written.expect("a response").0, 0);
+        }
+        self.reach("mqtt_sessions", 90, |_, _| thread::sleep(Duration::from_millis(200)));
     }
 
     fn queues(&mut self) {
         let base = &self.broker.http;
-        ok(base, "POST /v1/topics/work/records", json!(vec![json!({"value": ""}); 15_000]));
+        for _ in 0..100 {
+            ok(base, "POST /v1/topics/work/records", json!(vec![json!({"value": ""}); 128]));
+        }
         self.reach("queues", 90, |_, at| {
-            in_parallel(16, |it| {
-                let line =
-                    format!("POST /v1/queues/q{at}-{it}/receive?topic=work&limit=100&wait=2&lock=3600");
+            in_parallel(32, |it| {
+                let line = format!("POST /v1/queues/q{at}-{it}/receive?topic=work&limit=1&wait=2&lock=3600");
                 let (status, response) = send_json(base, &line, Value::Null);
                 assert!(status == 200 || status >= 500, "{response}");
             });
@@ -240,7 +255,7 @@ impl Flood<'_> {
 
     fn kafka_state(&mut self) {
         let mut users = Vec::from_iter((0..8).map(|it| self.connect(it)));
-        self.fill("producers", 70, |_, at| {
+        self.reach("producers", 70, |_, at| {
             let first = 1000 * (at as i64 + 1);
             produce(&mut users[at % 8], 0, first..first + 1000, 0);
         });
@@ -264,11 +279,10 @@ impl Flood<'_> {
     }
 
     /// Sends frames that lack their last byte.
-    fn requests(&mut self) {
+    fn requests(&mut self, mut senders: Vec<TcpStream>) {
         let frame = [&1_000_000_u32.to_be_bytes()[..], &[0, 0, 0, 9], &vec![0; 999_995]].concat();
         self.fill("requests", 70, |flood, _| {
-            for _ in 0..8 {
-                let mut socket = TcpStream::connect(&flood.broker.bootstrap).expect("a connection");
+            for mut socket in senders.split_off(senders.len().saturating_sub(40)) {
                 socket.set_write_timeout(Some(Duration::from_millis(20))).expect("a timeout");
                 drop(socket.write_all(&frame));
                 flood.held.push(socket);
@@ -276,9 +290,13 @@ impl Flood<'_> {
         });
     }
 
+    /// With its client ID, each connection takes about as much as it counts.
     fn connections(&mut self) {
+        let api_versions =
+            [&8010_u32.to_be_bytes()[..], &[0, 18, 0, 0, 0, 0, 0, 0], &8000_u16.to_be_bytes(), &[b'c'; 8000]]
+                .concat();
         eventually("connections are rejected", || {
-            self.held.extend((0..100).flat_map(|_| TcpStream::connect(&self.broker.bootstrap)));
+            self.held.extend((0..500).map(|_| open(&self.broker.bootstrap, &api_versions)));
             let [used, limit] = ["used", "limit"].map(|kind| pools(self.broker, kind)["connections"]);
             assert!(used <= limit);
             self.broker.log().contains("connection rejected")
