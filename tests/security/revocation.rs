@@ -70,12 +70,15 @@ struct Target {
     mqtt: String,
     /// How long a change of the ACLs gets to reach the other nodes.
     lag: Duration,
+    /// Effects start one at a time. On a busy machine, a login would time out behind the password hashes of all others.
+    starting: Mutex<()>,
 }
 
 impl Target {
     fn at(broker: &Broker, endpoints: Endpoints, lag: Duration) -> Arc<Self> {
         Arc::new(Self {
             lag,
+            starting: Mutex::default(),
             endpoints,
             http: broker.http.clone(),
             amqp: broker.amqp.clone(),
@@ -184,7 +187,9 @@ impl Case {
 
 fn check(case: &Case, effect: &Effect, revocation: Revocation) {
     thread::sleep(case.target.lag);
+    let turn = case.target.starting.lock();
     let mut send = (effect.start)(case);
+    drop(turn);
     send(case, "allowed");
     eventually("the first message goes through", || case.has_passed("allowed"));
     case.revoke(revocation);
