@@ -209,17 +209,21 @@ fn mqtt_sessions_that_catch_up_on_many_properties_take_no_more_than_their_charge
 #[test]
 #[ignore = ".ci/run long"]
 fn kafka_requests_that_grow_after_their_admission_wait_for_memory() {
-    let broker = Broker::ephemeral_with(&["--set=queued.max.request.bytes=134217728"]);
+    let broker = Broker::ephemeral_with(&[
+        "--set=queued.max.request.bytes=16777216",
+        "--set=socket.request.max.bytes=8388608",
+    ]);
     run_ok(&broker, "topic create t", "");
-    let request = alluvium_protocol::encode_request(&dense_fetch(50_000), 12, 0, &"".into());
+    // A fetch of 64 KiB or more would wait for only a second.
+    let request = alluvium_protocol::encode_request(&dense_fetch(6000), 12, 0, &"".into());
     let (most, last) = request.split_at(request.len() - 1);
     let mut streams = [(); 40].map(|()| open(&broker.bootstrap, most));
-    eventually("all frames are admitted", || broker.budgeted_bytes() >= 40 * 450_000);
+    eventually("all frames are admitted", || broker.budgeted_bytes() >= 40 * 54_000);
     streams.iter_mut().for_each(|it| it.write_all(last).unwrap());
-    eventually("the user's share is used up", || broker.budgeted_bytes() >= 96 << 20);
+    eventually("the user's share is used up", || broker.budgeted_bytes() >= 12 << 20);
     for _ in 0..20 {
         std::thread::sleep(std::time::Duration::from_millis(50));
-        assert!(broker.budgeted_bytes() < 112 << 20);
+        assert!(broker.budgeted_bytes() < 14 << 20);
     }
     let mut other = peer::Connection::open_from("127.0.0.2", &broker.bootstrap);
     assert_eq!(peer::produce(&mut other, "t", 0, peer::batch(&["x".to_owned()])).unwrap().0, 0);
