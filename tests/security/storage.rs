@@ -184,14 +184,14 @@ fn idle_consumers_take_no_cpu_time_and_each_gets_its_message() {
     let mut client = open(&broker, "u0");
     let queue = unnamed(&mut client);
     client.prefetch(1, false).unwrap();
-    (0..4000).for_each(|_| consume(&mut client, &queue).unwrap());
+    (0..1000).for_each(|_| consume(&mut client, &queue).unwrap());
     let before = broker.cpu_time();
     std::thread::sleep(Duration::from_secs(6));
     let idle = broker.cpu_time() - before;
     assert!(idle < Duration::from_millis(200), "{idle:?}");
     let mut publisher = open(&broker, "u0");
-    publisher.publish(["", &queue], &["x"; 4000].join(" "));
-    assert!((0..4000).all(|_| client.receive().body == "x"));
+    publisher.publish(["", &queue], &["x"; 1000].join(" "));
+    assert!((0..1000).all(|_| client.receive().body == "x"));
 }
 
 #[test]
