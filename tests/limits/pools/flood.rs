@@ -93,6 +93,7 @@ impl Flood<'_> {
         self.queues();
         self.members();
         self.borrow();
+        self.coordinators();
         let mut writer = self.connect(50);
         self.reach("key_indexes", 70, |_, at| write_keys(&mut writer, "keyed", at % 8, at));
         (0..30).for_each(|at| write_keys(&mut writer, "compacted", 0, at));
@@ -259,22 +260,29 @@ impl Flood<'_> {
             let first = 1000 * (at as i64 + 1);
             produce(&mut users[at % 8], 0, first..first + 1000, 0);
         });
-        let protocol =
-            JoinGroupRequestProtocol::default().with_name("p".into()).with_metadata(vec![0; 200_000].into());
-        self.fill("coordinators", 90, |_, at| {
-            let request = JoinGroupRequest::default()
-                .with_group_id(GroupId(format!("g{at}").into()))
-                .with_session_timeout_ms(600_000)
-                .with_rebalance_timeout_ms(600_000)
-                .with_protocol_type("other".into())
-                .with_protocols(vec![protocol.clone()]);
-            users[at % 8].call(&request, 3).expect("a response");
-        });
         let mut fetch = peer::fetch_request("t", 1, 0, 0).with_session_epoch(0);
         let first = fetch.topics[0].partitions[0].clone();
         fetch.topics[0].partitions.extend((2..100).map(|it| first.clone().with_partition(it)));
         self.fill("fetch_sessions", 90, |_, _| {
             (0..50).for_each(|_| drop(users[0].call(&fetch, 11).expect("a response")))
+        });
+    }
+
+    /// Afterwards, no further queue or shared subscription can be created.
+    fn coordinators(&mut self) {
+        let mut users = Vec::from_iter((0..8).map(|it| self.connect(it)));
+        let protocol =
+            JoinGroupRequestProtocol::default().with_name("p".into()).with_metadata(vec![0; 200_000].into());
+        self.fill("coordinators", 90, |_, at| {
+            for (number, user) in users.iter_mut().enumerate() {
+                let request = JoinGroupRequest::default()
+                    .with_group_id(GroupId(format!("g{at}-{number}").into()))
+                    .with_session_timeout_ms(600_000)
+                    .with_rebalance_timeout_ms(600_000)
+                    .with_protocol_type("other".into())
+                    .with_protocols(vec![protocol.clone()]);
+                user.call(&request, 3).expect("a response");
+            }
         });
     }
 
