@@ -1,5 +1,6 @@
 //! The regular expressions of a schema, with limits on their number, their size and their backtracking.
 
+mod calls;
 mod form;
 mod stack;
 

@@ -131,6 +131,8 @@ fn usual_patterns_and_titled_enums_are_within_the_limits() {
         ("^(?=a){1,6}", "a".into(), "b".into()),
         (r"^((?!ab).)*$", "a".repeat(9999), "aab".into()),
         (r"^(a|b)([(])\1$", "a(a".into(), "a(b".into()),
+        (r"^([0-9]{1,3})(?:-\g<1>){3}$", "1-22-333-4".into(), "1-22-333".into()),
+        (r"^(<(?:[a-z]|\g<1>)*>)$", "<a<b<c>>d>".into(), "<a<b>".into()),
         (r"(^)?[(]\((a)$", "((a".into(), "?(a".into()),
         (r"^(?!\s*$).+", "a".repeat(9999), " ".into()),
         (r"^(\x41|[^]\0){1,200}$", "A\n\0".into(), "AB".into()),

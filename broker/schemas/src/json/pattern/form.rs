@@ -2,7 +2,7 @@
 
 use fancy_regex::{Expr, Regex, RegexBuilder};
 
-use super::stack;
+use super::{calls, stack};
 use crate::json::dialect::{Translated, translate};
 
 const BACKTRACKS: usize = 20_000;
@@ -53,7 +53,8 @@ impl Form {
         // The library turns a final lookahead into a capture group.
         let captures = groups + usize::from(text.ends_with(')') && text.contains("(?="));
         let classes = text.matches("\\p").count() + text.matches("\\P").count();
-        let program_bytes = 512 * text.len() + UNICODE_CLASS_BYTES * classes;
+        let (tree, called_parts) = calls::expand(&tree);
+        let program_bytes = 512 * (text.len() + called_parts) + UNICODE_CLASS_BYTES * classes;
         let other_bytes = match backtracks {
             true => captures * ONE_PASS_BYTES + KEPT_STACK_BYTES + program_bytes,
             false => captures.min(1) * ONE_PASS_BYTES,

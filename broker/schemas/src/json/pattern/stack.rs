@@ -1,7 +1,7 @@
 //! Bounds the stack of `fancy_regex`'s backtracking engine. It has an entry for each open choice and each saved position, so
 //! `(?:(?=)|c){900000}` takes 60 MB for the empty string.
 
-use fancy_regex::{Assertion, Expr};
+use fancy_regex::{Absent, Assertion, Expr};
 
 /// The entries that a part of a pattern can add.
 #[derive(Default)]
@@ -63,8 +63,12 @@ fn growth(part: &Expr, length: usize) -> Growth {
             fixed(2)
         }
         Expr::LookAround(inner, _) => fixed(entries(inner, length).saturating_add(2)),
-        // Neither is part of ECMA-262.
-        Expr::SubroutineCall(_) | Expr::Absent(_) => fixed(usize::MAX),
+        // A loop around a negative lookahead.
+        Expr::Absent(Absent::Repeater(inner)) => {
+            repeated(&fixed(entries(inner, length).saturating_add(4)), 0, usize::MAX)
+        }
+        // It was too large to expand.
+        Expr::SubroutineCall(_) => fixed(usize::MAX),
         _ => Growth { advances: false, ..children.fold(fixed(4), sequence) },
     }
 }
