@@ -43,7 +43,10 @@ fn all_pools_fit_under_a_data_limit_of_1_gib() {
         "calm",
         "t -p 40",
         "work",
-        "keyed -p 8 -c key.index.enable=true",
+        "keyed0 -p 1 -c key.index.enable=true",
+        "keyed1 -p 1 -c key.index.enable=true",
+        "keyed2 -p 1 -c key.index.enable=true",
+        "keyed3 -p 1 -c key.index.enable=true",
         "compacted -c cleanup.policy=compact -c segment.bytes=4194304",
     ] {
         run_ok(&broker, &format!("topic create {topic}"), "");
@@ -95,8 +98,8 @@ impl Flood<'_> {
         self.borrow();
         self.coordinators();
         let mut writer = self.connect(50);
-        self.reach("key_indexes", 70, |_, at| write_keys(&mut writer, "keyed", at % 8, at));
-        (0..30).for_each(|at| write_keys(&mut writer, "compacted", 0, at));
+        self.reach("key_indexes", 70, |_, at| write_keys(&mut writer, &format!("keyed{}", at % 4), at));
+        (0..30).for_each(|at| write_keys(&mut writer, "compacted", at));
         // The frames come last, because the broker soon closes their connections.
         let senders = Vec::from_iter((0..400).map(|_| open(&self.broker.bootstrap, &[])));
         self.connections();
@@ -104,7 +107,7 @@ impl Flood<'_> {
         let used = pools(self.broker, "used");
         assert!(self.filled.iter().all(|(pool, bytes)| used[*pool] >= *bytes), "{used:?} {:?}", self.filled);
         // The storage pools are in use only while records are written and compacted.
-        self.reach("compaction", 90, |_, at| write_keys(&mut writer, "compacted", 0, 30 + at));
+        self.reach("compaction", 90, |_, at| write_keys(&mut writer, "compacted", 30 + at));
         self.return_borrowed();
     }
 
@@ -312,13 +315,12 @@ impl Flood<'_> {
     }
 }
 
-fn write_keys(writer: &mut Connection, topic: &str, partition: usize, round: usize) {
+fn write_keys(writer: &mut Connection, topic: &str, round: usize) {
     let mut batch = BatchBuilder::default();
     for key in 10_000 * round as u32..10_000 * (round as u32 + 1) {
         batch.append(peer::now_ms(), Some(&key.to_be_bytes()), Some(b""), &[]);
     }
-    let (code, _) =
-        peer::produce(writer, topic, partition as i32, batch.build().to_bytes()).expect("a response");
+    let (code, _) = peer::produce(writer, topic, 0, batch.build().to_bytes()).expect("a response");
     assert_eq!(code, 0);
     // The usage of key indexes is measured periodically.
     thread::sleep(Duration::from_millis(100));
