@@ -60,6 +60,8 @@ fn skipped_title_lines_do_not_decide_the_separator() {
     run_ok("topic create titled --partitions 1");
     let table = "Report\r\n\r\nA;B\r\n1;2\r\n";
     assert_eq!(succeed(shared(), "produce titled --csv --columns a,b --from-line 4", table).stderr, "");
+    let ran = run_with(shared(), "produce titled --csv --columns a,b --from-line 2", "Sales, May\nx;2,5\n");
+    assert!(ran.code != 0 && ran.stderr.contains("may be ',' or ';'"), "{ran:?}");
     assert_eq!(run_ok("consume titled -e -f %v").stdout, r#"{"a":"1","b":"2"}"#);
 }
 

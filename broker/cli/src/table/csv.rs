@@ -77,13 +77,29 @@ impl Csv {
             first.extend(first_row(&mut text).map_err(invalid)?);
         }
         let has_header = !arguments.no_header && arguments.columns.is_empty();
-        let bare = sample_row(&mut first, &mut text, options).map_err(invalid)?;
-        let separator =
-            arguments.separator.or(declared).unwrap_or_else(|| separator_of(&bare, has_header, notes));
+        let samples = sample_rows(&mut first, &mut text, options).map_err(invalid)?;
+        let stated = arguments.separator.or(declared);
+        let [separator, later] =
+            samples.each_ref().map(|it| stated.unwrap_or_else(|| separator_of(it, has_header)));
+        if separator != later {
+            let [one, other] = [separator, later].map(u8::escape_ascii);
+            return Err(fatal_error(
+                1,
+                format!("the separator may be '{one}' or '{other}'; name it with --separator"),
+            ));
+        }
+        if stated.is_none()
+            && !has_header
+            && samples.iter().any(|row| SEPARATORS.iter().filter(|it| row.contains(it)).count() > 1)
+        {
+            notes.note("separator", None, || {
+                format!("'{}' is taken as the separator; --separator names another", separator.escape_ascii())
+            });
+        }
         let mut csv = Self {
             text: Cursor::new(first).chain(text),
             widths: Widths::default(),
-            rows: Rows::new(separator, is_spaced(&bare, separator)),
+            rows: Rows::new(separator, samples.iter().all(|it| is_spaced(it, separator))),
             header: Header::default(),
             null: options.null.clone(),
             from_line: options.from_line,
@@ -275,40 +291,33 @@ fn first_row(text: &mut TextInput) -> io::Result<Vec<u8>> {
     Ok(row)
 }
 
-/// The text outside quotes of the row that shows the separator. That is the row in `read`, unless it is a title: a row that
-/// `--from-line` skips, and that is too short for `--columns`. Further rows are appended to `read`.
-fn sample_row(read: &mut Vec<u8>, text: &mut TextInput, options: &Options) -> io::Result<Vec<u8>> {
-    let mut start = 0;
-    for _ in 1..options.from_line.min(MAX_TITLE_ROWS) {
-        let fits = |separator: u8| {
-            read[start..].split(|it| *it == separator).count() >= options.arguments.columns.len()
-        };
-        if SEPARATORS.into_iter().chain(options.arguments.separator).any(fits) {
-            break;
-        }
+/// The text outside quotes of the rows that show the separator. With `--columns`, the rows that `--from-line` skips may be
+/// titles, so these are the first and the last row up to there that have enough cells. Further rows are appended to `read`.
+fn sample_rows(read: &mut Vec<u8>, text: &mut TextInput, options: &Options) -> io::Result<[Vec<u8>; 2]> {
+    let bare = |row: &[u8]| Vec::from_iter(row.split(|it| *it == b'"').step_by(2)).join(&b'"');
+    let columns = options.arguments.columns.len();
+    let mut rows = vec![bare(read)];
+    for _ in (1..options.from_line.min(MAX_TITLE_ROWS)).filter(|_| columns > 0) {
         let row = first_row(text)?;
-        if !row.trim_ascii().is_empty() {
-            start = read.len();
-        }
+        rows.extend((!row.trim_ascii().is_empty()).then(|| bare(&row)));
         read.extend(row);
     }
-    Ok(Vec::from_iter(read[start..].split(|it| *it == b'"').step_by(2)).join(&b'"'))
+    let fits = |row: &&Vec<u8>| {
+        let mut separators = SEPARATORS.into_iter().chain(options.arguments.separator);
+        separators.any(|separator| row.split(|it| *it == separator).count() >= columns)
+    };
+    Ok([rows.iter().find(fits), rows.iter().rfind(fits)]
+        .map(|it| it.unwrap_or(&rows[rows.len() - 1]).clone()))
 }
 
 /// Picks the separator that occurs most often in a row's text outside quotes. In data, commas between digits count last.
-fn separator_of(bare: &[u8], is_header: bool, notes: &mut Notes) -> u8 {
+fn separator_of(bare: &[u8], is_header: bool) -> u8 {
     let in_numbers = bare.windows(3).filter(|it| matches!(it, [b'0'..=b'9', b',', b'0'..=b'9'])).count();
     let rank = |separator: &u8| {
         let count = bare.iter().filter(|it| *it == separator).count();
         (if *separator == b',' && !is_header { count - in_numbers } else { count }, count > 0)
     };
-    let separator = SEPARATORS.into_iter().rev().max_by_key(rank).unwrap_or(b',');
-    if !is_header && SEPARATORS.iter().filter(|it| bare.contains(it)).count() > 1 {
-        notes.note("separator", None, || {
-            format!("'{}' is taken as the separator; --separator names another", separator.escape_ascii())
-        });
-    }
-    separator
+    SEPARATORS.into_iter().rev().max_by_key(rank).unwrap_or(b',')
 }
 
 /// Whether a space follows every separator, as in `id, name`.
