@@ -83,8 +83,16 @@ fn count_of(rest: &str) -> Option<u64> {
     numbers.try_fold(None, |most, it| Some(most.max(Some(it.parse().ok()?))))?
 }
 
+/// `rest` follows a `(`. If that opens a capture group, returns the text from the group's contents on.
+fn captured(rest: &str) -> Option<&str> {
+    match rest.strip_prefix("?<").or_else(|| rest.strip_prefix("?P<")) {
+        Some(name) => name.trim_start_matches(|it: char| it.is_alphanumeric() || it == '_').strip_prefix('>'),
+        None => Some(rest).filter(|it| !it.starts_with(['?', '*'])),
+    }
+}
+
 /// An automaton repeats its states for a count. With `loops`, an empty lookahead makes the engine count in a loop instead.
-/// Without `captures`, unnamed groups capture nothing.
+/// Without `captures`, groups capture nothing.
 pub(super) fn translate(mut rest: &str, loops: bool, captures: bool) -> Result<Translated, &'static str> {
     let (mut out, mut is_in_class) = (String::new(), false);
     let mut backtracks = rest.match_indices("(?").any(|(at, _)| !rest[at..].starts_with("(?:"));
@@ -125,7 +133,12 @@ pub(super) fn translate(mut rest: &str, loops: bool, captures: bool) -> Result<T
                 }
                 groups.last_mut().into_iter().for_each(|it| it.1 = it.1.max(atom.1));
                 out.push(char);
-                if char == '(' && !captures && !is_in_class && !rest.starts_with(['?', '*']) {
+                if char == '('
+                    && !captures
+                    && !is_in_class
+                    && let Some(contents) = captured(rest)
+                {
+                    rest = contents;
                     out.push_str("?:");
                 }
             }

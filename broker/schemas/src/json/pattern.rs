@@ -102,7 +102,7 @@ impl Patterns {
         let with_loops = Form::of(source, true).ok();
         // The library takes a count after a lookahead only as a loop.
         let plain = Form::of(source, false).or_else(|it| with_loops.clone().ok_or_else(|| failed(&it)))?;
-        let mut attempts = Vec::from_iter((!plain.is_costly).then_some((SMALL_SIZE, &plain)));
+        let mut attempts = vec![(SMALL_SIZE, &plain)];
         for size in SIZES {
             attempts.push((size, &plain));
             attempts.extend(with_loops.as_ref().map(|it| (size, it)));

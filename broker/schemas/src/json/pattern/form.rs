@@ -21,6 +21,8 @@ pub(super) const KEPT_STACK_BYTES: usize = 160 << 10;
 pub(super) struct Form {
     text: String,
     pub(super) is_costly: bool,
+    /// Whether the library may rewrite the pattern, so that it backtracks less.
+    is_rewritten: bool,
     /// The number of parts that share the size limit.
     parts: usize,
     /// The memory that the size limit does not cover.
@@ -31,6 +33,14 @@ pub(super) struct Form {
 
 fn groups(pattern: &Expr) -> usize {
     usize::from(stack::is_group(pattern)) + pattern.children_iter().map(groups).sum::<usize>()
+}
+
+/// The library's rewrites change the meaning of some of these: `^(?:a+(?:-a+)?)+$` would match `a-a-a`.
+fn has_nested_repeats(pattern: &Expr) -> bool {
+    match pattern {
+        Expr::Repeat { child, .. } => child.has_descendant_or_self(|it| matches!(it, Expr::Repeat { .. })),
+        _ => pattern.children_iter().any(has_nested_repeats),
+    }
 }
 
 impl Form {
@@ -64,6 +74,7 @@ impl Form {
             // Each part of a backtracking pattern is an automaton of its own.
             parts: 1 + if is_costly { text.matches(['(', '|']).count() } else { groups },
             stack_bytes: lengths.map(|it| stack::entries(&tree, it).saturating_mul(ENTRY_BYTES)).collect(),
+            is_rewritten: backtracks && !has_nested_repeats(&tree),
             text,
             is_costly,
             other_bytes,
@@ -77,6 +88,7 @@ impl Form {
             .delegate_dfa_size_limit(cache_bytes(size) / self.parts)
             .max_prog_size(INSTRUCTIONS)
             .backtrack_limit(BACKTRACKS)
+            .optimize(self.is_rewritten)
             .build()
             .map_err(|it| it.to_string())
     }

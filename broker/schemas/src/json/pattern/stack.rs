@@ -1,7 +1,10 @@
 //! Bounds the stack of `fancy_regex`'s backtracking engine. It has an entry for each open choice and each saved position, so
 //! `(?:(?=)|c){900000}` takes 60 MB for the empty string.
 
-use fancy_regex::{Absent, Assertion, Expr};
+use fancy_regex::{
+    Absent, Assertion, Expr,
+    LookAround::{LookAheadNeg, LookBehindNeg},
+};
 
 /// The entries that a part of a pattern can add.
 #[derive(Default)]
@@ -31,6 +34,20 @@ pub(super) fn backtracks(pattern: &Expr) -> bool {
 
 /// At least the entries for a string of `length` characters.
 pub(super) fn entries(pattern: &Expr, length: usize) -> usize {
+    lasting_entries(pattern, length).saturating_add(passing_entries(pattern, length))
+}
+
+/// Those inside a negative lookaround are gone when it has matched, so that a loop around it does not add them up.
+fn passing_entries(part: &Expr, length: usize) -> usize {
+    match part {
+        Expr::LookAround(inner, LookAheadNeg | LookBehindNeg) | Expr::Absent(Absent::Repeater(inner)) => {
+            entries(inner, length)
+        }
+        _ => part.children_iter().map(|it| passing_entries(it, length)).max().unwrap_or(0),
+    }
+}
+
+fn lasting_entries(pattern: &Expr, length: usize) -> usize {
     let growth = growth(pattern, length);
     growth.per_character.saturating_mul(length).saturating_add(growth.fixed)
 }
@@ -62,11 +79,10 @@ fn growth(part: &Expr, length: usize) -> Growth {
         Expr::LookAround(inner, _) if !inner.has_descendant_or_self(is_group) && !backtracks(inner) => {
             fixed(2)
         }
-        Expr::LookAround(inner, _) => fixed(entries(inner, length).saturating_add(2)),
+        Expr::LookAround(_, LookAheadNeg | LookBehindNeg) => fixed(2),
+        Expr::LookAround(inner, _) => fixed(lasting_entries(inner, length).saturating_add(2)),
         // A loop around a negative lookahead.
-        Expr::Absent(Absent::Repeater(inner)) => {
-            repeated(&fixed(entries(inner, length).saturating_add(4)), 0, usize::MAX)
-        }
+        Expr::Absent(Absent::Repeater(_)) => repeated(&fixed(4), 0, usize::MAX),
         // It was too large to expand.
         Expr::SubroutineCall(_) => fixed(usize::MAX),
         _ => Growth { advances: false, ..children.fold(fixed(4), sequence) },
