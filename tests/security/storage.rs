@@ -171,7 +171,12 @@ fn queues_and_consumers_are_capped_but_each_connection_may_have_a_few() {
     run_ok(&broker.bootstrap, "acl create ANONYMOUS read topic:requests");
     assert_capped_after(284, || client.declare("", DURABLE, []));
     assert_capped_after(0, || Client::open(&broker.amqp).declare("", EXCLUSIVE, []));
-    (0..10_000).for_each(|_| consume(&mut client, &queue).unwrap());
+    let mut consumers = Vec::from_iter((0..20).map(|_| Client::open(&broker.amqp)));
+    std::thread::scope(|scope| {
+        for client in &mut consumers {
+            scope.spawn(|| (0..500).for_each(|_| consume(client, &queue).unwrap()));
+        }
+    });
     let mut other = Client::open(&broker.amqp);
     assert_capped_after(8, || other.declare("", EXCLUSIVE, []));
     assert_capped_after(8, || consume(&mut other, &queue));
