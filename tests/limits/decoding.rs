@@ -45,6 +45,26 @@ fn amqp_tables_in_a_transaction_take_no_more_than_their_charge() {
 }
 
 #[test]
+fn what_a_kafka_client_calls_itself_is_charged_or_cut() {
+    let broker = Broker::ephemeral();
+    // ApiVersions v3, with 32,000 bytes each for the client ID, the software and its version.
+    let name = &[b'a'; 32_000][..];
+    let request =
+        [b"\0\x12\0\x03\0\0\0\0\x7d\0", name, b"\0\x81\xfa\x01", name, b"\x81\xfa\x01", name, b"\0"].concat();
+    let request = [&(request.len() as u32).to_be_bytes()[..], &request].concat();
+    let before = broker.anonymous_bytes();
+    let clients = [(); 400].map(|()| {
+        let mut client = open(&broker.bootstrap, &request);
+        client.read_exact(&mut [0; 8]).expect("a response");
+        client
+    });
+    assert!(broker.budgeted_bytes() > 400 * 20_000);
+    eventually("little else is kept", || broker.anonymous_bytes() < before + 400 * 70_000);
+    drop(clients);
+    eventually("the memory is freed", || broker.budgeted_bytes() == 0);
+}
+
+#[test]
 fn an_unfinished_amqp_frame_is_charged() {
     let broker = Broker::ephemeral_with(&amqp::SETTINGS);
     let mut client = Client::open(&broker.amqp);

@@ -65,6 +65,8 @@ const MAX_PIPELINED: usize = 256;
 const MAX_PIPELINED_BYTES: usize = 32 << 20;
 /// A request that decoding enlarges by at most this much is served even if the memory budget is overdrawn.
 const SMALL_GROWTH: usize = 16 << 10;
+/// This much of a client ID counts as part of its connection.
+const EXEMPT_CLIENT_ID_BYTES: usize = 8 << 10;
 /// How often any other request checks whether it may start.
 const OVERDRAFT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// No new request starts while at least this many response bytes are unsent.
@@ -207,6 +209,7 @@ struct Connection {
     broker: Arc<KafkaBroker>,
     context: RequestContext,
     budget: Budget,
+    client_id_memory: Share,
     session: Option<Session>,
     /// A SaslHandshake frame for re-authentication. It is handled once all earlier responses are sent.
     renewal: Option<Bytes>,
@@ -273,8 +276,11 @@ impl Connection {
     fn new(broker: Arc<KafkaBroker>, context: RequestContext) -> Self {
         let now = Instant::now();
         let timer = Box::pin(tokio::time::sleep_until(now + broker.config.connections_max_idle));
+        let budget = broker.budget.of(&context);
         Self {
-            budget: broker.budget.of(&context),
+            // The ID may be known from the login, which was charged more.
+            client_id_memory: budget.charge(context.client_id.len().saturating_sub(EXEMPT_CLIENT_ID_BYTES)),
+            budget,
             broker,
             context,
             session: None,
@@ -593,6 +599,11 @@ impl Connection {
         let number = self.first_produce + self.produces.len() as u64;
         let (started, decoded) =
             api::start(&self.broker, &mut self.context, frame.body.clone(), number, &self.completions)?;
+        // This needs no check, because it is less than the frame was granted.
+        let charged = EXEMPT_CLIENT_ID_BYTES + self.client_id_memory.bytes();
+        if self.context.client_id.len() > charged {
+            self.client_id_memory.charge(self.context.client_id.len() - charged);
+        }
         // Frames are admitted by their length, so many could grow at once. A task has no effect until it is polled.
         frame.grows = decoded > SMALL_GROWTH && matches!(started, Started::Task { .. });
         if frame.grows && self.budget.is_overdrawn() {

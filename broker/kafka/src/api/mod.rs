@@ -429,13 +429,15 @@ pub(crate) fn describe_connection(context: &Context) {
     context.connection.describe("kafka", &context.client_id, &context.software);
 }
 
-/// Extracts the client software name and version from an ApiVersions request, for logging.
+/// Extracts the client software name and version from an ApiVersions request, for logging. Long ones are cut, because
+/// the connection keeps them.
 fn software(body: &alluvium_protocol::Reader) -> Str {
     let request: Result<ApiVersionsRequest, _> = decode_request(body.clone());
     match request {
-        Ok(request) if !request.client_software_name.is_empty() => {
-            Str::from(format!("{} {}", request.client_software_name, request.client_software_version))
-        }
+        Ok(request) if !request.client_software_name.is_empty() => Str::from(format!(
+            "{:.256} {:.256}",
+            &*request.client_software_name, &*request.client_software_version
+        )),
         _ => Str::default(),
     }
 }
