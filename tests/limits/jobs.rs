@@ -33,7 +33,10 @@ fn requests_that_wait_for_one_large_job_stay_within_the_budget() {
     let job = ok(base, "POST /v1/queues/q/receive?wait=60&lock=600", Value::Null)["records"][0].take();
     let request = b"GET /v1/jobs/q/a?wait=60 HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
     let (before, mut waiting) = (broker.anonymous_bytes(), [(); 300].map(|()| open(base, request)));
-    assert_eq!(ok(base, "GET /v1/jobs/q/a?wait=1", Value::Null)["state"], "running");
+    // It gets 503 while the others are still reading the job.
+    eventually("a further request is served", || {
+        send(base, "GET /v1/jobs/q/a?wait=1", &[], b"").1["state"] == "running"
+    });
     ok(base, "POST /v1/queues/q/ack", json!({"receipts": [job["receipt"]], "result": "y".repeat(200_000)}));
     let (statuses, peak) = thread::scope(|scope| {
         let reading = scope.spawn(|| waiting.each_mut().map(status));
