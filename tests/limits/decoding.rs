@@ -65,6 +65,16 @@ fn what_a_kafka_client_calls_itself_is_charged_or_cut() {
 }
 
 #[test]
+fn unfinished_grpc_headers_are_charged() {
+    let broker = Broker::ephemeral();
+    let bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0\0\0\x01\x01\0\0\0\0\x01\x83";
+    let client = open(&broker.http, bytes);
+    eventually("the headers are charged", || broker.budgeted_bytes() >= 400 << 10);
+    drop(client);
+    eventually("the memory is freed", || broker.budgeted_bytes() == 0);
+}
+
+#[test]
 fn an_unfinished_amqp_frame_is_charged() {
     let broker = Broker::ephemeral_with(&amqp::SETTINGS);
     let mut client = Client::open(&broker.amqp);

@@ -189,6 +189,7 @@ fn working_memory(message: &[u8]) -> Result<usize, Status> {
 /// Reads any bytes as requests. The estimate of their memory must cover the lists that they decode to.
 pub fn fuzz(input: &[u8]) {
     let _ = crate::call::timeout_of(&String::from_utf8_lossy(input));
+    let _ = crate::header_blocks::HeaderBlocks::new(Budget::new(16 << 20).charge(0)).charge(input);
     let Ok(memory) = working_memory(input) else { return };
     if let Ok(ProduceRequest { records, .. }) = Message::decode(input) {
         let headers: usize = records.iter().map(|it| it.headers.len()).sum();

@@ -19,6 +19,8 @@ use tokio::{
     time::{Duration, Sleep, sleep},
 };
 
+use crate::header_blocks::HeaderBlocks;
+
 pub(crate) const CONNECTION_WINDOW: u32 = 2 << 20;
 const FREE_BYTES: usize = 64 << 10;
 const PAUSE: Duration = Duration::from_millis(5);
@@ -85,12 +87,14 @@ impl Drop for Busy {
 pub(crate) struct Metered<S> {
     socket: S,
     inflow: Arc<Inflow>,
+    blocks: HeaderBlocks,
     pause: Option<Pin<Box<Sleep>>>,
 }
 
 impl<S> Metered<S> {
     pub(crate) fn new(socket: S, inflow: Arc<Inflow>) -> Self {
-        Self { socket, inflow, pause: None }
+        let blocks = HeaderBlocks::new(lock(&inflow.0).budget.charge(0));
+        Self { socket, inflow, blocks, pause: None }
     }
 }
 
@@ -109,7 +113,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Metered<S> {
         let before = into.filled().len();
         ready!(Pin::new(&mut self.socket).poll_read(context, into))?;
         self.inflow.add(into.filled().len() - before);
-        Poll::Ready(Ok(()))
+        Poll::Ready(self.blocks.charge(&into.filled()[before..]))
     }
 }
 

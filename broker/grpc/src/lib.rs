@@ -12,6 +12,7 @@
 mod admission;
 mod call;
 mod connection;
+mod header_blocks;
 mod health;
 mod inbox;
 mod inflow;
