@@ -45,7 +45,9 @@ async fn asyncapi(
     Query(selection): Query<Selection>,
 ) -> Reply<BTreeMap<&'static str, Box<RawValue>>> {
     let (metadata, registry) = (topics::list(&user).await?, Registry::current(&user).await?);
-    let (mut channels, mut components, mut memory) = (Map::new(), BTreeMap::new(), user.budget().charge(0));
+    let mut channels = Map::new();
+    let mut components = BTreeMap::new();
+    let mut memory = user.budget().charge(0);
     for topic in metadata.topics.iter().filter(|it| !it.is_internal) {
         let name = topic.name.as_deref().unwrap_or_default();
         if !name.starts_with(selection.prefix.as_deref().unwrap_or_default())

@@ -165,7 +165,9 @@ impl Image {
     }
 
     fn problems(&self, subject: &str, candidate: &Candidate, only: Option<&Version>) -> Vec<String> {
-        let (config, started, mut found) = (self.config(Some(subject)), Stopwatch::start(), Vec::new());
+        let config = self.config(Some(subject));
+        let started = Stopwatch::start();
+        let mut found = Vec::new();
         let level = config.level();
         let Some(new) = candidate.schema.as_ref().filter(|_| level.is_backward || level.is_forward) else {
             return found;

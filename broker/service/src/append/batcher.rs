@@ -176,7 +176,9 @@ impl Producer {
 
 /// Runs a writer until it is idle.
 async fn serve(broker: Arc<Broker>, id: PartitionId, arrived: Arc<Notify>) {
-    let (mut producer, mut is_idle, writers) = (Producer::new(), false, &broker.state::<Batcher>().writers);
+    let mut producer = Producer::new();
+    let mut is_idle = false;
+    let writers = &broker.state::<Batcher>().writers;
     loop {
         let next = {
             let mut writers = lock(writers);

@@ -370,7 +370,8 @@ pub async fn encode(
         return Ok(records);
     }
     let encode = move || {
-        let (mut bytes, started) = (0, Stopwatch::start());
+        let mut bytes = 0;
+        let started = Stopwatch::start();
         for (at, record) in records.iter_mut().enumerate() {
             encoders
                 .encode(record)

@@ -52,7 +52,9 @@ struct Checker {
 impl Checker {
     fn new(image: Arc<Image>, topic: &Topic, may_parse: bool) -> Self {
         let (last, subjects, invalid) = Default::default();
-        let (topic, rules, started) = (Arc::clone(topic.name()), topic.config.schemas, Stopwatch::start());
+        let rules = topic.config.schemas;
+        let topic = Arc::clone(topic.name());
+        let started = Stopwatch::start();
         Self {
             image,
             topic,
