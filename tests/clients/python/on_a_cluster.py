@@ -1,8 +1,10 @@
 """on_a_cluster.py BOOTSTRAP (write TRANSACTIONS | read TOPIC END): the two steps of a case in on_a_cluster.rs, with confluent-kafka.
 
-on_a_cluster.py BOOTSTRAP failover PID: commits offsets of nine groups in transactions, before and after it kills the node with this PID.
+on_a_cluster.py BOOTSTRAP failover PID: commits offsets of nine groups in transactions,
+before and after it pauses, and then kills, the node with this PID.
 """
 
+import contextlib
 import faulthandler
 import os
 import signal
@@ -10,7 +12,7 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
+from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, Producer, TopicPartition
 
 PARTITIONS = 12
 CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
@@ -54,6 +56,12 @@ def commit_offset(producer, group):
     producer.commit_transaction()
 
 
+def refresh_metadata(producer):
+    # the request may go to the paused broker
+    with contextlib.suppress(KafkaException):
+        producer.list_topics("all", timeout=1.5)
+
+
 def failover(pid):
     producers = [Producer({"bootstrap.servers": bootstrap, "transactional.id": f"writer-{it * 7}"}) for it in range(9)]
     groups = [Consumer({"group.id": f"group-{it}"}).consumer_group_metadata() for it in range(9)]
@@ -63,9 +71,17 @@ def failover(pid):
         for _ in range(4):
             list(threads.map(commit_offset, producers, groups))
             time.sleep(1)
-        os.kill(int(pid), signal.SIGKILL)
         # the call that hangs ignores its timeout
-        faulthandler.dump_traceback_later(40, exit=True)
+        faulthandler.dump_traceback_later(60, exit=True)
+        os.kill(int(pid), signal.SIGSTOP)
+        try:
+            time.sleep(1.5)
+            list(threads.map(refresh_metadata, producers))
+        finally:
+            os.kill(int(pid), signal.SIGCONT)
+        list(threads.map(commit_offset, producers, groups))
+        faulthandler.dump_traceback_later(60, exit=True)
+        os.kill(int(pid), signal.SIGKILL)
         list(threads.map(commit_offset, producers, groups))
 
 

@@ -48,7 +48,8 @@ pub(crate) async fn handle(
     {
         return Reply::Encoded(all_topics(broker, context).await);
     }
-    let names_topics = requested.as_ref().is_some_and(|topics| !topics.is_empty());
+    // Tools ask for all topics, and must see only live brokers. A producer asks for its own topics, or for none.
+    let include_recently_stopped = requested.is_some() && needs_stopped_brokers(context);
     let query = MetadataQuery {
         topics: requested
             .map(|topics| topics.into_iter().map(|it| TopicRef { name: it.name, id: it.topic_id }).collect()),
@@ -56,7 +57,7 @@ pub(crate) async fn handle(
         auto_create: request.allow_auto_topic_creation,
         include_topic_operations: request.include_topic_authorized_operations,
         include_cluster_operations: request.include_cluster_authorized_operations,
-        include_recently_stopped: names_topics && needs_stopped_brokers(context),
+        include_recently_stopped,
     };
     Reply::Typed(to_response(topics::metadata(broker, context, &query).await))
 }

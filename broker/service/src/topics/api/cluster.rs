@@ -166,13 +166,18 @@ pub(super) fn brokers(broker: &Broker, image: &MetadataImage, context: &Context)
 
 pub(super) fn add_recently_stopped(broker: &Broker, context: &Context, listed: &mut Vec<BrokerAddress>) {
     /// How long a stopped broker stays in the broker list: three times librdkafka's maximum reconnect backoff.
-    const LISTED_FOR: Duration = Duration::from_secs(30);
+    const STOPPED_FOR: Duration = Duration::from_secs(30);
+    /// The same for a broker that is silent, and may only be paused: Kafka's `broker.session.timeout.ms`. It is shorter, because
+    /// the client keeps its connection to a listed broker, and with it the requests that get no response.
+    const SILENT_FOR: Duration = Duration::from_secs(9);
     let image = broker.node.metadata();
     if !image.topics.contains_key(TRANSACTION_STATE) {
         return;
     }
-    let stopped =
-        image.brokers.values().filter(|it| broker.node.ended_ago(it.id).is_some_and(|ago| ago < LISTED_FOR));
+    let stopped = image.brokers.values().filter(|it| {
+        let limit = if broker.node.ended_ago(it.id).is_some() { STOPPED_FOR } else { SILENT_FOR };
+        broker.node.last_heard_ago(it.id).is_some_and(|ago| ago < limit)
+    });
     listed.extend(stopped.filter_map(|other| broker.address_of(other, context.listener)));
     listed.sort_by_key(|it| it.node_id);
     listed.dedup_by_key(|it| it.node_id);

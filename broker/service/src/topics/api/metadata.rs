@@ -43,7 +43,7 @@ pub struct MetadataQuery {
     pub auto_create: bool,
     pub include_topic_operations: bool,
     pub include_cluster_operations: bool,
-    /// Also lists recently stopped brokers, if the cluster uses transactions.
+    /// Also lists brokers that have recently stopped or fallen silent, if the cluster uses transactions.
     pub include_recently_stopped: bool,
 }
 
