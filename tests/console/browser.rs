@@ -90,6 +90,21 @@ fn the_page_outlives_its_broker_under_chaos() {
 
 #[test]
 #[ignore = ".ci/run interop"]
+fn the_page_continues_with_a_broker_that_joined_after_it_loaded() {
+    drop(toolchain::browser());
+    let mut cluster = Cluster::alone(&mut with_http);
+    let base = base_of(&cluster, 0);
+    std::thread::scope(|scope| {
+        let browser = scope.spawn(|| browse("laterBrokers", &base, &[]));
+        while !browser.is_finished() && !run(&cluster.brokers(), "topic list", "").contains("loaded") {
+            std::thread::sleep(std::time::Duration::from_millis(500));
+        }
+        cluster.add(&free_addresses(2), &mut with_http);
+    });
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
 fn an_empty_cluster_says_what_to_try() {
     browse("tour", &start(&[]).http, &["empty"]);
 }

@@ -58,14 +58,18 @@ impl File {
     }
 
     pub(super) async fn respond(&self, broker: &Arc<Broker>) -> Response {
-        let mut response = ([(CONTENT_TYPE, self.kind)], self.text).into_response();
-        if self.is_page() {
-            monitoring::discover_peers(broker).await;
-            let peers: String =
-                monitoring::peer_urls(broker).iter().map(|(_, url)| format!(" {url}")).collect();
-            if let Ok(policy) = HeaderValue::try_from(format!("{POLICY}; connect-src 'self'{peers}")) {
-                response.headers_mut().insert(CONTENT_SECURITY_POLICY, policy);
-            }
+        if !self.is_page() {
+            return ([(CONTENT_TYPE, self.kind)], self.text).into_response();
+        }
+        monitoring::discover_peers(broker).await;
+        let peers: String = monitoring::peer_urls(broker).iter().map(|(_, url)| format!(" {url}")).collect();
+        // A script cannot read the policy, so the page repeats which brokers it allows.
+        let attribute = peers.trim_start().replace('&', "&amp;").replace('"', "&quot;");
+        let page =
+            self.text.replace(r#""brokers" content="""#, &format!(r#""brokers" content="{attribute}""#));
+        let mut response = ([(CONTENT_TYPE, self.kind)], page).into_response();
+        if let Ok(policy) = HeaderValue::try_from(format!("{POLICY}; connect-src 'self'{peers}")) {
+            response.headers_mut().insert(CONTENT_SECURITY_POLICY, policy);
         }
         response
     }

@@ -10,6 +10,11 @@ const PROBE_TIMEOUT_MS = 2000;
 const MAPPED_PARTITIONS = 96;
 const STATUS = `stats/cluster?partitions=${MAPPED_PARTITIONS}`;
 
+/** The other brokers that the page's content security policy allows: those that were known when it loaded. */
+const ALLOWED = new Set(document.querySelector("meta[name=brokers]")?.getAttribute("content")?.split(" "));
+
+/** Whether the cluster has a broker that only a newly loaded page could use. */
+let hasNewBroker = false;
 /** The brokers' base URLs. The first is the address of this page. */
 let bases = [""];
 let base = "";
@@ -136,8 +141,16 @@ async function readCluster() {
   // A broker that is cut off knows less than the others.
   const cluster = (own.stale && (await findCurrent())) || own;
   clockOffset = cluster.time - Date.now();
-  bases = ["", ...cluster.brokers.flatMap(({ url }) => (url && url !== location.origin ? [url] : []))];
+  const urls = cluster.brokers.flatMap(({ url }) => (url && url !== location.origin ? [url] : []));
+  bases = ["", ...urls.filter((it) => ALLOWED.has(it))];
+  // One broker is the page's own, whose URL may differ from the page's origin.
+  hasNewBroker = cluster.brokers.filter(({ url }) => url && !ALLOWED.has(url)).length > 1;
   return cluster;
+}
+
+/** Loads the page again if it could then continue with more brokers, unless its own broker has failed. */
+export function reloadForNewBrokers() {
+  if (hasNewBroker && base === "") request(STATUS, {}, [AbortSignal.timeout(PROBE_TIMEOUT_MS)]).then(() => location.reload(), () => {});
 }
 
 /** The cluster's status. The parts of a page share one request. */

@@ -8,7 +8,7 @@
 //
 // A page returns its elements at once, and `live` fills them in.
 
-import { ApiError, cluster, currentBase, hasCredentials, read, setCredentials } from "./api.js";
+import { ApiError, cluster, currentBase, hasCredentials, read, reloadForNewBrokers, setCredentials } from "./api.js";
 import { brokersPage } from "./brokers.js";
 import { clientsPage } from "./clients.js";
 import { button, h, link, notice, replace, span, update } from "./dom.js";
@@ -149,6 +149,8 @@ function start() {
 }
 
 addEventListener("hashchange", show);
+// After following a link, the user has typed nothing that a reload would lose.
+addEventListener("hashchange", (event) => event.isTrusted && reloadForNewBrokers());
 addEventListener("unauthenticated", () => signOut(hasCredentials()));
 addEventListener("keydown", (event) => {
   const isTyping = event.target instanceof Element && event.target.closest("input, textarea, select, dialog");

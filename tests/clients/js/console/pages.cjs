@@ -46,6 +46,25 @@ exports.chaos = async ({ page, open, sees, press }) => {
   await sees(/^Produced to partition/);
 };
 
+/** The test adds two brokers once the topic exists. */
+exports.laterBrokers = async ({ page, base, open, sees, press, api }) => {
+  const own = `${base}/**`;
+  await open("brokers");
+  await api("topics", { name: "loaded" });
+  await sees("3 of 3");
+  while ((await api("stats/cluster")).brokers.some(({ url }) => !url)) await page.waitForTimeout(200);
+  for (let polls = 0; polls < 2; polls++) await page.waitForResponse(/stats\/cluster/);
+  // The policy of this page allows neither of them.
+  await page.route(own, (route) => route.abort());
+  await sees(/No broker/);
+  await page.unroute(own);
+  await sees(/Connected to broker 1/);
+  await Promise.all([page.waitForEvent("load"), press("Topics")]);
+  await sees(/Connected to broker 1/);
+  await page.route(own, (route) => route.abort());
+  await sees(/Connected to broker [23]/);
+};
+
 const LISTS = ["overview", "topics", "schemas", "groups", "queues", "jobs", "exchanges", "clients", "brokers", "security/users", "security/acls", "security/quotas", "security/check-access", "events"];
 const ITEMS = [
   "topics/orders/records", "topics/orders/traffic", "topics/orders/partitions", "topics/orders/consumers", "topics/orders/settings",
