@@ -134,6 +134,8 @@ fn usual_patterns_and_titled_enums_are_within_the_limits() {
         (r"^([0-9]{1,3})(?:-\g<1>){3}$", "1-22-333-4".into(), "1-22-333".into()),
         (r"^(<(?:[a-z]|\g<1>)*>)$", "<a<b<c>>d>".into(), "<a<b>".into()),
         (r"^((?!\bdrop\s+table\b).)*$", "a".repeat(2000), "a drop table".into()),
+        (r"(?:[a-z]+ ?)+(?=\.)", "internationalization, then more.".into(), "no period".into()),
+        (r"\d+(?:\.\d+)?(?=px)", "1".repeat(250) + " 1.5px", "1.5em".into()),
         (r"^(\d+(\.\d+)?)+$", "1.22.3".into(), "1.2.3".into()),
         (r"^(?!-)(?:\w+(?:-\w+)?)+$", "a-bb-c".into(), "a-b-c".into()),
         (r"^(?<year>\d{4})(?<!0>)(?<=1)$", "2001".into(), "2002".into()),

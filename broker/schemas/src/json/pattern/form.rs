@@ -35,10 +35,15 @@ fn groups(pattern: &Expr) -> usize {
     usize::from(stack::is_group(pattern)) + pattern.children_iter().map(groups).sum::<usize>()
 }
 
-/// The library's rewrites change the meaning of some of these: `^(?:a+(?:-a+)?)+$` would match `a-a-a`.
+fn repeats(pattern: &Expr) -> usize {
+    usize::from(matches!(pattern, Expr::Repeat { .. })) + pattern.children_iter().map(repeats).sum::<usize>()
+}
+
+/// One of the library's rewrites changes the meaning of a repeat around three others: `^(?:a+(?:-a+)?)+$` would match
+/// `a-a-a`.
 fn has_nested_repeats(pattern: &Expr) -> bool {
     match pattern {
-        Expr::Repeat { child, .. } => child.has_descendant_or_self(|it| matches!(it, Expr::Repeat { .. })),
+        Expr::Repeat { child, .. } => repeats(child) >= 3,
         _ => pattern.children_iter().any(has_nested_repeats),
     }
 }
