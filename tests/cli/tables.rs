@@ -63,6 +63,16 @@ fn skipped_title_lines_do_not_decide_the_separator() {
     let ran = run_with(shared(), "produce titled --csv --columns a,b --from-line 2", "Sales, May\nx;2,5\n");
     assert!(ran.code != 0 && ran.stderr.contains("may be ',' or ';'"), "{ran:?}");
     assert_eq!(run_ok("consume titled -e -f %v").stdout, r#"{"a":"1","b":"2"}"#);
+    let titles = format!("Sales, May\n{}x,2\n", "Note\n".repeat(30));
+    let ran = run_with(shared(), "produce titled --csv --columns a,b --from-line 32", &titles);
+    assert!(ran.stderr.contains("',' is taken as the separator"), "{ran:?}");
+}
+
+#[test]
+fn a_load_that_resumes_at_a_sparse_row_still_drops_the_spaces_after_separators() {
+    run_ok("topic create sparse --partitions 1");
+    succeed(shared(), "produce sparse --csv --columns a,b --from-line 3", "1, a\n2, b\n3,\n4, d\n");
+    assert_eq!(run_ok("consume sparse -o 1 -e -f %v").stdout, r#"{"a":"4","b":"d"}"#);
 }
 
 #[test]

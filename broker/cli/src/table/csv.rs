@@ -88,18 +88,19 @@ impl Csv {
                 format!("the separator may be '{one}' or '{other}'; name it with --separator"),
             ));
         }
-        if stated.is_none()
-            && !has_header
-            && samples.iter().any(|row| SEPARATORS.iter().filter(|it| row.contains(it)).count() > 1)
-        {
+        let is_ambiguous = |row: &Vec<u8>| SEPARATORS.iter().filter(|it| row.contains(it)).count() > 1;
+        let may_be_titles = !arguments.columns.is_empty() && options.from_line > MAX_TITLE_ROWS;
+        if stated.is_none() && !has_header && (may_be_titles || samples.iter().any(is_ambiguous)) {
             notes.note("separator", None, || {
                 format!("'{}' is taken as the separator; --separator names another", separator.escape_ascii())
             });
         }
+        let spaced =
+            samples.iter().filter_map(|it| is_spaced(it, separator)).reduce(|one, other| one && other);
         let mut csv = Self {
             text: Cursor::new(first).chain(text),
             widths: Widths::default(),
-            rows: Rows::new(separator, samples.iter().all(|it| is_spaced(it, separator))),
+            rows: Rows::new(separator, spaced.unwrap_or(false)),
             header: Header::default(),
             null: options.null.clone(),
             from_line: options.from_line,
@@ -320,9 +321,9 @@ fn separator_of(bare: &[u8], is_header: bool) -> u8 {
     SEPARATORS.into_iter().rev().max_by_key(rank).unwrap_or(b',')
 }
 
-/// Whether a space follows every separator, as in `id, name`.
-fn is_spaced(bare: &[u8], separator: u8) -> bool {
+/// Whether a space follows every separator, as in `id, name`. `None` if only the first cell has text.
+fn is_spaced(bare: &[u8], separator: u8) -> Option<bool> {
     let mut later =
         bare.split(|it| *it == separator).skip(1).filter(|it| !it.trim_ascii().is_empty()).peekable();
-    later.peek().is_some() && later.all(|it| it.starts_with(b" "))
+    later.peek().is_some().then(|| later.all(|it| it.starts_with(b" ")))
 }
