@@ -48,7 +48,7 @@ pub(crate) async fn handle(
     {
         return Reply::Encoded(all_topics(broker, context).await);
     }
-    // Tools ask for all topics, and must see only live brokers. A producer asks for its own topics, or for none.
+    // Tools that ask for all topics see only live brokers. A producer asks for its own topics, or for none.
     let include_recently_stopped = requested.is_some() && needs_stopped_brokers(context);
     let query = MetadataQuery {
         topics: requested

@@ -164,7 +164,13 @@ pub(super) fn brokers(broker: &Broker, image: &MetadataImage, context: &Context)
     brokers
 }
 
-pub(super) fn add_recently_stopped(broker: &Broker, context: &Context, listed: &mut Vec<BrokerAddress>) {
+/// A request that names no topic may be an admin client's `describe_cluster`, so it gets the shorter limit.
+pub(super) fn add_recently_stopped(
+    broker: &Broker,
+    context: &Context,
+    names_topics: bool,
+    listed: &mut Vec<BrokerAddress>,
+) {
     /// How long a stopped broker stays in the broker list: three times librdkafka's maximum reconnect backoff.
     const STOPPED_FOR: Duration = Duration::from_secs(30);
     /// The same for a broker that is silent, and may only be paused: Kafka's `broker.session.timeout.ms`. It is shorter, because
@@ -175,7 +181,8 @@ pub(super) fn add_recently_stopped(broker: &Broker, context: &Context, listed: &
         return;
     }
     let stopped = image.brokers.values().filter(|it| {
-        let limit = if broker.node.ended_ago(it.id).is_some() { STOPPED_FOR } else { SILENT_FOR };
+        let limit =
+            if names_topics && broker.node.ended_ago(it.id).is_some() { STOPPED_FOR } else { SILENT_FOR };
         broker.node.last_heard_ago(it.id).is_some_and(|ago| ago < limit)
     });
     listed.extend(stopped.filter_map(|other| broker.address_of(other, context.listener)));

@@ -226,7 +226,8 @@ pub async fn metadata(broker: &Arc<Broker>, context: &Context, query: &MetadataQ
     }
     let mut metadata = Metadata::new(broker, context, &broker.node.metadata(), results);
     if query.include_recently_stopped {
-        cluster::add_recently_stopped(broker, context, &mut metadata.brokers);
+        let names_topics = query.topics.as_ref().is_some_and(|it| !it.is_empty());
+        cluster::add_recently_stopped(broker, context, names_topics, &mut metadata.brokers);
     }
     let authorized_operations =
         query.include_cluster_operations.then(|| cluster::authorized_operations(&access));
