@@ -148,9 +148,9 @@ async function readCluster() {
   return cluster;
 }
 
-/** Loads the page again if it could then continue with more brokers, unless its own broker has failed. */
+/** Loads the page again if it could then continue with more brokers, unless its own broker is down. */
 export function reloadForNewBrokers() {
-  if (hasNewBroker && base === "") request(STATUS, {}, [AbortSignal.timeout(PROBE_TIMEOUT_MS)]).then(() => location.reload(), () => {});
+  if (hasNewBroker) request(STATUS, {}, [AbortSignal.timeout(PROBE_TIMEOUT_MS)], "").then(() => location.reload(), () => {});
 }
 
 /** The cluster's status. The parts of a page share one request. */
