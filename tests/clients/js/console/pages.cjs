@@ -59,7 +59,7 @@ exports.laterBrokers = async ({ page, base, open, sees, press, api }) => {
   await sees(/No broker/);
   await page.unroute(own);
   await sees(/Connected to broker 1/);
-  await Promise.all([page.waitForEvent("load"), press("Topics")]);
+  await Promise.all([page.waitForEvent("load"), press("Overview")]);
   await sees(/Connected to broker 1/);
   await page.route(own, (route) => route.abort());
   await sees(/Connected to broker [23]/);
