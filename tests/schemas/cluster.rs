@@ -92,6 +92,8 @@ fn a_leader_that_is_cut_off_acknowledges_nothing_and_serves_only_known_ids() {
 fn without_the_registrys_leader_known_ids_validate_and_unknown_ones_are_retried() {
     let (mut nodes, bases) = Nodes::start("http");
     let at = nodes.cluster.brokers();
+    // The balancer would move `t` to the node that has no replica.
+    run_ok(&at, "cluster balance off", "");
     run_ok(
         &at,
         "topic create _schemas -r 2 --config cleanup.policy=compact --config schema.registry.owner=true",
