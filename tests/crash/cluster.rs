@@ -19,6 +19,7 @@ use crate::support::{
     cluster::{Cluster, StopMode},
     peer,
     seed::seed,
+    wait::wait_for,
 };
 
 /// Each partition has its own producers and consumer, which follow leader changes.
@@ -172,7 +173,8 @@ fn cluster_run(disk: Disk, scenario: Scenario) {
             Scenario::Crashes => crash(&mut cluster, round, disk, &mut random),
             Scenario::Silence => silence(&mut cluster, &mut Vec::new, &mut random),
             Scenario::Leaders => {
-                let leader = peer::leader(&brokers, "crashes", 0).expect("a leader");
+                // There is none for a moment while leadership returns to the node of the last round.
+                let leader = wait_for(|| peer::leader(&brokers, "crashes", 0).ok());
                 let at = cluster
                     .bootstrap
                     .iter()
