@@ -81,6 +81,7 @@ fn delayed_messages_do_not_count_against_a_length_limit() {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn a_limit_in_bytes_holds_while_other_queues_use_up_the_memory_for_reading_ahead() {
     let limits = ["--set=queued.max.request.bytes=16777216", "--set=socket.request.max.bytes=4194304"];
     let broker = Broker::ephemeral_with(&[&SETTINGS[..], &limits].concat());

@@ -372,6 +372,7 @@ fn every_page_of_the_console_has_data() {
 
 /// Two demos that compete for the default ports both start, each on ports of its own.
 #[test]
+#[ignore = ".ci/run long"]
 fn two_demos_start_at_the_same_time() {
     let folder = folder();
     let _turn = turn_to_start();

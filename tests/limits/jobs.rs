@@ -26,6 +26,7 @@ fn start() -> Broker {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn requests_that_wait_for_one_large_job_stay_within_the_budget() {
     let broker = start();
     let base = &broker.http;
@@ -97,6 +98,7 @@ fn a_flood_of_large_jobs_is_slowed_down_and_none_is_lost() {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn key_indexes_above_their_limit_move_into_files() {
     let broker = start();
     run_ok(&broker, "topic create t -p 4 -c key.index.enable=true", "");

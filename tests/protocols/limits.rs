@@ -63,6 +63,7 @@ fn assert_bounded<T>(broker: &Broker, stall: impl FnOnce() -> T) {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn mqtt_clients_that_do_not_read_or_finish_stay_within_the_budget() {
     let broker = start();
     let mut publisher = mqtt::Client::open(&broker.mqtt, "");
@@ -81,6 +82,7 @@ fn mqtt_clients_that_do_not_read_or_finish_stay_within_the_budget() {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn mqtt_sessions_that_resume_with_unacknowledged_messages_stay_within_the_budget() {
     let broker = start();
     let connect = |at: usize| mqtt::Client::persistent(&broker.mqtt, &at.to_string());
@@ -213,6 +215,7 @@ fn a_waiting_member_of_a_shared_subscription_loads_nothing_while_its_user_holds_
 }
 
 #[test]
+#[ignore = ".ci/run long"]
 fn idle_members_of_shared_subscriptions_have_their_own_limit_and_do_not_stop_deliveries() {
     let broker = start();
     let mut subscriber = mqtt::Client::open(&broker.mqtt, "");
