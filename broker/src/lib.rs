@@ -15,7 +15,10 @@ pub use alluvium_kafka::api;
 pub use alluvium_protocol as protocol;
 pub use alluvium_security as security;
 
+const COMMIT: &str = env!("BUILT_FROM_COMMIT");
+
 /// Runs the command line.
 pub fn main() -> std::process::ExitCode {
+    config::version::set_commit(COMMIT);
     alluvium_cli::main(server::FOR_COMMANDS)
 }

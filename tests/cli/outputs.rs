@@ -62,12 +62,20 @@ fn listings_match_the_expected_output() {
     for (found, letter) in &volatile {
         hide(&mut transcript, found, letter);
     }
+    transcript =
+        transcript.replace(concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILT_FROM_COMMIT"), ")"), "V");
     assert_eq!(volatile.len(), 5, "{volatile:?}");
     if transcript != include_str!("outputs.txt") {
         let different =
             transcript.lines().zip(include_str!("outputs.txt").lines()).find(|(is, was)| is != was);
         panic!("printed, and expected: {different:#?}\nall that was printed:\n{transcript}");
     }
+}
+
+#[test]
+fn the_version_names_the_commit() {
+    let expected = concat!("alluvium ", env!("CARGO_PKG_VERSION"), " (", env!("BUILT_FROM_COMMIT"), ")\n");
+    assert_eq!(run_ok("--version").stdout, expected);
 }
 
 #[test]

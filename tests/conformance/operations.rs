@@ -66,7 +66,11 @@ fn metrics_match_the_log() {
         "kafka_server_replicamanager_underminisrpartitioncount 0".to_owned(),
         "kafka_log_logmanager_offlinelogdirectorycount 0".to_owned(),
         "alluvium_request_seconds_count{api=\"Produce\",phase=\"local\"} 1".to_owned(),
-        "alluvium_build_info{version=\"0.1.0\"} 1".to_owned(),
+        format!(
+            "alluvium_build_info{{commit=\"{}\",version=\"{}\"}} 1",
+            env!("BUILT_FROM_COMMIT"),
+            env!("CARGO_PKG_VERSION")
+        ),
     ] {
         assert!(text.lines().any(|known| known == line), "{line} is not in:\n{text}");
     }

@@ -63,7 +63,7 @@ pub use self::{server::Server, table::fuzz};
 
 /// A Kafka-compatible commit log: broker, client and tools in one program.
 #[derive(Parser)]
-#[command(name = "alluvium", version, max_term_width = 100, after_help = EXIT_CODES)]
+#[command(name = "alluvium", version = alluvium_config::version::with_commit(), max_term_width = 100, after_help = EXIT_CODES)]
 struct Arguments {
     #[command(flatten)]
     global: GlobalArgs,

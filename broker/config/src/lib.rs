@@ -30,6 +30,7 @@ mod toml_error;
 mod toml_file;
 pub mod topic_names;
 mod validation;
+pub mod version;
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 

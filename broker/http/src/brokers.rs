@@ -121,6 +121,8 @@ struct BrokerStats {
     /// The URL of the broker's HTTP API and console.
     url: Option<String>,
     rack: Option<String>,
+    /// The version and commit, such as `0.2.0 (1a2b3c4d)`. Missing if the broker does not respond.
+    version: Option<String>,
     alive: bool,
     /// False if the broker is down, slow or runs an older version. Its traffic and sizes are then missing everywhere.
     reporting: bool,
@@ -158,6 +160,7 @@ async fn cluster_stats(user: User, Query(query): Query<ClusterParams>) -> Reply<
             address: it.address.map(|it| format!("{}:{}", it.host, it.port)),
             url: it.http_url,
             rack: it.rack,
+            version: it.version,
             alive: it.is_alive,
             reporting: it.has_reported,
             state: it.state,

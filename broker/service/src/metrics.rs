@@ -158,7 +158,8 @@ impl Metrics {
         registry.register(Box::new(fsync_seconds))?;
         let build_info = IntGauge::with_opts(
             Opts::new("alluvium_build_info", "Always 1; the labels identify the build")
-                .const_label("version", env!("CARGO_PKG_VERSION")),
+                .const_label("version", env!("CARGO_PKG_VERSION"))
+                .const_label("commit", alluvium_config::version::commit()),
         )?;
         build_info.set(1);
         registry.register(Box::new(build_info))?;

@@ -1,17 +1,21 @@
 //! `alluvium cluster health` and `info`. Both show the status that a broker reports. For Apache Kafka and older
 //! Alluvium versions, they derive it from a Metadata response.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use alluvium_client::{
     Client, bracketed,
     failure::{Exit, Failure},
 };
+use alluvium_config::version;
 use alluvium_formats::time::parse_duration;
 use alluvium_protocol::{
     Str,
     messages::{
-        describe_cluster::{DescribeClusterBroker, HealthCheck},
+        describe_cluster::{DescribeClusterBroker, DescribeClusterRequest, HealthCheck},
         metadata::{MetadataPartition, MetadataResponse},
     },
 };
@@ -58,12 +62,15 @@ pub(super) async fn health(context: &Context, arguments: &HealthArgs) -> Result<
         {
             had_controller = tokio::time::Instant::now();
         }
-        let gives_up = timeout.is_some_and(|it| had_controller.elapsed() >= it)
+        // Waiting cannot correct a password or a setting.
+        let is_final = checked.as_ref().is_err_and(|it| matches!(it.exit(), Exit::Denied | Exit::Usage));
+        let gives_up = is_final
+            || timeout.is_some_and(|it| had_controller.elapsed() >= it)
             || arguments.max_wait.is_some_and(|it| begun.elapsed() >= it);
         if arguments.wait && !is_healthy && !gives_up {
             if noted.elapsed() >= 5 * POLL_INTERVAL {
                 noted = tokio::time::Instant::now();
-                crate::notice::note("the cluster is not healthy yet; without --wait, this command shows why");
+                crate::notice::note(format!("still waiting: {}", obstacle(&checked)));
             }
             tokio::time::sleep(POLL_INTERVAL / 4).await;
             continue;
@@ -73,6 +80,16 @@ pub(super) async fn health(context: &Context, arguments: &HealthArgs) -> Result<
             return Ok(if is_healthy { printed } else { Exit::Unhealthy });
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn obstacle(checked: &Result<Vec<HealthCheck>, Failure>) -> String {
+    match checked {
+        Err(failure) => failure.message.clone(),
+        Ok(checks) => {
+            let failed = checks.iter().filter(|it| it.failures > 0).map(|it| &*it.name);
+            format!("these checks fail: {}", Vec::from_iter(failed).join(", "))
+        }
     }
 }
 
@@ -141,10 +158,12 @@ pub(super) async fn info(context: &Context) -> Result<Exit, CommandError> {
             Column::left("CLUSTER-ID", "cluster_id"),
             Column::left("RACK", "rack").wide(),
             Column::left("STATE", "state"),
+            Column::left("VERSION", "version"),
         ],
     );
     let listed = response.brokers.into_iter().map(|it| DescribeClusterBroker {
         http_url: Default::default(),
+        software_version: Default::default(),
         broker_id: it.node_id,
         host: it.host,
         port: it.port,
@@ -152,7 +171,12 @@ pub(super) async fn info(context: &Context) -> Result<Exit, CommandError> {
         is_fenced: false,
         state: Str::from_static("up"),
     });
-    let mut brokers = client.cluster_health().await?.map_or_else(|| listed.collect(), |it| it.brokers);
+    let described = client.cluster_health().await?;
+    let versions = match &described {
+        Some(described) => versions(&client, &described.brokers).await,
+        None => BTreeMap::new(),
+    };
+    let mut brokers = described.map_or_else(|| listed.collect(), |it| it.brokers);
     brokers.sort_by_key(|broker| broker.broker_id);
     for broker in brokers {
         let leads = response
@@ -169,7 +193,35 @@ pub(super) async fn info(context: &Context) -> Result<Exit, CommandError> {
             "cluster_id": response.cluster_id.as_deref(),
             "rack": broker.rack.as_deref(),
             "state": &*broker.state,
+            "version": versions.get(&broker.broker_id).map(Str::as_str),
         }));
     }
     report.print(&context.terminal)
+}
+
+/// How long `cluster info` waits for each broker that it asks for versions.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The versions of an Alluvium cluster's nodes. Only an upgraded node reports them, so the others are asked too if the
+/// first does not.
+async fn versions(client: &Client, brokers: &[DescribeClusterBroker]) -> BTreeMap<i32, Str> {
+    let request = DescribeClusterRequest { include_versions: true, ..Default::default() };
+    let mut versions = BTreeMap::new();
+    let live = brokers.iter().filter(|it| !it.is_fenced).map(|it| Some(it.broker_id));
+    for node in [None].into_iter().chain(live) {
+        let response = tokio::time::timeout(VERSION_TIMEOUT, async {
+            match node {
+                None => client.request(&request).await.ok(),
+                Some(node) => client.node(node).await.ok()?.request(&request).await.ok(),
+            }
+        });
+        let Ok(Some(mut response)) = response.await else { continue };
+        response.brokers.retain(|it| !it.software_version.is_empty());
+        if !response.brokers.is_empty() {
+            versions.extend(response.brokers.into_iter().map(|it| (it.broker_id, it.software_version)));
+            break;
+        }
+        versions.extend(node.map(|node| (node, Str::from_static(version::UNREPORTED))));
+    }
+    versions
 }

@@ -76,6 +76,7 @@ const columnsOf = (cluster) => ({
   id: { title: "Broker", cell: (it) => span("inline", h("strong", { class: "accent" }, String(it.id)), it.address) },
   status: { title: "Status", cell: (it) => brokerStatus(it, cluster) },
   rack: { title: "Rack", cell: (it) => it.rack ?? NONE },
+  version: { title: "Version", cell: (it) => it.version ?? NONE },
   disk: { title: "Disk", cell: disk },
   into: { title: "In", style: "number", cell: (it) => byteRate(it.rates?.bytes_in) },
   out: { title: "Out", style: "number", cell: (it) => byteRate(it.rates?.bytes_out) },
@@ -129,9 +130,9 @@ function movesCard({ moves, moves_paused: isPaused, partitions }) {
 /** @param {Cluster} cluster */
 function render(cluster) {
   const { brokers, partitions, controller } = cluster;
-  const { id, status, rack, disk, into, out, leaders, replicas, map } = columnsOf(cluster);
+  const { id, status, version, rack, disk, into, out, leaders, replicas, map } = columnsOf(cluster);
   const voters = brokers.filter((it) => it.voter).map((it) => it.id);
-  const columns = [id, status, brokers.some((it) => it.rack) && rack, disk, into, out, brokers.length > 1 && { title: "Actions", style: "actions", cell: actions }];
+  const columns = [id, status, version, brokers.some((it) => it.rack) && rack, disk, into, out, brokers.length > 1 && { title: "Actions", style: "actions", cell: actions }];
   const faults = cluster.problems.filter((it) => it.check === "broker_faults");
   return [
     figures({

@@ -44,6 +44,7 @@ export interface Broker {
   address: string | null;
   url: string | null;
   rack: string | null;
+  version?: string | null;
   alive: boolean;
   reporting: boolean;
   state: string;

@@ -11,7 +11,9 @@ use serde_json::{Value, json};
 use crate::{User, admin::pages::text, erased::erased};
 
 pub(super) fn routes() -> Router {
-    let version = async || Json(json!({"version": env!("CARGO_PKG_VERSION"), "commitId": "unknown"}));
+    let version = async || {
+        Json(json!({"version": env!("CARGO_PKG_VERSION"), "commitId": alluvium_config::version::commit()}))
+    };
     Router::new()
         .route("/", post(root))
         .route("/v1/metadata/id", get(erased(identity)))

@@ -3,7 +3,7 @@
 //! Only the broker endpoint type is supported (KIP-919, v1). The controller type gets MISMATCHED_ENDPOINT_TYPE and
 //! unknown types get UNSUPPORTED_ENDPOINT_TYPE; a differential test checks this against Kafka 4.3.
 //! Brokers that are down are reported as fenced (KIP-1073, v2). On request,
-//! Alluvium-specific fields report each broker's state and HTTP URL, and the cluster's health.
+//! Alluvium-specific fields report each broker's state, version and HTTP URL, and the cluster's health.
 
 use std::sync::Arc;
 
@@ -54,9 +54,12 @@ pub(crate) async fn handle(
     let cluster = topics::describe_cluster(broker, context, query).await;
     let urls =
         if request.include_http_urls { monitoring::http_urls(broker).await } else { Default::default() };
+    let mut versions =
+        if request.include_versions { monitoring::versions(broker).await } else { Default::default() };
     let brokers = cluster.brokers.into_iter().map(|it| DescribeClusterBroker {
         broker_id: it.address.node_id,
         http_url: urls.get(&it.address.node_id).map(|url| url.as_str().into()).unwrap_or_default(),
+        software_version: versions.remove(&it.address.node_id).map(Str::from).unwrap_or_default(),
         host: it.address.host,
         port: it.address.port,
         rack: it.address.rack,

@@ -13,6 +13,7 @@ message! {
         include_fenced_brokers: bool = 2..;
         include_health: bool = .., tag 10000;
         include_http_urls: bool = .., tag 10001;
+        include_versions: bool = .., tag 10002;
     }
 }
 
@@ -55,5 +56,6 @@ message! {
         is_fenced: bool = 2..;
         state: Str = .., tag 10000;
         http_url: Str = .., tag 10001;
+        software_version: Str = .., tag 10002;
     }
 }

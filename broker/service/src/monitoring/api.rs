@@ -17,6 +17,7 @@ pub use status::{
 
 use super::{Monitor, calls};
 pub use crate::monitoring::{
+    calls::versions,
     events::{Event, EventKind},
     history::Traffic,
     report::Disk,

@@ -1,7 +1,9 @@
-//! Collects samples and reports from the other nodes.
+//! Collects samples, reports and versions from the other nodes.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use alluvium_config::version;
+use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
 use futures_util::future::join_all;
 use replication::ReplicationError;
@@ -26,6 +28,7 @@ pub(super) fn register(broker: &mut Broker) {
     rpc::register::<PullSamples>(broker);
     rpc::register::<PullHistory>(broker);
     rpc::register::<PullReport>(broker);
+    rpc::register::<PullVersion>(broker);
 }
 
 #[derive(Serialize, Deserialize)]
@@ -81,6 +84,35 @@ impl Call for PullReport {
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Report, ServiceError> {
         Ok(report::local(broker).await.ok_or(ReplicationError::Stopping)?)
     }
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct PullVersion;
+
+impl Call for PullVersion {
+    type Response = String;
+    const ID: CallId = CallId::Plain(60);
+    const TIMEOUT: Option<Duration> = Some(TIMEOUT);
+
+    async fn handle(self, _: &Arc<Broker>, _: &Principal) -> Result<String, ServiceError> {
+        Ok(version::with_commit())
+    }
+}
+
+/// The version of each node that responds, by node ID.
+pub async fn versions(broker: &Arc<Broker>) -> BTreeMap<i32, String> {
+    let pulls = live_peers(broker).into_iter().map(|peer| async move {
+        match PullVersion.send(broker, RouteTarget::Node(peer)).await {
+            Ok(version) => Some((peer, version)),
+            Err(it) => {
+                (it.error == ErrorCode::UnsupportedVersion).then(|| (peer, version::UNREPORTED.to_owned()))
+            }
+        }
+    });
+    let mut versions = BTreeMap::new();
+    versions.extend(join_all(pulls).await.into_iter().flatten());
+    versions.insert(broker.config.node_id, version::with_commit());
+    versions
 }
 
 pub(crate) fn live_peers(broker: &Broker) -> Vec<i32> {

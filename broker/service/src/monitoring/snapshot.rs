@@ -8,14 +8,14 @@ use std::{
 };
 
 use alluvium_protocol::ErrorCode;
-use futures_util::future::{join, join_all};
+use futures_util::future::{join_all, join3};
 use replication::{Assessment, PartitionName, metadata::MetadataImage};
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
 use super::{
     Monitor,
-    calls::{PullReport, live_peers},
+    calls::{PullReport, live_peers, versions},
     history::Traffic,
     report::{self, Report},
 };
@@ -41,6 +41,7 @@ pub(crate) struct Snapshot {
     pub(crate) assessment: Assessment,
     /// The reports of the nodes that responded.
     pub(crate) reports: BTreeMap<i32, Report>,
+    pub(crate) versions: BTreeMap<i32, String>,
     /// Sorted by name.
     pub(crate) topics: Vec<Arc<TopicStatus>>,
 }
@@ -103,14 +104,19 @@ pub(crate) async fn current(broker: &Arc<Broker>) -> Result<Arc<Snapshot>, Servi
     let remote = live_peers(broker).into_iter().map(|node| async move {
         Some((node, PullReport.send(broker, RouteTarget::Node(node)).await.ok()?))
     });
-    let (local, remote) = join(timeout(LOCAL_TIMEOUT, report::local(broker)), join_all(remote)).await;
+    let (local, remote, versions) =
+        join3(timeout(LOCAL_TIMEOUT, report::local(broker)), join_all(remote), versions(broker)).await;
     let local = local.ok().flatten().map(|report| (broker.config.node_id, report));
     let (shared, reports) = (Arc::clone(broker), remote.into_iter().flatten().chain(local).collect());
-    let snapshot = run_cancellable(move || assemble(&shared, reports)).await;
+    let snapshot = run_cancellable(move || assemble(&shared, reports, versions)).await;
     Ok(Arc::clone(cached.insert(Arc::new(snapshot.ok_or(ErrorCode::BrokerNotAvailable)?))))
 }
 
-fn assemble(broker: &Broker, mut reports: BTreeMap<i32, Report>) -> Snapshot {
+fn assemble(
+    broker: &Broker,
+    mut reports: BTreeMap<i32, Report>,
+    versions: BTreeMap<i32, String>,
+) -> Snapshot {
     let leaders_version = broker.node.leaders_version();
     let (image, assessment) = (broker.node.metadata(), broker.node.assess());
     let set = |names: &[PartitionName]| names.iter().cloned().collect::<HashSet<_>>();
@@ -144,7 +150,15 @@ fn assemble(broker: &Broker, mut reports: BTreeMap<i32, Report>) -> Snapshot {
         let traffic = traffic.get(&topic.id()).copied().unwrap_or_default();
         Arc::new(TopicStatus { topic, traffic, partitions })
     });
-    Snapshot { topics: topics.collect(), taken: Instant::now(), leaders_version, image, assessment, reports }
+    Snapshot {
+        topics: topics.collect(),
+        taken: Instant::now(),
+        leaders_version,
+        image,
+        assessment,
+        reports,
+        versions,
+    }
 }
 
 fn placement(broker: &Broker, topic: &Topic, index: i32, down: &[i32]) -> PartitionStatus {

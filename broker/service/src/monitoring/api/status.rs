@@ -139,6 +139,7 @@ pub struct BrokerStatus {
     pub address: Option<BrokerAddress>,
     pub rack: Option<String>,
     pub http_url: Option<String>,
+    pub version: Option<String>,
     pub is_alive: bool,
     /// False if the broker is down, slow or runs an older version. Its traffic, sizes and groups are then missing.
     pub has_reported: bool,
@@ -174,6 +175,7 @@ pub async fn brokers(caller: &Caller) -> Result<Brokers, ServiceError> {
             address: broker.address_of(info, context.listener),
             rack: info.rack.clone(),
             http_url: urls.remove(&info.id),
+            version: snapshot.versions.get(&info.id).cloned(),
             is_alive,
             has_reported: report.is_some(),
             state: crate::monitoring::sampler::state_name(image.node_state(info.id)),
