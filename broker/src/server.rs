@@ -14,6 +14,7 @@
 //! transfer leadership while clients are still connected to learn of it, finish in-flight requests, then write a
 //! checkpoint.
 
+mod embedded;
 mod fault_switch;
 mod guards;
 mod guests;
@@ -66,6 +67,7 @@ use tokio::{
 };
 use tracing_subscriber::{layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
+pub use self::embedded::Embedded;
 use self::{
     guards::{PortSecurity, warn_about_open_ports},
     threads::{BLOCKING_THREADS, Balancer, DISK_TIMEOUT, READER_NICE, RuntimeThread, reader_runtime},
@@ -95,7 +97,9 @@ pub(crate) const FOR_COMMANDS: alluvium_cli::Server = alluvium_cli::Server {
         }
         run_on(sockets, options)
     },
-    run_until: |sockets, options, stop, ready| run_on_until(Some(sockets), options, Some(stop), ready),
+    run_until: |sockets, options, stop, ready| {
+        run_on_until(Some(sockets), options, Some(stop), Box::new(|addresses, _| ready(addresses)))
+    },
 };
 
 /// Like `run`, but uses the pre-bound sockets in `given`, if any.
@@ -106,7 +110,7 @@ fn run_on(given: Option<Arc<Sockets>>, options: ServerOptions) -> anyhow::Result
         tracing::warn!("{warning}");
     }
     loop {
-        match run_on_until(given.clone(), options.clone(), None, Box::new(|_| {})) {
+        match run_on_until(given.clone(), options.clone(), None, Box::new(|_, _| {})) {
             Err(error) if matches!(error.downcast_ref(), Some(ReplicationError::Suspect(_))) => {
                 tracing::warn!("restarting this node to rejoin its cluster");
             }
@@ -125,8 +129,11 @@ pub fn run_until(
     stop: Option<tokio::sync::oneshot::Receiver<()>>,
     ready: impl FnOnce(&Addresses),
 ) -> anyhow::Result<()> {
-    run_on_until(None, options, stop, Box::new(ready))
+    run_on_until(None, options, stop, Box::new(|addresses, _| ready(addresses)))
 }
+
+/// Receives a server's addresses, and the URLs of its AMQP and MQTT ports.
+type Ready<'a> = Box<dyn FnOnce(&Addresses, [Option<String>; 2]) + 'a>;
 
 /// Like `run_until`, but uses the pre-bound sockets in `given`, if any. It is not generic, so that the server is compiled
 /// once.
@@ -134,8 +141,9 @@ fn run_on_until(
     given: Option<Arc<Sockets>>,
     options: ServerOptions,
     stop: Option<tokio::sync::oneshot::Receiver<()>>,
-    ready: Box<dyn FnOnce(&Addresses) + '_>,
+    ready: Ready<'_>,
 ) -> anyhow::Result<()> {
+    alluvium_config::version::set_commit(crate::COMMIT);
     let ServerOptions { config, ephemeral, print_ready, temporary, disk } = options;
     let (config, ephemeral) = match ephemeral {
         true => {
@@ -198,7 +206,7 @@ fn run_on_until(
                 // Keep running even if the parent process has closed the pipe.
                 let _ = writeln!(stdout, "{line}").and_then(|()| stdout.flush());
             }
-            ready(addresses);
+            ready(addresses, [amqp, mqtt]);
         }));
     let Threads { admin, auth, heartbeat, workers } = threads;
     RuntimeThread::stop_all(auth.into_iter().chain(heartbeat).chain([admin]).chain(workers));
@@ -391,6 +399,7 @@ async fn serve(
         memory_bytes = broker.pools.total(),
         threads = node.workers().len(),
         open_to,
+        version = alluvium_config::version::with_commit(),
         "ready"
     );
     ready(&addresses, [amqp_url, mqtt_url]);

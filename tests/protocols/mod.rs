@@ -1,6 +1,7 @@
 //! What holds across all protocols: each reads the records of the others, and a trace follows them.
 
 mod clients;
+mod embedded;
 mod limits;
 mod threads;
 mod traces;
