@@ -12,6 +12,8 @@
 //! | `routing` | relays connections around a broken link |
 //! | `replica_stats` | queries disk usage, and the offsets and sizes of replicas |
 //! | `health` | summarizes the cluster's health |
+//! | `catch_up` | decides whether this node holds its data |
+mod catch_up;
 pub(crate) mod clocks;
 mod epochs;
 pub(crate) mod health;

@@ -72,6 +72,8 @@ pub(crate) const PRODUCER_ID_BLOCK: i64 = 1000;
 pub(crate) const NO_REPLICA: ReplicaId = ReplicaId(0);
 /// The default replication factor.
 pub const STANDARD_REPLICATION_FACTOR: usize = 3;
+/// The replication factor that tolerates two failures.
+pub(crate) const WIDE_REPLICATION_FACTOR: usize = 5;
 
 /// Config values keyed by their Kafka names.
 pub type Configs = BTreeMap<String, String>;

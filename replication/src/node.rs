@@ -46,7 +46,7 @@ use crate::{
     metadata::{
         Configs, MetadataError, MetadataImage, NewTopic, TopicInfo,
         access::{Access, AccessChange},
-        features::FeatureChange,
+        features::{Cause, FeatureChange},
     },
     partition::storage::space::DiskSpace,
     peers::known_loss,
@@ -140,6 +140,11 @@ impl Node {
     /// Zeroes WAL records that are already durable in segments. Blocks for seconds.
     pub fn wipe_wal(&self) {
         self.context.flusher.wipe();
+    }
+
+    /// Why the WAL cannot get another file, for example because its disk is full.
+    pub fn wal_growth_error(&self) -> Option<String> {
+        self.context.flusher.growth_error()
     }
 
     pub fn flusher_stats(&self) -> FlusherStats {
@@ -304,6 +309,14 @@ impl Node {
         self.membership.assess()
     }
 
+    pub fn lagging_replicas(&self) -> usize {
+        self.membership.lagging_replicas()
+    }
+
+    pub fn replicas_behind_leaders(&self) -> BoxFuture<'_, usize> {
+        Box::pin(self.membership.replicas_behind_leaders())
+    }
+
     pub fn offsets_at_leaders<'a>(
         &'a self,
         partitions: &'a [(&'a TopicInfo, i32)],
@@ -410,9 +423,18 @@ impl Node {
     pub fn change_features(
         &self,
         changes: Vec<FeatureChange>,
+        cause: Cause,
         validate_only: bool,
     ) -> BoxFuture<'_, Result<(), MetadataError>> {
-        Box::pin(self.controller.change_features(changes, validate_only))
+        Box::pin(self.controller.change_features(changes, cause, validate_only))
+    }
+
+    pub fn is_upgrading(&self) -> bool {
+        self.controller.is_upgrading()
+    }
+
+    pub fn runs_older_version(&self, node: i32) -> bool {
+        self.controller.runs_older_version(node)
     }
 
     pub fn confirmed_metadata(&self) -> BoxFuture<'_, Result<Arc<MetadataImage>, ReplicationError>> {

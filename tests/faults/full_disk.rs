@@ -387,3 +387,24 @@ fn a_full_disk_delays_mqtt_acknowledgements_and_ends_a_connection_that_cannot_be
     assert_eq!(patient.code_of(PUBACK).unwrap(), 0);
     assert_eq!(reader.payloads(1), "stored");
 }
+
+#[test]
+#[ignore = ".ci/run system"]
+fn a_full_disk_of_the_write_ahead_log_is_reported_as_full() {
+    let disk = SmallDisk::mount(32);
+    let data = tempfile::tempdir().expect("a directory");
+    let wal_dir = format!("--set=wal.dir={}", disk.path().join("wal").display());
+    let broker = Broker::on(data.path(), &["--set=wal.file.bytes=4194304", &wal_dir]);
+    let mut connection = connect(&broker);
+    assert_eq!(peer::create_topic(&mut connection, TOPIC, 1).expect("a response"), 0);
+    disk.fill("other");
+    assert_eq!(broker.metric("alluvium_wal_disk_free_bytes"), 0);
+    assert!(broker.metric("alluvium_wal_disk_size_bytes") < broker.metric("alluvium_storage_size_bytes"));
+    let batch = peer::batch(&["x".repeat(20_000)]);
+    eventually("the health check names the cause", || {
+        connection
+            .send(&peer::produce_request(TOPIC, 0, batch.clone(), 100).with_acks(0), 9)
+            .expect("a request");
+        http_get(&broker.admin, "/healthz").contains("No space left on device")
+    });
+}

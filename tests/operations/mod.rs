@@ -2,9 +2,12 @@
 
 mod coordinators;
 mod corruption;
+mod feature_levels;
 mod growth;
 mod identity;
 mod markers;
+mod moves;
+mod placement;
 mod recovery;
 mod signals;
 
@@ -115,6 +118,8 @@ struct Site {
     seeds: String,
     /// Whether a kill simulates a power cut. If false, unsynced writes go to the real files and survive a kill.
     cuts_power: bool,
+    /// The rack of each node, as one letter.
+    racks: &'static str,
 }
 
 impl Site {
@@ -127,6 +132,7 @@ impl Site {
             nodes: BTreeMap::new(),
             seeds,
             cuts_power: true,
+            racks: "",
         }
     }
 
@@ -175,6 +181,7 @@ impl Site {
         line.split(' ')
             .map(str::to_owned)
             .chain(disk)
+            .chain(self.racks.chars().nth(id - 1).map(|rack| format!("--set=broker.rack={rack}")))
             .chain(SETTINGS.map(|it| format!("--set={it}")))
             .collect()
     }

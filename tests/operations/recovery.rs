@@ -57,6 +57,11 @@ impl Site {
                 .any(|it| it.starts_with("alluvium_replication_bytes_behind") && !it.ends_with(" 0"))
         };
         eventually("all replicas have caught up", || !self.nodes.values().any(behind));
+        let is_settled = |node: &Broker| {
+            let moves = super::run(&node.bootstrap, "cluster moves -O json", "");
+            moves.code == 0 && moves.rows().is_empty()
+        };
+        eventually("the moves have ended", || self.nodes.values().all(is_settled));
         self.wait_until_healthy();
     }
 

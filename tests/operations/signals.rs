@@ -127,7 +127,7 @@ impl Site {
     }
 
     /// Crashes a replica's Raft task repeatedly, until the node stops restarting it.
-    fn crash_raft_task(&self, id: usize, topic: &str) {
+    pub(super) fn crash_raft_task(&self, id: usize, topic: &str) {
         fs::write(self.switch(id), format!("panic {topic}")).expect("writing the fault switch file");
         let produce = || {
             let request = peer::produce_request(topic, 0, peer::batch(&["x".to_owned()]), 100).with_acks(1);

@@ -201,6 +201,12 @@ fn from_kafka(path: &Path, mut pairs: BTreeMap<String, String>) -> Contents {
                 "{}: {name} = -1 is ignored: request memory is always limited",
                 path.display()
             ));
+        } else if name == "offsets.topic.replication.factor" {
+            contents.warnings.push(format!(
+                "{}: {name} is ignored: the topic has three replicas, or five on five or more nodes",
+                path.display()
+            ));
+            contents.values.push((name, value));
         } else if name.starts_with("controller.quorum.") {
             contents.warnings.push(format!(
                 "{}: {name} is ignored: nodes of a cluster find each other by peer.seeds (--seeds)",

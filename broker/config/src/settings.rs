@@ -414,6 +414,8 @@ pub const SETTINGS: &[Setting] = &[
         "Restricts this node to the cluster with this ID, as shown by `alluvium cluster info`. A new cluster is \
          created with this ID, and needs all seeds to bootstrap.",
     ),
+    dynamic_setting("feature.levels.hold"),
+    dynamic_setting("leader.preferred.rack"),
     dynamic_setting("replica.absence.max.ms"),
     dynamic_setting("replica.moves.enable"),
     dynamic_setting("replica.moves.disk.max.percent"),
@@ -623,7 +625,7 @@ pub const SETTINGS: &[Setting] = &[
         "offsets.topic.replication.factor",
         integer(1, 32_767),
         "3",
-        "The replication factor of __consumer_offsets.",
+        "The replication factor of __consumer_offsets, which follows the number of nodes instead (see SIZING.md).",
     ),
     setting(
         "offsets.retention.minutes",

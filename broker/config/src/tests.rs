@@ -296,6 +296,7 @@ fn kafka_server_properties_is_accepted() {
             "inter.broker.listener.name",
             "num.network.threads",
             "num.recovery.threads.per.data.dir",
+            "offsets.topic.replication.factor",
             "process.roles",
             "socket.receive.buffer.bytes",
         ];

@@ -166,9 +166,11 @@ async fn ready(State(admin): State<Admin>, RawQuery(query): RawQuery) -> impl In
         // After the caught-up check has passed once, it is not evaluated again. If it were, one broker's failure could
         // make this probe fail on all other brokers and take them out of service.
         Some(operator) if has_param("caught-up=1") && !admin.has_caught_up.load(Ordering::Relaxed) => {
-            let behind = operator.lagging_replicas();
-            admin.has_caught_up.fetch_or(behind == 0, Ordering::Relaxed);
-            behind
+            if let Err(reason) = operator.confirm_caught_up().await {
+                return (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n"));
+            }
+            admin.has_caught_up.store(true, Ordering::Relaxed);
+            0
         }
         _ => 0,
     };

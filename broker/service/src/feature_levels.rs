@@ -7,17 +7,19 @@ use alluvium_protocol::{
     messages::update_features::{FeatureUpdate, UpdateFeaturesRequest},
 };
 use futures_util::FutureExt;
-use replication::metadata::{MetadataError, features::FeatureChange};
+use replication::metadata::{
+    MetadataError,
+    features::{Cause, FeatureChange},
+};
 
-use crate::{broker::Broker, error::ServiceError, rpc::kafka::send_to_controller};
+use crate::{broker::Broker, context::Context, error::ServiceError, rpc::kafka::send_to_controller};
 
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Ensures that a cluster feature's level is at least `level`. Fails with UNSUPPORTED_VERSION if a node must be
-/// upgraded first. Any other failure is reported as the retriable COORDINATOR_NOT_AVAILABLE.
+/// upgraded first, or the levels are held. Any other failure is reported as the retriable COORDINATOR_NOT_AVAILABLE.
 pub(crate) async fn raise(broker: &Broker, (name, level): (&'static str, i16)) -> Result<(), ServiceError> {
-    let image = broker.node.metadata();
-    if image.features.levels.get(name).is_some_and(|known| *known >= level) {
+    if broker.node.metadata().features.level(name) >= level {
         return Ok(());
     }
     request_level(broker, name, level).boxed().await.map_err(|ServiceError { error, reason, .. }| {
@@ -25,17 +27,51 @@ pub(crate) async fn raise(broker: &Broker, (name, level): (&'static str, i16)) -
         // node. That case is retriable, and can only be recognized by the message text.
         let is_final = error == ErrorCode::InvalidUpdateVersion
             && !reason.ends_with(replication::metadata::features::SILENT);
-        ServiceError::new(
-            if is_final { ErrorCode::UnsupportedVersion } else { ErrorCode::CoordinatorNotAvailable },
-            reason,
-        )
+        let code = if is_final { ErrorCode::UnsupportedVersion } else { ErrorCode::CoordinatorNotAvailable };
+        let mut error = ServiceError::new(code, reason);
+        name_older_controller(broker, &mut error);
+        error
     })
+}
+
+/// Like [`raise`], and names the client in the audit log if the level rises.
+pub(crate) async fn raise_for(
+    broker: &Broker,
+    context: &Context,
+    (name, level): (&'static str, i16),
+) -> Result<(), ServiceError> {
+    if broker.node.metadata().features.level(name) < level {
+        raise(broker, (name, level)).boxed().await?;
+        audit_first_use(context, name, level);
+    }
+    Ok(())
+}
+
+/// Records the client whose request raised a level.
+pub(crate) fn audit_first_use(context: &Context, feature: &str, level: i16) {
+    let principal = context.principal.as_str();
+    tracing::info!(target: "audit", principal, peer = %context.peer, feature, to = level, "first use of a feature");
+}
+
+/// An older controller says only that a new feature or setting does not exist. This adds the node to upgrade.
+pub(crate) fn name_older_controller(broker: &Broker, error: &mut ServiceError) {
+    use ErrorCode::{InvalidConfig, InvalidRequest, InvalidUpdateVersion, UnsupportedVersion};
+    if matches!(error.error, InvalidConfig | InvalidRequest | InvalidUpdateVersion | UnsupportedVersion)
+        && let Some(node) = broker.node.controller().filter(|node| broker.node.runs_older_version(*node))
+    {
+        error.reason +=
+            &format!(" (the controller runs an older version: for new features, upgrade node {node})");
+    }
 }
 
 async fn request_level(broker: &Broker, name: &'static str, level: i16) -> Result<(), ServiceError> {
     if broker.node.handles_metadata_changes() {
         let change = FeatureChange { name: name.to_owned(), level, lowers: false };
-        return broker.node.change_features(vec![change], false).await.map_err(error_for_broker);
+        return broker
+            .node
+            .change_features(vec![change], Cause::FirstUse, false)
+            .await
+            .map_err(error_for_broker);
     }
     let update = FeatureUpdate {
         feature: Str::from_static(name),

@@ -22,7 +22,7 @@ use replication::{
 
 use crate::{
     broker::Broker,
-    configs::topic_settings::{default_factor, internal_factor},
+    configs::topic_settings::{coordinator_factor, default_factor},
     rpc::kafka::send_to_controller,
 };
 
@@ -78,13 +78,17 @@ pub(crate) fn place_topic(
     factor: i16,
 ) -> Result<Vec<Vec<i32>>, MetadataError> {
     let brokers = candidates(broker, factor);
-    let first =
-        broker.node.metadata().topics.len() + Arc::strong_count(&broker.state::<Creations>().uncommitted) - 1;
+    let image = broker.node.metadata();
+    let first = image.topics.len() + Arc::strong_count(&broker.state::<Creations>().uncommitted) - 1;
     let mut placed = place_replicas(&brokers, first, partitions, factor)?;
     for (turn, replicas) in (first..).zip(&mut placed) {
         let live = Vec::from_iter((0..replicas.len()).filter(|at| broker.node.is_alive(replicas[*at])));
         if live.first().is_some_and(|at| *at > 0) {
             replicas.swap(0, live[turn / brokers.len() % live.len()]);
+        }
+        let is_preferred = |node: &i32| image.is_in_preferred_rack(*node) && broker.node.is_alive(*node);
+        if let Some(at) = replicas.iter().position(is_preferred) {
+            replicas.swap(0, at);
         }
     }
     Ok(placed)
@@ -126,7 +130,8 @@ pub(crate) async fn create_with_defaults(
     broker: &Broker,
     name: &str,
 ) -> Result<Arc<TopicInfo>, MetadataError> {
-    let (coordinators, config) = (internal_factor(broker), &broker.config);
+    let coordinators = coordinator_factor(broker);
+    let config = &broker.config;
     let (partitions, factor, configs) = match name {
         CONSUMER_OFFSETS => (config.offsets_topic_partitions, coordinators, &COORDINATOR_CONFIGS[..]),
         TRANSACTION_STATE => (config.transaction_topic_partitions, coordinators, &COORDINATOR_CONFIGS[..]),

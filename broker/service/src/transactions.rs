@@ -222,16 +222,19 @@ impl Transactions {
     /// cluster.
     ///
     /// # Errors
-    /// COORDINATOR_NOT_AVAILABLE, with the reason that transactions cannot be enabled yet.
-    pub(crate) async fn begin(&self, broker: &Broker) -> Result<(), (ErrorCode, String)> {
+    /// COORDINATOR_NOT_AVAILABLE, with the reason that transactions cannot be enabled yet, or UNSUPPORTED_VERSION if the
+    /// feature levels are held.
+    pub(crate) async fn begin(&self, broker: &Broker, context: &Context) -> Result<(), (ErrorCode, String)> {
         if broker.partitions.topic(TRANSACTION_STATE).is_some() {
             return Ok(());
         }
-        let begun = match feature_levels::raise(broker, FEATURE).await.map_err(|error| error.reason) {
+        let begun = match feature_levels::raise_for(broker, context, FEATURE).await {
             Ok(()) => {
                 topics::create_with_defaults(broker, TRANSACTION_STATE).await.map_err(|it| it.to_string())
             }
-            Err(reason) => Err(reason),
+            // Unlike an upgrade, a hold does not end by itself, so the client should not wait.
+            Err(it) if broker.node.metadata().holds_feature_levels() => return Err((it.error, it.reason)),
+            Err(it) => Err(it.reason),
         };
         match begun {
             Ok(_) => {

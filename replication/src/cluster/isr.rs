@@ -191,7 +191,15 @@ impl IsrTracker {
             **replica == partition.replica()
                 || has >= expected.unwrap_or(unknown) && self.membership.is_alive(**it)
         });
-        let in_sync = in_sync.fold(0, |bits, (place, _)| bits | 1 << place);
+        let in_sync = in_sync.fold(0_u32, |bits, (place, _)| bits | 1 << place);
+        let is_complete = nodes.iter().zip(replicas).enumerate().all(|(place, (node, replica))| {
+            // The Raft group drops a replica just before the metadata does, and its successor counts only from then on.
+            let is_dropped =
+                || topic.moves.leaving.contains(replica) && progress.iter().all(|(id, _)| id != replica);
+            in_sync >> place & 1 == 1 || is_dropped() && self.membership.is_alive(*node)
+        });
+        // With all bits set, the ISR stays complete when a reassignment shifts the replicas' places.
+        let in_sync = if is_complete { u32::MAX } else { in_sync };
         if !moves && in_sync != partition.in_sync() {
             round.isr_changes.add(partition, nodes, in_sync);
         }

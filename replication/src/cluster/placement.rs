@@ -2,9 +2,11 @@
 //!
 //! ```text
 //!  a topic has fewer than three replicas   add replicas once there are nodes, unless the replication factor was deliberate
+//!  there are five nodes, or no longer      give the internal topics five replicas, or three again
 //!  a node is being decommissioned          move its replicas to other nodes, then remove it
 //!  a node has been down for a long time    rebuild its replicas on other nodes; it stays in the cluster
 //!  two replicas share a rack               move one to an unused rack
+//!  a rack is preferred for leaders         put its replicas first, and move one there if it has none
 //!  the load is uneven                      move replicas and preferred leaders (`Plan::balance`, `Meter`)
 //!  a user requests a reassignment          `Node::reassign`; it is pinned until one of its nodes is decommissioned or lost
 //! ```
@@ -186,6 +188,7 @@ impl Placement {
             let mut plan = Plan::new(image, presence.clone(), survey);
             plan.limits =
                 image.brokers.keys().map(|node| (*node, self.context.replica_limit(*node))).collect();
+            plan.is_upgrading = self.controller.is_upgrading();
             let reason = plan.plan_moves(|topic| all_grow || meter.is_internal(topic), meter);
             (plan, reason)
         };

@@ -159,6 +159,12 @@ impl MetadataStore {
         let may_shorten = finalized.levels.contains_key(features::ASSIGNMENTS);
         let shortened = (is_certain && may_shorten).then(|| delta::shorten(&before, records));
         let image = self.append(**change_lock, shortened.as_deref().unwrap_or(records)).await?;
+        for (feature, level) in &image.features.levels {
+            let previous = before.features.level(feature);
+            if *level > previous {
+                tracing::info!(target: "audit", feature, from = previous, to = level, "feature level raised");
+            }
+        }
         self.is_uncertain.store(false, Ordering::Relaxed);
         self.compact_metadata_log(change_lock).await;
         Ok(image)

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use super::Controller;
 use crate::metadata::{
     MetadataError, MetadataImage, MetadataRecord,
-    features::{FeatureChange, FeatureLevels, Levels, known},
+    features::{Cause, FeatureChange, FeatureLevels, Levels, known},
 };
 
 impl Controller {
@@ -16,14 +16,14 @@ impl Controller {
     pub(crate) async fn change_features(
         self: &Arc<Self>,
         changes: Vec<FeatureChange>,
+        cause: Cause,
         validate_only: bool,
     ) -> Result<(), MetadataError> {
         let controller = Arc::clone(self);
         self.run_to_completion(async move {
             let change_lock = controller.change_lock().await?;
-            let planned = controller.plan_features(&controller.context.metadata(), &changes)?;
+            let planned = controller.plan_features(&controller.context.metadata(), &changes, cause)?;
             let Some(after) = planned.filter(|_| !validate_only) else { return Ok(()) };
-            tracing::info!(levels = ?after.levels, "feature levels changed");
             controller.commit_and_reconcile(&change_lock, &[MetadataRecord::Features(after)]).await?;
             Ok(())
         })
@@ -47,7 +47,7 @@ impl Controller {
         if raises.is_empty() {
             return Ok(None);
         }
-        Ok(self.plan_features(image, &raises)?.map(MetadataRecord::Features))
+        Ok(self.plan_features(image, &raises, Cause::FirstUse)?.map(MetadataRecord::Features))
     }
 
     /// Computes the feature levels that result from `changes`. Returns `None` if no level changes.
@@ -55,14 +55,35 @@ impl Controller {
         &self,
         image: &MetadataImage,
         changes: &[FeatureChange],
+        cause: Cause,
     ) -> Result<Option<FeatureLevels>, MetadataError> {
         let nodes = self.known_levels(image);
         let mut after = (*image.features).clone();
         for change in changes {
+            let FeatureChange { name, level, .. } = change;
+            if cause == Cause::FirstUse && image.holds_feature_levels() && *level > after.level(name) {
+                return Err(MetadataError::Feature(format!(
+                    "this needs level {level} of feature '{name}', and the levels are held (feature.levels.hold): an \
+                     operator can raise it with 'alluvium cluster features {name}={level}'"
+                )));
+            }
             after.levels = after.changed(change, &nodes)?;
         }
         // Use the metadata offset as the feature epoch, because that offset only increases.
         Ok((after != *image.features).then_some(FeatureLevels { epoch: image.next_offset, ..after }))
+    }
+
+    /// Whether a node's last handshake showed that it lacks a feature level that this version supports.
+    pub(crate) fn runs_older_version(&self, node: i32) -> bool {
+        let own = FeatureLevels { epoch: 0, levels: known() };
+        let other = self.context.peer_transport.as_ref().and_then(|it| it.registry.levels_of(node));
+        other.is_some_and(|other| own.unknown_to(&other).is_some())
+    }
+
+    /// Whether an older version runs in the cluster, or the operator keeps the option to return to one.
+    pub(crate) fn is_upgrading(&self) -> bool {
+        let image = self.context.metadata();
+        image.holds_feature_levels() || image.brokers.keys().any(|node| self.runs_older_version(*node))
     }
 
     /// Each node's supported levels from its last handshake, even if it is down now; `None` if there has been no

@@ -3,6 +3,7 @@
 //! ```text
 //!  handshake    each node reports the highest level that it supports for each feature
 //!  on request   the controller raises a level if every node supports it
+//!  on first use the same, unless `feature.levels.hold` is set
 //!  afterwards   a version that does not support the level is rejected, and cannot read the metadata
 //! ```
 //! Until a level is raised, nodes can be downgraded.
@@ -142,12 +143,26 @@ pub struct FeatureChange {
     pub lowers: bool,
 }
 
+/// Why a feature level changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// An operator's UpdateFeatures request.
+    Request,
+    /// A client needs the feature. A hold prevents this.
+    FirstUse,
+}
+
 /// The highest levels that this version supports.
 pub(crate) fn known() -> Levels {
     FEATURES.iter().map(|feature| (feature.name.to_owned(), feature.newest)).collect()
 }
 
 impl FeatureLevels {
+    /// A feature's finalized level.
+    pub fn level(&self, name: &str) -> i16 {
+        self.levels.get(name).copied().unwrap_or(0)
+    }
+
     /// The name and finalized level of the first feature that a node cannot support. `known` holds the highest level
     /// that the node supports for each feature.
     pub(crate) fn unknown_to(&self, known: &Levels) -> Option<(&str, i16)> {
@@ -166,7 +181,7 @@ impl FeatureLevels {
         let FeatureChange { name, level, lowers } = change;
         let message = |reason: String| format!("feature '{name}' cannot have level {level}: {reason}");
         let invalid = |reason| MetadataError::Feature(message(reason));
-        let now = self.levels.get(name).copied().unwrap_or(0);
+        let now = self.level(name);
         let feature = FEATURES.iter().find(|feature| feature.name == name);
         let newest = feature
             .map(|feature| feature.newest)

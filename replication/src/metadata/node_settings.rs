@@ -12,6 +12,8 @@ const PAUSE: &str = "replica.moves.paused";
 const MAX_DISK_PERCENT: &str = "replica.moves.disk.max.percent";
 const RATE: &str = "leader.replication.throttled.rate";
 const MAX_ABSENCE_SETTING: &str = "replica.absence.max.ms";
+const HOLD: &str = "feature.levels.hold";
+const PREFERRED_RACK: &str = "leader.preferred.rack";
 const CHECKS: &str = "log.check.interval.ms";
 const CLEANER_BACKOFF: &str = "log.cleaner.backoff.ms";
 const CLEANER_MEMORY: &str = "log.cleaner.dedupe.buffer.size";
@@ -60,6 +62,18 @@ pub const NODE_SETTINGS: &[TopicSetting] = &[
         SettingKind::Long { min: 1 },
         "900000",
         "Milliseconds that a broker may be down before its replicas and its metadata voter role move to other brokers",
+    ),
+    TopicSetting::new(
+        HOLD,
+        SettingKind::Boolean,
+        "false",
+        "Whether feature levels rise only at an operator's request, and not on first use, so that a downgrade stays possible",
+    ),
+    TopicSetting::new(
+        PREFERRED_RACK,
+        SettingKind::Text,
+        "",
+        "The rack (broker.rack) whose brokers lead all partitions while they can",
     ),
     TopicSetting::new(
         CHECKS,
@@ -122,6 +136,16 @@ impl MetadataImage {
     /// Whether all reassignments are paused.
     pub fn moves_are_paused(&self) -> bool {
         self.node_setting(None, PAUSE) == Some("true")
+    }
+
+    /// Whether the first use of a feature is rejected instead of raising its level.
+    pub fn holds_feature_levels(&self) -> bool {
+        self.node_setting(None, HOLD) == Some("true")
+    }
+
+    /// False for all nodes if no rack is preferred.
+    pub fn is_in_preferred_rack(&self, node: i32) -> bool {
+        self.rack(node).is_some_and(|rack| self.node_setting(None, PREFERRED_RACK) == Some(rack))
     }
 
     /// Whether automatic moves are enabled. Decommissioning moves replicas regardless.

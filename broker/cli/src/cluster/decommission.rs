@@ -15,7 +15,7 @@ use super::{
         output::{Column, Report},
     },
     POLL_INTERVAL,
-    nodes::{PAUSE, STALL_TIMEOUT, STATE},
+    nodes::{PAUSE, STALL_TIMEOUT, STATE, is_in_state},
     partitions,
 };
 use crate::error::CommandError;
@@ -37,7 +37,10 @@ pub(super) async fn run(context: &Context, arguments: &DecommissionArgs) -> Resu
     let client = Client::connect(&context.settings).await?;
     let broker = arguments.broker;
     let state = (!arguments.cancel).then_some("leaves");
-    client.set_on_broker(Some(broker), STATE, state).await?;
+    let stays_in_maintenance = arguments.cancel && is_in_state(&client, broker, "maintenance").await?;
+    if !stays_in_maintenance {
+        client.set_on_broker(Some(broker), STATE, state).await?;
+    }
     let begun = Instant::now();
     let mut first = None;
     // The number of partitions left on the broker, and the last time that progress was made or a stall was reported.
@@ -82,6 +85,7 @@ pub(super) async fn run(context: &Context, arguments: &DecommissionArgs) -> Resu
         ],
     );
     let state = match (arguments.cancel, arguments.wait) {
+        (true, _) if stays_in_maintenance => "maintenance",
         (true, _) => "serves",
         (false, true) => "gone",
         (false, false) => "leaves",

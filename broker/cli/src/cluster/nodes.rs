@@ -7,7 +7,7 @@ use alluvium_client::{
     connection::kafka_failure,
     failure::{Exit, Failure},
 };
-use alluvium_protocol::{apis::METADATA_VERSION, messages::alter_partition_reassignments::PIN};
+use alluvium_protocol::{ErrorCode, apis::METADATA_VERSION, messages::alter_partition_reassignments::PIN};
 use clap::{Args, ValueEnum};
 use replication::metadata::features::FEATURES;
 use serde_json::json;
@@ -93,6 +93,18 @@ pub(super) async fn maintenance(
         Switch::On => Some("maintenance"),
         Switch::Off => None,
     };
+    // To the controller, ending maintenance and cancelling a decommission are the same request.
+    if is_in_state(&client, arguments.broker, "decommissioning").await? {
+        let item = format!("broker {}", arguments.broker);
+        let failure = Failure::kafka(
+            ErrorCode::InvalidRequest.number(),
+            &item,
+            format!("{item} is being decommissioned"),
+        );
+        return Err(failure
+            .hint(format!("to keep it: alluvium cluster decommission {} --cancel", arguments.broker))
+            .into());
+    }
     client.set_on_broker(Some(arguments.broker), STATE, state).await?;
     let mut last_notice = Instant::now();
     let leads = loop {
@@ -125,6 +137,12 @@ pub(super) async fn maintenance(
     );
     report.row(json!({ "broker": arguments.broker, "state": state.unwrap_or("serves"), "leads": leads }));
     report.print(&context.terminal)
+}
+
+/// Whether `cluster info` shows a broker in this state, regardless of whether it is up.
+pub(super) async fn is_in_state(client: &Client, broker: i32, state: &str) -> Result<bool, Failure> {
+    let mut brokers = client.cluster_health().await?.into_iter().flat_map(|it| it.brokers);
+    Ok(brokers.any(|it| it.broker_id == broker && it.state.ends_with(state)))
 }
 
 pub(super) async fn balance(context: &Context, arguments: &BalanceArgs) -> Result<Exit, CommandError> {

@@ -79,8 +79,8 @@ pub fn decided(
     }
 }
 
-/// Records an authorized request to change a user, ACL or quota. It is logged up front, because the change proceeds
-/// even if the client disconnects.
+/// Records an authorized request to change a user, ACL, quota or feature level. It is logged up front, because the
+/// change proceeds even if the client disconnects.
 pub fn change_requested(context: &Context, change: &str, subject: impl Display) {
     if !context.is_forwarded {
         let (principal, peer, subject) = (context.principal.as_str(), context.peer, subject.to_string());

@@ -70,7 +70,7 @@ pub async fn set(
     let change = if secret.is_some() { "create an access key" } else { "delete an access key" };
     audit::change_requested(&caller.context, change, format_args!("{id} of {user}"));
     if secret.is_some() {
-        feature_levels::raise(&caller.broker, (SQS, 1)).await?;
+        feature_levels::raise_for(&caller.broker, &caller.context, (SQS, 1)).await?;
     }
     SetAccessKey { user, id, secret }.send_with_retries(&caller.broker, RouteTarget::Controller).await
 }

@@ -38,6 +38,17 @@ pub(crate) fn internal_factor(broker: &Broker) -> i16 {
     broker.node.metadata().eligible_nodes().len().clamp(1, DEFAULT_REPLICAS) as i16
 }
 
+/// The replication factor of a new `__consumer_offsets` or `__transaction_state`. It grows later if more nodes are up.
+pub(crate) fn coordinator_factor(broker: &Broker) -> i16 {
+    if broker.node.is_upgrading() {
+        return internal_factor(broker);
+    }
+    let image = broker.node.metadata();
+    let eligible = image.eligible_nodes();
+    let live = Vec::from_iter(eligible.iter().copied().filter(|node| broker.node.is_alive(*node)));
+    eligible.len().clamp(1, image.coordinator_factor(&live)) as i16
+}
+
 /// The replication factor for a topic that is created without one.
 pub(crate) fn default_factor(broker: &Broker) -> i16 {
     let brokers = broker.node.metadata().eligible_nodes().len();

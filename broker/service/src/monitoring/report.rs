@@ -1,6 +1,6 @@
 //! What only one node knows: its disk, its replicas, its traffic and the groups that it coordinates.
 
-use std::{cmp::Reverse, collections::HashMap, ops::Range, sync::Arc};
+use std::{cmp::Reverse, collections::HashMap, ops::Range, path::Path, sync::Arc};
 
 use consumer_groups::request::{ListGroups, ListedGroup, Request, Response};
 use serde::{Deserialize, Serialize};
@@ -28,6 +28,17 @@ pub(crate) struct Report {
 pub struct Disk {
     pub total_bytes: u64,
     pub free_bytes: u64,
+}
+
+impl Disk {
+    /// The file system that holds `dir`.
+    pub(super) fn of(dir: &Path) -> Option<Self> {
+        let stats = rustix::fs::statvfs(dir).ok()?;
+        Some(Self {
+            total_bytes: stats.f_blocks.saturating_mul(stats.f_frsize),
+            free_bytes: stats.f_bavail.saturating_mul(stats.f_frsize),
+        })
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -94,12 +105,9 @@ fn collect(broker: &Broker, listed: &[ListedGroup], is_complete: bool) -> Report
         lags: lags(it).to_vec(),
     }));
     // A query of a stalled disk could block forever.
-    let disk = broker.node.disk_stall().is_none().then(|| rustix::fs::statvfs(&broker.config.data_dir).ok());
+    let disk = broker.node.disk_stall().is_none().then(|| Disk::of(&broker.config.data_dir));
     Report {
-        disk: disk.flatten().map(|it| Disk {
-            total_bytes: it.f_blocks.saturating_mul(it.f_frsize),
-            free_bytes: it.f_bavail.saturating_mul(it.f_frsize),
-        }),
+        disk: disk.flatten(),
         replicas,
         traffic: latest.traffic.to_vec(),
         omits_groups: !is_complete || groups.len() < listed.len(),

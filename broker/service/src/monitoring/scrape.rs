@@ -14,9 +14,10 @@ use std::{
 
 use alluvium_config::{Config, PartitionLevel};
 use prometheus::TextEncoder;
-use replication::{Assessment, Offsets};
+use replication::{Assessment, Offsets, metadata::features::FEATURES};
 
 use self::families::Families;
+use super::report::Disk;
 use crate::{
     broker::Broker,
     groups::{
@@ -71,6 +72,7 @@ pub(crate) async fn render(broker: &Arc<Broker>) -> String {
     idle_ratios(broker, &mut families);
     brokers(broker, &mut families);
     metadata(broker, &mut families);
+    feature_levels(broker, &mut families);
     moves(broker, &mut families);
     cluster_health(broker, &assessment, &mut families);
     let mut budget = SeriesBudget::new(&broker.config);
@@ -135,6 +137,14 @@ fn storage(broker: &Broker, families: &mut Families) {
     if let Ok(space) = &space {
         let help = "Bytes available on the data disk";
         families.add("alluvium_storage_free_bytes", "gauge", help, &[], space.free_bytes);
+    }
+    let mut add = |name, help, bytes| families.add(name, "gauge", help, &[], bytes);
+    if let Some(disk) = Disk::of(&broker.config.data_dir) {
+        add("alluvium_storage_size_bytes", "Size of the data disk", disk.total_bytes);
+    }
+    if let Some(disk) = broker.config.wal_dir.as_deref().and_then(Disk::of) {
+        add("alluvium_wal_disk_size_bytes", "Size of the disk of wal.dir", disk.total_bytes);
+        add("alluvium_wal_disk_free_bytes", "Bytes available on the disk of wal.dir", disk.free_bytes);
     }
     let name = "kafka_log_logmanager_offlinelogdirectorycount";
     families.add(name, "gauge", "Offline data directories", &[], u8::from(space.is_err()));
@@ -242,6 +252,22 @@ fn metadata(broker: &Broker, families: &mut Families) {
     families.add("kafka_server_raftmetrics_commit_latency_avg", "gauge", help, &[], latency);
 }
 
+fn feature_levels(broker: &Broker, families: &mut Families) {
+    let image = broker.node.metadata();
+    for feature in FEATURES {
+        let level = image.features.level(feature.name);
+        families.add(
+            "alluvium_feature_level",
+            "gauge",
+            "The finalized level of a feature",
+            &[("feature", feature.name)],
+            level,
+        );
+    }
+    let help = "Whether feature levels rise only at an operator's request";
+    families.add("alluvium_feature_levels_held", "gauge", help, &[], u8::from(image.holds_feature_levels()));
+}
+
 fn moves(broker: &Broker, families: &mut Families) {
     let stats = broker.node.group_stats();
     let mut add = |name, help, value| families.add(name, "gauge", help, &[], value);
@@ -338,11 +364,12 @@ fn topics(broker: &Broker, families: &mut Families, budget: &mut SeriesBudget) {
             let leader = broker.node.leader(&topic.info, index);
             let Lookup::Here(partition) = broker.partitions.partition(&topic, index) else { continue };
             held += 1;
-            let (Ok(offsets), Some(leader)) = (partition.offsets(), leader) else {
-                // A replica that is neither leader nor follower counts as under-replicated.
+            let (Ok(offsets), Some(leader)) = (partition.offsets(), &leader) else {
+                // A replica that is neither leader nor follower counts as under-replicated. If another node leads, that
+                // one knows whether writes fail.
                 let is_broken = !partition.has_remote_leader();
                 behind += i64::from(is_broken);
-                under_min_isr += i64::from(is_broken);
+                under_min_isr += i64::from(is_broken && leader.is_none());
                 continue;
             };
             led += 1;
@@ -350,15 +377,24 @@ fn topics(broker: &Broker, families: &mut Families, budget: &mut SeriesBudget) {
                 *missing.entry(node).or_default() += bytes;
             }
             let in_sync = leader.in_sync.len();
-            let factor = replicas.len().max(topic.info.former_factor(index));
+            let factor = topic.required_in_sync(index).factor;
             let min_isr = (topic.config.min_insync_replicas as usize).min(factor);
-            behind +=
-                i64::from(in_sync < topic.info.full_replication(index, image.brokers.len(), || min_isr));
+            let is_under_replicated =
+                in_sync < topic.info.full_replication(index, image.brokers.len(), || min_isr);
+            behind += i64::from(is_under_replicated);
             under_min_isr += i64::from(in_sync < min_isr);
             at_min_isr += i64::from(in_sync == min_isr);
             if by_partition {
                 let key = (&*topic.info.name, index);
-                partition_series(broker, families, key, (replicas, in_sync), &offsets, partition.size());
+                partition_series(
+                    broker,
+                    families,
+                    key,
+                    (replicas, in_sync),
+                    is_under_replicated,
+                    &offsets,
+                    partition.size(),
+                );
             }
         }
         too_few += under_min_isr;
@@ -425,6 +461,7 @@ fn partition_series(
     families: &mut Families,
     (topic, index): (&str, i32),
     (replicas, in_sync): (&[i32], usize),
+    is_under_replicated: bool,
     offsets: &Offsets,
     size: u64,
 ) {
@@ -447,7 +484,7 @@ fn partition_series(
     add(
         "kafka_topic_partition_under_replicated_partition",
         "Whether the partition is under-replicated",
-        i64::from(in_sync < replicas),
+        i64::from(is_under_replicated),
     );
     add("kafka_log_log_size", "Bytes in segments", i64::try_from(size).unwrap_or(i64::MAX));
 }

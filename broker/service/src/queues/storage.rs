@@ -38,7 +38,7 @@ fn values(settings: &[(&str, &str)]) -> ConfigValues {
         .collect()
 }
 
-/// No default of the brokers makes the topic compacted, or gives it fewer replicas than the offsets topic has.
+/// No default of the brokers makes the topic compacted, or gives it fewer than three replicas in a cluster.
 pub(crate) async fn create(
     caller: &Caller,
     name: &str,

@@ -16,7 +16,10 @@ use alluvium_schemas::{
     },
     wire::SchemaKey,
 };
-use replication::metadata::access::acl::{Operation, ResourceType};
+use replication::metadata::{
+    access::acl::{Operation, ResourceType},
+    features::SCHEMAS,
+};
 
 use super::{Schemas, threads::Work};
 pub use crate::schemas::decoding::decode;
@@ -24,6 +27,7 @@ use crate::{
     access::{AccessCheck, CLUSTER, Resource},
     caller::Caller,
     error::ServiceError,
+    feature_levels::audit_first_use,
     schemas,
     topics::ownership,
 };
@@ -100,7 +104,13 @@ pub fn cluster_id(caller: &Caller) -> String {
 pub async fn change(caller: &Caller, change: Change) -> Result<Outcome, SchemaError> {
     authorize_change(caller, &change)?;
     let image = schemas::current(&caller.broker).await?;
-    match (schemas::change(caller, Arc::clone(&image), change.clone()).await?, change) {
+    let level = || caller.broker.node.metadata().features.level(SCHEMAS);
+    let before = level();
+    let outcome = schemas::change(caller, Arc::clone(&image), change.clone()).await;
+    if level() > before {
+        audit_first_use(&caller.context, SCHEMAS, level());
+    }
+    match (outcome?, change) {
         // Serializers register on every start, so any spelling of a version succeeds even if nothing can be stored.
         (Err(error), Change::Register { subject, schema })
             if cannot_store(&error)

@@ -1,6 +1,7 @@
 //! Plans replica moves from a metadata image. Does no I/O.
 
 mod balance;
+mod racks;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -13,7 +14,10 @@ use uuid::Uuid;
 use super::{Move, NodeState, Pinning, meter::Meter};
 use crate::{
     membership::replica_stats::Survey,
-    metadata::{MetadataError, MetadataImage, MetadataRecord, Moves, STANDARD_REPLICATION_FACTOR, TopicInfo},
+    metadata::{
+        MetadataError, MetadataImage, MetadataRecord, Moves, STANDARD_REPLICATION_FACTOR, TopicInfo,
+        WIDE_REPLICATION_FACTOR,
+    },
     partition::adapters::throttle::FAR_BEHIND,
 };
 
@@ -45,6 +49,8 @@ pub(crate) struct Plan {
     pub(super) full: BTreeSet<i32>,
     /// The largest number of replicas that each node can hold, if known.
     pub(super) limits: BTreeMap<i32, u64>,
+    /// If set, internal topics keep three replicas. An older controller would not shrink them for a decommission.
+    pub(super) is_upgrading: bool,
     /// Replicas that take a while to copy.
     large: BTreeSet<ReplicaId>,
     /// The number of large replicas being copied to each node.
@@ -70,6 +76,7 @@ impl Plan {
             full: full.map(|(node, _)| *node).collect(),
             large: large.map(|(replica, _)| *replica).collect(),
             limits: BTreeMap::new(),
+            is_upgrading: false,
             incoming: BTreeMap::new(),
             next: image.next_replica(),
             remaining_moves: MAX_CONCURRENT_MOVES.get(),
@@ -248,12 +255,6 @@ impl Plan {
         topic
     }
 
-    /// Whether any of `others` is in the same rack as `node`.
-    fn shares_rack(&self, node: i32, others: &[i32]) -> bool {
-        let rack = self.image.rack(node);
-        rack.is_some() && others.iter().any(|other| self.image.rack(*other) == rack)
-    }
-
     /// Whether a node has the disk space and the descriptors for another replica.
     fn has_room(&self, node: i32) -> bool {
         let load = self.load.get(&node).map_or(0, |load| *load as u64);
@@ -261,13 +262,13 @@ impl Plan {
     }
 
     /// Picks the node for a partition's new replica. `placed` lists the nodes that have a replica now. `leaver` is the
-    /// node being replaced, if any. Prefers a node in a rack that the partition does not use. Ties go to the node with
+    /// node being replaced, if any. Prefers the rack that has the fewest of its replicas. Ties go to the node with
     /// the fewest replicas of this topic, then to the node with the fewest replicas overall.
     fn best_node(&self, topic: Uuid, placed: &[i32], leaver: Option<i32>) -> Option<i32> {
         let stay = without(placed, leaver);
         let free = self.load.iter().filter(|(node, _)| !placed.contains(node) && self.has_room(**node));
         let of_topic = |node: i32| self.topic_load.get(&(topic, node)).copied().unwrap_or(0);
-        free.min_by_key(|(node, load)| (self.shares_rack(**node, &stay), of_topic(**node), **load))
+        free.min_by_key(|(node, load)| (self.rack_mates(**node, &stay), of_topic(**node), **load))
             .map(|(node, _)| *node)
     }
 
@@ -281,14 +282,18 @@ impl Plan {
         let is_automatic = self.image.plans_moves();
         // Restoring the replication factor after `alluvium recover` or an unclean election is a repair, so it runs even
         // if automatic moves are off.
-        self.grow(|topic| is_automatic && grows(topic));
+        self.grow(|topic| is_automatic && grows(topic), meter);
         let have_grown = !self.records.is_empty();
-        self.empty(is_automatic);
+        self.empty(is_automatic, meter);
         if have_grown {
             return Some("adding missing replicas");
         }
         if !self.records.is_empty() {
             return Some("nodes are being decommissioned, or have been down for too long");
+        }
+        self.prefer_rack(is_automatic);
+        if !self.records.is_empty() {
+            return Some("leaders belong in the preferred rack");
         }
         if !is_automatic {
             return None;
@@ -340,10 +345,16 @@ impl Plan {
     }
 
     /// Adds replicas to partitions that have too few.
-    fn grow(&mut self, grows: impl Fn(&TopicInfo) -> bool) {
+    fn grow(&mut self, grows: impl Fn(&TopicInfo) -> bool, meter: &Meter) {
+        let coordinator_factor = self.image.coordinator_factor(&Vec::from_iter(self.load.keys().copied()));
         self.improve(|plan, topic, index, placed| {
             let usual = (!topic.moves.fixed && grows(topic)).then_some(STANDARD_REPLICATION_FACTOR);
-            let factor = topic.moves.former_factor.or(usual)?.min(plan.load.len());
+            let mut factor = topic.moves.former_factor.or(usual)?.min(plan.load.len());
+            let widens =
+                usual.is_some() && meter.is_internal(topic) && placed.len() >= STANDARD_REPLICATION_FACTOR;
+            if widens && !plan.is_upgrading {
+                factor = factor.max(coordinator_factor);
+            }
             if topic.is_pinned(index)
                 || placed.len() >= factor
                 || plan.load.len() < STANDARD_REPLICATION_FACTOR
@@ -353,6 +364,10 @@ impl Plan {
             let mut wanted = placed.to_vec();
             while wanted.len() < factor {
                 wanted.push(plan.best_node(topic.id, &wanted, None)?);
+            }
+            if widens {
+                // The coordinator stays where it is.
+                return Some(wanted);
             }
             // Spread the preferred leaders over the nodes. The partition index varies the leader within a topic. The
             // topic's first replica ID varies the leader between topics, which matters for single-partition topics.
@@ -364,7 +379,7 @@ impl Plan {
     }
 
     /// Moves replicas off decommissioning nodes and, with `also_lost`, off nodes that have been down for too long.
-    fn empty(&mut self, also_lost: bool) {
+    fn empty(&mut self, also_lost: bool, meter: &Meter) {
         let brokers = self.image.brokers.keys().copied();
         let must_drain = |node: &i32| {
             self.image.node_state(*node) == NodeState::Leaves
@@ -374,8 +389,19 @@ impl Plan {
         if leaves.is_empty() {
             return;
         }
-        self.improve(|plan, topic, _, placed| {
+        let eligible = self.image.eligible_nodes();
+        let remaining =
+            Vec::from_iter(eligible.iter().copied().filter(|it| !self.presence.lost.contains(it)));
+        let coordinator_factor = self.image.coordinator_factor(&remaining);
+        self.improve(|plan, topic, index, placed| {
             let mut wanted = placed.to_vec();
+            // A factor that a user has chosen stays while there are enough nodes for it.
+            let is_chosen =
+                topic.moves.fixed || topic.is_pinned(index) || placed.len() != WIDE_REPLICATION_FACTOR;
+            let may_shrink = meter.is_internal(topic) && (!is_chosen || placed.len() > remaining.len());
+            if may_shrink && placed.iter().any(|node| !eligible.contains(node)) {
+                plan.shrink(&mut wanted, coordinator_factor);
+            }
             for at in 0..wanted.len() {
                 if leaves.contains(&wanted[at]) {
                     wanted[at] = plan.best_node(topic.id, &wanted, Some(wanted[at]))?;
@@ -385,16 +411,15 @@ impl Plan {
         });
     }
 
-    /// If two replicas of a partition share a rack, moves one of them to a rack that has no replica of that partition.
-    fn spread_racks(&mut self) {
-        self.improve(|plan, topic, index, placed| {
-            let sharing =
-                placed.iter().filter(|node| plan.shares_rack(**node, &without(placed, Some(**node))));
-            let from = *sharing.max_by_key(|node| plan.load.get(node)).filter(|_| !topic.is_pinned(index))?;
-            let to = plan.best_node(topic.id, placed, Some(from))?;
-            (plan.image.rack(to).is_some() && !plan.shares_rack(to, placed))
-                .then(|| replaced(placed, from, to))
-        });
+    /// Drops the replicas that are least worth keeping, until at most `factor` are left.
+    fn shrink(&self, nodes: &mut Vec<i32>, factor: usize) {
+        while nodes.len() > factor {
+            let worst = nodes.iter().copied().max_by_key(|node| {
+                let is_leaving = self.image.node_state(*node) == NodeState::Leaves;
+                (is_leaving, !self.presence.alive.contains(node), self.rack_mates(*node, nodes))
+            });
+            *nodes = without(nodes, worst);
+        }
     }
 
     pub(crate) fn into_records(self) -> Vec<MetadataRecord> {
@@ -443,7 +468,8 @@ impl Plan {
         // the field only if this request changes the topic's replication factor. An explicit assignment of a partition
         // leaves the field set, and overrides it only for that partition.
         let moves = &mut self.place(&known, index, &wanted).moves;
-        moves.fixed |= wanted.len() < STANDARD_REPLICATION_FACTOR;
+        moves.fixed |= wanted.len() < STANDARD_REPLICATION_FACTOR
+            || sets_factor && wanted.len() < known.wanted(partition).count();
         moves.former_factor.take_if(|_| sets_factor);
         moves.pinned.extend(pins.then_some(partition));
         // `alluvium recover` or an unclean election left the partition with fewer replicas, and cancelling the
@@ -598,7 +624,7 @@ mod tests {
         let release = Move { topic: Uuid::from_u128(7), partition: 0, to: None, pinning: Pinning::Release };
         let mut released = after(&|plan| plan.reassign(release.clone()).unwrap(), presence(&[], &[]));
         assert!(plan_moves(&mut released, &Survey::default()));
-        let lost = after(&|plan| plan.empty(true), presence(&[1, 2, 4, 5], &[3]));
+        let lost = after(&|plan| plan.empty(true, &Meter::default()), presence(&[1, 2, 4, 5], &[3]));
         assert!(lost.topics["orders"].is_moving(0) && !lost.topics["orders"].is_pinned(0));
     }
 
@@ -645,7 +671,7 @@ mod tests {
         let mut image = image();
         let planned = |image: &MetadataImage, presence| {
             let mut plan = Plan::new(image, presence, &Survey::default());
-            plan.empty(true);
+            plan.empty(true, &Meter::default());
             let records = plan.into_records();
             let mut after = image.clone();
             records.into_iter().for_each(|record| after.apply(record));

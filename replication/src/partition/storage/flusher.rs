@@ -133,6 +133,8 @@ pub(crate) struct Flusher {
     write_behind: Arc<WriteBehind>,
     /// The thread of `write_behind`.
     writer: Mutex<Option<JoinHandle<()>>>,
+    /// Why the last WAL file could not be created. It is not in `durable`, which a stalled disk keeps locked.
+    growth_error: Mutex<Option<String>>,
     rounds: AtomicU64,
     round_total_bytes: AtomicU64,
     /// Sequence number of the last durable group commit.
@@ -223,6 +225,7 @@ impl Flusher {
             max_record_bytes,
             segment_syncer,
             segment_writer,
+            growth_error: Mutex::default(),
             rounds: AtomicU64::new(0),
             round_total_bytes: AtomicU64::new(0),
             durable_round,

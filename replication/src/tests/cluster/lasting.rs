@@ -642,7 +642,7 @@ fn a_follower_catches_up_although_retention_runs_often() {
             sleep_ms(8000).await;
             leader.in_sync()
         };
-        tokio::select! { in_sync = returns => assert_eq!(in_sync, 0b111), () = traffic => {} }
+        tokio::select! { in_sync = returns => assert_eq!(in_sync & 0b111, 0b111), () = traffic => {} }
         drop(leader);
         cluster.end().await;
     });

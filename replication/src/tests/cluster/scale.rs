@@ -13,7 +13,7 @@ use crate::{
     cluster::placement::{Move, Pinning},
     metadata::{
         Configs, MetadataError, NewTopic, TopicInfo,
-        features::{ASSIGNMENTS, FeatureChange},
+        features::{ASSIGNMENTS, Cause, FeatureChange},
     },
     node::start::Opened,
     peers::registry::PeerVersion,
@@ -357,7 +357,7 @@ fn a_reassignment_writes_only_what_changed() {
         };
         let whole = written(&cluster, 0).await;
         let raise = FeatureChange { name: ASSIGNMENTS.to_owned(), level: 1, lowers: false };
-        cluster.elected().await.change_features(vec![raise], false).await.unwrap();
+        cluster.elected().await.change_features(vec![raise], Cause::Request, false).await.unwrap();
         let delta = written(&cluster, 1).await;
         assert!(delta * 8 < whole, "{delta} bytes, and {whole} for whole records");
         let expected = Arc::clone(&cluster.elected().await.metadata().topics_by_id[&topic]);

@@ -67,6 +67,7 @@ impl Session {
     async fn add(&self, change: Change, author: Option<Author>) -> Result<(), AmqpError> {
         if sessions::has_effect(&self.caller.broker, &change).await? {
             self.admit_mutation().await?;
+            feature_levels::raise_for(&self.caller.broker, &self.caller.context, (AMQP, 1)).await?;
             // A permission may have been revoked during that wait.
             match &change {
                 Change::DeclareExchange(name, _) => require_exchange(&self.caller, Operation::Create, name)?,
@@ -183,7 +184,10 @@ impl Session {
         let _slot = if is_server_named { self.holdings.admit_queue(&self.caller, &name)? } else { None };
         let may_create = may_create || is_server_named;
         if options.needs_level_2() && (may_create || may_adopt) {
-            feature_levels::raise(broker, (AMQP, 2)).await?;
+            feature_levels::raise_for(broker, &self.caller.context, (AMQP, 2)).await?;
+        }
+        if may_create || may_adopt {
+            feature_levels::raise_for(broker, &self.caller.context, (AMQP, 1)).await?;
         }
         let new = NewQueue { name: name.clone(), declaration, may_create, may_adopt };
         match self.users_of(&new, &options).await? {

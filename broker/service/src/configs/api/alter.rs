@@ -76,6 +76,7 @@ pub async fn alter_configs(
     let request = || remote::alter(&resources, validate_only);
     let local = alter_locally(broker, context, &resources, validate_only, Configs::clone);
     let mut results = on_controller(broker, context, request, remote::altered, local).await;
+    name_older_controller(broker, &mut results);
     results.extend(denied);
     results
 }
@@ -105,6 +106,7 @@ pub async fn replace_configs(
     let request = || remote::replace(&resources, validate_only);
     let local = alter_locally(broker, context, &resources, validate_only, |_| Configs::new());
     let mut results = on_controller(broker, context, request, remote::replaced, local).await;
+    name_older_controller(broker, &mut results);
     results.extend(denied);
     results
 }
@@ -133,6 +135,12 @@ async fn enable_overrides(
         );
     }
     (resources, failed)
+}
+
+fn name_older_controller(broker: &Broker, results: &mut Results<ConfigResource>) {
+    for error in results.iter_mut().filter_map(|(_, result)| result.as_mut().err()) {
+        feature_levels::name_older_controller(broker, error);
+    }
 }
 
 fn new_value(change: &ConfigChange) -> (&str, Option<&str>) {

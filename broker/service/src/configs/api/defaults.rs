@@ -12,7 +12,7 @@ pub(super) fn in_effect(broker: &Broker, name: &str) -> Option<String> {
         "default.replication.factor" => topic_settings::internal_factor(broker).to_string(),
         "offsets.topic.replication.factor" => match topic(CONSUMER_OFFSETS) {
             Some(topic) => topic_settings::replicas(&topic, 0).to_string(),
-            None => topic_settings::internal_factor(broker).to_string(),
+            None => topic_settings::coordinator_factor(broker).to_string(),
         },
         "offsets.topic.num.partitions" => topic(CONSUMER_OFFSETS)?.partitions.len().to_string(),
         "transaction.state.log.num.partitions" => topic(TRANSACTION_STATE)?.partitions.len().to_string(),

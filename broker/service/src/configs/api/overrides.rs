@@ -89,7 +89,8 @@ pub(super) async fn update(
                 // The resource names another broker, which forwarded the request to this controller.
                 name if image.brokers.keys().any(|id| id.to_string() == name) => name.parse().ok(),
                 _ => {
-                    let reason = format!("this is broker {own}; send the request to broker '{name}'");
+                    let known = Vec::from_iter(image.brokers.keys());
+                    let reason = format!("there is no broker '{name}'; the brokers are {known:?}");
                     return Err(ServiceError::invalid(reason));
                 }
             };
@@ -147,11 +148,33 @@ fn check_node_settings(
         }
         match (setting.name, node) {
             ("node.state", None) => return reject("node.state must be set on a specific broker".to_owned()),
-            (name @ ("replica.moves.enable" | "replica.moves.paused"), Some(_)) => {
+            (
+                name @ ("replica.moves.enable"
+                | "replica.moves.paused"
+                | "feature.levels.hold"
+                | "leader.preferred.rack"),
+                Some(_),
+            ) => {
                 return reject(format!("{name} is cluster-wide: do not specify a broker"));
             }
             ("node.state", Some(node)) if value == "leaves" && current.get(setting.name) != Some(value) => {
-                image.may_leave(node)?;
+                image.may_leave(node, &topic_names::INTERNAL)?;
+            }
+            ("node.state", Some(node))
+                if value == "maintenance" && current.get(setting.name).is_some_and(|it| it == "leaves") =>
+            {
+                return reject(format!(
+                    "broker {node} is being decommissioned; to keep it, run 'alluvium cluster decommission {node} --cancel'"
+                ));
+            }
+            ("leader.preferred.rack", None)
+                if !value.is_empty()
+                    && current.get(setting.name) != Some(value)
+                    && image.brokers.values().all(|it| it.rack.as_ref() != Some(value)) =>
+            {
+                return reject(format!(
+                    "no broker is in rack '{value}'; 'alluvium cluster info -O wide' shows the racks"
+                ));
             }
             _ => {}
         }

@@ -98,7 +98,8 @@ async fn apply(
         }
         None => None,
     };
-    feature_levels::raise(broker, (if kind == Kind::Share { QUEUES } else { GROUPS }, 1)).await?;
+    feature_levels::raise_for(broker, context, (if kind == Kind::Share { QUEUES } else { GROUPS }, 1))
+        .await?;
     let heartbeat = MemberHeartbeat {
         kind,
         group_id: group.into(),

@@ -65,7 +65,7 @@ pub async fn set(
     let now_ms = caller.broker.clock.now_ms();
     let ticks = check(name, &schedule, now_ms).map_err(ServiceError::invalid)?;
     if ticks.level > 1 {
-        feature_levels::raise(&caller.broker, (JOBS, ticks.level)).await?;
+        feature_levels::raise_for(&caller.broker, &caller.context, (JOBS, ticks.level)).await?;
     }
     let topic = find_or_create(caller, queue).await?;
     mutations::admit(caller).await;

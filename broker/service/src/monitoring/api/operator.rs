@@ -8,6 +8,7 @@ use log_store::{
     recovery::{self, UNCLAIMED},
 };
 use replication::{Assessment, Event, Node, metadata::TopicInfo};
+use tokio::time::timeout;
 
 pub use crate::health::{CONTROLLER_CHECK, MAX_LISTED};
 use crate::{
@@ -17,6 +18,8 @@ use crate::{
     health::{self, Check},
     monitoring::Monitor,
 };
+
+const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub struct HealthCheck {
     pub name: &'static str,
@@ -81,13 +84,25 @@ impl Operator {
         })
     }
 
-    /// Counts this broker's replicas that are out of sync, except those that a reassignment is adding.
+    /// Counts this broker's replicas that are out of sync, except those that a planned move is adding.
     pub fn lagging_replicas(&self) -> usize {
-        let broker = &*self.0;
-        let own = broker.config.node_id;
-        not_in_sync(broker, |topic, index, in_sync| {
-            in_sync.contains(&own) || topic.moving(index).0.contains(&own)
-        })
+        self.0.node.lagging_replicas()
+    }
+
+    /// Checks that this broker holds the data of all its partitions, by asking the controller and the leaders.
+    ///
+    /// # Errors
+    /// What the broker is waiting for.
+    pub async fn confirm_caught_up(&self) -> Result<(), String> {
+        let node = &self.0.node;
+        if !matches!(timeout(CONTROLLER_TIMEOUT, node.confirmed_metadata()).await, Ok(Ok(_))) {
+            return Err("this broker's metadata is not in sync with a controller".to_owned());
+        }
+        let behind = match node.lagging_replicas() {
+            0 => node.replicas_behind_leaders().await,
+            lagging => lagging,
+        };
+        if behind == 0 { Ok(()) } else { Err(format!("{behind} replicas of this broker are not in sync")) }
     }
 
     /// Runs this broker's health checks. The checks named `cluster`, `metadata` and `unclaimed` (files whose partition is
@@ -108,7 +123,11 @@ impl Operator {
         // Check for a stall first, because querying a stalled disk for free space could block forever.
         checks.push(match broker.node.disk_stall().map_or_else(|| Ok(broker.node.disk_space()), Err) {
             Err(stall) => {
-                check("disk", false, &format!("it is stalled: no write has completed for {stall:?}"))
+                let cause = match broker.node.wal_growth_error() {
+                    Some(error) => format!("the write-ahead log cannot grow ({error})"),
+                    None => "it is stalled".to_owned(),
+                };
+                check("disk", false, &format!("{cause}: no write has completed for {stall:?}"))
             }
             Ok(Ok(space)) => {
                 let rejected = if space.full { "; produce requests are rejected" } else { "" };

@@ -9,7 +9,7 @@ use alluvium_formats::mqtt::Message;
 use alluvium_protocol::ErrorCode;
 use alluvium_security::log_limit::LineLimit;
 use bytes::Bytes;
-use replication::metadata::access::Quota;
+use replication::metadata::{access::Quota, features::MQTT};
 use siphasher::sip::SipHasher13;
 use tokio::time::{Instant, sleep};
 
@@ -19,6 +19,7 @@ use crate::{
     broker::Broker,
     caller::Caller,
     error::ServiceError,
+    feature_levels,
     mqtt::{
         Mqtt,
         calls::TakeOver,
@@ -91,6 +92,9 @@ pub async fn open<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Ser
 
 async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, ServiceError> {
     let (broker, retries) = (&caller.broker, RetryBackoff::new());
+    while let Err(error) = feature_levels::raise_for(broker, &caller.context, (MQTT, 1)).await {
+        retries.back_off(error).await?;
+    }
     let key = Bytes::from(format!("{}\0{}", caller.context.principal.name(), connect.client_id));
     let (tag, topic) = (SipHasher13::new().hash(&key) | 1, Log::Messages.open(broker).await?.id());
     let (publisher, registration) = (Publisher::new(caller, topic, tag), Registration::new(broker));

@@ -95,7 +95,7 @@ pub(super) async fn begin(
     group: &str,
     (topic, end): (Uuid, i64),
 ) -> Result<(), ServiceError> {
-    feature_levels::raise(&caller.broker, (QUEUES, 1)).await?;
+    feature_levels::raise_for(&caller.broker, &caller.context, (QUEUES, 1)).await?;
     caller.broker.state::<Groups>().admit_queue(&caller.broker, &caller.context, group, 1)?;
     let begin = Begin { group: group.to_owned(), topic, starts: BTreeMap::from([(0, end)]) };
     begin.send_with_retries(&caller.broker, coordinator_of(group)).await

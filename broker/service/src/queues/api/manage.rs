@@ -210,7 +210,7 @@ pub async fn purge(
 ) -> Result<u64, ServiceError> {
     let topic = authorize_purge(caller, group, topic).await?;
     ranges.keys().try_for_each(|index| topic.check_partition(*index).map(drop))?;
-    feature_levels::raise(&caller.broker, (JOBS, 1)).await?;
+    feature_levels::raise_for(&caller.broker, &caller.context, (JOBS, 1)).await?;
     let mut total = 0;
     while let Some((index, range)) = ranges.pop_first() {
         let call = Purge { group: group.to_owned(), partition: (topic.id(), index), rest: Some(range) };

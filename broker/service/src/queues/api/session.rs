@@ -97,7 +97,7 @@ pub async fn share_fetch(
         .require_group_read(&request.member.group)
         .map_err(ServiceError::code_only)?;
     validate(&request)?;
-    feature_levels::raise(broker, (QUEUES, 1)).await?;
+    feature_levels::raise_for(broker, context, (QUEUES, 1)).await?;
     let SessionRequest { member, epoch, partitions, forgotten, fetch, .. } = request;
     let limits = fetch.unwrap_or_default();
     let session = broker.state::<Queues>().sessions.advance(broker, context, &member, epoch, |session| {

@@ -28,14 +28,16 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) async fn authorize(caller: &Caller, group: &str, topic: Uuid) -> Result<(), ServiceError> {
     let access = AccessCheck::new(&caller.broker, &caller.context);
     access.require_group_read(group).and_then(|()| access.shares(topic))?;
-    feature_levels::raise(&caller.broker, (QUEUES, 1)).await
+    feature_levels::raise_for(&caller.broker, &caller.context, (QUEUES, 1)).await
 }
 
 /// Checks a lock duration that a consumer asks for. A node of an older version would ignore it.
 pub(super) async fn check_lock(caller: &Caller, lock_ms: Option<i64>) -> Result<(), ServiceError> {
     match lock_ms {
         None => Ok(()),
-        Some(1000..=MAX_LOCK_MS) => feature_levels::raise(&caller.broker, (JOBS, 1)).await,
+        Some(1000..=MAX_LOCK_MS) => {
+            feature_levels::raise_for(&caller.broker, &caller.context, (JOBS, 1)).await
+        }
         Some(ms) => Err(ServiceError::invalid(format!("a lock lasts from 1 s to 12 h, not {ms} ms"))),
     }
 }

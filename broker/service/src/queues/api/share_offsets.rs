@@ -179,7 +179,7 @@ async fn reset(
     if groups::has_other_consumers(broker, &group) {
         return Err(ServiceError::new(ErrorCode::NonEmptyGroup, "the queue has consumers: stop them first"));
     }
-    feature_levels::raise(broker, (QUEUES, 1)).await?;
+    feature_levels::raise_for(broker, context, (QUEUES, 1)).await?;
     broker.state::<Groups>().admit_queue(
         broker,
         context,

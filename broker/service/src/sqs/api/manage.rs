@@ -146,7 +146,7 @@ pub async fn create(
         Some(topic) => check_adoption(caller, &topic, attributes)?,
         None => AccessCheck::new(broker, context).creates(name)?,
     }
-    feature_levels::raise(broker, (SQS, 1)).await?;
+    feature_levels::raise_for(broker, context, (SQS, 1)).await?;
     storage::forget_predecessor(broker, name).await?;
     let is_new = broker.partitions.topic(name).is_none() && create_topic(caller, name, attributes).await?;
     let topic = topics::find(caller, name, false).await?;

@@ -29,6 +29,7 @@ use crate::{
     },
     context::Context,
     error::ServiceError,
+    feature_levels,
     items::{deadline_after, occurrences, single, split_denied, truncated, with_api},
     rpc::{kafka::on_controller, routing::RetryBackoff},
     topics::{self, MAX_PARTITIONS},
@@ -101,6 +102,9 @@ pub async fn create_topics(
     let local = create_locally(broker, context, &topics, validate_only, options.timeout_ms);
     let mut results = on_controller(broker, context, request, remote::created_topics, local).await;
     for (name, result) in &mut results {
+        if let Err(error) = result {
+            feature_levels::name_older_controller(broker, error);
+        }
         if let Ok(created) = result
             && !access.is_allowed(DescribeConfigs, (Topic, name))
         {

@@ -9,7 +9,7 @@
 //! In each of these six dimensions, a node may deviate 10% from the mean at no cost. Beyond that, the cost is the
 //! square of the relative excess. Every round must lower the total cost, so balancing always converges. Bytes and
 //! traffic fluctuate, so an improvement in those two dimensions counts only above a threshold (`FRICTION`). Partitions
-//! of internal topics count only toward bytes and traffic.
+//! of internal topics count only toward bytes and traffic. If a rack is preferred, leaders are balanced only within it.
 
 mod lookahead;
 
@@ -138,6 +138,11 @@ impl Side {
         }
     }
 
+    /// Whether a node takes a share of this load.
+    fn includes(&self, node: i32) -> bool {
+        self.count.loads.contains_key(&node)
+    }
+
     fn is_even(&self) -> bool {
         self.topics.iter().chain([&self.count, &self.amount]).all(Dimension::is_even)
     }
@@ -217,9 +222,13 @@ impl Plan {
         let held = items.iter().flat_map(|it| it.nodes.iter().map(|node| (*node, it.of_replica)));
         let led = items.iter().filter_map(|it| Some((*it.nodes.first()?, it.of_leader)));
         let mut replicas = Side::new(&empty, image.topics.len(), held, 0.0, MIN_BYTES);
+        let mut leading = empty.clone();
+        if self.has_preferred_nodes() {
+            leading.retain(|node, _| image.is_in_preferred_rack(*node));
+        }
         let mut leaders = Side {
             amount_weight: TRAFFIC_WEIGHT,
-            ..Side::new(&empty, image.topics.len(), led, 1.0, MIN_RATE)
+            ..Side::new(&leading, image.topics.len(), led, 1.0, MIN_RATE)
         };
         if replicas.is_even() && leaders.is_even() {
             return None;
@@ -228,6 +237,7 @@ impl Plan {
             !it.topic.is_pinned(it.index)
                 && self.is_movable(it.topic, it.index)
                 && it.nodes.iter().all(|node| empty.contains_key(node))
+                && it.nodes.first().is_some_and(|node| leaders.includes(*node))
         });
         for kind in [Kind::Replica, Kind::Leader, Kind::ReplicaToLead] {
             // Ongoing reassignments determine which replicas will be able to lead. Skip this kind of move until they
@@ -270,6 +280,7 @@ impl Plan {
     fn swap_leaders(&mut self, items: &[Item<'_>], leaders: &Side) {
         let ways =
             || items.iter().flat_map(|it| it.nodes.iter().skip(1).map(move |to| ((it.nodes[0], *to), it)));
+        let ways = || ways().filter(|((_, to), _)| leaders.includes(*to));
         let best = lookahead::best_swap(ways, leaders, |it| it.of_leader, |busy, idle| busy > idle);
         for (item, _, leader) in best.into_iter().flatten() {
             self.try_move(item.topic, item.index, &item.nodes, &led_by(item.nodes.clone(), leader));
@@ -282,7 +293,7 @@ impl Plan {
         self.load.keys().copied().filter(move |to| {
             !nodes.contains(to)
                 && self.has_room(*to)
-                && (!self.shares_rack(*to, &stay) || self.shares_rack(from, &stay))
+                && self.rack_mates(*to, &stay) <= self.rack_mates(from, &stay)
         })
     }
 
@@ -301,7 +312,7 @@ impl Plan {
                 continue;
             }
             // the current leader comes first, and wins a tie
-            for next in replaced(nodes, replica.0, replica.1) {
+            for next in replaced(nodes, replica.0, replica.1).into_iter().filter(|it| leaders.includes(*it)) {
                 let gain = of_replica + leaders.gain((leader, next), item.of_leader);
                 if gain > MIN_GAIN + best.as_ref().map_or(0.0, |best| best.gain) {
                     best = Some(Change { gain, replica, leader: next });

@@ -58,6 +58,7 @@ impl Flusher {
                 match made {
                     Ok(file) => {
                         durable.grow_after = None;
+                        *lock(&this.growth_error) = None;
                         durable.wal.add(Some(file));
                         if !this.is_ending() {
                             this.ensure_space(&mut durable);
@@ -118,7 +119,13 @@ impl Flusher {
         if durable.grow_after.is_none() {
             tracing::warn!(%error, "failed to create another write-ahead log file; will retry");
         }
+        *lock(&self.growth_error) = Some(error.to_string());
         durable.grow_after = Some((self.monotonic)() + RETRY_BACKOFF);
+    }
+
+    /// Why the last attempt to create a WAL file failed, if it did.
+    pub(crate) fn growth_error(&self) -> Option<String> {
+        lock(&self.growth_error).clone()
     }
 
     /// Starts a checkpoint, unless the node is busy. A busy node will start a checkpoint soon anyway.

@@ -4,15 +4,18 @@ use alluvium_protocol::{
     ErrorCode, Str,
     apis::{METADATA_LEVEL, METADATA_VERSION},
 };
-use replication::metadata::{access::acl::Operation, features::FeatureChange};
+use replication::metadata::{
+    access::acl::Operation,
+    features::{Cause, FEATURES, FeatureChange},
+};
 
 use super::remote;
 use crate::{
-    access::{AccessCheck, CLUSTER},
+    access::{AccessCheck, CLUSTER, audit},
     broker::Broker,
     context::Context,
     error::ServiceError,
-    feature_levels::error_for_broker,
+    feature_levels::{error_for_broker, name_older_controller},
 };
 
 /// Applies all updates or none. Requires ALTER on the cluster.
@@ -23,8 +26,22 @@ pub async fn update_features(
     validate_only: bool,
 ) -> Result<Result<(), ServiceError>, ErrorCode> {
     AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
+    // The request may repeat features, or name any number of unknown ones.
+    for feature in FEATURES.iter().filter(|_| !validate_only) {
+        if let Some(level) = updates.iter().filter(|it| *it.name == *feature.name).map(|it| it.level).max() {
+            audit::change_requested(
+                context,
+                "change a feature level",
+                format_args!("{}={level}", feature.name),
+            );
+        }
+    }
     let local = async { Ok(commit(broker, context, updates, validate_only).await) };
-    remote::update_features(broker, context, updates, validate_only, local).await
+    let mut result = remote::update_features(broker, context, updates, validate_only, local).await?;
+    if let Err(error) = &mut result {
+        name_older_controller(broker, error);
+    }
+    Ok(result)
 }
 
 /// An unvalidated `FeatureChange`.
@@ -68,5 +85,6 @@ async fn commit(
     let mut changes = updates.iter().map(FeatureUpdate::parse).collect::<Result<Vec<_>, _>>()?;
     changes.retain(|it| it.name != METADATA_VERSION);
     let convert = if context.is_broker_request { error_for_broker } else { ServiceError::from };
-    broker.node.change_features(changes, validate_only).await.map_err(convert)
+    let cause = if context.is_broker_request { Cause::FirstUse } else { Cause::Request };
+    broker.node.change_features(changes, cause, validate_only).await.map_err(convert)
 }

@@ -44,7 +44,7 @@ impl Feed {
         let mut may_page = self.caller.broker.config.mqtt.max_subscriptions > MAX_INLINE;
         for (name, options, handling) in wanted {
             if may_page && self.needs_pages() && self.subscriptions.get(&name).is_none() {
-                match feature_levels::raise(&self.caller.broker, (MQTT, 2)).await {
+                match feature_levels::raise_for(&self.caller.broker, &self.caller.context, (MQTT, 2)).await {
                     Ok(()) => self.is_paged = true,
                     Err(error) if error.error.is_retriable() => return Err(error),
                     Err(_) => may_page = false,

@@ -76,6 +76,9 @@ impl Plan {
             for (replica, leader) in
                 followers.chain(self.targets(&item.nodes, from).map(|to| ((from, to), to)))
             {
+                if !leaders.includes(leader) {
+                    continue;
+                }
                 let own =
                     replicas.gain(replica, item.of_replica) + leaders.gain((from, leader), item.of_leader);
                 let trade =
