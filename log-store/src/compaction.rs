@@ -340,6 +340,11 @@ impl Gap {
 
     /// The single empty batch that replaces this range of emptied batches.
     pub(crate) fn into_batch(self) -> RecordBatch {
+        self.padded_to(HEADER_BYTES)
+    }
+
+    /// Like `into_batch`, with zeros after the header up to a total of `size` bytes.
+    pub(crate) fn padded_to(self, size: usize) -> RecordBatch {
         let header = BatchHeader {
             base_offset: self.base_offset,
             batch_length: 0,
@@ -354,7 +359,7 @@ impl Gap {
             base_sequence: -(self.entries as i32),
             record_count: 0,
         };
-        finish(header, Vec::new())
+        finish(header, vec![0; size - HEADER_BYTES])
     }
 }
 

@@ -21,13 +21,15 @@ pub use self::{
     error::SettingError,
     schemas::{SCHEMA_OWNER, SCHEMA_SETTINGS, SchemaRules, SubjectStrategy},
     setting::{SettingKind, TopicSetting},
-    table::{JOB_SETTINGS, QUEUE_SETTINGS, TOPIC_SETTINGS},
+    table::{
+        DELETION_PROTECTION, DISK_TARGET, JOB_SETTINGS, QUEUE_SETTINGS, RETENTION_SETTINGS, TOPIC_SETTINGS,
+    },
 };
 use crate::batch::compression::Codec;
 
 /// The settings that Apache Kafka does not have. They are listed only where they are set.
 pub fn extra_settings() -> impl Iterator<Item = &'static TopicSetting> {
-    QUEUE_SETTINGS.iter().chain(JOB_SETTINGS).chain(SCHEMA_SETTINGS)
+    QUEUE_SETTINGS.iter().chain(JOB_SETTINGS).chain(SCHEMA_SETTINGS).chain(RETENTION_SETTINGS)
 }
 
 /// `cleanup.policy`: what happens to old records. Both policies may be set, or (from Kafka 4 on) neither.
@@ -103,6 +105,10 @@ pub struct LogConfig {
     pub dedupe_window_ms: i64,
     /// `retention.wait.for.groups`. A job topic also waits for its own group.
     pub awaited_groups: Vec<String>,
+    /// `deletion.protection`.
+    pub is_protected: bool,
+    /// `disk.target.enable`.
+    pub has_disk_target: bool,
     pub schemas: SchemaRules,
 }
 
@@ -140,6 +146,8 @@ impl Default for LogConfig {
             has_jobs: false,
             dedupe_window_ms: 5 * 60 * 1000,
             awaited_groups: Vec::new(),
+            is_protected: false,
+            has_disk_target: false,
             schemas: SchemaRules::default(),
         }
     }
@@ -176,6 +184,27 @@ impl LogConfig {
     /// Whether retention must keep the records that a group has not finished.
     pub fn waits_for_groups(&self) -> bool {
         self.has_jobs || !self.awaited_groups.is_empty()
+    }
+
+    /// The first setting by which this configuration deletes records that `before` keeps.
+    pub fn keeps_less_than(&self, before: &Self) -> Option<&'static str> {
+        let CleanupPolicy { delete, compact } = self.cleanup_policy;
+        if delete && !before.cleanup_policy.delete || compact && !before.cleanup_policy.compact {
+            Some("cleanup.policy")
+        } else if compact && self.min_compaction_lag_ms < before.min_compaction_lag_ms {
+            Some("min.compaction.lag.ms")
+        } else if compact && self.delete_retention_ms < before.delete_retention_ms {
+            Some("delete.retention.ms")
+        } else if !delete {
+            None
+        } else if self.retention_ms.unwrap_or(i64::MAX) < before.retention_ms.unwrap_or(i64::MAX) {
+            Some("retention.ms")
+        } else if self.retention_bytes.unwrap_or(u64::MAX) < before.retention_bytes.unwrap_or(u64::MAX) {
+            Some("retention.bytes")
+        } else {
+            let drops_group = before.awaited_groups.iter().any(|it| !self.awaited_groups.contains(it));
+            drops_group.then_some("retention.wait.for.groups")
+        }
     }
 
     /// Builds the default topic configuration from the broker's settings.
@@ -220,6 +249,8 @@ impl LogConfig {
             "compression.lz4.level" => self.compression_lz4_level = number(value),
             "compression.zstd.level" => self.compression_zstd_level = number(value),
             "dedupe.window.ms" => self.dedupe_window_ms = number(value),
+            DELETION_PROTECTION => self.is_protected = value == "true",
+            DISK_TARGET => self.has_disk_target = value == "true",
             "jobs.enable" => self.has_jobs = value == "true",
             "key.index.enable" => self.has_key_index = value == "true",
             "retention.wait.for.groups" => {

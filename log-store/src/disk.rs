@@ -131,6 +131,11 @@ pub trait Disk: Debug + Send + Sync + 'static {
         Ok(0)
     }
 
+    /// Used bytes on the file system that contains `path`. Simulated disks return 0.
+    fn used_bytes(&self, _path: &Path) -> io::Result<u64> {
+        Ok(0)
+    }
+
     /// Locks a file until the handle is dropped, creating the file if missing.
     ///
     /// # Errors
@@ -334,6 +339,11 @@ impl Disk for RealDisk {
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         let stat = rustix::fs::statvfs(path)?;
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+    }
+
+    fn used_bytes(&self, path: &Path) -> io::Result<u64> {
+        let stat = rustix::fs::statvfs(path)?;
+        Ok(stat.f_blocks.saturating_sub(stat.f_bfree).saturating_mul(stat.f_frsize))
     }
 
     fn used_percent(&self, path: &Path) -> io::Result<u8> {

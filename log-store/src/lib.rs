@@ -19,6 +19,8 @@
 //!    and recovery determines what is durable at the next startup. A failed segment write stops only its own Raft
 //!    group. If its batches are already in the WAL, no checkpoint covers them before they are saved elsewhere.
 //!
+//! A segment is rewritten only into a new file, and only when a checkpoint covers it (`log/clean.rs`).
+//!
 //! | modules, in reading order | contents |
 //! | --- | --- |
 //! | [`batch`] | record batches, records and compression |

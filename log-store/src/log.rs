@@ -20,11 +20,13 @@
 //! truncated. Slices of a memory map are handed out only below the committed end, so truncation cannot invalidate them.
 //!
 //! `open` loads a log and `read` reads it. `append`, `write`, `roll` and `truncate` change it, and `clean` compacts it.
+//! `prefix` finds places within a segment up to which the log can be trimmed.
 
 mod append;
 mod clean;
 mod entry;
 mod open;
+mod prefix;
 mod read;
 mod roll;
 #[cfg(test)]
@@ -42,9 +44,10 @@ use std::{
 use bytes::Bytes;
 
 pub(crate) use self::clean::CLEANED;
-pub use self::clean::{Compacted, CompactionJob, CompactionResult, DirtyRange};
+pub use self::clean::{Compacted, CompactionJob, CompactionResult, DirtyRange, hollow::Checkpointed};
 pub use self::{
     entry::{Entry, EntryHead},
+    prefix::{Portion, TrimmedPrefix},
     write::{QueuedWrite, write_to_segments},
 };
 pub use crate::disk::Waiting;
@@ -113,6 +116,11 @@ pub struct Log {
     rolled: AtomicBool,
     /// Held, before `state`, while files are truncated or updated from a copy of the state, which a truncation outdates.
     files: Mutex<()>,
+    /// Held, before all other locks, while segments are rewritten. Contains the offsets within segments up to which
+    /// the log may be about to be purged.
+    rewriting: Mutex<Vec<i64>>,
+    /// Set when another `Log` takes over the directory.
+    is_superseded: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -147,6 +155,7 @@ struct State {
     cleaned: Option<i64>,
     /// Bytes removed by compaction since the log was opened.
     saved: u64,
+    checkpointed: Checkpointed,
 }
 
 /// A segment with its statistics and index.
@@ -162,6 +171,10 @@ struct Slot {
     anchor: (u32, u64),
     /// The segment's offset and time indexes, held in memory until a background worker has written the index files.
     index: Option<Arc<SegmentIndex>>,
+    /// The bytes at the start of the file that take no disk space; see `clean::hollow`.
+    hole: u64,
+    /// Samples of (position, latest timestamp or append time before it), taken since the log was opened.
+    ages: Vec<(u64, i64)>,
 }
 
 /// A batch in the in-memory tail, where it stays until it is written, durable and applied.
@@ -196,7 +209,21 @@ struct Hint {
 impl Slot {
     fn new(segment: Arc<Segment>) -> Self {
         let stats = SegmentStats::empty(segment.base_offset());
-        Self { segment, stats, first: None, anchor: (0, 0), index: Some(Arc::default()) }
+        Self::with(segment, stats, None, Some(Arc::default()))
+    }
+
+    fn with(
+        segment: Arc<Segment>,
+        stats: SegmentStats,
+        first: Option<LogId>,
+        index: Option<Arc<SegmentIndex>>,
+    ) -> Self {
+        Self { segment, stats, first, anchor: (0, 0), index, hole: 0, ages: Vec::new() }
+    }
+
+    /// The bytes that the segment takes on disk.
+    fn size(&self) -> u64 {
+        self.stats.bytes - self.hole
     }
 
     fn base_offset(&self) -> i64 {
@@ -354,8 +381,11 @@ impl Log {
                 epochs: None,
                 cleaned: None,
                 saved: 0,
+                checkpointed: Checkpointed::default(),
             }),
             files: Mutex::default(),
+            rewriting: Mutex::default(),
+            is_superseded: AtomicBool::new(false),
             rolled: AtomicBool::new(false),
         }
     }
@@ -424,7 +454,7 @@ impl Log {
 
     /// Total size of all segments in bytes.
     pub fn size(&self) -> u64 {
-        self.state().segments.iter().map(|slot| slot.stats.bytes).sum()
+        self.state().segments.iter().map(Slot::size).sum()
     }
 
     /// Marks a byte range of a segment as unsynced after crash recovery. Returns the segment, or `None` if it is no
@@ -445,7 +475,7 @@ impl Log {
             base_offset: slot.base_offset(),
             end_offset: slot.stats.end_offset,
             first_index: (!slot.is_empty()).then_some(slot.anchor.1),
-            size: slot.stats.bytes,
+            size: slot.size(),
             largest_timestamp: slot.stats.largest_timestamp,
             last_append_ms: slot.stats.last_append_ms,
             active: number + 1 == count,

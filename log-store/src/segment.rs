@@ -334,6 +334,15 @@ impl Segment {
         self.pool.written.remove(self.key);
     }
 
+    /// Like `forget`, and counts the segment's `bytes` in [`SegmentPool::held_bytes`] while a read keeps it open.
+    pub(crate) fn retire(&self, bytes: u64) {
+        let pinned = lock(&self.pinned).clone();
+        if let Some(open) = pinned.or_else(|| self.pool.find(self.key)) {
+            self.pool.note_removed(&open, bytes);
+        }
+        self.forget();
+    }
+
     /// Truncates the file and deletes the indexes, which may refer to truncated data.
     pub(crate) fn cut(&self, bytes: u64) -> Result<(), LogStoreError> {
         self.discard_indexes()?;
@@ -375,7 +384,7 @@ pub struct SegmentSummary {
     pub end_offset: i64,
     /// Raft index of the first batch that has not been purged from the Raft log, if any.
     pub first_index: Option<u64>,
-    /// Size of the `.log` file in bytes.
+    /// Size of the `.log` file in bytes, without the hole at its start.
     pub size: u64,
     /// Largest record timestamp, or -1 if none.
     pub largest_timestamp: i64,

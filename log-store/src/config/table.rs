@@ -330,3 +330,24 @@ pub const JOB_SETTINGS: &[TopicSetting] = &[
         "Comma-separated share groups or consumer groups. Retention deletes no record that one of them has not finished.",
     ),
 ];
+
+pub const DELETION_PROTECTION: &str = "deletion.protection";
+pub const DISK_TARGET: &str = "disk.target.enable";
+
+/// Topic settings that decide who may delete records. They do not exist in Kafka 4.3.
+pub const RETENTION_SETTINGS: &[TopicSetting] = &[
+    setting(
+        DELETION_PROTECTION,
+        SettingKind::Boolean,
+        "false",
+        &[],
+        "Whether requests to delete, trim or purge the topic, or to shorten its retention, are rejected.",
+    ),
+    setting(
+        DISK_TARGET,
+        SettingKind::Boolean,
+        "false",
+        &[],
+        "Whether the oldest records are deleted early when a disk is fuller than log.disk.target.percent.",
+    ),
+];

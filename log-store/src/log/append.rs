@@ -80,6 +80,7 @@ impl Log {
             slot.first = Some(log_id);
             slot.anchor = (0, log_id.index);
         }
+        slot.sample_age();
         let before = slot.stats;
         let index = Arc::make_mut(slot.index.get_or_insert_with(Arc::default));
         index.add(&mut slot.stats, slot.segment.base_offset(), &batch.head, &header, interval, now_ms);

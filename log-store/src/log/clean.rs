@@ -6,11 +6,13 @@
 //! A crash leaves either the old files, or the new file and possibly some of the old ones. Surviving old files take precedence, and the new file is truncated where the first of them starts.
 //! A segment must not be compacted while any of its batches is in the WAL, because recovery would rewrite the batch at its old position. The caller uses the last checkpoint to select safe segments. Compaction writes no WAL record, since Raft indexes and offsets do not change.
 
+pub(super) mod hollow;
+
 use std::{
     collections::HashSet,
     io::IoSlice,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError, atomic::Ordering},
 };
 
 use super::{Log, Slot, read::View};
@@ -103,7 +105,7 @@ impl Log {
         let upto = self.cleaned_upto();
         let state = self.state();
         let waiting = state.segments.iter().filter(|slot| slot.stats.end_offset > upto);
-        Compacted { waiting: waiting.map(|slot| slot.stats.bytes).sum(), saved: state.saved }
+        Compacted { waiting: waiting.map(Slot::size).sum(), saved: state.saved }
     }
 
     /// The offset up to which the log was compacted.
@@ -155,11 +157,18 @@ impl Log {
         cleaning: &mut CompactionJob<'_>,
     ) -> Result<Option<CompactionResult>, LogStoreError> {
         let CompactionJob { dirty_range, rules, memory, owns_directory, should_continue } = cleaning;
+        let rewriting = lock(&self.rewriting);
+        let purge_points = Vec::from_iter(rewriting.iter().copied().chain(self.purged().map(|(_, at)| at)));
+        let should_continue =
+            &mut |bytes| !self.is_superseded.load(Ordering::SeqCst) && should_continue(bytes);
+        if self.is_superseded.load(Ordering::SeqCst) {
+            return Ok(None);
+        }
         let views = self.closed_views(dirty_range.upto);
         let mut keys = OffsetMap::with_key_capacity(dirty_range.records(), *memory);
         let mut upto = dirty_range.upto;
         for view in views.iter().filter(|view| view.stats.end_offset > dirty_range.from) {
-            let completed = each_batch(view, *should_continue, |batch, header| {
+            let completed = each_batch(view, should_continue, |batch, header| {
                 let has_keys = header.record_count > 0
                     && !header.is_control()
                     && header.last_offset() >= dirty_range.from
@@ -193,7 +202,9 @@ impl Log {
         };
         let mut cleaned = CompactionResult { upto, before: 0, after: 0 };
         for group in self.groups(&views, upto) {
-            let Some(after) = self.clean_group(group, &mut filter, *should_continue, owns_directory)? else {
+            let Some(after) =
+                self.clean_group(group, &mut filter, &purge_points, should_continue, owns_directory)?
+            else {
                 return Ok(None);
             };
             cleaned.before += group.iter().map(|view| view.stats.bytes).sum::<u64>();
@@ -210,6 +221,13 @@ impl Log {
                 .map_err(LogStoreError::io("write", &path))?;
         }
         Ok(Some(cleaned))
+    }
+
+    /// Aborts a running rewrite of segments, waits for it, and prevents others. Call this before the directory is
+    /// opened again, because the new `Log` would not notice that its files are replaced.
+    pub fn supersede(&self) {
+        self.is_superseded.store(true, Ordering::SeqCst);
+        drop(lock(&self.rewriting));
     }
 
     /// The closed segments that end at or below an offset.
@@ -246,12 +264,13 @@ impl Log {
         &self,
         group: &[View],
         filter: &mut Filter<'_>,
+        purge_points: &[i64],
         should_continue: &mut dyn FnMut(usize) -> bool,
         owns_directory: &Mutex<bool>,
     ) -> Result<Option<u64>, LogStoreError> {
         let before: u64 = group.iter().map(|view| view.stats.bytes).sum();
-        let mut output = Output::new(self, &group[0])?;
-        match output.fill(group, filter, should_continue) {
+        let mut output = Output::new(self, &group[0], temporary_name(&group[0].segment.path()))?;
+        match output.fill(group, filter, purge_points, should_continue) {
             Ok(true) => {}
             other => {
                 output.discard();
@@ -283,7 +302,7 @@ impl Log {
             output.discard();
             return synced.map(|()| false);
         }
-        let Output { file, path, stats, mut index, base_offset, .. } = output;
+        let Output { file, path, stats, mut index, base_offset, hole, .. } = output;
         index.close(&stats, base_offset);
         let index = Arc::new(index);
         // The segment holds the new file open, so reads can use the file even before it is renamed.
@@ -304,11 +323,15 @@ impl Log {
                 return Ok(false);
             }
             let (first, anchor) = (state.segments[at].first, state.segments[at].anchor);
+            // Only hollowing keeps the positions of batches.
+            let ages = if hole > 0 { std::mem::take(&mut state.segments[at].ages) } else { Vec::new() };
             for slot in state.segments.drain(at..at + old.len()) {
-                slot.segment.forget();
+                slot.segment.retire(slot.size());
             }
             let index = Some(Arc::clone(&index));
-            state.segments.insert(at, Slot { segment: Arc::clone(&segment), stats, first, anchor, index });
+            state
+                .segments
+                .insert(at, Slot { segment: Arc::clone(&segment), stats, first, anchor, index, hole, ages });
             state.hints = Default::default();
             first
         };
@@ -409,13 +432,14 @@ struct Output<'a> {
     stats: SegmentStats,
     index: SegmentIndex,
     gap: Option<Gap>,
+    /// See `Slot::hole`.
+    hole: u64,
     /// Bytes that are not in the file yet.
     buffer: Vec<u8>,
 }
 
 impl<'a> Output<'a> {
-    fn new(log: &'a Log, first: &View) -> Result<Self, LogStoreError> {
-        let path = temporary_name(&first.segment.path());
+    fn new(log: &'a Log, first: &View, path: PathBuf) -> Result<Self, LogStoreError> {
         let file = log.pool.disk().open(&path, Access::Replace).map_err(LogStoreError::io("open", &path))?;
         let base_offset = first.segment.base_offset();
         Ok(Self {
@@ -427,6 +451,7 @@ impl<'a> Output<'a> {
             stats: SegmentStats::empty(base_offset),
             index: SegmentIndex::default(),
             gap: None,
+            hole: 0,
             buffer: Vec::new(),
         })
     }
@@ -436,11 +461,16 @@ impl<'a> Output<'a> {
         &mut self,
         group: &[View],
         filter: &mut Filter<'_>,
+        purge_points: &[i64],
         should_continue: &mut dyn FnMut(usize) -> bool,
     ) -> Result<bool, LogStoreError> {
         for view in group {
             let appended_ms = view.stats.last_append_ms;
             let completed = each_batch(view, should_continue, |batch, header| {
+                // Opening the log counts the entries below the purge point, which a merged batch would not tell.
+                if purge_points.iter().any(|at| (header.base_offset..header.next_offset()).contains(at)) {
+                    self.end_gap(appended_ms)?;
+                }
                 match filter.apply(batch)? {
                     Retained::All => self.put(batch, appended_ms)?,
                     Retained::Some(left) => self.put(&left, appended_ms)?,

@@ -13,6 +13,7 @@ use std::{io, path::Path, sync::Arc};
 use super::{Log, Slot};
 use crate::{
     GroupState, LogEnd, LogId, LogStoreError, Threshold,
+    batch::HEADER_BYTES,
     config::LogConfig,
     disk::Access,
     leader_epochs,
@@ -206,7 +207,7 @@ impl Log {
                 && summary.stats.bytes == len
             {
                 let first = raft.head.map(|head| head.first);
-                let slot = Slot { segment, stats: summary.stats, first, anchor: (0, 0), index: None };
+                let slot = Slot::with(segment, summary.stats, first, None);
                 return Ok(Opened { slot, len, stale_indexes: false });
             }
             match segment.read_index(&raft)? {
@@ -256,7 +257,7 @@ impl Log {
             index.close(&stats, base_offset);
         }
         let first = raft.head.map(|head| head.first).filter(|_| !stale_indexes);
-        let slot = Slot { segment, stats, first, anchor: (0, 0), index: Some(Arc::new(index)) };
+        let slot = Slot::with(segment, stats, first, Some(Arc::new(index)));
         Ok(Opened { slot, len, stale_indexes })
     }
 
@@ -324,6 +325,11 @@ impl Log {
             if below == 0 && mine > 0 {
                 let term = self.term_of(state, slot.anchor.1);
                 slot.first = Some(LogId { term, index: slot.anchor.1 });
+            } else if slot.first.is_none() {
+                // The `.raft` file is lost, and the first entry is purged. Without an ID, the segment would never get
+                // index files again. An estimate will do, because entries are numbered from the anchor.
+                let index = slot.anchor.1.saturating_sub(below.into());
+                slot.first = Some(LogId { term: self.term_of(state, index), index });
             }
         }
         let required = last.index + 1 - first_index;
@@ -345,8 +351,8 @@ impl Log {
         row.map_or(0, |row| row.term)
     }
 
-    /// Counts a segment's purged batches: those below `floor_offset`.
-    fn batches_below(&self, slot: &Slot, floor_offset: i64) -> Result<u32, LogStoreError> {
+    /// Counts a segment's purged batches: those below `floor_offset`. Also measures the hole among them.
+    fn batches_below(&self, slot: &mut Slot, floor_offset: i64) -> Result<u32, LogStoreError> {
         if floor_offset <= slot.base_offset() {
             return Ok(0);
         }
@@ -359,6 +365,9 @@ impl Log {
                 // `BatchHeader::entry`.
                 let within = u32::try_from(floor_offset - found.header.base_offset).unwrap_or(0);
                 return Ok(found.ordinal + within.min(found.header.entries() - 1));
+            }
+            if found.header.record_count == 0 && found.header.size() > HEADER_BYTES {
+                slot.hole = walk.position();
             }
         }
         Ok(slot.stats.batches)
@@ -403,6 +412,12 @@ impl Log {
             let obsolete = match parse_name(name) {
                 // Keep this snapshot, because it is the only source of producer state for the purged batches.
                 Some((base, "snapshot")) if Some(base) == purged => false,
+                // A purge up to a Raft snapshot within the first segment may still be to come.
+                Some((base, "snapshot"))
+                    if (purged.unwrap_or(0)..*kept.get(1).unwrap_or(&end)).contains(&base) =>
+                {
+                    false
+                }
                 Some((base, _)) => kept.binary_search(&base).is_err(),
                 None => name.strip_suffix(".tmp").is_some_and(is_partition_file),
             };

@@ -31,7 +31,7 @@ use crate::{
 const TAIL_BYTES: Threshold<u64> = Threshold::new("tail read", 0..=1 << 20);
 
 /// Retention may remove a segment while it is being read. The read is then repeated once with the segments that are left.
-fn retry_if_deleted<T>(read: impl Fn() -> Result<T, LogStoreError>) -> Result<T, LogStoreError> {
+pub(super) fn retry_if_deleted<T>(read: impl Fn() -> Result<T, LogStoreError>) -> Result<T, LogStoreError> {
     match read() {
         Err(error) if is_missing(&error) => read(),
         done => done,
@@ -47,12 +47,12 @@ pub(super) struct View {
     index: Option<Arc<SegmentIndex>>,
     pub(super) interval: u64,
     /// Bytes already written to the segment file.
-    written: u64,
+    pub(super) written: u64,
 }
 
 /// The target of a search within a segment.
 #[derive(Clone, Copy, Debug)]
-enum SeekTarget {
+pub(super) enum SeekTarget {
     /// The batch that holds an offset, or the next one.
     Offset(i64),
     /// The Nth batch of the segment, counting from 0.
@@ -101,6 +101,18 @@ impl View {
         let walk =
             HeaderWalk::new(self.segment.path(), open, position, ordinal, self.written).waiting(waiting);
         if position == 0 { walk.expecting(base_offset) } else { walk }
+    }
+
+    /// The batch at a seek target, if it is in the file.
+    pub(super) fn batch_at(&self, goal: SeekTarget) -> Result<Option<ScannedBatch>, LogStoreError> {
+        if self.written == 0 {
+            return Ok(None);
+        }
+        match self.seek(&*self.segment.handle()?, goal, Waiting::ForDisk) {
+            Ok(result) => Ok(result.found),
+            Err(WalkError::Failed(error)) => Err(error),
+            Err(WalkError::WouldWait) => Ok(None),
+        }
     }
 
     /// Finds the batch boundary for a seek target, or the end of the written bytes if the target lies beyond them.
@@ -205,7 +217,7 @@ impl State {
     }
 
     /// The Raft index of a batch, given its zero-based number within the segment (`ordinal`).
-    fn index_of(&self, slot: &Slot, ordinal: u32) -> u64 {
+    pub(super) fn index_of(&self, slot: &Slot, ordinal: u32) -> u64 {
         let (first_ordinal, first_index) = slot.anchor;
         let mut index = first_index + u64::from(ordinal.saturating_sub(first_ordinal));
         let from = self.controls.partition_point(|control| control.log_id.index < first_index);

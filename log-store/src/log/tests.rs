@@ -1,6 +1,7 @@
 //! Model-based tests of `Log`, plus targeted tests for cases that random runs rarely hit.
 
 mod compaction;
+mod hollowing;
 
 use std::path::PathBuf;
 
@@ -200,6 +201,16 @@ impl Node {
         self.unchecked = self.state.end;
     }
 
+    /// Frees the purged part of the first segment, as if the whole log were committed.
+    fn hollow(&mut self) -> Option<u64> {
+        self.log.roll();
+        self.flush(usize::MAX, false);
+        self.apply(255);
+        self.checkpoint();
+        self.log.set_checkpointed(Checkpointed { purged: self.floor_offset, committed: self.next_offset() });
+        self.log.hollow(&Mutex::new(true), &|| true).unwrap()
+    }
+
     /// Opens the log at its durable end; entries that were not durable are lost.
     fn reopen(&mut self) {
         self.dirty.clear();
@@ -357,6 +368,7 @@ enum Op {
     Apply(u8),
     Truncate(u8),
     Purge(u8),
+    Hollow,
     Checkpoint,
     Roll,
     Reopen,
@@ -371,6 +383,7 @@ fn op() -> impl Strategy<Value = Op> {
         1 => any::<u8>().prop_map(Op::Truncate),
         1 => any::<u8>().prop_map(Op::Purge),
         1 => Just(Op::Checkpoint),
+        1 => Just(Op::Hollow),
         1 => Just(Op::Roll),
         1 => Just(Op::Reopen),
     ]
@@ -391,6 +404,7 @@ fn run(ops: &[Op]) {
             Op::Truncate(part) => node.truncate(usize::from(*part)),
             Op::Purge(part) => node.purge(usize::from(*part)),
             Op::Checkpoint => node.checkpoint(),
+            Op::Hollow => _ = node.hollow(),
             Op::Roll => node.log.roll(),
             Op::Reopen => node.reopen(),
         }

@@ -93,6 +93,7 @@ impl Log {
                     slot.index = Some(Arc::new(index));
                 }
             }
+            slot.ages.retain(|(position, _)| *position <= first_removed.position);
             state.place = (base_offset, first_removed.position);
             state.shortened = true;
         }
@@ -160,6 +161,10 @@ impl Log {
             (state.last, state.durable) = (Some(upto), Some(upto));
             state.written = state.written.max(upto.index + 1);
         }
+        // The producer snapshot of a purge point within a segment is not among any segment's files.
+        let passed = state.segments[0].base_offset() + 1..offset;
+        let snapshot = state.floor.filter(|(_, at)| passed.contains(at));
+        let snapshot = snapshot.map(|(_, at)| self.dir.join(format!("{at:020}.snapshot")));
         state.raise_floor(upto, offset);
         let mut obsolete = Vec::new();
         while state.segments.len() > 1 && state.segments[1].base_offset() <= offset {
@@ -178,7 +183,7 @@ impl Log {
             state.applied = Some(upto);
         }
         state.shorten_tail();
-        Ok((offset, files_of(&obsolete)))
+        Ok((offset, files_of(&obsolete).into_iter().chain(snapshot).collect()))
     }
 
     /// Replaces the log with a snapshot whose last entry is `last`. If the log already contains that entry, later
@@ -225,7 +230,7 @@ fn files_of(slots: &[Slot]) -> Vec<PathBuf> {
     slots
         .iter()
         .flat_map(|slot| {
-            slot.segment.forget();
+            slot.segment.retire(slot.size());
             slot.segment.files()
         })
         .collect()

@@ -32,9 +32,23 @@ impl Window {
     }
 }
 
+/// A memory map that is counted in [`OpenSegment::maps`].
+struct CountedMap {
+    bytes: Bytes,
+    _count: Arc<()>,
+}
+
+impl AsRef<[u8]> for CountedMap {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
 /// An open `.log` file with its lazily created memory maps and, for a sealed segment, its lazily loaded indexes.
 pub(crate) struct OpenSegment {
     pub(crate) file: Arc<dyn DiskFile>,
+    /// Each map holds a reference, because it keeps a removed file on the disk even after `file` is closed.
+    pub(super) maps: Arc<()>,
     /// The most recently used maps, newest first.
     windows: Mutex<VecDeque<Window>>,
     pub(super) index: Mutex<Option<CachedIndex>>,
@@ -58,6 +72,7 @@ impl OpenSegment {
         _ = file.advise(0..1, Advice::Random);
         Arc::new(Self {
             file,
+            maps: Arc::default(),
             windows: Mutex::default(),
             index: Mutex::default(),
             index_bytes: AtomicUsize::new(0),
@@ -93,7 +108,10 @@ impl OpenSegment {
                     return Ok(bytes.into());
                 };
                 windows.truncate(MAP_WINDOWS - 1);
-                Window { start, bytes }
+                Window {
+                    start,
+                    bytes: Bytes::from_owner(CountedMap { bytes, _count: Arc::clone(&self.maps) }),
+                }
             }
         };
         let start = usize::try_from(position - window.start).map_err(io::Error::other)?;

@@ -3,13 +3,16 @@
 use std::{
     collections::{BTreeMap, HashMap},
     sync::{
-        Arc, Mutex, OnceLock,
+        Arc, Mutex, OnceLock, Weak,
         atomic::{AtomicU64, Ordering},
     },
 };
 
 use super::{lock, mapped::OpenSegment, written::WrittenSegments};
-use crate::{disk::Disk, mutation::Mutation};
+use crate::{
+    disk::{Disk, DiskFile},
+    mutation::Mutation,
+};
 
 /// Limits on the resources that the segment pool keeps.
 #[derive(Clone, Copy, Debug)]
@@ -37,7 +40,23 @@ pub struct SegmentPool {
     pub(super) next_key: AtomicU64,
     open: Mutex<OpenSegments>,
     pub(super) written: WrittenSegments,
+    /// Removed files that a read may still hold open, with their sizes.
+    removed: Mutex<Vec<Removed>>,
     mutation: OnceLock<Mutation>,
+}
+
+/// A segment's file that is removed or replaced.
+#[derive(Debug)]
+struct Removed {
+    file: Weak<dyn DiskFile>,
+    maps: Weak<()>,
+    bytes: u64,
+}
+
+impl Removed {
+    fn is_held(&self) -> bool {
+        self.file.strong_count() + self.maps.strong_count() > 0
+    }
 }
 
 impl SegmentPool {
@@ -48,6 +67,7 @@ impl SegmentPool {
             next_key: AtomicU64::new(0),
             open: Mutex::default(),
             written: WrittenSegments::new(limits.written_segments),
+            removed: Mutex::default(),
             mutation: OnceLock::new(),
         })
     }
@@ -79,6 +99,17 @@ impl SegmentPool {
     /// How many segments are open for writing.
     pub fn written_segments(&self) -> usize {
         self.written.len()
+    }
+
+    /// The disk space of removed segments that becomes free when the reads in progress end.
+    pub fn held_bytes(&self) -> u64 {
+        lock(&self.removed).iter().filter(|it| it.is_held()).map(|it| it.bytes).sum()
+    }
+
+    pub(super) fn note_removed(&self, open: &OpenSegment, bytes: u64) {
+        let mut removed = lock(&self.removed);
+        removed.retain(Removed::is_held);
+        removed.push(Removed { file: Arc::downgrade(&open.file), maps: Arc::downgrade(&open.maps), bytes });
     }
 
     pub(super) fn find(&self, key: u64) -> Option<Arc<OpenSegment>> {

@@ -75,6 +75,8 @@ enum Step {
     PurgeAmidCheckpoint(usize, usize),
     /// Advances the log start offset to the given entry, and removes whole segments below it.
     Trim(usize, usize),
+    /// Like `Trim`, and also frees the space within the first segment.
+    Hollow(usize, usize),
     Install(usize, u64),
     Worker,
     BeginCheckpoint,
@@ -209,6 +211,17 @@ fn focused() -> Vec<Vec<Step>> {
             Worker,
             Checkpoint,
             Worker,
+        ],
+        // The last segment is hollowed, becomes the active one again, and is truncated and hollowed once more.
+        vec![
+            Create("a"),
+            a(&[700, 0, 500, 301]),
+            Hollow(0, 3),
+            Kill,
+            a(&[400, 200]),
+            Cut(0, 3),
+            Hollow(0, 2),
+            a(&[100]),
         ],
         // A topic is deleted and recreated with the same name.
         vec![
@@ -415,7 +428,8 @@ fn random_script(random: &mut Random) -> Vec<Step> {
             22 if random.below(2) == 0 => FailedSync(random.below(3)),
             22 if random.below(2) == 0 => FailedRound(group, 1 + random.below(1600)),
             22 => NoRound(group, 1 + random.below(1600)),
-            23 | 24 => Trim(group, random.below(6)),
+            23 => Trim(group, random.below(6)),
+            24 => Hollow(group, random.below(6)),
             _ => PowerCut,
         });
     }
@@ -683,6 +697,7 @@ fn apply(node: &mut Node, step: &Step, fill: u8) -> Result<(), LogStoreError> {
         }
         Cut(number, keep) => group(number).map_or(Ok(()), |replica| node.cut(replica, *keep)),
         Purge(number, keep) => group(number).map_or(Ok(()), |replica| node.purge(replica, *keep, false)),
+        Hollow(number, keep) => group(number).map_or(Ok(()), |replica| node.hollow(replica, *keep)),
         PurgeAmidCheckpoint(number, keep) => {
             group(number).map_or(Ok(()), |replica| node.purge(replica, *keep, true))
         }

@@ -15,7 +15,7 @@ use log_store::{
     config::LogConfig,
     data_directory::{DataDirectory, Opener},
     disk::Disk,
-    log::{QueuedWrite, write_to_segments},
+    log::{Checkpointed, QueuedWrite, write_to_segments},
     recovery::{self, Mutation, RecoveryOptions, remove_partition_directory},
     segment::PoolLimits,
     wal::{
@@ -505,6 +505,21 @@ impl Node {
         self.round(pending)?;
         self.commit(replica);
         self.release(replica)
+    }
+
+    /// Trims and purges the entries before number `keep`, and frees their space within the first segment.
+    pub(crate) fn hollow(&mut self, replica: ReplicaId, keep: usize) -> Result<(), LogStoreError> {
+        self.trim(replica, keep)?;
+        self.commit(replica);
+        let log = Arc::clone(&self.logs[&replica]);
+        let start = self.model_state.groups[&replica].log_start();
+        let entries = &self.model_state.groups[&replica].entries;
+        let Some(last) = entries.iter().rposition(|entry| entry.offset < start) else { return Ok(()) };
+        log.roll();
+        self.purge_to(replica, last, Some(trim_to(start)), false)?;
+        self.checkpoint()?;
+        log.set_checkpointed(Checkpointed { purged: start, committed: log.next_offset() });
+        log.hollow(&std::sync::Mutex::new(true), &|| true).map(drop)
     }
 
     /// Removes the segments that lie entirely below the log start offset.

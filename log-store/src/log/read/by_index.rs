@@ -40,7 +40,7 @@ impl Log {
     /// # Errors
     /// [`LogStoreError::Corrupt`]; I/O errors.
     pub fn entries(&self, range: Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, LogStoreError> {
-        self.read_entries(range, max_bytes, false)
+        super::retry_if_deleted(|| self.read_entries(range.clone(), max_bytes, false))
     }
 
     /// Like [`Log::entries`], but leaves emptied entries merged. [`BatchHeader::entries`] gives their number.
@@ -48,7 +48,7 @@ impl Log {
     /// # Errors
     /// As [`Log::entries`].
     pub fn merged_entries(&self, range: Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, LogStoreError> {
-        self.read_entries(range, max_bytes, true)
+        super::retry_if_deleted(|| self.read_entries(range.clone(), max_bytes, true))
     }
 
     fn read_entries(
@@ -121,7 +121,7 @@ impl Log {
     /// # Errors
     /// [`LogStoreError::Corrupt`]; I/O errors.
     pub fn heads(&self, range: Range<u64>) -> Result<Vec<EntryHead>, LogStoreError> {
-        self.read_heads(range, usize::MAX, false)
+        super::retry_if_deleted(|| self.read_heads(range.clone(), usize::MAX, false))
     }
 
     /// [`Log::merged_entries`] without the records. Returns at most `max_count` headers.
@@ -129,7 +129,7 @@ impl Log {
     /// # Errors
     /// As [`Log::heads`].
     pub fn merged_heads(&self, range: Range<u64>, max_count: usize) -> Result<Vec<EntryHead>, LogStoreError> {
-        self.read_heads(range, max_count, true)
+        super::retry_if_deleted(|| self.read_heads(range.clone(), max_count, true))
     }
 
     fn read_heads(

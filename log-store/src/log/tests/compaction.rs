@@ -101,7 +101,11 @@ fn read_all(node: &Node) -> BTreeMap<Vec<u8>, Vec<Kept>> {
 }
 
 /// Compacts the closed segments.
-fn compact(node: &Node, now_ms: i64, memory: usize) -> Result<Option<CompactionResult>, LogStoreError> {
+pub(super) fn compact(
+    node: &Node,
+    now_ms: i64,
+    memory: usize,
+) -> Result<Option<CompactionResult>, LogStoreError> {
     let Some(dirty_range) = node.log.dirty_range(i64::MAX, now_ms) else { return Ok(None) };
     let rules = Rules {
         now_ms,
