@@ -50,7 +50,10 @@ use alluvium_service::{
     launch::{Ephemeral, Sockets},
     limits::Limits,
     metrics::{self, Metrics},
-    operations::{monitoring::operator::Operator, queues},
+    operations::{
+        monitoring::{operator::Operator, shutdown},
+        queues,
+    },
     stopping::Stopping,
 };
 use anyhow::Context as _;
@@ -77,7 +80,6 @@ use self::{
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Lower bound on the configured retention check interval.
 const MIN_RETENTION_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-const QUEUE_TRIM_INTERVAL: Duration = Duration::from_secs(5);
 /// The write-ahead log file size of an ephemeral server.
 const EPHEMERAL_WAL_FILE_BYTES: u64 = 4 << 20;
 
@@ -405,12 +407,17 @@ async fn serve(
     ready(&addresses, [amqp_url, mqtt_url]);
 
     let mut removal_reason = None;
+    let may_stop = async {
+        stop_requested.wait().await;
+        shutdown::wait_until_safe(&broker).await;
+    };
     tokio::select! {
-        () = stop_requested.wait() => {}
+        () = may_stop => {}
         reason = node.disowned() => {
             tracing::error!("stopping this node: {reason}");
             broker.stopping.set();
-            removal_reason = Some(reason);
+            // An error could make the node start again to rejoin its cluster.
+            removal_reason = (!stop_requested.is_set()).then_some(reason);
         }
         () = node.wait_until_decommissioned() => {
             match node.partition_count() {
@@ -455,10 +462,12 @@ async fn retention_loop((broker, node): (Arc<Broker>, Arc<Node>)) {
     let producers = i64::try_from(broker.config.producer_id_expiration.as_millis()).unwrap_or(i64::MAX);
     let check_interval = broker.config.retention_check_interval.min(broker.config.producer_id_expiration);
     let now_ms = || broker.clock.expiry_ms();
+    let mut early = queues::EarlyRetention::default();
     loop {
         let due = tokio::time::Instant::now() + check_interval.max(MIN_RETENTION_CHECK_INTERVAL);
-        while tokio::time::timeout_at(due, tokio::time::sleep(QUEUE_TRIM_INTERVAL)).await.is_ok() {
-            queues::trim_large_queues(&broker, now_ms()).await;
+        while let Some(left) = due.checked_duration_since(tokio::time::Instant::now()) {
+            tokio::time::sleep(left.min(queues::EarlyRetention::TICK)).await;
+            early.tick(&broker, now_ms()).await;
         }
         queues::prepare_retention(&broker).await;
         node.retention(now_ms(), producers).await;

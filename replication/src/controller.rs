@@ -22,7 +22,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use log_store::{
     Threshold,
-    config::{JOB_SETTINGS, QUEUE_SETTINGS, SCHEMA_SETTINGS},
+    config::{JOB_SETTINGS, QUEUE_SETTINGS, RETENTION_SETTINGS, SCHEMA_SETTINGS},
 };
 use uuid::Uuid;
 
@@ -184,12 +184,14 @@ impl Controller {
     ///
     /// # Errors
     /// Each topic has its own result. An unknown topic gets [`MetadataError::UnknownTopic`]. If a topic's directory
-    /// cannot be renamed, that error is returned, but the topic is still deleted.
+    /// cannot be renamed, that error is returned, but the topic is still deleted. A protected topic stays, and gets
+    /// [`MetadataError::Protected`].
     pub(crate) async fn delete_topics(self: &Arc<Self>, topics: Vec<Uuid>) -> Vec<Result<(), MetadataError>> {
         let (controller, count) = (Arc::clone(self), topics.len());
         let deleted = self.run_to_completion(async move {
             let change_lock = controller.change_lock().await?;
-            let topics: Vec<_> = topics.into_iter().map(|topic| controller.topic(topic)).collect();
+            let deletable = |id| controller.topic(id).and_then(|it| it.require_unprotected().map(|()| it));
+            let topics: Vec<_> = topics.into_iter().map(deletable).collect();
             let ids = topics.iter().flatten().map(|topic| topic.id);
             let mut records: Vec<_> = ids.map(|id| MetadataRecord::TopicDeleted { id }).collect();
             let image = controller.context.metadata();
@@ -312,6 +314,7 @@ impl Controller {
             (QUEUE_SETTINGS, features::QUEUES),
             (JOB_SETTINGS, features::JOBS),
             (SCHEMA_SETTINGS, features::SCHEMAS),
+            (RETENTION_SETTINGS, features::RETENTION),
         ]
         .into_iter();
         let needed = needed.filter(|(settings, _)| settings.iter().any(|it| configs.contains_key(it.name)));

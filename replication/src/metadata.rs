@@ -270,6 +270,14 @@ impl TopicInfo {
                 .is_some_and(|all| all.split(',').any(|it| *it.trim() == *self.name))
     }
 
+    /// Fails if the topic is protected against deletion and trimming.
+    pub fn require_unprotected(&self) -> Result<(), MetadataError> {
+        match self.configs.get(log_store::config::DELETION_PROTECTION).is_some_and(|it| it == "true") {
+            true => Err(MetadataError::Protected(self.name.to_string())),
+            false => Ok(()),
+        }
+    }
+
     /// Partitions that have a replica on `node`.
     pub(crate) fn placed_on(&self, node: i32) -> impl Iterator<Item = (i32, ReplicaId)> {
         (0..self.partitions.len()).filter_map(move |partition| {
@@ -308,6 +316,9 @@ pub enum MetadataError {
     /// No such topic.
     #[error("no such topic")]
     UnknownTopic,
+    /// The topic has `deletion.protection=true`.
+    #[error("topic '{0}' is protected: set deletion.protection=false on it first")]
+    Protected(String),
     /// More replicas than brokers.
     #[error("replication factor {factor} is larger than the number of brokers, {brokers}")]
     ReplicationFactor { factor: usize, brokers: usize },
@@ -408,6 +419,11 @@ impl MetadataImage {
             tracing::warn!(%error, "ignoring invalid dynamic broker settings");
             own.clone()
         })
+    }
+
+    /// A preview of the image after a change of dynamic broker configs.
+    pub fn with_broker_configs(&self, broker: Option<i32>, configs: Configs) -> Self {
+        Self { broker_configs: self.broker_configs.update(broker, configs), ..self.clone() }
     }
 
     pub(crate) fn peer(&self, node: i32) -> Option<&PeerInfo> {

@@ -502,10 +502,35 @@ impl Node {
         Box::pin(self.retention.retention(now_ms, producer_expiration_ms))
     }
 
-    /// Applies retention only to these topics.
-    pub fn retention_of<'a>(&'a self, topics: &'a HashSet<Uuid>, now_ms: i64) -> BoxFuture<'a, ()> {
+    /// The topics whose retention was lowered on a local replica since the last call.
+    pub fn take_lowered_retention(&self) -> HashSet<Uuid> {
+        self.context.space.backlog.take_lowered()
+    }
+
+    pub fn follow_log_starts(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.retention.follow_log_starts())
+    }
+
+    /// How many bytes must be freed to reach `log.disk.target.percent`. May wait for the disk.
+    pub fn disk_excess(&self) -> u64 {
+        let held = self.context.replicas.pool().held_bytes();
+        self.context.space.excess(self.metadata().disk_target(self.context.node_id())).saturating_sub(held)
+    }
+
+    /// Whether the disk was full or above its target at the last check.
+    pub fn is_short_of_space(&self) -> bool {
+        self.context.space.is_short()
+    }
+
+    /// Applies retention only to these topics. If that `is_urgent`, it also deletes parts of segments.
+    pub fn retention_of<'a>(
+        &'a self,
+        topics: &'a HashSet<Uuid>,
+        now_ms: i64,
+        is_urgent: bool,
+    ) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            self.retention.run(now_ms, |partition| topics.contains(&partition.topic_id())).await
+            self.retention.run(now_ms, is_urgent, |partition| topics.contains(&partition.topic_id())).await
         })
     }
 }

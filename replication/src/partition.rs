@@ -43,6 +43,7 @@ mod marks;
 pub(crate) mod readers;
 #[cfg(test)]
 mod rebuild;
+pub(crate) mod reclaim;
 mod recover;
 mod replica;
 pub(crate) mod replicas;
@@ -493,6 +494,14 @@ impl Partition {
             log.set_config(config);
         }
         self.note_local_change();
+    }
+
+    /// Like `configure`, for a replica that already has its topic's settings. A lower retention applies at once.
+    pub(crate) fn reconfigure(&self, config: LogConfig) {
+        if self.open_log().is_some_and(|log| config.keeps_less_than(&log.config()).is_some()) {
+            self.host.space.backlog.note_lowered(self.id.topic_id);
+        }
+        self.configure(config);
     }
 
     /// For a topic whose retention waits for groups: lets the next retention check delete records below `offset`.

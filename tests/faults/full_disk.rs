@@ -20,12 +20,12 @@ use crate::support::{
 };
 
 /// A loop-mounted ext4 image, unmounted on drop.
-struct SmallDisk {
+pub(crate) struct SmallDisk {
     folder: tempfile::TempDir,
 }
 
 impl SmallDisk {
-    fn mount(mebibytes: u64) -> Self {
+    pub(crate) fn mount(mebibytes: u64) -> Self {
         let folder = tempfile::tempdir().expect("a directory");
         let image = folder.path().join("image");
         std::fs::File::create(&image).and_then(|file| file.set_len(mebibytes << 20)).expect("an image");
@@ -59,7 +59,7 @@ impl SmallDisk {
         drop(Command::new("umount").arg(self.path()).output());
     }
 
-    fn path(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         self.folder.path().join("mounted")
     }
 

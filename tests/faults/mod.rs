@@ -7,7 +7,7 @@ mod coordinators;
 mod damage;
 mod doctor;
 mod doctor_in_cluster;
-mod full_disk;
+pub(crate) mod full_disk;
 mod limits;
 mod process;
 mod wal_size;

@@ -7,8 +7,12 @@ mod growth;
 mod identity;
 mod markers;
 mod moves;
+mod packages;
 mod placement;
+mod protection;
 mod recovery;
+mod retention;
+mod shutdown;
 mod signals;
 
 use std::{

@@ -541,6 +541,15 @@ fn assert_cluster_opens_intact(format: &str) {
     }
 }
 
+/// The topic `trimmed` has a hollow segment.
+#[test]
+fn format_20_of_a_killed_node_opens_intact() {
+    let (_data, broker) = open_killed("format-20");
+    let (status, body) =
+        crate::support::http::send_json(&broker.http, "DELETE /v1/topics/protected", Value::Null);
+    assert_eq!(status, 403, "{body}");
+}
+
 /// Format 17 wrote the queues `shadowed`, `unlimited` and `locked`, with settings beside their declarations.
 #[test]
 fn format_18_of_a_killed_node_opens_intact() {

@@ -249,6 +249,10 @@ fn batch_row(file: &Path, stored: &StoredBatch) -> Value {
 }
 
 fn records_of(file: &Path, stored: &StoredBatch, rows: &mut RowStream<'_>) -> Result<(), CommandError> {
+    // The body of an empty batch may be a hole, where deleted records were.
+    if stored.batch.header().record_count == 0 {
+        return Ok(());
+    }
     let mut records = match stored.batch.stream() {
         Ok(records) => records,
         Err(error) => {

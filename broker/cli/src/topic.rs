@@ -3,6 +3,7 @@
 mod add_partitions;
 mod config;
 mod delete;
+mod freed;
 mod named;
 mod replication;
 mod trim;

@@ -33,7 +33,7 @@ use super::failure::{Exit, Failure, error_name};
 use crate::{Options, sasl::Credentials};
 
 /// The APIs that this client supports: (key, name, min version, max version).
-const CLIENT_APIS: [(i16, &str, i16, i16); 51] = [
+const CLIENT_APIS: [(i16, &str, i16, i16); 52] = [
     (0, "Produce", 3, 12),
     (1, "Fetch", 4, 12),
     (2, "ListOffsets", 1, 7),
@@ -79,6 +79,7 @@ const CLIENT_APIS: [(i16, &str, i16, i16); 51] = [
     (65, "DescribeTransactions", 0, 0),
     (66, "ListTransactions", 0, 0),
     (69, "ConsumerGroupDescribe", 0, 1),
+    (74, "ListConfigResources", 1, 1),
     (76, "ShareGroupHeartbeat", 1, 1),
     (77, "ShareGroupDescribe", 1, 1),
     (78, "ShareFetch", 2, 2),

@@ -10,7 +10,7 @@ use alluvium_protocol::{
         delete_records::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic},
         delete_topics::{DeletableTopicResult, DeleteTopicsRequest},
         describe_configs::{DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResult},
-        describe_log_dirs::DescribeLogDirsRequest,
+        describe_log_dirs::{DescribableLogDirTopic, DescribeLogDirsRequest},
         incremental_alter_configs::{
             AlterConfigsResource, AlterConfigsResourceResponse, AlterableConfig,
             IncrementalAlterConfigsRequest,
@@ -224,6 +224,27 @@ impl Client {
             }
         }
         Ok(responses)
+    }
+
+    /// The sizes of one broker's replicas of `partitions`; `None` if it does not tell them.
+    pub async fn replica_sizes(
+        &self,
+        broker: i32,
+        partitions: &[TopicPartition],
+    ) -> Option<Vec<(TopicPartition, i64)>> {
+        let topics =
+            partitions.chunk_by(|one, next| one.topic == next.topic).map(|all| DescribableLogDirTopic {
+                topic: Str::from(&*all[0].topic),
+                partitions: all.iter().map(|it| it.partition).collect(),
+            });
+        let request = DescribeLogDirsRequest { topics: Some(topics.collect()) };
+        let response = self.node(broker).await.ok()?.request(&request).await.ok()?;
+        let mut sizes = Vec::new();
+        for topic in response.results.into_iter().flat_map(|directory| directory.topics) {
+            let key = |partition| TopicPartition { topic: (&*topic.name).into(), partition };
+            sizes.extend(topic.partitions.iter().map(|it| (key(it.partition_index), it.partition_size)));
+        }
+        Some(sizes)
     }
 
     /// Collects per-partition disk usage from all brokers. Skips brokers that do not respond, because sizes are only

@@ -15,6 +15,7 @@
 mod environment;
 mod error;
 mod file;
+mod http;
 mod listeners;
 mod logging;
 mod mqtt;
@@ -217,6 +218,11 @@ impl Config {
         Some(self.values["cluster.id"].0.clone()).filter(|id| !id.is_empty())
     }
 
+    /// `controlled.shutdown.max.wait.ms`.
+    pub fn shutdown_max_wait(&self) -> Duration {
+        Duration::from_millis(self.values["controlled.shutdown.max.wait.ms"].0.parse().unwrap_or_default())
+    }
+
     /// Whether ACLs are enabled or any listener uses TLS or SASL.
     pub fn is_guarded(&self) -> bool {
         self.security.authorizer.is_some()
@@ -275,7 +281,7 @@ impl Config {
             listener_overrides.keys().filter(|name| listeners.iter().all(|listener| listener.name != **name));
         let warnings =
             unknown.map(|name| format!("there is no listener {name}: its settings are ignored")).collect();
-        let config = Self {
+        let mut config = Self {
             node_id: int("node.id"),
             rack: optional("broker.rack"),
             threads: usize::try_from(number("node.threads")).ok().filter(|threads| *threads > 0),
@@ -336,6 +342,9 @@ impl Config {
             warnings,
             values,
         };
+        if let Some(address) = config.http_beside_listener() {
+            config.resolve_default("http.listen", address);
+        }
         for (contradiction, reason) in [
             (
                 config.group_min_session_timeout > config.group_max_session_timeout,

@@ -134,10 +134,13 @@ impl Listener {
     /// # Errors
     /// The host does not resolve.
     pub fn addresses(&self) -> std::io::Result<Vec<SocketAddr>> {
+        Ok((self.bound_host(), self.port).to_socket_addrs()?.collect())
+    }
+
+    pub(super) fn bound_host(&self) -> &str {
         // As in Kafka, an empty host binds all interfaces. `::` accepts IPv4 too, but is only available if the system
         // has IPv6.
         let every = || if log_store::sys::has_ipv6() { "::" } else { "0.0.0.0" };
-        let host = if self.host.is_empty() { every() } else { &self.host };
-        Ok((host, self.port).to_socket_addrs()?.collect())
+        if self.host.is_empty() { every() } else { &self.host }
     }
 }

@@ -408,6 +408,13 @@ pub const SETTINGS: &[Setting] = &[
          form a second cluster while the others are down.",
     ),
     setting(
+        "controlled.shutdown.max.wait.ms",
+        integer(0, 365 * 86_400_000),
+        "0",
+        "How long a node keeps serving after SIGTERM while another node is down, catching up or stopping. It does not wait \
+         if all nodes are stopping, or if it has no quorum. The service manager's stop timeout must be longer.",
+    ),
+    setting(
         "cluster.id",
         Kind::Text,
         "",
@@ -527,8 +534,15 @@ pub const SETTINGS: &[Setting] = &[
         Kind::Text,
         "127.0.0.1:8082",
         "The address of the HTTP API, gRPC, the schema registry and the console. An empty value disables them. A broker with \
-         TLS, SASL or ACLs serves them only if this is set explicitly. If it is not set, a free port is picked when \
+         TLS, SASL or ACLs serves them only if this or http.bind is set. If it is not set, a free port is picked when \
          the default port is in use or the first listener has port 0.",
+    ),
+    setting(
+        "http.bind",
+        Kind::OneOf(&["loopback", "listener"]),
+        "loopback",
+        "The host that HTTP binds if http.listen is not set. With `listener`, which the container image sets, it is that of \
+         http.listener.name, and a secured broker serves HTTP if that listener authenticates its clients.",
     ),
     setting(
         "http.listener.name",
@@ -811,6 +825,7 @@ pub const SETTINGS: &[Setting] = &[
     ),
     unset(topic_default("log.retention.ms")),
     topic_default("log.retention.bytes"),
+    dynamic_setting("log.disk.target.percent"),
     topic_default("log.segment.bytes"),
     setting(
         "log.roll.hours",

@@ -3,6 +3,8 @@
 mod declare;
 mod listing;
 
+pub(crate) use declare::arguments_as_json;
+
 crate::openapi::routes! {
     listing,
     declare,

@@ -16,6 +16,7 @@ mod body;
 mod brokers;
 mod clients;
 mod console;
+mod declarations;
 mod erased;
 mod exchanges;
 mod failure;
@@ -39,6 +40,7 @@ mod rest_proxy;
 mod schedules;
 mod search;
 mod settings;
+mod sqs_queues;
 mod stats;
 mod topics;
 mod users;
@@ -101,7 +103,7 @@ pub struct Port {
 
 impl Port {
     /// Binds the address in `http.listen`. Two special rules apply if that setting is left at its default. If the
-    /// broker has security enabled, HTTP is disabled and the result is `None`. Otherwise, if the default port is busy,
+    /// broker has security enabled, HTTP is disabled unless `http.bind` says otherwise. If the default port is busy,
     /// an ephemeral port is bound instead.
     pub fn bind(
         config: &Config,
@@ -110,7 +112,7 @@ impl Port {
     ) -> anyhow::Result<Option<Self>> {
         let (address, origin) = &config.values["http.listen"];
         let is_default = *origin == Origin::Default;
-        if address.is_empty() || is_default && config.is_guarded() {
+        if address.is_empty() || is_default && !config.serves_http_by_default() {
             return Ok(None);
         }
         // The Kafka listeners are not listening yet, so the OS would not report a port conflict with them.
@@ -173,9 +175,15 @@ impl Port {
         let is_local = host == "localhost" || host.parse().is_ok_and(|it: IpAddr| it.is_loopback());
         let host =
             if host.contains(':') && !host.starts_with('[') { format!("[{host}]") } else { host.clone() };
+        let has_usual_ports = config.values["http.listen"].1 == Origin::Default
+            && config.listeners[self.listener].advertised_port == 9092;
         match self.address.ip() {
             _ if !given.is_empty() => Some(given.trim_end_matches('/').to_ascii_lowercase()),
             ip if ip.is_loopback() => Some(self.url()),
+            // With `http.bind=listener`, the one container that has the host's usual Kafka port has its HTTP port too.
+            _ if is_local && has_usual_ports => {
+                Some(format!("{}://{host}:{}", self.scheme(), self.address.port()))
+            }
             // This is typical of a container, whose port the host may publish under another number.
             _ if is_local || host.is_empty() => None,
             _ => Some(format!("{}://{}:{}", self.scheme(), host.to_ascii_lowercase(), self.address.port())),
@@ -307,7 +315,7 @@ openapi::routes! {
     named_queues, queue_descriptions, redrive, forwarding,
     jobs,
     schedules,
-    exchanges,
+    exchanges, declarations, sqs_queues,
     settings,
     search,
     stats,

@@ -41,6 +41,7 @@ pub struct Metrics {
     pub queue_dropped: IntCounter,
     /// For each topic whose retention waits for groups, the bytes that they keep it from deleting.
     pub retained_bytes: IntGaugeVec,
+    pub disk_target_bytes: IntCounter,
     /// The memory of the loaded key indexes.
     pub key_index_bytes: IntGauge,
     /// HTTP requests, by response status.
@@ -188,6 +189,10 @@ impl Metrics {
                 "Records that were rejected or reached the delivery limit in a share group without a dead-letter topic",
             )?,
             retained_bytes,
+            disk_target_bytes: counter(
+                "alluvium_disk_target_deleted_bytes_total",
+                "Bytes of this node's replicas that were deleted to stay below log.disk.target.percent",
+            )?,
             key_index_bytes: gauge("alluvium_key_index_bytes", "Estimated memory of the loaded key indexes")?,
             http_requests: counters(
                 "alluvium_http_requests_total",

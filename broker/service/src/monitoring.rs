@@ -35,6 +35,7 @@ pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(Monitor::default());
     calls::register(broker);
     memory::register(broker);
+    api::shutdown::register(broker);
 }
 
 #[derive(Default)]

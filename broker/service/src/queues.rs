@@ -18,6 +18,7 @@ pub(crate) mod calls;
 pub(crate) mod counts;
 pub(crate) mod dead_letters;
 pub(crate) mod description;
+mod disk_target;
 pub(crate) mod disk_use;
 pub(crate) mod driver;
 pub(crate) mod drops;
@@ -98,11 +99,20 @@ pub(crate) fn register(broker: &mut Broker) {
     routes::register(broker);
     rpc::register::<drops::CountDrops>(broker);
     unseen::register(broker);
+    disk_target::register(broker);
 }
 
 struct LoadedQueues;
 
 impl GroupUser for LoadedQueues {
+    /// A new group could start after the unfinished records of a protected queue.
+    fn needs(&self, broker: &Broker, group: &str) -> bool {
+        broker.partitions.topics().iter().filter(|it| it.config.is_protected).any(|topic| {
+            topic.config.awaited_groups.iter().any(|it| it == group)
+                || topic.has_queue() && **topic.name() == *group
+        })
+    }
+
     fn deleted<'a>(&self, broker: &'a Arc<Broker>, group: &'a str) -> BoxFuture<'a, ()> {
         Box::pin(calls::notify_leaders(broker, group))
     }

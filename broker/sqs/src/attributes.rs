@@ -1,20 +1,16 @@
-//! Converts the attributes of queues from and to SQS's names and texts.
+//! The attributes that SQS's clients can ask for.
 
 use std::collections::BTreeMap;
 
-use alluvium_service::operations::sqs::{Attributes, MAX_MESSAGE_BYTES, Queue, Redrive};
-use serde_json::{Value, json};
-
-use crate::{
-    error::{Error, Kind, Result},
-    request::Request,
+pub(crate) use alluvium_service::operations::sqs::attributes::{
+    Given, MAX_DELAY, MAX_VISIBILITY_TIMEOUT, MAX_WAIT, apply, check_tags, unknown,
+};
+use alluvium_service::operations::sqs::{
+    Attributes, Queue,
+    attributes::{self, MAX_RETENTION},
 };
 
-pub(crate) const MAX_DELAY: u32 = 15 * 60;
-pub(crate) const MAX_VISIBILITY_TIMEOUT: u32 = 12 * 60 * 60;
-pub(crate) const MAX_WAIT: u32 = 20;
-const MAX_RETENTION: u32 = 14 * 24 * 60 * 60;
-const MAX_SOURCES: usize = 10;
+use crate::request::Request;
 
 pub(crate) const COUNTS: [&str; 3] = [
     "ApproximateNumberOfMessages",
@@ -34,108 +30,6 @@ pub(crate) const OPTIONAL: [&str; 9] = [
     "RedrivePolicy",
 ];
 
-pub(crate) type Given = BTreeMap<String, String>;
-
-pub(crate) fn unknown(name: &str) -> Error {
-    Kind::InvalidAttributeName.because(format!("Unknown Attribute {name:.100}."))
-}
-
-/// `FifoQueue` must already be reflected in `attributes`.
-pub(crate) fn apply(attributes: &mut Attributes, given: &Given) -> Result<()> {
-    given.iter().try_for_each(|(name, value)| set(attributes, name, value))
-}
-
-fn set(attributes: &mut Attributes, name: &str, value: &str) -> Result<()> {
-    let invalid = |reason: &str| {
-        Kind::InvalidAttributeValue.because(format!("Invalid value for the parameter {name}: {reason}."))
-    };
-    let number = |min: u32, max: u32| {
-        value
-            .parse()
-            .ok()
-            .filter(|it| (min..=max).contains(it))
-            .ok_or_else(|| invalid(&format!("expected an integer from {min} to {max}")))
-    };
-    let choice = |off: &str, on: &str| match value.eq_ignore_ascii_case(on) {
-        is_on if is_on || value.eq_ignore_ascii_case(off) => Ok(is_on),
-        _ => Err(invalid(&format!("expected {off} or {on}"))),
-    };
-    let unsupported = |reason: &str| {
-        Err(Kind::UnsupportedOperation.because(format!("The attribute {name} is not supported: {reason}.")))
-    };
-    match (name, &mut attributes.fifo) {
-        ("DelaySeconds", _) => attributes.delay = number(0, MAX_DELAY)?,
-        ("MaximumMessageSize", _) => attributes.max_message_bytes = number(1024, MAX_MESSAGE_BYTES)?,
-        ("MessageRetentionPeriod", _) => attributes.retention = Some(number(60, MAX_RETENTION)?),
-        ("ReceiveMessageWaitTimeSeconds", _) => attributes.receive_wait = number(0, MAX_WAIT)?,
-        ("VisibilityTimeout", _) => attributes.visibility_timeout = number(0, MAX_VISIBILITY_TIMEOUT)?,
-        ("RedrivePolicy", _) => attributes.redrive = policy(value, redrive).map_err(invalid)?,
-        ("RedriveAllowPolicy", _) => {
-            attributes.allowed_sources = policy(value, allowed_sources).map_err(invalid)?
-        }
-        ("FifoQueue", fifo) if choice("false", "true")? == fifo.is_some() => {}
-        ("FifoQueue", _) => return Err(invalid("a queue's type cannot be changed")),
-        ("ContentBasedDeduplication", Some(fifo)) => fifo.deduplicates_by_content = choice("false", "true")?,
-        ("DeduplicationScope", Some(fifo)) => fifo.deduplicates_per_group = choice("queue", "messageGroup")?,
-        ("FifoThroughputLimit", Some(fifo)) => {
-            fifo.is_limited_per_group = choice("perQueue", "perMessageGroupId")?
-        }
-        // Accepting these would promise a protection that the queue does not have.
-        ("Policy", _) if !value.is_empty() => return unsupported("use 'alluvium acl'"),
-        ("KmsMasterKeyId", _) if !value.is_empty() => return unsupported("encrypt the brokers' disks"),
-        ("SqsManagedSseEnabled", _) if choice("false", "true")? => {
-            return unsupported("encrypt the brokers' disks");
-        }
-        ("Policy" | "KmsMasterKeyId" | "KmsDataKeyReusePeriodSeconds" | "SqsManagedSseEnabled", _) => {}
-        _ => return Err(unknown(name)),
-    }
-    Ok(())
-}
-
-type Parsed<T> = std::result::Result<Option<T>, &'static str>;
-
-/// An empty text or object removes a policy.
-fn policy<T>(text: &str, parse: fn(&Value) -> Parsed<T>) -> Parsed<T> {
-    if text.len() > 8 << 10 {
-        return Err("a policy has at most 8 KiB");
-    }
-    match serde_json::from_str::<Value>(if text.is_empty() { "{}" } else { text }) {
-        Ok(Value::Object(fields)) if fields.is_empty() => Ok(None),
-        Ok(fields @ Value::Object(_)) => parse(&fields),
-        _ => Err("expected a JSON object"),
-    }
-}
-
-/// Only the last part of an ARN counts.
-fn queue_of(arn: &Value) -> Option<String> {
-    let name = arn.as_str()?.strip_prefix("arn:")?.rsplit(':').next()?;
-    (1..=80).contains(&name.len()).then(|| name.to_owned())
-}
-
-fn redrive(fields: &Value) -> Parsed<Redrive> {
-    let count = &fields["maxReceiveCount"];
-    let count = count.as_i64().or_else(|| count.as_str()?.parse().ok()).filter(|it| (1..=1000).contains(it));
-    Ok(Some(Redrive {
-        queue: queue_of(&fields["deadLetterTargetArn"])
-            .ok_or("deadLetterTargetArn must be the ARN of a queue")?,
-        max_receives: count.ok_or("maxReceiveCount must be an integer from 1 to 1000")? as i16,
-    }))
-}
-
-fn allowed_sources(fields: &Value) -> Parsed<Vec<String>> {
-    match (fields["redrivePermission"].as_str(), fields["sourceQueueArns"].as_array()) {
-        (Some("allowAll"), None) => Ok(None),
-        (Some("denyAll"), None) => Ok(Some(Vec::new())),
-        (Some("byQueue"), Some(arns)) if (1..=MAX_SOURCES).contains(&arns.len()) => arns
-            .iter()
-            .map(queue_of)
-            .collect::<Option<_>>()
-            .map(Some)
-            .ok_or("sourceQueueArns must be ARNs of queues"),
-        _ => Err("redrivePermission must be allowAll, denyAll, or byQueue with 1 to 10 sourceQueueArns"),
-    }
-}
-
 /// All attributes but the counts.
 pub(crate) fn describe(
     request: &Request,
@@ -147,39 +41,9 @@ pub(crate) fn describe(
         ("QueueArn", request.arn(queue.name())),
         ("CreatedTimestamp", (definition.created_ms / 1000).to_string()),
         ("LastModifiedTimestamp", (definition.modified_ms / 1000).to_string()),
-        ("DelaySeconds", attributes.delay.to_string()),
-        ("MaximumMessageSize", attributes.max_message_bytes.to_string()),
-        ("MessageRetentionPeriod", attributes.retention.unwrap_or(MAX_RETENTION).to_string()),
-        ("ReceiveMessageWaitTimeSeconds", attributes.receive_wait.to_string()),
-        ("VisibilityTimeout", attributes.visibility_timeout.to_string()),
+        ("MessageRetentionPeriod", MAX_RETENTION.to_string()),
         ("SqsManagedSseEnabled", false.to_string()),
     ]);
-    if let Some(Redrive { queue, max_receives }) = &attributes.redrive {
-        all.insert(
-            "RedrivePolicy",
-            json!({"deadLetterTargetArn": request.arn(queue), "maxReceiveCount": max_receives}).to_string(),
-        );
-    }
-    if let Some(sources) = &attributes.allowed_sources {
-        let policy = match Vec::from_iter(sources.iter().map(|it| request.arn(it))) {
-            arns if arns.is_empty() => json!({"redrivePermission": "denyAll"}),
-            arns => json!({"redrivePermission": "byQueue", "sourceQueueArns": arns}),
-        };
-        all.insert("RedriveAllowPolicy", policy.to_string());
-    }
-    if let Some(fifo) = attributes.fifo {
-        all.extend([
-            ("FifoQueue", true.to_string()),
-            ("ContentBasedDeduplication", fifo.deduplicates_by_content.to_string()),
-            (
-                "DeduplicationScope",
-                if fifo.deduplicates_per_group { "messageGroup" } else { "queue" }.to_owned(),
-            ),
-            (
-                "FifoThroughputLimit",
-                if fifo.is_limited_per_group { "perMessageGroupId" } else { "perQueue" }.to_owned(),
-            ),
-        ]);
-    }
+    all.extend(attributes::describe(attributes, &|name| request.arn(name)));
     all
 }

@@ -1,7 +1,7 @@
 //! SQS's errors. SDKs take the exception's class from `__type`, and its older code from the header `x-amzn-query-error`.
 
 use alluvium_protocol::ErrorCode;
-use alluvium_service::error::ServiceError;
+use alluvium_service::{error::ServiceError, operations::sqs::attributes::Rejected};
 use http::StatusCode;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,6 +101,17 @@ pub(crate) fn within(parameter: &str, value: Option<i64>, min: u32, max: u32) ->
             checked(it).ok_or_else(|| invalid(parameter, it, format!("Must be between {min} and {max}")))
         })
         .transpose()
+}
+
+impl From<Rejected> for Error {
+    fn from(rejected: Rejected) -> Self {
+        match rejected {
+            Rejected::Name(message) => Kind::InvalidAttributeName.because(message),
+            Rejected::Value(message) => Kind::InvalidAttributeValue.because(message),
+            Rejected::Unsupported(message) => Kind::UnsupportedOperation.because(message),
+            Rejected::Tags(message) => Kind::InvalidParameterValue.because(message),
+        }
+    }
 }
 
 impl From<ServiceError> for Error {

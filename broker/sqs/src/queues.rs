@@ -7,14 +7,13 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::{
-    attributes::{self, COUNTS, Given, OPTIONAL},
+    attributes::{self, COUNTS, Given, OPTIONAL, check_tags},
     batch::is_name,
-    error::{Kind, Result, missing, within},
+    error::{Error, Kind, Result, missing, within},
     request::{Request, queue_name},
 };
 
 const MAX_LISTED: u32 = 1000;
-const MAX_TAGS: usize = 50;
 
 /// The parameters of all these actions.
 #[derive(Deserialize)]
@@ -121,7 +120,7 @@ pub(crate) async fn get_attributes(request: &Request) -> Result<Value> {
         name == "All" || all.contains_key(name) || COUNTS.contains(&name) || OPTIONAL.contains(&name)
     };
     if let Some(name) = names.iter().find(|it| !is_known(it)) {
-        return Err(attributes::unknown(name));
+        return Err(attributes::unknown(name).into());
     }
     let is_wanted = |name: &str| names.iter().any(|it| it == "All" || it == name);
     if COUNTS.into_iter().any(is_wanted) {
@@ -138,23 +137,11 @@ pub(crate) async fn set_attributes(request: &Request) -> Result<Value> {
     let Parameters { queue_url, attributes: given, .. } = request.parse()?;
     let given = given.ok_or_else(|| missing("Attributes"))?;
     let names = Vec::from_iter(given.keys().map(String::as_str));
-    sqs::alter(request, queue_name(&queue_url)?, &names, |it| attributes::apply(&mut it.attributes, &given))
-        .await?;
+    sqs::alter(request, queue_name(&queue_url)?, &names, |it| {
+        attributes::apply(&mut it.attributes, &given).map_err(Error::from)
+    })
+    .await?;
     Ok(json!({}))
-}
-
-fn check_tags(tags: &Given) -> Result<()> {
-    let reason = match () {
-        () if tags.len() > MAX_TAGS => "A queue can have at most 50 tags.",
-        () if tags.keys().any(|it| !(1..=128).contains(&it.chars().count())) => {
-            "Tag keys must be between 1 and 128 characters in length."
-        }
-        () if tags.values().any(|it| it.chars().count() > 256) => {
-            "Tag values can have at most 256 characters."
-        }
-        () => return Ok(()),
-    };
-    Err(Kind::InvalidParameterValue.because(reason))
 }
 
 pub(crate) async fn list_tags(request: &Request) -> Result<Value> {
@@ -166,7 +153,7 @@ pub(crate) async fn tag(request: &Request) -> Result<Value> {
     let Parameters { queue_url, tags, .. } = request.parse()?;
     let add = |definition: &mut sqs::Definition| {
         definition.tags.extend(tags.clone().filter(|it| !it.is_empty()).ok_or_else(|| missing("Tags"))?);
-        check_tags(&definition.tags)
+        check_tags(&definition.tags).map_err(Error::from)
     };
     sqs::alter(request, queue_name(&queue_url)?, &[], add).await.map(|()| json!({}))
 }

@@ -58,6 +58,9 @@ pub const OVERRIDES_DECLARATION: &str = "internal.overrides.declaration";
 /// Enables the authors of AMQP's and SQS's definitions, whose permissions a route needs when it forwards a message.
 pub const ROUTES: &str = "route.version";
 
+/// Enables the topic settings for deletion protection and the disk target. An older version would ignore them.
+pub const RETENTION: &str = "retention.version";
+
 /// The text with which the message of `MetadataError::FeatureUnconfirmed` ends. If the controller runs an older
 /// version, other nodes can recognize that error only by this text.
 pub const SILENT: &str = "which does not answer";
@@ -122,6 +125,11 @@ pub const FEATURES: &[Feature] = &[
         name: ROUTES,
         newest: 1,
         meaning: "1: AMQP and SQS routes that remember their users; set on first use with an authorizer",
+    },
+    Feature {
+        name: RETENTION,
+        newest: 1,
+        meaning: "1: protected topics, the disk target, and freeing space within a segment; set on first use",
     },
 ];
 

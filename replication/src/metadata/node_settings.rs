@@ -12,6 +12,7 @@ const PAUSE: &str = "replica.moves.paused";
 const MAX_DISK_PERCENT: &str = "replica.moves.disk.max.percent";
 const RATE: &str = "leader.replication.throttled.rate";
 const MAX_ABSENCE_SETTING: &str = "replica.absence.max.ms";
+const DISK_TARGET: &str = "log.disk.target.percent";
 const HOLD: &str = "feature.levels.hold";
 const PREFERRED_RACK: &str = "leader.preferred.rack";
 const CHECKS: &str = "log.check.interval.ms";
@@ -62,6 +63,12 @@ pub const NODE_SETTINGS: &[TopicSetting] = &[
         SettingKind::Long { min: 1 },
         "900000",
         "Milliseconds that a broker may be down before its replicas and its metadata voter role move to other brokers",
+    ),
+    TopicSetting::new(
+        DISK_TARGET,
+        SettingKind::Int { min: 0, max: 99 },
+        "0",
+        "Disk usage, in percent, above which the oldest records of topics with disk.target.enable are deleted; 0 is off",
     ),
     TopicSetting::new(
         HOLD,
@@ -161,6 +168,11 @@ impl MetadataImage {
     /// How long a node may be down before its replicas are reassigned.
     pub(crate) fn max_absence(&self) -> Duration {
         self.duration(None, MAX_ABSENCE_SETTING)
+    }
+
+    /// The disk usage, in percent, above which a node deletes old records.
+    pub fn disk_target(&self, node: i32) -> Option<u64> {
+        Some(self.value(node, DISK_TARGET) as u64).filter(|percent| (1..100).contains(percent))
     }
 
     /// How often closed segments are scrubbed for corruption.

@@ -54,7 +54,7 @@ use crate::{
         lost_writes::{LostWriteDetector, Run},
     },
     raft::transport::{NoPeers, Transport},
-    retention::Retention,
+    retention::{Retention, reclaim_space},
     supervise, tasks,
 };
 
@@ -392,6 +392,7 @@ impl Node {
         node.context.spawn_loop("hibernation", &node.context, hibernate_replicas);
         node.context.spawn_loop("segment checks", &node.context, scrub_segments);
         node.context.spawn_loop("log cleaner", &node.cleaner, compact_logs);
+        node.context.spawn_loop("freeing space", &node.context, reclaim_space);
         Ok(node)
     }
 

@@ -189,6 +189,23 @@ pub(super) fn producers_at(
     files: &Files,
     now_ms: i64,
 ) -> Result<ProducerState, ReplicationError> {
+    loop {
+        let purged = log.purged();
+        let producers = rebuild_producers(at, directory, log, files, now_ms);
+        // A purge may have removed entries that were yet to be replayed.
+        if log.purged() == purged {
+            return producers;
+        }
+    }
+}
+
+fn rebuild_producers(
+    at: Boundary,
+    directory: &str,
+    log: &Log,
+    files: &Files,
+    now_ms: i64,
+) -> Result<ProducerState, ReplicationError> {
     let applied = at.log_id;
     let (mut next, purged) = log.purged().map_or((0, 0), |(floor, offset)| (floor.index + 1, offset));
     let mut producers = ProducerState::default();

@@ -258,7 +258,6 @@ impl Replicas {
         &self.throttle
     }
 
-    #[cfg(test)]
     pub(crate) fn pool(&self) -> &Arc<SegmentPool> {
         &self.pool
     }
@@ -547,6 +546,7 @@ impl Replicas {
         let (pool, now_ms, reopened) = (Arc::clone(&self.pool), (self.options.now)(), Arc::clone(&partition));
         // Use a blocking thread, because this reads and verifies a whole segment.
         let reopening = tasks::spawn_blocking(move || {
+            reopened.log().supersede();
             let log = Log::open(&pool, &dir, &state, None, config, now_ms)?;
             reopened.reopen(&state, log)
         });

@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use log_store::{LogId, Threshold, config::LogConfig, coverage, retention::retention_start};
 
 use super::{
-    Expired, Offsets, Partition,
+    Expired, Offsets, Partition, RaftHandle,
     marks::{Boundary, Marks},
 };
 use crate::{
@@ -64,7 +64,7 @@ impl Partition {
     ///
     /// A segment's age is measured from its largest record timestamp or from its last append, whichever is later. If
     /// only record timestamps counted, retention would immediately empty a topic that was just filled with last year's
-    /// events.
+    /// events. Only whole segments are deleted, unless the check `is_urgent`.
     ///
     /// # Errors
     /// As [`Partition::trim`].
@@ -72,6 +72,7 @@ impl Partition {
         self: &Arc<Self>,
         config: &LogConfig,
         now_ms: i64,
+        is_urgent: bool,
     ) -> Result<Option<Expired>, ReplicationError> {
         let offsets = match self.offsets() {
             Err(ReplicationError::NotLeader) => {
@@ -87,7 +88,15 @@ impl Partition {
         let unfinished = self.readers.take_unfinished();
         let end = offsets.high_watermark.min(if config.waits_for_groups() { unfinished } else { i64::MAX });
         let start = |config: &LogConfig| retention_start(&segments, config, end, now_ms);
-        let Some(log_start) = start(config).filter(|start| *start > offsets.log_start) else {
+        let mut within = None;
+        if is_urgent && self.log().is_divisible() {
+            let from = start(config).unwrap_or(0).max(offsets.log_start);
+            let config = config.clone();
+            within = self.read_log(move |log| log.retention_within(from, &config, now_ms)).await.flatten();
+        }
+        let Some(log_start) =
+            start(config).max(within.map(|it| it.min(end))).filter(|start| *start > offsets.log_start)
+        else {
             // Retry removing any segments that are already below the log start offset.
             self.release().await;
             return Ok(None);
@@ -99,6 +108,9 @@ impl Partition {
             bytes: gone.map(|segment| segment.size).sum(),
             log_start,
             reason: match (config.retention_ms, config.retention_bytes) {
+                _ if start(config) != Some(log_start) => {
+                    "part of a segment exceeds the retention limits".to_owned()
+                }
                 (Some(ms), _) if by_time => format!("older than retention.ms={ms}"),
                 (_, Some(bytes)) => format!("more than retention.bytes={bytes}"),
                 _ => "expired".to_owned(),
@@ -106,6 +118,15 @@ impl Partition {
         };
         self.trim(log_start).await?;
         Ok(Some(expired))
+    }
+
+    /// Takes over the leader's log start offset, as far as this follower has applied the log. On a full disk, the
+    /// follower rejects the batches before the `Trim` entry, and so would never get the entry that frees its space.
+    pub(crate) fn follow_log_start(&self, leader_start: i64) {
+        let mut marks = lock(&self.marks);
+        let start = leader_start.min(marks.high_watermark);
+        marks.trim_to(start);
+        self.log().set_log_start(marks.log_start);
     }
 
     /// Rolls the active segment if all its batches are below the new log start offset. Also rolls it after many trims
@@ -125,6 +146,9 @@ impl Partition {
         if !self.is_online() {
             return;
         }
+        if self.starts_within_segment() {
+            self.host.space.backlog.add(self.replica());
+        }
         let Some((boundary, members)) = self.releasable(&lock(&self.marks)) else { return };
         let Some(raft_handle) = self.awake().await else { return };
         if let Err(error) = self.persist_producers(boundary, None).await {
@@ -132,10 +156,17 @@ impl Partition {
             // anyway.
             tracing::debug!(%error, partition = ?self, "failed to persist the producer state at the log start");
         }
+        self.purge_to(&raft_handle, boundary, members).await;
+    }
+
+    /// Asks openraft to take a snapshot at `boundary`, and to purge the log up to there.
+    pub(super) async fn purge_to(&self, raft_handle: &RaftHandle, boundary: Boundary, members: Members) {
         {
             let floor = self.log().floor().map_or(0, |floor| floor.index);
             let mut marks = lock(&self.marks);
-            marks.boundary = Some((boundary, members));
+            if marks.boundary.as_ref().is_none_or(|(pending, _)| pending.log_id <= boundary.log_id) {
+                marks.boundary = Some((boundary, members));
+            }
             marks.blocked_purge_target = if floor < marks.purge_target { marks.purge_target } else { 0 };
             marks.purge_target = boundary.log_id.index;
             coverage::mark_if("a follower blocks a purge", || marks.blocked_purge_target > 0);
@@ -185,7 +216,7 @@ impl Partition {
 
     /// The Raft membership that was in effect at log index `index`. The entry at `index` must be applied and not yet
     /// purged.
-    fn members_at(&self, marks: &Marks, index: u64) -> Option<Members> {
+    pub(super) fn members_at(&self, marks: &Marks, index: u64) -> Option<Members> {
         let is_old = |members: &Members| members.log_id().is_some_and(|set_by| set_by.index <= index);
         if is_old(&marks.membership) {
             return Some(marks.membership.clone());

@@ -19,6 +19,7 @@ use super::{
         output::{Column, Report},
     },
     DescribeArgs,
+    freed::{self, SpaceWatch},
     named::resolve_topics,
 };
 use crate::error::CommandError;
@@ -224,6 +225,14 @@ fn inherited(setting: &DescribeConfigsResourceResult) -> Option<&str> {
     }
 }
 
+/// Whether a change may lower a retention limit. A negative value means no limit.
+fn lowers_retention(setting: &DescribeConfigsResourceResult, (key, value): (&str, Option<&str>)) -> bool {
+    let limit = |text: &str| text.trim().parse().unwrap_or(u64::MAX);
+    *setting.name == *key
+        && matches!(key, "retention.ms" | "retention.bytes")
+        && value.or_else(|| inherited(setting)).map(limit) < setting.value.as_deref().map(limit)
+}
+
 /// Applies `changes` to the matching topics. A `None` value removes the topic-level override.
 async fn change(
     context: &Context,
@@ -241,6 +250,7 @@ async fn change(
             Column::left("CURRENT", "now").in_csv("now"),
             Column::left("NEW", "then").in_csv("then"),
             Column::left("RESULT", "result"),
+            freed::COLUMN,
         ],
     );
     let keys = Vec::from_iter(changes.iter().map(|(key, _)| &**key));
@@ -252,10 +262,19 @@ async fn change(
         invalid.is_none()
     });
     let topics: Vec<Arc<str>> = before.iter().map(|(topic, _)| Arc::clone(topic)).collect();
+    let lowered = before.iter().filter(|(_, settings)| {
+        !dry_run
+            && settings.iter().any(|setting| changes.iter().any(|change| lowers_retention(setting, *change)))
+    });
+    let lowered = Vec::from_iter(lowered.map(|(topic, _)| Arc::clone(topic)));
+    let watch = SpaceWatch::begin(&client, &lowered).await;
     let responses = match topics.is_empty() {
         true => Vec::new(),
         false => client.change_settings(&topics, changes, dry_run).await?,
     };
+    let is_changed =
+        |topic: &str| responses.iter().any(|it| *it.resource_name == *topic && it.error_code == 0);
+    let freed = watch.finish(&|it| is_changed(&it.topic)).await;
     let after = match dry_run || changes.iter().all(|(_, value)| value.is_some()) {
         true => Vec::new(),
         false => client.settings_of(&topics).await?,
@@ -280,15 +299,21 @@ async fn change(
         if let Some(notice) = response.and_then(|response| response.error_message.as_deref()) {
             context.terminal.warn(&format!("topic '{topic}': {notice}"));
         }
+        let mut bytes =
+            freed.iter().filter(|(it, _)| it.topic == topic).map(|(_, bytes)| *bytes).reduce(|a, b| a + b);
         for (key, value) in changes {
             let Some(setting) = settings.iter().find(|setting| *setting.name == **key) else { continue };
-            report.row(json!({
+            let mut row = json!({
                 "topic": &*topic,
                 "name": key,
                 "now": setting.value.as_deref(),
                 "then": value.or_else(|| effective(&topic, key)).or_else(|| inherited(setting)),
                 "result": result,
-            }));
+            });
+            if let Some(bytes) = bytes.take_if(|_| lowers_retention(setting, (key, *value))) {
+                row[freed::FIELD] = json!(bytes);
+            }
+            report.row(row);
         }
     }
     report.print(&context.terminal)

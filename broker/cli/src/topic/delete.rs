@@ -7,8 +7,12 @@ use alluvium_client::{
     connection::kafka_failure,
     failure::{Exit, Failure},
 };
-use alluvium_protocol::{ErrorCode, messages::metadata::MetadataTopic};
+use alluvium_protocol::{
+    ErrorCode,
+    messages::{describe_configs::DescribeConfigsResult, metadata::MetadataTopic},
+};
 use clap::Args;
+use log_store::config::DELETION_PROTECTION;
 use serde_json::json;
 
 use super::{
@@ -67,6 +71,18 @@ pub(super) fn records_of(records: Option<i64>) -> String {
     })
 }
 
+/// The failure to report before a prompt or in a dry run, if a topic's settings show that it is protected.
+pub(super) fn protection(settings: &DescribeConfigsResult, verb: &str) -> Option<Failure> {
+    settings
+        .configs
+        .iter()
+        .find(|it| *it.name == *DELETION_PROTECTION && it.value.as_deref() == Some("true"))?;
+    let topic = &*settings.resource_name;
+    let what = format!("topic '{topic}' cannot be {verb}");
+    let failure = kafka_failure(ErrorCode::PolicyViolation.number(), topic, &what, Some("it is protected"));
+    Some(failure.hint(format!("alluvium topic config set {topic} {DELETION_PROTECTION}=false")))
+}
+
 pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exit, CommandError> {
     let client = Client::connect(&context.settings).await?;
     let mut report = Report::new(
@@ -78,8 +94,15 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
             Column::left("RESULT", "result"),
         ],
     );
-    let (topics, missing) = resolve_topics(&client, &arguments.topics).await?;
+    let (mut topics, missing) = resolve_topics(&client, &arguments.topics).await?;
     missing.into_iter().for_each(|failure| report.fail(failure));
+    // Deleting does not need the permission to read settings, and the broker checks again.
+    for settings in client.settings_of(&topics).await.unwrap_or_default() {
+        if let Some(failure) = protection(&settings, "deleted") {
+            report.fail(failure);
+            topics.retain(|topic| **topic != *settings.resource_name);
+        }
+    }
     let mut to_delete = Vec::new();
     for topic in client.metadata(Some(&topics)).await?.topics {
         if topic.error_code == 0 {

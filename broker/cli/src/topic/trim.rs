@@ -19,7 +19,8 @@ use super::{
         output::{Column, Report, count_of},
     },
     check_reached,
-    delete::records_of,
+    delete::{protection, records_of},
+    freed::{self, SpaceWatch},
     log_position,
     named::resolve_topics,
 };
@@ -63,6 +64,7 @@ pub(super) async fn run(context: &Context, arguments: &TrimArgs) -> Result<Exit,
             Column::right("NEW-LOG-START", "then").in_csv("then"),
             Column::right("RECORDS", "records"),
             Column::left("RESULT", "result"),
+            freed::COLUMN,
         ],
     );
     let starts = partitions(&client, arguments, &mut report).await?;
@@ -93,8 +95,12 @@ pub(super) async fn run(context: &Context, arguments: &TrimArgs) -> Result<Exit,
         confirm(list.collect(), question, "records").await?;
     }
     let mut responses = BTreeMap::new();
+    let mut freed = BTreeMap::new();
     if !to_delete.is_empty() && !arguments.dry_run {
+        let topics = BTreeSet::from_iter(to_delete.keys().map(|it| it.topic.clone()));
+        let watch = SpaceWatch::begin(&client, &Vec::from_iter(topics)).await;
         responses = client.delete_records(&to_delete).await?;
+        freed = watch.finish(&|it| responses.get(it).is_some_and(Result::is_ok)).await;
     }
     for (partition, then) in then {
         let then = match responses.remove(&partition) {
@@ -106,7 +112,7 @@ pub(super) async fn run(context: &Context, arguments: &TrimArgs) -> Result<Exit,
             None => then,
         };
         let records = lost(&partition, then);
-        report.row(json!({
+        let mut row = json!({
             "topic": &*partition.topic,
             "partition": partition.partition,
             "log_start": starts.get(&partition).map(|(start, _)| start),
@@ -117,13 +123,17 @@ pub(super) async fn run(context: &Context, arguments: &TrimArgs) -> Result<Exit,
                 (_, true) => "would be deleted",
                 (_, false) => "deleted",
             },
-        }));
+        });
+        if let Some(bytes) = freed.get(&partition) {
+            row[freed::FIELD] = json!(bytes);
+        }
+        report.row(row);
     }
     report.print(&context.terminal)
 }
 
-/// Fetches the start and end offsets of the selected partitions. The broker would refuse to trim compact-only and
-/// internal topics. This function already reports those topics as failures, so that `--dry-run` shows them too.
+/// Fetches the start and end offsets of the selected partitions. The broker would refuse to trim protected,
+/// compact-only and internal topics. This function already reports those topics as failures, so that `--dry-run` shows them too.
 async fn partitions(
     client: &Client,
     arguments: &TrimArgs,
@@ -136,7 +146,10 @@ async fn partitions(
     for settings in client.settings_of(&topics).await? {
         let policy = settings.configs.iter().find(|setting| &*setting.name == "cleanup.policy");
         let policy = policy.and_then(|policy| policy.value.as_deref());
-        if policy.is_some_and(|policy| !policy.split(',').any(|one| one.trim() == "delete")) {
+        if let Some(failure) = protection(&settings, "trimmed") {
+            report.fail(failure);
+            rejected.insert(settings.resource_name.to_string());
+        } else if policy.is_some_and(|policy| !policy.split(',').any(|one| one.trim() == "delete")) {
             let topic = &*settings.resource_name;
             let reason = "its cleanup.policy is 'compact', which keeps the last record of each key";
             let what = format!("records of topic '{topic}' cannot be deleted");

@@ -1,4 +1,4 @@
-//! Declares exchanges, queues and bindings as an AMQP client does, with the same ACLs. Each request can be repeated. The
+//! Changes exchanges, queues and bindings as an AMQP client does, with the same ACLs. Each request can be repeated. The
 //! fields are those of RabbitMQ's exported definitions.
 
 use alluvium_formats::amqp::table::{Table, Value};
@@ -21,6 +21,8 @@ routes! {
     post "/v1/amqp/exchanges" => declare_exchange,
     post "/v1/amqp/queues" => declare_queue,
     post "/v1/amqp/bindings" => declare_binding,
+    delete "/v1/amqp/exchanges" => delete_exchange,
+    delete "/v1/amqp/bindings" => delete_binding,
 }
 
 #[derive(Deserialize)]
@@ -115,6 +117,17 @@ struct NewAmqpBinding {
 #[cfg_attr(test, utoipa::path(post, path = "/v1/amqp/bindings", request_body = NewAmqpBinding,
     responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn declare_binding(user: User, Sent(new): Sent<NewAmqpBinding>) -> Result<StatusCode, HttpError> {
+    set_binding(user, new, true).await
+}
+
+/// Delete an AMQP binding
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/amqp/bindings", request_body = NewAmqpBinding,
+    responses((status = 204), (status = "default", body = crate::Failure))))]
+async fn delete_binding(user: User, Sent(binding): Sent<NewAmqpBinding>) -> Result<StatusCode, HttpError> {
+    set_binding(user, binding, false).await
+}
+
+async fn set_binding(user: User, new: NewAmqpBinding, exists: bool) -> Result<StatusCode, HttpError> {
     let routing_key = new.routing_key.unwrap_or_default();
     check_length("source", &new.source, 1)?;
     check_length("destination", &new.destination, 1)?;
@@ -127,7 +140,25 @@ async fn declare_binding(user: User, Sent(new): Sent<NewAmqpBinding>) -> Result<
         Some(_) => return Err(ServiceError::invalid("destination_type must be queue or exchange").into()),
     };
     let binding = Binding { source: session.name(&new.source), destination, routing_key, arguments };
-    session.set_binding(binding, true).await.map_err(service_error)?;
+    session.set_binding(binding, exists).await.map_err(service_error)?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+struct AmqpExchangeName {
+    /// The default is `/`.
+    vhost: Option<String>,
+    name: String,
+}
+
+/// Delete an AMQP exchange with its bindings
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/amqp/exchanges", request_body = AmqpExchangeName,
+    responses((status = 204), (status = "default", body = crate::Failure))))]
+async fn delete_exchange(user: User, Sent(it): Sent<AmqpExchangeName>) -> Result<StatusCode, HttpError> {
+    check_length("name", &it.name, 1)?;
+    open(&user, it.vhost).await?.delete_exchange(&it.name, false).await.map_err(service_error)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -171,6 +202,29 @@ fn parse_arguments(json: Option<&RawValue>) -> Result<Table, ServiceError> {
     let mut encoded = Vec::new();
     table_of(fields)?.encode(&mut encoded);
     Table::decode(&mut Bytes::from(encoded)).map_err(|_| invalid())
+}
+
+/// `None` unless a declaration with that JSON has equivalent arguments.
+pub(crate) fn arguments_as_json(table: &Table) -> Option<JsonValue> {
+    let mut fields = Map::new();
+    for (name, value) in table.iter() {
+        let json =
+            json_of(&value).filter(|it| value_of(it.clone()).is_ok_and(|it| it.is_equivalent(&value)))?;
+        fields.insert(str::from_utf8(name).ok()?.to_owned(), json);
+    }
+    Some(fields.into())
+}
+
+fn json_of(value: &Value) -> Option<JsonValue> {
+    match value {
+        Value::Void => Some(JsonValue::Null),
+        Value::Bool(flag) => Some((*flag).into()),
+        Value::Integer { value, .. } => Some((*value).into()),
+        Value::Double(bits) => Some(f64::from_bits(*bits).into()),
+        Value::Array(items) => items.iter().map(|it| json_of(&it)).collect(),
+        Value::Table(table) => arguments_as_json(table),
+        other => other.as_str().map(JsonValue::from),
+    }
 }
 
 fn table_of(fields: Map<String, JsonValue>) -> Result<Table, ServiceError> {

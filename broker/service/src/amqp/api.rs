@@ -3,6 +3,7 @@
 pub(super) mod access;
 mod consume;
 mod declare;
+pub mod declared;
 mod listing;
 mod publish;
 

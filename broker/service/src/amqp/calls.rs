@@ -58,7 +58,7 @@ impl Call for Change {
         if let Self::Consume { topic_id, .. } = &self {
             cleanup::touch(broker, *topic_id);
         }
-        committed(broker, commit(broker, |plan, _| plan.apply(self)).await)
+        committed(broker, commit(broker, |plan, image| plan.apply_request(self, image)).await)
     }
 }
 
@@ -86,9 +86,9 @@ impl Call for AuthoredChange {
     const ID: CallId = CallId::Plain(42);
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
-        let changed = commit(broker, |plan, _| {
+        let changed = commit(broker, |plan, image| {
             plan.author = Some(self.author);
-            plan.apply(self.change)
+            plan.apply_request(self.change, image)
         });
         committed(broker, changed.await)
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use alluvium_formats::amqp::table::{Table, Value};
 use bytes::Bytes;
-use replication::metadata::definitions::Edits;
+use replication::metadata::{MetadataImage, definitions::Edits};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -163,6 +163,17 @@ impl Plan {
         }
         let users = Some(&declaration.users).filter(|it| **it != Default::default());
         self.set_with_users(Key::Queue(name.clone()), (declaration, storage), users);
+    }
+
+    /// Like `apply`, but refuses to delete a queue together with a protected topic.
+    pub(super) fn apply_request(&mut self, change: Change, image: &MetadataImage) -> Result<(), AmqpError> {
+        if let Change::DeleteQueue { name, topic_id, .. } = &change
+            && self.queue(name, *topic_id).is_some_and(|it| !it.storage.is_adopted)
+            && let Some(topic) = image.topics_by_id.get(topic_id)
+        {
+            topic.require_unprotected().map_err(|error| PreconditionFailed.because(error.to_string()))?;
+        }
+        self.apply(change)
     }
 
     /// After an error, the plan must be discarded.

@@ -143,7 +143,8 @@ fn ended_queues(broker: &Broker) -> Vec<Arc<Queue>> {
             }
             now - *used >= Duration::from_millis(ms.unsigned_abs())
         });
-        has_expired || !image.topics_by_id.contains_key(&topic_id)
+        let topic = image.topics_by_id.get(&topic_id);
+        topic.is_none_or(|it| has_expired && (queue.storage.is_adopted || it.require_unprotected().is_ok()))
     });
     ended.cloned().collect()
 }

@@ -241,6 +241,14 @@ async fn delete_loose_topics(broker: &Arc<Broker>, locked: &[TopicLock<'_>]) -> 
             };
             id.map_or_else(has_own_configs, |id| id == topic.id)
         });
+        if own.is_some_and(|it| it.require_unprotected().is_err()) {
+            tracing::info!(
+                topic = name,
+                "a temporary queue has ended; its topic stays, because it is protected"
+            );
+            forget_topic(broker, name).await?;
+            continue;
+        }
         topics.extend(own.map(|it| it.id));
         groups.push(delete_group(broker, name, own.map(|it| it.id).or(id).unwrap_or_default()));
     }
@@ -253,6 +261,10 @@ async fn delete_loose_topics(broker: &Arc<Broker>, locked: &[TopicLock<'_>]) -> 
 /// Deletes the group of a loose topic that is gone, and then forgets the topic.
 async fn delete_group(broker: &Arc<Broker>, name: &str, topic_id: Uuid) -> Result<(), ServiceError> {
     DeleteGroup { group: name.to_owned(), topic_id }.send_with_retries(broker, coordinator_of(name)).await?;
+    forget_topic(broker, name).await
+}
+
+async fn forget_topic(broker: &Broker, name: &str) -> Result<(), ServiceError> {
     let key = Key::LooseTopic(name.to_owned());
     let remove = |plan: &mut Plan, _: &_| {
         plan.remove(key);

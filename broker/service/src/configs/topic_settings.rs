@@ -1,7 +1,7 @@
 //! The rules for a topic's settings, and its replication factor.
 
 use alluvium_protocol::ErrorCode;
-use log_store::config::SCHEMA_OWNER;
+use log_store::config::{DELETION_PROTECTION, DISK_TARGET, SCHEMA_OWNER};
 use replication::metadata::{Configs, TopicInfo};
 
 use crate::{broker::Broker, error::ServiceError};
@@ -24,6 +24,16 @@ pub(crate) fn check_settings(current: Option<&Configs>, next: &Configs) -> Resul
         }
         None if is_on(next, SCHEMA_OWNER) && is_on(next, "key.index.enable") => {
             "the schema registry's topic cannot have a key index".to_owned()
+        }
+        None if is_on(next, DISK_TARGET) && is_on(next, DELETION_PROTECTION) => {
+            format!(
+                "'{DISK_TARGET}' deletes records, so a topic cannot have it together with '{DELETION_PROTECTION}'"
+            )
+        }
+        None if is_on(next, DISK_TARGET)
+            && next.get("cleanup.policy").is_some_and(|it| !it.contains("delete")) =>
+        {
+            format!("'{DISK_TARGET}' needs a cleanup.policy that includes delete")
         }
         None => return Ok(()),
     };

@@ -125,7 +125,7 @@ impl HasErrorCode for MetadataError {
             Self::ReplicationFactor { .. } => ErrorCode::InvalidReplicationFactor,
             Self::PartitionCount { .. } => ErrorCode::InvalidPartitions,
             Self::Feature(_) | Self::FeatureUnconfirmed(_) => ErrorCode::InvalidUpdateVersion,
-            Self::Limit(_) => ErrorCode::PolicyViolation,
+            Self::Limit(_) | Self::Protected(_) => ErrorCode::PolicyViolation,
             Self::Assignment(_) => ErrorCode::InvalidReplicaAssignment,
             Self::NotReassigning => ErrorCode::NoReassignmentInProgress,
             Self::Rejected { code, .. } => {

@@ -5,6 +5,7 @@
 
 mod history;
 pub mod operator;
+pub mod shutdown;
 mod status;
 
 use std::{cmp::Reverse, sync::Arc};

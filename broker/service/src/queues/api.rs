@@ -4,6 +4,7 @@
 //! such as an HTTP worker, has no share session and sends its requests to any node (see `receive` and `acknowledge`).
 
 mod acknowledge;
+pub mod declared;
 mod delete;
 mod describe;
 mod holder;
@@ -39,7 +40,7 @@ pub use super::{
     counts::Counted,
     description::{Attribute, DeadLetterTarget, QueueBinding, QueueDescription, QueueSetting},
     offsets::{SharePartition, ShareTopic},
-    retention::{prepare_retention, trim_large_queues},
+    retention::{EarlyRetention, prepare_retention},
 };
 pub use crate::{
     configs::group_settings::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS, RESET},

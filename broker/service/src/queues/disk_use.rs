@@ -12,6 +12,7 @@ use uuid::Uuid;
 use super::retention::{CONCURRENT_TOPICS, first_unfinished, progress_of_groups};
 use crate::{
     broker::Broker,
+    configs::protection,
     error::ServiceError,
     rpc::{
         Call, CallId,
@@ -51,7 +52,7 @@ impl Call for MeasureDisk {
     const TIMEOUT: Option<Duration> = Some(TRIM_TIMEOUT.saturating_mul(2));
 
     async fn handle(mut self, broker: &Arc<Broker>, _: &Principal) -> Result<u64, ServiceError> {
-        if self.trims {
+        if self.trims && protection::is_known(broker).await {
             self.partitions.sort_by_cached_key(|id| std::cmp::Reverse(size(broker, *id)));
             let trim = |id| async move { _ = trim_finished(broker, id).await };
             let all = stream::iter(self.partitions.clone()).for_each_concurrent(CONCURRENT_TOPICS, trim);
@@ -68,7 +69,7 @@ fn size(broker: &Broker, (topic, index): PartitionId) -> Option<u64> {
 }
 
 async fn trim_finished(broker: &Arc<Broker>, (topic, index): PartitionId) -> Option<i64> {
-    let topic = broker.partitions.topic_by_id(topic)?;
+    let topic = broker.partitions.topic_by_id(topic).filter(|it| !it.config.is_protected)?;
     let partition = broker.partitions.replica(&topic, index).ok()?;
     let offsets = partition.offsets().ok().filter(|it| it.log_start < it.high_watermark)?;
     let start = first_unfinished(&progress_of_groups(broker, &topic).await, index);

@@ -1,17 +1,22 @@
-//! Retention for topics that keep the records which their groups have not finished.
+//! Retention for topics that keep the records which their groups have not finished, and retention between the
+//! periodic checks.
 
 use std::{
-    collections::{BTreeMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     sync::Arc,
+    time::Duration,
 };
 
 use futures_util::{StreamExt, stream};
+use replication::metadata::features::RETENTION;
 use tokio::time::timeout;
+use uuid::Uuid;
 
 use super::{named::led, progress::Starts};
 use crate::{
     broker::Broker,
     caller::Caller,
+    feature_levels,
     groups::{api::routed, coordinator_of},
     partitions::Topic,
     rpc::{Call, routing::REQUEST_TIMEOUT},
@@ -29,9 +34,59 @@ pub async fn prepare_retention(broker: &Arc<Broker>) {
     }
 }
 
+/// The retention that does not wait for the next periodic check.
+#[derive(Default)]
+pub struct EarlyRetention {
+    ticks: u64,
+    /// The topics whose retention was lowered, with the number of checks that each has had since.
+    lowered: HashMap<Uuid, u64>,
+}
+
+impl EarlyRetention {
+    pub const TICK: Duration = Duration::from_millis(500);
+    /// Large queues and a disk that is short of space are checked once in this many ticks. A lowered retention is
+    /// checked for as long, which outlasts an election.
+    const PERIOD: u64 = 10;
+
+    /// Do not run this during a periodic check.
+    pub async fn tick(&mut self, broker: &Arc<Broker>, now_ms: i64) {
+        self.ticks += 1;
+        self.lowered.extend(broker.node.take_lowered_retention().into_iter().map(|topic| (topic, 0)));
+        let is_due = self.ticks.is_multiple_of(Self::PERIOD);
+        if is_due {
+            trim_large_queues(broker, now_ms).await;
+        }
+        let is_short = is_due && broker.node.is_short_of_space();
+        // A node that is catching up may have passed through settings that no longer hold.
+        if !is_short && self.lowered.is_empty() || broker.node.confirmed_metadata().await.is_err() {
+            return;
+        }
+        let mut topics = HashSet::from_iter(self.lowered.keys().copied());
+        self.lowered.values_mut().for_each(|checks| *checks += 1);
+        self.lowered.retain(|_, checks| *checks < Self::PERIOD);
+        if is_short {
+            broker.node.follow_log_starts().await;
+            topics.extend(broker.partitions.topics().iter().map(|topic| topic.id()));
+        }
+        keep_unfinished(broker, led(broker, |it| it.config.waits_for_groups() && topics.contains(&it.id())))
+            .await;
+        broker.node.retention_of(&topics, now_ms, true).await;
+        if broker.node.metadata().features.level(RETENTION) == 0
+            && broker
+                .node
+                .partitions()
+                .iter()
+                .any(|(topic, _, it)| self.lowered.contains_key(&topic.id) && it.starts_within_segment())
+        {
+            // Without the level, the space is freed with the whole segment.
+            let _ = feature_levels::raise(broker, (RETENTION, 1)).await;
+        }
+    }
+}
+
 /// Applies retention to the queues that exceed `retention.bytes` by a segment. A busy queue could otherwise fill
-/// the disk with finished records between two retention checks. Do not run this during such a check.
-pub async fn trim_large_queues(broker: &Arc<Broker>, now_ms: i64) {
+/// the disk with finished records between two retention checks.
+async fn trim_large_queues(broker: &Arc<Broker>, now_ms: i64) {
     let mut topics =
         led(broker, |topic| topic.config.waits_for_groups() && topic.config.retention_bytes.is_some());
     topics.retain(|(topic, indexes)| {
@@ -42,7 +97,10 @@ pub async fn trim_large_queues(broker: &Arc<Broker>, now_ms: i64) {
     });
     if !topics.is_empty() {
         let held = keep_unfinished(broker, topics).await;
-        broker.node.retention_of(&HashSet::from_iter(held.iter().map(|(topic, _)| topic.id())), now_ms).await;
+        broker
+            .node
+            .retention_of(&HashSet::from_iter(held.iter().map(|(topic, _)| topic.id())), now_ms, false)
+            .await;
     }
 }
 

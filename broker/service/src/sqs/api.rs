@@ -1,5 +1,6 @@
 //! The operations on SQS queues. `broker/SQS.md` lists the permissions that each one requires.
 
+pub mod attributes;
 mod manage;
 mod messages;
 

@@ -68,7 +68,7 @@ impl Replicas {
         for topic in &topics {
             for (partition, replica) in topic.placed_on(node) {
                 if let Some(existing) = self.partition(topic.id, partition) {
-                    existing.configure(log_config(topic, &defaults));
+                    existing.reconfigure(log_config(topic, &defaults));
                 } else if let Some(found) = self.take_found(topic, partition, replica) {
                     found.configure(log_config(topic, &defaults));
                     if found.is_blank() && topic.begins(replica) {

@@ -16,7 +16,7 @@ use std::{
 
 use log_store::{disk::Disk, sys};
 
-use crate::ReplicationError;
+use crate::{ReplicationError, partition::reclaim::Backlog};
 
 /// How often free space is checked under light load.
 const INTERVAL_MS: i64 = 1_000;
@@ -30,6 +30,8 @@ const INTERVAL_BYTES: u64 = 16 << 20;
 pub struct DiskSpace {
     /// Bytes that can still be written.
     pub free_bytes: u64,
+    /// Bytes in use, by any program. With `free_bytes`, this is the size by which `df` computes percentages.
+    pub used_bytes: u64,
     /// If fewer bytes are free, appends are rejected.
     pub reserve_bytes: u64,
     /// Whether appends are currently rejected.
@@ -46,6 +48,8 @@ pub(crate) struct Space {
     ample: AtomicBool,
     checked_ms: AtomicI64,
     written: AtomicU64,
+    is_above_target: AtomicBool,
+    pub(crate) backlog: Backlog,
 }
 
 impl fmt::Debug for Space {
@@ -74,6 +78,8 @@ impl Space {
             ample: AtomicBool::new(false),
             checked_ms: AtomicI64::new(i64::MIN),
             written: AtomicU64::new(0),
+            is_above_target: AtomicBool::new(false),
+            backlog: Backlog::default(),
         };
         space.refresh();
         space
@@ -149,9 +155,41 @@ impl Space {
         self.refresh();
         Ok(DiskSpace {
             free_bytes: self.disk.free_bytes(&self.dir)?,
+            used_bytes: self.disk.used_bytes(&self.dir)?,
             reserve_bytes: self.reserve,
             full: self.full.load(Ordering::Relaxed),
         })
+    }
+
+    /// Measures how many bytes must be freed to reach a disk target. The target is at least a quarter of the reserve
+    /// away from rejecting appends.
+    pub(crate) fn excess(&self, target_percent: Option<u64>) -> u64 {
+        let excess = target_percent.and_then(|percent| {
+            let copying = self.backlog.copying();
+            let DiskSpace { free_bytes, used_bytes, .. } = self.state().ok()?;
+            let wanted =
+                (free_bytes.saturating_add(used_bytes) / 100 * (100 - percent)).max(self.reserve / 4 * 5);
+            Some((wanted.saturating_sub(free_bytes), copying.max(self.backlog.copying())))
+        });
+        let (excess, temporary) = excess.unwrap_or_default();
+        self.is_above_target.store(excess > 0, Ordering::Relaxed);
+        excess.saturating_sub(temporary)
+    }
+
+    /// The space for the copy of a segment, once a running one has ended. It includes most of the reserve only if
+    /// space is short, because appends are rejected while the reserve is in use.
+    pub(crate) fn room_for_copy(&self) -> u64 {
+        let kept = if self.is_short() { self.reserve / 8 } else { self.reserve };
+        self.disk
+            .free_bytes(&self.dir)
+            .unwrap_or(0)
+            .saturating_add(self.backlog.copying())
+            .saturating_sub(kept)
+    }
+
+    /// Whether the disk was full or above its target at the last check.
+    pub(crate) fn is_short(&self) -> bool {
+        self.full.load(Ordering::Relaxed) || self.is_above_target.load(Ordering::Relaxed)
     }
 
     /// Forces a free space check.

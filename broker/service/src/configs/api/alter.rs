@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use alluvium_protocol::{ErrorCode, Str};
+use log_store::config::DELETION_PROTECTION;
 use replication::metadata::{
     Configs,
     access::acl::{
@@ -81,7 +82,8 @@ pub async fn alter_configs(
     results
 }
 
-/// Replaces all overrides of each resource. Requires the same permissions as [`alter_configs`].
+/// Replaces all overrides of each resource, but keeps the safeguards that are omitted.
+/// Requires the same permissions as [`alter_configs`].
 pub async fn replace_configs(
     broker: &Arc<Broker>,
     context: &Context,
@@ -104,7 +106,7 @@ pub async fn replace_configs(
     let (resources, denied) = split_denied(resources, |(resource, _)| resource.clone(), authorize);
     let (resources, denied) = enable_overrides(broker, resources, denied, validate_only).await;
     let request = || remote::replace(&resources, validate_only);
-    let local = alter_locally(broker, context, &resources, validate_only, |_| Configs::new());
+    let local = alter_locally(broker, context, &resources, validate_only, safeguards);
     let mut results = on_controller(broker, context, request, remote::replaced, local).await;
     name_older_controller(broker, &mut results);
     results.extend(denied);
@@ -141,6 +143,15 @@ fn name_older_controller(broker: &Broker, results: &mut Results<ConfigResource>)
     for error in results.iter_mut().filter_map(|(_, result)| result.as_mut().err()) {
         feature_levels::name_older_controller(broker, error);
     }
+}
+
+/// What remains when a request replaces all settings. A tool that does not know these must not remove them.
+fn safeguards(current: &Configs) -> Configs {
+    let mut kept = current.clone();
+    kept.retain(|name, _| {
+        [DELETION_PROTECTION, "node.state", "feature.levels.hold"].contains(&name.as_str())
+    });
+    kept
 }
 
 fn new_value(change: &ConfigChange) -> (&str, Option<&str>) {

@@ -15,7 +15,7 @@ use crate::{
     broker::Broker,
     configs::{
         dead_letter_route::{Editor, mark_author},
-        group_settings,
+        group_settings, protection,
         queue_policy::QueuePolicy,
         queue_topic, topic_settings,
     },
@@ -61,6 +61,7 @@ pub(super) async fn update(
                 let mut next = normalized(&change(current, find_topic_setting)?).map_err(invalid)?;
                 queue_topic::check(&own, &name, &mut next)?;
                 topic_settings::check_settings(Some(current), &next)?;
+                protection::check_topic(&own, &name, current, &next)?;
                 Ok(if validate_only { current.clone() } else { next })
             };
             broker.node.alter_topic::<ServiceError>(topic.id, change).await.map(drop)
@@ -94,6 +95,7 @@ pub(super) async fn update(
                     return Err(ServiceError::invalid(reason));
                 }
             };
+            let controller = Arc::clone(broker);
             let change = move |current: &Configs| -> Result<Configs, ServiceError> {
                 let mut next = change(current, find_broker_setting)?;
                 for (name, value) in &mut next {
@@ -104,6 +106,7 @@ pub(super) async fn update(
                 // Kafka returns INVALID_REQUEST for an invalid broker config value (KAFKA-13609).
                 LogConfig::from_broker_settings(|name| next.get(name).cloned())
                     .map_err(|error| ServiceError::invalid(error.to_string()))?;
+                protection::check_defaults(&controller, node, &next)?;
                 check_node_settings(&image, node, current, &next)?;
                 Ok(if validate_only { current.clone() } else { next })
             };

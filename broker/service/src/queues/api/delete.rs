@@ -62,6 +62,11 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<Vec<String>, ServiceE
             queue_policy::authorize(&access, name, Group)?;
         }
     }
+    // A topic that stays would stop keeping the queue's unfinished records.
+    let keeper = image.topics.get(name).filter(|it| it.has_queue());
+    for topic in owned.iter().filter_map(|it| image.topics.get(&**it)).chain(keeper) {
+        topic.require_unprotected()?;
+    }
     check_group(&own, name, is_queue).await?;
 
     let declarations = Vec::from_iter(owners(broker).filter_map(|it| it.undeclare(broker, name)));

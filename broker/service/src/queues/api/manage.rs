@@ -17,6 +17,7 @@ use crate::{
     configs::{
         api::{self as configs, GROUP, TOPIC},
         group_settings::{self as settings, DEAD_LETTER_EXCHANGE, DEAD_LETTERS, DELIVERY_LIMIT, QueueKind},
+        protection::confirm_unprotected,
         queue_policy::{Origin, QueuePolicy},
         queue_topic::{self, AWAITED_GROUPS},
     },
@@ -209,6 +210,7 @@ pub async fn purge(
     deadline: Option<Instant>,
 ) -> Result<u64, ServiceError> {
     let topic = authorize_purge(caller, group, topic).await?;
+    confirm_unprotected(caller, topic.id()).await?;
     ranges.keys().try_for_each(|index| topic.check_partition(*index).map(drop))?;
     feature_levels::raise_for(&caller.broker, &caller.context, (JOBS, 1)).await?;
     let mut total = 0;

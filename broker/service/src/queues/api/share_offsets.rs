@@ -23,6 +23,7 @@ use crate::{
     caller::Caller,
     configs::{
         group_settings::{DEAD_LETTERS, QueueKind},
+        protection::confirm_unprotected,
         queue_policy::QueuePolicy,
     },
     context::Context,
@@ -143,7 +144,12 @@ pub async fn delete_share_offsets(
     let access = AccessCheck::new(broker, context);
     access.require(Delete, (Group, group_id))?;
     let (allowed, denied) = authorize_each(topics, |name| access.require(Read, (Topic, name)));
-    let (mut topics, image) = (Vec::new(), broker.node.metadata());
+    let image = broker.node.metadata();
+    let mut topics = Vec::new();
+    let ids = Vec::from_iter(allowed.iter().filter_map(|name| Some(image.topics.get(&**name)?.id)));
+    if let Err(error) = confirm_skippable(broker, group_id, ids).await {
+        return Ok(ShareOffsetChanges { result: Err(error), topics });
+    }
     let deleted = broker.state::<Groups>().execute(broker, group_id, |groups, _, outcome| {
         let ledger = groups.ledger_for(group_id, true)?;
         for name in allowed {
@@ -170,6 +176,17 @@ pub async fn delete_share_offsets(
 /// Start offsets, keyed by (topic ID, the topic's partition count) and then by partition index.
 type StartOffsets = BTreeMap<(Uuid, i32), BTreeMap<i32, i64>>;
 
+/// Fails if one of the topics is protected and keeps records for the group. Retention would delete what the group skips.
+async fn confirm_skippable(broker: &Arc<Broker>, group: &str, topics: Vec<Uuid>) -> Result<(), ServiceError> {
+    for id in topics {
+        let Some(topic) = broker.partitions.topic_by_id(id) else { continue };
+        if **topic.name() == *group || topic.config.awaited_groups.iter().any(|it| it == group) {
+            confirm_unprotected(&Caller::of(broker), id).await?;
+        }
+    }
+    Ok(())
+}
+
 async fn reset(
     broker: &Arc<Broker>,
     context: &Context,
@@ -180,6 +197,14 @@ async fn reset(
         return Err(ServiceError::new(ErrorCode::NonEmptyGroup, "the queue has consumers: stop them first"));
     }
     feature_levels::raise_for(broker, context, (QUEUES, 1)).await?;
+    let skipped = broker.state::<Groups>().execute(broker, &group, |groups, _, _| {
+        let progress = groups.ledger().progress_by_partition(&group);
+        let forward = starts.iter().filter(|((topic, _), starts)| {
+            starts.iter().any(|(index, to)| *to > progress.get(&(*topic, *index)).map_or(0, |it| it.start))
+        });
+        Ok(Vec::from_iter(forward.map(|((topic, _), _)| *topic)))
+    });
+    confirm_skippable(broker, &group, skipped.await?).await?;
     broker.state::<Groups>().admit_queue(
         broker,
         context,

@@ -13,6 +13,7 @@ use futures_util::future::{join_all, try_join_all};
 use super::Queue;
 use crate::{
     caller::Caller,
+    configs::protection::confirm_unprotected,
     error::ServiceError,
     queues::{
         ShareConsumer,
@@ -102,7 +103,9 @@ pub async fn change_visibility(
 
 /// Finishes all messages that were sent before the call, also those in flight.
 pub async fn purge(caller: &Caller, queue: &Queue) -> Result<(), ServiceError> {
-    let calls = purge_ranges(caller, queue.name(), queue.name()).await?.into_iter().map(|(index, range)| {
+    let ranges = purge_ranges(caller, queue.name(), queue.name()).await?;
+    confirm_unprotected(caller, queue.id()).await?;
+    let calls = ranges.into_iter().map(|(index, range)| {
         PurgeMessages { partition: (queue.id(), index), end: range.end }
             .send_with_retries(&caller.broker, RouteTarget::Leader(&queue.topic.info, index))
     });

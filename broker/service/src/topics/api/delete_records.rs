@@ -1,6 +1,6 @@
 //! Advances the log start offsets of partitions.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use alluvium_protocol::{
     ErrorCode, Str,
@@ -9,20 +9,24 @@ use alluvium_protocol::{
 use futures_util::future::join_all;
 use log_store::config::CleanupPolicy;
 use replication::metadata::access::acl::{Operation::Delete, ResourceType};
+use replication::metadata::features::RETENTION;
 use tokio::time::Instant;
 
 use crate::{
     access::{AccessCheck, authorize_topics},
     broker::Broker,
     caller::{Caller, only},
+    configs::protection::{self, confirm_unprotected},
     context::Context,
     error::{HasErrorCode, ServiceError},
+    feature_levels,
     items::{deadline_after, with_api},
     partitions::Topic,
     rpc::routing::{RetryBackoff, RouteTarget},
 };
 
 const HIGH_WATERMARK: i64 = -1;
+const RAISE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// For each partition of a topic: its index, and its new log start offset or an error.
 pub type LogStartOffsets = Vec<(i32, Result<i64, ErrorCode>)>;
@@ -38,16 +42,33 @@ pub async fn delete_records(
     let access = AccessCheck::new(broker, context);
     let may_delete = |name: &str| access.require(Delete, (ResourceType::Topic, name));
     let (topics, denied) = authorize_topics(topics, |(index, _)| *index, may_delete);
+    // This node may not have heard yet that a topic is protected.
+    let is_confirmed = topics.is_empty() || protection::is_known(broker).await;
     let deadline = deadline_after(timeout_ms);
     let deletions = topics.into_iter().map(|(name, partitions)| async move {
         let topic = broker.partitions.topic(&name);
         let topic = topic.as_deref();
         let partitions = partitions.into_iter().map(|(index, offset)| async move {
+            if !is_confirmed {
+                return (index, Err(ErrorCode::RequestTimedOut));
+            }
             (index, delete(broker, topic, index, offset, deadline).await)
         });
         (name, join_all(partitions).await)
     });
     let mut results = join_all(deletions).await;
+    let needs_level = results.iter().any(|(name, partitions)| {
+        let Some(topic) = broker.partitions.topic(name) else { return false };
+        let is_within =
+            |index| broker.partitions.replica(&topic, index).is_ok_and(|it| it.starts_within_segment());
+        partitions.iter().any(|(index, result)| result.is_ok() && is_within(*index))
+    });
+    if needs_level {
+        // Without the level, the space is freed with the whole segment.
+        let _ =
+            tokio::time::timeout(RAISE_TIMEOUT, feature_levels::raise_for(broker, context, (RETENTION, 1)))
+                .await;
+    }
     results.extend(denied);
     results
 }
@@ -67,6 +88,7 @@ async fn delete(
     }
     if topic.config.cleanup_policy == (CleanupPolicy { delete: false, compact: true })
         || topic.config.has_jobs
+        || topic.info.require_unprotected().is_err()
     {
         return Err(ErrorCode::PolicyViolation);
     }
@@ -85,6 +107,7 @@ pub async fn trim(caller: &Caller, topic: &Topic, offsets: &BTreeMap<i32, i64>) 
     const TIMEOUT_MS: i32 = 5_000;
     let caller = &with_api(caller, "DeleteRecords", 2);
     AccessCheck::new(&caller.broker, &caller.context).require(Delete, (ResourceType::Topic, topic.name()))?;
+    confirm_unprotected(caller, topic.id()).await?;
     if !topic.config.cleanup_policy.delete {
         return Err(ServiceError::invalid("a topic with cleanup.policy=compact cannot be trimmed"));
     }

@@ -158,12 +158,14 @@ impl Flusher {
         let mut touched = Vec::new();
         let mut saves = Vec::new();
         let mut ends = Vec::new();
+        let mut hollowable = Vec::new();
         {
             let partitions = read(&self.partitions);
             for state in states.iter_mut() {
                 if let Some(partition) = partitions.get(&state.replica) {
                     // Capture these first, so that they are not ahead of the checkpoint's commit index.
                     ends.push((Arc::clone(partition), partition.coverable(state.end.segment)));
+                    hollowable.extend(partition.hollowable(state));
                     saves.extend(partition.save_producers(state.end.last, &self.tuning));
                     let (committed, log_start) = partition.checkpoint_marks();
                     test_hook! {
@@ -189,6 +191,7 @@ impl Flusher {
         self.files.checkpoint((salt, position), states, write_behind, touched, soon, move |written| {
             if written {
                 ends.into_iter().for_each(|(partition, offset)| partition.covered(offset));
+                hollowable.into_iter().for_each(|(log, covered)| log.set_checkpointed(covered));
                 saves.into_iter().for_each(|job| this.files.add(job));
             }
             let mut durable = lock(&this.durable);

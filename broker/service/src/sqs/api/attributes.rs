@@ -1,0 +1,200 @@
+//! Converts the attributes of queues from and to SQS's names and texts.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use super::{Attributes, MAX_MESSAGE_BYTES, Redrive};
+
+pub const MAX_DELAY: u32 = 15 * 60;
+pub const MAX_VISIBILITY_TIMEOUT: u32 = 12 * 60 * 60;
+pub const MAX_WAIT: u32 = 20;
+pub const MAX_RETENTION: u32 = 14 * 24 * 60 * 60;
+const MAX_SOURCES: usize = 10;
+const MAX_TAGS: usize = 50;
+
+pub type Given = BTreeMap<String, String>;
+
+/// What is wrong, with SQS's message.
+pub enum Rejected {
+    Name(String),
+    Value(String),
+    Unsupported(String),
+    Tags(String),
+}
+
+pub fn unknown(name: &str) -> Rejected {
+    Rejected::Name(format!("Unknown Attribute {name:.100}."))
+}
+
+/// Validates a whole declaration. The name tells whether it is a FIFO queue.
+pub fn parse(queue: &str, given: &Given, tags: &Given) -> Result<Attributes, String> {
+    let fifo_stem = queue.strip_suffix(".fifo");
+    let stem = fifo_stem.unwrap_or(queue);
+    let is_legal = |it: u8| it.is_ascii_alphanumeric() || b"-_".contains(&it);
+    if queue.len() > 80 || stem.is_empty() || !stem.bytes().all(is_legal) {
+        return Err(
+            "an SQS queue's name has 1 to 80 letters, digits, '-' or '_', and may end with .fifo".to_owned()
+        );
+    }
+    let mut attributes = Attributes { fifo: fifo_stem.map(|_| Default::default()), ..Default::default() };
+    match apply(&mut attributes, given).and_then(|()| check_tags(tags)) {
+        Ok(()) => Ok(attributes),
+        Err(Rejected::Name(it) | Rejected::Value(it) | Rejected::Unsupported(it) | Rejected::Tags(it)) => {
+            Err(it)
+        }
+    }
+}
+
+pub fn check_tags(tags: &Given) -> Result<(), Rejected> {
+    let reason = match () {
+        () if tags.len() > MAX_TAGS => "A queue can have at most 50 tags.",
+        () if tags.keys().any(|it| !(1..=128).contains(&it.chars().count())) => {
+            "Tag keys must be between 1 and 128 characters in length."
+        }
+        () if tags.values().any(|it| it.chars().count() > 256) => {
+            "Tag values can have at most 256 characters."
+        }
+        () => return Ok(()),
+    };
+    Err(Rejected::Tags(reason.to_owned()))
+}
+
+/// `FifoQueue` must already be reflected in `attributes`.
+pub fn apply(attributes: &mut Attributes, given: &Given) -> Result<(), Rejected> {
+    given.iter().try_for_each(|(name, value)| set(attributes, name, value))
+}
+
+fn set(attributes: &mut Attributes, name: &str, value: &str) -> Result<(), Rejected> {
+    let invalid =
+        |reason: &str| Rejected::Value(format!("Invalid value for the parameter {name}: {reason}."));
+    let number = |min: u32, max: u32| {
+        value
+            .parse()
+            .ok()
+            .filter(|it| (min..=max).contains(it))
+            .ok_or_else(|| invalid(&format!("expected an integer from {min} to {max}")))
+    };
+    let choice = |off: &str, on: &str| match value.eq_ignore_ascii_case(on) {
+        is_on if is_on || value.eq_ignore_ascii_case(off) => Ok(is_on),
+        _ => Err(invalid(&format!("expected {off} or {on}"))),
+    };
+    let unsupported = |reason: &str| {
+        Err(Rejected::Unsupported(format!("The attribute {name} is not supported: {reason}.")))
+    };
+    match (name, &mut attributes.fifo) {
+        ("DelaySeconds", _) => attributes.delay = number(0, MAX_DELAY)?,
+        ("MaximumMessageSize", _) => attributes.max_message_bytes = number(1024, MAX_MESSAGE_BYTES)?,
+        ("MessageRetentionPeriod", _) => attributes.retention = Some(number(60, MAX_RETENTION)?),
+        ("ReceiveMessageWaitTimeSeconds", _) => attributes.receive_wait = number(0, MAX_WAIT)?,
+        ("VisibilityTimeout", _) => attributes.visibility_timeout = number(0, MAX_VISIBILITY_TIMEOUT)?,
+        ("RedrivePolicy", _) => attributes.redrive = policy(value, redrive).map_err(invalid)?,
+        ("RedriveAllowPolicy", _) => {
+            attributes.allowed_sources = policy(value, allowed_sources).map_err(invalid)?
+        }
+        ("FifoQueue", fifo) if choice("false", "true")? == fifo.is_some() => {}
+        ("FifoQueue", _) => return Err(invalid("a queue's type cannot be changed")),
+        ("ContentBasedDeduplication", Some(fifo)) => fifo.deduplicates_by_content = choice("false", "true")?,
+        ("DeduplicationScope", Some(fifo)) => fifo.deduplicates_per_group = choice("queue", "messageGroup")?,
+        ("FifoThroughputLimit", Some(fifo)) => {
+            fifo.is_limited_per_group = choice("perQueue", "perMessageGroupId")?
+        }
+        // Accepting these would promise a protection that the queue does not have.
+        ("Policy", _) if !value.is_empty() => return unsupported("use 'alluvium acl'"),
+        ("KmsMasterKeyId", _) if !value.is_empty() => return unsupported("encrypt the brokers' disks"),
+        ("SqsManagedSseEnabled", _) if choice("false", "true")? => {
+            return unsupported("encrypt the brokers' disks");
+        }
+        ("Policy" | "KmsMasterKeyId" | "KmsDataKeyReusePeriodSeconds" | "SqsManagedSseEnabled", _) => {}
+        _ => return Err(unknown(name)),
+    }
+    Ok(())
+}
+
+type Parsed<T> = Result<Option<T>, &'static str>;
+
+/// An empty text or object removes a policy.
+fn policy<T>(text: &str, parse: fn(&Value) -> Parsed<T>) -> Parsed<T> {
+    if text.len() > 8 << 10 {
+        return Err("a policy has at most 8 KiB");
+    }
+    match serde_json::from_str::<Value>(if text.is_empty() { "{}" } else { text }) {
+        Ok(Value::Object(fields)) if fields.is_empty() => Ok(None),
+        Ok(fields @ Value::Object(_)) => parse(&fields),
+        _ => Err("expected a JSON object"),
+    }
+}
+
+/// Only the last part of an ARN counts.
+fn queue_of(arn: &Value) -> Option<String> {
+    let name = arn.as_str()?.strip_prefix("arn:")?.rsplit(':').next()?;
+    (1..=80).contains(&name.len()).then(|| name.to_owned())
+}
+
+fn redrive(fields: &Value) -> Parsed<Redrive> {
+    let count = &fields["maxReceiveCount"];
+    let count = count.as_i64().or_else(|| count.as_str()?.parse().ok()).filter(|it| (1..=1000).contains(it));
+    Ok(Some(Redrive {
+        queue: queue_of(&fields["deadLetterTargetArn"])
+            .ok_or("deadLetterTargetArn must be the ARN of a queue")?,
+        max_receives: count.ok_or("maxReceiveCount must be an integer from 1 to 1000")? as i16,
+    }))
+}
+
+fn allowed_sources(fields: &Value) -> Parsed<Vec<String>> {
+    match (fields["redrivePermission"].as_str(), fields["sourceQueueArns"].as_array()) {
+        (Some("allowAll"), None) => Ok(None),
+        (Some("denyAll"), None) => Ok(Some(Vec::new())),
+        (Some("byQueue"), Some(arns)) if (1..=MAX_SOURCES).contains(&arns.len()) => arns
+            .iter()
+            .map(queue_of)
+            .collect::<Option<_>>()
+            .map(Some)
+            .ok_or("sourceQueueArns must be ARNs of queues"),
+        _ => Err("redrivePermission must be allowAll, denyAll, or byQueue with 1 to 10 sourceQueueArns"),
+    }
+}
+
+/// The inverse of `parse`. Its ARNs have no region and no account.
+pub fn declared(attributes: &Attributes) -> Given {
+    let all = describe(attributes, &|queue| format!("arn:aws:sqs:::{queue}"));
+    all.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+pub fn describe(attributes: &Attributes, arn: &dyn Fn(&str) -> String) -> BTreeMap<&'static str, String> {
+    let mut all = BTreeMap::from([
+        ("DelaySeconds", attributes.delay.to_string()),
+        ("MaximumMessageSize", attributes.max_message_bytes.to_string()),
+        ("ReceiveMessageWaitTimeSeconds", attributes.receive_wait.to_string()),
+        ("VisibilityTimeout", attributes.visibility_timeout.to_string()),
+    ]);
+    all.extend(attributes.retention.map(|it| ("MessageRetentionPeriod", it.to_string())));
+    if let Some(Redrive { queue, max_receives }) = &attributes.redrive {
+        all.insert(
+            "RedrivePolicy",
+            json!({"deadLetterTargetArn": arn(queue), "maxReceiveCount": max_receives}).to_string(),
+        );
+    }
+    if let Some(sources) = &attributes.allowed_sources {
+        let policy = match Vec::from_iter(sources.iter().map(|it| arn(it))) {
+            arns if arns.is_empty() => json!({"redrivePermission": "denyAll"}),
+            arns => json!({"redrivePermission": "byQueue", "sourceQueueArns": arns}),
+        };
+        all.insert("RedriveAllowPolicy", policy.to_string());
+    }
+    if let Some(fifo) = attributes.fifo {
+        all.extend([
+            ("FifoQueue", true.to_string()),
+            ("ContentBasedDeduplication", fifo.deduplicates_by_content.to_string()),
+            (
+                "DeduplicationScope",
+                if fifo.deduplicates_per_group { "messageGroup" } else { "queue" }.to_owned(),
+            ),
+            (
+                "FifoThroughputLimit",
+                if fifo.is_limited_per_group { "perMessageGroupId" } else { "perQueue" }.to_owned(),
+            ),
+        ]);
+    }
+    all
+}

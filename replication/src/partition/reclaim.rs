@@ -1,0 +1,178 @@
+//! Frees the space of trimmed records that share a segment with others. Each replica does so on its own:
+//!
+//! ```text
+//!  close the segment -> purge the Raft log up to the log start -> checkpoint -> `Log::hollow`
+//! ```
+//! The log is valid after each step. After a restart, the next retention check resumes the work.
+//! It needs a feature level, because the compaction of older versions miscounts entries around such a purge point.
+
+use std::{
+    collections::{BTreeSet, HashSet},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use log_store::{
+    GroupState, Log, LogStoreError, ReplicaId, coverage,
+    log::{Checkpointed, Portion, TrimmedPrefix},
+};
+use tokio::sync::Notify;
+use uuid::Uuid;
+
+use super::{Health, Partition, marks::Boundary};
+use crate::{lock, tasks};
+
+/// While there is enough space, a segment is copied only to free at least one part in this many of its partition.
+/// Otherwise a follower whose segments end elsewhere than its leader's would copy some after each retention check.
+const MIN_SHARE: u64 = 16;
+
+/// A node's pending work that frees space.
+#[derive(Default)]
+pub(crate) struct Backlog {
+    /// The replicas whose log may start within a segment.
+    replicas: Mutex<BTreeSet<ReplicaId>>,
+    pub(crate) added: Arc<Notify>,
+    /// The topics whose retention was lowered.
+    lowered: Mutex<HashSet<Uuid>>,
+    copying: AtomicU64,
+}
+
+impl Backlog {
+    pub(crate) fn add(&self, replica: ReplicaId) {
+        lock(&self.replicas).insert(replica);
+        self.added.notify_one();
+    }
+
+    pub(crate) fn take(&self) -> BTreeSet<ReplicaId> {
+        std::mem::take(&mut lock(&self.replicas))
+    }
+
+    pub(super) fn note_lowered(&self, topic: Uuid) {
+        lock(&self.lowered).insert(topic);
+    }
+
+    pub(crate) fn take_lowered(&self) -> HashSet<Uuid> {
+        std::mem::take(&mut lock(&self.lowered))
+    }
+
+    /// The space that the running copy of a segment needs.
+    pub(super) fn copying(&self) -> u64 {
+        self.copying.load(Ordering::SeqCst)
+    }
+}
+
+/// What a replica waits for before its next step.
+#[derive(PartialEq)]
+pub(crate) enum Awaited {
+    Purge,
+    Checkpoint,
+}
+
+impl Partition {
+    /// Takes the next step. Returns `None` if there is nothing more to do until the next trim or retention check.
+    pub(crate) async fn reclaim(self: &Arc<Self>) -> Option<Awaited> {
+        let log = self.open_log().filter(|_| self.is_online() && self.health() != Health::Corrupt)?;
+        if log.segments().get(1).is_some_and(|second| second.base_offset <= log.log_start()) {
+            return Some(Awaited::Purge);
+        }
+        let prefix = self.reclaimable().await?;
+        let Some(log_id) = log.prepare_hollowing(&prefix) else { return Some(Awaited::Purge) };
+        if log.purged().is_some_and(|(_, offset)| offset >= prefix.end_offset) {
+            return self.hollow(log, prefix).await;
+        }
+        self.purge_within(Boundary { log_id, next_offset: prefix.end_offset }).await;
+        Some(Awaited::Purge)
+    }
+
+    /// The trimmed records within the first segment, if their space should and can be freed.
+    async fn reclaimable(&self) -> Option<TrimmedPrefix> {
+        let space = Arc::clone(&self.host.space);
+        let prefix = self.read_log(move |log| {
+            let prefix = log.trimmed_prefix(space.room_for_copy())?;
+            let is_begun =
+                |it: &TrimmedPrefix| log.purged().is_some_and(|(_, offset)| offset >= it.end_offset);
+            Ok(prefix.filter(|it| is_begun(it) || space.is_short() || it.bytes >= log.size() / MIN_SHARE))
+        });
+        prefix.await?
+    }
+
+    /// Whether the log starts within a large segment. Freeing that space needs `features::RETENTION`.
+    pub fn starts_within_segment(&self) -> bool {
+        !self.is_internal() && self.open_log().is_some_and(|log| log.starts_within_segment())
+    }
+
+    async fn purge_within(self: &Arc<Self>, boundary: Boundary) -> Option<()> {
+        let members = {
+            let marks = lock(&self.marks);
+            marks.applied.filter(|applied| applied.index >= boundary.log_id.index)?;
+            self.members_at(&marks, boundary.log_id.index)?
+        };
+        let raft_handle = self.awake().await?;
+        self.persist_producers(boundary, None).await.ok()?;
+        self.purge_to(&raft_handle, boundary, members).await;
+        Some(())
+    }
+
+    async fn hollow(self: &Arc<Self>, log: Arc<Log>, prefix: TrimmedPrefix) -> Option<Awaited> {
+        let this = Arc::clone(self);
+        let copying = &self.host.space.backlog.copying;
+        copying.store(prefix.kept_bytes, Ordering::SeqCst);
+        let hollow = move || {
+            let space = &this.host.space;
+            let should_continue =
+                || this.is_online() && (space.is_ample() || space.admit_from_reserve(0).is_ok());
+            log.hollow(this.directory_owner(), &should_continue)
+        };
+        let hollowed = tasks::spawn_blocking(hollow).await;
+        copying.store(0, Ordering::SeqCst);
+        match hollowed.ok()? {
+            Ok(None) => return Some(Awaited::Checkpoint),
+            Ok(Some(bytes)) => {
+                coverage::mark("a segment is hollowed");
+                tracing::info!(partition = ?self, bytes, "freed the space of deleted records within a segment");
+                // The log start may have moved on.
+                return (bytes > 0).then_some(Awaited::Purge);
+            }
+            Err(error @ LogStoreError::Corrupt { .. }) => drop(self.read_failed(error)),
+            Err(error) => {
+                tracing::warn!(partition = ?self, %error, "failed to free the space of deleted records; will retry");
+            }
+        }
+        None
+    }
+
+    /// What a checkpoint of `state` that begins now allows [`Log::hollow`], if the log has been purged.
+    pub(crate) fn hollowable(&self, state: &GroupState) -> Option<(Arc<Log>, Checkpointed)> {
+        let (_, purged) = state.floor?;
+        let log = self.open_log()?;
+        let committed = lock(&self.marks).high_watermark.min(state.end.next_offset);
+        Some((log, Checkpointed { purged, committed }))
+    }
+
+    /// The log in portions that can be freed one by one. Segments above `max_bytes` are divided, if the disk has room
+    /// to copy them.
+    pub async fn portions(&self, max_bytes: u64) -> Vec<Portion> {
+        let space = Arc::clone(&self.host.space);
+        self.read_log(move |log| log.portions(max_bytes, space.room_for_copy())).await.unwrap_or_default()
+    }
+
+    /// The log start offset that deletes the committed records of a portion.
+    pub async fn offset_after(&self, portion: Portion) -> Option<i64> {
+        let offset = self.read_log(move |log| log.offset_after(portion)).await??;
+        Some(offset.min(lock(&self.marks).high_watermark))
+    }
+
+    /// Runs `read` on a thread that may wait for the disk. A failure only postpones the freeing of space.
+    pub(super) async fn read_log<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Log) -> Result<T, LogStoreError> + Send + 'static,
+    ) -> Option<T> {
+        let log = self.open_log().filter(|_| self.is_online())?;
+        let result = tasks::spawn_blocking(move || read(&log)).await.ok()?;
+        result
+            .inspect_err(|error| tracing::debug!(%error, partition = ?self, "failed to search a segment"))
+            .ok()
+    }
+}

@@ -1,0 +1,85 @@
+//! `controlled.shutdown.max.wait.ms`: a node that is told to stop waits until the cluster can do without it.
+
+use std::thread;
+
+use super::{Site, run};
+use crate::support::{
+    broker::Broker,
+    cluster::StopMode,
+    wait::{eventually, wait_for},
+};
+
+const HOUR: &str = "--set=controlled.shutdown.max.wait.ms=3600000";
+
+fn start(site: &mut Site, ids: &[usize], wait: &str) {
+    let shared = &*site;
+    let started: Vec<_> = thread::scope(|scope| {
+        let starting: Vec<_> =
+            ids.iter().map(|id| scope.spawn(move || shared.try_start(*id, &[wait]))).collect();
+        starting.into_iter().map(|it| it.join().expect("a start")).collect()
+    });
+    for (id, broker) in ids.iter().zip(started) {
+        site.nodes.insert(*id, broker.unwrap_or_else(|it| panic!("{}", it.log)));
+    }
+}
+
+/// Waits until a node has exited successfully, and returns its ID.
+fn next_exit(site: &mut Site) -> usize {
+    let id = wait_for(|| site.nodes.iter_mut().find_map(|(id, node)| (!node.is_running()).then_some(*id)));
+    assert!(site.nodes.remove(&id).expect("the node").wait().success());
+    id
+}
+
+#[test]
+fn a_single_broker_does_not_wait() {
+    let mut broker = Broker::ephemeral_with(&[HOUR]);
+    broker.terminate();
+    eventually("the broker exits", || !broker.is_running());
+    assert!(broker.wait().success());
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn nodes_that_wait_for_the_same_node_stop_one_at_a_time() {
+    let mut site = Site::new();
+    start(&mut site, &[1, 2, 3], HOUR);
+    site.create_on("orders", &[2, 3, 1]);
+    site.end(&[1], StopMode::Killed);
+    for node in site.nodes.values() {
+        node.terminate();
+        node.wait_for_log("because node 1 is down");
+    }
+    run(&site.brokers(), "produce orders", "while both wait\n").succeeds();
+
+    start(&mut site, &[1], HOUR);
+    let first = next_exit(&mut site);
+    let second = 5 - first;
+    site.nodes[&second].wait_for_log(&format!("because node {first} is down"));
+    run(&site.brokers(), "produce orders", "while one waits\n").succeeds();
+    start(&mut site, &[first], HOUR);
+    assert_eq!(next_exit(&mut site), second);
+
+    // The whole cluster can stop, even if one node is gone before the others get their signals.
+    start(&mut site, &[second], HOUR);
+    site.wait_until_healthy();
+    site.nodes[&1].terminate();
+    assert_eq!(next_exit(&mut site), 1);
+    site.nodes.values().for_each(Broker::terminate);
+    assert_eq!(next_exit(&mut site) + next_exit(&mut site), 2 + 3);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn the_wait_ends_at_its_limit_and_without_a_quorum() {
+    let mut site = Site::new();
+    start(&mut site, &[1, 2, 3], HOUR);
+    site.wait_until_healthy();
+    site.end(&[2], StopMode::Killed);
+    start(&mut site, &[2], "--set=controlled.shutdown.max.wait.ms=1000");
+    site.end(&[1], StopMode::Killed);
+    for (id, reason) in [(2, "controlled.shutdown.max.wait.ms has passed"), (3, "without a quorum")] {
+        site.nodes[&id].terminate();
+        site.nodes[&id].wait_for_log(reason);
+        assert_eq!(next_exit(&mut site), id);
+    }
+}
