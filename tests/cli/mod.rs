@@ -2,7 +2,9 @@
 //! status in both. Also covers malformed command lines and behaviour that scripts rely on.
 
 mod bench;
+mod compare;
 mod consume;
+mod definitions;
 mod demo;
 mod dump;
 mod exchanges;
@@ -233,7 +235,10 @@ const PRINT_ROWS: [(&str, &str); 36] = [
 
 /// Commands that are tested separately from those in `PRINT_ROWS`. Some print free text or a stream. The others need
 /// files, dead-lettered records or a broker with ACLs.
-const PRINT_OTHERWISE: [&str; 45] = [
+const PRINT_OTHERWISE: [&str; 48] = [
+    "cluster export",
+    "cluster apply",
+    "cluster compare",
     "queue config",
     "queue delete",
     "queue import",

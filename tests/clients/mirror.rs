@@ -1,10 +1,10 @@
 //! MirrorMaker 2 between Alluvium and a real Kafka.
 
-use std::{fs, process::Command};
+use std::{collections::BTreeSet, fs, process::Command};
 
 use super::{background::BackgroundProgram, java::java_with, target::Target};
 use crate::support::{
-    broker::program,
+    broker::{Broker, program},
     toolchain::{self, kafka_broker_jars, run, run_checked},
     wait::eventually,
 };
@@ -12,6 +12,105 @@ use crate::support::{
 /// Runs the `alluvium` CLI against `bootstrap` and returns its stdout.
 fn run_cli(bootstrap: &str, arguments: &[&str], input: &str) -> String {
     run_checked(Command::new(program()).args(["--brokers", bootstrap]).args(arguments), input).stdout
+}
+
+/// Follows `deploy/MIGRATION.md`, with its MirrorMaker configuration.
+#[test]
+#[ignore = ".ci/run interop"]
+fn a_migration_by_the_guide_brings_definitions_records_and_groups() {
+    let kafka = toolchain::kafka_with(|_| {
+        let authorizer = "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer";
+        [authorizer, "super.users=User:ANONYMOUS", "log.retention.hours=-1", "offsets.topic.num.partitions=1"]
+            .map(str::to_owned)
+            .into()
+    });
+    let broker = Broker::ephemeral_with(&[
+        "--set=authorizer.class.name=StandardAuthorizer",
+        "--set=super.users=User:ANONYMOUS",
+        "--set=offsets.topic.num.partitions=1",
+    ]);
+    let command = |bootstrap: &str, line: &str| {
+        let mut command = Command::new(program());
+        command.args(["-B", bootstrap, "--timeout", "60s"]).args(line.split(' '));
+        command
+    };
+    let old = |line: &str, input: &str| run_checked(&mut command(&kafka.bootstrap, line), input);
+    let new = |line: &str, input: &str| run_checked(&mut command(&broker.bootstrap, line), input);
+    for line in [
+        "topic create orders -p 2 -c message.timestamp.type=LogAppendTime -c min.cleanable.dirty.ratio=0.10",
+        "topic create images -c max.message.bytes=5000000 -c leader.replication.throttled.replicas=*",
+        "cluster config set num.io.threads=9 log.cleaner.delete.retention.ms=99000000",
+        "group config idle consumer.session.timeout.ms=50000",
+        "acl create ann read,write topic:orders",
+        "acl create bob all topic:images",
+        "acl create ann read group:billing topic:eu-*",
+        "acl create ann write transactional-id:pay",
+        "acl create * describe cluster --deny --from-host 127.0.0.9",
+        "quota set --for-user ann --for-client * producer_byte_rate=1048576 request_percentage=12.5",
+        "quota set --for-ip 127.0.0.9 connection_creation_rate=10",
+    ] {
+        old(line, "");
+    }
+    old("user create ann", "secret");
+    eventually("Kafka has applied the last change", || old("user list", "").stdout.contains("ann"));
+    old("produce images", &"x".repeat(2_000_000));
+    old("produce orders -p 0 a b", "");
+    old("produce orders -p 1 c", "");
+    old("consume orders -g connect-sink -o start -e", "");
+
+    let file = old("cluster export", "").stdout;
+    assert!(file.contains("# left out: num.io.threads"), "{file}");
+    assert!(!file.contains("throttled") && !file.contains("__consumer_offsets"), "{file}");
+    assert!(new("cluster apply - --yes", &file).stderr.contains("user 'ann' needs a password"));
+    assert!(new("cluster apply - --delete", &file).stderr.contains("no difference"));
+    for (line, rows) in [
+        ("acl list -O jsonl", 7),
+        ("quota list -O jsonl", 3),
+        (
+            "topic config get orders message.timestamp.type min.cleanable.dirty.ratio delete.retention.ms -O jsonl",
+            3,
+        ),
+    ] {
+        let [there, here] = [old(line, ""), new(line, "")]
+            .map(|it| BTreeSet::from_iter(it.stdout.lines().map(str::to_owned)));
+        assert_eq!((here.len(), here), (rows, there));
+    }
+    assert!(new("topic config get orders retention.ms -O csv", "").stdout.contains(",-1,"));
+    assert!(new("group config idle -O csv", "").stdout.contains("consumer.session.timeout.ms,50000"));
+
+    let compare =
+        || run(&mut command(&broker.bootstrap, &format!("cluster compare --source {}", kafka.bootstrap)), "");
+    assert_eq!(compare().code, Some(6));
+    let guide =
+        include_str!("../../deploy/MIGRATION.md").split("```").find_map(|it| it.strip_prefix("properties"));
+    let mut text = guide
+        .expect("a configuration")
+        .replace("kafka.example:9092", &kafka.bootstrap)
+        .replace("alluvium.example:9092", &broker.bootstrap);
+    // Each cluster has one broker, and the test should not wait for minutes.
+    for prefix in [
+        "",
+        "checkpoints.topic.",
+        "heartbeats.topic.",
+        "offset-syncs.topic.",
+        "offset.storage.",
+        "status.storage.",
+        "config.storage.",
+    ] {
+        text += &format!("{prefix}replication.factor=1\n");
+    }
+    text += "sync.group.offsets.interval.seconds=1\nemit.checkpoints.interval.seconds=1\n";
+    text += "plugin.discovery=service_load\nkafka.plugin.discovery=service_load\nalluvium.plugin.discovery=service_load\n";
+    let settings = tempfile::NamedTempFile::new().expect("a file");
+    fs::write(&settings, text).expect("writing the settings");
+    let arguments = ["org.apache.kafka.connect.mirror.MirrorMaker", settings.path().to_str().expect("UTF-8")];
+    let _mirror = BackgroundProgram::spawn("MirrorMaker", java_with(&kafka_broker_jars(), &arguments));
+    eventually("the large record is copied", || {
+        new("consume images -o start -e", "").stdout.len() > 2_000_000
+    });
+    eventually("the clusters agree", || compare().success);
+    assert!(compare().stdout.contains("connect-sink"));
+    assert_eq!(new("acl list", "").stdout, old("acl list", "").stdout);
 }
 
 /// MirrorMaker replicates topics in both directions, preserving each record's partition, offset, timestamp, key, value

@@ -95,7 +95,11 @@ fn principal(text: &str) -> Result<Arc<str>, String> {
 }
 
 /// Looks up a value by name, ignoring case, `-` and `_`: `describe-configs`, `DescribeConfigs`, `DESCRIBE_CONFIGS`.
-fn parse_enum_name<T: Copy>(text: &str, values: &[T], name: fn(T) -> &'static str) -> Result<T, String> {
+pub(crate) fn parse_enum_name<T: Copy>(
+    text: &str,
+    values: &[T],
+    name: fn(T) -> &'static str,
+) -> Result<T, String> {
     let plain = |text: &str| text.trim().replace(['-', '_'], "").to_ascii_lowercase();
     let found = values.iter().copied().find(|value| plain(name(*value)) == plain(text));
     found.ok_or_else(|| {
@@ -222,7 +226,7 @@ pub(super) async fn run(context: &Context, command: AclCommand) -> Result<Exit, 
 }
 
 /// Builds a filter that matches only this ACL.
-fn exact_filter(acl: &Acl) -> DescribeAclsRequest {
+pub(crate) fn exact_filter(acl: &Acl) -> DescribeAclsRequest {
     let acl = AclBinding::from(acl);
     DescribeAclsRequest {
         resource_type_filter: acl.resource_type,
@@ -236,6 +240,12 @@ fn exact_filter(acl: &Acl) -> DescribeAclsRequest {
 }
 
 async fn all(client: &Client) -> Result<Acls, Failure> {
+    let mut acls = Acls::default();
+    bindings(client).await?.iter().flat_map(AclBinding::parse).for_each(|acl| acls.add(acl));
+    Ok(acls)
+}
+
+pub(crate) async fn bindings(client: &Client) -> Result<Vec<AclBinding>, Failure> {
     let filter = DescribeAclsRequest {
         resource_type_filter: AclFilter::ANY,
         pattern_type_filter: AclFilter::ANY,
@@ -245,7 +255,7 @@ async fn all(client: &Client) -> Result<Acls, Failure> {
     };
     let response = client.request(&filter).await?;
     succeeded(response.error_code, "ACLs", response.error_message.as_deref())?;
-    let mut acls = Acls::default();
+    let mut acls = Vec::new();
     for resource in response.resources {
         let named = resource.acls.into_iter().map(|acl| AclBinding {
             resource_type: resource.resource_type,
@@ -256,7 +266,7 @@ async fn all(client: &Client) -> Result<Acls, Failure> {
             operation: acl.operation,
             permission_type: acl.permission_type,
         });
-        named.flat_map(|acl| acl.parse()).for_each(|acl| acls.add(acl));
+        acls.extend(named);
     }
     Ok(acls)
 }

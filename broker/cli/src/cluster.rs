@@ -1,7 +1,9 @@
 //! `alluvium cluster`: cluster status, broker administration and replica placement.
 
+mod compare;
 mod config;
 mod decommission;
+mod definitions;
 mod nodes;
 mod recover;
 mod release;
@@ -52,6 +54,12 @@ pub(super) enum ClusterCommand {
     Quorum,
     /// Show feature levels, or raise one when all brokers run the new version
     Features(nodes::FeaturesArgs),
+    /// Print the topics, settings, ACLs, quotas, user names, queues and exchanges as TOML; also works with Kafka
+    Export(definitions::Scope),
+    /// Preview how the cluster differs from an exported file, and make the changes
+    Apply(definitions::ApplyArgs),
+    /// Check that this cluster has the records and groups of another; exits with status 6 if any are missing
+    Compare(compare::CompareArgs),
 }
 
 impl ClusterCommand {
@@ -69,6 +77,9 @@ impl ClusterCommand {
             Self::Balance(_) => "cluster balance",
             Self::Quorum => "cluster quorum",
             Self::Features(_) => "cluster features",
+            Self::Export(_) => "cluster export",
+            Self::Apply(_) => "cluster apply",
+            Self::Compare(_) => "cluster compare",
         }
     }
 }
@@ -85,6 +96,9 @@ pub(super) async fn run(context: &Context, command: ClusterCommand) -> Result<Ex
         ClusterCommand::Recover(arguments) => recover::run(context, &arguments).await,
         ClusterCommand::Moves => nodes::moves(context).await,
         ClusterCommand::Balance(arguments) => nodes::balance(context, &arguments).await,
+        ClusterCommand::Export(scope) => definitions::export(context, &scope).await,
+        ClusterCommand::Apply(arguments) => definitions::apply(context, &arguments).await,
+        ClusterCommand::Compare(arguments) => compare::run(context, &arguments).await,
         ClusterCommand::Quorum => nodes::quorum(context).await,
         ClusterCommand::Features(arguments) => nodes::features(context, &arguments).await,
     }

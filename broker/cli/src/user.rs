@@ -149,7 +149,10 @@ async fn create(client: &Client, user: &str, password: &str) -> Result<(), Failu
     Ok(())
 }
 
-async fn delete(client: &Client, known: &DescribeUserScramCredentialsResult) -> Result<(), Failure> {
+pub(crate) async fn delete(
+    client: &Client,
+    known: &DescribeUserScramCredentialsResult,
+) -> Result<(), Failure> {
     for info in &known.credential_infos {
         let deletions = vec![ScramCredentialDeletion { name: known.user.clone(), mechanism: info.mechanism }];
         alter(client, AlterUserScramCredentialsRequest { deletions, upsertions: Vec::new() }).await?;

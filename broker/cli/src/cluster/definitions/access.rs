@@ -1,0 +1,171 @@
+//! Plans ACLs and quotas.
+
+use std::collections::BTreeSet;
+
+use alluvium_client::failure::{Exit, Failure};
+use alluvium_protocol::messages::{
+    alter_client_quotas::{OpData, QuotaAlteration},
+    describe_client_quotas::EntityData,
+};
+use alluvium_security::authorizer::{Authorizer, CLUSTER, Requester};
+use alluvium_service::operations::security::AclBinding;
+use replication::metadata::access::acl::{Acl, Acls, Operation, Pattern, Permission, ResourceType};
+use serde_json::json;
+
+use super::{
+    execute::{Phase, Step},
+    model::{Definitions, Entry, Kind, items_of, text_of},
+    plan::{Change, Plan},
+    settings::Family,
+};
+use crate::{acl::parse_enum_name, settings::Settings};
+
+/// A quota's fields, and their entity types.
+pub(super) const ENTITY_FIELDS: [(&str, &str); 3] =
+    [("user", "user"), ("client_id", "client-id"), ("ip", "ip")];
+pub(super) const DEFAULT_ENTITY: &str = "*";
+
+pub(super) fn entity_of(quota: &Entry) -> Vec<EntityData> {
+    let parts = ENTITY_FIELDS.into_iter().filter_map(|(field, entity_type)| {
+        let name = quota.fields[field].as_str()?;
+        Some(EntityData {
+            entity_type: entity_type.into(),
+            entity_name: (name != DEFAULT_ENTITY).then(|| name.into()),
+        })
+    });
+    parts.collect()
+}
+
+pub(super) fn acls_of(entry: &Entry) -> Result<Vec<Acl>, String> {
+    let acls = items_of(&entry.fields["operations"]).iter().map(|operation| {
+        let acl = Acl {
+            resource_type: parse_enum_name(
+                entry.text("resource_type"),
+                ResourceType::VALUES,
+                ResourceType::name,
+            )?,
+            pattern: parse_enum_name(entry.text("pattern"), Pattern::VALUES, Pattern::name)?,
+            name: entry.text("name").into(),
+            principal: entry.text("principal").into(),
+            host: entry.text("host").into(),
+            operation: parse_enum_name(&text_of(operation), Operation::VALUES, Operation::name)?,
+            permission: parse_enum_name(entry.text("permission"), Permission::VALUES, Permission::name)?,
+        };
+        AclBinding::from(&acl).parse().map_err(|it| it.reason)
+    });
+    acls.collect()
+}
+
+/// The entry of one or more ACLs that differ only in their operation.
+pub(super) fn entry_of(acls: &[Acl]) -> Entry {
+    let acl = &acls[0];
+    let fields = json!({
+        "principal": *acl.principal, "permission": acl.permission.name(), "resource_type": acl.resource_type.name(),
+        "name": *acl.name, "pattern": acl.pattern.name(), "host": *acl.host,
+        "operations": Vec::from_iter(acls.iter().map(|it| it.operation.name())),
+    });
+    Entry::new(Kind::Acl, &fields)
+}
+
+fn all_acls(definitions: &Definitions) -> BTreeSet<Acl> {
+    definitions.of(Kind::Acl).flat_map(|it| acls_of(it).expect("an entry is valid")).collect()
+}
+
+/// `None` if the broker derives it from a token or a certificate.
+fn own_principal(client: &Settings) -> Option<String> {
+    match &client.credentials {
+        Some(it) => (!it.user.is_empty()).then(|| format!("User:{}", it.user)),
+        None => client.tls.as_ref().is_none_or(|it| it.own.is_empty()).then(|| "User:ANONYMOUS".to_owned()),
+    }
+}
+
+impl Plan<'_> {
+    pub(super) fn converge_quota(&mut self, entry: &Entry, current: Option<&Entry>, change: &mut Change) {
+        let before = current.map(|it| it.configs("limits")).unwrap_or_default();
+        let after = self.merged(entry, ("limits", Family::Quota), &before);
+        let ops = Vec::from_iter(change.edits(Family::Quota, &before, &after, None).into_iter().map(
+            |(key, value)| OpData {
+                key: key.into(),
+                remove: value.is_none(),
+                value: value.and_then(|it| it.parse().ok()).unwrap_or_default(),
+            },
+        ));
+        if after.is_empty() {
+            change.action = "delete";
+        }
+        if !ops.is_empty() {
+            change
+                .steps
+                .push((Phase::Quotas, Step::Quota(QuotaAlteration { entity: entity_of(entry), ops })));
+        }
+    }
+
+    pub(super) fn converge_acls(&mut self, client: &Settings) {
+        let before = all_acls(&self.live.definitions);
+        let mut after = all_acls(self.wanted);
+        if self.live.lacks_authorizer && !after.is_empty() {
+            let failure = Failure::local(
+                Exit::Failed,
+                "SECURITY_DISABLED",
+                "acl",
+                "the file has ACLs, and the cluster has no authorizer",
+            );
+            return self
+                .failures
+                .push(failure.hint("set authorizer.class.name on the brokers, or pass --skip acl"));
+        }
+        if !self.wanted.complete.contains(&Kind::Acl) {
+            after.extend(before.iter().cloned());
+        }
+        for acl in after.symmetric_difference(&before) {
+            let (action, phase) =
+                if after.contains(acl) { ("create", Phase::Grant) } else { ("delete", Phase::Revoke) };
+            let change = Change::new(&entry_of(std::slice::from_ref(acl)), action);
+            self.changes.push(Change {
+                name: acl.to_string(),
+                steps: vec![(phase, Step::Acl(acl.clone()))],
+                ..change
+            });
+        }
+        self.check_lockout(client, [&before, &after]);
+    }
+
+    /// Whoever may alter the cluster can repair any other ACL. The address that the broker sees is unknown here, so each one
+    /// that an ACL names is tried, and likewise each principal if that is unknown.
+    fn check_lockout(&mut self, client: &Settings, states: [&BTreeSet<Acl>; 2]) {
+        let setting = |name| self.live.setting(Family::Cluster, "", name);
+        let authorizer =
+            Authorizer::new(setting("super.users"), setting("allow.everyone.if.no.acl.found") == "true")
+                .unwrap_or_default();
+        let own = own_principal(client);
+        let mut principals = BTreeSet::from([own.as_deref().unwrap_or("User:*")]);
+        let mut hosts = BTreeSet::from([None]);
+        let mut indexes = [Acls::default(), Acls::default()];
+        for (index, acls) in indexes.iter_mut().zip(states) {
+            for acl in acls.iter().filter(|it| it.resource_type == ResourceType::Cluster) {
+                index.add(acl.clone());
+                hosts.insert(acl.host.parse().ok());
+                principals.extend(own.is_none().then_some(&*acl.principal));
+            }
+        }
+        let may_alter = |acls, it: &Requester<'_>| {
+            authorizer.decide(acls, *it, Operation::Alter, (ResourceType::Cluster, CLUSTER)).allows()
+        };
+        let all = principals
+            .iter()
+            .flat_map(|principal| hosts.iter().map(|host| Requester { principal, host: *host }));
+        let (kept, lost): (Vec<_>, Vec<_>) =
+            all.filter(|it| may_alter(&indexes[0], it)).partition(|it| may_alter(&indexes[1], it));
+        for Requester { principal, host } in lost {
+            let from = host.map(|it| format!(" from {it}")).unwrap_or_default();
+            let message = format!("with these ACLs, {principal} could no longer change ACLs{from}");
+            if kept.is_empty() && own.is_some() {
+                let hint = "allow it 'alter' on the cluster in the file, or apply the file as a super user";
+                return self
+                    .failures
+                    .push(Failure::local(Exit::Failed, "LOCKOUT", principal, message).hint(hint));
+            }
+            self.warnings.push(message);
+        }
+    }
+}
