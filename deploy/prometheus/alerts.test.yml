@@ -221,3 +221,84 @@ tests:
             exp_annotations:
               summary: "0 active controllers instead of one: topics cannot be created or changed"
               runbook: RUNBOOKS.md#alluviumnocontroller
+  # One cluster vanishes, and another only shrinks.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="alluvium/shop/a",instance="a-0"}', values: '1x5 stale'}
+      - {series: 'up{job="alluvium",instance="b-0"}', values: '1x40'}
+      - {series: 'up{job="alluvium",instance="b-1"}', values: '1x5 stale'}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: AlluviumNoTargets
+      - eval_time: 30m
+        alertname: AlluviumNoTargets
+        exp_alerts:
+          - exp_labels: {job: "alluvium/shop/a", severity: "page"}
+            exp_annotations:
+              summary: "Prometheus finds no node of the cluster"
+              runbook: RUNBOOKS.md#alluviumnotargets
+  # The only cluster vanishes: one alert, also after its labels are forgotten.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="alluvium",instance="a"}', values: '1x5 stale'}
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: AlluviumNoTargets
+        exp_alerts:
+          - exp_labels: {job: "alluvium", severity: "page"}
+            exp_annotations:
+              summary: "Prometheus finds no node of the cluster"
+              runbook: RUNBOOKS.md#alluviumnotargets
+      - eval_time: 25h
+        alertname: AlluviumNoTargets
+        exp_alerts:
+          - exp_labels: {severity: "page"}
+            exp_annotations:
+              summary: "Prometheus finds no node of the cluster"
+              runbook: RUNBOOKS.md#alluviumnotargets
+  # A cluster with another job name has not vanished.
+  - interval: 1m
+    input_series:
+      - {series: 'alluvium_build_info{job="brokers",instance="a"}', values: '1x10'}
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: AlluviumNoTargets
+  # A ticket comes at 80 %, and a page at 95 %.
+  - interval: 1m
+    input_series:
+      - {series: 'alluvium_storage_size_bytes{instance="a"}', values: '100e9x60'}
+      - {series: 'alluvium_storage_free_bytes{instance="a"}', values: '21e9x19 15e9x19 4294967296x19'}
+    alert_rule_test:
+      - eval_time: 19m
+        alertname: AlluviumDiskUsageHigh
+      - eval_time: 39m
+        alertname: AlluviumDiskUsageHigh
+        exp_alerts:
+          - exp_labels: {instance: "a", severity: "ticket"}
+            exp_annotations:
+              summary: "the disk of a is 85% full"
+              runbook: RUNBOOKS.md#alluviumdiskusagehigh
+      - eval_time: 39m
+        alertname: AlluviumDiskFull
+      - eval_time: 41m
+        alertname: AlluviumDiskFull
+        exp_alerts:
+          - exp_labels: {instance: "a", severity: "page"}
+            exp_annotations:
+              summary: "a has 4GiB of disk space left"
+              runbook: RUNBOOKS.md#alluviumdiskfull
+  # A small disk for wal.dir is not full merely because it has less than 1 GB free.
+  - interval: 1m
+    input_series:
+      - {series: 'alluvium_wal_disk_size_bytes{instance="a"}', values: '1e9x10'}
+      - {series: 'alluvium_wal_disk_free_bytes{instance="a"}', values: '4e8x4 1048576x5'}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: AlluviumWalDiskFull
+      - eval_time: 6m
+        alertname: AlluviumWalDiskFull
+        exp_alerts:
+          - exp_labels: {instance: "a", severity: "page"}
+            exp_annotations:
+              summary: "a has 1MiB left on the disk of wal.dir"
+              runbook: RUNBOOKS.md#alluviumwaldiskfull

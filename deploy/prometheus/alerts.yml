@@ -4,12 +4,24 @@ groups:
   - name: alluvium
     rules:
       - alert: AlluviumDown
-        expr: up{job="alluvium"} == 0
+        expr: up{job=~"alluvium(/.+)?"} == 0
         for: 1m
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} is down"
           runbook: RUNBOOKS.md#alluviumdown
+      - alert: AlluviumNoTargets
+        expr: |
+          # absent() alone would miss one of several clusters.
+          (
+            group by (job, cluster, namespace, service) (last_over_time(up{job=~"alluvium(/.+)?"}[1d]))
+            unless group by (job, cluster, namespace, service) (up{job=~"alluvium(/.+)?"})
+          ) or on () absent(up{job=~"alluvium(/.+)?"} or alluvium_build_info)
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "Prometheus finds no node of the cluster"
+          runbook: RUNBOOKS.md#alluviumnotargets
       - alert: AlluviumNoController
         expr: sum by (job, cluster, namespace, service) (kafka_controller_kafkacontroller_activecontrollercount) != 1
         for: 30s
@@ -53,11 +65,26 @@ groups:
           summary: "node {{ $labels.node }} lags by {{ $value | humanize1024 }}B"
           runbook: RUNBOOKS.md#alluviumbehind
       - alert: AlluviumDiskFull
-        expr: alluvium_storage_free_bytes < 1e9
+        expr: |
+          alluvium_storage_free_bytes < 1e9
+          or alluvium_storage_free_bytes < clamp_max(0.05 * alluvium_storage_size_bytes, 50e9)
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of disk space left"
           runbook: RUNBOOKS.md#alluviumdiskfull
+      - alert: AlluviumWalDiskFull
+        expr: alluvium_wal_disk_free_bytes < clamp_max(0.1 * alluvium_wal_disk_size_bytes, 1e9)
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B left on the disk of wal.dir"
+          runbook: RUNBOOKS.md#alluviumwaldiskfull
+      - alert: AlluviumDiskUsageHigh
+        expr: 1 - alluvium_storage_free_bytes / alluvium_storage_size_bytes > 0.8
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "the disk of {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
+          runbook: RUNBOOKS.md#alluviumdiskusagehigh
       - alert: AlluviumDiskFullSoon
         expr: predict_linear(alluvium_storage_free_bytes[6h], 86400) < 0
         for: 30m
@@ -112,7 +139,7 @@ groups:
           summary: "topic {{ $labels.topic }} keeps {{ $value | humanize }}B for unfinished records"
           runbook: RUNBOOKS.md#alluviumunfinishedbacklog
       - alert: AlluviumRestarts
-        expr: changes(process_start_time_seconds{job="alluvium"}[1h]) > 3
+        expr: changes(process_start_time_seconds{job=~"alluvium(/.+)?"}[1h]) > 3
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} was started {{ $value }} times within an hour"
