@@ -1,16 +1,23 @@
-# docker build -f deploy/docker/Dockerfile -t alluvium .
+# docker build -f deploy/docker/Dockerfile --build-arg ALLUVIUM_COMMIT="$(git rev-parse --short=8 HEAD)" -t alluvium .
 FROM rust:1.95-bookworm AS build
 WORKDIR /source
 COPY . .
+# For `alluvium --version`: the build context has no .git.
+ARG ALLUVIUM_COMMIT
 RUN cargo build --profile dist --locked -p alluvium && strip --strip-debug target/dist/alluvium && mkdir /data
+# The image has no kill. `stop-now` sends the second signal to a broker that delays its shutdown.
+RUN printf '#include <signal.h>\nint main(void) { return kill(1, SIGTERM) != 0; }\n' >stop-now.c && cc -s -o /stop-now stop-now.c
 
 FROM gcr.io/distroless/cc-debian12:nonroot
 COPY --from=build /source/target/dist/alluvium /usr/bin/alluvium
+COPY --from=build /stop-now /usr/bin/stop-now
 COPY --from=build --chown=65532:65532 /data /data
 USER 65532
 VOLUME /data
-# Kafka clients, the peer port, the admin port (health and metrics)
-EXPOSE 9092 9093 9644
+# HTTP binds the Kafka listener's host, with its authentication. Any http.listen overrides this.
+ENV ALLUVIUM_HTTP_BIND=listener
+# HTTP, Kafka clients, the peer port, the admin port (health and metrics)
+EXPOSE 8082 9092 9093 9644
 HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["/usr/bin/alluvium", "api", "versions"]
 ENTRYPOINT ["/usr/bin/alluvium"]
 CMD ["server", "--data-dir", "/data", "--listen", "PLAINTEXT://0.0.0.0:9092", "--advertise", "PLAINTEXT://localhost:9092", "--admin-listen", "0.0.0.0:9644"]

@@ -1,6 +1,7 @@
 # Three nodes with Prometheus, and a Grafana dashboard at http://localhost:3000:
 # docker compose -f deploy/docker/compose.yaml up
 # Bootstrap servers: localhost:19091, 19092 or 19093 from the host, and node1:9092 from other containers.
+# protocols.yaml publishes the console and the other protocols too.
 x-node: &node
   image: alluvium
   pull_policy: never
@@ -14,6 +15,7 @@ services:
     build:
       context: ../..
       dockerfile: deploy/docker/Dockerfile
+      args: [ALLUVIUM_COMMIT]
     pull_policy: build
     command: [server, --data-dir, /data, --node-id, "1", --admin-listen, "0.0.0.0:9644",
               --set, "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,HOST:PLAINTEXT",

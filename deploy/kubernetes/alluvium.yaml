@@ -28,6 +28,17 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/name: alluvium}
 ---
+# Source: alluvium/templates/seeds.yaml
+# The seeds depend on the size. They are not in the pod template, so that scaling restarts no pod.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: alluvium-seeds
+  labels: {app.kubernetes.io/name: alluvium}
+data:
+  seeds: alluvium-0.alluvium-nodes:9093,alluvium-1.alluvium-nodes:9093,alluvium-2.alluvium-nodes:9093
+
+---
 # Source: alluvium/templates/services.yaml
 # Per-pod DNS names for peers and clients. Includes unready pods, which must reach each other to become ready.
 apiVersion: v1
@@ -72,9 +83,11 @@ spec:
     matchLabels: {app.kubernetes.io/name: alluvium}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: alluvium}
+      labels:
+        app.kubernetes.io/name: alluvium
     spec:
-      terminationGracePeriodSeconds: 120
+      # After SIGTERM, a broker keeps serving until the others can do without it.
+      terminationGracePeriodSeconds: 86520
       automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true
@@ -107,7 +120,6 @@ spec:
             - --admin-listen=0.0.0.0:9644
             - --peer-listen=0.0.0.0:9093
             - --peer-advertise=$(POD).alluvium-nodes:9093
-            - --seeds=alluvium-0.alluvium-nodes:9093,alluvium-1.alluvium-nodes:9093,alluvium-2.alluvium-nodes:9093
             - --set=cluster.bootstrap=all
           env:
             - name: POD
@@ -116,6 +128,11 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: NODE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
+            - name: ALLUVIUM_PEER_SEEDS
+              valueFrom: {configMapKeyRef: {name: alluvium-seeds, key: seeds}}
+            # Variables rather than flags, so that an older image still starts.
+            - {name: ALLUVIUM_CONTROLLED_SHUTDOWN_MAX_WAIT_MS, value: "86400000"}
+            - {name: ALLUVIUM_HTTP_BIND, value: loopback}
             - name: ALLUVIUM_NODE_MEMORY_BYTES
               valueFrom: {resourceFieldRef: {resource: requests.memory, divisor: "1"}}
           ports:
@@ -123,9 +140,9 @@ spec:
             - {name: peers, containerPort: 9093}
             - {name: admin, containerPort: 9644}
           # Liveness does not depend on recovery or on other nodes, so that a recovering node is not killed.
-          livenessProbe: {httpGet: {path: /livez, port: admin}, periodSeconds: 10, failureThreshold: 6}
+          livenessProbe: {httpGet: {path: /livez, port: admin}, periodSeconds: 10, failureThreshold: 6, terminationGracePeriodSeconds: 120}
           # A rolling restart continues only once this node's replicas are in sync again.
-          readinessProbe: {httpGet: {path: "/readyz?caught-up=1", port: admin}, periodSeconds: 5}
+          readinessProbe: {httpGet: {path: "/readyz?caught-up=1", port: admin}, periodSeconds: 5, timeoutSeconds: 4}
           resources:
             requests:
               cpu: 500m

@@ -3,3 +3,5 @@
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [alluvium.yaml]
+# For every protocol, and not only Kafka:
+# patches: [{path: protocols.yaml}]

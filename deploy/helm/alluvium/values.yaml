@@ -6,8 +6,32 @@ image:
 imagePullSecrets: []
 
 statefulset:
-  # 1, 3 or 5 brokers. Before scaling down, decommission the highest node IDs: see deploy/README.md.
+  # Three brokers tolerate one failure; two tolerate none. Before scaling down, decommission the highest node IDs: see deploy/KUBERNETES.md.
   replicas: 3
+
+rollout:
+  # How long a deleted pod keeps serving while another broker is down or catching up. 0 disables the wait.
+  maxWaitSeconds: 86400
+  # Rejects an upgrade while a pod is not ready, unless the running pods are known to wait.
+  checkReady: true
+
+# Takes each broker's rack from a label of its Kubernetes node. Creates a ClusterRole that can read nodes.
+rackAwareness:
+  enabled: false
+  nodeLabel: topology.kubernetes.io/zone
+  # For the init container, which needs sh and curl.
+  image: curlimages/curl:8.11.1
+
+# As in a pod's spec. The pods prefer different hosts unless affinity.podAntiAffinity is set, and different zones
+# unless topologySpreadConstraints is set.
+nodeSelector: {}
+tolerations: []
+affinity: {}
+topologySpreadConstraints: []
+priorityClassName: ""
+
+podAnnotations: {}
+podLabels: {}
 
 storage:
   persistentVolume:
@@ -20,11 +44,15 @@ storage:
 # The broker sizes its memory pools by `limits.memory`, or by `requests.memory` if there is no limit.
 resources:
   requests: {cpu: 500m, memory: 1Gi}
+  # A limit must be at least the request.
+  # limits: {memory: 1Gi}
 
 # Broker settings from alluvium.toml, for example {log.retention.hours: 24}
 config: {}
+# As in a container's env, for example to take a setting from a Secret.
+extraEnv: []
 
-# Names of Secrets in the release's namespace; deploy/README.md shows how to create them. Set these before the first start.
+# Names of Secrets in the release's namespace; deploy/KUBERNETES.md shows how to create them. Set these before the first start.
 security:
   # Enables TLS for Kafka clients and HTTP. Keys: tls.key and tls.crt.
   tlsSecret: ""
@@ -33,9 +61,28 @@ security:
   # Enables SASL and ACLs, with the super user admin. Key: password, without quotes or backslashes.
   adminSecret: ""
 
-# The HTTP API and the console, on port 8082.
+# The HTTP API, the console, gRPC, SQS and the schema registry, on port 8082.
 http:
   enabled: false
+# On port 5672.
+amqp:
+  enabled: false
+# On port 1883.
+mqtt:
+  enabled: false
+# The schema registry alone, on port 8081.
+schemaRegistry:
+  enabled: false
+
+service:
+  # For the bootstrap Service, RELEASE.
+  annotations: {}
+  # For the headless Service, RELEASE-nodes.
+  headlessAnnotations: {}
+
+# Admits only brokers to the peer port. Without it, use security.peerSecret or a policy of your own.
+networkPolicy:
+  enabled: true
 
 # Access from outside Kubernetes: each broker gets its own load balancer, at RELEASE-NUMBER.DOMAIN:9094.
 # Without security.adminSecret, any client in sourceRanges can read and write everything.
@@ -43,8 +90,14 @@ external:
   enabled: false
   domain: ""
   sourceRanges: []
+  # For each load balancer, for example to make it internal.
+  annotations: {}
+  # The enabled protocols that the load balancers serve besides Kafka: any of http, amqp, mqtt and registry.
+  protocols: []
 
 # A ServiceMonitor for the Prometheus operator, with the labels that your Prometheus selects.
 monitoring:
   enabled: false
   labels: {}
+  # Makes the label job alluvium/NAMESPACE/RELEASE instead of alluvium.
+  jobPerRelease: false

@@ -1,4 +1,5 @@
 {{- if .Values.external.enabled }}
+{{- $protocols := include "alluvium.protocols" . | fromYaml }}
 {{- range until (int .Values.statefulset.replicas) }}
 ---
 apiVersion: v1
@@ -6,12 +7,18 @@ kind: Service
 metadata:
   name: {{ $.Release.Name }}-{{ . }}-external
   labels: {{ include "labels" $ }}
-  annotations: {external-dns.alpha.kubernetes.io/hostname: {{ $.Release.Name }}-{{ . }}.{{ $.Values.external.domain }}}
+  {{- $host := dict "external-dns.alpha.kubernetes.io/hostname" (printf "%s-%d.%s" $.Release.Name . $.Values.external.domain) }}
+  annotations: {{ merge $host ($.Values.external.annotations | default dict) | toJson }}
 spec:
   type: LoadBalancer
   loadBalancerSourceRanges: {{ toJson $.Values.external.sourceRanges }}
+  # A broker also leads partitions while it catches up on others, or waits to stop.
+  publishNotReadyAddresses: true
   selector: {statefulset.kubernetes.io/pod-name: {{ $.Release.Name }}-{{ . }}}
   ports:
     - {name: external, port: 9094}
+    {{- range $.Values.external.protocols }}
+    - {name: {{ . }}, port: {{ (get $protocols . | required (printf "external.protocols: %s is not enabled" .)).port }}}
+    {{- end }}
 {{- end }}
 {{- end }}

@@ -11,6 +11,6 @@ spec:
     - port: admin
       # The labels that the alerts and the dashboard expect.
       relabelings:
-        - {targetLabel: job, replacement: alluvium}
+        - {targetLabel: job, replacement: alluvium{{ if .Values.monitoring.jobPerRelease }}/{{ .Release.Namespace }}/{{ .Release.Name }}{{ end }}}
         - {targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
 {{- end }}

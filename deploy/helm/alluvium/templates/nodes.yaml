@@ -2,7 +2,7 @@
 {{- fail "storage.persistentVolume.enabled: only a single broker can run without a persistent volume" }}
 {{- end }}
 {{- range list "node.id" "broker.id" "log.dir" "log.dirs" "listeners" "advertised.listeners" "listener.security.protocol.map"
-               "admin.listen" "peer.listen" "peer.advertise" "peer.seeds" }}
+               "admin.listen" "peer.listen" "peer.advertise" "peer.seeds" "http.bind" "controlled.shutdown.max.wait.ms" }}
 {{- if hasKey $.Values.config . }}
 {{- fail (printf "config: the chart itself sets %s" .) }}
 {{- end }}
@@ -22,9 +22,18 @@
 {{- with $security.peerSecret }}
 {{- $_ := set $secrets "peer" . }}
 {{- end }}
-{{- $seeds := list }}
-{{- range until (int .Values.statefulset.replicas) }}
-{{- $seeds = append $seeds (printf "%s-%d.%s-nodes:9093" $name . $name) }}
+{{- $protocols := include "alluvium.protocols" . | fromYaml }}
+{{- $racks := .Values.rackAwareness | default dict }}
+{{- if and $racks.enabled (hasKey .Values.config "broker.rack") }}
+{{- fail "config: broker.rack would override rackAwareness" }}
+{{- end }}
+{{- $zone := $racks.nodeLabel | default "topology.kubernetes.io/zone" }}
+{{- if hasKey (.Values.podLabels | default dict) "app.kubernetes.io/name" }}
+{{- fail "podLabels: the chart itself sets app.kubernetes.io/name" }}
+{{- end }}
+{{- $wait := dig "rollout" "maxWaitSeconds" 86400 .Values.AsMap | int64 }}
+{{- if and .Release.IsUpgrade (dig "rollout" "checkReady" true .Values.AsMap) }}
+{{- include "alluvium.checkUpgrade" . }}
 {{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -40,16 +49,29 @@ spec:
     matchLabels: {{ include "labels" . }}
   template:
     metadata:
-      labels: {{ include "labels" . }}
+      labels: {{- merge (include "labels" . | fromYaml) (.Values.podLabels | default dict) | toYaml | nindent 8 }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
     spec:
-      terminationGracePeriodSeconds: 120
+      # After SIGTERM, a broker keeps serving until the others can do without it.
+      terminationGracePeriodSeconds: {{ add $wait 120 }}
       automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
         fsGroup: 65532
         seccompProfile: {type: RuntimeDefault}
+      {{- range $field := list "nodeSelector" "tolerations" "priorityClassName" "topologySpreadConstraints" }}
+      {{- with index $.Values $field }}
+      {{ $field }}: {{ toJson . }}
+      {{- end }}
+      {{- end }}
       affinity:
+        {{- range $kind, $rules := .Values.affinity }}
+        {{ $kind }}: {{ toJson $rules }}
+        {{- end }}
+        {{- if not (hasKey (.Values.affinity | default dict) "podAntiAffinity") }}
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
@@ -57,14 +79,38 @@ spec:
                 topologyKey: kubernetes.io/hostname
                 labelSelector:
                   matchLabels: {{ include "labels" . }}
+        {{- end }}
+      {{- if not .Values.topologySpreadConstraints }}
       topologySpreadConstraints:
         - maxSkew: 1
-          topologyKey: topology.kubernetes.io/zone
+          topologyKey: {{ $zone }}
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: {{ include "labels" . }}
+      {{- end }}
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets: {{ toJson . }}
+      {{- end }}
+      {{- if $racks.enabled }}
+      serviceAccountName: {{ $name }}
+      initContainers:
+        - name: find-rack
+          image: {{ $racks.image | default "curlimages/curl:8.11.1" }}
+          command: [sh, -c, {{ .Files.Get "find-rack.sh" | replace "\r" "" | toJson }}]
+          workingDir: /rack
+          env:
+            - name: HOST
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - {name: LABEL, value: {{ toJson $zone }}}
+            - {name: ACCOUNT, value: /account}
+          resources: {{ toJson .Values.resources }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: rack, mountPath: /rack}
+            - {name: account, mountPath: /account, readOnly: true}
       {{- end }}
       containers:
         - name: alluvium
@@ -86,7 +132,6 @@ spec:
             - --admin-listen=0.0.0.0:9644
             - --peer-listen=0.0.0.0:9093
             - --peer-advertise=$(POD).{{ $name }}-nodes:9093
-            - --seeds={{ join "," $seeds }}
             {{- if not (hasKey .Values.config "cluster.bootstrap") }}
             - --set=cluster.bootstrap=all
             {{- end }}
@@ -97,8 +142,10 @@ spec:
             - --set=peer.ssl.keystore.location=/secrets/peer/tls.key,/secrets/peer/tls.crt
             - --set=peer.ssl.truststore.location=/secrets/peer/ca.crt
             {{- end }}
-            {{- if (.Values.http).enabled }}
-            - --set=http.listen=0.0.0.0:8082
+            {{- range $protocols }}
+            {{- if not (hasKey $.Values.config .setting) }}
+            - --set={{ .setting }}=0.0.0.0:{{ .port }}
+            {{- end }}
             {{- end }}
             {{- range $key, $value := .Values.config }}
             - {{ printf "--set=%s=%s" $key (kindIs "string" $value | ternary $value (toJson $value)) | toJson }}
@@ -110,6 +157,11 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: NODE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
+            - name: ALLUVIUM_PEER_SEEDS
+              valueFrom: {configMapKeyRef: {name: {{ $name }}-seeds, key: seeds}}
+            # Variables rather than flags, so that an older image still starts.
+            - {name: ALLUVIUM_CONTROLLED_SHUTDOWN_MAX_WAIT_MS, value: "{{ mul $wait 1000 }}"}
+            - {name: ALLUVIUM_HTTP_BIND, value: loopback}
             {{- if and ((.Values.resources).requests).memory (not ((.Values.resources).limits).memory) }}
             - name: ALLUVIUM_NODE_MEMORY_BYTES
               valueFrom: {resourceFieldRef: {resource: requests.memory, divisor: "1"}}
@@ -123,14 +175,20 @@ spec:
             - {name: ALLUVIUM_AUTHORIZER_CLASS_NAME, value: StandardAuthorizer}
             - {name: ALLUVIUM_SUPER_USERS, value: "User:admin"}
             {{- end }}
+            {{- range .Values.extraEnv }}
+            - {{ toJson . }}
+            {{- end }}
           ports:
             - {name: kafka, containerPort: 9092}
             - {name: peers, containerPort: 9093}
             - {name: admin, containerPort: 9644}
+            {{- range $port, $_ := $protocols }}
+            - {name: {{ $port }}, containerPort: {{ .port }}}
+            {{- end }}
           # Liveness does not depend on recovery or on other nodes, so that a recovering node is not killed.
-          livenessProbe: {httpGet: {path: /livez, port: admin}, periodSeconds: 10, failureThreshold: 6}
+          livenessProbe: {httpGet: {path: /livez, port: admin}, periodSeconds: 10, failureThreshold: 6, terminationGracePeriodSeconds: 120}
           # A rolling restart continues only once this node's replicas are in sync again.
-          readinessProbe: {httpGet: {path: "/readyz?caught-up=1", port: admin}, periodSeconds: 5}
+          readinessProbe: {httpGet: {path: "/readyz?caught-up=1", port: admin}, periodSeconds: 5, timeoutSeconds: 4}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           securityContext:
             allowPrivilegeEscalation: false
@@ -138,11 +196,22 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /data}
+            {{- if $racks.enabled }}
+            - {name: rack, mountPath: /etc/alluvium, readOnly: true}
+            {{- end }}
             {{- range $use, $_ := $secrets }}
             - {name: {{ $use }}, mountPath: /secrets/{{ $use }}, readOnly: true}
             {{- end }}
-      {{- if or $secrets (not .Values.storage.persistentVolume.enabled) }}
+      {{- if or $secrets $racks.enabled (not .Values.storage.persistentVolume.enabled) }}
       volumes:
+        {{- if $racks.enabled }}
+        - {name: rack, emptyDir: {}}
+        - name: account
+          projected:
+            sources:
+              - serviceAccountToken: {path: token}
+              - configMap: {name: kube-root-ca.crt}
+        {{- end }}
         {{- if not .Values.storage.persistentVolume.enabled }}
         - {name: data, emptyDir: {}}
         {{- end }}

@@ -7,6 +7,8 @@ spec:
   maxUnavailable: 1
   selector:
     matchLabels: {{ include "labels" . }}
+{{- if dig "networkPolicy" "enabled" true .Values.AsMap }}
+{{- $protocols := include "alluvium.protocols" . | fromYaml }}
 ---
 # Restricts the peer port, which has no authentication by default.
 apiVersion: networking.k8s.io/v1
@@ -18,8 +20,9 @@ spec:
     matchLabels: {{ include "labels" . }}
   policyTypes: [Ingress]
   ingress:
-    - ports: [{port: 9092}, {port: 9644}{{ if .Values.external.enabled }}, {port: 9094}{{ end }}{{ if (.Values.http).enabled }}, {port: 8082}{{ end }}]
+    - ports: [{port: 9092}, {port: 9644}{{ if .Values.external.enabled }}, {port: 9094}{{ end }}{{ range $protocols }}, {port: {{ .port }}}{{ end }}]
     - ports: [{port: 9093}]
       from:
         - podSelector:
             matchLabels: {{ include "labels" . }}
+{{- end }}
