@@ -76,11 +76,9 @@ fn new_nodes_get_their_share_and_explicit_assignments_stay() {
         rested
     });
     assert!(matches!(rested, Ok(Some(()))), "{:?}", site.assignment("orders"));
-    let internal = ["__consumer_offsets", "__transaction_state"].iter().flat_map(|it| site.assignment(it));
-    assert!(
-        internal.filter(|nodes| nodes.iter().any(|node| *node > 3)).count() <= 2,
-        "empty internal partitions stay"
-    );
+    let internal = ["__consumer_offsets", "__transaction_state"].map(|it| site.assignment(it)).concat();
+    assert_eq!(Vec::from_iter(internal.iter().map(Vec::len)), [5; 10]);
+    assert!(internal.iter().filter(|nodes| nodes[0] > 3).count() <= 2, "idle coordinators stay");
 
     let explicit = |index| {
         CreatableReplicaAssignment::default()

@@ -1,4 +1,4 @@
-//! `controlled.shutdown.max.wait.ms`: a node that is told to stop waits until the cluster can do without it.
+//! `controlled.shutdown.max.wait.ms`: a node that gets SIGTERM waits until the cluster can do without it.
 
 use std::thread;
 
