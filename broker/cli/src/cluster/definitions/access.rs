@@ -130,7 +130,7 @@ impl Plan<'_> {
         self.check_lockout(client, [&before, &after]);
     }
 
-    /// Whoever may alter the cluster can repair any other ACL. The address that the broker sees is unknown here, so each one
+    /// A user with ALTER on the cluster can repair any other ACL. The address that the broker sees is unknown here, so each one
     /// that an ACL names is tried, and likewise each principal if that is unknown.
     fn check_lockout(&mut self, client: &Settings, states: [&BTreeSet<Acl>; 2]) {
         let setting = |name| self.live.setting(Family::Cluster, "", name);
