@@ -13,8 +13,10 @@
 //!
 //! Submodules: `registry` tracks the peers and admits their connections. `lost_writes` detects peers that lost
 //! acknowledged writes, and `known_loss` records such a loss on this node. `net` and `resolver` open connections;
-//! `probe` identifies the node at an address. `cancellation` ends forwarded client requests that nobody waits for.
+//! `probe` identifies the node at an address. `bootstrap_fence` keeps a new cluster apart from an existing one.
+//! `cancellation` ends forwarded client requests that nobody waits for.
 
+mod bootstrap_fence;
 pub(crate) mod cancellation;
 pub(crate) mod codec;
 pub(crate) mod frame;

@@ -198,6 +198,10 @@ impl Unopened {
         peer_transport.registry.learn(&self.known);
         peer_transport.registry.block_former_addresses(seeds);
         peer_transport.register_initial_voters();
+        if !is_new && self.directory.meta().cluster_id.is_empty() {
+            // The node has stopped in the middle of a bootstrap.
+            peer_transport.registry.begin_bootstrap();
+        }
         peer_transport.listen(&self.replicas);
         let bootstrap_quorum = if has_partitions || !self.directory.meta().cluster_id.is_empty() {
             BootstrapQuorum::Never
@@ -221,7 +225,7 @@ impl Unopened {
             self.own = bootstrap.rejoin(&self.replicas, &mut self.groups).await?;
             markers::remove(&self.options, REJOINING)?;
             self.joins = true;
-        } else if contacted.map(|()| is_new)? && peer_transport.registry.has_found_cluster() {
+        } else if contacted.map(|()| is_new)? && !peer_transport.registry.begin_bootstrap() {
             let Hello { address, directory, .. } = peer_transport.registry.own();
             let peer = Some(PeerInfo { address, replica: NO_REPLICA, directory });
             let own = bootstrap.register_new_node(BrokerInfo { peer, ..self.options.broker.clone() }).await?;
@@ -475,6 +479,7 @@ impl Node {
             biased;
             reason = peer_transport.registry.disowned() => Err(reason),
             () = peer_transport.registry.wait_until_decommissioned() => Err(ReplicationError::Rejected(cannot_return(self.context.node_id()))),
+            never = peer_transport.admit_own_cluster(&self.context.metadata) => match never {},
             joined = self.registration.join(peer_transport, BrokerInfo { peer, ..self.context.options.broker.clone() }) => {
                 joined.map(|()| self.start_control_loops())
             }

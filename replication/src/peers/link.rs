@@ -330,8 +330,7 @@ impl Dialer {
         if let Some(loss) = rejoins.or_else(|| self.registry.loss(&other)) {
             return Err(Failure::Unreachable(loss));
         }
-        self.registry.met(other);
-        Ok(())
+        self.registry.met(other).map_err(Failure::Unreachable)
     }
 }
 

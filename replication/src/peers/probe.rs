@@ -5,6 +5,7 @@ use std::{io, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
 use super::{
+    PeerTransport,
     frame::{Hello, read_hello, write_hello},
     lost_writes::Run,
 };
@@ -26,15 +27,25 @@ pub(crate) async fn probe(
         if Tcp::new(None, None).connect(address).await.is_err() {
             return Ok(None);
         }
-        let mut stream = Tcp::new(None, encryption).connect(address).await?;
-        let anonymous = Hello {
-            node: PROBE_NODE_ID,
-            run: Some(Run::default()),
-            is_suspect: Some(true),
-            ..Hello::default()
-        };
-        write_hello(&mut stream, &anonymous).await?;
-        read_hello(&mut stream).await.map(Some)
+        identify(&Tcp::new(None, encryption), address).await.map(Some)
     };
     timeout(PROBE_TIMEOUT, handshake).await.unwrap_or(Ok(None))
+}
+
+async fn identify(net: &dyn Net, address: &str) -> io::Result<Hello> {
+    let mut stream = net.connect(address).await?;
+    let anonymous =
+        Hello { node: PROBE_NODE_ID, run: Some(Run::default()), is_suspect: Some(true), ..Hello::default() };
+    write_hello(&mut stream, &anonymous).await?;
+    read_hello(&mut stream).await
+}
+
+impl PeerTransport {
+    /// The current handshake message of another node. That of an open connection may be old.
+    pub(super) async fn identify(&self, address: &str) -> Option<Hello> {
+        if address == self.registry.own().address {
+            return None;
+        }
+        timeout(PROBE_TIMEOUT, identify(&*self.net, address)).await.ok()?.ok()
+    }
 }

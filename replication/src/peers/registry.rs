@@ -19,9 +19,12 @@ use log_store::ReplicaId;
 use tokio::{sync::watch, time::Instant};
 
 use super::{
+    bootstrap_fence::BootstrapFence,
     frame::Hello,
     lost_writes::{LostWriteDetector, former_incarnation},
 };
+#[cfg(test)]
+use crate::tests::planted::{self, Bug};
 use crate::{
     Partition, ReplicationError, lock,
     metadata::{
@@ -71,6 +74,8 @@ struct PeerAddresses {
     voters: HashMap<ReplicaId, Arc<str>>,
     /// Whether any contacted peer already belongs to a cluster.
     found_cluster: bool,
+    /// Set if this node started as an initial voter without a cluster ID.
+    fence: Option<BootstrapFence>,
     /// Each node's supported feature levels.
     features: HashMap<i32, Levels>,
     versions: HashMap<i32, PeerVersion>,
@@ -364,18 +369,22 @@ impl PeerRegistry {
         lock(&self.places).nodes.iter().filter(|(_, at)| ***at == *address).map(|(node, _)| *node).min()
     }
 
-    /// Records a peer's address and features after a handshake.
-    pub(super) fn met(&self, other: Hello) {
+    /// Records a peer's address and features after a handshake. Fails if the [`BootstrapFence`] rejects the peer.
+    pub(super) fn met(&self, other: Hello) -> Result<(), String> {
         let address = &Arc::from(other.address.as_str());
+        let own_cluster = self.own().cluster;
         // A joining node gets its metadata replica ID only when it registers. Until then the node assumes that it is an
         // initial voter, so the ID that it reports may belong to another node. Ignore that ID.
-        let has_replica = !other.cluster.is_empty() || self.own().cluster.is_empty();
+        let has_replica = !other.cluster.is_empty() || own_cluster.is_empty();
         // A node that stopped in the middle of a rejoin has no valid replica ID, so ignore the ID in that case too.
         let image = self.image.load();
         let mut brokers = image.brokers.values().filter(|broker| broker.id != other.node);
         let has_replica = has_replica
             && other.replica != NO_REPLICA
             && !brokers.any(|it| it.peer.as_ref().is_some_and(|peer| peer.replica == other.replica));
+        if !other.cluster.is_empty() && other.cluster != own_cluster {
+            self.note_cluster_of(&other)?;
+        }
         self.lost_writes.met(&other);
         let mut places = lock(&self.places);
         places.features.insert(other.node, other.features);
@@ -389,6 +398,38 @@ impl PeerRegistry {
         if has_replica {
             places.voters.insert(other.replica, Arc::clone(address));
         }
+        Ok(())
+    }
+
+    /// Shares a lock with [`Self::begin_bootstrap`], so that a node either finds a cluster or is fenced from it.
+    fn note_cluster_of(&self, other: &Hello) -> Result<(), String> {
+        let mut places = lock(&self.places);
+        if places.fence.as_mut().is_some_and(|fence| !fence.admits(&other.cluster)) {
+            return Err(format!(
+                "node {} belongs to cluster {}, and this node may be bootstrapping another one",
+                other.node, other.cluster
+            ));
+        }
+        places.found_cluster = true;
+        Ok(())
+    }
+
+    /// Raises the [`BootstrapFence`] and returns true, unless a contacted peer already belongs to a cluster.
+    pub(crate) fn begin_bootstrap(&self) -> bool {
+        test_hook! {
+            if planted::has(Bug::NoBootstrapFence) {
+                return !self.has_found_cluster();
+            }
+        }
+        let mut places = lock(&self.places);
+        if !places.found_cluster {
+            places.fence.get_or_insert_default();
+        }
+        !places.found_cluster
+    }
+
+    pub(super) fn with_fence<T>(&self, visit: impl FnOnce(&mut BootstrapFence) -> T) -> Option<T> {
+        lock(&self.places).fence.as_mut().map(visit)
     }
 
     /// Whether any contacted peer already belongs to a cluster.

@@ -137,7 +137,7 @@ impl PeerTransport {
         }
         let (is_suspect, is_claimant) = (other.is_suspect == Some(true), self.registry.is_claimant(&other));
         if !is_suspect && !is_claimant {
-            self.registry.met(other.clone());
+            self.registry.met(other.clone()).map_err(io::Error::other)?;
         }
         let is_allowed = move |kind| match NodeRequest::of(kind) {
             Some(NodeRequest::Rejoin) => true,

@@ -19,6 +19,7 @@
 //!
 //! `ALLUVIUM_SEEDS=7` runs one seed, `ALLUVIUM_SEEDS=1000..2000` a range of them.
 
+mod bootstrap;
 mod commands;
 pub(crate) mod costs;
 mod faults;

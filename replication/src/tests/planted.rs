@@ -18,6 +18,8 @@ pub(crate) enum Bug {
     SnapshotsIgnored,
     /// Compaction relies on a checkpoint of batches that have been truncated since.
     UncommittedCovered,
+    /// A node that is bootstrapping accepts the members of an existing cluster.
+    NoBootstrapFence,
 }
 
 thread_local!(static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) });

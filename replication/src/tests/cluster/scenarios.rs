@@ -1,7 +1,6 @@
 //! Cluster scenarios that each inject one fault and check the expected outcome.
 
 use std::{
-    collections::BTreeSet,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -695,24 +694,6 @@ impl Cluster {
         self.heal().await;
         kept
     }
-
-    /// Starts each node after a random delay, and allows it 30 seconds to come up. Returns the number of nodes that are
-    /// then running.
-    async fn start_at_random(&mut self, nodes: Vec<usize>) -> usize {
-        let delays: Vec<_> = nodes.iter().map(|_| self.chance.below(3) * self.chance.below(700)).collect();
-        let starts = nodes.iter().zip(delays).map(async |(at, delay)| {
-            sleep_ms(delay).await;
-            tokio::time::timeout(Duration::from_secs(30), self.try_boot(*at)).await
-        });
-        for (at, started) in nodes.iter().zip(join_all(starts).await) {
-            match started {
-                Ok(Ok(node)) => self.members[*at].node = Some(node),
-                Ok(Err(ReplicationError::Rejected(_))) | Err(_) => self.network.leave(*at as i32 + 1),
-                Ok(Err(error)) => panic!("seed {}: {error}", self.seed),
-            }
-        }
-        self.alive()
-    }
 }
 
 /// A node restarts from an old backup. In a partition with three replicas, the node's replica is replaced. With two
@@ -851,38 +832,6 @@ fn other_nodes_learn_the_leader_of_a_single_replica_partition() {
         }
         cluster.end().await;
     });
-}
-
-/// Three seed nodes start in any order, and the first two may be wiped before the third starts. All serving nodes must
-/// belong to one cluster; the others are rejected or wait. `ALLUVIUM_SEEDS=0..1000` runs more cases.
-#[test]
-fn seed_nodes_bootstrap_one_cluster() {
-    for seed in super::seeds(0..20) {
-        on_virtual_time(async {
-            let mut cluster = Cluster::unstarted(seed, 3, Mutation::None);
-            let late = cluster.chance.below(3) as usize;
-            let first = (0..3).filter(|at| *at != late).collect();
-            assert_eq!(cluster.start_at_random(first).await, 2, "seed {seed}");
-            let mut wiped = 0;
-            for at in (0..3).filter(|at| *at != late) {
-                if cluster.chance.one_in(2) {
-                    cluster.crash_node(at, CrashKind::PowerCut).await;
-                    if cluster.chance.one_in(2) {
-                        cluster.members[at] = Member::new(at as i32 + 1);
-                        wiped += 1;
-                    }
-                }
-            }
-            let missing = (0..3).filter(|at| cluster.members[*at].node.is_none()).collect();
-            let serving = cluster.start_at_random(missing).await;
-            assert!(serving == 3 || wiped == 1, "seed {seed}: {serving} nodes serve");
-            sleep_ms(5000).await;
-            let nodes = cluster.members.iter().flat_map(|member| &member.node);
-            let ids: BTreeSet<_> = nodes.map(|node| node.metadata().cluster_id.clone()).collect();
-            assert!(ids.len() <= 1, "seed {seed}: clusters {ids:?}");
-            cluster.end().await;
-        });
-    }
 }
 
 /// A restarted follower learns the commit index without new writes, so consumers that fetch from it see all records.
