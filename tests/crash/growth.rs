@@ -52,7 +52,7 @@ fn inject_faults(
     }
 }
 
-/// The partitions that lack a leader or do not have three in-sync replicas.
+/// The partitions that lack a leader or do not have three replicas, all in sync. Those of internal topics may have five.
 fn unsettled(cluster: &Cluster) -> Vec<String> {
     let metadata = peer::Connection::open(&cluster.bootstrap[0])
         .and_then(|mut connection| connection.call(&MetadataRequest::default().with_topics(None), 9));
@@ -60,7 +60,9 @@ fn unsettled(cluster: &Cluster) -> Vec<String> {
     let mut unsettled = Vec::new();
     for topic in &metadata.topics {
         for it in &topic.partitions {
-            if it.replica_nodes.len() != 3 || it.isr_nodes.len() != 3 || it.leader_id.0 < 0 {
+            let replicas = it.replica_nodes.len();
+            let is_complete = replicas == 3 || (topic.is_internal && replicas == 5);
+            if !is_complete || it.isr_nodes.len() != replicas || it.leader_id.0 < 0 {
                 unsettled.push(format!("{:?} {it:?}", topic.name));
             }
         }
