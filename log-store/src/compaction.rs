@@ -245,7 +245,7 @@ impl Filter<'_> {
 
 /// Rebuilds a batch with the records selected by `should_retain` and a new base offset. If `deadline` is given, it becomes the
 /// delete horizon.
-fn rewrite(
+pub(crate) fn rewrite(
     batch: &RecordBatch,
     base_offset: i64,
     deadline: Option<i64>,
@@ -321,6 +321,11 @@ pub(crate) struct Gap {
 }
 
 impl Gap {
+    /// One entry without records, which covers at most `i32::MAX` offsets.
+    pub(crate) fn between(base_offset: i64, next_offset: i64) -> Self {
+        Self { base_offset, next_offset, epoch: -1, entries: 1 }
+    }
+
     pub(crate) fn of(header: &BatchHeader) -> Self {
         Self {
             base_offset: header.base_offset,

@@ -8,6 +8,7 @@
 //! `table` lists the settings, `setting` validates values, and `suggestions` finds the closest name to a misspelt one.
 
 mod error;
+mod mirror;
 mod schemas;
 mod setting;
 mod suggestions;
@@ -19,6 +20,7 @@ use self::setting::list;
 pub use self::suggestions::{closest, did_you_mean};
 pub use self::{
     error::SettingError,
+    mirror::{MIRROR_NAME, MIRROR_SETTINGS, MIRROR_SOURCE_ID, MIRROR_STATE, MirrorState},
     schemas::{SCHEMA_OWNER, SCHEMA_SETTINGS, SchemaRules, SubjectStrategy},
     setting::{SettingKind, TopicSetting},
     table::{
@@ -110,6 +112,8 @@ pub struct LogConfig {
     /// `disk.target.enable`.
     pub has_disk_target: bool,
     pub schemas: SchemaRules,
+    /// Set while a mirror writes the topic.
+    pub mirror: Option<MirrorState>,
 }
 
 /// The largest segment of a topic with a key index. A new leader reads the active segment before it accepts appends.
@@ -149,6 +153,7 @@ impl Default for LogConfig {
             is_protected: false,
             has_disk_target: false,
             schemas: SchemaRules::default(),
+            mirror: None,
         }
     }
 }
@@ -184,6 +189,11 @@ impl LogConfig {
     /// Whether retention must keep the records that a group has not finished.
     pub fn waits_for_groups(&self) -> bool {
         self.has_jobs || !self.awaited_groups.is_empty()
+    }
+
+    /// Whether a mirror's source decides which records are deleted, instead of the retention settings.
+    pub fn follows_source_start(&self) -> bool {
+        self.mirror.is_some() && !self.is_protected
     }
 
     /// The first setting by which this configuration deletes records that `before` keeps.
@@ -251,6 +261,8 @@ impl LogConfig {
             "dedupe.window.ms" => self.dedupe_window_ms = number(value),
             DELETION_PROTECTION => self.is_protected = value == "true",
             DISK_TARGET => self.has_disk_target = value == "true",
+            MIRROR_NAME | MIRROR_SOURCE_ID => {}
+            MIRROR_STATE => self.mirror = MirrorState::parse(value),
             "jobs.enable" => self.has_jobs = value == "true",
             "key.index.enable" => self.has_key_index = value == "true",
             "retention.wait.for.groups" => {

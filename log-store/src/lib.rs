@@ -43,6 +43,7 @@ pub mod error;
 pub mod group;
 pub mod leader_epochs;
 pub mod log;
+pub mod mirror;
 mod mutation;
 mod partition_files;
 pub mod producer_state;

@@ -311,6 +311,11 @@ impl ProducerState {
         self.single_use.retain(|(_, id)| self.producers.contains_key(id));
     }
 
+    /// Forgets all producers, also those with an open transaction. Consumers still need the aborted transactions.
+    pub fn reset(&mut self) {
+        *self = Self { aborted: std::mem::take(&mut self.aborted), ..Self::default() };
+    }
+
     /// Serializes the state as a `.snapshot` file.
     pub fn to_snapshot(&self) -> Vec<u8> {
         let mut rows: Vec<_> = self.producers.iter().collect();

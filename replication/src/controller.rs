@@ -13,6 +13,7 @@ mod catalog;
 pub(crate) mod client;
 mod definitions;
 mod feature_levels;
+mod mirrors;
 
 #[cfg(test)]
 mod tests;
@@ -22,7 +23,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use log_store::{
     Threshold,
-    config::{JOB_SETTINGS, QUEUE_SETTINGS, RETENTION_SETTINGS, SCHEMA_SETTINGS},
+    config::{JOB_SETTINGS, MIRROR_SETTINGS, QUEUE_SETTINGS, RETENTION_SETTINGS, SCHEMA_SETTINGS},
 };
 use uuid::Uuid;
 
@@ -315,6 +316,7 @@ impl Controller {
             (JOB_SETTINGS, features::JOBS),
             (SCHEMA_SETTINGS, features::SCHEMAS),
             (RETENTION_SETTINGS, features::RETENTION),
+            (MIRROR_SETTINGS, features::MIRRORS),
         ]
         .into_iter();
         let needed = needed.filter(|(settings, _)| settings.iter().any(|it| configs.contains_key(it.name)));

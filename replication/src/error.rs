@@ -1,6 +1,6 @@
 //! Replication errors.
 
-use log_store::LogStoreError;
+use log_store::{LogStoreError, config::MirrorState};
 
 /// A replication error. The broker maps each variant to a Kafka error code.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -77,6 +77,12 @@ pub enum ReplicationError {
         code: i16,
         reason: String,
     },
+    /// Only the topic's mirror may change it. The error is final in [`MirrorState::Mirroring`].
+    #[error("{}", match .0 {
+        MirrorState::Mirroring => "the topic is a read-only copy: 'alluvium mirror promote' or 'failover' makes it writable",
+        MirrorState::Promoting | MirrorState::Stopping => "the topic is a copy that is about to become writable",
+    })]
+    Mirrored(MirrorState),
     /// The cluster rejected this node.
     #[error("{0}")]
     Rejected(String),

@@ -16,13 +16,14 @@
 //!
 //! `context::metadata_store` holds the log and the current image, and `controller` makes changes.
 //! [`access`] has users, ACLs and quotas, [`catalog`] schedules,
-//! [`definitions`] the objects of AMQP, and [`features`] the feature levels.
+//! [`definitions`] the objects of AMQP, [`mirrors`] the state of mirrors, and [`features`] the feature levels.
 
 pub mod access;
 pub mod catalog;
 pub mod definitions;
 pub(crate) mod delta;
 pub mod features;
+pub mod mirrors;
 pub(crate) mod node_settings;
 pub(crate) mod producer_ids;
 pub(crate) mod record;
@@ -380,6 +381,7 @@ pub struct MetadataImage {
     pub group_configs: imbl::OrdMap<String, Configs>,
     pub catalog: catalog::Catalog,
     pub definitions: definitions::Definitions,
+    pub mirrors: mirrors::MirrorEntries,
     /// Offset of the next metadata record to apply.
     pub next_offset: i64,
     /// This node's static values for dynamic settings. They are not replicated, and apply where no dynamic value is
@@ -488,6 +490,8 @@ impl MetadataImage {
             MetadataRecord::CatalogEntry { topic, name, value } => self.catalog.apply(topic, name, value),
             MetadataRecord::Definition { key, value: Some(value) } => _ = self.definitions.insert(key, value),
             MetadataRecord::Definition { key, value: None } => _ = self.definitions.remove(&key),
+            MetadataRecord::MirrorEntry { key, value: Some(value) } => _ = self.mirrors.insert(key, value),
+            MetadataRecord::MirrorEntry { key, value: None } => _ = self.mirrors.remove(&key),
             MetadataRecord::ProducerIds { next } => self.next_producer_id = self.next_producer_id.max(next),
             MetadataRecord::Replicas { next } => self.count_replicas(next),
             MetadataRecord::BrokerGone { directory, gone } => {
@@ -593,6 +597,7 @@ impl MetadataImage {
             + self.group_configs.len()
             + self.catalog.iter().len()
             + self.definitions.len()
+            + self.mirrors.len()
     }
 
     /// Whether the metadata log, which begins at `log_start`, should be compacted.
@@ -636,6 +641,8 @@ impl MetadataImage {
         let definitions = self.definitions.clone().into_iter();
         records
             .extend(definitions.map(|(key, value)| MetadataRecord::Definition { key, value: Some(value) }));
+        let mirrors = self.mirrors.clone().into_iter();
+        records.extend(mirrors.map(|(key, value)| MetadataRecord::MirrorEntry { key, value: Some(value) }));
         records
     }
 

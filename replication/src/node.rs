@@ -47,6 +47,7 @@ use crate::{
         Configs, MetadataError, MetadataImage, NewTopic, TopicInfo,
         access::{Access, AccessChange},
         features::{Cause, FeatureChange},
+        mirrors::MirrorPlan,
     },
     partition::storage::space::DiskSpace,
     peers::known_loss,
@@ -393,6 +394,10 @@ impl Node {
         plan: impl FnOnce(&MetadataImage) -> (crate::metadata::definitions::Edits, T) + Send + 'static,
     ) -> Result<T, MetadataError> {
         self.controller.change_definitions(plan).await
+    }
+
+    pub fn change_mirrors(&self, plan: MirrorPlan) -> BoxFuture<'_, Result<(), MetadataError>> {
+        Box::pin(self.controller.change_mirrors(plan))
     }
 
     pub fn add_partitions(

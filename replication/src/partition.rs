@@ -17,6 +17,7 @@
 //! | `replicas` | the set of local replicas |
 //! | `append` | the leader's append path |
 //! | `trim` | moves the log start offset |
+//! | `mirroring` | copies of another cluster's partitions |
 //! | `adapters`, `replica` | openraft's traits, and their callbacks into the partition |
 //! | `storage`, `files` | group commit, segment writes and checkpoints, for all replicas of the node |
 //! | `marks`, `status`, `leader_status`, `election` | role and watermarks; queries that also work on a follower |
@@ -40,6 +41,7 @@ pub(crate) mod key_files;
 pub(crate) mod leader_status;
 mod local_acks;
 mod marks;
+mod mirroring;
 pub(crate) mod readers;
 #[cfg(test)]
 mod rebuild;
@@ -80,6 +82,7 @@ use self::{
     leader_status::LeaderStatus,
     local_acks::LocalAcks,
     marks::{Marks, Role},
+    mirroring::Mirroring,
     readers::{FetchWaiter, Readers},
     restart::Restart,
     storage::{background::Files, lane::Lane, space::Space, write_behind::Backlog},
@@ -206,6 +209,7 @@ pub struct Partition {
     hibernation: Hibernation,
     damage: Damage,
     restart: Restart,
+    mirroring: Mirroring,
 }
 
 /// A replica's health.
@@ -490,6 +494,7 @@ impl Partition {
 
     /// Replaces the log's settings.
     pub(crate) fn configure(&self, config: LogConfig) {
+        self.set_mirror_state(config.mirror);
         if let Some(log) = &*self.log.load() {
             log.set_config(config);
         }

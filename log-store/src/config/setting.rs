@@ -3,6 +3,7 @@
 use super::{
     error::SettingError,
     extra_settings,
+    mirror::MIRROR_SETTINGS,
     suggestions::closest,
     table::{REMOVED, TOPIC_SETTINGS},
 };
@@ -63,9 +64,8 @@ impl TopicSetting {
     /// # Errors
     /// [`SettingError::Removed`] or [`SettingError::Unknown`].
     pub fn find(name: &str) -> Result<&'static Self, SettingError> {
-        if let Some(setting) =
-            TOPIC_SETTINGS.iter().chain(extra_settings()).find(|setting| setting.name == name)
-        {
+        let mut all = TOPIC_SETTINGS.iter().chain(extra_settings()).chain(MIRROR_SETTINGS);
+        if let Some(setting) = all.find(|setting| setting.name == name) {
             return Ok(setting);
         }
         let name = name.to_owned();

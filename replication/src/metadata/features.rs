@@ -61,6 +61,9 @@ pub const ROUTES: &str = "route.version";
 /// Enables the topic settings for deletion protection and the disk target. An older version would ignore them.
 pub const RETENTION: &str = "retention.version";
 
+/// Enables mirrors: their metadata, their topic settings, and the Raft entry that resets a partition's producers.
+pub const MIRRORS: &str = "mirror.version";
+
 /// The text with which the message of `MetadataError::FeatureUnconfirmed` ends. If the controller runs an older
 /// version, other nodes can recognize that error only by this text.
 pub const SILENT: &str = "which does not answer";
@@ -131,6 +134,7 @@ pub const FEATURES: &[Feature] = &[
         newest: 1,
         meaning: "1: protected topics, the disk target, and freeing space within a segment; set on first use",
     },
+    Feature { name: MIRRORS, newest: 1, meaning: "1: mirrors of other clusters; set on first use" },
 ];
 
 /// A cluster's finalized feature levels.

@@ -28,6 +28,7 @@
 //! 17 catalog entry    0  topic id 16, text name, u8 exists, bytes value
 //! 18 definition       0  bytes key, u8 exists, bytes value
 //! 19 access key       0  text id, u8 exists (0: nothing follows), text user, u64 user id, i64 creation time, bytes secret
+//! 20 mirror entry     0  text key, u8 exists, bytes value
 //! ```
 //! A topic, broker or broker configs record replaces earlier records for the same topic or broker.
 //!
@@ -48,7 +49,7 @@
 //!   version 3 during a reassignment.
 //! - Broker version 1 is written only for cluster members.
 //! - Kind 7 appears only after a dynamic broker config change.
-//! - Kind 9 appears once a feature level is raised, which the first record of kinds 10 to 19 also does.
+//! - Kind 9 appears once a feature level is raised, which the first record of kinds 10 to 20 also does.
 
 mod access;
 
@@ -98,6 +99,8 @@ pub(crate) enum MetadataRecord {
     CatalogEntry { topic: Uuid, name: String, value: Option<Bytes> },
     /// Stores a definition, or deletes it if `value` is `None`.
     Definition { key: Bytes, value: Option<Bytes> },
+    /// Stores a part of the mirrors' state, or deletes it if `value` is `None`.
+    MirrorEntry { key: String, value: Option<Bytes> },
 }
 
 /// The broker ID that encodes cluster-wide configs.
@@ -151,6 +154,7 @@ impl MetadataRecord {
             Self::GroupConfigs { .. } => (15, 0),
             Self::CatalogEntry { .. } => (17, 0),
             Self::Definition { .. } => (18, 0),
+            Self::MirrorEntry { .. } => (20, 0),
             Self::Access(change) => (access::kind(change), 0),
         }
     }
@@ -200,6 +204,11 @@ impl MetadataRecord {
             }
             Self::Definition { key, value } => {
                 put_bytes(&mut out, key);
+                out.put_u8(value.is_some().into());
+                put_bytes(&mut out, value.as_deref().unwrap_or_default());
+            }
+            Self::MirrorEntry { key, value } => {
+                put_text(&mut out, key);
                 out.put_u8(value.is_some().into());
                 put_bytes(&mut out, value.as_deref().unwrap_or_default());
             }
@@ -270,6 +279,11 @@ impl MetadataRecord {
             (18, 0) => {
                 let (key, exists) = (get_bytes(bytes)?.into(), bytes.try_get_u8()? != 0);
                 Self::Definition { key, value: Some(get_bytes(bytes)?.into()).filter(|_| exists) }
+            }
+            (20, 0) => {
+                let key = get_text(bytes)?;
+                let exists = bytes.try_get_u8()? != 0;
+                Self::MirrorEntry { key, value: Some(get_bytes(bytes)?.into()).filter(|_| exists) }
             }
             (10..=14 | 19, 0) => Self::Access(access::get(bytes, kind)?),
             _ => {

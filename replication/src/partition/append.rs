@@ -7,13 +7,13 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
 };
 
-use log_store::{RecordBatch, batch::marker::Marker, coverage};
+use log_store::{RecordBatch, batch::marker::Marker, config::MirrorState, coverage};
 use tokio::{
     sync::{Notify, oneshot},
     task::unconstrained,
 };
 
-use super::{Partition, RaftHandle};
+use super::{Offsets, Partition, RaftHandle};
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
@@ -23,7 +23,7 @@ use crate::{
         producers::{Admission, VerificationGuard},
     },
     lock,
-    raft::entry::{Proposal, Responder, finish_write},
+    raft::entry::{Mirrored, Proposal, Responder, finish_write},
     tasks,
 };
 
@@ -35,14 +35,20 @@ pub(super) enum Submit {
     Closed,
     Open(RaftHandle),
     /// The leader hibernates or is waking. The batches are proposed in this order once it is awake.
-    Hibernating(Vec<(RecordBatch, Ticket)>),
+    Hibernating(Vec<(Write, Ticket)>),
+}
+
+/// What waits in line for the Raft task.
+pub(super) enum Write {
+    Batch(RecordBatch),
+    Mirrored(Mirrored),
 }
 
 /// A batch on its way to a Raft task.
 struct Proposed {
     partition: Arc<Partition>,
     raft_handle: RaftHandle,
-    batch: RecordBatch,
+    write: Write,
     ticket: Ticket,
 }
 
@@ -76,14 +82,18 @@ impl Proposals {
         let mut taken = Vec::new();
         loop {
             std::mem::swap(&mut *lock(&self.queued), &mut taken);
-            for Proposed { partition, raft_handle, batch, ticket } in taken.drain(..) {
+            for Proposed { partition, raft_handle, write, ticket } in taken.drain(..) {
                 let (ticket, responder) = match ticket.acks() {
                     Acks::All => (None, Some(Responder::new(ticket, finish_write))),
                     Acks::None | Acks::Leader => (Some(ticket), None),
                 };
+                let proposal = match write {
+                    Write::Batch(batch) => Proposal::Batch { batch, ticket },
+                    Write::Mirrored(write) => Proposal::Mirrored(write),
+                };
                 // The Raft task's queue has no limit, so this does not wait. If the task has exited, the ticket is
                 // dropped, which fails the append.
-                let proposal = raft_handle.client_write_ff(Proposal::Batch { batch, ticket }, responder);
+                let proposal = raft_handle.client_write_ff(proposal, responder);
                 if unconstrained(proposal).await.is_err() {
                     partition.check(&raft_handle);
                 }
@@ -164,11 +174,15 @@ impl Partition {
             let (bytes, limit) = (batch.size(), self.host.max_batch_bytes);
             return ticket.fail(&ReplicationError::BatchTooLarge { bytes, limit });
         }
-        let Some(submit) = self.lock_submit(leader_epoch) else {
+        let Some(mut submit) = self.lock_submit(leader_epoch) else {
             self.note_rejection(&batch.header());
             return ticket.fail(&self.reject());
         };
         let header = batch.header();
+        if let Err(error) = self.require_unmirrored() {
+            self.note_rejection(&header);
+            return ticket.fail(&error);
+        }
         if header.has_producer() && header.base_sequence >= 0 {
             let mut completion = ticket.into_completion();
             let admission = lock(&self.producers).admit(&header, &mut completion, verification);
@@ -192,7 +206,7 @@ impl Partition {
         {
             return ticket.fail(&error);
         }
-        self.submit(submit, batch, ticket);
+        self.submit(&mut submit, Write::Batch(batch), ticket);
     }
 
     pub fn producer_position(&self, producer_id: i64) -> ProducerPosition {
@@ -218,31 +232,54 @@ impl Partition {
         position: Option<&ProducerPosition>,
         completion: Completion,
     ) -> Result<(), ReplicationError> {
-        let submit = self.lock_submit(leader_epoch).ok_or_else(|| self.reject())?;
+        let mut submit = self.lock_submit(leader_epoch).ok_or_else(|| self.reject())?;
+        if let Some(state) = self.mirror_state() {
+            return self.skip_marker(producer_id, position.is_some(), state, completion);
+        }
         if position.is_some_and(|it| *it != self.producer_position(producer_id)) {
             return Err(ReplicationError::NotInTransaction { producer: producer_id });
         }
         lock(&self.producers).admit_marker((producer_id, producer_epoch), marker, bumped)?;
         let batch = marker.into_batch(producer_id, producer_epoch, self.now_ms());
-        self.submit(submit, batch, Ticket::new(completion, Acks::All));
+        self.submit(&mut submit, Write::Batch(batch), Ticket::new(completion, Acks::All));
+        Ok(())
+    }
+
+    /// A transaction of this cluster may include a mirrored partition, and must be able to end. It has no records there,
+    /// so it needs no marker. If its producer ID has an open transaction, the mirror's state may be stale.
+    fn skip_marker(
+        &self,
+        producer_id: i64,
+        is_of_operator: bool,
+        state: MirrorState,
+        completion: Completion,
+    ) -> Result<(), ReplicationError> {
+        if is_of_operator {
+            return Err(ReplicationError::Mirrored(state));
+        }
+        if self.open_transactions().iter().any(|(id, _)| *id == producer_id) {
+            return Err(ReplicationError::NotLeader);
+        }
+        let Offsets { high_watermark, log_start, .. } = self.offsets()?;
+        completion.complete(Ok(Appended { base_offset: high_watermark, log_start, log_append_time: -1 }));
         Ok(())
     }
 
     /// Locks `submit`, if this replica serves as leader, and does so in `leader_epoch` if that is given.
-    fn lock_submit(&self, leader_epoch: Option<i32>) -> Option<MutexGuard<'_, Submit>> {
+    pub(super) fn lock_submit(&self, leader_epoch: Option<i32>) -> Option<MutexGuard<'_, Submit>> {
         let submit = lock(&self.submit);
         let is_open = !matches!(*submit, Submit::Closed);
         (is_open && leader_epoch.is_none_or(|epoch| epoch == lock(&self.marks).epoch)).then_some(submit)
     }
 
     /// Passes a batch on while holding the `submit` lock.
-    fn submit(self: &Arc<Self>, mut submit: MutexGuard<'_, Submit>, batch: RecordBatch, ticket: Ticket) {
+    pub(super) fn submit(self: &Arc<Self>, submit: &mut Submit, write: Write, ticket: Ticket) {
         self.hibernation.note_use();
-        match &mut *submit {
+        match submit {
             Submit::Closed => ticket.fail(&ReplicationError::NotLeader),
-            Submit::Open(raft_handle) => self.propose(raft_handle, batch, ticket),
+            Submit::Open(raft_handle) => self.propose(raft_handle, write, ticket),
             Submit::Hibernating(waiting) => {
-                waiting.push((batch, ticket));
+                waiting.push((write, ticket));
                 if waiting.len() == 1 {
                     coverage::mark("an append wakes a hibernating leader");
                     self.start_waking();
@@ -252,11 +289,11 @@ impl Partition {
     }
 
     /// Queues a batch for the Raft task.
-    pub(super) fn propose(self: &Arc<Self>, raft_handle: &RaftHandle, batch: RecordBatch, ticket: Ticket) {
+    pub(super) fn propose(self: &Arc<Self>, raft_handle: &RaftHandle, write: Write, ticket: Ticket) {
         self.host.lane.proposals().push(Proposed {
             partition: Arc::clone(self),
             raft_handle: raft_handle.clone(),
-            batch,
+            write,
             ticket,
         });
     }

@@ -171,7 +171,7 @@ impl Partition {
         self.hibernation.is_waking.store(false, SeqCst);
         let mut submit = lock(&self.submit);
         if let Submit::Hibernating(waiting) = &mut *submit {
-            waiting.drain(..).for_each(|(batch, ticket)| self.propose(&raft_handle, batch, ticket));
+            waiting.drain(..).for_each(|(write, ticket)| self.propose(&raft_handle, write, ticket));
             *submit = Submit::Open(raft_handle);
         }
     }

@@ -13,6 +13,7 @@ use super::{
     Identity, Partition, PartitionSetup,
     aborted::marker_at,
     marks::{Boundary, Marks, Role},
+    mirroring::Mirroring,
     saved_producers,
     storage::background::Files,
 };
@@ -59,6 +60,7 @@ impl Partition {
                 internal,
             },
             host,
+            mirroring: Mirroring::new(log.as_ref().and_then(|log| log.config().mirror)),
             log: ArcSwapOption::new(log),
             marks: Mutex::new(marks),
             producers: Arc::new(Mutex::new(producers)),
@@ -247,7 +249,16 @@ pub(super) fn replayed(
         let Some(last) = heads.last() else { break };
         next = last.last_entry().index + 1;
         for head in heads {
-            let EntryHead::Batch { log_id, header } = head else { continue };
+            let (log_id, header) = match head {
+                EntryHead::Batch { log_id, header } => (log_id, header),
+                EntryHead::Control { payload, .. } => {
+                    if matches!(Payload::decode_control(&payload), Ok(Payload::ResetProducers)) {
+                        coverage::mark("a reset of the producers is replayed");
+                        producers.reset();
+                    }
+                    continue;
+                }
+            };
             if !header.is_control() {
                 producers.apply(&header, now_ms);
             } else if let Some(marker) = marker_at(log, log_id)? {

@@ -315,7 +315,12 @@ impl Partition {
                 }
                 serves |= marks.leading == Some(log_id.term);
                 results.push(match payload {
-                    Payload::Skipped => Applied::Nothing,
+                    Payload::Skipped | Payload::Mirrored(_) => Applied::Nothing,
+                    Payload::ResetProducers => {
+                        producers.get_or_insert_with(|| lock(&self.producers)).committed_mut().reset();
+                        let Marks { high_watermark: base_offset, log_start, .. } = *marks;
+                        Applied::Appended(Appended { base_offset, log_start, log_append_time: -1 })
+                    }
                     Payload::Blank => {
                         let offset = marks.high_watermark;
                         marks.begin_term(self.id.topic_id, offset);

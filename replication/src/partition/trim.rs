@@ -25,10 +25,22 @@ impl Partition {
     /// once it is durable. The log start never moves back. Whole segments below it are removed.
     ///
     /// # Errors
-    /// [`ReplicationError::OffsetOutOfRange`] above the high watermark; [`ReplicationError::NotLeader`].
+    /// [`ReplicationError::OffsetOutOfRange`] above the high watermark; [`ReplicationError::NotLeader`],
+    /// [`ReplicationError::Mirrored`].
     ///
     /// Source: KIP-107 (DeleteRecords).
     pub fn trim(self: &Arc<Self>, offset: i64) -> BoxFuture<'_, Result<i64, ReplicationError>> {
+        match self.offsets().and_then(|_| self.require_unmirrored()) {
+            Ok(()) => self.trim_unguarded(offset),
+            Err(error) => Box::pin(std::future::ready(Err(error))),
+        }
+    }
+
+    /// Like [`Partition::trim`], also on a mirrored topic.
+    pub(super) fn trim_unguarded(
+        self: &Arc<Self>,
+        offset: i64,
+    ) -> BoxFuture<'_, Result<i64, ReplicationError>> {
         Box::pin(async move {
             let Offsets { log_start, high_watermark, .. } = self.offsets()?;
             let offset = if offset == -1 { high_watermark } else { offset };
@@ -87,9 +99,13 @@ impl Partition {
         let segments = self.log().segments();
         let unfinished = self.readers.take_unfinished();
         let end = offsets.high_watermark.min(if config.waits_for_groups() { unfinished } else { i64::MAX });
-        let start = |config: &LogConfig| retention_start(&segments, config, end, now_ms);
+        let follows_source = config.follows_source_start();
+        let start = |config: &LogConfig| match follows_source {
+            true => Some(self.source_start().min(end)),
+            false => retention_start(&segments, config, end, now_ms),
+        };
         let mut within = None;
-        if is_urgent && self.log().is_divisible() {
+        if is_urgent && !follows_source && self.log().is_divisible() {
             let from = start(config).unwrap_or(0).max(offsets.log_start);
             let config = config.clone();
             within = self.read_log(move |log| log.retention_within(from, &config, now_ms)).await.flatten();
@@ -108,6 +124,7 @@ impl Partition {
             bytes: gone.map(|segment| segment.size).sum(),
             log_start,
             reason: match (config.retention_ms, config.retention_bytes) {
+                _ if follows_source => "below the log start offset of the mirror's source".to_owned(),
                 _ if start(config) != Some(log_start) => {
                     "part of a segment exceeds the retention limits".to_owned()
                 }
@@ -116,7 +133,7 @@ impl Partition {
                 _ => "expired".to_owned(),
             },
         };
-        self.trim(log_start).await?;
+        self.trim_unguarded(log_start).await?;
         Ok(Some(expired))
     }
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  D  Proposal   what is proposed             Payload   what an entry contains
-//!     Batch, Trim                   ->           Blank | Membership | Trim | Batch
+//!     Batch, Trim, Mirrored         ->           Blank | Membership | Trim | ResetProducers | Batch
 //!  R  Applied    the result of applying       Responder passes it to a Completion, without a oneshot
 //! ```
 //!
@@ -15,6 +15,7 @@
 //!                     0 blank        -
 //!                     1 membership   u32 configs { u32 voters { u64 replica } }  u32 nodes { u64 replica }
 //!                     2 trim         i64 log start
+//!                     3 reset producers   -
 //! ```
 
 use std::{
@@ -23,7 +24,7 @@ use std::{
 };
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use log_store::{BatchHeader, LogId, RecordBatch, Vote};
+use log_store::{BatchHeader, LogId, RecordBatch, Vote, coverage};
 use openraft::{
     EmptyNode, Membership, RaftTypeConfig,
     entry::RaftPayload,
@@ -101,7 +102,31 @@ pub(crate) enum Proposal {
         ticket: Option<Ticket>,
     },
     /// Advances the log start offset.
-    Trim { log_start: i64 },
+    Trim {
+        log_start: i64,
+    },
+    Mirrored(Mirrored),
+}
+
+/// A mirror's write. It takes effect only if the log ends at the offset that it names.
+#[derive(Debug)]
+pub(crate) enum Mirrored {
+    Batch(RecordBatch),
+    ResetProducers { next_offset: i64 },
+}
+
+impl Mirrored {
+    /// The entry to store in a log that ends at `log_end`.
+    pub(crate) fn resolve(self, log_end: i64) -> Payload {
+        match self {
+            Self::Batch(batch) if batch.base_offset() == log_end => Payload::Batch { batch, ticket: None },
+            Self::ResetProducers { next_offset } if next_offset == log_end => Payload::ResetProducers,
+            _ => {
+                coverage::mark("a mirror's write does not continue the log");
+                Payload::Blank
+            }
+        }
+    }
 }
 
 impl fmt::Display for Proposal {
@@ -109,6 +134,7 @@ impl fmt::Display for Proposal {
         match self {
             Self::Batch { batch, .. } => write!(f, "batch of {} bytes", batch.size()),
             Self::Trim { log_start } => write!(f, "trim to {log_start}"),
+            Self::Mirrored(write) => write!(f, "{write:?}"),
         }
     }
 }
@@ -141,6 +167,10 @@ pub(crate) enum Payload {
     Membership(Membership<u64, EmptyNode>),
     /// Advances the log start offset.
     Trim { log_start: i64 },
+    /// Forgets all producers, but not the aborted transactions.
+    ResetProducers,
+    /// A mirror's write before it is appended. It is never sent or stored.
+    Mirrored(Mirrored),
     /// A newly proposed record batch.
     Batch {
         batch: RecordBatch,
@@ -164,6 +194,7 @@ const CONTROL_VERSION: u8 = 1;
 const KIND_BLANK: u8 = 0;
 const KIND_MEMBERSHIP: u8 = 1;
 const KIND_TRIM: u8 = 2;
+const KIND_RESET_PRODUCERS: u8 = 3;
 
 impl Payload {
     pub(crate) fn is_batch(&self) -> bool {
@@ -173,12 +204,14 @@ impl Payload {
     /// The batch size in bytes, or 0 if the entry carries no record data.
     pub(crate) fn size(&self) -> usize {
         match self {
-            Self::Batch { batch, .. } | Self::Copy { batch, .. } => batch.size(),
-            Self::Blank | Self::Membership(_) | Self::Trim { .. } | Self::Head(_) | Self::Skipped => 0,
+            Self::Batch { batch, .. } | Self::Copy { batch, .. } | Self::Mirrored(Mirrored::Batch(batch)) => {
+                batch.size()
+            }
+            _ => 0,
         }
     }
 
-    /// Encodes a no-op, membership or `Trim` entry. Returns `None` for a record batch.
+    /// Encodes a control entry. Returns `None` for a record batch.
     pub(crate) fn encode_control(&self) -> Option<Bytes> {
         match self {
             Self::Blank => Some(Bytes::from_static(&[CONTROL_VERSION, KIND_BLANK])),
@@ -194,7 +227,10 @@ impl Payload {
                 out.put_i64(*log_start);
                 Some(out.freeze())
             }
-            Self::Batch { .. } | Self::Copy { .. } | Self::Head(_) | Self::Skipped => None,
+            Self::ResetProducers => Some(Bytes::from_static(&[CONTROL_VERSION, KIND_RESET_PRODUCERS])),
+            Self::Batch { .. } | Self::Copy { .. } | Self::Head(_) | Self::Mirrored(_) | Self::Skipped => {
+                None
+            }
         }
     }
 
@@ -211,6 +247,7 @@ impl Payload {
         }
         match kind {
             KIND_BLANK => Ok(Self::Blank),
+            KIND_RESET_PRODUCERS => Ok(Self::ResetProducers),
             KIND_MEMBERSHIP => Ok(Self::Membership(decode_membership(&mut bytes)?)),
             KIND_TRIM if bytes.remaining() == 8 => Ok(Self::Trim { log_start: bytes.get_i64() }),
             _ => Err(malformed(&format!("control entry of kind {kind} with {} bytes", bytes.remaining()))),
@@ -274,6 +311,8 @@ impl fmt::Display for Payload {
         match self {
             Self::Blank => f.write_str("blank"),
             Self::Skipped => f.write_str("skipped"),
+            Self::ResetProducers => f.write_str("reset of the producers"),
+            Self::Mirrored(write) => write!(f, "{write:?}"),
             Self::Membership(membership) => write!(f, "membership {membership}"),
             Self::Trim { log_start } => write!(f, "trim to {log_start}"),
             Self::Batch { batch, .. } | Self::Copy { batch, .. } => {
@@ -297,6 +336,7 @@ impl RaftPayload for Payload {
         match data {
             Proposal::Batch { batch, ticket } => Self::Batch { batch, ticket },
             Proposal::Trim { log_start } => Self::Trim { log_start },
+            Proposal::Mirrored(write) => Self::Mirrored(write),
         }
     }
 
@@ -338,6 +378,8 @@ where
 pub(crate) fn finish_write(ticket: Ticket, result: ClientWriteResult<TypeConfig>) {
     match result.map(|response| response.data) {
         Ok(Applied::Appended(appended)) => ticket.succeed(appended),
+        // A mirror's write that was stored as a blank entry.
+        Ok(Applied::Nothing) => ticket.fail(&ReplicationError::NotLeader),
         Ok(other) => ticket.fail(&ReplicationError::Storage(format!("a batch was applied as {other:?}"))),
         Err(_) => ticket.fail(&ReplicationError::NotLeader),
     }

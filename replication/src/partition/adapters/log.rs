@@ -112,7 +112,7 @@ impl RaftLog {
             Payload::Head(header) => {
                 unreachable!("a header of {} bytes was appended as an entry", header.size())
             }
-            Payload::Skipped => unreachable!("a placeholder was appended as an entry"),
+            Payload::Skipped | Payload::Mirrored(_) => unreachable!("a placeholder was appended as an entry"),
             control => {
                 let payload = control.encode_control().unwrap_or_default();
                 (Entry::Control { log_id, payload }, None)
@@ -465,6 +465,12 @@ impl RaftLog {
         let stored = entries.into_iter().enumerate().map_while(|(place, entry)| {
             let log_id = from_raft(&entry.log_id);
             let mut entry = entry;
+            if let Payload::Mirrored(write) = entry.payload {
+                entry.payload = write.resolve(end.1);
+            }
+            if let Payload::Batch { batch, .. } = &entry.payload {
+                end.1 += i64::from(batch.last_offset_delta()) + 1;
+            }
             if let Payload::Copy { batch, .. } = &mut entry.payload {
                 if batch.base_offset() != end.1
                     && let Ok(follows) = follow(batch.clone(), end.1)

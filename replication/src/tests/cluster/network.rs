@@ -338,7 +338,10 @@ fn again(request: &AppendEntriesRequest<TypeConfig>) -> Option<AppendEntriesRequ
             Payload::Copy { batch, appended_ms } => {
                 Payload::Copy { batch: batch.clone(), appended_ms: *appended_ms }
             }
-            Payload::Batch { .. } | Payload::Head(_) | Payload::Skipped => return None,
+            Payload::ResetProducers => Payload::ResetProducers,
+            Payload::Batch { .. } | Payload::Head(_) | Payload::Mirrored(_) | Payload::Skipped => {
+                return None;
+            }
         };
         Some(RaftEntry { log_id: *log_id, payload })
     });

@@ -1,0 +1,21 @@
+//! The stored state of mirrors: keys and values whose contents the broker defines.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use uuid::Uuid;
+
+use super::{Configs, MetadataError, MetadataImage};
+
+pub type MirrorEntries = imbl::OrdMap<String, Bytes>;
+
+/// Derives a change from the controller's current image.
+pub type MirrorPlan = Box<dyn FnOnce(&Arc<MetadataImage>) -> Result<MirrorEdits, MetadataError> + Send>;
+
+#[derive(Debug, Default)]
+pub struct MirrorEdits {
+    pub stored: Vec<(String, Bytes)>,
+    /// All overrides of each topic. They must need no feature level but that of mirrors and those already in use.
+    pub topics: Vec<(Uuid, Configs)>,
+    pub removed: Vec<String>,
+}

@@ -1,0 +1,225 @@
+//! A partition that is a copy of one in another cluster: the mirror's appends, and the guard against other writers.
+//!
+//! The topic's [`MirrorState`] changes only under the `submit` lock, so each write is checked against one state, and
+//! reaches Raft before any write of a later state. A mirror's write names the offset at which it expects the log to end.
+//! If an earlier write was dropped, `RaftLog` stores a blank entry instead, so no record can get another offset.
+
+use std::sync::{
+    Arc, Mutex,
+    atomic::{AtomicBool, AtomicI64, Ordering},
+};
+
+use futures_util::future::BoxFuture;
+use log_store::{Marker, RecordBatch, config::MirrorState, coverage, mirror::Continuation};
+use tokio::sync::oneshot;
+
+use super::{Offsets, Partition, append::Write};
+use crate::{
+    ReplicationError,
+    appends::completion::{Acks, Completion, Ticket},
+    lock,
+    raft::entry::Mirrored,
+};
+
+#[derive(Default)]
+pub(super) struct Mirroring {
+    /// Whether `state` is set. It keeps the lock off the append path of other topics.
+    is_mirrored: AtomicBool,
+    state: Mutex<Option<MirrorState>>,
+    /// The source's log start offset, as far as this replica has seen it as leader.
+    source_start: AtomicI64,
+}
+
+impl Mirroring {
+    pub(super) fn new(state: Option<MirrorState>) -> Self {
+        Self { is_mirrored: AtomicBool::new(state.is_some()), state: Mutex::new(state), ..Self::default() }
+    }
+}
+
+impl Partition {
+    /// `None` for an ordinary topic.
+    pub fn mirror_state(&self) -> Option<MirrorState> {
+        self.mirroring.is_mirrored.load(Ordering::Acquire).then(|| *lock(&self.mirroring.state))?
+    }
+
+    pub(super) fn set_mirror_state(&self, state: Option<MirrorState>) {
+        if self.mirror_state() != state {
+            let _submit = lock(&self.submit);
+            *lock(&self.mirroring.state) = state;
+            self.mirroring.is_mirrored.store(state.is_some(), Ordering::Release);
+        }
+    }
+
+    /// Fails on a mirrored topic.
+    pub fn require_unmirrored(&self) -> Result<(), ReplicationError> {
+        self.mirror_state().map_or(Ok(()), |state| Err(ReplicationError::Mirrored(state)))
+    }
+
+    /// The largest batch that fits into the write-ahead log.
+    pub fn max_batch_bytes(&self) -> usize {
+        self.host.max_batch_bytes
+    }
+
+    /// Lets the next retention check delete the records below the source's log start offset.
+    pub fn note_source_start(&self, offset: i64) {
+        self.mirroring.source_start.fetch_max(offset, Ordering::Relaxed);
+    }
+
+    pub(super) fn source_start(&self) -> i64 {
+        self.mirroring.source_start.load(Ordering::Relaxed)
+    }
+
+    /// Appends the batches of a [`Continuation`] at their own offsets, without checking sequences. `completion` gets
+    /// the result of the last one, which succeeds only if all are committed.
+    ///
+    /// The caller must have confirmed the metadata since `leader_epoch` began. A leader that missed the end of the
+    /// mirroring could otherwise append after a client.
+    pub fn append_mirrored(
+        self: &Arc<Self>,
+        leader_epoch: i32,
+        batches: Vec<RecordBatch>,
+        completion: Completion,
+    ) {
+        let writes = batches.into_iter().map(Mirrored::Batch).collect();
+        self.submit_mirrored(leader_epoch, MirrorState::is_copying, writes, completion);
+    }
+
+    /// Moves the log end to `target`, the source's log start offset. The markers of open transactions may have been
+    /// among the missed offsets, so their records are deleted with all before them, unless the topic is protected.
+    ///
+    /// # Errors
+    /// As [`Partition::append_mirrored`]. A repeated call continues the work.
+    pub fn skip_mirrored(
+        self: &Arc<Self>,
+        leader_epoch: i32,
+        target: i64,
+    ) -> BoxFuture<'_, Result<(), ReplicationError>> {
+        Box::pin(async move {
+            let mut offsets = self.settled_offsets(leader_epoch)?;
+            if offsets.log_end < target && !self.open_transactions().is_empty() {
+                coverage::mark("a mirror misses the end of a transaction");
+                if self.log().config().is_protected {
+                    let reason = "the source has deleted the end of an open transaction, and the topic is protected here";
+                    return Err(ReplicationError::Storage(reason.to_owned()));
+                }
+                self.trim_unguarded(offsets.log_end).await?;
+                let reset = vec![Mirrored::ResetProducers { next_offset: offsets.log_end }];
+                self.commit_mirrored(leader_epoch, MirrorState::is_copying, reset).await?;
+                offsets = self.settled_offsets(leader_epoch)?;
+            }
+            let is_empty = offsets.log_start == offsets.log_end;
+            let mut end = offsets.log_end;
+            while end < target {
+                let gaps = Continuation::toward(end, target);
+                if let Some(error) = gaps.error {
+                    return Err(ReplicationError::Storage(error.to_string()));
+                }
+                let writes = gaps.batches.into_iter().map(Mirrored::Batch).collect();
+                self.commit_mirrored(leader_epoch, MirrorState::is_copying, writes).await?;
+                end = gaps.next_offset;
+                if is_empty {
+                    self.trim_unguarded(end).await?;
+                }
+            }
+            self.note_source_start(target);
+            Ok(())
+        })
+    }
+
+    /// Prepares a partition in [`MirrorState::Stopping`] for clients: aborts the open transactions, and forgets the copied
+    /// producers, whose IDs a client may have too. Returns where the copy ends.
+    ///
+    /// # Errors
+    /// As [`Partition::append_mirrored`]. A repeated call continues the work.
+    pub fn stop_mirroring(
+        self: &Arc<Self>,
+        leader_epoch: i32,
+    ) -> BoxFuture<'_, Result<i64, ReplicationError>> {
+        Box::pin(async move {
+            let is_stopping = |state: MirrorState| !state.is_copying();
+            let end = self.settled_offsets(leader_epoch)?.log_end;
+            let mut next_offset = end;
+            let open = self.open_transactions();
+            if !open.is_empty() {
+                coverage::mark("a failover aborts a transaction");
+                let markers = (end..).zip(open).map(|(offset, (id, producer))| {
+                    let marker =
+                        Marker { commits: false, coordinator_epoch: producer.coordinator_epoch.max(0) };
+                    let mut batch = marker.into_batch(id, producer.epoch, self.now_ms());
+                    batch.set_base_offset(offset);
+                    Mirrored::Batch(batch)
+                });
+                self.commit_mirrored(leader_epoch, is_stopping, markers.collect()).await?;
+                next_offset = self.settled_offsets(leader_epoch)?.log_end;
+                // A batch that was still queued may have taken the offset of a marker.
+                if !self.open_transactions().is_empty() {
+                    return Err(ReplicationError::NotLeader);
+                }
+            }
+            self.commit_mirrored(leader_epoch, is_stopping, vec![Mirrored::ResetProducers { next_offset }])
+                .await?;
+            if self.log().config().follows_source_start() {
+                self.trim_unguarded(self.source_start().min(end)).await?;
+            }
+            Ok(end)
+        })
+    }
+
+    /// The offsets, if this replica leads in `leader_epoch` and has committed all its batches.
+    ///
+    /// # Errors
+    /// [`ReplicationError::NotLeader`] otherwise.
+    pub fn settled_offsets(&self, leader_epoch: i32) -> Result<Offsets, ReplicationError> {
+        let offsets = self.offsets()?;
+        let is_settled = offsets.epoch == leader_epoch && offsets.high_watermark == offsets.log_end;
+        if is_settled { Ok(offsets) } else { Err(ReplicationError::NotLeader) }
+    }
+
+    /// The producers that have an open transaction, sorted by ID.
+    pub fn open_transactions(&self) -> Vec<(i64, log_store::producer_state::Producer)> {
+        if lock(&self.marks).unstable.is_none() {
+            return Vec::new();
+        }
+        let mut producers = self.producers();
+        producers.retain(|(_, it)| it.transaction_start.is_some());
+        producers
+    }
+
+    async fn commit_mirrored(
+        self: &Arc<Self>,
+        leader_epoch: i32,
+        allows: fn(MirrorState) -> bool,
+        writes: Vec<Mirrored>,
+    ) -> Result<(), ReplicationError> {
+        let (sender, committed) = oneshot::channel();
+        self.submit_mirrored(leader_epoch, allows, writes, Completion::Once(sender));
+        committed.await.unwrap_or(Err(ReplicationError::Stopping)).map(drop)
+    }
+
+    fn submit_mirrored(
+        self: &Arc<Self>,
+        leader_epoch: i32,
+        allows: fn(MirrorState) -> bool,
+        mut writes: Vec<Mirrored>,
+        completion: Completion,
+    ) {
+        let ticket = Ticket::new(completion, Acks::All);
+        // A failover must work on a full disk, so its markers may use the reserved space.
+        if allows(MirrorState::Mirroring)
+            && let Err(error) = self.host.space.admit()
+        {
+            return ticket.fail(&error);
+        }
+        let submit = self.lock_submit(Some(leader_epoch));
+        let (Some(mut submit), Some(last)) = (submit, writes.pop()) else {
+            return ticket.fail(&self.reject());
+        };
+        if !self.mirror_state().is_some_and(allows) {
+            return ticket.fail(&ReplicationError::NotLeader);
+        }
+        for write in writes {
+            self.submit(&mut submit, Write::Mirrored(write), Ticket::new(Completion::Discard, Acks::All));
+        }
+        self.submit(&mut submit, Write::Mirrored(last), ticket);
+    }
+}
