@@ -4,6 +4,7 @@
 //! | module | job |
 //! | --- | --- |
 //! | `workload` | producers that come and go, and metadata changes |
+//! | `mirror` | with every third seed, a mirrored topic and its failover |
 //! | `events` | faults, operators' commands, restores and unclean elections |
 //! | `checks` | compares the replicas with the acknowledgements, and their derived state with a rebuild |
 //! | `images` | compares each published metadata image with the whole metadata log |
@@ -12,6 +13,7 @@
 mod checks;
 mod events;
 pub(crate) mod images;
+mod mirror;
 mod transcript;
 mod workload;
 
@@ -19,7 +21,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use log_store::{Threshold, config::LogConfig, coverage, threshold};
 
-use self::{transcript::Transcript, workload::Workload};
+use self::{mirror::Mirror, transcript::Transcript, workload::Workload};
 use super::{Cluster, TOPICS, on_virtual_time, seeds, simulate_all, sleep_ms};
 use crate::{
     NodeOptions, Tuning,
@@ -128,7 +130,14 @@ impl Drop for History {
 async fn history(seed: u64) -> String {
     let mut transcript = Transcript::begin(seed);
     let mut history = History::start(seed).await;
-    let clients = history.workload.start(seed);
+    // A restore would undo the failover.
+    let mirror = if seed % 3 == 1 && !history.may_lose() {
+        Some(Mirror::create(&history.cluster).await)
+    } else {
+        None
+    };
+    let mut clients = history.workload.start(seed);
+    clients.extend(mirror.as_ref().map(Mirror::start));
     for _ in 0..EVENTS {
         sleep_ms(20 + history.cluster.chance.below(1500)).await;
         history.check_while_running();
@@ -142,6 +151,9 @@ async fn history(seed: u64) -> String {
     history.cluster.agree_on_metadata().await;
     history.cluster.agree().await;
     let records = history.check_at_rest();
+    if let Some(mirror) = mirror {
+        mirror.check_at_rest().await;
+    }
     history.cluster.stop().await;
     transcript.has_passed = true;
     format!("seed {seed}: {:.0?}, {records} records", history.cluster.begun.elapsed())

@@ -11,13 +11,13 @@ use super::{
 use crate::{Offsets, Partition, Waiting, lock, partition::Health, tests::batches_of};
 
 /// A replica's offsets, unless it is stopped or in the middle of a snapshot.
-fn offsets_of(replica: &Partition) -> Option<Offsets> {
+pub(super) fn offsets_of(replica: &Partition) -> Option<Offsets> {
     let offsets = replica.offsets().or_else(|_| replica.follower_offsets()).ok()?;
     (replica.log().log_start() == offsets.log_start && replica.log().floor() <= replica.applied().0)
         .then_some(offsets)
 }
 
-fn batches(replica: &Partition, mut from: i64, end: i64) -> Vec<RecordBatch> {
+pub(super) fn batches(replica: &Partition, mut from: i64, end: i64) -> Vec<RecordBatch> {
     let mut all = Vec::new();
     while from < end {
         let read = batches_of(replica.read_applied(from, 1 << 20, end).unwrap());
@@ -29,7 +29,7 @@ fn batches(replica: &Partition, mut from: i64, end: i64) -> Vec<RecordBatch> {
 }
 
 /// The records that a `read_committed` consumer gets, by offset.
-fn read_committed(replica: &Partition, offsets: Offsets) -> BTreeMap<i64, Record> {
+pub(super) fn read_committed(replica: &Partition, offsets: Offsets) -> BTreeMap<i64, Record> {
     let range = offsets.log_start..offsets.last_stable;
     let mut aborted = replica.ended_in(range.clone(), Waiting::ForDisk).unwrap().unwrap();
     let mut aborting = BTreeSet::new();

@@ -22,9 +22,14 @@ pub(super) struct Backup {
 }
 
 impl History {
+    /// Whether the history may have restores and unclean elections.
+    pub(super) fn may_lose(&self) -> bool {
+        self.cluster.seed % 5 == 4
+    }
+
     pub(super) async fn next_event(&mut self) {
         self.expire().await;
-        let may_lose = self.cluster.seed % 5 == 4;
+        let may_lose = self.may_lose();
         let event = self.cluster.chance.below(40);
         tracing::info!(event, "next event");
         match event {
