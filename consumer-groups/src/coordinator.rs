@@ -3,6 +3,7 @@
 mod assigned;
 mod group;
 pub(crate) mod memory;
+mod mirrored;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -668,6 +669,7 @@ impl Coordinator {
                     .retention_ms
                     .map(|retention_ms| now_ms.saturating_add(retention_ms)),
                 topic_id: partition.topic_id,
+                is_mirrored: false,
             };
             let (group_id, topic) = (commit.group_id.clone(), partition.topic.clone());
             let key = Key::Offset { group_id, topic, partition: partition.partition }.encode();

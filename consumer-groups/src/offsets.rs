@@ -55,7 +55,7 @@ impl CommittedOffset {
             _ => 3,
         };
         let tags = if self.topic_id.is_nil() { 1 } else { 1 + 2 + 16 };
-        2 + 8 + 4 + length + text + 8 + tags
+        2 + 8 + 4 + length + text + 8 + tags + 3 * usize::from(self.is_mirrored)
     }
 }
 

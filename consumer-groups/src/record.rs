@@ -101,6 +101,9 @@ impl Key {
     }
 }
 
+/// An empty tagged field, far above those that Kafka assigns.
+const MIRRORED_TAG: u32 = 10_000;
+
 impl CommittedOffset {
     /// Encodes the value of an offset commit record.
     pub fn encode(&self) -> Bytes {
@@ -118,11 +121,14 @@ impl CommittedOffset {
             put_varint(&mut out, self.metadata.len() as u32 + 1);
             out.put_slice(self.metadata.as_bytes());
             out.put_i64(self.commit_timestamp_ms);
-            if self.topic_id.is_nil() {
-                out.put_u8(0);
-            } else {
-                out.put_slice(&[1, 0, 16]); // one tagged field: tag 0, 16 bytes
+            out.put_u8(u8::from(!self.topic_id.is_nil()) + u8::from(self.is_mirrored));
+            if !self.topic_id.is_nil() {
+                out.put_slice(&[0, 16]); // tag 0, 16 bytes
                 out.put_slice(self.topic_id.as_bytes());
+            }
+            if self.is_mirrored {
+                put_varint(&mut out, MIRRORED_TAG);
+                out.put_u8(0);
             }
         }
         out.freeze()
@@ -147,14 +153,24 @@ impl CommittedOffset {
         let expire_timestamp_ms =
             if version == 1 { Some(reader.int64()?).filter(|&time| time != -1) } else { None };
         let mut topic_id = Uuid::nil();
+        let mut is_mirrored = false;
         if version >= 4 {
             reader.tagged_fields(|tag, field| {
                 if let (0, Ok(id)) = (tag, <[u8; 16]>::try_from(field)) {
                     topic_id = Uuid::from_bytes(id);
                 }
+                is_mirrored |= tag == MIRRORED_TAG;
             })?;
         }
-        Ok(Self { offset, leader_epoch, metadata, commit_timestamp_ms, expire_timestamp_ms, topic_id })
+        Ok(Self {
+            offset,
+            leader_epoch,
+            metadata,
+            commit_timestamp_ms,
+            expire_timestamp_ms,
+            topic_id,
+            is_mirrored,
+        })
     }
 }
 
@@ -434,6 +450,7 @@ mod tests {
             commit_timestamp_ms: 9,
             expire_timestamp_ms: None,
             topic_id: Uuid::nil(),
+            is_mirrored: false,
         };
         assert_eq!(
             &offset.encode()[..],
@@ -532,7 +549,7 @@ mod tests {
     prop_compose! {
         fn an_offset()(
             offset: i64, leader_epoch: i32, metadata in text(), commit_timestamp_ms: i64,
-            expires in proptest::option::of(0..i64::MAX), topic_id: u128,
+            expires in proptest::option::of(0..i64::MAX), topic_id: u128, is_mirrored: bool,
         ) -> CommittedOffset {
             CommittedOffset {
                 offset,
@@ -542,6 +559,7 @@ mod tests {
                 commit_timestamp_ms,
                 expire_timestamp_ms: expires,
                 topic_id: if expires.is_some() { Uuid::nil() } else { Uuid::from_u128(topic_id) },
+                is_mirrored: is_mirrored && expires.is_none(),
             }
         }
     }

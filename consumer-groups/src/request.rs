@@ -199,6 +199,8 @@ pub struct CommittedOffset {
     pub expire_timestamp_ms: Option<i64>,
     /// The topic's ID at commit time; nil if unknown.
     pub topic_id: Uuid,
+    /// Whether a mirror has copied the offset from another cluster. Such an offset has no expiry time.
+    pub is_mirrored: bool,
 }
 
 /// Committed offsets by topic and partition.

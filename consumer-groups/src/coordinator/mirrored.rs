@@ -1,0 +1,159 @@
+//! Offsets that a mirror copies from another cluster. They never replace the progress of a consumer in this one.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use super::{Coordinator, MAX_STRING_BYTES, Outcome};
+use crate::{
+    GroupError,
+    assigned::{Kind, PartitionId},
+    record::{Key, Record},
+    request::{CommittedOffset, PartitionCommit},
+};
+
+/// An unchanged offset is written again after this share of the retention time, so that it does not expire.
+const REFRESHES_PER_RETENTION: i64 = 4;
+
+impl Coordinator {
+    /// Stores the offsets that are absent or were copied too. Does nothing if the group has members.
+    ///
+    /// # Errors
+    /// The ID is invalid, or is that of a share group.
+    pub fn commit_mirrored(
+        &mut self,
+        group_id: &Arc<str>,
+        offsets: &[PartitionCommit],
+        now_ms: i64,
+        outcome: &mut Outcome,
+    ) -> Result<(), GroupError> {
+        if group_id.len() > MAX_STRING_BYTES {
+            return Err(GroupError::InvalidGroupId);
+        }
+        match self.groups.get(group_id) {
+            Some(group) if group.assigned.as_ref().is_some_and(|it| it.kind() == Kind::Share) => {
+                return Err(GroupError::OtherKind);
+            }
+            Some(group) if group.members() > 0 => return Ok(()),
+            _ => {}
+        }
+        let refresh_ms = self.config.offsets_retention_ms / REFRESHES_PER_RETENTION;
+        for PartitionCommit { topic, topic_id, partition, offset, metadata, .. } in offsets {
+            let metadata = Arc::from(&metadata[..metadata.floor_char_boundary(MAX_STRING_BYTES)]);
+            let stored = self.groups.get(group_id).and_then(|it| it.offsets.get(topic)?.get(partition));
+            let is_kept = stored.is_some_and(|it| {
+                let is_same = (it.offset, &it.metadata, it.topic_id) == (*offset, &metadata, *topic_id);
+                !it.is_mirrored || is_same && now_ms - it.commit_timestamp_ms < refresh_ms
+            });
+            if is_kept || self.pending.has(&(group_id.clone(), topic.clone(), *partition)) {
+                continue;
+            }
+            let committed = CommittedOffset {
+                offset: *offset,
+                // The source's epochs mean nothing here. With a higher one, Java's consumer would read nothing.
+                leader_epoch: -1,
+                metadata,
+                commit_timestamp_ms: now_ms,
+                expire_timestamp_ms: None,
+                topic_id: *topic_id,
+                is_mirrored: true,
+            };
+            let key = Key::Offset { group_id: group_id.clone(), topic: topic.clone(), partition: *partition };
+            outcome.records.push(Record::new(key.encode(), Some(committed.encode())));
+            self.put_offset(group_id, topic, *partition, committed, now_ms);
+        }
+        self.schedule_expiry(now_ms);
+        Ok(())
+    }
+
+    /// Moves the start offsets of a share group forward, and creates the group if necessary. What lies below them is
+    /// finished at the source. Does nothing while the group has consumers. Returns whether an offset has moved.
+    ///
+    /// # Errors
+    /// The ID is invalid, or is that of another kind of group.
+    pub fn advance_mirrored(
+        &mut self,
+        group_id: &Arc<str>,
+        offsets: &[PartitionCommit],
+        now_ms: i64,
+        outcome: &mut Outcome,
+    ) -> Result<bool, GroupError> {
+        self.make(group_id, Kind::Share, now_ms, outcome)?;
+        if self.groups.get(group_id).is_some_and(|it| it.members() > 0) || self.ledger.is_active(group_id) {
+            return Ok(false);
+        }
+        let progress = self.ledger.progress_by_partition(group_id);
+        let mut moved: BTreeMap<_, BTreeMap<i32, i64>> = BTreeMap::new();
+        for offset in offsets {
+            let partition: PartitionId = (offset.topic_id, offset.partition);
+            if progress.get(&partition).is_none_or(|it| it.start < offset.offset) {
+                self.ledger.reset(group_id, partition, offset.offset, &mut outcome.records);
+                moved.entry(offset.topic_id).or_default().insert(offset.partition, offset.offset);
+            }
+        }
+        // Once a topic has begun, a partition without an offset starts at its first record instead of at `latest`.
+        moved
+            .iter()
+            .for_each(|(topic, starts)| self.ledger.begin(group_id, *topic, starts, &mut outcome.records));
+        Ok(!moved.is_empty())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use uuid::Uuid;
+
+    use super::*;
+    use crate::{GroupConfig, Request, Token, request::OffsetCommit};
+
+    fn at(offsets: &[(i32, i64)]) -> Vec<PartitionCommit> {
+        let commit = |(partition, offset): &(i32, i64)| PartitionCommit {
+            topic: "orders".into(),
+            topic_id: Uuid::from_u128(1),
+            partition: *partition,
+            offset: *offset,
+            leader_epoch: 50,
+            metadata: "m".into(),
+        };
+        offsets.iter().map(commit).collect()
+    }
+
+    #[test]
+    fn a_copied_offset_follows_the_source_until_a_consumer_commits() {
+        let mut coordinator = Coordinator::new(GroupConfig::default());
+        let copy = |coordinator: &mut Coordinator, offsets: &[(i32, i64)], now_ms| {
+            let mut outcome = Outcome::default();
+            coordinator.commit_mirrored(&"g".into(), &at(offsets), now_ms, &mut outcome).unwrap();
+            coordinator.check_invariants();
+            outcome.records.len()
+        };
+        assert_eq!(copy(&mut coordinator, &[(0, 700), (1, 700)], 0), 2);
+        assert_eq!(copy(&mut coordinator, &[(0, 700), (1, 3)], 1), 1, "a rewind is copied, and nothing else");
+        let commit = OffsetCommit {
+            group_id: "g".into(),
+            member_id: "".into(),
+            instance_id: None,
+            generation: -1,
+            supports_group_not_found: true,
+            retention_ms: None,
+            offsets: at(&[(0, 800)]),
+        };
+        coordinator.handle(Request::OffsetCommit(commit), Token(1), 7, 2);
+        let mut reloaded = Coordinator::new(GroupConfig::default());
+        coordinator.snapshot_records().for_each(|it| reloaded.replay(&it.key, it.value.as_deref()).unwrap());
+        assert_eq!(copy(&mut reloaded, &[(0, 701), (1, 4)], 3), 1);
+        let stored = reloaded.offsets().map(|it| (it.committed.offset, it.committed.leader_epoch));
+        assert_eq!(Vec::from_iter(stored), [(800, 50), (4, -1)]);
+        let later_ms = GroupConfig::default().offsets_retention_ms / 2;
+        assert_eq!(copy(&mut reloaded, &[(0, 701), (1, 4)], later_ms), 1, "it must not expire");
+    }
+
+    #[test]
+    fn a_share_group_only_moves_forward() {
+        let mut coordinator = Coordinator::new(GroupConfig::default());
+        let moved = [40, 30, 50].map(|start| {
+            coordinator.advance_mirrored(&"q".into(), &at(&[(0, start)]), 0, &mut Outcome::default()).unwrap()
+        });
+        assert_eq!(moved, [true, false, true]);
+        assert_eq!(coordinator.ledger().progress_by_partition("q")[&(Uuid::from_u128(1), 0)].start, 50);
+        assert!(coordinator.ledger().has_begun("q", Uuid::from_u128(1)));
+    }
+}
