@@ -5,6 +5,7 @@
 //! threads "worker-N"       runtimes for client connections, partitions and their replication (`node.threads`)
 //! thread "heartbeat"       runtime for heartbeats and votes between nodes, in a cluster
 //! thread "admin"           runtime for metrics, signals, clock correction and housekeeping
+//! thread "mirror"          runtime for the connections to the sources of mirrors
 //! threads "http-N"         runtimes for the HTTP API and gRPC, if enabled
 //! thread "authentication"  runtime for TLS and SASL handshakes, if a listener uses them
 //! other threads            the flusher in `replication`; Tokio's blocking pool for disk reads
@@ -51,6 +52,7 @@ use alluvium_service::{
     limits::Limits,
     metrics::{self, Metrics},
     operations::{
+        mirrors::host::Host,
         monitoring::{operator::Operator, shutdown},
         queues,
     },
@@ -327,6 +329,9 @@ async fn serve(
     let broker = alluvium_service::startup::start(broker);
     let operator = Operator::new(&broker, &node);
     admin_thread.runtime.spawn(operator.monitor(advertised_url));
+    let mirror_thread =
+        RuntimeThread::start("mirror", READER_NICE).context("could not start the mirror thread")?;
+    alluvium_mirror::start(Host::new(&broker, &node), &mirror_thread.runtime);
     let kafka = KafkaBroker::new(&broker);
     if fault_switch::FILE.get().is_some() {
         tokio::spawn(fault_switch::watch(Arc::downgrade(&node)));
@@ -377,7 +382,11 @@ async fn serve(
     admin_thread.runtime.spawn(supervise("wiping", move || wal_wipe_loop(Weak::clone(&wiped), interval_ms)));
     #[cfg(target_os = "linux")]
     {
-        let others = http_threads.iter().chain(&threads.heartbeat).chain(auth_thread).chain([admin_thread]);
+        let others = http_threads
+            .iter()
+            .chain(&threads.heartbeat)
+            .chain(auth_thread)
+            .chain([admin_thread, &mirror_thread]);
         let runtimes = others.chain(&threads.workers).map(|it| it.runtime.clone());
         let runtimes = runtimes.chain([runtime::Handle::current()]).collect();
         admin_thread.runtime.spawn(memory::release_periodically(runtimes));
@@ -438,7 +447,7 @@ async fn serve(
         task.abort();
     }
     drain(&broker).await;
-    RuntimeThread::stop_all(http_threads);
+    RuntimeThread::stop_all(http_threads.into_iter().chain([mirror_thread]));
     node.shutdown().await;
     broker.stop_tracing();
     tracing::info!("stopped");

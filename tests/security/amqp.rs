@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use alluvium_formats::amqp::properties::Properties;
-use alluvium_security::tls::ClientTls;
+use alluvium_security::tls::{ClientTls, Pem};
 use rustls::{ClientConnection, StreamOwned};
 
 use super::{PASSWORD, run_ok, start, tls};
@@ -90,8 +90,9 @@ fn a_client_certificate_names_the_user_over_tls() {
         ],
     );
     let open = |has_certificate: bool, mechanism| {
-        let own = Vec::from_iter(has_certificate.then(|| format!("{certs}/client.pem").into()));
-        let config = ClientTls { trusted: vec![format!("{certs}/ca.pem").into()], own }.load().unwrap();
+        let own = Vec::from_iter(has_certificate.then(|| Pem::File(format!("{certs}/client.pem").into())));
+        let config =
+            ClientTls { trusted: vec![Pem::File(format!("{certs}/ca.pem").into())], own }.load().unwrap();
         let tls = ClientConnection::new(config, "localhost".try_into().unwrap()).unwrap();
         Client::open_on(StreamOwned::new(tls, connect(&broker.amqp)?), [mechanism, "\0client\0x"], "/")
     };

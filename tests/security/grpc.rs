@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use alluvium_security::tls::{self as security, ClientTls};
+use alluvium_security::tls::{self as security, ClientTls, Pem};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde_json::json;
 
@@ -107,7 +107,9 @@ fn tls_serves_grpc_to_clients_that_offer_only_http2() {
     let broker = tls::start(&certs, &["http.listen=127.0.0.1:0"]);
     let connect = |protocols: &[&str]| {
         let mut config =
-            ClientTls { trusted: vec![format!("{certs}/ca.pem").into()], own: Vec::new() }.load().unwrap();
+            ClientTls { trusted: vec![Pem::File(format!("{certs}/ca.pem").into())], own: Vec::new() }
+                .load()
+                .unwrap();
         Arc::make_mut(&mut config).alpn_protocols =
             protocols.iter().map(|it| it.as_bytes().to_vec()).collect();
         let socket = block_on(tokio::net::TcpStream::connect(&broker.http[8..])).unwrap();

@@ -13,7 +13,10 @@ use alluvium_config::{
     SECURITY, TIMEOUT, TOKEN, USER, client_text, toml_error,
 };
 use alluvium_formats::time::parse_duration;
-use alluvium_security::{sasl::Mechanism, tls::ClientTls};
+use alluvium_security::{
+    sasl::Mechanism,
+    tls::{ClientTls, Pem},
+};
 use log_store::config::closest;
 use replication::metadata::access::{Scram, Secret};
 
@@ -195,8 +198,12 @@ fn security(
 }
 
 /// Splits a comma-separated list of paths.
-fn paths(text: &str) -> Vec<PathBuf> {
-    text.split(',').map(str::trim).filter(|path| !path.is_empty()).map(PathBuf::from).collect()
+fn paths(text: &str) -> Vec<Pem> {
+    text.split(',')
+        .map(str::trim)
+        .filter(|path| !path.is_empty())
+        .map(|path| Pem::File(path.into()))
+        .collect()
 }
 
 fn value_name<T: clap::ValueEnum>(value: T) -> String {
@@ -296,7 +303,15 @@ fn read_client_table(file: &Path) -> Result<Vec<(&'static str, String)>, Failure
 impl From<&Settings> for alluvium_client::Options {
     fn from(settings: &Settings) -> Self {
         let Settings { brokers, timeout_ms, client_id, tls, credentials, .. } = settings.clone();
-        Self { brokers, timeout_ms, client_id, tls, credentials, warn: super::notice::warn }
+        Self {
+            brokers,
+            timeout_ms,
+            client_id,
+            tls,
+            credentials,
+            max_response_bytes: 1 << 30,
+            warn: super::notice::warn,
+        }
     }
 }
 

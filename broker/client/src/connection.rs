@@ -8,6 +8,7 @@ use std::{
     collections::HashMap,
     io,
     marker::PhantomData,
+    ops::RangeInclusive,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicBool, AtomicI32, Ordering},
@@ -87,8 +88,6 @@ const CLIENT_APIS: [(i16, &str, i16, i16); 52] = [
     (90, "DescribeShareGroupOffsets", 0, 1),
     (91, "AlterShareGroupOffsets", 0, 0),
 ];
-
-const MAX_RESPONSE_BYTES: usize = 1 << 30;
 
 /// A failure to connect, or to get a response to a request.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -239,7 +238,7 @@ impl Connection {
         let tasks = match &options.tls {
             None => {
                 let (read, write) = stream.into_split();
-                serve(read, write, queue, ends)
+                serve(read, write, queue, ends, options.max_response_bytes)
             }
             Some(tls) => {
                 let tls = tls
@@ -250,7 +249,7 @@ impl Connection {
                     Err(_) => return Err(unreachable("the TLS handshake timed out".to_owned())),
                 };
                 let (read, write) = tokio::io::split(stream);
-                serve(read, write, queue, ends)
+                serve(read, write, queue, ends, options.max_response_bytes)
             }
         };
         let mut connection = Self {
@@ -364,6 +363,15 @@ impl Connection {
         Ok(self.submit_at(request, version))
     }
 
+    /// Like `submit`, in the highest of `versions` that the broker supports. The request must have the fields of all of them.
+    pub fn submit_in<R: Request>(
+        &self,
+        request: &R,
+        versions: RangeInclusive<i16>,
+    ) -> Result<Pending<R>, ConnectionError> {
+        Ok(self.submit_at(request, self.common_version::<R>(versions)?))
+    }
+
     /// Sends a request that gets no response (`acks=0`), and waits until it is written to the socket.
     pub async fn send_without_response<R: Request>(&self, request: &R) -> Result<(), ConnectionError> {
         let version = self.version_of::<R>()?;
@@ -380,7 +388,14 @@ impl Connection {
 
     /// The highest version of `R` that both sides support.
     fn version_of<R: Request>(&self) -> Result<i16, ConnectionError> {
-        let (api, lowest, highest) = client_api(R::KEY);
+        let (_, lowest, highest) = client_api(R::KEY);
+        self.common_version::<R>(lowest..=highest)
+    }
+
+    /// The highest of `versions` that the broker supports.
+    pub fn common_version<R: Request>(&self, versions: RangeInclusive<i16>) -> Result<i16, ConnectionError> {
+        let (api, ..) = client_api(R::KEY);
+        let (lowest, highest) = versions.into_inner();
         let unsupported = || ConnectionError::Unsupported { address: self.address.clone(), api };
         let (min, max) = self.versions.get(&R::KEY).copied().ok_or_else(unsupported)?;
         let version = highest.min(max);
@@ -429,8 +444,9 @@ fn serve(
     write: impl AsyncWrite + Unpin + Send + 'static,
     queue: mpsc::UnboundedReceiver<Outgoing>,
     (waiting, closed): (Waiting, Arc<AtomicBool>),
+    max_bytes: usize,
 ) -> [JoinHandle<()>; 2] {
-    let reader = read_responses(read, Arc::clone(&waiting), Arc::clone(&closed));
+    let reader = read_responses(read, Arc::clone(&waiting), Arc::clone(&closed), max_bytes);
     [tokio::spawn(reader), tokio::spawn(write_requests(write, queue, waiting, closed))]
 }
 
@@ -461,16 +477,25 @@ async fn write_requests(
     close(&waiting, &closed);
 }
 
-async fn read_responses(mut stream: impl AsyncRead + Unpin, waiting: Waiting, closed: Arc<AtomicBool>) {
+async fn read_responses(
+    mut stream: impl AsyncRead + Unpin,
+    waiting: Waiting,
+    closed: Arc<AtomicBool>,
+    max_bytes: usize,
+) {
     // Ignore the result: a read error and EOF both close the connection, which fails all pending requests.
-    let _ = read_frames(&mut stream, &waiting).await;
+    let _ = read_frames(&mut stream, &waiting, max_bytes).await;
     close(&waiting, &closed);
 }
 
-async fn read_frames(stream: &mut (impl AsyncRead + Unpin), waiting: &Waiting) -> io::Result<()> {
+async fn read_frames(
+    stream: &mut (impl AsyncRead + Unpin),
+    waiting: &Waiting,
+    max_bytes: usize,
+) -> io::Result<()> {
     let mut buffer = BytesMut::with_capacity(64 << 10);
     loop {
-        while let Some(frame) = take_frame(&mut buffer)? {
+        while let Some(frame) = take_frame(&mut buffer, max_bytes)? {
             let Some(correlation) = frame.first_chunk::<4>().map(|bytes| i32::from_be_bytes(*bytes)) else {
                 return Err(io::ErrorKind::InvalidData.into());
             };
@@ -486,18 +511,18 @@ async fn read_frames(stream: &mut (impl AsyncRead + Unpin), waiting: &Waiting) -
 }
 
 /// Removes the next complete frame from the buffer and strips its length prefix.
-fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<Bytes>> {
+fn take_frame(buffer: &mut BytesMut, max_bytes: usize) -> io::Result<Option<Bytes>> {
     let Some(prefix) = buffer.first_chunk::<4>() else {
         buffer.reserve(64 << 10);
         return Ok(None);
     };
     let length = u32::from_be_bytes(*prefix) as usize;
-    if length > MAX_RESPONSE_BYTES {
+    if length > max_bytes {
         return Err(io::ErrorKind::InvalidData.into());
     }
     if buffer.len() < 4 + length {
-        // Grow the buffer as data arrives instead of trusting the length prefix.
-        buffer.reserve((4 + length - buffer.len()).min(1 << 20));
+        // Grow the buffer as data arrives instead of trusting the length prefix. A usual fetch needs one allocation.
+        buffer.reserve((4 + length - buffer.len()).min(17 << 20));
         return Ok(None);
     }
     let mut frame = buffer.split_to(4 + length).freeze();

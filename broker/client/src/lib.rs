@@ -73,6 +73,8 @@ pub struct Options {
     pub tls: Option<ClientTls>,
     /// `None` without SASL.
     pub credentials: Option<Credentials>,
+    /// A larger response closes the connection.
+    pub max_response_bytes: usize,
     /// Reports a problem that the client retries or skips.
     pub warn: fn(String),
 }

@@ -77,7 +77,7 @@ fn is_properties(text: &str) -> bool {
 }
 
 /// Parses a properties file as `java.util.Properties` does. For a repeated name, the last value wins.
-fn properties(text: &str) -> BTreeMap<String, String> {
+pub fn properties(text: &str) -> BTreeMap<String, String> {
     let mut pairs = BTreeMap::new();
     let mut lines = text.lines().map(str::trim_start);
     while let Some(first) = lines.next() {

@@ -37,7 +37,7 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 pub use environment::{UnknownVariable, environment_name, unknown_variables};
 pub use error::ConfigError;
-pub use file::client_text;
+pub use file::{client_text, properties};
 pub use listeners::Listener;
 use log_store::config::LogConfig;
 pub use logging::log_filter;

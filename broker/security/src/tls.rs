@@ -24,8 +24,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server::TlsStream};
 use x509_cert::{Certificate, der::Decode};
 
+pub use self::pem::Pem;
 use self::{
-    pem::{identity, names, trusted},
+    pem::{files, identity, names, trusted},
     trust::{Trust, VERSION_1, is_version_1},
 };
 
@@ -59,13 +60,13 @@ pub enum ClientCertificates {
     Required,
 }
 
-/// The certificate files of a TLS client.
+/// The certificates of a TLS client.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientTls {
     /// The CAs trusted to issue broker certificates. If empty, the system trust store is used.
-    pub trusted: Vec<PathBuf>,
+    pub trusted: Vec<Pem>,
     /// The client's own key and certificate.
-    pub own: Vec<PathBuf>,
+    pub own: Vec<Pem>,
 }
 
 /// The certificates that one port uses.
@@ -109,7 +110,7 @@ impl Tls {
                 match read(&settings, &expiry) {
                     Ok(loaded) => {
                         watched.loaded.store(Arc::new(loaded));
-                        tracing::info!("reloaded certificates: {}", names(&settings.keystore));
+                        tracing::info!("reloaded certificates: {}", names(&files(&settings.keystore)));
                     }
                     Err(reason) => {
                         tracing::error!("reload failed; the old certificates stay in use: {reason}")
@@ -144,8 +145,8 @@ impl Tls {
 
 /// File metadata used to detect changes to contents or permissions.
 fn file_stamps(settings: &TlsSettings) -> Vec<Option<(i64, i64, u64, u64)>> {
-    let files = settings.keystore.iter().chain(&settings.truststore);
-    files
+    let paths = settings.keystore.iter().chain(&settings.truststore);
+    paths
         .map(|path| fs::metadata(path).map(|it| (it.ctime(), it.ctime_nsec(), it.ino(), it.len())).ok())
         .collect()
 }
@@ -262,12 +263,12 @@ pub fn provider() -> Arc<CryptoProvider> {
 }
 
 fn read(settings: &TlsSettings, expiry: &IntGauge) -> Result<Loaded, String> {
-    let identity = identity(&settings.keystore)?;
+    let identity = identity(&files(&settings.keystore))?;
     let own = identity.cert.first().and_then(|own| Certificate::from_der(own).ok());
     if identity.cert.first().is_some_and(|own| is_version_1(own)) {
         tracing::warn!(
             "{}: Kafka's clients accept it, but other nodes and the command line do not: {VERSION_1}",
-            names(&settings.keystore)
+            names(&files(&settings.keystore))
         );
     }
     let server = ServerConfig::builder_with_provider(provider())
@@ -275,7 +276,7 @@ fn read(settings: &TlsSettings, expiry: &IntGauge) -> Result<Loaded, String> {
         .map_err(|error| error.to_string())?
         .with_client_cert_verifier(verifier(settings)?)
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
-    let caller = ClientTls { trusted: settings.truststore.clone(), own: settings.keystore.clone() };
+    let caller = ClientTls { trusted: files(&settings.truststore), own: files(&settings.keystore) };
     let caller = (settings.clients == ClientCertificates::Required).then(|| caller.load()).transpose()?;
     if let Some(own) = own {
         expiry.set(own.tbs_certificate.validity.not_after.to_unix_duration().as_secs().cast_signed());
@@ -287,11 +288,12 @@ fn verifier(settings: &TlsSettings) -> Result<Arc<dyn ClientCertVerifier>, Strin
     if settings.clients == ClientCertificates::None {
         return Ok(Arc::new(NoClientAuth));
     }
-    let (roots, listed) = trusted(&settings.truststore)?;
+    let (roots, listed) = trusted(&files(&settings.truststore))?;
     let mut builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
     if settings.clients == ClientCertificates::Requested {
         builder = builder.allow_unauthenticated();
     }
-    let by_issuer = builder.build().map_err(|error| format!("{}: {error}", names(&settings.truststore)))?;
+    let by_issuer =
+        builder.build().map_err(|error| format!("{}: {error}", names(&files(&settings.truststore))))?;
     Ok(Arc::new(Trust { by_issuer, listed }))
 }

@@ -3,6 +3,7 @@
 pub mod api;
 pub(crate) mod dead_letter_route;
 pub(crate) mod group_settings;
+pub(crate) mod mirrored;
 pub(crate) mod protection;
 pub(crate) mod queue_policy;
 pub(crate) mod queue_topic;

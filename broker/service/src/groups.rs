@@ -171,6 +171,18 @@ impl Groups {
         Ok(self.coordinators.admit(broker, context, group_id, |_| bytes)?)
     }
 
+    /// Checks that the coordinator's memory limit leaves room for the offsets that a mirror is about to copy.
+    pub(crate) fn admit_commit(
+        &self,
+        broker: &Broker,
+        context: &Context,
+        commit: OffsetCommit,
+    ) -> Result<(), GroupError> {
+        let group_id = Arc::clone(&commit.group_id);
+        let request = Request::OffsetCommit(commit);
+        Ok(self.coordinators.admit(broker, context, &group_id, |it| it.coordinator.growth(&request))?)
+    }
+
     /// Calls `act` with the group's coordinator and the current time. Returns the result once the changes are
     /// committed.
     pub(crate) async fn execute<T>(

@@ -86,7 +86,8 @@ impl Keys {
 
 pub(crate) fn require_index(topic: &Topic) -> Result<(), ServiceError> {
     match topic.config.has_key_index {
-        true => Ok(()),
+        // The index expects to make every append itself.
+        true => topic.require_unmirrored(),
         false => Err(ServiceError::invalid(format!(
             "topic '{}' has no key index: create a topic with key.index.enable=true",
             topic.name()

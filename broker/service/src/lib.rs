@@ -33,6 +33,7 @@ pub mod launch;
 pub mod limits;
 pub mod memory;
 pub mod metrics;
+mod mirrors;
 mod monitoring;
 mod mqtt;
 pub mod operations;

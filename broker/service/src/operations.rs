@@ -19,6 +19,7 @@ pub use crate::configs::api as configs;
 pub use crate::groups::api as groups;
 pub use crate::jobs::api as jobs;
 pub use crate::keys::api as keys;
+pub use crate::mirrors::api as mirrors;
 pub use crate::monitoring::api as monitoring;
 pub use crate::mqtt::api as mqtt;
 pub use crate::queues::api as queues;

@@ -16,7 +16,7 @@ use arc_swap::ArcSwap;
 use imbl::{HashMap, ordmap::DiffItem};
 use log_store::config::LogConfig;
 use replication::{
-    Node, Partition,
+    Node, Partition, ReplicationError,
     metadata::{MetadataImage, TopicInfo},
 };
 use uuid::Uuid;
@@ -88,6 +88,11 @@ impl Topic {
     /// Whether the topic keeps the unfinished records of the share group that has its name.
     pub(crate) fn has_queue(&self) -> bool {
         self.config.has_jobs || self.config.awaited_groups.iter().any(|group| **group == **self.name())
+    }
+
+    /// Fails while a mirror writes the topic.
+    pub(crate) fn require_unmirrored(&self) -> Result<(), ServiceError> {
+        self.config.mirror.map_or(Ok(()), |state| Err(ReplicationError::Mirrored(state).into()))
     }
 
     pub(crate) fn required_in_sync(&self, index: i32) -> RequiredInSync {

@@ -17,6 +17,7 @@ const MODULES: &[fn(&mut Broker)] = &[
     crate::transactions::register,
     crate::append::register,
     crate::queues::register,
+    crate::mirrors::register,
     crate::jobs::register,
     crate::amqp::register,
     crate::sqs::register,

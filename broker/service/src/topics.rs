@@ -94,6 +94,19 @@ pub(crate) fn place_topic(
     Ok(placed)
 }
 
+/// Places the partitions that bring a topic to `total`. They continue the round-robin order of the existing ones.
+pub(crate) fn place_added(
+    broker: &Broker,
+    topic: &TopicInfo,
+    total: i32,
+) -> Result<Vec<Vec<i32>>, MetadataError> {
+    let factor = i16::try_from(topic.partitions.first().map_or(1, Vec::len)).unwrap_or(i16::MAX);
+    let brokers = candidates(broker, factor);
+    let leader = topic.partitions.first().and_then(|replicas| replicas.first());
+    let first = brokers.iter().position(|(broker, _)| Some(broker) == leader).unwrap_or(0);
+    Ok(place_replicas(&brokers, first, total, factor)?.into_iter().skip(topic.partitions.len()).collect())
+}
+
 /// Interleaves brokers by rack: the first of each rack, then the second, and so on. A broker without a rack counts as
 /// its own rack.
 fn by_racks<'a>(brokers: impl Iterator<Item = &'a Candidate>) -> impl Iterator<Item = &'a Candidate> {

@@ -1,12 +1,9 @@
-//! Keys and certificates in PEM files.
+//! Keys and certificates in the PEM format.
 
-use std::{
-    fs,
-    os::unix::fs::PermissionsExt,
-    path::{Path, PathBuf},
-};
+use std::{fmt, fs, os::unix::fs::PermissionsExt, path::PathBuf};
 
 use alluvium_formats::text_input::decode_text;
+use replication::metadata::access::Secret;
 use rustls::{
     RootCertStore,
     pki_types::{
@@ -23,29 +20,79 @@ use x509_cert::{
 
 use super::provider;
 
+/// Where keys or certificates come from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Pem {
+    File(PathBuf),
+    /// The value of the setting `name`.
+    Text {
+        name: String,
+        text: Secret,
+    },
+}
+
+impl From<PathBuf> for Pem {
+    fn from(path: PathBuf) -> Self {
+        Self::File(path)
+    }
+}
+
+impl fmt::Display for Pem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File(path) => path.display().fmt(f),
+            Self::Text { name, .. } => f.write_str(name),
+        }
+    }
+}
+
+impl Pem {
+    /// The text.
+    ///
+    /// # Errors
+    /// The file cannot be read, or has a binary format.
+    pub fn read(&self) -> Result<Vec<u8>, String> {
+        let bytes = match self {
+            Self::File(path) => fs::read(path).map_err(|error| format!("{self}: {error}"))?,
+            Self::Text { text, .. } => return Ok(text.0.clone()),
+        };
+        let kind = match bytes.as_slice() {
+            [0xfe, 0xed, 0xfe, 0xed, ..] => "a Java KeyStore",
+            [0x30, 0x80..=0x84, ..] => "a PKCS #12 store or DER",
+            // Text outside the PEM blocks may be in any encoding.
+            _ => return Ok(decode_text(&bytes).map_or(bytes, String::into_bytes)),
+        };
+        Err(format!(
+            "{self}: this is {kind}, and only PEM is read. `keytool -importkeystore -srckeystore FILE -destkeystore NEW.p12 \
+             -deststoretype pkcs12` and `openssl pkcs12 -in NEW.p12 -nodes -out NEW.pem` convert it"
+        ))
+    }
+}
+
 /// Loads the certificate chain and private key of one server or client. They may be spread over several files.
 ///
 /// # Errors
 /// The key or certificate is missing, or a file cannot be read.
-pub(super) fn identity(files: &[PathBuf]) -> Result<CertifiedKey, String> {
+pub(super) fn identity(files: &[Pem]) -> Result<CertifiedKey, String> {
     let (mut chain, mut key) = (Vec::new(), None);
     for path in files {
-        let bytes = contents(path)?;
+        let bytes = path.read()?;
         chain.extend(certificates(path, &bytes)?);
         if let Ok(found) = PrivateKeyDer::from_pem_slice(&bytes) {
             key = Some(found);
-            let mode = fs::metadata(path).map_or(0, |found| found.permissions().mode());
+            let mode = match path {
+                Pem::File(path) => fs::metadata(path).map_or(0, |found| found.permissions().mode()),
+                Pem::Text { .. } => 0,
+            };
             if mode & 0o007 != 0 {
                 tracing::warn!(
-                    "{}: this private key is accessible to all users on this machine (mode {:o})",
-                    path.display(),
+                    "{path}: this private key is accessible to all users on this machine (mode {:o})",
                     mode & 0o777
                 );
             }
         } else if String::from_utf8_lossy(&bytes).contains("BEGIN ENCRYPTED PRIVATE KEY") {
             return Err(format!(
-                "{}: the private key is encrypted; decrypt it with `openssl pkcs8 -in KEY -out NEW`",
-                path.display()
+                "{path}: the private key is encrypted; decrypt it with `openssl pkcs8 -in KEY -out NEW`"
             ));
         }
     }
@@ -92,13 +139,11 @@ fn certified(
 ///
 /// # Errors
 /// The files contain no certificate, or a file cannot be read.
-pub(super) fn trusted(files: &[PathBuf]) -> Result<(RootCertStore, Vec<CertificateDer<'static>>), String> {
+pub(super) fn trusted(files: &[Pem]) -> Result<(RootCertStore, Vec<CertificateDer<'static>>), String> {
     let (mut roots, mut listed) = (RootCertStore::empty(), Vec::new());
     for path in files {
-        for certificate in certificates(path, &contents(path)?)? {
-            roots
-                .add(certificate.clone())
-                .map_err(|_| format!("{}: a certificate is malformed", path.display()))?;
+        for certificate in certificates(path, &path.read()?)? {
+            roots.add(certificate.clone()).map_err(|_| format!("{path}: a certificate is malformed"))?;
             if !may_issue(&certificate)
                 && let Some(anchor) = roots.roots.last_mut()
             {
@@ -125,27 +170,16 @@ fn may_issue(certificate: &[u8]) -> bool {
     })
 }
 
-fn certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+fn certificates(path: &Pem, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(bytes).collect();
     // Discard the parser's error, which may quote a line of the private key.
-    found.map_err(|_: pem::Error| format!("{}: a block between BEGIN and END is malformed", path.display()))
+    found.map_err(|_: pem::Error| format!("{path}: a block between BEGIN and END is malformed"))
 }
 
-fn contents(path: &Path) -> Result<Vec<u8>, String> {
-    let bytes = fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
-    let kind = match bytes.as_slice() {
-        [0xfe, 0xed, 0xfe, 0xed, ..] => "a Java KeyStore",
-        [0x30, 0x80..=0x84, ..] => "a PKCS #12 store or DER",
-        // Text outside the PEM blocks may be in any encoding.
-        _ => return Ok(decode_text(&bytes).map_or(bytes, String::into_bytes)),
-    };
-    Err(format!(
-        "{}: this is {kind}, and only PEM is read. `keytool -importkeystore -srckeystore FILE -destkeystore NEW.p12 -deststoretype \
-         pkcs12` and `openssl pkcs12 -in NEW.p12 -nodes -out NEW.pem` convert it",
-        path.display()
-    ))
+pub(super) fn names(files: &[Pem]) -> String {
+    files.iter().map(Pem::to_string).collect::<Vec<_>>().join(", ")
 }
 
-pub(super) fn names(files: &[PathBuf]) -> String {
-    files.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(", ")
+pub(super) fn files(paths: &[PathBuf]) -> Vec<Pem> {
+    paths.iter().cloned().map(Pem::File).collect()
 }

@@ -20,6 +20,7 @@ use std::{
 };
 
 use alluvium_security::log_limit::LineLimit;
+use log_store::config::{MIRROR_STATE, MirrorState};
 use replication::Partition;
 
 use crate::{broker::Broker, context::Context, memory::state::StateMemory};
@@ -63,7 +64,7 @@ fn pools(broker: &Broker) -> Vec<Pool> {
     let (limit, nodes) =
         (broker.state::<ProducerMemory>().0.limit() / ENTRY_BYTES, broker.node.metadata().brokers.len());
     let mut partitions = broker.node.partitions();
-    partitions.retain(|(.., it)| it.producer_count() > 0);
+    partitions.retain(|(.., it)| it.producer_count() > 0 && it.mirror_state().is_none());
     let mut placed: BTreeMap<(i32, i32), Vec<Arc<Partition>>> = BTreeMap::new();
     for (topic, index, partition) in partitions.iter().filter(|_| nodes > 1) {
         let assigned = topic.partitions.get(*index as usize).map_or(&[][..], Vec::as_slice);
@@ -155,6 +156,25 @@ fn expire_marker_only(broker: &Broker) {
     );
 }
 
+/// A mirror copies producers without admission, and only their open transactions matter here.
+async fn expire_mirrored(broker: &Broker) {
+    let is_copying = |it: &Partition| it.mirror_state().is_some_and(MirrorState::is_copying);
+    let mut replicas = broker.node.partitions();
+    replicas.retain(|(.., it)| is_copying(it) && it.producer_count() + it.marker_only_producers() > 0);
+    // A follower with stale metadata may already have the batches of clients. It had none before a confirmed image in which
+    // the topic is still mirrored.
+    let before_ms = broker.clock.now_ms();
+    if replicas.is_empty() {
+        return;
+    }
+    let Ok(image) = broker.node.confirmed_metadata().await else { return };
+    for (topic, _, replica) in replicas {
+        if image.topics_by_id.get(&topic.id).is_some_and(|it| it.configs.contains_key(MIRROR_STATE)) {
+            replica.expire_producers(before_ms);
+        }
+    }
+}
+
 /// Periodically checks each `Pool` of replicas. If a pool holds more than half its limit of producer entries, idle
 /// producers are expired before `producer.id.expiration.ms`.
 pub(crate) async fn watch(broker: Weak<Broker>) {
@@ -171,6 +191,7 @@ pub(crate) async fn watch(broker: Weak<Broker>) {
             continue;
         }
         expire_marker_only(&broker);
+        expire_mirrored(&broker).await;
         let now_ms = broker.clock.expiry_ms();
         let expire = |it: &Arc<Partition>, minutes: i64| it.expire_producers(now_ms - minutes * 60_000);
         let pools = pools(&broker);

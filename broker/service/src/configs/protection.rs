@@ -33,7 +33,7 @@ pub(crate) async fn confirm_unprotected(caller: &Caller, topic: Uuid) -> Result<
 }
 
 /// Rejects the `next` settings of a topic if it stays protected, and would keep fewer records.
-pub(super) fn check_topic(
+pub(crate) fn check_topic(
     broker: &Broker,
     name: &str,
     current: &Configs,

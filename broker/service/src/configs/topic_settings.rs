@@ -1,7 +1,7 @@
 //! The rules for a topic's settings, and its replication factor.
 
 use alluvium_protocol::ErrorCode;
-use log_store::config::{DELETION_PROTECTION, DISK_TARGET, SCHEMA_OWNER};
+use log_store::config::{DELETION_PROTECTION, DISK_TARGET, MIRROR_SETTINGS, SCHEMA_OWNER};
 use replication::metadata::{Configs, TopicInfo};
 
 use crate::{broker::Broker, error::ServiceError};
@@ -9,6 +9,12 @@ use crate::{broker::Broker, error::ServiceError};
 /// Checks the settings that depend on each other. `current` is `None` for a new topic. The key index is fixed at creation,
 /// because it relies on every record having passed its rules.
 pub(crate) fn check_settings(current: Option<&Configs>, next: &Configs) -> Result<(), ServiceError> {
+    if let Some(own) =
+        MIRROR_SETTINGS.iter().find(|it| current.and_then(|all| all.get(it.name)) != next.get(it.name))
+    {
+        let reason = format!("'{}' cannot be changed: use 'alluvium mirror'", own.name);
+        return Err(ServiceError::new(ErrorCode::InvalidConfig, reason));
+    }
     let is_on = |configs: &Configs, name: &str| configs.get(name).is_some_and(|it| it == "true");
     let is_changed = |name: &&str| current.is_some_and(|current| is_on(current, name) != is_on(next, name));
     let reason = match ["jobs.enable", "key.index.enable"].into_iter().find(is_changed) {

@@ -2,7 +2,7 @@
 
 use alluvium_protocol::ErrorCode;
 use consumer_groups::{GroupError, transactions::TransactionError};
-use log_store::batch::BatchError;
+use log_store::{batch::BatchError, config::MirrorState};
 use replication::{
     ReplicationError,
     metadata::{MetadataError, access::acl::ResourceType},
@@ -19,7 +19,8 @@ impl HasErrorCode for ReplicationError {
                 ErrorCode::NotLeaderOrFollower
             }
             Self::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,
-            Self::NotEnoughReplicas => ErrorCode::NotEnoughReplicas,
+            Self::Mirrored(MirrorState::Mirroring) => ErrorCode::PolicyViolation,
+            Self::NotEnoughReplicas | Self::Mirrored(_) => ErrorCode::NotEnoughReplicas,
             Self::OutOfOrderSequence { .. } => ErrorCode::OutOfOrderSequenceNumber,
             Self::ProducerFenced { .. } => ErrorCode::InvalidProducerEpoch,
             Self::NotInTransaction { .. } => ErrorCode::InvalidTxnState,

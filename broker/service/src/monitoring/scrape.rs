@@ -3,6 +3,7 @@
 //! its committed offsets.
 
 mod families;
+mod mirrors;
 mod queues;
 mod schemas;
 
@@ -81,6 +82,7 @@ pub(crate) async fn render(broker: &Arc<Broker>) -> String {
     groups(broker, &lags, &mut families, &mut budget);
     queues::add(broker, &mut families).await;
     schemas::add(broker, &mut families);
+    mirrors::add(broker, &mut families);
     topics(broker, &mut families, &mut budget);
     if broker.config.metrics_partition_level == PartitionLevel::Auto {
         families.add(

@@ -118,6 +118,7 @@ async fn owned_topic(
                     .await?;
             }
             Some(topic) if adopts && topic.partition_count() == 1 => {
+                topic.require_unmirrored()?;
                 feature_levels::raise(broker, (SCHEMAS, 1)).await?;
                 let values = CONFIGS.map(|(name, value)| (name.into(), Some(value.into())));
                 configs::alter(&Caller::of(broker), configs::TOPIC, name, values.into()).await?;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use alluvium_protocol::{ErrorCode, Str};
-use log_store::config::DELETION_PROTECTION;
+use log_store::config::{DELETION_PROTECTION, MIRROR_SETTINGS};
 use replication::metadata::{
     Configs,
     access::acl::{
@@ -150,6 +150,7 @@ fn safeguards(current: &Configs) -> Configs {
     let mut kept = current.clone();
     kept.retain(|name, _| {
         [DELETION_PROTECTION, "node.state", "feature.levels.hold"].contains(&name.as_str())
+            || MIRROR_SETTINGS.iter().any(|it| it.name == name)
     });
     kept
 }

@@ -15,7 +15,7 @@ use crate::{
     broker::Broker,
     configs::{
         dead_letter_route::{Editor, mark_author},
-        group_settings, protection,
+        group_settings, mirrored, protection,
         queue_policy::QueuePolicy,
         queue_topic, topic_settings,
     },
@@ -61,6 +61,7 @@ pub(super) async fn update(
                 let mut next = normalized(&change(current, find_topic_setting)?).map_err(invalid)?;
                 queue_topic::check(&own, &name, &mut next)?;
                 topic_settings::check_settings(Some(current), &next)?;
+                mirrored::check_change(&own, current, &next)?;
                 protection::check_topic(&own, &name, current, &next)?;
                 Ok(if validate_only { current.clone() } else { next })
             };

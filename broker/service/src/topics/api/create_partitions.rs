@@ -98,6 +98,7 @@ async fn add(
         return Err(ServiceError::new(ErrorCode::InvalidPartitions, reason));
     }
     require_unowned(broker, info.id)?;
+    broker.partitions.topic_by_id(info.id).map_or(Ok(()), |it| it.require_unmirrored())?;
     let added = assign_replicas(broker, info, topic)?;
     if validate_only {
         return Ok(());
@@ -153,16 +154,7 @@ fn assign_replicas(
         Some(assignments) => {
             manual_assignment(assignments, total - current, factor, &broker.node.metadata().eligible_nodes())
         }
-        None => {
-            // Compute the placement of all partitions, so that the new ones continue the round-robin order of the
-            // existing ones.
-            let factor = i16::try_from(factor).unwrap_or(i16::MAX);
-            let brokers = topics::candidates(broker, factor);
-            let leader = info.partitions.first().and_then(|replicas| replicas.first());
-            let first = brokers.iter().position(|(broker, _)| Some(broker) == leader).unwrap_or(0);
-            let all = topics::place_replicas(&brokers, first, topic.count, factor)?;
-            Ok(all.into_iter().skip(current).collect())
-        }
+        None => Ok(topics::place_added(broker, info, topic.count)?),
     }
 }
 

@@ -108,6 +108,7 @@ pub async fn trim(caller: &Caller, topic: &Topic, offsets: &BTreeMap<i32, i64>) 
     let caller = &with_api(caller, "DeleteRecords", 2);
     AccessCheck::new(&caller.broker, &caller.context).require(Delete, (ResourceType::Topic, topic.name()))?;
     confirm_unprotected(caller, topic.id()).await?;
+    topic.require_unmirrored()?;
     if !topic.config.cleanup_policy.delete {
         return Err(ServiceError::invalid("a topic with cleanup.policy=compact cannot be trimmed"));
     }

@@ -1,0 +1,154 @@
+//! The front end of mirrors. It fetches from another cluster, as an ordinary consumer does, instead of listening.
+//!
+//! ```text
+//!  every node       `copier` ── places the partitions that this node leads ──> a `session` for each source broker
+//!                                                                                └ a `follower` for each partition
+//!  the controller   `supervisor` ── `topics` every 5 s;  `offsets` and `promotion` in rounds
+//!  on request       `survey` before a creation;  `compare` for a verification
+//! ```
+//! All of it runs on one thread, and reaches the source through `source`. `alluvium_service::mirrors` has the state in
+//! this cluster, and the invariants. `deploy/MIRRORS.md` is the manual.
+
+mod compare;
+mod copier;
+mod fingerprint;
+mod follower;
+mod groups;
+mod offsets;
+mod promotion;
+mod session;
+mod source;
+mod supervisor;
+mod survey;
+mod throttle;
+mod topics;
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use alluvium_protocol::ErrorCode;
+use alluvium_service::{
+    error::ServiceError,
+    operations::mirrors::{
+        Comparison, Settings,
+        host::Host,
+        source::{CompareRequest, Source, Survey},
+    },
+};
+use futures_util::{FutureExt, future::BoxFuture};
+use tokio::{runtime::Handle, task::JoinHandle};
+
+/// How often the tasks are matched with the metadata, with and without mirrors.
+const TICK: Duration = Duration::from_millis(100);
+const IDLE_TICK: Duration = Duration::from_millis(500);
+
+/// Runs this node's part of all mirrors until `runtime` stops.
+pub fn start(host: Host, runtime: &Handle) {
+    host.set_source(Box::new(Requests(runtime.clone())));
+    runtime.spawn(replication::supervise("mirrors", move || run(host.clone())).boxed());
+}
+
+/// A task that ends when this is dropped.
+struct Task(JoinHandle<()>);
+
+impl Task {
+    fn spawn(task: BoxFuture<'static, ()>) -> Self {
+        Self(tokio::spawn(task))
+    }
+
+    fn is_finished(&self) -> bool {
+        self.0.is_finished()
+    }
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// What the tasks of one mirror share. They start anew when its settings change.
+struct Context {
+    host: Host,
+    name: String,
+    settings: Arc<Settings>,
+    cluster_id: String,
+}
+
+impl Context {
+    fn source(&self) -> source::Source {
+        source::Source::new(&self.settings, Some(self.cluster_id.clone()))
+    }
+
+    fn now_ms(&self) -> i64 {
+        self.host.broker().clock.now_ms()
+    }
+}
+
+struct Running {
+    context: Arc<Context>,
+    copier: Task,
+    supervisor: Option<Task>,
+}
+
+async fn run(host: Host) {
+    let mut running: HashMap<String, Running> = HashMap::new();
+    let mut had_mirrors = false;
+    for tick in 0_u64.. {
+        let view = host.view();
+        let wanted = view.mirrors.values().filter(|it| !it.is_paused());
+        let wanted = HashMap::<_, _>::from_iter(
+            wanted.filter_map(|it| Some((&it.name, (it, it.settings.as_ref().ok()?)))),
+        );
+        running.retain(|name, it| {
+            let is_unchanged =
+                wanted.get(name).is_some_and(|(_, settings)| Arc::ptr_eq(settings, &it.context.settings));
+            is_unchanged && !it.copier.is_finished()
+        });
+        for (name, (mirror, settings)) in wanted {
+            let tasks = running.entry(name.clone()).or_insert_with(|| {
+                let cluster_id = mirror.source_cluster_id().to_owned();
+                let context = Arc::new(Context {
+                    host: host.clone(),
+                    name: name.clone(),
+                    settings: Arc::clone(settings),
+                    cluster_id,
+                });
+                Running {
+                    copier: Task::spawn(copier::run(Arc::clone(&context)).boxed()),
+                    supervisor: None,
+                    context,
+                }
+            });
+            tasks.supervisor.take_if(|it| it.is_finished() || !host.is_controller());
+            if host.is_controller() && tasks.supervisor.is_none() {
+                tasks.supervisor = Some(Task::spawn(supervisor::run(Arc::clone(&tasks.context)).boxed()));
+            }
+        }
+        let has_mirrors = !view.mirrors.is_empty();
+        if had_mirrors && (!has_mirrors || tick.is_multiple_of(10)) {
+            host.forget_unused();
+        }
+        had_mirrors = has_mirrors;
+        drop(view);
+        tokio::time::sleep(if has_mirrors { TICK } else { IDLE_TICK }).await;
+    }
+}
+
+/// Runs the operations' requests on the mirrors' thread.
+struct Requests(Handle);
+
+impl Source for Requests {
+    fn survey(&self, settings: Arc<Settings>) -> BoxFuture<'static, Result<Survey, String>> {
+        self.0
+            .spawn(survey::run(settings).boxed())
+            .map(|it| it.map_err(|_| "this node is stopping".to_owned())?)
+            .boxed()
+    }
+
+    fn compare(&self, request: CompareRequest) -> BoxFuture<'static, Result<Comparison, ServiceError>> {
+        self.0
+            .spawn(compare::run(request).boxed())
+            .map(|it| it.map_err(|_| ErrorCode::NotLeaderOrFollower)?)
+            .boxed()
+    }
+}

@@ -1,0 +1,319 @@
+//! Copies group offsets, in rounds.
+//!
+//! An application's input offset can arrive before its output records, and a failover would then skip that input for good.
+//! So each round, in this order:
+//! 1. reads the groups' offsets,
+//! 2. reads the source's high watermarks,
+//! 3. waits until the last stable offsets here have reached them,
+//! 4. commits the offsets.
+//!
+//! Partitions that have failed or have never caught up are not awaited, and their own offsets are clamped.
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use alluvium_service::operations::mirrors::{
+    GroupKind, GroupOffset, GroupOffsets, Mirror, MirroredTopic, PartitionProgress, Severity,
+};
+use futures_util::{FutureExt, StreamExt, stream};
+use tokio::time::{Instant, sleep};
+use uuid::Uuid;
+
+use crate::{
+    Context, TICK,
+    groups::{self, Group, Groups},
+    promotion::Promotions,
+    source::{Cluster, Key, Source},
+    topics,
+};
+
+/// Unchanged offsets are sent again this often, because their group may have had members here, or they were deleted.
+const RESEND_INTERVAL: Duration = Duration::from_secs(60);
+const CONCURRENT_COMMITS: usize = 128;
+/// The most offsets in one commit.
+const OFFSETS_PER_COMMIT: usize = 1000;
+/// Kafka's ID of the source of a value that is set on a group.
+const GROUP_OVERRIDE: i8 = 8;
+
+pub(crate) type Progress = HashMap<(Uuid, i32), PartitionProgress>;
+
+/// What one round has read.
+pub(crate) struct Round {
+    pub(crate) began: Instant,
+    /// As of before the reads.
+    pub(crate) mirror: Arc<Mirror>,
+    pub(crate) cluster: Cluster,
+    pub(crate) groups: Groups,
+    /// A partition is missing if its leader has not responded.
+    pub(crate) ends: HashMap<Key, i64>,
+}
+
+struct Rounds<'a> {
+    context: &'a Context,
+    source: Source,
+    promotions: Promotions,
+    /// What the coordinators here have accepted since `resent`.
+    sent: HashMap<String, GroupOffsets>,
+    resent: Instant,
+    /// The share groups whose settings have been copied.
+    configured: HashSet<String>,
+}
+
+pub(crate) async fn run(context: &Context) {
+    let mut rounds = Rounds {
+        context,
+        source: context.source(),
+        promotions: Promotions::default(),
+        sent: HashMap::new(),
+        resent: Instant::now(),
+        configured: HashSet::new(),
+    };
+    loop {
+        let began = Instant::now();
+        let mirror = context.host.mirror(&context.name).filter(|it| it.copied().next().is_some());
+        let is_idle = mirror.is_none();
+        if let Some(mirror) = mirror
+            && let Err(reason) = rounds.round(mirror).await
+        {
+            rounds.report_wait(reason);
+        }
+        // A promotion does not wait for the interval.
+        let is_promoting = || context.host.mirror(&context.name).is_some_and(|it| has_promotion(&it));
+        loop {
+            sleep(TICK).await;
+            if is_idle
+                || began.elapsed() + TICK / 2 >= context.settings.offset_sync_interval
+                || is_promoting()
+            {
+                break;
+            }
+        }
+    }
+}
+
+fn has_promotion(mirror: &Mirror) -> bool {
+    mirror.copied().any(|it| it.promotion().is_some())
+}
+
+/// Whether group offsets wait for a partition.
+fn is_awaited(topic: &MirroredTopic, index: i32, progress: Option<&PartitionProgress>) -> bool {
+    let has_failed = progress
+        .and_then(|it| it.problem.as_ref())
+        .is_some_and(|(severity, _)| *severity >= Severity::Failed);
+    let has_caught_up = topic.caught_up_ms().is_some() || progress.is_some_and(|it| it.behind_ms.is_some());
+    has_caught_up && !has_failed && topic.divergence(index).is_none()
+}
+
+impl Rounds<'_> {
+    async fn round(&mut self, mirror: Arc<Mirror>) -> Result<(), String> {
+        let Context { host, name, settings, .. } = self.context;
+        let began = Instant::now();
+        let cluster =
+            self.source.metadata(Some(mirror.copied().map(|it| &**it.name()).collect()), false).await?;
+        let groups = groups::read(&self.source, &cluster, settings).await;
+        let leaders = mirror.copied().flat_map(|topic| {
+            let cluster = &cluster;
+            topic.indexes().filter_map(move |index| {
+                Some((
+                    (Arc::clone(topic.name()), index),
+                    cluster.leader(topic.name(), topic.source_id, index).ok()?,
+                ))
+            })
+        });
+        let ends = self.source.ends(leaders.collect()).await;
+        let round = Round { began, mirror, cluster, groups, ends };
+        self.promotions.note_ends(&round);
+        let progress = self.wait_for_records(&round).await?;
+        let is_ready = self.promotions.any_is_ready(&round, &progress);
+        if is_ready || self.resent.elapsed() >= RESEND_INTERVAL {
+            self.sent.clear();
+            self.resent = began;
+        }
+        let copies =
+            Vec::from_iter(round.groups.all.iter().filter_map(|group| copy_of(group, &round, &progress)));
+        let count = copies.len();
+        let problem = self.commit(copies).await.or(round.groups.problem.clone());
+        host.report(name, |report| {
+            report.groups = count;
+            report.offsets_read = if problem.is_none() { Some(began) } else { report.offsets_read };
+            report.offsets_problem.clone_from(&problem);
+        });
+        self.promotions.advance(self.context, &round, &progress, problem).await;
+        Ok(())
+    }
+
+    /// Waits until each awaited partition has all that the source had after the offsets were read.
+    async fn wait_for_records(&self, round: &Round) -> Result<Progress, String> {
+        let Context { host, name, .. } = self.context;
+        let mut interval = TICK / 10;
+        loop {
+            let progress = host.progress(name).await;
+            let Some(current) = host.mirror(name) else { return Err("the mirror is deleted".to_owned()) };
+            self.store_caught_up(&current, &progress).await;
+            let Some(wait) = first_wait(round, &current, &progress)? else { return Ok(progress) };
+            if round.began.elapsed() > 5 * TICK {
+                self.report_wait(wait);
+            }
+            sleep(interval).await;
+            interval = (2 * interval).min(5 * TICK);
+        }
+    }
+
+    fn report_wait(&self, reason: String) {
+        let Context { host, name, .. } = self.context;
+        let promotions = Vec::from_iter(
+            host.mirror(name).iter().flat_map(|it| it.copied()).filter_map(|it| it.promotion()),
+        );
+        host.report(name, |report| {
+            report.promotions = promotions.into_iter().map(|it| (it, reason.clone())).collect();
+            report.offsets_problem = Some(reason);
+        });
+    }
+
+    /// Makes it known to later leaders and controllers that a topic has caught up.
+    async fn store_caught_up(&self, mirror: &Mirror, progress: &Progress) {
+        let now_ms = self.context.now_ms();
+        let times = mirror.copied().filter_map(|topic| {
+            let live = topic.indexes().filter(|index| topic.divergence(*index).is_none());
+            let behind = live
+                .map(|index| progress.get(&(topic.id(), index))?.behind_ms)
+                .collect::<Option<Vec<_>>>()?;
+            Some((&**topic, now_ms - behind.into_iter().max()?))
+        });
+        // The next round tries again.
+        let _ = self.context.host.store_caught_up(&self.context.name, times.collect()).await;
+    }
+
+    /// Returns the first error.
+    async fn commit(&mut self, mut copies: Vec<GroupOffsets>) -> Option<String> {
+        let host = &self.context.host;
+        let current = HashSet::<_>::from_iter(copies.iter().map(|it| &it.group));
+        self.sent.retain(|group, _| current.contains(group));
+        self.configured.retain(|group| current.contains(group));
+        copies.retain(|it| self.sent.get(&it.group) != Some(it));
+        let mut problem = self.copy_settings(&copies).await.err();
+        let commits = Vec::from_iter(copies.into_iter().map(|copy| {
+            async move {
+                for offsets in copy.offsets.chunks(OFFSETS_PER_COMMIT) {
+                    let part = GroupOffsets {
+                        group: copy.group.clone(),
+                        kind: copy.kind,
+                        offsets: offsets.to_vec(),
+                    };
+                    host.commit(part).await.map_err(|it| {
+                        format!("the offsets of group '{}' cannot be stored here: {}", copy.group, it.reason)
+                    })?;
+                }
+                Ok(copy)
+            }
+            .boxed()
+        }));
+        let mut commits = stream::iter(commits).buffer_unordered(CONCURRENT_COMMITS);
+        while let Some(result) = commits.next().await {
+            match result {
+                Ok(copy) => _ = self.sent.insert(copy.group.clone(), copy),
+                Err(reason) => _ = problem.get_or_insert(reason),
+            }
+        }
+        problem
+    }
+
+    async fn copy_settings(&mut self, copies: &[GroupOffsets]) -> Result<(), String> {
+        let new =
+            copies.iter().filter(|it| it.kind == GroupKind::Share && !self.configured.contains(&it.group));
+        let names = Vec::from_iter(new.map(|it| it.group.as_str()));
+        for result in topics::describe_configs(&self.source, topics::GROUP, &names).await? {
+            let group = result.resource_name.to_string();
+            let own = result.configs.iter().filter(|it| it.config_source == GROUP_OVERRIDE);
+            let settings = BTreeMap::from_iter(
+                own.filter_map(|it| Some((it.name.to_string(), it.value.as_ref()?.to_string()))),
+            );
+            match self.context.host.copy_group_settings(&group, settings).await {
+                Err(error) if error.error.is_retriable() => return Err(error.reason),
+                Err(error) => tracing::warn!(
+                    mirror = self.context.name,
+                    group,
+                    "the group's settings are not copied: {}",
+                    error.reason
+                ),
+                Ok(()) if result.error_code != 0 => {
+                    tracing::warn!(
+                        mirror = self.context.name,
+                        group,
+                        "the group's settings are not copied: {}",
+                        crate::source::explain(result.error_code)
+                    );
+                }
+                Ok(()) => {}
+            }
+            self.configured.insert(group);
+        }
+        Ok(())
+    }
+}
+
+/// What the round still waits for. Fails if it can never finish.
+fn first_wait(round: &Round, current: &Mirror, progress: &Progress) -> Result<Option<String>, String> {
+    let is_copied = |topic: &MirroredTopic| {
+        current.topics.get(topic.name()).is_some_and(|it| it.id() == topic.id() && it.state.is_copying())
+    };
+    let mut wait = None;
+    for topic in round.mirror.copied().filter(|it| is_copied(it)) {
+        let name = topic.name();
+        for index in topic.indexes() {
+            let local = progress.get(&(topic.id(), index));
+            if !is_awaited(&current.topics[name], index, local) {
+                continue;
+            }
+            let end = *round
+                .ends
+                .get(&(Arc::clone(name), index))
+                .ok_or_else(|| format!("the source does not report the end of {name}-{index}"))?;
+            if wait.is_none() {
+                wait = match local {
+                    None => Some(format!("{name}-{index} has no leader here")),
+                    Some(local) if local.high_watermark < end => {
+                        Some(format!("{name}-{index} has not reached offset {end}"))
+                    }
+                    Some(local) if local.last_stable < end => Some(format!(
+                        "{name}-{index} has an open transaction at offset {}",
+                        local.last_stable
+                    )),
+                    Some(_) => None,
+                };
+            }
+        }
+    }
+    Ok(wait)
+}
+
+/// A group's offsets in the copied topics, if it has any.
+fn copy_of(group: &Group, round: &Round, progress: &Progress) -> Option<GroupOffsets> {
+    let offsets = group.offsets.iter().filter_map(|((name, index), offset, metadata)| {
+        let topic = round
+            .mirror
+            .topics
+            .get(name)
+            .filter(|it| it.state.is_copying() && it.indexes().contains(index))?;
+        // In a log that has diverged, the source's offsets mean other records.
+        let is_recreated = round
+            .cluster
+            .topics
+            .get(name)
+            .is_some_and(|it| !topic.source_id.is_nil() && it.id != topic.source_id);
+        if is_recreated || topic.divergence(*index).is_some() {
+            return None;
+        }
+        let local = progress.get(&(topic.id(), *index))?;
+        let is_complete =
+            round.ends.get(&(Arc::clone(name), *index)).is_some_and(|end| local.last_stable >= *end);
+        let offset = if is_complete { *offset } else { local.last_stable.min(*offset) };
+        Some(GroupOffset { partition: (topic.id(), *index), offset, metadata: metadata.to_string() })
+    });
+    let mut offsets = Vec::from_iter(offsets);
+    offsets.sort_unstable_by_key(|it| it.partition);
+    (!offsets.is_empty()).then(|| GroupOffsets { group: group.id.to_string(), kind: group.kind, offsets })
+}

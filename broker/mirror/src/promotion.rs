@@ -1,0 +1,129 @@
+//! Decides when nothing is missing from the topics of a promotion.
+//!
+//! The source cannot be fenced, so a quiet period stands in for the end of its writes. A promotion ends only in a round
+//! that began after that period, found the source's groups empty, and copied all their offsets.
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use alluvium_service::operations::mirrors::{MirroredTopic, PartitionProgress};
+use tokio::time::Instant;
+
+use crate::{
+    Context,
+    offsets::{Progress, Round},
+    source::Key,
+};
+
+const QUIET_PERIOD: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub(crate) struct Promotions {
+    /// Each partition's end at the source, and since when it is known to have that end.
+    ends: HashMap<Key, (i64, Instant)>,
+}
+
+fn promotions(round: &Round) -> BTreeMap<i64, Vec<&MirroredTopic>> {
+    let mut promotions: BTreeMap<i64, Vec<&MirroredTopic>> = BTreeMap::new();
+    for topic in round.mirror.copied() {
+        if let Some(promotion) = topic.promotion() {
+            promotions.entry(promotion).or_default().push(topic);
+        }
+    }
+    promotions
+}
+
+impl Promotions {
+    pub(crate) fn note_ends(&mut self, round: &Round) {
+        let now = Instant::now();
+        self.ends.retain(|key, (end, _)| round.ends.get(key) == Some(end));
+        for (key, end) in &round.ends {
+            if !self.ends.contains_key(key) {
+                self.ends.insert(key.clone(), (*end, now));
+            }
+        }
+    }
+
+    /// Whether a promotion needs only this round's offsets.
+    pub(crate) fn any_is_ready(&self, round: &Round, progress: &Progress) -> bool {
+        promotions(round).values().any(|topics| self.check(topics, round, progress).is_ok())
+    }
+
+    /// Finishes the promotions that are complete, and reports what the others wait for.
+    pub(crate) async fn advance(
+        &self,
+        context: &Context,
+        round: &Round,
+        progress: &Progress,
+        offsets_problem: Option<String>,
+    ) {
+        let mut waits = BTreeMap::new();
+        for (promotion, topics) in promotions(round) {
+            let mut result =
+                self.check(&topics, round, progress).and(offsets_problem.clone().map_or(Ok(()), Err));
+            if result.is_ok() {
+                let checked = topics.iter().map(|it| (it.id(), it.indexes().len())).collect();
+                result = context
+                    .host
+                    .finish_promotion(&context.name, promotion, checked)
+                    .await
+                    .map_err(|error| error.reason);
+            }
+            waits.extend(result.err().map(|reason| (promotion, reason)));
+        }
+        context.host.report(&context.name, |report| report.promotions = waits);
+    }
+
+    /// Fails with the first thing to wait for.
+    fn check(&self, topics: &[&MirroredTopic], round: &Round, progress: &Progress) -> Result<(), String> {
+        for topic in topics {
+            let name = topic.name();
+            if round.cluster.topics.get(name).is_some_and(|it| it.leaders.len() > topic.indexes().len()) {
+                return Err(format!("the source has added partitions to {name}"));
+            }
+            for index in topic.indexes() {
+                let local = progress.get(&(topic.id(), index));
+                self.check_partition(&(Arc::clone(name), index), round, local)
+                    .map_err(|reason| format!("{name}-{index}: {reason}"))?;
+            }
+        }
+        let names = HashSet::<_>::from_iter(topics.iter().map(|it| it.name()));
+        let mut active = round.groups.all.iter().filter(|it| it.is_active);
+        match active.find(|group| group.offsets.iter().any(|((name, _), ..)| names.contains(name))) {
+            Some(group) => Err(format!("group '{}' still has members at the source", group.id)),
+            None => Ok(()),
+        }
+    }
+
+    fn check_partition(
+        &self,
+        key: &Key,
+        round: &Round,
+        local: Option<&PartitionProgress>,
+    ) -> Result<(), String> {
+        let local = local.ok_or("it has no leader here")?;
+        if let Some((_, reason)) = &local.problem {
+            return Err(reason.clone());
+        }
+        let (end, since) = self.ends.get(key).ok_or("the source does not report its end")?;
+        if round.began.saturating_duration_since(*since) < QUIET_PERIOD {
+            return Err("it has to be without writes at the source for 5 s".to_owned());
+        }
+        // Equal ends do not prove equal records. A leader that has recently caught up has compared the last one.
+        if local.high_watermark != *end
+            || local.behind_ms.is_none_or(|it| it > QUIET_PERIOD.as_millis() as i64)
+        {
+            return Err(format!(
+                "the copy ends at offset {}, and has not caught up with {end}",
+                local.high_watermark
+            ));
+        }
+        match local.open_transactions {
+            0 => Ok(()),
+            _ => Err(format!("a transaction is open at offset {}", local.last_stable)),
+        }
+    }
+}

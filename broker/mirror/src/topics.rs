@@ -1,0 +1,104 @@
+//! Reads the source's topics and their settings.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use alluvium_protocol::messages::describe_configs::{
+    DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResult,
+};
+use alluvium_service::operations::mirrors::{Mirror, SourceTopic};
+
+use crate::{
+    Context,
+    source::{Cluster, Source, explain},
+};
+
+/// Kafka's IDs of config resources, and of the source of a value that is set on the topic itself.
+const TOPIC: i8 = 2;
+pub(crate) const GROUP: i8 = 32;
+const TOPIC_OVERRIDE: i8 = 1;
+const RESOURCES_PER_REQUEST: usize = 500;
+
+/// Makes this cluster's topics follow the source's.
+pub(crate) async fn follow(context: &Context, source: &Source) -> Result<(), String> {
+    let cluster = source.metadata(None, false).await?;
+    let Some(mirror) = context.host.mirror(&context.name) else { return Ok(()) };
+    let topics = describe(source, &cluster, &|name| mirror.wants(name)).await?;
+    context.host.sync_topics(&context.name, &topics).await;
+    let later_writes = later_writes(source, &cluster, &mirror).await;
+    context.host.report(&context.name, |report| report.later_writes = later_writes);
+    Ok(())
+}
+
+/// The wanted topics, sorted by name.
+pub(crate) async fn describe(
+    source: &Source,
+    cluster: &Cluster,
+    is_wanted: &(dyn Fn(&str) -> bool + Sync),
+) -> Result<Vec<SourceTopic>, String> {
+    let mut topics = BTreeMap::new();
+    for (name, topic) in cluster.topics.iter().filter(|(name, it)| !it.is_internal && is_wanted(name)) {
+        // Until its settings have arrived.
+        let problem = Some(if topic.error == 0 {
+            "the source does not describe the topic".to_owned()
+        } else {
+            explain(topic.error)
+        });
+        let partitions = topic.leaders.len();
+        topics.insert(
+            &**name,
+            SourceTopic { name: name.to_string(), id: topic.id, partitions, problem, ..Default::default() },
+        );
+    }
+    let names = Vec::from_iter(topics.keys().copied().filter(|name| cluster.topics[*name].error == 0));
+    for result in describe_configs(source, TOPIC, &names).await? {
+        let Some(topic) = topics.get_mut(&*result.resource_name) else { continue };
+        topic.problem = (result.error_code != 0).then(|| explain(result.error_code));
+        for config in result.configs {
+            let Some(value) = config.value else { continue };
+            topic
+                .overridden
+                .extend((config.config_source == TOPIC_OVERRIDE).then(|| config.name.to_string()));
+            topic.settings.insert(config.name.to_string(), value.to_string());
+        }
+    }
+    Ok(topics.into_values().collect())
+}
+
+pub(crate) async fn describe_configs(
+    source: &Source,
+    resource_type: i8,
+    names: &[&str],
+) -> Result<Vec<DescribeConfigsResult>, String> {
+    let mut results = Vec::new();
+    for names in names.chunks(RESOURCES_PER_REQUEST) {
+        let resource = |name: &&str| DescribeConfigsResource {
+            resource_type,
+            resource_name: (*name).into(),
+            configuration_keys: None,
+        };
+        let request =
+            DescribeConfigsRequest { resources: names.iter().map(resource).collect(), ..Default::default() };
+        results.extend(source.request(&*source.any_broker().await?, &request).await?.results);
+    }
+    Ok(results)
+}
+
+/// For each stopped topic, how many offsets the source has beyond the copy. Nothing fences the source's producers.
+async fn later_writes(source: &Source, cluster: &Cluster, mirror: &Mirror) -> BTreeMap<String, i64> {
+    let mut partitions = Vec::new();
+    for (name, id, ends) in mirror.stopped() {
+        let name = Arc::<str>::from(name);
+        let leaders = (0..ends.len() as i32)
+            .filter_map(|index| Some(((Arc::clone(&name), index), cluster.leader(&name, id, index).ok()?)));
+        partitions.extend(leaders);
+    }
+    let source_ends = source.ends(partitions).await;
+    let sums = mirror.stopped().filter_map(|(name, _, ends)| {
+        let key = Arc::<str>::from(name);
+        let later = (0..)
+            .zip(ends)
+            .map(|(index, end)| Some((source_ends.get(&(Arc::clone(&key), index))? - end).max(0)));
+        Some((name.to_owned(), later.sum::<Option<i64>>()?))
+    });
+    sums.collect()
+}

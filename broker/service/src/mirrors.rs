@@ -1,0 +1,76 @@
+//! Mirrors: read-only copies of another cluster's topics and group offsets, until a promotion or a failover.
+//!
+//! ```text
+//!  crate `mirror`   talks to the source      copier (every node)          supervisor (the controller's node)
+//!                                                 │ `api::replica`             │ `api::host`
+//!  this module      changes this cluster     appends, `progress`  <────  `topics`, `groups`, `changes`, `status`
+//! ```
+//! A topic's mirror and state are among its settings, so that they are created with it and reach each replica's guard.
+//! `stored` has the rest of the metadata, and `view` joins both. `stopping` needs no source, so a hung one cannot delay a
+//! failover.
+//!
+//! Invariants:
+//! 1. A record has the offset, timestamp, key, value and headers that it had at the source.
+//! 2. No client's batch precedes the final reset of a partition's producers, and no mirror's write follows a client's.
+//! 3. No copied group offset is ahead of its application's output, unless that partition has failed or never caught up.
+//! 4. The loss of a source topic deletes nothing here.
+//! 5. A failed partition or a hung source stops nothing else.
+
+pub mod api;
+mod calls;
+mod changes;
+mod groups;
+pub(crate) mod progress;
+mod report;
+mod settings;
+mod status;
+mod stopping;
+mod stored;
+mod topics;
+pub(crate) mod view;
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, OnceLock},
+};
+
+use alluvium_protocol::ErrorCode;
+use consumer_groups::assigned::PartitionId;
+use tokio::sync::Notify;
+
+pub(crate) use self::report::Severity;
+use self::{
+    api::source::Source,
+    progress::{Progress, SourceReport},
+    view::View,
+};
+use crate::{broker::Broker, error::ServiceError};
+
+pub(crate) fn register(broker: &mut Broker) {
+    broker.set_state(Mirrors::default());
+    broker.add_task("stopping mirrors", stopping::run);
+    calls::register(broker);
+}
+
+#[derive(Default)]
+pub(crate) struct Mirrors {
+    view: Mutex<Arc<View>>,
+    source: OnceLock<Box<dyn Source>>,
+    /// Of the partitions that this node leads or has led.
+    progress: Mutex<HashMap<PartitionId, Arc<Mutex<Progress>>>>,
+    /// On the controller, by the name of the mirror.
+    pub(crate) reports: Mutex<HashMap<String, SourceReport>>,
+    pub(crate) copied_bytes: Mutex<HashMap<String, u64>>,
+    /// Held on the controller while a mirror or the set of its topics changes, so that no topic is created for a mirror
+    /// that has just been failed over or deleted.
+    changing: tokio::sync::Mutex<()>,
+    /// Wakes the `stopping` loop.
+    stop_requested: Arc<Notify>,
+}
+
+impl Mirrors {
+    fn source(broker: &Broker) -> Result<&dyn Source, ServiceError> {
+        let source = broker.state::<Self>().source.get().map(|it| &**it);
+        source.ok_or_else(|| ServiceError::new(ErrorCode::LeaderNotAvailable, "this node is starting"))
+    }
+}

@@ -1,0 +1,191 @@
+//! The operations on mirrors. Changes require ALTER on the cluster, and the status requires DESCRIBE.
+
+pub mod host;
+pub mod replica;
+pub mod source;
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use alluvium_protocol::ErrorCode;
+use replication::metadata::{
+    access::acl::Operation::{Alter, Describe},
+    features::MIRRORS,
+};
+
+use super::{
+    Mirrors,
+    calls::{ChangeMirror, CompareMirror, DescribeMirrors},
+    changes::Change,
+    topics, view,
+};
+pub use super::{
+    groups::{GroupKind, GroupOffset, GroupOffsets},
+    progress::{PartitionProgress, Progress, SourceReport},
+    report::{
+        Comparison, MirrorStatus, PartitionProblem, Plan, PlannedTopic, Severity, TopicState, TopicStatus,
+    },
+    settings::{SETTING_NAMES, Settings},
+    stored::Divergence,
+    topics::SourceTopic,
+    view::{Mirror, MirroredTopic, View},
+};
+use crate::{
+    access::{AccessCheck, CLUSTER, audit},
+    caller::Caller,
+    error::ServiceError,
+    feature_levels,
+    rpc::{Call, routing::RouteTarget},
+};
+
+const MAX_NAME_BYTES: usize = 64;
+pub const MAX_PROMOTION_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// Connects to the source, and creates the mirror unless `is_dry_run`. Repeating a creation changes nothing.
+pub async fn create(
+    caller: &Caller,
+    name: &str,
+    settings: BTreeMap<String, String>,
+    is_dry_run: bool,
+) -> Result<Plan, ServiceError> {
+    let Caller { broker, context } = caller;
+    AccessCheck::new(broker, context).require(Alter, CLUSTER)?;
+    let is_legal = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it);
+    if name.is_empty() || name.len() > MAX_NAME_BYTES || name.starts_with('.') || !name.chars().all(is_legal)
+    {
+        return Err(ServiceError::invalid(format!(
+            "a mirror's name has 1 to {MAX_NAME_BYTES} letters, digits, '.', '_' or '-', and does not start with '.'"
+        )));
+    }
+    let parsed = Settings::parse(&settings)?;
+    caller.confirm_metadata().await?;
+    if view::current(broker).mirrors.get(name).is_some_and(|it| it.stored.settings != settings) {
+        return Err(super::changes::already_exists(name));
+    }
+    let survey = Mirrors::source(broker)?.survey(Arc::new(parsed)).await.map_err(source::unusable)?;
+    if survey.cluster_id == broker.node.metadata().cluster_id {
+        return Err(ServiceError::invalid("the source is this cluster: give the address of the other one"));
+    }
+    let plan = topics::plan(broker, name, survey);
+    if !is_dry_run {
+        feature_levels::raise_for(broker, context, (MIRRORS, 1)).await?;
+        let source_cluster_id = plan.source_cluster_id.clone();
+        change(caller, name, "create a mirror", Change::Create { settings, source_cluster_id }).await?;
+    }
+    Ok(plan)
+}
+
+/// The status of all mirrors, sorted by name. It omits the topics that the caller may not describe.
+pub async fn list(caller: &Caller) -> Result<Vec<MirrorStatus>, ServiceError> {
+    describe(caller, None).await
+}
+
+/// Like [`list`], for one mirror.
+pub async fn status(caller: &Caller, name: &str) -> Result<MirrorStatus, ServiceError> {
+    describe(caller, Some(name.to_owned())).await?.pop().ok_or_else(|| view::unknown(name))
+}
+
+async fn describe(caller: &Caller, name: Option<String>) -> Result<Vec<MirrorStatus>, ServiceError> {
+    let access = AccessCheck::new(&caller.broker, &caller.context);
+    access.require(Describe, CLUSTER)?;
+    if !is_enabled(caller).await? {
+        return Ok(Vec::new());
+    }
+    let mut mirrors =
+        DescribeMirrors { name }.send_with_retries(&caller.broker, RouteTarget::Controller).await?;
+    // These texts can name any topic or group.
+    let sees_all = access.is_allowed(Alter, CLUSTER);
+    for mirror in mirrors.iter_mut().filter(|_| !sees_all) {
+        let hidden = |_| "the reason is shown to users with ALTER on the cluster".to_owned();
+        mirror.offsets_problem = mirror.offsets_problem.take().map(hidden);
+        mirror.topics.retain(|topic| access.may_describe_topic(&topic.name));
+        mirror.topics.iter_mut().for_each(|topic| topic.note = topic.note.take().map(hidden));
+        mirror.skipped.retain(|topic, _| access.may_describe_topic(topic));
+    }
+    Ok(mirrors)
+}
+
+/// Changes settings. `None` restores a default. The source need not be reachable.
+pub async fn alter(
+    caller: &Caller,
+    name: &str,
+    settings: BTreeMap<String, Option<String>>,
+) -> Result<(), ServiceError> {
+    change(caller, name, "alter a mirror", Change::Alter(settings)).await.map(drop)
+}
+
+/// A paused mirror sends no request to its source.
+pub async fn set_paused(caller: &Caller, name: &str, is_paused: bool) -> Result<(), ServiceError> {
+    let what = if is_paused { "pause a mirror" } else { "resume a mirror" };
+    change(caller, name, what, Change::Pause(is_paused)).await.map(drop)
+}
+
+/// Deletes a mirror whose topics are all stopped. The topics stay.
+pub async fn delete(caller: &Caller, name: &str) -> Result<(), ServiceError> {
+    change(caller, name, "delete a mirror", Change::Delete).await.map(drop)
+}
+
+/// Starts to promote some topics, or all if `topics` is empty, and returns the names of those that are not stopped yet.
+/// They stop together once nothing is missing. After `timeout` they return to mirroring, with the reason as their note.
+pub async fn promote(
+    caller: &Caller,
+    name: &str,
+    topics: Vec<String>,
+    timeout: Duration,
+) -> Result<Vec<String>, ServiceError> {
+    if timeout > MAX_PROMOTION_TIMEOUT {
+        return Err(ServiceError::invalid("a promotion can wait for at most an hour"));
+    }
+    let timeout_ms = timeout.as_millis() as i64;
+    change(caller, name, "promote a mirror", Change::Promote { topics, timeout_ms }).await
+}
+
+/// Like [`promote`], but the topics stop with what they have. The source is not contacted.
+pub async fn fail_over(
+    caller: &Caller,
+    name: &str,
+    topics: Vec<String>,
+) -> Result<Vec<String>, ServiceError> {
+    change(caller, name, "fail a mirror over", Change::FailOver { topics }).await
+}
+
+/// Compares records with the source for a few seconds. `rest` is `None` at first, and then the last result's `next` and `end`.
+pub async fn verify(
+    caller: &Caller,
+    name: &str,
+    topic: &str,
+    partition: i32,
+    rest: Option<(i64, i64)>,
+) -> Result<Comparison, ServiceError> {
+    let broker = &caller.broker;
+    AccessCheck::new(broker, &caller.context).require(Alter, CLUSTER)?;
+    caller.confirm_metadata().await?;
+    let source = view::current(broker).mirror(name)?.source_of(topic)?;
+    let local = broker.partitions.topic_by_id(source.id).ok_or(ErrorCode::UnknownTopicOrPartition)?;
+    let partition = local.check_partition(partition)?;
+    let call = CompareMirror { mirror: name.to_owned(), topic: topic.to_owned(), partition, rest };
+    call.send_with_retries(broker, RouteTarget::Leader(&local.info, partition)).await
+}
+
+async fn change(
+    caller: &Caller,
+    name: &str,
+    what: &str,
+    change: Change,
+) -> Result<Vec<String>, ServiceError> {
+    AccessCheck::new(&caller.broker, &caller.context).require(Alter, CLUSTER)?;
+    if !is_enabled(caller).await? {
+        return Err(view::unknown(name));
+    }
+    audit::change_requested(&caller.context, what, name);
+    let call = ChangeMirror { name: name.to_owned(), change };
+    call.send_with_retries(&caller.broker, RouteTarget::Controller).await
+}
+
+/// Whether the cluster has ever had a mirror. Until then, the controller may not know the calls.
+async fn is_enabled(caller: &Caller) -> Result<bool, ServiceError> {
+    let has_level = || caller.broker.node.metadata().features.level(MIRRORS) > 0;
+    if !has_level() {
+        caller.confirm_metadata().await?;
+    }
+    Ok(has_level())
+}

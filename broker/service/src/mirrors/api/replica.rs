@@ -1,0 +1,158 @@
+//! A mirrored partition that this node leads, for the copier.
+
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use alluvium_formats::records;
+use alluvium_protocol::ErrorCode;
+use bytes::Bytes;
+use consumer_groups::assigned::PartitionId;
+use log_store::{RecordBatch, log::Waiting};
+use replication::{Acks, Completion, Isolation, Offsets, Partition};
+
+use super::{Divergence, MirroredTopic, Progress};
+use crate::{
+    admission::replicas::check_writable,
+    broker::Broker,
+    error::ServiceError,
+    lock,
+    mirrors::{
+        calls::{Loss, NoteLoss},
+        progress,
+    },
+    partitions::{
+        Topic, TopicCounters,
+        local_log::{corrupt, run_blocking},
+    },
+    rpc::{Call, routing::RouteTarget},
+};
+
+/// Reads a local log with its markers and aborted records.
+#[derive(Clone)]
+pub struct LocalLog(pub(crate) Arc<Partition>);
+
+impl LocalLog {
+    /// At least one whole batch from `offset` on, unless that is the high watermark.
+    pub async fn read(&self, offset: i64, max_bytes: usize) -> Result<Bytes, ServiceError> {
+        run_blocking(&self.0, move |partition| read(partition, offset, max_bytes)).await
+    }
+
+    /// The last batch below `end` that has a record.
+    pub async fn last_records(&self, mut end: i64) -> Result<Option<RecordBatch>, ServiceError> {
+        let search = move |partition: &Arc<Partition>| {
+            while end > partition.offsets()?.log_start {
+                let batch = RecordBatch::take_first(&mut read(partition, end - 1, 1)?).map_err(corrupt)?;
+                match batch.ok_or(ErrorCode::NotLeaderOrFollower)? {
+                    batch if batch.record_count() > 0 => return Ok(Some(batch)),
+                    empty => end = empty.base_offset(),
+                }
+            }
+            Ok(None)
+        };
+        run_blocking(&self.0, search).await
+    }
+}
+
+fn read(partition: &Arc<Partition>, offset: i64, max_bytes: usize) -> Result<Bytes, ServiceError> {
+    let read = partition.read(offset, max_bytes, true, Isolation::ReadUncommitted, Waiting::ForDisk)?;
+    records::joined(&read.slices).map_err(corrupt)
+}
+
+/// Valid for one leader epoch.
+pub struct Replica {
+    broker: Arc<Broker>,
+    partition: Arc<Partition>,
+    epoch: i32,
+    progress: Arc<Mutex<Progress>>,
+}
+
+impl Replica {
+    /// The caller must have confirmed the metadata since `epoch` began, and found the topic still mirrored.
+    pub(super) fn new(broker: &Arc<Broker>, partition: Arc<Partition>, epoch: i32) -> Self {
+        let progress = progress::of(broker, (partition.topic_id(), partition.index()));
+        Self { broker: Arc::clone(broker), partition, epoch, progress }
+    }
+
+    pub fn id(&self) -> PartitionId {
+        (self.partition.topic_id(), self.partition.index())
+    }
+
+    pub fn topic(&self) -> &Arc<str> {
+        self.partition.topic()
+    }
+
+    pub fn log(&self) -> LocalLog {
+        LocalLog(Arc::clone(&self.partition))
+    }
+
+    pub fn progress(&self) -> MutexGuard<'_, Progress> {
+        lock(&self.progress)
+    }
+
+    /// Whether this node still leads in the epoch, and the topic is being copied.
+    pub fn is_current(&self) -> bool {
+        self.partition.offsets().is_ok_and(|it| it.epoch == self.epoch)
+            && self.partition.mirror_state().is_some_and(|it| it.is_copying())
+    }
+
+    /// `None` while appends are in flight.
+    pub fn settled_offsets(&self) -> Option<Offsets> {
+        self.partition.settled_offsets(self.epoch).ok()
+    }
+
+    pub fn max_batch_bytes(&self) -> usize {
+        self.partition.max_batch_bytes()
+    }
+
+    /// The topic's `delete.retention.ms`, if it is compacted.
+    pub fn tombstone_retention_ms(&self) -> Option<i64> {
+        let topic = self.local_topic().ok()?;
+        topic.config.cleanup_policy.compact.then_some(topic.config.delete_retention_ms)
+    }
+
+    fn local_topic(&self) -> Result<Arc<Topic>, ServiceError> {
+        Ok(self.broker.partitions.topic_by_id(self.partition.topic_id()).ok_or(ErrorCode::UnknownTopicId)?)
+    }
+
+    /// See [`Partition::append_mirrored`].
+    pub fn append(&self, batches: Vec<RecordBatch>, completion: Completion) -> Result<(), ServiceError> {
+        let topic = self.local_topic()?;
+        check_writable(&self.broker, &topic, &self.partition, Acks::All)?;
+        TopicCounters::add(
+            &topic.counters.messages_in,
+            batches.iter().map(|it| it.record_count() as u64).sum(),
+        );
+        TopicCounters::add(&topic.counters.bytes_in, batches.iter().map(|it| it.size() as u64).sum());
+        self.partition.append_mirrored(self.epoch, batches, completion);
+        Ok(())
+    }
+
+    /// See [`Partition::note_source_start`].
+    pub fn note_source_start(&self, offset: i64) {
+        self.partition.note_source_start(offset);
+    }
+
+    /// Continues at the source's log start offset, which is above the log end. The offsets in between count as missed,
+    /// unless the copy is just beginning.
+    pub async fn skip_to(&self, topic: &MirroredTopic, start: i64) -> Result<(), ServiceError> {
+        let from = self.partition.settled_offsets(self.epoch)?.log_end;
+        let has_begun = topic.caught_up_ms().is_some() || self.progress().caught_up_ms.is_some();
+        if from < start && (has_begun || self.log().last_records(from).await?.is_some()) {
+            // Stored first, so that a crash cannot hide the loss.
+            self.note(Loss::Missed { from, until: start }).await?;
+            tracing::warn!(partition = ?self.partition, from, until = start, "the source deleted offsets before the mirror copied them");
+        }
+        Ok(self.partition.skip_mirrored(self.epoch, start).await?)
+    }
+
+    /// Ends the copying of this partition for good.
+    pub async fn diverge(&self, divergence: Divergence) -> Result<(), ServiceError> {
+        self.progress().fail(super::Severity::Failed, divergence.reason());
+        self.note(Loss::Diverged(divergence)).await?;
+        tracing::error!(partition = ?self.partition, "the partition is no longer mirrored: {}", divergence.reason());
+        Ok(())
+    }
+
+    async fn note(&self, loss: Loss) -> Result<(), ServiceError> {
+        NoteLoss { partition: self.id(), loss }.send_with_retries(&self.broker, RouteTarget::Controller).await
+    }
+}

@@ -1,0 +1,47 @@
+//! What the operations need from the `mirror` crate, which has the Kafka client.
+
+use std::{ops::Range, sync::Arc};
+
+use alluvium_protocol::ErrorCode;
+use futures_util::future::BoxFuture;
+use uuid::Uuid;
+
+use super::{Comparison, Mirror, Settings, SourceTopic, replica::LocalLog};
+use crate::error::ServiceError;
+
+pub trait Source: Send + Sync {
+    /// Looks at a source for which there is no mirror yet.
+    fn survey(&self, settings: Arc<Settings>) -> BoxFuture<'static, Result<Survey, String>>;
+
+    /// Compares records for a few seconds.
+    fn compare(&self, request: CompareRequest) -> BoxFuture<'static, Result<Comparison, ServiceError>>;
+}
+
+#[derive(Default)]
+pub struct Survey {
+    pub cluster_id: String,
+    /// Those that match the patterns.
+    pub topics: Vec<SourceTopic>,
+    pub groups: Vec<String>,
+    pub warnings: Vec<String>,
+    /// Those that the source's ACLs name.
+    pub principals: Vec<String>,
+}
+
+pub struct CompareRequest {
+    pub mirror: Arc<Mirror>,
+    pub topic: Arc<str>,
+    pub source_id: Uuid,
+    pub partition: i32,
+    pub log: LocalLog,
+    /// The copied offsets that the local log has.
+    pub range: Range<i64>,
+    /// See [`super::verify`].
+    pub rest: Option<(i64, i64)>,
+    pub is_compacted: bool,
+}
+
+/// The error for a source that cannot be reached or read. Retrying at once would not help.
+pub fn unusable(reason: String) -> ServiceError {
+    ServiceError::new(ErrorCode::InvalidConfig, format!("cannot read the source: {reason}"))
+}

@@ -1,0 +1,108 @@
+//! Stores copied group offsets at their coordinators.
+
+use std::sync::Arc;
+
+use consumer_groups::{
+    GroupError,
+    assigned::PartitionId,
+    request::{OffsetCommit, PartitionCommit},
+};
+use log_store::config::MirrorState;
+use replication::metadata::{Configs, features::QUEUES};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    broker::Broker,
+    caller::Caller,
+    configs::{api as configs, group_settings},
+    error::ServiceError,
+    feature_levels,
+    groups::Groups,
+    queues::calls::notify_leaders,
+};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum GroupKind {
+    Consumer,
+    /// Its offsets are start offsets.
+    Share,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupOffset {
+    /// With the topic's ID in this cluster.
+    pub partition: PartitionId,
+    pub offset: i64,
+    pub metadata: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupOffsets {
+    pub group: String,
+    pub kind: GroupKind,
+    pub offsets: Vec<GroupOffset>,
+}
+
+/// Serves `CommitMirrored` on the coordinator.
+pub(super) async fn commit(broker: &Arc<Broker>, copied: GroupOffsets) -> Result<(), ServiceError> {
+    let offsets = Vec::from_iter(copied.offsets.into_iter().filter_map(|it| {
+        let topic = broker.partitions.topic_by_id(it.partition.0);
+        let Some(topic) = topic else { return Some(Err(GroupError::NotAvailable)) };
+        topic.config.mirror.filter(|it| MirrorState::is_copying(*it))?;
+        Some(Ok(PartitionCommit {
+            topic: Arc::clone(topic.name()),
+            topic_id: topic.id(),
+            partition: it.partition.1,
+            offset: it.offset,
+            leader_epoch: -1,
+            metadata: it.metadata.into(),
+        }))
+    }));
+    let offsets = offsets.into_iter().collect::<Result<Vec<_>, _>>()?;
+    let group: Arc<str> = copied.group.into();
+    let groups = broker.state::<Groups>();
+    let context = Caller::of(broker).context;
+    let commit = OffsetCommit {
+        group_id: Arc::clone(&group),
+        member_id: "".into(),
+        instance_id: None,
+        generation: -1,
+        supports_group_not_found: true,
+        retention_ms: None,
+        offsets: offsets.clone(),
+    };
+    if copied.kind == GroupKind::Consumer {
+        groups.admit_commit(broker, &context, commit)?;
+        let committed = groups.execute(broker, &group, |it, now_ms, outcome| {
+            it.commit_mirrored(&group, &offsets, now_ms, outcome)
+        });
+        return Ok(committed.await?);
+    }
+    if offsets.is_empty() || crate::groups::has_other_consumers(broker, &group) {
+        return Ok(());
+    }
+    feature_levels::raise(broker, (QUEUES, 1)).await?;
+    groups.admit_commit(broker, &context, commit)?;
+    if groups
+        .execute(broker, &group, |it, now_ms, outcome| it.advance_mirrored(&group, &offsets, now_ms, outcome))
+        .await?
+    {
+        notify_leaders(broker, &group).await;
+    }
+    Ok(())
+}
+
+/// Applies a share group's settings, unless it has some here. A dead-letter topic is left out, because it needs a user's
+/// permissions.
+pub(super) async fn copy_settings(
+    broker: &Arc<Broker>,
+    group: &str,
+    mut settings: Configs,
+) -> Result<(), ServiceError> {
+    settings.retain(|name, _| name.starts_with("share.") && group_settings::find(name).is_ok());
+    if settings.is_empty() || broker.node.metadata().group_configs.contains_key(group) {
+        return Ok(());
+    }
+    let values = settings.into_iter().map(|(name, value)| (name.into(), Some(value.into())));
+    configs::alter(&Caller::of(broker), configs::GROUP, group, values.collect()).await
+}

@@ -1,0 +1,146 @@
+//! What the copiers and the supervisor know about the source. None of it is stored.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use consumer_groups::assigned::PartitionId;
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::{
+    Mirrors,
+    calls::PullProgress,
+    report::Severity,
+    view::{self, MirroredTopic},
+};
+use crate::{
+    broker::Broker,
+    lock,
+    rpc::{Call, routing::RouteTarget},
+};
+
+/// A partition that has had only errors for this long counts as failed.
+const FAILURE_AFTER: Duration = Duration::from_secs(30);
+
+/// What a leader has learned by fetching one partition.
+#[derive(Clone, Debug, Default)]
+pub struct Progress {
+    /// The source's high watermark at the last fetch.
+    pub source_end: Option<i64>,
+    /// The latest time at which all that the source had was committed here.
+    pub caught_up_ms: Option<i64>,
+    problem: Option<(Instant, Severity, String)>,
+}
+
+impl Progress {
+    /// Returns whether the reason is new.
+    pub fn fail(&mut self, severity: Severity, reason: String) -> bool {
+        let (since, is_new) = match self.problem.take() {
+            Some((since, _, earlier)) => (since, earlier != reason),
+            None => (Instant::now(), true),
+        };
+        self.problem = Some((since, severity, reason));
+        is_new
+    }
+
+    pub fn succeed(&mut self) {
+        self.problem = None;
+    }
+
+    fn problem(&self) -> Option<(Severity, String)> {
+        let (since, severity, reason) = self.problem.clone()?;
+        Some((
+            if since.elapsed() < FAILURE_AFTER { severity } else { severity.max(Severity::Failed) },
+            reason,
+        ))
+    }
+}
+
+/// A leader's report on one partition.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct PartitionProgress {
+    pub high_watermark: i64,
+    pub last_stable: i64,
+    pub open_transactions: usize,
+    pub source_end: Option<i64>,
+    /// How long ago the partition had all that the source had. `None` if this leader has not seen that.
+    pub behind_ms: Option<i64>,
+    pub problem: Option<(Severity, String)>,
+}
+
+/// What the supervisor of one mirror has learned.
+#[derive(Clone, Debug, Default)]
+pub struct SourceReport {
+    pub error: Option<String>,
+    /// The topics that cannot be copied, with the reason.
+    pub skipped: BTreeMap<String, String>,
+    /// For each topic, the settings that cannot be copied.
+    pub notes: BTreeMap<String, String>,
+    /// For each stopped topic, how many offsets the source has beyond the copy.
+    pub later_writes: BTreeMap<String, i64>,
+    pub groups: usize,
+    /// When the last offsets that were copied completely had been read.
+    pub offsets_read: Option<Instant>,
+    pub offsets_problem: Option<String>,
+    /// What each promotion waits for.
+    pub promotions: BTreeMap<i64, String>,
+    /// When this node began to supervise the mirror.
+    pub(crate) since: Option<Instant>,
+}
+
+pub(super) fn of(broker: &Broker, partition: PartitionId) -> Arc<Mutex<Progress>> {
+    Arc::clone(lock(&broker.state::<Mirrors>().progress).entry(partition).or_default())
+}
+
+/// Forgets the partitions that no copier works on. What a paused mirror last knew stays while this node leads.
+pub(super) fn forget_unused(broker: &Broker) {
+    let state = broker.state::<Mirrors>();
+    lock(&state.progress).retain(|(topic, index), progress| {
+        let replica = || broker.node.partition(*topic, *index);
+        Arc::strong_count(progress) > 1
+            || replica().is_some_and(|it| it.mirror_state().is_some() && it.offsets().is_ok())
+    });
+    let view = view::current(broker);
+    lock(&state.copied_bytes).retain(|name, _| view.mirrors.contains_key(name));
+    let is_controller = broker.node.handles_metadata_changes();
+    lock(&state.reports).retain(|name, _| is_controller && view.mirrors.contains_key(name));
+}
+
+/// The partitions of a topic that this node leads.
+pub(crate) fn local(broker: &Broker, topic: &MirroredTopic) -> Vec<(i32, PartitionProgress)> {
+    let Some(local) = broker.partitions.topic_by_id(topic.id()) else { return Vec::new() };
+    let now_ms = broker.clock.now_ms();
+    let led = topic.indexes().filter_map(|index| {
+        let replica = broker.partitions.replica(&local, index).ok()?;
+        let offsets = replica.offsets().ok()?;
+        let known = lock(&broker.state::<Mirrors>().progress).get(&(topic.id(), index)).cloned();
+        let known = known.map(|it| lock(&it).clone()).unwrap_or_default();
+        let diverged = topic.divergence(index).map(|reason| (Severity::Diverged, reason.to_owned()));
+        let progress = PartitionProgress {
+            high_watermark: offsets.high_watermark,
+            last_stable: offsets.last_stable,
+            open_transactions: replica.open_transactions().len(),
+            source_end: known.source_end,
+            behind_ms: known.caught_up_ms.map(|it| (now_ms - it).max(0)),
+            problem: diverged.or_else(|| known.problem()),
+        };
+        Some((index, progress))
+    });
+    led.collect()
+}
+
+/// Asks all nodes. A partition is missing if it has no leader, or the leader does not respond.
+pub(super) async fn gather(broker: &Arc<Broker>, mirror: &str) -> HashMap<PartitionId, PartitionProgress> {
+    let image = broker.node.metadata();
+    let nodes = image.brokers.keys().filter(|node| broker.node.is_alive(**node));
+    let calls =
+        nodes.map(|node| PullProgress { mirror: mirror.to_owned() }.send(broker, RouteTarget::Node(*node)));
+    let mut all = Vec::from_iter(join_all(Vec::from_iter(calls)).await.into_iter().flatten().flatten());
+    // A deposed leader may report too. The last entry of a partition wins.
+    all.sort_by_key(|(_, it)| (it.high_watermark, it.problem.is_none()));
+    all.into_iter().collect()
+}

@@ -1,0 +1,268 @@
+//! The settings of a mirror: how to reach the source, and what to copy.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use alluvium_formats::patterns;
+use alluvium_protocol::ErrorCode;
+use alluvium_security::{
+    sasl::Mechanism,
+    tls::{ClientTls, Pem},
+};
+use log_store::config::closest;
+use regex::Regex;
+use replication::metadata::access::Secret;
+
+use crate::error::ServiceError;
+
+/// The `ssl.*` settings hold the contents of PEM files, because a client must not make the broker open a file.
+pub const SETTING_NAMES: [&str; 16] = [
+    "bootstrap.servers",
+    "client.id",
+    "consumer.offset.sync.ms",
+    "groups",
+    "groups.exclude",
+    "max.bytes.per.second",
+    "request.timeout.ms",
+    "sasl.mechanism",
+    "sasl.password",
+    "sasl.username",
+    "security.protocol",
+    "ssl.keystore.certificate.chain",
+    "ssl.keystore.key",
+    "ssl.truststore.certificates",
+    "topics",
+    "topics.exclude",
+];
+const SECRETS: [&str; 2] = ["sasl.password", "ssl.keystore.key"];
+/// The settings are one metadata record.
+const MAX_BYTES: usize = 192 << 10;
+
+#[derive(Clone, Debug)]
+pub struct Settings {
+    pub bootstrap_servers: Vec<String>,
+    pub client_id: String,
+    pub request_timeout: Duration,
+    pub tls: Option<ClientTls>,
+    /// The mechanism, the user and the password.
+    pub sasl: Option<(Mechanism, String, Secret)>,
+    pub topics: Selection,
+    pub groups: Selection,
+    pub offset_sync_interval: Duration,
+    /// For each node.
+    pub max_bytes_per_second: Option<u64>,
+}
+
+/// The names that match one list of patterns, and not the other.
+#[derive(Clone, Debug)]
+pub struct Selection {
+    included: Option<Regex>,
+    excluded: Option<Regex>,
+}
+
+impl Selection {
+    pub fn contains(&self, name: &str) -> bool {
+        let matches = |pattern: &Option<Regex>| pattern.as_ref().is_some_and(|it| it.is_match(name));
+        matches(&self.included) && !matches(&self.excluded)
+    }
+}
+
+struct Values<'a>(&'a BTreeMap<String, String>);
+
+impl Values<'_> {
+    fn get(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(|it| it.trim()).filter(|it| !it.is_empty())
+    }
+
+    fn number(&self, name: &str, range: std::ops::RangeInclusive<u64>) -> Result<Option<u64>, String> {
+        let Some(text) = self.get(name) else { return Ok(None) };
+        let number = text.parse().ok().filter(|it| range.contains(it));
+        let expected =
+            || format!("{name}: '{text}' is not a whole number from {} to {}", range.start(), range.end());
+        number.map(Some).ok_or_else(expected)
+    }
+
+    fn selection(&self, name: &str) -> Result<Selection, String> {
+        let compile = |name: &str, default| {
+            let list = self.0.get(name).map_or(default, String::as_str);
+            let alternatives = Vec::from_iter(split_patterns(list).map(|it| format!("(?:{it})")));
+            let whole = (!alternatives.is_empty()).then(|| patterns::whole(&alternatives.join("|")));
+            whole
+                .transpose()
+                .map_err(|reason| format!("{name}: '{list}' is not a regular expression: {reason}"))
+        };
+        Ok(Selection { included: compile(name, ".*")?, excluded: compile(&format!("{name}.exclude"), "")? })
+    }
+
+    fn bootstrap_servers(&self) -> Result<Vec<String>, String> {
+        let list = self.get("bootstrap.servers").unwrap_or_default().split(',');
+        let addresses =
+            list.map(|it| it.trim().rsplit("://").next().unwrap_or(it)).filter(|it| !it.is_empty());
+        let addresses = Vec::from_iter(addresses.map(str::to_owned));
+        let has_port = |address: &str| {
+            address
+                .rsplit_once(':')
+                .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
+        };
+        match addresses.iter().find(|it| !has_port(it)) {
+            Some(address) => Err(format!("bootstrap.servers: '{address}' is not HOST:PORT")),
+            None if addresses.is_empty() => {
+                Err("bootstrap.servers: the address of the source is missing".to_owned())
+            }
+            None => Ok(addresses),
+        }
+    }
+
+    fn tls(&self) -> ClientTls {
+        let pem = |name: &str| {
+            self.get(name).map(|it| Pem::Text { name: name.to_owned(), text: Secret(it.into()) })
+        };
+        ClientTls {
+            trusted: Vec::from_iter(pem("ssl.truststore.certificates")),
+            own: ["ssl.keystore.key", "ssl.keystore.certificate.chain"].into_iter().filter_map(pem).collect(),
+        }
+    }
+
+    fn sasl(&self) -> Result<(Mechanism, String, Secret), String> {
+        let required =
+            |name: &str| self.0.get(name).ok_or_else(|| format!("{name} is missing, and SASL needs it"));
+        let mechanism = match Mechanism::parse(required("sasl.mechanism")?.trim()) {
+            Ok(Mechanism::OauthBearer) | Err(_) => {
+                return Err(
+                    "sasl.mechanism: a mirror supports PLAIN, SCRAM-SHA-256 and SCRAM-SHA-512".to_owned()
+                );
+            }
+            Ok(mechanism) => mechanism,
+        };
+        Ok((mechanism, required("sasl.username")?.clone(), Secret(required("sasl.password")?.clone().into())))
+    }
+
+    fn parse(&self) -> Result<Settings, String> {
+        if let Some(name) = self.0.keys().find(|it| !SETTING_NAMES.contains(&it.as_str())) {
+            return Err(unknown_setting(name));
+        }
+        if serde_json::to_vec(self.0).map_or(0, |it| it.len()) > MAX_BYTES {
+            return Err(format!(
+                "a mirror's settings have at most {} KiB: give only the source's own CA",
+                MAX_BYTES >> 10
+            ));
+        }
+        let protocol = self.get("security.protocol").unwrap_or("PLAINTEXT").to_ascii_uppercase();
+        if !["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"].contains(&&*protocol) {
+            return Err("security.protocol: expected PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL".to_owned());
+        }
+        let milliseconds = |name, default| {
+            self.number(name, 100..=3_600_000).map(|it| Duration::from_millis(it.unwrap_or(default)))
+        };
+        Ok(Settings {
+            bootstrap_servers: self.bootstrap_servers()?,
+            client_id: self.get("client.id").unwrap_or("alluvium-mirror").chars().take(255).collect(),
+            request_timeout: milliseconds("request.timeout.ms", 10_000)?,
+            tls: protocol.ends_with("SSL").then(|| self.tls()),
+            sasl: protocol.starts_with("SASL").then(|| self.sasl()).transpose()?,
+            topics: self.selection("topics")?,
+            groups: self.selection("groups")?,
+            offset_sync_interval: milliseconds("consumer.offset.sync.ms", 1000)?,
+            max_bytes_per_second: self.number("max.bytes.per.second", 1024..=1 << 40)?,
+        })
+    }
+}
+
+pub(super) fn unknown_setting(name: &str) -> String {
+    match closest(name, SETTING_NAMES) {
+        Some(meant) => format!("a mirror has no setting '{name}'; did you mean '{meant}'?"),
+        None => format!("a mirror has no setting '{name}'; it has {}", SETTING_NAMES.join(", ")),
+    }
+}
+
+/// Splits at the commas that are not part of a pattern, as the one in `a{1,3}` is.
+fn split_patterns(list: &str) -> impl Iterator<Item = &str> {
+    let mut depth = 0_usize;
+    let mut is_escaped = false;
+    let is_separator = move |character| {
+        if std::mem::take(&mut is_escaped) {
+            return false;
+        }
+        match character {
+            '\\' => is_escaped = true,
+            '(' | '[' | '{' => depth += 1,
+            ')' | ']' | '}' => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+        character == ',' && depth == 0
+    };
+    list.split(is_separator).map(str::trim).filter(|it| !it.is_empty())
+}
+
+impl Settings {
+    /// # Errors
+    /// INVALID_CONFIG, with the name of the setting.
+    pub fn parse(values: &BTreeMap<String, String>) -> Result<Self, ServiceError> {
+        Values(values).parse().map_err(|reason| ServiceError::new(ErrorCode::InvalidConfig, reason))
+    }
+}
+
+/// The settings as a status shows them.
+pub(super) fn shown(values: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let show = |(name, value): (&String, &String)| {
+        (name.clone(), if SECRETS.contains(&name.as_str()) { "[hidden]".to_owned() } else { value.clone() })
+    };
+    values.iter().map(show).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn parse(pairs: &[(&str, &str)]) -> Result<Settings, String> {
+        let all = [("bootstrap.servers", "SSL://a:1, [::1]:2")].iter().chain(pairs);
+        Settings::parse(&all.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect())
+            .map_err(|error| error.reason)
+    }
+
+    #[test]
+    fn patterns_are_lists_that_match_whole_names() {
+        let settings =
+            parse(&[("topics", "orders, eu-[a,b]{1,2}"), ("topics.exclude", "eu-bb"), ("groups", "")])
+                .unwrap();
+        let matching =
+            ["orders", "orders2", "eu-ab", "eu-bb", "eu-abb"].map(|it| settings.topics.contains(it));
+        assert_eq!(matching, [true, false, true, false, false]);
+        assert!(!settings.groups.contains("any") && parse(&[]).unwrap().groups.contains("any"));
+        assert_eq!(settings.bootstrap_servers, ["a:1", "[::1]:2"]);
+    }
+
+    #[test]
+    fn an_error_names_its_setting_and_no_secret() {
+        let sasl = [("security.protocol", "sasl_ssl"), ("sasl.password", "hunter2")];
+        for (pairs, reason) in [
+            (&[("topic", "a")][..], "did you mean 'topics'"),
+            (&[("groups.exclude", "(")], "groups.exclude: '('"),
+            (&[("bootstrap.servers", "kafka")], "'kafka' is not HOST:PORT"),
+            (&[("max.bytes.per.second", "1MB")], "max.bytes.per.second: '1MB'"),
+            (&sasl, "sasl.mechanism is missing"),
+            (&[sasl[0], sasl[1], ("sasl.mechanism", "GSSAPI")], "supports PLAIN"),
+        ] {
+            let error = parse(pairs).unwrap_err();
+            assert!(error.contains(reason) && !error.contains("hunter2"), "{error}");
+        }
+        let complete = parse(&[
+            sasl[0],
+            sasl[1],
+            ("sasl.mechanism", "PLAIN"),
+            ("sasl.username", "ann"),
+            ("ssl.keystore.key", "hunter2"),
+        ]);
+        assert!(!format!("{:?}", complete.unwrap()).contains("hunter2"));
+    }
+
+    proptest! {
+        #[test]
+        fn any_value_is_accepted_or_rejected(name in proptest::sample::select(&SETTING_NAMES[..]), value in "[-a-c,:/(){}\\[\\]\\\\0-9 é]{0,12}") {
+            if let Err(reason) = parse(&[(name, &value)]) {
+                prop_assert!(reason.starts_with(name), "{}", reason);
+            }
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Builds the status of mirrors on the controller, from the metadata, the leaders and the supervisor.
+
+use std::{collections::HashMap, sync::Arc};
+
+use consumer_groups::assigned::PartitionId;
+use log_store::config::MirrorState;
+
+use super::{
+    Mirrors,
+    progress::{self, PartitionProgress, SourceReport},
+    report::{MirrorStatus, PartitionProblem, Severity, TopicState, TopicStatus},
+    settings,
+    view::{Mirror, MirroredTopic},
+};
+use crate::{broker::Broker, lock};
+
+pub(super) async fn of(broker: &Arc<Broker>, mirror: &Mirror) -> MirrorStatus {
+    let progress =
+        if mirror.topics.is_empty() { HashMap::new() } else { progress::gather(broker, &mirror.name).await };
+    let report = lock(&broker.state::<Mirrors>().reports).get(&mirror.name).cloned().unwrap_or_default();
+    let now_ms = broker.clock.now_ms();
+    let mut topics =
+        Vec::from_iter(mirror.topics.values().map(|it| mirrored(it, &progress, &report, now_ms)));
+    topics.extend(mirror.stopped.iter().map(|(name, stopped)| TopicStatus {
+        name: name.clone(),
+        state: TopicState::Stopped,
+        partitions: stopped.ends.len(),
+        lag: report.later_writes.get(name).copied(),
+        behind_ms: None,
+        missed: stopped.missed,
+        open_transactions: 0,
+        note: None,
+        problems: Vec::new(),
+    }));
+    topics.sort_by(|one, next| one.name.cmp(&next.name));
+    let mut skipped = report.skipped;
+    skipped.retain(|name, _| mirror.wants(name));
+    MirrorStatus {
+        name: mirror.name.clone(),
+        settings: settings::shown(&mirror.stored.settings),
+        source_cluster_id: mirror.source_cluster_id().to_owned(),
+        is_paused: mirror.is_paused(),
+        adds_topics: mirror.adds_topics(),
+        source_error: mirror.settings.clone().err().or(report.error),
+        offsets_age_ms: report.offsets_read.map(|it| it.elapsed().as_millis() as i64),
+        offsets_problem: report.offsets_problem.filter(|_| mirror.copied().next().is_some()),
+        groups: report.groups,
+        topics,
+        skipped,
+    }
+}
+
+fn mirrored(
+    topic: &MirroredTopic,
+    progress: &HashMap<PartitionId, PartitionProgress>,
+    report: &SourceReport,
+    now_ms: i64,
+) -> TopicStatus {
+    let partitions = || topic.indexes().map(|index| progress.get(&(topic.id(), index)));
+    let stored_behind_ms = topic.caught_up_ms().map(|it| (now_ms - it).max(0));
+    let behind_ms = partitions().map(|it| it.and_then(|it| it.behind_ms).or(stored_behind_ms));
+    let problems = topic.indexes().zip(partitions()).filter_map(|(partition, progress)| {
+        let (severity, reason) = match (progress, topic.divergence(partition)) {
+            (None, None) => (Severity::Retrying, "the partition has no leader in this cluster".to_owned()),
+            (None, Some(reason)) => (Severity::Diverged, reason.to_owned()),
+            (Some(progress), _) => progress.problem.clone().filter(|_| topic.state.is_copying())?,
+        };
+        Some(PartitionProblem { partition, severity, reason })
+    });
+    let (state, note) = match topic.state {
+        MirrorState::Mirroring => {
+            (TopicState::Mirroring, topic.stored.note.as_ref().or(report.notes.get(&**topic.name())))
+        }
+        MirrorState::Promoting => (TopicState::Promoting, report.promotions.get(&topic.stored.promotion_ms)),
+        MirrorState::Stopping => (TopicState::Stopping, None),
+    };
+    TopicStatus {
+        name: topic.name().to_string(),
+        state,
+        partitions: topic.indexes().len(),
+        lag: partitions().map(|it| Some((it?.source_end? - it?.high_watermark).max(0))).sum(),
+        behind_ms: behind_ms.collect::<Option<Vec<_>>>().and_then(|all| all.into_iter().max()),
+        missed: topic.missed(),
+        open_transactions: partitions().flatten().map(|it| it.open_transactions).sum(),
+        note: note.cloned(),
+        problems: problems.collect(),
+    }
+}
