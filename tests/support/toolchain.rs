@@ -200,15 +200,15 @@ pub(crate) fn kafka_broker_jars() -> PathBuf {
 
 /// `more` names jars that are not dependencies of the Kafka broker or its tools.
 fn kafka_release(cell: &Fetched, name: &str, more: &[&str]) -> PathBuf {
-    fetched(cell, name, || {
-        let wanted = version(name);
-        let peers = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/peers");
-        let more =
-            Vec::from_iter(more.iter().map(|jar| format!("org.apache.kafka:{jar}:{wanted}"))).join(" ");
-        let mut install = Command::new(peers.join("kafka-install"));
-        step(install.arg(&wanted).env("PEERS_HOME", home()).env("KAFKA_EXTRA", more))?;
-        Ok(home().join(format!("kafka-{wanted}/libs")))
-    })
+    fetched(cell, name, || install_kafka(&version(name), more))
+}
+
+fn install_kafka(wanted: &str, more: &[&str]) -> Result<PathBuf, String> {
+    let peers = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/peers");
+    let more = Vec::from_iter(more.iter().map(|jar| format!("org.apache.kafka:{jar}:{wanted}"))).join(" ");
+    let mut install = Command::new(peers.join("kafka-install"));
+    step(install.arg(wanted).env("PEERS_HOME", home()).env("KAFKA_EXTRA", more))?;
+    Ok(home().join(format!("kafka-{wanted}/libs")))
 }
 
 /// The directory with the programs of RabbitMQ and Erlang, from conda-forge.
@@ -262,7 +262,20 @@ pub(crate) fn kafka() -> Kafka {
 /// Starts a single-node Kafka. `settings` receives the broker port and returns extra settings. The controller uses the
 /// next port.
 pub(crate) fn kafka_with(settings: impl FnOnce(u16) -> Vec<String>) -> Kafka {
-    let jars = kafka_broker_jars();
+    kafka_of(&version("kafka-broker"), settings)
+}
+
+/// Like `kafka_with`, for any release from 2.8 on. A release that is not in `versions.toml` must be used by only one test,
+/// because each call may install it.
+pub(crate) fn kafka_of(release: &str, settings: impl FnOnce(u16) -> Vec<String>) -> Kafka {
+    let jars = if release == version("kafka-broker") {
+        kafka_broker_jars()
+    } else if release == version("kafka") {
+        kafka_jars()
+    } else {
+        install_kafka(release, &[])
+            .unwrap_or_else(|reason| panic!("Kafka {release} is not available: {reason}"))
+    };
     let data = tempfile::tempdir().expect("a directory for Kafka");
     let port = super::ports::reserve(2).start;
     let start = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/peers/kafka-start");
@@ -270,7 +283,7 @@ pub(crate) fn kafka_with(settings: impl FnOnce(u16) -> Vec<String>) -> Kafka {
     command.args(["--port", &port.to_string(), "--data"]).arg(data.path());
     command.args(settings(port).iter().flat_map(|setting| ["--set", setting]));
     command.env("PEERS_HOME", jars.ancestors().nth(2).expect("the clients' directory"));
-    command.env("KAFKA_VERSION", version("kafka-broker"));
+    command.env("KAFKA_VERSION", release);
     // Create the guard first, so that Kafka is stopped even if startup fails.
     let kafka = Kafka { bootstrap: format!("127.0.0.1:{port}"), data: Some(data) };
     step(&mut command).unwrap_or_else(|reason| panic!("Kafka did not start: {reason}"));

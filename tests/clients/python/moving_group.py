@@ -1,0 +1,17 @@
+"""moving_group.py BOOTSTRAP TOPIC GROUP FILE: a member of a group that appends each value to FILE, until standard input ends."""
+import sys
+import threading
+
+from confluent_kafka import Consumer
+
+bootstrap, topic, group, path = sys.argv[1:]
+waiting = threading.Thread(target=sys.stdin.read)
+waiting.start()
+consumer = Consumer({"bootstrap.servers": bootstrap, "group.id": group, "auto.offset.reset": "earliest", "auto.commit.interval.ms": 200})
+consumer.subscribe([topic])
+with open(path, "ab", buffering=0) as file:
+    while waiting.is_alive():
+        message = consumer.poll(0.1)
+        if message is not None and not message.error():
+            file.write(message.value() + b"\n")
+consumer.close()

@@ -1,0 +1,165 @@
+//! The source loses or changes records. Nothing here is deleted or appended to a log that differs.
+
+use std::{thread, time::Duration};
+
+use super::{scripted::Scripted, site::Node};
+use crate::support::{cluster::copy, wait::eventually};
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_truncated_or_recreated_topic_stops_and_the_others_continue() {
+    let mut source = Node::start(&[]);
+    let mut target = Node::start(&[]);
+    let changed = ["regrown", "shorter", "recreated", "deleted"];
+    source.ok("topic create regrown shorter recreated deleted intact");
+    changed.into_iter().for_each(|topic| _ = source.write(topic, "a"));
+    let backup = source.folder.path().join("backup");
+    source.broker.kill();
+    copy(&source.data, &backup);
+    source.restart();
+    changed.into_iter().for_each(|topic| _ = source.write(topic, "b"));
+    target.mirror(&source);
+    changed.into_iter().for_each(|topic| target.wait_for_copy(&source, topic, 1));
+
+    target.pause();
+    source.broker.kill();
+    copy(&backup, &source.data);
+    source.restart();
+    source.write("regrown", "x y z");
+    source.ok("topic delete recreated deleted --yes");
+    source.ok("topic create recreated");
+    source.write("recreated", "a b c");
+    source.write("intact", "a");
+    target.ok("mirror resume m");
+    target.wait_for_problem("regrown", "diverged", "differs");
+    target.wait_for_problem("shorter", "diverged", "ends at");
+    target.wait_for_problem("recreated", "diverged", "recreated");
+    target.wait_for_problem("deleted", "failed", "no such topic");
+    target.wait_for_copy(&source, "intact", 1);
+    eventually("the metric counts them", || target.metric("failed_partitions") == Some(4.0));
+    assert_eq!(["mirror status m", "mirror verify m"].map(|line| target.run(line).code), [Some(6); 2]);
+
+    // The verdict is stored, although the last record is equal again.
+    source.write("shorter", "b c");
+    target.restart();
+    target.wait_for_problem("shorter", "diverged", "ends at");
+    changed.into_iter().for_each(|topic| assert_eq!(target.read(topic).listing(), "0:a 1:b", "{topic}"));
+    target.ok("topic delete regrown --yes");
+    target.wait_for_copy(&source, "regrown", 1);
+    target.fail_over();
+    assert_eq!(target.write("shorter", "ours"), 2);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn nothing_is_copied_from_another_cluster_at_the_same_address() {
+    let mut source = Node::start(&[]);
+    let target = Node::start(&[]);
+    source.ok("topic create t");
+    source.write("t", "a");
+    target.mirror(&source);
+    target.wait_for_copy(&source, "t", 1);
+
+    let other = source.folder.path().join("other");
+    let original = std::mem::replace(&mut source.data, other);
+    source.restart();
+    source.ok("topic create t foreign");
+    source.write("t", "x y z");
+    target.wait_for_status(|it| it["source_error"].as_str().is_some_and(|it| it.contains("another cluster")));
+    target.wait_for_topic("t", |it| !it["problems"][0].is_null());
+    assert_eq!(target.read("t").listing(), "0:a");
+
+    source.data = original;
+    source.restart();
+    source.write("t", "b");
+    target.wait_for_copy(&source, "t", 1);
+    assert_eq!(target.ok("topic list -O name"), "t\n");
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_missing_last_record_is_divergence_unless_compaction_explains_it() {
+    let source = Scripted::start();
+    let target = Node::start(&[]);
+    let topics = ["plain", "compacted"];
+    source.script().topic("compacted").settings.push(("cleanup.policy", "compact"));
+    topics.into_iter().for_each(|it| _ = source.script().topic(it).write("a=1").write("b=2"));
+    target.mirror(&source);
+    topics.into_iter().for_each(|it| target.wait_for_copy(&source, it, 1));
+    {
+        let mut script = source.script();
+        script.restarts += 1;
+        topics.into_iter().for_each(|it| _ = script.topic(it).write("b=3").batches.remove(1));
+    }
+    target.wait_for_problem("plain", "diverged", "is missing");
+    eventually("the compacted topic continues", || target.read("compacted").listing() == "0:1 1:2 2:3");
+    assert_eq!(target.read("plain").listing(), "0:1 1:2");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn retention_that_overtakes_a_paused_mirror_is_counted_and_leaves_no_transaction_open() {
+    let source = Node::start(&[]);
+    let mut target = Node::start(&[]);
+    source.ok("topic create t");
+    let mut producer = source.producer("p");
+    assert_eq!(source.write_in(&mut producer, "t", "open"), 0);
+    target.mirror(&source);
+    target.wait_for_topic("t", |it| it["open_transactions"] == 1);
+
+    target.pause();
+    source.end(&producer, true);
+    source.wait_until_stable("t");
+    source.write("t", "lost lost");
+    source.write("t", "kept");
+    source.ok("topic trim t --before 4 --yes");
+    target.ok("mirror resume m");
+    target.wait_for_copy(&source, "t", 1);
+    assert_eq!(target.wait_until_stable("t").listing(), "4:kept");
+    eventually("the metric counts them", || target.metric("missed_offsets") == Some(3.0));
+    target.restart();
+    target.wait_for_topic("t", |it| it["missed"] == 3 && it["open_transactions"] == 0);
+    target.wait_for_copy(&source, "t", 1);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_hole_after_a_pause_longer_than_the_tombstones_retention_is_divergence() {
+    let source = Scripted::start();
+    let target = Node::start(&[]);
+    for (topic, retention) in [("brief", "1000"), ("lasting", "86400000")] {
+        source.script().topic(topic).write("a=1").settings =
+            vec![("cleanup.policy", "compact"), ("delete.retention.ms", retention)];
+    }
+    target.mirror(&source);
+    ["brief", "lasting"].into_iter().for_each(|it| target.wait_for_copy(&source, it, 1));
+    target.ok("mirror pause m");
+    thread::sleep(Duration::from_secs(4));
+    ["brief", "lasting"].into_iter().for_each(|it| _ = source.script().topic(it).skip(1).write("b=2"));
+    target.ok("mirror resume m");
+    target.wait_for_problem("brief", "diverged", "tombstones");
+    target.wait_for_copy(&source, "lasting", 1);
+    assert_eq!(target.read("brief").end, 1);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_first_copy_that_outlasts_the_tombstones_retention_is_divergence_unless_that_is_accepted() {
+    let source = Scripted::start();
+    let target = Node::start(&[]);
+    let settings = vec![("cleanup.policy", "compact"), ("delete.retention.ms", "1000")];
+    // The high watermark is ahead of the fetched records, so the copy never catches up.
+    source.script().topic("t").write("a=1").skip(1).settings = settings;
+    target.mirror(&source);
+    eventually("the first record is copied", || target.read("t").end == 1);
+    thread::sleep(Duration::from_secs(2));
+    source.script().topic("t").write("b=2");
+    target.wait_for_problem("t", "diverged", "tombstones");
+
+    source.script().topic("u").write("a=1").skip(1).settings =
+        vec![("cleanup.policy", "compact"), ("delete.retention.ms", "0")];
+    target.ok("mirror set m tombstone.check.enable=false");
+    eventually("the first record is copied", || target.read("u").end == 1);
+    source.script().topic("u").write("b=2");
+    target.wait_for_copy(&source, "u", 1);
+}
