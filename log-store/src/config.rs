@@ -20,7 +20,7 @@ use self::setting::list;
 pub use self::suggestions::{closest, did_you_mean};
 pub use self::{
     error::SettingError,
-    mirror::{MIRROR_NAME, MIRROR_SETTINGS, MIRROR_SOURCE_ID, MIRROR_STATE, MirrorState},
+    mirror::{MIRROR_NAME, MIRROR_SETTINGS, MIRROR_SINCE, MIRROR_SOURCE_ID, MIRROR_STATE, MirrorState},
     schemas::{SCHEMA_OWNER, SCHEMA_SETTINGS, SchemaRules, SubjectStrategy},
     setting::{SettingKind, TopicSetting},
     table::{
@@ -261,7 +261,7 @@ impl LogConfig {
             "dedupe.window.ms" => self.dedupe_window_ms = number(value),
             DELETION_PROTECTION => self.is_protected = value == "true",
             DISK_TARGET => self.has_disk_target = value == "true",
-            MIRROR_NAME | MIRROR_SOURCE_ID => {}
+            MIRROR_NAME | MIRROR_SINCE | MIRROR_SOURCE_ID => {}
             MIRROR_STATE => self.mirror = MirrorState::parse(value),
             "jobs.enable" => self.has_jobs = value == "true",
             "key.index.enable" => self.has_key_index = value == "true",

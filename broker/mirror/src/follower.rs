@@ -118,7 +118,12 @@ impl Follower {
     }
 
     /// Handles a result without an error code.
-    pub(crate) fn fetched(&mut self, response: PartitionRecords, now_ms: i64) -> Fetched {
+    pub(crate) fn fetched(
+        &mut self,
+        response: PartitionRecords,
+        now_ms: i64,
+        checks_tombstones: bool,
+    ) -> Fetched {
         let fetched_at = self.fetch_offset();
         self.source_end = Some(response.high_watermark);
         let records = response.records.into_bytes();
@@ -129,9 +134,12 @@ impl Follower {
                 Some(Err(end)) => return Fetched { batches: Vec::new(), end: Some(end) },
             }
         }
-        self.replica().note_source_start(response.log_start_offset);
+        let mut progress = self.replica().progress();
+        progress.source_start = response.log_start_offset;
+        progress.empty_ms = if self.has_records { progress.empty_ms } else { Some(now_ms) };
+        drop(progress);
         let copy = Continuation::of(records, self.next_offset, self.replica().max_batch_bytes());
-        if copy.has_holes && self.may_lack_tombstones(now_ms) {
+        if copy.has_holes && checks_tombstones && self.may_lack_tombstones(now_ms) {
             let divergence = Divergence::CompactedMeanwhile { offset: self.next_offset };
             return Fetched { batches: Vec::new(), end: Some(End::Diverged(divergence)) };
         }
@@ -163,11 +171,13 @@ impl Follower {
         }
     }
 
+    /// A tombstone that the copy needs was written after the copy last had all records, or none.
     fn may_lack_tombstones(&self, now_ms: i64) -> bool {
-        let caught_up_ms = self.replica().progress().caught_up_ms.max(self.topic.caught_up_ms());
-        let limits = caught_up_ms.zip(self.replica().tombstone_retention_ms());
-        self.has_records
-            && limits.is_some_and(|(caught_up_ms, retention_ms)| now_ms - caught_up_ms > retention_ms)
+        let progress = self.replica().progress().clone();
+        let times =
+            [progress.caught_up_ms, progress.empty_ms, self.topic.caught_up_ms(), self.topic.since_ms()];
+        let limits = times.into_iter().flatten().max().zip(self.replica().tombstone_retention_ms());
+        limits.is_some_and(|(current_ms, retention_ms)| now_ms - current_ms > retention_ms)
     }
 
     /// Handles OFFSET_OUT_OF_RANGE, given the source's log start offset.

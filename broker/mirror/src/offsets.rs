@@ -7,7 +7,11 @@
 //! 3. waits until the last stable offsets here have reached them,
 //! 4. commits the offsets.
 //!
-//! Partitions that have failed or have never caught up are not awaited, and their own offsets are clamped.
+//! Partitions that cannot be copied or have never caught up are not awaited, and their own offsets are clamped. One whose
+//! source is unreachable is awaited for as long as that lasts.
+//!
+//! An application may delete its input once it has committed, as Kafka Streams does. So the logs here follow only those
+//! log start offsets of the source that were seen before a completed round began.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -16,7 +20,7 @@ use std::{
 };
 
 use alluvium_service::operations::mirrors::{
-    GroupKind, GroupOffset, GroupOffsets, Mirror, MirroredTopic, PartitionProgress, Severity,
+    GroupKind, GroupOffset, GroupOffsets, Mirror, MirroredTopic, PartitionProgress,
 };
 use futures_util::{FutureExt, StreamExt, stream};
 use tokio::time::{Instant, sleep};
@@ -32,6 +36,10 @@ use crate::{
 
 /// Unchanged offsets are sent again this often, because their group may have had members here, or they were deleted.
 const RESEND_INTERVAL: Duration = Duration::from_secs(60);
+/// How long groups whose offsets cannot be copied hold up the log start offsets.
+const MAX_START_DELAY: Duration = Duration::from_secs(600);
+/// After this time, a partition that has caught up without reaching a round's target never will.
+const LONG_ROUND: Duration = Duration::from_secs(60);
 const CONCURRENT_COMMITS: usize = 128;
 /// The most offsets in one commit.
 const OFFSETS_PER_COMMIT: usize = 1000;
@@ -51,6 +59,19 @@ pub(crate) struct Round {
     pub(crate) ends: HashMap<Key, i64>,
 }
 
+/// Why offsets were not copied.
+pub(crate) struct Problem {
+    /// The topics of those offsets, if they are known.
+    pub(crate) topics: Option<HashSet<Uuid>>,
+    pub(crate) reason: String,
+}
+
+impl From<String> for Problem {
+    fn from(reason: String) -> Self {
+        Self { topics: None, reason }
+    }
+}
+
 struct Rounds<'a> {
     context: &'a Context,
     source: Source,
@@ -60,6 +81,10 @@ struct Rounds<'a> {
     resent: Instant,
     /// The share groups whose settings have been copied.
     configured: HashSet<String>,
+    /// The source's new log start offsets, as of the last round.
+    starts: Vec<((Uuid, i32), i64)>,
+    /// The end of the last round without a problem.
+    completed: Instant,
 }
 
 pub(crate) async fn run(context: &Context) {
@@ -70,6 +95,8 @@ pub(crate) async fn run(context: &Context) {
         sent: HashMap::new(),
         resent: Instant::now(),
         configured: HashSet::new(),
+        starts: Vec::new(),
+        completed: Instant::now(),
     };
     loop {
         let began = Instant::now();
@@ -100,19 +127,18 @@ fn has_promotion(mirror: &Mirror) -> bool {
 
 /// Whether group offsets wait for a partition.
 fn is_awaited(topic: &MirroredTopic, index: i32, progress: Option<&PartitionProgress>) -> bool {
-    let has_failed = progress
-        .and_then(|it| it.problem.as_ref())
-        .is_some_and(|(severity, _)| *severity >= Severity::Failed);
     let has_caught_up = topic.caught_up_ms().is_some() || progress.is_some_and(|it| it.behind_ms.is_some());
-    has_caught_up && !has_failed && topic.divergence(index).is_none()
+    has_caught_up && progress.is_none_or(|it| !it.is_uncopyable) && topic.divergence(index).is_none()
 }
 
 impl Rounds<'_> {
     async fn round(&mut self, mirror: Arc<Mirror>) -> Result<(), String> {
         let Context { host, name, settings, .. } = self.context;
         let began = Instant::now();
-        let cluster =
-            self.source.metadata(Some(mirror.copied().map(|it| &**it.name()).collect()), false).await?;
+        // The promotion of a whole mirror must not miss a new topic.
+        let is_closing = mirror.copied().any(|it| it.closes_mirror());
+        let names = (!is_closing).then(|| mirror.copied().map(|it| &**it.name()).collect());
+        let cluster = self.source.metadata(names, false).await?;
         let groups = groups::read(&self.source, &cluster, settings).await;
         let leaders = mirror.copied().flat_map(|topic| {
             let cluster = &cluster;
@@ -135,14 +161,27 @@ impl Rounds<'_> {
         let copies =
             Vec::from_iter(round.groups.all.iter().filter_map(|group| copy_of(group, &round, &progress)));
         let count = copies.len();
-        let problem = self.commit(copies).await.or(round.groups.problem.clone());
+        let mut problems = self.commit(copies).await;
+        problems.extend(round.groups.problem.clone().map(Problem::from));
         host.report(name, |report| {
             report.groups = count;
-            report.offsets_read = if problem.is_none() { Some(began) } else { report.offsets_read };
-            report.offsets_problem.clone_from(&problem);
+            report.offsets_read = if problems.is_empty() { Some(began) } else { report.offsets_read };
+            report.offsets_problem = problems.first().map(|it| it.reason.clone());
         });
-        self.promotions.advance(self.context, &round, &progress, problem).await;
+        self.follow_starts(&progress, problems.is_empty()).await;
+        self.promotions.advance(self.context, &round, &progress, &problems).await;
         Ok(())
+    }
+
+    async fn follow_starts(&mut self, progress: &Progress, is_complete: bool) {
+        if is_complete {
+            self.completed = Instant::now();
+        }
+        let new = progress.iter().filter_map(|(partition, it)| Some((*partition, it.new_start?)));
+        let earlier = std::mem::replace(&mut self.starts, new.collect());
+        if !earlier.is_empty() && (is_complete || self.completed.elapsed() > MAX_START_DELAY) {
+            self.context.host.follow_starts(&self.context.name, &earlier).await;
+        }
     }
 
     /// Waits until each awaited partition has all that the source had after the offsets were read.
@@ -187,14 +226,13 @@ impl Rounds<'_> {
         let _ = self.context.host.store_caught_up(&self.context.name, times.collect()).await;
     }
 
-    /// Returns the first error.
-    async fn commit(&mut self, mut copies: Vec<GroupOffsets>) -> Option<String> {
+    async fn commit(&mut self, mut copies: Vec<GroupOffsets>) -> Vec<Problem> {
         let host = &self.context.host;
         let current = HashSet::<_>::from_iter(copies.iter().map(|it| &it.group));
         self.sent.retain(|group, _| current.contains(group));
         self.configured.retain(|group| current.contains(group));
         copies.retain(|it| self.sent.get(&it.group) != Some(it));
-        let mut problem = self.copy_settings(&copies).await.err();
+        let mut problems = Vec::from_iter(self.copy_settings(&copies).await.err().map(Problem::from));
         let commits = Vec::from_iter(copies.into_iter().map(|copy| {
             async move {
                 for offsets in copy.offsets.chunks(OFFSETS_PER_COMMIT) {
@@ -203,8 +241,12 @@ impl Rounds<'_> {
                         kind: copy.kind,
                         offsets: offsets.to_vec(),
                     };
-                    host.commit(part).await.map_err(|it| {
-                        format!("the offsets of group '{}' cannot be stored here: {}", copy.group, it.reason)
+                    host.commit(part).await.map_err(|it| Problem {
+                        topics: Some(copy.offsets.iter().map(|it| it.partition.0).collect()),
+                        reason: format!(
+                            "the offsets of group '{}' cannot be stored here: {}",
+                            copy.group, it.reason
+                        ),
                     })?;
                 }
                 Ok(copy)
@@ -215,10 +257,10 @@ impl Rounds<'_> {
         while let Some(result) = commits.next().await {
             match result {
                 Ok(copy) => _ = self.sent.insert(copy.group.clone(), copy),
-                Err(reason) => _ = problem.get_or_insert(reason),
+                Err(problem) => problems.push(problem),
             }
         }
-        problem
+        problems
     }
 
     async fn copy_settings(&mut self, copies: &[GroupOffsets]) -> Result<(), String> {
@@ -261,8 +303,11 @@ fn first_wait(round: &Round, current: &Mirror, progress: &Progress) -> Result<Op
         current.topics.get(topic.name()).is_some_and(|it| it.id() == topic.id() && it.state.is_copying())
     };
     let mut wait = None;
-    for topic in round.mirror.copied().filter(|it| is_copied(it)) {
+    for topic in round.mirror.copied() {
         let name = topic.name();
+        if !is_copied(topic) {
+            return Err(format!("{name} was stopped or deleted before its records had arrived"));
+        }
         for index in topic.indexes() {
             let local = progress.get(&(topic.id(), index));
             if !is_awaited(&current.topics[name], index, local) {
@@ -272,6 +317,11 @@ fn first_wait(round: &Round, current: &Mirror, progress: &Progress) -> Result<Op
                 .ends
                 .get(&(Arc::clone(name), index))
                 .ok_or_else(|| format!("the source does not report the end of {name}-{index}"))?;
+            let has_all =
+                local.is_some_and(|it| it.behind_ms.is_some_and(|it| it < 5000) && it.high_watermark < end);
+            if has_all && round.began.elapsed() > LONG_ROUND {
+                return Err(format!("the source's {name}-{index} no longer reaches offset {end}"));
+            }
             if wait.is_none() {
                 wait = match local {
                     None => Some(format!("{name}-{index} has no leader here")),

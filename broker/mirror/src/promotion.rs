@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::{
     Context,
-    offsets::{Progress, Round},
+    offsets::{Problem, Progress, Round},
     source::Key,
 };
 
@@ -34,6 +34,22 @@ fn promotions(round: &Round) -> BTreeMap<i64, Vec<&MirroredTopic>> {
         }
     }
     promotions
+}
+
+/// The promotion of a whole mirror needs a copy of each topic that the mirror wants.
+fn check_whole(context: &Context, topics: &[&MirroredTopic], round: &Round) -> Result<(), String> {
+    if !topics.iter().any(|it| it.closes_mirror()) {
+        return Ok(());
+    }
+    let names = HashSet::<&str>::from_iter(topics.iter().map(|it| &**it.name()));
+    let wanted = round.cluster.topics.iter().filter(|(name, it)| !it.is_internal && round.mirror.wants(name));
+    let Some(name) = wanted.map(|(name, _)| &**name).filter(|it| !names.contains(it)).min() else {
+        return Ok(());
+    };
+    Err(match context.host.skip_reason(&context.name, name) {
+        Some(reason) => format!("topic '{name}' is not copied: {reason}"),
+        None => format!("topic '{name}' is not part of the promotion yet"),
+    })
 }
 
 impl Promotions {
@@ -58,12 +74,16 @@ impl Promotions {
         context: &Context,
         round: &Round,
         progress: &Progress,
-        offsets_problem: Option<String>,
+        problems: &[Problem],
     ) {
         let mut waits = BTreeMap::new();
         for (promotion, topics) in promotions(round) {
-            let mut result =
-                self.check(&topics, round, progress).and(offsets_problem.clone().map_or(Ok(()), Err));
+            let concerns = |it: &&Problem| {
+                it.topics.as_ref().is_none_or(|ids| topics.iter().any(|it| ids.contains(&it.id())))
+            };
+            let mut result = check_whole(context, &topics, round)
+                .and_then(|()| self.check(&topics, round, progress))
+                .and_then(|()| problems.iter().find(concerns).map_or(Ok(()), |it| Err(it.reason.clone())));
             if result.is_ok() {
                 let checked = topics.iter().map(|it| (it.id(), it.indexes().len())).collect();
                 result = context

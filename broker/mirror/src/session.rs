@@ -296,7 +296,11 @@ impl Session {
                 };
                 match partition.error_code {
                     0 => {
-                        let Fetched { batches, end } = member.follower.fetched(partition, now_ms);
+                        let Fetched { batches, end } = member.follower.fetched(
+                            partition,
+                            now_ms,
+                            self.shared.context.settings.checks_tombstones,
+                        );
                         self.changed.insert(key.clone());
                         if let Some(end) = self.submit(&key, batches).or(end) {
                             self.end(&key, end);

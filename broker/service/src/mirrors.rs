@@ -12,7 +12,8 @@
 //! Invariants:
 //! 1. A record has the offset, timestamp, key, value and headers that it had at the source.
 //! 2. No client's batch precedes the final reset of a partition's producers, and no mirror's write follows a client's.
-//! 3. No copied group offset is ahead of its application's output, unless that partition has failed or never caught up.
+//! 3. No copied group offset is ahead of its application's output, unless that partition cannot be copied or has never
+//!    caught up. Nor is it below a log start offset that the source reached later.
 //! 4. The loss of a source topic deletes nothing here.
 //! 5. A failed partition or a hung source stops nothing else.
 
@@ -44,11 +45,12 @@ use self::{
     progress::{Progress, SourceReport},
     view::View,
 };
-use crate::{broker::Broker, error::ServiceError};
+use crate::{broker::Broker, error::ServiceError, topics::creation::NameClaim};
 
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(Mirrors::default());
     broker.add_task("stopping mirrors", stopping::run);
+    broker.extend::<dyn NameClaim>(&topics::WantedNames);
     calls::register(broker);
 }
 

@@ -4,11 +4,13 @@ use super::setting::{SettingKind, TopicSetting};
 
 pub const MIRROR_NAME: &str = "internal.mirror.name";
 pub const MIRROR_SOURCE_ID: &str = "internal.mirror.source.id";
+pub const MIRROR_SINCE: &str = "internal.mirror.since.ms";
 pub const MIRROR_STATE: &str = "internal.mirror.state";
 
 /// These need the feature `mirror.version`.
 pub const MIRROR_SETTINGS: &[TopicSetting] = &[
     TopicSetting::new(MIRROR_NAME, SettingKind::Text, "", "The mirror that writes the topic."),
+    TopicSetting::new(MIRROR_SINCE, SettingKind::Text, "", "When the copy began."),
     TopicSetting::new(MIRROR_SOURCE_ID, SettingKind::Text, "", "The topic's ID in the mirror's source."),
     TopicSetting::new(
         MIRROR_STATE,

@@ -26,7 +26,7 @@ pub(super) struct Mirroring {
     /// Whether `state` is set. It keeps the lock off the append path of other topics.
     is_mirrored: AtomicBool,
     state: Mutex<Option<MirrorState>>,
-    /// The source's log start offset, as far as this replica has seen it as leader.
+    /// The source's log start offset, as far as retention may follow it.
     source_start: AtomicI64,
 }
 
@@ -65,7 +65,8 @@ impl Partition {
         self.mirroring.source_start.fetch_max(offset, Ordering::Relaxed);
     }
 
-    pub(super) fn source_start(&self) -> i64 {
+    /// The highest offset that [`Partition::note_source_start`] got.
+    pub fn source_start(&self) -> i64 {
         self.mirroring.source_start.load(Ordering::Relaxed)
     }
 
@@ -121,7 +122,6 @@ impl Partition {
                     self.trim_unguarded(end).await?;
                 }
             }
-            self.note_source_start(target);
             Ok(())
         })
     }

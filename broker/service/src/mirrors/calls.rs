@@ -81,6 +81,8 @@ impl Call for DescribeMirrors {
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct PullProgress {
     pub(super) mirror: String,
+    /// The log start offsets that retention may now follow.
+    pub(super) starts: Vec<(PartitionId, i64)>,
 }
 
 impl Call for PullProgress {
@@ -89,6 +91,9 @@ impl Call for PullProgress {
     const TIMEOUT: Option<Duration> = Some(Duration::from_secs(2));
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
+        for ((topic, index), start) in self.starts {
+            broker.node.partition(topic, index).inspect(|it| it.note_source_start(start));
+        }
         let mut all = Vec::new();
         for topic in view::current(broker).mirror(&self.mirror)?.topics.values() {
             all.extend(

@@ -160,17 +160,21 @@ fn promote(
         {
             return Err(rejected(format!("{}-{index} cannot be promoted: {reason}", topic.name())));
         }
-        store_topic(topic, edits, |it| {
-            *it = StoredTopic {
-                promotion_ms: deadline_ms,
-                closes_mirror: names.is_empty(),
-                note: None,
-                ..it.clone()
-            };
-        });
-        set_state(topic, MirrorState::Promoting, edits);
+        begin_promotion(topic, deadline_ms, names.is_empty(), edits);
     }
     Ok(())
+}
+
+pub(super) fn begin_promotion(
+    topic: &MirroredTopic,
+    deadline_ms: i64,
+    closes_mirror: bool,
+    edits: &mut MirrorEdits,
+) {
+    store_topic(topic, edits, |it| {
+        *it = StoredTopic { promotion_ms: deadline_ms, closes_mirror, note: None, ..it.clone() }
+    });
+    set_state(topic, MirrorState::Promoting, edits);
 }
 
 /// Stops the topics of a promotion, unless it has ended or `checked` lacks one of their partitions.
@@ -184,7 +188,10 @@ pub(super) fn finish_promotion(
     if !topics.iter().all(|it| checked.get(&it.id()) == Some(&it.indexes().len())) {
         return;
     }
-    if topics.iter().any(|it| it.stored.closes_mirror) {
+    if topics.iter().any(|it| it.closes_mirror()) {
+        if mirror.copied().count() > topics.len() {
+            return;
+        }
         store_mirror(mirror, edits, |it| it.is_closed = true);
     }
     topics.into_iter().for_each(|topic| set_state(topic, MirrorState::Stopping, edits));

@@ -1,7 +1,7 @@
 //! What the copiers and the supervisor know about the source. None of it is stored.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, HashMap, HashSet},
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -31,8 +31,12 @@ const FAILURE_AFTER: Duration = Duration::from_secs(30);
 pub struct Progress {
     /// The source's high watermark at the last fetch.
     pub source_end: Option<i64>,
+    /// The source's log start offset at the last fetch.
+    pub source_start: i64,
     /// The latest time at which all that the source had was committed here.
     pub caught_up_ms: Option<i64>,
+    /// The latest time at which the log here had no records.
+    pub empty_ms: Option<i64>,
     problem: Option<(Instant, Severity, String)>,
 }
 
@@ -70,6 +74,10 @@ pub struct PartitionProgress {
     /// How long ago the partition had all that the source had. `None` if this leader has not seen that.
     pub behind_ms: Option<i64>,
     pub problem: Option<(Severity, String)>,
+    /// Whether the source responds, but the partition cannot be copied.
+    pub is_uncopyable: bool,
+    /// The source's log start offset, if the replica has yet to be told to follow it.
+    pub new_start: Option<i64>,
 }
 
 /// What the supervisor of one mirror has learned.
@@ -78,6 +86,8 @@ pub struct SourceReport {
     pub error: Option<String>,
     /// The topics that cannot be copied, with the reason.
     pub skipped: BTreeMap<String, String>,
+    /// The source's topics that the mirror wants.
+    pub(super) wanted: HashSet<String>,
     /// For each topic, the settings that cannot be copied.
     pub notes: BTreeMap<String, String>,
     /// For each stopped topic, how many offsets the source has beyond the copy.
@@ -127,18 +137,31 @@ pub(crate) fn local(broker: &Broker, topic: &MirroredTopic) -> Vec<(i32, Partiti
             source_end: known.source_end,
             behind_ms: known.caught_up_ms.map(|it| (now_ms - it).max(0)),
             problem: diverged.or_else(|| known.problem()),
+            is_uncopyable: known
+                .problem
+                .as_ref()
+                .is_some_and(|(_, severity, _)| *severity >= Severity::Failed),
+            new_start: Some(known.source_start)
+                .filter(|it| *it > replica.source_start().max(offsets.log_start)),
         };
         Some((index, progress))
     });
     led.collect()
 }
 
-/// Asks all nodes. A partition is missing if it has no leader, or the leader does not respond.
-pub(super) async fn gather(broker: &Arc<Broker>, mirror: &str) -> HashMap<PartitionId, PartitionProgress> {
+/// Asks all nodes. A partition is missing if it has no leader, or the leader does not respond. The replicas may delete
+/// their records below `starts`.
+pub(super) async fn gather(
+    broker: &Arc<Broker>,
+    mirror: &str,
+    starts: &[(PartitionId, i64)],
+) -> HashMap<PartitionId, PartitionProgress> {
     let image = broker.node.metadata();
     let nodes = image.brokers.keys().filter(|node| broker.node.is_alive(**node));
-    let calls =
-        nodes.map(|node| PullProgress { mirror: mirror.to_owned() }.send(broker, RouteTarget::Node(*node)));
+    let calls = nodes.map(|node| {
+        PullProgress { mirror: mirror.to_owned(), starts: starts.to_vec() }
+            .send(broker, RouteTarget::Node(*node))
+    });
     let mut all = Vec::from_iter(join_all(Vec::from_iter(calls)).await.into_iter().flatten().flatten());
     // A deposed leader may report too. The last entry of a partition wins.
     all.sort_by_key(|(_, it)| (it.high_watermark, it.problem.is_none()));

@@ -15,7 +15,7 @@ use replication::metadata::access::Secret;
 use crate::error::ServiceError;
 
 /// The `ssl.*` settings hold the contents of PEM files, because a client must not make the broker open a file.
-pub const SETTING_NAMES: [&str; 16] = [
+pub const SETTING_NAMES: [&str; 17] = [
     "bootstrap.servers",
     "client.id",
     "consumer.offset.sync.ms",
@@ -30,6 +30,7 @@ pub const SETTING_NAMES: [&str; 16] = [
     "ssl.keystore.certificate.chain",
     "ssl.keystore.key",
     "ssl.truststore.certificates",
+    "tombstone.check.enable",
     "topics",
     "topics.exclude",
 ];
@@ -48,6 +49,8 @@ pub struct Settings {
     pub topics: Selection,
     pub groups: Selection,
     pub offset_sync_interval: Duration,
+    /// Whether a partition stops if compaction at the source may have removed tombstones that it lacks.
+    pub checks_tombstones: bool,
     /// For each node.
     pub max_bytes_per_second: Option<u64>,
 }
@@ -79,6 +82,11 @@ impl Values<'_> {
         let expected =
             || format!("{name}: '{text}' is not a whole number from {} to {}", range.start(), range.end());
         number.map(Some).ok_or_else(expected)
+    }
+
+    fn is_enabled(&self, name: &str) -> Result<bool, String> {
+        let text = self.get(name).unwrap_or("true");
+        text.to_ascii_lowercase().parse().map_err(|_| format!("{name}: '{text}' is neither true nor false"))
     }
 
     fn selection(&self, name: &str) -> Result<Selection, String> {
@@ -162,6 +170,7 @@ impl Values<'_> {
             topics: self.selection("topics")?,
             groups: self.selection("groups")?,
             offset_sync_interval: milliseconds("consumer.offset.sync.ms", 1000)?,
+            checks_tombstones: self.is_enabled("tombstone.check.enable")?,
             max_bytes_per_second: self.number("max.bytes.per.second", 1024..=1 << 40)?,
         })
     }

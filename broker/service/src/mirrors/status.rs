@@ -15,8 +15,11 @@ use super::{
 use crate::{broker::Broker, lock};
 
 pub(super) async fn of(broker: &Arc<Broker>, mirror: &Mirror) -> MirrorStatus {
-    let progress =
-        if mirror.topics.is_empty() { HashMap::new() } else { progress::gather(broker, &mirror.name).await };
+    let progress = if mirror.topics.is_empty() {
+        HashMap::new()
+    } else {
+        progress::gather(broker, &mirror.name, &[]).await
+    };
     let report = lock(&broker.state::<Mirrors>().reports).get(&mirror.name).cloned().unwrap_or_default();
     let now_ms = broker.clock.now_ms();
     let mut topics =

@@ -18,7 +18,7 @@ use super::{
     calls::StopPartitions,
     changes::{self, set_state, store_topic},
     stored::{self, StoppedTopic},
-    view::{self, View},
+    view::{self, Mirror, View},
 };
 use crate::{
     broker::Broker,
@@ -143,7 +143,18 @@ struct Step {
 }
 
 impl Step {
+    /// The promotion of a whole mirror includes the topics that were found after it began.
+    fn widen_promotion(&self, mirror: &Mirror, edits: &mut MirrorEdits) {
+        let deadline_ms =
+            mirror.topics.values().filter(|it| it.closes_mirror()).find_map(|it| it.promotion());
+        let Some(deadline_ms) = deadline_ms.filter(|it| *it >= self.now_ms) else { return };
+        for topic in mirror.topics.values().filter(|it| it.state == MirrorState::Mirroring) {
+            changes::begin_promotion(topic, deadline_ms, true, edits);
+        }
+    }
+
     fn plan(&self, image: &MetadataImage, view: &View, edits: &mut MirrorEdits) {
+        view.mirrors.values().for_each(|it| self.widen_promotion(it, edits));
         for (name, topic) in
             view.mirrors.iter().flat_map(|(name, it)| it.topics.values().map(move |topic| (name, topic)))
         {

@@ -86,7 +86,7 @@ impl Divergence {
             Self::Recreated => "the source's topic was deleted and recreated".to_owned(),
             Self::CompactedMeanwhile { offset } => format!(
                 "the copy was behind for longer than delete.retention.ms, so compaction may have removed tombstones or \
-                 markers after offset {offset}"
+                 markers after offset {offset} (tombstone.check.enable=false accepts that in a new copy)"
             ),
         };
         format!("{cause}. Fail the topic over, or delete it to copy it again")

@@ -8,7 +8,8 @@ use std::{
 use alluvium_config::topic_names;
 use futures_util::future::join_all;
 use log_store::config::{
-    MIRROR_NAME, MIRROR_SOURCE_ID, MIRROR_STATE, MirrorState, SettingError, TopicSetting, normalized,
+    MIRROR_NAME, MIRROR_SINCE, MIRROR_SOURCE_ID, MIRROR_STATE, MirrorState, SettingError, TopicSetting,
+    normalized,
 };
 use replication::metadata::{Configs, MetadataError, NewTopic};
 use uuid::Uuid;
@@ -18,13 +19,17 @@ use super::{
     api::source::Survey,
     report::{Plan, PlannedTopic},
     settings::Settings,
-    view::{self, MirroredTopic},
+    view::{self, Mirror, MirroredTopic},
 };
 use crate::{
     broker::Broker,
     configs::{mirrored, protection, topic_settings},
     error::ServiceError,
-    topics::{self, MAX_PARTITIONS, creation},
+    lock,
+    topics::{
+        self, MAX_PARTITIONS,
+        creation::{self, NameClaim},
+    },
 };
 
 /// An operator's request waits while topics are created, so each step creates about this many partitions.
@@ -48,6 +53,20 @@ pub struct SourceTopic {
 
 pub(super) fn is_selected(settings: &Settings, name: &str) -> bool {
     settings.topics.contains(name) && !topic_names::is_listed_as_internal(name)
+}
+
+/// Keeps a client from creating a topic automatically before its copy exists.
+pub(super) struct WantedNames;
+
+impl NameClaim for WantedNames {
+    fn claimant(&self, broker: &Broker, topic: &str) -> Option<String> {
+        let view = view::current(broker);
+        let reports = lock(&broker.state::<Mirrors>().reports);
+        let claims = |it: &&Arc<Mirror>| {
+            it.wants(topic) && reports.get(&it.name).is_some_and(|it| it.wanted.contains(topic))
+        };
+        view.mirrors.values().find(claims).map(|it| format!("mirror '{}'", it.name))
+    }
 }
 
 /// A topic's overrides after following its source.
@@ -188,6 +207,7 @@ pub(super) async fn sync(broker: &Arc<Broker>, name: &str, sources: &[SourceTopi
 async fn create(broker: &Broker, mirror: &str, source: &SourceTopic) -> Result<(), String> {
     let mut configs = prepare(broker, source)?.configs;
     configs.insert(MIRROR_NAME.to_owned(), mirror.to_owned());
+    configs.insert(MIRROR_SINCE.to_owned(), broker.clock.now_ms().to_string());
     configs.insert(MIRROR_SOURCE_ID.to_owned(), source.id.to_string());
     configs.insert(MIRROR_STATE.to_owned(), MirrorState::Mirroring.name().to_owned());
     let factor = topic_settings::default_factor(broker);

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use alluvium_protocol::ErrorCode;
-use log_store::config::{MIRROR_NAME, MIRROR_SOURCE_ID, MIRROR_STATE, MirrorState};
+use log_store::config::{MIRROR_NAME, MIRROR_SINCE, MIRROR_SOURCE_ID, MIRROR_STATE, MirrorState};
 use replication::metadata::{MetadataImage, TopicInfo};
 use uuid::Uuid;
 
@@ -77,6 +77,16 @@ impl MirroredTopic {
     /// A time at which the topic had all of the source's records; `None` if it has never caught up.
     pub fn caught_up_ms(&self) -> Option<i64> {
         self.stored.caught_up_ms
+    }
+
+    /// When the copy was created.
+    pub fn since_ms(&self) -> Option<i64> {
+        self.info.configs.get(MIRROR_SINCE)?.parse().ok()
+    }
+
+    /// Whether the topic is part of a promotion of its whole mirror.
+    pub fn closes_mirror(&self) -> bool {
+        self.promotion().is_some() && self.stored.closes_mirror
     }
 
     /// Identifies the promotion that the topic is part of.

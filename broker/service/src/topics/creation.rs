@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use alluvium_config::topic_names::{CONSUMER_OFFSETS, TRANSACTION_STATE};
+use alluvium_protocol::ErrorCode;
 use futures_util::future::BoxFuture;
 use replication::{
     ReplicationError,
@@ -18,6 +19,12 @@ use crate::{broker::Broker, group_commit::GroupCommit};
 const SHARED_PARTITIONS: usize = 256;
 
 type Created = Vec<Result<Arc<TopicInfo>, MetadataError>>;
+
+/// A feature that is about to create topics of certain names.
+pub(crate) trait NameClaim: Sync {
+    /// Who will create the topic. Called on the controller.
+    fn claimant(&self, broker: &Broker, topic: &str) -> Option<String>;
+}
 
 struct Request {
     topics: Vec<NewTopic>,
@@ -81,8 +88,19 @@ async fn commit(broker: Arc<Broker>, requests: Vec<Request>) {
     }
 }
 
-/// Whether `topics` fit in addition to the `admitted` ones.
+/// Whether the names of `topics` are free, and they fit in addition to the `admitted` ones.
 fn check_topics(broker: &Broker, admitted: &[NewTopic], topics: &[NewTopic]) -> Result<(), MetadataError> {
+    for name in topics.iter().filter(|it| it.is_automatic).map(|it| &it.name) {
+        if let Some(claimant) =
+            broker.extensions::<dyn NameClaim>().iter().find_map(|it| it.claimant(broker, name))
+        {
+            let reason = format!("topic '{name}' is not created automatically, because {claimant} copies it");
+            return Err(MetadataError::Rejected {
+                code: ErrorCode::UnknownTopicOrPartition.number(),
+                reason,
+            });
+        }
+    }
     let is_offsets = topics.iter().any(|new| [CONSUMER_OFFSETS, TRANSACTION_STATE].contains(&&*new.name));
     check_limits(broker, admitted.iter().chain(topics).flat_map(|new| &new.partitions), is_offsets)
 }

@@ -113,12 +113,22 @@ impl Host {
 
     /// What the leaders know about each partition.
     pub fn progress<'a>(&'a self, mirror: &'a str) -> BoxFuture<'a, HashMap<PartitionId, PartitionProgress>> {
-        Box::pin(progress::gather(&self.0, mirror))
+        Box::pin(progress::gather(&self.0, mirror, &[]))
+    }
+
+    /// Lets retention delete the records below these offsets. A replica that misses this reports its start again.
+    pub fn follow_starts<'a>(
+        &'a self,
+        mirror: &'a str,
+        starts: &'a [(PartitionId, i64)],
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async move { _ = progress::gather(&self.0, mirror, starts).await })
     }
 
     /// Creates, grows and alters topics to match the source's, and reports what could not be done.
     pub fn sync_topics<'a>(&'a self, mirror: &'a str, sources: &'a [SourceTopic]) -> BoxFuture<'a, ()> {
         Box::pin(async move {
+            self.report(mirror, |report| report.wanted = sources.iter().map(|it| it.name.clone()).collect());
             let topics::Synced { skipped, notes } = topics::sync(&self.0, mirror, sources).await;
             self.report(mirror, |report| {
                 for (topic, reason) in
@@ -130,6 +140,11 @@ impl Host {
                 report.notes = notes;
             });
         })
+    }
+
+    /// Why a topic of the source has no copy, if an attempt to create one has failed.
+    pub fn skip_reason(&self, mirror: &str, topic: &str) -> Option<String> {
+        lock(&self.0.state::<Mirrors>().reports).get(mirror)?.skipped.get(topic).cloned()
     }
 
     /// Makes one attempt.

@@ -126,11 +126,6 @@ impl Replica {
         Ok(())
     }
 
-    /// See [`Partition::note_source_start`].
-    pub fn note_source_start(&self, offset: i64) {
-        self.partition.note_source_start(offset);
-    }
-
     /// Continues at the source's log start offset, which is above the log end. The offsets in between count as missed,
     /// unless the copy is just beginning.
     pub async fn skip_to(&self, topic: &MirroredTopic, start: i64) -> Result<(), ServiceError> {
