@@ -27,6 +27,7 @@ pub mod guests;
 mod history;
 mod jobs;
 mod keys;
+mod mirrors;
 mod mqtt;
 mod named_queues;
 mod openapi;
@@ -321,6 +322,7 @@ openapi::routes! {
     stats,
     brokers,
     clients,
+    mirrors,
     history,
     users,
     access_keys,
