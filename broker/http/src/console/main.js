@@ -1,7 +1,7 @@
 // The frame of the console: navigation, the health banner, and the page for the URL.
 //
 //   pages       overview, topics, topic, records, schemas, subject, groups, group, queues, queue, dead-letters, jobs, job, exchanges,
-//               clients, brokers, security, acls, events
+//               mirrors, clients, brokers, security, acls, events
 //   dialogs     record, produce, export, seek, queue-actions, schema-actions, settings, palette, session
 //   components  table, pager, chart, bytes, headers, diff, dialog, health, diagnosis
 //   basics      api (requests, failover), live (refreshing), route, dom, format, amqp (decoding)
@@ -20,6 +20,7 @@ import { groupsPage } from "./groups.js";
 import { banner } from "./health.js";
 import { jobQueuePage, jobQueuesPage } from "./jobs.js";
 import { failure, live, messageOf } from "./live.js";
+import { mirrorPage, mirrorsPage } from "./mirrors.js";
 import { overviewPage } from "./overview.js";
 import { openPalette } from "./palette.js";
 import { queuesPage } from "./queues.js";
@@ -41,6 +42,7 @@ const SECTIONS = new Map([
   ["queues", { title: "Queues", list: queuesPage, item: groupPage }],
   ["jobs", { title: "Jobs", list: jobQueuesPage, item: jobQueuePage }],
   ["exchanges", { title: "Exchanges", list: exchangesPage, item: exchangePage }],
+  ["mirrors", { title: "Mirrors", list: mirrorsPage, item: mirrorPage }],
   ["clients", { title: "Clients", list: clientsPage }],
   ["brokers", { title: "Brokers", list: brokersPage }],
   ["security", { title: "Security", list: securityPage }],

@@ -227,3 +227,28 @@ export interface Schema extends SubjectVersion {
 
 export type Binding = { routing_key: string; destination: string; destination_type: string; topic: string | null; rate: number; arguments: Record<string, string> };
 export type Exchange = { vhost: string; name: string; type: string; rate: number; arguments: Record<string, string>; bindings: Binding[] };
+
+export interface MirrorTopic {
+  name: string;
+  state: string;
+  partitions: number;
+  lag: number | null;
+  behind_ms: number | null;
+  missed: number;
+  note: string | null;
+  problems: { partition: number; severity: string; reason: string }[];
+}
+
+export interface Mirror {
+  name: string;
+  settings: Record<string, string>;
+  source_cluster_id: string;
+  paused: boolean;
+  adds_topics: boolean;
+  source_error: string | null;
+  offsets_age_ms: number | null;
+  offsets_problem: string | null;
+  groups: number;
+  topics: MirrorTopic[];
+  skipped: Record<string, string>;
+}

@@ -1,0 +1,156 @@
+// The mirrors, and the topics of one.
+
+import { read, readIfSupported, send } from "./api.js";
+import { ask } from "./dialog.js";
+import { badge, button, empty, figures, h, link, notice, path } from "./dom.js";
+import { capitalized, count, duration, label, NONE, plural, printable, sum } from "./format.js";
+import { listing, selected } from "./table.js";
+
+/** @import { Column } from "./table.js" */
+/** @import { Mirror, MirrorTopic, Page, View } from "./types.js" */
+
+/** The number of problems of a topic, and of skipped topics of a mirror, that are shown. */
+const SHOWN_PROBLEMS = 5;
+
+/** @param {MirrorTopic} topic */
+const failedPartitions = (topic) => topic.problems.filter((it) => it.severity !== "retrying").length;
+/** @param {Mirror} mirror */
+const mirrored = (mirror) => mirror.topics.filter((it) => it.state !== "stopped");
+/** @param {Mirror} mirror */
+const isActive = (mirror) => mirror.adds_topics || mirrored(mirror).length > 0;
+/** @param {Mirror} mirror */
+const sourceOf = (mirror) => label(mirror.settings["bootstrap.servers"] ?? "");
+
+/** A total is unknown if a part is. @param {Mirror} mirror */
+const totalLag = (mirror) => (mirrored(mirror).some((it) => it.lag === null) ? null : sum(mirrored(mirror), (it) => it.lag));
+
+/** @param {Mirror} mirror */
+function mostBehind(mirror) {
+  const topics = mirrored(mirror);
+  return !topics.length || topics.some((it) => it.behind_ms === null) ? null : topics.reduce((most, it) => Math.max(most, it.behind_ms ?? 0), 0);
+}
+
+/** @param {Mirror} mirror */
+function mirrorBadge(mirror) {
+  if (!isActive(mirror)) return badge("plain", "Stopped");
+  if (mirror.paused) return badge("warn", "Paused");
+  if (mirror.source_error !== null) return badge("bad", "Source unavailable");
+  if (mirror.topics.some(failedPartitions)) return badge("bad", "Failed partitions");
+  return Object.keys(mirror.skipped).length ? badge("bad", "Skipped topics") : badge("good", "Mirroring");
+}
+
+/** @param {Mirror} mirror */
+function pauseButton(mirror) {
+  const { name, paused } = mirror;
+  const [action, verb, text] = paused
+    ? ["Resume", "resume", "Copying continues where it stopped."]
+    : ["Pause", "pause", "Nothing is copied until you resume it. Records that the source's retention deletes meanwhile are missed."];
+  const run = () => send("POST", path`mirrors/${name}/${verb}`).then(() => `The mirror was ${verb}d.`);
+  return (paused || isActive(mirror)) && button(action, () => ask(`${action} the mirror ${label(name)}?`, h("p", {}, text), action, run), { "aria-label": `${action} ${name}` });
+}
+
+/** @param {Page} page @returns {View} */
+export function mirrorsPage(page) {
+  /** @type {Column<Mirror>[]} */
+  const columns = [
+    { title: "Mirror", style: "name", cell: (it) => link(path`mirrors/${it.name}`, label(it.name)) },
+    { title: "Source", style: "wide", cell: sourceOf },
+    { title: "State", cell: mirrorBadge },
+    { title: "Topics", style: "number", cell: (it) => count(it.topics.length) },
+    { title: "Lag", style: "number", cell: (it) => count(totalLag(it)) },
+    { title: "Behind", style: "number", cell: (it) => duration(mostBehind(it)) },
+    { title: "Missed", style: "number", cell: (it) => count(sum(it.topics, (topic) => topic.missed)) },
+    { title: "Age of group offsets", style: "number", cell: (it) => duration(it.offsets_age_ms) },
+    { title: "Actions", style: "actions", cell: pauseButton },
+  ];
+  const list = listing(page, {
+    name: "Mirrors",
+    async load(selection, signal) {
+      /** @type {{ mirrors: Mirror[] } | null} */
+      const data = await readIfSupported("mirrors", { signal });
+      return { ...selected(data?.mirrors ?? [], selection, (it) => `${it.name} ${sourceOf(it)}`), data };
+    },
+    columns: () => columns,
+    key: (it) => it.name,
+    empty: (data) => (data
+      ? empty("No mirrors yet", "A mirror copies topics and group offsets from Kafka or another Alluvium:", h("code", {}, "alluvium mirror create NAME --from HOST:PORT"))
+      : empty("Not available", "This broker runs an older version, which has no mirrors.")),
+  });
+  return { content: list.content };
+}
+
+/** @param {MirrorTopic} topic @param {Mirror} mirror */
+function topicBadge(topic, mirror) {
+  if (topic.state !== "mirroring") return badge(topic.state === "stopped" ? "plain" : "warn", capitalized(topic.state));
+  if (failedPartitions(topic)) return badge("bad", `${count(failedPartitions(topic))} of ${count(topic.partitions)} failed`);
+  if (mirror.paused) return badge("warn", "Paused");
+  return topic.problems.length || mirror.source_error !== null ? badge("warn", "Retrying") : badge("good", "Mirroring");
+}
+
+/** @param {MirrorTopic} topic */
+function details({ state, lag, note, problems }) {
+  const worst = ["diverged", "failed", "retrying"].flatMap((severity) => problems.filter((it) => it.severity === severity));
+  const lines = [
+    ...worst.slice(0, SHOWN_PROBLEMS).map((it) => `Partition ${it.partition} ${it.severity}: ${it.reason}`),
+    worst.length > SHOWN_PROBLEMS && `and ${plural(worst.length - SHOWN_PROBLEMS, "more partition")}`,
+    state === "stopped" && lag !== null && lag > 0 && `The source has ${plural(lag, "offset")} more. Is a producer still writing there?`,
+    note && capitalized(note),
+  ];
+  return lines.some(Boolean) ? lines.map((it) => it && h("div", {}, printable(it))) : NONE;
+}
+
+/** @param {Mirror} mirror */
+function summary(mirror) {
+  const skipped = Object.entries(mirror.skipped);
+  return [
+    figures({
+      State: mirrorBadge(mirror),
+      Lag: count(totalLag(mirror)),
+      Behind: duration(mostBehind(mirror)),
+      Groups: count(mirror.groups),
+      "Age of group offsets": duration(mirror.offsets_age_ms),
+    }),
+    h("p", {}, `The source is ${sourceOf(mirror)}, cluster ${label(mirror.source_cluster_id)}. `, !mirror.adds_topics && "Its new topics are not copied. ", pauseButton(mirror)),
+    mirror.source_error !== null && isActive(mirror) && !mirror.paused && notice("bad", h("strong", {}, "The source is unavailable: "), printable(mirror.source_error)),
+    mirror.offsets_problem !== null && notice("warn", h("strong", {}, "Group offsets: "), printable(mirror.offsets_problem)),
+    skipped.slice(0, SHOWN_PROBLEMS).map(([topic, reason]) => notice("bad", h("strong", {}, `Topic ${label(topic)} is skipped: `), printable(reason))),
+    skipped.length > SHOWN_PROBLEMS && notice("bad", `${count(skipped.length)} topics are skipped. To list them, run `, h("code", {}, `alluvium mirror status ${label(mirror.name)}`), "."),
+  ];
+}
+
+/** @type {Record<string, (topic: MirrorTopic) => number>} */
+const ORDERS = {
+  state: (it) => -it.problems.length,
+  lag: (it) => it.lag ?? Number.MAX_SAFE_INTEGER,
+  behind: (it) => it.behind_ms ?? (it.state === "stopped" ? 0 : Number.MAX_SAFE_INTEGER),
+  missed: (it) => it.missed,
+};
+
+/** @param {Mirror} mirror @returns {Column<MirrorTopic>[]} */
+const topicColumns = (mirror) => [
+  { title: "Topic", style: "name", cell: (it) => link(path`topics/${it.name}`, label(it.name)) },
+  { title: "State", sort: "state", cell: (it) => topicBadge(it, mirror) },
+  { title: "Partitions", style: "number minor", cell: (it) => count(it.partitions) },
+  { title: "Lag", style: "number", sort: "lag", cell: (it) => count(it.lag) },
+  { title: "Behind", style: "number", sort: "behind", cell: (it) => duration(it.behind_ms) },
+  { title: "Missed", style: "number", sort: "missed", cell: (it) => count(it.missed) },
+  { title: "Details", style: "wide", cell: details },
+];
+
+/** @param {Page} page @returns {View} */
+export function mirrorPage(page) {
+  const list = listing(page, {
+    name: "Topics",
+    sort: "state",
+    async load(selection, signal) {
+      /** @type {Mirror} */
+      const data = await read(path`mirrors/${page.name}`, { signal });
+      return { ...selected(data.topics, selection, (it) => it.name, ORDERS), data };
+    },
+    columns: topicColumns,
+    key: (it) => it.name,
+    above: summary,
+    empty: () => empty("No topics", "The mirror has not created a topic yet."),
+  });
+  return { content: list.content };
+}
