@@ -234,11 +234,20 @@ const PRINT_ROWS: [(&str, &str); 36] = [
 ];
 
 /// Commands that are tested separately from those in `PRINT_ROWS`. Some print free text or a stream. The others need
-/// files, dead-lettered records or a broker with ACLs.
-const PRINT_OTHERWISE: [&str; 48] = [
+/// files, dead-lettered records, a second cluster or a broker with ACLs.
+const PRINT_OTHERWISE: [&str; 57] = [
     "cluster export",
     "cluster apply",
     "cluster compare",
+    "mirror create",
+    "mirror status",
+    "mirror verify",
+    "mirror promote",
+    "mirror failover",
+    "mirror set",
+    "mirror pause",
+    "mirror resume",
+    "mirror delete",
     "queue config",
     "queue delete",
     "queue import",

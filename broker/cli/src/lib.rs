@@ -30,6 +30,7 @@ mod generate;
 mod group;
 mod http;
 mod job;
+mod mirror;
 mod notice;
 mod output;
 mod produce;
@@ -73,8 +74,8 @@ struct Arguments {
 
 const EXIT_CODES: &str = "Exit codes: 0 success, 1 failure, 2 malformed command line or input, 3 no such topic or group, 4 no broker responded \
  in time, 5 access denied, 6 unhealthy or over a threshold, 130 interrupted.\nLong options can also be set as \
- environment variables, such as ALLUVIUM_BROKERS for --brokers, except for --port, partition lists and KEY=VALUE \
- pairs. Each server setting has its own variable.";
+ environment variables, such as ALLUVIUM_BROKERS for --brokers, except for --port, partition lists, KEY=VALUE \
+ pairs, and the options of `mirror` whose names other commands use differently. Each server setting has its own variable.";
 
 #[derive(Subcommand)]
 enum Command {
@@ -110,6 +111,8 @@ enum Command {
     /// Describe and manage the cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
+    #[command(subcommand)]
+    Mirror(mirror::MirrorCommand),
     #[command(subcommand)]
     Client(client::ClientCommand),
     /// Create, list and delete users who authenticate with a password
@@ -167,8 +170,17 @@ fn command_line() -> clap::Command {
 /// Options without an environment variable, as (long name, value name). One variable cannot serve an option whose
 /// meaning differs between commands. `--port` is listed because Kubernetes sets `ALLUVIUM_PORT` (to e.g.
 /// `tcp://10.0.0.1:9092`) in every pod that shares a namespace with a service named `alluvium`.
-const WITHOUT_VARIABLE: [(&str, &str); 4] =
-    [("set", "KEY=VALUE"), ("config", "KEY=VALUE"), ("partitions", "N,.."), ("port", "PORT")];
+const WITHOUT_VARIABLE: [(&str, &str); 9] = [
+    ("set", "KEY=VALUE"),
+    ("config", "KEY=VALUE"),
+    ("partitions", "N,.."),
+    ("port", "PORT"),
+    ("from", "HOST:PORT,.."),
+    ("source-config", "PROPERTIES"),
+    ("topics", "REGEX,.."),
+    ("unset", "KEY"),
+    ("wait", "DURATION"),
+];
 
 /// The environment variable name for a long option.
 fn variable(long: &str) -> String {
@@ -280,6 +292,7 @@ async fn dispatch(context: &Context, command: Command) -> Exit {
         Command::Transaction(command) => {
             (command.name(), interruptible(transactions::run(context, command)).await)
         }
+        Command::Mirror(command) => (command.name(), interruptible(mirror::run(context, command)).await),
         Command::Client(command) => (command.name(), interruptible(client::run(context, command)).await),
         Command::User(command) => (command.name(), interruptible(user::run(context, command)).await),
         Command::Acl(command) => (command.name(), interruptible(acl::run(context, command)).await),
@@ -369,6 +382,7 @@ mod tests {
                 "asyncapi",
                 "transaction",
                 "cluster",
+                "mirror",
                 "client",
                 "user",
                 "acl",

@@ -104,6 +104,13 @@ pub(super) async fn run(context: &Context, arguments: &TrimArgs) -> Result<Exit,
     }
     for (partition, then) in then {
         let then = match responses.remove(&partition) {
+            // The response has no message, and the other causes of this error were checked above.
+            Some(Err(failure)) if failure.error_code() == Some(ErrorCode::PolicyViolation) => {
+                report.fail(
+                    failure.hint("if the topic is mirrored, trim it at the source: alluvium mirror status"),
+                );
+                continue;
+            }
             Some(Err(failure)) => {
                 report.fail(failure);
                 continue;

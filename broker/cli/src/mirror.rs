@@ -1,0 +1,372 @@
+//! `alluvium mirror`: copies topics and group offsets from another cluster. `deploy/MIRRORS.md` is the manual.
+//!
+//! The brokers do the work, so an interrupted command stops only its own waiting.
+
+mod jaas;
+mod source_config;
+mod status;
+mod switch;
+mod verify;
+
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+
+use alluvium_client::failure::{Exit, Failure};
+use alluvium_protocol::ErrorCode;
+use clap::{Args, Subcommand};
+use hyper::Method;
+use serde_json::{Value, json};
+
+use super::{
+    Context,
+    confirmation::Consent,
+    error::CommandError,
+    http::{Api, Request, UrlArgs, encoded},
+    notice::{note, warn},
+    output::{Column, OutputMode, Report, count_of},
+    produce::positive_duration,
+    settings::parse_brokers,
+};
+
+/// For a request that the broker answers only after it has asked the source.
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Copy topics and group offsets from Kafka or another Alluvium, at the same offsets
+#[derive(Subcommand)]
+pub(super) enum MirrorCommand {
+    /// Start to copy a cluster, and list its topics and what will not work
+    Create(CreateArgs),
+    /// Show each topic's state and lag; exits with 6 if something is not being copied
+    Status {
+        /// The mirror [default: all]
+        name: Option<String>,
+        #[command(flatten)]
+        urls: UrlArgs,
+    },
+    /// Compare the records of both clusters; exits with 6 if they differ
+    Verify(Selection),
+    /// Wait until nothing is missing, then stop copying and make the topics writable
+    Promote {
+        #[command(flatten)]
+        selection: Selection,
+        /// Return to mirroring if something is still missing after this time
+        #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = positive_duration)]
+        wait: Duration,
+    },
+    /// Make the topics writable without the source, after a preview of what is lost
+    Failover {
+        #[command(flatten)]
+        selection: Selection,
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Show or change a mirror's settings
+    Set {
+        #[command(flatten)]
+        target: Target,
+        /// New values
+        #[arg(value_name = "KEY=VALUE")]
+        pairs: Vec<String>,
+        /// Restore a setting's default
+        #[arg(long, value_name = "KEY")]
+        unset: Vec<String>,
+        /// Take the TLS and SASL settings from this Java or librdkafka client.properties
+        #[arg(long, value_name = "PROPERTIES")]
+        source_config: Option<PathBuf>,
+    },
+    /// Send no more requests to the source
+    Pause(Target),
+    /// Continue to copy after a pause
+    Resume(Target),
+    /// Delete a mirror whose topics are all stopped; the topics stay
+    Delete(Target),
+}
+
+#[derive(Args)]
+pub(super) struct Target {
+    /// The mirror
+    name: String,
+    #[command(flatten)]
+    urls: UrlArgs,
+}
+
+#[derive(Args)]
+pub(super) struct Selection {
+    #[command(flatten)]
+    target: Target,
+    /// Topics [default: all of the mirror]
+    #[arg(value_name = "TOPIC")]
+    topics: Vec<String>,
+}
+
+#[derive(Args)]
+pub(super) struct CreateArgs {
+    #[command(flatten)]
+    target: Target,
+    /// The source's bootstrap brokers, as this cluster's nodes reach them [default: those in --source-config]
+    #[arg(long, value_name = "HOST:PORT,..", required_unless_present = "source_config", value_parser = addresses)]
+    from: Option<String>,
+    /// A Java or librdkafka client.properties with the TLS and SASL settings for the source
+    #[arg(long, value_name = "PROPERTIES")]
+    source_config: Option<PathBuf>,
+    /// Copy the topics whose whole names match one of these regular expressions [default: .*]
+    #[arg(long, value_name = "REGEX,..")]
+    topics: Option<String>,
+    /// Do not copy these topics
+    #[arg(long, value_name = "REGEX,..")]
+    exclude_topics: Option<String>,
+    /// Copy the offsets of these groups [default: .*]
+    #[arg(long, value_name = "REGEX,..")]
+    groups: Option<String>,
+    /// Do not copy the offsets of these groups
+    #[arg(long, value_name = "REGEX,..")]
+    exclude_groups: Option<String>,
+    /// Any setting of a mirror, such as max.bytes.per.second=50000000
+    #[arg(long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
+    /// Create nothing; exits with 6 if a topic cannot be copied
+    #[arg(long)]
+    dry_run: bool,
+}
+
+fn addresses(text: &str) -> Result<String, String> {
+    let bare = Vec::from_iter(text.split(',').map(|it| it.rsplit("://").next().unwrap_or(it)));
+    Ok(parse_brokers(&bare.join(","))?.join(","))
+}
+
+impl MirrorCommand {
+    pub(super) fn name(&self) -> &'static str {
+        match self {
+            Self::Create(_) => "mirror create",
+            Self::Status { .. } => "mirror status",
+            Self::Verify(_) => "mirror verify",
+            Self::Promote { .. } => "mirror promote",
+            Self::Failover { .. } => "mirror failover",
+            Self::Set { .. } => "mirror set",
+            Self::Pause(_) => "mirror pause",
+            Self::Resume(_) => "mirror resume",
+            Self::Delete(_) => "mirror delete",
+        }
+    }
+}
+
+/// The endpoints of one mirror.
+struct Mirror {
+    api: Api,
+    name: String,
+}
+
+impl Mirror {
+    async fn connect(context: &Context, target: Target) -> Result<Self, Failure> {
+        Ok(Self { api: Api::connect(context, &target.urls).await?, name: target.name })
+    }
+
+    fn request(&self, method: Method, suffix: &str) -> Request {
+        Request::new(method, format!("mirrors/{}{suffix}", encoded(&self.name)))
+    }
+
+    async fn send(&self, method: Method, suffix: &str, body: Value) -> Result<Value, Failure> {
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let result = self.api.call(&self.name, self.request(method, suffix).body(body)).await;
+        // A change that the mirror's state forbids has HTTP status 403, but no permission is missing.
+        result.map_err(|failure| match failure.error_code() {
+            Some(code @ ErrorCode::PolicyViolation) => {
+                Failure::kafka(code.number(), failure.item, failure.message)
+            }
+            _ => failure,
+        })
+    }
+
+    async fn status(&self) -> Result<Value, Failure> {
+        self.send(Method::GET, "", Value::Null).await
+    }
+
+    /// The named topics of a status, or all of them if `names` is empty.
+    fn select<'a>(&self, status: &'a Value, names: &[String]) -> Result<Vec<&'a Value>, Failure> {
+        let topics = items(&status["topics"]);
+        if let Some(name) = names.iter().find(|name| !topics.iter().any(|it| it["name"] == **name)) {
+            let message = format!("mirror '{}' has no topic '{name}'", self.name);
+            let hint = format!("alluvium mirror status {}", self.name);
+            return Err(Failure::local(Exit::NotFound, "NOT_FOUND", name, message).hint(hint));
+        }
+        Ok(topics
+            .iter()
+            .filter(|it| names.is_empty() || names.iter().any(|name| it["name"] == *name))
+            .collect())
+    }
+}
+
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn number(value: &Value) -> i64 {
+    value.as_i64().unwrap_or_default()
+}
+
+fn unhealthy(name: &str, item: &str, message: String) -> Failure {
+    Failure::local(Exit::Unhealthy, name, item, message)
+}
+
+fn not_copied(topic: &str, reason: &str) -> String {
+    format!("topic '{topic}' is not copied: {reason}")
+}
+
+pub(super) async fn run(context: &Context, command: MirrorCommand) -> Result<Exit, CommandError> {
+    let name = command.name();
+    let report = match command {
+        MirrorCommand::Create(arguments) => create(context, arguments).await?,
+        MirrorCommand::Status { name, urls } => status::run(context, name, urls).await?,
+        MirrorCommand::Verify(Selection { target, topics }) => {
+            verify::run(&Mirror::connect(context, target).await?, &topics).await?
+        }
+        MirrorCommand::Promote { selection: Selection { target, topics }, wait } => {
+            switch::promote(&Mirror::connect(context, target).await?, &topics, wait).await?
+        }
+        MirrorCommand::Failover { selection: Selection { target, topics }, consent } => {
+            switch::fail_over(&Mirror::connect(context, target).await?, &topics, &consent).await?
+        }
+        MirrorCommand::Set { target, pairs, unset, source_config } => {
+            set(context, target, changes(source_config, unset, &pairs)?).await?
+        }
+        MirrorCommand::Pause(target) => {
+            act(context, name, target, (Method::POST, "/pause"), "paused").await?
+        }
+        MirrorCommand::Resume(target) => {
+            act(context, name, target, (Method::POST, "/resume"), "resumed").await?
+        }
+        MirrorCommand::Delete(target) => act(context, name, target, (Method::DELETE, ""), "deleted").await?,
+    };
+    report.print(&context.terminal)
+}
+
+async fn act(
+    context: &Context,
+    command: &'static str,
+    target: Target,
+    (method, suffix): (Method, &str),
+    result: &str,
+) -> Result<Report, Failure> {
+    let mirror = Mirror::connect(context, target).await?;
+    mirror.send(method, suffix, Value::Null).await?;
+    let mut report =
+        Report::new(command, &[Column::left("MIRROR", "mirror"), Column::left("RESULT", "result")]);
+    report.row(json!({"mirror": mirror.name, "result": result}));
+    Ok(report)
+}
+
+/// Not a parser for clap, whose errors quote the argument: it may be a password.
+fn parse_pairs(pairs: &[String]) -> Result<BTreeMap<String, String>, Failure> {
+    let mut settings = BTreeMap::new();
+    for (index, pair) in pairs.iter().enumerate() {
+        let invalid =
+            || Failure::usage("KEY=VALUE", format!("setting number {} is not KEY=VALUE", index + 1));
+        let (key, value) = pair.split_once('=').ok_or_else(invalid)?;
+        source_config::insert(&mut settings, key.trim(), value)
+            .map_err(|reason| Failure::usage(key, format!("{key}: {reason}")))?;
+    }
+    Ok(settings)
+}
+
+async fn create(context: &Context, arguments: CreateArgs) -> Result<Report, Failure> {
+    let mut settings =
+        arguments.source_config.as_deref().map(source_config::read).transpose()?.unwrap_or_default();
+    for (name, value) in [
+        ("bootstrap.servers", arguments.from),
+        ("topics", arguments.topics),
+        ("topics.exclude", arguments.exclude_topics),
+        ("groups", arguments.groups),
+        ("groups.exclude", arguments.exclude_groups),
+    ] {
+        settings.extend(value.map(|it| (name.to_owned(), it)));
+    }
+    settings.extend(parse_pairs(&arguments.set)?);
+    let mirror = Mirror::connect(context, arguments.target).await?;
+    let request = mirror.request(Method::PUT, "").with("dry_run", arguments.dry_run.then_some(true));
+    let mut request = request.body(json!({"settings": settings}).to_string());
+    request.timeout = SOURCE_TIMEOUT;
+    let plan = mirror.api.call(&mirror.name, request).await?;
+
+    let columns = [
+        Column::left("TOPIC", "topic"),
+        Column::right("PARTITIONS", "partitions"),
+        Column::left("RESULT", "result"),
+        Column::left("PROBLEM", "problem"),
+    ];
+    let mut report = Report::new("mirror create", &columns);
+    let mut copied = 0;
+    for topic in items(&plan["topics"]) {
+        let name = text(&topic["name"]);
+        let problem = topic["problem"].as_str();
+        let result = match (problem, arguments.dry_run) {
+            (None, false) => "mirroring",
+            (None, true) => "would be mirrored",
+            (Some(_), false) => "skipped",
+            (Some(_), true) => "would be skipped",
+        };
+        report.row(
+            json!({"topic": name, "partitions": topic["partitions"], "result": result, "problem": problem}),
+        );
+        match problem {
+            None => copied += 1,
+            Some(reason) if arguments.dry_run => {
+                report.fail(unhealthy("SKIPPED", name, not_copied(name, reason)))
+            }
+            Some(reason) => warn(not_copied(name, reason)),
+        }
+    }
+    items(&plan["warnings"]).iter().map(text).for_each(warn);
+    note(format!(
+        "mirror '{}' {} {} and the offsets of {} from cluster {}",
+        mirror.name,
+        if arguments.dry_run { "would copy" } else { "copies" },
+        count_of(copied, "topic"),
+        count_of(items(&plan["groups"]).len(), "group"),
+        text(&plan["source_cluster_id"]),
+    ));
+    Ok(report)
+}
+
+/// The changes that `mirror set` sends. `None` restores a default.
+fn changes(
+    file: Option<PathBuf>,
+    unset: Vec<String>,
+    pairs: &[String],
+) -> Result<BTreeMap<String, Option<String>>, Failure> {
+    let mut given = file.as_deref().map(source_config::read).transpose()?.unwrap_or_default();
+    // The file's address may be one that only its own client can reach, which `--from` has replaced.
+    given.remove("bootstrap.servers");
+    let mut changes = BTreeMap::new();
+    if given.contains_key("security.protocol") {
+        changes.extend(source_config::security_settings().map(|name| (name.to_owned(), None)));
+    }
+    changes.extend(given.into_iter().map(|(name, value)| (name, Some(value))));
+    changes.extend(unset.into_iter().map(|name| (name, None)));
+    changes.extend(parse_pairs(pairs)?.into_iter().map(|(name, value)| (name, Some(value))));
+    Ok(changes)
+}
+
+async fn set(
+    context: &Context,
+    target: Target,
+    changes: BTreeMap<String, Option<String>>,
+) -> Result<Report, Failure> {
+    let mirror = Mirror::connect(context, target).await?;
+    if !changes.is_empty() {
+        mirror.send(Method::PATCH, "", json!({"settings": changes})).await?;
+    }
+    let is_table = matches!(context.terminal.mode, OutputMode::Table | OutputMode::Wide);
+    let mut report =
+        Report::new("mirror set", &[Column::left("SETTING", "setting"), Column::left("VALUE", "value")]);
+    for (name, value) in mirror.status().await?["settings"].as_object().into_iter().flatten() {
+        let value = match text(value).matches("-----BEGIN CERTIFICATE").count() {
+            count @ 1.. if is_table => count_of(count, "certificate").into(),
+            _ => value.clone(),
+        };
+        report.row(json!({"setting": name, "value": value}));
+    }
+    Ok(report)
+}

@@ -1,0 +1,295 @@
+//! Converts a Java or librdkafka `client.properties` to a mirror's settings.
+//!
+//! The files that it names are read here, because a broker opens no file for a client. A private key goes only to
+//! `ssl.keystore.key`, which responses hide. No message quotes a password or a key.
+
+use std::{collections::BTreeMap, fs, path::Path};
+
+use alluvium_client::failure::Failure;
+use alluvium_formats::text_input::decode_properties;
+use alluvium_security::tls::Pem;
+use alluvium_service::operations::mirrors::SETTING_NAMES;
+
+use super::jaas;
+use crate::notice::warn;
+
+type Settings = BTreeMap<String, String>;
+
+const TRUSTED: &str = "ssl.truststore.certificates";
+const CHAIN: &str = "ssl.keystore.certificate.chain";
+const KEY: &str = "ssl.keystore.key";
+const SUPPORTED: &str =
+    "a mirror authenticates with PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or a client certificate";
+
+/// Security settings that make no difference once the stores are PEM, the key is not encrypted and the mechanism is supported.
+const WITHOUT_EFFECT: [&str; 8] = [
+    "sasl.kerberos.service.name",
+    "ssl.enabled.protocols",
+    "ssl.key.password",
+    "ssl.keystore.password",
+    "ssl.keystore.type",
+    "ssl.protocol",
+    "ssl.truststore.password",
+    "ssl.truststore.type",
+];
+
+/// The settings of a mirror that depend on `security.protocol`.
+pub(super) fn security_settings() -> impl Iterator<Item = &'static str> {
+    SETTING_NAMES.into_iter().filter(|it| it.starts_with("sasl.") || it.starts_with("ssl."))
+}
+
+pub(super) fn read(path: &Path) -> Result<Settings, Failure> {
+    let file = path.display().to_string();
+    let invalid = |reason: String| Failure::usage(&file, format!("{file}: {reason}"));
+    let bytes = fs::read(path).map_err(|error| invalid(error.to_string()))?;
+    let text = decode_properties(&bytes).map_err(invalid)?;
+    let (settings, warnings) = convert(&text, path.parent().unwrap_or(path)).map_err(invalid)?;
+    warnings.iter().for_each(|it| warn(format!("{file}: {it}")));
+    Ok(settings)
+}
+
+/// Parses the file as Java does, except for librdkafka's credentials, in which a backslash is an ordinary character.
+fn parse(text: &str) -> Settings {
+    let mut verbatim = Settings::new();
+    let mut rest = String::new();
+    for line in text.replace("\r\n", "\n").split(['\r', '\n']) {
+        match line.split_once('=').map(|(name, value)| (name.trim(), value.trim())) {
+            Some((name @ ("sasl.username" | "sasl.password"), value)) => {
+                verbatim.insert(name.to_owned(), value.to_owned());
+            }
+            _ => rest.extend([line, "\n"]),
+        }
+    }
+    let mut properties = alluvium_config::properties(&rest);
+    properties.extend(verbatim);
+    properties
+}
+
+/// Returns the settings and the warnings. `folder` is that of the file.
+fn convert(text: &str, folder: &Path) -> Result<(Settings, Vec<String>), String> {
+    let properties = parse(text);
+    if properties.keys().any(|it| it.starts_with(['[', '{'])) {
+        return Err(
+            "expected a Java or librdkafka client.properties, with lines such as security.protocol=SSL"
+                .to_owned(),
+        );
+    }
+    // A file without a protocol may hold only a new password.
+    let protocol = properties.get("security.protocol").map(|it| it.to_ascii_uppercase());
+    let uses = |layer: &str| protocol.as_ref().is_none_or(|it| it.contains(layer));
+    let mut settings = Settings::new();
+    let mut warnings = Vec::new();
+    for (name, value) in &properties {
+        if name.starts_with("sasl.") && !uses("SASL") || name.contains("ssl.") && !uses("SSL") {
+            continue;
+        }
+        let is_indirect = properties.contains_key("config.providers") && value.contains("${");
+        let warning = match is_indirect && (name.contains("ssl.") || name.starts_with("sasl.")) {
+            true => Err("config providers are not supported: write the value itself".to_owned()),
+            false => add(&mut settings, name, value, folder),
+        };
+        warnings.extend(
+            warning
+                .map_err(|reason| format!("{name}: {reason}"))?
+                .map(|it| format!("{name} is ignored: {it}")),
+        );
+    }
+    if settings.is_empty() {
+        return Err(
+            "it has no setting that a mirror uses, such as bootstrap.servers or security.protocol".to_owned()
+        );
+    }
+    if protocol.is_none() && security_settings().any(|it| settings.contains_key(it)) {
+        warnings.push(
+            "security.protocol is not set, and a new mirror uses neither TLS nor SASL without it".to_owned(),
+        );
+    }
+    Ok((settings, warnings))
+}
+
+/// Adds what a property means for a mirror. Returns why it is ignored, if the user should know.
+fn add(
+    settings: &mut Settings,
+    name: &str,
+    value: &str,
+    folder: &Path,
+) -> Result<Option<&'static str>, String> {
+    const ALWAYS_VERIFIED: &str = "a mirror always verifies the source's certificate and host name";
+    match name {
+        "ssl.endpoint.identification.algorithm" => {
+            return Ok((!value.eq_ignore_ascii_case("https")).then_some(ALWAYS_VERIFIED));
+        }
+        "enable.ssl.certificate.verification" => {
+            return Ok((!value.eq_ignore_ascii_case("true")).then_some(ALWAYS_VERIFIED));
+        }
+        _ if value.is_empty() && !SETTING_NAMES.contains(&name) => {}
+        "metadata.broker.list" => insert(settings, "bootstrap.servers", value)?,
+        "sasl.mechanism" | "sasl.mechanisms" => match value.to_ascii_uppercase().as_str() {
+            known @ ("PLAIN" | "SCRAM-SHA-256" | "SCRAM-SHA-512") => {
+                insert(settings, "sasl.mechanism", known)?
+            }
+            _ => return Err(format!("{value:.40} is not supported: {SUPPORTED}")),
+        },
+        "sasl.jaas.config" => add_login(settings, value)?,
+        // For librdkafka, this stands for the system's trust store.
+        "ssl.ca.location" if value == "probe" => {}
+        "ssl.truststore.location" | "ssl.ca.location" => {
+            insert(settings, TRUSTED, &read_pem(value, folder)?)?
+        }
+        "ssl.keystore.location" | "ssl.key.location" => insert(settings, KEY, &read_pem(value, folder)?)?,
+        "ssl.certificate.location" => insert(settings, CHAIN, &read_pem(value, folder)?)?,
+        "ssl.ca.pem" => insert(settings, TRUSTED, value)?,
+        "ssl.certificate.pem" => insert(settings, CHAIN, value)?,
+        "ssl.key.pem" => insert(settings, KEY, value)?,
+        _ if SETTING_NAMES.contains(&name) => insert(settings, name, value)?,
+        _ if (name.starts_with("sasl.") || name.starts_with("ssl.")) && !WITHOUT_EFFECT.contains(&name) => {
+            return Ok(Some("a mirror has no such setting"));
+        }
+        _ => {}
+    }
+    Ok(None)
+}
+
+fn add_login(settings: &mut Settings, text: &str) -> Result<(), String> {
+    let mut login = jaas::parse(text)?;
+    for (part, name) in [("Krb5", "Kerberos"), ("OAuthBearer", "OAUTHBEARER"), ("IAM", "AWS IAM")] {
+        if login.module.contains(part) {
+            return Err(format!("{name} is not supported: {SUPPORTED}"));
+        }
+    }
+    if login.options.get("tokenauth").is_some_and(|it| it.eq_ignore_ascii_case("true")) {
+        return Err(format!("delegation tokens are not supported: {SUPPORTED}"));
+    }
+    for option in ["username", "password"] {
+        let value = login.options.remove(option).ok_or_else(|| format!("it has no {option}"))?;
+        settings.insert(format!("sasl.{option}"), value);
+    }
+    Ok(())
+}
+
+/// A relative path starts at the working directory, as for Kafka's clients, or else at the folder of the properties.
+fn read_pem(path: &str, folder: &Path) -> Result<String, String> {
+    if path.contains("-----") {
+        return Err("expected the name of a file, not its contents".to_owned());
+    }
+    let beside = folder.join(path);
+    let path = if !Path::new(path).exists() && beside.exists() { beside } else { path.into() };
+    Ok(String::from_utf8_lossy(&Pem::File(path).read()?).into_owned())
+}
+
+/// Sets a value. PEM text is added block by block: certificates where they were given, and keys only to `KEY`.
+pub(super) fn insert(settings: &mut Settings, name: &str, value: &str) -> Result<(), String> {
+    if ![TRUSTED, CHAIN, KEY].contains(&name) || value.trim().is_empty() {
+        settings.insert(name.to_owned(), value.to_owned());
+        return Ok(());
+    }
+    let mut is_used = false;
+    // In a shell or an environment variable, line breaks are often written as `\n`.
+    for block in value.replace("\\n", "\n").replace("\\r", "\n").split("-----BEGIN ").skip(1) {
+        let malformed = "a block between BEGIN and END is malformed";
+        let (label, rest) = block.split_once("-----").ok_or(malformed)?;
+        let (body, _) = rest.split_once("-----END ").ok_or(malformed)?;
+        let target = match label {
+            "CERTIFICATE" if name == TRUSTED => TRUSTED,
+            "CERTIFICATE" => CHAIN,
+            _ if name == TRUSTED || !label.ends_with("PRIVATE KEY") => continue,
+            _ if label.starts_with("ENCRYPTED") || body.contains("Proc-Type:") => {
+                return Err("the private key is encrypted; decrypt it with `openssl pkey -in KEY -out NEW`"
+                    .to_owned());
+            }
+            _ => KEY,
+        };
+        // The continuation lines of a properties file leave spaces, or nothing, in place of the line breaks.
+        let base64 = String::from_iter(body.split_whitespace());
+        if !base64.bytes().all(|it| it.is_ascii_alphanumeric() || b"+/=".contains(&it)) {
+            return Err(malformed.to_owned());
+        }
+        let lines = Vec::from_iter(base64.as_bytes().chunks(64).map(String::from_utf8_lossy)).join("\n");
+        let block = format!("-----BEGIN {label}-----\n{lines}\n-----END {label}-----\n");
+        let all = settings.entry(target.to_owned()).or_default();
+        // librdkafka's settings for the key and the certificate often name the same file.
+        if !all.contains(&block) {
+            all.push_str(&block);
+        }
+        is_used = true;
+    }
+    let wanted = if name == KEY { "private key" } else { "certificate" };
+    if is_used { Ok(()) } else { Err(format!("there is no {wanted} in PEM format")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----\nQUJD\n-----END CERTIFICATE-----\n";
+    const PRIVATE_KEY: &str = "-----BEGIN PRIVATE KEY-----\nhunter2A\n-----END PRIVATE KEY-----\n";
+
+    fn converted(text: &str) -> Result<(Settings, Vec<String>), String> {
+        let folder = tempfile::tempdir().unwrap();
+        fs::write(folder.path().join("both.pem"), format!("Bag Attributes\n{PRIVATE_KEY}{CERTIFICATE}"))
+            .unwrap();
+        fs::write(folder.path().join("store.jks"), [0xfe, 0xed, 0xfe, 0xed, 0]).unwrap();
+        convert(text, folder.path())
+    }
+
+    #[test]
+    fn java_and_librdkafka_files_give_the_same_settings() {
+        let java = r#"
+            security.protocol=SASL_SSL
+            group.id=billing
+            sasl.mechanism=PLAIN
+            sasl.jaas.config=org.apache.kafka.common.security.plain.PlainLoginModule required \
+                username='ann' \
+                password="a\\\\b=c";
+            ssl.truststore.type=PEM
+            ssl.truststore.location=both.pem
+            ssl.keystore.certificate.chain=-----BEGIN CERTIFICATE----- QU \
+                JD -----END CERTIFICATE-----
+            ssl.keystore.key=-----BEGIN PRIVATE KEY-----hunter2A-----END PRIVATE KEY-----"#;
+        let librdkafka = "security.protocol=SASL_SSL\rsasl.mechanisms=plain\r\nsasl.username=ann\nsasl.password=a\\b=c\n\
+            ssl.ca.location=both.pem\nssl.certificate.location=both.pem\nssl.key.location=both.pem\nacks=all";
+        let expected = [
+            ("security.protocol", "SASL_SSL"),
+            ("sasl.mechanism", "PLAIN"),
+            ("sasl.username", "ann"),
+            ("sasl.password", "a\\b=c"),
+            (TRUSTED, CERTIFICATE),
+            (CHAIN, CERTIFICATE),
+            (KEY, PRIVATE_KEY),
+        ];
+        let expected = Settings::from(expected.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        for text in [java, librdkafka] {
+            assert_eq!(converted(text).unwrap(), (expected.clone(), Vec::new()));
+        }
+    }
+
+    #[test]
+    fn unused_credentials_are_not_sent() {
+        let (settings, _) =
+            converted("security.protocol=PLAINTEXT\nsasl.password=a\nssl.key.location=missing").unwrap();
+        assert_eq!(Vec::from_iter(settings.keys()), ["security.protocol"]);
+    }
+
+    #[test]
+    fn a_message_names_the_setting_and_no_secret() {
+        for (line, reason) in [
+            ("sasl.mechanism=GSSAPI", "sasl.mechanism: GSSAPI is not supported"),
+            ("sasl.jaas.config=a.IAMLoginModule required;", "sasl.jaas.config: AWS IAM"),
+            ("sasl.jaas.config=M required password=\"hunter2;", "sasl.jaas.config: a quote"),
+            ("sasl.jaas.config=M required password=hunter2;", "no username"),
+            ("config.providers=env\nsasl.password=${env:hunter2}", "sasl.password: config providers"),
+            ("ssl.truststore.location=store.jks", "keytool"),
+            ("ssl.keystore.location=missing.pem", "ssl.keystore.location: missing.pem"),
+            ("ssl.key.location=-----BEGIN PRIVATE KEY-----hunter2", "not its contents"),
+            ("ssl.key.pem=-----BEGIN ENCRYPTED PRIVATE KEY-----hunter2-----END KEY", "is encrypted"),
+            ("ssl.key.pem=hunter2", "ssl.key.pem: there is no private key"),
+            ("ssl.endpoint.identification.algorithm=", "algorithm is ignored: a mirror always verifies"),
+            ("ssl.crl.location=hunter2", "ssl.crl.location is ignored"),
+            ("[client]", "client.properties"),
+        ] {
+            let result = converted(&format!("security.protocol=SASL_SSL\n{line}"));
+            let message = result.map_or_else(|error| error, |(_, warnings)| warnings.concat());
+            assert!(message.contains(reason) && !message.contains("hunter2"), "{line}: {message}");
+        }
+    }
+}

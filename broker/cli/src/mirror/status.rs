@@ -1,0 +1,177 @@
+//! `alluvium mirror status`, which is also the health check of mirrors.
+
+use alluvium_client::failure::Failure;
+use hyper::Method;
+use serde_json::{Value, json};
+
+use super::{items, not_copied, number, text, unhealthy};
+use crate::{
+    Context,
+    http::{Api, Request, UrlArgs, encoded},
+    notice::{note, warn},
+    output::{Column, Report, count_of},
+};
+
+const COLUMNS: [Column; 13] = [
+    Column::left("MIRROR", "mirror"),
+    Column::left("TOPIC", "topic"),
+    Column::left("STATE", "state"),
+    Column::right("PARTITIONS", "partitions"),
+    Column::right("LAG", "lag"),
+    Column::right("BEHIND-MS", "behind_ms").in_csv("behind_ms"),
+    Column::right("MISSED", "missed"),
+    Column::right("FAILED", "failed_partitions").in_csv("failed_partitions"),
+    Column::right("OFFSETS-AGE-MS", "offsets_age_ms").in_csv("offsets_age_ms"),
+    Column::right("OPEN-TRANSACTIONS", "open_transactions").in_csv("open_transactions").wide(),
+    Column::left("PAUSED", "paused").wide(),
+    Column::left("SOURCE", "source").wide(),
+    Column::left("REASON", "reason"),
+];
+/// The fields of a mirror that each of its rows repeats.
+const MIRROR_FIELDS: [&str; 7] = [
+    "source_cluster_id",
+    "paused",
+    "adds_topics",
+    "source_error",
+    "offsets_age_ms",
+    "offsets_problem",
+    "groups",
+];
+
+/// As in the alert `AlluviumMirrorOffsetsStale`.
+const STALE_OFFSETS_MS: i64 = 300_000;
+
+pub(super) async fn run(context: &Context, name: Option<String>, urls: UrlArgs) -> Result<Report, Failure> {
+    let api = Api::connect(context, &urls).await?;
+    let path = name.as_ref().map_or_else(|| "mirrors".to_owned(), |it| format!("mirrors/{}", encoded(it)));
+    let response = api.call(name.as_deref().unwrap_or("mirrors"), Request::new(Method::GET, path)).await?;
+    let mirrors = if name.is_some() { std::slice::from_ref(&response) } else { items(&response["mirrors"]) };
+    if mirrors.is_empty() {
+        note("there is no mirror; `alluvium mirror create NAME --from HOST:PORT` creates one");
+    }
+    let mut report = Report::new("mirror status", &COLUMNS);
+    for mirror in mirrors {
+        let (rows, failures) = assess(mirror);
+        rows.into_iter().for_each(|it| report.row(it));
+        failures.into_iter().for_each(|it| report.fail(it));
+        if let Some(problem) = mirror["offsets_problem"].as_str() {
+            warn(format!("the group offsets of mirror '{}': {problem}", text(&mirror["name"])));
+        }
+    }
+    Ok(report)
+}
+
+/// A mirror's rows, and what makes it unhealthy. A mirror without topics has one row.
+fn assess(mirror: &Value) -> (Vec<Value>, Vec<Failure>) {
+    let name = text(&mirror["name"]);
+    let topics = items(&mirror["topics"]);
+    let is_paused = mirror["paused"] == true;
+    let source_error = mirror["source_error"].as_str().filter(|_| !is_paused);
+    let standstill = match source_error {
+        Some(error) => Some(format!("the source is unavailable: {error}")),
+        None => is_paused.then(|| "the mirror is paused".to_owned()),
+    };
+    let mut rows = Vec::new();
+    let mut failures = Vec::new();
+    let needs_source = topics.iter().any(|it| it["state"] != "stopped")
+        || topics.is_empty() && mirror["adds_topics"] == true;
+    if let Some(error) = source_error.filter(|_| needs_source) {
+        failures.push(unhealthy(
+            "SOURCE_UNAVAILABLE",
+            name,
+            format!("the source of mirror '{name}' is unavailable: {error}"),
+        ));
+    }
+    let are_offsets_stale = mirror["offsets_age_ms"].as_i64().is_some_and(|it| it > STALE_OFFSETS_MS);
+    if let Some(problem) =
+        mirror["offsets_problem"].as_str().filter(|_| are_offsets_stale && standstill.is_none())
+    {
+        failures.push(unhealthy(
+            "OFFSETS_STALE",
+            name,
+            format!("mirror '{name}' has not copied all group offsets for over 5 minutes: {problem}"),
+        ));
+    }
+    for topic in topics {
+        let problems = items(&topic["problems"]);
+        let failed = problems.iter().filter(|it| it["severity"] != "retrying").count();
+        let problem = worst_problem(problems);
+        if let Some(problem) = problem.as_ref().filter(|_| failed > 0) {
+            let topic = text(&topic["name"]);
+            failures.push(unhealthy("PARTITION_FAILED", topic, format!("topic '{topic}': {problem}")));
+        }
+        let cause = match (text(&topic["state"]), number(&topic["lag"])) {
+            ("stopped", lag @ 1..) => {
+                Some(format!("the source has {} more: is a producer still writing there?", offsets(lag)))
+            }
+            ("stopped", _) => None,
+            _ => problem.or_else(|| standstill.clone()),
+        };
+        let reasons = Vec::from_iter(cause.as_deref().into_iter().chain(topic["note"].as_str()));
+        let mut row = topic.clone();
+        row["topic"] = row.as_object_mut().and_then(|it| it.remove("name")).into();
+        row["failed_partitions"] = failed.into();
+        row["reason"] = (!reasons.is_empty()).then(|| reasons.join("; ")).into();
+        rows.push(row);
+    }
+    for (topic, reason) in mirror["skipped"].as_object().into_iter().flatten() {
+        rows.push(json!({"topic": topic, "state": "skipped", "reason": reason}));
+        failures.push(unhealthy("SKIPPED", topic, not_copied(topic, text(reason))));
+    }
+    if rows.is_empty() {
+        rows.push(json!({"topic": null, "state": null, "reason": standstill.as_deref().unwrap_or("the mirror has no topics")}));
+    }
+    for row in &mut rows {
+        row["mirror"] = name.into();
+        row["source"] = mirror["settings"]["bootstrap.servers"].clone();
+        MIRROR_FIELDS.into_iter().for_each(|field| row[field] = mirror[field].clone());
+    }
+    (rows, failures)
+}
+
+pub(super) fn offsets(count: i64) -> String {
+    count_of(usize::try_from(count).unwrap_or_default(), "offset")
+}
+
+/// Describes the first of a topic's most severe problems.
+fn worst_problem(problems: &[Value]) -> Option<String> {
+    let first = |severity| problems.iter().find(|it| it["severity"] == severity);
+    let worst = first("diverged").or_else(|| first("failed")).or(problems.first())?;
+    let others = match problems.len() - 1 {
+        0 => String::new(),
+        count => format!(" ({} not copied either)", count_of(count, "other partition")),
+    };
+    Some(format!(
+        "partition {} {}: {}{others}",
+        worst["partition"],
+        text(&worst["severity"]),
+        text(&worst["reason"])
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mirror_is_unhealthy_if_something_is_not_copied() {
+        let problem = |severity| json!([{"partition": 1, "severity": severity, "reason": "why"}]);
+        let topic = |state, problems| json!([{"name": "t", "state": state, "lag": 2, "problems": problems}]);
+        let fine = || topic("mirroring", json!([]));
+        for (mirror, failures, reason) in [
+            (json!({"topics": fine()}), 0, ""),
+            (json!({"topics": topic("mirroring", problem("retrying"))}), 0, "partition 1 retrying: why"),
+            (json!({"topics": topic("mirroring", problem("diverged"))}), 1, "partition 1 diverged: why"),
+            (json!({"topics": fine(), "source_error": "down"}), 1, "unavailable: down"),
+            (json!({"topics": fine(), "source_error": "down", "paused": true}), 0, "paused"),
+            (json!({"topics": topic("stopped", json!([])), "source_error": "down"}), 0, "2 offsets"),
+            (json!({"skipped": {"t": "it exists"}}), 1, "it exists"),
+            (json!({"adds_topics": true, "source_error": "down"}), 1, "unavailable: down"),
+            (json!({}), 0, "no topics"),
+        ] {
+            let (rows, found) = assess(&mirror);
+            assert_eq!((rows.len(), found.len()), (1, failures), "{mirror}");
+            assert!(text(&rows[0]["reason"]).contains(reason), "{}", rows[0]);
+        }
+    }
+}
