@@ -302,3 +302,66 @@ tests:
             exp_annotations:
               summary: "a has 1MiB left on the disk of wal.dir"
               runbook: RUNBOOKS.md#alluviumwaldiskfull
+  # A paused mirror falls behind like any other, and causes no second alert for its group offsets.
+  - interval: 1m
+    input_series:
+      - {series: 'alluvium_mirror_lag_seconds{instance="a",mirror="paused",topic="t"}', values: '0+60x20'}
+      - {series: 'alluvium_mirror_lag_seconds{instance="b",mirror="paused",topic="t"}', values: '0+60x20'}
+      - {series: 'alluvium_mirror_offsets_age_seconds{instance="a",mirror="paused"}', values: '0+60x20'}
+      - {series: 'alluvium_mirror_paused{instance="a",mirror="paused"}', values: '1x20'}
+      - {series: 'alluvium_mirror_lag_seconds{instance="a",mirror="old",topic="t"}', values: '1x20'}
+      - {series: 'alluvium_mirror_offsets_age_seconds{instance="a",mirror="old"}', values: '0+60x20'}
+      - {series: 'alluvium_mirror_paused{instance="a",mirror="old"}', values: '0x20'}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: AlluviumMirrorBehind
+      - eval_time: 12m
+        alertname: AlluviumMirrorBehind
+        exp_alerts:
+          - exp_labels: {mirror: "paused", severity: "ticket"}
+            exp_annotations:
+              summary: "mirror paused is 12m 0s behind its source"
+              runbook: RUNBOOKS.md#alluviummirrorbehind
+      - eval_time: 12m
+        alertname: AlluviumMirrorOffsetsStale
+        exp_alerts:
+          - exp_labels: {mirror: "old", severity: "ticket"}
+            exp_annotations:
+              summary: "the group offsets of mirror old are 12m 0s old"
+              runbook: RUNBOOKS.md#alluviummirroroffsetsstale
+  - interval: 1m
+    input_series:
+      - {series: 'alluvium_mirror_failed_partitions{instance="a",mirror="failed",topic="t"}', values: '1x10'}
+      - {series: 'alluvium_mirror_skipped_topics{instance="a",mirror="failed"}', values: '0x10'}
+      - {series: 'alluvium_mirror_failed_partitions{instance="a",mirror="skips",topic="u"}', values: '0x10'}
+      - {series: 'alluvium_mirror_skipped_topics{instance="a",mirror="skips"}', values: '2x10'}
+      - {series: 'alluvium_mirror_skipped_topics{instance="a",mirror="healthy"}', values: '0x10'}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: AlluviumMirrorFailed
+        exp_alerts:
+          - exp_labels: {mirror: "failed", severity: "ticket"}
+            exp_annotations:
+              summary: "mirror failed has failed partitions or skipped topics"
+              runbook: RUNBOOKS.md#alluviummirrorfailed
+          - exp_labels: {mirror: "skips", severity: "ticket"}
+            exp_annotations:
+              summary: "mirror skips has failed partitions or skipped topics"
+              runbook: RUNBOOKS.md#alluviummirrorfailed
+  # Offsets are missed while the controller changes. The alert ends after an hour.
+  - interval: 1m
+    input_series:
+      - {series: 'alluvium_mirror_missed_offsets{instance="a",mirror="old",topic="t"}', values: '5x9 stale'}
+      - {series: 'alluvium_mirror_missed_offsets{instance="b",mirror="old",topic="t"}', values: '_x10 45x70'}
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: AlluviumMirrorMissedOffsets
+      - eval_time: 12m
+        alertname: AlluviumMirrorMissedOffsets
+        exp_alerts:
+          - exp_labels: {mirror: "old", topic: "t", severity: "ticket"}
+            exp_annotations:
+              summary: "the source deleted 40 offsets of topic t before mirror old copied them"
+              runbook: RUNBOOKS.md#alluviummirrormissedoffsets
+      - eval_time: 75m
+        alertname: AlluviumMirrorMissedOffsets

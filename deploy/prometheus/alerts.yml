@@ -138,6 +138,40 @@ groups:
         annotations:
           summary: "topic {{ $labels.topic }} keeps {{ $value | humanize }}B for unfinished records"
           runbook: RUNBOOKS.md#alluviumunfinishedbacklog
+      - alert: AlluviumMirrorBehind
+        expr: max by (job, cluster, namespace, service, mirror) (alluvium_mirror_lag_seconds) > 300
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "mirror {{ $labels.mirror }} is {{ $value | humanizeDuration }} behind its source"
+          runbook: RUNBOOKS.md#alluviummirrorbehind
+      - alert: AlluviumMirrorFailed
+        expr: |
+          sum by (job, cluster, namespace, service, mirror) (alluvium_mirror_failed_partitions) > 0
+          or max by (job, cluster, namespace, service, mirror) (alluvium_mirror_skipped_topics) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "mirror {{ $labels.mirror }} has failed partitions or skipped topics"
+          runbook: RUNBOOKS.md#alluviummirrorfailed
+      - alert: AlluviumMirrorOffsetsStale
+        expr: |
+          max by (job, cluster, namespace, service, mirror) (alluvium_mirror_offsets_age_seconds) > 300
+          unless max by (job, cluster, namespace, service, mirror) (alluvium_mirror_paused) == 1
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "the group offsets of mirror {{ $labels.mirror }} are {{ $value | humanizeDuration }} old"
+          runbook: RUNBOOKS.md#alluviummirroroffsetsstale
+      - alert: AlluviumMirrorMissedOffsets
+        expr: |
+          # The series moves with the controller, so delta() would miss an increase during an election.
+          max by (job, cluster, namespace, service, mirror, topic) (alluvium_mirror_missed_offsets)
+          - min by (job, cluster, namespace, service, mirror, topic) (min_over_time(alluvium_mirror_missed_offsets[1h])) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "the source deleted {{ $value }} offsets of topic {{ $labels.topic }} before mirror {{ $labels.mirror }} copied them"
+          runbook: RUNBOOKS.md#alluviummirrormissedoffsets
       - alert: AlluviumRestarts
         expr: changes(process_start_time_seconds{job=~"alluvium(/.+)?"}[1h]) > 3
         labels: {severity: ticket}
