@@ -550,6 +550,17 @@ fn format_20_of_a_killed_node_opens_intact() {
     assert_eq!(status, 403, "{body}");
 }
 
+/// A paused mirror has the topic `copied`. The failover of `failed-over` has aborted a transaction.
+#[test]
+fn format_21_of_a_killed_node_opens_intact() {
+    let (_data, broker) = open_killed("format-21");
+    let status = ok(&broker.http, "GET /v1/mirrors/old", Value::Null);
+    let states = crate::support::http::each(&status["topics"], "state");
+    assert_eq!((&status["paused"], states), (&json!(true), json!(["mirroring", "stopped"])));
+    let line = "POST /v1/topics/copied/records";
+    assert_eq!(crate::support::http::send_json(&broker.http, line, json!([{"value": "a"}])).0, 403);
+}
+
 /// Format 17 wrote the queues `shadowed`, `unlimited` and `locked`, with settings beside their declarations.
 #[test]
 fn format_18_of_a_killed_node_opens_intact() {
