@@ -46,6 +46,8 @@ fn topics_and_groups_are_copied_at_their_offsets_and_promoted() {
     assert!(target.ok("topic config get codecs retention.ms").contains("7200000"));
     assert!(target.status()["skipped"]["taken"].is_string() && target.read("taken").end == 0);
     assert!(target.metric("copied_bytes_total") > Some(0.0));
+    assert_eq!(target.run("mirror status m").code, Some(6), "a topic is skipped");
+    target.ok("mirror set m topics.exclude=taken");
     assert!(target.ok("mirror status m").contains("stamped"));
     target.ok("mirror verify m");
     assert!(!target.run("mirror delete m").success, "its topics are not stopped");

@@ -25,14 +25,15 @@ fn other_writers_are_rejected_and_secrets_are_hidden() {
     ]);
     let url = &target.urls[0];
     source.ok("topic create mqtt -c key.index.enable=true");
+    source.ok("topic create plain");
     source.write(TOPIC, "k=a k=b");
     assert!(!source.run(&format!("mirror create m --from {}", source.bootstrap())).success, "its own source");
     target.mirror(&source);
-    target.wait_for_copy(&source, TOPIC, 1);
+    [TOPIC, "plain"].into_iter().for_each(|it| target.wait_for_copy(&source, it, 1));
 
     assert_eq!(target.produce(TOPIC, 0, &batch("kafka")).0, POLICY_VIOLATION);
     let mut producer = target.producer("local");
-    assert_eq!(target.write_in(&mut producer, TOPIC, "transactional"), POLICY_VIOLATION);
+    assert_eq!(target.write_in(&mut producer, "plain", "transactional"), POLICY_VIOLATION);
     target.end(&producer, false);
     // A new epoch is granted only when the abort is complete.
     assert!(target.producer("local").epoch > producer.epoch);

@@ -338,6 +338,7 @@ impl Drop for Scripted {
     fn drop(&mut self) {
         if let Ok(mut script) = self.script.lock() {
             script.is_stopped = true;
+            script.restarts += 1;
         }
         // Wakes the listener's thread.
         drop(TcpStream::connect(&self.site.brokers[0]));

@@ -59,6 +59,7 @@ pub(super) async fn run(mirror: &Mirror, names: &[String]) -> Result<Report, Fai
         tally.error = tally.error.take().or(part.error);
         difference.into_iter().for_each(|it| report.fail(it));
     }
+    let has_difference = tallies.iter().any(|it| it.is_different);
     for (topic, Tally { equal, compacted, lag, is_different, error }) in topics.iter().zip(tallies) {
         let result = match (is_different, &error) {
             (true, _) => "different",
@@ -66,6 +67,9 @@ pub(super) async fn run(mirror: &Mirror, names: &[String]) -> Result<Report, Fai
             (false, None) => "equal",
         };
         report.row(json!({"topic": topic["name"], "equal": equal, "compacted": compacted, "lag": lag, "result": result}));
+        // Failures with different exit codes would hide that of a difference.
+        let error =
+            error.map(|it| if has_difference { unhealthy("NOT_COMPARED", &it.item, it.message) } else { it });
         error.into_iter().for_each(|it| report.fail(it));
     }
     Ok(report)

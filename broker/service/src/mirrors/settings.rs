@@ -148,6 +148,14 @@ impl Values<'_> {
         if let Some(name) = self.0.keys().find(|it| !SETTING_NAMES.contains(&it.as_str())) {
             return Err(unknown_setting(name));
         }
+        let shows_key = |(name, value): &(&String, &String)| {
+            !SECRETS.contains(&name.as_str()) && value.contains("PRIVATE KEY")
+        };
+        if let Some((name, _)) = self.0.iter().find(shows_key) {
+            return Err(format!(
+                "{name}: the status would show this private key: put it in ssl.keystore.key"
+            ));
+        }
         if serde_json::to_vec(self.0).map_or(0, |it| it.len()) > MAX_BYTES {
             return Err(format!(
                 "a mirror's settings have at most {} KiB: give only the source's own CA",
@@ -250,6 +258,10 @@ mod tests {
             (&[("groups.exclude", "(")], "groups.exclude: '('"),
             (&[("bootstrap.servers", "kafka")], "'kafka' is not HOST:PORT"),
             (&[("max.bytes.per.second", "1MB")], "max.bytes.per.second: '1MB'"),
+            (
+                &[("ssl.keystore.certificate.chain", "BEGIN PRIVATE KEY hunter2")],
+                "put it in ssl.keystore.key",
+            ),
             (&sasl, "sasl.mechanism is missing"),
             (&[sasl[0], sasl[1], ("sasl.mechanism", "GSSAPI")], "supports PLAIN"),
         ] {
