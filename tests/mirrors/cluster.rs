@@ -18,6 +18,7 @@ use super::{
 use crate::{
     faults::full_disk::SmallDisk,
     support::{
+        broker::{earlier, program},
         cluster::StopMode,
         http::ok,
         nodes::{leader_of, random},
@@ -206,4 +207,46 @@ fn a_leader_with_stale_metadata_neither_copies_nor_aborts_after_a_failover() {
     target.end(&producer, true);
     let log = target.wait_until_stable("t");
     assert_eq!((log.listing(), log.aborted.len()), ("0:theirs 1:ours 2:too".to_owned(), 0));
+}
+
+#[test]
+#[ignore = ".ci/run system"]
+fn nodes_of_two_versions_mirror_only_after_the_upgrade() {
+    let source = Scripted::start();
+    source.script().topic("t").write("a");
+    let (mut nodes, target) = Site::three_nodes();
+    let mut change_version = |program| {
+        nodes.cluster.program = program;
+        nodes.restart(2, StopMode::Stopped, Duration::ZERO);
+        target.ok("cluster health --wait");
+    };
+    let create = || target.run(&format!("mirror create m --from {}", source.bootstrap()));
+    // The last commit without mirror.version.
+    change_version(earlier(Some("b738a9e8")));
+    let rejected = create();
+    assert!(!rejected.success && rejected.stderr.contains("upgrade"), "{}", rejected.stderr);
+    change_version(program());
+    eventually("the mirror is created", || create().success);
+    target.wait_for_copy(&source, "t", 1);
+}
+
+#[test]
+#[ignore = ".ci/run system"]
+fn a_full_disk_follows_the_log_start_although_the_offsets_wait() {
+    let disk = SmallDisk::mount(160);
+    let source = Node::start(&[]);
+    let target =
+        Node::start_with(Some(disk.path().join("data")), "", &["log.retention.check.interval.ms=100"]);
+    source.ok("topic create t -c segment.bytes=4194304");
+    target.mirror(&source);
+    target.wait_for_copy(&source, "t", 1);
+    target.wait_for_topic("t", |it| {
+        (0..4).for_each(|_| _ = source.write("t", &"x".repeat(900_000)));
+        !it["problems"][0].is_null()
+    });
+    // The round of offsets waits for records that have no room.
+    target.wait_for_status(|it| it["offsets_problem"].is_string());
+    let copied = target.read("t").end;
+    source.ok(&format!("topic trim t --before {} --yes", copied - 1));
+    target.wait_for_copy(&source, "t", 1);
 }

@@ -124,7 +124,7 @@ fn retention_that_overtakes_a_paused_mirror_is_counted_and_leaves_no_transaction
 
 #[test]
 #[ignore = ".ci/run long"]
-fn a_hole_after_a_pause_longer_than_the_tombstones_retention_is_divergence() {
+fn a_hole_after_a_pause_longer_than_the_tombstones_retention_fails() {
     let source = Scripted::start();
     let target = Node::start(&[]);
     for (topic, retention) in [("brief", "1000"), ("lasting", "86400000")] {
@@ -137,14 +137,14 @@ fn a_hole_after_a_pause_longer_than_the_tombstones_retention_is_divergence() {
     thread::sleep(Duration::from_secs(4));
     ["brief", "lasting"].into_iter().for_each(|it| _ = source.script().topic(it).skip(1).write("b=2"));
     target.ok("mirror resume m");
-    target.wait_for_problem("brief", "diverged", "tombstones");
+    target.wait_for_problem("brief", "failed", "tombstones");
     target.wait_for_copy(&source, "lasting", 1);
     assert_eq!(target.read("brief").end, 1);
 }
 
 #[test]
 #[ignore = ".ci/run long"]
-fn a_first_copy_that_outlasts_the_tombstones_retention_is_divergence_unless_that_is_accepted() {
+fn a_first_copy_that_outlasts_the_tombstones_retention_fails_unless_that_is_accepted() {
     let source = Scripted::start();
     let target = Node::start(&[]);
     let settings = vec![("cleanup.policy", "compact"), ("delete.retention.ms", "1000")];
@@ -154,12 +154,7 @@ fn a_first_copy_that_outlasts_the_tombstones_retention_is_divergence_unless_that
     eventually("the first record is copied", || target.read("t").end == 1);
     thread::sleep(Duration::from_secs(2));
     source.script().topic("t").write("b=2");
-    target.wait_for_problem("t", "diverged", "tombstones");
-
-    source.script().topic("u").write("a=1").skip(1).settings =
-        vec![("cleanup.policy", "compact"), ("delete.retention.ms", "0")];
+    target.wait_for_problem("t", "failed", "tombstones");
     target.ok("mirror set m tombstone.check.enable=false");
-    eventually("the first record is copied", || target.read("u").end == 1);
-    source.script().topic("u").write("b=2");
-    target.wait_for_copy(&source, "u", 1);
+    target.wait_for_copy(&source, "t", 1);
 }

@@ -124,4 +124,12 @@ fn a_whole_promotion_leaves_no_topic_behind() {
     source.write("new", "a");
     assert_eq!(target.ok("mirror promote m -O name"), "new\nold\ntaken\n");
     assert_eq!(target.read("new").listing(), "0:a");
+
+    // The same holds if all the known topics are stopped already.
+    source.ok("topic create other-a other-b");
+    target.ok("topic create other-b");
+    target.ok(&format!("mirror create n --from {} --topics other-.*", source.bootstrap()));
+    eventually("the copy is promoted", || target.run("mirror promote n other-a").success);
+    let blocked = target.run("mirror promote n");
+    assert!(!blocked.success && blocked.stderr.contains("'other-b' is not copied yet"), "{}", blocked.stderr);
 }

@@ -53,6 +53,8 @@ struct Mirror {
     source_error: Option<String>,
     /// How long ago the copied group offsets were read. Null if the current controller has copied none yet.
     offsets_age_ms: Option<i64>,
+    /// Whether copying the group offsets has been held up for 5 minutes.
+    offsets_stale: bool,
     /// What the next copy of the group offsets waits for, or why the last one was incomplete.
     offsets_problem: Option<String>,
     /// The number of groups at the source that have offsets in the mirrored topics.
@@ -103,6 +105,7 @@ impl From<mirrors::MirrorStatus> for Mirror {
             adds_topics: mirror.adds_topics,
             source_error: mirror.source_error,
             offsets_age_ms: mirror.offsets_age_ms,
+            offsets_stale: mirror.are_offsets_stale,
             offsets_problem: mirror.offsets_problem,
             groups: mirror.groups,
             topics: mirror.topics.into_iter().map(MirrorTopic::from).collect(),

@@ -138,10 +138,15 @@ impl Follower {
         progress.source_start = response.log_start_offset;
         progress.empty_ms = if self.has_records { progress.empty_ms } else { Some(now_ms) };
         drop(progress);
+        self.replica().limit_start_delay();
         let copy = Continuation::of(records, self.next_offset, self.replica().max_batch_bytes());
         if copy.has_holes && checks_tombstones && self.may_lack_tombstones(now_ms) {
-            let divergence = Divergence::CompactedMeanwhile { offset: self.next_offset };
-            return Fetched { batches: Vec::new(), end: Some(End::Diverged(divergence)) };
+            let reason = format!(
+                "the copy was behind for longer than delete.retention.ms, so compaction may have removed tombstones or \
+                 markers after offset {}. Delete the topic to copy it again, or set the mirror's tombstone.check.enable=false",
+                self.next_offset
+            );
+            return Fetched { batches: Vec::new(), end: Some(End::Error(Severity::Failed, reason)) };
         }
         self.next_offset = copy.next_offset;
         self.has_records = self.has_records || copy.batches.iter().any(|it| it.record_count() > 0);
@@ -196,6 +201,7 @@ impl Follower {
     /// Reports the progress. With `as_of_ms`, the source has just confirmed that its end offset is current.
     pub(crate) fn publish(&mut self, as_of_ms: Option<i64>) {
         let Some(source_end) = self.source_end else { return };
+        self.replica().limit_start_delay();
         let mut progress = self.lease.replica().progress();
         progress.source_end = Some(source_end);
         if self.unverified.is_some() {

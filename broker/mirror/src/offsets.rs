@@ -11,7 +11,7 @@
 //! source is unreachable is awaited for as long as that lasts.
 //!
 //! An application may delete its input once it has committed, as Kafka Streams does. So the logs here follow only those
-//! log start offsets of the source that were seen before a completed round began.
+//! log start offsets of the source that were seen before a completed round began (but see `limit_start_delay`).
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -36,8 +36,6 @@ use crate::{
 
 /// Unchanged offsets are sent again this often, because their group may have had members here, or they were deleted.
 const RESEND_INTERVAL: Duration = Duration::from_secs(60);
-/// How long groups whose offsets cannot be copied hold up the log start offsets.
-const MAX_START_DELAY: Duration = Duration::from_secs(600);
 /// After this time, a partition that has caught up without reaching a round's target never will.
 const LONG_ROUND: Duration = Duration::from_secs(60);
 const CONCURRENT_COMMITS: usize = 128;
@@ -83,8 +81,6 @@ struct Rounds<'a> {
     configured: HashSet<String>,
     /// The source's new log start offsets, as of the last round.
     starts: Vec<((Uuid, i32), i64)>,
-    /// The end of the last round without a problem.
-    completed: Instant,
 }
 
 pub(crate) async fn run(context: &Context) {
@@ -96,7 +92,6 @@ pub(crate) async fn run(context: &Context) {
         resent: Instant::now(),
         configured: HashSet::new(),
         starts: Vec::new(),
-        completed: Instant::now(),
     };
     loop {
         let began = Instant::now();
@@ -174,12 +169,9 @@ impl Rounds<'_> {
     }
 
     async fn follow_starts(&mut self, progress: &Progress, is_complete: bool) {
-        if is_complete {
-            self.completed = Instant::now();
-        }
         let new = progress.iter().filter_map(|(partition, it)| Some((*partition, it.new_start?)));
         let earlier = std::mem::replace(&mut self.starts, new.collect());
-        if !earlier.is_empty() && (is_complete || self.completed.elapsed() > MAX_START_DELAY) {
+        if !earlier.is_empty() && is_complete {
             self.context.host.follow_starts(&self.context.name, &earlier).await;
         }
     }

@@ -13,7 +13,7 @@
 //! 1. A record has the offset, timestamp, key, value and headers that it had at the source.
 //! 2. No client's batch precedes the final reset of a partition's producers, and no mirror's write follows a client's.
 //! 3. No copied group offset is ahead of its application's output, unless that partition cannot be copied or has never
-//!    caught up. Nor is it below a log start offset that the source reached later.
+//!    caught up. A topic that was failed over on its own is no output any more.
 //! 4. The loss of a source topic deletes nothing here.
 //! 5. A failed partition or a hung source stops nothing else.
 

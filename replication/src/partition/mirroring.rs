@@ -60,6 +60,11 @@ impl Partition {
         self.host.max_batch_bytes
     }
 
+    /// Whether this node has no room for a mirror's batches.
+    pub fn is_disk_full(&self) -> bool {
+        self.host.space.admit().is_err()
+    }
+
     /// Lets the next retention check delete the records below the source's log start offset.
     pub fn note_source_start(&self, offset: i64) {
         self.mirroring.source_start.fetch_max(offset, Ordering::Relaxed);

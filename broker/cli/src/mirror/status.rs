@@ -38,9 +38,6 @@ const MIRROR_FIELDS: [&str; 7] = [
     "groups",
 ];
 
-/// As in the alert `AlluviumMirrorOffsetsStale`.
-const STALE_OFFSETS_MS: i64 = 300_000;
-
 pub(super) async fn run(context: &Context, name: Option<String>, urls: UrlArgs) -> Result<Report, Failure> {
     let api = Api::connect(context, &urls).await?;
     let path = name.as_ref().map_or_else(|| "mirrors".to_owned(), |it| format!("mirrors/{}", encoded(it)));
@@ -82,7 +79,7 @@ fn assess(mirror: &Value) -> (Vec<Value>, Vec<Failure>) {
             format!("the source of mirror '{name}' is unavailable: {error}"),
         ));
     }
-    let are_offsets_stale = mirror["offsets_age_ms"].as_i64().is_some_and(|it| it > STALE_OFFSETS_MS);
+    let are_offsets_stale = mirror["offsets_stale"] == true;
     if let Some(problem) =
         mirror["offsets_problem"].as_str().filter(|_| are_offsets_stale && standstill.is_none())
     {

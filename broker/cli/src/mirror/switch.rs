@@ -66,6 +66,12 @@ pub(super) async fn fail_over(
             ),
             None => "the age of the group offsets is unknown: they may be old or missing".to_owned(),
         });
+        if items(&before["topics"]).iter().filter(|it| it["state"] != "stopped").count() > preview.len() {
+            warn(
+                "group offsets in the other topics still follow the source: an application that reads those and writes \
+                 these will skip the input whose output is missing here, unless you fail all of its topics over together",
+            );
+        }
         consent.allows("Fail over", preview, "topic").await?
     };
     let columns = [

@@ -61,6 +61,7 @@ pub async fn create(
     if view::current(broker).mirrors.get(name).is_some_and(|it| it.stored.settings != settings) {
         return Err(super::changes::already_exists(name));
     }
+    audit::change_requested(context, "connect to a mirror's source", parsed.bootstrap_servers.join(","));
     let survey = Mirrors::source(broker)?.survey(Arc::new(parsed)).await.map_err(source::unusable)?;
     if survey.cluster_id == broker.node.metadata().cluster_id {
         return Err(ServiceError::invalid("the source is this cluster: give the address of the other one"));
@@ -135,8 +136,27 @@ pub async fn promote(
     if timeout > MAX_PROMOTION_TIMEOUT {
         return Err(ServiceError::invalid("a promotion can wait for at most an hour"));
     }
+    if topics.is_empty() {
+        check_nothing_left(caller, name).await?;
+    }
     let timeout_ms = timeout.as_millis() as i64;
     change(caller, name, "promote a mirror", Change::Promote { topics, timeout_ms }).await
+}
+
+/// If no topic is being copied, a promotion closes the mirror at once, so the source must have no topic that it lacks.
+async fn check_nothing_left(caller: &Caller, name: &str) -> Result<(), ServiceError> {
+    AccessCheck::new(&caller.broker, &caller.context).require(Alter, CLUSTER)?;
+    caller.confirm_metadata().await?;
+    let mirror = Arc::clone(view::current(&caller.broker).mirror(name)?);
+    if !mirror.adds_topics() || mirror.copied().next().is_some() {
+        return Ok(());
+    }
+    let settings = mirror.settings.clone().map_err(ServiceError::invalid)?;
+    let survey = Mirrors::source(&caller.broker)?.survey(settings).await.map_err(source::unusable)?;
+    let Some(missing) = survey.topics.iter().find(|it| mirror.wants(&it.name)) else { return Ok(()) };
+    let reason =
+        format!("the source's topic '{}' is not copied yet: wait for it, or exclude it", missing.name);
+    Err(ServiceError::new(ErrorCode::PolicyViolation, reason))
 }
 
 /// Like [`promote`], but the topics stop with what they have. The source is not contacted.

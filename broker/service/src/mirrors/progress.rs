@@ -26,6 +26,9 @@ use crate::{
 /// A partition that has had only errors for this long counts as failed.
 const FAILURE_AFTER: Duration = Duration::from_secs(30);
 
+/// How long group offsets that are held up can keep the log from following the source's start.
+const MAX_START_DELAY: Duration = Duration::from_secs(3600);
+
 /// What a leader has learned by fetching one partition.
 #[derive(Clone, Debug, Default)]
 pub struct Progress {
@@ -38,6 +41,8 @@ pub struct Progress {
     /// The latest time at which the log here had no records.
     pub empty_ms: Option<i64>,
     problem: Option<(Instant, Severity, String)>,
+    /// A log start offset of the source that the replica does not follow yet, and since when it is known.
+    held_start: Option<(i64, Instant)>,
 }
 
 impl Progress {
@@ -53,6 +58,13 @@ impl Progress {
 
     pub fn succeed(&mut self) {
         self.problem = None;
+    }
+
+    /// The source's log start offset that has been waiting for too long, if the replica follows `followed`.
+    pub(super) fn overdue_start(&mut self, followed: i64, now: Instant) -> Option<i64> {
+        let held = self.held_start.filter(|(start, _)| *start > followed);
+        self.held_start = held.or((self.source_start > followed).then_some((self.source_start, now)));
+        held.filter(|(_, since)| now - *since > MAX_START_DELAY).map(|(start, _)| start)
     }
 
     fn problem(&self) -> Option<(Severity, String)> {
@@ -166,4 +178,21 @@ pub(super) async fn gather(
     // A deposed leader may report too. The last entry of a partition wins.
     all.sort_by_key(|(_, it)| (it.high_watermark, it.problem.is_none()));
     all.into_iter().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_log_start_is_held_for_a_limited_time() {
+        let begun = Instant::now();
+        let mut progress = Progress::default();
+        let mut overdue = |source_start, followed, minutes: u64| {
+            progress.source_start = source_start;
+            progress.overdue_start(followed, begun + Duration::from_secs(60 * minutes))
+        };
+        assert_eq!([overdue(10, 0, 0), overdue(20, 0, 59), overdue(30, 0, 61)], [None, None, Some(10)]);
+        assert_eq!([overdue(30, 10, 62), overdue(30, 30, 200), overdue(40, 30, 300)], [None; 3]);
+    }
 }

@@ -38,6 +38,8 @@ pub struct MirrorStatus {
     pub source_error: Option<String>,
     /// How long ago the group offsets that this cluster has were read. `None` if this controller has copied none yet.
     pub offsets_age_ms: Option<i64>,
+    /// Whether copying them has been held up for 5 minutes.
+    pub are_offsets_stale: bool,
     /// What the next copy of the group offsets waits for, or why the last one was incomplete.
     pub offsets_problem: Option<String>,
     /// The number of groups at the source that have offsets in the mirrored topics.

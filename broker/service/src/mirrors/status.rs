@@ -1,6 +1,6 @@
 //! Builds the status of mirrors on the controller, from the metadata, the leaders and the supervisor.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use consumer_groups::assigned::PartitionId;
 use log_store::config::MirrorState;
@@ -13,6 +13,9 @@ use super::{
     view::{Mirror, MirroredTopic},
 };
 use crate::{broker::Broker, lock};
+
+/// As in the alert `AlluviumMirrorOffsetsStale`.
+const STALE_AFTER: Duration = Duration::from_secs(300);
 
 pub(super) async fn of(broker: &Arc<Broker>, mirror: &Mirror) -> MirrorStatus {
     let progress = if mirror.topics.is_empty() {
@@ -36,6 +39,7 @@ pub(super) async fn of(broker: &Arc<Broker>, mirror: &Mirror) -> MirrorStatus {
         problems: Vec::new(),
     }));
     topics.sort_by(|one, next| one.name.cmp(&next.name));
+    let is_held_up = report.offsets_problem.is_some() && mirror.copied().next().is_some();
     let mut skipped = report.skipped;
     skipped.retain(|name, _| mirror.wants(name));
     MirrorStatus {
@@ -46,6 +50,8 @@ pub(super) async fn of(broker: &Arc<Broker>, mirror: &Mirror) -> MirrorStatus {
         adds_topics: mirror.adds_topics(),
         source_error: mirror.settings.clone().err().or(report.error),
         offsets_age_ms: report.offsets_read.map(|it| it.elapsed().as_millis() as i64),
+        are_offsets_stale: is_held_up
+            && report.offsets_read.or(report.since).is_some_and(|it| it.elapsed() > STALE_AFTER),
         offsets_problem: report.offsets_problem.filter(|_| mirror.copied().next().is_some()),
         groups: report.groups,
         topics,

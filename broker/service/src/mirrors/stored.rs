@@ -68,7 +68,6 @@ pub enum Divergence {
     RecordIsMissing { offset: i64 },
     SourceIsShorter { end: i64 },
     Recreated,
-    CompactedMeanwhile { offset: i64 },
 }
 
 impl Divergence {
@@ -84,10 +83,6 @@ impl Divergence {
                 format!("the source has lost records: the copy ends at {end}, and its log earlier")
             }
             Self::Recreated => "the source's topic was deleted and recreated".to_owned(),
-            Self::CompactedMeanwhile { offset } => format!(
-                "the copy was behind for longer than delete.retention.ms, so compaction may have removed tombstones or \
-                 markers after offset {offset} (tombstone.check.enable=false accepts that in a new copy)"
-            ),
         };
         format!("{cause}. Fail the topic over, or delete it to copy it again")
     }

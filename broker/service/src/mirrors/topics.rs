@@ -34,6 +34,7 @@ use crate::{
 
 /// An operator's request waits while topics are created, so each step creates about this many partitions.
 const PARTITIONS_AT_A_TIME: usize = 256;
+const SHORT_TOMBSTONE_RETENTION_MS: i64 = 3_600_000;
 const KEY_INDEX: &str = "key.index.enable";
 
 /// A topic as the source describes it.
@@ -142,6 +143,17 @@ pub(super) fn plan(broker: &Broker, name: &str, survey: Survey) -> Plan {
         warnings.extend(
             prepared.iter().filter_map(Followed::note).map(|note| format!("topic '{}': {note}", topic.name)),
         );
+        let setting = |name: &str| topic.settings.get(name).map_or("", String::as_str);
+        if let Ok(retention_ms @ ..SHORT_TOMBSTONE_RETENTION_MS) =
+            setting("delete.retention.ms").parse::<i64>()
+            && setting("cleanup.policy").contains("compact")
+        {
+            warnings.push(format!(
+                "topic '{}' has delete.retention.ms={retention_ms}, and fails if its copy takes longer: raise that at the \
+                 source, or set tombstone.check.enable=false",
+                topic.name
+            ));
+        }
         let problem = prepared.err().filter(|_| !is_known);
         planned.push(PlannedTopic { name: topic.name.clone(), partitions: topic.partitions, problem });
     }

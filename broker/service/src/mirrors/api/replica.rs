@@ -126,6 +126,18 @@ impl Replica {
         Ok(())
     }
 
+    /// Lets retention follow the source's log start without waiting for the group offsets, if those have taken too long
+    /// or the disk is full. Call this only while the source responds: after its loss, a failover needs the records.
+    pub fn limit_start_delay(&self) {
+        let mut progress = self.progress();
+        let overdue = progress.overdue_start(self.partition.source_start(), tokio::time::Instant::now());
+        let is_urgent =
+            progress.source_start > self.partition.source_start() && self.partition.is_disk_full();
+        if let Some(start) = if is_urgent { Some(progress.source_start) } else { overdue } {
+            self.partition.note_source_start(start);
+        }
+    }
+
     /// Continues at the source's log start offset, which is above the log end. The offsets in between count as missed,
     /// unless the copy is just beginning.
     pub async fn skip_to(&self, topic: &MirroredTopic, start: i64) -> Result<(), ServiceError> {
