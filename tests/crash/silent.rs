@@ -365,6 +365,8 @@ fn coordinators_finish_what_silent_clients_leave() {
         run.command(&format!("topic create {topic} -r 3 -c internal.segment.bytes={segment_bytes}"));
     }
     run.commit("application");
+    // An unclean election kills all replicas but one, which must leave a majority of the nodes.
+    run.command(&format!("cluster reassign {STATE} 0:1,2,3"));
     run.heal();
     let progress = &Progress::new("produce");
     thread::scope(|scope| {
