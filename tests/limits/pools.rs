@@ -132,10 +132,11 @@ fn a_small_node_serves_what_large_ones_accepted() {
 #[test]
 #[ignore = ".ci/run long"]
 fn a_message_for_many_queues_is_not_copied_for_all_at_once() {
-    let broker = Broker::ephemeral_with(&[
-        "--set=amqp.listen=127.0.0.1:0",
-        "--set=queued.max.request.bytes=134217728",
-    ]);
+    // The peak would otherwise count the freed copies that the allocator has yet to return.
+    let broker = Broker::ephemeral_after_shell(
+        "export MIMALLOC_PURGE_DELAY=0",
+        &["--set=amqp.listen=127.0.0.1:0", "--set=queued.max.request.bytes=134217728"],
+    );
     let mut client = crate::amqp::client::Client::open(&broker.amqp);
     for queue in (0..400).map(|it| format!("q{it}")) {
         client.queue(&queue, []);
