@@ -13,7 +13,7 @@ use crate::support::{
     cluster::Cluster,
     http::{each, ok},
     peer::{self, Connection},
-    wait::wait_for,
+    wait::{eventually, wait_for},
     wire::Wire,
 };
 
@@ -351,6 +351,49 @@ fn a_session_at_a_new_connection_frees_the_records_of_the_old_one() {
     assert_eq!(a.take(9, 0), [(0, 1, 2)]);
     drop(old);
     assert_eq!(a.send_acks(&[(0, 1, &[1])], false), 0);
+}
+
+/// A consumer that closes acknowledges in the request that ends its session. The end of the session also ends the locks of
+/// jobs, every 100 ms, and must not overtake the acknowledgement.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn the_last_acknowledgement_of_a_session_completes_its_job() {
+    const CONSUMERS: usize = 16;
+    const JOBS_EACH: usize = 100;
+    let broker = start(&[]);
+    let at = &broker.bootstrap;
+    ok(&broker.http, "PUT /v1/queues/q", json!({"jobs": true, "partitions": 1}));
+    let topic_id = Member::join(at, "q").topic_id;
+    let consume = |consumer: usize| {
+        for job in 0..JOBS_EACH {
+            ok(&broker.http, &format!("POST /v1/jobs/q?id={consumer}-{job}"), json!("input"));
+            let mut member = Member { wire: Wire::open(at), heartbeat: joining("q"), topic_id, epoch: 0 };
+            let (offset, _, deliveries) = member.take(1, 1)[0];
+            member.epoch = -1;
+            assert_eq!((member.send_acks(&[(offset, offset, &[1])], false), deliveries), (0, 1));
+        }
+    };
+    std::thread::scope(|scope| (0..CONSUMERS).for_each(|it| _ = scope.spawn(move || consume(it))));
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_job_returns_to_its_queue_if_the_consumer_disconnects_during_its_fetch() {
+    let broker = start(&[]);
+    let at = &broker.bootstrap;
+    let queue = json!({"jobs": true, "partitions": 1, "lock": "1h", "backoff": 0});
+    ok(&broker.http, "PUT /v1/queues/q", queue);
+    let topic_id = Member::join(at, "q").topic_id;
+    for job in 0..200 {
+        ok(&broker.http, &format!("POST /v1/jobs/q?id={job}"), json!("input"));
+        let mut member = Member { wire: Wire::open(at), heartbeat: joining("q"), topic_id, epoch: 0 };
+        let fetch = member.next(1, &[]);
+        member.wire.send(&fetch, 1);
+        std::thread::sleep(std::time::Duration::from_micros(job * 20));
+    }
+    eventually("no job is running", || {
+        ok(&broker.http, "GET /v1/jobs/q?limit=1", Value::Null)["counts"]["running"] == 0
+    });
 }
 
 #[test]

@@ -26,7 +26,10 @@ use consumer_groups::share::{
     },
 };
 use replication::Partition;
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, sleep},
+};
 
 use super::{
     event::{Event, State, Status},
@@ -71,6 +74,8 @@ pub(super) struct Attempts {
     running: BTreeMap<i64, Attempt>,
     /// Those whose latest progress is not stored yet.
     unstored: BTreeSet<i64>,
+    /// Those that an acknowledgement is about to end, with the number of such acknowledgements. They do not expire.
+    ending: BTreeMap<i64, usize>,
     /// No lock expires before this time.
     next_expiry: Option<Instant>,
     /// Only the jobs below this offset can have an event that the queue does not know.
@@ -107,6 +112,38 @@ impl Attempt {
 
     fn has_expired(&self, now: Instant) -> bool {
         self.until.is_none_or(|until| until <= now)
+    }
+}
+
+/// Keeps attempts from expiring while their acknowledgement is committed. A consumer that closes acknowledges in the
+/// request that also ends its session, and with it its locks.
+struct PendingAcknowledgement {
+    attempts: Arc<Mutex<Attempts>>,
+    offsets: Vec<i64>,
+}
+
+impl PendingAcknowledgement {
+    fn new(attempts: &Arc<Mutex<Attempts>>, member: &str, reports: &[(i64, Report)]) -> Self {
+        let mut locked = lock(attempts);
+        let is_held = |offset: &i64| locked.running.get(offset).is_some_and(|it| it.is_of(member));
+        let offsets = Vec::from_iter(reports.iter().map(|(offset, _)| *offset).filter(is_held));
+        offsets.iter().for_each(|offset| *locked.ending.entry(*offset).or_default() += 1);
+        Self { attempts: Arc::clone(attempts), offsets }
+    }
+}
+
+impl Drop for PendingAcknowledgement {
+    fn drop(&mut self) {
+        let mut attempts = lock(&self.attempts);
+        for offset in &self.offsets {
+            if let Some(others) = attempts.ending.remove(offset).filter(|it| *it > 1) {
+                attempts.ending.insert(*offset, others - 1);
+            }
+            // The attempt still runs if the commit has failed.
+            if let Some(until) = attempts.running.get(offset).map(|it| it.until) {
+                attempts.expire_at(until.unwrap_or_else(Instant::now));
+            }
+        }
     }
 }
 
@@ -269,7 +306,8 @@ impl JobQueue {
         Ok(AcquiredBatches { records: records.collect(), batches: batches.into() })
     }
 
-    /// Starts an attempt for each of the acquired records that is a pending job.
+    /// Starts an attempt for each of the acquired records that is a pending job. If the returned future is dropped, the
+    /// jobs return to the queue.
     pub(super) async fn start_attempts(
         &self,
         broker: &Arc<Broker>,
@@ -277,24 +315,30 @@ impl JobQueue {
         member: &str,
         lock_ms: Option<i64>,
     ) -> Result<AcquiredBatches, ServiceError> {
-        let (this, broker, worker) = (self.clone(), Arc::clone(broker), Some(member.to_owned()));
+        let (this, broker, worker) = (self.clone(), Arc::clone(broker), member.to_owned());
         let lock_ms = lock_ms.or(Some(self.hosted.policy().lock_ms));
-        detached(async move {
+        let (sender, started) = oneshot::channel();
+        tasks::spawn(async move {
             let run = |status: &Status| {
                 let attempt = status.event.attempt.saturating_add(1);
                 let is_due = status.event.due_at.is_none_or(|it| it <= broker.clock.now_ms());
                 is_due.then(|| Event {
                     attempt,
-                    worker: worker.clone(),
+                    worker: Some(worker.clone()),
                     lock_ms,
                     progress: None,
                     cause: None,
                     ..status.next(State::Running)
                 })
             };
-            this.advance(&broker, records, run).await
-        })
-        .await
+            if let Err(Ok(unseen)) = sender.send(this.advance(&broker, records, run).await) {
+                let reports = unseen.records.iter().map(|(it, _)| (it.offset, Report::default())).collect();
+                let settlement = Settlement { ack_type: None, delay_ms: None, reason: None };
+                // After an error, the locks expire.
+                let _ = this.settle_jobs(&broker, &worker, reports, settlement).await;
+            }
+        });
+        started.await.map_err(|_| ErrorCode::NotLeaderOrFollower)?
     }
 
     /// Applies a worker's acknowledgement to the jobs at these offsets. Returns those for which it did not count.
@@ -306,8 +350,11 @@ impl JobQueue {
         reports: Vec<(i64, Report)>,
         settlement: Settlement,
     ) -> impl Future<Output = Result<Vec<(i64, Rejection)>, ServiceError>> + use<> {
+        let pending = (settlement.ack_type != Some(AckType::Renew))
+            .then(|| PendingAcknowledgement::new(&self.attempts, member, &reports));
         let (this, broker, member) = (self.clone(), Arc::clone(broker), member.to_owned());
         detached(async move {
+            let _pending = pending;
             let (indexed, policy) = (this.indexed(&broker)?, this.hosted.policy());
             let mut jobs = this.track(&member, &reports, &settlement).await?;
             // `store_progress` may come first, with older progress.
@@ -406,13 +453,14 @@ impl JobQueue {
         member: &str,
         acks: &AckRanges,
     ) -> impl Future<Output = Result<(), ServiceError>> + use<> {
-        let attempts = lock(&self.attempts);
         let settle = |ack_type| {
+            let attempts = lock(&self.attempts);
             let ranges = acks.iter().filter(|(range, it)| *it == ack_type && !range.is_empty());
             let held = ranges
                 .flat_map(|(range, _)| attempts.running.range(range.clone()))
                 .filter(|(_, it)| it.is_of(member));
             let reports = Vec::from_iter(held.map(|(offset, _)| (*offset, Report::default())));
+            drop(attempts);
             let settlement = Settlement { ack_type: Some(ack_type), delay_ms: None, reason: None };
             (!reports.is_empty())
                 .then(|| (reports.len(), self.settle_jobs(broker, member, reports, settlement)))
@@ -503,7 +551,9 @@ impl JobQueue {
         }
         attempts.next_expiry =
             attempts.running.values().filter_map(|it| it.until).filter(|it| *it > now).min();
-        let expired = attempts.running.iter().filter(|(_, it)| it.has_expired(now)).map(|(offset, it)| {
+        let is_expired =
+            |(offset, it): &(&i64, &Attempt)| it.has_expired(now) && !attempts.ending.contains_key(offset);
+        let expired = attempts.running.iter().filter(is_expired).map(|(offset, it)| {
             let cause = if it.until.is_some() { Cause::Expired } else { Cause::Abandoned };
             ((*offset, it.status.event.attempt, cause), Tracked::new(it.id.clone(), Some(it.status.clone())))
         });
