@@ -3,6 +3,7 @@
 use std::{
     fs::{self, File},
     io::Write,
+    os::unix::fs::symlink,
     thread,
     time::Duration,
 };
@@ -19,13 +20,15 @@ use crate::{
     faults::full_disk::SmallDisk,
     support::{
         broker::{earlier, program},
-        cluster::StopMode,
+        cluster::{Cluster, StopMode},
         http::ok,
         nodes::{leader_of, random},
         seed::seed,
         wait::eventually,
     },
 };
+
+const FREQUENT_RETENTION: &str = "log.retention.check.interval.ms=100";
 
 /// Writes batches of different lengths to the topic `t` while `faults` runs.
 fn under_load(source: &Site, partitions: i32, faults: impl FnOnce() + Send) {
@@ -230,23 +233,50 @@ fn nodes_of_two_versions_mirror_only_after_the_upgrade() {
     target.wait_for_copy(&source, "t", 1);
 }
 
-#[test]
-#[ignore = ".ci/run system"]
-fn a_full_disk_follows_the_log_start_although_the_offsets_wait() {
-    let disk = SmallDisk::mount(160);
-    let source = Node::start(&[]);
-    let target =
-        Node::start_with(Some(disk.path().join("data")), "", &["log.retention.check.interval.ms=100"]);
+/// Mirrors the topic `t` until the target has no room for it, and returns the end of the copy.
+fn copy_until_full(source: &Site, target: &Site) -> i64 {
     source.ok("topic create t -c segment.bytes=4194304");
-    target.mirror(&source);
-    target.wait_for_copy(&source, "t", 1);
+    target.mirror(source);
+    target.wait_for_copy(source, "t", 1);
     target.wait_for_topic("t", |it| {
         (0..4).for_each(|_| _ = source.write("t", &"x".repeat(900_000)));
-        !it["problems"][0].is_null()
+        it["problems"][0]["reason"].as_str().is_some_and(|it| it.contains("full"))
     });
     // The round of offsets waits for records that have no room.
     target.wait_for_status(|it| it["offsets_problem"].is_string());
-    let copied = target.read("t").end;
-    source.ok(&format!("topic trim t --before {} --yes", copied - 1));
+    target.read("t").end
+}
+
+#[test]
+#[ignore = ".ci/run system"]
+fn a_full_disk_follows_the_log_start_although_the_offsets_wait() {
+    // The source's log start stays inside the copy, or passes its end.
+    for distance in [-1, 1] {
+        let disk = SmallDisk::mount(160);
+        let source = Node::start(&[]);
+        let target = Node::start_with(Some(disk.path().join("data")), "", &[FREQUENT_RETENTION]);
+        let copied = copy_until_full(&source, &target);
+        source.ok(&format!("topic trim t --before {} --yes", copied + distance));
+        target.wait_for_copy(&source, "t", 1);
+    }
+}
+
+#[test]
+#[ignore = ".ci/run system"]
+fn a_leader_with_room_follows_the_log_start_for_its_full_followers() {
+    let disks = [(); 2].map(|()| SmallDisk::mount(160));
+    let folder = tempfile::tempdir().expect("a directory");
+    for (node, disk) in (1..).zip(&disks) {
+        fs::create_dir(disk.path().join("data")).expect("a directory");
+        symlink(disk.path().join("data"), folder.path().join(format!("{node}"))).expect("a link");
+    }
+    let settings = ["http.listen=127.0.0.1:0", FREQUENT_RETENTION].map(|it| format!("--set={it}"));
+    let cluster = Cluster::on(folder, "".as_ref(), &mut || settings.to_vec());
+    let urls = cluster.nodes.iter().flatten().map(|it| it.http.clone()).collect();
+    let target = Site { brokers: cluster.bootstrap.clone(), urls };
+    let source = Node::start(&[]);
+    copy_until_full(&source, &target);
+    eventually("the node with room leads", || target.leader("t", 0).as_ref() == cluster.bootstrap.get(2));
+    source.ok(&format!("topic trim t --before {} --yes", target.read("t").end - 1));
     target.wait_for_copy(&source, "t", 1);
 }

@@ -123,6 +123,36 @@ fn retention_that_overtakes_a_paused_mirror_is_counted_and_leaves_no_transaction
 }
 
 #[test]
+#[ignore = ".ci/run cluster"]
+fn a_protected_topic_that_missed_the_end_of_a_transaction_delays_no_other_topic() {
+    let source = Node::start(&[]);
+    let mut target = Node::start(&[]);
+    source.ok("topic create t other");
+    let mut producer = source.producer("p");
+    source.write("other", "a b");
+    target.mirror(&source);
+    target.wait_for_copy(&source, "t", 1);
+    source.commit("g", "other", 1);
+    target.wait_for_offset("g", "other", 1);
+    target.ok("topic config set t deletion.protection=true");
+    assert_eq!(source.write_in(&mut producer, "t", "open"), 0);
+    target.wait_for_topic("t", |it| it["open_transactions"] == 1);
+
+    target.pause();
+    source.end(&producer, true);
+    source.wait_until_stable("t");
+    source.write("t", "lost");
+    source.ok("topic trim t --before 3 --yes");
+    source.commit("g", "other", 2);
+    target.ok("mirror resume m");
+    target.wait_for_problem("t", "failed", "protected");
+    target.wait_for_offset("g", "other", 2);
+    assert_eq!(target.read("t").listing(), "0:open");
+    target.ok("topic config set t deletion.protection=false");
+    target.wait_for_copy(&source, "t", 1);
+}
+
+#[test]
 #[ignore = ".ci/run long"]
 fn a_hole_after_a_pause_longer_than_the_tombstones_retention_fails() {
     let source = Scripted::start();

@@ -106,7 +106,7 @@ fn a_thousand_partitions_fail_over() {
 #[test]
 #[ignore = ".ci/run long"]
 fn a_whole_promotion_leaves_no_topic_behind() {
-    let source = Node::start(&[]);
+    let mut source = Node::start(&[]);
     let target = Node::start(&[]);
     source.ok("topic create old taken");
     target.ok("topic create taken");
@@ -130,6 +130,17 @@ fn a_whole_promotion_leaves_no_topic_behind() {
     target.ok("topic create other-b");
     target.ok(&format!("mirror create n --from {} --topics other-.*", source.bootstrap()));
     eventually("the copy is promoted", || target.run("mirror promote n other-a").success);
-    let blocked = target.run("mirror promote n");
-    assert!(!blocked.success && blocked.stderr.contains("'other-b' is not copied yet"), "{}", blocked.stderr);
+    let assert_blocked = |words| {
+        let blocked = target.run("mirror promote n");
+        assert!(!blocked.success && blocked.stderr.contains(words), "{}", blocked.stderr);
+    };
+    assert_blocked("'other-b' is not copied yet");
+    target.ok("mirror pause n");
+    assert_blocked("is paused");
+    target.ok("mirror resume n");
+    // Another cluster takes the source's address.
+    source.broker.kill();
+    std::fs::remove_dir_all(&source.data).expect("the data directory");
+    source.restart();
+    assert_blocked("leads to cluster");
 }

@@ -247,6 +247,7 @@ pub(crate) fn conclude(lease: Lease, topic: Arc<MirroredTopic>, end: End) {
     if let End::Error(severity, reason) = end {
         return lease.fail(severity, reason);
     }
+    let is_overtaken = matches!(end, End::Overtaken(_));
     tokio::spawn(Box::pin(async move {
         let result = match end {
             End::Overtaken(start) => {
@@ -257,7 +258,9 @@ pub(crate) fn conclude(lease: Lease, topic: Arc<MirroredTopic>, end: End) {
             End::Error(..) => Ok(()),
         };
         if let Err(error) = result {
-            lease.fail(Severity::Retrying, error.reason);
+            // Group offsets wait for a partition that is retrying.
+            let is_stuck = is_overtaken && lease.replica().protects_open_transaction();
+            lease.fail(if is_stuck { Severity::Failed } else { Severity::Retrying }, error.reason);
         }
     }) as futures_util::future::BoxFuture<'static, ()>);
 }

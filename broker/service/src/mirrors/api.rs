@@ -15,7 +15,7 @@ use replication::metadata::{
 use super::{
     Mirrors,
     calls::{ChangeMirror, CompareMirror, DescribeMirrors},
-    changes::Change,
+    changes::{self, Change},
     topics, view,
 };
 pub use super::{
@@ -151,8 +151,16 @@ async fn check_nothing_left(caller: &Caller, name: &str) -> Result<(), ServiceEr
     if !mirror.adds_topics() || mirror.copied().next().is_some() {
         return Ok(());
     }
+    changes::require_unpaused(&mirror)?;
     let settings = mirror.settings.clone().map_err(ServiceError::invalid)?;
     let survey = Mirrors::source(&caller.broker)?.survey(settings).await.map_err(source::unusable)?;
+    if survey.cluster_id != mirror.source_cluster_id() {
+        return Err(source::unusable(format!(
+            "its address leads to cluster {} instead of {}: correct bootstrap.servers, or fail over",
+            survey.cluster_id,
+            mirror.source_cluster_id()
+        )));
+    }
     let Some(missing) = survey.topics.iter().find(|it| mirror.wants(&it.name)) else { return Ok(()) };
     let reason =
         format!("the source's topic '{}' is not copied yet: wait for it, or exclude it", missing.name);

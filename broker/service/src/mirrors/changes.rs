@@ -152,9 +152,7 @@ fn promote(
         store_mirror(mirror, edits, |it| it.is_closed = true);
     }
     for topic in topics {
-        if mirror.is_paused() {
-            return Err(rejected(format!("mirror '{}' is paused: resume it first", mirror.name)));
-        }
+        require_unpaused(mirror)?;
         if let Some((index, reason)) =
             topic.indexes().find_map(|index| Some((index, topic.divergence(index)?)))
         {
@@ -230,6 +228,13 @@ pub(super) fn already_exists(name: &str) -> ServiceError {
     let reason =
         format!("mirror '{name}' exists with other settings: change them with 'alluvium mirror set'");
     ServiceError::new(ErrorCode::DuplicateResource, reason)
+}
+
+pub(super) fn require_unpaused(mirror: &Mirror) -> Result<(), ServiceError> {
+    match mirror.is_paused() {
+        true => Err(rejected(format!("mirror '{}' is paused: resume it first", mirror.name))),
+        false => Ok(()),
+    }
 }
 
 fn rejected(reason: String) -> ServiceError {

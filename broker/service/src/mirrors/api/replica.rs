@@ -127,12 +127,13 @@ impl Replica {
     }
 
     /// Lets retention follow the source's log start without waiting for the group offsets, if those have taken too long
-    /// or the disk is full. Call this only while the source responds: after its loss, a failover needs the records.
+    /// or full disks stop the appends. Call this only while the source responds: after its loss, a failover needs the
+    /// records.
     pub fn limit_start_delay(&self) {
+        let is_full = self.partition.is_disk_full() || self.broker.node.followers_are_full(&self.partition);
         let mut progress = self.progress();
         let overdue = progress.overdue_start(self.partition.source_start(), tokio::time::Instant::now());
-        let is_urgent =
-            progress.source_start > self.partition.source_start() && self.partition.is_disk_full();
+        let is_urgent = is_full && progress.source_start > self.partition.source_start();
         if let Some(start) = if is_urgent { Some(progress.source_start) } else { overdue } {
             self.partition.note_source_start(start);
         }
@@ -148,7 +149,16 @@ impl Replica {
             self.note(Loss::Missed { from, until: start }).await?;
             tracing::warn!(partition = ?self.partition, from, until = start, "the source deleted offsets before the mirror copied them");
         }
+        // The skip is an append, for which retention may have to make room first.
+        self.progress().source_start = start;
+        self.limit_start_delay();
         Ok(self.partition.skip_mirrored(self.epoch, start).await?)
+    }
+
+    /// Whether [`Replica::skip_to`] fails until an operator acts, because it would have to delete protected records.
+    pub fn protects_open_transaction(&self) -> bool {
+        self.local_topic().is_ok_and(|it| it.config.is_protected)
+            && !self.partition.open_transactions().is_empty()
     }
 
     /// Ends the copying of this partition for good.
