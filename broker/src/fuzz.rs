@@ -12,6 +12,7 @@ use alluvium_protocol::ErrorCode;
 use alluvium_security::sasl::scram;
 use alluvium_service::operations::jobs::schedules::Ticks;
 use bytes::Bytes;
+use log_store::{BatchHeader, RecordBatch, mirror::Continuation};
 use serde_json::value::RawValue;
 
 /// A fuzz target: a parser and its seed inputs.
@@ -23,7 +24,7 @@ pub struct Target {
     pub seeds: &'static [&'static [u8]],
 }
 
-pub const TARGETS: [Target; 13] = [
+pub const TARGETS: [Target; 16] = [
     Target {
         name: "amqp",
         parse: amqp_frames,
@@ -87,6 +88,26 @@ pub const TARGETS: [Target; 13] = [
         seeds: &[b"00-0123456789abcdef0123456789abcdef-0123456789abcdef-01", b"https://c:4318/a/", b"a=b%20c, d=e"],
     },
     Target { name: "scram", parse: scram::fuzz, seeds: &[b"n,a=u=2C,n=u=2C,r=a\nc=bixhPXU9MkMs,r=ab,p=AAAA"] },
+    Target {
+        name: "definitions",
+        parse: alluvium_cli::fuzz_definitions,
+        seeds: &[
+            b"[[topic]]\nname='t'\npartitions=2\n[topic.settings]\nretention.ms=-1\n[[queue]]\nname='q'\n[file]\ncomplete=['topic']",
+            b"[[acl]]\nprincipal='User:a'\nresource_type='topic'\nname='t'\noperations=['read']",
+        ],
+    },
+    Target {
+        name: "properties",
+        parse: alluvium_cli::fuzz_properties,
+        seeds: &[b"sasl.password=a\\b\r\nsasl.jaas.config=a.PlainLoginModule required \\\n username=\"\\u00fc\" password='p';"],
+    },
+    Target {
+        name: "mirror",
+        parse: mirrored_batches,
+        seeds: &[b"\x01\0\0\0\0\0\0\0\0\0\0\0\x3f\0\0\0\0\x02\0\0\0\0\0\0\0\0\0\x02\
+            \0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\0\0\0\x02\
+            \x0c\0\0\0\x01\x01\0\x0c\0\0\x04\x01\x01\0"],
+    },
 ];
 
 /// Decodes a request and encodes the matching error response.
@@ -106,6 +127,25 @@ fn amqp_frames(input: &[u8]) {
         table.sort();
         assert_eq!(table.to_string().len(), length);
     }
+}
+
+/// The first byte is the end of the log, and the rest a source's batches, whose CRCs are corrected.
+fn mirrored_batches(input: &[u8]) {
+    let Some((log_end, batches)) = input.split_first() else { return };
+    let mut rest = Bytes::copy_from_slice(batches);
+    let mut fetched = Vec::new();
+    while let Ok(Some(batch)) = RecordBatch::take_first(&mut rest) {
+        fetched.extend(BatchHeader { crc: batch.computed_crc(), ..batch.header() }.encode());
+        fetched.extend(batch.into_parts().1);
+    }
+    fetched.extend(rest);
+    let mut next_offset = i64::from(*log_end);
+    let copy = Continuation::of(fetched.into(), next_offset, 1 << 20);
+    for batch in &copy.batches {
+        assert!(batch.base_offset() == next_offset && batch.is_crc_valid(), "{copy:?}");
+        next_offset = batch.next_offset();
+    }
+    assert_eq!(copy.next_offset, next_offset);
 }
 
 fn search_condition(input: &[u8]) {

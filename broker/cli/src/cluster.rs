@@ -22,6 +22,8 @@ use alluvium_protocol::{
     ErrorCode,
     messages::metadata::{MetadataPartition, MetadataResponse},
 };
+
+pub use self::definitions::fuzz;
 use clap::Subcommand;
 
 use super::Context;

@@ -55,12 +55,14 @@ use alluvium_config::{Sources, config_files, unknown_variables};
 use alluvium_service::clock::Clock;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
+pub use self::{
+    cluster::fuzz as fuzz_definitions, mirror::fuzz as fuzz_properties, server::Server, table::fuzz,
+};
 use self::{
     error::CommandError,
     output::{OutputMode, Terminal, process_env},
     settings::{GlobalArgs, Settings},
 };
-pub use self::{server::Server, table::fuzz};
 
 /// A Kafka-compatible commit log: broker, client and tools in one program.
 #[derive(Parser)]

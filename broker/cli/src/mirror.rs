@@ -16,6 +16,7 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::{Value, json};
 
+pub use self::source_config::fuzz;
 use super::{
     Context,
     confirmation::Consent,

@@ -29,6 +29,7 @@ use alluvium_formats::printable;
 use clap::Args;
 use serde_json::json;
 
+pub use self::file::fuzz;
 pub(super) use self::live::{all_topics, check_all_visible};
 use self::{execute::Target, live::Live, model::Kind, plan::Plan};
 use crate::{

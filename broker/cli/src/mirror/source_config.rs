@@ -48,6 +48,13 @@ pub(super) fn read(path: &Path) -> Result<Settings, Failure> {
     Ok(settings)
 }
 
+/// Reads the input as a `client.properties`, without opening the files that it names.
+pub fn fuzz(input: &[u8]) {
+    for value in decode_properties(input).map(|text| parse(&text)).unwrap_or_default().values() {
+        drop(add_login(&mut Settings::new(), value));
+    }
+}
+
 /// Parses the file as Java does, except for librdkafka's credentials, in which a backslash is an ordinary character.
 fn parse(text: &str) -> Settings {
     let mut verbatim = Settings::new();

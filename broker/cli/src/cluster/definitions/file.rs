@@ -32,6 +32,13 @@ pub(super) fn read(path: &Path) -> Result<Definitions, String> {
     parse(&text)
 }
 
+/// What parses must also be written in a form that parses.
+pub fn fuzz(input: &[u8]) {
+    if let Ok(definitions) = parse(&String::from_utf8_lossy(input)) {
+        assert_eq!(parse(&write(&definitions, &[])).err(), None);
+    }
+}
+
 fn parse(text: &str) -> Result<Definitions, String> {
     let mut sections: toml::Table = text.parse().map_err(|it| toml_error(text, &it))?;
     if sections.is_empty() {
