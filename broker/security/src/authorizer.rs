@@ -199,33 +199,51 @@ mod tests {
                 && enough.iter().any(|it| has(Permission::Allow, it)))
     }
 
-    proptest! {
-        #![proptest_config(ProptestConfig::with_cases(1000))]
-
-        /// Runs a million steps. Each adds or removes an ACL and compares a decision with the reference model.
-        #[test]
-        fn decisions_are_those_of_a_model(steps in prop::collection::vec(any::<u64>(), 1000), is_open: bool) {
-            let authorizer = Authorizer::new("User:root", is_open).unwrap();
-            let ann = Requester { principal: "User:ann", host: Some([127, 0, 0, 1].into()) };
-            let (mut acls, mut all) = (Acls::default(), Vec::new());
-            for mut rng in steps {
-                let (new, at) = (acl(&mut rng), (rng >> 32) as usize % 40);
-                if at < all.len() {
-                    acls.remove(&all.swap_remove(at));
-                } else {
-                    acls.add(new.clone());
-                    all.retain(|acl| *acl != new);
-                    all.push(new);
-                }
-                let (operation, name) = (pick(&mut rng, &Operation::VALUES[1..10]), pick(&mut rng, &NAMES));
-                let decision = authorizer.decide(&acls, ann, operation, (ResourceType::Topic, name));
-                prop_assert_eq!(decision.allows(), model(&all, is_open, operation, name), "{:?} {} {:?}", operation, name, all);
+    /// Each step adds or removes an ACL and compares a decision with the reference model.
+    fn follows_the_model(steps: Vec<u64>, is_open: bool) -> Result<(), TestCaseError> {
+        let authorizer = Authorizer::new("User:root", is_open).unwrap();
+        let ann = Requester { principal: "User:ann", host: Some([127, 0, 0, 1].into()) };
+        let (mut acls, mut all) = (Acls::default(), Vec::new());
+        for mut rng in steps {
+            let (new, at) = (acl(&mut rng), (rng >> 32) as usize % 40);
+            if at < all.len() {
+                acls.remove(&all.swap_remove(at));
+            } else {
+                acls.add(new.clone());
+                all.retain(|acl| *acl != new);
+                all.push(new);
             }
-            let mut names = NAMES.iter().chain(&[""]).flat_map(|name| [(*name).to_owned(), format!("{name}z")]);
-            let any_topic = names.any(|name| model(&all, is_open, Operation::Write, &name));
-            prop_assert_eq!(authorizer.may_write_any_topic(&acls, ann), any_topic, "{:?}", all);
-            all.sort();
-            prop_assert!(acls.iter().eq(&all));
+            let (operation, name) = (pick(&mut rng, &Operation::VALUES[1..10]), pick(&mut rng, &NAMES));
+            let decision = authorizer.decide(&acls, ann, operation, (ResourceType::Topic, name));
+            prop_assert_eq!(
+                decision.allows(),
+                model(&all, is_open, operation, name),
+                "{:?} {} {:?}",
+                operation,
+                name,
+                all
+            );
+        }
+        let mut names = NAMES.iter().chain(&[""]).flat_map(|name| [(*name).to_owned(), format!("{name}z")]);
+        let any_topic = names.any(|name| model(&all, is_open, Operation::Write, &name));
+        prop_assert_eq!(authorizer.may_write_any_topic(&acls, ann), any_topic, "{:?}", all);
+        all.sort();
+        prop_assert!(acls.iter().eq(&all));
+        Ok(())
+    }
+
+    // A million steps, in two tests that run at once.
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(500))]
+
+        #[test]
+        fn decisions_are_those_of_a_model(steps in prop::collection::vec(any::<u64>(), 1000)) {
+            follows_the_model(steps, false)?;
+        }
+
+        #[test]
+        fn decisions_are_those_of_a_model_with_open_access(steps in prop::collection::vec(any::<u64>(), 1000)) {
+            follows_the_model(steps, true)?;
         }
     }
 }

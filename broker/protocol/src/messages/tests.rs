@@ -168,7 +168,9 @@ fn survives<Ours: Field + Sample>(versions: std::ops::RangeInclusive<i16>, flexi
         for seed in 0..40 {
             let mut rng = Rng { version, state: seed, dense: None };
             let bytes = write(&Ours::sample(&mut rng), version, flexible);
-            for length in 0..bytes.len() {
+            // Every length of a long message would take quadratic time.
+            let step = bytes.len() / 64 + 1;
+            for length in (seed as usize % step..bytes.len()).step_by(step) {
                 drop(Ours::read(&mut Reader::new(bytes.slice(..length), version, flexible)));
             }
             for _ in 0..50 {

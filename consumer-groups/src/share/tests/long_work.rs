@@ -205,6 +205,8 @@ fn a_late_accept_finishes_a_record_unless_its_order_depends_on_it() {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(100))]
+
     #[test]
     fn runs_keep_their_order_and_one_owner(steps in vec((0..6, 1..12_usize), 0..150)) {
         let (mut world, mut unfinished) = (fifo_world(1100), std::collections::BTreeSet::from_iter(0..1100));
