@@ -22,7 +22,7 @@ const TRIMS_PER_SEGMENT: Threshold<usize> = Threshold::new("trims per segment", 
 
 impl Partition {
     /// Moves the log start to `offset` (-1: the high watermark) by committing a Raft entry. Returns the new log start,
-    /// once it is durable. The log start never moves back. Whole segments below it are removed.
+    /// once it is durable. The log start never moves back. The space below it is freed in the background.
     ///
     /// # Errors
     /// [`ReplicationError::OffsetOutOfRange`] above the high watermark; [`ReplicationError::NotLeader`],
