@@ -324,10 +324,9 @@ async fn append_in_one_round(bench: &Bench, bytes: usize) -> (Vec<(&'static str,
         acknowledged.push((TOPICS[topic], value));
     }
     // Wait until the flusher has dequeued the batches. Otherwise they could be split over two group commits when the
-    // blocked sync ends. Batches under 64 KiB might not wake a flusher thread, so do not wait for those. Splitting them
-    // is harmless, because they are copied into the WAL either way.
+    // blocked sync ends. That is harmless for batches under 64 KiB, which are copied into the WAL either way.
     let flusher = &bench.node.context.flusher;
-    let is_taken = || bytes < 64 << 10 || flusher.queue().is_empty();
+    let is_taken = || bytes < 64 << 10 || flusher.queue().drain();
     let is_gathered = || flusher.stats().queued_bytes > 8 * bytes as u64 && is_taken();
     until("they are in the next round", is_gathered).await;
     bench.disk.release_syncs();

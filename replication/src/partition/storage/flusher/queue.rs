@@ -440,6 +440,15 @@ impl Queue {
         is_any.then_some(gathered)
     }
 
+    /// Wakes the threads, which otherwise leave less than [`EARLY_BYTES`] queued during a sync. Returns whether they have
+    /// taken all work.
+    #[cfg(test)]
+    pub(crate) fn drain(&self) -> bool {
+        self.gathering.notify_all();
+        self.standby.notify_all();
+        self.is_empty()
+    }
+
     /// Whether no work is queued.
     #[cfg(test)]
     pub(crate) fn is_empty(&self) -> bool {
