@@ -203,9 +203,11 @@ mod tests {
     fn follows_the_model(steps: Vec<u64>, is_open: bool) -> Result<(), TestCaseError> {
         let authorizer = Authorizer::new("User:root", is_open).unwrap();
         let ann = Requester { principal: "User:ann", host: Some([127, 0, 0, 1].into()) };
-        let (mut acls, mut all) = (Acls::default(), Vec::new());
+        let mut acls = Acls::default();
+        let mut all = Vec::new();
         for mut rng in steps {
-            let (new, at) = (acl(&mut rng), (rng >> 32) as usize % 40);
+            let new = acl(&mut rng);
+            let at = (rng >> 32) as usize % 40;
             if at < all.len() {
                 acls.remove(&all.swap_remove(at));
             } else {
@@ -213,7 +215,8 @@ mod tests {
                 all.retain(|acl| *acl != new);
                 all.push(new);
             }
-            let (operation, name) = (pick(&mut rng, &Operation::VALUES[1..10]), pick(&mut rng, &NAMES));
+            let operation = pick(&mut rng, &Operation::VALUES[1..10]);
+            let name = pick(&mut rng, &NAMES);
             let decision = authorizer.decide(&acls, ann, operation, (ResourceType::Topic, name));
             prop_assert_eq!(
                 decision.allows(),

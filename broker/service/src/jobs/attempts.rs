@@ -315,7 +315,9 @@ impl JobQueue {
         member: &str,
         lock_ms: Option<i64>,
     ) -> Result<AcquiredBatches, ServiceError> {
-        let (this, broker, worker) = (self.clone(), Arc::clone(broker), member.to_owned());
+        let this = self.clone();
+        let broker = Arc::clone(broker);
+        let worker = member.to_owned();
         let lock_ms = lock_ms.or(Some(self.hosted.policy().lock_ms));
         let (sender, started) = oneshot::channel();
         tasks::spawn(async move {
