@@ -9,6 +9,7 @@
 
 mod error;
 mod mirror;
+mod remote;
 mod schemas;
 mod setting;
 mod suggestions;
@@ -21,6 +22,7 @@ pub use self::suggestions::{closest, did_you_mean};
 pub use self::{
     error::SettingError,
     mirror::{MIRROR_NAME, MIRROR_SETTINGS, MIRROR_SINCE, MIRROR_SOURCE_ID, MIRROR_STATE, MirrorState},
+    remote::{REMOTE_STORAGE, RemoteConfig},
     schemas::{SCHEMA_OWNER, SCHEMA_SETTINGS, SchemaRules, SubjectStrategy},
     setting::{SettingKind, TopicSetting},
     table::{
@@ -114,6 +116,7 @@ pub struct LogConfig {
     pub schemas: SchemaRules,
     /// Set while a mirror writes the topic.
     pub mirror: Option<MirrorState>,
+    pub remote: RemoteConfig,
 }
 
 /// The largest segment of a topic with a key index. A new leader reads the active segment before it accepts appends.
@@ -154,6 +157,7 @@ impl Default for LogConfig {
             has_disk_target: false,
             schemas: SchemaRules::default(),
             mirror: None,
+            remote: RemoteConfig::default(),
         }
     }
 }
@@ -205,6 +209,8 @@ impl LogConfig {
             Some("min.compaction.lag.ms")
         } else if compact && self.delete_retention_ms < before.delete_retention_ms {
             Some("delete.retention.ms")
+        } else if self.remote.discards() && before.remote.is_enabled {
+            Some(REMOTE_STORAGE)
         } else if !delete {
             None
         } else if self.retention_ms.unwrap_or(i64::MAX) < before.retention_ms.unwrap_or(i64::MAX) {
@@ -289,7 +295,7 @@ impl LogConfig {
             "segment.index.bytes" => self.segment_index_bytes = number(value),
             "segment.jitter.ms" => self.segment_jitter_ms = number(value),
             "segment.ms" => self.segment_ms = number(value),
-            name if self.schemas.set(name, value) => {}
+            name if self.schemas.set(name, value) || self.remote.set(name, value) => {}
             _ => {
                 debug_assert!(!setting.has_effect, "{} is marked has_effect but is not applied", setting.name)
             }

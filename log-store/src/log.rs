@@ -295,6 +295,7 @@ impl State {
             || config.has_key_index
                 && last_offset - slot.base_offset() >= crate::config::INDEXED_SEGMENT_OFFSETS
             || full
+            || config.rolls_for_release(stats.bytes, now_ms.saturating_sub(stats.first_append_ms))
             || age > longest_ms.saturating_sub(jitter)
     }
 

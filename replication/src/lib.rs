@@ -48,6 +48,7 @@ macro_rules! test_hook {
 }
 
 mod appends;
+pub mod bucket;
 mod cleaner;
 pub mod cluster;
 mod context;

@@ -107,7 +107,6 @@ impl TopicSetting {
             }
             SettingKind::Text => Some(text.to_owned()),
             SettingKind::Boolean => word(text, &["true", "false"]),
-            SettingKind::OneOf(words @ ["false"]) => word(text, words),
             SettingKind::OneOf(words) => words.contains(&text).then(|| text.to_owned()),
             SettingKind::ListOf(words) => {
                 let mut given: Vec<&str> = Vec::new();

@@ -128,14 +128,14 @@ pub const TOPIC_SETTINGS: &[TopicSetting] = &[
         &[],
         "Replicas throttled on the leader's side while they are reassigned.",
     ),
-    shown(
+    setting(
         "local.retention.bytes",
         long(-2),
         "-2",
         &[("log.local.retention.bytes", 1)],
         "Bytes kept locally under tiered storage; -2 uses retention.bytes.",
     ),
-    shown(
+    setting(
         "local.retention.ms",
         long(-2),
         "-2",
@@ -205,26 +205,26 @@ pub const TOPIC_SETTINGS: &[TopicSetting] = &[
         &[("log.preallocate", 1)],
         "Whether Kafka preallocates segment files. Ignored: segments grow as needed.",
     ),
-    shown(
+    setting(
         "remote.log.copy.disable",
         SettingKind::Boolean,
         "false",
         &[],
         "Whether a tiered topic stops uploading.",
     ),
-    shown(
+    setting(
         "remote.log.delete.on.disable",
         SettingKind::Boolean,
         "false",
         &[],
         "Whether tiered data is deleted once tiered storage is disabled.",
     ),
-    shown(
+    setting(
         "remote.storage.enable",
-        SettingKind::OneOf(&["false"]),
+        SettingKind::Boolean,
         "false",
         &[],
-        "Whether the topic uses tiered storage, which is not supported.",
+        "Whether the topic is uploaded to the bucket. The default is true if remote.log.storage.url is set.",
     ),
     setting(
         "retention.bytes",

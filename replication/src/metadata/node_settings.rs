@@ -19,6 +19,10 @@ const CHECKS: &str = "log.check.interval.ms";
 const CLEANER_BACKOFF: &str = "log.cleaner.backoff.ms";
 const CLEANER_MEMORY: &str = "log.cleaner.dedupe.buffer.size";
 const CLEANER_RATE: &str = "log.cleaner.io.max.bytes.per.second";
+const UPLOAD_INTERVAL: &str = "remote.log.upload.interval.ms";
+const UPLOAD_RATE: &str = "remote.log.manager.copy.max.bytes.per.second";
+const REMOTE_DELETE_DELAY: &str = "remote.log.delete.delay.ms";
+const REMOTE_FETCH_WAIT: &str = "remote.fetch.max.wait.ms";
 
 /// The dynamic broker settings, other than topic defaults.
 pub const NODE_SETTINGS: &[TopicSetting] = &[
@@ -105,6 +109,30 @@ pub const NODE_SETTINGS: &[TopicSetting] = &[
         SettingKind::Double { min: 1.0, max: f64::MAX },
         "52428800",
         "Maximum bytes per second that a compaction reads",
+    ),
+    TopicSetting::new(
+        UPLOAD_INTERVAL,
+        SettingKind::Long { min: 100 },
+        "300000",
+        "Milliseconds after which committed records are uploaded to the bucket, even if they do not fill an object",
+    ),
+    TopicSetting::new(
+        UPLOAD_RATE,
+        SettingKind::Long { min: 1 },
+        "9223372036854775807",
+        "Maximum bytes per second that this broker uploads to the bucket",
+    ),
+    TopicSetting::new(
+        REMOTE_DELETE_DELAY,
+        SettingKind::Long { min: 0 },
+        "86400000",
+        "Milliseconds that the bucket keeps a deleted topic, and deleted or compacted records that share an object with others",
+    ),
+    TopicSetting::new(
+        REMOTE_FETCH_WAIT,
+        SettingKind::Int { min: 1, max: i32::MAX },
+        "500",
+        "Milliseconds that a fetch without other records waits for a download from the bucket",
     ),
 ];
 
@@ -193,6 +221,24 @@ impl MetadataImage {
     /// The maximum compaction read rate, in bytes per second.
     pub(crate) fn cleaner_rate(&self, node: i32) -> u64 {
         self.value(node, CLEANER_RATE) as u64
+    }
+
+    pub fn upload_interval(&self, node: i32) -> Duration {
+        self.duration(Some(node), UPLOAD_INTERVAL)
+    }
+
+    /// In bytes per second.
+    pub(crate) fn upload_rate(&self, node: i32) -> f64 {
+        self.value(node, UPLOAD_RATE)
+    }
+
+    pub(crate) fn remote_delete_delay_ms(&self, node: i32) -> i64 {
+        self.value(node, REMOTE_DELETE_DELAY) as i64
+    }
+
+    /// How long a fetch waits for a download from the bucket.
+    pub fn remote_fetch_wait(&self, node: i32) -> Duration {
+        self.duration(Some(node), REMOTE_FETCH_WAIT)
     }
 
     /// The effective value of a numeric broker setting.
