@@ -25,7 +25,7 @@ pub use super::{
         Comparison, MirrorStatus, PartitionProblem, Plan, PlannedTopic, Severity, TopicState, TopicStatus,
     },
     settings::{SETTING_NAMES, Settings},
-    stored::Divergence,
+    stored::{Divergence, redact_mirror},
     topics::SourceTopic,
     view::{Mirror, MirroredTopic, View},
 };

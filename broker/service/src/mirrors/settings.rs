@@ -35,6 +35,8 @@ pub const SETTING_NAMES: [&str; 17] = [
     "topics.exclude",
 ];
 const SECRETS: [&str; 2] = ["sasl.password", "ssl.keystore.key"];
+/// Stands for a secret in the bucket, and so in a restored cluster.
+const NOT_RESTORED: &str = "[not restored]";
 /// The settings are one metadata record.
 const MAX_BYTES: usize = 192 << 10;
 
@@ -148,6 +150,13 @@ impl Values<'_> {
         if let Some(name) = self.0.keys().find(|it| !SETTING_NAMES.contains(&it.as_str())) {
             return Err(unknown_setting(name));
         }
+        let omitted = Vec::from_iter(SECRETS.into_iter().filter(|it| self.get(it) == Some(NOT_RESTORED)));
+        if !omitted.is_empty() {
+            return Err(format!(
+                "{}: a restored mirror has no secrets. Set them with 'alluvium mirror set', or fail the mirror over",
+                omitted.join(", ")
+            ));
+        }
         let shows_key = |(name, value): &(&String, &String)| {
             !SECRETS.contains(&name.as_str()) && value.contains("PRIVATE KEY")
         };
@@ -224,6 +233,12 @@ pub(super) fn shown(values: &BTreeMap<String, String>) -> BTreeMap<String, Strin
         (name.clone(), if SECRETS.contains(&name.as_str()) { "[hidden]".to_owned() } else { value.clone() })
     };
     values.iter().map(show).collect()
+}
+
+pub(super) fn remove_secrets(values: &mut BTreeMap<String, String>) {
+    for (_, value) in values.iter_mut().filter(|(name, _)| SECRETS.contains(&name.as_str())) {
+        NOT_RESTORED.clone_into(value);
+    }
 }
 
 #[cfg(test)]

@@ -113,6 +113,18 @@ pub(super) fn decode<T: DeserializeOwned + Default>(value: Option<&Bytes>) -> T 
     value.and_then(|it| serde_json::from_slice(it).ok()).unwrap_or_default()
 }
 
+/// An entry as the bucket stores it. A mirror has no secrets there, and is paused, so that a restore drill does not read
+/// from its source.
+pub fn redact_mirror(key: &str, value: &Bytes) -> Option<Bytes> {
+    if !key.starts_with(MIRRORS) {
+        return Some(value.clone());
+    }
+    let mut mirror: StoredMirror = serde_json::from_slice(value).ok()?;
+    super::settings::remove_secrets(&mut mirror.settings);
+    mirror.is_paused = true;
+    serde_json::to_vec(&mirror).ok().map(Bytes::from)
+}
+
 /// The entries whose keys start with `prefix`, with the rest of each key.
 pub(super) fn under<'a>(
     image: &'a MetadataImage,
