@@ -8,6 +8,7 @@
 //! thread "mirror"          runtime for the connections to the sources of mirrors
 //! threads "http-N"         runtimes for the HTTP API and gRPC, if enabled
 //! thread "authentication"  runtime for TLS and SASL handshakes, if a listener uses them
+//! threads "bucket"         runtime for the requests of tiered storage, from its first use
 //! other threads            the flusher in `replication`; Tokio's blocking pool for disk reads
 //! ```
 //! Startup order: raise the OS limits, bind the listeners (so that a port conflict is reported before a long

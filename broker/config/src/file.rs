@@ -8,6 +8,8 @@
 //! | a setting that Kafka would enforce but this server cannot (policies, Java classes) | rejected |
 //! | `controller.quorum.*` | ignored, with a warning that points to `peer.seeds` |
 //! | a listener named in `controller.listener.names` | skipped: there is no controller process |
+//! | `remote.log.storage.system.enable=true` | rejected without `remote.log.storage.url` |
+//! | an invalid or misspelt setting that tunes tiered storage | ignored, with a warning |
 //! | a name close to a supported one | rejected as a misspelling |
 
 use std::{collections::BTreeMap, path::Path};
@@ -15,10 +17,11 @@ use std::{collections::BTreeMap, path::Path};
 use alluvium_formats::text_input::{decode_properties, decode_text};
 
 use super::{
-    ConfigError, Origin, SETTINGS,
-    names::{canonical, suggestion},
+    ConfigError, Origin, SETTINGS, bucket,
+    names::{canonical, find, suggestion},
     security::parse_listener_override,
     toml_file::parse_file,
+    validation::check,
 };
 
 /// The names of all broker settings in Kafka 4.3.1, one per line.
@@ -35,6 +38,8 @@ pub(super) struct Contents {
     pub(super) errors: Vec<ConfigError>,
     /// Errors for unsupported settings. They are raised only if TLS, SASL or ACLs are enabled.
     pub(super) errors_if_secured: Vec<ConfigError>,
+    /// Errors that are raised only if no source sets `remote.log.storage.url`.
+    pub(super) errors_without_bucket: Vec<ConfigError>,
 }
 
 /// Reads a configuration file.
@@ -129,7 +134,7 @@ fn unescape(text: &str) -> String {
 /// A setting that Kafka enforces but this server cannot: (name, predicate that matches unsupported values, error
 /// message).
 type Enforced = (&'static str, fn(&str) -> bool, &'static str);
-const ENFORCED: [Enforced; 5] = [
+const ENFORCED: [Enforced; 4] = [
     (
         "process.roles",
         |roles| !roles.split(',').any(|role| role.trim() == "broker"),
@@ -146,11 +151,6 @@ const ENFORCED: [Enforced; 5] = [
         "policy classes are not supported: settings would be altered without this check",
     ),
     ("client.quota.callback.class", is_set, "quotas are set by user, client id and address, not by a class"),
-    (
-        "remote.log.storage.system.enable",
-        |value| value.eq_ignore_ascii_case("true"),
-        "tiered storage is not supported",
-    ),
 ];
 
 /// Settings that name a Java class involved in client authentication.
@@ -163,6 +163,20 @@ const AUTHENTICATION_CLASSES: [&str; 4] = [
 
 fn is_set(value: &str) -> bool {
     !value.is_empty()
+}
+
+fn is_kafka_name(name: &str) -> bool {
+    KAFKA_SETTING_NAMES.lines().any(|it| it == name)
+}
+
+/// What is wrong with a line that earlier versions ignored, and that therefore must not stop a broker.
+fn tiering_mistake(name: &str, value: &str) -> Option<String> {
+    let is_tiering = |name: &&str| name.starts_with("remote.") || name.starts_with("log.local.");
+    match (find(canonical(name)), is_kafka_name(name)) {
+        (Some(setting), true) if is_tiering(&name) => check(setting, value).err(),
+        (None, false) => suggestion(name).filter(is_tiering).map(|meant| format!("did you mean '{meant}'?")),
+        _ => None,
+    }
 }
 
 /// Translates the pairs of a `server.properties` into settings of this server.
@@ -196,6 +210,16 @@ fn from_kafka(path: &Path, mut pairs: BTreeMap<String, String>) -> Contents {
         if let Some((_, _, reason)) = rejection {
             let reason = (*reason).to_owned();
             contents.errors.push(ConfigError::Invalid { origin: origin(), name, value, reason });
+        } else if name == "remote.log.storage.system.enable" && value.eq_ignore_ascii_case("true") {
+            let reason = format!("tiered storage needs {}, and uses no plugin", bucket::URL);
+            contents.errors_without_bucket.push(ConfigError::Invalid {
+                origin: origin(),
+                name,
+                value,
+                reason,
+            });
+        } else if let Some(reason) = tiering_mistake(&name, &value) {
+            contents.warnings.push(format!("{}: {name} is ignored: {reason}", path.display()));
         } else if name == "queued.max.request.bytes" && value == "-1" {
             contents.warnings.push(format!(
                 "{}: {name} = -1 is ignored: request memory is always limited",
@@ -222,7 +246,7 @@ fn from_kafka(path: &Path, mut pairs: BTreeMap<String, String>) -> Contents {
                 ));
             }
             contents.values.push((name, value));
-        } else if !KAFKA_SETTING_NAMES.lines().any(|kafka_name| kafka_name == name)
+        } else if !is_kafka_name(&name)
             && let Some(suggestion) = suggestion(&name)
         {
             let suggestion = Some(suggestion);

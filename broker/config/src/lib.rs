@@ -12,6 +12,7 @@
 //!
 //! All errors are reported together, so that a file can be fixed in one pass.
 
+pub mod bucket;
 mod environment;
 mod error;
 mod file;
@@ -55,6 +56,7 @@ pub use template::annotated;
 pub use toml_error::toml_error;
 
 use self::{
+    bucket::AwsVariables,
     listeners::listeners,
     names::shown,
     peers::peers,
@@ -155,6 +157,7 @@ pub struct Config {
     /// Every setting's value as text, and where it came from.
     pub values: Values,
     listener_overrides: ListenerOverrides,
+    aws_variables: AwsVariables,
     /// Non-fatal configuration problems to show to the operator.
     pub warnings: Vec<String>,
 }
@@ -192,8 +195,11 @@ impl Config {
         for (name, value) in changes {
             put(&mut values, name, value, origin.clone())?;
         }
-        Self::from_values(values, self.listener_overrides)
-            .map(|config| Self { warnings: self.warnings, ..config })
+        Self::from_values(values, self.listener_overrides).map(|config| Self {
+            warnings: self.warnings,
+            aws_variables: self.aws_variables,
+            ..config
+        })
     }
 
     /// Records what the default of a setting turned out to be at startup. An explicit value is kept.
@@ -264,6 +270,7 @@ impl Config {
         let int = |name: &str| i32::try_from(number(name)).unwrap_or(i32::MAX);
         let short = |name: &str| i16::try_from(number(name)).unwrap_or(i16::MAX);
         let mut errors = check_constraints(&values);
+        errors.extend(bucket::syntax_errors(&values));
         let listeners = listeners(&values, &listener_overrides).unwrap_or_else(|error| {
             errors.push(error);
             Vec::new()
@@ -291,6 +298,7 @@ impl Config {
             listeners,
             security,
             listener_overrides,
+            aws_variables: AwsVariables::default(),
             peers: peers(&values, &mut errors),
             admin_listen: optional("admin.listen"),
             num_partitions: int("num.partitions"),
@@ -342,6 +350,7 @@ impl Config {
             warnings,
             values,
         };
+        config.log_defaults.remote.is_enabled = config.has_bucket();
         if let Some(address) = config.http_beside_listener() {
             config.resolve_default("http.listen", address);
         }

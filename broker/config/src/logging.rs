@@ -34,7 +34,9 @@ pub fn log_filter(level: &str) -> Result<EnvFilter, String> {
         ));
     }
     let openraft = if level.contains("openraft") { "" } else { ",openraft=off" };
-    EnvFilter::try_new(format!("{}{level}{openraft}", aliased_directives(level)))
+    // It logs each retry.
+    let store = if level.contains("object_store") { "" } else { ",object_store=off" };
+    EnvFilter::try_new(format!("{}{level}{openraft}{store}", aliased_directives(level)))
         .map_err(|error| format!("invalid log filter: {error}"))
 }
 

@@ -3,6 +3,8 @@
 use log_store::config::{SettingKind, TOPIC_SETTINGS, TopicSetting};
 use replication::cluster::placement::NODE_SETTINGS;
 
+use crate::bucket;
+
 /// The type and valid range of a setting.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Kind {
@@ -856,6 +858,47 @@ pub const SETTINGS: &[Setting] = &[
     topic_default("compression.gzip.level"),
     topic_default("compression.lz4.level"),
     topic_default("compression.zstd.level"),
+    setting(
+        bucket::URL,
+        Kind::Text,
+        "",
+        "The bucket for tiered storage: s3://BUCKET/PREFIX, or file:///DIRECTORY on a file system that all nodes share. \
+         It must be the same on every node, and cannot change later. With it, topics are uploaded by default.",
+    ),
+    setting(
+        bucket::ENDPOINT,
+        Kind::Text,
+        "",
+        "The URL of an S3-compatible server, such as https://minio.example.com:9000. If empty, AWS_ENDPOINT_URL_S3 or \
+         AWS_ENDPOINT_URL is used, or else Amazon S3. AWS_CA_BUNDLE can name a PEM file with the server's CA.",
+    ),
+    setting(
+        bucket::REGION,
+        Kind::Text,
+        "",
+        "The region of the bucket. If empty, AWS_REGION or AWS_DEFAULT_REGION is used, or else us-east-1.",
+    ),
+    setting(
+        bucket::CREDENTIALS,
+        Kind::OneOf(&["keys", "web-identity", "container", "instance"]),
+        "keys",
+        "The only source of the bucket's credentials. keys: the environment variables AWS_ACCESS_KEY_ID and \
+         AWS_SECRET_ACCESS_KEY, and optionally AWS_SESSION_TOKEN; web-identity: the IAM role of an EKS service account; \
+         container: an ECS task role or EKS Pod Identity; instance: the role of the EC2 instance.",
+    ),
+    setting(
+        "remote.log.cache.bytes",
+        integer(1 << 20, i64::MAX),
+        "268435456",
+        "The memory for records that were downloaded from the bucket, in bytes. Unless it is set, it is at most an \
+         eighth of node.memory.bytes.",
+    ),
+    topic_default("log.local.retention.ms"),
+    topic_default("log.local.retention.bytes"),
+    dynamic_setting("remote.log.upload.interval.ms"),
+    dynamic_setting("remote.log.manager.copy.max.bytes.per.second"),
+    dynamic_setting("remote.log.delete.delay.ms"),
+    dynamic_setting("remote.fetch.max.wait.ms"),
     setting(
         "metrics.partition.level",
         Kind::OneOf(&["auto", "all", "leaders", "off"]),

@@ -3,7 +3,9 @@
 use std::{collections::BTreeMap, ffi::OsString, fmt, path::PathBuf};
 
 use super::{
-    Config, ConfigError, SETTINGS, Values, environment_name, file,
+    Config, ConfigError, SETTINGS, Values,
+    bucket::AwsVariables,
+    environment_name, file,
     names::setting_names,
     security::{ListenerOverrides, parse_listener_override},
     unknown_variables,
@@ -108,6 +110,7 @@ impl Config {
             .collect();
         let (mut errors, mut warnings) = (Vec::new(), Vec::new());
         let (mut given, mut errors_if_secured) = (Vec::new(), Vec::new());
+        let mut errors_without_bucket = Vec::new();
         let files: Vec<&PathBuf> = match &sources.file {
             Some(file) => vec![file],
             None => sources.files.iter().rev().filter(|path| path.is_file()).collect(),
@@ -120,6 +123,7 @@ impl Config {
                     warnings.extend(contents.warnings);
                     errors.extend(contents.errors);
                     errors_if_secured.extend(contents.errors_if_secured);
+                    errors_without_bucket.extend(contents.errors_without_bucket);
                 }
                 Err(error) => errors.push(error),
             }
@@ -156,13 +160,19 @@ impl Config {
             errors.extend(put(values, name, &value, origin).err());
         }
         warnings.extend(unknown_variables(sources).iter().map(ToString::to_string));
+        if values[super::bucket::URL].0.is_empty() {
+            errors.extend(errors_without_bucket);
+        }
         let config = Self::from_values(values, listener_overrides);
         if config.as_ref().is_ok_and(Self::is_guarded) {
             errors.extend(errors_if_secured);
         }
         match config {
-            Ok(config) => ConfigError::join(errors)
-                .map(|()| Self { warnings: [warnings, config.warnings].concat(), ..config }),
+            Ok(config) => ConfigError::join(errors).map(|()| Self {
+                warnings: [warnings, config.warnings].concat(),
+                aws_variables: AwsVariables::of(&sources.environment),
+                ..config
+            }),
             Err(ConfigError::Several(others)) => {
                 errors.extend(others);
                 Err(ConfigError::Several(errors))

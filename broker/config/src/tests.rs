@@ -467,7 +467,7 @@ fn suggestions_do_not_change_the_meaning() {
             assert_eq!(suggestion(topic.name), Some(*synonym), "{}", topic.name);
         }
     }
-    for other in ["local.retention.ms", "log.local.retention.ms"] {
+    for other in ["remote.storage.enable", "remote.log.copy.disable"] {
         assert_eq!(suggestion(other), None, "{other}");
     }
 }

@@ -28,7 +28,7 @@ pub(super) fn put(values: &mut Values, name: &str, value: &str, origin: Origin) 
 }
 
 /// Validates an already trimmed value against the setting's type and range.
-fn check(setting: &Setting, value: &str) -> Result<(), String> {
+pub(super) fn check(setting: &Setting, value: &str) -> Result<(), String> {
     if value.is_empty() && setting.default.is_empty() {
         return Ok(());
     }

@@ -1,0 +1,111 @@
+//! The object stores of tiered storage: [`Bucket`] for `s3://` and `file://`.
+//!
+//! ```text
+//! Bucket ─▶ requests (threads, limits, deadlines) ─▶ store ─┬▶ s3 ─▶ object_store ─▶ s3::transport
+//!                                                           └▶ directory
+//! ```
+//! - A request starts when it is first polled, runs on this crate's threads, and is cancelled when it is dropped.
+//! - No object is stored before `probe` has shown that the store enforces conditions. Reads never write.
+//! - Only a store that is there can say that an object is not.
+//! - A range that exceeds its object returns the part that exists.
+
+mod deadline;
+mod directory;
+mod probe;
+mod requests;
+mod s3;
+mod store;
+
+use std::{fmt, ops::Range, sync::Arc};
+
+use alluvium_config::bucket::{BucketSettings, StoreSettings};
+use bytes::Bytes;
+use futures_util::FutureExt;
+use replication::bucket::{Bucket, Condition, Listing, Request, Version};
+
+use self::{
+    directory::Directory,
+    probe::Probe,
+    requests::{Class, Requests},
+    s3::S3,
+    store::{Store, TEMPORARY},
+};
+
+/// Neither contacts the store nor starts a thread.
+///
+/// # Errors
+/// The S3 client rejects the settings.
+pub fn open(settings: BucketSettings) -> Result<Arc<dyn Bucket>, String> {
+    let BucketSettings { url, store } = settings;
+    let store: Arc<dyn Store> = match store {
+        StoreSettings::Directory(root) => Arc::new(Directory::new(root)),
+        StoreSettings::S3(settings) => {
+            Arc::new(S3::new(settings).map_err(|reason| format!("{url}: {reason}"))?)
+        }
+    };
+    Ok(Arc::new(Client { url, store, probe: Arc::new(Probe::new()), requests: Arc::new(Requests::new()) }))
+}
+
+struct Client {
+    url: String,
+    store: Arc<dyn Store>,
+    probe: Arc<Probe>,
+    requests: Arc<Requests>,
+}
+
+impl Bucket for Client {
+    fn check(&self) -> Request<()> {
+        let store = Arc::clone(&self.store);
+        let probe = Arc::clone(&self.probe);
+        let check = async move {
+            store.create().await?;
+            probe.run(&*store).await
+        };
+        self.requests.run(Class::Write(0), check.boxed())
+    }
+
+    fn put(&self, key: &str, parts: Vec<Bytes>, condition: Condition) -> Request<Version> {
+        let class = Class::Write(parts.iter().map(Bytes::len).sum());
+        let store = Arc::clone(&self.store);
+        let probe = Arc::clone(&self.probe);
+        let put = store.put(key, parts, condition);
+        let checked_put = async move {
+            probe.run_unless_passed(&*store).await?;
+            put.await
+        };
+        self.requests.run(class, checked_put.boxed())
+    }
+
+    fn get(&self, key: &str) -> Request<(Bytes, Version)> {
+        self.requests.run(Class::Lookup, self.store.get(key))
+    }
+
+    fn get_range(&self, key: &str, range: Range<u64>) -> Request<Bytes> {
+        if range.is_empty() {
+            return std::future::ready(Ok(Bytes::new())).boxed();
+        }
+        self.requests.run(Class::Download, self.store.get_range(key, range))
+    }
+
+    fn list(&self, directory: &str) -> Request<Listing> {
+        let list = self.store.list(directory);
+        let sorted = async move {
+            let mut listing = list.await?;
+            listing.objects.retain(|it| !it.starts_with(TEMPORARY));
+            listing.objects.sort_unstable();
+            listing.directories.sort_unstable();
+            Ok(listing)
+        };
+        self.requests.run(Class::Lookup, sorted.boxed())
+    }
+
+    fn delete(&self, key: &str) -> Request<()> {
+        self.requests.run(Class::Write(0), self.store.delete(key))
+    }
+}
+
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.url)
+    }
+}
