@@ -387,9 +387,6 @@ mod tests {
                 SettingKind::ListOf(words) => words.join(","),
                 SettingKind::ThrottledReplicas => "0:1,1:2".to_owned(),
             };
-            if setting.name == "remote.storage.enable" {
-                continue;
-            }
             let changed = from(&[(setting.name, &other)]).unwrap() != LogConfig::default();
             // The LZ4 level is stored for DescribeConfigs, although the encoder ignores it.
             assert_eq!(
@@ -460,7 +457,7 @@ mod tests {
             ("cleanup.policy", "delete,remove"),
             ("preallocate", "yes"),
             ("min.cleanable.dirty.ratio", "1.1"),
-            ("remote.storage.enable", "true"),
+            ("remote.storage.enable", "yes"),
             ("leader.replication.throttled.replicas", "0:1,2"),
             ("message.timestamp.type", "createtime"),
         ] {

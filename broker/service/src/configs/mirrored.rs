@@ -9,12 +9,14 @@ use replication::metadata::Configs;
 use super::api::topic_entries;
 use crate::{broker::Broker, error::ServiceError};
 
-/// Whether a mirror copies the setting. Those of replication, and those that decide who deletes records, belong to each cluster.
+/// Whether a mirror copies the setting. Those of replication and tiered storage, and those that decide who deletes records,
+/// belong to each cluster.
 pub(crate) fn is_copied(name: &str) -> bool {
     let has_name = |settings: &[TopicSetting]| settings.iter().any(|it| it.name == name);
     match name {
         "internal.segment.bytes" | "min.insync.replicas" | SCHEMA_OWNER => false,
         "dedupe.window.ms" | "key.index.enable" => true,
+        _ if name.starts_with("remote.") || name.starts_with("local.retention.") => false,
         _ => {
             TOPIC_SETTINGS.iter().any(|it| it.name == name && it.has_effect)
                 || has_name(QUEUE_SETTINGS)

@@ -36,10 +36,12 @@ pub enum Pool {
     SegmentIndexes,
     WriteBehind,
     Replication,
+    RemoteCache,
+    RemoteUploads,
 }
 
 /// Each pool, its name, and its share in 1024ths of the total. The remainder is for memory that belongs to no pool.
-const POOLS: [(Pool, &str, usize); 17] = [
+const POOLS: [(Pool, &str, usize); 19] = [
     (Pool::Requests, "requests", 256),
     (Pool::Connections, "connections", 160),
     (Pool::Coordinators, "coordinators", 80),
@@ -57,6 +59,8 @@ const POOLS: [(Pool, &str, usize); 17] = [
     (Pool::SegmentIndexes, "segment_indexes", 8),
     (Pool::WriteBehind, "write_behind", 8),
     (Pool::Replication, "replication", 16),
+    (Pool::RemoteCache, "remote_cache", 0),
+    (Pool::RemoteUploads, "remote_uploads", 0),
 ];
 
 impl Pool {
@@ -75,7 +79,7 @@ impl Pool {
     fn maximum(self, config: &Config, workers: usize) -> Option<usize> {
         let requests = config.queued_max_bytes;
         Some(match self {
-            Self::Connections | Self::FetchSessions => return None,
+            Self::Connections | Self::FetchSessions | Self::RemoteCache | Self::RemoteUploads => return None,
             Self::Requests | Self::MqttShared => requests,
             Self::Coordinators => requests.saturating_mul(16),
             Self::Producers => requests.saturating_mul(10),
@@ -103,6 +107,7 @@ impl Pool {
             Self::Compaction => explicit(config, "log.cleaner.dedupe.buffer.size"),
             Self::Connections => explicit(config, "max.connections")
                 .map(|it| it.min(limits.connections() as usize).saturating_mul(CONNECTION_BYTES)),
+            Self::RemoteCache if config.has_bucket() => explicit(config, "remote.log.cache.bytes"),
             _ => None,
         }
     }
@@ -128,7 +133,11 @@ impl Pools {
     fn within(config: &Config, limits: &Limits, system: SystemMemory) -> Self {
         let total = explicit(config, "node.memory.bytes").filter(|it| *it > 0).unwrap_or(system.usable());
         let workers = config.threads.unwrap_or_else(|| limits.threads());
-        let derived = divide(total.max(MIN_TOTAL), |pool| pool.maximum(config, workers));
+        let maximum = |pool: Pool| pool.maximum(config, workers);
+        let derived = match config.has_bucket() {
+            true => divide_with_bucket(total.max(MIN_TOTAL), maximum),
+            false => divide(total.max(MIN_TOTAL), maximum),
+        };
         let limit = |pool: Pool| pool.configured(config, limits, system).unwrap_or(derived[pool as usize]);
         Self { total, limits: POOLS.map(|(pool, ..)| limit(pool)) }
     }
@@ -144,6 +153,17 @@ impl Pools {
     pub(crate) fn connections(&self) -> usize {
         self.limit(Pool::Connections) / CONNECTION_BYTES
     }
+}
+
+/// The pools of tiered storage have no share. They come off the total, at the expense of all pools but that of requests.
+fn divide_with_bucket(total: usize, maximum: impl Fn(Pool) -> Option<usize> + Copy) -> [usize; POOLS.len()] {
+    let cache = (total / 8).min(256 * MIB);
+    let uploads = (total / 16).min(128 * MIB);
+    let mut limits = divide(total - cache - uploads, maximum);
+    limits[Pool::Requests as usize] = divide(total, maximum)[Pool::Requests as usize];
+    limits[Pool::RemoteCache as usize] = cache;
+    limits[Pool::RemoteUploads as usize] = uploads;
+    limits
 }
 
 fn divide(total: usize, maximum: impl Fn(Pool) -> Option<usize>) -> [usize; POOLS.len()] {
@@ -180,8 +200,11 @@ mod tests {
         let row = |name: &str, bytes: &dyn Fn(&Pools) -> usize| {
             format!("| {name} | {} |", nodes.each_ref().map(|it| (bytes(it) / MIB).to_string()).join(" | "))
         };
-        let mut rows =
-            Vec::from_iter(Pool::all().map(|pool| row(&format!("`{}`", pool.name()), &|it| it.limit(pool))));
+        let mut rows = Vec::from_iter(
+            Pool::all()
+                .filter(|it| it.share() > 0)
+                .map(|pool| row(&format!("`{}`", pool.name()), &|it| it.limit(pool))),
+        );
         rows.push(row("outside the pools", &|it| it.total - it.limits.iter().sum::<usize>()));
         let table =
             manual.lines().skip_while(|it| !it.starts_with("| pool | 512 MiB | 1 GiB | 4 GiB | 16 GiB |"));
@@ -199,6 +222,22 @@ mod tests {
             assert!(Pool::all().all(|it| larger.limit(it) >= smaller.limit(it)), "{larger:?}");
             smaller = larger;
         }
+    }
+
+    #[test]
+    fn only_a_node_with_a_bucket_has_pools_for_it() {
+        let url = ("remote.log.storage.url", "s3://bucket");
+        let cache = ("remote.log.cache.bytes", "8388608");
+        for (total, expected) in [(256, [64, 32, 16]), (1024, [256, 128, 64]), (16_384, [256, 256, 128])] {
+            let tiered = pools(total * MIB, &[url]);
+            assert_eq!(
+                [Pool::Requests, Pool::RemoteCache, Pool::RemoteUploads].map(|it| tiered.limit(it) / MIB),
+                expected
+            );
+            assert!(tiered.limits.iter().sum::<usize>() < tiered.total / 16 * 15, "{tiered:?}");
+        }
+        assert_eq!(pools(1024 * MIB, &[url, cache]).limit(Pool::RemoteCache), 8 * MIB);
+        assert_eq!(pools(1024 * MIB, &[cache]).limit(Pool::RemoteCache), 0);
     }
 
     #[test]

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     broker::Broker,
-    configs::{mirrored, protection, topic_settings},
+    configs::{mirrored, protection, tiering, topic_settings},
     error::ServiceError,
     lock,
     topics::{
@@ -95,6 +95,13 @@ impl Followed {
                         && (is_overridden || effective.get(name) != Some(&value)) =>
                 {
                     configs.insert(name.clone(), value);
+                }
+                Ok(value)
+                    if is_overridden
+                        && tiering::enables(name, Some(&value))
+                        && !broker.config.has_bucket() =>
+                {
+                    unsupported.push(format!("{name}={value}"))
                 }
                 Ok(_) | Err(SettingError::Removed { .. }) => {}
                 Err(_) if is_overridden || mirrored::is_copied(name) => {
@@ -270,6 +277,7 @@ async fn follow(
             next.extend(current.get_key_value(KEY_INDEX).map(|(name, value)| (name.clone(), value.clone())));
             topic_settings::check_settings(Some(current), &next)?;
             protection::check_topic(&own, &source.name, current, &next)?;
+            tiering::check_topic(&own, &source.name, Some(current), &next)?;
             normalized(&next).map_err(|error| ServiceError::invalid(error.to_string()))
         };
         let altered = broker.node.alter_topic::<ServiceError>(topic.id(), change).await;

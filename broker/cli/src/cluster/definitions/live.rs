@@ -10,6 +10,7 @@ use alluvium_client::{
     connection::succeeded,
     failure::{Exit, Failure},
 };
+use alluvium_config::bucket;
 use alluvium_config::topic_names::is_listed_as_internal;
 use alluvium_protocol::{
     ErrorCode,
@@ -24,7 +25,7 @@ use alluvium_protocol::{
     },
 };
 use alluvium_service::operations::configs::Source;
-use log_store::config::{SCHEMA_OWNER, TOPIC_SETTINGS};
+use log_store::config::{REMOTE_STORAGE, SCHEMA_OWNER, TOPIC_SETTINGS};
 use replication::metadata::{
     Configs,
     features::{AMQP, GROUPS, SQS},
@@ -182,6 +183,17 @@ impl Live {
         let mut kept = Configs::new();
         for (name, value) in all.iter().filter(|it| !is_state(it.0)) {
             match family.normalize(name, value) {
+                // A cluster without a bucket would reject the topic, and one with a bucket tiers it by default.
+                Ok((name, value))
+                    if name == REMOTE_STORAGE
+                        && value == "true"
+                        && self.setting(Family::Cluster, "", bucket::URL).is_empty() =>
+                {
+                    self.omissions.push((
+                        kind,
+                        format!("{name} of {owner}: set {} in the brokers' files", bucket::URL),
+                    ));
+                }
                 Ok(setting) => kept.extend([setting]),
                 Err(reason) => self.omissions.push((kind, format!("{name} of {owner}: {reason}"))),
             }

@@ -1,7 +1,7 @@
 //! Which settings are definitions, their normal form, and which of them decide how long records live.
 
 use alluvium_service::operations::queues::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS, declared};
-use log_store::config::{SCHEMA_OWNER, TopicSetting};
+use log_store::config::{REMOTE_STORAGE, SCHEMA_OWNER, TopicSetting};
 use replication::{
     cluster::placement::NODE_SETTINGS,
     metadata::access::{Quota, Rate},
@@ -95,7 +95,9 @@ impl Family {
             "cleanup.policy" => Hazard::AddedItem,
             AWAITED_GROUPS => Hazard::RemovedItem,
             "disk.target.enable" => Hazard::Becomes("true"),
-            PROTECTION | "errors.deadletterqueue.copy.record.enable" => Hazard::Becomes("false"),
+            PROTECTION | REMOTE_STORAGE | "errors.deadletterqueue.copy.record.enable" => {
+                Hazard::Becomes("false")
+            }
             "amqp.overflow" => Hazard::Becomes("drop-head"),
             "amqp.dead.letter.strategy" => Hazard::Becomes("at-most-once"),
             DEAD_LETTERS => Hazard::Becomes(""),
@@ -145,6 +147,7 @@ mod tests {
             (Topic, "cleanup.policy", "compact", "compact,delete"),
             (Topic, AWAITED_GROUPS, "a, b", "b"),
             (Topic, PROTECTION, "true", "false"),
+            (Topic, REMOTE_STORAGE, "true", "false"),
             (Topic, "disk.target.enable", "false", "true"),
             (Cluster, "log.retention.bytes", "100", "99"),
             (Cluster, "log.disk.target.percent", "0", "90"),

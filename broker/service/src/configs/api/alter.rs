@@ -14,7 +14,7 @@ use replication::metadata::{
 };
 
 use super::{
-    ConfigChange, ConfigResource, GROUP, ResourceKind,
+    ConfigChange, ConfigResource, GROUP, ResourceKind, TOPIC,
     changes::{DELETE, SET, apply, check_keys},
     overrides::{self, Find},
     remote,
@@ -27,6 +27,7 @@ use crate::{
         dead_letter_route::{DESTINATION, Editor},
         group_settings::{COPIES_RECORDS, DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY, DEAD_LETTERS},
         queue_policy::{self, PolicySource, QueuePolicy},
+        tiering,
     },
     context::Context,
     error::ServiceError,
@@ -176,6 +177,12 @@ async fn alter_locally(
                 return Err(ServiceError::invalid("duplicate resource in the request"));
             }
             check_keys(changes)?;
+            if resource.kind == TOPIC
+                && !validate_only
+                && changes.iter().map(new_value).any(|(name, value)| tiering::enables(name, value))
+            {
+                tiering::raise_feature(broker).await?;
+            }
             let editor = (!context.is_broker_request).then(|| Editor {
                 author: Author::of(broker, context),
                 sets_destination: changes

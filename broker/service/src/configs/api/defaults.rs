@@ -21,6 +21,7 @@ pub(super) fn in_effect(broker: &Broker, name: &str) -> Option<String> {
         "node.memory.bytes" => broker.pools.total().to_string(),
         "mqtt.max.state.bytes" => broker.pools.limit(Pool::MqttSubscriptions).to_string(),
         "log.cleaner.dedupe.buffer.size" => broker.pools.limit(Pool::Compaction).to_string(),
+        "remote.log.cache.bytes" if config.has_bucket() => broker.pools.limit(Pool::RemoteCache).to_string(),
         "max.connections" => broker.max_connections().to_string(),
         "peer.ssl.required" => config.security.peer_tls.is_some().to_string(),
         // See `Config::resolve_default`.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use alluvium_config::{self as config, Kind, Origin};
 use alluvium_protocol::Str;
-use log_store::config::{SettingKind, TOPIC_SETTINGS, TopicSetting, extra_settings};
+use log_store::config::{REMOTE_STORAGE, SettingKind, TOPIC_SETTINGS, TopicSetting, extra_settings};
 use replication::cluster::placement::NODE_SETTINGS;
 
 use super::defaults;
@@ -124,6 +124,9 @@ fn topic_entry(
         }
         (Some((_, value, source)), _) => (normal(value), *source),
         (None, Some((_, value))) => (value, Source::Default),
+        (None, None) if setting.name == REMOTE_STORAGE => {
+            (broker.config.has_bucket().to_string(), Source::Default)
+        }
         (None, None) => (setting.default.to_owned(), Source::Default),
     };
     ConfigEntry {
@@ -177,7 +180,7 @@ pub(super) fn group_entries(broker: &Broker, group: &str, keys: Option<&HashSet<
 /// Returns Kafka's `ConfigType` ID for a topic setting.
 fn topic_type(kind: SettingKind) -> i8 {
     match kind {
-        SettingKind::Boolean | SettingKind::OneOf(&["false"]) => 1,
+        SettingKind::Boolean => 1,
         SettingKind::OneOf(_) | SettingKind::Text => 2,
         SettingKind::Int { .. } => 3,
         SettingKind::Long { .. } => 5,

@@ -17,7 +17,7 @@ use crate::{
         dead_letter_route::{Editor, mark_author},
         group_settings, mirrored, protection,
         queue_policy::QueuePolicy,
-        queue_topic, topic_settings,
+        queue_topic, tiering, topic_settings,
     },
     error::ServiceError,
 };
@@ -63,6 +63,7 @@ pub(super) async fn update(
                 topic_settings::check_settings(Some(current), &next)?;
                 mirrored::check_change(&own, current, &next)?;
                 protection::check_topic(&own, &name, current, &next)?;
+                tiering::check_topic(&own, &name, Some(current), &next)?;
                 Ok(if validate_only { current.clone() } else { next })
             };
             broker.node.alter_topic::<ServiceError>(topic.id, change).await.map(drop)
@@ -108,6 +109,7 @@ pub(super) async fn update(
                 LogConfig::from_broker_settings(|name| next.get(name).cloned())
                     .map_err(|error| ServiceError::invalid(error.to_string()))?;
                 protection::check_defaults(&controller, node, &next)?;
+                tiering::check_defaults(&controller, node, &next)?;
                 check_node_settings(&image, node, current, &next)?;
                 Ok(if validate_only { current.clone() } else { next })
             };

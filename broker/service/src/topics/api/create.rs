@@ -25,7 +25,7 @@ use crate::{
     caller::Caller,
     configs::{
         api::{Source, topic_entries},
-        topic_settings,
+        tiering, topic_settings,
     },
     context::Context,
     error::ServiceError,
@@ -138,6 +138,11 @@ async fn create_locally(
             Some(2..) => Err(ServiceError::invalid("duplicate topic in the request")),
             Some(_) => check(broker, context, topic),
         };
+        let is_tiered = topic.configs.iter().any(|(name, value)| tiering::enables(name, value.as_deref()));
+        let checked = match checked {
+            Ok(new) if is_tiered && !validate_only => tiering::raise_feature(broker).await.map(|()| new),
+            other => other,
+        };
         match checked {
             Ok(new) => accepted.push(new),
             Err(error) => results.push((topic.name.clone(), Err(error))),
@@ -181,6 +186,7 @@ fn check(broker: &Broker, context: &Context, topic: &TopicSpec) -> Result<NewTop
     let configs = normalized(&configs)
         .map_err(|error| ServiceError::new(ErrorCode::InvalidConfig, error.to_string()))?;
     topic_settings::check_settings(None, &configs)?;
+    tiering::check_topic(broker, &topic.name, None, &configs)?;
     if topic_names::is_internal(&topic.name) && JOB_SETTINGS.iter().any(|it| configs.contains_key(it.name)) {
         return Err(ServiceError::new(
             ErrorCode::InvalidConfig,

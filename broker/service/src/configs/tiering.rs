@@ -1,0 +1,127 @@
+//! The rules for the topic settings of tiered storage. As in Kafka, a topic that is not tiered can have any values.
+
+use alluvium_config::bucket::URL;
+use alluvium_protocol::ErrorCode;
+use log_store::config::{LogConfig, REMOTE_STORAGE};
+use replication::metadata::Configs;
+
+use crate::{broker::Broker, error::ServiceError, feature_levels};
+
+/// Whether a topic setting, which need not be normalized, switches tiered storage on.
+pub(crate) fn enables(name: &str, value: Option<&str>) -> bool {
+    name == REMOTE_STORAGE && value.is_some_and(|it| it.trim().eq_ignore_ascii_case("true"))
+}
+
+/// Must succeed before `remote.storage.enable=true` is stored, or an older node would ignore all of the topic's settings.
+pub(crate) async fn raise_feature(broker: &Broker) -> Result<(), ServiceError> {
+    require_bucket(broker)?;
+    feature_levels::raise(broker, ("tier.version", 1)).await
+}
+
+/// Checks the `next` settings of a topic. `current` is `None` for a new one.
+pub(crate) fn check_topic(
+    broker: &Broker,
+    name: &str,
+    current: Option<&Configs>,
+    next: &Configs,
+) -> Result<(), ServiceError> {
+    let newly_set =
+        |name: &str| next.get(name).filter(|it| current.and_then(|all| all.get(name)) != Some(it));
+    if newly_set(REMOTE_STORAGE).is_some_and(|it| it == "true") {
+        require_bucket(broker)?;
+    }
+    if !broker.config.has_bucket() {
+        return Ok(());
+    }
+    let image = broker.node.metadata();
+    for node in image.brokers.keys() {
+        let defaults = image.log_defaults(*node, &broker.config.log_defaults);
+        let Ok(after) = LogConfig::from_settings(next, &defaults) else { continue };
+        if let Some(Ok(before)) = current.map(|it| LogConfig::from_settings(it, &defaults)) {
+            check_change(name, &before, &after)?;
+        }
+        if after.remote.is_enabled {
+            let retention_ms = after.retention_ms.map(i64::unsigned_abs);
+            check_local_retention("retention.ms", newly_set("local.retention.ms"), retention_ms)?;
+            check_local_retention(
+                "retention.bytes",
+                newly_set("local.retention.bytes"),
+                after.retention_bytes,
+            )?;
+        }
+    }
+    Ok(())
+}
+
+/// Rejects the `next` settings of one broker or of all, if a tiered topic would inherit compaction from them.
+pub(super) fn check_defaults(
+    broker: &Broker,
+    scope: Option<i32>,
+    next: &Configs,
+) -> Result<(), ServiceError> {
+    if !broker.config.has_bucket() {
+        return Ok(());
+    }
+    let image = broker.node.metadata();
+    let changed = image.with_broker_configs(scope, next.clone());
+    for node in image.brokers.keys() {
+        let defaults = [&*image, &changed].map(|it| it.log_defaults(*node, &broker.config.log_defaults));
+        if defaults[0].cleanup_policy == defaults[1].cleanup_policy {
+            continue;
+        }
+        for topic in image.topics.values() {
+            if let [Ok(before), Ok(after)] =
+                defaults.each_ref().map(|it| LogConfig::from_settings(&topic.configs, it))
+                && becomes_compacted(&before, &after)
+            {
+                return Err(ServiceError::invalid(format!(
+                    "topic '{}' is tiered and cannot become compacted: first give it its own cleanup.policy=delete",
+                    topic.name
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn require_bucket(broker: &Broker) -> Result<(), ServiceError> {
+    match broker.config.has_bucket() {
+        true => Ok(()),
+        false => reject(format!("{REMOTE_STORAGE}=true needs a bucket: set {URL} on every broker")),
+    }
+}
+
+fn check_change(name: &str, before: &LogConfig, after: &LogConfig) -> Result<(), ServiceError> {
+    if before.remote.is_enabled && !after.remote.is_enabled && !after.remote.deletes_on_disable {
+        return reject(format!(
+            "{REMOTE_STORAGE}=false deletes the records of topic '{name}' in the bucket: confirm that with \
+             remote.log.delete.on.disable=true, or only stop the uploads with remote.log.copy.disable=true"
+        ));
+    }
+    if becomes_compacted(before, after) {
+        return reject(format!(
+            "topic '{name}' is tiered and cannot become compacted: create a compacted topic, or first set \
+             {REMOTE_STORAGE}=false and remote.log.delete.on.disable=true, which deletes its records in the bucket"
+        ));
+    }
+    Ok(())
+}
+
+/// Compaction would miss the keys of released records. A topic with a key index has never released any.
+fn becomes_compacted(before: &LogConfig, after: &LogConfig) -> bool {
+    let is_tiered = before.remote.is_enabled && after.remote.is_enabled && !before.has_key_index;
+    is_tiered && !before.cleanup_policy.compact && after.cleanup_policy.compact
+}
+
+fn check_local_retention(name: &str, local: Option<&String>, total: Option<u64>) -> Result<(), ServiceError> {
+    match (local, total) {
+        (Some(local), Some(total)) if local == "-1" || local.parse().is_ok_and(|it: u64| it > total) => {
+            reject(format!("local.{name}={local} keeps more than {name}={total}: lower it, or raise {name}"))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn reject(reason: String) -> Result<(), ServiceError> {
+    Err(ServiceError::new(ErrorCode::InvalidConfig, reason))
+}
