@@ -17,25 +17,25 @@ use crate::support::{
 };
 
 /// Paths of the Python interpreter, the script and the data set.
-struct Flights {
+pub(crate) struct Flights {
     python: PathBuf,
     script: PathBuf,
     csv: PathBuf,
 }
 
 impl Flights {
-    fn fetch() -> Self {
+    pub(crate) fn fetch() -> Self {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/flights/flights.py");
         Self { python: toolchain::python(), script, csv: toolchain::flights() }
     }
 
-    fn command(&self, arguments: &[&str]) -> Command {
+    pub(crate) fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.python);
         command.arg(&self.script).args(arguments);
         command
     }
 
-    fn json(&self, arguments: &[&str]) -> Value {
+    pub(crate) fn json(&self, arguments: &[&str]) -> Value {
         let printed = run_checked(&mut self.command(arguments), "").stdout;
         serde_json::from_str(printed.lines().last().expect("a line")).expect("JSON")
     }
@@ -44,7 +44,7 @@ impl Flights {
         self.command(arguments).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("python")
     }
 
-    fn csv(&self) -> &str {
+    pub(crate) fn csv(&self) -> &str {
         self.csv.to_str().expect("a path in UTF-8")
     }
 }

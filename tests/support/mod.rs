@@ -8,6 +8,7 @@ pub(crate) mod broker;
 pub(crate) mod cluster;
 pub(crate) mod gate;
 pub(crate) mod http;
+pub(crate) mod minio;
 pub(crate) mod nodes;
 pub(crate) mod peer;
 pub(crate) mod ports;

@@ -214,20 +214,26 @@ fn install_kafka(wanted: &str, more: &[&str]) -> Result<PathBuf, String> {
 /// The directory with the programs of RabbitMQ and Erlang, from conda-forge.
 pub(crate) fn rabbitmq() -> PathBuf {
     static CELL: Fetched = OnceLock::new();
-    fetched(&CELL, "RabbitMQ", || conda("rabbitmq", "rabbitmq-server"))
+    fetched(&CELL, "RabbitMQ", || conda("rabbitmq", "rabbitmq-server", "rabbitmq-server"))
 }
 
 /// The `grpcurl` executable, from conda-forge.
 pub(crate) fn grpcurl() -> PathBuf {
     static CELL: Fetched = OnceLock::new();
-    fetched(&CELL, "grpcurl", || conda("grpcurl", "grpcurl")).join("grpcurl")
+    fetched(&CELL, "grpcurl", || conda("grpcurl", "grpcurl", "grpcurl")).join("grpcurl")
 }
 
-/// Installs a package from conda-forge that has a program of the same name, and returns the program's directory.
-fn conda(client: &str, package: &str) -> Result<PathBuf, String> {
+/// The `minio` executable, from conda-forge.
+pub(crate) fn minio() -> PathBuf {
+    static CELL: Fetched = OnceLock::new();
+    fetched(&CELL, "MinIO", || conda("minio", "minio-server", "minio")).join("minio")
+}
+
+/// Installs a package from conda-forge, and returns the directory of its program.
+fn conda(client: &str, package: &str, program: &str) -> Result<PathBuf, String> {
     let wanted = version(client);
     let folder = home().join(format!("{client}-{wanted}"));
-    if !folder.join("bin").join(package).exists() {
+    if !folder.join("bin").join(program).exists() {
         let mut create = Command::new("micromamba");
         create.args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge"]);
         step(create.arg("--prefix").arg(&folder).arg(format!("{package}={wanted}")))?;
