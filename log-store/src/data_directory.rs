@@ -16,6 +16,8 @@
 //! ```
 //! The first start writes `meta.toml` last, so a directory without it holds no acknowledged data. An interrupted first start is simply repeated; a directory with other files but no `meta.toml` is rejected.
 
+mod restoring;
+
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
@@ -23,6 +25,7 @@ use std::{
 
 use uuid::Uuid;
 
+pub use self::restoring::{begin_restore, check_restorable};
 pub use crate::partition_files::{SAVED_PRODUCERS, kafka_uuid};
 use crate::{
     LogStoreError,
@@ -46,6 +49,8 @@ pub const LOCK: &str = ".lock";
 pub const PEER_PROGRESS_FILE: &str = "promises";
 /// Marks a directory that `alluvium recover` has not finished.
 pub const RECOVERING: &str = "recovering";
+/// Marks a directory that `alluvium restore` has not finished. It is written first and removed last.
+pub const RESTORING: &str = "restoring";
 /// Marker file written by disaster recovery: at its next start, this node replaces its cluster metadata with that of
 /// another surviving node.
 pub const SUPERSEDED: &str = "metadata-superseded";
@@ -363,7 +368,7 @@ fn check_meta(dir: &Path, meta: &Meta, opener: &Opener) -> Result<(), LogStoreEr
 fn check_new(disk: &dyn Disk, dir: &Path) -> Result<(), LogStoreError> {
     for entry in list_if_exists(disk, dir)? {
         let name = entry.name.to_string_lossy();
-        let ours = [LOCK, CHECKPOINT, CHECKPOINT_COPY, "wal", "lost+found"].contains(&&*name);
+        let ours = [LOCK, CHECKPOINT, CHECKPOINT_COPY, RESTORING, "wal", "lost+found"].contains(&&*name);
         if !ours && !name.ends_with(".tmp") {
             return Err(LogStoreError::Rejected(format!(
                 "{} is not a data directory: it has no {META} but holds '{name}'. Choose an empty directory, or \

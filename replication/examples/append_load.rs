@@ -85,6 +85,7 @@ async fn run(dir: std::path::PathBuf, partitions: usize, bytes: usize, in_flight
         settings: Default::default(),
         cluster_id: None,
         cluster: None,
+        tier: None,
     })
     .await
     .expect("a node");

@@ -49,6 +49,7 @@ fn options(dir: &Path) -> NodeOptions {
         settings: Default::default(),
         cluster_id: None,
         cluster: None,
+        tier: None,
     }
 }
 

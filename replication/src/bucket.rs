@@ -1,6 +1,6 @@
 //! What tiered storage needs of an object store. `broker/bucket` implements it, and the simulation has a faulty one.
 
-use std::{fmt::Debug, ops::Range};
+use std::{fmt::Debug, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -61,4 +61,20 @@ pub enum BucketError {
     /// Any other failure. The text has no secret.
     #[error("{0}")]
     Failed(String),
+}
+
+/// A node's options for tiered storage.
+#[derive(Clone, Debug)]
+pub struct TierOptions {
+    pub bucket: Arc<dyn Bucket>,
+    /// Normalized, because it is compared with the one in the metadata.
+    pub url: String,
+    /// The memory for downloads.
+    pub cache_bytes: usize,
+    /// The memory for uploads. No object is larger, unless a single batch is.
+    pub upload_bytes: usize,
+    /// The only internal topic that is uploaded.
+    pub group_topic: &'static str,
+    /// Removes the secrets from a mirror's entry in the metadata, or omits the entry.
+    pub redact_mirror: fn(&str, &Bytes) -> Option<Bytes>,
 }

@@ -119,6 +119,7 @@ pub(crate) async fn compact_logs(cleaner: Weak<Cleaner>) {
             continue;
         }
         while let Some((partition, dirty_range)) = next_log(&cleaner).await {
+            let Ok(_no_upload) = partition.remote.cleaning.try_lock() else { break };
             let compact = {
                 let Some(cleaner) = cleaner.upgrade() else { return };
                 let (image, id) = (cleaner.context.metadata(), cleaner.context.node_id());
@@ -206,6 +207,8 @@ impl Cleaner {
         let mut partitions = lock(&self.compacted).members(&self.context);
         partitions.retain(|it| failed.get(&it.replica()).is_none_or(|at| now >= *at + FAILURE_BACKOFF));
         drop(failed);
+        // Compaction would remove the tombstones of released records.
+        partitions.retain(|it| !it.has_released() && it.remote.cleaning.try_lock().is_ok());
         let dirty = partitions.into_iter().filter_map(|partition| {
             let log = partition.open_log().filter(|_| !partition.is_internal())?;
             let config = log.config();

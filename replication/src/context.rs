@@ -5,7 +5,7 @@ pub(crate) mod metadata_store;
 pub(crate) mod selection;
 
 use std::{
-    sync::{Arc, Weak},
+    sync::{Arc, Weak, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -14,7 +14,8 @@ use uuid::Uuid;
 
 use self::{events::Events, metadata_store::MetadataStore};
 use crate::{
-    NodeOptions, Partition,
+    NodeOptions, Partition, ReplicationError,
+    archive::store::Archive,
     metadata::{BrokerInfo, MetadataImage, TopicInfo},
     partition::{
         replicas::Replicas,
@@ -44,6 +45,8 @@ pub(crate) struct NodeContext {
     /// The connections to the other nodes; `None` on a standalone node.
     pub(crate) peer_transport: Option<Arc<PeerTransport>>,
     pub(crate) events: Events,
+    /// See `NodeFault::Bucket`.
+    pub(crate) has_bucket_fault: AtomicBool,
 }
 
 impl NodeContext {
@@ -82,6 +85,10 @@ impl NodeContext {
                 ))
             })
             .collect()
+    }
+
+    pub(crate) fn archive(&self) -> Result<Archive, ReplicationError> {
+        Archive::current(self.replicas.store.as_ref())
     }
 
     /// The free space of the data disk.

@@ -3,16 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use log_store::{GroupState, Log, LogId, LogStoreError, RecordBatch, ReplicaId};
+use log_store::{
+    GroupState, Log, LogId, LogStoreError, RecordBatch, ReplicaId, config::LogConfig, leader_epochs,
+};
 use openraft::{EmptyNode, Membership, StoredMembership};
 
 use crate::{
     metadata::{
         METADATA_REPLICA, METADATA_TOPIC, METADATA_TOPIC_ID, MetadataImage, MetadataRecord, TopicInfo,
     },
+    partition::replicas::log_config,
     raft::{
         entry::{Payload, to_raft},
-        snapshot::SnapshotContents,
+        snapshot::{Released, SnapshotContents},
     },
 };
 
@@ -33,10 +36,18 @@ pub fn replicas_of(log: &Log, node: i32) -> Result<Vec<GroupState>, LogStoreErro
         return Err(LogStoreError::Rejected(log_store::repair::doctor::REPLACE_NODE.to_owned()));
     }
     let mut replicas = Vec::new();
+    let mut defaults = image.log_defaults(node, &LogConfig::default());
+    defaults.remote.is_enabled = true;
     for topic in image.topics.values() {
         let placed = topic.placed_on(node);
-        replicas.extend(placed.map(|(partition, replica)| {
-            GroupState::new(replica, topic.id, topic.name.to_string(), partition)
+        // The records before the first segment may be in the bucket. The leader takes the log start from the manifest.
+        let may_have_released = image.archive.is_some() && log_config(topic, &defaults).releases();
+        let released =
+            SnapshotContents { released: Some(Released::default()), ..SnapshotContents::default() };
+        let snapshot = if may_have_released { released.encode() } else { Bytes::new() };
+        replicas.extend(placed.map(|(partition, replica)| GroupState {
+            snapshot: snapshot.clone(),
+            ..GroupState::new(replica, topic.id, topic.name.to_string(), partition)
         }));
     }
     Ok(replicas)
@@ -96,8 +107,31 @@ pub fn rebuild_topic_records(replicas: &[GroupState], node: i32, now_ms: i64) ->
     MetadataRecord::batch(&records, now_ms)
 }
 
-/// Builds a Raft snapshot at `log_id` and `next_offset` with this replica as the only voter.
-pub fn single_voter_snapshot(replica: &GroupState, log_id: LogId, next_offset: i64) -> Bytes {
+/// The records that stay in the bucket if the local log begins at `local_start`.
+fn released_before(state: &GroupState, named: &GroupState, local_start: i64) -> Option<Released> {
+    let released_in = |it: &GroupState| SnapshotContents::decode(&it.snapshot).ok()??.released;
+    // The state may be older than the first release.
+    let log_start = state.log_start.max(state.floor.map_or(0, |(_, offset)| offset));
+    let mut released = released_in(state).or_else(|| Some(Released { log_start, ..released_in(named)? }))?;
+    for control in &state.controls {
+        if let Ok(Payload::Trim { log_start }) = Payload::decode_control(&control.payload) {
+            released.log_start = released.log_start.max(log_start);
+        }
+    }
+    let last = released.epochs.last().map(|(epoch, _)| *epoch);
+    let later = leader_epochs::rows(&state.terms, released.log_start, local_start).into_iter();
+    released.epochs.extend(later.filter(|(epoch, offset)| Some(*epoch) > last && *offset < local_start));
+    (released.log_start < local_start).then_some(released)
+}
+
+/// Builds a Raft snapshot at `log_id` and `next_offset` with this replica as the only voter. `named` is its state
+/// from [`replicas_of`].
+pub fn single_voter_snapshot(
+    replica: &GroupState,
+    named: &GroupState,
+    log_id: LogId,
+    next_offset: i64,
+) -> Bytes {
     let id = replica.replica.0;
     let nodes = BTreeMap::from([(id, EmptyNode {})]);
     let membership = Membership::new(vec![BTreeSet::from([id])], nodes).unwrap_or_default();
@@ -107,6 +141,7 @@ pub fn single_voter_snapshot(replica: &GroupState, log_id: LogId, next_offset: i
         membership,
         next_offset,
         log_start: next_offset,
+        released: released_before(replica, named, next_offset),
         producers: Bytes::new(),
     }
     .encode()

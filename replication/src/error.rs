@@ -53,6 +53,12 @@ pub enum ReplicationError {
     /// The partition's storage failed, is full, or is corrupt.
     #[error("storage: {0}")]
     Storage(String),
+    /// The records are being downloaded from the bucket. The partition wakes its waiters when that has ended.
+    #[error("the records are being downloaded from the bucket")]
+    Downloading,
+    /// A fault of tiered storage. It says nothing about the replica.
+    #[error("bucket: {0}")]
+    Bucket(String),
     /// The disk is nearly full, so appends are rejected.
     #[error("the data disk is nearly full: nothing is appended until {wanted} bytes are free")]
     DiskFull {

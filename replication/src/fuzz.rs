@@ -1,9 +1,39 @@
-//! Fuzzing entry point for the peer protocol parsers, used by `tests/fuzz/run`.
+//! Fuzzing entry points for the parsers of the peer protocol and of the bucket's objects, used by `tests/fuzz/run`.
 
 use bytes::Bytes;
 use futures_util::FutureExt;
 
-use crate::peers::{codec, frame};
+use crate::{
+    archive::{
+        cluster::ClusterBackup,
+        document::Document,
+        manifest::Manifest,
+        object::{Index, Name, Row, headers},
+        seal,
+    },
+    peers::{codec, frame},
+};
+
+/// Gives the input to each parser, with a valid checksum.
+pub fn archive(input: &[u8]) {
+    let bytes = Bytes::copy_from_slice(input);
+    let sealed = seal("", input.to_vec());
+    let _ = Document::decode("", &sealed);
+    let _ = Row::from_header("", &sealed);
+    let _ = ClusterBackup::decode(bytes.clone());
+    let _ = Name::parse(&String::from_utf8_lossy(input));
+    headers(input).for_each(drop);
+    if let Ok(index) = Index::decode(bytes.clone()) {
+        index.blocks_in(&(1..1000));
+        index.aborted_in(1..1000).for_each(drop);
+    }
+    if let Ok(mut manifest) = Manifest::decode(bytes) {
+        assert_eq!(Manifest::decode(manifest.encode()).as_ref(), Ok(&manifest));
+        assert!(Manifest::chained(manifest.rows.clone(), manifest.end / 2).is_contiguous());
+        manifest.trim_to(manifest.end / 2, 0);
+        assert!(manifest.is_contiguous());
+    }
+}
 
 /// The first byte selects the parser. Bodies are parsed without their frames, because a fuzzer cannot guess checksums.
 pub fn peer_frames(input: &[u8]) {

@@ -19,14 +19,15 @@
 //! | --- | --- |
 //! | [`workers`], `net` | the threads that run the partitions; TCP and TLS |
 //! | [`metadata`], `appends`, [`raft`] | replicated cluster state; producer state and append results; Raft's types |
+//! | [`bucket`], `archive` | the object store of tiered storage; its objects and their cache |
 //! | [`partition`] | local replicas: appends, reads, group commit |
 //! | `peers` | connections between nodes |
 //! | `context`, `membership` | shared state: this node's resources, and its view of the cluster |
 //! | `controller` | changes of the metadata, from any node |
 //! | [`cluster`] | control loops: elections, placement, reconfiguration, repair |
-//! | `cleaner`, `retention` | compaction and retention |
+//! | `cleaner`, `retention`, [`tier`] | compaction, retention, and uploads to the bucket |
 //! | [`node`] | the public facade, which starts all of the above |
-//! | [`recover`], [`doctor`] | tools for a stopped node |
+//! | [`recover`], [`restore`], [`doctor`] | tools for a stopped node |
 //!
 //! Four rules hold throughout:
 //! 1. Data that may be the last copy of an acknowledged record is never deleted automatically. `FileDisposition`
@@ -48,6 +49,7 @@ macro_rules! test_hook {
 }
 
 mod appends;
+mod archive;
 pub mod bucket;
 mod cleaner;
 pub mod cluster;
@@ -66,11 +68,13 @@ pub mod partition;
 mod peers;
 pub mod raft;
 pub mod recover;
+pub mod restore;
 mod retention;
 mod supervisor;
 mod tasks;
 #[cfg(test)]
 mod tests;
+pub mod tier;
 pub mod workers;
 
 /// A hash map whose order is the same in every run, so that a simulation can be repeated. Only for keys that clients
@@ -83,6 +87,7 @@ use std::{
     time::Duration,
 };
 
+pub use bucket::TierOptions;
 pub use cleaner::CompactionStats;
 pub use cluster::dispatch::ClientHandler;
 pub use cluster::elections::NotMoved;
@@ -105,7 +110,7 @@ pub use workers::Worker;
 pub use self::appends::completion::{Acks, AppendResult, Appended, Completion, CompletionQueue};
 pub use self::appends::producers::{ProducerPosition, VerificationGuard};
 #[doc(hidden)]
-pub use self::fuzz::peer_frames as fuzz_peer_frames;
+pub use self::fuzz::{archive as fuzz_archive, peer_frames as fuzz_peer_frames};
 pub use self::net::{PeerEncryption, Stream};
 pub use self::partition::election::UNCLEAN_EPOCH_STEP;
 pub use self::partition::readers::FetchWaiter;

@@ -19,6 +19,7 @@
 //! [`definitions`] the objects of AMQP, [`mirrors`] the state of mirrors, and [`features`] the feature levels.
 
 pub mod access;
+mod archive;
 pub mod catalog;
 pub mod definitions;
 pub(crate) mod delta;
@@ -46,6 +47,7 @@ use log_store::{
 };
 use uuid::Uuid;
 
+pub use self::archive::ArchiveInfo;
 pub(crate) use self::record::MetadataRecord;
 use self::{access::Access, features::FeatureLevels};
 use crate::{ReplicationError, Waiting};
@@ -382,6 +384,7 @@ pub struct MetadataImage {
     pub catalog: catalog::Catalog,
     pub definitions: definitions::Definitions,
     pub mirrors: mirrors::MirrorEntries,
+    pub archive: Option<ArchiveInfo>,
     /// Offset of the next metadata record to apply.
     pub next_offset: i64,
     /// This node's static values for dynamic settings. They are not replicated, and apply where no dynamic value is
@@ -456,6 +459,7 @@ impl MetadataImage {
     pub(crate) fn apply(&mut self, record: MetadataRecord) {
         match record {
             MetadataRecord::Cluster { id } => self.cluster_id = id,
+            MetadataRecord::Archive(archive) => self.archive = Some(archive),
             MetadataRecord::Broker(broker) => _ = Arc::make_mut(&mut self.brokers).insert(broker.id, broker),
             MetadataRecord::Topic(topic) => {
                 let last = topic.replicas.iter().flatten().max();
@@ -616,6 +620,7 @@ impl MetadataImage {
         if *self.features != FeatureLevels::default() {
             records.push(MetadataRecord::Features((*self.features).clone()));
         }
+        records.extend(self.archive.clone().map(MetadataRecord::Archive));
         // Write group configs and access rules before the topics, so that no node sees a topic without its ACLs.
         records.extend(
             self.group_configs
@@ -665,7 +670,7 @@ impl MetadataImage {
 }
 
 /// Returns a slice's bytes. Reads them from the file if they are not in memory.
-fn slice_bytes(slice: LogSlice) -> Result<Bytes, ReplicationError> {
+pub(crate) fn slice_bytes(slice: LogSlice) -> Result<Bytes, ReplicationError> {
     match slice {
         LogSlice::Bytes(bytes) | LogSlice::Mapped(bytes) => Ok(bytes),
         LogSlice::File { file, position, len } => {

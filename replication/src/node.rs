@@ -32,7 +32,7 @@ use crate::{
         dispatch::{ClientHandler, Dispatcher},
         elections::{
             Elections, NotMoved,
-            unclean::{NotElected, UncleanElection, UncleanElections},
+            unclean::{Mode, NotElected, UncleanElection, UncleanElections},
         },
         isr::IsrTracker,
         placement::{Move, Placement},
@@ -53,6 +53,7 @@ use crate::{
     peers::known_loss,
     retention::Retention,
     tasks,
+    tier::Tier,
 };
 
 /// A node's replication layer.
@@ -71,6 +72,7 @@ pub struct Node {
     dispatcher: Arc<Dispatcher>,
     cleaner: Arc<Cleaner>,
     retention: Arc<Retention>,
+    tier: Arc<Tier>,
 }
 
 impl fmt::Debug for Node {
@@ -148,6 +150,10 @@ impl Node {
         self.context.flusher.growth_error()
     }
 
+    pub fn tier(&self) -> &Arc<Tier> {
+        &self.tier
+    }
+
     pub fn flusher_stats(&self) -> FlusherStats {
         self.context.flusher.stats()
     }
@@ -160,6 +166,7 @@ impl Node {
     /// Finishes all queued work, writes a checkpoint, and closes everything.
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
+            self.tier.stop();
             let _change_lock = self.context.store.lock_for_shutdown().await;
             self.context.replicas.stop(&self.context.metadata).await;
             if let Some(peer_transport) = &self.context.peer_transport {
@@ -484,7 +491,16 @@ impl Node {
         partitions: Vec<(Uuid, i32)>,
         preview: bool,
     ) -> BoxFuture<'_, Vec<Result<UncleanElection, NotElected>>> {
-        Box::pin(self.unclean.elect_unclean(partitions, preview))
+        Box::pin(self.unclean.elect_unclean(partitions, Mode { is_preview: preview, ignores_bucket: false }))
+    }
+
+    /// Like [`Node::elect_unclean`], for a bucket that cannot be reached. The winner may reuse uploaded offsets.
+    pub fn elect_unclean_ignoring_bucket(
+        &self,
+        partitions: Vec<(Uuid, i32)>,
+        preview: bool,
+    ) -> BoxFuture<'_, Vec<Result<UncleanElection, NotElected>>> {
+        Box::pin(self.unclean.elect_unclean(partitions, Mode { is_preview: preview, ignores_bucket: true }))
     }
 
     pub fn quorum(&self) -> Option<Quorum> {

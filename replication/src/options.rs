@@ -4,6 +4,7 @@ use std::{fmt, net::TcpListener, path::PathBuf, sync::Arc, time::Duration};
 use log_store::{ReplicaId, Threshold, config::LogConfig, disk::Disk, recovery::Progress};
 
 use crate::{
+    bucket::TierOptions,
     metadata::{BrokerInfo, Configs},
     net::{Net, PeerEncryption, Tcp},
 };
@@ -55,6 +56,8 @@ pub struct NodeOptions {
     pub cluster_id: Option<String>,
     /// `None` for a standalone node.
     pub cluster: Option<ClusterOptions>,
+    /// `None` without tiered storage.
+    pub tier: Option<TierOptions>,
 }
 
 impl fmt::Debug for NodeOptions {

@@ -16,7 +16,8 @@
 //! | --- | --- |
 //! | `replicas` | the set of local replicas |
 //! | `append` | the leader's append path |
-//! | `trim` | moves the log start offset |
+//! | `trim` | moves the log start offset and the local start offset |
+//! | `released`, `from_bucket` | tiered storage: reads from the bucket, and replicas that begin from it |
 //! | `mirroring` | copies of another cluster's partitions |
 //! | `adapters`, `replica` | openraft's traits, and their callbacks into the partition |
 //! | `storage`, `files` | group commit, segment writes and checkpoints, for all replicas of the node |
@@ -36,6 +37,7 @@ mod compacted;
 mod corruption;
 pub(crate) mod election;
 mod files;
+mod from_bucket;
 pub(crate) mod hibernation;
 pub(crate) mod key_files;
 pub(crate) mod leader_status;
@@ -47,6 +49,7 @@ pub(crate) mod readers;
 mod rebuild;
 pub(crate) mod reclaim;
 mod recover;
+mod released;
 mod replica;
 pub(crate) mod replicas;
 mod restart;
@@ -62,7 +65,6 @@ use arc_swap::ArcSwapOption;
 use log_store::{
     GroupState, Log, LogSlice, ReplicaId,
     config::LogConfig,
-    leader_epochs::end_offset_for,
     log::{Compacted, Waiting},
     producer_state::Producer,
 };
@@ -84,11 +86,18 @@ use self::{
     marks::{Marks, Role},
     mirroring::Mirroring,
     readers::{FetchWaiter, Readers},
+    released::Remote,
     restart::Restart,
     storage::{background::Files, lane::Lane, space::Space, write_behind::Backlog},
     unsent::Unsent,
 };
-use crate::{ReplicationError, appends::producers::Producers, lock, raft::entry::TypeConfig};
+use crate::{
+    ReplicationError,
+    appends::producers::Producers,
+    archive::{object::Row, store::Store},
+    lock,
+    raft::entry::TypeConfig,
+};
 
 /// Which records consumers can see.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,6 +113,8 @@ pub enum Isolation {
 pub struct Offsets {
     /// First readable offset.
     pub log_start: i64,
+    /// First offset on this replica's disk. The records before it are read from the bucket.
+    pub local_start: i64,
     /// First offset of the earliest open transaction, else the high watermark.
     pub last_stable: i64,
     /// Offset after the last committed record.
@@ -133,6 +144,20 @@ pub struct ReadOutcome {
     /// For `Isolation::ReadCommitted`: (producer ID, first offset) of each aborted transaction that overlaps the
     /// returned batches.
     pub aborted: Option<Vec<(i64, i64)>>,
+}
+
+impl ReadOutcome {
+    fn empty(offsets: Offsets, isolation: Isolation) -> Self {
+        Self {
+            offsets,
+            slices: Vec::new(),
+            bytes: 0,
+            records: 0,
+            would_wait: false,
+            is_cut_short: false,
+            aborted: (isolation == Isolation::ReadCommitted).then(Vec::new),
+        }
+    }
 }
 
 /// What retention removed from a partition.
@@ -173,6 +198,8 @@ pub(crate) struct Host {
     pub(crate) restart_requests: mpsc::UnboundedSender<ReplicaId>,
     /// The node's logs of changed replicas.
     pub(crate) changes: Arc<Changes>,
+    /// `None` without tiered storage.
+    pub(crate) store: Option<Arc<Store>>,
 }
 
 struct Identity {
@@ -210,6 +237,7 @@ pub struct Partition {
     damage: Damage,
     restart: Restart,
     mirroring: Mirroring,
+    pub(crate) remote: Remote,
 }
 
 /// A replica's health.
@@ -262,6 +290,7 @@ impl Partition {
     ///
     /// # Errors
     /// [`ReplicationError::OffsetOutOfRange`], [`ReplicationError::NotLeader`], [`ReplicationError::Storage`].
+    /// For released records, [`ReplicationError::Downloading`] and [`ReplicationError::Bucket`].
     pub fn read(
         self: &Arc<Self>,
         offset: i64,
@@ -322,15 +351,34 @@ impl Partition {
                 end: offsets.high_watermark,
             });
         }
+        if offset >= offsets.local_start {
+            let read = self.read_local(offsets, offset, max_bytes, at_least_one, isolation, waiting);
+            // A release may have overtaken the read, and so may a snapshot on a follower.
+            let is_overtaken = || {
+                let marks = lock(&self.marks);
+                (marks.log_start()..self.log().log_start()).contains(&offset)
+            };
+            if read.is_ok() || !is_overtaken() {
+                return read;
+            }
+        }
+        self.read_released(offset, max_bytes, at_least_one, isolation)
+    }
+
+    fn read_local(
+        self: &Arc<Self>,
+        offsets: Offsets,
+        offset: i64,
+        max_bytes: usize,
+        at_least_one: bool,
+        isolation: Isolation,
+        waiting: Waiting,
+    ) -> Result<ReadOutcome, ReplicationError> {
         let end = offsets.visible_to(isolation);
         let nothing = |would_wait| ReadOutcome {
-            offsets,
-            slices: Vec::new(),
-            bytes: 0,
-            records: 0,
             would_wait,
             is_cut_short: would_wait,
-            aborted: (isolation == Isolation::ReadCommitted).then(Vec::new),
+            ..ReadOutcome::empty(offsets, isolation)
         };
         if offset >= end {
             return Ok(nothing(false));
@@ -386,7 +434,8 @@ impl Partition {
             return Err(error);
         }
         Ok(Offsets {
-            log_start: marks.log_start,
+            log_start: marks.log_start(),
+            local_start: marks.local_start,
             last_stable: marks.last_stable(),
             high_watermark: marks.high_watermark,
             durable_end: marks.durable_end,
@@ -402,43 +451,6 @@ impl Partition {
         self.readers.add(waiter);
     }
 
-    /// The first record at or above `timestamp`: (offset, its timestamp, its leader epoch). Reads files: call it from a
-    /// blocking thread.
-    ///
-    /// # Errors
-    /// As [`Partition::read`].
-    pub fn offset_for_time(
-        &self,
-        timestamp: i64,
-        isolation: Isolation,
-    ) -> Result<Option<(i64, i64, i32)>, ReplicationError> {
-        let offsets = self.offsets()?;
-        let found = self.log().offset_for_time(timestamp, offsets.visible_to(isolation));
-        found.map_err(|error| self.read_failed(error))
-    }
-
-    /// The first record with the largest timestamp: (offset, timestamp, leader epoch). Reads files.
-    ///
-    /// # Errors
-    /// As [`Partition::read`].
-    pub fn offset_of_max_timestamp(&self) -> Result<Option<(i64, i64, i32)>, ReplicationError> {
-        let offsets = self.offsets()?;
-        let found = self.log().offset_of_max_timestamp(offsets.high_watermark);
-        found.map_err(|error| self.read_failed(error))
-    }
-
-    /// KIP-101: the largest epoch at or below `epoch` and its end offset; `None` if no such epoch is known.
-    ///
-    /// # Errors
-    /// [`ReplicationError::NotLeader`].
-    pub fn end_offset_for_epoch(&self, epoch: i32) -> Result<Option<(i32, i64)>, ReplicationError> {
-        let offsets = self.offsets()?;
-        if epoch == offsets.epoch {
-            return Ok(Some((epoch, offsets.log_end)));
-        }
-        Ok(end_offset_for(&self.log().terms(), offsets.log_end, epoch))
-    }
-
     /// The total size of the segments, in bytes.
     pub fn size(&self) -> u64 {
         self.log.load().as_ref().map_or(0, |log| log.size())
@@ -450,9 +462,19 @@ impl Partition {
         (log.config().cleanup_policy.compact && !self.is_internal()).then(|| log.compacted())
     }
 
-    /// The time of the last append to the segment containing `offset`, in milliseconds since the epoch.
+    /// The time of the last append to the segment or object containing `offset`, in milliseconds since the epoch.
     pub fn appended_ms(&self, offset: i64) -> i64 {
-        self.log.load().as_ref().map_or(0, |log| log.appended_ms(offset))
+        let released = self.with_released_from(offset, |rows| rows.first().map(|row| row.last_append_ms));
+        released.unwrap_or_else(|| self.log.load().as_ref().map_or(0, |log| log.appended_ms(offset)))
+    }
+
+    /// Calls `read` with the objects between `offset` and the local start offset, if the manifest is in memory.
+    fn with_released_from<T: Default>(&self, offset: i64, read: fn(&[Row]) -> T) -> T {
+        let offsets = self.host.store.as_ref().and_then(|_| self.offsets().ok());
+        let found = offsets.and_then(|it| {
+            Some(read(self.remote.manifest(it.epoch)?.rows_in(offset.max(it.log_start)..it.local_start)))
+        });
+        found.unwrap_or_default()
     }
 
     /// The log, or `None` if recovery found it corrupt.
@@ -515,10 +537,11 @@ impl Partition {
         self.readers.set_unfinished(offset);
     }
 
-    /// The total size of the segments that have records at or after `offset`.
+    /// The total size of the segments and released objects that have records at or after `offset`.
     pub fn size_from(&self, offset: i64) -> u64 {
         let segments = self.open_log().map(|log| log.segments()).unwrap_or_default();
-        segments.iter().filter(|it| it.end_offset > offset).map(|it| it.size).sum()
+        let released: u64 = self.with_released_from(offset, |rows| rows.iter().map(|row| row.bytes).sum());
+        released + segments.iter().filter(|it| it.end_offset > offset).map(|it| it.size).sum::<u64>()
     }
 
     /// Whether a batch is a producer's retry of one that is committed.

@@ -27,7 +27,8 @@ use uuid::Uuid;
 
 use crate::{
     NodeOptions, PeerEncryption, ReplicationError,
-    cluster::elections::unclean::lead_alone,
+    archive::store::Stored,
+    cluster::elections::unclean::{CONCURRENT_FILLS, lead_alone, manifests},
     context::NodeContext,
     metadata::{
         BrokerInfo, Gone, METADATA_REPLICAS, MetadataImage, MetadataRecord, PeerInfo, TopicInfo,
@@ -43,10 +44,10 @@ use crate::{
 
 /// How many replica IDs and producer IDs to skip, because the lost nodes may have allocated some that the survivor does
 /// not know about.
-const SKIPPED_IDS: u32 = 1 << 24;
+pub(crate) const SKIPPED_IDS: u32 = 1 << 24;
 /// How many metadata replica IDs to skip. Each node that joined the cluster used one such ID, possibly without the
 /// survivor's knowledge.
-const SKIPPED_METADATA_REPLICAS: u64 = 1 << 10;
+pub(crate) const SKIPPED_METADATA_REPLICAS: u64 = 1 << 10;
 
 /// The options of `alluvium recover`.
 #[derive(Clone, Debug, Default)]
@@ -56,6 +57,10 @@ pub struct Recovery {
     pub survivors: Vec<i32>,
     /// If set, the survivors form a new cluster with this ID.
     pub new_cluster: Option<String>,
+    /// Whether to go on without asking the bucket of tiered storage for later records.
+    pub ignores_bucket: bool,
+    /// Whether the disk discards all writes, so that nothing need be downloaded.
+    pub is_preview: bool,
 }
 
 /// An ID for a new cluster.
@@ -77,6 +82,8 @@ pub enum Outcome {
     NeedsElection,
     /// No survivor has a replica, so the partition starts empty.
     Empty,
+    /// The bucket has records that no survivor has, so the partition continues from there.
+    FromBucket,
     /// The only surviving replica cannot be opened.
     Corrupt,
 }
@@ -246,7 +253,7 @@ async fn recover_directory(options: NodeOptions, recovery: &Recovery) -> Result<
     if is_first {
         remove(&options, SUPERSEDED)?;
         let (node, _) = unopened.open().await?;
-        let recovered = take_over_cluster(&node.context, &survivors, &report.cluster_id).await;
+        let recovered = take_over_cluster(&node.context, &survivors, &report.cluster_id, recovery).await;
         node.shutdown().await;
         report.partitions = recovered?;
     } else {
@@ -303,6 +310,34 @@ fn drop_lost(topic: &mut TopicInfo, survivors: &[i32], own: i32, next_replica: &
     outcomes
 }
 
+/// If this node has a partition's only replica, and the bucket is ahead of that, gives the node a new one.
+fn replace_if_behind(
+    context: &NodeContext,
+    topic: &mut TopicInfo,
+    index: i32,
+    stored: &Stored,
+    next_replica: &mut u64,
+) -> bool {
+    let Some(own) = topic.replica(index, context.node_id()).filter(|_| topic.replicas_of(index).len() == 1)
+    else {
+        return false;
+    };
+    let here = context.replicas.by_replica(own);
+    // `doctor` may save more of a corrupt replica than the bucket has.
+    if here.as_ref().is_some_and(|it| !it.is_online()) {
+        return false;
+    }
+    // A replica without voters was being filled from the bucket when a recovery was interrupted.
+    let end = here.filter(|it| !it.voters().is_empty()).map(|it| it.log().end());
+    let end_offset = end.map_or(0, |it| it.next_offset);
+    let is_behind = stored.is_ahead_of(end.and_then(|it| it.last), end_offset);
+    if is_behind {
+        topic.replace_replica(index, own, ReplicaId(*next_replica), end_offset > 0);
+        *next_replica += 1;
+    }
+    is_behind
+}
+
 /// Writes the list of partitions that start empty to the recovery marker file. An earlier, interrupted recovery may
 /// have listed partitions there already. Those partitions also get `Outcome::Empty`.
 fn remember_empty(
@@ -317,7 +352,7 @@ fn remember_empty(
     let mut list = String::new();
     for (topic, index, outcome) in partitions {
         let line = format!("{}-{index}\n", topic.name);
-        if *outcome == Outcome::Empty || listed.contains(line.as_bytes()) {
+        if *outcome == Outcome::Empty || *outcome != Outcome::FromBucket && listed.contains(line.as_bytes()) {
             *outcome = Outcome::Empty;
             list.push_str(&line);
         }
@@ -331,6 +366,7 @@ async fn take_over_cluster(
     context: &NodeContext,
     survivors: &[i32],
     cluster_id: &str,
+    recovery: &Recovery,
 ) -> Result<Vec<PartitionReport>, ReplicationError> {
     let applied = context.metadata.applied_offsets()?;
     if applied.and_then(|applied| context.metadata.rewrite_end(applied.start)).is_none() {
@@ -343,9 +379,21 @@ async fn take_over_cluster(
     let mut records = Vec::from_iter(new_id.clone().map(|id| MetadataRecord::Cluster { id }));
     records.extend(fence_others(context, &image, survivors, new_id.is_some()));
     let (mut next_replica, mut partitions) = (image.next_replica() + u64::from(SKIPPED_IDS), Vec::new());
+    let mut asked = Vec::new();
+    for topic in image.topics.values().filter(|_| !recovery.ignores_bucket && new_id.is_none()) {
+        asked.extend(topic.indexes().map(|index| (topic.id, index)));
+    }
+    let uploaded = manifests(context, &asked).await?;
     for topic in image.topics.values() {
         let mut kept = (**topic).clone();
-        let outcomes = drop_lost(&mut kept, survivors, own, &mut next_replica);
+        let mut outcomes = drop_lost(&mut kept, survivors, own, &mut next_replica);
+        for (index, outcome) in (0..).zip(&mut outcomes) {
+            if let Some(stored) = uploaded.get(&(topic.id, index))
+                && replace_if_behind(context, &mut kept, index, stored, &mut next_replica)
+            {
+                *outcome = Outcome::FromBucket;
+            }
+        }
         partitions.extend((0..).zip(outcomes).map(|(index, outcome)| (topic, index, outcome)));
         records.push(MetadataRecord::Topic(kept));
     }
@@ -358,10 +406,19 @@ async fn take_over_cluster(
     }
     context.replicas.reconcile(&context.metadata(), Confirmed).await.serve().await?;
     drop(change_lock);
+    let fills = tokio::sync::Semaphore::new(CONCURRENT_FILLS);
     let recovered = partitions.into_iter().map(async |(topic, partition, mut outcome)| {
         let here = context.partition(topic.id, partition);
-        let end_offset = here.as_ref().and_then(|it| it.open_log()).map(|log| log.next_offset());
-        if matches!(outcome, Outcome::Served | Outcome::Complete | Outcome::Empty) {
+        let mut end_offset = here.as_ref().and_then(|it| it.open_log()).map(|log| log.next_offset());
+        if let Some(here) = here.as_ref().filter(|_| outcome == Outcome::FromBucket) {
+            let stored = &uploaded[&here.key()];
+            end_offset = Some(stored.manifest.end);
+            if !recovery.is_preview {
+                let _turn = fills.acquire().await;
+                here.fill_from(&context.archive()?, stored).await?;
+            }
+        }
+        if !matches!(outcome, Outcome::KeepsMajority | Outcome::NeedsElection) {
             match here.filter(|it| it.is_online()) {
                 Some(here) => lead_alone(&here).await?,
                 None => outcome = Outcome::Corrupt,

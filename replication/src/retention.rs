@@ -75,10 +75,15 @@ impl Retention {
         let mut followers = self.context.partitions();
         followers.retain(|(_, _, it)| !it.is_internal() && it.is_waiting() && it.size() > 0);
         let partitions = Vec::from_iter(followers.iter().map(|(topic, index, _)| (&**topic, *index)));
+        // In this order, a trim between the two requests cannot look like a release.
+        let local = match self.context.metadata().archive {
+            Some(_) => self.membership.local_offsets_at_leaders(&partitions).await,
+            None => vec![None; partitions.len()],
+        };
         let offsets = self.membership.offsets_at_leaders(&partitions).await;
-        for ((_, _, follower), offsets) in followers.iter().zip(offsets) {
+        for (((_, _, follower), offsets), local) in followers.iter().zip(offsets).zip(local) {
             if let Some(offsets) = offsets {
-                follower.follow_log_start(offsets.start);
+                follower.follow_log_start(offsets.start, local.map_or(0, |it| it.start));
             }
         }
     }

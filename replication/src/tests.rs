@@ -124,6 +124,7 @@ pub(crate) fn options_on(disk: Arc<dyn Disk>, dir: &Path, clock: &Clock) -> Node
         settings: Default::default(),
         cluster_id: None,
         cluster: None,
+        tier: None,
     }
 }
 

@@ -31,8 +31,8 @@ use crate::{
     batch::HEADER_BYTES,
     config::LogConfig,
     data_directory::{
-        DataDirectory, LOCK, META, Opener, PEER_PROGRESS_FILE, RECOVERING, REJOINING, SUPERSEDED, identity,
-        own_wal_dir,
+        DataDirectory, LOCK, META, Opener, PEER_PROGRESS_FILE, RECOVERING, REJOINING, RESTORING, SUPERSEDED,
+        identity, own_wal_dir,
     },
     disk::{Access, Disk, write_file_atomically},
     mutation::Mutation,
@@ -77,8 +77,9 @@ pub struct RepairTarget<'a> {
     pub members: &'a dyn Fn(&GroupState) -> BTreeSet<ReplicaId>,
     /// Builds metadata records that recreate the topics of these replicas.
     pub rebuild_topic_records: &'a dyn Fn(&[GroupState]) -> RecordBatch,
-    /// Builds a snapshot for a single-replica partition, given the last included entry and the offset after it.
-    pub snapshot: &'a dyn Fn(&GroupState, LogId, i64) -> Bytes,
+    /// Builds a snapshot for a single-replica partition, given the last included entry and the offset after it. The
+    /// second state is the replica's from `replicas`.
+    pub snapshot: &'a dyn Fn(&GroupState, &GroupState, LogId, i64) -> Bytes,
 }
 
 /// The check results for one partition.
@@ -200,7 +201,7 @@ fn examine_locked(target: &RepairTarget<'_>) -> Result<Found, LogStoreError> {
 
 /// Whether `name` is a data directory entry that Alluvium creates, other than a partition directory.
 fn is_ours(name: &str) -> bool {
-    const NAMES: [&str; 13] = [
+    const NAMES: [&str; 14] = [
         META,
         LOCK,
         CHECKPOINT,
@@ -209,6 +210,7 @@ fn is_ours(name: &str) -> bool {
         PEER_PROGRESS_FILE,
         RECOVERING,
         REJOINING,
+        RESTORING,
         SUPERSEDED,
         UNCLAIMED,
         DAMAGED,
@@ -405,7 +407,7 @@ pub fn repair(target: &RepairTarget<'_>) -> Result<PathBuf, LogStoreError> {
         let position = position.ok_or_else(|| LogStoreError::Rejected(REPLACE_NODE.to_owned()))?;
         for state in states.iter() {
             repaired.insert(if target.is_only_replica(state) {
-                rebuild(target, &backup_dir, state)?
+                rebuild(target, &backup_dir, state, state)?
             } else {
                 state.clone()
             });
@@ -421,7 +423,7 @@ pub fn repair(target: &RepairTarget<'_>) -> Result<PathBuf, LogStoreError> {
     let metadata =
         states.iter().find(|state| state.topic_id == target.metadata.topic_id).unwrap_or(&target.metadata);
     let metadata_replica = metadata.replica;
-    repaired.insert(rebuild(target, &backup_dir, metadata)?);
+    repaired.insert(rebuild(target, &backup_dir, metadata, metadata)?);
     let metadata = repaired.get(metadata_replica).unwrap_or(metadata);
     let log = Log::open(
         &pool,
@@ -437,20 +439,21 @@ pub fn repair(target: &RepairTarget<'_>) -> Result<PathBuf, LogStoreError> {
     if !orphaned_replicas.is_empty() {
         let metadata = metadata.clone();
         append_topic_records(target, &metadata, &orphaned_replicas)?;
-        repaired.insert(rebuild(target, &backup_dir, &metadata)?);
+        repaired.insert(rebuild(target, &backup_dir, &metadata, &metadata)?);
         named.extend(orphaned_replicas);
     }
     // The checkpoint may be older than the metadata log. It can lack replicas that were created later, and list
     // replicas that have since been replaced.
-    let still_there: HashSet<_> = named.iter().map(|state| state.replica).collect();
+    let still_there: HashMap<_, _> = named.iter().map(|state| (state.replica, state)).collect();
     let unknown = named.iter().filter(|state| states.get(state.replica).is_none());
-    let known = states.iter().filter(|state| position.is_some() || still_there.contains(&state.replica));
+    let known = states.iter().filter(|state| position.is_some() || still_there.contains_key(&state.replica));
     for state in known.filter(|state| state.replica != metadata_replica) {
-        repaired.insert(rebuild(target, &backup_dir, state)?);
+        let named = still_there.get(&state.replica).unwrap_or(&state);
+        repaired.insert(rebuild(target, &backup_dir, state, named)?);
     }
     for state in unknown.filter(|state| is_directory_of(disk, &data.join(state.directory()), state.topic_id))
     {
-        repaired.insert(rebuild(target, &backup_dir, state)?);
+        repaired.insert(rebuild(target, &backup_dir, state, state)?);
     }
     let position = match position {
         Some(position) => position,
@@ -513,6 +516,7 @@ fn rebuild(
     target: &RepairTarget<'_>,
     backup_dir: &Path,
     state: &GroupState,
+    named: &GroupState,
 ) -> Result<GroupState, LogStoreError> {
     let disk = &*target.disk;
     restore_rescued(target, backup_dir, state)?;
@@ -525,7 +529,7 @@ fn rebuild(
     disk.create_dir(&backup_dir).map_err(LogStoreError::io("make", &backup_dir))?;
     let repaired = scan.rebuild(disk, &dir, &backup_dir, state.end.next_offset)?;
     let floor = repaired.floor(state);
-    Ok(repaired.state(state, (target.snapshot)(state, floor, repaired.start)))
+    Ok(repaired.state(state, (target.snapshot)(state, named, floor, repaired.start)))
 }
 
 /// Restores the batches that recovery saved in the replica's `.rescued` file. Each batch is written to its recorded

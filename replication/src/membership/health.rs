@@ -1,6 +1,9 @@
 //! The cluster health check shared by `cluster health`, `/healthz`, the metrics and the console.
 
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    sync::{Arc, atomic::Ordering},
+};
 
 use log_store::{ReplicaId, unclaimed::unclaimed};
 
@@ -28,6 +31,8 @@ pub enum NodeFault {
     /// Split brain: `alluvium recover` has put this node and a reachable peer into separate clusters, but both still
     /// use the same cluster ID.
     RecoveredApart,
+    /// Uploads or downloads of tiered storage keep failing.
+    Bucket,
 }
 
 impl fmt::Display for NodeFault {
@@ -39,6 +44,7 @@ impl fmt::Display for NodeFault {
             Self::UnclaimedFiles => "files in unclaimed/",
             Self::MetadataLags => "a follower of its metadata lags",
             Self::CutOff => "cut off",
+            Self::Bucket => "tiered storage fails: see 'alluvium tier status'",
             Self::RecoveredApart => "another node serves the same cluster ID after a separate recovery",
         })
     }
@@ -125,6 +131,7 @@ impl Membership {
             (NodeFault::MetadataLags, reports(NodeFault::MetadataLags)),
             (NodeFault::CutOff, !is_stalled && self.has_stale_view()),
             (NodeFault::RecoveredApart, reports(NodeFault::RecoveredApart)),
+            (NodeFault::Bucket, self.context.has_bucket_fault.load(Ordering::Relaxed)),
         ];
         faults.into_iter().filter_map(|(fault, is_set)| is_set.then_some(fault)).collect()
     }

@@ -39,7 +39,7 @@ const ONLY_ON_PROBATION: i32 = -4;
 /// Heartbeat flag: another node's clock agrees with this node's.
 const CLOCK_IS_CONFIRMED: i32 = -11;
 /// The node faults that fail the cluster's health check, each with the flag that reports it in heartbeats.
-const FAULTS: [(NodeFault, i32); 7] = [
+const FAULTS: [(NodeFault, i32); 8] = [
     (NodeFault::FullDisk, DISK_IS_FULL),
     (NodeFault::StalledDisk, -5),
     (NodeFault::OfflineReplicas, -6),
@@ -47,6 +47,7 @@ const FAULTS: [(NodeFault, i32); 7] = [
     (NodeFault::MetadataLags, -8),
     (NodeFault::CutOff, -9),
     (NodeFault::RecoveredApart, -10),
+    (NodeFault::Bucket, -12),
 ];
 
 /// A partition's leader.

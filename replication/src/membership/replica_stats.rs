@@ -4,6 +4,7 @@
 //!  request    { u64 replica }
 //!  response   u8 disk usage in percent | { u64 replica | i64 log start | i64 high watermark | u64 bytes | i64 compacted up to }
 //! ```
+//! For a replica ID with its highest bit set, the response has the local start offset instead of the log start offset.
 //! A replica with corrupt records reports -1 as its compacted offset. Nodes that time out or do not support the request are omitted.
 
 use std::{
@@ -23,6 +24,7 @@ use crate::{metadata::TopicInfo, partition::Health, peers::NodeRequest};
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// The response size per replica, in bytes.
 const ROW: usize = 40;
+const LOCAL_START: u64 = 1 << 63;
 
 /// One replica's statistics.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,13 +112,16 @@ impl Membership {
         // Ignore errors: a failing disk is reported by the next write.
         out.put_u8(self.context.options.disk.used_percent(&self.context.options.data_dir).unwrap_or(0));
         while let Ok(replica) = node_request.try_get_u64() {
-            let Some(partition) = self.context.replicas.by_replica(ReplicaId(replica)) else { continue };
+            let Some(partition) = self.context.replicas.by_replica(ReplicaId(replica & !LOCAL_START)) else {
+                continue;
+            };
             let (Ok(Some(offsets)), Some(log)) = (partition.applied_offsets(), partition.open_log()) else {
                 continue;
             };
             let compacted_upto = if log.config().cleanup_policy.compact { log.cleaned_upto() } else { 0 };
             out.put_u64(replica);
-            out.put_i64(offsets.start);
+            let local = (replica & LOCAL_START != 0).then(|| partition.offsets().ok()).flatten();
+            out.put_i64(local.map_or(offsets.start, |it| it.local_start));
             out.put_i64(offsets.end);
             out.put_u64(log.size());
             out.put_i64(if partition.health() == Health::Corrupt {
@@ -134,10 +139,22 @@ impl Membership {
         &self,
         partitions: &[(&TopicInfo, i32)],
     ) -> Vec<Option<Range<i64>>> {
+        self.ask_leaders(partitions, 0).await
+    }
+
+    /// Like `offsets_at_leaders`, from the local start offset on.
+    pub(crate) async fn local_offsets_at_leaders(
+        &self,
+        partitions: &[(&TopicInfo, i32)],
+    ) -> Vec<Option<Range<i64>>> {
+        self.ask_leaders(partitions, LOCAL_START).await
+    }
+
+    async fn ask_leaders(&self, partitions: &[(&TopicInfo, i32)], flag: u64) -> Vec<Option<Range<i64>>> {
         let mut requested: BTreeMap<i32, Vec<ReplicaId>> = BTreeMap::new();
         let leaders = partitions.iter().map(|(topic, partition)| {
             let node = self.leader(topic, *partition)?.node;
-            let replica = topic.replica(*partition, node)?;
+            let replica = ReplicaId(topic.replica(*partition, node)?.0 | flag);
             requested.entry(node).or_default().push(replica);
             Some(replica)
         });

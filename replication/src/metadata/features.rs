@@ -64,6 +64,9 @@ pub const RETENTION: &str = "retention.version";
 /// Enables mirrors: their metadata, their topic settings, and the Raft entry that resets a partition's producers.
 pub const MIRRORS: &str = "mirror.version";
 
+/// Enables tiered storage: the archive in the metadata, and released records in Raft entries and snapshots.
+pub const TIER: &str = "tier.version";
+
 /// The text with which the message of `MetadataError::FeatureUnconfirmed` ends. If the controller runs an older
 /// version, other nodes can recognize that error only by this text.
 pub const SILENT: &str = "which does not answer";
@@ -135,6 +138,7 @@ pub const FEATURES: &[Feature] = &[
         meaning: "1: protected topics, the disk target, and freeing space within a segment; set on first use",
     },
     Feature { name: MIRRORS, newest: 1, meaning: "1: mirrors of other clusters; set on first use" },
+    Feature { name: TIER, newest: 1, meaning: "1: tiered storage; set once the controller has a bucket" },
 ];
 
 /// A cluster's finalized feature levels.

@@ -29,6 +29,7 @@
 //! 18 definition       0  bytes key, u8 exists, bytes value
 //! 19 access key       0  text id, u8 exists (0: nothing follows), text user, u64 user id, i64 creation time, bytes secret
 //! 20 mirror entry     0  text key, u8 exists, bytes value
+//! 21 archive          0  id 16, text URL, text cluster id of the owner, u32 generation
 //! ```
 //! A topic, broker or broker configs record replaces earlier records for the same topic or broker.
 //!
@@ -49,7 +50,7 @@
 //!   version 3 during a reassignment.
 //! - Broker version 1 is written only for cluster members.
 //! - Kind 7 appears only after a dynamic broker config change.
-//! - Kind 9 appears once a feature level is raised, which the first record of kinds 10 to 20 also does.
+//! - Kind 9 appears once a feature level is raised, which the first record of kinds 10 to 21 also does.
 
 mod access;
 
@@ -64,8 +65,8 @@ use log_store::{RecordBatch, ReplicaId, batch::BatchBuilder};
 use uuid::Uuid;
 
 use super::{
-    BrokerInfo, Configs, Gone, Moves, PeerInfo, TopicInfo, access::AccessChange, delta::TopicDelta,
-    features::FeatureLevels,
+    ArchiveInfo, BrokerInfo, Configs, Gone, Moves, PeerInfo, TopicInfo, access::AccessChange,
+    delta::TopicDelta, features::FeatureLevels,
 };
 
 /// A record of the metadata log.
@@ -101,6 +102,8 @@ pub(crate) enum MetadataRecord {
     Definition { key: Bytes, value: Option<Bytes> },
     /// Stores a part of the mirrors' state, or deletes it if `value` is `None`.
     MirrorEntry { key: String, value: Option<Bytes> },
+    /// The place of tiered storage.
+    Archive(ArchiveInfo),
 }
 
 /// The broker ID that encodes cluster-wide configs.
@@ -155,6 +158,7 @@ impl MetadataRecord {
             Self::CatalogEntry { .. } => (17, 0),
             Self::Definition { .. } => (18, 0),
             Self::MirrorEntry { .. } => (20, 0),
+            Self::Archive(_) => (21, 0),
             Self::Access(change) => (access::kind(change), 0),
         }
     }
@@ -211,6 +215,12 @@ impl MetadataRecord {
                 put_text(&mut out, key);
                 out.put_u8(value.is_some().into());
                 put_bytes(&mut out, value.as_deref().unwrap_or_default());
+            }
+            Self::Archive(archive) => {
+                out.put_slice(archive.id.as_bytes());
+                put_text(&mut out, &archive.url);
+                put_text(&mut out, &archive.owner);
+                out.put_u32(archive.generation);
             }
             Self::BrokerGone { directory, gone } => {
                 out.put_slice(directory.as_bytes());
@@ -285,6 +295,12 @@ impl MetadataRecord {
                 let exists = bytes.try_get_u8()? != 0;
                 Self::MirrorEntry { key, value: Some(get_bytes(bytes)?.into()).filter(|_| exists) }
             }
+            (21, 0) => Self::Archive(ArchiveInfo {
+                id: get_uuid(bytes)?,
+                url: get_text(bytes)?,
+                owner: get_text(bytes)?,
+                generation: bytes.try_get_u32()?,
+            }),
             (10..=14 | 19, 0) => Self::Access(access::get(bytes, kind)?),
             _ => {
                 return Err(malformed(format!(

@@ -2,7 +2,7 @@
 
 use log_store::{
     LogStoreError,
-    data_directory::{RECOVERING, SUPERSEDED},
+    data_directory::{RECOVERING, RESTORING, SUPERSEDED},
 };
 
 use crate::NodeOptions;
@@ -10,6 +10,11 @@ use crate::NodeOptions;
 /// Whether a recovery of the directory was begun and not finished.
 pub(crate) fn is_interrupted(options: &NodeOptions) -> bool {
     options.disk.exists(&options.data_dir.join(RECOVERING)).unwrap_or(false)
+}
+
+/// Whether a restore into the directory was begun and not finished.
+pub(crate) fn is_restoring(options: &NodeOptions) -> bool {
+    options.disk.exists(&options.data_dir.join(RESTORING)).unwrap_or(false)
 }
 
 /// Whether this node's metadata replica must be replaced with that of another surviving node.

@@ -56,6 +56,7 @@ use crate::{
     raft::transport::{NoPeers, Transport},
     retention::{Retention, reclaim_space},
     supervise, tasks,
+    tier::{Tier, run_uploads},
 };
 
 /// A starting node whose storage is running but whose replicas are not open yet.
@@ -308,6 +309,7 @@ impl Unopened {
             ))
         })?;
         let events = Events::default();
+        replicas.store.iter().for_each(|it| it.learn(&store.image()));
         let context = NodeContext {
             options,
             directory,
@@ -318,6 +320,7 @@ impl Unopened {
             replicas,
             peer_transport,
             events,
+            has_bucket_fault: Default::default(),
         };
         Ok((Arc::new(Node::new(Arc::new(context))), revived))
     }
@@ -339,6 +342,11 @@ fn check_identity(options: &NodeOptions) -> Result<(), ReplicationError> {
     if markers::is_interrupted(options) {
         return Err(ReplicationError::Rejected(format!(
             "'alluvium recover' was interrupted on {dir}: run it again"
+        )));
+    }
+    if markers::is_restoring(options) {
+        return Err(ReplicationError::Rejected(format!(
+            "'alluvium restore' was interrupted on {dir}: run it again"
         )));
     }
     let held = identity(&*options.disk, &options.data_dir)?.map(|meta| meta.cluster_id).unwrap_or_default();
@@ -378,7 +386,11 @@ impl Node {
         }
         let (own, has_replayed_records) = (unopened.own, unopened.has_replayed_records);
         let (node, revived) = unopened.open().await?;
-        if let Err(error) = node.enter(own).await {
+        let entered = async {
+            node.enter(own).await?;
+            node.tier.check_at_start().await
+        };
+        if let Err(error) = entered.await {
             node.remember_loss(&error);
             node.shutdown().await;
             return Err(error);
@@ -397,6 +409,7 @@ impl Node {
         node.context.spawn_loop("segment checks", &node.context, scrub_segments);
         node.context.spawn_loop("log cleaner", &node.cleaner, compact_logs);
         node.context.spawn_loop("freeing space", &node.context, reclaim_space);
+        node.context.spawn_loop("tiered storage", &node.tier, run_uploads);
         Ok(node)
     }
 
@@ -427,6 +440,7 @@ impl Node {
         });
         let cleaner = Cleaner::new(&context, &membership);
         let retention = Retention::new(&context, &membership);
+        let tier = Tier::new(&context, &membership, &controller, &controller_client);
         Self {
             context,
             membership,
@@ -442,6 +456,7 @@ impl Node {
             dispatcher,
             cleaner,
             retention,
+            tier,
         }
     }
 

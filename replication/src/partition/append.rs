@@ -194,7 +194,7 @@ impl Partition {
                     base_sequence: header.base_sequence,
                 }),
                 Ok(Admission::Duplicate { base_offset, timestamp }) => {
-                    let log_start = lock(&self.marks).log_start;
+                    let log_start = lock(&self.marks).log_start();
                     return ticket.succeed(Appended { base_offset, log_start, log_append_time: timestamp });
                 }
                 // This batch is a retry of one that is still in flight; it completes when the original does.

@@ -99,8 +99,8 @@ impl Partition {
             let mut entries = entries.collect::<Result<_, _>>().map_err(|error| storage(&error))?;
             self.apply(&mut entries, &mut results).map_err(|violation| storage(&violation))?;
         }
-        if let Some(log_start) = results.iter().rev().find_map(|result| result.log_start()) {
-            self.trimmed(log_start);
+        if results.iter().any(|result| result.is_trim()) {
+            self.trimmed();
         }
         Ok(())
     }

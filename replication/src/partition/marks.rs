@@ -1,7 +1,9 @@
 //! A replica's role, Raft state and watermarks.
 
+use std::ops::Range;
+
 use bytes::Bytes;
-use log_store::{GroupState, LogId, Vote};
+use log_store::{GroupState, Log, LogId, TermStart, Vote, leader_epochs};
 use uuid::Uuid;
 
 use crate::{
@@ -9,7 +11,7 @@ use crate::{
     metadata::METADATA_TOPIC_ID,
     raft::{
         invariants::Invariants,
-        snapshot::{Members, SnapshotContents},
+        snapshot::{Members, Released, SnapshotContents},
     },
 };
 
@@ -60,10 +62,14 @@ pub(super) struct Marks {
     pub(super) membership: Members,
     /// Whether this replica is the only voter.
     pub(super) alone: bool,
-    pub(super) log_start: i64,
-    /// The log start offset that a `Trim` entry or a snapshot has set. `log_start` follows the high watermark up to
+    /// The first offset that the local log serves.
+    pub(super) local_start: i64,
+    /// The local start offset that an entry or a snapshot has set. `local_start` follows the high watermark up to
     /// it: a snapshot can end below it, and so can the compacted entries before the `Trim` (`BatchHeader::part`).
     pub(super) trimmed_to: i64,
+    /// The records from here to `trimmed_to` are released: they are only in the bucket. The bucket drops those below it,
+    /// so missing local files must never raise it.
+    pub(super) deleted_to: i64,
     pub(super) high_watermark: i64,
     /// The first offset of the earliest open transaction.
     pub(super) unstable: Option<i64>,
@@ -93,7 +99,8 @@ impl Marks {
             applied,
             membership: Members::default(),
             alone: false,
-            log_start: state.log_start,
+            local_start: state.log_start,
+            deleted_to: state.log_start,
             trimmed_to: state.log_start,
             high_watermark: state.log_start,
             unstable: None,
@@ -110,8 +117,57 @@ impl Marks {
 
     /// Moves the log start offset toward `offset`, as far as the high watermark allows.
     pub(super) fn trim_to(&mut self, offset: i64) {
+        self.deleted_to = self.deleted_to.max(offset);
+        self.release_to(offset);
+    }
+
+    /// Like `trim_to`, but moves only the local start offset.
+    pub(super) fn release_to(&mut self, offset: i64) {
         self.trimmed_to = self.trimmed_to.max(offset);
-        self.log_start = self.log_start.max(self.trimmed_to.min(self.high_watermark));
+        self.local_start = self.local_start.max(self.trimmed_to.min(self.high_watermark));
+    }
+
+    /// Forgets the part of a trim or release above `offset` that has not taken effect.
+    pub(super) fn cancel_trim_above(&mut self, offset: i64) {
+        self.trimmed_to = self.trimmed_to.min(offset).max(self.local_start);
+        self.deleted_to = self.deleted_to.min(self.trimmed_to);
+    }
+
+    pub(super) fn follow_snapshot(&mut self, snapshot: &SnapshotContents) {
+        self.trim_to(snapshot.released.as_ref().map_or(snapshot.log_start, |it| it.log_start));
+        self.release_to(snapshot.log_start);
+    }
+
+    pub(super) fn log_start(&self) -> i64 {
+        self.deleted_to.min(self.local_start)
+    }
+
+    pub(super) fn has_released(&self) -> bool {
+        self.deleted_to < self.trimmed_to
+    }
+
+    /// The terms of the released records and of the log. Only their numbers and offsets are valid.
+    pub(super) fn all_terms(&self, log: &Log) -> Vec<TermStart> {
+        let mut terms = log.terms();
+        if let Some(released) = self.snapshot.as_ref().and_then(|it| it.released.as_ref()) {
+            let as_term = |&(epoch, start_offset): &(i32, i64)| TermStart {
+                term: epoch.unsigned_abs().into(),
+                first_index: 0,
+                start_offset,
+            };
+            let last = released.epochs.last().map(|it| as_term(it).term);
+            terms.splice(
+                ..terms.partition_point(|it| Some(it.term) <= last),
+                released.epochs.iter().map(as_term),
+            );
+        }
+        terms
+    }
+
+    pub(super) fn epochs_in(&self, log: &Log, range: Range<i64>) -> Vec<(i32, i64)> {
+        let mut terms = self.all_terms(log);
+        terms.retain(|it| it.start_offset < range.end);
+        leader_epochs::rows(&terms, range.start, range.end)
     }
 
     /// Called for a term that begins at `offset`. After an unclean election, the offsets from there on belong to new
@@ -119,7 +175,7 @@ impl Marks {
     /// such elections, and must not be read before the rewrite at `trimmed_to`.
     pub(super) fn begin_term(&mut self, topic: Uuid, offset: i64) {
         if topic != METADATA_TOPIC_ID {
-            self.trimmed_to = self.trimmed_to.min(offset).max(self.log_start);
+            self.cancel_trim_above(offset);
         }
     }
 
@@ -128,11 +184,12 @@ impl Marks {
         // The first records of an open transaction may have been deleted, so never return less than the log start
         // offset.
         self.unstable
-            .map_or(self.high_watermark, |offset| offset.max(self.log_start).min(self.high_watermark))
+            .map_or(self.high_watermark, |offset| offset.max(self.log_start()).min(self.high_watermark))
     }
 
     pub(super) fn take_snapshot(
         &mut self,
+        log: &Log,
         log_id: Option<LogId>,
         next_offset: i64,
         members: Members,
@@ -142,6 +199,10 @@ impl Marks {
             membership: members,
             next_offset,
             log_start: self.trimmed_to,
+            released: self.has_released().then(|| Released {
+                log_start: self.deleted_to,
+                epochs: self.epochs_in(log, self.deleted_to..next_offset),
+            }),
             producers: Bytes::new(),
         };
         self.snapshot = Some(contents.clone());

@@ -77,6 +77,7 @@ impl Partition {
             hibernation: Default::default(),
             damage: Default::default(),
             restart: Default::default(),
+            remote: Default::default(),
         })
     }
 
@@ -118,7 +119,11 @@ fn recovered(
     let mut marks = Marks::new(state, applied);
     if let Some(snapshot) = &snapshot {
         marks.membership = snapshot.membership.clone();
-        marks.trim_to(snapshot.log_start);
+        // Installing a snapshot raises the stored log start offset to the purge point, although nothing is deleted.
+        if snapshot.released.is_some() && state.floor.is_some_and(|(_, offset)| state.log_start <= offset) {
+            marks.deleted_to = 0;
+        }
+        marks.follow_snapshot(snapshot);
     }
     // A Raft membership takes effect as soon as it is in the log, committed or not.
     let mut voters: BTreeSet<u64> = marks.membership.voter_ids().collect();
@@ -132,6 +137,7 @@ fn recovered(
                 }
             }
             Payload::Trim { log_start } if is_applied => marks.trim_to(log_start),
+            Payload::Release { local_start } if is_applied => marks.release_to(local_start),
             Payload::Blank if is_applied => marks.begin_term(state.topic_id, control.offset),
             _ => {}
         }
@@ -142,10 +148,10 @@ fn recovered(
         (Some(applied), _) => boundary_at(log, applied.index)?.next_offset,
         (None, _) => 0,
     };
-    marks.log_start = marks.trimmed_to.min(marks.high_watermark);
+    marks.local_start = marks.trimmed_to.min(marks.high_watermark);
     marks.snapshot = snapshot;
     marks.alone = voters == BTreeSet::from([state.replica.0]);
-    log.set_log_start(marks.log_start);
+    log.set_log_start(marks.local_start);
     let producers = match applied {
         Some(applied) => {
             let at = Boundary { log_id: applied, next_offset: marks.high_watermark };

@@ -141,7 +141,7 @@ impl Partition {
     /// The last applied entry and the log start, for the checkpoint.
     pub(crate) fn checkpoint_marks(&self) -> (Option<LogId>, i64) {
         let marks = lock(&self.marks);
-        (marks.applied, marks.log_start)
+        (marks.applied, marks.log_start())
     }
 
     /// Called before a vote is saved. If the vote ends this replica's leadership, the replica stops serving now,
@@ -190,7 +190,7 @@ impl Partition {
                 let followers = marks.membership.nodes().count().saturating_sub(1);
                 lock(&self.unsent).keep(log_id, batch, followers, self.host.lane.unsent_budget());
             }
-            marks.log_start
+            marks.log_start()
         };
         let Some(ticket) = ticket else { return Ok(()) };
         let appended = Appended {
@@ -318,8 +318,11 @@ impl Partition {
                     Payload::Skipped | Payload::Mirrored(_) => Applied::Nothing,
                     Payload::ResetProducers => {
                         producers.get_or_insert_with(|| lock(&self.producers)).committed_mut().reset();
-                        let Marks { high_watermark: base_offset, log_start, .. } = *marks;
-                        Applied::Appended(Appended { base_offset, log_start, log_append_time: -1 })
+                        Applied::Appended(Appended {
+                            base_offset: marks.high_watermark,
+                            log_start: marks.log_start(),
+                            log_append_time: -1,
+                        })
                     }
                     Payload::Blank => {
                         let offset = marks.high_watermark;
@@ -337,7 +340,11 @@ impl Partition {
                     }
                     Payload::Trim { log_start } => {
                         marks.trim_to(log_start);
-                        Applied::Trimmed(marks.log_start)
+                        Applied::Trimmed(marks.log_start())
+                    }
+                    Payload::Release { local_start } => {
+                        marks.release_to(local_start);
+                        Applied::Trimmed(marks.log_start())
                     }
                     Payload::Batch { batch, .. } | Payload::Copy { batch, .. } => self.apply_batch(
                         &mut marks,
@@ -355,8 +362,8 @@ impl Partition {
             if let Some(producers) = &producers {
                 marks.unstable = producers.first_unstable_offset();
             }
-            Invariants::offsets(marks.log_start, marks.high_watermark, self.log().next_offset())?;
-            self.log().set_log_start(marks.log_start);
+            Invariants::offsets(marks.local_start, marks.high_watermark, self.log().next_offset())?;
+            self.log().set_log_start(marks.local_start);
             if let Some(applied) = marks.applied {
                 self.log().applied(applied);
             }
@@ -430,10 +437,10 @@ impl Partition {
     ) -> Result<Applied, Violation> {
         marks.invariants.entry(log_id, header.crc)?;
         marks.high_watermark = header.next_offset();
-        marks.trim_to(marks.trimmed_to);
+        marks.release_to(marks.trimmed_to);
         let appended = Appended {
             base_offset: header.base_offset,
-            log_start: marks.log_start,
+            log_start: marks.log_start(),
             log_append_time: log_append_time(header),
         };
         if self.segment_ends.reach(header.base_offset) {
@@ -460,15 +467,15 @@ impl Partition {
         Ok(Applied::Appended(appended))
     }
 
-    /// Removes obsolete segments on a follower after a `Trim` entry has advanced the log start offset. On the leader,
+    /// Removes obsolete segments on a follower after an entry has advanced the local start offset. On the leader,
     /// `Partition::trim` removes them.
-    pub(crate) fn trimmed(self: &Arc<Self>, log_start: i64) {
+    pub(crate) fn trimmed(self: &Arc<Self>) {
         if matches!(lock(&self.marks).role, Role::Serving) {
             return;
         }
         let this = Arc::clone(self);
         self.host.lane.runtime().spawn(tasks::boxed(async move {
-            this.close_below(log_start);
+            this.close_below(this.log().log_start());
             this.release().await;
         }));
     }
@@ -537,7 +544,7 @@ impl Partition {
         let mut marks = lock(&self.marks);
         let (Boundary { log_id, next_offset }, members) = marks.boundary.take()?;
         let is_newer = marks.snapshot.as_ref().and_then(|snapshot| snapshot.log_id) < Some(log_id);
-        is_newer.then(|| marks.take_snapshot(Some(log_id), next_offset, members))
+        is_newer.then(|| marks.take_snapshot(&self.log(), Some(log_id), next_offset, members))
     }
 
     /// Takes a snapshot at the last applied entry. openraft requests this when it starts with a purged log and no
@@ -546,7 +553,7 @@ impl Partition {
         let mut marks = lock(&self.marks);
         let (applied, high_watermark) = (marks.applied, marks.high_watermark);
         let members = marks.membership.clone();
-        marks.take_snapshot(applied, high_watermark, members)
+        marks.take_snapshot(&self.log(), applied, high_watermark, members)
     }
 
     /// Persists the producer state as of `at`, the last entry of a Raft snapshot. That state cannot be rebuilt once the
@@ -655,8 +662,13 @@ impl Partition {
         marks.membership = contents.membership.clone();
         marks.high_watermark = marks.high_watermark.max(contents.next_offset);
         // The snapshot may skip the start of a term; see `Marks::begin_term`.
-        marks.trimmed_to = marks.log_start;
-        marks.trim_to(contents.log_start.max(self.log().log_start()));
+        marks.cancel_trim_above(0);
+        marks.follow_snapshot(&contents);
+        coverage::mark_if("a snapshot has released records", || marks.has_released());
+        match marks.has_released() {
+            true => marks.release_to(self.log().log_start()),
+            false => marks.trim_to(self.log().log_start()),
+        }
         marks.invariants.installed(contents.log_id);
         marks.snapshot = Some(contents);
     }

@@ -54,7 +54,9 @@ use super::{
     },
 };
 use crate::{
-    NodeOptions, Partition, ReplicationError, Worker, lock,
+    NodeOptions, Partition, ReplicationError, Worker,
+    archive::store::Store,
+    lock,
     metadata::{METADATA_REPLICAS, METADATA_TOPIC, METADATA_TOPIC_ID, MetadataImage, TopicInfo},
     node_progress::NodeProgress,
     raft::transport::Transport,
@@ -66,6 +68,8 @@ use crate::{
 pub(crate) const CHANGES_PER_START_MS: u64 = 1 << 20;
 
 pub(crate) struct Replicas {
+    /// `None` without tiered storage.
+    pub(crate) store: Option<Arc<Store>>,
     options: NodeOptions,
     pool: Arc<SegmentPool>,
     flusher: Arc<Flusher>,
@@ -199,6 +203,7 @@ impl Replicas {
         };
         let now_ms = (options.now)();
         Ok(Arc::new(Self {
+            store: options.tier.as_ref().map(|tier| Store::new(tier, &options.entropy)),
             leaving: Leaving::new(options.clone(), Arc::clone(&flusher)),
             options,
             pool,
@@ -466,6 +471,7 @@ impl Replicas {
                 max_batch_bytes: self.flusher.max_batch_bytes(),
                 restart_requests: self.restart_requests.clone(),
                 changes: Arc::clone(&self.changes),
+                store: self.store.clone(),
             },
         }
     }

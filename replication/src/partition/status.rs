@@ -59,6 +59,7 @@ impl Partition {
         let marks = lock(&self.marks);
         Ok(Offsets {
             log_start: applied.start,
+            local_start: marks.local_start.min(applied.end),
             last_stable: marks.last_stable().min(applied.end),
             high_watermark: applied.end,
             durable_end: marks.durable_end,
@@ -112,8 +113,8 @@ impl Partition {
             role => return Err(role.error().unwrap_or(ReplicationError::NotLeader)),
         }
         let is_installing = self.open_log().is_some_and(|log| log.floor() > marks.applied);
-        let is_whole = !is_installing && marks.trimmed_to <= marks.log_start;
-        Ok(is_whole.then_some(marks.log_start..marks.high_watermark))
+        let is_whole = !is_installing && marks.trimmed_to <= marks.local_start;
+        Ok(is_whole.then_some(marks.log_start()..marks.high_watermark))
     }
 
     /// For the metadata log: the offset at which the rewrite that begins at `log_start` ends. An image that is built

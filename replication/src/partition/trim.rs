@@ -1,4 +1,5 @@
-//! Moves the log start offset, for DeleteRecords and retention, and purges the segments below it.
+//! Moves the log start offset, for DeleteRecords and retention, and the local start offset, for tiered storage. Purges the
+//! segments below them.
 
 use std::sync::Arc;
 
@@ -37,7 +38,7 @@ impl Partition {
     }
 
     /// Like [`Partition::trim`], also on a mirrored topic.
-    pub(super) fn trim_unguarded(
+    pub(crate) fn trim_unguarded(
         self: &Arc<Self>,
         offset: i64,
     ) -> BoxFuture<'_, Result<i64, ReplicationError>> {
@@ -54,22 +55,44 @@ impl Partition {
             if offset <= log_start {
                 return Ok(log_start);
             }
-            let Some(raft_handle) = self.writable().await else { return Err(self.rejection()) };
-            self.close_below(offset);
-            let written = raft_handle.client_write(Proposal::Trim { log_start: offset }).await;
-            let log_start = match written.map(|response| response.data) {
-                Ok(Applied::Trimmed(log_start)) => log_start,
-                Ok(other) => {
-                    return Err(ReplicationError::Storage(format!("a trim was applied as {other:?}")));
-                }
-                Err(_) => {
-                    self.check(&raft_handle);
-                    return Err(self.rejection());
-                }
-            };
-            self.release().await;
-            Ok(log_start)
+            self.commit_start(Proposal::Trim { log_start: offset }, offset, None).await
         })
+    }
+
+    /// Makes all replicas delete their records below `local_start`. This leader must have written a manifest that lists
+    /// them in `epoch`.
+    pub(crate) async fn release_uploaded(
+        self: &Arc<Self>,
+        epoch: i32,
+        local_start: i64,
+    ) -> Result<(), ReplicationError> {
+        self.commit_start(Proposal::Release { local_start }, local_start, Some(epoch)).await.map(drop)
+    }
+
+    async fn commit_start(
+        self: &Arc<Self>,
+        proposal: Proposal,
+        offset: i64,
+        epoch: Option<i32>,
+    ) -> Result<i64, ReplicationError> {
+        let Some(raft_handle) = self.writable().await else { return Err(self.rejection()) };
+        if epoch.is_some() && epoch != Some(self.offsets()?.epoch) {
+            return Err(ReplicationError::NotLeader);
+        }
+        self.close_below(offset);
+        let written = raft_handle.client_write(proposal).await;
+        let log_start = match written.map(|response| response.data) {
+            Ok(Applied::Trimmed(log_start)) => log_start,
+            Ok(other) => {
+                return Err(ReplicationError::Storage(format!("a trim was applied as {other:?}")));
+            }
+            Err(_) => {
+                self.check(&raft_handle);
+                return Err(self.rejection());
+            }
+        };
+        self.release().await;
+        Ok(log_start)
     }
 
     /// Enforces time and size retention by advancing the log start offset. Returns what was removed.
@@ -96,7 +119,11 @@ impl Partition {
             }
             offsets => offsets?,
         };
-        let segments = self.log().segments();
+        let mut segments = self.log().segments();
+        // Without the manifest, only the local segments count. All that is released is older.
+        if let Some(manifest) = self.remote.manifest(offsets.epoch) {
+            segments.splice(..0, manifest.summaries(offsets.log_start..segments[0].base_offset));
+        }
         let unfinished = self.readers.take_unfinished();
         let end = offsets.high_watermark.min(if config.waits_for_groups() { unfinished } else { i64::MAX });
         let follows_source = config.follows_source_start();
@@ -105,8 +132,8 @@ impl Partition {
             false => retention_start(&segments, config, end, now_ms),
         };
         let mut within = None;
-        if is_urgent && !follows_source && self.log().is_divisible() {
-            let from = start(config).unwrap_or(0).max(offsets.log_start);
+        let from = start(config).unwrap_or(0).max(offsets.log_start);
+        if is_urgent && !follows_source && from >= offsets.local_start && self.log().is_divisible() {
             let config = config.clone();
             within = self.read_log(move |log| log.retention_within(from, &config, now_ms)).await.flatten();
         }
@@ -137,13 +164,14 @@ impl Partition {
         Ok(Some(expired))
     }
 
-    /// Takes over the leader's log start offset, as far as this follower has applied the log. On a full disk, the
+    /// Takes over the leader's start offsets, as far as this follower has applied the log. On a full disk, the
     /// follower rejects the batches before the `Trim` entry, and so would never get the entry that frees its space.
-    pub(crate) fn follow_log_start(&self, leader_start: i64) {
+    pub(crate) fn follow_log_start(&self, log_start: i64, local_start: i64) {
         let mut marks = lock(&self.marks);
-        let start = leader_start.min(marks.high_watermark);
-        marks.trim_to(start);
-        self.log().set_log_start(marks.log_start);
+        let applied = marks.high_watermark;
+        marks.trim_to(log_start.min(applied));
+        marks.release_to(local_start.min(applied));
+        self.log().set_log_start(marks.local_start);
     }
 
     /// Rolls the active segment if all its batches are below the new log start offset. Also rolls it after many trims
@@ -217,8 +245,14 @@ impl Partition {
         let applied = marks.applied?;
         let segments = self.log().segments();
         let kept =
-            segments.iter().position(|segment| segment.active || segment.end_offset > marks.log_start)?;
-        if kept == 0 {
+            segments.iter().position(|segment| segment.active || segment.end_offset > marks.local_start)?;
+        // Retention goes on trimming a log that is wholly released, and each checkpoint stores those entries.
+        let has_only_trims = || {
+            marks.has_released()
+                && segments[0].first_index.is_none()
+                && self.log().control_count() >= TRIMS_PER_SEGMENT.get()
+        };
+        if kept == 0 && !has_only_trims() {
             return None;
         }
         let next_offset = segments[kept].base_offset;

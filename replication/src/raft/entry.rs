@@ -16,6 +16,7 @@
 //!                     1 membership   u32 configs { u32 voters { u64 replica } }  u32 nodes { u64 replica }
 //!                     2 trim         i64 log start
 //!                     3 reset producers   -
+//!                     4 release      i64 local start
 //! ```
 
 use std::{
@@ -105,6 +106,10 @@ pub(crate) enum Proposal {
     Trim {
         log_start: i64,
     },
+    /// Advances the local start offset.
+    Release {
+        local_start: i64,
+    },
     Mirrored(Mirrored),
 }
 
@@ -134,6 +139,7 @@ impl fmt::Display for Proposal {
         match self {
             Self::Batch { batch, .. } => write!(f, "batch of {} bytes", batch.size()),
             Self::Trim { log_start } => write!(f, "trim to {log_start}"),
+            Self::Release { local_start } => write!(f, "release to {local_start}"),
             Self::Mirrored(write) => write!(f, "{write:?}"),
         }
     }
@@ -145,17 +151,13 @@ pub(crate) enum Applied {
     Nothing,
     /// Offset and log start of the appended batch.
     Appended(Appended),
-    /// The log start offset after applying a `Trim` entry.
+    /// The log start offset after applying a `Trim` or `Release` entry.
     Trimmed(i64),
 }
 
 impl Applied {
-    /// The new log start offset, if the applied entry was a `Trim`.
-    pub(crate) fn log_start(&self) -> Option<i64> {
-        match self {
-            Self::Trimmed(log_start) => Some(*log_start),
-            Self::Nothing | Self::Appended(_) => None,
-        }
+    pub(crate) fn is_trim(&self) -> bool {
+        matches!(self, Self::Trimmed(_))
     }
 }
 
@@ -167,6 +169,8 @@ pub(crate) enum Payload {
     Membership(Membership<u64, EmptyNode>),
     /// Advances the log start offset.
     Trim { log_start: i64 },
+    /// Advances the local start offset. The records below it are in the bucket.
+    Release { local_start: i64 },
     /// Forgets all producers, but not the aborted transactions.
     ResetProducers,
     /// A mirror's write before it is appended. It is never sent or stored.
@@ -195,6 +199,7 @@ const KIND_BLANK: u8 = 0;
 const KIND_MEMBERSHIP: u8 = 1;
 const KIND_TRIM: u8 = 2;
 const KIND_RESET_PRODUCERS: u8 = 3;
+const KIND_RELEASE: u8 = 4;
 
 impl Payload {
     pub(crate) fn is_batch(&self) -> bool {
@@ -227,6 +232,9 @@ impl Payload {
                 out.put_i64(*log_start);
                 Some(out.freeze())
             }
+            Self::Release { local_start } => {
+                Some([&[CONTROL_VERSION, KIND_RELEASE], &local_start.to_be_bytes()[..]].concat().into())
+            }
             Self::ResetProducers => Some(Bytes::from_static(&[CONTROL_VERSION, KIND_RESET_PRODUCERS])),
             Self::Batch { .. } | Self::Copy { .. } | Self::Head(_) | Self::Mirrored(_) | Self::Skipped => {
                 None
@@ -249,6 +257,7 @@ impl Payload {
             KIND_BLANK => Ok(Self::Blank),
             KIND_RESET_PRODUCERS => Ok(Self::ResetProducers),
             KIND_MEMBERSHIP => Ok(Self::Membership(decode_membership(&mut bytes)?)),
+            KIND_RELEASE if bytes.remaining() == 8 => Ok(Self::Release { local_start: bytes.get_i64() }),
             KIND_TRIM if bytes.remaining() == 8 => Ok(Self::Trim { log_start: bytes.get_i64() }),
             _ => Err(malformed(&format!("control entry of kind {kind} with {} bytes", bytes.remaining()))),
         }
@@ -314,6 +323,7 @@ impl fmt::Display for Payload {
             Self::ResetProducers => f.write_str("reset of the producers"),
             Self::Mirrored(write) => write!(f, "{write:?}"),
             Self::Membership(membership) => write!(f, "membership {membership}"),
+            Self::Release { local_start } => write!(f, "release to {local_start}"),
             Self::Trim { log_start } => write!(f, "trim to {log_start}"),
             Self::Batch { batch, .. } | Self::Copy { batch, .. } => {
                 write!(f, "batch of {} bytes", batch.size())
@@ -336,6 +346,7 @@ impl RaftPayload for Payload {
         match data {
             Proposal::Batch { batch, ticket } => Self::Batch { batch, ticket },
             Proposal::Trim { log_start } => Self::Trim { log_start },
+            Proposal::Release { local_start } => Self::Release { local_start },
             Proposal::Mirrored(write) => Self::Mirrored(write),
         }
     }

@@ -2,11 +2,12 @@
 //! entries.
 //!
 //! ```text
-//!  u16 version = 1
+//!  u16 version = 1, or 2 if records are released
 //!  u8 has log id     u64 term   u64 index          the last entry covered
 //!  u8 has log id     u64 term   u64 index          of the membership
 //!  membership (as in a control entry)
-//!  i64 next offset   i64 log start
+//!  i64 next offset   i64 start of the local log
+//!  in version 2:     i64 log start   u32 epochs { i32 epoch   i64 offset }
 //! ```
 //! The producer state at that boundary is the `.snapshot` file of the segment that begins there.
 
@@ -18,7 +19,18 @@ use openraft::{SnapshotMeta, StoredMembership};
 
 use super::entry::{Committed, decode_membership, encode_membership, from_raft, to_raft};
 
-const VERSION: u16 = 1;
+const VERSION: u16 = 2;
+
+/// A snapshot is one record of the write-ahead log, so it keeps only this many epochs, the latest ones.
+const MAX_EPOCHS: usize = 4096;
+
+/// The part of a log that is only in the bucket.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Released {
+    pub(crate) log_start: i64,
+    /// The leader epochs before the snapshot's end, each with its first offset.
+    pub(crate) epochs: Vec<(i32, i64)>,
+}
 
 /// A membership with the entry that set it.
 pub(crate) type Members = StoredMembership<Committed, u64, openraft::EmptyNode>;
@@ -34,8 +46,9 @@ pub(crate) struct SnapshotContents {
     pub(crate) membership: Members,
     /// The first offset after the snapshot.
     pub(crate) next_offset: i64,
-    /// First readable offset.
+    /// The first readable offset of the local log.
     pub(crate) log_start: i64,
+    pub(crate) released: Option<Released>,
     /// The producer state as of `log_id`, in `.snapshot` format. This field is set only when the Raft snapshot is sent
     /// to another replica. On disk, the producer state is stored in a separate file.
     pub(crate) producers: Bytes,
@@ -48,12 +61,21 @@ impl SnapshotContents {
 
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(96);
-        out.put_u16(VERSION);
+        out.put_u16(if self.released.is_some() { VERSION } else { 1 });
         put_log_id(self.log_id, &mut out);
         put_log_id(self.membership.log_id().as_ref().map(from_raft), &mut out);
         encode_membership(self.membership.membership(), &mut out);
         out.put_i64(self.next_offset);
         out.put_i64(self.log_start);
+        if let Some(Released { log_start, epochs }) = &self.released {
+            let epochs = &epochs[epochs.len().saturating_sub(MAX_EPOCHS)..];
+            out.put_i64(*log_start);
+            out.put_u32(epochs.len() as u32);
+            for (epoch, offset) in epochs {
+                out.put_i32(*epoch);
+                out.put_i64(*offset);
+            }
+        }
         out.freeze()
     }
 
@@ -64,7 +86,7 @@ impl SnapshotContents {
         }
         let bytes = &mut bytes;
         let version = take(bytes, 2, Buf::get_u16)?;
-        if version != VERSION {
+        if !(1..=VERSION).contains(&version) {
             return Err(malformed(&format!("snapshot of version {version}, this binary reads {VERSION}")));
         }
         let log_id = get_log_id(bytes)?;
@@ -72,8 +94,17 @@ impl SnapshotContents {
         let membership = StoredMembership::new(set_by.map(to_raft), decode_membership(bytes)?);
         let next_offset = take(bytes, 8, Buf::get_i64)?;
         let log_start = take(bytes, 8, Buf::get_i64)?;
-        Ok(Some(Self { log_id, membership, next_offset, log_start, producers: Bytes::new() }))
+        let released = (version > 1).then(|| get_released(bytes)).transpose()?;
+        Ok(Some(Self { log_id, membership, next_offset, log_start, released, producers: Bytes::new() }))
     }
+}
+
+fn get_released(bytes: &mut &[u8]) -> io::Result<Released> {
+    let mut released = Released { log_start: take(bytes, 8, Buf::get_i64)?, epochs: Vec::new() };
+    for _ in 0..take(bytes, 4, Buf::get_u32)? {
+        released.epochs.push((take(bytes, 4, Buf::get_i32)?, take(bytes, 8, Buf::get_i64)?));
+    }
+    Ok(released)
 }
 
 fn put_log_id(log_id: Option<LogId>, out: &mut BytesMut) {

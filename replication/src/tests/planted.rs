@@ -20,6 +20,12 @@ pub(crate) enum Bug {
     UncommittedCovered,
     /// A node that is bootstrapping accepts the members of an existing cluster.
     NoBootstrapFence,
+    /// A manifest is replaced without `If-Match`.
+    ManifestWithoutCondition,
+    /// Records are released once they are stable, whether or not they are uploaded.
+    ReleaseBeforeUpload,
+    /// The upload of a compacted log continues across holes, in which tombstones were.
+    HolesIgnored,
 }
 
 thread_local!(static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) });

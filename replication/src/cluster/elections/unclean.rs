@@ -7,6 +7,9 @@
 //! ```
 //! An election that was interrupted leaves the partition offline, and is repeated from the start.
 //!
+//! The bucket of tiered storage is a candidate too. If it has records that the best replica lacks, that node gets a new
+//! replica, which is filled from the bucket. In `LeadAlone`, its ID has the highest bit set.
+//!
 //! ```text
 //!  LogEnds     { u64 replica }  ->  { u64 replica | u64 term | u64 index + 1 | i64 end offset | u8 corrupt | u32 sets { u32 voters { u64 } } }
 //!  LeadAlone   i64 metadata offset | { u64 replica }
@@ -15,7 +18,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -28,22 +31,36 @@ use openraft::{
     EmptyNode,
     raft::{AppendEntriesRequest, AppendEntriesResponse},
 };
+use tokio::sync::Semaphore;
 use uuid::Uuid;
 
 use crate::{
     Partition, ReplicationError,
+    archive::{Prefix, store::Stored},
     cluster::placement::Plan,
     context::NodeContext,
     controller::Controller,
+    lock,
     membership::Membership,
     metadata::{MetadataError, NO_REPLICA, TopicInfo},
     partition::{Health, election::UNCLEAN_EPOCH_STEP},
     peers::{Failure, NodeRequest, TIMEOUT, unreachable},
     raft::entry::{Payload, RaftEntry, to_raft, vote_to_raft},
+    tasks,
 };
 
 /// Timeout for the winner to become leader.
 const LEAD_TIMEOUT: Duration = Duration::from_secs(60);
+const FROM_BUCKET: u64 = 1 << 63;
+/// How many replicas of a node are filled from the bucket at once.
+pub(crate) const CONCURRENT_FILLS: usize = 32;
+
+#[derive(Clone, Copy)]
+pub(crate) struct Mode {
+    /// Only report what would happen.
+    pub(crate) is_preview: bool,
+    pub(crate) ignores_bucket: bool,
+}
 
 /// Whether an unclean election loses records acknowledged with `acks=all`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,6 +81,8 @@ pub struct UncleanElection {
     /// The new leader's log end offset.
     pub end_offset: i64,
     pub loss: Loss,
+    /// Whether the partition continues from the bucket, which is ahead of all online replicas.
+    pub is_from_bucket: bool,
 }
 
 /// Why no unclean election is held.
@@ -181,6 +200,30 @@ pub(crate) async fn lead_alone(partition: &Arc<Partition>) -> Result<(), Replica
     partition.serving().await
 }
 
+/// The manifests of these partitions. None are needed without an archive, or in a clone, whose log is its own.
+pub(crate) async fn manifests(
+    context: &NodeContext,
+    partitions: &[(Uuid, i32)],
+) -> Result<HashMap<(Uuid, i32), Stored>, ReplicationError> {
+    let mut found = HashMap::new();
+    if !context.metadata().owns_archive() || partitions.is_empty() {
+        return Ok(found);
+    }
+    let load = async {
+        let archive = context.archive()?;
+        archive.marker().await?;
+        for partitions in partitions.chunks(CONCURRENT_FILLS) {
+            let prefixes = partitions.iter().map(|&(topic, partition)| Prefix { topic, partition });
+            let loads = Vec::from_iter(prefixes.map(|it| archive.manifest_or_rebuilt(it)));
+            for (key, stored) in partitions.iter().zip(join_all(loads).await) {
+                found.insert(*key, stored?);
+            }
+        }
+        Ok(found)
+    };
+    load.await.map_err(|error: ReplicationError| ReplicationError::Rejected(format!("the bucket may have later records than the replicas ({error}). Try again, or pass --ignore-bucket")))
+}
+
 /// Runs both sides of an unclean election: the controller's side, and the side of a node that hosts a candidate
 /// replica.
 pub(crate) struct UncleanElections {
@@ -189,6 +232,9 @@ pub(crate) struct UncleanElections {
     controller: Arc<Controller>,
     /// How many unclean elections this node has held as the controller.
     held: AtomicU64,
+    /// The local replicas that are being filled from the bucket.
+    filling: Arc<Mutex<BTreeSet<ReplicaId>>>,
+    fills: Arc<Semaphore>,
 }
 
 impl UncleanElections {
@@ -202,6 +248,8 @@ impl UncleanElections {
             membership: Arc::clone(membership),
             controller: Arc::clone(controller),
             held: Default::default(),
+            filling: Arc::default(),
+            fills: Arc::new(Semaphore::new(CONCURRENT_FILLS)),
         })
     }
 
@@ -220,6 +268,10 @@ impl UncleanElections {
             let (log, is_corrupt) = (partition.log(), partition.health() == Health::Corrupt);
             let mut voter_sets = partition.voter_sets();
             voter_sets.retain(|voters| !voters.is_empty());
+            if lock(&self.filling).contains(&replica) {
+                // It will lead. Another election would start its download again.
+                voter_sets = vec![BTreeSet::from([replica.0])];
+            }
             put_log_end(
                 &mut out,
                 replica,
@@ -238,6 +290,8 @@ impl UncleanElections {
         let image = self.context.metadata();
         let replicas: Vec<_> = std::iter::from_fn(|| request.try_get_u64().ok()).collect();
         let led = replicas.into_iter().map(async |replica| {
+            let is_from_bucket = replica & FROM_BUCKET != 0;
+            let replica = replica & !FROM_BUCKET;
             let partition =
                 self.context.replicas.by_replica(ReplicaId(replica)).ok_or(ReplicationError::TopicDeleted)?;
             let topic =
@@ -247,9 +301,37 @@ impl UncleanElections {
             if others.map(ReplicaId).any(|voter| topic.replicas_of(partition.index()).contains(&voter)) {
                 return Ok(());
             }
-            lead_alone(&partition).await
+            match is_from_bucket {
+                true => self.lead_from_bucket(partition).await,
+                false => lead_alone(&partition).await,
+            }
         });
         join_all(led).await.into_iter().collect()
+    }
+
+    /// Goes on if the request times out.
+    async fn lead_from_bucket(&self, partition: Arc<Partition>) -> Result<(), ReplicationError> {
+        let archive = self.context.archive()?;
+        if !lock(&self.filling).insert(partition.replica()) {
+            return Err(ReplicationError::NotLeader);
+        }
+        let filling = Arc::clone(&self.filling);
+        let fills = Arc::clone(&self.fills);
+        let led = tasks::spawn(async move {
+            let _turn = fills.acquire().await;
+            let led = async {
+                partition
+                    .fill_from(&archive, &archive.manifest_or_rebuilt(partition.prefix()).await?)
+                    .await?;
+                lead_alone(&partition).await
+            };
+            let led = led.await;
+            lock(&filling).remove(&partition.replica());
+            led.inspect_err(
+                |error| tracing::error!(?partition, %error, "the unclean election must be repeated"),
+            )
+        });
+        led.await.unwrap_or(Err(ReplicationError::Stopping))
     }
 
     /// Sends each node, possibly including this one, a request consisting of `head` followed by that node's replica
@@ -287,17 +369,16 @@ impl UncleanElections {
         .collect()
     }
 
-    /// Runs an unclean election for each given partition that has lost its majority. If `preview` is true, only reports
-    /// what would happen.
+    /// Runs an unclean election for each given partition that has lost its majority.
     pub(crate) async fn elect_unclean(
         self: &Arc<Self>,
         partitions: Vec<(Uuid, i32)>,
-        preview: bool,
+        mode: Mode,
     ) -> Vec<Result<UncleanElection, NotElected>> {
         let (unclean, count) = (Arc::clone(self), partitions.len());
         let held = self
             .controller
-            .run_to_completion(async move { unclean.hold_unclean_elections(partitions, preview).await })
+            .run_to_completion(async move { unclean.hold_unclean_elections(partitions, mode).await })
             .await;
         held.unwrap_or_else(|error| vec![Err(error.into()); count])
     }
@@ -305,8 +386,10 @@ impl UncleanElections {
     async fn hold_unclean_elections(
         &self,
         partitions: Vec<(Uuid, i32)>,
-        preview: bool,
+        mode: Mode,
     ) -> Result<Vec<Result<UncleanElection, NotElected>>, MetadataError> {
+        // Before the lock, so that a bucket that hangs holds up no other change of the metadata.
+        let uploaded = manifests(&self.context, if mode.ignores_bucket { &[] } else { &partitions }).await;
         let change_lock = self.controller.change_lock().await?;
         let (image, down) = (self.context.metadata(), BTreeSet::clone(&self.membership.down_nodes()));
         let known = |(topic, index): (Uuid, i32)| {
@@ -333,7 +416,9 @@ impl UncleanElections {
             &image,
             image.brokers.keys().copied().filter(|it| self.membership.is_alive(*it)).collect(),
         );
-        let (mut winners, mut names) = (BTreeSet::new(), Vec::new());
+        let mut chosen_replicas = BTreeSet::new();
+        let mut winners = Vec::new();
+        let mut names = Vec::new();
         let mut elect = |(topic, index): (&Arc<TopicInfo>, i32)| {
             let silent: Vec<i32> =
                 placed(topic, index).iter().map(|it| it.0).filter(|it| !responding.contains(it)).collect();
@@ -350,14 +435,25 @@ impl UncleanElections {
             }
             let (winner, end, loss) = chosen?;
             let node = topic.node_of(index, winner).ok_or(MetadataError::UnknownTopic)?;
-            if winners.insert((node, winner)) {
+            let uploaded = uploaded.as_ref().map_err(|error| NotElected::Unavailable(error.to_string()))?;
+            // A replica without voters was being filled from the bucket, and may lack its last markers.
+            let own_end = if end.voter_sets.is_empty() { 0 } else { end.offset };
+            let ahead = uploaded.get(&(topic.id, index)).filter(|it| it.is_ahead_of(end.last, own_end));
+            if chosen_replicas.insert(winner) {
                 plan.keep_only(topic, index, winner, |replica| ends.contains_key(&replica));
+                let replaced = ahead.map(|_| plan.replace_winner(topic, index, winner, own_end > 0));
+                winners.push((node, replaced.map_or(winner, |it| ReplicaId(it.0 | FROM_BUCKET))));
                 names.push(format!("{}-{index}", topic.name));
             }
-            Ok(UncleanElection { node, end_offset: end.offset, loss })
+            Ok(UncleanElection {
+                node,
+                end_offset: ahead.map_or(end.offset, |it| it.manifest.end),
+                loss: ahead.map_or(loss, |_| Loss::Possible),
+                is_from_bucket: ahead.is_some(),
+            })
         };
         let results: Vec<_> = partitions.into_iter().map(|it| it.and_then(&mut elect)).collect();
-        if preview || winners.is_empty() {
+        if mode.is_preview || winners.is_empty() {
             return Ok(results);
         }
         self.controller.commit_and_reconcile(&change_lock, &plan.into_records()).await?;

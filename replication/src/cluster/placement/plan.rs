@@ -196,6 +196,20 @@ impl Plan {
         self.place(topic, index, &wanted);
     }
 
+    /// After `keep_only`: gives the winner's node a new, empty replica instead. Returns its ID.
+    pub(crate) fn replace_winner(
+        &mut self,
+        topic: &TopicInfo,
+        partition: i32,
+        winner: ReplicaId,
+        keeps_files: bool,
+    ) -> ReplicaId {
+        let new = ReplicaId(self.next);
+        self.next += 1;
+        self.planned(topic).replace_replica(partition, winner, new, keeps_files);
+        new
+    }
+
     /// The planned version of a topic.
     fn planned(&mut self, topic: &TopicInfo) -> &mut TopicInfo {
         self.records.entry(topic.id).or_insert_with(|| topic.clone())

@@ -67,8 +67,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     partition.fail(&violation.to_string());
                     return Err(io::Error::other(violation));
                 }
-                if let Some(log_start) = results.iter().rev().find_map(Applied::log_start) {
-                    partition.trimmed(log_start);
+                if results.iter().any(Applied::is_trim) {
+                    partition.trimmed();
                 }
                 for (responder, result) in responders.drain(..).zip(results.drain(..)) {
                     if let Some(responder) = responder {

@@ -42,6 +42,7 @@ impl Replicas {
         confirmation: Confirmation,
     ) -> Reconciled {
         self.transport.learn(image);
+        self.store.iter().for_each(|store| store.learn(image));
         self.throttle.set(image.move_rate(self.options.broker.id));
         self.throttle.pause(image.moves_are_paused());
         self.remove_unassigned(image, confirmation);

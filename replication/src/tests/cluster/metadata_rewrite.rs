@@ -121,7 +121,7 @@ fn a_part_of_a_rewrite_cannot_recover_a_cluster() {
         let mut options = options_on(member.disk.clone(), member.dir.path(), &Clock::new());
         options.broker.id = member.id;
         options.cluster_id = None;
-        recover(options, &Recovery { survivors: Vec::new(), new_cluster: None }).await
+        recover(options, &Recovery::default()).await
     });
     let error = result.map(drop).unwrap_err().to_string();
     assert!(error.contains("its metadata is incomplete"), "{error}");

@@ -334,6 +334,7 @@ fn again(request: &AppendEntriesRequest<TypeConfig>) -> Option<AppendEntriesRequ
         let payload = match payload {
             Payload::Blank => Payload::Blank,
             Payload::Membership(membership) => Payload::Membership(membership.clone()),
+            Payload::Release { local_start } => Payload::Release { local_start: *local_start },
             Payload::Trim { log_start } => Payload::Trim { log_start: *log_start },
             Payload::Copy { batch, appended_ms } => {
                 Payload::Copy { batch: batch.clone(), appended_ms: *appended_ms }

@@ -1,0 +1,221 @@
+//! Downloaded parts of objects, in bounded memory.
+//!
+//! Memory is reserved before a download, and freed when the last slice of it is dropped, so responses that are still
+//! being sent count too. Readers get memory in the order of their requests. Reading ahead gets only what they do not need.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use log_store::coverage;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::{ReplicationError, lock};
+
+/// How long a download is kept for the reader that asked for it, whoever else needs memory.
+const PIN_TIME: Duration = Duration::from_secs(5);
+/// Entries that nobody reads for this long are dropped. A download waits as long for memory.
+const IDLE_TIME: Duration = Duration::from_secs(30);
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The memory of an entry without its bytes.
+const ENTRY_BYTES: usize = 256;
+/// Beyond this many downloads that run, wait or have just failed, readers have to ask again.
+const MAX_DOWNLOADS: usize = 10_000;
+
+/// The random part of an object's name, and a position in the object.
+pub(crate) type Key = (u128, u64);
+
+/// In the order of eviction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    /// Read to its end.
+    Finished,
+    /// Read in part, or downloaded ahead of a reader.
+    Unfinished,
+    Pinned,
+}
+
+enum Entry {
+    Downloading { is_awaited: bool },
+    Ready { bytes: Bytes, rank: Rank, since: Instant },
+    Failed(ReplicationError),
+}
+
+#[derive(Default)]
+struct Entries {
+    all: BTreeMap<Key, Entry>,
+    ready: BTreeSet<(Rank, Instant, Key)>,
+}
+
+impl Entries {
+    fn set_rank(&mut self, key: Key, new: Rank) {
+        if let Some(Entry::Ready { rank, since, .. }) = self.all.get_mut(&key) {
+            self.ready.remove(&(*rank, *since, key));
+            *rank = new;
+            *since = Instant::now();
+            self.ready.insert((new, *since, key));
+        }
+    }
+}
+
+/// Reserved memory.
+pub(crate) struct Charge {
+    used: Arc<AtomicUsize>,
+    bytes: usize,
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.used.fetch_sub(self.bytes, Relaxed);
+    }
+}
+
+struct Charged {
+    bytes: Bytes,
+    _charge: Charge,
+}
+
+impl AsRef<[u8]> for Charged {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+pub(crate) struct Cache {
+    capacity: usize,
+    used: Arc<AtomicUsize>,
+    entries: Mutex<Entries>,
+    /// Held by the download that is next to get memory.
+    queue: tokio::sync::Mutex<()>,
+}
+
+impl Cache {
+    pub(super) fn new(capacity: usize) -> Self {
+        Self {
+            capacity,
+            used: Arc::default(),
+            entries: Mutex::default(),
+            queue: tokio::sync::Mutex::default(),
+        }
+    }
+
+    pub(crate) fn used(&self) -> usize {
+        self.used.load(Relaxed)
+    }
+
+    /// Returns `None` if the caller is to download the entry, and then to call [`Cache::complete`].
+    pub(crate) fn get(&self, key: Key) -> Option<Result<Bytes, ReplicationError>> {
+        let mut entries = lock(&self.entries);
+        entries.set_rank(key, Rank::Unfinished);
+        let downloads = entries.all.len() - entries.ready.len();
+        match entries.all.get_mut(&key) {
+            Some(Entry::Ready { bytes, .. }) => return Some(Ok(bytes.clone())),
+            Some(Entry::Failed(error)) => return Some(Err(error.clone())),
+            Some(Entry::Downloading { is_awaited }) => *is_awaited = true,
+            None if downloads >= MAX_DOWNLOADS => {}
+            None => {
+                entries.all.insert(key, Entry::Downloading { is_awaited: true });
+                return None;
+            }
+        }
+        Some(Err(ReplicationError::Downloading))
+    }
+
+    pub(crate) fn contains(&self, key: Key) -> bool {
+        lock(&self.entries).all.contains_key(&key)
+    }
+
+    /// Notes that a reader has reached the end of an entry.
+    pub(crate) fn finish(&self, key: Key) {
+        lock(&self.entries).set_rank(key, Rank::Finished);
+    }
+
+    /// Reserves memory for an entry that a reader waits for. One that is larger than the cache gets all of it.
+    pub(crate) async fn reserve(&self, bytes: usize) -> Result<Charge, ReplicationError> {
+        let reserved = async {
+            let _turn = self.queue.lock().await;
+            loop {
+                {
+                    let mut entries = lock(&self.entries);
+                    if self.evict(
+                        &mut entries,
+                        self.capacity.saturating_sub(bytes + ENTRY_BYTES),
+                        Rank::Pinned,
+                    ) {
+                        return self.charge(bytes);
+                    }
+                }
+                coverage::mark("a download waits for memory");
+                sleep(MEMORY_POLL_INTERVAL).await;
+            }
+        };
+        let reason =
+            "too many readers wait for downloads: the bucket is slow, or remote.log.cache.bytes is too low";
+        timeout(IDLE_TIME, reserved).await.map_err(|_| ReplicationError::Bucket(reason.to_owned()))
+    }
+
+    /// Begins the downloads of all of these entries, with their sizes, or of none.
+    pub(crate) fn reserve_ahead(&self, wanted: &[(Key, usize)]) -> Option<Vec<Charge>> {
+        let _turn = self.queue.try_lock().ok()?;
+        let bytes: usize = wanted.iter().map(|(_, bytes)| bytes + ENTRY_BYTES).sum();
+        let limit = (self.capacity - self.capacity / 4).checked_sub(bytes)?;
+        let mut entries = lock(&self.entries);
+        if wanted.iter().any(|(key, _)| entries.all.contains_key(key))
+            || !self.evict(&mut entries, limit, Rank::Finished)
+        {
+            return None;
+        }
+        entries.all.extend(wanted.iter().map(|(key, _)| (*key, Entry::Downloading { is_awaited: false })));
+        Some(wanted.iter().map(|(_, bytes)| self.charge(*bytes)).collect())
+    }
+
+    /// Ends a download. Readers get its failure until [`Cache::forget_failure`] is called.
+    pub(crate) fn complete(&self, key: Key, result: Result<(Bytes, Charge), ReplicationError>) {
+        let mut entries = lock(&self.entries);
+        let is_awaited = matches!(entries.all.get(&key), Some(Entry::Downloading { is_awaited: true }));
+        let entry = result.map_or_else(Entry::Failed, |(bytes, charge)| {
+            let rank = if is_awaited { Rank::Pinned } else { Rank::Unfinished };
+            let since = Instant::now();
+            entries.ready.insert((rank, since, key));
+            Entry::Ready { bytes: Bytes::from_owner(Charged { bytes, _charge: charge }), rank, since }
+        });
+        entries.all.insert(key, entry);
+    }
+
+    pub(crate) fn forget_failure(&self, key: Key) {
+        let mut entries = lock(&self.entries);
+        if matches!(entries.all.get(&key), Some(Entry::Failed(_))) {
+            entries.all.remove(&key);
+        }
+    }
+
+    pub(crate) fn drop_idle(&self) {
+        let Entries { all, ready } = &mut *lock(&self.entries);
+        let now = Instant::now();
+        ready.retain(|(_, since, key)| now < *since + IDLE_TIME || all.remove(key).is_none());
+    }
+
+    fn charge(&self, bytes: usize) -> Charge {
+        self.used.fetch_add(bytes + ENTRY_BYTES, Relaxed);
+        Charge { used: Arc::clone(&self.used), bytes: bytes + ENTRY_BYTES }
+    }
+
+    /// Evicts entries up to the rank `highest`. Returns whether at most `limit` bytes are in use then.
+    fn evict(&self, entries: &mut Entries, limit: usize, highest: Rank) -> bool {
+        while self.used() > limit {
+            let Some(&(rank, since, key)) = entries.ready.first() else { return false };
+            if rank > highest || rank == Rank::Pinned && since.elapsed() < PIN_TIME {
+                return false;
+            }
+            entries.ready.pop_first();
+            entries.all.remove(&key);
+        }
+        true
+    }
+}

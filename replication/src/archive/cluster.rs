@@ -1,0 +1,68 @@
+//! The body of the document `cluster`: the metadata from which a cluster is restored.
+//!
+//! ```text
+//!  i64 metadata offset | u32 deleted topics { id 16 | i64 time } | u32 records { u32 bytes | a metadata record }
+//! ```
+
+use bytes::{Buf, BufMut, Bytes};
+use log_store::config::LogConfig;
+use uuid::Uuid;
+
+use super::{Corrupt, get_list};
+use crate::metadata::{Configs, MetadataRecord};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ClusterBackup {
+    pub(crate) next_offset: i64,
+    /// The deleted topics that still have objects, each with the time at which it was first listed here.
+    pub(crate) deleted: Vec<(Uuid, i64)>,
+    /// The only settings of a single broker are the controller's `retention_defaults`.
+    pub(crate) records: Vec<MetadataRecord>,
+}
+
+impl ClusterBackup {
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut out = Vec::new();
+        out.put_i64(self.next_offset);
+        out.put_u32(self.deleted.len() as u32);
+        for (topic, since_ms) in &self.deleted {
+            out.put_u128(topic.as_u128());
+            out.put_i64(*since_ms);
+        }
+        out.put_u32(self.records.len() as u32);
+        for record in &self.records {
+            let record = record.encode();
+            out.put_u32(record.len() as u32);
+            out.put_slice(&record);
+        }
+        out.into()
+    }
+
+    pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, Corrupt> {
+        Ok(Self {
+            next_offset: bytes.try_get_i64()?,
+            deleted: get_list(&mut bytes, |it| Ok((Uuid::from_u128(it.try_get_u128()?), it.try_get_i64()?)))?,
+            records: get_list(&mut bytes, |it| {
+                let len = (it.try_get_u32()? as usize).min(it.len());
+                MetadataRecord::decode(&it.split_to(len)).map_err(|_| Corrupt("a newer release wrote it"))
+            })?,
+        })
+    }
+}
+
+/// The broker settings that decide which records are deleted. The configuration file may be lost with the cluster, and
+/// a restored one must not apply a week's retention to years of records.
+pub(crate) fn retention_defaults(defaults: &LogConfig) -> Configs {
+    let policy = match (defaults.cleanup_policy.compact, defaults.cleanup_policy.delete) {
+        (true, true) => "compact,delete",
+        (true, false) => "compact",
+        (false, true) => "delete",
+        (false, false) => "",
+    };
+    let bytes = defaults.retention_bytes.map_or(-1, u64::cast_signed);
+    let mut settings = Configs::new();
+    settings.insert("log.cleanup.policy".to_owned(), policy.to_owned());
+    settings.insert("log.retention.bytes".to_owned(), bytes.to_string());
+    settings.insert("log.retention.ms".to_owned(), defaults.retention_ms.unwrap_or(-1).to_string());
+    settings
+}

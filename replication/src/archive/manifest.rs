@@ -1,0 +1,149 @@
+//! The body of a partition's manifest: which objects hold its records.
+//!
+//! ```text
+//!  i64 log start | i64 end | i64 CRC of the last batch | i64 time of the trim | i64 time of the refresh | i64 compacted up to
+//!  u32 objects { a `Row` } | u32 epochs { i32 epoch | i64 offset } | u32 transactions { i64 producer | i16 epoch | u8 commits }
+//! ```
+//! An absent value is -1.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use bytes::{Buf, BufMut, Bytes};
+use log_store::{BatchHeader, batch::DELETE_HORIZON_BIT, segment::SegmentSummary};
+
+use super::{Corrupt, get_list, object::Row};
+
+/// The rows are contiguous, and cover `log_start..end`. The first may begin earlier.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Manifest {
+    /// A log start offset that the partition has committed.
+    pub(crate) log_start: i64,
+    pub(crate) end: i64,
+    /// See [`comparable_crc`].
+    pub(crate) last_crc: Option<u32>,
+    /// Since when the first object has had records below `log_start`.
+    pub(crate) trimmed_ms: Option<i64>,
+    /// When the log was last uploaded from its start, and how far it was compacted then.
+    pub(crate) refreshed_ms: i64,
+    pub(crate) compacted_upto: i64,
+    pub(crate) rows: Vec<Row>,
+    /// Each leader epoch with its first offset.
+    pub(crate) epochs: Vec<(i32, i64)>,
+    /// By producer ID, the transactions whose markers come after `end`.
+    pub(crate) cut: BTreeMap<i64, CutTransaction>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct CutTransaction {
+    pub(crate) producer_epoch: i16,
+    pub(crate) commits: bool,
+}
+
+/// Whether some of a batch's offsets have no record.
+pub(crate) fn has_holes(header: &BatchHeader) -> bool {
+    header.record_count <= header.last_offset_delta
+}
+
+/// A batch's CRC, unless compaction has changed the batch, which each replica does on its own.
+pub(crate) fn comparable_crc(header: &BatchHeader) -> Option<u32> {
+    (!has_holes(header) && header.attributes & DELETE_HORIZON_BIT == 0).then_some(header.crc)
+}
+
+impl Manifest {
+    pub(crate) fn empty_at(offset: i64) -> Self {
+        Self { log_start: offset, end: offset, ..Self::default() }
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.rows.iter().map(|row| row.bytes).sum()
+    }
+
+    pub(crate) fn last_epoch(&self) -> Option<i32> {
+        self.epochs.last().map(|(epoch, _)| *epoch)
+    }
+
+    /// The rows that overlap `range`.
+    pub(crate) fn rows_in(&self, range: Range<i64>) -> &[Row] {
+        let rows = &self.rows[self.rows.partition_point(|row| row.end <= range.start)..];
+        &rows[..rows.partition_point(|row| row.base.max(range.start) < range.end)]
+    }
+
+    /// Drops the objects below a committed log start offset.
+    pub(crate) fn trim_to(&mut self, log_start: i64, now_ms: i64) {
+        if log_start >= self.end {
+            *self = Self::empty_at(log_start);
+            return;
+        }
+        self.log_start = self.log_start.max(log_start);
+        let dropped = self.rows.drain(..self.rows.partition_point(|row| row.end <= log_start)).count();
+        let since_ms = self.trimmed_ms.filter(|_| dropped == 0).unwrap_or(now_ms);
+        self.trimmed_ms = self.rows.first().filter(|row| row.base < self.log_start).map(|_| since_ms);
+    }
+
+    /// The objects in `range` as retention sees them. The segments from `range.end` on are local, so an object that
+    /// reaches into them has no size: no record may count twice.
+    pub(crate) fn summaries(&self, range: Range<i64>) -> impl Iterator<Item = SegmentSummary> {
+        let end = range.end;
+        self.rows_in(range).iter().map(move |row| SegmentSummary {
+            base_offset: row.base,
+            end_offset: row.end.min(end),
+            first_index: Some(0),
+            size: if row.end <= end { row.bytes } else { 0 },
+            largest_timestamp: row.largest_timestamp,
+            last_append_ms: row.last_append_ms,
+            active: false,
+        })
+    }
+
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut out = Vec::new();
+        out.put_i64(self.log_start);
+        out.put_i64(self.end);
+        out.put_i64(self.last_crc.map_or(-1, i64::from));
+        out.put_i64(self.trimmed_ms.unwrap_or(-1));
+        out.put_i64(self.refreshed_ms);
+        out.put_i64(self.compacted_upto);
+        out.put_u32(self.rows.len() as u32);
+        self.rows.iter().for_each(|row| row.put(&mut out));
+        out.put_u32(self.epochs.len() as u32);
+        for (epoch, offset) in &self.epochs {
+            out.put_i32(*epoch);
+            out.put_i64(*offset);
+        }
+        out.put_u32(self.cut.len() as u32);
+        for (producer, transaction) in &self.cut {
+            out.put_i64(*producer);
+            out.put_i16(transaction.producer_epoch);
+            out.put_u8(transaction.commits.into());
+        }
+        out.into()
+    }
+
+    pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, Corrupt> {
+        let mut manifest = Self {
+            log_start: bytes.try_get_i64()?,
+            end: bytes.try_get_i64()?,
+            last_crc: u32::try_from(bytes.try_get_i64()?).ok(),
+            trimmed_ms: Some(bytes.try_get_i64()?).filter(|ms| *ms >= 0),
+            refreshed_ms: bytes.try_get_i64()?,
+            compacted_upto: bytes.try_get_i64()?,
+            rows: get_list(&mut bytes, Row::get)?,
+            epochs: get_list(&mut bytes, |it| Ok((it.try_get_i32()?, it.try_get_i64()?)))?,
+            cut: BTreeMap::new(),
+        };
+        for _ in 0..bytes.try_get_u32()? {
+            let producer = bytes.try_get_i64()?;
+            let transaction =
+                CutTransaction { producer_epoch: bytes.try_get_i16()?, commits: bytes.try_get_u8()? != 0 };
+            manifest.cut.insert(producer, transaction);
+        }
+        if manifest.is_contiguous() { Ok(manifest) } else { Err(Corrupt("its objects are not contiguous")) }
+    }
+
+    pub(crate) fn is_contiguous(&self) -> bool {
+        (0..=self.end).contains(&self.log_start)
+            && self.rows.first().map_or(self.end, |row| row.base) <= self.log_start
+            && self.rows.last().is_none_or(|row| row.end == self.end)
+            && self.rows.windows(2).all(|pair| pair[0].end == pair[1].base)
+    }
+}

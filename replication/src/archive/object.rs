@@ -1,0 +1,241 @@
+//! A data object: committed record batches, in blocks that are downloaded and checked one by one.
+//!
+//! ```text
+//!  header   u16 version = 1 | row | u32 CRC-32C
+//!  index    u32 blocks { i64 end offset | i64 largest timestamp | u32 bytes | u32 CRC-32C }
+//!           aborted transactions { i64 producer | i64 first offset | i64 offset of the marker } | u32 CRC-32C
+//!  blocks   whole batches, as in a segment
+//!
+//!  row      u32 generation | i32 epoch | u128 random | i64 base offset | i64 end offset | u64 bytes of the blocks
+//!           u32 bytes of the index | i64 largest timestamp | i64 time of the last append
+//! ```
+//! Readers take the row from the manifest. The header's copy lets a lost manifest be rebuilt.
+
+use std::{fmt, ops::Range};
+
+use bytes::{Buf, BufMut, Bytes};
+use log_store::{BatchHeader, batch::crc32c, producer_state::EndedTransaction};
+
+use super::{Corrupt, Prefix, get_list, seal, unseal};
+
+const VERSION: u16 = 1;
+pub(super) const HEADER_BYTES: u64 = 74;
+
+/// The last part of a data object's key. It is never used twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Name {
+    pub(crate) generation: u32,
+    pub(crate) epoch: i32,
+    pub(crate) random: u128,
+}
+
+impl Name {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let mut parts = text.split('-');
+        let name = Self {
+            generation: parts.next()?.parse().ok()?,
+            epoch: parts.next()?.parse().ok()?,
+            random: u128::from_str_radix(parts.next()?, 16).ok()?,
+        };
+        (name.to_string() == text).then_some(name)
+    }
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}-{:032x}", self.generation, self.epoch, self.random)
+    }
+}
+
+/// Describes an object. Only the offsets `base..end` count, although the object may have more.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Row {
+    pub(crate) name: Name,
+    pub(crate) base: i64,
+    pub(crate) end: i64,
+    pub(crate) bytes: u64,
+    index_bytes: u32,
+    pub(crate) largest_timestamp: i64,
+    pub(crate) last_append_ms: i64,
+}
+
+impl Row {
+    pub(crate) fn index_range(&self) -> Range<u64> {
+        HEADER_BYTES..HEADER_BYTES + u64::from(self.index_bytes)
+    }
+
+    pub(super) fn put(&self, out: &mut Vec<u8>) {
+        out.put_u32(self.name.generation);
+        out.put_i32(self.name.epoch);
+        out.put_u128(self.name.random);
+        out.put_i64(self.base);
+        out.put_i64(self.end);
+        out.put_u64(self.bytes);
+        out.put_u32(self.index_bytes);
+        out.put_i64(self.largest_timestamp);
+        out.put_i64(self.last_append_ms);
+    }
+
+    pub(super) fn get(bytes: &mut Bytes) -> Result<Self, Corrupt> {
+        let row = Self {
+            name: Name {
+                generation: bytes.try_get_u32()?,
+                epoch: bytes.try_get_i32()?,
+                random: bytes.try_get_u128()?,
+            },
+            base: bytes.try_get_i64()?,
+            end: bytes.try_get_i64()?,
+            bytes: bytes.try_get_u64()?,
+            index_bytes: bytes.try_get_u32()?,
+            largest_timestamp: bytes.try_get_i64()?,
+            last_append_ms: bytes.try_get_i64()?,
+        };
+        let is_valid = (0..row.end).contains(&row.base) && row.bytes <= u32::MAX.into();
+        if is_valid { Ok(row) } else { Err(Corrupt("it describes an impossible object")) }
+    }
+
+    pub(crate) fn from_header(key: &str, bytes: &Bytes) -> Result<Self, Corrupt> {
+        let mut bytes = unseal(key, bytes)?;
+        if bytes.try_get_u16()? == VERSION {
+            Self::get(&mut bytes)
+        } else {
+            Err(Corrupt("a newer release wrote it"))
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Block {
+    pub(crate) end: i64,
+    pub(crate) largest_timestamp: i64,
+    pub(crate) bytes: usize,
+    crc: u32,
+    /// Within the object.
+    pub(crate) position: u64,
+}
+
+impl Block {
+    /// Takes this block from the front of downloaded bytes.
+    pub(crate) fn take(&self, bytes: &mut Bytes) -> Result<Bytes, Corrupt> {
+        let taken = bytes.split_to(self.bytes.min(bytes.len()));
+        let is_valid = taken.len() == self.bytes && crc32c(&taken) == self.crc;
+        if is_valid { Ok(taken) } else { Err(Corrupt("the checksum of a block does not match")) }
+    }
+}
+
+/// The headers of the batches in a checked block.
+pub(crate) fn headers(mut block: &[u8]) -> impl Iterator<Item = BatchHeader> {
+    std::iter::from_fn(move || {
+        let header = BatchHeader::parse(block).ok()?;
+        block = block.get(header.size()..)?;
+        Some(header)
+    })
+}
+
+pub(crate) struct Index {
+    pub(crate) blocks: Vec<Block>,
+    aborted: Bytes,
+}
+
+impl Index {
+    /// Parses an index whose checksum has been checked and removed.
+    pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, Corrupt> {
+        let mut position = HEADER_BYTES + bytes.len() as u64 + 4;
+        let mut blocks = get_list(&mut bytes, |it| {
+            Ok(Block {
+                end: it.try_get_i64()?,
+                largest_timestamp: it.try_get_i64()?,
+                bytes: it.try_get_u32()? as usize,
+                crc: it.try_get_u32()?,
+                position: 0,
+            })
+        })?;
+        for block in &mut blocks {
+            block.position = position;
+            position += block.bytes as u64;
+        }
+        Ok(Self { blocks, aborted: bytes })
+    }
+
+    /// The blocks that overlap a range that is not empty.
+    pub(crate) fn blocks_in(&self, range: &Range<i64>) -> &[Block] {
+        let blocks = &self.blocks[self.blocks.partition_point(|it| it.end <= range.start)..];
+        &blocks[..blocks.len().min(blocks.partition_point(|it| it.end < range.end) + 1)]
+    }
+
+    /// The aborted transactions that overlap `range`, by their first offset.
+    pub(crate) fn aborted_in(&self, range: Range<i64>) -> impl Iterator<Item = EndedTransaction> {
+        let all = self.aborted.chunks_exact(24).map(|mut it| EndedTransaction {
+            producer_id: it.get_i64(),
+            first_offset: it.get_i64(),
+            last_offset: it.get_i64(),
+        });
+        all.take_while(move |it| it.first_offset < range.end).filter(move |it| it.last_offset >= range.start)
+    }
+}
+
+/// An object in memory.
+#[derive(Default)]
+pub(crate) struct Draft {
+    pub(crate) offsets: Range<i64>,
+    pub(crate) last_append_ms: i64,
+    pub(crate) aborted: Vec<EndedTransaction>,
+    blocks: Vec<(Block, Bytes)>,
+}
+
+impl Draft {
+    /// Adds whole batches as one block.
+    pub(crate) fn push(&mut self, batches: Bytes) {
+        let mut block =
+            Block { end: 0, largest_timestamp: -1, bytes: batches.len(), crc: crc32c(&batches), position: 0 };
+        for header in headers(&batches) {
+            block.end = header.next_offset();
+            if header.record_count > 0 {
+                block.largest_timestamp = block.largest_timestamp.max(header.max_timestamp);
+            }
+        }
+        self.blocks.push((block, batches));
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.blocks.iter().map(|(block, _)| block.bytes).sum()
+    }
+
+    pub(crate) fn finish(self, prefix: Prefix, name: Name) -> (Row, Vec<Bytes>) {
+        let key = prefix.object(name);
+        let mut index = Vec::new();
+        index.put_u32(self.blocks.len() as u32);
+        for (block, _) in &self.blocks {
+            index.put_i64(block.end);
+            index.put_i64(block.largest_timestamp);
+            index.put_u32(block.bytes as u32);
+            index.put_u32(block.crc);
+        }
+        for transaction in &self.aborted {
+            index.put_i64(transaction.producer_id);
+            index.put_i64(transaction.first_offset);
+            index.put_i64(transaction.last_offset);
+        }
+        let index = seal(&key, index);
+        let row = Row {
+            name,
+            base: self.offsets.start,
+            end: self.offsets.end,
+            bytes: self.bytes() as u64,
+            index_bytes: index.len() as u32,
+            largest_timestamp: self
+                .blocks
+                .iter()
+                .map(|(block, _)| block.largest_timestamp)
+                .max()
+                .unwrap_or(-1),
+            last_append_ms: self.last_append_ms,
+        };
+        let mut header = VERSION.to_be_bytes().to_vec();
+        row.put(&mut header);
+        let mut parts = vec![seal(&key, header), index];
+        assert_eq!(parts[0].len() as u64, HEADER_BYTES, "the size of an object's header has changed");
+        parts.extend(self.blocks.into_iter().map(|(_, batches)| batches));
+        (row, parts)
+    }
+}

@@ -1,0 +1,299 @@
+//! A node's requests to the bucket. They are counted, limited in number, and their errors name the object.
+
+use std::{
+    ops::Range,
+    sync::{Arc, Mutex},
+};
+
+use bytes::Bytes;
+use tokio::sync::Semaphore;
+use uuid::Uuid;
+
+use super::{
+    MARKER, Prefix,
+    cache::Cache,
+    document::{Document, Writer},
+    manifest::Manifest,
+    object::{Block, Index, Name, Row},
+    unseal,
+};
+use crate::{
+    ReplicationError,
+    bucket::{BucketError, Condition, Listing, TierOptions},
+    lock,
+    metadata::{ArchiveInfo, MetadataImage},
+    tasks,
+};
+
+/// For reads and for other requests, each. A request's deadline should not run while it waits for its turn.
+const CONCURRENT_REQUESTS: usize = 32;
+
+/// A node's requests since it started, without the client's own retries.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Traffic {
+    pub puts: u64,
+    pub gets: u64,
+    pub lists: u64,
+    pub deletes: u64,
+    pub failures: u64,
+    pub uploaded_bytes: u64,
+    pub downloaded_bytes: u64,
+}
+
+pub(crate) struct Store {
+    pub(crate) options: TierOptions,
+    entropy: Arc<dyn Fn() -> u64 + Send + Sync>,
+    info: Mutex<Option<ArchiveInfo>>,
+    traffic: Mutex<Traffic>,
+    reads: Semaphore,
+    others: Semaphore,
+    pub(crate) blocks: Cache,
+    /// Blocks must not evict the indexes by which they are found.
+    pub(crate) indexes: Cache,
+}
+
+impl Store {
+    pub(crate) fn new(options: &TierOptions, entropy: &Arc<dyn Fn() -> u64 + Send + Sync>) -> Arc<Self> {
+        let index_bytes = options.cache_bytes / 8;
+        Arc::new(Self {
+            options: options.clone(),
+            entropy: Arc::clone(entropy),
+            info: Mutex::default(),
+            traffic: Mutex::default(),
+            reads: Semaphore::new(CONCURRENT_REQUESTS),
+            others: Semaphore::new(CONCURRENT_REQUESTS),
+            blocks: Cache::new(options.cache_bytes - index_bytes),
+            indexes: Cache::new(index_bytes),
+        })
+    }
+
+    pub(crate) fn learn(&self, image: &MetadataImage) {
+        lock(&self.info).clone_from(&image.archive);
+    }
+
+    pub(crate) fn traffic(&self) -> Traffic {
+        *lock(&self.traffic)
+    }
+
+    pub(crate) fn random(&self) -> u128 {
+        u128::from((self.entropy)()) << 64 | u128::from((self.entropy)())
+    }
+
+    /// The archives in the bucket, of any cluster.
+    pub(crate) async fn archives(self: &Arc<Self>) -> Result<Vec<Archive>, ReplicationError> {
+        let listing =
+            self.options.bucket.list("").await.map_err(|it| self.failed("list", &self.options.url, &it))?;
+        let ids = listing.directories.iter().filter_map(|name| name.parse().ok());
+        Ok(ids.map(|id| Archive { store: Arc::clone(self), id }).collect())
+    }
+
+    fn failed(&self, action: &str, key: &str, error: &BucketError) -> ReplicationError {
+        lock(&self.traffic).failures += 1;
+        ReplicationError::Bucket(format!("cannot {action} {key}: {error}"))
+    }
+}
+
+/// A manifest as it is in the bucket. A missing one is empty.
+#[derive(Clone)]
+pub(crate) struct Stored {
+    pub(crate) manifest: Arc<Manifest>,
+    pub(crate) writer: Writer,
+    /// The condition of the write that replaces it.
+    pub(crate) condition: Condition,
+}
+
+impl Stored {
+    pub(crate) fn exists(&self) -> bool {
+        self.condition != Condition::Absent
+    }
+
+    pub(crate) fn decode(
+        key: &str,
+        bytes: Option<Bytes>,
+        condition: Condition,
+    ) -> Result<Self, ReplicationError> {
+        let Some(bytes) = bytes else {
+            return Ok(Self { manifest: Arc::default(), writer: Writer::default(), condition });
+        };
+        let Document { writer, body, .. } = Document::decode(key, &bytes).map_err(|it| it.of(key))?;
+        Ok(Self { manifest: Arc::new(Manifest::decode(body).map_err(|it| it.of(key))?), writer, condition })
+    }
+}
+
+/// One cluster's part of the bucket. Keys are relative to it.
+#[derive(Clone)]
+pub(crate) struct Archive {
+    pub(crate) store: Arc<Store>,
+    pub(crate) id: Uuid,
+}
+
+impl Archive {
+    /// The archive that the metadata names.
+    pub(crate) fn current(store: Option<&Arc<Store>>) -> Result<Self, ReplicationError> {
+        let unusable = |reason: &str| ReplicationError::Bucket(reason.to_owned());
+        let store = store.ok_or_else(|| unusable("this node has no remote.log.storage.url"))?;
+        let info = lock(&store.info);
+        let info = info.as_ref().ok_or_else(|| unusable("the controller has not created the archive yet"))?;
+        let url = &store.options.url;
+        // A directory can be mounted or moved anywhere. The marker tells whether it is the right one.
+        if info.url != *url && !(info.url.starts_with("file:") && url.starts_with("file:")) {
+            return Err(unusable(&format!(
+                "remote.log.storage.url is {url}, but the cluster's archive is in {}, and cannot be moved",
+                info.url
+            )));
+        }
+        Ok(Self { store: Arc::clone(store), id: info.id })
+    }
+
+    fn path(&self, key: &str) -> String {
+        if key.is_empty() { self.id.to_string() } else { format!("{}/{key}", self.id) }
+    }
+
+    /// Returns the condition for replacing what was written.
+    pub(crate) async fn put(
+        &self,
+        key: &str,
+        parts: Vec<Bytes>,
+        condition: Condition,
+    ) -> Result<Condition, ReplicationError> {
+        let store = &self.store;
+        let _turn = store.others.acquire().await;
+        let bytes: usize = parts.iter().map(Bytes::len).sum();
+        lock(&store.traffic).puts += 1;
+        let path = self.path(key);
+        let version = store
+            .options
+            .bucket
+            .put(&path, parts, condition)
+            .await
+            .map_err(|it| store.failed("write", &path, &it))?;
+        lock(&store.traffic).uploaded_bytes += bytes as u64;
+        Ok(Condition::Matches(version))
+    }
+
+    /// Returns the object, if it exists, and the condition for replacing it.
+    pub(crate) async fn get(&self, key: &str) -> Result<(Option<Bytes>, Condition), ReplicationError> {
+        let store = &self.store;
+        let _turn = store.reads.acquire().await;
+        lock(&store.traffic).gets += 1;
+        let path = self.path(key);
+        match store.options.bucket.get(&path).await {
+            Ok((bytes, version)) => {
+                lock(&store.traffic).downloaded_bytes += bytes.len() as u64;
+                Ok((Some(bytes), Condition::Matches(version)))
+            }
+            Err(BucketError::NotFound) => Ok((None, Condition::Absent)),
+            Err(error) => Err(store.failed("read", &path, &error)),
+        }
+    }
+
+    pub(super) async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes, ReplicationError> {
+        let store = &self.store;
+        let _turn = store.reads.acquire().await;
+        lock(&store.traffic).gets += 1;
+        let path = self.path(key);
+        let bytes = store
+            .options
+            .bucket
+            .get_range(&path, range)
+            .await
+            .map_err(|it| store.failed("read", &path, &it))?;
+        lock(&store.traffic).downloaded_bytes += bytes.len() as u64;
+        Ok(bytes)
+    }
+
+    pub(crate) async fn list(&self, directory: &str) -> Result<Listing, ReplicationError> {
+        let store = &self.store;
+        let _turn = store.others.acquire().await;
+        lock(&store.traffic).lists += 1;
+        let path = self.path(directory);
+        store.options.bucket.list(&path).await.map_err(|it| store.failed("list", &path, &it))
+    }
+
+    pub(crate) async fn delete(&self, keys: &[String]) -> Result<(), ReplicationError> {
+        let store = &self.store;
+        for keys in keys.chunks(CONCURRENT_REQUESTS / 4) {
+            let _turn = store.others.acquire_many(keys.len() as u32).await;
+            lock(&store.traffic).deletes += keys.len() as u64;
+            let requests =
+                Vec::from_iter(keys.iter().map(|key| store.options.bucket.delete(&self.path(key))));
+            for (result, key) in futures_util::future::join_all(requests).await.into_iter().zip(keys) {
+                result.map_err(|it| store.failed("delete", &self.path(key), &it))?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn document(
+        &self,
+        key: &str,
+    ) -> Result<(Option<Document>, Condition), ReplicationError> {
+        let (bytes, condition) = self.get(key).await?;
+        let document = bytes.map(|bytes| Document::decode(key, &bytes)).transpose();
+        Ok((document.map_err(|it| it.of(key))?, condition))
+    }
+
+    pub(crate) async fn put_document(
+        &self,
+        key: &str,
+        document: &Document,
+        condition: Condition,
+    ) -> Result<Condition, ReplicationError> {
+        self.put(key, vec![document.encode(key, (self.store.entropy)())], condition).await
+    }
+
+    /// The generation in the archive's marker. Without the marker, a missing object proves nothing.
+    pub(crate) async fn marker(&self) -> Result<u32, ReplicationError> {
+        let (marker, _) = self.document(MARKER).await?;
+        marker.map(|it| it.writer.generation).ok_or_else(|| {
+            ReplicationError::Bucket(format!(
+                "{} lacks {}: the archive was deleted, or the nodes do not share this bucket",
+                self.store.options.url,
+                self.path(MARKER)
+            ))
+        })
+    }
+
+    pub(crate) async fn manifest(&self, prefix: Prefix) -> Result<Stored, ReplicationError> {
+        let key = prefix.manifest();
+        let (bytes, condition) = self.get(&key).await?;
+        Stored::decode(&key, bytes, condition)
+    }
+
+    /// A partition's data objects, whether or not the manifest lists them.
+    pub(crate) async fn objects(&self, prefix: Prefix) -> Result<Vec<Name>, ReplicationError> {
+        Ok(self.list(&prefix.directory()).await?.objects.iter().filter_map(|it| Name::parse(it)).collect())
+    }
+
+    /// The checked bytes for [`Index::decode`].
+    pub(crate) async fn index_bytes(&self, prefix: Prefix, row: &Row) -> Result<Bytes, ReplicationError> {
+        let key = prefix.object(row.name);
+        unseal(&key, &self.get_range(&key, row.index_range()).await?).map_err(|it| it.of(&key))
+    }
+
+    pub(crate) async fn index(&self, prefix: Prefix, row: &Row) -> Result<Index, ReplicationError> {
+        Index::decode(self.index_bytes(prefix, row).await?).map_err(|it| it.of(&prefix.object(row.name)))
+    }
+
+    /// Downloads consecutive blocks with one request, and checks each. They get allocations of their own, so that they
+    /// can be freed one by one.
+    pub(crate) async fn blocks(
+        &self,
+        key: String,
+        blocks: Vec<Block>,
+    ) -> Vec<Result<Bytes, ReplicationError>> {
+        let count = blocks.len();
+        let Some((first, last)) = blocks.first().zip(blocks.last()) else { return Vec::new() };
+        let mut bytes = match self.get_range(&key, first.position..last.position + last.bytes as u64).await {
+            Ok(bytes) => bytes,
+            Err(error) => return vec![Err(error); count],
+        };
+        let checked = tasks::spawn_blocking(move || {
+            let take = |block: &Block| {
+                Ok(Bytes::copy_from_slice(&block.take(&mut bytes).map_err(|it| it.of(&key))?))
+            };
+            blocks.iter().map(take).collect()
+        });
+        checked.await.unwrap_or_else(|_| vec![Err(ReplicationError::Stopping); count])
+    }
+}

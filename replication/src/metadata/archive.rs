@@ -1,0 +1,42 @@
+//! Where the cluster's tiered storage is, and who may write it.
+
+use log_store::ReplicaId;
+use uuid::Uuid;
+
+use super::{MetadataImage, TopicInfo};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ArchiveInfo {
+    /// Random, so that clusters can share a bucket even if they have the same cluster ID.
+    pub id: Uuid,
+    pub url: String,
+    /// The ID of the cluster that writes the archive. A clone of it only reads.
+    pub owner: String,
+    /// Each take-over raises this. It fences the former cluster's writers, whatever their leader epochs.
+    pub generation: u32,
+}
+
+impl TopicInfo {
+    /// Replaces a replica by an empty one on the same node, which is then filled from the bucket.
+    pub(crate) fn replace_replica(
+        &mut self,
+        partition: i32,
+        old: ReplicaId,
+        new: ReplicaId,
+        keeps_files: bool,
+    ) {
+        self.replicas[partition as usize].iter_mut().filter(|it| **it == old).for_each(|it| *it = new);
+        self.moves.added.remove(&old);
+        self.moves.added.insert(new);
+        if self.moves.leaving.remove(&old) {
+            self.moves.leaving.insert(new);
+        }
+        self.moves.abandoned.extend(keeps_files.then_some(old));
+    }
+}
+
+impl MetadataImage {
+    pub fn owns_archive(&self) -> bool {
+        self.archive.as_ref().is_some_and(|it| it.owner == self.cluster_id)
+    }
+}

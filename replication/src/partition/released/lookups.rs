@@ -1,0 +1,160 @@
+//! Lookups by time and by leader epoch, in the released and the local records as one log.
+
+use std::{cmp::Reverse, ops::Range, sync::Arc};
+
+use log_store::{
+    RecordBatch, TermStart, coverage,
+    leader_epochs::{self, end_offset_for},
+};
+
+use crate::{
+    Isolation, Offsets, Partition, ReplicationError,
+    archive::{
+        Corrupt,
+        object::{Block, Row},
+    },
+    lock,
+};
+
+/// A record's offset, timestamp and leader epoch.
+type Found = (i64, i64, i32);
+
+impl Partition {
+    /// The first record at or above `timestamp`: (offset, its timestamp, its leader epoch). Reads files: call it from a
+    /// blocking thread.
+    ///
+    /// # Errors
+    /// As [`Partition::read`].
+    pub fn offset_for_time(
+        self: &Arc<Self>,
+        timestamp: i64,
+        isolation: Isolation,
+    ) -> Result<Option<Found>, ReplicationError> {
+        let offsets = self.offsets()?;
+        for row in self.released_rows(offsets)?.iter().filter(|it| it.largest_timestamp >= timestamp) {
+            for block in self.blocks_of(row)?.iter().filter(|it| it.largest_timestamp >= timestamp) {
+                let mut found = None;
+                self.visit_times(row, block, timestamp, &mut |record| _ = found.get_or_insert(record))?;
+                if found.is_some() {
+                    coverage::mark("a released record is found by its time");
+                    return Ok(found);
+                }
+            }
+        }
+        let found = self.log().offset_for_time(timestamp, offsets.visible_to(isolation));
+        self.require_no_release_since(offsets)?;
+        found.map_err(|error| self.read_failed(error))
+    }
+
+    /// The first record with the largest timestamp: (offset, timestamp, leader epoch). Reads files.
+    ///
+    /// # Errors
+    /// As [`Partition::read`].
+    pub fn offset_of_max_timestamp(self: &Arc<Self>) -> Result<Option<Found>, ReplicationError> {
+        let offsets = self.offsets()?;
+        let found = self.log().offset_of_max_timestamp(offsets.high_watermark);
+        self.require_no_release_since(offsets)?;
+        let mut best = found.map_err(|error| self.read_failed(error))?;
+        let beats = |best: Option<Found>, timestamp: i64, offset: i64| {
+            best.map_or(timestamp >= 0, |best| (timestamp, Reverse(offset)) > (best.1, Reverse(best.0)))
+        };
+        // The largest timestamp of an object or a block is only a bound, because its record may have been deleted.
+        let mut rows = self.released_rows(offsets)?;
+        while let Some(row) = take_largest(&mut rows, |it| it.largest_timestamp)
+            && beats(best, row.largest_timestamp, row.base)
+        {
+            let mut blocks = self.blocks_of(&row)?;
+            while let Some(block) = take_largest(&mut blocks, |it| it.largest_timestamp)
+                && beats(best, block.largest_timestamp, block.end.min(row.end) - 1)
+            {
+                self.visit_times(&row, &block, best.map_or(0, |it| it.1), &mut |record| {
+                    if beats(best, record.1, record.0) {
+                        best = Some(record);
+                    }
+                })?;
+            }
+        }
+        Ok(best)
+    }
+
+    /// KIP-101: the largest epoch at or below `epoch` and its end offset; `None` if no such epoch is known.
+    ///
+    /// # Errors
+    /// [`ReplicationError::NotLeader`].
+    pub fn end_offset_for_epoch(&self, epoch: i32) -> Result<Option<(i32, i64)>, ReplicationError> {
+        let offsets = self.offsets()?;
+        if epoch == offsets.epoch {
+            return Ok(Some((epoch, offsets.log_end)));
+        }
+        Ok(end_offset_for(&self.all_terms(), offsets.log_end, epoch))
+    }
+
+    /// The leader epoch in which the record at `offset` was or will be written, if that is known.
+    pub fn epoch_at(&self, offset: i64) -> Option<i32> {
+        leader_epochs::epoch_of(&self.all_terms(), offset)
+    }
+
+    /// The leader epochs that have records in `range`, with their first offsets.
+    pub(crate) fn epochs_in(&self, range: Range<i64>) -> Vec<(i32, i64)> {
+        self.open_log().map(|log| lock(&self.marks).epochs_in(&log, range)).unwrap_or_default()
+    }
+
+    fn all_terms(&self) -> Vec<TermStart> {
+        self.open_log().map(|log| lock(&self.marks).all_terms(&log)).unwrap_or_default()
+    }
+
+    /// A search of the local log misses the records that were released meanwhile.
+    fn require_no_release_since(&self, before: Offsets) -> Result<(), ReplicationError> {
+        let marks = lock(&self.marks);
+        let is_overtaken = marks.has_released() && marks.local_start > before.local_start;
+        if is_overtaken { Err(ReplicationError::Downloading) } else { Ok(()) }
+    }
+
+    /// The objects with released records, cut to those.
+    fn released_rows(self: &Arc<Self>, offsets: Offsets) -> Result<Vec<Row>, ReplicationError> {
+        let range = offsets.log_start..offsets.local_start;
+        if range.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut rows = self.manifest(offsets.epoch, range.clone())?.rows_in(range.clone()).to_vec();
+        for row in &mut rows {
+            row.base = row.base.max(range.start);
+            row.end = row.end.min(range.end);
+        }
+        Ok(rows)
+    }
+
+    fn blocks_of(self: &Arc<Self>, row: &Row) -> Result<Vec<Block>, ReplicationError> {
+        Ok(self.object_index(&self.archive()?, row)?.blocks_in(&(row.base..row.end)).to_vec())
+    }
+
+    /// Visits the records of a block that have at least this timestamp.
+    fn visit_times(
+        self: &Arc<Self>,
+        row: &Row,
+        block: &Block,
+        timestamp: i64,
+        visit: &mut dyn FnMut(Found),
+    ) -> Result<(), ReplicationError> {
+        let corrupt = || Corrupt("a batch cannot be decoded").of(&self.prefix().object(row.name));
+        let mut bytes = self.block(&self.archive()?, row, &[*block])?;
+        while let Some(batch) = RecordBatch::take_first(&mut bytes).map_err(|_| corrupt())? {
+            if batch.max_timestamp() < timestamp {
+                continue;
+            }
+            let mut records = batch.stream().map_err(|_| corrupt())?;
+            while let Some(record) = records.next_offset_and_timestamp().transpose().map_err(|_| corrupt())? {
+                if record.timestamp >= timestamp && (row.base..row.end).contains(&record.offset) {
+                    visit((record.offset, record.timestamp, batch.leader_epoch()));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Removes the first of the items with the largest key.
+fn take_largest<T>(items: &mut Vec<T>, key: fn(&T) -> i64) -> Option<T> {
+    let at = (0..items.len()).rev().max_by_key(|at| key(&items[*at]))?;
+    Some(items.remove(at))
+}

@@ -1,0 +1,256 @@
+//! Tiered storage: leaders upload committed records, and replicas release their copies.
+//!
+//! ```text
+//!  log start        local start        uploaded end      last stable offset
+//!      ├─ only in the bucket ─┼─ in both ─┼─ only on the replicas ─┤
+//! ```
+//! 1. A record is released only after this leader has written a manifest that lists it.
+//! 2. A manifest lists only objects that exist. Objects are deleted only after a successful write of a manifest without them.
+//! 3. Only a committed `Trim`, a topic's settings or deletion, and an operator's reset remove offsets from the bucket.
+//!    Missing local state never does.
+//! 4. No byte from the bucket is served before its CRC is checked, and no fault of it looks like a deleted offset.
+//!
+//! Each partition that this node leads has an `uploader`. `keeper` checks the archive, and on the controller uploads the
+//! metadata. `resources` is what they share, and `pressure` finds full disks. Appends never wait for any of them.
+
+mod keeper;
+mod pressure;
+mod reports;
+mod resources;
+mod uploader;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, Weak, atomic::Ordering},
+    time::Duration,
+};
+
+use futures_util::future::BoxFuture;
+use log_store::ReplicaId;
+use tokio::sync::watch;
+
+pub use self::reports::{PartitionStatus, Reset, TierState, TierStatus, Verification};
+use self::{
+    keeper::Keeper,
+    pressure::Pressure,
+    resources::Resources,
+    uploader::{Handle, Round},
+};
+pub use crate::archive::store::Traffic;
+use crate::{
+    NodeFault, Partition, ReplicationError,
+    context::NodeContext,
+    controller::{Controller, client::ControllerClient},
+    lock,
+    membership::Membership,
+    tasks,
+};
+
+/// How often the uploaders look for work, unless the upload interval is shorter.
+const TICK: Duration = Duration::from_secs(1);
+
+type Pending<T> = BoxFuture<'static, Result<T, ReplicationError>>;
+
+/// A node's part in tiered storage.
+pub struct Tier {
+    resources: Arc<Resources>,
+    membership: Arc<Membership>,
+    keeper: Arc<Keeper>,
+    uploaders: Mutex<BTreeMap<ReplicaId, Arc<Handle>>>,
+    /// Ends all tasks when it is set or dropped. A request that hangs must not keep the data directory locked.
+    stopped: watch::Sender<bool>,
+}
+
+/// Runs until the node is dropped.
+pub(crate) async fn run_uploads(tier: Weak<Tier>) {
+    let mut pressure = Pressure::default();
+    while let Some(tier) = tier.upgrade().filter(|it| !*it.stopped.borrow()) {
+        let context = &tier.resources.context;
+        let mut pause = 5 * TICK;
+        if context.options.tier.is_some() || context.metadata().archive.is_some() {
+            pressure.update(context, &tier.membership).await;
+            tier.tick(&pressure);
+            pause = TICK.min(tier.resources.interval());
+        }
+        drop(tier);
+        tokio::time::sleep(pause).await;
+    }
+}
+
+impl Tier {
+    pub(crate) fn new(
+        context: &Arc<NodeContext>,
+        membership: &Arc<Membership>,
+        controller: &Arc<Controller>,
+        controller_client: &Arc<ControllerClient>,
+    ) -> Arc<Self> {
+        let resources = Resources::new(context, controller_client);
+        Arc::new(Self {
+            keeper: Keeper::new(&resources, controller),
+            resources,
+            membership: Arc::clone(membership),
+            uploaders: Mutex::default(),
+            stopped: watch::Sender::new(false),
+        })
+    }
+
+    /// Rejects a wrong URL. A cluster that has its archive starts even while the bucket is down.
+    pub(crate) async fn check_at_start(&self) -> Result<(), ReplicationError> {
+        let context = &self.resources.context;
+        let Some(options) = &context.options.tier else { return Ok(()) };
+        match &context.metadata().archive {
+            Some(archive) if archive.url == options.url => Ok(()),
+            Some(_) => context.archive()?.marker().await.map(drop),
+            None => options.bucket.check().await.map_err(|error| {
+                ReplicationError::Rejected(format!(
+                    "remote.log.storage.url={} cannot be used: {error}",
+                    options.url
+                ))
+            }),
+        }
+    }
+
+    pub(crate) fn stop(&self) {
+        self.stopped.send_replace(true);
+    }
+
+    /// This node's view. It makes no request.
+    pub fn status(&self) -> TierStatus {
+        let context = &self.resources.context;
+        let image = context.metadata();
+        let mut status = TierStatus {
+            archive: image.archive.clone(),
+            is_read_only: image.archive.is_some() && !image.owns_archive(),
+            traffic: context.replicas.store.as_ref().map(|it| it.traffic()).unwrap_or_default(),
+            ..self.keeper.status()
+        };
+        if image.archive.is_some() || context.options.tier.is_some() {
+            status.partitions.extend(self.led().iter().filter_map(|it| it.status(status.is_read_only)));
+        }
+        status
+    }
+
+    /// The memory that downloads use.
+    pub fn cache_bytes(&self) -> usize {
+        self.resources.context.replicas.store.as_ref().map_or(0, |it| it.blocks.used() + it.indexes.used())
+    }
+
+    /// The memory that uploads use.
+    pub fn upload_bytes(&self) -> usize {
+        self.resources.used_memory()
+    }
+
+    /// Uploads a partition up to `upto`, or its last stable offset if that is lower. Returns the uploaded end.
+    pub fn flush(&self, partition: &Arc<Partition>, upto: i64) -> Pending<i64> {
+        let handle = self.uploader(partition);
+        let keeper = Arc::clone(&self.keeper);
+        self.spawn(async move {
+            keeper.require_writable().await?;
+            handle?.flush(upto).await
+        })
+    }
+
+    /// On the controller: uploads the metadata.
+    pub fn flush_metadata(&self) -> Pending<()> {
+        let keeper = Arc::clone(&self.keeper);
+        self.spawn(async move { keeper.flush().await })
+    }
+
+    /// Checks a partition's manifest, and its objects from offset `from` on, for about two seconds.
+    pub fn verify(
+        &self,
+        partition: &Arc<Partition>,
+        from: i64,
+        reads_records: bool,
+    ) -> Pending<Verification> {
+        let handle = self.uploader(partition);
+        self.spawn(async move { handle?.verify(from, reads_records).await })
+    }
+
+    /// Makes a partition's manifest fit its log. Returns `None` if it does already.
+    pub fn reset(&self, partition: &Arc<Partition>, preview: bool) -> Pending<Option<Reset>> {
+        let handle = self.uploader(partition);
+        let keeper = Arc::clone(&self.keeper);
+        self.spawn(async move {
+            if !preview {
+                keeper.require_writable().await?;
+            }
+            handle?.reset(preview).await
+        })
+    }
+
+    /// On the controller: replaces a missing marker, and metadata that conflicts with the cluster's. Returns why.
+    pub fn reset_metadata(&self, preview: bool) -> Pending<Option<String>> {
+        let keeper = Arc::clone(&self.keeper);
+        self.spawn(async move { keeper.reset(preview).await })
+    }
+
+    fn tick(&self, pressure: &Pressure) {
+        let context = &self.resources.context;
+        if let Some(store) = &context.replicas.store {
+            store.blocks.drop_idle();
+            store.indexes.drop_idle();
+        }
+        self.keeper.due_work().into_iter().for_each(|work| drop(self.spawn(work)));
+        let image = context.metadata();
+        let is_usable = self.keeper.is_usable();
+        let round = Round::new(&self.resources);
+        let mut failing_for = self.keeper.failing_for();
+        for handle in self.led() {
+            let round = Round { is_pressed: pressure.affects(&image, &handle.partition), ..round };
+            if let Some(work) = handle.due_work(round, is_usable) {
+                drop(self.spawn(work));
+            }
+            failing_for = failing_for.max(handle.failing_for(round.grace()));
+        }
+        let has_fault = failing_for >= round.grace();
+        context.has_bucket_fault.store(has_fault, Ordering::Relaxed);
+        self.membership.report_fault(NodeFault::Bucket, has_fault);
+    }
+
+    /// The uploaders of the partitions that this node leads.
+    fn led(&self) -> Vec<Arc<Handle>> {
+        lock(&self.uploaders).retain(|_, handle| {
+            if handle.partition.offsets().is_err() {
+                handle.partition.remote.forget();
+            }
+            handle.is_current()
+        });
+        let mut partitions = self.resources.context.replicas.partitions();
+        partitions.retain(|it| it.offsets().is_ok() && self.resources.concerns(it));
+        partitions.iter().filter_map(|it| self.uploader(it).ok()).collect()
+    }
+
+    /// A leader epoch has only one uploader, whose lock orders the writes.
+    fn uploader(&self, partition: &Arc<Partition>) -> Result<Arc<Handle>, ReplicationError> {
+        let mut uploaders = lock(&self.uploaders);
+        let epoch = partition.offsets()?.epoch;
+        if let Some(handle) = uploaders.get(&partition.replica()).filter(|it| it.epoch == epoch) {
+            return Ok(Arc::clone(handle));
+        }
+        let handle = Handle::new(&self.resources, partition, epoch);
+        uploaders.insert(partition.replica(), Arc::clone(&handle));
+        Ok(handle)
+    }
+
+    /// The work goes on if the result is dropped.
+    fn spawn<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = Result<T, ReplicationError>> + Send + 'static,
+    ) -> Pending<T> {
+        let (sender, result) = tokio::sync::oneshot::channel();
+        self.spawn_until_stopped(Box::pin(async move { drop(sender.send(work.await)) }));
+        Box::pin(async move { result.await.unwrap_or(Err(ReplicationError::Stopping)) })
+    }
+
+    fn spawn_until_stopped(&self, work: BoxFuture<'static, ()>) {
+        let mut stopped = self.stopped.subscribe();
+        self.resources.context.replicas.control_runtime().spawn(tasks::boxed(async move {
+            tokio::select! {
+                biased;
+                _ = stopped.wait_for(|it| *it) => {}
+                () = work => {}
+            }
+        }));
+    }
+}

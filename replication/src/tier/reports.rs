@@ -1,0 +1,79 @@
+//! What one node reports about tiered storage.
+
+use std::{ops::Range, sync::Arc};
+
+use crate::{archive::store::Traffic, metadata::ArchiveInfo};
+
+#[derive(Clone, Debug, Default)]
+pub struct TierStatus {
+    /// `None` until the controller has created the archive.
+    pub archive: Option<ArchiveInfo>,
+    /// Whether the cluster is a clone, which only reads the archive.
+    pub is_read_only: bool,
+    /// What keeps this node from using the bucket, or from uploading the metadata.
+    pub problem: Option<String>,
+    /// On the controller: when it last uploaded the metadata, in Unix milliseconds.
+    pub metadata_uploaded_ms: Option<i64>,
+    /// On the controller: the archive's directories that belong to no known topic. They are never deleted.
+    pub unknown_directories: Vec<String>,
+    /// The partitions that this node leads, if they are uploaded or have released records.
+    pub partitions: Vec<PartitionStatus>,
+    pub traffic: Traffic,
+}
+
+#[derive(Clone, Debug)]
+pub struct PartitionStatus {
+    pub topic: Arc<str>,
+    pub partition: i32,
+    pub state: TierState,
+    /// Set in the states `Failing` and `Conflict`.
+    pub problem: Option<String>,
+    pub log_start: i64,
+    pub local_start: i64,
+    /// The offset after the last uploaded record; `None` until the manifest is loaded.
+    pub uploaded_end: Option<i64>,
+    pub high_watermark: i64,
+    pub objects: u64,
+    pub remote_bytes: u64,
+    pub local_bytes: u64,
+    /// The size of the records that are not uploaded, and for how long this leader has had the oldest of them.
+    pub pending_bytes: u64,
+    pub pending_ms: i64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TierState {
+    /// Records are uploaded and released.
+    Tiered,
+    /// Records are uploaded, but stay local.
+    Backup,
+    /// Nothing is uploaded, by the topic's settings or because the cluster is a clone.
+    ReadOnly,
+    /// An upload or a download has failed, and is retried.
+    Failing,
+    /// The manifest does not fit the log. Nothing is uploaded until a reset.
+    Conflict,
+}
+
+/// The result of checking a partition's objects.
+#[derive(Clone, Debug, Default)]
+pub struct Verification {
+    pub objects: u64,
+    pub bytes: u64,
+    pub problems: Vec<String>,
+    /// The offset with which to continue, if there are more objects.
+    pub next_offset: Option<i64>,
+}
+
+/// What a reset discards.
+#[derive(Clone, Debug, Default)]
+pub struct Reset {
+    /// Why it is needed.
+    pub reason: String,
+    pub objects: u64,
+    pub bytes: u64,
+    /// The offsets of the discarded objects. Those that the log has are uploaded again.
+    pub discarded: Range<i64>,
+    /// The released offsets that are deleted, because the bucket lacks the last of them.
+    pub lost: Range<i64>,
+}

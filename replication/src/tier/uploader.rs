@@ -1,0 +1,190 @@
+//! One leader epoch's work on a partition's objects.
+//!
+//! ```text
+//!  load the manifest ─> check it against the log ─> upload objects ─> replace the manifest ─> delete unlisted objects
+//!         ^                                                                    └─> release
+//!         └─ after any failure, because a failed write may still take effect
+//! ```
+//! `session` loads and replaces the manifest, and `schedule` decides what is due. `uploads` chooses the offsets of the
+//! objects, and `packing` reads them from the log. `repairs` has the operator's checks and resets.
+
+mod packing;
+mod repairs;
+mod schedule;
+mod session;
+mod uploads;
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+pub(super) use self::schedule::Round;
+use self::session::Session;
+use super::{
+    PartitionStatus, Pending, TierState,
+    resources::{Problem, Resources},
+};
+use crate::{Offsets, Partition, ReplicationError, lock};
+
+pub(super) struct Handle {
+    resources: Arc<Resources>,
+    pub(super) partition: Arc<Partition>,
+    pub(super) epoch: i32,
+    /// Locked by each round of work. `None` until the manifest is loaded, and after a failure.
+    session: Arc<tokio::sync::Mutex<Option<Session>>>,
+    view: Mutex<View>,
+}
+
+/// What outlives a session, and can be read while one works.
+#[derive(Default)]
+struct View {
+    problem: Option<Problem>,
+    is_conflict: bool,
+    /// The fault of an object whose records are still local. They must stay so.
+    damage: Option<String>,
+    /// Since when the manifest has lacked records or a trim.
+    behind_since: Option<Instant>,
+    /// The uploaded bytes of the segment in which the manifest ends.
+    uploaded_in_segment: u64,
+    /// A disk was short of space, and nothing has been released since.
+    is_pressed: bool,
+}
+
+impl Handle {
+    pub(super) fn new(resources: &Arc<Resources>, partition: &Arc<Partition>, epoch: i32) -> Arc<Self> {
+        Arc::new(Self {
+            resources: Arc::clone(resources),
+            partition: Arc::clone(partition),
+            epoch,
+            session: Arc::default(),
+            view: Mutex::default(),
+        })
+    }
+
+    pub(super) fn is_current(&self) -> bool {
+        self.offsets().is_ok()
+    }
+
+    fn offsets(&self) -> Result<Offsets, ReplicationError> {
+        Some(self.partition.offsets()?).filter(|it| it.epoch == self.epoch).ok_or(ReplicationError::NotLeader)
+    }
+
+    pub(super) fn due_work(self: &Arc<Self>, mut round: Round, is_usable: bool) -> Option<Pending<()>> {
+        let offsets = self.offsets().ok().filter(|it| it.high_watermark > 0)?;
+        let manifest = self.partition.remote.manifest(self.epoch);
+        let is_behind = manifest
+            .as_ref()
+            .is_none_or(|it| it.end < offsets.high_watermark || it.log_start < offsets.log_start);
+        let mut view = lock(&self.view);
+        view.behind_since = is_behind.then(|| view.behind_since.unwrap_or_else(Instant::now));
+        view.is_pressed |= round.is_pressed;
+        if !is_usable || view.problem.as_ref().is_some_and(|it| !it.is_retry_due(round.interval)) {
+            return None;
+        }
+        let mut session = Arc::clone(&self.session).try_lock_owned().ok()?;
+        round.is_pressed = std::mem::take(&mut view.is_pressed);
+        drop(view);
+        session.take_if(|it| it.is_outdated(round));
+        if session.as_ref().is_some_and(|it| !self.plan(it, round).is_ok_and(|plan| plan.has_work())) {
+            return None;
+        }
+        let this = Arc::clone(self);
+        Some(Box::pin(async move { this.run(&mut session, round).await.map(drop) }))
+    }
+
+    pub(super) async fn flush(&self, upto: i64) -> Result<i64, ReplicationError> {
+        if !self.resources.concerns(&self.partition) {
+            return Err(ReplicationError::Bucket(format!("{:?} is not uploaded", self.partition)));
+        }
+        let mut session = self.session.lock().await;
+        self.run(&mut session, Round { flushed_upto: Some(upto), ..Round::new(&self.resources) }).await
+    }
+
+    /// Does what is due. Returns the uploaded end.
+    async fn run(&self, slot: &mut Option<Session>, round: Round) -> Result<i64, ReplicationError> {
+        let result = async {
+            let mut session = match slot.take() {
+                Some(session) => session,
+                None => self.load().await?,
+            };
+            let mut result = self.work(&mut session, round).await;
+            // A trim has overtaken a read of the log.
+            while matches!(result, Err(ReplicationError::OffsetOutOfRange { offset, start, .. }) if offset < start)
+            {
+                tokio::time::sleep(super::TICK / 10).await;
+                result = self.work(&mut session, round).await;
+            }
+            result.map(|()| slot.insert(session).stored.manifest.end)
+        };
+        let result = result.await;
+        self.offsets()?;
+        let failure = result.as_ref().err().map(ToString::to_string);
+        Problem::note(&mut lock(&self.view).problem, &format!("{:?}", self.partition), failure);
+        result
+    }
+
+    pub(super) fn failing_for(&self, grace: Duration) -> Duration {
+        let reads = self.partition.remote.failure(read_failure_window(grace)).map(|(_, lasted)| lasted);
+        lock(&self.view).problem.as_ref().map(|it| it.since.elapsed()).max(reads).unwrap_or_default()
+    }
+
+    /// The size of the local records from `end` on, where the manifest ends.
+    fn pending_bytes(&self, end: i64) -> u64 {
+        let segments = self.partition.log().segments();
+        let pending = &segments[segments.partition_point(|it| it.end_offset <= end)..];
+        let is_begun = pending.first().is_some_and(|it| it.base_offset < end);
+        let uploaded = if is_begun { lock(&self.view).uploaded_in_segment } else { 0 };
+        pending.iter().map(|it| it.size).sum::<u64>().saturating_sub(uploaded)
+    }
+
+    pub(super) fn status(&self, is_clone: bool) -> Option<PartitionStatus> {
+        let partition = &self.partition;
+        let Offsets { log_start, local_start, high_watermark, .. } = self.offsets().ok()?;
+        let config = partition.log().config();
+        let uploads = config.remote.uploads() && !is_clone;
+        let manifest =
+            partition.remote.manifest(self.epoch).or_else(|| (high_watermark == 0).then(Arc::default));
+        let objects = manifest.as_ref().map_or(0, |it| it.rows.len() as u64);
+        if !config.remote.is_enabled && log_start == local_start && objects == 0 {
+            return None;
+        }
+        let uploaded_end = manifest.as_ref().map(|it| it.end);
+        let is_pending = uploads && uploaded_end.is_none_or(|end| end.max(log_start) < high_watermark);
+        let pending_bytes = uploaded_end.filter(|_| is_pending).map_or(0, |end| self.pending_bytes(end));
+        let read_failure = partition.remote.failure(Duration::MAX).map(|(reason, _)| reason);
+        let view = lock(&self.view);
+        let problem = view.problem.as_ref().map(|it| it.reason.clone()).or(read_failure);
+        Some(PartitionStatus {
+            topic: Arc::clone(partition.topic()),
+            partition: partition.index(),
+            state: match problem {
+                Some(_) if view.is_conflict => TierState::Conflict,
+                Some(_) => TierState::Failing,
+                None if !uploads => TierState::ReadOnly,
+                None if config.stays_local() || partition.is_internal() => TierState::Backup,
+                None => TierState::Tiered,
+            },
+            problem,
+            log_start,
+            local_start,
+            uploaded_end,
+            high_watermark,
+            objects,
+            remote_bytes: manifest.map_or(0, |it| it.bytes()),
+            local_bytes: partition.size(),
+            pending_bytes,
+            pending_ms: view
+                .behind_since
+                .filter(|_| is_pending)
+                .map_or(0, |it| it.elapsed().as_millis() as i64),
+        })
+    }
+}
+
+/// A failed download is forgotten if no reader has run into another one for this long.
+fn read_failure_window(grace: Duration) -> Duration {
+    2 * grace + 3 * super::TICK
+}

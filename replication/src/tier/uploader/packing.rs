@@ -1,0 +1,183 @@
+//! Reads an object's batches from the local log, on threads that may wait for the disk.
+
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
+
+use bytes::Bytes;
+use log_store::{BatchHeader, LogRead, LogSlice, RecordBatch, Threshold};
+
+use super::Handle;
+use crate::{
+    Partition, ReplicationError, Waiting,
+    archive::{
+        manifest::{CutTransaction, comparable_crc, has_holes},
+        object::Draft,
+    },
+    tasks,
+};
+
+const BLOCK_BYTES: Threshold<usize> = Threshold::new("object block", 100..=1 << 20);
+
+#[derive(Default)]
+pub(super) struct Packed {
+    pub(super) draft: Draft,
+    pub(super) has_holes: bool,
+    /// As in the manifest, for one that ends with this object.
+    pub(super) last_crc: Option<u32>,
+    pub(super) cut: BTreeMap<i64, CutTransaction>,
+}
+
+impl Handle {
+    /// The size of the batches in `range`, or `max_bytes` if they have more.
+    pub(super) async fn measure(
+        &self,
+        range: Range<i64>,
+        max_bytes: usize,
+    ) -> Result<usize, ReplicationError> {
+        if range.is_empty() {
+            return Ok(0);
+        }
+        let partition = Arc::clone(&self.partition);
+        let read = tasks::spawn_blocking(move || read(&partition, range, max_bytes));
+        let read = read.await.map_err(|_| ReplicationError::Stopping)??;
+        Ok(if read.is_cut_short { max_bytes } else { read.bytes })
+    }
+
+    /// `None` if the batch has just been deleted.
+    pub(super) async fn header_at(&self, offset: i64) -> Result<Option<BatchHeader>, ReplicationError> {
+        let partition = Arc::clone(&self.partition);
+        let bytes = tasks::spawn_blocking(move || load(read(&partition, offset..i64::MAX, 1)?));
+        match bytes.await.map_err(|_| ReplicationError::Stopping)? {
+            Err(ReplicationError::OffsetOutOfRange { .. }) => Ok(None),
+            bytes => Ok(BatchHeader::parse(&bytes?).ok()),
+        }
+    }
+
+    /// Fills one object from the start of `range`. `cut` has the transactions that are open at `known_end`, or at the
+    /// start of `range` if that is later.
+    pub(super) async fn pack(
+        &self,
+        range: Range<i64>,
+        known_end: i64,
+        cut: BTreeMap<i64, CutTransaction>,
+    ) -> Result<Packed, ReplicationError> {
+        let partition = Arc::clone(&self.partition);
+        let max_bytes = self.resources.object_bytes();
+        let packed = tasks::spawn_blocking(move || {
+            let mut packed = Packed { cut, ..Packed::default() };
+            let result = packed.fill(&partition, range.clone(), known_end, max_bytes);
+            // If segments were removed meanwhile, their aborted transactions are missing.
+            let start = partition.log().log_start();
+            if range.start < start {
+                return Err(ReplicationError::OffsetOutOfRange {
+                    offset: range.start,
+                    start,
+                    end: range.end,
+                });
+            }
+            result.map(|()| packed)
+        });
+        packed.await.map_err(|_| ReplicationError::Stopping)?
+    }
+}
+
+impl Packed {
+    fn fill(
+        &mut self,
+        partition: &Arc<Partition>,
+        range: Range<i64>,
+        known_end: i64,
+        max_bytes: usize,
+    ) -> Result<(), ReplicationError> {
+        let mut next = range.start;
+        let mut left = max_bytes;
+
+        while next < range.end && left > 0 {
+            let read = read(partition, next..range.end, left.min(BLOCK_BYTES.get()))?;
+            if read.bytes > left && next > range.start {
+                break;
+            }
+            let bytes = read.bytes;
+            let corrupt = |offset: i64| {
+                partition.check_read(offset, bytes);
+                ReplicationError::Storage(format!(
+                    "the local batch at offset {offset} is corrupt, and is not uploaded"
+                ))
+            };
+            let block = load(read).map_err(|_| corrupt(next))?;
+            let mut rest = block.clone();
+            loop {
+                // Fetches do not check batches, so this may be the first look at them since they were written.
+                let batch =
+                    RecordBatch::take_first(&mut rest).ok().flatten().filter(RecordBatch::is_crc_valid);
+                let header = batch.ok_or_else(|| corrupt(next))?.header();
+                let is_next = header.base_offset == next
+                    || next == range.start && (header.base_offset..header.next_offset()).contains(&next);
+                if !is_next {
+                    return Err(corrupt(next));
+                }
+                next = header.next_offset();
+                self.note(&header, known_end);
+                if rest.is_empty() {
+                    break;
+                }
+            }
+            left = left.saturating_sub(bytes);
+            self.draft.push(block);
+            std::thread::yield_now();
+        }
+        self.draft.offsets = range.start..next;
+        self.draft.last_append_ms = partition.log().appended_ms(next - 1);
+        self.draft.aborted = partition.ended_in(range.start..next, Waiting::ForDisk)?.unwrap_or_default();
+        // Below the last stable offset, a transaction that is not aborted is committed.
+        for aborted in self.draft.aborted.iter().filter(|it| it.last_offset >= next.max(known_end)) {
+            self.cut.entry(aborted.producer_id).and_modify(|it| it.commits = false);
+        }
+        Ok(())
+    }
+
+    fn note(&mut self, header: &BatchHeader, known_end: i64) {
+        self.has_holes |= has_holes(header);
+        self.last_crc = comparable_crc(header);
+        if header.next_offset() <= known_end {
+            return;
+        }
+        if header.is_control() {
+            self.cut.remove(&header.producer_id);
+        } else if header.is_transactional() {
+            let open = CutTransaction { producer_epoch: header.producer_epoch, commits: true };
+            self.cut.entry(header.producer_id).or_insert(open);
+        }
+    }
+}
+
+fn read(
+    partition: &Arc<Partition>,
+    range: Range<i64>,
+    max_bytes: usize,
+) -> Result<LogRead, ReplicationError> {
+    let read = partition.log().read(range.start, max_bytes, true, range.end, Waiting::ForDisk);
+    // The files of a deleted topic are gone, which is no corruption.
+    let read = read
+        .map_err(|error| partition.applied_offsets().err().unwrap_or_else(|| partition.read_failed(error)))?;
+    read.unchecked.iter().for_each(|segment| partition.schedule_segment_check(*segment));
+    Ok(read)
+}
+
+fn load(read: LogRead) -> Result<Bytes, ReplicationError> {
+    let mut bytes = vec![0; read.bytes];
+    let mut at = 0;
+    for slice in read.slices {
+        at += match slice {
+            LogSlice::Bytes(part) | LogSlice::Mapped(part) => {
+                bytes[at..at + part.len()].copy_from_slice(&part);
+                part.len()
+            }
+            LogSlice::File { file, position, len } => {
+                file.read_exact_at(&mut bytes[at..at + len], position)
+                    .map_err(|it| ReplicationError::Storage(it.to_string()))?;
+                len
+            }
+        };
+    }
+    Ok(bytes.into())
+}

@@ -1,0 +1,181 @@
+//! Loads a manifest, checks it against the log, and replaces it.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use log_store::{Threshold, coverage};
+use tokio::time::Instant;
+
+use super::{Handle, Round};
+#[cfg(test)]
+use crate::tests::planted::{self, Bug};
+use crate::{
+    ReplicationError,
+    archive::{
+        document::{Document, Writer},
+        manifest::{Manifest, comparable_crc},
+        object::Name,
+        store::{Archive, Stored},
+    },
+    lock,
+};
+
+/// A session is renewed after this long. That finds a manifest that has vanished, and objects that have arrived late.
+const MAX_AGE: Threshold<Duration> =
+    Threshold::new("upload session", Duration::from_secs(2)..=Duration::from_secs(86_400));
+
+/// A manifest that fits the log, and since whose loading no request has failed.
+pub(super) struct Session {
+    pub(super) archive: Archive,
+    /// `None` in a clone.
+    pub(super) writer: Option<Writer>,
+    pub(super) stored: Stored,
+    /// Whether this session has written the manifest. From then on, no earlier leader and no delayed write can change it.
+    pub(super) has_written: bool,
+    /// The objects to delete after the next write of the manifest, unless that lists them.
+    pub(super) unlisted: BTreeSet<Name>,
+    /// Reported at the end of a round, so that a bucket which rejects deletes still takes uploads.
+    pub(super) failed_delete: Option<ReplicationError>,
+    /// When the manifest last got all that was stable.
+    pub(super) caught_up: Option<Instant>,
+    loaded: Instant,
+}
+
+impl Session {
+    pub(super) fn new(archive: Archive, writer: Option<Writer>, stored: Stored) -> Self {
+        Self {
+            archive,
+            writer,
+            stored,
+            has_written: false,
+            unlisted: BTreeSet::new(),
+            failed_delete: None,
+            caught_up: None,
+            loaded: Instant::now(),
+        }
+    }
+
+    /// A clone has to notice what the archive's owner deletes.
+    pub(super) fn is_outdated(&self, round: Round) -> bool {
+        self.loaded.elapsed() >= if self.writer.is_some() { MAX_AGE.get() } else { round.interval }
+    }
+
+    pub(super) fn writer(&self) -> Writer {
+        self.writer.expect("nothing is planned for a clone")
+    }
+}
+
+impl Handle {
+    pub(super) async fn load(&self) -> Result<Session, ReplicationError> {
+        let archive = self.partition.archive()?;
+        let prefix = self.partition.prefix();
+        let stored = archive.manifest(prefix).await?;
+        let mut session = Session::new(archive, self.resources.writer(self.epoch).ok(), stored);
+        if session.stored.exists() || !self.partition.has_released() {
+            self.publish(&session.stored.manifest).await?;
+        }
+        let conflict = self.conflict(&session).await?;
+        lock(&self.view).is_conflict = conflict.is_some();
+        if let Some(reason) = conflict {
+            coverage::mark("a manifest conflicts with the log");
+            return Err(ReplicationError::Bucket(format!("{reason}. See 'alluvium tier reset'")));
+        }
+        // A clone, or the winner of an unclean election, has not seen the trim that deleted these records.
+        let offsets = self.offsets()?;
+        let deleted_to = session.stored.manifest.log_start.min(offsets.local_start);
+        if deleted_to > offsets.log_start {
+            self.partition.trim_unguarded(deleted_to).await?;
+        }
+        if let Some(own) = session.writer {
+            let names = session.archive.objects(prefix).await?.into_iter();
+            session
+                .unlisted
+                .extend(names.filter(|it| (it.generation, it.epoch) <= (own.generation, own.epoch)));
+            session.stored.manifest.rows.iter().for_each(|row| _ = session.unlisted.remove(&row.name));
+            coverage::mark_if("an object was uploaded but not listed", || !session.unlisted.is_empty());
+        }
+        Ok(session)
+    }
+
+    /// Why this leader must not continue the manifest.
+    pub(super) async fn conflict(&self, session: &Session) -> Result<Option<String>, ReplicationError> {
+        let Stored { manifest, writer, .. } = &session.stored;
+        let offsets = self.offsets()?;
+        let released = manifest.end.max(offsets.log_start)..offsets.local_start;
+        if !released.is_empty() {
+            let fault = if session.stored.exists() { "lacks" } else { "is missing, with" };
+            return Ok(Some(format!("the manifest {fault} the released offsets {released:?}")));
+        }
+        let Some(own) = session.writer.filter(|_| session.stored.exists()) else { return Ok(None) };
+        if let Some(reason) = own.fenced_by(*writer) {
+            return Ok(Some(format!("the manifest is not replaced, because {reason}")));
+        }
+        if manifest.end > offsets.high_watermark {
+            return Ok(Some(format!(
+                "the manifest ends at offset {}, but the log at {}",
+                manifest.end, offsets.high_watermark
+            )));
+        }
+        let last = manifest.end - 1;
+        let mut differs = last >= offsets.log_start
+            && manifest
+                .last_epoch()
+                .zip(self.partition.epoch_at(last))
+                .is_some_and(|(theirs, own)| theirs != own);
+        if let Some(crc) = manifest.last_crc.filter(|_| last >= offsets.local_start) {
+            let header = self.header_at(last).await?;
+            differs |= header.is_some_and(|it| {
+                comparable_crc(&it).is_some_and(|own| own != crc || it.last_offset() != last)
+            });
+        }
+        let reason =
+            differs.then(|| format!("the bucket and the log have different records at offset {last}"));
+        Ok(reason.or_else(|| lock(&self.view).damage.clone()))
+    }
+
+    /// Replaces the manifest, and then deletes the objects that it does not list.
+    pub(super) async fn commit(
+        &self,
+        session: &mut Session,
+        mut manifest: Manifest,
+    ) -> Result<(), ReplicationError> {
+        manifest.epochs = self.partition.epochs_in(manifest.log_start..manifest.end);
+        let offsets = self.offsets()?;
+        let has_released = manifest.log_start <= offsets.log_start && offsets.local_start <= manifest.end;
+        assert!(
+            manifest.is_contiguous() && (has_released || offsets.log_start == offsets.local_start),
+            "{:?} with {offsets:?} was about to get {manifest:?}",
+            self.partition
+        );
+        let prefix = self.partition.prefix();
+        let writer = session.writer();
+        let document = Document { writer, written_ms: self.partition.now_ms(), body: manifest.encode() };
+        let condition = session.stored.condition.clone();
+        test_hook! {
+            let condition = if planted::has(Bug::ManifestWithoutCondition) { crate::bucket::Condition::None } else { condition };
+        }
+        let condition = session.archive.put_document(&prefix.manifest(), &document, condition).await?;
+        let before = &session.stored.manifest.rows;
+        let kept = before.iter().zip(&manifest.rows).take_while(|(old, new)| old.name == new.name).count();
+        session.unlisted.extend(before[kept..].iter().map(|row| row.name));
+        manifest.rows.iter().for_each(|row| _ = session.unlisted.remove(&row.name));
+        session.stored = Stored { manifest: Arc::new(manifest), writer, condition };
+        session.has_written = true;
+        self.publish(&session.stored.manifest).await?;
+        let keys =
+            Vec::from_iter(std::mem::take(&mut session.unlisted).into_iter().map(|it| prefix.object(it)));
+        session.failed_delete = session.archive.delete(&keys).await.err().or(session.failed_delete.take());
+        Ok(())
+    }
+
+    async fn publish(&self, manifest: &Arc<Manifest>) -> Result<(), ReplicationError> {
+        self.offsets()?;
+        self.partition.remote.publish(self.epoch, manifest);
+        let segments = self.partition.log().segments();
+        if let Some(segment) = segments.iter().rfind(|it| it.base_offset < manifest.end) {
+            let rest = self.measure(manifest.end..segment.end_offset, usize::MAX).await;
+            lock(&self.view).uploaded_in_segment =
+                rest.map_or(0, |rest| segment.size.saturating_sub(rest as u64));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,220 @@
+//! Chooses the offsets of new objects. An upload always replaces the manifest's rows from some offset on: none of them
+//! to append, the last small ones to merge them, and all after a compaction.
+
+use std::time::Duration;
+
+use log_store::{Threshold, coverage};
+use tokio::time::Instant;
+
+use super::{Handle, schedule::Upload, session::Session};
+#[cfg(test)]
+use crate::tests::planted::{self, Bug};
+use crate::{
+    ReplicationError,
+    archive::{
+        manifest::Manifest,
+        object::{Draft, Name, Row, headers},
+    },
+    bucket::Condition,
+    lock,
+};
+
+/// Each upload rewrites the manifest, which has about 7 MB at this limit.
+const MAX_OBJECTS: usize = 100_000;
+/// Small objects are merged at this number, even if they do not fill one.
+const MAX_SMALL_OBJECTS: Threshold<usize> = Threshold::new("small objects", 2..=64);
+/// A long upload pauses after this time, so that its first records can be released.
+const TURN: Duration = Duration::from_secs(10);
+/// For an object whose failure would waste the upload of others.
+const ATTEMPTS: u32 = 4;
+
+/// The part of the log that new objects get.
+#[derive(Clone, Copy)]
+struct Extent {
+    from: i64,
+    /// They end at or after this offset, and at or before `limit`.
+    reach: i64,
+    limit: i64,
+}
+
+impl Handle {
+    pub(super) async fn upload(
+        &self,
+        session: &mut Session,
+        mut upload: Upload,
+        is_awaited: bool,
+    ) -> Result<(), ReplicationError> {
+        let _no_compaction = self.partition.remote.cleaning.lock().await;
+        let begun = Instant::now();
+        let log = self.partition.log();
+        if log.cleaned_upto() > upload.stable {
+            // A compaction has ended meanwhile. Its holes stand for records up to there.
+            upload.stable = self.offsets()?.last_stable;
+        }
+        let Upload { log_start, stable, due, mut is_afresh } = upload;
+        while is_awaited || is_afresh || begun.elapsed() < TURN {
+            let mut manifest = match is_afresh {
+                true => Manifest::empty_at(log_start),
+                false => Manifest::clone(&session.stored.manifest),
+            };
+            manifest.trim_to(log_start, self.partition.now_ms());
+            let end = manifest.end;
+            if end >= stable || !is_afresh && end >= due && !self.fills_object(end, stable).await? {
+                break;
+            }
+            let small = self.small_objects(&manifest)?;
+            let start = small.first().map_or(end, |row| row.base);
+            let merges = small.len() >= MAX_SMALL_OBJECTS.get()
+                || start < end && self.fills_object(start, stable).await?;
+            coverage::mark_if("small objects are merged", || merges);
+            if manifest.rows.is_empty() {
+                manifest.refreshed_ms = self.partition.now_ms();
+                manifest.compacted_upto = log.cleaned_upto();
+            }
+            // A part of a compacted log, or of a coordinator's, is no state that the partition has ever had.
+            let reach = if is_afresh || self.partition.is_internal() { stable } else { end + 1 };
+            let extent = Extent { from: if merges { start } else { end }, reach, limit: stable };
+            let rejects_holes = !is_afresh && self.may_be_compacted(extent.from);
+            is_afresh = !self.rewrite(session, manifest, extent, rejects_holes).await?;
+            coverage::mark_if("a compaction overtakes the uploads", || is_afresh);
+        }
+        if session.stored.manifest.end >= stable {
+            session.caught_up = Some(begun);
+            lock(&self.view).behind_since = Some(begun);
+        }
+        Ok(())
+    }
+
+    /// Merges the small objects before the first of their records are released, which is the last chance.
+    pub(super) async fn merge_below(
+        &self,
+        session: &mut Session,
+        local_start: i64,
+    ) -> Result<(), ReplicationError> {
+        let manifest = &*session.stored.manifest;
+        if let [first, _, ..] = self.small_objects(manifest)?
+            && first.base < local_start
+        {
+            let extent = Extent { from: first.base, reach: manifest.end, limit: manifest.end };
+            let manifest = manifest.clone();
+            self.rewrite(session, manifest, extent, self.may_be_compacted(extent.from)).await?;
+        }
+        Ok(())
+    }
+
+    /// Replaces the first object by one without the batches below the log start offset.
+    pub(super) async fn cut_first_object(&self, session: &mut Session) -> Result<(), ReplicationError> {
+        let mut manifest = Manifest::clone(&session.stored.manifest);
+        let Some(row) = manifest.trimmed_ms.take().and(manifest.rows.first().copied()) else { return Ok(()) };
+        coverage::mark("deleted records are cut from an object");
+        let prefix = self.partition.prefix();
+        let kept = manifest.log_start..row.end;
+        let memory = self.resources.admit(row.bytes as usize).await;
+        let index = session.archive.index(prefix, &row).await?;
+        let mut draft = Draft::default();
+        for blocks in index.blocks_in(&kept).chunks(8) {
+            for block in session.archive.blocks(prefix.object(row.name), blocks.to_vec()).await {
+                let block = block?;
+                let deleted = headers(&block).take_while(|it| it.next_offset() <= kept.start);
+                draft.push(block.slice(deleted.map(|it| it.size()).sum::<usize>()..));
+            }
+            tokio::task::yield_now().await;
+        }
+        draft.aborted.extend(index.aborted_in(kept.clone()));
+        draft.offsets = kept;
+        draft.last_append_ms = row.last_append_ms;
+        manifest.rows[0] = self.put(session, draft, 1).await?;
+        drop(memory);
+        self.commit(session, manifest).await
+    }
+
+    /// The small objects at the end of the manifest that the local log can replace.
+    fn small_objects<'a>(&self, manifest: &'a Manifest) -> Result<&'a [Row], ReplicationError> {
+        let start = self.offsets()?.local_start.max(self.partition.log().cleaned_upto());
+        let is_final = |row: &Row| row.base < start || row.bytes >= self.full_bytes() as u64;
+        Ok(&manifest.rows[manifest.rows.iter().rposition(is_final).map_or(0, |last| last + 1)..])
+    }
+
+    /// An object of this size is not merged.
+    fn full_bytes(&self) -> usize {
+        self.resources.object_bytes() / 4 * 3
+    }
+
+    async fn fills_object(&self, from: i64, limit: i64) -> Result<bool, ReplicationError> {
+        let bytes = self.resources.object_bytes();
+        Ok(self.measure(from..limit, bytes).await? >= bytes)
+    }
+
+    /// Whether a hole from this offset on may have been the tombstone of an uploaded record. In this leader's own
+    /// epoch, only its own cleaner makes such holes; the others come from a mirror's source.
+    fn may_be_compacted(&self, offset: i64) -> bool {
+        test_hook! {
+            if planted::has(Bug::HolesIgnored) {
+                return false;
+            }
+        }
+        let log = self.partition.log();
+        !self.partition.has_released()
+            && (offset < log.cleaned_upto()
+                || log.config().cleanup_policy.compact && self.partition.epoch_at(offset) != Some(self.epoch))
+    }
+
+    /// Uploads an extent, and commits the manifest. Returns `false` instead if it finds holes and `rejects_holes`.
+    async fn rewrite(
+        &self,
+        session: &mut Session,
+        mut manifest: Manifest,
+        extent: Extent,
+        rejects_holes: bool,
+    ) -> Result<bool, ReplicationError> {
+        let known_end = manifest.end;
+        manifest.rows.retain(|row| row.base < extent.from);
+        manifest.end = extent.from;
+        while manifest.end < extent.reach {
+            if manifest.rows.len() >= MAX_OBJECTS {
+                let reason = format!(
+                    "the partition has reached the limit of {MAX_OBJECTS} objects: lower its retention"
+                );
+                return Err(ReplicationError::Bucket(reason));
+            }
+            let range = manifest.end..extent.limit;
+            let bytes = self.measure(range.clone(), self.resources.object_bytes()).await?;
+            let _memory = self.resources.admit(bytes).await;
+            let packed = self.pack(range, known_end, std::mem::take(&mut manifest.cut)).await?;
+            if packed.has_holes && rejects_holes {
+                return Ok(false);
+            }
+            let row = self
+                .put(session, packed.draft, if manifest.end > extent.from { ATTEMPTS } else { 1 })
+                .await?;
+            manifest.cut = packed.cut;
+            manifest.last_crc = packed.last_crc;
+            manifest.end = row.end;
+            manifest.rows.push(row);
+        }
+        self.commit(session, manifest).await?;
+        Ok(true)
+    }
+
+    async fn put(&self, session: &mut Session, draft: Draft, attempts: u32) -> Result<Row, ReplicationError> {
+        let prefix = self.partition.prefix();
+        let name = Name {
+            generation: session.writer().generation,
+            epoch: self.epoch,
+            random: session.archive.store.random(),
+        };
+        let (row, parts) = draft.finish(prefix, name);
+        session.unlisted.insert(name);
+        let mut attempt = 1;
+        loop {
+            self.offsets()?;
+            match session.archive.put(&prefix.object(name), parts.clone(), Condition::None).await {
+                Err(_) if attempt < attempts => {
+                    tokio::time::sleep(Duration::from_millis(100 << attempt)).await
+                }
+                result => return result.map(|_| row),
+            }
+            attempt += 1;
+        }
+    }
+}
