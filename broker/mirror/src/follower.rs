@@ -78,7 +78,11 @@ impl Follower {
     ) -> Option<Self> {
         let end = lease.replica().settled_offsets()?.log_end;
         let mut last = None;
-        let read = lease.replica().log().last_records(end).await.map_err(|error| error.reason);
+        let read = match lease.replica().log().last_records(end, Duration::ZERO).await {
+            // The copier's other partitions must not wait. It places this one again.
+            Err(error) if error.is_downloading => return None,
+            read => read.map_err(|error| error.reason),
+        };
         let read = read.and_then(|batch| {
             let visit = |batch| fingerprint::of_batch(&batch, &mut |it| last = Some(it));
             batch.map_or(Ok(()), visit).map_err(|error| error.to_string())

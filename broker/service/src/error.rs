@@ -17,11 +17,13 @@ pub struct ServiceError {
     /// Whether a Kafka response carries `reason`. For some APIs, a node that forwarded the request takes an error
     /// without a message as a rejection of the whole request (see `controller_result`).
     pub(crate) has_message: bool,
+    /// Whether a read has only to wait for a download from the bucket. A call between nodes does not preserve this.
+    pub is_downloading: bool,
 }
 
 impl ServiceError {
     pub fn new(error: ErrorCode, reason: impl Into<String>) -> Self {
-        Self { error, reason: reason.into(), has_message: true }
+        Self { error, reason: reason.into(), has_message: true, is_downloading: false }
     }
 
     /// Creates an error that Kafka clients receive without a message, as they do when an ACL or a quota rejects them.
@@ -69,4 +71,11 @@ macro_rules! from_errors {
         }
     )*};
 }
-from_errors!(GroupError, MetadataError, ReplicationError);
+from_errors!(GroupError, MetadataError);
+
+impl From<ReplicationError> for ServiceError {
+    fn from(error: ReplicationError) -> Self {
+        let is_downloading = matches!(error, ReplicationError::Downloading);
+        Self { is_downloading, ..Self::new(error.code(), error.to_string()) }
+    }
+}

@@ -76,7 +76,7 @@ use crate::{
     groups::GroupUser,
     lock,
     memory::{Budget, pools::Pool},
-    partitions::{Lookup, TopicCounters},
+    partitions::{Lookup, TopicCounters, downloads::DownloadWait},
     rpc,
 };
 
@@ -254,25 +254,52 @@ impl Queues {
     }
 
     /// Acquires available records for a consumer and reads them. Partitions with neither records nor an error are
-    /// omitted.
+    /// omitted. If there is nothing else to return, waits for downloads from the bucket.
     pub(crate) async fn take(
         &self,
         broker: &Arc<Broker>,
         budget: &Budget,
         user: &Principal,
-        (consumer, terms): (&ShareConsumer, LockTerms),
+        holder: (&ShareConsumer, LockTerms),
         mut partitions: Vec<PartitionId>,
+        limit: FetchLimit,
+    ) -> Vec<(PartitionId, Result<AcquiredBatches, ServiceError>)> {
+        // Start at a random partition, so that none is starved.
+        let first = entropy() as usize % partitions.len().max(1);
+        partitions.rotate_left(first);
+        let replica = |(topic, index): &PartitionId| {
+            broker.partitions.replica(&*broker.partitions.topic_by_id(*topic)?, *index).ok()
+        };
+        let mut download = DownloadWait::new(CATCH_UP_TIMEOUT);
+        loop {
+            let all = self.take_now(broker, budget, user, holder, &partitions, limit).await;
+            if all.is_empty()
+                || !all.iter().all(|(_, taken)| taken.as_ref().is_err_and(|it| it.is_downloading))
+            {
+                return all;
+            }
+            let replicas = Vec::from_iter(partitions.iter().filter_map(replica));
+            if !download.next(&replicas).await {
+                return all;
+            }
+        }
+    }
+
+    async fn take_now(
+        &self,
+        broker: &Arc<Broker>,
+        budget: &Budget,
+        user: &Principal,
+        (consumer, terms): (&ShareConsumer, LockTerms),
+        partitions: &[PartitionId],
         mut limit: FetchLimit,
     ) -> Vec<(PartitionId, Result<AcquiredBatches, ServiceError>)> {
         limit.bytes = limit.bytes.min(MAX_RESPONSE_BYTES);
         // This memory reservation lasts only for the read. The caller charges the batches to the budget again as part
         // of its response.
         let mut memory = budget.charge(0);
-        // Start at a random partition, so that none is starved.
-        let first = entropy() as usize % partitions.len().max(1);
-        partitions.rotate_left(first);
         let mut all = Vec::new();
-        for id in partitions {
+        for &id in partitions {
             let taken = match self.open(broker, &consumer.group, id, Absent::Leave) {
                 Ok(Some(queue)) => {
                     queue.take(broker, budget, (&consumer.member, terms), &mut limit, &mut memory).await

@@ -10,7 +10,7 @@
 //! | 8, 9 | `EARLIEST_LOCAL`, `LATEST_TIERED` (KIP-405) |
 //! | 10 | timeout (KIP-1075) |
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use alluvium_protocol::{
     ErrorCode,
@@ -27,7 +27,6 @@ use alluvium_service::{
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const MAX_TIMESTAMP: i64 = -3;
-/// The first offset on local disk. It equals the log start offset, because there is no tiered storage.
 const EARLIEST_LOCAL: i64 = -4;
 const LATEST_TIERED: i64 = -5;
 
@@ -43,8 +42,10 @@ pub async fn handle(
             (topic.name, topic.partitions.into_iter().map(|it| decode(context.version, &it)).collect())
         })
         .collect();
+    let timeout = u64::try_from(request.timeout_ms).ok().filter(|ms| *ms > 0).map(Duration::from_millis);
     let results =
-        read::list_offsets(broker, context, topics, read::isolation(request.isolation_level == 1)).await;
+        read::list_offsets(broker, context, topics, read::isolation(request.isolation_level == 1), timeout)
+            .await;
     let topics = results.into_iter().map(|(name, partitions)| ListOffsetsTopicResponse {
         name,
         partitions: partitions.into_iter().map(encode).collect(),
@@ -57,7 +58,7 @@ fn decode(version: i16, wanted: &ListOffsetsPartition) -> PartitionQuery<OffsetQ
         LATEST => OffsetQuery::Latest,
         EARLIEST => OffsetQuery::Earliest,
         MAX_TIMESTAMP if version >= 7 => OffsetQuery::MaxTimestamp,
-        EARLIEST_LOCAL if version >= 8 => OffsetQuery::Earliest,
+        EARLIEST_LOCAL if version >= 8 => OffsetQuery::EarliestLocal,
         LATEST_TIERED if version >= 9 => OffsetQuery::LatestTiered,
         timestamp @ 0.. => OffsetQuery::Timestamp(timestamp),
         _ => OffsetQuery::Unsupported,

@@ -590,7 +590,7 @@ fn read_jobs(
     partition: &Arc<Partition>,
     wanted: &[RecordMeta],
 ) -> Result<(Vec<u8>, Vec<Tracked>), ServiceError> {
-    let bytes = Bytes::from(reading::batches_of(partition, wanted, log_store::log::Waiting::ForDisk)?.0);
+    let bytes = Bytes::from(reading::batches_of(partition, wanted, log_store::log::Waiting::ForDisk)?.bytes);
     let mut jobs = vec![Tracked::new(Bytes::new(), None); wanted.len()];
     for (batch, _) in records::batches(bytes.clone(), Vec::new()).map_err(local_log::corrupt)? {
         let visited = bounded::for_each(&batch, |record| {

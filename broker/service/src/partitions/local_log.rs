@@ -1,12 +1,16 @@
 //! Reads whole batches from a local replica, on the broker's own behalf.
+//!
+//! A read of released records may fail with `ServiceError::is_downloading`. Topics that are compacted or have a key index
+//! release nothing; the readers of all others need `run_downloading`, or a `DownloadWait` of their own.
 
-use std::sync::Arc;
+use std::{slice, sync::Arc, time::Duration};
 
 use alluvium_formats::records;
 use alluvium_protocol::ErrorCode;
 use log_store::{LogSlice, RecordBatch, log::Waiting};
 use replication::{Isolation, Partition, ReplicationError};
 
+use super::downloads::DownloadWait;
 use crate::{error::ServiceError, tasks::blocking::run_cancellable};
 
 /// The size of one log read.
@@ -22,6 +26,25 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
 ) -> Result<T, ServiceError> {
     let partition = Arc::clone(partition);
     run_cancellable(move || read(&partition)).await.ok_or(ReplicationError::Stopping)?
+}
+
+/// Like `run_blocking`, and repeats `read` for up to `wait` while it needs a download. No thread waits for that. `read`
+/// should need only one block, because the cache may not hold several.
+pub(crate) async fn run_downloading<T: Send + 'static>(
+    partition: &Arc<Partition>,
+    wait: Duration,
+    read: impl FnOnce(&Arc<Partition>) -> Result<T, ServiceError> + Clone + Send + 'static,
+) -> Result<T, ServiceError> {
+    let mut download = DownloadWait::new(wait);
+    loop {
+        let error = match run_blocking(partition, read.clone()).await {
+            Err(error) if error.is_downloading => error,
+            result => return result,
+        };
+        if !download.next(slice::from_ref(partition)).await {
+            return Err(error);
+        }
+    }
 }
 
 /// Runs `read` on this thread if it starts at `offset` near the end of the log and need not wait, which saves two thread
@@ -75,7 +98,9 @@ pub(crate) fn read_as(
         return Err(would_block());
     }
     let corrupt = |reason: String| {
-        partition.check_read(offset, read.bytes);
+        if partition.offsets().unwrap_or(read.offsets).local_start <= offset {
+            partition.check_read(offset, read.bytes);
+        }
         self::corrupt(reason)
     };
     let joined = records::joined(&read.slices).map_err(|error| corrupt(error.to_string()))?;

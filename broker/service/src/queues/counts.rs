@@ -133,7 +133,8 @@ pub(super) async fn depth(
 }
 
 /// Counts the records in the next chunk of the backlog, which is the part of the log that the queue has not yet read
-/// into memory. Returns `None` if nothing more can be scanned now.
+/// into memory. Returns `None` if nothing more can be scanned now. Released records are not downloaded to be
+/// counted, so a backlog that begins with them counts as ready.
 async fn scan_backlog(broker: &Arc<Broker>, hosted: &Arc<HostedQueue>) -> Option<()> {
     let next = || {
         let offsets = hosted
@@ -143,7 +144,7 @@ async fn scan_backlog(broker: &Arc<Broker>, hosted: &Arc<HostedQueue>) -> Option
             .filter(|_| broker.state::<Queues>().memory.is_usage_low(broker))?;
         let scan = hosted.change(broker, |queue, settings, now_ms| {
             let range = queue.uncounted(offsets.log_start..offsets.visible_to(settings.isolation), now_ms)?;
-            Some(reading::Scan {
+            (range.start >= offsets.local_start).then(|| reading::Scan {
                 range,
                 unfinished: None,
                 group: hosted.group.clone(),
@@ -161,7 +162,8 @@ async fn scan_backlog(broker: &Arc<Broker>, hosted: &Arc<HostedQueue>) -> Option
     // applies the scan's result itself.
     let scanned = tokio::task::spawn_blocking(move || {
         let (_guard, before) = (guard, scan.settings.clone());
-        let reading::Scanned { range, records, .. } = scan.run(&hosted.partition, Waiting::ForDisk).ok()?;
+        let reading::Scanned { range, records, .. } =
+            scan.run(&hosted.partition, scan.range.start, Waiting::ForDisk).ok()?;
         hosted
             .change(&broker, |queue, settings, now_ms| {
                 settings.scans_like(&before).then(|| queue.counted(range, &records, now_ms))

@@ -24,7 +24,10 @@ use crate::{
     configs::group_settings::takes_dead_letters,
     error::ServiceError,
     keys::checks::{INDEX_HEADERS, REUSE},
-    partitions::local_log::{self, READ_BYTES, corrupt},
+    partitions::{
+        downloads::DOWNLOAD_TIMEOUT,
+        local_log::{self, READ_BYTES, corrupt},
+    },
 };
 
 /// The name prefix of the headers added to a dead-letter record.
@@ -142,7 +145,7 @@ pub(crate) async fn read(
     dead: &[Dead],
 ) -> Result<(Vec<ConsumedRecord>, i64), ServiceError> {
     let offsets: Vec<_> = dead.iter().map(|it| it.offset).collect();
-    local_log::run_blocking(&queue.partition, move |partition| {
+    local_log::run_downloading(&queue.partition, DOWNLOAD_TIMEOUT, move |partition| {
         let (batches, next) = local_log::read(partition, offsets[0], READ_BYTES, Isolation::ReadUncommitted)?;
         let bytes = batches.iter().map(|batch| batch.to_bytes()).collect::<Vec<_>>().concat().into();
         let (position, mut limit) = ((partition.topic(), partition.index()), MAX_WRITE_BYTES);

@@ -114,9 +114,15 @@ async fn excess(broker: &Broker) -> u64 {
     tasks::run_blocking(move || node.disk_excess()).await.unwrap_or(0)
 }
 
-fn has_opted_in(topic: &Topic) -> bool {
+/// A trim of a tiered topic would also delete all its earlier records in the bucket. Its uploader frees the disk instead.
+fn may_trim(topic: &Topic, replica: &Partition) -> bool {
     let config = &topic.config;
-    config.has_disk_target && config.cleanup_policy.delete && !config.is_protected && !topic.is_internal()
+    config.has_disk_target
+        && config.cleanup_policy.delete
+        && !config.is_protected
+        && !topic.is_internal()
+        && !config.releases()
+        && !replica.has_released()
 }
 
 /// What is trimmed but not yet freed in any topic, and then what may be deleted, oldest first.
@@ -134,7 +140,7 @@ async fn candidates(broker: &Broker) -> Vec<Candidate> {
         for portion in partition.portions(step).await {
             let is_deduplicating =
                 topic.config.has_key_index && now_ms - portion.appended_ms <= topic.config.dedupe_window_ms;
-            if portion.is_trimmed || has_opted_in(&topic) && !is_deduplicating {
+            if portion.is_trimmed || may_trim(&topic, &partition) && !is_deduplicating {
                 candidates.push((Arc::clone(&topic), Arc::clone(&partition), portion));
             }
         }
@@ -199,9 +205,11 @@ impl Call for TrimForTarget {
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<bool, ServiceError> {
         broker.node.confirmed_metadata().await?;
         let (topic, index) = self.partition;
-        let topic = broker.partitions.topic_by_id(topic).filter(|it| has_opted_in(it));
-        let topic = topic.ok_or(ErrorCode::PolicyViolation)?;
+        let topic = broker.partitions.topic_by_id(topic).ok_or(ErrorCode::PolicyViolation)?;
         let partition = broker.partitions.replica(&topic, index)?;
+        if !may_trim(&topic, &partition) {
+            return Err(ErrorCode::PolicyViolation.into());
+        }
         if topic.config.waits_for_groups()
             && self.offset > first_unfinished(&progress_of_groups(broker, &topic).await, index)
         {

@@ -65,7 +65,7 @@ impl Call for MeasureDisk {
 fn size(broker: &Broker, (topic, index): PartitionId) -> Option<u64> {
     let topic = broker.partitions.topic_by_id(topic)?;
     let partition = broker.partitions.replica(&topic, index).ok()?;
-    Some(partition.size_from(partition.offsets().map_or(0, |it| it.log_start)))
+    Some(partition.size_from(partition.offsets().map_or(0, |it| it.log_start)).min(partition.size()))
 }
 
 async fn trim_finished(broker: &Arc<Broker>, (topic, index): PartitionId) -> Option<i64> {

@@ -24,7 +24,7 @@ use consumer_groups::{
     },
 };
 use futures_util::future::OptionFuture;
-use replication::{FetchWaiter, Isolation, Offsets, Partition};
+use replication::{FetchWaiter, Isolation, Offsets, Partition, ReplicationError};
 use tokio::{
     sync::{Notify, watch},
     time::{Instant, sleep, timeout, timeout_at},
@@ -88,6 +88,10 @@ struct State {
     correction_ms: i64,
     /// The error from the last log read, if it failed.
     unreadable: Option<ServiceError>,
+    /// Whether the current or last scan is of released records.
+    scans_released: bool,
+    /// Until when released records are postponed after a store fault. The queue must not look empty meanwhile.
+    postponed_until_ms: i64,
     used: Instant,
     /// When the queue was loaded, or last delivered or read a record.
     active: Instant,
@@ -137,6 +141,8 @@ impl HostedQueue {
             settings: Settings::of(broker, group, partition.topic()),
             correction_ms: 0,
             unreadable: None,
+            scans_released: false,
+            postponed_until_ms: 0,
             used: Instant::now(),
             active: Instant::now(),
             taken: (0, Instant::now()),
@@ -285,6 +291,10 @@ impl HostedQueue {
         });
         let (counts, start) = counted.ok()??;
         let timestamp = match start {
+            // Statistics do not download.
+            Some(start) if start < offsets.local_start => {
+                Some(self.partition.appended_ms(start)).filter(|ms| *ms > 0)
+            }
             Some(start) => self.timestamp_at(start).await,
             None => None,
         };
@@ -306,7 +316,8 @@ impl HostedQueue {
         Some(timestamp)
     }
 
-    /// Acquires available records for a consumer and reads them.
+    /// Acquires available records for a consumer and reads them. It does not wait for a download, during which a lock
+    /// could expire and count as a delivery, but fails with `ServiceError::is_downloading`.
     pub(super) async fn take(
         self: &Arc<Self>,
         broker: &Arc<Broker>,
@@ -320,8 +331,15 @@ impl HostedQueue {
         {
             return Err(stopped_error());
         }
-        if limit.records == 0 || !matches!(self.availability(broker, 1)?, Availability::Bytes(1..)) {
+        if limit.records == 0 {
             return Ok(None);
+        }
+        let availability = self.availability(broker, 1)?;
+        if !matches!(availability, Availability::Bytes(1..)) {
+            let State { scans_released, postponed_until_ms, .. } = *lock(&self.state);
+            let awaits_bucket = scans_released && matches!(availability, Availability::Unknown)
+                || postponed_until_ms > broker.clock.now_ms();
+            return if awaits_bucket { Err(ReplicationError::Downloading.into()) } else { Ok(None) };
         }
         match budget.for_records() {
             0 => {
@@ -335,30 +353,34 @@ impl HostedQueue {
         if let Some(driver) = &self.driver {
             return self.take_driven(broker, &**driver, (member, terms), limit, memory).await;
         }
+        let before = *limit;
         let mut records = self.acquire(broker, (member, terms), limit, memory)?;
         if records.is_empty() {
             return Ok(None);
         }
-        let wanted: Vec<_> = records.iter().map(|(record, _)| *record).collect();
-        let bytes: usize =
-            wanted.chunk_by(|one, next| one.batch == next.batch).map(|it| it[0].batch_bytes as usize).sum();
-        let first = (bytes <= MAX_INLINE_BYTES).then_some(wanted[0].offset);
-        let read = local_log::run(&self.partition, first, move |it, waiting| {
-            reading::batches_of(it, &wanted, waiting)
-        });
+        let read = self.read_acquired(broker, member, &records);
         let waits = lock(&self.state).settings.waits_for_store(terms);
         let stored = async { if waits { self.stored().await } else { Ok(()) } };
-        let (batches, missing) = match tokio::try_join!(stored, self.confirm_leadership(), read) {
-            Ok(((), (), read)) => read,
+        let confirmed = async { tokio::try_join!(stored, self.confirm_leadership()) };
+        let read = match self.offsets().is_ok_and(|it| records[0].0.offset < it.local_start) {
+            // Only the locks of the records that are in the cache are to be stored.
+            true => async { Ok((read.await?, confirmed.await?)) }.await,
+            false => tokio::try_join!(confirmed, read).map(|(confirmed, read)| (read, confirmed)),
+        };
+        let reading::Batches { bytes: batches, gone: missing, unread } = match read {
+            Ok((read, _)) => read,
             Err(error) => {
-                let offsets = Vec::from_iter(records.iter().map(|(it, _)| it.offset));
-                let unlocked = self.change(broker, |queue, _, now_ms| {
-                    queue.give_back(member, offsets.iter().copied(), now_ms)
-                });
-                self.give_back_stored(broker, (member, terms), offsets);
+                let unlocked = self.give_back(broker, member, &records);
+                *limit = before;
+                // After a download the member acquires the records again, and a late call would end those locks.
+                if !error.is_downloading {
+                    let offsets = Vec::from_iter(records.iter().map(|(it, _)| it.offset));
+                    self.give_back_stored(broker, (member, terms), offsets);
+                }
                 return unlocked.and(Err(error));
             }
         };
+        records.truncate(records.len() - unread);
         if !missing.is_empty() {
             let acks: Vec<_> = missing.iter().map(|offset| (*offset..=*offset, AckType::Accept)).collect();
             self.change(broker, |queue, _, now_ms| queue.acknowledge(member, &acks, now_ms))?;
@@ -368,6 +390,37 @@ impl HostedQueue {
         let taken = AcquiredBatches { records, batches: batches.into() };
         self.begin_deliveries(broker, member, &taken);
         Ok(Some(taken))
+    }
+
+    /// Reads the batches of locked records, and unlocks those that remain unread.
+    async fn read_acquired(
+        &self,
+        broker: &Broker,
+        member: &str,
+        records: &[(RecordMeta, i16)],
+    ) -> Result<reading::Batches, ServiceError> {
+        let wanted: Vec<_> = records.iter().map(|(record, _)| *record).collect();
+        let bytes: usize =
+            wanted.chunk_by(|one, next| one.batch == next.batch).map(|it| it[0].batch_bytes as usize).sum();
+        let first = (bytes <= MAX_INLINE_BYTES).then_some(wanted[0].offset);
+        let read = local_log::run(&self.partition, first, move |it, waiting| {
+            reading::batches_of(it, &wanted, waiting)
+        });
+        let read = read.await?;
+        if read.unread > 0 {
+            self.give_back(broker, member, &records[records.len() - read.unread..])?;
+        }
+        Ok(read)
+    }
+
+    fn give_back(
+        &self,
+        broker: &Broker,
+        member: &str,
+        records: &[(RecordMeta, i16)],
+    ) -> Result<(), ServiceError> {
+        let offsets = records.iter().map(|(it, _)| it.offset);
+        self.change(broker, |queue, _, now_ms| queue.give_back(member, offsets, now_ms)).map(drop)
     }
 
     /// Locks records, and charges their batches to `memory`.
@@ -591,6 +644,8 @@ impl HostedQueue {
                 // A read may complete without yielding, and other tasks share this thread.
                 (Some(_), _) if has_just_read => tokio::task::yield_now().await,
                 (Some(scan), _) => {
+                    lock(&self.state).scans_released =
+                        scan.range.start.max(offsets.log_start) < offsets.local_start;
                     self.read(broker, scan).await?;
                     has_read = true;
                 }
@@ -605,12 +660,12 @@ impl HostedQueue {
     ) -> Result<(), ServiceError> {
         scan.hash_below = self.driver.as_ref().map_or(0, |it| it.begin_scan());
         let (before, page) = (scan.settings.clone(), scan.unfinished.as_ref().map(|_| scan.range.start));
-        let new = page.is_none().then_some(scan.range.start);
-        let read = local_log::run(&self.partition, new, move |it, waiting| scan.run(it, waiting)).await;
+        let read = scan.complete(&self.partition).await;
         lock(&self.state).active = Instant::now();
-        lock(&self.state).unreadable = read.as_ref().err().filter(|_| page.is_none()).cloned();
+        lock(&self.state).unreadable =
+            read.as_ref().err().filter(|it| page.is_none() && !it.is_downloading).cloned();
         match (read, page) {
-            (Ok(reading::Scanned { range, mut records, key_hashes, cancelled }), _) => {
+            (Ok(reading::Scanned { range, mut records, key_hashes, cancelled, .. }), _) => {
                 if let Some(driver) = &self.driver {
                     // After an error, the records are checked when a consumer acquires them.
                     let _ = driver.check_scanned(broker, self, &mut records, &key_hashes).await;
@@ -625,6 +680,8 @@ impl HostedQueue {
                     cancelled.into_iter().for_each(|job| queue.resolve(job, Outcome::Finished, now_ms));
                 })?
             }
+            // The store's own deadlines end a download that hangs.
+            (Err(error), _) if error.is_downloading => {}
             (Err(ServiceError { reason, .. }), Some(offset)) => {
                 let (topic, partition) = (&**self.partition.topic(), self.partition.index());
                 tracing::warn!(
@@ -635,6 +692,10 @@ impl HostedQueue {
                     "failed to read queue records: {reason}"
                 );
                 self.with(broker, |queue, _, now_ms| queue.postpone(offset, now_ms + READ_RETRY_MS))?;
+                let mut state = lock(&self.state);
+                if state.scans_released {
+                    state.postponed_until_ms = broker.clock.now_ms() + READ_RETRY_MS;
+                }
             }
             (Err(_), None) => sleep(STORE_DELAY).await,
         }

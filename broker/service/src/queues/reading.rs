@@ -2,6 +2,7 @@
 
 use std::{
     ops::{ControlFlow, Range},
+    slice,
     sync::Arc,
 };
 
@@ -17,7 +18,10 @@ use crate::{
     append::delivery_headers::{DeliveryOption, ONLY_GROUP, parse_delivery_header},
     error::ServiceError,
     keys::entry::Term,
-    partitions::local_log::{READ_BYTES, corrupt, read_as, would_block},
+    partitions::{
+        downloads::{DOWNLOAD_TIMEOUT, DownloadWait},
+        local_log::{self, READ_BYTES, corrupt, read_as, would_block},
+    },
 };
 
 /// Maximum number of offsets per scan. A compressed batch may contain millions.
@@ -44,13 +48,52 @@ pub(super) struct Scanned {
     pub(super) key_hashes: Vec<u128>,
     /// See `Settings::cancelled_by`.
     pub(super) cancelled: Vec<i64>,
+    /// Whether the scan goes on after `range`, with records that are being downloaded.
+    is_paused: bool,
+}
+
+impl Scanned {
+    fn followed_by(mut self, next: Self) -> Self {
+        self.records.extend(next.records);
+        self.key_hashes.extend(next.key_hashes);
+        self.cancelled.extend(next.cancelled);
+        Self { range: self.range.start..next.range.end, is_paused: next.is_paused, ..self }
+    }
 }
 
 impl Scan {
-    pub(super) fn run(&self, partition: &Arc<Partition>, waiting: Waiting) -> Result<Scanned, ServiceError> {
-        let Range { start, mut end } = self.range;
+    /// Scans, and waits for each download on the way.
+    pub(super) async fn complete(self, partition: &Arc<Partition>) -> Result<Scanned, ServiceError> {
+        let scan = Arc::new(self);
+        let mut scanned = scan.step(partition, scan.range.start).await?;
+        while scanned.is_paused {
+            let next = scan.step(partition, scanned.range.end).await?;
+            scanned = scanned.followed_by(next);
+        }
+        Ok(scanned)
+    }
+
+    async fn step(self: &Arc<Self>, partition: &Arc<Partition>, start: i64) -> Result<Scanned, ServiceError> {
+        let new = self.unfinished.is_none().then_some(start);
+        let mut download = DownloadWait::new(DOWNLOAD_TIMEOUT);
+        loop {
+            let scan = Arc::clone(self);
+            match local_log::run(partition, new, move |it, waiting| scan.run(it, start, waiting)).await {
+                Err(error) if error.is_downloading && download.next(slice::from_ref(partition)).await => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// Scans from `start` on, as far as that needs no download.
+    pub(super) fn run(
+        &self,
+        partition: &Arc<Partition>,
+        start: i64,
+        waiting: Waiting,
+    ) -> Result<Scanned, ServiceError> {
         let isolation = self.settings.isolation;
-        end = end.min(partition.offsets()?.visible_to(isolation)).max(start);
+        let mut end = self.range.end.min(partition.offsets()?.visible_to(isolation)).max(start);
         let needed_from = |offset| match &self.unfinished {
             Some(all) => all.get(all.partition_point(|it| *it < offset)).copied().unwrap_or(i64::MAX),
             None => offset,
@@ -58,7 +101,10 @@ impl Scan {
         let (mut offset, mut records, mut key_hashes) = (needed_from(start), Vec::new(), Vec::new());
         let mut cancelled = Vec::new();
         while offset < end {
-            let (batches, next) = read_as(partition, offset, READ_BYTES, (isolation, waiting))?;
+            let (batches, next) = match read_as(partition, offset, READ_BYTES, (isolation, waiting)) {
+                Err(error) if error.is_downloading && offset > needed_from(start) => break,
+                read => read?,
+            };
             // Decompressing may take as long as waiting for the disk.
             if waiting == Waiting::Never
                 && !batches.iter().all(|it| matches!(it.header().codec(), Ok(Codec::None)))
@@ -85,7 +131,7 @@ impl Scan {
             }
             offset = needed_from(next);
         }
-        Ok(Scanned { range: start..end, records, key_hashes, cancelled })
+        Ok(Scanned { range: start..end.min(offset), records, key_hashes, cancelled, is_paused: offset < end })
     }
 
     /// Extracts a record's delivery metadata, or returns `None` if the record is meant for another group or skipped. Malformed
@@ -144,13 +190,20 @@ impl Scan {
     }
 }
 
-/// Reads the batches that contain the `wanted` records, which must be in offset order. Also returns the wanted offsets
-/// whose batches were removed by retention or compaction.
+pub(crate) struct Batches {
+    pub(crate) bytes: Vec<u8>,
+    /// The wanted offsets whose batches were removed by retention or compaction.
+    pub(super) gone: Vec<i64>,
+    /// How many of the last wanted records were not read, because they are being downloaded.
+    pub(super) unread: usize,
+}
+
+/// Reads the batches that contain the `wanted` records, which must be in offset order.
 pub(crate) fn batches_of(
     partition: &Arc<Partition>,
     mut wanted: &[RecordMeta],
     waiting: Waiting,
-) -> Result<(Vec<u8>, Vec<i64>), ServiceError> {
+) -> Result<Batches, ServiceError> {
     debug_assert!(wanted.is_sorted_by_key(|it| it.offset));
     let (mut bytes, mut gone) = (Vec::new(), Vec::new());
     while let Some(run) =
@@ -160,7 +213,11 @@ pub(crate) fn batches_of(
             .chunk_by(|one, next| one.batch == next.batch)
             .map(|batch| batch[0].batch_bytes as usize)
             .sum();
-        let (batches, next) = read_as(partition, run[0].offset, size, (Isolation::ReadUncommitted, waiting))?;
+        let (batches, next) =
+            match read_as(partition, run[0].offset, size, (Isolation::ReadUncommitted, waiting)) {
+                Err(error) if error.is_downloading && !bytes.is_empty() => break,
+                read => read?,
+            };
         bytes.reserve(size);
         let mut below = |end: i64| {
             wanted
@@ -177,5 +234,5 @@ pub(crate) fn batches_of(
         }
         gone.extend(below(next));
     }
-    Ok((bytes, gone))
+    Ok(Batches { bytes, gone, unread: wanted.len() })
 }

@@ -9,6 +9,7 @@ use std::{
 use alluvium_formats::records::{self, bounded};
 use alluvium_protocol::ErrorCode;
 use bytes::Bytes;
+use log_store::log::Waiting;
 use replication::{FetchWaiter, Isolation, Offsets, Partition};
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -17,7 +18,10 @@ use super::{Call, record::WireRecord, routing::RouteTarget};
 use crate::{
     broker::Broker,
     error::ServiceError,
-    partitions::local_log::{self, READ_BYTES, corrupt, run_blocking},
+    partitions::{
+        downloads::DOWNLOAD_TIMEOUT,
+        local_log::{self, READ_BYTES, corrupt, run_blocking, run_downloading},
+    },
 };
 
 const MAX_WAIT: Duration = Duration::from_secs(1);
@@ -101,13 +105,21 @@ impl LeaderLog {
         if unread.is_empty() {
             return Ok(Bytes::new());
         }
-        run_blocking(&self.partition, move |it| {
-            records::joined(&it.read_applied(unread.start, max_bytes, unread.end)?).map_err(corrupt)
+        let is_released = unread.start < self.offsets.local_start;
+        run_downloading(&self.partition, DOWNLOAD_TIMEOUT, move |it| {
+            let slices = match is_released {
+                true => {
+                    it.read(unread.start, max_bytes, true, Isolation::ReadUncommitted, Waiting::ForDisk)?
+                        .slices
+                }
+                false => it.read_applied(unread.start, max_bytes, unread.end)?,
+            };
+            records::joined(&slices).map_err(corrupt)
         })
         .await
     }
 
-    /// The records whose keys are wanted, and the offset at which to continue.
+    /// The records whose keys are wanted, and the offset at which to continue. The topic must stay local.
     pub(crate) async fn records(
         &self,
         limits: ScanLimits,

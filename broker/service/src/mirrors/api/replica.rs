@@ -1,6 +1,9 @@
 //! A mirrored partition that this node leads, for the copier.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::{
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
 
 use alluvium_formats::records;
 use alluvium_protocol::ErrorCode;
@@ -21,7 +24,8 @@ use crate::{
     },
     partitions::{
         Topic, TopicCounters,
-        local_log::{corrupt, run_blocking},
+        downloads::DOWNLOAD_TIMEOUT,
+        local_log::{corrupt, run_downloading},
     },
     rpc::{Call, routing::RouteTarget},
 };
@@ -33,11 +37,15 @@ pub struct LocalLog(pub(crate) Arc<Partition>);
 impl LocalLog {
     /// At least one whole batch from `offset` on, unless that is the high watermark.
     pub async fn read(&self, offset: i64, max_bytes: usize) -> Result<Bytes, ServiceError> {
-        run_blocking(&self.0, move |partition| read(partition, offset, max_bytes)).await
+        run_downloading(&self.0, DOWNLOAD_TIMEOUT, move |partition| read(partition, offset, max_bytes)).await
     }
 
-    /// The last batch below `end` that has a record.
-    pub async fn last_records(&self, mut end: i64) -> Result<Option<RecordBatch>, ServiceError> {
+    /// The last batch below `end` that has a record. If it has been released, waits up to `wait` for the bucket.
+    pub async fn last_records(
+        &self,
+        mut end: i64,
+        wait: Duration,
+    ) -> Result<Option<RecordBatch>, ServiceError> {
         let search = move |partition: &Arc<Partition>| {
             while end > partition.offsets()?.log_start {
                 let batch = RecordBatch::take_first(&mut read(partition, end - 1, 1)?).map_err(corrupt)?;
@@ -48,7 +56,7 @@ impl LocalLog {
             }
             Ok(None)
         };
-        run_blocking(&self.0, search).await
+        run_downloading(&self.0, wait, search).await
     }
 }
 
@@ -144,7 +152,7 @@ impl Replica {
     pub async fn skip_to(&self, topic: &MirroredTopic, start: i64) -> Result<(), ServiceError> {
         let from = self.partition.settled_offsets(self.epoch)?.log_end;
         let has_begun = topic.caught_up_ms().is_some() || self.progress().caught_up_ms.is_some();
-        if from < start && (has_begun || self.log().last_records(from).await?.is_some()) {
+        if from < start && (has_begun || self.log().last_records(from, DOWNLOAD_TIMEOUT).await?.is_some()) {
             // Stored first, so that a crash cannot hide the loss.
             self.note(Loss::Missed { from, until: start }).await?;
             tracing::warn!(partition = ?self.partition, from, until = start, "the source deleted offsets before the mirror copied them");

@@ -229,6 +229,7 @@ async fn acquire(
                 bytes += taken.batches.len();
                 result.acquired = Some(taken);
             }
+            Err(error) if error.is_downloading => {}
             Err(error) => result.fetch_error = Some(error),
         }
     }

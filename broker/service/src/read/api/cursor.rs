@@ -240,14 +240,14 @@ impl Cursor {
         let Some(position) = self.positions.get_mut(&index).filter(|_| !found.is_full()) else {
             return Ok(());
         };
-        if response.error == Some(ErrorCode::OffsetOutOfRange) {
+        if response.error.as_ref().is_some_and(|it| it.error == ErrorCode::OffsetOutOfRange) {
             let start = locate(caller, &self.topic, Some(index), "start").await?[&index];
             let end = locate(caller, &self.topic, Some(index), "end").await?[&index];
             *position = if self.restarts && *position > end { start } else { end.min(*position).max(start) };
             return Ok(());
         }
-        if let Some(code) = response.error {
-            return Err(code.into());
+        if let Some(error) = response.error {
+            return Err(error);
         }
         let (mut bytes, mut too_large, is_binary) = (0, None, self.is_binary);
         for (batch, is_visible) in

@@ -7,21 +7,27 @@
 //! A client that sends a rack ID may be redirected to a follower, which serves records up to its own high watermark
 //! (KIP-392). The leader validates the client's position first, because clients reset it only on the leader's word.
 //!
+//! A partition whose records are being downloaded from the bucket has an empty result. A fetch without other records
+//! waits for the download, for at least `remote.fetch.max.wait.ms`. Downloaded records complete a fetch regardless of
+//! `min_bytes`. They are copied out of the cache, within the memory budget, so that a slow client cannot occupy the cache.
+//!
 //! Fetched bytes count against `consumer_byte_rate`. If they would exceed the quota, the client gets an empty response
 //! with a throttle time.
 
 use std::{sync::Arc, time::Duration};
 
 use alluvium_protocol::ErrorCode;
+use bytes::Bytes;
 use futures_util::future::join_all;
 use log_store::{LogSlice, log::Waiting};
 use replication::{
-    FetchWaiter, Isolation, Partition,
+    FetchWaiter, Isolation, Partition, ReplicationError,
     metadata::access::{
         Quota,
         acl::{Operation, ResourceType},
     },
 };
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{
     epochs::{check_epoch, epoch_end},
@@ -32,7 +38,8 @@ use crate::{
     broker::Broker,
     context::{Context, sources::SourceKind},
     error::HasErrorCode,
-    partitions::{Topic, TopicCounters, TopicKey},
+    memory::Budget,
+    partitions::{Topic, TopicCounters, TopicKey, downloads::POLL_INTERVAL},
     tasks::blocking::run_cancellable,
 };
 
@@ -177,6 +184,10 @@ struct Reads {
     isolation: Isolation,
     max_bytes: usize,
     list: Vec<Read>,
+    /// Whether the fetch is a cursor's or a search's, on any node. They reserve their own memory, and repeat an empty fetch.
+    is_forwarded: bool,
+    /// Limits the released records in the response. `None` if the fetch asks for none, or is forwarded.
+    budget: Option<Budget>,
 }
 
 /// One partition of a fetch.
@@ -198,6 +209,9 @@ struct ReadPass {
     urgent: bool,
     /// Whether any partition needs a blocking disk read.
     would_wait: bool,
+    /// Whether any partition's released records wait for their download, or for memory.
+    is_downloading: bool,
+    has_bucket_fault: bool,
 }
 
 impl Reads {
@@ -223,7 +237,12 @@ impl Reads {
                 targets.iter().map(|it| Read::new(broker, it.as_ref().wanted, topic.clone(), options.rack)),
             );
         }
+        let is_forwarded = access.context.is_forwarded;
+        let is_limited =
+            !is_forwarded && broker.node.metadata().archive.is_some() && list.iter().any(Read::is_released);
         Self {
+            is_forwarded,
+            budget: is_limited.then(|| broker.budget.of(access.context)),
             has_rack: !options.rack.is_empty(),
             isolation: options.isolation,
             max_bytes: options.max_bytes.min(broker.config.fetch_max_bytes),
@@ -235,26 +254,44 @@ impl Reads {
         // A response holds at most `max_bytes`, so never wait for more than that.
         let min_bytes = options.min_bytes.min(self.max_bytes);
         let enough = |pass: &ReadPass| pass.urgent || pass.available >= min_bytes || self.list.is_empty();
+        let wait_after = |pass: &ReadPass| match pass.is_downloading && pass.bytes == 0 && !pass.urgent {
+            true if self.is_forwarded => options.max_wait.max(POLL_INTERVAL),
+            true => options.max_wait.max(broker.node.metadata().remote_fetch_wait(broker.config.node_id)),
+            false if enough(pass) => Duration::ZERO,
+            false => options.max_wait,
+        };
         let pass = self.read().await;
-        if enough(&pass) || options.max_wait.is_zero() {
+        if wait_after(&pass).is_zero() && !(pass.has_bucket_fault && pass.bytes == 0) {
             return pass;
         }
         let waiter = Arc::new(FetchWaiter::default());
         for partition in self.list.iter().filter_map(|read| read.partition.as_ref().ok()) {
             partition.wait(&waiter);
         }
-        // A disconnect may go unnoticed until the wait ends, so cap the wait at the idle connection timeout.
-        let timeout = tokio::time::sleep(options.max_wait.min(broker.config.connections_max_idle));
-        tokio::pin!(timeout);
+        if pass.has_bucket_fault {
+            // A consumer may repeat its fetch at once, for as long as the outage lasts.
+            let _ = timeout(options.max_wait.min(POLL_INTERVAL), waiter.wake.notified()).await;
+            return pass;
+        }
+        let begun = Instant::now();
+        let timer = sleep_until(begun);
+        tokio::pin!(timer);
         loop {
             // Read again: records may have arrived before the waiter was registered, or since the previous pass.
             let pass = self.read().await;
-            if enough(&pass) {
+            // A disconnect may go unnoticed until the wait ends, so cap the wait at the idle connection timeout.
+            let deadline = begun + wait_after(&pass).min(broker.config.connections_max_idle);
+            let now = Instant::now();
+            if now >= deadline {
                 return pass;
+            }
+            let next = if pass.is_downloading { deadline.min(now + POLL_INTERVAL) } else { deadline };
+            if next != timer.deadline() {
+                timer.as_mut().reset(next);
             }
             tokio::select! {
                 () = waiter.wake.notified() => {}
-                () = &mut timeout => return self.read().await,
+                () = &mut timer => {}
                 () = broker.stopping.wait() => return pass,
             }
         }
@@ -276,8 +313,7 @@ impl Reads {
         let mut pass = ReadPass { results: Vec::with_capacity(self.list.len()), ..ReadPass::default() };
         for read in &self.list {
             let byte_limit = read.wanted.max_bytes.min(self.max_bytes.saturating_sub(pass.bytes));
-            let (mut result, is_cut_short) =
-                read.result(self, byte_limit, pass.bytes == 0, waiting, &mut pass.would_wait);
+            let (mut result, is_cut_short) = read.result(self, byte_limit, waiting, &mut pass);
             result.partition = read.wanted.partition;
             let bytes = result.bytes();
             pass.bytes += bytes;
@@ -306,14 +342,18 @@ impl Read {
         Self { wanted, topic, partition, rack_followers }
     }
 
+    fn is_released(&self) -> bool {
+        let offsets = self.partition.as_ref().ok().and_then(|it| it.offsets().ok());
+        offsets.is_some_and(|it| self.wanted.offset < it.local_start)
+    }
+
     /// Reads this partition. Returns its response and whether the byte limit cut the read short.
     fn result(
         &self,
         reads: &Reads,
         byte_limit: usize,
-        at_least_one: bool,
         waiting: Waiting,
-        would_wait: &mut bool,
+        pass: &mut ReadPass,
     ) -> (FetchedPartition, bool) {
         let failed = |code| FetchedPartition { error: Some(code), ..FetchedPartition::default() };
         let partition = match &self.partition {
@@ -323,8 +363,7 @@ impl Read {
                 return (FetchedPartition { aborted_transactions: Some(Vec::new()), ..failed(*code) }, false);
             }
         };
-        self.read(partition, reads, byte_limit, at_least_one, waiting, would_wait)
-            .unwrap_or_else(|code| (failed(code), false))
+        self.read(partition, reads, byte_limit, waiting, pass).unwrap_or_else(|code| (failed(code), false))
     }
 
     fn read(
@@ -332,9 +371,8 @@ impl Read {
         partition: &Arc<Partition>,
         reads: &Reads,
         byte_limit: usize,
-        at_least_one: bool,
         waiting: Waiting,
-        would_wait: &mut bool,
+        pass: &mut ReadPass,
     ) -> Result<(FetchedPartition, bool), ErrorCode> {
         let wanted = &self.wanted;
         let follows = reads.has_rack && partition.has_remote_leader();
@@ -362,24 +400,49 @@ impl Read {
                 return Ok((result, false));
             }
         }
-        let (offset, isolation) = (wanted.offset, reads.isolation);
+        let offset = wanted.offset;
+        let isolation = reads.isolation;
+        let at_least_one = pass.bytes == 0;
+        let is_released = !follows && (offsets.log_start..offsets.local_start).contains(&offset);
+        let room = reads.budget.as_ref().filter(|_| is_released).map_or(usize::MAX, Budget::for_records);
+        let byte_limit = byte_limit.min(room.saturating_sub(pass.bytes));
+        // The last part of the budget, which allows single batches, is left to other readers.
+        if is_released && (room <= 1 || byte_limit == 0 && !at_least_one) {
+            pass.is_downloading = true;
+            return Ok((result, false));
+        }
         let outcome = match follows {
             true => partition.read_as_follower(offset, byte_limit, at_least_one, isolation, waiting),
             false => partition.read(offset, byte_limit, at_least_one, isolation, waiting),
         };
-        let outcome = match outcome.map_err(|error| error.code()) {
-            Err(ErrorCode::OffsetOutOfRange) => return Ok((out_of_range(), false)),
-            outcome => outcome?,
+        let mut outcome = match outcome {
+            Ok(outcome) => outcome,
+            Err(ReplicationError::OffsetOutOfRange { .. }) => return Ok((out_of_range(), false)),
+            Err(ReplicationError::Downloading) => {
+                pass.is_downloading = true;
+                return Ok((result, false));
+            }
+            Err(error) => {
+                pass.has_bucket_fault |= matches!(error, ReplicationError::Bucket(_));
+                return Err(error.code());
+            }
         };
-        result.preferred_replica =
-            self.rack_followers.as_ref().and_then(|it| it.select(partition, outcome.bytes));
+        if offset >= outcome.offsets.local_start {
+            result.preferred_replica =
+                self.rack_followers.as_ref().and_then(|it| it.select(partition, outcome.bytes));
+        } else if outcome.bytes > 0 {
+            pass.urgent = true;
+            if !reads.is_forwarded {
+                outcome.slices.iter_mut().for_each(copy_out_of_cache);
+            }
+        }
         if result.preferred_replica.is_some() {
             // A follower without readers learns the high watermark late, and the client would take its old one for the
             // end of the partition. The heartbeats that confirm the leadership carry the current one.
             result.unconfirmed_epoch = (offset < offsets.high_watermark).then_some(offsets.epoch);
             return Ok((result, false));
         }
-        *would_wait |= outcome.would_wait;
+        pass.would_wait |= outcome.would_wait;
         result.high_watermark = outcome.offsets.high_watermark;
         result.last_stable_offset = outcome.offsets.last_stable;
         result.log_start_offset = outcome.offsets.log_start;
@@ -424,5 +487,11 @@ impl Read {
         if leader_hints && matches!(code, ErrorCode::NotLeaderOrFollower | ErrorCode::FencedLeaderEpoch) {
             result.leader = broker.partitions.leader(topic, self.wanted.partition);
         }
+    }
+}
+
+fn copy_out_of_cache(slice: &mut LogSlice) {
+    if let LogSlice::Bytes(bytes) = slice {
+        *bytes = Bytes::copy_from_slice(bytes);
     }
 }

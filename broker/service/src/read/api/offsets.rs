@@ -2,35 +2,38 @@
 //!
 //! A timestamp lookup reads index files and batches, so it runs on a blocking thread. Before returning the latest
 //! offset, the leader confirms its leadership with the other replicas, because an isolated former leader would return a
-//! stale offset.
+//! stale offset. A lookup whose download from the bucket outlasts the request fails with KAFKA_STORAGE_ERROR.
 
 use std::{
     collections::{HashMap, HashSet},
     sync::Arc,
+    time::Duration,
 };
 
 use alluvium_protocol::{ErrorCode, Str};
 use futures_util::{StreamExt, stream};
 use replication::{
-    Isolation, Partition, ReplicationError,
+    Isolation, Partition,
     metadata::access::acl::{
         Operation::{ClusterAction, Describe},
         ResourceType,
     },
 };
+use tokio::time::Instant;
 
 use super::epochs::{check_epoch, epoch_end};
 use crate::{
     access::{AccessCheck, authorize_topics},
     broker::Broker,
     context::Context,
-    error::HasErrorCode,
-    partitions::Topic,
-    tasks::blocking::run_cancellable,
+    error::{HasErrorCode, ServiceError},
+    partitions::{Topic, downloads::DOWNLOAD_TIMEOUT, local_log::run_downloading},
 };
 
 /// Maximum number of concurrent partition lookups per topic.
 const MAX_CONCURRENT: usize = 64;
+/// Limits the timeout that a client asks for.
+const MAX_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Per-partition items, grouped by topic name. Results keep the order of the request, except that denied topics come
 /// last.
@@ -51,9 +54,11 @@ pub enum OffsetQuery {
     Latest,
     /// The log start offset.
     Earliest,
+    /// The first offset that has not been released.
+    EarliestLocal,
     /// The record with the largest timestamp.
     MaxTimestamp,
-    /// The last offset in tiered storage. This broker has no tiered storage, so the lookup never finds an offset.
+    /// The last offset in the bucket.
     LatestTiered,
     /// The first record with this timestamp or a later one.
     Timestamp(i64),
@@ -73,13 +78,16 @@ impl ListedOffset {
     pub const NONE: Self = Self { offset: -1, timestamp: -1, leader_epoch: -1 };
 }
 
-/// Requires DESCRIBE on each topic. A partition listed twice gets a single INVALID_REQUEST result.
+/// Requires DESCRIBE on each topic. A partition listed twice gets a single INVALID_REQUEST result. `timeout` limits
+/// the wait for downloads.
 pub async fn list_offsets(
     broker: &Broker,
     context: &Context,
     topics: ByTopic<PartitionQuery<OffsetQuery>>,
     isolation: Isolation,
+    timeout: Option<Duration>,
 ) -> ByTopic<PartitionResult<ListedOffset>> {
+    let deadline = Instant::now() + timeout.unwrap_or(DOWNLOAD_TIMEOUT).min(MAX_TIMEOUT);
     let access = AccessCheck::new(broker, context);
     let mut results = Vec::with_capacity(topics.len());
     let (topics, denied) = authorize_topics(topics, |it| it.partition, |name| access.describes(name));
@@ -95,7 +103,7 @@ pub async fn list_offsets(
         let lookups = partitions.into_iter().map(|wanted| async move {
             let result = match duplicates.is_some_and(|it| it.contains_key(&wanted.partition)) {
                 true => Err(ErrorCode::InvalidRequest),
-                false => offset(broker, topic, wanted, isolation).await,
+                false => offset(broker, topic, wanted, isolation, deadline).await,
             };
             (wanted.partition, result)
         });
@@ -153,6 +161,7 @@ async fn offset(
     topic: Option<&Topic>,
     wanted: PartitionQuery<OffsetQuery>,
     isolation: Isolation,
+    deadline: Instant,
 ) -> Result<ListedOffset, ErrorCode> {
     let topic = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
     let partition = broker.partitions.replica(topic, wanted.partition)?;
@@ -168,23 +177,14 @@ async fn offset(
             Isolation::ReadCommitted => at(offsets.last_stable, offsets.epoch),
         }),
         OffsetQuery::Earliest => Ok(at(offsets.log_start, epoch_at(&partition, offsets.log_start))),
-        OffsetQuery::LatestTiered => Ok(ListedOffset::NONE),
-        OffsetQuery::MaxTimestamp => {
-            // As in Kafka, a read_committed consumer gets no offset if the record is at or beyond the last stable
-            // offset.
-            let end = match isolation {
-                Isolation::ReadUncommitted => i64::MAX,
-                Isolation::ReadCommitted => offsets.last_stable,
-            };
-            search_blocking(partition, move |partition| {
-                Ok(partition.offset_of_max_timestamp()?.filter(|(offset, ..)| *offset < end))
-            })
-            .await
-        }
-        OffsetQuery::Timestamp(timestamp) => {
-            search_blocking(partition, move |partition| partition.offset_for_time(timestamp, isolation)).await
-        }
+        OffsetQuery::EarliestLocal => Ok(at(offsets.local_start, epoch_at(&partition, offsets.local_start))),
         OffsetQuery::Unsupported => Err(ErrorCode::UnsupportedVersion),
+        query @ (OffsetQuery::LatestTiered | OffsetQuery::MaxTimestamp | OffsetQuery::Timestamp(_)) => {
+            let found = run_downloading(&partition, deadline - Instant::now(), move |it| {
+                search(it, query, isolation)
+            });
+            found.await.map_err(|it| it.error)
+        }
     }
 }
 
@@ -202,12 +202,23 @@ fn epoch_at(partition: &Partition, offset: i64) -> i32 {
     epoch
 }
 
-async fn search_blocking(
-    partition: Arc<Partition>,
-    lookup: impl FnOnce(&Partition) -> Result<Option<(i64, i64, i32)>, ReplicationError> + Send + 'static,
-) -> Result<ListedOffset, ErrorCode> {
-    let result = run_cancellable(move || lookup(&partition)).await;
-    let found = result.ok_or(ErrorCode::UnknownServerError)?.map_err(|error| error.code())?;
+/// Runs one of the queries that may read the disk or the bucket.
+fn search(
+    partition: &Arc<Partition>,
+    query: OffsetQuery,
+    isolation: Isolation,
+) -> Result<ListedOffset, ServiceError> {
+    let found = match query {
+        OffsetQuery::Timestamp(timestamp) => partition.offset_for_time(timestamp, isolation)?,
+        OffsetQuery::MaxTimestamp => {
+            // As in Kafka, a read_committed consumer gets no offset if the record is at or beyond the last stable
+            // offset.
+            let found = partition.offset_of_max_timestamp()?;
+            let end = partition.offsets()?.visible_to(isolation);
+            found.filter(|(offset, ..)| *offset < end)
+        }
+        _ => partition.uploaded_end()?.map(|end| (end - 1, -1, epoch_at(partition, end - 1))),
+    };
     Ok(found.map_or(ListedOffset::NONE, |(offset, timestamp, leader_epoch)| ListedOffset {
         offset,
         timestamp,

@@ -30,12 +30,13 @@ pub(super) async fn fetch(
         last_fetched_epoch: it.last_fetched_epoch,
         ..Default::default()
     };
+    let reads_committed = request.reads_committed;
     let partitions = request.partitions.into_iter().map(wanted).collect();
     let request = FetchRequest {
         max_wait_ms: request.max_wait.as_millis() as i32,
         min_bytes: 1,
         max_bytes: request.max_bytes as i32,
-        isolation_level: request.reads_committed.into(),
+        isolation_level: reads_committed.into(),
         topics: vec![FetchTopic { topic_id: request.topic_id, partitions, ..Default::default() }],
         ..Default::default()
     };
@@ -45,7 +46,8 @@ pub(super) async fn fetch(
         let aborted = result.aborted_transactions.iter().flatten();
         LoadedPartition {
             partition: result.partition_index,
-            error: ServiceError::check(result.error_code, None).err().map(|it| it.error),
+            error: ServiceError::check(result.error_code, None).err().map(|it| it.error.into()),
+            end: if reads_committed { result.last_stable_offset } else { result.high_watermark },
             aborted_transactions: aborted.map(|it| (it.producer_id, it.first_offset)).collect(),
             batches: result.records.into_bytes(),
         }

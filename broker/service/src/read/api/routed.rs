@@ -69,7 +69,8 @@ async fn local_offsets(
     };
     let wanted = |partition| PartitionQuery { partition, current_leader_epoch: -1, query };
     let topics = vec![(topic, partitions.into_iter().map(wanted).collect())];
-    let results = list_offsets(&caller.broker, &caller.context, topics, isolation(reads_committed)).await;
+    let results =
+        list_offsets(&caller.broker, &caller.context, topics, isolation(reads_committed), None).await;
     let results = results.into_iter().flat_map(|(_, partitions)| partitions);
     Ok(results.filter_map(|(index, result)| Some((index, result.ok()?.offset))).collect())
 }
@@ -86,22 +87,32 @@ pub(super) struct NodeFetch {
 /// The result for one partition, with its batches in memory.
 pub(super) struct LoadedPartition {
     pub(super) partition: i32,
-    pub(super) error: Option<ErrorCode>,
+    pub(super) error: Option<ServiceError>,
+    /// The high watermark, or with `reads_committed` the last stable offset.
+    pub(super) end: i64,
     pub(super) aborted_transactions: Vec<(i64, i64)>,
     pub(super) batches: Bytes,
 }
 
-/// Fetches from `leader` once, without retrying or charging a quota.
+/// Fetches from `leader` once, without retrying or charging a quota. An empty response without errors means that all
+/// partitions are at their ends: one that waits for the bucket fails with `ServiceError::is_downloading`.
 pub(super) async fn fetch(
     caller: &Caller,
     leader: Option<i32>,
     request: NodeFetch,
 ) -> Result<Vec<LoadedPartition>, ServiceError> {
     let node = leader.ok_or(ErrorCode::LeaderNotAvailable)?;
-    match caller.is_local(node) {
-        true => caller.forwarded().run(|caller| local_fetch(caller, request)).await,
-        false => remote::fetch(caller, node, request).await,
+    let offsets = Vec::from_iter(request.partitions.iter().map(|it| it.offset));
+    let mut loaded = match caller.is_local(node) {
+        true => caller.forwarded().run(|caller| local_fetch(caller, request)).await?,
+        false => remote::fetch(caller, node, request).await?,
+    };
+    if caller.broker.node.metadata().archive.is_some() && loaded.iter().all(|it| it.batches.is_empty()) {
+        for (partition, _) in loaded.iter_mut().zip(offsets).filter(|(it, offset)| *offset < it.end) {
+            partition.error.get_or_insert_with(|| ReplicationError::Downloading.into());
+        }
     }
+    Ok(loaded)
 }
 
 async fn local_fetch(mut caller: Caller, request: NodeFetch) -> Result<Vec<LoadedPartition>, ServiceError> {
@@ -124,7 +135,8 @@ async fn local_fetch(mut caller: Caller, request: NodeFetch) -> Result<Vec<Loade
     let mut batches = load(&caller, &results).await.ok_or(ReplicationError::NotLeader)?;
     let loaded = results.into_iter().map(|result| LoadedPartition {
         partition: result.partition,
-        error: result.error,
+        error: result.error.map(ServiceError::from),
+        end: if request.reads_committed { result.last_stable_offset } else { result.high_watermark },
         batches: batches.split_to(result.bytes()),
         aborted_transactions: result.aborted_transactions.unwrap_or_default(),
     });

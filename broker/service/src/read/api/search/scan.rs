@@ -16,13 +16,14 @@ use alluvium_schemas::{Decoder, JsonStyle, Notes};
 use bytes::Bytes;
 use log_store::{RecordBatch, batch::record::Record};
 use replication::metadata::access::Quota;
+use tokio::time::Instant;
 
 use super::{Found, Outcome, Search};
 use crate::{
     access::byte_rate::charge,
     caller::{Caller, START, only},
     error::ServiceError,
-    partitions::{Topic, local_log::corrupt},
+    partitions::{Topic, downloads::DOWNLOAD_TIMEOUT, local_log::corrupt},
     read::api::{
         PartitionFetch, leader_offsets,
         routed::{LoadedPartition, NodeFetch, fetch},
@@ -124,7 +125,7 @@ impl Scan {
         } else {
             return Err(error.of(format_args!("{}-{}", topic.name(), self.index)));
         }
-        self.is_unavailable = self.failures >= ATTEMPTS;
+        self.is_unavailable = self.failures >= ATTEMPTS || error.is_downloading;
         Ok(0)
     }
 
@@ -255,15 +256,23 @@ impl Scan {
             current_leader_epoch: -1,
             last_fetched_epoch: -1,
         }];
-        let request = NodeFetch {
+        let request = || NodeFetch {
             topic_id: topic.id(),
-            partitions,
+            partitions: partitions.clone(),
             max_bytes,
             max_wait: Duration::ZERO,
             reads_committed,
         };
-        let loaded = only(fetch(caller, leader, request).await?)?;
-        loaded.error.map_or(Ok(loaded), |code| Err(code.into()))
+        // Wait here, because a chunk that began again would need all its blocks in the cache at once.
+        let deadline = Instant::now() + 2 * DOWNLOAD_TIMEOUT;
+        loop {
+            let mut loaded = only(fetch(caller, leader, request()).await?)?;
+            let may_wait = Instant::now() < deadline && !caller.broker.stopping.is_set();
+            match loaded.error.take() {
+                Some(error) if error.is_downloading && may_wait => {}
+                error => return error.map_or(Ok(loaded), Err),
+            }
+        }
     }
 }
 

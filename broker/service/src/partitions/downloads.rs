@@ -1,0 +1,43 @@
+//! Waits for released records, which a partition downloads from the bucket when they are first read.
+
+use std::{sync::Arc, time::Duration};
+
+use replication::{FetchWaiter, Partition};
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// How long a read waits for one download before it fails with a retriable error. A call between nodes may take twice
+/// as long.
+pub(crate) const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(5);
+/// Nothing wakes a reader whose download could not start because the cache was full.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Tells a reader that got `ReplicationError::Downloading` when to read again.
+pub(crate) struct DownloadWait {
+    /// Set by the first wait, with its time.
+    waiter: Option<(Arc<FetchWaiter>, Instant)>,
+    limit: Duration,
+}
+
+impl DownloadWait {
+    pub(crate) fn new(limit: Duration) -> Self {
+        Self { waiter: None, limit }
+    }
+
+    /// Returns `false` once the time is up.
+    pub(crate) async fn next(&mut self, partitions: &[Arc<Partition>]) -> bool {
+        let Some((waiter, begun)) = &self.waiter else {
+            let (waiter, _) = self.waiter.insert((Arc::default(), Instant::now()));
+            partitions.iter().for_each(|it| it.wait(waiter));
+            // The download may have ended before the registration.
+            return !self.limit.is_zero();
+        };
+        let deadline = *begun + self.limit;
+        if Instant::now() >= deadline {
+            return false;
+        }
+        // Each append wakes the waiter too.
+        sleep((begun.elapsed() / 16).min(POLL_INTERVAL)).await;
+        let _ = timeout_at(deadline.min(Instant::now() + POLL_INTERVAL), waiter.wake.notified()).await;
+        true
+    }
+}
