@@ -4,6 +4,7 @@ mod assigned;
 mod group;
 pub(crate) mod memory;
 mod mirrored;
+mod restored;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},

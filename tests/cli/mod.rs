@@ -234,8 +234,8 @@ const PRINT_ROWS: [(&str, &str); 36] = [
 ];
 
 /// Commands that are tested separately from those in `PRINT_ROWS`. Some print free text or a stream. The others need
-/// files, dead-lettered records, a second cluster or a broker with ACLs.
-const PRINT_OTHERWISE: [&str; 57] = [
+/// files, dead-lettered records, a second cluster, a bucket or a broker with ACLs.
+const PRINT_OTHERWISE: [&str; 62] = [
     "cluster export",
     "cluster apply",
     "cluster compare",
@@ -248,6 +248,11 @@ const PRINT_OTHERWISE: [&str; 57] = [
     "mirror pause",
     "mirror resume",
     "mirror delete",
+    "tier status",
+    "tier flush",
+    "tier verify",
+    "tier reset",
+    "restore",
     "queue config",
     "queue delete",
     "queue import",

@@ -172,12 +172,22 @@ pub(super) fn restore_ownership(folder: &Path) -> io::Result<()> {
 
 /// Loads the configuration the same way as `alluvium server`.
 pub(super) fn load(arguments: &DirectoryArgs) -> Result<Config, Failure> {
+    load_with(arguments, &[], &[])
+}
+
+/// Like `load`, with further flags as (flag, setting, value), and with the arguments of `--set`.
+pub(super) fn load_with(
+    arguments: &DirectoryArgs,
+    flags: &[(&'static str, &'static str, &Option<String>)],
+    pairs: &[String],
+) -> Result<Config, Failure> {
     let reject = |error: alluvium_config::ConfigError| Failure::usage("configuration", error.to_string());
     let mut sources = Sources::from_environment().map_err(reject)?;
     sources.file.clone_from(&arguments.config);
-    if let Some(dir) = &arguments.data_dir {
-        sources.flags.push(("--data-dir", "log.dir", dir.clone()));
+    for &(flag, setting, value) in [("--data-dir", "log.dir", &arguments.data_dir)].iter().chain(flags) {
+        sources.flags.extend(value.clone().map(|it| (flag, setting, it)));
     }
+    sources.set = crate::server::parse_settings(pairs)?;
     Config::load(&sources).map_err(reject)
 }
 

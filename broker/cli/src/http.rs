@@ -293,6 +293,24 @@ async fn discover(settings: &Settings) -> Result<Vec<Uri>, Failure> {
     })
 }
 
+pub(super) fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+pub(super) fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+pub(super) fn number(value: &Value) -> i64 {
+    value.as_i64().unwrap_or_default()
+}
+
+/// The code that an object's field `error` names.
+pub(super) fn error_code(body: &Value) -> Option<ErrorCode> {
+    let name = body["error"].as_str()?;
+    (-1..200).filter_map(ErrorCode::from_number).find(|it| it.name() == name)
+}
+
 /// The failure that an error response stands for.
 pub(super) fn failure(item: &str, status: u16, body: &Value) -> Failure {
     let message = body["message"].as_str().map_or_else(|| format!("HTTP status {status}"), str::to_owned);
@@ -302,7 +320,6 @@ pub(super) fn failure(item: &str, status: u16, body: &Value) -> Failure {
             .hint("upgrade all nodes first");
     }
     let name = body["error"].as_str().unwrap_or("HTTP");
-    let code = (-1..200).filter_map(ErrorCode::from_number).find(|it| it.name() == name);
     let exit = match status {
         400 | 413 | 422 => Exit::Usage,
         401 | 403 => Exit::Denied,
@@ -310,6 +327,6 @@ pub(super) fn failure(item: &str, status: u16, body: &Value) -> Failure {
         _ => Exit::Failed,
     };
     let mut failure = Failure::local(exit, name, item, message);
-    failure.code = code.map(ErrorCode::number);
+    failure.code = error_code(body).map(ErrorCode::number);
     failure
 }

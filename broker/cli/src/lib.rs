@@ -38,11 +38,13 @@ mod queue;
 mod quota;
 mod record_format;
 mod recover;
+mod restore;
 mod schema;
 mod seek;
 mod server;
 mod settings;
 mod table;
+mod tier;
 mod topic;
 mod transactions;
 mod user;
@@ -77,7 +79,7 @@ struct Arguments {
 const EXIT_CODES: &str = "Exit codes: 0 success, 1 failure, 2 malformed command line or input, 3 no such topic or group, 4 no broker responded \
  in time, 5 access denied, 6 unhealthy or over a threshold, 130 interrupted.\nLong options can also be set as \
  environment variables, such as ALLUVIUM_BROKERS for --brokers, except for --port, partition lists, KEY=VALUE \
- pairs, and the options of `mirror` whose names other commands use differently. Each server setting has its own variable.";
+ pairs, and the options of `mirror` and `restore` whose names other commands use differently. Each server setting has its own variable.";
 
 #[derive(Subcommand)]
 enum Command {
@@ -116,6 +118,8 @@ enum Command {
     #[command(subcommand)]
     Mirror(mirror::MirrorCommand),
     #[command(subcommand)]
+    Tier(tier::TierCommand),
+    #[command(subcommand)]
     Client(client::ClientCommand),
     /// Create, list and delete users who authenticate with a password
     #[command(subcommand)]
@@ -136,6 +140,8 @@ enum Command {
     Doctor(doctor::DoctorArgs),
     /// Recover a stopped broker after a majority of its cluster is permanently lost
     Recover(recover::RecoverArgs),
+    /// Build a broker's data directory from a cluster's bucket
+    Restore(restore::RestoreArgs),
     /// Collect diagnostics for a bug report into one archive
     Bundle(bundle::BundleArgs),
     /// Show the Kafka APIs that a broker supports
@@ -172,12 +178,14 @@ fn command_line() -> clap::Command {
 /// Options without an environment variable, as (long name, value name). One variable cannot serve an option whose
 /// meaning differs between commands. `--port` is listed because Kubernetes sets `ALLUVIUM_PORT` (to e.g.
 /// `tcp://10.0.0.1:9092`) in every pod that shares a namespace with a service named `alluvium`.
-const WITHOUT_VARIABLE: [(&str, &str); 9] = [
+const WITHOUT_VARIABLE: [(&str, &str); 11] = [
     ("set", "KEY=VALUE"),
     ("config", "KEY=VALUE"),
     ("partitions", "N,.."),
     ("port", "PORT"),
     ("from", "HOST:PORT,.."),
+    ("from", "BUCKET"),
+    ("node-id", "N"),
     ("source-config", "PROPERTIES"),
     ("topics", "REGEX,.."),
     ("unset", "KEY"),
@@ -295,6 +303,7 @@ async fn dispatch(context: &Context, command: Command) -> Exit {
             (command.name(), interruptible(transactions::run(context, command)).await)
         }
         Command::Mirror(command) => (command.name(), interruptible(mirror::run(context, command)).await),
+        Command::Tier(command) => (command.name(), interruptible(tier::run(context, command)).await),
         Command::Client(command) => (command.name(), interruptible(client::run(context, command)).await),
         Command::User(command) => (command.name(), interruptible(user::run(context, command)).await),
         Command::Acl(command) => (command.name(), interruptible(acl::run(context, command)).await),
@@ -309,6 +318,7 @@ async fn dispatch(context: &Context, command: Command) -> Exit {
         Command::Dump(command) => (command.name(), dump::run(context, command)),
         Command::Doctor(arguments) => ("doctor", doctor::run(context, &arguments).await),
         Command::Recover(arguments) => ("recover", recover::run(context, &arguments).await),
+        Command::Restore(arguments) => ("restore", restore::run(context, &arguments).await),
         Command::Bundle(arguments) => ("bundle", interruptible(bundle::run(context, arguments)).await),
         Command::Api(command) => (command.name(), interruptible(api::run(context, command)).await),
         Command::Generate(command) => (command.name(), generate::run(context, command)),
@@ -385,6 +395,7 @@ mod tests {
                 "transaction",
                 "cluster",
                 "mirror",
+                "tier",
                 "client",
                 "user",
                 "acl",
@@ -393,6 +404,7 @@ mod tests {
                 "dump",
                 "doctor",
                 "recover",
+                "restore",
                 "bundle",
                 "api",
                 "generate"

@@ -21,7 +21,7 @@ use super::{
     Context,
     confirmation::Consent,
     error::CommandError,
-    http::{Api, Request, UrlArgs, encoded},
+    http::{Api, Request, UrlArgs, encoded, items, number, text},
     notice::{note, warn},
     output::{Column, OutputMode, Report, count_of},
     produce::positive_duration,
@@ -194,18 +194,6 @@ impl Mirror {
             .filter(|it| names.is_empty() || names.iter().any(|name| it["name"] == *name))
             .collect())
     }
-}
-
-fn items(list: &Value) -> &[Value] {
-    list.as_array().map_or(&[], Vec::as_slice)
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-fn number(value: &Value) -> i64 {
-    value.as_i64().unwrap_or_default()
 }
 
 fn unhealthy(name: &str, item: &str, message: String) -> Failure {

@@ -11,6 +11,7 @@ use alluvium_service::{
     clock::{Clock, entropy},
     limits::Limits,
     metrics,
+    startup::tier_options,
 };
 use clap::Args;
 use log_store::{
@@ -28,7 +29,7 @@ use serde_json::json;
 use crate::{
     Context,
     confirmation::Consent,
-    doctor::{DirectoryArgs, load, restore_ownership},
+    doctor::{DirectoryArgs, load_with, restore_ownership},
     error::CommandError,
     notice::{note, warn},
     output::{Column, Report, count_of},
@@ -50,6 +51,12 @@ pub(super) struct RecoverArgs {
     /// [default: a random one]
     #[arg(long, value_name = "ID", require_equals = true, value_parser = parse_cluster_id)]
     new_cluster: Option<Option<String>>,
+    /// Do not look for later records in the bucket, because it is unreachable
+    #[arg(long)]
+    ignore_bucket: bool,
+    /// Set a server setting, such as remote.log.storage.url; may be repeated
+    #[arg(long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
     #[command(flatten)]
     consent: Consent,
 }
@@ -62,7 +69,7 @@ fn parse_cluster_id(id: &str) -> Result<String, &'static str> {
 }
 
 pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Exit, CommandError> {
-    let config = load(&arguments.directory)?;
+    let config = load_with(&arguments.directory, &[], &arguments.set)?;
     let data = config.data_dir.display().to_string();
     let failed = |error: &dyn std::fmt::Display| {
         Failure::local(Exit::Failed, "NOT_RECOVERED", &data, error.to_string())
@@ -82,12 +89,18 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
         .into());
     }
     let new_cluster = arguments.new_cluster.clone().map(|id| id.unwrap_or_else(|| new_cluster_id(entropy)));
-    let recovery = Recovery { survivors: arguments.survivors.clone(), new_cluster };
-    let recover_on = async |disk: Arc<dyn Disk>| {
-        let options = offline_options(&config, meta.node_id, disk).map_err(|error| failed(&error))?;
-        recover(options, &recovery).await.map_err(|error| failed(&error))
+    let recovery = |is_preview| Recovery {
+        survivors: arguments.survivors.clone(),
+        new_cluster: new_cluster.clone(),
+        ignores_bucket: arguments.ignore_bucket,
+        is_preview,
     };
-    let mut result = recover_on(Arc::new(OverlayDisk::scratch())).await?;
+    let recover_on = async |disk: Arc<dyn Disk>, recovery: &Recovery| {
+        let options = offline_options(&config, meta.node_id, disk, !recovery.ignores_bucket);
+        recover(options.map_err(|error| failed(&error))?, recovery).await.map_err(|error| failed(&error))
+    };
+    let mut result = recover_on(Arc::new(OverlayDisk::scratch()), &recovery(true)).await?;
+    let recovery = recovery(false);
     if !result.has_changed {
         note("nothing to do: this node can start without any lost node");
         return report(&result).print(&context.terminal);
@@ -104,7 +117,7 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
         ));
     }
     if arguments.consent.allows("Recover", vec![data.clone()], "directory").await? {
-        result = recover_on(Arc::new(RealDisk)).await?;
+        result = recover_on(Arc::new(RealDisk), &recovery).await?;
         for folder in [Some(&config.data_dir), config.wal_dir.as_ref()].into_iter().flatten() {
             restore_ownership(folder).map_err(|error| failed(&error))?;
         }
@@ -126,10 +139,22 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
 }
 
 /// Options for opening a node only for recovery, with no listeners or peer connections.
-fn offline_options(config: &Config, node_id: i32, disk: Arc<dyn Disk>) -> prometheus::Result<NodeOptions> {
-    let fsync_seconds = metrics::fsync_seconds()?;
-    let options = node_options(config, disk, &Clock::system(), &[], |_| {}, &Limits::raise(), fsync_seconds);
-    Ok(NodeOptions { broker: BrokerInfo { id: node_id, ..options.broker }, cluster_id: None, ..options })
+pub(super) fn offline_options(
+    config: &Config,
+    node_id: i32,
+    disk: Arc<dyn Disk>,
+    uses_bucket: bool,
+) -> Result<NodeOptions, String> {
+    let fsync_seconds = metrics::fsync_seconds().map_err(|error| error.to_string())?;
+    let limits = Limits::raise();
+    let tier = if uses_bucket { tier_options(config, &limits)? } else { None };
+    let options = node_options(config, disk, &Clock::system(), &[], |_| {}, &limits, fsync_seconds);
+    Ok(NodeOptions {
+        broker: BrokerInfo { id: node_id, ..options.broker },
+        cluster_id: None,
+        tier,
+        ..options
+    })
 }
 
 fn peer_tls(config: &Config) -> Result<Option<Arc<dyn PeerEncryption>>, String> {
@@ -169,6 +194,10 @@ fn preview(node: i32, recovery: &Recovery, result: &recover::Report) -> Vec<Stri
     for (outcome, words) in [
         (Outcome::Served, "may lack the last acknowledged records"),
         (
+            Outcome::FromBucket,
+            "will continue after the last record in the bucket, which has more than any survivor",
+        ),
+        (
             Outcome::Empty,
             "will start EMPTY: no survivor has a replica. Other survivors are named with --survivors",
         ),
@@ -195,7 +224,7 @@ fn report(result: &recover::Report) -> Report {
     let mut report = Report::new("recover", &columns);
     for it in &result.partitions {
         let (loss, state) = match it.outcome {
-            Outcome::Served => ("possible", "online"),
+            Outcome::Served | Outcome::FromBucket => ("possible", "online"),
             Outcome::Complete | Outcome::KeepsMajority
                 if result.known_loss.is_some() && it.end_offset.is_some() =>
             {

@@ -131,6 +131,18 @@ pub(super) fn run(server: Server, arguments: ServerArgs, terminal: &Terminal) ->
     }
 }
 
+/// Splits the arguments of `--set`.
+pub(super) fn parse_settings(pairs: &[String]) -> Result<Vec<(String, String)>, Failure> {
+    let parse = |pair: &String| {
+        let (name, value) = pair.split_once('=').ok_or_else(|| {
+            Failure::usage("--set", format!("--set {pair}: not KEY=VALUE"))
+                .hint("--set log.retention.hours=24")
+        })?;
+        Ok((name.to_owned(), value.to_owned()))
+    };
+    pairs.iter().map(parse).collect()
+}
+
 /// Prints every setting with its origin: as TOML in table mode, otherwise as rows.
 fn print_config(config: &Config, terminal: &Terminal) -> Result<Exit, CommandError> {
     if terminal.mode != OutputMode::Table {
@@ -208,13 +220,7 @@ fn load(arguments: &ServerArgs, mut sources: Sources) -> Result<Config, Failure>
     }
     sources.file.clone_from(&arguments.config);
     sources.known_variables = variables(&super::command_line());
-    for pair in &arguments.set {
-        let (name, value) = pair.split_once('=').ok_or_else(|| {
-            Failure::usage("--set", format!("--set {pair}: not KEY=VALUE"))
-                .hint("--set log.retention.hours=24")
-        })?;
-        sources.set.push((name.to_owned(), value.to_owned()));
-    }
+    sources.set.extend(parse_settings(&arguments.set)?);
     if arguments.ephemeral && arguments.config.is_none() {
         // Insert the defaults first, so that an explicit `--set` overrides them. Flags always take precedence.
         sources.set.splice(0..0, ephemeral_defaults(&sources));

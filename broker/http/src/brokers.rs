@@ -6,6 +6,7 @@ use alluvium_config::topic_names::is_listed_as_internal;
 use alluvium_service::operations::{
     configs::{self, BROKER},
     monitoring::{self, PartitionStatus, TopicStatus},
+    tier,
     topics::Check,
 };
 use axum::{Json, http::StatusCode};
@@ -64,6 +65,9 @@ struct ClusterStats {
     /// The first 100 partitions that are being reassigned.
     moves: Vec<PartitionStats>,
     moves_paused: bool,
+    /// Present if the cluster has a bucket, and the caller may read `/v1/tier`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    has_bucket: Option<bool>,
 }
 
 #[derive(Serialize)]
@@ -212,6 +216,7 @@ async fn cluster_stats(user: User, Query(query): Query<ClusterParams>) -> Reply<
         user_partitions,
         moves: listed(&user_topics, is_moving, MAX_LISTED),
         moves_paused: status.moves_are_paused,
+        has_bucket: tier::has_status(&user).then_some(true),
     }))
 }
 

@@ -43,6 +43,7 @@ mod search;
 mod settings;
 mod sqs_queues;
 mod stats;
+mod tier;
 mod topics;
 mod users;
 mod websocket;
@@ -323,6 +324,7 @@ openapi::routes! {
     brokers,
     clients,
     mirrors,
+    tier,
     history,
     users,
     access_keys,

@@ -878,7 +878,7 @@ impl<M: StateMachine> Host<M> {
 }
 
 /// Packs records into batches of at most `BATCH_BYTES`. Each transaction's records get separate batches.
-fn batches(records: &[Record], now_ms: i64) -> Vec<RecordBatch> {
+pub(crate) fn batches(records: &[Record], now_ms: i64) -> Vec<RecordBatch> {
     let mut batches = Vec::new();
     let mut builder = BatchBuilder::default();
     let mut last = None;

@@ -6,6 +6,7 @@
 
 pub mod api;
 pub(crate) mod lag;
+pub(crate) mod restore;
 
 use std::{
     collections::BTreeSet,

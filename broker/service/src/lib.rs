@@ -46,6 +46,7 @@ mod sqs;
 pub mod startup;
 pub mod stopping;
 mod tasks;
+mod tier;
 mod topics;
 pub mod traces;
 mod transactions;

@@ -26,5 +26,6 @@ pub use crate::queues::api as queues;
 pub use crate::read::api as read;
 pub use crate::schemas::api as schemas;
 pub use crate::sqs::api as sqs;
+pub use crate::tier::api as tier;
 pub use crate::topics::api as topics;
 pub use crate::transactions::api as transactions;

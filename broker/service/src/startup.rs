@@ -1,8 +1,16 @@
-//! Registers the modules with a new broker.
+//! Registers the modules with a new broker, and connects tiered storage to them.
 
 use std::sync::Arc;
 
-use crate::{broker::Broker, coordinators};
+use alluvium_config::{Config, topic_names::CONSUMER_OFFSETS};
+use replication::TierOptions;
+
+use crate::{
+    broker::Broker,
+    coordinators,
+    limits::Limits,
+    memory::pools::{Pool, Pools},
+};
 
 /// Lower modules come first.
 const MODULES: &[fn(&mut Broker)] = &[
@@ -18,12 +26,30 @@ const MODULES: &[fn(&mut Broker)] = &[
     crate::append::register,
     crate::queues::register,
     crate::mirrors::register,
+    crate::tier::register,
     crate::jobs::register,
     crate::amqp::register,
     crate::sqs::register,
     crate::mqtt::register,
     crate::monitoring::register,
 ];
+
+/// `None` without `remote.log.storage.url`. The bucket is not contacted yet.
+///
+/// # Errors
+/// The bucket's settings are invalid, or its credentials are missing.
+pub fn tier_options(config: &Config, limits: &Limits) -> Result<Option<TierOptions>, String> {
+    let Some(settings) = config.bucket().map_err(|error| error.to_string())? else { return Ok(None) };
+    let pools = Pools::new(config, limits);
+    Ok(Some(TierOptions {
+        url: settings.url.clone(),
+        bucket: alluvium_bucket::open(settings)?,
+        cache_bytes: pools.limit(Pool::RemoteCache),
+        upload_bytes: pools.limit(Pool::RemoteUploads),
+        group_topic: CONSUMER_OFFSETS,
+        redact_mirror: crate::mirrors::api::redact_mirror,
+    }))
+}
 
 /// Completes the broker, loads its coordinators and starts its background tasks, which end when it is dropped.
 pub fn start(mut broker: Broker) -> Arc<Broker> {

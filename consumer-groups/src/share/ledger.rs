@@ -7,7 +7,10 @@
 //! A group's start offsets are initialized for all partitions of a topic at once (`begin`). A partition added later
 //! starts at its first record.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+};
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -213,6 +216,25 @@ impl Ledger {
         let (lease, has_begun) = (Lease { id: 0, ..head.lease }, head.has_begun());
         records.push(self.put_head(group, partition, Some(Head { lease, end, has_begun, ..head })));
         true
+    }
+
+    /// Like `truncate`, for all queues of a restored cluster. It also forgets their leader epochs, which the bucket may
+    /// not have seen, and which would then fence the restored leaders.
+    pub(crate) fn restore(&mut self, ends: &HashMap<PartitionId, i64>, records: &mut Vec<Record>) {
+        for group in self.groups().cloned().collect::<Vec<_>>() {
+            for partition in Vec::from_iter(self.groups[&group].keys().copied()) {
+                let Some((head, end)) = self.head(&group, partition).zip(ends.get(&partition)) else {
+                    continue;
+                };
+                let head = Head {
+                    lease: Lease::default(),
+                    end: head.end.min(*end),
+                    has_begun: head.has_begun(),
+                    ..head
+                };
+                records.push(self.put_head(&group, partition, Some(head)));
+            }
+        }
     }
 
     /// Resets a queue to offset `start`, discarding its delivery state.

@@ -21,7 +21,7 @@ use super::{
         Context,
         confirmation::Consent,
         notice::note,
-        output::{Column, Report},
+        output::{Column, Report, count_of},
     },
     selected,
 };
@@ -39,6 +39,9 @@ pub(crate) struct RecoverArgs {
     /// Every partition that has lost its majority, including those of groups and transactions
     #[arg(long, conflicts_with = "partitions")]
     all: bool,
+    /// Do not look for later records in the bucket, because it is unreachable
+    #[arg(long)]
+    ignore_bucket: bool,
     #[command(flatten)]
     consent: Consent,
 }
@@ -46,10 +49,16 @@ pub(crate) struct RecoverArgs {
 async fn elect(
     client: &Client,
     election_type: i8,
+    ignores_bucket: bool,
     topic_partitions: Option<Vec<TopicPartitions>>,
 ) -> Result<Vec<(Str, PartitionResult)>, Failure> {
     let response = client
-        .request_admin(&ElectLeadersRequest { election_type, topic_partitions, ..Default::default() })
+        .request_admin(&ElectLeadersRequest {
+            election_type,
+            topic_partitions,
+            ignores_bucket,
+            ..Default::default()
+        })
         .await?;
     let reason = (response.error_code == ErrorCode::InvalidRequest.number())
         .then_some("the controller's version does not support this command");
@@ -67,7 +76,8 @@ fn describe_outcome(topic: &str, result: &PartitionResult) -> String {
         "all" => "ALL its records are lost".to_owned(),
         _ => format!("acknowledged records from offset {end_offset} on may be lost"),
     };
-    format!("{topic}-{partition_id} continues on broker {new_leader}: {loss}")
+    let source = if result.is_from_bucket { " with the records of the bucket" } else { "" };
+    format!("{topic}-{partition_id} continues on broker {new_leader}{source}: {loss}")
 }
 
 pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Exit, CommandError> {
@@ -77,13 +87,21 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
         topic: Str::from(topic),
         partitions: Vec::from_iter(indexes),
     });
-    let previewed = elect(&client, UNCLEAN_PREVIEW, (!arguments.all).then(|| named.collect())).await?;
+    let elect = |kind, partitions| elect(&client, kind, arguments.ignore_bucket, partitions);
+    let previewed = elect(UNCLEAN_PREVIEW, (!arguments.all).then(|| named.collect())).await?;
     let (mut results, others): (Vec<_>, Vec<_>) =
         previewed.into_iter().partition(|(_, it)| it.error_code == 0);
     if !results.is_empty() {
         note(
             "the lost nodes must stay off until this is done, and until they can reach the controller: they could still serve clients",
         );
+    }
+    match results.iter().filter(|(_, it)| it.is_from_bucket).count() {
+        0 => {}
+        count => note(format!(
+            "for {}, the bucket has more records than any survivor",
+            count_of(count, "partition")
+        )),
     }
     let shown = results.iter().map(|(topic, result)| describe_outcome(topic, result)).collect();
     if arguments.consent.allows("Recover", shown, "partition").await? {
@@ -96,12 +114,12 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
         let words = |results: &[(Str, PartitionResult)]| {
             results.iter().map(|(topic, it)| describe_outcome(topic, it)).collect::<BTreeSet<_>>()
         };
-        if words(&elect(&client, UNCLEAN_PREVIEW, Some(agreed.clone())).await?) != words(&results) {
+        if words(&elect(UNCLEAN_PREVIEW, Some(agreed.clone())).await?) != words(&results) {
             let message =
                 "the replicas have changed since the preview, and nothing was done: run the command again";
             return Err(Failure::local(Exit::Failed, "NOT_RECOVERED", "preview", message).into());
         }
-        results = elect(&client, UNCLEAN, Some(agreed)).await?;
+        results = elect(UNCLEAN, Some(agreed)).await?;
     }
     let columns = [
         Column::left("TOPIC", "topic"),

@@ -7,9 +7,10 @@ import { and, byteRate, count, NONE, plural, size } from "./format.js";
 import { brokerStatus } from "./health.js";
 import { live } from "./live.js";
 import { table } from "./table.js";
+import { bucketCard, watchTier } from "./tier.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { Broker, Cluster, Page, Partition, View } from "./types.js" */
+/** @import { Broker, Cluster, Page, Partition, Tier, View } from "./types.js" */
 
 const ROLES = { leader: "leader", follower: "follower", behind: "out of sync", adding: "being added", removing: "being removed", down: "down" };
 
@@ -127,8 +128,8 @@ function movesCard({ moves, moves_paused: isPaused, partitions }) {
   return card("Replica moves", aside, table("Replica moves", columns, moves.slice(0, 20), { key: (it) => `${it.topic}-${it.partition}` }));
 }
 
-/** @param {Cluster} cluster */
-function render(cluster) {
+/** @param {Cluster} cluster @param {Tier | null} tier */
+function render(cluster, tier) {
   const { brokers, partitions, controller } = cluster;
   const { id, status, version, rack, disk, into, out, leaders, replicas, map } = columnsOf(cluster);
   const voters = brokers.filter((it) => it.voter).map((it) => it.id);
@@ -144,6 +145,7 @@ function render(cluster) {
       Offline: span(partitions.offline ? "bad" : "", count(partitions.offline)),
     }),
     h("div", { class: "card" }, table("Brokers", columns, brokers, { key }), faults.map((it) => h("footer", { class: "bad" }, `Broker ${it.message}`))),
+    tier && bucketCard(tier),
     card("Placement", legend(cluster), table("Placement", [{ title: "Broker", cell: (it) => h("strong", { class: "accent" }, String(it.id)) }, leaders, replicas, map], brokers, { key })),
     cluster.moves.length > 0 && movesCard(cluster),
     cluster.affected.length > 0 && affectedCard(cluster),
@@ -151,4 +153,8 @@ function render(cluster) {
 }
 
 /** @param {Page} page @returns {View} */
-export const brokersPage = ({ signal }) => ({ content: live(signal, cluster, render).element });
+export function brokersPage({ signal }) {
+  const tier = watchTier(signal, "tier", () => void view.redraw());
+  const view = live(signal, cluster, (it) => render(it, tier()));
+  return { content: view.element };
+}

@@ -13,6 +13,7 @@ import { go, tabs } from "./route.js";
 import { subjectNames, subjectsFigure } from "./schemas.js";
 import { settingsList } from "./settings.js";
 import { listing, selected } from "./table.js";
+import { sizeFigures, watchTier } from "./tier.js";
 import { condition, retention } from "./topics.js";
 
 /** @import { Column } from "./table.js" */
@@ -109,10 +110,11 @@ function settingsView(page) {
 export function topicPage(page) {
   /** @type {string[]} */
   let subjects = [];
+  const tier = watchTier(page.signal, path`tier?topics=${page.name}`, () => void summary.redraw());
   const summary = live(page.signal, (signal) => readTopic(page.name, signal), ({ topic }) =>
     figures({
       Records: count(topic.records),
-      Size: size(topic.bytes),
+      ...sizeFigures(topic.bytes, tier()),
       In: rate(topic.rates.records_in),
       Out: rate(topic.rates.records_out),
       Partitions: span("inline", count(topic.partitions), condition(topic)),

@@ -74,6 +74,7 @@ export interface Cluster {
   user_partitions: number;
   moves: Partition[];
   moves_paused: boolean;
+  has_bucket?: boolean;
 }
 
 export interface Topic {
@@ -251,4 +252,23 @@ export interface Mirror {
   groups: number;
   topics: MirrorTopic[];
   skipped: Record<string, string>;
+}
+
+export interface TierPartition {
+  topic: string;
+  partition: number;
+  state: string;
+  problem: string | null;
+  remote_bytes: number | null;
+  local_bytes: number | null;
+  pending_bytes: number | null;
+}
+
+export interface Tier {
+  url: string | null;
+  read_only: boolean;
+  metadata_uploaded_ms: number | null;
+  problems: { node: number; problem: string }[];
+  silent_nodes: Tier["problems"];
+  partitions: TierPartition[];
 }

@@ -31,8 +31,10 @@ pub(crate) async fn handle(
 ) -> ElectLeadersResponse {
     let election_type = match request.election_type {
         PREFERRED => Some(ElectionType::Preferred),
-        UNCLEAN => Some(ElectionType::Unclean),
-        UNCLEAN_PREVIEW => Some(ElectionType::UncleanPreview),
+        kind @ (UNCLEAN | UNCLEAN_PREVIEW) => Some(ElectionType::Unclean {
+            is_preview: kind == UNCLEAN_PREVIEW,
+            ignores_bucket: request.ignores_bucket,
+        }),
         _ => None,
     };
     let topics = request
@@ -59,6 +61,7 @@ fn partition_result((partition_id, result): (i32, ElectionResult)) -> PartitionR
     if let Ok(Some(election)) = &result {
         partition.new_leader = election.node;
         partition.end_offset = election.end_offset;
+        partition.is_from_bucket = election.is_from_bucket;
         partition.loss = Str::from_static(cluster::loss_name(election.loss));
     }
     (partition.error_code, partition.error_message) = error_fields(&result.map(drop));

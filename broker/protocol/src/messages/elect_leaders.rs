@@ -18,6 +18,7 @@ message! {
         election_type: i8 = 1..;
         topic_partitions: Option<Vec<TopicPartitions>> = ..;
         timeout_ms: i32 = .., default 60000;
+        ignores_bucket: bool = .., tag 10000;
     }
 }
 
@@ -57,5 +58,6 @@ message! {
         new_leader: i32 = .., tag 10000, default -1;
         end_offset: i64 = .., tag 10001, default -1;
         loss: Str = .., tag 10002;
+        is_from_bucket: bool = .., tag 10003;
     }
 }

@@ -6,6 +6,7 @@ mod families;
 mod mirrors;
 mod queues;
 mod schemas;
+mod tier;
 
 use std::{
     collections::BTreeMap,
@@ -83,6 +84,7 @@ pub(crate) async fn render(broker: &Arc<Broker>) -> String {
     queues::add(broker, &mut families).await;
     schemas::add(broker, &mut families);
     mirrors::add(broker, &mut families);
+    tier::add(broker, &mut families);
     topics(broker, &mut families, &mut budget);
     if broker.config.metrics_partition_level == PartitionLevel::Auto {
         families.add(

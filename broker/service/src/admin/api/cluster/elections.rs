@@ -23,9 +23,11 @@ const MAX_CONCURRENT: usize = 32;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum ElectionType {
     Preferred,
-    Unclean,
-    /// A dry run: reports what an unclean election would do.
-    UncleanPreview,
+    /// A preview only reports what the election would do.
+    Unclean {
+        is_preview: bool,
+        ignores_bucket: bool,
+    },
 }
 
 /// A successful preferred election is `Ok(None)`.
@@ -45,11 +47,11 @@ pub async fn elect_leaders(
 ) -> Result<ByTopic<(i32, ElectionResult)>, ErrorCode> {
     AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
     let kind = election_type.ok_or(ErrorCode::InvalidRequest)?;
-    let is_preview = kind == ElectionType::UncleanPreview;
-    if kind != ElectionType::Preferred
+    if let ElectionType::Unclean { is_preview, ignores_bucket } = kind
         && !context.is_forwarded
         && broker.node.controller_guard().await.is_none()
-        && let Some(results) = remote::elect_unclean(broker, topics.clone(), is_preview, timeout).await
+        && let Some(results) =
+            remote::elect_unclean(broker, topics.clone(), is_preview, ignores_bucket, timeout).await
     {
         return results;
     }
@@ -64,17 +66,24 @@ pub async fn elect_leaders(
         indexes.iter().map(move |index| (topic.cloned(), *index))
     });
     let partitions: Vec<_> = partitions.collect();
-    let results: Vec<_> = if kind == ElectionType::Preferred {
-        stream::iter(partitions)
-            .map(|(topic, index)| elect_preferred(broker, topic, index))
-            .buffered(MAX_CONCURRENT)
-            .collect()
-            .await
-    } else {
-        let ids =
-            partitions.into_iter().map(|(topic, index)| (topic.map(|it| it.id).unwrap_or_default(), index));
-        let elections = broker.node.elect_unclean(ids.collect(), is_preview).await;
-        elections.into_iter().map(unclean_result).collect()
+    let results: Vec<_> = match kind {
+        ElectionType::Preferred => {
+            stream::iter(partitions)
+                .map(|(topic, index)| elect_preferred(broker, topic, index))
+                .buffered(MAX_CONCURRENT)
+                .collect()
+                .await
+        }
+        ElectionType::Unclean { is_preview, ignores_bucket } => {
+            let ids = partitions
+                .into_iter()
+                .map(|(topic, index)| (topic.map(|it| it.id).unwrap_or_default(), index));
+            let elections = match ignores_bucket {
+                true => broker.node.elect_unclean_ignoring_bucket(ids.collect(), is_preview).await,
+                false => broker.node.elect_unclean(ids.collect(), is_preview).await,
+            };
+            elections.into_iter().map(unclean_result).collect()
+        }
     };
     let mut results = results.into_iter();
     let is_needed =

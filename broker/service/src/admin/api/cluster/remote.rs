@@ -80,10 +80,12 @@ pub(super) async fn elect_unclean(
     broker: &Broker,
     topics: Option<ByTopic<i32>>,
     is_preview: bool,
+    ignores_bucket: bool,
     timeout: Duration,
 ) -> Option<Result<ByTopic<(i32, ElectionResult)>, ErrorCode>> {
     let request = ElectLeadersRequest {
         election_type: if is_preview { UNCLEAN_PREVIEW } else { UNCLEAN },
+        ignores_bucket,
         topic_partitions: topics.map(|topics| {
             topics.into_iter().map(|(topic, partitions)| TopicPartitions { topic, partitions }).collect()
         }),
@@ -95,8 +97,12 @@ pub(super) async fn elect_unclean(
             let loss = [Loss::None, Loss::Possible, Loss::All]
                 .into_iter()
                 .find(|loss| loss_name(*loss) == &*it.loss);
-            let election =
-                loss.map(|loss| UncleanElection { node: it.new_leader, end_offset: it.end_offset, loss });
+            let election = loss.map(|loss| UncleanElection {
+                node: it.new_leader,
+                end_offset: it.end_offset,
+                loss,
+                is_from_bucket: it.is_from_bucket,
+            });
             (
                 it.partition_id,
                 ServiceError::check(it.error_code, it.error_message.as_deref()).map(|()| election),

@@ -1,0 +1,162 @@
+//! `alluvium restore`: builds the data directory of one node from a bucket.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use alluvium_client::failure::{Exit, Failure};
+use alluvium_config::{Config, bucket::URL, topic_names::is_internal};
+use alluvium_formats::time::Rfc3339;
+use alluvium_service::operations::tier::lower_offsets;
+use clap::Args;
+use log_store::disk::RealDisk;
+use replication::restore::{Restore, Restored, restore};
+use serde_json::json;
+
+use crate::{
+    Context,
+    confirmation::Consent,
+    doctor::{DirectoryArgs, load_with, restore_ownership},
+    error::CommandError,
+    notice::{note, warn},
+    output::{Column, Progress, Report, count_of},
+    recover::offline_options,
+};
+
+const MAX_NAMED_TOPICS: usize = 10;
+
+#[derive(Args)]
+#[command(
+    after_help = "The directory must be empty, or left by an interrupted restore. The result is a cluster of one \
+     node, which others can join. Without --take-over it is a clone: it has a new cluster ID and never writes to the bucket, \
+     so it can run beside the original."
+)]
+pub(super) struct RestoreArgs {
+    #[command(flatten)]
+    directory: DirectoryArgs,
+    /// The bucket, as s3://NAME/PREFIX or file:///DIR [default: the server's setting remote.log.storage.url]
+    #[arg(long, value_name = "BUCKET")]
+    from: Option<String>,
+    /// The archive ID or the cluster ID, if several clusters share the bucket
+    #[arg(long, value_name = "ID", allow_hyphen_values = true)]
+    archive: Option<String>,
+    /// Replace the lost cluster: keep its ID, and continue its uploads
+    #[arg(long)]
+    take_over: bool,
+    /// Take over although the cluster has written to the bucket in the last five minutes
+    #[arg(long, requires = "take_over")]
+    force: bool,
+    /// Node ID of the restored broker [default: the server's setting node.id, 1]
+    #[arg(long, value_name = "N")]
+    node_id: Option<String>,
+    /// Set a server setting, such as remote.log.storage.endpoint; may be repeated
+    #[arg(long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+pub(super) async fn run(context: &Context, arguments: &RestoreArgs) -> Result<Exit, CommandError> {
+    let flags = [("--from", URL, &arguments.from), ("--node-id", "node.id", &arguments.node_id)];
+    let config = load_with(&arguments.directory, &flags, &arguments.set)?;
+    let url = &config.values[URL].0;
+    if url.is_empty() {
+        return Err(Failure::usage("--from", "the bucket is missing: pass --from URL").into());
+    }
+    let failed =
+        |error: &dyn std::fmt::Display| Failure::local(Exit::Failed, "NOT_RESTORED", url, error.to_string());
+    let attempt = async |archive: Option<String>, is_dry_run: bool| {
+        let _progress = Progress::start("{spinner} reading the bucket, {elapsed}");
+        let options =
+            offline_options(&config, config.node_id, Arc::new(RealDisk), true).map_err(|it| failed(&it))?;
+        let takes_over = arguments.take_over;
+        let request = Restore { archive, takes_over, is_forced: arguments.force, is_dry_run, lower_offsets };
+        restore(options, &request).await.map_err(|it| failed(&it))
+    };
+    let previews = arguments.take_over || arguments.consent.is_dry_run();
+    let mut restored = attempt(arguments.archive.clone(), previews).await?;
+    describe(&restored);
+    if previews {
+        let effect =
+            format!("{}: its nodes can no longer upload, and must stay off", restored.source_cluster_id);
+        if !arguments.consent.allows("Take over", vec![effect], "cluster").await? {
+            note("nothing was changed");
+            return report(&restored).print(&context.terminal);
+        }
+        restored = attempt(Some(restored.archive.to_string()), false).await?;
+    }
+    for folder in [Some(&config.data_dir), config.wal_dir.as_ref()].into_iter().flatten() {
+        restore_ownership(folder).map_err(|it| failed(&it))?;
+    }
+    let exit = report(&restored).print(&context.terminal);
+    print_next_steps(&config, &restored, arguments.take_over);
+    exit
+}
+
+fn describe(restored: &Restored) {
+    let partitions = || restored.partitions.iter().filter(|it| !is_internal(&it.topic));
+    let topics = BTreeSet::from_iter(partitions().map(|it| &*it.topic));
+    note(format!(
+        "archive {} of cluster {} has {} and {}, as of {}",
+        restored.archive,
+        restored.source_cluster_id,
+        count_of(topics.len(), "topic"),
+        count_of(restored.users, "user"),
+        Rfc3339(restored.metadata_uploaded_ms)
+    ));
+    let uploaded = BTreeSet::from_iter(partitions().filter(|it| it.has_manifest).map(|it| &*it.topic));
+    let mut empty = Vec::from_iter(topics.difference(&uploaded).copied());
+    let count = empty.len();
+    if count > MAX_NAMED_TOPICS {
+        empty.truncate(MAX_NAMED_TOPICS);
+        empty.push("..");
+    }
+    if count > 0 {
+        warn(format!("the bucket has no records of {}: {}", count_of(count, "topic"), empty.join(", ")));
+    }
+}
+
+fn print_next_steps(config: &Config, restored: &Restored, takes_over: bool) {
+    note(match takes_over {
+        true => format!("restored cluster {}. Its old nodes must stay off", restored.cluster_id),
+        false => format!("restored a clone, cluster {}, which uploads nothing", restored.cluster_id),
+    });
+    note(format!(
+        "start it with the same keys, endpoint and security settings: alluvium server --data-dir {} --node-id {} --set {URL}={}",
+        config.data_dir.display(),
+        config.node_id,
+        config.values[URL].0
+    ));
+    if takes_over {
+        note(
+            "then start the other nodes on empty directories, with this one as their seed, and restart the clients",
+        );
+    }
+    note("SQS access keys are not restored. Mirrors are paused, and need their secrets again");
+}
+
+fn report(restored: &Restored) -> Report {
+    let columns = [
+        Column::left("TOPIC", "topic"),
+        Column::right("PARTITION", "partition"),
+        Column::right("START", "start_offset"),
+        Column::right("END", "end_offset"),
+        Column::right("BYTES", "bytes"),
+        Column::left("RECORDS", "records"),
+    ];
+    let mut report = Report::new("restore", &columns);
+    for it in restored.partitions.iter().filter(|it| it.has_manifest || !is_internal(&it.topic)) {
+        let records = match (it.has_manifest, it.is_downloaded) {
+            (false, _) => "none",
+            (true, true) => "local",
+            (true, false) => "remote",
+        };
+        report.row(json!({
+            "topic": &*it.topic,
+            "partition": it.partition,
+            "start_offset": it.offsets.start,
+            "end_offset": it.offsets.end,
+            "bytes": it.bytes,
+            "records": records,
+        }));
+    }
+    report
+}

@@ -1,0 +1,135 @@
+//! `alluvium tier`: shows, flushes, verifies and resets what a cluster keeps in its bucket.
+
+mod reset;
+mod status;
+mod task;
+
+use alluvium_client::failure::{Exit, Failure};
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use self::task::Tasks;
+use crate::{
+    Context,
+    confirmation::Consent,
+    error::CommandError,
+    http::{UrlArgs, items, text},
+    notice::{note, warn},
+    output::{Column, Report, count_of},
+};
+
+/// Show, flush and verify what the cluster keeps in its bucket
+#[derive(Subcommand)]
+pub(super) enum TierCommand {
+    /// Show what is local and what is uploaded; exits with 6 if a node or a partition has a problem
+    Status(Selection),
+    /// Upload the committed records, the group offsets and the metadata now; exits with 6 if an open transaction holds
+    /// records back
+    Flush(Selection),
+    /// Check that each object exists and has an intact index; exits with 6 if not
+    Verify {
+        #[command(flatten)]
+        selection: Selection,
+        /// Also download all records, and check their CRCs
+        #[arg(long)]
+        records: bool,
+    },
+    /// Discard the objects that conflict with this cluster or are corrupt, so that uploads continue
+    #[command(
+        after_help = "A conflict can mean that the bucket has newer records than the cluster. To keep those, use \
+         'alluvium restore' instead."
+    )]
+    Reset {
+        #[command(flatten)]
+        selection: Selection,
+        #[command(flatten)]
+        consent: Consent,
+    },
+}
+
+#[derive(Args)]
+pub(super) struct Selection {
+    /// Topics [default: all]
+    #[arg(value_name = "TOPIC")]
+    topics: Vec<String>,
+    #[command(flatten)]
+    urls: UrlArgs,
+}
+
+impl TierCommand {
+    pub(super) fn name(&self) -> &'static str {
+        match self {
+            Self::Status(_) => "tier status",
+            Self::Flush(_) => "tier flush",
+            Self::Verify { .. } => "tier verify",
+            Self::Reset { .. } => "tier reset",
+        }
+    }
+}
+
+const TOPIC: Column = Column::left("TOPIC", "topic");
+const PARTITION: Column = Column::right("PARTITION", "partition");
+const OBJECTS: Column = Column::right("OBJECTS", "objects");
+const BYTES: Column = Column::right("BYTES", "bytes");
+const UPLOADED_END: Column = Column::right("UPLOADED-END", "uploaded_end").in_csv("uploaded_end");
+const RESULT: Column = Column::left("RESULT", "result");
+
+pub(super) async fn run(context: &Context, command: TierCommand) -> Result<Exit, CommandError> {
+    let report = match command {
+        TierCommand::Status(selection) => status::run(context, selection).await?,
+        TierCommand::Flush(selection) => flush(&Tasks::connect(context, selection).await?).await?,
+        TierCommand::Verify { selection, records } => {
+            verify(&Tasks::connect(context, selection).await?, records).await?
+        }
+        TierCommand::Reset { selection, consent } => {
+            reset::run(&Tasks::connect(context, selection).await?, &consent).await?
+        }
+    };
+    report.print(&context.terminal)
+}
+
+/// Names the partition of a row, or the metadata.
+fn subject(row: &Value) -> String {
+    row["topic"].as_str().map_or_else(|| "the metadata".to_owned(), |it| format!("{it}-{}", row["partition"]))
+}
+
+fn unhealthy(name: &str, subject: &str, problem: &str) -> Failure {
+    Failure::local(Exit::Unhealthy, name, subject, format!("{subject}: {problem}"))
+}
+
+async fn flush(tasks: &Tasks) -> Result<Report, Failure> {
+    let held_back = Column::right("HELD-BACK", "held_back").in_csv("held_back");
+    let mut report = Report::new("tier flush", &[TOPIC, PARTITION, UPLOADED_END, held_back]);
+    let mut results = tasks.run("flush", json!({})).await?;
+    for row in results.rows {
+        if let Some(count @ 1..) = row["held_back"].as_u64() {
+            let problem = format!("an open transaction holds back {}", count_of(count as usize, "offset"));
+            let failure = unhealthy("OPEN_TRANSACTION", &subject(&row), &problem);
+            results
+                .failures
+                .push(failure.hint("flush again when it has ended; see 'alluvium transaction list'"));
+        }
+        report.row(row);
+    }
+    if !results.skipped.is_empty() {
+        warn(format!("the settings of these topics disable uploads: {}", results.skipped.join(", ")));
+    }
+    if results.failures.is_empty() {
+        note("the bucket has these partitions and the metadata");
+    }
+    results.failures.into_iter().for_each(|it| report.fail(it));
+    Ok(report)
+}
+
+async fn verify(tasks: &Tasks, reads_records: bool) -> Result<Report, Failure> {
+    let mut report = Report::new("tier verify", &[TOPIC, PARTITION, OBJECTS, BYTES, RESULT]);
+    let results = tasks.run("verify", json!({"records": reads_records})).await?;
+    for mut row in results.rows {
+        let problems = items(&row["problems"]);
+        problems.iter().for_each(|it| report.fail(unhealthy("BAD_OBJECT", &subject(&row), text(it))));
+        row["result"] = if problems.is_empty() { "ok" } else { "failed" }.into();
+        report.row(row);
+    }
+    results.failures.into_iter().for_each(|it| report.fail(it));
+    Ok(report)
+}

@@ -1,0 +1,56 @@
+//! Fits the restored offsets of groups and queues to the restored logs. Partitions are uploaded independently, so an offset
+//! can be ahead of its log, and its group would skip the new records that reuse the lost offsets.
+
+use std::collections::HashMap;
+
+use consumer_groups::{Coordinator, GroupConfig};
+use log_store::{Marker, RecordBatch, batch::compression::RecordDecompressor};
+use replication::restore::RestoredPartition;
+
+use crate::coordinators;
+
+/// Returns the batches to append to a partition of `__consumer_offsets` that consists of `batches`.
+///
+/// # Errors
+/// A batch is malformed.
+pub fn lower_offsets(
+    batches: &[RecordBatch],
+    ends: &[RestoredPartition],
+    now_ms: i64,
+) -> Result<Vec<RecordBatch>, String> {
+    let mut coordinator = Coordinator::new(GroupConfig::default());
+    let mut decompressor = RecordDecompressor::default();
+    for batch in batches {
+        replay(&mut coordinator, batch, &mut decompressor, now_ms)
+            .map_err(|reason| format!("the group offsets at offset {}: {reason}", batch.base_offset()))?;
+    }
+    let ids = HashMap::from_iter(ends.iter().map(|it| (&*it.topic, it.topic_id)));
+    let ends = HashMap::from_iter(ends.iter().map(|it| ((it.topic_id, it.partition), it.offsets.end)));
+    Ok(coordinators::batches(&coordinator.lower_offsets(&ids, &ends), now_ms))
+}
+
+fn replay(
+    coordinator: &mut Coordinator,
+    batch: &RecordBatch,
+    decompressor: &mut RecordDecompressor,
+    now_ms: i64,
+) -> Result<(), String> {
+    let header = batch.header();
+    if header.is_control() {
+        if let Ok(marker) = Marker::read(batch) {
+            coordinator.end_transaction(header.producer_id, marker.commits, now_ms);
+        }
+        return Ok(());
+    }
+    let producer = (header.producer_id, header.producer_epoch);
+    for record in batch.records_in(decompressor).map_err(|it| it.to_string())? {
+        let record = record.map_err(|it| it.to_string())?;
+        let key = record.key.unwrap_or_default();
+        // The broker skips and logs the same records when it loads the partition.
+        let _ = match header.is_transactional() {
+            true => coordinator.replay_in_transaction(producer, key, record.value),
+            false => coordinator.replay(key, record.value),
+        };
+    }
+    Ok(())
+}

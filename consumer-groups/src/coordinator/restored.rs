@@ -1,0 +1,58 @@
+//! Offsets in logs that a restore has shortened.
+
+use std::collections::HashMap;
+
+use uuid::Uuid;
+
+use super::{Coordinator, StoredOffset};
+use crate::{
+    assigned::PartitionId,
+    record::{Key, Record},
+    request::CommittedOffset,
+};
+
+impl Coordinator {
+    /// The records that move each group and queue back to the end of its partition, if it is beyond that.
+    pub fn lower_offsets(
+        mut self,
+        topic_ids: &HashMap<&str, Uuid>,
+        ends: &HashMap<PartitionId, i64>,
+    ) -> Vec<Record> {
+        let lowered = self.offsets().filter_map(|StoredOffset { group_id, topic, partition, committed }| {
+            let end =
+                *ends.get(&(*topic_ids.get(&**topic)?, partition)).filter(|it| **it < committed.offset)?;
+            let key = Key::Offset { group_id: group_id.clone(), topic: topic.clone(), partition };
+            // The committed epoch is that of a lost record.
+            let value = CommittedOffset { offset: end, leader_epoch: -1, ..committed.clone() };
+            Some(Record::new(key.encode(), Some(value.encode())))
+        });
+        let mut records = Vec::from_iter(lowered);
+        self.ledger.restore(ends, &mut records);
+        records
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{GroupConfig, share::ledger::Lease};
+
+    #[test]
+    fn a_restored_queue_ends_with_its_log_and_accepts_any_leader() {
+        let topic = Uuid::from_u128(1);
+        let lease = |leader_epoch| Lease { leader_epoch, id: 7, sequence: 0 };
+        let mut lost = Coordinator::new(GroupConfig::default());
+        let mut records = Vec::new();
+        for (index, start) in [(0, 9), (1, 3)] {
+            lost.ledger.load("q", (topic, index), lease(70_000), start, &mut records).unwrap();
+        }
+        records.extend(lost.lower_offsets(&HashMap::new(), &[((topic, 0), 5), ((topic, 1), 5)].into()));
+        let mut restored = Coordinator::new(GroupConfig::default());
+        records.iter().for_each(|it| restored.replay(&it.key, it.value.as_deref()).unwrap());
+        assert!(restored.ledger.has_begun("q", topic));
+        for (index, start) in [(0, 5), (1, 3)] {
+            restored.ledger.load("q", (topic, index), lease(65_537), 0, &mut records).unwrap();
+            assert_eq!(restored.ledger.progress_by_partition("q")[&(topic, index)].start, start);
+        }
+    }
+}
