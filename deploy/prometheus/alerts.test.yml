@@ -365,3 +365,39 @@ tests:
               runbook: RUNBOOKS.md#alluviummirrormissedoffsets
       - eval_time: 75m
         alertname: AlluviumMirrorMissedOffsets
+  - interval: 1m
+    input_series:
+      - {series: 'alluvium_tier_bucket_up{cluster="keys",instance="a"}', values: '0x15'}
+      - {series: 'alluvium_tier_bucket_up{cluster="keys",instance="b"}', values: '1x15'}
+      - {series: 'alluvium_tier_bucket_up{cluster="brief",instance="c"}', values: '0x5 1x10'}
+      - {series: 'alluvium_tier_partitions{cluster="brief",instance="c",state="tiered"}', values: '9x15'}
+      - {series: 'alluvium_tier_partitions{cluster="object",instance="d",state="failing"}', values: '1x15'}
+      - {series: 'alluvium_tier_partitions{cluster="backup",instance="e",state="conflict"}', values: '2x15'}
+      - {series: 'alluvium_tier_pending_seconds{instance="a",topic="stuck"}', values: '1500+60x15'}
+      - {series: 'alluvium_tier_pending_seconds{instance="a",topic="quiet"}', values: '299x15'}
+    alert_rule_test:
+      - eval_time: 11m
+        alertname: AlluviumBucketFailing
+        exp_alerts:
+          - exp_labels: {cluster: "keys", severity: "page"}
+            exp_annotations:
+              summary: "uploads to the bucket or downloads from it fail"
+              runbook: RUNBOOKS.md#alluviumbucketfailing
+          - exp_labels: {cluster: "object", severity: "page"}
+            exp_annotations:
+              summary: "uploads to the bucket or downloads from it fail"
+              runbook: RUNBOOKS.md#alluviumbucketfailing
+      - eval_time: 6m
+        alertname: AlluviumBucketConflict
+        exp_alerts:
+          - exp_labels: {cluster: "backup", severity: "page"}
+            exp_annotations:
+              summary: "2 partitions conflict with the bucket, and are not uploaded"
+              runbook: RUNBOOKS.md#alluviumbucketconflict
+      - eval_time: 15m
+        alertname: AlluviumUploadsBehind
+        exp_alerts:
+          - exp_labels: {topic: "stuck", severity: "ticket"}
+            exp_annotations:
+              summary: "records of topic stuck have waited 40m 0s for their upload"
+              runbook: RUNBOOKS.md#alluviumuploadsbehind

@@ -172,6 +172,29 @@ groups:
         annotations:
           summary: "the source deleted {{ $value }} offsets of topic {{ $labels.topic }} before mirror {{ $labels.mirror }} copied them"
           runbook: RUNBOOKS.md#alluviummirrormissedoffsets
+      - alert: AlluviumBucketFailing
+        expr: |
+          min by (job, cluster, namespace, service) (alluvium_tier_bucket_up) == 0
+          or sum by (job, cluster, namespace, service) (alluvium_tier_partitions{state="failing"}) > 0
+        for: 10m
+        labels: {severity: page}
+        annotations:
+          summary: "uploads to the bucket or downloads from it fail"
+          runbook: RUNBOOKS.md#alluviumbucketfailing
+      - alert: AlluviumBucketConflict
+        expr: sum by (job, cluster, namespace, service) (alluvium_tier_partitions{state="conflict"}) > 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $value }} partitions conflict with the bucket, and are not uploaded"
+          runbook: RUNBOOKS.md#alluviumbucketconflict
+      - alert: AlluviumUploadsBehind
+        expr: max by (job, cluster, namespace, service, topic) (alluvium_tier_pending_seconds) > 1800
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "records of topic {{ $labels.topic }} have waited {{ $value | humanizeDuration }} for their upload"
+          runbook: RUNBOOKS.md#alluviumuploadsbehind
       - alert: AlluviumRestarts
         expr: changes(process_start_time_seconds{job=~"alluvium(/.+)?"}[1h]) > 3
         labels: {severity: ticket}
