@@ -24,7 +24,7 @@ pub struct Target {
     pub seeds: &'static [&'static [u8]],
 }
 
-pub const TARGETS: [Target; 16] = [
+pub const TARGETS: [Target; 17] = [
     Target {
         name: "amqp",
         parse: amqp_frames,
@@ -33,6 +33,7 @@ pub const TARGETS: [Target; 16] = [
             b"\x02\0\x01\0\0\0\x18\0\x3c\0\0\0\0\0\0\0\0\0\x01\xa0\0\x01t\0\0\0\x04\x01at\x01\xce\x03\0\x01\0\0\0\x01x\xce",
         ],
     },
+    Target { name: "archive", parse: replication::fuzz_archive, seeds: &[&[0; 60], b"0-1-0123456789abcdef0123456789abcdef"] },
     Target { name: "grpc", parse: alluvium_grpc::fuzz, seeds: &[b"\n\x01t\x12\x0b\x12\x01v\x1a\x06\n\x01h\x12\x01x\x22\x02\x10\x01", b"1500m"] },
     Target { name: "kafka", parse: kafka_request, seeds: &[b"\0\x03\0\x01\0\0\0\x01\0\0\0\0\0\x01\0\x01t"] },
     Target {

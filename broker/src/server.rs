@@ -57,6 +57,7 @@ use alluvium_service::{
         monitoring::{operator::Operator, shutdown},
         queues,
     },
+    startup::tier_options,
     stopping::Stopping,
 };
 use anyhow::Context as _;
@@ -260,6 +261,7 @@ async fn serve(
     let metrics = Metrics::new(&api::names(), fsync_seconds.clone())?;
     let PortSecurity { authenticators, peers: peer_encryption, admin: admin_tls } =
         PortSecurity::start(&config, &metrics, admin_thread, auth_thread).map_err(anyhow::Error::msg)?;
+    let tier = tier_options(&config, &limits).map_err(anyhow::Error::msg)?;
     let sockets = bind_listeners(&config, given.as_deref())?;
     let cluster = config.peers.as_ref();
     let cluster =
@@ -292,7 +294,7 @@ async fn serve(
     let runtimes = threads.workers.iter().map(|it| it.runtime.clone()).collect();
     let heartbeat_runtime =
         threads.heartbeat.as_ref().map_or_else(runtime::Handle::current, |it| it.runtime.clone());
-    let options = NodeOptions { cluster, runtimes, heartbeat_runtime, ..options };
+    let options = NodeOptions { cluster, runtimes, heartbeat_runtime, tier, ..options };
     let gives_up = async {
         stop_requested.wait().await;
         tokio::time::sleep(START_AFTER_STOP).await;
@@ -307,7 +309,7 @@ async fn serve(
     };
     let node = started.map_err(|error| {
         let what = match error {
-            ReplicationError::Rejected(_) | ReplicationError::Suspect(_) => {
+            ReplicationError::Rejected(_) | ReplicationError::Suspect(_) | ReplicationError::Bucket(_) => {
                 format!("node {} cannot start", config.node_id)
             }
             _ => format!("could not open the data directory {}", config.data_dir.display()),

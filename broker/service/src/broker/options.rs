@@ -71,6 +71,7 @@ pub fn node_options(
         settings,
         cluster_id: config.cluster_id(),
         cluster: None,
+        tier: None,
     }
 }
 

@@ -3,7 +3,7 @@
 use alluvium_config::bucket::URL;
 use alluvium_protocol::ErrorCode;
 use log_store::config::{LogConfig, REMOTE_STORAGE};
-use replication::metadata::Configs;
+use replication::metadata::{Configs, features::TIER};
 
 use crate::{broker::Broker, error::ServiceError, feature_levels};
 
@@ -15,7 +15,7 @@ pub(crate) fn enables(name: &str, value: Option<&str>) -> bool {
 /// Must succeed before `remote.storage.enable=true` is stored, or an older node would ignore all of the topic's settings.
 pub(crate) async fn raise_feature(broker: &Broker) -> Result<(), ServiceError> {
     require_bucket(broker)?;
-    feature_levels::raise(broker, ("tier.version", 1)).await
+    feature_levels::raise(broker, (TIER, 1)).await
 }
 
 /// Checks the `next` settings of a topic. `current` is `None` for a new one.

@@ -17,6 +17,10 @@ pub(super) fn register(broker: &mut Broker) {
     broker.add_meter(Pool::SegmentIndexes, |it| it.node.cached_bytes().segment_indexes);
     broker.add_meter(Pool::WriteBehind, |it| it.node.cached_bytes().write_behind);
     broker.add_meter(Pool::Replication, |it| it.node.cached_bytes().replication);
+    if broker.config.has_bucket() {
+        broker.add_meter(Pool::RemoteCache, |it| it.node.tier().cache_bytes());
+        broker.add_meter(Pool::RemoteUploads, |it| it.node.tier().upload_bytes());
+    }
     broker.add_task("memory limits", warn_of_excess);
 }
 
@@ -36,7 +40,7 @@ async fn warn_of_excess(broker: Weak<Broker>) {
             tracing::warn!(
                 "the memory pools add up to {} MiB, but the node has {} MiB (node.memory.bytes), so clients can exhaust \
                  its memory. Add memory, or lower or unset queued.max.request.bytes, max.connections, \
-                 mqtt.max.state.bytes and log.cleaner.dedupe.buffer.size",
+                 mqtt.max.state.bytes, remote.log.cache.bytes and log.cleaner.dedupe.buffer.size",
                 sum >> 20,
                 broker.pools.total() >> 20
             );
