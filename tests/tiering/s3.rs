@@ -1,0 +1,180 @@
+//! The S3 client against mocks on loopback: stores that misbehave, and each source of credentials.
+
+use std::sync::Arc;
+
+use alluvium_config::bucket::URL;
+use futures_util::FutureExt;
+use replication::bucket::{Bucket, BucketError, Condition, Listing, Version};
+
+use super::{
+    s3_mock::{Mock, error, response},
+    store::{assert_all_requests_fail, assert_failed, open, put, wait},
+};
+use crate::support::{
+    minio::{KEY_ID, SECRET},
+    ports::free_addresses,
+    wait::eventually,
+};
+
+pub(super) const ENDPOINT: &str = "remote.log.storage.endpoint";
+pub(super) const CREDENTIALS: &str = "remote.log.storage.credentials";
+pub(super) const KEYS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", KEY_ID), ("AWS_SECRET_ACCESS_KEY", SECRET)];
+
+fn client(endpoint: &str) -> Arc<dyn Bucket> {
+    open(&[(URL, "s3://bucket/prefix"), (ENDPOINT, endpoint)], &KEYS)
+}
+
+#[test]
+fn reads_never_write_and_only_the_first_write_tests_the_store() {
+    let mock = Mock::start();
+    let bucket = client(&mock.url);
+    assert_eq!(wait(bucket.get("a")), Err(BucketError::NotFound));
+    assert_eq!(wait(bucket.get_range("a", 0..1)), Err(BucketError::NotFound));
+    assert_eq!(wait(bucket.list("")), Ok(Listing::default()));
+    assert!(mock.state().received.iter().all(|it| it.method == "GET"));
+
+    assert_eq!(
+        put(&*bucket, "a", "x", Condition::Matches(Version("1".into()))),
+        Err(BucketError::ConditionFailed)
+    );
+    mock.state().received.clear();
+    put(&*bucket, "a", "abc", Condition::None).unwrap();
+    let state = mock.state();
+    assert_eq!(state.received.len(), 1);
+    assert_eq!(
+        state.received[0].headers["x-amz-checksum-sha256"],
+        "ungWv48Bz+pBQUDeXa4iI7ADYaOWF3qctBD/YfIAFa0="
+    );
+    assert_eq!(Vec::from_iter(state.objects.keys()), ["/bucket/prefix/a"]);
+    assert_eq!(state.accepted_connections, 4, "only the three rejected PUTs end their connections");
+}
+
+#[test]
+fn a_store_that_ignores_a_condition_gets_no_object() {
+    for header in ["If-None-Match", "If-Match"] {
+        let mock = Mock::start();
+        mock.set_fault(move |request| request.headers.remove(&header.to_lowercase()).and(None));
+        let bucket = client(&mock.url);
+        let words = format!("ignores conditional writes ({header})");
+        assert_failed(put(&*bucket, "a", "x", Condition::None), &words);
+        assert_failed(wait(bucket.check()), &words);
+        assert!(mock.state().objects.is_empty());
+    }
+}
+
+#[test]
+fn a_fault_of_the_store_is_neither_a_missing_object_nor_a_conflict() {
+    let mock = Mock::start();
+    let bucket = client(&mock.url);
+    wait(bucket.check()).unwrap();
+    for (reply, words) in [
+        (error(403, "SignatureDoesNotMatch"), "HTTP 403 SignatureDoesNotMatch: the store rejects the keys"),
+        (error(403, "AccessDenied"), "s3:ListBucket"),
+        (error(404, "NoSuchBucket"), "the bucket does not exist"),
+        (response(404, "<html>no route</html>"), "HTTP 404 Not Found"),
+        (error(301, "PermanentRedirect"), "region"),
+    ] {
+        mock.set_fault(move |_| Some(reply.clone()));
+        assert_all_requests_fail(&*bucket, words);
+    }
+    mock.set_fault(|_| Some("HTTP/1.1 200 OK\r\nContent-Length: 999999999999999\r\n\r\n".to_owned()));
+    assert_failed(wait(bucket.get("a")), "too large");
+    let closed = free_addresses(1).remove(0);
+    assert_failed(wait(client(&format!("http://{closed}")).check()), &format!("{closed}: could not connect"));
+}
+
+#[test]
+fn a_throttled_request_is_retried_only_twice() {
+    let mock = Mock::start();
+    let mut throttled = 0..4;
+    mock.set_fault(move |_| throttled.next().map(|_| error(503, "SlowDown")));
+    let bucket = client(&mock.url);
+    assert_failed(wait(bucket.get("a")), "HTTP 503 SlowDown: Sorry.");
+    assert_eq!(wait(bucket.get("a")), Err(BucketError::NotFound));
+}
+
+#[test]
+fn transfers_that_hang_delay_no_manifest_and_end_when_dropped() {
+    let mock = Mock::start();
+    let bucket = client(&mock.url);
+    wait(bucket.check()).unwrap();
+    mock.set_fault(|request| request.path.ends_with("data").then(String::new));
+    let uploads =
+        (0..8).map(|_| bucket.put("data", vec![vec![0; 2 << 20].into()], Condition::None).map(drop).boxed());
+    let downloads = (0..40).map(|_| bucket.get_range("data", 0..1).map(drop).boxed());
+    let mut transfers = Vec::from_iter(uploads.chain(downloads));
+    assert!(transfers.iter_mut().all(|it| it.now_or_never().is_none()));
+    let hanging = || mock.state().received.iter().filter(|it| it.path.ends_with("data")).count();
+    eventually("both limits are reached", || hanging() >= 36);
+
+    let version = put(&*bucket, "manifest", "x", Condition::Absent).unwrap();
+    assert_eq!(wait(bucket.get("manifest")), Ok(("x".into(), version)));
+    assert_eq!(hanging(), 36);
+    drop(transfers);
+    eventually("the connections are closed", || mock.state().closed_connections >= 36);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn requests_to_a_store_that_hangs_time_out_also_while_they_are_queued() {
+    let mock = Mock::start();
+    let bucket = client(&mock.url);
+    wait(bucket.check()).unwrap();
+    mock.set_fault(|_| Some("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nhalf".to_owned()));
+    let mut reads = Vec::from_iter((0..100).map(|_| bucket.get("a")));
+    assert!(reads.iter_mut().all(|it| it.now_or_never().is_none()));
+    assert_failed(put(&*bucket, "a", &"x".repeat(3 << 20), Condition::None), "timed out after 16 s");
+    for read in reads {
+        assert_failed(read.now_or_never().expect("an earlier deadline"), "timed out after 10 s");
+    }
+    mock.set_fault(|_| None);
+    assert_eq!(wait(bucket.check()), Ok(()));
+}
+
+#[test]
+fn each_source_of_credentials_is_used_without_a_fallback() {
+    const JSON: &str =
+        r#"{"AccessKeyId":"role","SecretAccessKey":"s","Token":"t","Expiration":"2100-01-01T00:00:00Z"}"#;
+    const XML: &str = "<R><AssumeRoleWithWebIdentityResult><Credentials><AccessKeyId>role</AccessKeyId>\
+        <SecretAccessKey>s</SecretAccessKey><SessionToken>t</SessionToken><Expiration>2100-01-01T00:00:00Z</Expiration>\
+        </Credentials></AssumeRoleWithWebIdentityResult></R>";
+    let token = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&token, "dummytoken").unwrap();
+    for source in ["web-identity", "container", "instance"] {
+        let store = Mock::start();
+        let issuer = Mock::start();
+        let variables = [
+            KEYS[0],
+            KEYS[1],
+            ("AWS_REGION", "eu-west-1"),
+            ("AWS_ROLE_ARN", "arn"),
+            ("AWS_WEB_IDENTITY_TOKEN_FILE", token.path().to_str().unwrap()),
+            ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", token.path().to_str().unwrap()),
+            ("AWS_ENDPOINT_URL_STS", &format!("{}/web-identity", issuer.url)),
+            ("AWS_CONTAINER_CREDENTIALS_FULL_URI", &format!("{}/container", issuer.url)),
+            ("AWS_EC2_METADATA_SERVICE_ENDPOINT", &format!("{}/instance", issuer.url)),
+        ];
+        let bucket = open(&[(URL, "s3://bucket"), (ENDPOINT, &store.url), (CREDENTIALS, source)], &variables);
+        issuer.set_fault(|_| Some(error(404, "NoSuchKey")));
+        assert_failed(wait(bucket.get("a")), "could not get credentials");
+        assert!(store.state().received.is_empty());
+
+        issuer.set_fault(|request| {
+            Some(response(
+                200,
+                match request.path.rsplit('/').next() {
+                    Some("token" | "") => "name",
+                    _ if request.method == "POST" => XML,
+                    _ => JSON,
+                },
+            ))
+        });
+        assert_eq!(wait(bucket.get("a")), Err(BucketError::NotFound), "{source}");
+        let headers = store.state().received[0].headers.clone();
+        assert!(
+            ["Credential=role/", "/eu-west-1/s3/"].iter().all(|it| headers["authorization"].contains(it))
+        );
+        assert_eq!(headers["x-amz-security-token"], "t");
+        assert!(issuer.state().received.iter().all(|it| it.path[1..].starts_with(source)));
+    }
+}
