@@ -305,6 +305,7 @@ impl Node {
             state: &state,
             internal: false,
             host: Host {
+                store: None,
                 lane,
                 space: Arc::clone(&self.context.space),
                 now: Arc::clone(&self.context.options.now),

@@ -219,3 +219,40 @@ impl Cache {
         true
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BLOCK: usize = 1000;
+
+    async fn download(cache: &Cache, number: u64) -> Result<(), ReplicationError> {
+        assert!(cache.get((0, number)).is_none());
+        cache.complete((0, number), Ok((vec![0; BLOCK].into(), cache.reserve(BLOCK).await?)));
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_download_stays_for_its_reader_and_counts_until_it_is_sent() {
+        let cache = Cache::new(BLOCK + ENTRY_BYTES);
+        let begun = Instant::now();
+        download(&cache, 1).await.unwrap();
+        download(&cache, 2).await.unwrap();
+        assert!(begun.elapsed() >= PIN_TIME && !cache.contains((0, 1)));
+
+        let response = cache.get((0, 2)).unwrap().unwrap().slice(..1);
+        assert!(matches!(download(&cache, 3).await, Err(ReplicationError::Bucket(_))));
+        drop(response);
+        assert_eq!(cache.used(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reading_ahead_evicts_only_what_was_read_to_its_end() {
+        let cache = Cache::new(2 * (BLOCK + ENTRY_BYTES));
+        download(&cache, 1).await.unwrap();
+        cache.get((0, 1)).unwrap().unwrap();
+        assert!(cache.reserve_ahead(&[((0, 2), BLOCK)]).is_none());
+        cache.finish((0, 1));
+        assert!(cache.reserve_ahead(&[((0, 2), BLOCK)]).is_some());
+    }
+}

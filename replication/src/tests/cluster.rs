@@ -500,15 +500,16 @@ impl Cluster {
         panic!("seed {}: replicas still move two minutes after all faults: {seen}", self.seed);
     }
 
-    /// Advances a leader's log start offset by a random amount.
-    fn trim(&mut self) {
+    /// Advances a leader's log start offset by a random amount. Returns the topic and the offset.
+    fn trim(&mut self) -> Option<(Uuid, i64)> {
         let topic = self.chance.below(TOPICS.len() as u64) as usize;
-        let Some(leader) = self.network.leader(self.topics[topic].id) else { return };
-        let Ok(offsets) = leader.offsets() else { return };
+        let leader = self.network.leader(self.topics[topic].id)?;
+        let offsets = leader.offsets().ok()?;
         let kept = self.chance.below(1 + (offsets.high_watermark - offsets.log_start) as u64);
         let to = offsets.high_watermark - kept as i64;
         // Run in the background, because leadership may be lost before this completes.
         tasks::spawn(async move { leader.trim(to).await });
+        Some((self.topics[topic].id, to))
     }
 
     /// Starts nodes concurrently. A node's startup waits for a quorum. So this does nothing unless a majority of the

@@ -166,6 +166,7 @@ impl Storage {
             state: &state,
             internal: false,
             host: Host {
+                store: None,
                 lane,
                 space,
                 now: Arc::clone(&options.now),

@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `workload` | producers that come and go, and metadata changes |
 //! | `mirror` | with every third seed, a mirrored topic and its failover |
+//! | `tiering` | in histories of their own, a faulty bucket, its consumers and restores from it |
 //! | `events` | faults, operators' commands, restores and unclean elections |
 //! | `checks` | compares the replicas with the acknowledgements, and their derived state with a rebuild |
 //! | `images` | compares each published metadata image with the whole metadata log |
@@ -14,6 +15,7 @@ mod checks;
 mod events;
 pub(crate) mod images;
 mod mirror;
+mod tiering;
 mod transcript;
 mod workload;
 
@@ -21,7 +23,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use log_store::{Threshold, config::LogConfig, coverage, threshold};
 
-use self::{mirror::Mirror, transcript::Transcript, workload::Workload};
+use self::{mirror::Mirror, tiering::Tiering, transcript::Transcript, workload::Workload};
 use super::{Cluster, TOPICS, on_virtual_time, seeds, simulate_all, sleep_ms};
 use crate::{
     NodeOptions, Tuning,
@@ -56,11 +58,9 @@ pub(crate) fn for_another_thread<T>(work: impl FnOnce() -> T) -> impl FnOnce() -
 
 /// Draws a node's settings, if the thread draws thresholds.
 pub(super) fn with_drawn_settings(options: NodeOptions) -> NodeOptions {
-    if threshold::seed().is_none() {
-        return options;
-    }
+    let Some(seed) = threshold::seed() else { return options };
     let backoff_ms = Threshold::new("cleaner backoff", 100..=2000_u64).get();
-    NodeOptions {
+    let options = NodeOptions {
         wal_file_bytes: Threshold::new("WAL file", 2..=16_u64).get() * (64 << 10),
         open_segments: Threshold::new("open segments", 2..=64).get(),
         written_segments: Threshold::new("written segments", 2..=64).get(),
@@ -77,7 +77,8 @@ pub(super) fn with_drawn_settings(options: NodeOptions) -> NodeOptions {
             ..options.log_defaults.clone()
         },
         ..options
-    }
+    };
+    tiering::with_bucket(options, seed)
 }
 
 struct History {
@@ -85,10 +86,11 @@ struct History {
     workload: Arc<Workload>,
     backup: Option<events::Backup>,
     crashed_tasks: usize,
+    tiering: Option<Tiering>,
 }
 
 impl History {
-    async fn start(seed: u64) -> Self {
+    async fn start(seed: u64, tiering: Option<Tiering>) -> Self {
         threshold::draw_for_thread(Some(seed));
         images::begin();
         let mut cluster = Cluster::unstarted(seed, if seed % 8 == 3 { 5 } else { 3 }, Mutation::None);
@@ -107,7 +109,7 @@ impl History {
         });
         let created = cluster.elected().await.create_topics(topics.collect(), false).await;
         cluster.topics = created.into_iter().map(|topic| (*topic.unwrap()).clone()).collect();
-        Self { workload: Workload::new(&cluster), cluster, backup: None, crashed_tasks: 0 }
+        Self { workload: Workload::new(&cluster), cluster, backup: None, crashed_tasks: 0, tiering }
     }
 }
 
@@ -128,19 +130,34 @@ impl Drop for History {
 }
 
 async fn history(seed: u64) -> String {
+    run(seed, None).await
+}
+
+async fn history_with_bucket(seed: u64) -> String {
+    run(seed, Some(Tiering::begin(seed))).await
+}
+
+async fn run(seed: u64, tiering: Option<Tiering>) -> String {
+    let has_bucket = tiering.is_some();
     let mut transcript = Transcript::begin(seed);
-    let mut history = History::start(seed).await;
+    let mut history = History::start(seed, tiering).await;
     // A restore would undo the failover.
-    let mirror = if seed % 3 == 1 && !history.may_lose() {
+    let mirror = if seed % 3 == 1 && !history.may_lose() && !has_bucket {
         Some(Mirror::create(&history.cluster).await)
     } else {
         None
     };
     let mut clients = history.workload.start(seed);
     clients.extend(mirror.as_ref().map(Mirror::start));
+    if has_bucket {
+        clients.extend(history.start_consumers().await);
+    }
     for _ in 0..EVENTS {
         sleep_ms(20 + history.cluster.chance.below(1500)).await;
         history.check_while_running();
+        if has_bucket {
+            history.next_bucket_event().await;
+        }
         history.next_event().await;
     }
     history.cluster.heal().await;
@@ -154,17 +171,25 @@ async fn history(seed: u64) -> String {
     if let Some(mirror) = mirror {
         mirror.check_at_rest().await;
     }
+    if has_bucket {
+        history.check_bucket_at_rest().await;
+    }
     history.cluster.stop().await;
     transcript.has_passed = true;
     format!("seed {seed}: {:.0?}, {records} records", history.cluster.begun.elapsed())
 }
 
-/// Prints how often each mark was reached, and returns those that were not.
-fn report_marks() -> Vec<String> {
+/// Prints how often each mark was reached, and returns those that were not: either those of tiered storage, or the others.
+fn report_marks(has_bucket: bool) -> Vec<String> {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
     let root = package.ancestors().find(|it| it.join("log-store").is_dir()).unwrap();
     let mut marks =
         ["log-store", "replication"].map(|it| coverage::marks_in(&root.join(it)).unwrap()).concat();
+    let tiered =
+        ["archive", "tier", "partition/released", "partition/released.rs", "partition/from_bucket.rs"];
+    let tiered =
+        tiered.map(|it| coverage::marks_in(&root.join("replication/src").join(it)).unwrap()).concat();
+    marks.retain(|mark| has_bucket == (tiered.contains(mark) || mark.contains("released records")));
     assert!(!marks.is_empty(), "the source files have no marks");
     marks.iter().for_each(|mark| println!("{:8} {mark}", coverage::count(mark)));
     marks.retain(|mark| coverage::count(mark) == 0);
@@ -173,9 +198,22 @@ fn report_marks() -> Vec<String> {
 
 #[test]
 fn rare_paths_lose_nothing() {
-    let seeds = seeds(0..8);
-    let result = std::panic::catch_unwind(|| simulate_all(seeds.clone(), "rare_paths_lose_nothing", history));
-    let missed = report_marks();
+    simulate_with_marks(seeds(0..8), "rare_paths_lose_nothing", history, false);
+}
+
+#[test]
+fn a_faulty_bucket_loses_nothing() {
+    simulate_with_marks(seeds(0..8), "a_faulty_bucket_loses_nothing", history_with_bucket, true);
+}
+
+fn simulate_with_marks<F: Future<Output = String>>(
+    seeds: std::ops::Range<u64>,
+    test: &str,
+    history: fn(u64) -> F,
+    has_bucket: bool,
+) {
+    let result = std::panic::catch_unwind(|| simulate_all(seeds.clone(), test, history));
+    let missed = report_marks(has_bucket);
     assert!(result.is_ok(), "some seeds failed");
     assert!(
         seeds.end - seeds.start < LONG_RUN || missed.is_empty(),
@@ -186,15 +224,33 @@ fn rare_paths_lose_nothing() {
 #[test]
 #[ignore = ".ci/run long"]
 fn more_seeds_on_rare_paths() {
-    simulate_all(8..60, "rare_paths_lose_nothing", history);
-    report_marks();
+    simulate_with_marks(8..60, "rare_paths_lose_nothing", history, false);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn more_seeds_with_a_bucket() {
+    simulate_with_marks(8..40, "a_faulty_bucket_loses_nothing", history_with_bucket, true);
 }
 
 #[test]
 #[ignore = ".ci/run long"]
 fn bugs_on_rare_paths_are_found() {
-    // The search begins at a seed that has found the bug before.
-    for (bug, first) in [(Bug::PartialImage, 0), (Bug::SnapshotsIgnored, 3), (Bug::UncommittedCovered, 30)] {
+    find_bugs([(Bug::PartialImage, 0), (Bug::SnapshotsIgnored, 3), (Bug::UncommittedCovered, 30)], history);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn bugs_of_tiered_storage_are_found() {
+    find_bugs(
+        [(Bug::ReleaseBeforeUpload, 0), (Bug::ManifestWithoutCondition, 0), (Bug::HolesIgnored, 0)],
+        history_with_bucket,
+    );
+}
+
+/// The search for each bug begins at a seed that has found it before.
+fn find_bugs<F: Future<Output = String>>(bugs: [(Bug, u64); 3], history: fn(u64) -> F) {
+    for (bug, first) in bugs {
         planted::plant(Some(bug));
         let run = |seed| on_virtual_time(super::bounded(seed, history(seed)));
         let seed = seeds(first..400).find(|seed| std::panic::catch_unwind(|| run(*seed)).is_err());

@@ -6,13 +6,18 @@ use log_store::{Marker, RecordBatch, producer_state::Producer};
 
 use super::{
     COMPACTED, History, images,
-    workload::{FIRST_DELETED_KEY, Record, SCRATCH},
+    workload::{FIRST_DELETED_KEY, Model, Record, SCRATCH},
 };
 use crate::{Offsets, Partition, Waiting, lock, partition::Health, tests::batches_of};
 
-/// A replica's offsets, unless it is stopped or in the middle of a snapshot.
+/// The offsets of a replica's local log, unless it is stopped or in the middle of a snapshot.
 pub(super) fn offsets_of(replica: &Partition) -> Option<Offsets> {
     let offsets = replica.offsets().or_else(|_| replica.follower_offsets()).ok()?;
+    let offsets = Offsets {
+        log_start: offsets.local_start,
+        last_stable: offsets.last_stable.max(offsets.local_start),
+        ..offsets
+    };
     (replica.log().log_start() == offsets.log_start && replica.log().floor() <= replica.applied().0)
         .then_some(offsets)
 }
@@ -31,15 +36,19 @@ pub(super) fn batches(replica: &Partition, mut from: i64, end: i64) -> Vec<Recor
 /// The records that a `read_committed` consumer gets, by offset.
 pub(super) fn read_committed(replica: &Partition, offsets: Offsets) -> BTreeMap<i64, Record> {
     let range = offsets.log_start..offsets.last_stable;
-    let mut aborted = replica.ended_in(range.clone(), Waiting::ForDisk).unwrap().unwrap();
+    let aborted = replica.ended_in(range.clone(), Waiting::ForDisk).unwrap().unwrap();
+    let aborted = aborted.iter().map(|it| (it.producer_id, it.first_offset)).collect();
+    visible_in(&batches(replica, range.start, range.end), aborted).split_off(&range.start)
+}
+
+/// `aborted` has the producer ID and the first offset of each aborted transaction.
+pub(super) fn visible_in(batches: &[RecordBatch], mut aborted: Vec<(i64, i64)>) -> BTreeMap<i64, Record> {
     let mut aborting = BTreeSet::new();
     let mut visible = BTreeMap::new();
-    for batch in batches(replica, range.start, range.end) {
-        aborting.extend(
-            aborted.extract_if(.., |it| it.first_offset < batch.next_offset()).map(|it| it.producer_id),
-        );
+    for batch in batches {
+        aborting.extend(aborted.extract_if(.., |it| it.1 < batch.next_offset()).map(|it| it.0));
         if batch.header().is_control() {
-            aborting.retain(|it| *it != batch.producer_id() || Marker::read(&batch).unwrap().commits);
+            aborting.retain(|it| *it != batch.producer_id() || Marker::read(batch).unwrap().commits);
         } else if !aborting.contains(&batch.producer_id()) {
             let mut records = batch.stream().unwrap();
             while let Some(record) = records.next_record().transpose().unwrap() {
@@ -48,7 +57,7 @@ pub(super) fn read_committed(replica: &Partition, offsets: Offsets) -> BTreeMap<
             }
         }
     }
-    visible.split_off(&range.start)
+    visible
 }
 
 impl History {
@@ -98,6 +107,8 @@ impl History {
                 let visible = self.check_records(topic, &replica, offsets);
                 let mut table = BTreeMap::from_iter(visible.into_values().map(|it| (it.key, it.value)));
                 table.retain(|_, value| value.is_some());
+                // The replicas may be in the middle of a release.
+                table.retain(|_, _| self.tiering.is_none() || topic == COMPACTED);
                 assert_eq!(&table, first.get_or_insert_with(|| table.clone()), "{name} has other values");
             }
             assert!(first.is_some(), "seed {}: no replica of {} can be read", self.cluster.seed, info.name);
@@ -139,36 +150,49 @@ impl History {
         }
     }
 
-    /// No record may be lost, duplicated, or visible despite an abort. Returns the visible records.
+    /// Returns the visible records.
     fn check_records(&self, topic: usize, replica: &Partition, offsets: Offsets) -> BTreeMap<i64, Record> {
-        let name = self.name(replica);
         let visible = read_committed(replica, offsets);
-        let mut sequences = BTreeMap::new();
-        for value in visible.values().filter_map(|it| it.value.as_ref()) {
-            let (producer, sequence) = value.split_once(':').unwrap();
-            let sequence: i32 = sequence.parse().unwrap();
-            assert!(
-                sequences.insert(producer, sequence) < Some(sequence),
-                "{name}: {value} is repeated or out of order"
-            );
-        }
-        let latest = BTreeMap::from_iter(visible.iter().map(|(offset, record)| (record.key, *offset)));
-        let model = lock(&self.workload.model);
-        for (offset, (record, is_committed)) in
-            model.acknowledged[topic].range(offsets.log_start..offsets.last_stable)
-        {
-            let is_superseded =
-                latest.get(&record.key).map_or(record.key >= FIRST_DELETED_KEY, |last| last > offset);
-            let is_right = match visible.get(offset) {
-                Some(found) => *is_committed && found == record,
-                None => !is_committed || topic == COMPACTED && is_superseded,
-            };
-            assert!(
-                is_right,
-                "{name} has {:?} at offset {offset}, for {record:?} (committed: {is_committed})",
-                visible.get(offset)
-            );
-        }
+        check_visible(
+            &self.name(replica),
+            &lock(&self.workload.model),
+            topic,
+            &visible,
+            offsets.log_start..offsets.last_stable,
+        );
         visible
+    }
+}
+
+/// No record in `range` may be lost, duplicated, or visible despite an abort.
+pub(super) fn check_visible(
+    name: &str,
+    model: &Model,
+    topic: usize,
+    visible: &BTreeMap<i64, Record>,
+    range: std::ops::Range<i64>,
+) {
+    let mut sequences = BTreeMap::new();
+    for value in visible.values().filter_map(|it| it.value.as_ref()) {
+        let (producer, sequence) = value.split_once(':').unwrap();
+        let sequence: i32 = sequence.parse().unwrap();
+        assert!(
+            sequences.insert(producer, sequence) < Some(sequence),
+            "{name}: {value} is repeated or out of order"
+        );
+    }
+    let latest = BTreeMap::from_iter(visible.iter().map(|(offset, record)| (record.key, *offset)));
+    for (offset, (record, is_committed)) in model.acknowledged[topic].range(range) {
+        let is_superseded =
+            latest.get(&record.key).map_or(record.key >= FIRST_DELETED_KEY, |last| last > offset);
+        let is_right = match visible.get(offset) {
+            Some(found) => *is_committed && found == record,
+            None => !is_committed || topic == COMPACTED && is_superseded,
+        };
+        assert!(
+            is_right,
+            "{name} has {:?} at offset {offset}, for {record:?} (committed: {is_committed})",
+            visible.get(offset)
+        );
     }
 }

@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use super::{
     super::{CrashKind, Member, TOPICS, copy, sleep_ms},
-    History, images,
+    COMPACTED, History, images,
     workload::FIRST_DELETED_KEY,
 };
 use crate::{
@@ -33,7 +33,11 @@ impl History {
         let event = self.cluster.chance.below(40);
         tracing::info!(event, "next event");
         match event {
-            0..5 => self.cluster.trim(),
+            0..5 => {
+                if let Some(((topic, offset), tiering)) = self.cluster.trim().zip(self.tiering.as_mut()) {
+                    tiering.allow_trim(topic, offset);
+                }
+            }
             5..9 => self.reassign(),
             9..12 => self.strand_a_leader().await,
             12 | 13 => self.isolate_for_long().await,
@@ -81,7 +85,12 @@ impl History {
 
     fn trim_all(&mut self) {
         if let Some(leader) = self.any_leader() {
-            tasks::spawn(async move { leader.trim(-1).await });
+            let mut offset = -1;
+            if let Some(tiering) = &mut self.tiering {
+                offset = leader.offsets().unwrap().high_watermark;
+                tiering.allow_trim(leader.topic_id(), offset);
+            }
+            tasks::spawn(async move { leader.trim(offset).await });
         }
     }
 
@@ -211,7 +220,7 @@ impl History {
     }
 
     /// Lets one replica fall behind, kills the others, and elects the one that is left.
-    async fn elect_unclean(&mut self) {
+    pub(super) async fn elect_unclean(&mut self) {
         self.calm_down().await;
         let topic = self.any_topic();
         let nodes = self.cluster.elected().await.metadata().topics_by_id[&topic].partitions[0].clone();
@@ -221,6 +230,24 @@ impl History {
         }
         self.isolate(*survivor as usize - 1);
         sleep_ms(self.cluster.chance.below(2000)).await;
+        // What is in the bucket must survive, unless an earlier loss has left that in conflict with the log.
+        let at = self.cluster.topics.iter().position(|it| it.id == topic).unwrap();
+        let mut uploaded = lock(&self.workload.model).acknowledged[at].clone();
+        let tiering = self
+            .tiering
+            .as_ref()
+            .inspect(|it| it.end_outage())
+            .filter(|_| lock(&self.workload.model).losses == 0);
+        let uploaded_end = tiering.map_or(0, |it| it.uploaded_end(topic));
+        uploaded.retain(|offset, _| *offset < uploaded_end);
+        // The markers of the last transactions may be lost.
+        let cut = tiering.map(|it| it.cut_producers(topic)).unwrap_or_default();
+        uploaded.retain(|_, (record, _)| {
+            record
+                .value
+                .as_ref()
+                .is_some_and(|value| !cut.iter().any(|it| value.starts_with(&format!("{it}:"))))
+        });
         self.note_loss();
         for node in lost {
             self.cluster.crash_node(*node as usize - 1, CrashKind::PowerCut).await;
@@ -230,12 +257,16 @@ impl History {
             sleep_ms(500).await;
         }
         self.note_loss();
+        if at != COMPACTED {
+            lock(&self.workload.model).acknowledged[at] = uploaded;
+        }
     }
 
     async fn back_up_or_restore(&mut self) {
         let nodes = 0..self.cluster.members.len();
         let backup = self.backup.take();
         if backup.is_some() {
+            self.tiering.iter_mut().for_each(|it| it.is_rewound = true);
             self.note_loss();
         }
         for at in nodes.clone() {

@@ -49,7 +49,7 @@ pub(super) struct Model {
     pub(super) producers: BTreeMap<i64, u32>,
     /// The running producers, with their start times.
     pub(super) active: BTreeMap<i64, i64>,
-    is_stopped: bool,
+    pub(super) is_stopped: bool,
 }
 
 impl Model {
