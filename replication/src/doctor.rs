@@ -41,7 +41,11 @@ pub fn replicas_of(log: &Log, node: i32) -> Result<Vec<GroupState>, LogStoreErro
     for topic in image.topics.values() {
         let placed = topic.placed_on(node);
         // The records before the first segment may be in the bucket. The leader takes the log start from the manifest.
-        let may_have_released = image.archive.is_some() && log_config(topic, &defaults).releases();
+        let config = log_config(topic, &defaults);
+        let may_have_released = image.archive.is_some()
+            && config.remote.is_enabled
+            && !config.cleanup_policy.compact
+            && !config.has_key_index;
         let released =
             SnapshotContents { released: Some(Released::default()), ..SnapshotContents::default() };
         let snapshot = if may_have_released { released.encode() } else { Bytes::new() };

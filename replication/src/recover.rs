@@ -8,6 +8,8 @@
 //! A marker file keeps the server from starting between these steps. Each step is idempotent. The file lists the partitions
 //! that start empty, because the metadata no longer shows that when the command is repeated.
 
+mod uploaded;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
@@ -25,10 +27,10 @@ use log_store::{
 };
 use uuid::Uuid;
 
+use self::uploaded::{Uploaded, replace_if_behind};
 use crate::{
     NodeOptions, PeerEncryption, ReplicationError,
-    archive::store::Stored,
-    cluster::elections::unclean::{CONCURRENT_FILLS, lead_alone, manifests},
+    cluster::elections::unclean::{CONCURRENT_FILLS, lead_alone},
     context::NodeContext,
     metadata::{
         BrokerInfo, Gone, METADATA_REPLICAS, MetadataImage, MetadataRecord, PeerInfo, TopicInfo,
@@ -236,6 +238,11 @@ async fn recover_directory(options: NodeOptions, recovery: &Recovery) -> Result<
              separately with --new-cluster")
         })
     };
+    let asks_bucket = is_first && rejection.is_none() && !recovery.ignores_bucket && !report.is_new_cluster;
+    let uploaded = if asks_bucket { Uploaded::load(&unopened, own).await } else { Ok(Uploaded::default()) };
+    let rejection = rejection.or_else(|| uploaded.as_ref().err().map(ToString::to_string));
+    let uploaded = uploaded.unwrap_or_default();
+    let is_done = is_done && !uploaded.is_ahead_of(&unopened);
     if rejection.is_some() || is_done && !was_interrupted && !report.is_new_cluster {
         unopened.close().await;
         return rejection.map_or(Ok(report), |reason| Err(ReplicationError::Rejected(reason)));
@@ -253,7 +260,9 @@ async fn recover_directory(options: NodeOptions, recovery: &Recovery) -> Result<
     if is_first {
         remove(&options, SUPERSEDED)?;
         let (node, _) = unopened.open().await?;
-        let recovered = take_over_cluster(&node.context, &survivors, &report.cluster_id, recovery).await;
+        let recovered =
+            take_over_cluster(&node.context, &survivors, &report.cluster_id, &uploaded, recovery.is_preview)
+                .await;
         node.shutdown().await;
         report.partitions = recovered?;
     } else {
@@ -310,34 +319,6 @@ fn drop_lost(topic: &mut TopicInfo, survivors: &[i32], own: i32, next_replica: &
     outcomes
 }
 
-/// If this node has a partition's only replica, and the bucket is ahead of that, gives the node a new one.
-fn replace_if_behind(
-    context: &NodeContext,
-    topic: &mut TopicInfo,
-    index: i32,
-    stored: &Stored,
-    next_replica: &mut u64,
-) -> bool {
-    let Some(own) = topic.replica(index, context.node_id()).filter(|_| topic.replicas_of(index).len() == 1)
-    else {
-        return false;
-    };
-    let here = context.replicas.by_replica(own);
-    // `doctor` may save more of a corrupt replica than the bucket has.
-    if here.as_ref().is_some_and(|it| !it.is_online()) {
-        return false;
-    }
-    // A replica without voters was being filled from the bucket when a recovery was interrupted.
-    let end = here.filter(|it| !it.voters().is_empty()).map(|it| it.log().end());
-    let end_offset = end.map_or(0, |it| it.next_offset);
-    let is_behind = stored.is_ahead_of(end.and_then(|it| it.last), end_offset);
-    if is_behind {
-        topic.replace_replica(index, own, ReplicaId(*next_replica), end_offset > 0);
-        *next_replica += 1;
-    }
-    is_behind
-}
-
 /// Writes the list of partitions that start empty to the recovery marker file. An earlier, interrupted recovery may
 /// have listed partitions there already. Those partitions also get `Outcome::Empty`.
 fn remember_empty(
@@ -366,7 +347,8 @@ async fn take_over_cluster(
     context: &NodeContext,
     survivors: &[i32],
     cluster_id: &str,
-    recovery: &Recovery,
+    uploaded: &Uploaded,
+    is_preview: bool,
 ) -> Result<Vec<PartitionReport>, ReplicationError> {
     let applied = context.metadata.applied_offsets()?;
     if applied.and_then(|applied| context.metadata.rewrite_end(applied.start)).is_none() {
@@ -374,21 +356,19 @@ async fn take_over_cluster(
         return Err(ReplicationError::Rejected(reason.to_owned()));
     }
     lead_alone(&context.metadata).await?;
-    let (image, own) = (context.store.advance()?, context.node_id());
+    let own = context.node_id();
+    let mut image = context.store.advance()?;
+    uploaded.records.iter().for_each(|record| Arc::make_mut(&mut image).apply(record.clone()));
     let new_id = Some(cluster_id.to_owned()).filter(|id| !id.is_empty() && *id != image.cluster_id);
     let mut records = Vec::from_iter(new_id.clone().map(|id| MetadataRecord::Cluster { id }));
+    records.extend(uploaded.records.iter().filter(|it| !matches!(it, MetadataRecord::Topic(_))).cloned());
     records.extend(fence_others(context, &image, survivors, new_id.is_some()));
     let (mut next_replica, mut partitions) = (image.next_replica() + u64::from(SKIPPED_IDS), Vec::new());
-    let mut asked = Vec::new();
-    for topic in image.topics.values().filter(|_| !recovery.ignores_bucket && new_id.is_none()) {
-        asked.extend(topic.indexes().map(|index| (topic.id, index)));
-    }
-    let uploaded = manifests(context, &asked).await?;
     for topic in image.topics.values() {
         let mut kept = (**topic).clone();
         let mut outcomes = drop_lost(&mut kept, survivors, own, &mut next_replica);
         for (index, outcome) in (0..).zip(&mut outcomes) {
-            if let Some(stored) = uploaded.get(&(topic.id, index))
+            if let Some(stored) = uploaded.manifests.get(&(topic.id, index))
                 && replace_if_behind(context, &mut kept, index, stored, &mut next_replica)
             {
                 *outcome = Outcome::FromBucket;
@@ -411,11 +391,11 @@ async fn take_over_cluster(
         let here = context.partition(topic.id, partition);
         let mut end_offset = here.as_ref().and_then(|it| it.open_log()).map(|log| log.next_offset());
         if let Some(here) = here.as_ref().filter(|_| outcome == Outcome::FromBucket) {
-            let stored = &uploaded[&here.key()];
+            let stored = &uploaded.manifests[&here.key()];
             end_offset = Some(stored.manifest.end);
-            if !recovery.is_preview {
+            if !is_preview {
                 let _turn = fills.acquire().await;
-                here.fill_from(&context.archive()?, stored).await?;
+                here.fill_from(&context.archive()?, stored, false).await?;
             }
         }
         if !matches!(outcome, Outcome::KeepsMajority | Outcome::NeedsElection) {

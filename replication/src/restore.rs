@@ -34,6 +34,10 @@ use crate::{
     recover::{SKIPPED_IDS, SKIPPED_METADATA_REPLICAS, new_cluster_id},
 };
 
+/// How often the download of one partition may start over.
+const MAX_RESTARTS: u32 = 8;
+const ACCEPT_LOSS: &str = "If the objects cannot be brought back, pass --accept-loss to restore the rest";
+
 /// Gets all batches of one restored partition of the group topic, in which no transaction is open, and the time. Returns
 /// the batches that lower the groups' offsets to the ends of the restored partitions.
 pub type LowerOffsets = fn(&[RecordBatch], &[RestoredPartition], i64) -> Result<Vec<RecordBatch>, String>;
@@ -48,6 +52,8 @@ pub struct Restore {
     /// Whether it takes over even if the old cluster seems to run.
     pub is_forced: bool,
     pub is_dry_run: bool,
+    /// Whether to go on without the records of missing or corrupt objects.
+    pub accepts_loss: bool,
     pub lower_offsets: LowerOffsets,
 }
 
@@ -58,6 +64,8 @@ pub struct Restored {
     pub source_cluster_id: String,
     pub metadata_uploaded_ms: i64,
     pub users: usize,
+    /// What was left out, with `Restore::accepts_loss`.
+    pub losses: Vec<String>,
     pub partitions: Vec<RestoredPartition>,
 }
 
@@ -88,20 +96,23 @@ async fn restore_directory(options: NodeOptions, request: &Restore) -> Result<Re
     if request.takes_over && !request.is_forced {
         source.require_stopped((options.now)())?;
     }
+    // A take-over that would be refused must not have fenced anything.
+    let (mut manifests, mut losses) = checked_manifests(&source, request, false).await?;
     if !request.is_dry_run {
         begin_restore(&*options.disk, &options.data_dir, &wal_dir)?;
     }
-    let fences = request.takes_over && !request.is_dry_run;
-    if fences {
+    if request.takes_over && !request.is_dry_run {
         source.fence().await?;
+        (manifests, losses) = checked_manifests(&source, request, true).await?;
     }
     let cluster_id =
         if request.takes_over { source.image.cluster_id.clone() } else { new_cluster_id(&*options.entropy) };
     let image = new_image(&source, &options, &cluster_id);
-    let manifests = source.manifests(fences).await?;
+
     let mut users = Vec::from_iter(image.access.users.keys().map(|(user, _)| user));
     users.dedup();
-    let restored = Restored {
+    let mut restored = Restored {
+        losses,
         archive: source.archive.id,
         cluster_id: cluster_id.clone(),
         source_cluster_id: source.image.cluster_id.clone(),
@@ -113,13 +124,28 @@ async fn restore_directory(options: NodeOptions, request: &Restore) -> Result<Re
         let (node, _) = Unopened::offline(NodeOptions { cluster_id: Some(cluster_id), ..options.clone() })?
             .open()
             .await?;
-        let built =
-            build(&node.context, &image, &manifests, &restored.partitions, request.lower_offsets).await;
+        let built = build(&node.context, &image, &manifests, &mut restored, request).await;
         node.shutdown().await;
         built?;
         markers::remove(&options, RESTORING)?;
     }
     Ok(restored)
+}
+
+async fn checked_manifests(
+    source: &Source,
+    request: &Restore,
+    fences: bool,
+) -> Result<(Vec<Stored>, Vec<String>), ReplicationError> {
+    let (manifests, losses): (Vec<_>, Vec<_>) = source.manifests(fences).await?.into_iter().unzip();
+    let names = source.image.topics.values().flat_map(|it| it.indexes().map(|index| (&it.name, index)));
+    let losses = Vec::from_iter(
+        names.zip(losses).filter_map(|((topic, index), loss)| Some(format!("{topic}-{index}: {}", loss?))),
+    );
+    match losses.first().filter(|_| !request.accepts_loss) {
+        Some(loss) => Err(ReplicationError::Rejected(format!("{loss}. {ACCEPT_LOSS}"))),
+        None => Ok((manifests, losses)),
+    }
 }
 
 /// The archived metadata, for a cluster in which this node has all replicas.
@@ -179,15 +205,15 @@ fn describe(image: &MetadataImage, options: &NodeOptions, manifests: &[Stored]) 
     let mut manifests = manifests.iter();
     let mut partitions = Vec::new();
     for topic in image.topics.values() {
-        let is_downloaded =
-            log_config(topic, &defaults).stays_local() || options.internal_topics.contains(&&*topic.name);
+        let config = log_config(topic, &defaults);
+        let is_internal = options.internal_topics.contains(&&*topic.name);
         partitions.extend(topic.indexes().zip(&mut manifests).map(|(partition, stored)| RestoredPartition {
             topic: Arc::clone(&topic.name),
             topic_id: topic.id,
             partition,
             offsets: stored.manifest.log_start..stored.manifest.end,
             bytes: stored.manifest.bytes(),
-            is_downloaded,
+            is_downloaded: is_internal || stored.manifest.is_downloaded(&config),
             has_manifest: stored.manifest.end > 0,
         }));
     }
@@ -198,8 +224,8 @@ async fn build(
     context: &NodeContext,
     image: &MetadataImage,
     manifests: &[Stored],
-    partitions: &[RestoredPartition],
-    lower_offsets: LowerOffsets,
+    restored: &mut Restored,
+    request: &Restore,
 ) -> Result<(), ReplicationError> {
     let change_lock = context.store.change_lock().await;
     let mut records = image.to_records();
@@ -214,24 +240,64 @@ async fn build(
     }
     context.replicas.reconcile(&context.metadata(), Confirmed).await.serve().await?;
     drop(change_lock);
-    let archive = &context.archive()?;
+    let partitions = &restored.partitions;
     let fills = stream::iter(0..partitions.len()).map(|at| async move {
-        let RestoredPartition { topic, topic_id, partition, .. } = &partitions[at];
-        let filled = async {
-            let replica = context.partition(*topic_id, *partition).ok_or(ReplicationError::TopicDeleted)?;
-            replica.fill_from(archive, &manifests[at]).await?;
-            lead_alone(&replica).await?;
-            if **topic == *archive.store.options.group_topic {
-                let batches = lower_offsets(&all_batches(&replica)?, partitions, replica.now_ms());
-                for batch in batches.map_err(ReplicationError::Storage)? {
-                    replica.append_committed(batch).await?;
-                }
+        let name = format!("{}-{}", partitions[at].topic, partitions[at].partition);
+        match fill(context, &partitions[at], manifests[at].clone(), request.accepts_loss).await {
+            Ok((offsets, losses)) => {
+                Ok((at, offsets, Vec::from_iter(losses.iter().map(|it| format!("{name}: {it}")))))
             }
-            Ok::<_, ReplicationError>(())
-        };
-        filled.await.map_err(|error| ReplicationError::Rejected(format!("{topic}-{partition}: {error}")))
+            Err(ReplicationError::Bucket(reason)) => Err(format!("{name}: {reason}. {ACCEPT_LOSS}")),
+            Err(error) => Err(format!("{name}: {error}")),
+        }
     });
-    fills.buffer_unordered(CONCURRENT_FILLS).try_collect().await
+    let filled: Vec<_> =
+        fills.buffer_unordered(CONCURRENT_FILLS).try_collect().await.map_err(ReplicationError::Rejected)?;
+    for (at, offsets, losses) in filled {
+        restored.partitions[at].offsets = offsets;
+        restored.losses.extend(losses);
+    }
+    let group_topic = context.archive()?.store.options.group_topic;
+    for replica in context.replicas.partitions().iter().filter(|it| **it.topic() == *group_topic) {
+        let batches = (request.lower_offsets)(&all_batches(replica)?, &restored.partitions, replica.now_ms());
+        for batch in batches.map_err(ReplicationError::Storage)? {
+            replica.append_committed(batch).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Makes one partition lead. Returns its offsets, and what was left out.
+async fn fill(
+    context: &NodeContext,
+    partition: &RestoredPartition,
+    mut stored: Stored,
+    accepts_loss: bool,
+) -> Result<(Range<i64>, Vec<String>), ReplicationError> {
+    let archive = context.archive()?;
+    let mut restarts = 0;
+    loop {
+        let replica = context
+            .partition(partition.topic_id, partition.partition)
+            .ok_or(ReplicationError::TopicDeleted)?;
+        match replica.fill_from(&archive, &stored, accepts_loss).await {
+            // During a drill, the running cluster has replaced the objects.
+            Err(ReplicationError::Rejected(_)) if restarts < MAX_RESTARTS => restarts += 1,
+            Err(error) => return Err(error),
+            Ok(losses) => {
+                lead_alone(&replica).await?;
+                return Ok((stored.manifest.log_start..stored.manifest.end, losses));
+            }
+        }
+        let change_lock = context.store.change_lock().await;
+        let image = context.metadata();
+        let mut topic = TopicInfo::clone(&image.topics_by_id[&partition.topic_id]);
+        topic.replace_replica(partition.partition, replica.replica(), ReplicaId(image.next_replica()), false);
+        let image = context.store.commit(&change_lock, &[MetadataRecord::Topic(topic)]).await?;
+        context.replicas.reconcile(&image, Confirmed).await.serve().await?;
+        drop(change_lock);
+        stored = archive.whole_manifest(replica.prefix()).await?;
+    }
 }
 
 fn all_batches(partition: &Partition) -> Result<Vec<RecordBatch>, ReplicationError> {

@@ -97,7 +97,18 @@ impl Tier {
     /// Rejects a wrong URL. A cluster that has its archive starts even while the bucket is down.
     pub(crate) async fn check_at_start(&self) -> Result<(), ReplicationError> {
         let context = &self.resources.context;
-        let Some(options) = &context.options.tier else { return Ok(()) };
+        let Some(options) = &context.options.tier else {
+            // While the setting is added node by node, those without it may still start.
+            let archive = context
+                .metadata()
+                .archive
+                .clone()
+                .filter(|_| context.replicas.partitions().iter().any(|it| it.has_released()));
+            let reason = archive.map(|it| {
+                format!("this node has released records to a bucket: set remote.log.storage.url={}", it.url)
+            });
+            return reason.map(ReplicationError::Rejected).map_or(Ok(()), Err);
+        };
         match &context.metadata().archive {
             Some(archive) if archive.url == options.url => Ok(()),
             Some(_) => context.archive()?.marker().await.map(drop),

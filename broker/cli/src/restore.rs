@@ -44,6 +44,9 @@ pub(super) struct RestoreArgs {
     /// Take over although the cluster has written to the bucket in the last five minutes
     #[arg(long, requires = "take_over")]
     force: bool,
+    /// Leave out the records of missing or corrupt objects, instead of failing
+    #[arg(long)]
+    accept_loss: bool,
     /// Node ID of the restored broker [default: the server's setting node.id, 1]
     #[arg(long, value_name = "N")]
     node_id: Option<String>,
@@ -68,8 +71,18 @@ pub(super) async fn run(context: &Context, arguments: &RestoreArgs) -> Result<Ex
         let options =
             offline_options(&config, config.node_id, Arc::new(RealDisk), true).map_err(|it| failed(&it))?;
         let takes_over = arguments.take_over;
-        let request = Restore { archive, takes_over, is_forced: arguments.force, is_dry_run, lower_offsets };
-        restore(options, &request).await.map_err(|it| failed(&it))
+        let request = Restore {
+            archive,
+            takes_over,
+            is_forced: arguments.force,
+            is_dry_run,
+            accepts_loss: arguments.accept_loss,
+            lower_offsets,
+        };
+        restore(options, &request)
+            .await
+            .inspect(|it| it.losses.iter().for_each(warn))
+            .map_err(|it| failed(&it))
     };
     let previews = arguments.take_over || arguments.consent.is_dry_run();
     let mut restored = attempt(arguments.archive.clone(), previews).await?;

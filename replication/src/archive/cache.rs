@@ -127,6 +127,14 @@ impl Cache {
         Some(Err(ReplicationError::Downloading))
     }
 
+    /// Like `get`, for someone who does not wait.
+    pub(crate) fn peek(&self, key: Key) -> Option<Bytes> {
+        match lock(&self.entries).all.get(&key)? {
+            Entry::Ready { bytes, .. } => Some(bytes.clone()),
+            Entry::Downloading { .. } | Entry::Failed(_) => None,
+        }
+    }
+
     pub(crate) fn contains(&self, key: Key) -> bool {
         lock(&self.entries).all.contains_key(&key)
     }

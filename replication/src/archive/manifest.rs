@@ -3,13 +3,14 @@
 //! ```text
 //!  i64 log start | i64 end | i64 CRC of the last batch | i64 time of the trim | i64 time of the refresh | i64 compacted up to
 //!  u32 objects { a `Row` } | u32 epochs { i32 epoch | i64 offset } | u32 transactions { i64 producer | i16 epoch | u8 commits }
+//!  u8 may be released
 //! ```
 //! An absent value is -1.
 
 use std::{collections::BTreeMap, ops::Range};
 
 use bytes::{Buf, BufMut, Bytes};
-use log_store::{BatchHeader, batch::DELETE_HORIZON_BIT, segment::SegmentSummary};
+use log_store::{BatchHeader, batch::DELETE_HORIZON_BIT, config::LogConfig, segment::SegmentSummary};
 
 use super::{Corrupt, get_list, object::Row};
 
@@ -31,6 +32,8 @@ pub(crate) struct Manifest {
     pub(crate) epochs: Vec<(i32, i64)>,
     /// By producer ID, the transactions whose markers come after `end`.
     pub(crate) cut: BTreeMap<i64, CutTransaction>,
+    /// Whether records are released, or may be before the next write. The log then need not fit on a disk.
+    pub(crate) may_be_released: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +59,11 @@ impl Manifest {
 
     pub(crate) fn bytes(&self) -> u64 {
         self.rows.iter().map(|row| row.bytes).sum()
+    }
+
+    /// Whether a replica that continues from the bucket needs the records on its disk.
+    pub(crate) fn is_downloaded(&self, config: &LogConfig) -> bool {
+        config.cleanup_policy.compact || config.has_key_index || config.stays_local() && !self.may_be_released
     }
 
     pub(crate) fn last_epoch(&self) -> Option<i32> {
@@ -116,6 +124,7 @@ impl Manifest {
             out.put_i16(transaction.producer_epoch);
             out.put_u8(transaction.commits.into());
         }
+        out.put_u8(self.may_be_released.into());
         out.into()
     }
 
@@ -129,7 +138,7 @@ impl Manifest {
             compacted_upto: bytes.try_get_i64()?,
             rows: get_list(&mut bytes, Row::get)?,
             epochs: get_list(&mut bytes, |it| Ok((it.try_get_i32()?, it.try_get_i64()?)))?,
-            cut: BTreeMap::new(),
+            ..Self::default()
         };
         for _ in 0..bytes.try_get_u32()? {
             let producer = bytes.try_get_i64()?;
@@ -137,6 +146,7 @@ impl Manifest {
                 CutTransaction { producer_epoch: bytes.try_get_i16()?, commits: bytes.try_get_u8()? != 0 };
             manifest.cut.insert(producer, transaction);
         }
+        manifest.may_be_released = bytes.try_get_u8()? != 0;
         if manifest.is_contiguous() { Ok(manifest) } else { Err(Corrupt("its objects are not contiguous")) }
     }
 

@@ -54,13 +54,17 @@ pub(crate) struct Row {
     pub(crate) base: i64,
     pub(crate) end: i64,
     pub(crate) bytes: u64,
-    index_bytes: u32,
+    pub(crate) index_bytes: u32,
     pub(crate) largest_timestamp: i64,
     pub(crate) last_append_ms: i64,
 }
 
 impl Row {
-    pub(crate) fn index_range(&self) -> Range<u64> {
+    pub(crate) fn index_key(&self) -> super::cache::Key {
+        (self.name.random, HEADER_BYTES)
+    }
+
+    pub(super) fn index_range(&self) -> Range<u64> {
         HEADER_BYTES..HEADER_BYTES + u64::from(self.index_bytes)
     }
 

@@ -13,31 +13,54 @@ use super::{
 use crate::ReplicationError;
 
 impl Archive {
-    /// The manifest of a partition that is to continue from the bucket.
-    pub(crate) async fn manifest_or_rebuilt(&self, prefix: Prefix) -> Result<Stored, ReplicationError> {
-        let stored = self.manifest(prefix).await?;
-        if stored.exists() {
-            return Ok(stored);
+    /// The manifest of a partition that is to continue from the bucket. If it has to be rebuilt and then omits objects, also
+    /// returns what is lost.
+    pub(crate) async fn manifest_or_rebuilt(
+        &self,
+        prefix: Prefix,
+    ) -> Result<(Stored, Option<String>), ReplicationError> {
+        let (stored, fault) = self.manifest_or_fault(prefix).await?;
+        if stored.exists() && fault.is_none() {
+            return Ok((stored, None));
         }
         let names = self.objects(prefix).await?;
         let rows = self.headers(prefix, &names).await?;
+        let start = rows.iter().map(|row| row.base).min().unwrap_or(0);
         let end = rows.iter().map(|row| row.end).max().unwrap_or(0);
+        let is_whole = rows.len() == names.len() && (end > 0 || fault.is_none());
+        let manifest = Manifest { may_be_released: true, ..Manifest::chained(rows, end) };
+        let loss = (!is_whole || start < manifest.log_start).then(|| {
+            format!(
+                "{} is missing or corrupt, and so are objects: only the offsets {}..{end} can be used",
+                prefix.manifest(),
+                manifest.log_start
+            )
+        });
         let writer =
             names.iter().max().map(|it| Writer { generation: it.generation, epoch: it.epoch, token: 0 });
-        Ok(Stored {
-            manifest: Manifest::chained(rows, end).into(),
-            writer: writer.unwrap_or_default(),
-            ..stored
-        })
+        Ok((Stored { manifest: manifest.into(), writer: writer.unwrap_or_default(), ..stored }, loss))
     }
 
+    /// Like `manifest_or_rebuilt`, but a loss is an error.
+    pub(crate) async fn whole_manifest(&self, prefix: Prefix) -> Result<Stored, ReplicationError> {
+        let (stored, loss) = self.manifest_or_rebuilt(prefix).await?;
+        loss.map(ReplicationError::Bucket).map_or(Ok(stored), Err)
+    }
+
+    /// Omits the objects whose header is corrupt.
     pub(crate) async fn headers(&self, prefix: Prefix, names: &[Name]) -> Result<Vec<Row>, ReplicationError> {
         coverage::mark_if("a manifest is rebuilt from its objects", || !names.is_empty());
         let keys = Vec::from_iter(names.iter().map(|name| prefix.object(*name)));
         let rows = stream::iter(keys).map(|key| async move {
-            Row::from_header(&key, &self.get_range(&key, 0..HEADER_BYTES).await?).map_err(|it| it.of(&key))
+            let bytes = self.get_range(&key, 0..HEADER_BYTES).await?;
+            match Row::from_header(&key, &bytes) {
+                Err(corrupt) if self.get_range(&key, 0..HEADER_BYTES).await? != bytes => {
+                    Err(corrupt.of(&key))
+                }
+                row => Ok(row.ok()),
+            }
         });
-        rows.buffered(16).try_collect().await
+        Ok(rows.buffered(16).try_collect::<Vec<_>>().await?.into_iter().flatten().collect())
     }
 }
 

@@ -260,6 +260,21 @@ impl Archive {
         Stored::decode(&key, bytes, condition)
     }
 
+    /// Like `manifest`, but a corrupt one counts as empty, and its fault is returned too.
+    pub(crate) async fn manifest_or_fault(
+        &self,
+        prefix: Prefix,
+    ) -> Result<(Stored, Option<String>), ReplicationError> {
+        let key = prefix.manifest();
+        let (bytes, condition) = self.get(&key).await?;
+        match Stored::decode(&key, bytes.clone(), condition.clone()) {
+            Ok(stored) => Ok((stored, None)),
+            // The bytes were changed on their way.
+            Err(error) if self.get(&key).await?.0 != bytes => Err(error),
+            Err(_) => Ok((Stored::decode(&key, None, condition)?, Some(format!("{key} is corrupt")))),
+        }
+    }
+
     /// A partition's data objects, whether or not the manifest lists them.
     pub(crate) async fn objects(&self, prefix: Prefix) -> Result<Vec<Name>, ReplicationError> {
         Ok(self.list(&prefix.directory()).await?.objects.iter().filter_map(|it| Name::parse(it)).collect())

@@ -17,7 +17,7 @@ use crate::{
     ReplicationError,
     archive::{
         Corrupt,
-        manifest::Manifest,
+        manifest::{CutTransaction, Manifest},
         object::headers,
         store::{Archive, Stored},
     },
@@ -32,35 +32,32 @@ const BLOCKS_PER_REQUEST: usize = 8;
 /// How often in a row a download may fail without progress.
 const ATTEMPTS: u32 = 5;
 
-impl Stored {
-    /// Whether the bucket has committed records that a log with this end lacks. That log would reuse their offsets.
-    pub(crate) fn is_ahead_of(&self, last: Option<LogId>, end_offset: i64) -> bool {
-        let term = last.map_or(0, |it| it.term.cast_signed());
-        // An earlier unclean election has ignored the bucket.
-        let is_superseded = term > i64::from(self.writer.epoch) + UNCLEAN_EPOCH_STEP.cast_signed() / 2;
-        !is_superseded
-            && (end_offset < self.manifest.end
-                || self.manifest.last_epoch().is_some_and(|it| term < it.into()))
-    }
-}
-
 struct Filling<'a> {
     partition: &'a Partition,
     raft_handle: &'a RaftHandle,
     vote: VoteOf<TypeConfig>,
     last: LogId,
+    /// The producers whose transaction at the end of the downloaded records is aborted later.
+    aborting: Vec<i64>,
+    /// The offsets that were left out; `None` if none may be.
+    losses: Option<Vec<String>>,
 }
 
 impl Partition {
     /// Makes a blank replica continue where the manifest ends. If the topic stays local, its records are downloaded.
+    /// With `accepts_loss`, objects that cannot be read are left out, and described in the result.
+    ///
+    /// # Errors
+    /// `Rejected` if another blank replica may succeed with a newer manifest.
     pub(crate) async fn fill_from(
         self: &Arc<Self>,
         archive: &Archive,
         stored: &Stored,
-    ) -> Result<(), ReplicationError> {
+        accepts_loss: bool,
+    ) -> Result<Vec<String>, ReplicationError> {
         let manifest = &*stored.manifest;
         if manifest.end == 0 {
-            return Ok(());
+            return Ok(Vec::new());
         }
         if !self.is_blank() {
             return Err(ReplicationError::Storage(format!(
@@ -68,11 +65,17 @@ impl Partition {
             )));
         }
         let raft_handle = self.awake().await.ok_or_else(|| self.reject())?;
-        let stays_local = self.is_internal() || self.log().config().stays_local();
+        let stays_local = self.is_internal() || manifest.is_downloaded(&self.log().config());
         let term = u64::from(stored.writer.epoch.unsigned_abs()).max(self.vote().map_or(0, |it| it.term)) + 1;
         let vote = vote_to_raft(Vote { term, node: NO_REPLICA.0, committed: true });
-        let mut filling =
-            Filling { partition: self, raft_handle: &raft_handle, vote, last: LogId { term: 0, index: 2 } };
+        let mut filling = Filling {
+            partition: self,
+            raft_handle: &raft_handle,
+            vote,
+            last: LogId { term: 0, index: 2 },
+            aborting: Vec::new(),
+            losses: accepts_loss.then(Vec::new),
+        };
         if stays_local {
             coverage::mark("a replica is downloaded from the bucket");
             filling.install(manifest, manifest.log_start).await?;
@@ -81,11 +84,21 @@ impl Partition {
             coverage::mark("a replica starts at the end of the bucket");
             filling.install(manifest, manifest.end).await?;
         }
+        while self.applied_offsets().map(|_| self.applied().0 < Some(filling.last))? {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        // A rebuilt manifest lists no transactions, and a lost object may have had markers.
+        let mut cut = manifest.cut.clone();
+        let losses = filling.losses.take().unwrap_or_default();
+        for (id, producer) in self.open_transactions() {
+            let commits = losses.is_empty() && !filling.aborting.contains(&id);
+            cut.entry(id).or_insert(CutTransaction { producer_epoch: producer.epoch, commits });
+        }
         // The lost replicas had other records at these offsets, so the markers get an epoch of their own.
         let term = term + UNCLEAN_EPOCH_STEP / 4;
         filling.vote = vote_to_raft(Vote { term, node: NO_REPLICA.0, committed: true });
         let mut markers = Vec::new();
-        for (offset, (producer, cut)) in (manifest.end..).zip(&manifest.cut) {
+        for (offset, (producer, cut)) in (manifest.end..).zip(&cut) {
             coverage::mark("a transaction's marker was not uploaded");
             let marker = Marker { commits: cut.commits, coordinator_epoch: 0 };
             let mut batch = marker.into_batch(*producer, cut.producer_epoch, self.now_ms());
@@ -93,7 +106,8 @@ impl Partition {
             batch.set_leader_epoch(super::marks::epoch_of(term));
             markers.push(batch);
         }
-        filling.append(markers, self.now_ms()).await
+        filling.append(markers, self.now_ms()).await?;
+        Ok(losses)
     }
 }
 
@@ -131,24 +145,44 @@ impl Filling<'_> {
             };
             failures = if self.last == before { failures + 1 } else { 1 };
             if failures == ATTEMPTS {
-                return Err(error);
+                archive.marker().await?;
+                self.skip_object(&manifest, first.end, error.clone()).await?;
+                failures = 0;
             }
             tokio::time::sleep(Duration::from_millis(100 << failures)).await;
             // A running cluster merges objects. Those of a later compaction may lack the tombstone of a downloaded key.
             let Ok(Stored { manifest: current, .. }) = archive.manifest(self.partition.prefix()).await else {
                 continue;
             };
+            if current.end == 0 {
+                continue;
+            }
             let next = self.partition.log().next_offset();
             if current.refreshed_ms != first.refreshed_ms
                 || current.log_start > next
                 || current.end < first.end
             {
-                return Err(ReplicationError::Bucket(format!(
-                    "its objects were replaced during the download: {error}"
-                )));
+                let reason = format!("its objects were replaced during the download, so try again ({error})");
+                return Err(ReplicationError::Rejected(reason));
             }
             manifest = current;
         }
+    }
+
+    /// Fills the rest of the current object with empty batches.
+    async fn skip_object(
+        &mut self,
+        manifest: &Manifest,
+        end: i64,
+        error: ReplicationError,
+    ) -> Result<(), ReplicationError> {
+        let next = self.partition.log().next_offset();
+        let Some((losses, row)) = self.losses.as_mut().zip(manifest.rows_in(next..end).first()) else {
+            return Err(error);
+        };
+        let gaps = Continuation::toward(next, row.end.min(end));
+        losses.push(format!("the offsets {next}..{} are left out ({error})", gaps.next_offset));
+        self.append(gaps.batches, row.last_append_ms).await
     }
 
     async fn download_upto(
@@ -163,6 +197,7 @@ impl Filling<'_> {
             let key = prefix.object(row.name);
             let end = end.min(row.end);
             let index = archive.index(prefix, row).await?;
+            self.aborting = index.aborted_in(end..end).map(|it| it.producer_id).collect();
             for blocks in index.blocks_in(&(log.next_offset()..end)).chunks(BLOCKS_PER_REQUEST) {
                 for block in archive.blocks(key.clone(), blocks.to_vec()).await {
                     let batches = self.continuation(&block?, log.next_offset(), end)?;

@@ -98,6 +98,9 @@ impl Partition {
                 break;
             }
             archive.store.blocks.finish((row.name.random, block.position));
+            if next >= end {
+                archive.store.indexes.finish(row.index_key());
+            }
             self.read_ahead(&archive, &manifest, next..local_start);
             if read.bytes >= max_bytes.min(MAX_READ_BYTES) {
                 break;

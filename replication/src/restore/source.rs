@@ -114,9 +114,12 @@ impl Source {
         Ok(())
     }
 
-    /// The manifests of all partitions, in the order of the topics' names. With `fences`, no old leader can change them
-    /// afterwards.
-    pub(super) async fn manifests(&self, fences: bool) -> Result<Vec<Stored>, ReplicationError> {
+    /// The manifests of all partitions, in the order of the topics' names, each with what it has lost. With `fences`, no
+    /// old leader can change them afterwards.
+    pub(super) async fn manifests(
+        &self,
+        fences: bool,
+    ) -> Result<Vec<(Stored, Option<String>)>, ReplicationError> {
         let mut prefixes = Vec::new();
         for topic in self.image.topics.values() {
             prefixes.extend(topic.indexes().map(|partition| Prefix { topic: topic.id, partition }));
@@ -126,8 +129,12 @@ impl Source {
         loads.buffered(CONCURRENT_FILLS).try_collect().await
     }
 
-    async fn manifest(&self, prefix: Prefix, fences: bool) -> Result<Stored, ReplicationError> {
-        let stored = self.archive.manifest_or_rebuilt(prefix).await?;
+    async fn manifest(
+        &self,
+        prefix: Prefix,
+        fences: bool,
+    ) -> Result<(Stored, Option<String>), ReplicationError> {
+        let (stored, loss) = self.archive.manifest_or_rebuilt(prefix).await?;
         let generation = self.document.writer.generation;
         if fences {
             if stored.writer.generation > generation {
@@ -140,7 +147,7 @@ impl Source {
                 Document { writer, written_ms: self.document.written_ms, body: stored.manifest.encode() };
             self.archive.put_document(&prefix.manifest(), &document, stored.condition.clone()).await?;
         }
-        Ok(stored)
+        Ok((stored, loss))
     }
 }
 

@@ -6,7 +6,7 @@
 //!         └─ after any failure, because a failed write may still take effect
 //! ```
 //! `session` loads and replaces the manifest, and `schedule` decides what is due. `uploads` chooses the offsets of the
-//! objects, and `packing` reads them from the log. `repairs` has the operator's checks and resets.
+//! objects, and `packing` reads them from the log. `repairs` checks objects, and replaces bad ones.
 
 mod packing;
 mod repairs;
@@ -43,8 +43,7 @@ pub(super) struct Handle {
 struct View {
     problem: Option<Problem>,
     is_conflict: bool,
-    /// The fault of an object whose records are still local. They must stay so.
-    damage: Option<String>,
+
     /// Since when the manifest has lacked records or a trim.
     behind_since: Option<Instant>,
     /// The uploaded bytes of the segment in which the manifest ends.
@@ -73,7 +72,7 @@ impl Handle {
     }
 
     pub(super) fn due_work(self: &Arc<Self>, mut round: Round, is_usable: bool) -> Option<Pending<()>> {
-        let offsets = self.offsets().ok().filter(|it| it.high_watermark > 0)?;
+        let offsets = self.offsets().ok()?;
         let manifest = self.partition.remote.manifest(self.epoch);
         let is_behind = manifest
             .as_ref()
@@ -126,7 +125,17 @@ impl Handle {
         result
     }
 
+    /// The controller rejects such settings, but cannot know whether a disabled topic has dropped its released records yet.
+    fn blocked_compaction(&self) -> Option<String> {
+        let config = self.partition.has_released().then(|| self.partition.log().config())?;
+        let reason = "it has released records, and is not compacted until they are deleted: trim the topic to its local start";
+        (config.cleanup_policy.compact && !config.remote.discards()).then(|| reason.to_owned())
+    }
+
     pub(super) fn failing_for(&self, grace: Duration) -> Duration {
+        if self.blocked_compaction().is_some() {
+            return grace;
+        }
         let reads = self.partition.remote.failure(read_failure_window(grace)).map(|(_, lasted)| lasted);
         lock(&self.view).problem.as_ref().map(|it| it.since.elapsed()).max(reads).unwrap_or_default()
     }
@@ -145,18 +154,22 @@ impl Handle {
         let Offsets { log_start, local_start, high_watermark, .. } = self.offsets().ok()?;
         let config = partition.log().config();
         let uploads = config.remote.uploads() && !is_clone;
-        let manifest =
-            partition.remote.manifest(self.epoch).or_else(|| (high_watermark == 0).then(Arc::default));
+        let manifest = partition.remote.manifest(self.epoch);
         let objects = manifest.as_ref().map_or(0, |it| it.rows.len() as u64);
         if !config.remote.is_enabled && log_start == local_start && objects == 0 {
             return None;
         }
         let uploaded_end = manifest.as_ref().map(|it| it.end);
-        let is_pending = uploads && uploaded_end.is_none_or(|end| end.max(log_start) < high_watermark);
+        let is_pending = uploads && uploaded_end.unwrap_or(0).max(log_start) < high_watermark;
         let pending_bytes = uploaded_end.filter(|_| is_pending).map_or(0, |end| self.pending_bytes(end));
         let read_failure = partition.remote.failure(Duration::MAX).map(|(reason, _)| reason);
         let view = lock(&self.view);
-        let problem = view.problem.as_ref().map(|it| it.reason.clone()).or(read_failure);
+        let problem = view
+            .problem
+            .as_ref()
+            .map(|it| it.reason.clone())
+            .or(read_failure)
+            .or_else(|| self.blocked_compaction());
         Some(PartitionStatus {
             topic: Arc::clone(partition.topic()),
             partition: partition.index(),

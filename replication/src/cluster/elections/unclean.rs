@@ -36,13 +36,16 @@ use uuid::Uuid;
 
 use crate::{
     Partition, ReplicationError,
-    archive::{Prefix, store::Stored},
+    archive::{
+        Prefix,
+        store::{Archive, Stored},
+    },
     cluster::placement::Plan,
     context::NodeContext,
     controller::Controller,
     lock,
     membership::Membership,
-    metadata::{MetadataError, NO_REPLICA, TopicInfo},
+    metadata::{MetadataError, MetadataImage, NO_REPLICA, TopicInfo},
     partition::{Health, election::UNCLEAN_EPOCH_STEP},
     peers::{Failure, NodeRequest, TIMEOUT, unreachable},
     raft::entry::{Payload, RaftEntry, to_raft, vote_to_raft},
@@ -200,28 +203,45 @@ pub(crate) async fn lead_alone(partition: &Arc<Partition>) -> Result<(), Replica
     partition.serving().await
 }
 
+/// Whether the bucket has committed records that a log with this end lacks. That log would reuse their offsets.
+pub(crate) fn is_bucket_ahead(stored: &Stored, last: Option<LogId>, end_offset: i64) -> bool {
+    let term = last.map_or(0, |it| it.term.cast_signed());
+    // An earlier unclean election has ignored the bucket.
+    let is_superseded = term > i64::from(stored.writer.epoch) + UNCLEAN_EPOCH_STEP.cast_signed() / 2;
+    !is_superseded
+        && (end_offset < stored.manifest.end
+            || stored.manifest.last_epoch().is_some_and(|it| term < it.into()))
+}
+
 /// The manifests of these partitions. None are needed without an archive, or in a clone, whose log is its own.
 pub(crate) async fn manifests(
-    context: &NodeContext,
+    image: &MetadataImage,
+    archive: Result<Archive, ReplicationError>,
     partitions: &[(Uuid, i32)],
 ) -> Result<HashMap<(Uuid, i32), Stored>, ReplicationError> {
     let mut found = HashMap::new();
-    if !context.metadata().owns_archive() || partitions.is_empty() {
+    if !image.owns_archive() || partitions.is_empty() {
         return Ok(found);
     }
     let load = async {
-        let archive = context.archive()?;
+        let archive = archive?;
         archive.marker().await?;
         for partitions in partitions.chunks(CONCURRENT_FILLS) {
             let prefixes = partitions.iter().map(|&(topic, partition)| Prefix { topic, partition });
-            let loads = Vec::from_iter(prefixes.map(|it| archive.manifest_or_rebuilt(it)));
+            let loads = Vec::from_iter(prefixes.map(|it| archive.whole_manifest(it)));
             for (key, stored) in partitions.iter().zip(join_all(loads).await) {
                 found.insert(*key, stored?);
             }
         }
         Ok(found)
     };
-    load.await.map_err(|error: ReplicationError| ReplicationError::Rejected(format!("the bucket may have later records than the replicas ({error}). Try again, or pass --ignore-bucket")))
+    load.await.map_err(unknown_bucket)
+}
+
+pub(crate) fn unknown_bucket(error: ReplicationError) -> ReplicationError {
+    ReplicationError::Rejected(format!(
+        "the bucket may have later records than the replicas ({error}). Try again, or pass --ignore-bucket"
+    ))
 }
 
 /// Runs both sides of an unclean election: the controller's side, and the side of a node that hosts a candidate
@@ -321,7 +341,7 @@ impl UncleanElections {
             let _turn = fills.acquire().await;
             let led = async {
                 partition
-                    .fill_from(&archive, &archive.manifest_or_rebuilt(partition.prefix()).await?)
+                    .fill_from(&archive, &archive.whole_manifest(partition.prefix()).await?, false)
                     .await?;
                 lead_alone(&partition).await
             };
@@ -389,7 +409,12 @@ impl UncleanElections {
         mode: Mode,
     ) -> Result<Vec<Result<UncleanElection, NotElected>>, MetadataError> {
         // Before the lock, so that a bucket that hangs holds up no other change of the metadata.
-        let uploaded = manifests(&self.context, if mode.ignores_bucket { &[] } else { &partitions }).await;
+        let uploaded = manifests(
+            &self.context.metadata(),
+            self.context.archive(),
+            if mode.ignores_bucket { &[] } else { &partitions },
+        )
+        .await;
         let change_lock = self.controller.change_lock().await?;
         let (image, down) = (self.context.metadata(), BTreeSet::clone(&self.membership.down_nodes()));
         let known = |(topic, index): (Uuid, i32)| {
@@ -438,7 +463,7 @@ impl UncleanElections {
             let uploaded = uploaded.as_ref().map_err(|error| NotElected::Unavailable(error.to_string()))?;
             // A replica without voters was being filled from the bucket, and may lack its last markers.
             let own_end = if end.voter_sets.is_empty() { 0 } else { end.offset };
-            let ahead = uploaded.get(&(topic.id, index)).filter(|it| it.is_ahead_of(end.last, own_end));
+            let ahead = uploaded.get(&(topic.id, index)).filter(|it| is_bucket_ahead(it, end.last, own_end));
             if chosen_replicas.insert(winner) {
                 plan.keep_only(topic, index, winner, |replica| ends.contains_key(&replica));
                 let replaced = ahead.map(|_| plan.replace_winner(topic, index, winner, own_end > 0));

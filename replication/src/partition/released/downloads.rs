@@ -131,22 +131,27 @@ impl Partition {
         archive: &Archive,
         row: &Row,
     ) -> Result<Index, ReplicationError> {
-        let range = row.index_range();
-        let key = (row.name.random, range.start);
-        if let Some(bytes) = archive.store.indexes.get(key) {
+        if let Some(bytes) = archive.store.indexes.get(row.index_key()) {
             return Index::decode(bytes?).map_err(|it| it.of(&self.prefix().object(row.name)));
         }
+        self.download_index(archive, row, None);
+        Err(ReplicationError::Downloading)
+    }
+
+    fn download_index(self: &Arc<Self>, archive: &Archive, row: &Row, charge: Option<Charge>) {
         let download = self.download(archive, row);
         self.runtime().spawn(tasks::boxed(async move {
             let Download { partition, archive, row } = &download;
             let cache = &archive.store.indexes;
             let result = async {
-                let charge = cache.reserve((range.end - range.start) as usize).await?;
+                let charge = match charge {
+                    Some(charge) => charge,
+                    None => cache.reserve(row.index_bytes as usize).await?,
+                };
                 Ok((Bytes::copy_from_slice(&archive.index_bytes(partition.prefix(), row).await?), charge))
             };
-            download.complete(cache, vec![(key, result.await)]).await;
+            download.complete(cache, vec![(row.index_key(), result.await)]).await;
         }));
-        Err(ReplicationError::Downloading)
     }
 
     /// The first of `blocks`. If it must be downloaded, some of the others are too.
@@ -182,7 +187,13 @@ impl Partition {
             if left == 0 {
                 return;
             }
-            let Ok(index) = self.object_index(archive, row) else {
+            let indexes = &archive.store.indexes;
+            let Some(Ok(index)) = indexes.peek(row.index_key()).map(Index::decode) else {
+                if let Some(mut charges) =
+                    indexes.reserve_ahead(&[(row.index_key(), row.index_bytes as usize)])
+                {
+                    self.download_index(archive, row, charges.pop());
+                }
                 left = left.saturating_sub(row.bytes as usize);
                 continue;
             };

@@ -1,6 +1,6 @@
-//! `alluvium tier verify` and `alluvium tier reset`, for one partition.
+//! Checks a partition's objects, and resets a manifest that conflicts with the log.
 
-use std::{collections::HashSet, time::Duration};
+use std::{collections::HashSet, ops::Range, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use tokio::time::Instant;
@@ -8,12 +8,7 @@ use tokio::time::Instant;
 use super::{Handle, session::Session};
 use crate::{
     ReplicationError,
-    archive::{
-        document::TAKEN_OVER,
-        manifest::Manifest,
-        object::Row,
-        store::{Archive, Stored},
-    },
+    archive::{document::TAKEN_OVER, manifest::Manifest, object::Row, store::Archive},
     lock,
     tier::{Reset, Verification},
 };
@@ -30,39 +25,35 @@ impl Handle {
     ) -> Result<Verification, ReplicationError> {
         let mut slot = self.session.lock().await;
         let begun = Instant::now();
-        // A verification that no longer finds the fault ends the conflict.
-        let damage = lock(&self.view).damage.take();
-        let inspected = self.inspect().await;
-        lock(&self.view).damage = damage.filter(|_| from > 0 || !reads_records || inspected.is_err());
-        let (session, conflict) = inspected?;
+        let (mut session, conflict) = self.inspect().await?;
+        let may_write = session.writer.is_some() && conflict.is_none();
         let mut found = Verification {
             problems: Vec::from_iter(conflict.filter(|_| from == 0)),
             ..Verification::default()
         };
         let offsets = self.offsets()?;
         let end = if session.writer.is_some() { i64::MAX } else { offsets.local_start };
-        let rows = session.stored.manifest.rows_in(from.max(offsets.log_start)..end);
+        let manifest = Arc::clone(&session.stored.manifest);
+        let rows = manifest.rows_in(from.max(offsets.log_start)..end);
         for rows in rows.chunks(if reads_records { 1 } else { CONCURRENT_INDEXES }) {
             if found.objects > 0 && begun.elapsed() > VERIFY_TIME {
                 found.next_offset = Some(rows[0].base);
                 break;
             }
             let checks =
-                Vec::from_iter(rows.iter().map(|row| self.check(&session.archive, row, reads_records)));
-            for (row, result) in rows.iter().zip(join_all(checks).await) {
+                Vec::from_iter(rows.iter().map(|row| self.fault_of(&session.archive, row, reads_records)));
+            let results = join_all(checks).await;
+            for (row, result) in rows.iter().zip(results) {
                 found.objects += 1;
                 found.bytes += row.bytes;
-                if result.is_ok() {
+                // The repair of a compacted log replaces all objects.
+                let Some(error) = result?.filter(|_| session.stored.manifest.rows.contains(row)) else {
                     continue;
-                }
-                // An outage, or a single failed request, says nothing about the object.
-                let Err(error) = self.check(&session.archive, row, reads_records).await else { continue };
-                session.archive.marker().await?;
-                let problem = format!("offsets {}..{}: {error}", row.base, row.end);
-                if row.end > offsets.local_start {
-                    lock(&self.view).damage = Some(problem.clone());
-                }
-                found.problems.push(problem);
+                };
+                *slot = None;
+                let is_repaired = may_write && self.upload_again(&mut session, row).await?;
+                let remedy = if is_repaired { "; the local records were uploaded again" } else { "" };
+                found.problems.push(format!("offsets {}..{}: {error}{remedy}", row.base, row.end));
             }
         }
         slot.take_if(|_| !found.problems.is_empty());
@@ -128,31 +119,37 @@ impl Handle {
             session.unlisted.extend(names);
             self.commit(&mut session, manifest).await?;
             tracing::warn!(partition = ?self.partition, ?reset, "the manifest was reset");
-            let mut view = lock(&self.view);
-            view.damage = None;
-            view.problem = None;
+            lock(&self.view).problem = None;
         }
         Ok(Some(reset))
     }
 
-    /// Loads the manifest anew, and says what is wrong with it. A corrupt one counts as empty.
-    async fn inspect(&self) -> Result<(Session, Option<String>), ReplicationError> {
-        let archive = self.partition.archive()?;
-        let key = self.partition.prefix().manifest();
-        let writer = self.resources.writer(self.epoch).ok();
-        let (bytes, condition) = archive.get(&key).await?;
-        match Stored::decode(&key, bytes.clone(), condition.clone()) {
-            Ok(stored) => {
-                let session = Session::new(archive, writer, stored);
-                let conflict = self.conflict(&session).await?;
-                Ok((session, conflict))
+    /// Checks the indexes of the objects in `range`, before their records are released.
+    pub(super) async fn check_before_release(
+        &self,
+        session: &mut Session,
+        range: Range<i64>,
+    ) -> Result<(), ReplicationError> {
+        let manifest = Arc::clone(&session.stored.manifest);
+        for row in manifest.rows_in(range) {
+            if self.fault_of(&session.archive, row, false).await?.is_some() {
+                self.upload_again(session, row).await?;
             }
-            // The bytes were changed on their way.
-            Err(error) if archive.get(&key).await?.0 != bytes => Err(error),
-            Err(error) => Ok((
-                Session::new(archive, writer, Stored::decode(&key, None, condition)?),
-                Some(error.to_string()),
-            )),
         }
+        Ok(())
+    }
+
+    async fn fault_of(
+        &self,
+        archive: &Archive,
+        row: &Row,
+        reads_records: bool,
+    ) -> Result<Option<ReplicationError>, ReplicationError> {
+        if self.check(archive, row, reads_records).await.is_ok() {
+            return Ok(None);
+        }
+        // An outage, or a single failed request, says nothing about the object.
+        archive.marker().await?;
+        Ok(self.check(archive, row, reads_records).await.err())
     }
 }

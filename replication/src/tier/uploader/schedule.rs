@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use log_store::{config::LogConfig, coverage, retention::retention_start};
+use log_store::{Threshold, config::LogConfig, coverage, retention::retention_start};
 
 use super::{Handle, session::Session};
 #[cfg(test)]
@@ -14,6 +14,8 @@ use crate::{
 
 /// A full disk does not close an active segment below one part in this many of an object.
 const MIN_PRESSED_SHARE: u64 = 64;
+/// See `Handle::releasable_end`.
+const OBJECTS_PER_HOUR_OF_DELAY: Threshold<usize> = Threshold::new("objects before a delay", 20..=1000);
 
 /// The circumstances of one round of work.
 #[derive(Clone, Copy)]
@@ -112,9 +114,9 @@ impl Handle {
         let pressed_end = round.is_pressed.then(|| self.pressed_end(&config, offsets)).flatten();
         let due =
             if is_overdue { stable } else { round.flushed_upto.max(pressed_end).unwrap_or(0).min(stable) };
+        // A topic that is no longer compacted may release its records, and must not get the removed ones back.
         let is_compacted = || {
-            config.cleanup_policy.compact
-                && round.has_delay_passed(manifest.refreshed_ms)
+            (!config.cleanup_policy.compact || round.has_delay_passed(manifest.refreshed_ms))
                 && log.cleaned_upto().min(manifest.end) > manifest.compacted_upto.max(log_start)
         };
         let is_afresh = log_start == offsets.local_start
@@ -126,13 +128,24 @@ impl Handle {
             let due = if plan.trims { stable } else { due };
             plan.upload = Some(Upload { log_start, stable, due, is_afresh });
         }
-        let uploaded = manifest.end;
+        let uploaded = self.releasable_end(manifest, round.now_ms)?;
         test_hook! {
             let uploaded = if planted::has(Bug::ReleaseBeforeUpload) { stable } else { uploaded };
         }
         let released = self.expired_end(&config, offsets, uploaded, round.now_ms).max(pressed_end);
         plan.release = released.filter(|it| *it > offsets.local_start);
         Ok(plan)
+    }
+
+    /// Released objects cannot be merged. The more a partition has, the longer its last small ones therefore stay local.
+    /// A quiet partition with a short local retention would otherwise reach the limit of objects within a year.
+    fn releasable_end(&self, manifest: &Manifest, now_ms: i64) -> Result<i64, ReplicationError> {
+        let delay_ms = (manifest.rows.len() / OBJECTS_PER_HOUR_OF_DELAY.get()).min(24) as i64 * 3_600_000;
+        if delay_ms == 0 {
+            return Ok(manifest.end);
+        }
+        let last_final = manifest.rows.iter().nth_back(self.small_objects(manifest)?.len());
+        Ok(last_final.filter(|it| now_ms - it.last_append_ms < delay_ms).map_or(manifest.end, |it| it.end))
     }
 
     /// The end of the uploaded segments that are past `local.retention.*`.
@@ -198,6 +211,7 @@ impl Handle {
             return Ok(());
         }
         self.merge_below(session, local_start).await?;
+        self.check_before_release(session, self.offsets()?.local_start..local_start).await?;
         if !session.has_written {
             self.commit(session, Manifest::clone(&session.stored.manifest)).await?;
         }

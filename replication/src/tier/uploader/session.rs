@@ -41,7 +41,7 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub(super) fn new(archive: Archive, writer: Option<Writer>, stored: Stored) -> Self {
+    fn new(archive: Archive, writer: Option<Writer>, stored: Stored) -> Self {
         Self {
             archive,
             writer,
@@ -66,14 +66,11 @@ impl Session {
 
 impl Handle {
     pub(super) async fn load(&self) -> Result<Session, ReplicationError> {
-        let archive = self.partition.archive()?;
-        let prefix = self.partition.prefix();
-        let stored = archive.manifest(prefix).await?;
-        let mut session = Session::new(archive, self.resources.writer(self.epoch).ok(), stored);
-        if session.stored.exists() || !self.partition.has_released() {
+        let (mut session, conflict) = self.inspect().await?;
+        // If the manifest is lost, the objects can still be read with the one in memory.
+        if session.stored.manifest.end > 0 || !self.partition.has_released() {
             self.publish(&session.stored.manifest).await?;
         }
-        let conflict = self.conflict(&session).await?;
         lock(&self.view).is_conflict = conflict.is_some();
         if let Some(reason) = conflict {
             coverage::mark("a manifest conflicts with the log");
@@ -86,18 +83,28 @@ impl Handle {
             self.partition.trim_unguarded(deleted_to).await?;
         }
         if let Some(own) = session.writer {
-            let names = session.archive.objects(prefix).await?.into_iter();
-            session
-                .unlisted
-                .extend(names.filter(|it| (it.generation, it.epoch) <= (own.generation, own.epoch)));
-            session.stored.manifest.rows.iter().for_each(|row| _ = session.unlisted.remove(&row.name));
+            session.unlisted.extend(session.archive.objects(self.partition.prefix()).await?);
+            let mut missing = session.stored.manifest.rows.clone();
+            missing.retain(|row| !session.unlisted.remove(&row.name));
+            session.unlisted.retain(|it| (it.generation, it.epoch) <= (own.generation, own.epoch));
             coverage::mark_if("an object was uploaded but not listed", || !session.unlisted.is_empty());
+            for row in missing {
+                self.upload_again(&mut session, &row).await?;
+            }
         }
         Ok(session)
     }
 
-    /// Why this leader must not continue the manifest.
-    pub(super) async fn conflict(&self, session: &Session) -> Result<Option<String>, ReplicationError> {
+    /// Loads the manifest, and says why this leader must not continue it. A corrupt one counts as empty.
+    pub(super) async fn inspect(&self) -> Result<(Session, Option<String>), ReplicationError> {
+        let archive = self.partition.archive()?;
+        let (stored, fault) = archive.manifest_or_fault(self.partition.prefix()).await?;
+        let session = Session::new(archive, self.resources.writer(self.epoch).ok(), stored);
+        let conflict = if fault.is_some() { fault } else { self.conflict(&session).await? };
+        Ok((session, conflict))
+    }
+
+    async fn conflict(&self, session: &Session) -> Result<Option<String>, ReplicationError> {
         let Stored { manifest, writer, .. } = &session.stored;
         let offsets = self.offsets()?;
         let released = manifest.end.max(offsets.log_start)..offsets.local_start;
@@ -106,14 +113,14 @@ impl Handle {
             return Ok(Some(format!("the manifest {fault} the released offsets {released:?}")));
         }
         let Some(own) = session.writer.filter(|_| session.stored.exists()) else { return Ok(None) };
-        if let Some(reason) = own.fenced_by(*writer) {
-            return Ok(Some(format!("the manifest is not replaced, because {reason}")));
-        }
-        if manifest.end > offsets.high_watermark {
+        if manifest.end > offsets.high_watermark && writer.generation <= own.generation {
             return Ok(Some(format!(
-                "the manifest ends at offset {}, but the log at {}",
+                "the manifest ends at offset {}, but the log at {}: 'alluvium recover' would bring the rest back",
                 manifest.end, offsets.high_watermark
             )));
+        }
+        if let Some(reason) = own.fenced_by(*writer) {
+            return Ok(Some(format!("the manifest is not replaced, because {reason}")));
         }
         let last = manifest.end - 1;
         let mut differs = last >= offsets.log_start
@@ -127,9 +134,7 @@ impl Handle {
                 comparable_crc(&it).is_some_and(|own| own != crc || it.last_offset() != last)
             });
         }
-        let reason =
-            differs.then(|| format!("the bucket and the log have different records at offset {last}"));
-        Ok(reason.or_else(|| lock(&self.view).damage.clone()))
+        Ok(differs.then(|| format!("the bucket and the log have different records at offset {last}")))
     }
 
     /// Replaces the manifest, and then deletes the objects that it does not list.
@@ -138,6 +143,7 @@ impl Handle {
         session: &mut Session,
         mut manifest: Manifest,
     ) -> Result<(), ReplicationError> {
+        manifest.may_be_released = self.partition.has_released() || self.partition.log().config().releases();
         manifest.epochs = self.partition.epochs_in(manifest.log_start..manifest.end);
         let offsets = self.offsets()?;
         let has_released = manifest.log_start <= offsets.log_start && offsets.local_start <= manifest.end;

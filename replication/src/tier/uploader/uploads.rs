@@ -102,6 +102,38 @@ impl Handle {
         Ok(())
     }
 
+    /// Replaces a bad object, as far as its records are local. Returns whether any are.
+    pub(super) async fn upload_again(
+        &self,
+        session: &mut Session,
+        row: &Row,
+    ) -> Result<bool, ReplicationError> {
+        let offsets = self.offsets()?;
+        let mut from = row.base.max(offsets.local_start);
+        let listed = session.stored.manifest.rows.iter().position(|it| it == row);
+        let Some(at) = listed.filter(|_| from < row.end) else { return Ok(false) };
+        coverage::mark("a bad object is uploaded again");
+        tracing::warn!(partition = ?self.partition, object = %row.name, "an object is missing or corrupt, and is uploaded again");
+        let no_compaction = self.partition.remote.cleaning.lock().await;
+        if self.may_be_compacted(from) && !self.partition.is_internal() {
+            drop(no_compaction);
+            let stable = offsets.last_stable;
+            let afresh = Upload { log_start: offsets.log_start, stable, due: stable, is_afresh: true };
+            return self.upload(session, afresh, true).await.map(|()| true);
+        }
+        let mut manifest = Manifest::clone(&session.stored.manifest);
+        let mut rows =
+            Vec::from_iter((from > row.base.max(manifest.log_start)).then_some(Row { end: from, ..*row }));
+        while from < row.end {
+            let _memory = self.resources.admit(row.bytes as usize).await;
+            let packed = self.pack(from..row.end, row.end, Default::default()).await?;
+            from = packed.draft.offsets.end;
+            rows.push(self.put(session, packed.draft, 1).await?);
+        }
+        manifest.rows.splice(at..=at, rows);
+        self.commit(session, manifest).await.map(|()| true)
+    }
+
     /// Replaces the first object by one without the batches below the log start offset.
     pub(super) async fn cut_first_object(&self, session: &mut Session) -> Result<(), ReplicationError> {
         let mut manifest = Manifest::clone(&session.stored.manifest);
@@ -129,7 +161,7 @@ impl Handle {
     }
 
     /// The small objects at the end of the manifest that the local log can replace.
-    fn small_objects<'a>(&self, manifest: &'a Manifest) -> Result<&'a [Row], ReplicationError> {
+    pub(super) fn small_objects<'a>(&self, manifest: &'a Manifest) -> Result<&'a [Row], ReplicationError> {
         let start = self.offsets()?.local_start.max(self.partition.log().cleaned_upto());
         let is_final = |row: &Row| row.base < start || row.bytes >= self.full_bytes() as u64;
         Ok(&manifest.rows[manifest.rows.iter().rposition(is_final).map_or(0, |last| last + 1)..])

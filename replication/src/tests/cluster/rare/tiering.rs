@@ -228,6 +228,9 @@ impl History {
             sleep_ms(500).await;
         };
         self.check_bucket();
+        if self.cluster.seed.is_multiple_of(5) {
+            self.lose_an_object().await;
+        }
         assert_eq!(self.drill(self.cluster.seed % 4 == 1), ends, "seed {}", self.cluster.seed);
         if self.cluster.seed % 6 == 2 {
             self.lose_the_manifest().await;
@@ -256,6 +259,15 @@ impl History {
             );
         }
         Ok(ends)
+    }
+
+    /// A verification replaces an object of the topic that stays local.
+    async fn lose_an_object(&mut self) {
+        let directory = format!("{}/0/0-", self.cluster.topics[super::COMPACTED].id);
+        lock(&self.tiering().bucket.0).objects.extract_if(.., |key, _| key.contains(&directory)).next();
+        while self.flush_and_read().await.is_err() {
+            sleep_ms(500).await;
+        }
     }
 
     /// A reset rebuilds the manifest from the objects.

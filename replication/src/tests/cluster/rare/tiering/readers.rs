@@ -141,8 +141,14 @@ impl History {
             let mut options = options_on(Arc::new(RealDisk), dir.path(), &Clock::new());
             options = NodeOptions { tier: Some(tier_options(&bucket)), wal_file_bytes: 128 << 10, ..options };
             let lower_offsets = |_: &_, _: &_, _| Ok(Vec::new());
-            let request =
-                Restore { archive: None, takes_over, is_forced: true, is_dry_run: false, lower_offsets };
+            let request = Restore {
+                archive: None,
+                takes_over,
+                is_forced: true,
+                is_dry_run: false,
+                accepts_loss: false,
+                lower_offsets,
+            };
             let restored = restore(options.clone(), &request).await.unwrap();
             let node = Node::start(options).await.unwrap();
             let mut ends = Vec::new();
