@@ -12,6 +12,7 @@ use super::{Selection, subject};
 use crate::{
     Context,
     http::{Api, Request, error_code, items, text},
+    notice::warn,
     output::Progress,
 };
 
@@ -48,6 +49,7 @@ impl Tasks {
         body["id"] = uuid::Uuid::new_v4().to_string().into();
         let progress = Progress::start("{spinner} {pos} partitions left");
         let mut last_busy = Instant::now();
+        let mut has_warned = false;
         loop {
             let mut request = Request::new(Method::POST, format!("tier/{task}")).body(body.to_string());
             request.timeout = REQUEST_TIMEOUT;
@@ -55,6 +57,12 @@ impl Tasks {
             let results = items(&response["results"]);
             if response["done"] == false {
                 last_busy = Instant::now();
+                // With a store that hangs, the other partitions can take long to fail too.
+                let has_failed = |it: &&Value| it["error"].is_string() && !awaits_failover(it);
+                if !has_warned && let Some(failed) = results.iter().find(has_failed) {
+                    warn(format!("{}: {}; continuing", subject(failed), text(&failed["message"])));
+                    has_warned = true;
+                }
             } else if !results.iter().any(awaits_failover) || last_busy.elapsed() >= self.timeout {
                 return Ok(Results::of(&response));
             }
