@@ -317,3 +317,17 @@ fn a_broker_is_drained_and_a_failure_is_explained() {
     cluster.end(3, StopMode::Killed);
     browse("lastBroker", base, &[]);
 }
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn the_bucket_and_its_outage_are_shown() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let bucket = format!("{}/bucket", folder.path().display());
+    std::fs::create_dir(&bucket).expect("a directory");
+    let url = format!("--set=remote.log.storage.url=file://{bucket}");
+    let broker = Broker::ephemeral_with(&[&url, "--set=remote.log.upload.interval.ms=100"]);
+    for line in ["topic create events -p 1", "produce events early", "tier flush"] {
+        run(&broker.bootstrap, line, "");
+    }
+    browse("bucket", &broker.http, &[&bucket]);
+}

@@ -17,6 +17,7 @@ mod sasl;
 mod schemas;
 mod sqs;
 mod storage;
+mod tier;
 pub(crate) mod tls;
 
 use std::process::Command;

@@ -106,6 +106,19 @@ fn isolated(folder: &Path, program: &str) -> Command {
     command
 }
 
+#[test]
+#[ignore = ".ci/run interop"]
+fn the_examples_of_tiered_storage_work() {
+    let blocks = include_str!("../../../deploy/TIERING.md").split("```\n").skip(1).step_by(2);
+    let script: String = blocks.filter(|it| !it.starts_with("# Template")).collect();
+    let folder = folder();
+    let mut unshare = isolated(folder.path(), "unshare");
+    unshare.args(["--map-root-user", "--net", "--pid", "--fork", "--kill-child", "timeout", "120"]);
+    let output =
+        unshare.args(["bash", "-ec", &format!("ip link set lo up\n{script}")]).output().expect("unshare");
+    assert!(output.status.success() && output.stdout.ends_with(b" hello\n"), "{output:?}");
+}
+
 /// Runs a page's first example, and any later ones that need only the demo, and checks what they print.
 type Check = fn(&Demo, &Page);
 

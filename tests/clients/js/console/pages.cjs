@@ -114,3 +114,18 @@ exports.lastBroker = async ({ page, open, sees, inspect }) => {
   }
   await inspect("last-broker");
 };
+
+exports.bucket = async ({ open, sees, inspect, api }, directory) => {
+  await open("brokers");
+  await sees("Uploading");
+  await inspect("bucket-healthy");
+  require("node:fs").renameSync(directory, `${directory}.away`);
+  await api("topics/events/records", { records: [{ value: "late" }] });
+  await sees(/^Failing$/);
+  await sees("tiered storage fails");
+  await inspect("bucket-failing");
+  await open("topics/events");
+  await sees("Local size");
+  await sees(/^Failing$/);
+  await inspect("bucket-topic");
+};

@@ -1,0 +1,34 @@
+//! The permissions for the routes of tiered storage.
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use serde_json::json;
+
+use super::{PASSWORD, run_ok, start};
+use crate::support::{
+    http::{each, send},
+    wait::eventually,
+};
+
+#[test]
+fn the_bucket_needs_permissions_on_the_cluster() {
+    let bucket = tempfile::tempdir().expect("a directory");
+    let url = format!("remote.log.storage.url=file://{}", bucket.path().display());
+    let (broker, endpoints) = start(&["http.listen=127.0.0.1:0", &url]);
+    let user = format!("Basic {}", BASE64_STANDARD.encode(format!("u1:{PASSWORD}")));
+    let call = |line: &str| send(&broker.http, line, &[("Authorization", &user)], b"");
+    let tasks = || ["flush", "verify", "reset"].map(|it| call(&format!("POST /v1/tier/{it}")).0);
+    run_ok(&endpoints.open, "topic create own secret -p 1");
+    run_ok(&endpoints.open, "acl create u1 all topic:own");
+    assert_eq!(call("GET /v1/tier?topics=own").0, 403);
+    assert!(call("GET /v1/stats/cluster").1["has_bucket"].is_null());
+
+    run_ok(&endpoints.open, "acl create u1 describe cluster");
+    eventually("the archive exists", || call("GET /v1/tier").1["archive"].is_string());
+    assert_eq!(each(&call("GET /v1/tier").1["partitions"], "topic"), json!(["own"]));
+    assert_eq!(["secret", "absent"].map(|it| call(&format!("GET /v1/tier?topics={it}")).0), [403; 2]);
+    assert_eq!(tasks(), [403; 3]);
+
+    run_ok(&endpoints.open, "acl create u1 alter cluster");
+    assert_eq!(tasks(), [200; 3]);
+    broker.wait_for_log("asks to discard conflicting objects");
+}

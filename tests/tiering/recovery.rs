@@ -1,0 +1,170 @@
+//! Replicas that have fewer records than the bucket: old backups and unclean elections.
+
+use std::fs;
+
+use serde_json::json;
+
+use super::{
+    harness::{RELEASING, Tiered},
+    operator::{fails, files, offline, row, start_clone, wait_for_state},
+};
+use crate::{
+    mirrors::site::Site,
+    support::{
+        cluster::{StopMode, copy},
+        wait::eventually,
+    },
+};
+
+fn place(tiered: &Tiered, topic: &str, flags: &str, nodes: &str) {
+    tiered.ok(&format!("topic create {topic} -p 1 {flags}"));
+    tiered.ok(&format!("cluster reassign {topic} 0:{nodes}"));
+    eventually("no replica moves", || tiered.json("cluster moves")["data"] == json!([]));
+}
+
+/// Leaves node 3 stopped, with half of `lagging` and `table`, and nothing of `absent`. The bucket has everything.
+fn leave_behind(tiered: &mut Tiered, [first, second]: [i32; 2]) {
+    let nodes = format!("3,{first},{second}");
+    place(tiered, "lagging", RELEASING, &nodes);
+    place(tiered, "table", "-c cleanup.policy=compact", &nodes);
+    place(tiered, "absent", RELEASING, &first.to_string());
+    for topic in ["lagging", "table"] {
+        eventually("node 3 leads", || tiered.leader_at(topic) == 2);
+    }
+    tiered.append("lagging", 0..10, 10);
+    tiered.write("table", "a=1");
+    tiered.stop(2, StopMode::Stopped);
+    tiered.append("lagging", 10..20, 10);
+    tiered.append("absent", 0..20, 10);
+    tiered.write("table", "b=2");
+    tiered.ok("tier flush");
+    [first, second].into_iter().for_each(|node| tiered.stop(node as usize - 1, StopMode::Killed));
+}
+
+fn start_node(tiered: &mut Tiered, at: usize) -> Site {
+    tiered.cluster.start_nodes(&[at], &mut || tiered.arguments.clone());
+    Site { brokers: vec![tiered.node(at).bootstrap.clone()], urls: vec![tiered.node(at).http.clone()] }
+}
+
+fn recover_command(tiered: &Tiered) -> String {
+    format!("recover --data-dir {} --set remote.log.storage.url={}", tiered.data(2).display(), tiered.url())
+}
+
+fn assert_nothing_is_lost(site: &Site) {
+    for topic in ["lagging", "absent"] {
+        assert_eq!(site.read(topic).records().len(), 20, "{topic}");
+        assert_eq!(site.write(topic, "next"), 20, "{topic}");
+    }
+    site.write("table", "c=3");
+    assert_eq!(site.read("table").listing(), "0:1 1:2 2:3");
+    site.ok("tier flush");
+    site.ok("tier verify --records");
+}
+
+fn assert_reset_ends_conflict(site: &Site) {
+    assert_eq!(site.write("lagging", "next"), 10);
+    wait_for_state(site, "lagging", "conflict");
+    site.ok("tier reset lagging --yes");
+    assert_eq!(row(site, "tier flush lagging", "lagging")["uploaded_end"], 11);
+    assert_eq!(site.read("lagging").records().len(), 11);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn an_old_backup_conflicts_until_a_reset() {
+    let mut tiered = Tiered::one_node(&[]);
+    tiered.create_released("t", 10, 10);
+    tiered.ok("topic config set t deletion.protection=true");
+    tiered.stop(0, StopMode::Stopped);
+    let backup = tiered.folder.path().join("backup");
+    copy(&tiered.data(0), &backup);
+    tiered.start_all();
+    tiered.append("t", 10..30, 10);
+    tiered.create_released("later", 10, 10);
+    tiered.ok("tier flush");
+    let later = tiered.prefix("later");
+    tiered.stop(0, StopMode::Stopped);
+    let before = files(&tiered.bucket);
+
+    copy(&backup, &tiered.data(0));
+    tiered.start_all();
+    tiered.append("t", 10..15, 20);
+    wait_for_state(&tiered, "t", "conflict");
+    eventually("the health check fails", || tiered.run("cluster health").code == Some(6));
+    fails(&tiered, "tier flush", 1, "the metadata: ");
+    fails(&tiered, "tier reset --yes", 1, "deletion.protection");
+    assert!(files(&tiered.bucket) == before);
+
+    tiered.ok("topic config set t deletion.protection=false");
+    let reset = row(&tiered, "tier reset --yes", "t");
+    assert_eq!((&reset["discarded"], &reset["lost_offsets"]), (&json!([10, 30]), &json!(0)));
+    tiered.ok("tier flush");
+    tiered.ok("cluster health --wait");
+    tiered.assert_log("t", 0..15);
+    assert!(start_clone(&tiered, "clone").read("t") == tiered.read("t"));
+    assert!(later.join("manifest").exists(), "an unknown topic stays in the bucket");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn recover_continues_a_lagging_and_a_missing_replica_from_the_bucket() {
+    let mut tiered = Tiered::three_nodes(&[]);
+    leave_behind(&mut tiered, [1, 2]);
+    let before = files(&tiered.bucket);
+    for topic in ["lagging", "absent"] {
+        let preview = row(&offline(&tiered), &format!("{} --dry-run", recover_command(&tiered)), topic);
+        assert_eq!(preview["end_offset"], 20, "{preview}");
+    }
+    assert!(files(&tiered.bucket) == before);
+    offline(&tiered).ok(&format!("{} --yes", recover_command(&tiered)));
+    assert_nothing_is_lost(&start_node(&mut tiered, 2));
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn recover_needs_the_bucket_unless_it_is_ignored() {
+    let mut tiered = Tiered::three_nodes(&[]);
+    leave_behind(&mut tiered, [1, 2]);
+    let site = offline(&tiered);
+    let without_url = format!("recover --data-dir {} --yes", tiered.data(2).display());
+    fails(&site, &without_url, 1, "remote.log.storage.url");
+    tiered.begin_outage();
+    fails(&site, &format!("{} --yes", recover_command(&tiered)), 1, "--ignore-bucket");
+    site.ok(&format!("{} --yes --ignore-bucket", recover_command(&tiered)));
+    tiered.end_outage();
+    assert_reset_ends_conflict(&start_node(&mut tiered, 2));
+}
+
+/// Five nodes, of which the last two are lost, so that the controller keeps its quorum.
+fn lose_two_of_five() -> (Tiered, Site) {
+    let mut tiered = Tiered::one_node(&[]);
+    (1..5).for_each(|_| tiered.add_node());
+    leave_behind(&mut tiered, [4, 5]);
+    let site = start_node(&mut tiered, 2);
+    eventually("an election is possible", || site.run("cluster recover lagging table --dry-run").success);
+    (tiered, site)
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn an_unclean_election_continues_a_lagging_and_an_empty_replica_from_the_bucket() {
+    let (mut tiered, site) = lose_two_of_five();
+    assert!(site.run("cluster recover lagging --dry-run").stderr.contains("the bucket has more records"));
+    site.ok("cluster recover lagging table --yes");
+    fs::remove_dir_all(tiered.data(3)).expect("removing a directory");
+    start_node(&mut tiered, 3);
+    eventually("the empty replica can lead", || site.run("cluster recover absent --dry-run").success);
+    assert_eq!(row(&site, "cluster recover absent --yes", "absent")["end_offset"], 20);
+    assert_nothing_is_lost(&site);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn an_unclean_election_needs_the_bucket_unless_it_is_ignored() {
+    let (tiered, site) = lose_two_of_five();
+    tiered.begin_outage();
+    fails(&site, "cluster recover lagging --yes", 1, "--ignore-bucket");
+    assert_eq!(row(&site, "cluster recover lagging --yes --ignore-bucket", "lagging")["end_offset"], 10);
+    tiered.end_outage();
+    assert_reset_ends_conflict(&site);
+}
