@@ -3,7 +3,12 @@
 use serde_json::Value;
 
 use super::harness::{Tiered, arguments};
-use crate::mirrors::site::{Node, Site};
+use crate::{
+    mirrors::site::{Node, Site},
+    support::{broker::Broker, cluster::StopMode, wait::eventually},
+};
+
+const DISCARDING: &str = "remote.storage.enable=false remote.log.delete.on.disable=true";
 
 #[track_caller]
 fn assert_rejected(site: &Site, command: &str, words: &str) {
@@ -40,7 +45,7 @@ fn a_tiered_topic_follows_kafkas_rules() {
         "topic config set t retention.ms=500",
         "topic create local -c remote.storage.enable=false -c local.retention.ms=-1",
         "topic create backup -c cleanup.policy=compact -c remote.storage.enable=true",
-        "topic config set t remote.storage.enable=false remote.log.delete.on.disable=true",
+        &format!("topic config set t {DISCARDING}"),
         "cluster config set log.cleanup.policy=compact log.local.retention.ms=7",
         "topic config set t remote.storage.enable=true",
     ] {
@@ -68,6 +73,52 @@ fn enabling_a_topic_needs_a_bucket_and_the_feature_level() {
     enabling.iter().for_each(|command| assert_rejected(&site, command, "tier.version"));
     site.ok("cluster config unset feature.levels.hold");
     enabling.iter().for_each(|command| drop(site.ok(command)));
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_node_without_the_url_keeps_the_rules_and_does_not_start_with_released_records() {
+    let mut site = Tiered::one_node(&[]);
+    site.ok("topic create t -c deletion.protection=true");
+    site.ok("topic create u");
+    site.ok("tier flush");
+    site.arguments = arguments(&site.bucket, &["remote.log.storage.url="]);
+    site.restart();
+    assert_rejected(&site, "topic config set u cleanup.policy=compact", "cannot become compacted");
+    assert_rejected(
+        &site,
+        "topic config set u remote.storage.enable=false",
+        "remote.log.delete.on.disable=true",
+    );
+    assert_rejected(&site, &format!("topic config set t {DISCARDING}"), "could delete records");
+    assert_eq!(setting(&site, "u", "remote.storage.enable"), "true");
+
+    site.arguments = arguments(&site.bucket, &[]);
+    site.restart();
+    site.create_released("cold", 10, 10);
+    site.stop(0, StopMode::Stopped);
+    let mut without_url = site.cluster.arguments(0);
+    without_url.push(format!("--data-dir={}", site.data(0).display()));
+    let failure =
+        Broker::try_start(&Vec::from_iter(without_url.iter().map(String::as_str))).err().expect("no start");
+    assert!(failure.log.contains(&format!("set remote.log.storage.url={}", site.url())), "{}", failure.log);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn released_records_in_a_compacted_topic_are_reported_until_they_are_trimmed() {
+    let mut site = Tiered::one_node(&[]);
+    site.create_released("t", 10, 10);
+    // No request can reject a change of the broker's file.
+    site.arguments = arguments(&site.bucket, &["log.cleanup.policy=compact,delete"]);
+    site.restart();
+    eventually("the status has the problem", || {
+        let status = site.run("tier status t -O json");
+        !status.success && status.stdout.contains("trim the topic to its local start")
+    });
+    site.assert_log("t", 0..10);
+    site.ok("topic trim t --before 10 --yes");
+    eventually("the problem is gone", || site.run("tier status t").success);
 }
 
 #[test]

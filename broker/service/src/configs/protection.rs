@@ -41,7 +41,7 @@ pub(crate) fn check_topic(
 ) -> Result<(), ServiceError> {
     let image = broker.node.metadata();
     image.brokers.keys().try_for_each(|node| {
-        let defaults = image.log_defaults(*node, &broker.config.log_defaults);
+        let defaults = super::tiering::log_defaults(broker, &image, *node);
         compare(name, (current, &defaults), (next, &defaults))
     })
 }

@@ -3,9 +3,14 @@
 use alluvium_config::bucket::URL;
 use alluvium_protocol::ErrorCode;
 use log_store::config::{LogConfig, REMOTE_STORAGE};
-use replication::metadata::{Configs, features::TIER};
+use replication::metadata::{Configs, MetadataImage, features::TIER};
 
 use crate::{broker::Broker, error::ServiceError, feature_levels};
+
+/// Whether the cluster has a bucket. This node may still lack the URL, while it is added to one node at a time.
+pub(crate) fn has_bucket(broker: &Broker) -> bool {
+    broker.config.has_bucket() || broker.node.metadata().archive.is_some()
+}
 
 /// Whether a topic setting, which need not be normalized, switches tiered storage on.
 pub(crate) fn enables(name: &str, value: Option<&str>) -> bool {
@@ -30,12 +35,12 @@ pub(crate) fn check_topic(
     if newly_set(REMOTE_STORAGE).is_some_and(|it| it == "true") {
         require_bucket(broker)?;
     }
-    if !broker.config.has_bucket() {
+    if !has_bucket(broker) {
         return Ok(());
     }
     let image = broker.node.metadata();
     for node in image.brokers.keys() {
-        let defaults = image.log_defaults(*node, &broker.config.log_defaults);
+        let defaults = log_defaults(broker, &image, *node);
         let Ok(after) = LogConfig::from_settings(next, &defaults) else { continue };
         if let Some(Ok(before)) = current.map(|it| LogConfig::from_settings(it, &defaults)) {
             check_change(name, &before, &after)?;
@@ -59,13 +64,13 @@ pub(super) fn check_defaults(
     scope: Option<i32>,
     next: &Configs,
 ) -> Result<(), ServiceError> {
-    if !broker.config.has_bucket() {
+    if !has_bucket(broker) {
         return Ok(());
     }
     let image = broker.node.metadata();
     let changed = image.with_broker_configs(scope, next.clone());
     for node in image.brokers.keys() {
-        let defaults = [&*image, &changed].map(|it| it.log_defaults(*node, &broker.config.log_defaults));
+        let defaults = [&*image, &changed].map(|it| log_defaults(broker, it, *node));
         if defaults[0].cleanup_policy == defaults[1].cleanup_policy {
             continue;
         }
@@ -84,8 +89,15 @@ pub(super) fn check_defaults(
     Ok(())
 }
 
+/// The topic defaults of `node`, which may have the URL even if this one does not.
+pub(super) fn log_defaults(broker: &Broker, image: &MetadataImage, node: i32) -> LogConfig {
+    let mut defaults = image.log_defaults(node, &broker.config.log_defaults);
+    defaults.remote.is_enabled |= image.archive.is_some();
+    defaults
+}
+
 fn require_bucket(broker: &Broker) -> Result<(), ServiceError> {
-    match broker.config.has_bucket() {
+    match has_bucket(broker) {
         true => Ok(()),
         false => reject(format!("{REMOTE_STORAGE}=true needs a bucket: set {URL} on every broker")),
     }

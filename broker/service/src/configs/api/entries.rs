@@ -10,7 +10,10 @@ use replication::cluster::placement::NODE_SETTINGS;
 use super::defaults;
 use crate::{
     broker::Broker,
-    configs::queue_policy::{self, QueuePolicy},
+    configs::{
+        queue_policy::{self, QueuePolicy},
+        tiering,
+    },
 };
 
 /// Kafka leaves these broker settings unset by default, so that their `.minutes` or `.hours` variants apply. The
@@ -125,7 +128,7 @@ fn topic_entry(
         (Some((_, value, source)), _) => (normal(value), *source),
         (None, Some((_, value))) => (value, Source::Default),
         (None, None) if setting.name == REMOTE_STORAGE => {
-            (broker.config.has_bucket().to_string(), Source::Default)
+            (tiering::has_bucket(broker).to_string(), Source::Default)
         }
         (None, None) => (setting.default.to_owned(), Source::Default),
     };
