@@ -74,7 +74,8 @@ fn the_flights_are_released_replayed_and_restored_as_the_manual_says() {
     }
 
     site.ok("topic create flights -p 12 -c retention.ms=-1 -c local.retention.ms=1000");
-    run_checked(&mut flights.command(&["produce", &site.bootstrap(), "flights", flights.csv()]), "");
+    let lines = run_checked(&mut flights.command(&["jsonl", flights.csv()]), "").stdout;
+    run_checked(&mut site.command("produce flights --jsonl"), &lines);
     site.ok("tier flush");
     eventually("all flights are released", || {
         let rows = rows(&site, "tier status flights");
