@@ -1,6 +1,10 @@
 //! `alluvium tier`, its routes, and the health signals of a bucket.
 
-use std::fs;
+use std::{
+    fs,
+    io::{BufRead, BufReader},
+    process::Stdio,
+};
 
 use serde_json::{Value, json};
 
@@ -19,7 +23,7 @@ use crate::{
 };
 
 #[test]
-fn a_flush_uploads_all_but_open_transactions_and_a_reset_replaces_a_corrupt_object() {
+fn a_flush_uploads_all_but_open_transactions_and_a_verification_replaces_a_corrupt_object() {
     let tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
     tiered.ok("topic create t open -p 1");
     tiered.ok("topic create private -c remote.storage.enable=false");
@@ -51,12 +55,8 @@ fn a_flush_uploads_all_but_open_transactions_and_a_reset_replaces_a_corrupt_obje
     bytes[5000] ^= 1;
     fs::write(&object, bytes).expect("an object");
     tiered.ok("tier verify");
-    fails(&tiered, "tier verify --records", 6, "t-0: ");
-    fails(&tiered, "tier reset", 2, "--yes");
-    assert_eq!(row(&tiered, "tier reset --dry-run", "t")["lost_offsets"], 0);
-    assert!(object.exists());
-    assert_eq!(row(&tiered, "tier reset --yes", "t")["result"], "reset");
-    assert_eq!(row(&tiered, "tier flush", "t")["uploaded_end"], 20);
+    fails(&tiered, "tier verify --records", 6, "were uploaded again");
+    assert_eq!(tiered.json("tier reset")["data"], json!([]));
     tiered.ok("tier verify --records");
 }
 
@@ -146,4 +146,19 @@ fn a_flush_outlasts_its_requests_and_its_leader() {
     // The throttle delays this object by the 12 s that the previous one was worth.
     tiered.append("t", 180..190, 10);
     assert_eq!(row(&tiered, "tier flush --timeout 2s", "t")["uploaded_end"], 190);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_bounded_consume_outlasts_an_outage() {
+    let tiered = Tiered::one_node(&[]);
+    tiered.create_released("t", 3, 1);
+    tiered.begin_outage();
+    let mut command = tiered.command("consume t --offset start --exit --format %o");
+    let mut consumer = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("a process");
+    let mut lines = BufReader::new(consumer.stderr.take().expect("a pipe")).lines().map_while(Result::ok);
+    let has_warned = lines.any(|it| it.contains("alluvium tier status"));
+    tiered.end_outage();
+    let output = consumer.wait_with_output().expect("its output");
+    assert!(has_warned && output.status.success() && output.stdout == b"012", "{output:?}");
 }

@@ -93,6 +93,10 @@ struct Offline {
     warned: bool,
     /// Whether the partition was reported in `Fetched::offline`, so that the caller no longer waits for it.
     given_up: bool,
+    /// The offset that cannot be read.
+    position: Option<i64>,
+    /// Looked up at the first KAFKA_STORAGE_ERROR.
+    may_be_tiered: Option<bool>,
 }
 
 impl Fetched {
@@ -161,7 +165,9 @@ impl Fetcher {
                 if let Some(partition) =
                     partition.filter(|_| options.skip_unavailable && is_offline(&failure))
                 {
-                    if let Some(failure) = mark_offline(&client, &mut offline, &partition, failure)
+                    let position = lock(&shared.positions).get(&partition).copied();
+                    if let Some(failure) =
+                        mark_offline(&client, &mut offline, &partition, position, failure).await
                         && sender.send(Ok(Fetched::offline(partition, failure))).await.is_err()
                     {
                         return;
@@ -237,22 +243,39 @@ fn is_offline(failure: &Failure) -> bool {
 
 /// Suspends fetching a partition until its next retry. Returns `Some(failure)` when the caller should stop waiting for
 /// the partition. That happens at most once per outage.
-fn mark_offline(
+async fn mark_offline(
     client: &Client,
     offline: &mut BTreeMap<TopicPartition, Offline>,
     partition: &TopicPartition,
-    failure: Failure,
+    position: Option<i64>,
+    mut failure: Failure,
 ) -> Option<Failure> {
     let now = Instant::now();
-    let fresh = || Offline { since: now, next_try: now, warned: false, given_up: false };
+    let fresh = || Offline {
+        since: now,
+        next_try: now,
+        warned: false,
+        given_up: false,
+        position,
+        may_be_tiered: None,
+    };
     let entry = offline.entry(partition.clone()).or_insert_with(fresh);
-    // The partition has been healthy for a while since its last failure, so treat this as a new outage.
-    if now - entry.next_try > OFFLINE_RETRY {
+    // The partition has been read, or healthy for a while, since its last failure, so treat this as a new outage.
+    if now - entry.next_try > OFFLINE_RETRY || entry.position != position {
         *entry = fresh();
     }
-    // Give up at once on KAFKA_STORAGE_ERROR (56): unlike a missing leader, a failed disk does not recover by itself.
-    let gives_up = !entry.given_up
-        && (failure.error_code() == Some(ErrorCode::KafkaStorageError) || now - entry.since >= TIMEOUT);
+    // Unlike a missing leader or a bucket, a failed disk does not recover by itself.
+    let mut is_final = failure.error_code() == Some(ErrorCode::KafkaStorageError);
+    if is_final && entry.may_be_tiered.is_none() {
+        entry.may_be_tiered = Some(may_be_tiered(client, &partition.topic).await);
+    }
+    if is_final && entry.may_be_tiered == Some(true) {
+        is_final = false;
+        let message =
+            format!("{}; if the records are in a bucket, see 'alluvium tier status'", failure.message);
+        failure = failure.with_message(message);
+    }
+    let gives_up = !entry.given_up && (is_final || now - entry.since >= TIMEOUT);
     entry.given_up |= gives_up;
     if !entry.given_up && now - entry.since >= WARN_AFTER && !std::mem::replace(&mut entry.warned, true) {
         (client.options.warn)(format!(
@@ -262,6 +285,17 @@ fn mark_offline(
     }
     entry.next_try = now + if entry.given_up { OFFLINE_RETRY } else { RETRY };
     gives_up.then_some(failure)
+}
+
+/// Also true if the settings cannot be read: a consumer may lack DESCRIBE_CONFIGS.
+async fn may_be_tiered(client: &Client, topic: &Arc<str>) -> bool {
+    let results = client.settings_of(std::slice::from_ref(topic)).await.unwrap_or_default();
+    results.iter().find(|it| it.error_code == 0).is_none_or(|result| {
+        result
+            .configs
+            .iter()
+            .any(|it| &*it.name == log_store::config::REMOTE_STORAGE && it.value.as_deref() == Some("true"))
+    })
 }
 
 /// If retention caused an OFFSET_OUT_OF_RANGE error and `options.skip_unavailable` is set, resets the position to the
