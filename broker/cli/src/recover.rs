@@ -109,7 +109,7 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
         let tls = peer_tls(&config).map_err(|error| failed(&error))?;
         result.check_others_are_down(tls).await.map_err(|error| failed(&error))?.into_iter().for_each(warn);
     }
-    preview(meta.node_id, &recovery, &result).into_iter().for_each(note);
+    preview(meta.node_id, config.has_bucket(), &recovery, &result).into_iter().for_each(note);
     if let Some(loss) = &result.known_loss {
         warn(format!(
             "{loss}. Any partition with a replica here may lack acknowledged records, even if a preview on another node or of 'cluster recover' \
@@ -165,7 +165,7 @@ fn peer_tls(config: &Config) -> Result<Option<Arc<dyn PeerEncryption>>, String> 
 }
 
 /// Describes what the recovery will do and what may be lost, as notes for the user.
-fn preview(node: i32, recovery: &Recovery, result: &recover::Report) -> Vec<String> {
+fn preview(node: i32, has_bucket: bool, recovery: &Recovery, result: &recover::Report) -> Vec<String> {
     let end = result
         .metadata_end
         .map_or("is empty".to_owned(), |end| format!("ends at epoch {}, entry {}", end.term, end.index));
@@ -180,6 +180,9 @@ fn preview(node: i32, recovery: &Recovery, result: &recover::Report) -> Vec<Stri
             "node {node} becomes the controller. Its metadata {end}; later changes of topics, users and settings are lost"
         ),
     }];
+    if has_bucket && !recovery.ignores_bucket && !result.is_new_cluster {
+        lines.push("later topics, partitions and topic settings that the bucket has are kept".to_owned());
+    }
     let lost = result.lost.iter().map(i32::to_string).collect::<Vec<_>>().join(", ");
     if result.is_new_cluster {
         lines.push("the cluster gets a new ID, and no node of the old one can connect to it".to_owned());

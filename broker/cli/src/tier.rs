@@ -26,7 +26,7 @@ pub(super) enum TierCommand {
     /// Upload the committed records, the group offsets and the metadata now; exits with 6 if an open transaction holds
     /// records back
     Flush(Selection),
-    /// Check that each object exists and has an intact index; exits with 6 if not
+    /// Check that each object exists and has an intact index; exits with 6 if not, and replaces it if its records are local
     Verify {
         #[command(flatten)]
         selection: Selection,
@@ -34,10 +34,10 @@ pub(super) enum TierCommand {
         #[arg(long)]
         records: bool,
     },
-    /// Discard the objects that conflict with this cluster or are corrupt, so that uploads continue
+    /// Discard the objects that conflict with this cluster, so that uploads continue
     #[command(
         after_help = "A conflict can mean that the bucket has newer records than the cluster. To keep those, use \
-         'alluvium restore' instead."
+         'alluvium recover' or 'alluvium restore' instead."
     )]
     Reset {
         #[command(flatten)]

@@ -7,7 +7,7 @@ use super::{BYTES, OBJECTS, PARTITION, RESULT, TOPIC, subject, task::Tasks};
 use crate::{
     confirmation::Consent,
     http::text,
-    notice::note,
+    notice::{note, warn},
     output::{Column, Report},
 };
 
@@ -27,6 +27,12 @@ pub(super) async fn run(tasks: &Tasks, consent: &Consent) -> Result<Report, Fail
     let mut results = reset(true).await?;
     if results.rows.is_empty() && results.failures.is_empty() {
         note("nothing needs a reset");
+    }
+    if results.rows.iter().any(|it| range(&it["discarded"]).is_some()) {
+        warn(
+            "the bucket has the ONLY COPY of discarded records that are beyond the log's end or differ from the log. To keep \
+             them, see 'alluvium recover' and 'alluvium restore'",
+        );
     }
     // Otherwise a partition whose leader returns would be reset without a preview.
     let is_complete = results.failures.is_empty();
@@ -72,7 +78,10 @@ fn describe(row: &Value) -> String {
     if row["topic"].is_null() {
         sentences.push("This cluster's metadata replaces that in the bucket".to_owned());
     }
-    for (field, effect) in [("discarded", "leave the bucket"), ("lost", "are DELETED from the topic")] {
+    for (field, effect) in [
+        ("discarded", "leave the bucket, and are gone unless the log has them"),
+        ("lost", "are DELETED from the topic"),
+    ] {
         sentences.extend(
             range(&row[field]).map(|(start, end)| format!("Offsets {start} to {} {effect}", end - 1)),
         );
