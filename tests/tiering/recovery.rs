@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::json;
 
 use super::{
-    harness::{RELEASING, Tiered},
+    harness::{RELEASING, Tiered, entries},
     operator::{fails, files, offline, row, start_clone, wait_for_state},
 };
 use crate::{
@@ -96,6 +96,7 @@ fn an_old_backup_conflicts_until_a_reset() {
     assert!(files(&tiered.bucket) == before);
 
     tiered.ok("topic config set t deletion.protection=false");
+    fails(&tiered, "tier reset", 2, "ONLY COPY");
     let reset = row(&tiered, "tier reset --yes", "t");
     assert_eq!((&reset["discarded"], &reset["lost_offsets"]), (&json!([10, 30]), &json!(0)));
     tiered.ok("tier flush");
@@ -167,4 +168,62 @@ fn an_unclean_election_needs_the_bucket_unless_it_is_ignored() {
     assert_eq!(row(&site, "cluster recover lagging --yes --ignore-bucket", "lagging")["end_offset"], 10);
     tiered.end_outage();
     assert_reset_ends_conflict(&site);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn recover_takes_later_topics_and_settings_from_the_bucket() {
+    let mut tiered = Tiered::three_nodes(&[]);
+    tiered.ok("topic create kept -p 1 -c retention.ms=1000");
+    eventually("node 3 has the topic", || tiered.data(2).join("kept-0").exists());
+    tiered.stop(2, StopMode::Stopped);
+    tiered.ok("topic config set kept retention.ms=-1");
+    tiered.ok("topic create late -p 1 -r 2 -c retention.ms=-1");
+    ["late", "kept"].into_iter().for_each(|it| tiered.append(it, 0..20, 10));
+    tiered.ok("tier flush");
+    (0..2).for_each(|at| tiered.stop(at, StopMode::Killed));
+    offline(&tiered).ok(&format!("{} --yes", recover_command(&tiered)));
+    let site = start_node(&mut tiered, 2);
+    assert!(site.ok("topic config get kept retention.ms").contains("-1"));
+    site.ok("tier flush");
+    let clone = start_clone(&tiered, "clone");
+    for topic in ["late", "kept"] {
+        assert_eq!([&site, &*clone].map(|it| it.read(topic).records().len()), [20; 2], "{topic}");
+    }
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_repair_without_a_checkpoint_keeps_the_released_records() {
+    let mut tiered = Tiered::one_node(&[]);
+    for (topic, setting) in
+        [("frozen", "remote.log.copy.disable=true"), ("waits", "retention.wait.for.groups=g")]
+    {
+        tiered.create_released(topic, 20, 10);
+        tiered.ok(&format!("topic config set {topic} {setting}"));
+        tiered.append(topic, 20..25, 10);
+    }
+    tiered.create_released("quiet", 25, 10);
+    let data = tiered.data(0);
+    eventually("the released segments are deleted", || {
+        ["frozen", "waits", "quiet"].iter().all(|it| !data.join(format!("{it}-0/{:020}.log", 0)).exists())
+    });
+    tiered.stop(0, StopMode::Stopped);
+    for path in entries(&data) {
+        if path.file_name().is_some_and(|it| it.to_string_lossy().starts_with("checkpoint")) {
+            fs::remove_file(path).expect("removing a checkpoint");
+        }
+    }
+    offline(&tiered).ok(&format!("doctor --data-dir {} --repair --yes", data.display()));
+    tiered.start_all();
+    ["frozen", "waits"].into_iter().for_each(|it| tiered.assert_log(it, 0..25));
+    // No local batch tells where this log ended.
+    wait_for_state(&tiered, "quiet", "conflict");
+    tiered.stop(0, StopMode::Stopped);
+    let url = tiered.url();
+    offline(&tiered)
+        .ok(&format!("recover --data-dir {} --set remote.log.storage.url={url} --yes", data.display()));
+    tiered.start_all();
+    tiered.ok("tier flush");
+    ["frozen", "waits", "quiet"].into_iter().for_each(|it| tiered.assert_log(it, 0..25));
 }

@@ -274,3 +274,57 @@ fn a_tombstone_that_expires_during_an_outage_is_not_undone() {
     assert_eq!(restored.records()[0], (1, "1".to_owned()));
     assert_eq!(restored.end, tiered.read("table").end);
 }
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_restore_rebuilds_a_manifest_and_leaves_records_out_only_if_allowed() {
+    let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
+    tiered.ok("topic create t -p 1");
+    tiered.ok("topic create table -p 1 -c cleanup.policy=compact");
+    let [middle, middle_of_table] = ["t", "table"].map(|topic| {
+        let [_, middle, _] = ["a=1", "b=2", "c=3"].map(|record| {
+            let earlier = tiered.objects(topic);
+            tiered.write(topic, record);
+            tiered.ok("tier flush");
+            tiered.objects(topic).into_iter().find(|it| !earlier.contains(it)).expect("a new object")
+        });
+        middle
+    });
+    tiered.stop(0, StopMode::Stopped);
+    fs::write(middle.with_file_name("manifest"), "corrupt").expect("a manifest");
+    let site = offline(&tiered);
+    let whole = tiered.folder.path().join("whole");
+    site.ok(&format!("{} {TAKE_OVER}", restore_command(&tiered, &whole)));
+    assert_eq!(start_restored(&tiered, whole).read("t").listing(), "0:1 1:2 2:3");
+
+    let data = tiered.folder.path().join("restored");
+    let restore = restore_command(&tiered, &data);
+    fs::write(middle_of_table, "corrupt").expect("an object");
+    fails(&site, &restore, 1, "table-0: ");
+    fs::remove_file(middle.with_file_name("manifest")).expect("removing a manifest");
+    fs::remove_file(middle).expect("removing an object");
+    let before = files(&tiered.bucket);
+    fails(&site, &format!("{restore} {TAKE_OVER}"), 1, "--accept-loss");
+    assert!(files(&tiered.bucket) == before);
+    let ran = site.run(&format!("{restore} {TAKE_OVER} --accept-loss"));
+    assert!(
+        ran.success && [" t-0: ", " table-0: "].iter().all(|it| ran.stderr.contains(it)),
+        "{}",
+        ran.stderr
+    );
+    let restored = start_restored(&tiered, data);
+    assert_eq!(["t", "table"].map(|it| restored.read(it).listing()), ["2:3", "0:1 2:3"]);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn released_records_are_not_downloaded_for_a_group_that_the_topic_waits_for() {
+    let tiered = Tiered::one_node(&[]);
+    tiered.create_released("t", 20, 100);
+    tiered.ok("topic config set t retention.wait.for.groups=g");
+    tiered.append("t", 20..30, 100);
+    tiered.ok("tier flush");
+    let clone = start_clone(&tiered, "clone");
+    assert_eq!(clone.read("t").records().len(), 30);
+    assert_eq!(row(&clone, "tier status", "t")["local_bytes"], 0);
+}
