@@ -209,8 +209,8 @@ struct ReadPass {
     urgent: bool,
     /// Whether any partition needs a blocking disk read.
     would_wait: bool,
-    /// Whether any partition's released records wait for their download, or for memory.
-    is_downloading: bool,
+    /// The number of partitions whose released records wait for their download, or for memory.
+    downloading: usize,
     has_bucket_fault: bool,
 }
 
@@ -254,7 +254,7 @@ impl Reads {
         // A response holds at most `max_bytes`, so never wait for more than that.
         let min_bytes = options.min_bytes.min(self.max_bytes);
         let enough = |pass: &ReadPass| pass.urgent || pass.available >= min_bytes || self.list.is_empty();
-        let wait_after = |pass: &ReadPass| match pass.is_downloading && pass.bytes == 0 && !pass.urgent {
+        let wait_after = |pass: &ReadPass| match pass.downloading > 0 && pass.bytes == 0 && !pass.urgent {
             true if self.is_forwarded => options.max_wait.max(POLL_INTERVAL),
             true => options.max_wait.max(broker.node.metadata().remote_fetch_wait(broker.config.node_id)),
             false if enough(pass) => Duration::ZERO,
@@ -285,7 +285,11 @@ impl Reads {
             if now >= deadline {
                 return pass;
             }
-            let next = if pass.is_downloading { deadline.min(now + POLL_INTERVAL) } else { deadline };
+            let next = if pass.downloading > 0 { deadline.min(now + POLL_INTERVAL) } else { deadline };
+            if pass.downloading == self.list.len() {
+                // Each append and each other reader's download wakes this fetch too.
+                sleep_until(next.min(now + (now - begun) / 4)).await;
+            }
             if next != timer.deadline() {
                 timer.as_mut().reset(next);
             }
@@ -408,7 +412,7 @@ impl Read {
         let byte_limit = byte_limit.min(room.saturating_sub(pass.bytes));
         // The last part of the budget, which allows single batches, is left to other readers.
         if is_released && (room <= 1 || byte_limit == 0 && !at_least_one) {
-            pass.is_downloading = true;
+            pass.downloading += 1;
             return Ok((result, false));
         }
         let outcome = match follows {
@@ -419,7 +423,7 @@ impl Read {
             Ok(outcome) => outcome,
             Err(ReplicationError::OffsetOutOfRange { .. }) => return Ok((out_of_range(), false)),
             Err(ReplicationError::Downloading) => {
-                pass.is_downloading = true;
+                pass.downloading += 1;
                 return Ok((result, false));
             }
             Err(error) => {
