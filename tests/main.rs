@@ -26,4 +26,5 @@ mod queues;
 mod schemas;
 mod security;
 mod sqs;
+mod tiering;
 mod upgrade;

@@ -35,6 +35,7 @@ fn options(data: &Path) -> NodeOptions {
     static SEED: AtomicU64 = AtomicU64::new(0x9e37_79b9_7f4a_7c15);
     let begun = Instant::now();
     NodeOptions {
+        tier: None,
         data_dir: data.to_owned(),
         wal_dir: None,
         wal_file_bytes: WAL_FILE_BYTES,

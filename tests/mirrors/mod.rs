@@ -8,7 +8,7 @@ mod groups;
 mod guard;
 mod kafka;
 mod scripted;
-mod site;
+pub(crate) mod site;
 mod sources;
 mod switching;
 

@@ -36,32 +36,32 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const GROUP: i8 = 0;
 const TRANSACTION: i8 = 1;
 
-pub(super) fn text(text: &str) -> StrBytes {
+pub(crate) fn text(text: &str) -> StrBytes {
     StrBytes::from_string(text.to_owned())
 }
 
 /// What a consumer can read of a partition.
 #[derive(Default, PartialEq)]
-pub(super) struct Log {
-    pub(super) start: i64,
-    pub(super) stable: i64,
-    pub(super) end: i64,
+pub(crate) struct Log {
+    pub(crate) start: i64,
+    pub(crate) stable: i64,
+    pub(crate) end: i64,
     /// The batches that have records, with leader epoch 0.
     batches: Vec<Bytes>,
     /// The producer ID and first offset of each aborted transaction.
-    pub(super) aborted: BTreeSet<(i64, i64)>,
+    pub(crate) aborted: BTreeSet<(i64, i64)>,
 }
 
 impl Log {
     /// The offsets and values of all records but the transaction markers.
-    pub(super) fn records(&self) -> Vec<(i64, String)> {
+    pub(crate) fn records(&self) -> Vec<(i64, String)> {
         let sets = self.batches.iter().flat_map(|it| decode_all(it.clone()).expect("a valid batch"));
         let records = sets.flat_map(|it| it.records).filter(|it| !it.control && it.offset >= self.start);
         records.map(|it| (it.offset, String::from_utf8_lossy(&it.value.unwrap_or_default()).into())).collect()
     }
 
     /// The records as `OFFSET:VALUE`, separated by spaces.
-    pub(super) fn listing(&self) -> String {
+    pub(crate) fn listing(&self) -> String {
         Vec::from_iter(self.records().iter().map(|(offset, value)| format!("{offset}:{value}"))).join(" ")
     }
 
@@ -72,19 +72,19 @@ impl Log {
 }
 
 #[derive(Clone)]
-pub(super) struct Site {
-    pub(super) brokers: Vec<String>,
+pub(crate) struct Site {
+    pub(crate) brokers: Vec<String>,
     /// The URL of each broker's HTTP API. Empty for Kafka.
-    pub(super) urls: Vec<String>,
+    pub(crate) urls: Vec<String>,
 }
 
 /// The operator's side.
 impl Site {
-    pub(super) fn at(bootstrap: &str) -> Self {
+    pub(crate) fn at(bootstrap: &str) -> Self {
         Self { brokers: vec![bootstrap.to_owned()], urls: Vec::new() }
     }
 
-    pub(super) fn three_nodes() -> (Nodes, Self) {
+    pub(crate) fn three_nodes() -> (Nodes, Self) {
         let (nodes, urls) = Nodes::start("http");
         let site = Self { brokers: nodes.cluster.bootstrap.clone(), urls };
         site.ok("cluster health --wait");
@@ -92,33 +92,33 @@ impl Site {
     }
 
     /// The same cluster, for a client that does not use this node.
-    pub(super) fn without(&self, node: usize) -> Self {
+    pub(crate) fn without(&self, node: usize) -> Self {
         let mut rest = self.clone();
         rest.brokers.remove(node);
         rest.urls.remove(node);
         rest
     }
 
-    pub(super) fn bootstrap(&self) -> String {
+    pub(crate) fn bootstrap(&self) -> String {
         self.brokers.join(",")
     }
 
-    pub(super) fn command(&self, line: &str) -> Command {
+    pub(crate) fn command(&self, line: &str) -> Command {
         let mut command = Command::new(program());
         without_test_variables(&mut command).args(["-B", &self.bootstrap(), "--timeout", "60s"]);
         command.args(line.split(' '));
-        if line.starts_with("mirror ") {
+        if line.starts_with("mirror ") || line.starts_with("tier ") {
             command.args(["--url", &self.urls[0]]);
         }
         command
     }
 
-    pub(super) fn run(&self, line: &str) -> Printed {
+    pub(crate) fn run(&self, line: &str) -> Printed {
         toolchain::run(&mut self.command(line), "")
     }
 
     #[track_caller]
-    pub(super) fn ok(&self, line: &str) -> String {
+    pub(crate) fn ok(&self, line: &str) -> String {
         let ran = self.run(line);
         assert!(ran.success, "{line}: {}{}", ran.stdout, ran.stderr);
         ran.stdout
@@ -126,33 +126,33 @@ impl Site {
 
     /// Creates the mirror. It copies group offsets ten times a second.
     #[track_caller]
-    pub(super) fn mirror(&self, source: &Self) {
+    pub(crate) fn mirror(&self, source: &Self) {
         self.ok(&format!("mirror create m --from {} --set consumer.offset.sync.ms=100", source.bootstrap()));
     }
 
     /// Fails the mirror over, and waits until all its topics are stopped.
     #[track_caller]
-    pub(super) fn fail_over(&self) {
+    pub(crate) fn fail_over(&self) {
         self.ok("mirror failover m --yes");
         self.wait_until_stopped();
     }
 
     #[track_caller]
-    pub(super) fn wait_until_stopped(&self) {
+    pub(crate) fn wait_until_stopped(&self) {
         self.wait_for_status(|status| {
             status["topics"].as_array().is_some_and(|all| all.iter().all(|it| it["state"] == "stopped"))
         });
     }
 
     /// The first mirror's status, or `Null` if no node reports it.
-    pub(super) fn status(&self) -> Value {
+    pub(crate) fn status(&self) -> Value {
         let mut responses =
             self.urls.iter().map(|url| send_within(REQUEST_TIMEOUT, url, "GET /v1/mirrors", &[], b""));
         responses.find(|(code, _)| *code == 200).unwrap_or_default().1["mirrors"][0].clone()
     }
 
     #[track_caller]
-    pub(super) fn wait_for_status(&self, holds: impl Fn(&Value) -> bool) -> Value {
+    pub(crate) fn wait_for_status(&self, holds: impl Fn(&Value) -> bool) -> Value {
         let found = poll(|| Some(self.status()).filter(&holds));
         let Some(status) = found else { panic!("the status stays {:#}", self.status()) };
         status
@@ -160,14 +160,14 @@ impl Site {
 
     /// Waits until a condition holds for a topic's status, and returns that status.
     #[track_caller]
-    pub(super) fn wait_for_topic(&self, name: &str, holds: impl Fn(&Value) -> bool) -> Value {
+    pub(crate) fn wait_for_topic(&self, name: &str, holds: impl Fn(&Value) -> bool) -> Value {
         let topic =
             |status: &Value| status["topics"].as_array()?.iter().find(|it| it["name"] == name).cloned();
         topic(&self.wait_for_status(|status| topic(status).is_some_and(|it| holds(&it)))).expect("the topic")
     }
 
     #[track_caller]
-    pub(super) fn wait_for_problem(&self, topic: &str, severity: &str, words: &str) {
+    pub(crate) fn wait_for_problem(&self, topic: &str, severity: &str, words: &str) {
         self.wait_for_topic(topic, |status| {
             let problem = &status["problems"][0];
             problem["severity"] == severity && problem["reason"].as_str().is_some_and(|it| it.contains(words))
@@ -176,7 +176,7 @@ impl Site {
 
     /// Waits until a topic's partitions equal the source's at both isolation levels, and its status says so.
     #[track_caller]
-    pub(super) fn wait_for_copy(&self, source: &Self, topic: &str, partitions: i32) {
+    pub(crate) fn wait_for_copy(&self, source: &Self, topic: &str, partitions: i32) {
         for (partition, isolation) in (0..partitions).flat_map(|it| [(it, 0), (it, 1)]) {
             let read = || [source, self].map(|site| site.try_read(topic, partition, isolation));
             if poll(|| Some(read()).filter(|[there, here]| there.is_some() && there == here)).is_none() {
@@ -191,7 +191,7 @@ impl Site {
 /// The clients' side. No request creates a topic.
 impl Site {
     /// The address of a partition's leader.
-    pub(super) fn leader(&self, topic: &str, partition: i32) -> Option<String> {
+    pub(crate) fn leader(&self, topic: &str, partition: i32) -> Option<String> {
         let topics = vec![MetadataRequestTopic::default().with_name(Some(TopicName(text(topic))))];
         let request =
             MetadataRequest::default().with_topics(Some(topics)).with_allow_auto_topic_creation(false);
@@ -205,12 +205,12 @@ impl Site {
         })
     }
 
-    fn connect(&self, topic: &str, partition: i32) -> Option<Connection> {
+    pub(crate) fn connect(&self, topic: &str, partition: i32) -> Option<Connection> {
         Connection::open_with_timeout(&self.leader(topic, partition)?, REQUEST_TIMEOUT).ok()
     }
 
     /// Returns the error code and the base offset. Retries while the partition has no leader.
-    pub(super) fn produce(&self, topic: &str, partition: i32, batch: &RecordBatch) -> (i16, i64) {
+    pub(crate) fn produce(&self, topic: &str, partition: i32, batch: &RecordBatch) -> (i16, i64) {
         self.produce_as(None, topic, partition, &batch.to_bytes())
     }
 
@@ -226,7 +226,7 @@ impl Site {
 
     /// Appends a `batch` to partition 0, and returns its base offset.
     #[track_caller]
-    pub(super) fn write(&self, topic: &str, words: &str) -> i64 {
+    pub(crate) fn write(&self, topic: &str, words: &str) -> i64 {
         let (code, offset) = self.produce(topic, 0, &batch(words));
         assert_eq!(code, 0, "{topic}");
         offset
@@ -234,11 +234,11 @@ impl Site {
 
     /// Reads partition 0 as `read_uncommitted`.
     #[track_caller]
-    pub(super) fn read(&self, topic: &str) -> Log {
+    pub(crate) fn read(&self, topic: &str) -> Log {
         wait_for(|| self.try_read(topic, 0, 0))
     }
 
-    pub(super) fn try_read(&self, topic: &str, partition: i32, isolation: i8) -> Option<Log> {
+    pub(crate) fn try_read(&self, topic: &str, partition: i32, isolation: i8) -> Option<Log> {
         let mut connection = self.connect(topic, partition)?;
         let earliest = ListOffsetsPartition::default().with_partition_index(partition).with_timestamp(-2);
         let topics = vec![
@@ -296,7 +296,7 @@ impl Site {
 
     /// Commits an offset for partition 0, with the metadata `at OFFSET`.
     #[track_caller]
-    pub(super) fn commit(&self, group: &str, topic: &str, offset: i64) {
+    pub(crate) fn commit(&self, group: &str, topic: &str, offset: i64) {
         let committed_metadata = Some(format!("at {offset}").into());
         let partition = make!(offset_commit::OffsetCommitRequestPartition {
             committed_offset: offset,
@@ -313,7 +313,7 @@ impl Site {
     }
 
     /// The offset, leader epoch and metadata that a group has for partition 0.
-    pub(super) fn committed(&self, group: &str, topic: &str) -> (i64, i32, String) {
+    pub(crate) fn committed(&self, group: &str, topic: &str) -> (i64, i32, String) {
         let topic =
             make!(offset_fetch::OffsetFetchRequestTopic { name: topic.into(), partition_indexes: vec![0] });
         let request =
@@ -328,7 +328,7 @@ impl Site {
 
     /// Waits for the copy of an offset that `commit` or a script has stored at the source.
     #[track_caller]
-    pub(super) fn wait_for_offset(&self, group: &str, topic: &str, offset: i64) {
+    pub(crate) fn wait_for_offset(&self, group: &str, topic: &str, offset: i64) {
         let Some(found) = poll(|| Some(self.committed(group, topic)).filter(|it| it.0 == offset)) else {
             panic!("{group} stays at {:?}\n{:#}", self.committed(group, topic), self.status())
         };
@@ -336,7 +336,7 @@ impl Site {
     }
 
     /// A transactional producer. It uses versions that Kafka 2.8 has.
-    pub(super) fn producer(&self, id: &str) -> Transactional {
+    pub(crate) fn producer(&self, id: &str) -> Transactional {
         let transactional_id = Some(id.into());
         let request = make!(init_producer_id::InitProducerIdRequest {
             transactional_id,
@@ -353,7 +353,7 @@ impl Site {
     }
 
     /// Adds partition 0 to the producer's transaction, and writes a record. Returns the first error code.
-    pub(super) fn write_in(&self, producer: &mut Transactional, topic: &str, value: &str) -> i16 {
+    pub(crate) fn write_in(&self, producer: &mut Transactional, topic: &str, value: &str) -> i16 {
         let request = producer.add_request(topic, 0);
         let added = self.ask((TRANSACTION, &producer.id), &request, 3, |it| {
             it.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code
@@ -370,20 +370,20 @@ impl Site {
 
     /// Ends the producer's transaction. The markers may follow later.
     #[track_caller]
-    pub(super) fn end(&self, producer: &Transactional, commits: bool) {
+    pub(crate) fn end(&self, producer: &Transactional, commits: bool) {
         let key = (TRANSACTION, producer.id.as_str());
         assert_eq!(self.ask(key, &producer.end_request(commits), 3, |it| it.error_code).error_code, 0);
     }
 
     /// Waits until partition 0 has no open transaction, and reads it as `read_committed`.
     #[track_caller]
-    pub(super) fn wait_until_stable(&self, topic: &str) -> Log {
+    pub(crate) fn wait_until_stable(&self, topic: &str) -> Log {
         wait_for(|| self.try_read(topic, 0, 1).filter(|it| it.stable == it.end))
     }
 
     /// Writes a committed and an aborted transaction to partition 0, which take four offsets.
     #[track_caller]
-    pub(super) fn write_transactions(&self, topic: &str) {
+    pub(crate) fn write_transactions(&self, topic: &str) {
         for (id, commits) in [("committed", true), ("aborted", false)] {
             let mut producer = self.producer(id);
             assert_eq!(self.write_in(&mut producer, topic, id), 0);
@@ -394,12 +394,12 @@ impl Site {
 }
 
 /// A single broker that keeps its addresses across restarts.
-pub(super) struct Node {
-    pub(super) broker: Broker,
-    pub(super) data: PathBuf,
+pub(crate) struct Node {
+    pub(crate) broker: Broker,
+    pub(crate) data: PathBuf,
     site: Site,
     arguments: Vec<String>,
-    pub(super) folder: TempDir,
+    pub(crate) folder: TempDir,
 }
 
 impl Deref for Node {
@@ -411,12 +411,12 @@ impl Deref for Node {
 }
 
 impl Node {
-    pub(super) fn start(settings: &[&str]) -> Self {
+    pub(crate) fn start(settings: &[&str]) -> Self {
         Self::start_with(None, "", settings)
     }
 
     /// `listeners` follow the plaintext listener, each after a comma.
-    pub(super) fn start_with(data: Option<PathBuf>, listeners: &str, settings: &[&str]) -> Self {
+    pub(crate) fn start_with(data: Option<PathBuf>, listeners: &str, settings: &[&str]) -> Self {
         let [kafka, http] = free_addresses(2).try_into().expect("two addresses");
         let folder = tempfile::tempdir().expect("a directory");
         let data = data.unwrap_or_else(|| folder.path().join("data"));
@@ -434,21 +434,21 @@ impl Node {
     }
 
     /// Kills the broker if it runs, and starts it again.
-    pub(super) fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         self.broker.kill();
         let arguments = Vec::from_iter(self.arguments.iter().map(String::as_str));
         self.broker = Broker::restart(&self.data, &self.site.brokers[0], &arguments);
     }
 
     /// Pauses the mirror. The restart leaves no fetch waiting at the source.
-    pub(super) fn pause(&mut self) {
+    pub(crate) fn pause(&mut self) {
         self.ok("mirror pause m");
         self.restart();
         self.wait_for_status(|it| it["paused"] == true);
     }
 
     /// The sum of the series of `alluvium_mirror_NAME`, or `None` if there are none.
-    pub(super) fn metric(&self, name: &str) -> Option<f64> {
+    pub(crate) fn metric(&self, name: &str) -> Option<f64> {
         let metrics = http_get(&self.broker.admin, "/metrics");
         let prefix = format!("alluvium_mirror_{name}");
         let series =

@@ -1,0 +1,20 @@
+//! Tiered storage: brokers with a `file://` bucket, unless a test needs S3.
+
+mod clients;
+mod cluster;
+mod commands;
+mod corruption;
+mod deletion;
+mod harness;
+mod operator;
+mod outages;
+mod readers;
+mod recovery;
+mod restore;
+mod s3;
+mod s3_minio;
+mod s3_mock;
+mod settings_broker;
+mod settings_topic;
+mod store;
+mod transactions;
