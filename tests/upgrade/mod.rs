@@ -24,10 +24,11 @@ use log_store::{Marker, RecordBatch, batch::compression::RecordDecompressor, bat
 use serde_json::{Value, json};
 
 use crate::support::{
-    broker::Broker,
+    broker::{Broker, program},
     cluster::{Cluster, StopMode},
     http::{each, ok, send_json},
     peer::{self, Connection},
+    toolchain::run_checked,
     wait::eventually,
 };
 use crate::{amqp::client::Client, mqtt, sqs::Queue};
@@ -226,6 +227,12 @@ fn unpack(format: &str, name: &str) -> (tempfile::TempDir, Value) {
     (temporary, expected)
 }
 
+/// The URL of an unpacked fixture's bucket, if it has one.
+fn bucket_url(fixture: &Path) -> Option<String> {
+    let bucket = fixture.join("bucket");
+    bucket.exists().then(|| format!("file://{}", bucket.display()))
+}
+
 fn assert_opens_intact(format: &str, name: &str) {
     let (temporary, expected) = unpack(format, name);
     // Disable retention, because the fixture's records and committed offsets may be old enough to expire.
@@ -235,6 +242,7 @@ fn assert_opens_intact(format: &str, name: &str) {
         let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         arguments.push(format!("--set={setting}={value}"));
     }
+    arguments.extend(bucket_url(temporary.path()).map(|url| format!("--set=remote.log.storage.url={url}")));
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let data = temporary.path().join("data");
     // Start the broker twice. The second start opens the files that the current version wrote during the first run.
@@ -559,6 +567,25 @@ fn format_21_of_a_killed_node_opens_intact() {
     assert_eq!((&status["paused"], states), (&json!(true), json!(["mirroring", "stopped"])));
     let line = "POST /v1/topics/copied/records";
     assert_eq!(crate::support::http::send_json(&broker.http, line, json!([{"value": "a"}])).0, 403);
+}
+
+/// `history` has released records of two leader epochs, with an aborted transaction and the log start inside an object,
+/// and local records after them. `table` is compacted, and `deleted` is still in the bucket.
+#[test]
+fn format_22_of_a_killed_node_opens_intact() {
+    assert_opens_intact("format-22", "killed");
+}
+
+#[test]
+fn format_22_is_restored_from_its_bucket() {
+    let (temporary, expected) = unpack("format-22", "killed");
+    let url = bucket_url(temporary.path()).expect("a bucket");
+    let data = temporary.path().join("restored");
+    let restore = ["restore", "--from", &url, "--take-over", "--force", "--yes", "--data-dir"];
+    run_checked(Command::new(program()).args(restore).arg(&data), "");
+    let url = format!("--set=remote.log.storage.url={url}");
+    let broker = Broker::on(&data, &[&url, "--set=offsets.retention.minutes=2147483647"]);
+    compare(&broker.bootstrap, &expected);
 }
 
 /// Format 17 wrote the queues `shadowed`, `unlimited` and `locked`, with settings beside their declarations.
