@@ -77,10 +77,13 @@ impl Partition {
         let blocks = index.blocks_in(&(offset..end));
         let mut next = offset;
         for (number, block) in blocks.iter().enumerate() {
-            let bytes = match self.block(&archive, row, &blocks[number..]) {
-                Err(_) if read.bytes > 0 => break,
-                bytes => bytes?,
+            let key = (row.name.random, block.position);
+            // The reader may not come back for a later block, which would stay pinned for nobody.
+            let bytes = match read.bytes {
+                0 => Some(self.block(&archive, row, &blocks[number..])?),
+                _ => archive.store.blocks.peek(key),
             };
+            let Some(bytes) = bytes else { break };
             let mut taken = 0..0;
             for header in headers(&bytes).take_while(|it| it.base_offset < end) {
                 if header.next_offset() <= offset {
@@ -97,7 +100,7 @@ impl Partition {
             if next < block.end.min(end) {
                 break;
             }
-            archive.store.blocks.finish((row.name.random, block.position));
+            archive.store.blocks.finish(key);
             if next >= end {
                 archive.store.indexes.finish(row.index_key());
             }

@@ -106,7 +106,7 @@ impl Partition {
     pub(crate) async fn retain(
         self: &Arc<Self>,
         config: &LogConfig,
-        now_ms: i64,
+        mut now_ms: i64,
         is_urgent: bool,
     ) -> Result<Option<Expired>, ReplicationError> {
         let offsets = match self.offsets() {
@@ -120,9 +120,12 @@ impl Partition {
             offsets => offsets?,
         };
         let mut segments = self.log().segments();
-        // Without the manifest, only the local segments count. All that is released is older.
+
         if let Some(manifest) = self.remote.manifest(offsets.epoch) {
             segments.splice(..0, manifest.summaries(offsets.log_start..segments[0].base_offset));
+        } else if offsets.log_start < offsets.local_start {
+            // Only the local segments count. Released records were appended earlier, but may have later timestamps.
+            now_ms = now_ms.saturating_sub(config.timestamp_after_max_ms);
         }
         let unfinished = self.readers.take_unfinished();
         let end = offsets.high_watermark.min(if config.waits_for_groups() { unfinished } else { i64::MAX });

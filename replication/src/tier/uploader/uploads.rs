@@ -199,6 +199,10 @@ impl Handle {
         extent: Extent,
         rejects_holes: bool,
     ) -> Result<bool, ReplicationError> {
+        if !session.stored.exists() {
+            // Objects without a manifest must mean that it was lost, and not that the first upload is unfinished.
+            self.commit(session, Manifest::default()).await?;
+        }
         let known_end = manifest.end;
         manifest.rows.retain(|row| row.base < extent.from);
         manifest.end = extent.from;
