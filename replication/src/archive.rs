@@ -10,6 +10,7 @@
 //! covers the key, so an object in the wrong place counts as corrupt. `crate::tier` has the rules for writers.
 
 pub(crate) mod cache;
+pub(crate) mod check;
 pub(crate) mod cluster;
 pub(crate) mod document;
 pub(crate) mod manifest;

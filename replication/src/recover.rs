@@ -30,7 +30,7 @@ use uuid::Uuid;
 use self::uploaded::{Uploaded, replace_if_behind};
 use crate::{
     NodeOptions, PeerEncryption, ReplicationError,
-    cluster::elections::unclean::{CONCURRENT_FILLS, lead_alone},
+    cluster::elections::{unclean::lead_alone, uploaded::CONCURRENT_FILLS},
     context::NodeContext,
     metadata::{
         BrokerInfo, Gone, METADATA_REPLICAS, MetadataImage, MetadataRecord, PeerInfo, TopicInfo,
@@ -239,10 +239,14 @@ async fn recover_directory(options: NodeOptions, recovery: &Recovery) -> Result<
         })
     };
     let asks_bucket = is_first && rejection.is_none() && !recovery.ignores_bucket && !report.is_new_cluster;
-    let uploaded = if asks_bucket { Uploaded::load(&unopened, own).await } else { Ok(Uploaded::default()) };
+    let uploaded = if asks_bucket {
+        Uploaded::load(&unopened, own, recovery.is_preview).await
+    } else {
+        Ok(Uploaded::default())
+    };
     let rejection = rejection.or_else(|| uploaded.as_ref().err().map(ToString::to_string));
     let uploaded = uploaded.unwrap_or_default();
-    let is_done = is_done && !uploaded.is_ahead_of(&unopened);
+    let is_done = is_done && !uploaded.is_ahead;
     if rejection.is_some() || is_done && !was_interrupted && !report.is_new_cluster {
         unopened.close().await;
         return rejection.map_or(Ok(report), |reason| Err(ReplicationError::Rejected(reason)));
@@ -395,7 +399,11 @@ async fn take_over_cluster(
             end_offset = Some(stored.manifest.end);
             if !is_preview {
                 let _turn = fills.acquire().await;
-                here.fill_from(&context.archive()?, stored, false).await?;
+                here.fill_from(&context.archive()?, stored, false).await.map_err(|error| {
+                    ReplicationError::Rejected(format!(
+                        "{here:?}: {error}. Run the command again; its former replica is in unclaimed/"
+                    ))
+                })?;
             }
         }
         if !matches!(outcome, Outcome::KeepsMajority | Outcome::NeedsElection) {

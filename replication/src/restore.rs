@@ -23,7 +23,7 @@ use self::source::Source;
 use crate::{
     NodeOptions, Partition, ReplicationError,
     archive::{cluster::retention_defaults, store::Stored},
-    cluster::elections::unclean::{CONCURRENT_FILLS, lead_alone},
+    cluster::elections::{unclean::lead_alone, uploaded::CONCURRENT_FILLS},
     context::NodeContext,
     metadata::{
         ArchiveInfo, Gone, MetadataImage, MetadataRecord, Moves, TopicInfo, record::UNKNOWN_DIRECTORIES,

@@ -174,7 +174,8 @@ impl Archive {
     /// Returns the object, if it exists, and the condition for replacing it.
     pub(crate) async fn get(&self, key: &str) -> Result<(Option<Bytes>, Condition), ReplicationError> {
         let store = &self.store;
-        let _turn = store.reads.acquire().await;
+        // The check that finds an outage must not queue behind the requests that hang.
+        let _turn = if key == MARKER { None } else { Some(store.reads.acquire().await) };
         lock(&store.traffic).gets += 1;
         let path = self.path(key);
         match store.options.bucket.get(&path).await {
@@ -188,18 +189,27 @@ impl Archive {
     }
 
     pub(super) async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes, ReplicationError> {
+        let bytes = self.get_range_if_exists(key, range).await?;
+        bytes.ok_or_else(|| self.store.failed("read", &self.path(key), &BucketError::NotFound))
+    }
+
+    pub(super) async fn get_range_if_exists(
+        &self,
+        key: &str,
+        range: Range<u64>,
+    ) -> Result<Option<Bytes>, ReplicationError> {
         let store = &self.store;
         let _turn = store.reads.acquire().await;
         lock(&store.traffic).gets += 1;
         let path = self.path(key);
-        let bytes = store
-            .options
-            .bucket
-            .get_range(&path, range)
-            .await
-            .map_err(|it| store.failed("read", &path, &it))?;
-        lock(&store.traffic).downloaded_bytes += bytes.len() as u64;
-        Ok(bytes)
+        match store.options.bucket.get_range(&path, range).await {
+            Ok(bytes) => {
+                lock(&store.traffic).downloaded_bytes += bytes.len() as u64;
+                Ok(Some(bytes))
+            }
+            Err(BucketError::NotFound) => Ok(None),
+            Err(error) => Err(store.failed("read", &path, &error)),
+        }
     }
 
     pub(crate) async fn list(&self, directory: &str) -> Result<Listing, ReplicationError> {

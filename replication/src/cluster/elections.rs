@@ -21,6 +21,7 @@ mod balance;
 pub(crate) mod candidate;
 mod scan;
 pub(crate) mod unclean;
+pub(crate) mod uploaded;
 
 use std::{
     collections::{HashMap, HashSet},

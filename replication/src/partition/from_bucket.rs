@@ -3,7 +3,7 @@
 //! The replica gets made-up requests, as if from a leader: a snapshot, and then batches with their original epochs. It
 //! has no voters until it is made to lead, so one that is filled only in part never serves.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use log_store::{LogId, Marker, RecordBatch, Vote, coverage, mirror::Continuation};
@@ -17,6 +17,7 @@ use crate::{
     ReplicationError,
     archive::{
         Corrupt,
+        check::{BLOCKS_PER_REQUEST, Depth},
         manifest::{CutTransaction, Manifest},
         object::headers,
         store::{Archive, Stored},
@@ -28,7 +29,6 @@ use crate::{
     },
 };
 
-const BLOCKS_PER_REQUEST: usize = 8;
 /// How often in a row a download may fail without progress.
 const ATTEMPTS: u32 = 5;
 
@@ -84,30 +84,15 @@ impl Partition {
             coverage::mark("a replica starts at the end of the bucket");
             filling.install(manifest, manifest.end).await?;
         }
-        while self.applied_offsets().map(|_| self.applied().0 < Some(filling.last))? {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-        // A rebuilt manifest lists no transactions, and a lost object may have had markers.
-        let mut cut = manifest.cut.clone();
-        let losses = filling.losses.take().unwrap_or_default();
-        for (id, producer) in self.open_transactions() {
-            let commits = losses.is_empty() && !filling.aborting.contains(&id);
-            cut.entry(id).or_insert(CutTransaction { producer_epoch: producer.epoch, commits });
-        }
+        // A rebuilt manifest lists no transactions.
+        let mut cut = filling.open_transactions().await?;
+        cut.extend(&manifest.cut);
         // The lost replicas had other records at these offsets, so the markers get an epoch of their own.
         let term = term + UNCLEAN_EPOCH_STEP / 4;
         filling.vote = vote_to_raft(Vote { term, node: NO_REPLICA.0, committed: true });
-        let mut markers = Vec::new();
-        for (offset, (producer, cut)) in (manifest.end..).zip(&cut) {
-            coverage::mark("a transaction's marker was not uploaded");
-            let marker = Marker { commits: cut.commits, coordinator_epoch: 0 };
-            let mut batch = marker.into_batch(*producer, cut.producer_epoch, self.now_ms());
-            batch.set_base_offset(offset);
-            batch.set_leader_epoch(super::marks::epoch_of(term));
-            markers.push(batch);
-        }
-        filling.append(markers, self.now_ms()).await?;
-        Ok(losses)
+        coverage::mark_if("a transaction's marker was not uploaded", || !cut.is_empty());
+        filling.append_markers(Vec::from_iter(cut), term).await?;
+        Ok(filling.losses.unwrap_or_default())
     }
 }
 
@@ -145,8 +130,9 @@ impl Filling<'_> {
             };
             failures = if self.last == before { failures + 1 } else { 1 };
             if failures == ATTEMPTS {
-                archive.marker().await?;
-                self.skip_object(&manifest, first.end, error.clone()).await?;
+                if !self.skip_object(archive, &manifest, first.end).await? {
+                    return Err(error);
+                }
                 failures = 0;
             }
             tokio::time::sleep(Duration::from_millis(100 << failures)).await;
@@ -169,20 +155,67 @@ impl Filling<'_> {
         }
     }
 
-    /// Fills the rest of the current object with empty batches.
+    /// Fills the rest of the current object with empty batches, if it is damaged and that loss is accepted.
     async fn skip_object(
         &mut self,
+        archive: &Archive,
         manifest: &Manifest,
         end: i64,
-        error: ReplicationError,
-    ) -> Result<(), ReplicationError> {
+    ) -> Result<bool, ReplicationError> {
         let next = self.partition.log().next_offset();
         let Some((losses, row)) = self.losses.as_mut().zip(manifest.rows_in(next..end).first()) else {
-            return Err(error);
+            return Ok(false);
         };
-        let gaps = Continuation::toward(next, row.end.min(end));
-        losses.push(format!("the offsets {next}..{} are left out ({error})", gaps.next_offset));
-        self.append(gaps.batches, row.last_append_ms).await
+        let Some(fault) = archive.fault(self.partition.prefix(), row, Depth::AllBlocks).await? else {
+            return Ok(false);
+        };
+        let end = end.min(row.end);
+        losses.push(format!(
+            "the offsets {next}..{end} are left out, with any tombstones among them ({fault})"
+        ));
+        // If its marker is lost, a transaction would end as its producer's next one does.
+        let mut open = Vec::from_iter(self.open_transactions().await?);
+        open.sort_by_key(|(_, it)| it.commits);
+        open.truncate((end - next) as usize);
+        self.append_markers(open, self.last.term).await?;
+        let gaps = Continuation::toward(self.partition.log().next_offset(), end);
+        self.append(gaps.batches, row.last_append_ms).await.map(|()| true)
+    }
+
+    /// The transactions that are open at the end of the log, with their outcomes.
+    async fn open_transactions(&self) -> Result<BTreeMap<i64, CutTransaction>, ReplicationError> {
+        let partition = self.partition;
+        while partition.applied_offsets().map(|_| partition.applied().0 < Some(self.last))? {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        let mut open = BTreeMap::new();
+        for (id, producer) in partition.open_transactions() {
+            open.insert(
+                id,
+                CutTransaction { producer_epoch: producer.epoch, commits: !self.aborting.contains(&id) },
+            );
+        }
+        Ok(open)
+    }
+
+    async fn append_markers(
+        &mut self,
+        transactions: Vec<(i64, CutTransaction)>,
+        term: u64,
+    ) -> Result<(), ReplicationError> {
+        let now_ms = self.partition.now_ms();
+        let mut markers = Vec::new();
+        for (offset, (producer, cut)) in (self.partition.log().next_offset()..).zip(transactions) {
+            let mut batch = Marker { commits: cut.commits, coordinator_epoch: 0 }.into_batch(
+                producer,
+                cut.producer_epoch,
+                now_ms,
+            );
+            batch.set_base_offset(offset);
+            batch.set_leader_epoch(super::marks::epoch_of(term));
+            markers.push(batch);
+        }
+        self.append(markers, now_ms).await
     }
 
     async fn download_upto(
@@ -197,11 +230,13 @@ impl Filling<'_> {
             let key = prefix.object(row.name);
             let end = end.min(row.end);
             let index = archive.index(prefix, row).await?;
-            self.aborting = index.aborted_in(end..end).map(|it| it.producer_id).collect();
+
             for blocks in index.blocks_in(&(log.next_offset()..end)).chunks(BLOCKS_PER_REQUEST) {
                 for block in archive.blocks(key.clone(), blocks.to_vec()).await {
                     let batches = self.continuation(&block?, log.next_offset(), end)?;
                     self.append(batches, row.last_append_ms).await?;
+                    let next = log.next_offset();
+                    self.aborting = index.aborted_in(next..next).map(|it| it.producer_id).collect();
                 }
             }
             if log.next_offset() != end {

@@ -14,7 +14,7 @@ use crate::{
         document::TAKEN_OVER,
         store::{Archive, Stored},
     },
-    cluster::elections::unclean::{is_bucket_ahead, manifests, unknown_bucket},
+    cluster::elections::uploaded::{is_bucket_ahead, manifests, require_downloadable, unknown_bucket},
     context::NodeContext,
     metadata::{MetadataImage, MetadataRecord, TopicInfo},
     node::Unopened,
@@ -25,38 +25,67 @@ pub(super) struct Uploaded {
     /// Changes of the metadata that the survivor has missed.
     pub(super) records: Vec<MetadataRecord>,
     pub(super) manifests: HashMap<(Uuid, i32), Stored>,
+    /// A node that needs no other may still be behind: it is an old backup, or has been repaired.
+    pub(super) is_ahead: bool,
 }
 
 impl Uploaded {
-    pub(super) fn load(unopened: &Unopened, own: i32) -> BoxFuture<'static, Result<Self, ReplicationError>> {
+    pub(super) fn load(
+        unopened: &Unopened,
+        own: i32,
+        is_preview: bool,
+    ) -> BoxFuture<'static, Result<Self, ReplicationError>> {
         let mut image = Arc::clone(&unopened.known);
         let archive = Archive::current(unopened.replicas.store.as_ref().inspect(|it| it.learn(&image)));
+        let defaults = unopened.replicas.log_defaults(&image);
+        let states = unopened.groups.iter().map(|it| &it.state);
+        let ends: HashMap<_, _> =
+            states.map(|it| ((it.topic_id, it.partition), (it.end.last, it.end.next_offset))).collect();
         Box::pin(async move {
             if !image.owns_archive() {
                 return Ok(Self::default());
             }
             let archive = archive.map_err(unknown_bucket)?;
             let newer = newer_metadata(&archive, &image).await.map_err(unknown_bucket)?;
+            newer.iter().try_for_each(|record| reject_recreated(&image, record))?;
             let records = Vec::from_iter(newer.into_iter().filter_map(|record| missed(&image, record, own)));
             records.iter().for_each(|record| Arc::make_mut(&mut image).apply(record.clone()));
             let all =
                 Vec::from_iter(image.topics.values().flat_map(|it| it.indexes().map(|index| (it.id, index))));
-            Ok(Self { records, manifests: manifests(&image, Ok(archive), &all).await? })
+            let manifests = manifests(&image, Ok(archive.clone()), &all).await?;
+            let mut is_ahead = !records.is_empty();
+            for key in &all {
+                let (last, end_offset) = ends.get(key).copied().unwrap_or_default();
+                if is_bucket_ahead(&manifests[key], last, end_offset) {
+                    is_ahead = true;
+                    if !is_preview {
+                        require_downloadable(
+                            &archive,
+                            &image.topics_by_id[&key.0],
+                            key.1,
+                            &manifests[key],
+                            &defaults,
+                        )
+                        .await?;
+                    }
+                }
+            }
+            Ok(Self { records, manifests, is_ahead })
         })
     }
+}
 
-    /// A node that needs no other may still be behind: it is an old backup, or has been repaired.
-    pub(super) fn is_ahead_of(&self, unopened: &Unopened) -> bool {
-        let ends: HashMap<_, _> = unopened
-            .groups
-            .iter()
-            .map(|it| ((it.state.topic_id, it.state.partition), it.state.end))
-            .collect();
-        !self.records.is_empty()
-            || self.manifests.iter().any(|(key, stored)| match ends.get(key) {
-                Some(end) => is_bucket_ahead(stored, end.last, end.next_offset),
-                None => is_bucket_ahead(stored, None, 0),
-            })
+/// A recovery would bring the deleted topic back, and no restore would find the new one afterwards.
+fn reject_recreated(image: &MetadataImage, record: &MetadataRecord) -> Result<(), ReplicationError> {
+    match record {
+        MetadataRecord::Topic(newer) if image.topics.get(&newer.name).is_some_and(|it| it.id != newer.id) => {
+            Err(ReplicationError::Rejected(format!(
+                "topic '{}' was deleted and created again, and this node has the old one. Use 'alluvium restore' to keep \
+                 the new one, or pass --ignore-bucket",
+                newer.name
+            )))
+        }
+        _ => Ok(()),
     }
 }
 
@@ -96,8 +125,7 @@ fn missed(image: &MetadataImage, record: MetadataRecord, own: i32) -> Option<Met
 
 fn missed_topic(image: &MetadataImage, newer: &TopicInfo, own: i32) -> Option<TopicInfo> {
     let known = image.topics.get(&newer.name);
-    // A topic that was deleted and created again keeps the survivor's records, and the newer ones stay in the bucket.
-    if known.is_some_and(|it| it.id != newer.id) || image.has_deleted(newer.id) {
+    if image.has_deleted(newer.id) {
         return None;
     }
     let mut topic = match known {

@@ -13,7 +13,7 @@ use crate::{
         store::{Archive, Store, Stored},
     },
     bucket::Condition,
-    cluster::elections::unclean::CONCURRENT_FILLS,
+    cluster::elections::uploaded::CONCURRENT_FILLS,
     metadata::MetadataImage,
 };
 

@@ -45,9 +45,9 @@ pub(super) struct Keeper {
 
 #[derive(Default)]
 struct View {
-    checked: Option<Instant>,
-    /// Whether the last check found the marker of this cluster's generation.
-    is_usable: bool,
+    last_round: Option<Instant>,
+    /// When the last check ended, and whether it found the marker of this cluster's generation.
+    last_check: Option<(Instant, Result<(), ReplicationError>)>,
     problem: Option<Problem>,
     deletion_problem: Option<Problem>,
     uploaded_ms: Option<i64>,
@@ -78,7 +78,7 @@ impl Keeper {
     }
 
     pub(super) fn is_usable(&self) -> bool {
-        lock(&self.view).is_usable
+        matches!(lock(&self.view).last_check, Some((_, Ok(()))))
     }
 
     pub(super) fn failing_for(&self) -> Duration {
@@ -107,7 +107,7 @@ impl Keeper {
         let mut view = lock(&self.view);
         let is_due = match &view.problem {
             Some(problem) => problem.is_retry_due(period),
-            None => view.checked.is_none_or(|at| at.elapsed() >= period),
+            None => view.last_round.is_none_or(|at| at.elapsed() >= period),
         };
         if is_due && let Ok(mut written) = Arc::clone(&self.written).try_lock_owned() {
             let this = Arc::clone(self);
@@ -132,8 +132,14 @@ impl Keeper {
 
     pub(super) async fn require_writable(&self) -> Result<(), ReplicationError> {
         if !self.is_usable() {
+            let begun = Instant::now();
             let _turn = self.written.lock().await;
-            self.check().await?;
+            // Many partitions are flushed at once. One check serves them all, even if it has hung until its deadline.
+            let last = lock(&self.view).last_check.clone().filter(|(at, _)| *at > begun);
+            match last {
+                Some((_, result)) => result?,
+                None => drop(self.check().await?),
+            }
         }
         self.resources.writer(0).map(drop)
     }
@@ -181,7 +187,11 @@ impl Keeper {
                 }
                 _ => {
                     let mut view = lock(&self.view);
-                    *view = View { is_usable: true, problem: view.problem.take(), ..View::default() };
+                    *view = View {
+                        last_check: view.last_check.take(),
+                        problem: view.problem.take(),
+                        ..View::default()
+                    };
                 }
             }
             Ok::<_, ReplicationError>(())
@@ -192,7 +202,7 @@ impl Keeper {
         let is_awaited =
             context.metadata().archive.is_none() && (context.options.monotonic)() < MAX_PERIOD / 12;
         if !is_awaited {
-            view.checked = Some(Instant::now());
+            view.last_round = Some(Instant::now());
             Problem::note(&mut view.problem, "archive", result.as_ref().err().map(ToString::to_string));
         }
         result
@@ -212,7 +222,7 @@ impl Keeper {
             }
         };
         let checked = checked.await;
-        lock(&self.view).is_usable = checked.is_ok();
+        lock(&self.view).last_check = Some((Instant::now(), checked.clone().map(drop)));
         checked
     }
 

@@ -34,18 +34,16 @@ use openraft::{
 use tokio::sync::Semaphore;
 use uuid::Uuid;
 
+use super::uploaded::{CONCURRENT_FILLS, is_bucket_ahead, manifests, require_downloadable};
 use crate::{
     Partition, ReplicationError,
-    archive::{
-        Prefix,
-        store::{Archive, Stored},
-    },
+    archive::store::Stored,
     cluster::placement::Plan,
     context::NodeContext,
     controller::Controller,
     lock,
     membership::Membership,
-    metadata::{MetadataError, MetadataImage, NO_REPLICA, TopicInfo},
+    metadata::{MetadataError, NO_REPLICA, TopicInfo},
     partition::{Health, election::UNCLEAN_EPOCH_STEP},
     peers::{Failure, NodeRequest, TIMEOUT, unreachable},
     raft::entry::{Payload, RaftEntry, to_raft, vote_to_raft},
@@ -55,8 +53,9 @@ use crate::{
 /// Timeout for the winner to become leader.
 const LEAD_TIMEOUT: Duration = Duration::from_secs(60);
 const FROM_BUCKET: u64 = 1 << 63;
-/// How many replicas of a node are filled from the bucket at once.
-pub(crate) const CONCURRENT_FILLS: usize = 32;
+
+/// Each partition's manifest, or why the bucket cannot be a candidate.
+type Uploaded = HashMap<(Uuid, i32), Result<Stored, ReplicationError>>;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Mode {
@@ -203,47 +202,6 @@ pub(crate) async fn lead_alone(partition: &Arc<Partition>) -> Result<(), Replica
     partition.serving().await
 }
 
-/// Whether the bucket has committed records that a log with this end lacks. That log would reuse their offsets.
-pub(crate) fn is_bucket_ahead(stored: &Stored, last: Option<LogId>, end_offset: i64) -> bool {
-    let term = last.map_or(0, |it| it.term.cast_signed());
-    // An earlier unclean election has ignored the bucket.
-    let is_superseded = term > i64::from(stored.writer.epoch) + UNCLEAN_EPOCH_STEP.cast_signed() / 2;
-    !is_superseded
-        && (end_offset < stored.manifest.end
-            || stored.manifest.last_epoch().is_some_and(|it| term < it.into()))
-}
-
-/// The manifests of these partitions. None are needed without an archive, or in a clone, whose log is its own.
-pub(crate) async fn manifests(
-    image: &MetadataImage,
-    archive: Result<Archive, ReplicationError>,
-    partitions: &[(Uuid, i32)],
-) -> Result<HashMap<(Uuid, i32), Stored>, ReplicationError> {
-    let mut found = HashMap::new();
-    if !image.owns_archive() || partitions.is_empty() {
-        return Ok(found);
-    }
-    let load = async {
-        let archive = archive?;
-        archive.marker().await?;
-        for partitions in partitions.chunks(CONCURRENT_FILLS) {
-            let prefixes = partitions.iter().map(|&(topic, partition)| Prefix { topic, partition });
-            let loads = Vec::from_iter(prefixes.map(|it| archive.whole_manifest(it)));
-            for (key, stored) in partitions.iter().zip(join_all(loads).await) {
-                found.insert(*key, stored?);
-            }
-        }
-        Ok(found)
-    };
-    load.await.map_err(unknown_bucket)
-}
-
-pub(crate) fn unknown_bucket(error: ReplicationError) -> ReplicationError {
-    ReplicationError::Rejected(format!(
-        "the bucket may have later records than the replicas ({error}). Try again, or pass --ignore-bucket"
-    ))
-}
-
 /// Runs both sides of an unclean election: the controller's side, and the side of a node that hosts a candidate
 /// replica.
 pub(crate) struct UncleanElections {
@@ -348,7 +306,7 @@ impl UncleanElections {
             let led = led.await;
             lock(&filling).remove(&partition.replica());
             led.inspect_err(
-                |error| tracing::error!(?partition, %error, "the unclean election must be repeated"),
+                |error| tracing::error!(?partition, %error, "the unclean election must be repeated; any former replica is in unclaimed/"),
             )
         });
         led.await.unwrap_or(Err(ReplicationError::Stopping))
@@ -408,13 +366,35 @@ impl UncleanElections {
         partitions: Vec<(Uuid, i32)>,
         mode: Mode,
     ) -> Result<Vec<Result<UncleanElection, NotElected>>, MetadataError> {
-        // Before the lock, so that a bucket that hangs holds up no other change of the metadata.
-        let uploaded = manifests(
-            &self.context.metadata(),
-            self.context.archive(),
-            if mode.ignores_bucket { &[] } else { &partitions },
-        )
-        .await;
+        // The bucket is read without the metadata's lock, so that one that hangs holds up no other change.
+        let image = self.context.metadata();
+        let asked = if mode.ignores_bucket { &[] } else { &partitions[..] };
+        let mut uploaded: Uploaded = match manifests(&image, self.context.archive(), asked).await {
+            Ok(all) => all.into_iter().map(|(key, stored)| (key, Ok(stored))).collect(),
+            Err(error) => asked.iter().map(|key| (*key, Err(error.clone()))).collect(),
+        };
+        if !mode.is_preview && !uploaded.is_empty() {
+            let defaults = self.context.replicas.log_defaults(&image);
+            for (key, previewed) in partitions.iter().zip(self.elect(&partitions, &uploaded, true).await?) {
+                let checked = match (previewed, &uploaded[key], image.topics_by_id.get(&key.0)) {
+                    (Ok(election), Ok(stored), Some(topic)) if election.is_from_bucket => {
+                        require_downloadable(&self.context.archive()?, topic, key.1, stored, &defaults).await
+                    }
+                    (Err(error), ..) => Err(ReplicationError::Rejected(error.to_string())),
+                    _ => Ok(()),
+                };
+                uploaded.extend(checked.err().map(|error| (*key, Err(error))));
+            }
+        }
+        self.elect(&partitions, &uploaded, mode.is_preview).await
+    }
+
+    async fn elect(
+        &self,
+        partitions: &[(Uuid, i32)],
+        uploaded: &Uploaded,
+        is_preview: bool,
+    ) -> Result<Vec<Result<UncleanElection, NotElected>>, MetadataError> {
         let change_lock = self.controller.change_lock().await?;
         let (image, down) = (self.context.metadata(), BTreeSet::clone(&self.membership.down_nodes()));
         let known = |(topic, index): (Uuid, i32)| {
@@ -422,7 +402,7 @@ impl UncleanElections {
             let topic = topic.ok_or(MetadataError::UnknownTopic)?;
             Ok::<_, NotElected>((topic, index))
         };
-        let partitions: Vec<_> = partitions.into_iter().map(known).collect();
+        let partitions: Vec<_> = partitions.iter().copied().map(known).collect();
         let placed = |topic: &TopicInfo, index: i32| -> Vec<(i32, ReplicaId)> {
             topic.replicas_of(index).iter().filter_map(|it| Some((topic.node_of(index, *it)?, *it))).collect()
         };
@@ -460,10 +440,14 @@ impl UncleanElections {
             }
             let (winner, end, loss) = chosen?;
             let node = topic.node_of(index, winner).ok_or(MetadataError::UnknownTopic)?;
-            let uploaded = uploaded.as_ref().map_err(|error| NotElected::Unavailable(error.to_string()))?;
+            let uploaded = uploaded
+                .get(&(topic.id, index))
+                .map(Result::as_ref)
+                .transpose()
+                .map_err(|error| NotElected::Unavailable(error.to_string()))?;
             // A replica without voters was being filled from the bucket, and may lack its last markers.
             let own_end = if end.voter_sets.is_empty() { 0 } else { end.offset };
-            let ahead = uploaded.get(&(topic.id, index)).filter(|it| is_bucket_ahead(it, end.last, own_end));
+            let ahead = uploaded.filter(|it| is_bucket_ahead(it, end.last, own_end));
             if chosen_replicas.insert(winner) {
                 plan.keep_only(topic, index, winner, |replica| ends.contains_key(&replica));
                 let replaced = ahead.map(|_| plan.replace_winner(topic, index, winner, own_end > 0));
@@ -478,7 +462,7 @@ impl UncleanElections {
             })
         };
         let results: Vec<_> = partitions.into_iter().map(|it| it.and_then(&mut elect)).collect();
-        if mode.is_preview || winners.is_empty() {
+        if is_preview || winners.is_empty() {
             return Ok(results);
         }
         self.controller.commit_and_reconcile(&change_lock, &plan.into_records()).await?;

@@ -8,14 +8,13 @@ use tokio::time::Instant;
 use super::{Handle, session::Session};
 use crate::{
     ReplicationError,
-    archive::{document::TAKEN_OVER, manifest::Manifest, object::Row, store::Archive},
+    archive::{check::Depth, document::TAKEN_OVER, manifest::Manifest, object::Row},
     lock,
     tier::{Reset, Verification},
 };
 
 const VERIFY_TIME: Duration = Duration::from_secs(2);
 const CONCURRENT_INDEXES: usize = 8;
-const BLOCKS_PER_REQUEST: usize = 8;
 
 impl Handle {
     pub(in crate::tier) async fn verify(
@@ -27,6 +26,7 @@ impl Handle {
         let begun = Instant::now();
         let (mut session, conflict) = self.inspect().await?;
         let may_write = session.writer.is_some() && conflict.is_none();
+        let depth = if reads_records { Depth::AllBlocks } else { Depth::LastBlock };
         let mut found = Verification {
             problems: Vec::from_iter(conflict.filter(|_| from == 0)),
             ..Verification::default()
@@ -40,8 +40,9 @@ impl Handle {
                 found.next_offset = Some(rows[0].base);
                 break;
             }
-            let checks =
-                Vec::from_iter(rows.iter().map(|row| self.fault_of(&session.archive, row, reads_records)));
+            let checks = Vec::from_iter(
+                rows.iter().map(|row| session.archive.fault(self.partition.prefix(), row, depth)),
+            );
             let results = join_all(checks).await;
             for (row, result) in rows.iter().zip(results) {
                 found.objects += 1;
@@ -58,21 +59,6 @@ impl Handle {
         }
         slot.take_if(|_| !found.problems.is_empty());
         Ok(found)
-    }
-
-    async fn check(&self, archive: &Archive, row: &Row, reads_records: bool) -> Result<(), ReplicationError> {
-        let prefix = self.partition.prefix();
-        let index = archive.index(prefix, row).await?;
-        let blocks = if reads_records { index.blocks_in(&(row.base..row.end)) } else { &[] };
-        for blocks in blocks.chunks(BLOCKS_PER_REQUEST) {
-            let _memory = archive.store.blocks.reserve(blocks.iter().map(|it| it.bytes).sum()).await?;
-            archive
-                .blocks(prefix.object(row.name), blocks.to_vec())
-                .await
-                .into_iter()
-                .try_for_each(|it| it.map(drop))?;
-        }
-        Ok(())
     }
 
     /// Keeps the objects with released records, and discards the others. The local log is then uploaded again.
@@ -124,32 +110,25 @@ impl Handle {
         Ok(Some(reset))
     }
 
-    /// Checks the indexes of the objects in `range`, before their records are released.
+    /// Checks the objects in `range`, before their records are released. S3 has compared each upload with its checksum,
+    /// and keeps it intact, but a directory does neither.
     pub(super) async fn check_before_release(
         &self,
         session: &mut Session,
         range: Range<i64>,
     ) -> Result<(), ReplicationError> {
         let manifest = Arc::clone(&session.stored.manifest);
-        for row in manifest.rows_in(range) {
-            if self.fault_of(&session.archive, row, false).await?.is_some() {
+        let depth = if session.archive.store.options.url.starts_with("file:") {
+            Depth::AllBlocks
+        } else {
+            Depth::LastBlock
+        };
+        for row in manifest.rows_in(range.clone()) {
+            let part = Row { base: row.base.max(range.start), end: row.end.min(range.end), ..*row };
+            if session.archive.fault(self.partition.prefix(), &part, depth).await?.is_some() {
                 self.upload_again(session, row).await?;
             }
         }
         Ok(())
-    }
-
-    async fn fault_of(
-        &self,
-        archive: &Archive,
-        row: &Row,
-        reads_records: bool,
-    ) -> Result<Option<ReplicationError>, ReplicationError> {
-        if self.check(archive, row, reads_records).await.is_ok() {
-            return Ok(None);
-        }
-        // An outage, or a single failed request, says nothing about the object.
-        archive.marker().await?;
-        Ok(self.check(archive, row, reads_records).await.err())
     }
 }

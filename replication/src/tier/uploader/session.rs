@@ -98,8 +98,16 @@ impl Handle {
     /// Loads the manifest, and says why this leader must not continue it. A corrupt one counts as empty.
     pub(super) async fn inspect(&self) -> Result<(Session, Option<String>), ReplicationError> {
         let archive = self.partition.archive()?;
-        let (stored, fault) = archive.manifest_or_fault(self.partition.prefix()).await?;
-        let session = Session::new(archive, self.resources.writer(self.epoch).ok(), stored);
+        let writer = self.resources.writer(self.epoch).ok();
+        let (stored, fault) = match writer {
+            Some(_) => archive.manifest_or_fault(self.partition.prefix()).await?,
+            // A clone cannot be reset, so it rebuilds a lost manifest in memory.
+            None if self.partition.has_released() => {
+                (archive.manifest_or_rebuilt(self.partition.prefix()).await?.0, None)
+            }
+            None => (archive.manifest_or_fault(self.partition.prefix()).await?.0, None),
+        };
+        let session = Session::new(archive, writer, stored);
         let conflict = if fault.is_some() { fault } else { self.conflict(&session).await? };
         Ok((session, conflict))
     }

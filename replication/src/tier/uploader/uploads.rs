@@ -12,6 +12,7 @@ use crate::tests::planted::{self, Bug};
 use crate::{
     ReplicationError,
     archive::{
+        check::BLOCKS_PER_REQUEST,
         manifest::Manifest,
         object::{Draft, Name, Row, headers},
     },
@@ -144,7 +145,7 @@ impl Handle {
         let memory = self.resources.admit(row.bytes as usize).await;
         let index = session.archive.index(prefix, &row).await?;
         let mut draft = Draft::default();
-        for blocks in index.blocks_in(&kept).chunks(8) {
+        for blocks in index.blocks_in(&kept).chunks(BLOCKS_PER_REQUEST) {
             for block in session.archive.blocks(prefix.object(row.name), blocks.to_vec()).await {
                 let block = block?;
                 let deleted = headers(&block).take_while(|it| it.next_offset() <= kept.start);
