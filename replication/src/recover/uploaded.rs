@@ -59,14 +59,7 @@ impl Uploaded {
                 if is_bucket_ahead(&manifests[key], last, end_offset) {
                     is_ahead = true;
                     if !is_preview {
-                        require_downloadable(
-                            &archive,
-                            &image.topics_by_id[&key.0],
-                            key.1,
-                            &manifests[key],
-                            &defaults,
-                        )
-                        .await?;
+                        require_downloadable(&archive, &image.topics_by_id[&key.0], key.1, &defaults).await?;
                     }
                 }
             }

@@ -376,9 +376,9 @@ impl UncleanElections {
         if !mode.is_preview && !uploaded.is_empty() {
             let defaults = self.context.replicas.log_defaults(&image);
             for (key, previewed) in partitions.iter().zip(self.elect(&partitions, &uploaded, true).await?) {
-                let checked = match (previewed, &uploaded[key], image.topics_by_id.get(&key.0)) {
-                    (Ok(election), Ok(stored), Some(topic)) if election.is_from_bucket => {
-                        require_downloadable(&self.context.archive()?, topic, key.1, stored, &defaults).await
+                let checked = match (previewed, image.topics_by_id.get(&key.0)) {
+                    (Ok(election), Some(topic)) if election.is_from_bucket => {
+                        require_downloadable(&self.context.archive()?, topic, key.1, &defaults).await
                     }
                     (Err(error), ..) => Err(ReplicationError::Rejected(error.to_string())),
                     _ => Ok(()),

@@ -44,9 +44,9 @@ pub(crate) async fn manifests(
         archive.marker().await?;
         for partitions in partitions.chunks(CONCURRENT_FILLS) {
             let prefixes = partitions.iter().map(|&(topic, partition)| Prefix { topic, partition });
-            let loads = Vec::from_iter(prefixes.map(|it| archive.whole_manifest(it)));
+            let loads = Vec::from_iter(prefixes.map(|it| archive.manifest_or_rebuilt(it)));
             for (key, stored) in partitions.iter().zip(join_all(loads).await) {
-                found.insert(*key, stored?);
+                found.insert(*key, stored?.0);
             }
         }
         Ok(found)
@@ -65,14 +65,14 @@ pub(crate) async fn require_downloadable(
     archive: &Archive,
     topic: &TopicInfo,
     partition: i32,
-    stored: &Stored,
     defaults: &LogConfig,
 ) -> Result<(), ReplicationError> {
-    if *topic.name != *archive.store.options.group_topic
-        && !stored.manifest.is_downloaded(&log_config(topic, defaults))
-    {
-        return Ok(());
-    }
-    let checked = archive.require_intact(Prefix { topic: topic.id, partition }, &stored.manifest).await;
-    checked.map_err(|error| ReplicationError::Rejected(format!("the later records of {}-{partition} cannot be downloaded ({error}). Try again, or pass --ignore-bucket", topic.name)))
+    let checked = async {
+        let prefix = Prefix { topic: topic.id, partition };
+        let manifest = archive.whole_manifest(prefix).await?.manifest;
+        let is_downloaded = *topic.name == *archive.store.options.group_topic
+            || manifest.is_downloaded(&log_config(topic, defaults));
+        if is_downloaded { archive.require_intact(prefix, &manifest).await } else { Ok(()) }
+    };
+    checked.await.map_err(|error| ReplicationError::Rejected(format!("the later records of {}-{partition} cannot be downloaded ({error}). Try again, or pass --ignore-bucket", topic.name)))
 }

@@ -82,7 +82,7 @@ impl Handle {
         if deleted_to > offsets.log_start {
             self.partition.trim_unguarded(deleted_to).await?;
         }
-        if let Some(own) = session.writer {
+        if let Some(own) = session.writer.filter(|_| session.stored.exists()) {
             session.unlisted.extend(session.archive.objects(self.partition.prefix()).await?);
             let mut missing = session.stored.manifest.rows.clone();
             missing.retain(|row| !session.unlisted.remove(&row.name));
@@ -120,10 +120,16 @@ impl Handle {
             let fault = if session.stored.exists() { "lacks" } else { "is missing, with" };
             return Ok(Some(format!("the manifest {fault} the released offsets {released:?}")));
         }
-        let Some(own) = session.writer.filter(|_| session.stored.exists()) else { return Ok(None) };
+        let Some(own) = session.writer else { return Ok(None) };
+        if !session.stored.exists() {
+            let count = session.archive.objects(self.partition.prefix()).await?.len();
+            return Ok((count > 0).then(|| {
+                format!("the manifest is missing, and {count} objects may have records that the log lacks")
+            }));
+        }
         if manifest.end > offsets.high_watermark && writer.generation <= own.generation {
             return Ok(Some(format!(
-                "the manifest ends at offset {}, but the log at {}: 'alluvium recover' would bring the rest back",
+                "the manifest ends at offset {}, but the log at {}: only the bucket has the rest",
                 manifest.end, offsets.high_watermark
             )));
         }
