@@ -7,7 +7,7 @@ use futures_util::FutureExt;
 use replication::bucket::{Bucket, BucketError, Condition, Listing, Version};
 
 use super::{
-    s3_mock::{Mock, error, response},
+    s3_mock::{Mock, SLOW, error, response},
     store::{assert_all_requests_fail, assert_failed, open, put, wait},
 };
 use crate::support::{
@@ -129,6 +129,22 @@ fn requests_to_a_store_that_hangs_time_out_also_while_they_are_queued() {
     }
     mock.set_fault(|_| None);
     assert_eq!(wait(bucket.check()), Ok(()));
+}
+
+/// Both take longer than the 42 s that their size alone allows.
+#[test]
+#[ignore = ".ci/run long"]
+fn slow_transfers_that_make_progress_do_not_time_out() {
+    const BYTES: usize = 16 << 20;
+    let mock = Mock::start();
+    let bucket = client(&mock.url);
+    wait(bucket.check()).unwrap();
+    mock.state().objects.insert(format!("/bucket/prefix/down/{SLOW}"), vec![1; BYTES]);
+    let mut download = bucket.get_range(&format!("down/{SLOW}"), 0..BYTES as u64);
+    assert!((&mut download).now_or_never().is_none());
+    put(&*bucket, SLOW, &"x".repeat(BYTES), Condition::None).unwrap();
+    assert_eq!(wait(download).unwrap().len(), BYTES);
+    assert_eq!(mock.state().objects[&format!("/bucket/prefix/{SLOW}")].len(), BYTES);
 }
 
 #[test]

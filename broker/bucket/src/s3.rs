@@ -1,6 +1,7 @@
 //! S3, and the stores that are compatible with it.
 
 mod errors;
+mod socket;
 mod transport;
 
 use std::{ops::Range, sync::Arc, time::Duration};

@@ -30,6 +30,8 @@ use crate::{
 const FILE_MODE: Mode = Mode::from_raw_mode(0o660);
 const DIRECTORY_MODE: Mode = Mode::from_raw_mode(0o770);
 const LOCK_RETRY: Duration = Duration::from_millis(2);
+/// Reads and writes report their progress after this many bytes.
+const STEP_BYTES: usize = 256 << 10;
 
 pub(super) struct Files<'a> {
     /// All paths are relative to it, so a root that is away for a moment does not look like a missing object.
@@ -126,7 +128,10 @@ impl<'a> Files<'a> {
     fn write(&self, path: &Path, parts: &[Bytes]) -> io::Result<()> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         let mut file = BufWriter::new(File::from(openat(&self.root, path, flags, FILE_MODE)?));
-        parts.iter().try_for_each(|part| file.write_all(part))?;
+        for step in parts.iter().flat_map(|part| part.chunks(STEP_BYTES)) {
+            file.write_all(step)?;
+            self.deadline.note_progress();
+        }
         file.into_inner()?.sync_all()
     }
 
@@ -207,7 +212,10 @@ impl<'a> Files<'a> {
         let mut contents = Vec::new();
         contents.try_reserve_exact(len as usize)?;
         file.seek(SeekFrom::Start(end - len))?;
-        file.take(len).read_to_end(&mut contents)?;
+        let mut rest = file.take(len);
+        while (&mut rest).take(STEP_BYTES as u64).read_to_end(&mut contents)? > 0 {
+            self.deadline.note_progress();
+        }
         Ok(contents.into())
     }
 

@@ -6,7 +6,7 @@ use std::{
     error::Error,
     io,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak},
     time::{Duration, Instant},
 };
 
@@ -32,9 +32,12 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpStream, lookup_host},
     runtime::Handle,
+    sync::watch,
 };
 
+use super::socket::Socket;
 use crate::{
+    deadline::Deadline,
     requests::{TURN, Task},
     store::MAX_READ_BYTES,
 };
@@ -64,6 +67,8 @@ struct Server {
 struct Connection {
     server: Server,
     sender: SendRequest<HttpRequestBody>,
+    /// That of the current request.
+    deadline: watch::Sender<Weak<Deadline>>,
     _driver: Task,
 }
 
@@ -90,6 +95,7 @@ impl HttpService for Transport {
             Some(connection) => connection,
             None => self.open(&server).await.map_err(|reason| fail(HttpErrorKind::Connect, reason))?,
         };
+        _ = TURN.try_with(|turn| connection.deadline.send_replace(Arc::downgrade(&turn.deadline)));
         let has_body = request.body().content_length() > 0;
         let response = connection.sender.send_request(request).await;
         let (head, body) =
@@ -122,6 +128,8 @@ impl Transport {
 
     async fn open(&self, server: &Server) -> Result<Connection, String> {
         let socket = dial(&server.address).await.map_err(|error| format!("could not connect: {error}"))?;
+        let (deadline, current) = watch::channel(Weak::new());
+        let socket = Socket::new(socket, current);
         let stream: Box<dyn Stream> = match server.uses_tls {
             true => Box::new(tls::call(self.tls()?, socket, &server.address).await?),
             false => Box::new(socket),
@@ -129,7 +137,7 @@ impl Transport {
         let (sender, driver) = http1::handshake(TokioIo::new(stream)).await.map_err(|error| cause(&error))?;
         // The request gets the connection's error too.
         let driver = Task::spawn(&Handle::current(), driver.map(drop).boxed());
-        Ok(Connection { server: server.clone(), sender, _driver: driver })
+        Ok(Connection { server: server.clone(), sender, deadline, _driver: driver })
     }
 
     fn tls(&self) -> Result<Arc<ClientConfig>, String> {
@@ -176,7 +184,6 @@ async fn dial(host: &str) -> io::Result<TcpStream> {
     Err(last_error)
 }
 
-/// Extends the deadline as the bytes arrive, because the size of a manifest or a listing is not known beforehand.
 async fn receive(mut body: Incoming) -> Result<Bytes, String> {
     let mut received = Vec::new();
     reserve(&mut received, body.size_hint().lower())?;
@@ -184,8 +191,11 @@ async fn receive(mut body: Incoming) -> Result<Bytes, String> {
         let Ok(data) = frame.map_err(|error| cause(&error))?.into_data() else { continue };
         reserve(&mut received, data.len() as u64)?;
         received.extend_from_slice(&data);
-        // The library may renew credentials outside of any request.
-        _ = TURN.try_with(|turn| turn.deadline.allow_bytes(data.len()));
+        // A store that hangs may still send the first bytes with the head.
+        if received.len() > data.len() {
+            // The library may renew credentials outside of any request.
+            _ = TURN.try_with(|turn| turn.deadline.note_progress());
+        }
     }
     Ok(received.into())
 }
