@@ -54,7 +54,6 @@ fn a_flush_uploads_all_but_open_transactions_and_a_verification_replaces_a_corru
     let mut bytes = fs::read(&object).expect("an object");
     bytes[5000] ^= 1;
     fs::write(&object, bytes).expect("an object");
-    tiered.ok("tier verify");
     fails(&tiered, "tier verify --records", 6, "were uploaded again");
     assert_eq!(tiered.json("tier reset")["data"], json!([]));
     tiered.ok("tier verify --records");

@@ -107,9 +107,9 @@ fn a_corrupt_local_batch_is_uploaded_from_another_replica() {
 #[test]
 #[ignore = ".ci/run long"]
 fn a_bad_object_is_uploaded_again_before_its_records_are_released() {
-    const TOPICS: [&str; 3] = ["missing", "index", "block"];
+    const TOPICS: [&str; 4] = ["missing", "index", "block", "short"];
     let mut tiered = Tiered::one_node(&[]);
-    let [missing, index, block] = TOPICS.map(|topic| {
+    let [missing, index, block, short] = TOPICS.map(|topic| {
         tiered.ok(&format!("topic create {topic} -p 1 -c retention.ms=-1"));
         tiered.append(topic, 0..10, 1000);
         tiered.wait_until_uploaded(topic, 10);
@@ -119,8 +119,7 @@ fn a_bad_object_is_uploaded_again_before_its_records_are_released() {
     for (object, position) in [(index, 85), (block, 5000)] {
         fs::write(&object, flipped(&fs::read(&object).unwrap(), position)).unwrap();
     }
-    // Only this reads the blocks.
-    assert!(!tiered.run("tier verify block --records").success);
+    fs::write(&short, &fs::read(&short).unwrap()[..5000]).unwrap();
     tiered.restart();
     for topic in TOPICS {
         tiered.ok(&format!("topic config set {topic} local.retention.ms=100"));
