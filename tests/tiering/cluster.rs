@@ -105,7 +105,8 @@ fn assert_leads_history(tiered: &Tiered, at: usize, [first, second]: [i32; 2]) {
     diverged.topics[0].partitions[0].last_fetched_epoch = first;
     assert_eq!(leader.call(&diverged, 13).responses[0].partitions[0].diverging_epoch.end_offset, 100);
     tiered.assert_log("t", 0..210);
-    let bytes: u64 = tiered.segments(at, "t").iter().map(|it| it.metadata().unwrap().len()).sum();
+    let bytes: u64 =
+        tiered.segments(at, "t").iter().map(|it| it.metadata().expect("the size of a segment").len()).sum();
     assert!((1..100_000).contains(&bytes), "{bytes}");
     tiered.append("t", 210..220, 1);
     tiered.wait_until_uploaded("t", 220);

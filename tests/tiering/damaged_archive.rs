@@ -3,7 +3,7 @@
 use std::{fs, path::PathBuf};
 
 use super::{
-    harness::Tiered,
+    harness::{Tiered, entries},
     operator::{MANUAL_UPLOADS, fails, files, offline, restore_command, row, start_clone, start_restored},
 };
 use crate::support::{
@@ -131,4 +131,29 @@ fn a_clone_reads_despite_a_corrupt_manifest() {
     let before = files(&tiered.bucket);
     assert_eq!(start_clone(&tiered, "clone").read("t").records().len(), 20);
     assert!(files(&tiered.bucket) == before);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn objects_without_a_manifest_stay_until_a_reset() {
+    let (mut tiered, object) = with_table();
+    fall_behind(&mut tiered, &[]);
+    fs::remove_file(object.with_file_name("manifest")).unwrap();
+    tiered.start_all();
+    fails(&tiered, "tier flush", 1, "the manifest is missing");
+    assert_eq!(start_clone(&tiered, "clone").read("t").listing(), "0:1 1:2");
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn damage_of_a_partition_that_is_not_behind_does_not_fail_a_recovery() {
+    let (mut tiered, _) = with_table();
+    tiered.ok("topic create other -p 1");
+    tiered.write("other", "a=1");
+    let other = tiered.prefix("other");
+    let recover = fall_behind(&mut tiered, &[]);
+    entries(&other).iter().for_each(|it| fs::write(it, "corrupt").unwrap());
+    offline(&tiered).ok(&recover);
+    tiered.start_all();
+    assert_eq!(["t", "other"].map(|it| tiered.read(it).listing()), ["0:1 1:2", "0:1"]);
 }
