@@ -14,13 +14,13 @@ use std::{
 
 use bytes::Bytes;
 use log_store::coverage;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::{ReplicationError, lock};
 
 /// How long a download is kept for the reader that asked for it, whoever else needs memory.
 const PIN_TIME: Duration = Duration::from_secs(5);
-/// Entries that nobody reads for this long are dropped. A download waits as long for memory.
+/// Entries that nobody reads for this long are dropped. Downloads fail if none gets memory for as long.
 const IDLE_TIME: Duration = Duration::from_secs(30);
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The memory of an entry without its bytes.
@@ -91,8 +91,8 @@ pub(crate) struct Cache {
     capacity: usize,
     used: Arc<AtomicUsize>,
     entries: Mutex<Entries>,
-    /// Held by the download that is next to get memory.
-    queue: tokio::sync::Mutex<()>,
+    /// Held by the download that is next to get memory. It has the time at which the last one did.
+    queue: tokio::sync::Mutex<Instant>,
 }
 
 impl Cache {
@@ -101,7 +101,7 @@ impl Cache {
             capacity,
             used: Arc::default(),
             entries: Mutex::default(),
-            queue: tokio::sync::Mutex::default(),
+            queue: tokio::sync::Mutex::new(Instant::now()),
         }
     }
 
@@ -146,26 +146,24 @@ impl Cache {
 
     /// Reserves memory for an entry that a reader waits for. One that is larger than the cache gets all of it.
     pub(crate) async fn reserve(&self, bytes: usize) -> Result<Charge, ReplicationError> {
-        let reserved = async {
-            let _turn = self.queue.lock().await;
-            loop {
-                {
-                    let mut entries = lock(&self.entries);
-                    if self.evict(
-                        &mut entries,
-                        self.capacity.saturating_sub(bytes + ENTRY_BYTES),
-                        Rank::Pinned,
-                    ) {
-                        return self.charge(bytes);
-                    }
+        let begun = Instant::now();
+        let mut last_grant = self.queue.lock().await;
+        loop {
+            {
+                let mut entries = lock(&self.entries);
+                if self.evict(&mut entries, self.capacity.saturating_sub(bytes + ENTRY_BYTES), Rank::Pinned) {
+                    *last_grant = Instant::now();
+                    return Ok(self.charge(bytes));
                 }
-                coverage::mark("a download waits for memory");
-                sleep(MEMORY_POLL_INTERVAL).await;
             }
-        };
-        let reason =
-            "too many readers wait for downloads: the bucket is slow, or remote.log.cache.bytes is too low";
-        timeout(IDLE_TIME, reserved).await.map_err(|_| ReplicationError::Bucket(reason.to_owned()))
+            // A queue that moves is only long.
+            if begun.max(*last_grant).elapsed() >= IDLE_TIME {
+                let reason = "no download ends: the bucket is slow, or remote.log.cache.bytes is too low";
+                return Err(ReplicationError::Bucket(reason.to_owned()));
+            }
+            coverage::mark("a download waits for memory");
+            sleep(MEMORY_POLL_INTERVAL).await;
+        }
     }
 
     /// Begins the downloads of all of these entries, with their sizes, or of none.
@@ -252,6 +250,14 @@ mod tests {
         assert!(matches!(download(&cache, 3).await, Err(ReplicationError::Bucket(_))));
         drop(response);
         assert_eq!(cache.used(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_queue_is_served() {
+        let cache = Cache::new(BLOCK + ENTRY_BYTES);
+        let begun = Instant::now();
+        futures_util::future::try_join_all((0..20).map(|number| download(&cache, number))).await.unwrap();
+        assert!(begun.elapsed() > IDLE_TIME);
     }
 
     #[tokio::test(start_paused = true)]
