@@ -326,6 +326,25 @@ fn only_the_corrupt_batch_fails() {
     assert_eq!(broker.log().matches("cannot be read").count(), 1, "{}", broker.log());
 }
 
+/// Only a bucket recovers by itself, so `consume` does not retry, even if it may not read the topic's settings.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn consume_does_not_wait_for_a_failed_disk() {
+    let data = tempfile::tempdir().expect("a data directory");
+    let arguments =
+        ["--set=authorizer.class.name=StandardAuthorizer", "--set=allow.everyone.if.no.acl.found=true"];
+    let broker = Broker::on(data.path(), &arguments);
+    fill(&broker, "cut", 4_000, 500);
+    let site = crate::mirrors::site::Site::at(&broker.bootstrap);
+    site.ok("acl create ANONYMOUS read topic:cut");
+    site.ok("consume cut --exit");
+    let segment = files(data.path(), "cut-0", "log").pop().expect("a segment");
+    fs::OpenOptions::new().write(true).open(&segment).and_then(|it| it.set_len(30_000)).expect("cutting");
+    let ran = site.run("consume cut --exit");
+    assert!(!ran.success && ran.stderr.contains("cut-0"), "{}", ran.stderr);
+    assert!(!ran.stderr.contains("retrying") && !ran.stderr.contains("bucket"), "{}", ran.stderr);
+}
+
 /// After a bit flip in `__consumer_offsets`, the coordinator stays unavailable instead of rewinding groups to older
 /// offsets.
 #[test]

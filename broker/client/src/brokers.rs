@@ -145,6 +145,14 @@ impl Client {
         self.request(&versions_request()).await
     }
 
+    /// Whether the cluster has tiered storage. This needs no permission.
+    pub async fn has_bucket(&self) -> Result<bool, Failure> {
+        let finalized = self.features().await?.finalized_features;
+        Ok(finalized
+            .iter()
+            .any(|it| &*it.name == replication::metadata::features::TIER && it.max_version_level > 0))
+    }
+
     pub async fn raise_feature(&self, feature: &str, level: i16, validate_only: bool) -> Result<(), Failure> {
         let update =
             FeatureUpdate { feature: Str::from(feature), max_version_level: level, ..Default::default() };

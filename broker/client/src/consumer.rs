@@ -287,15 +287,14 @@ async fn mark_offline(
     gives_up.then_some(failure)
 }
 
-/// Also true if the settings cannot be read: a consumer may lack DESCRIBE_CONFIGS.
 async fn may_be_tiered(client: &Client, topic: &Arc<str>) -> bool {
     let results = client.settings_of(std::slice::from_ref(topic)).await.unwrap_or_default();
-    results.iter().find(|it| it.error_code == 0).is_none_or(|result| {
-        result
-            .configs
-            .iter()
-            .any(|it| &*it.name == log_store::config::REMOTE_STORAGE && it.value.as_deref() == Some("true"))
-    })
+    if let Some(result) = results.iter().find(|it| it.error_code == 0) {
+        let setting = result.configs.iter().find(|it| &*it.name == log_store::config::REMOTE_STORAGE);
+        return setting.is_some_and(|it| it.value.as_deref() == Some("true"));
+    }
+    // A consumer may lack DESCRIBE_CONFIGS.
+    client.has_bucket().await.unwrap_or(true)
 }
 
 /// If retention caused an OFFSET_OUT_OF_RANGE error and `options.skip_unavailable` is set, resets the position to the

@@ -214,10 +214,18 @@ impl Client {
     /// Sends an admin request to any broker and waits up to `ADMIN_TIMEOUT` for the response. If the cluster has no
     /// controller, the request fails as soon as `--timeout` has passed.
     pub async fn request_admin<R: Request>(&self, request: &R) -> Result<R::Response, Failure> {
+        self.request_admin_with_wait(request, ADMIN_TIMEOUT).await
+    }
+
+    pub async fn request_admin_with_wait<R: Request>(
+        &self,
+        request: &R,
+        wait: Duration,
+    ) -> Result<R::Response, Failure> {
         let connection = self.any_broker().await?;
         tokio::select! {
             biased;
-            response = connection.request_with_wait(request, ADMIN_TIMEOUT) => response.map_err(ConnectionError::into_failure),
+            response = connection.request_with_wait(request, wait) => response.map_err(ConnectionError::into_failure),
             failure = self.missing_controller(connection.address()) => Err(failure),
         }
     }

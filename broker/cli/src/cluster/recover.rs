@@ -1,6 +1,6 @@
 //! `alluvium cluster recover`: unclean elections, with a preview.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use alluvium_client::{
     Client,
@@ -27,6 +27,9 @@ use super::{
 };
 use crate::error::CommandError;
 
+/// The controller checks objects before it replaces a survivor.
+const BUCKET_TIMEOUT: Duration = Duration::from_secs(3600);
+
 #[derive(Args)]
 #[command(
     after_help = "Use it only if the missing replicas cannot come back in time: acknowledged records may be lost. A partition whose \
@@ -52,14 +55,14 @@ async fn elect(
     ignores_bucket: bool,
     topic_partitions: Option<Vec<TopicPartitions>>,
 ) -> Result<Vec<(Str, PartitionResult)>, Failure> {
-    let response = client
-        .request_admin(&ElectLeadersRequest {
-            election_type,
-            topic_partitions,
-            ignores_bucket,
-            ..Default::default()
-        })
-        .await?;
+    let mut request =
+        ElectLeadersRequest { election_type, topic_partitions, ignores_bucket, ..Default::default() };
+    let response = if !ignores_bucket && client.has_bucket().await? {
+        request.timeout_ms = BUCKET_TIMEOUT.as_millis() as i32;
+        client.request_admin_with_wait(&request, BUCKET_TIMEOUT).await?
+    } else {
+        client.request_admin(&request).await?
+    };
     let reason = (response.error_code == ErrorCode::InvalidRequest.number())
         .then_some("the controller's version does not support this command");
     succeeded(response.error_code, "unclean election", reason)?;
@@ -99,7 +102,7 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
     match results.iter().filter(|(_, it)| it.is_from_bucket).count() {
         0 => {}
         count => note(format!(
-            "for {}, the bucket has more records than any survivor",
+            "for {}, the bucket has more records than any survivor; checking them can take minutes",
             count_of(count, "partition")
         )),
     }
