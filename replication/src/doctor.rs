@@ -42,10 +42,10 @@ pub fn replicas_of(log: &Log, node: i32) -> Result<Vec<GroupState>, LogStoreErro
         let placed = topic.placed_on(node);
         // The records before the first segment may be in the bucket. The leader takes the log start from the manifest.
         let config = log_config(topic, &defaults);
-        let may_have_released = image.archive.is_some()
-            && config.remote.is_enabled
-            && !config.cleanup_policy.compact
-            && !config.has_key_index;
+        // A user's topic may have become compacted after a release.
+        let was_always_local =
+            config.has_key_index || config.cleanup_policy.compact && topic.name.starts_with("__");
+        let may_have_released = image.archive.is_some() && config.remote.is_enabled && !was_always_local;
         let released =
             SnapshotContents { released: Some(Released::default()), ..SnapshotContents::default() };
         let snapshot = if may_have_released { released.encode() } else { Bytes::new() };

@@ -240,7 +240,7 @@ async fn recover_directory(options: NodeOptions, recovery: &Recovery) -> Result<
     };
     let asks_bucket = is_first && rejection.is_none() && !recovery.ignores_bucket && !report.is_new_cluster;
     let uploaded = if asks_bucket {
-        Uploaded::load(&unopened, own, recovery.is_preview).await
+        Uploaded::load(&unopened, survivors.clone(), recovery.is_preview).await
     } else {
         Ok(Uploaded::default())
     };
@@ -395,11 +395,10 @@ async fn take_over_cluster(
         let here = context.partition(topic.id, partition);
         let mut end_offset = here.as_ref().and_then(|it| it.open_log()).map(|log| log.next_offset());
         if let Some(here) = here.as_ref().filter(|_| outcome == Outcome::FromBucket) {
-            let stored = &uploaded.manifests[&here.key()];
-            end_offset = Some(stored.manifest.end);
+            end_offset = Some(uploaded.manifests[&here.key()].manifest.end);
             if !is_preview {
                 let _turn = fills.acquire().await;
-                here.fill_from(&context.archive()?, stored, false).await.map_err(|error| {
+                here.fill_from_own_archive().await.map_err(|error| {
                     ReplicationError::Rejected(format!(
                         "{here:?}: {error}. Run the command again; its former replica is in unclaimed/"
                     ))

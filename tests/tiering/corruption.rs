@@ -107,9 +107,9 @@ fn a_corrupt_local_batch_is_uploaded_from_another_replica() {
 #[test]
 #[ignore = ".ci/run long"]
 fn a_bad_object_is_uploaded_again_before_its_records_are_released() {
-    const TOPICS: [&str; 4] = ["missing", "index", "block", "short"];
+    const TOPICS: [&str; 5] = ["missing", "index", "block", "short", "unreadable"];
     let mut tiered = Tiered::one_node(&[]);
-    let [missing, index, block, short] = TOPICS.map(|topic| {
+    let [missing, index, block, short, unreadable] = TOPICS.map(|topic| {
         tiered.ok(&format!("topic create {topic} -p 1 -c retention.ms=-1"));
         tiered.append(topic, 0..10, 1000);
         tiered.wait_until_uploaded(topic, 10);
@@ -121,6 +121,10 @@ fn a_bad_object_is_uploaded_again_before_its_records_are_released() {
     }
     fs::write(&short, &fs::read(&short).unwrap()[..5000]).unwrap();
     tiered.restart();
+    tiered.ok("tier flush");
+    // A link to itself fails to open, but is not missing.
+    fs::remove_file(&unreadable).unwrap();
+    std::os::unix::fs::symlink(&unreadable, &unreadable).unwrap();
     for topic in TOPICS {
         tiered.ok(&format!("topic config set {topic} local.retention.ms=100"));
         tiered.wait_until_released(topic, 10);

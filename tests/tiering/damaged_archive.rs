@@ -4,7 +4,10 @@ use std::{fs, path::PathBuf};
 
 use super::{
     harness::{Tiered, entries},
-    operator::{MANUAL_UPLOADS, fails, files, offline, restore_command, row, start_clone, start_restored},
+    operator::{
+        MANUAL_UPLOADS, fails, files, offline, restore_command, row, start_clone, start_restored,
+        wait_for_state,
+    },
 };
 use crate::support::{
     cluster::{StopMode, copy},
@@ -21,10 +24,10 @@ fn upload(tiered: &Tiered, end: i64) -> PathBuf {
     tiered.objects("t").into_iter().find(|it| !earlier.contains(it)).expect("a new object")
 }
 
-/// A node with a compacted topic `t`, and the object with its one record.
-fn with_table() -> (Tiered, PathBuf) {
+/// A node with a topic `t`, and the object with its one record.
+fn with_topic(policy: &str) -> (Tiered, PathBuf) {
     let tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
-    tiered.ok("topic create t -p 1 -c cleanup.policy=compact");
+    tiered.ok(&format!("topic create t -p 1 -c cleanup.policy={policy}"));
     tiered.write("t", "a=1");
     let object = upload(&tiered, 1);
     (tiered, object)
@@ -53,19 +56,39 @@ fn fall_behind(tiered: &mut Tiered, commands: &[&str]) -> String {
 #[test]
 #[ignore = ".ci/run long"]
 fn recover_keeps_a_survivor_whose_replacement_is_corrupt() {
-    let (mut tiered, object) = with_table();
-    let recover = fall_behind(&mut tiered, &[]);
-    fs::write(object, "corrupt").unwrap();
-    fails(&offline(&tiered), &recover, 1, "t-0 cannot be downloaded");
-    offline(&tiered).ok(&format!("{recover} --ignore-bucket"));
-    tiered.start_all();
-    assert_eq!(tiered.read("t").listing(), "0:1");
+    for policy in ["compact", "delete"] {
+        let (mut tiered, object) = with_topic(policy);
+        let recover = fall_behind(&mut tiered, &[]);
+        fs::write(object, "corrupt").unwrap();
+        for line in [&recover.replace("--yes", "--dry-run"), &recover] {
+            fails(&offline(&tiered), line, 1, "t-0 cannot be downloaded");
+        }
+        offline(&tiered).ok(&format!("{recover} --ignore-bucket"));
+        tiered.start_all();
+        assert_eq!(tiered.read("t").listing(), "0:1");
+    }
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn recover_stores_a_rebuilt_manifest() {
+    for is_missing in [true, false] {
+        let (mut tiered, object) = with_topic("delete");
+        let recover = fall_behind(&mut tiered, &[]);
+        let manifest = object.with_file_name("manifest");
+        if is_missing { fs::remove_file(manifest) } else { fs::write(manifest, "corrupt") }.unwrap();
+        offline(&tiered).ok(&recover);
+        tiered.start_all();
+        tiered.write("t", "c=3");
+        tiered.ok("tier flush");
+        assert_eq!(tiered.read("t").listing(), "0:1 1:2 2:3");
+    }
 }
 
 #[test]
 #[ignore = ".ci/run long"]
 fn recover_does_not_revive_a_topic_that_was_created_again() {
-    let (mut tiered, _) = with_table();
+    let (mut tiered, _) = with_topic("compact");
     let recover = fall_behind(&mut tiered, &["topic delete t --yes", "topic create t -p 1"]);
     let before = files(&tiered.bucket);
     fails(&offline(&tiered), &recover, 1, "topic 't' was deleted and created again");
@@ -76,7 +99,7 @@ fn recover_does_not_revive_a_topic_that_was_created_again() {
 #[test]
 #[ignore = ".ci/run long"]
 fn accept_loss_skips_no_object_for_a_read_error() {
-    let (mut tiered, object) = with_table();
+    let (mut tiered, object) = with_topic("compact");
     tiered.stop(0, StopMode::Stopped);
     let good = fs::read(&object).unwrap();
     fs::remove_file(&object).unwrap();
@@ -136,7 +159,7 @@ fn a_clone_reads_despite_a_corrupt_manifest() {
 #[test]
 #[ignore = ".ci/run long"]
 fn objects_without_a_manifest_stay_until_a_reset() {
-    let (mut tiered, object) = with_table();
+    let (mut tiered, object) = with_topic("compact");
     fall_behind(&mut tiered, &[]);
     fs::remove_file(object.with_file_name("manifest")).unwrap();
     tiered.start_all();
@@ -147,7 +170,7 @@ fn objects_without_a_manifest_stay_until_a_reset() {
 #[test]
 #[ignore = ".ci/run long"]
 fn damage_of_a_partition_that_is_not_behind_does_not_fail_a_recovery() {
-    let (mut tiered, _) = with_table();
+    let (mut tiered, _) = with_topic("compact");
     tiered.ok("topic create other -p 1");
     tiered.write("other", "a=1");
     let other = tiered.prefix("other");
@@ -156,4 +179,35 @@ fn damage_of_a_partition_that_is_not_behind_does_not_fail_a_recovery() {
     offline(&tiered).ok(&recover);
     tiered.start_all();
     assert_eq!(["t", "other"].map(|it| tiered.read(it).listing()), ["0:1 1:2", "0:1"]);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn recover_keeps_a_survivor_with_records_that_a_rebuilt_manifest_lacks() {
+    let (mut tiered, object) = with_topic("compact");
+    let recover = fall_behind(&mut tiered, &[]);
+    fs::remove_file(object.with_file_name("manifest")).unwrap();
+    fs::remove_file(object).unwrap();
+    fails(&offline(&tiered), &recover, 1, "only the survivor has the offsets 0..1");
+    tiered.start_all();
+    assert_eq!(tiered.read("t").listing(), "0:1");
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_clone_without_a_manifest_waits_for_a_missing_object() {
+    let (mut tiered, object) = with_topic("delete");
+    tiered.write("t", "b=2");
+    upload(&tiered, 2);
+    tiered.stop(0, StopMode::Stopped);
+    let data = tiered.folder.path().join("clone");
+    offline(&tiered).ok(&restore_command(&tiered, &data));
+    let aside = tiered.folder.path().join("aside");
+    fs::remove_file(object.with_file_name("manifest")).unwrap();
+    fs::rename(&object, &aside).unwrap();
+    let clone = start_restored(&tiered, data);
+    wait_for_state(&clone, "t", "conflict");
+    fs::rename(aside, object).unwrap();
+    wait_for_state(&clone, "t", "read-only");
+    assert_eq!(clone.read("t").listing(), "0:1 1:2");
 }

@@ -136,10 +136,30 @@ fn recover_needs_the_bucket_unless_it_is_ignored() {
     assert_reset_ends_conflict(&start_node(&mut tiered, 2));
 }
 
-/// Five nodes, of which the last two are lost, so that the controller keeps its quorum.
-fn lose_two_of_five() -> (Tiered, Site) {
+#[test]
+#[ignore = ".ci/run long"]
+fn recover_does_not_check_the_objects_of_another_survivor() {
+    let mut tiered = Tiered::three_nodes(&[]);
+    place(&tiered, "table", "-c cleanup.policy=compact", "2");
+    tiered.write("table", "a=1");
+    tiered.ok("tier flush");
+    let objects = tiered.objects("table");
+    (0..3).for_each(|at| tiered.stop(at, StopMode::Killed));
+    objects.iter().for_each(|it| fs::write(it, "corrupt").unwrap());
+    let recovered =
+        row(&offline(&tiered), &format!("{} --survivors 3,2 --yes", recover_command(&tiered)), "table");
+    assert_eq!((&recovered["partition"], &recovered["end_offset"]), (&json!(0), &json!(null)));
+}
+
+fn five_nodes() -> Tiered {
     let mut tiered = Tiered::one_node(&[]);
     (1..5).for_each(|_| tiered.add_node());
+    tiered
+}
+
+/// Five nodes, of which the last two are lost, so that the controller keeps its quorum.
+fn lose_two_of_five() -> (Tiered, Site) {
+    let mut tiered = five_nodes();
     leave_behind(&mut tiered, [4, 5]);
     let site = start_node(&mut tiered, 2);
     eventually("an election is possible", || site.run("cluster recover lagging table --dry-run").success);
@@ -157,6 +177,35 @@ fn an_unclean_election_continues_a_lagging_and_an_empty_replica_from_the_bucket(
     eventually("the empty replica can lead", || site.run("cluster recover absent --dry-run").success);
     assert_eq!(row(&site, "cluster recover absent --yes", "absent")["end_offset"], 20);
     assert_nothing_is_lost(&site);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn an_unclean_election_checks_the_objects_and_stores_a_rebuilt_manifest() {
+    let mut tiered = five_nodes();
+    place(&tiered, "kept", "-c retention.ms=-1", "3,4,5");
+    eventually("node 3 leads", || tiered.leader_at("kept") == 2);
+    tiered.append("kept", 0..10, 10);
+    tiered.stop(2, StopMode::Stopped);
+    tiered.append("kept", 10..20, 10);
+    tiered.ok("tier flush");
+    let prefix = tiered.prefix("kept");
+    let objects = tiered.objects("kept");
+    (3..5).for_each(|at| tiered.stop(at, StopMode::Killed));
+    let site = start_node(&mut tiered, 2);
+    eventually("an election is possible", || site.run("cluster recover kept --dry-run").success);
+
+    let good = files(&prefix);
+    objects.iter().for_each(|it| fs::write(it, "corrupt").unwrap());
+    for flag in ["--dry-run", "--yes"] {
+        fails(&site, &format!("cluster recover kept {flag}"), 1, "kept-0 cannot be downloaded");
+    }
+    objects.iter().for_each(|it| fs::write(it, &good[it]).unwrap());
+    fs::remove_file(prefix.join("manifest")).unwrap();
+    site.ok("cluster recover kept --yes");
+    assert_eq!(site.write("kept", "next"), 20);
+    site.ok("tier flush kept");
+    assert_eq!(site.read("kept").records().len(), 21);
 }
 
 #[test]
@@ -192,6 +241,34 @@ fn recover_takes_later_topics_and_settings_from_the_bucket() {
     }
 }
 
+fn repair_without_checkpoint(tiered: &Tiered) {
+    let data = tiered.data(0);
+    for path in entries(&data) {
+        if path.file_name().is_some_and(|it| it.to_string_lossy().starts_with("checkpoint")) {
+            fs::remove_file(path).expect("removing a checkpoint");
+        }
+    }
+    offline(tiered).ok(&format!("doctor --data-dir {} --repair --yes", data.display()));
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_repair_keeps_the_released_records_of_a_topic_that_has_become_compacted() {
+    let mut tiered = Tiered::one_node(&[]);
+    tiered.create_released("t", 20, 10);
+    tiered.ok("topic config set t local.retention.ms=-2");
+    tiered.append("t", 20..25, 10);
+    let first_segment = tiered.data(0).join(format!("t-0/{:020}.log", 0));
+    eventually("the released segment is deleted", || !first_segment.exists());
+    tiered.arguments.push("--set=log.cleanup.policy=compact".to_owned());
+    tiered.restart();
+    tiered.ok("topic config set t cleanup.policy=compact");
+    tiered.stop(0, StopMode::Stopped);
+    repair_without_checkpoint(&tiered);
+    tiered.start_all();
+    tiered.assert_log("t", 0..25);
+}
+
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_repair_without_a_checkpoint_keeps_the_released_records() {
@@ -209,12 +286,7 @@ fn a_repair_without_a_checkpoint_keeps_the_released_records() {
         ["frozen", "waits", "quiet"].iter().all(|it| !data.join(format!("{it}-0/{:020}.log", 0)).exists())
     });
     tiered.stop(0, StopMode::Stopped);
-    for path in entries(&data) {
-        if path.file_name().is_some_and(|it| it.to_string_lossy().starts_with("checkpoint")) {
-            fs::remove_file(path).expect("removing a checkpoint");
-        }
-    }
-    offline(&tiered).ok(&format!("doctor --data-dir {} --repair --yes", data.display()));
+    repair_without_checkpoint(&tiered);
     tiered.start_all();
     ["frozen", "waits"].into_iter().for_each(|it| tiered.assert_log(it, 0..25));
     // No local batch tells where this log ended.

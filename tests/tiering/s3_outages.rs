@@ -16,8 +16,7 @@ use crate::{
     },
 };
 
-fn assert_outlasts(status: u16, code: &'static str) {
-    let mock = Mock::start();
+fn start(mock: &Mock) -> (Broker, Site) {
     let broker = Broker::ephemeral_after_shell(
         &KEYS.map(|(name, value)| format!("export {name}={value}")).join("; "),
         &[
@@ -28,6 +27,12 @@ fn assert_outlasts(status: u16, code: &'static str) {
         ],
     );
     let site = Site { brokers: vec![broker.bootstrap.clone()], urls: vec![broker.http.clone()] };
+    (broker, site)
+}
+
+fn assert_outlasts(status: u16, code: &'static str) {
+    let mock = Mock::start();
+    let (_broker, site) = start(&mock);
     let fetch = |offset: i64| wait_for(|| peer::fetch(&mut site.connect("t", 0)?, "t", 0, offset, 0).ok());
     let is_released = |end: i64| row(&site, "tier status", "t")["local_start"] == end;
     site.ok(&format!("topic create t -p 1 {RELEASING}"));
@@ -63,4 +68,23 @@ fn a_throttled_broker_loses_nothing_and_recovers() {
 #[ignore = ".ci/run long"]
 fn a_broker_whose_keys_are_rejected_loses_nothing_and_recovers() {
     assert_outlasts(403, "InvalidAccessKeyId");
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn nothing_is_released_to_a_store_that_loses_every_object() {
+    let mock = Mock::start();
+    let (_broker, site) = start(&mock);
+    mock.set_fault(|request| request.headers.contains_key("range").then(|| error(404, "NoSuchKey")));
+    site.ok(&format!("topic create t -p 1 {RELEASING}"));
+    site.write("t", "a");
+    eventually("the status names the cause", || {
+        let status = row(&site, "tier status", "t");
+        assert_ne!(status["local_start"], 1);
+        status.to_string().contains("does not exist")
+    });
+    assert_eq!(site.read("t").listing(), "0:a");
+    mock.set_fault(|_| None);
+    eventually("the record is released", || row(&site, "tier status", "t")["local_start"] == 1);
+    assert_eq!(site.read("t").listing(), "0:a");
 }

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{ReplicationError, lock};
 
-/// How long a download is kept for the reader that asked for it, whoever else needs memory.
+/// How long a download is kept for the reader that asked for it, even if others need memory.
 const PIN_TIME: Duration = Duration::from_secs(5);
 /// Entries that nobody reads for this long are dropped. Downloads fail if none gets memory for as long.
 const IDLE_TIME: Duration = Duration::from_secs(30);

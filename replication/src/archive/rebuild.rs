@@ -5,7 +5,7 @@ use log_store::coverage;
 
 use super::{
     Prefix,
-    document::Writer,
+    document::{Document, Writer},
     manifest::Manifest,
     object::{HEADER_BYTES, Name, Row},
     store::{Archive, Stored},
@@ -38,13 +38,38 @@ impl Archive {
         });
         let writer =
             names.iter().max().map(|it| Writer { generation: it.generation, epoch: it.epoch, token: 0 });
-        Ok((Stored { manifest: manifest.into(), writer: writer.unwrap_or_default(), ..stored }, loss))
+        Ok((
+            Stored {
+                manifest: manifest.into(),
+                writer: writer.unwrap_or_default(),
+                is_rebuilt: true,
+                ..stored
+            },
+            loss,
+        ))
     }
 
     /// Like `manifest_or_rebuilt`, but a loss is an error.
     pub(crate) async fn whole_manifest(&self, prefix: Prefix) -> Result<Stored, ReplicationError> {
         let (stored, loss) = self.manifest_or_rebuilt(prefix).await?;
         loss.map(ReplicationError::Bucket).map_or(Ok(stored), Err)
+    }
+
+    /// Like `whole_manifest`, but stores a rebuilt one, because the next leader would report its absence as a conflict.
+    pub(crate) async fn repaired_manifest(
+        &self,
+        prefix: Prefix,
+        now_ms: i64,
+    ) -> Result<Stored, ReplicationError> {
+        let mut stored = self.whole_manifest(prefix).await?;
+        if std::mem::take(&mut stored.is_rebuilt) {
+            // Nothing is written if the archive itself is gone.
+            self.marker().await?;
+            let document =
+                Document { writer: stored.writer, written_ms: now_ms, body: stored.manifest.encode() };
+            stored.condition = self.put_document(&prefix.manifest(), &document, stored.condition).await?;
+        }
+        Ok(stored)
     }
 
     /// Omits the objects whose header is corrupt.

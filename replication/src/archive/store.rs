@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use uuid::Uuid;
 
 use super::{
@@ -47,6 +47,9 @@ pub(crate) struct Store {
     traffic: Mutex<Traffic>,
     reads: Semaphore,
     others: Semaphore,
+    /// The memory of checks. It is not a part of the cache, so that a stalled reader holds up no release.
+    checks: Semaphore,
+    check_bytes: usize,
     pub(crate) blocks: Cache,
     /// Blocks must not evict the indexes by which they are found.
     pub(crate) indexes: Cache,
@@ -55,6 +58,7 @@ pub(crate) struct Store {
 impl Store {
     pub(crate) fn new(options: &TierOptions, entropy: &Arc<dyn Fn() -> u64 + Send + Sync>) -> Arc<Self> {
         let index_bytes = options.cache_bytes / 8;
+        let check_bytes = (options.upload_bytes / 8).clamp(1, 1 << 30);
         Arc::new(Self {
             options: options.clone(),
             entropy: Arc::clone(entropy),
@@ -62,9 +66,15 @@ impl Store {
             traffic: Mutex::default(),
             reads: Semaphore::new(CONCURRENT_REQUESTS),
             others: Semaphore::new(CONCURRENT_REQUESTS),
+            checks: Semaphore::new(check_bytes),
+            check_bytes,
             blocks: Cache::new(options.cache_bytes - index_bytes),
             indexes: Cache::new(index_bytes),
         })
+    }
+
+    pub(super) async fn admit_check(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
+        self.checks.acquire_many(bytes.min(self.check_bytes) as u32).await.ok()
     }
 
     pub(crate) fn learn(&self, image: &MetadataImage) {
@@ -100,6 +110,8 @@ pub(crate) struct Stored {
     pub(crate) writer: Writer,
     /// The condition of the write that replaces it.
     pub(crate) condition: Condition,
+    /// Whether it was made from the objects, because the stored one is missing or corrupt.
+    pub(crate) is_rebuilt: bool,
 }
 
 impl Stored {
@@ -113,10 +125,20 @@ impl Stored {
         condition: Condition,
     ) -> Result<Self, ReplicationError> {
         let Some(bytes) = bytes else {
-            return Ok(Self { manifest: Arc::default(), writer: Writer::default(), condition });
+            return Ok(Self {
+                manifest: Arc::default(),
+                writer: Writer::default(),
+                condition,
+                is_rebuilt: false,
+            });
         };
         let Document { writer, body, .. } = Document::decode(key, &bytes).map_err(|it| it.of(key))?;
-        Ok(Self { manifest: Arc::new(Manifest::decode(body).map_err(|it| it.of(key))?), writer, condition })
+        Ok(Self {
+            manifest: Arc::new(Manifest::decode(body).map_err(|it| it.of(key))?),
+            writer,
+            condition,
+            is_rebuilt: false,
+        })
     }
 }
 

@@ -44,6 +44,13 @@ struct Filling<'a> {
 }
 
 impl Partition {
+    /// Fills a blank replica from the archive of its own cluster.
+    pub(crate) async fn fill_from_own_archive(self: &Arc<Self>) -> Result<(), ReplicationError> {
+        let archive = self.archive()?;
+        let stored = archive.repaired_manifest(self.prefix(), self.now_ms()).await?;
+        self.fill_from(&archive, &stored, false).await.map(drop)
+    }
+
     /// Makes a blank replica continue where the manifest ends. If the topic stays local, its records are downloaded.
     /// With `accepts_loss`, objects that cannot be read are left out, and described in the result.
     ///

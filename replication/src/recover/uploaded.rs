@@ -14,7 +14,7 @@ use crate::{
         document::TAKEN_OVER,
         store::{Archive, Stored},
     },
-    cluster::elections::uploaded::{is_bucket_ahead, manifests, require_downloadable, unknown_bucket},
+    cluster::elections::uploaded::{Behind, check_all, is_bucket_ahead, manifests, unknown_bucket},
     context::NodeContext,
     metadata::{MetadataImage, MetadataRecord, TopicInfo},
     node::Unopened,
@@ -30,17 +30,20 @@ pub(super) struct Uploaded {
 }
 
 impl Uploaded {
+    /// This node is the first of `survivors`.
     pub(super) fn load(
         unopened: &Unopened,
-        own: i32,
+        survivors: Vec<i32>,
         is_preview: bool,
     ) -> BoxFuture<'static, Result<Self, ReplicationError>> {
+        let own = survivors[0];
         let mut image = Arc::clone(&unopened.known);
         let archive = Archive::current(unopened.replicas.store.as_ref().inspect(|it| it.learn(&image)));
         let defaults = unopened.replicas.log_defaults(&image);
         let states = unopened.groups.iter().map(|it| &it.state);
-        let ends: HashMap<_, _> =
-            states.map(|it| ((it.topic_id, it.partition), (it.end.last, it.end.next_offset))).collect();
+        let ends: HashMap<_, _> = states
+            .map(|it| ((it.topic_id, it.partition), (it.end.last, it.log_start..it.end.next_offset)))
+            .collect();
         Box::pin(async move {
             if !image.owns_archive() {
                 return Ok(Self::default());
@@ -53,16 +56,21 @@ impl Uploaded {
             let all =
                 Vec::from_iter(image.topics.values().flat_map(|it| it.indexes().map(|index| (it.id, index))));
             let manifests = manifests(&image, Ok(archive.clone()), &all).await?;
-            let mut is_ahead = !records.is_empty();
+            let mut behind = Vec::new();
             for key in &all {
-                let (last, end_offset) = ends.get(key).copied().unwrap_or_default();
-                if is_bucket_ahead(&manifests[key], last, end_offset) {
-                    is_ahead = true;
-                    if !is_preview {
-                        require_downloadable(&archive, &image.topics_by_id[&key.0], key.1, &defaults).await?;
-                    }
+                let (last, local_offsets) = ends.get(key).cloned().unwrap_or_default();
+                let topic = &image.topics_by_id[&key.0];
+                // With a replica on another survivor, a later election decides.
+                let is_shared =
+                    survivors.iter().any(|node| *node != own && topic.replica(key.1, *node).is_some());
+                if !is_shared && is_bucket_ahead(&manifests[key], last, local_offsets.end) {
+                    behind.push(Behind { topic: Arc::clone(topic), partition: key.1, local_offsets });
                 }
             }
+            for checked in check_all(&behind, &archive, &defaults, is_preview).await {
+                checked?;
+            }
+            let is_ahead = !records.is_empty() || !behind.is_empty();
             Ok(Self { records, manifests, is_ahead })
         })
     }

@@ -8,7 +8,8 @@
 //! An election that was interrupted leaves the partition offline, and is repeated from the start.
 //!
 //! The bucket of tiered storage is a candidate too. If it has records that the best replica lacks, that node gets a new
-//! replica, which is filled from the bucket. In `LeadAlone`, its ID has the highest bit set.
+//! replica, which is filled from the bucket. In `LeadAlone`, its ID has the highest bit set. In `LogEnds`, that bit asks
+//! for the local start offset instead of the end offset. An older node knows no such replica, and leaves it out.
 //!
 //! ```text
 //!  LogEnds     { u64 replica }  ->  { u64 replica | u64 term | u64 index + 1 | i64 end offset | u8 corrupt | u32 sets { u32 voters { u64 } } }
@@ -17,6 +18,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
+    ops::Range,
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering},
@@ -34,7 +36,7 @@ use openraft::{
 use tokio::sync::Semaphore;
 use uuid::Uuid;
 
-use super::uploaded::{CONCURRENT_FILLS, is_bucket_ahead, manifests, require_downloadable};
+use super::uploaded::{Behind, CONCURRENT_FILLS, check_all, is_bucket_ahead, manifests};
 use crate::{
     Partition, ReplicationError,
     archive::store::Stored,
@@ -53,9 +55,16 @@ use crate::{
 /// Timeout for the winner to become leader.
 const LEAD_TIMEOUT: Duration = Duration::from_secs(60);
 const FROM_BUCKET: u64 = 1 << 63;
+const LOCAL_START: u64 = 1 << 63;
 
 /// Each partition's manifest, or why the bucket cannot be a candidate.
 type Uploaded = HashMap<(Uuid, i32), Result<Stored, ReplicationError>>;
+
+/// The result of each election, and the replicas that the bucket replaces.
+type Elected = (Vec<Result<UncleanElection, NotElected>>, Vec<Behind>);
+
+/// The offsets of each partition whose objects were checked.
+type Checked = HashMap<(Uuid, i32), Range<i64>>;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Mode {
@@ -239,8 +248,8 @@ impl UncleanElections {
     pub(crate) fn log_ends(&self, mut replicas: Bytes) -> Bytes {
         let mut out = BytesMut::new();
         while let Ok(replica) = replicas.try_get_u64().map(ReplicaId) {
-            let Some(partition) = self.context.replicas.by_replica(replica).filter(|it| it.is_online())
-            else {
+            let named = self.context.replicas.by_replica(ReplicaId(replica.0 & !LOCAL_START));
+            let Some(partition) = named.filter(|it| it.is_online()) else {
                 continue;
             };
             let (log, is_corrupt) = (partition.log(), partition.health() == Health::Corrupt);
@@ -250,10 +259,11 @@ impl UncleanElections {
                 // It will lead. Another election would start its download again.
                 voter_sets = vec![BTreeSet::from([replica.0])];
             }
+            let offset = if replica.0 & LOCAL_START == 0 { log.next_offset() } else { log.log_start() };
             put_log_end(
                 &mut out,
                 replica,
-                &LogEnd { last: log.last_log_id(), offset: log.next_offset(), is_corrupt, voter_sets },
+                &LogEnd { last: log.last_log_id(), offset, is_corrupt, voter_sets },
             );
         }
         out.freeze()
@@ -289,7 +299,6 @@ impl UncleanElections {
 
     /// Goes on if the request times out.
     async fn lead_from_bucket(&self, partition: Arc<Partition>) -> Result<(), ReplicationError> {
-        let archive = self.context.archive()?;
         if !lock(&self.filling).insert(partition.replica()) {
             return Err(ReplicationError::NotLeader);
         }
@@ -298,9 +307,7 @@ impl UncleanElections {
         let led = tasks::spawn(async move {
             let _turn = fills.acquire().await;
             let led = async {
-                partition
-                    .fill_from(&archive, &archive.whole_manifest(partition.prefix()).await?, false)
-                    .await?;
+                partition.fill_from_own_archive().await?;
                 lead_alone(&partition).await
             };
             let led = led.await;
@@ -373,28 +380,27 @@ impl UncleanElections {
             Ok(all) => all.into_iter().map(|(key, stored)| (key, Ok(stored))).collect(),
             Err(error) => asked.iter().map(|key| (*key, Err(error.clone()))).collect(),
         };
-        if !mode.is_preview && !uploaded.is_empty() {
+        let mut checked = Checked::new();
+        if uploaded.values().any(Result::is_ok) {
+            let (_, behind) = self.elect(&partitions, &uploaded, None).await?;
             let defaults = self.context.replicas.log_defaults(&image);
-            for (key, previewed) in partitions.iter().zip(self.elect(&partitions, &uploaded, true).await?) {
-                let checked = match (previewed, image.topics_by_id.get(&key.0)) {
-                    (Ok(election), Some(topic)) if election.is_from_bucket => {
-                        require_downloadable(&self.context.archive()?, topic, key.1, &defaults).await
-                    }
-                    (Err(error), ..) => Err(ReplicationError::Rejected(error.to_string())),
-                    _ => Ok(()),
-                };
-                uploaded.extend(checked.err().map(|error| (*key, Err(error))));
+            let results = check_all(&behind, &self.context.archive()?, &defaults, mode.is_preview).await;
+            for (replica, result) in behind.into_iter().zip(results) {
+                let key = (replica.topic.id, replica.partition);
+                checked.insert(key, replica.local_offsets);
+                uploaded.extend(result.err().map(|error| (key, Err(error))));
             }
         }
-        self.elect(&partitions, &uploaded, mode.is_preview).await
+        Ok(self.elect(&partitions, &uploaded, (!mode.is_preview).then_some(&checked)).await?.0)
     }
 
+    /// Without `checked`, this is a preview.
     async fn elect(
         &self,
         partitions: &[(Uuid, i32)],
         uploaded: &Uploaded,
-        is_preview: bool,
-    ) -> Result<Vec<Result<UncleanElection, NotElected>>, MetadataError> {
+        checked: Option<&Checked>,
+    ) -> Result<Elected, MetadataError> {
         let change_lock = self.controller.change_lock().await?;
         let (image, down) = (self.context.metadata(), BTreeSet::clone(&self.membership.down_nodes()));
         let known = |(topic, index): (Uuid, i32)| {
@@ -407,7 +413,11 @@ impl UncleanElections {
             topic.replicas_of(index).iter().filter_map(|it| Some((topic.node_of(index, *it)?, *it))).collect()
         };
         let requested = partitions.iter().flatten().flat_map(|(topic, index)| placed(topic, *index));
-        let requested: Vec<_> = requested.filter(|(node, _)| self.membership.is_alive(*node)).collect();
+        let mut requested: Vec<_> = requested.filter(|(node, _)| self.membership.is_alive(*node)).collect();
+        let start_of = |replica: ReplicaId| ReplicaId(replica.0 | LOCAL_START);
+        if !uploaded.is_empty() {
+            requested.extend(requested.clone().into_iter().map(|(node, it)| (node, start_of(it))));
+        }
         let (mut ends, mut responding) = (HashMap::new(), BTreeSet::new());
         for (node, response) in
             self.request_for_replicas(NodeRequest::LogEnds, &[], requested.into_iter()).await
@@ -424,6 +434,7 @@ impl UncleanElections {
         let mut chosen_replicas = BTreeSet::new();
         let mut winners = Vec::new();
         let mut names = Vec::new();
+        let mut behind = Vec::new();
         let mut elect = |(topic, index): (&Arc<TopicInfo>, i32)| {
             let silent: Vec<i32> =
                 placed(topic, index).iter().map(|it| it.0).filter(|it| !responding.contains(it)).collect();
@@ -448,6 +459,14 @@ impl UncleanElections {
             // A replica without voters was being filled from the bucket, and may lack its last markers.
             let own_end = if end.voter_sets.is_empty() { 0 } else { end.offset };
             let ahead = uploaded.filter(|it| is_bucket_ahead(it, end.last, own_end));
+            if ahead.is_some() {
+                let local_offsets = ends.get(&start_of(winner)).map_or(0, |it| it.offset)..own_end;
+                if checked.is_some_and(|it| it.get(&(topic.id, index)) != Some(&local_offsets)) {
+                    let reason = "its replicas changed while the bucket was checked: try again";
+                    return Err(NotElected::Unavailable(reason.to_owned()));
+                }
+                behind.push(Behind { topic: Arc::clone(topic), partition: index, local_offsets });
+            }
             if chosen_replicas.insert(winner) {
                 plan.keep_only(topic, index, winner, |replica| ends.contains_key(&replica));
                 let replaced = ahead.map(|_| plan.replace_winner(topic, index, winner, own_end > 0));
@@ -462,8 +481,8 @@ impl UncleanElections {
             })
         };
         let results: Vec<_> = partitions.into_iter().map(|it| it.and_then(&mut elect)).collect();
-        if is_preview || winners.is_empty() {
-            return Ok(results);
+        if checked.is_none() || winners.is_empty() {
+            return Ok((results, behind));
         }
         self.controller.commit_and_reconcile(&change_lock, &plan.into_records()).await?;
         drop(change_lock);
@@ -484,7 +503,7 @@ impl UncleanElections {
             ))),
             _ => Ok(election),
         };
-        Ok(results.into_iter().map(|it| it.and_then(confirm)).collect())
+        Ok((results.into_iter().map(|it| it.and_then(confirm)).collect(), behind))
     }
 }
 

@@ -1,8 +1,8 @@
 //! The bucket of tiered storage as a candidate in unclean elections and recoveries.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, ops::Range, sync::Arc};
 
-use futures_util::future::join_all;
+use futures_util::{StreamExt, future::join_all, stream};
 use log_store::{LogId, config::LogConfig};
 use uuid::Uuid;
 
@@ -10,6 +10,7 @@ use crate::{
     ReplicationError, UNCLEAN_EPOCH_STEP,
     archive::{
         Prefix,
+        check::Depth,
         store::{Archive, Stored},
     },
     metadata::{MetadataImage, TopicInfo},
@@ -60,19 +61,61 @@ pub(crate) fn unknown_bucket(error: ReplicationError) -> ReplicationError {
     ))
 }
 
-/// A replica is set aside before its successor is downloaded, so that download must be known to work.
-pub(crate) async fn require_downloadable(
+/// A replica that is behind the bucket, and is to be set aside.
+pub(crate) struct Behind {
+    pub(crate) topic: Arc<TopicInfo>,
+    pub(crate) partition: i32,
+    pub(crate) local_offsets: Range<i64>,
+}
+
+impl Behind {
+    /// Checks that the bucket has this replica's records, and those that its successor will download.
+    /// A preview must be quick, and looks only at the first object.
+    async fn require_replaceable(
+        &self,
+        archive: &Archive,
+        defaults: &LogConfig,
+        is_preview: bool,
+    ) -> Result<(), ReplicationError> {
+        let Self { topic, partition, local_offsets } = self;
+        let checked = async {
+            let prefix = Prefix { topic: topic.id, partition: *partition };
+            let Stored { manifest, is_rebuilt, .. } = archive.whole_manifest(prefix).await?;
+            let missing = local_offsets.start..manifest.log_start.min(local_offsets.end);
+            if is_rebuilt && !missing.is_empty() {
+                let reason =
+                    format!("its manifest is lost, and only the survivor has the offsets {missing:?}");
+                return Err(ReplicationError::Bucket(reason));
+            }
+            let is_downloaded = *topic.name == *archive.store.options.group_topic
+                || manifest.is_downloaded(&log_config(topic, defaults));
+            let (rows, depth) = match is_downloaded {
+                true => (&manifest.rows[..], Depth::AllBlocks),
+                false => (manifest.rows_in(local_offsets.clone()), archive.release_depth()),
+            };
+            match is_preview {
+                true => archive.require_intact(prefix, &rows[..rows.len().min(1)], Depth::LastBlock).await,
+                false => archive.require_intact(prefix, rows, depth).await,
+            }
+        };
+        checked.await.map_err(|error| {
+            ReplicationError::Rejected(format!(
+                "the bucket has later records, but {}-{partition} cannot be downloaded ({error}). Try again, or pass \
+                 --ignore-bucket",
+                topic.name
+            ))
+        })
+    }
+}
+
+/// The result of `require_replaceable` for each replica.
+pub(crate) async fn check_all(
+    replicas: &[Behind],
     archive: &Archive,
-    topic: &TopicInfo,
-    partition: i32,
     defaults: &LogConfig,
-) -> Result<(), ReplicationError> {
-    let checked = async {
-        let prefix = Prefix { topic: topic.id, partition };
-        let manifest = archive.whole_manifest(prefix).await?.manifest;
-        let is_downloaded = *topic.name == *archive.store.options.group_topic
-            || manifest.is_downloaded(&log_config(topic, defaults));
-        if is_downloaded { archive.require_intact(prefix, &manifest).await } else { Ok(()) }
-    };
-    checked.await.map_err(|error| ReplicationError::Rejected(format!("the later records of {}-{partition} cannot be downloaded ({error}). Try again, or pass --ignore-bucket", topic.name)))
+    is_preview: bool,
+) -> Vec<Result<(), ReplicationError>> {
+    let checks =
+        Vec::from_iter(replicas.iter().map(|it| it.require_replaceable(archive, defaults, is_preview)));
+    stream::iter(checks).buffered(CONCURRENT_FILLS).collect().await
 }

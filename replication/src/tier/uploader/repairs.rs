@@ -14,7 +14,6 @@ use crate::{
 };
 
 const VERIFY_TIME: Duration = Duration::from_secs(2);
-const CONCURRENT_INDEXES: usize = 8;
 
 impl Handle {
     pub(in crate::tier) async fn verify(
@@ -35,13 +34,13 @@ impl Handle {
         let end = if session.writer.is_some() { i64::MAX } else { offsets.local_start };
         let manifest = Arc::clone(&session.stored.manifest);
         let rows = manifest.rows_in(from.max(offsets.log_start)..end);
-        for rows in rows.chunks(if reads_records { 1 } else { CONCURRENT_INDEXES }) {
+        for rows in rows.chunks(depth.concurrency()) {
             if found.objects > 0 && begun.elapsed() > VERIFY_TIME {
                 found.next_offset = Some(rows[0].base);
                 break;
             }
             let checks = Vec::from_iter(
-                rows.iter().map(|row| session.archive.fault(self.partition.prefix(), row, depth)),
+                rows.iter().map(|row| session.archive.fault_or_failure(self.partition.prefix(), row, depth)),
             );
             let results = join_all(checks).await;
             for (row, result) in rows.iter().zip(results) {
@@ -110,23 +109,21 @@ impl Handle {
         Ok(Some(reset))
     }
 
-    /// Checks the objects in `range`, before their records are released. S3 has compared each upload with its checksum,
-    /// and keeps it intact, but a directory does neither.
+    /// Checks the objects in `range`, before their records are released.
     pub(super) async fn check_before_release(
         &self,
         session: &mut Session,
         range: Range<i64>,
     ) -> Result<(), ReplicationError> {
         let manifest = Arc::clone(&session.stored.manifest);
-        let depth = if session.archive.store.options.url.starts_with("file:") {
-            Depth::AllBlocks
-        } else {
-            Depth::LastBlock
-        };
+        let prefix = self.partition.prefix();
+        let depth = session.archive.release_depth();
         for row in manifest.rows_in(range.clone()) {
             let part = Row { base: row.base.max(range.start), end: row.end.min(range.end), ..*row };
-            if session.archive.fault(self.partition.prefix(), &part, depth).await?.is_some() {
+            if session.archive.fault_or_failure(prefix, &part, depth).await?.is_some() {
                 self.upload_again(session, row).await?;
+                let replacements = session.stored.manifest.rows_in(part.base..part.end);
+                session.archive.require_intact(prefix, replacements, depth).await?;
             }
         }
         Ok(())

@@ -212,7 +212,7 @@ impl Handle {
         }
         self.merge_below(session, local_start).await?;
         self.check_before_release(session, self.offsets()?.local_start..local_start).await?;
-        if !session.has_written {
+        if !session.has_written || !session.stored.manifest.may_be_released {
             self.commit(session, Manifest::clone(&session.stored.manifest)).await?;
         }
         let manifest = &session.stored.manifest;

@@ -120,6 +120,13 @@ impl Handle {
             let fault = if session.stored.exists() { "lacks" } else { "is missing, with" };
             return Ok(Some(format!("the manifest {fault} the released offsets {released:?}")));
         }
+        // Only a stored manifest proves that records were deleted. Missing objects may be brought back.
+        let missing = offsets.log_start..manifest.log_start.min(offsets.local_start);
+        if session.stored.is_rebuilt && !missing.is_empty() {
+            return Ok(Some(format!(
+                "the manifest is lost, and no objects are found for the offsets {missing:?}"
+            )));
+        }
         let Some(own) = session.writer else { return Ok(None) };
         if !session.stored.exists() {
             let count = session.archive.objects(self.partition.prefix()).await?.len();
@@ -178,7 +185,7 @@ impl Handle {
         let kept = before.iter().zip(&manifest.rows).take_while(|(old, new)| old.name == new.name).count();
         session.unlisted.extend(before[kept..].iter().map(|row| row.name));
         manifest.rows.iter().for_each(|row| _ = session.unlisted.remove(&row.name));
-        session.stored = Stored { manifest: Arc::new(manifest), writer, condition };
+        session.stored = Stored { manifest: Arc::new(manifest), writer, condition, is_rebuilt: false };
         session.has_written = true;
         self.publish(&session.stored.manifest).await?;
         let keys =
