@@ -37,6 +37,26 @@ fn a_schedule_submits_a_job_per_tick_until_it_is_deleted() {
     assert_eq!(get(base, "jobs/q/schedules")["schedules"], json!([]));
 }
 
+/// A listing confirms the metadata, and often finds a change that is committed but not yet applied.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_single_broker_lists_schedules_while_they_change() {
+    let broker = start();
+    let base = &broker.http;
+    let set = |minute: u32| {
+        ok(base, "PUT /v1/jobs/q/schedules/s", json!({"cron": format!("{} 0 1 1 *", minute % 60)}))
+    };
+    set(0);
+    std::thread::scope(|scope| {
+        for _ in 0..3 {
+            scope.spawn(|| (1..200).for_each(|minute| _ = set(minute)));
+        }
+        for _ in 0..400 {
+            assert_eq!(get(base, "jobs/q/schedules")["schedules"][0]["name"], "s");
+        }
+    });
+}
+
 #[test]
 fn a_bad_schedule_changes_nothing() {
     let broker = start();

@@ -48,6 +48,9 @@ impl ControllerClient {
 
     /// The metadata log's high watermark, from a controller that has confirmed its leadership with a quorum.
     pub(crate) async fn committed_offset(&self) -> Result<i64, ReplicationError> {
+        if self.context.peer_transport.is_none() && self.context.metadata.is_alone() {
+            return Ok(self.context.metadata.offsets()?.high_watermark);
+        }
         let mut response =
             self.request_controller_with_retry(NodeRequest::ReadIndex, Bytes::new(), CATCH_UP).await?;
         response.try_get_i64().map_err(|_| ReplicationError::NotLeader)
