@@ -1,4 +1,5 @@
-//! Names the commit that is being built: `ALLUVIUM_COMMIT` if it is set, or else the checkout's HEAD.
+//! Names the commit that is being built: `ALLUVIUM_COMMIT` if it is set, or else the checkout's HEAD. Also chooses
+//! how a dev build is linked.
 
 use std::{env, path::Path, process::Command};
 
@@ -8,6 +9,12 @@ fn main() {
     let commit = given.or_else(head).unwrap_or_else(|| "unknown".to_owned());
     // Cargo also passes this variable to the programs that it runs, and a broker warns of unknown `ALLUVIUM_` variables.
     println!("cargo::rustc-env=BUILT_FROM_COMMIT={commit}");
+    // Relocating an unoptimized binary takes much of a short command's time, and the tests run thousands of them.
+    let is_set = |name: &str, value: &str| env::var(name).is_ok_and(|it| it == value);
+    let is_static = env::var("CARGO_CFG_TARGET_FEATURE").is_ok_and(|it| it.contains("crt-static"));
+    if is_set("PROFILE", "debug") && is_set("TARGET", "x86_64-unknown-linux-gnu") && !is_static {
+        println!("cargo::rustc-link-arg-bins=-no-pie");
+    }
 }
 
 fn head() -> Option<String> {
