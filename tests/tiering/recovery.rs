@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::{
     harness::{RELEASING, Tiered, entries},
-    operator::{fails, files, offline, row, start_clone, wait_for_state},
+    operator::{MANUAL_UPLOADS, fails, files, offline, row, start_clone, wait_for_state},
 };
 use crate::{
     mirrors::site::Site,
@@ -267,6 +267,25 @@ fn a_repair_keeps_the_released_records_of_a_topic_that_has_become_compacted() {
     repair_without_checkpoint(&tiered);
     tiered.start_all();
     tiered.assert_log("t", 0..25);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_repair_does_not_revive_the_deleted_records_of_a_compacted_topic() {
+    let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
+    tiered.ok("topic create t -p 1 -c cleanup.policy=compact,delete");
+    tiered.write("t", "a=1");
+    tiered.ok("tier flush");
+    tiered.ok("topic trim t --before end --yes");
+    let first_segment = tiered.data(0).join(format!("t-0/{:020}.log", 0));
+    eventually("the segment is deleted", || !first_segment.exists());
+    tiered.write("t", "b=2");
+    tiered.stop(0, StopMode::Stopped);
+    repair_without_checkpoint(&tiered);
+    tiered.start_all();
+    tiered.ok("tier flush");
+    assert_eq!(tiered.read("t").listing(), "1:2");
+    wait_for_state(&tiered, "t", "backup");
 }
 
 #[test]

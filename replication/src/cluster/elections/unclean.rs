@@ -497,6 +497,10 @@ impl UncleanElections {
             )
             .await;
         let confirm = |election: UncleanElection| match led.get(&election.node) {
+            Some(Err(failure)) if election.is_from_bucket => Err(NotElected::Unavailable(format!(
+                "node {} does not lead yet ({failure}), and may still be downloading: see its log, and try again if it has failed",
+                election.node
+            ))),
             Some(Err(failure)) => Err(NotElected::Unavailable(format!(
                 "node {} has not confirmed that it leads ({failure}): try again",
                 election.node

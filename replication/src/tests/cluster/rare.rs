@@ -243,7 +243,7 @@ fn bugs_on_rare_paths_are_found() {
 #[ignore = ".ci/run long"]
 fn bugs_of_tiered_storage_are_found() {
     find_bugs(
-        [(Bug::ReleaseBeforeUpload, 0), (Bug::ManifestWithoutCondition, 0), (Bug::HolesIgnored, 0)],
+        [(Bug::ReleaseBeforeUpload, 0), (Bug::ManifestWithoutCondition, 1), (Bug::HolesIgnored, 19)],
         history_with_bucket,
     );
 }

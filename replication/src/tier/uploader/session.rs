@@ -9,7 +9,7 @@ use super::{Handle, Round};
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
-    ReplicationError,
+    Offsets, ReplicationError,
     archive::{
         document::{Document, Writer},
         manifest::{Manifest, comparable_crc},
@@ -66,7 +66,12 @@ impl Session {
 
 impl Handle {
     pub(super) async fn load(&self) -> Result<Session, ReplicationError> {
-        let (mut session, conflict) = self.inspect().await?;
+        let (mut session, mut conflict) = self.inspect().await?;
+        let offsets = self.offsets()?;
+        if self.is_mistaken_for_released(&session.stored, offsets) {
+            self.partition.trim_unguarded(offsets.local_start).await?;
+            conflict = self.conflict(&session).await?;
+        }
         // If the manifest is lost, the objects can still be read with the one in memory.
         if session.stored.manifest.end > 0 || !self.partition.has_released() {
             self.publish(&session.stored.manifest).await?;
@@ -93,6 +98,15 @@ impl Handle {
             }
         }
         Ok(session)
+    }
+
+    /// A repair without a checkpoint cannot tell deleted records from released ones, and knows no leader epoch for them.
+    fn is_mistaken_for_released(&self, stored: &Stored, offsets: Offsets) -> bool {
+        offsets.log_start < offsets.local_start
+            && self.partition.epoch_at(offsets.log_start).is_none()
+            && self.partition.log().config().cleanup_policy.compact
+            && stored.manifest.end > 0
+            && !stored.manifest.may_be_released
     }
 
     /// Loads the manifest, and says why this leader must not continue it. A corrupt one counts as empty.
