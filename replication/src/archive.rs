@@ -16,6 +16,7 @@ pub(crate) mod document;
 pub(crate) mod manifest;
 pub(crate) mod object;
 mod rebuild;
+pub(crate) mod retry;
 pub(crate) mod store;
 
 use bytes::{Buf, BufMut, Bytes, TryGetError};

@@ -1,16 +1,23 @@
 //! Tells a missing or corrupt object from a request that has failed.
 
-use futures_util::future::join_all;
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, join_all};
 
 use super::{
     Prefix,
-    object::{Index, Row},
+    object::{Block, Index, Row},
     store::Archive,
     unseal,
 };
 use crate::{ReplicationError, tasks};
 
 pub(crate) const BLOCKS_PER_REQUEST: usize = 8;
+/// For each part of an object. A check of many objects would never end if one bad response failed it.
+const READINGS: u32 = 4;
+
+/// The outer error is a failed request, and the inner one a fault of the object.
+type Reading<T> = Result<Result<T, ReplicationError>, ReplicationError>;
 
 /// What a check reads besides the index.
 #[derive(Clone, Copy, PartialEq)]
@@ -28,7 +35,7 @@ impl Depth {
 }
 
 impl Archive {
-    /// The fault of an object, if two readings in a row find one.
+    /// The fault of a missing or corrupt object.
     pub(crate) async fn fault(
         &self,
         prefix: Prefix,
@@ -36,11 +43,17 @@ impl Archive {
         depth: Depth,
     ) -> Result<Option<ReplicationError>, ReplicationError> {
         let key = prefix.object(row.name);
-        if self.read_once(&key, row, depth).await?.is_none() {
-            return Ok(None);
+        let index = match self.confirmed(&|| Box::pin(self.read_index(&key, row))).await? {
+            Ok(index) => index,
+            Err(fault) => return Ok(Some(fault)),
+        };
+        let from = if depth == Depth::AllBlocks { row.base } else { row.end - 1 };
+        for blocks in index.blocks_in(&(from..row.end)).chunks(BLOCKS_PER_REQUEST) {
+            if let Err(fault) = self.confirmed(&|| Box::pin(self.read_blocks(&key, blocks.to_vec()))).await? {
+                return Ok(Some(fault));
+            }
         }
-        self.marker().await?;
-        self.read_once(&key, row, depth).await
+        Ok(None)
     }
 
     /// Like `fault`, but requests for this object that keep failing while the archive responds are a fault too.
@@ -83,30 +96,39 @@ impl Archive {
         Ok(())
     }
 
-    async fn read_once(
-        &self,
-        key: &str,
-        row: &Row,
-        depth: Depth,
-    ) -> Result<Option<ReplicationError>, ReplicationError> {
-        let Some(bytes) = self.get_range_if_exists(key, row.index_range()).await? else {
-            return Ok(Some(ReplicationError::Bucket(format!("the object {key} does not exist"))));
-        };
-        let index = match unseal(key, &bytes).and_then(Index::decode) {
-            Ok(index) => index,
-            Err(corrupt) => return Ok(Some(corrupt.of(key))),
-        };
-        let from = if depth == Depth::AllBlocks { row.base } else { row.end - 1 };
-        for blocks in index.blocks_in(&(from..row.end)).chunks(BLOCKS_PER_REQUEST).map(<[_]>::to_vec) {
-            let size: usize = blocks.iter().map(|it| it.bytes).sum();
-            let _memory = self.store.admit_check(size).await;
-            let mut bytes = self.get_range(key, blocks[0].position..blocks[0].position + size as u64).await?;
-            let checked =
-                tasks::spawn_blocking(move || blocks.iter().find_map(|it| it.take(&mut bytes).err()));
-            if let Some(corrupt) = checked.await.map_err(|_| ReplicationError::Stopping)? {
-                return Ok(Some(corrupt.of(key)));
+    /// A fault counts only if all readings find one, and the archive responds before the last.
+    async fn confirmed<'a, T>(&self, read: &(dyn Fn() -> BoxFuture<'a, Reading<T>> + Sync)) -> Reading<T> {
+        let mut failure = None;
+        for failures in 1..READINGS {
+            match read().await {
+                Err(error @ ReplicationError::Bucket(_)) => {
+                    failure = Some(error);
+                    tokio::time::sleep(Duration::from_millis(25 << failures)).await;
+                }
+                Ok(Err(_)) => {}
+                reading => return reading,
             }
         }
-        Ok(None)
+        self.marker().await?;
+        match (read().await?, failure) {
+            (Err(_), Some(failure)) => Err(failure),
+            (reading, _) => Ok(reading),
+        }
+    }
+
+    async fn read_index(&self, key: &str, row: &Row) -> Reading<Index> {
+        Ok(match self.get_range_if_exists(key, row.index_range()).await? {
+            Some(bytes) => unseal(key, &bytes).and_then(Index::decode).map_err(|it| it.of(key)),
+            None => Err(ReplicationError::Bucket(format!("the object {key} does not exist"))),
+        })
+    }
+
+    async fn read_blocks(&self, key: &str, blocks: Vec<Block>) -> Reading<()> {
+        let size: usize = blocks.iter().map(|it| it.bytes).sum();
+        let _memory = self.store.admit_check(size).await;
+        let mut bytes = self.get_range(key, blocks[0].position..blocks[0].position + size as u64).await?;
+        let checked =
+            tasks::spawn_blocking(move || blocks.iter().try_for_each(|it| it.take(&mut bytes).map(drop)));
+        Ok(checked.await.map_err(|_| ReplicationError::Stopping)?.map_err(|it| it.of(key)))
     }
 }

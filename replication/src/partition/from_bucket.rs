@@ -20,6 +20,7 @@ use crate::{
         check::{BLOCKS_PER_REQUEST, Depth},
         manifest::{CutTransaction, Manifest},
         object::headers,
+        retry::retried,
         store::{Archive, Stored},
     },
     metadata::NO_REPLICA,
@@ -47,7 +48,7 @@ impl Partition {
     /// Fills a blank replica from the archive of its own cluster.
     pub(crate) async fn fill_from_own_archive(self: &Arc<Self>) -> Result<(), ReplicationError> {
         let archive = self.archive()?;
-        let stored = archive.repaired_manifest(self.prefix(), self.now_ms()).await?;
+        let stored = retried(&|| Box::pin(archive.repaired_manifest(self.prefix(), self.now_ms()))).await?;
         self.fill_from(&archive, &stored, false).await.map(drop)
     }
 

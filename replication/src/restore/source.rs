@@ -1,8 +1,6 @@
 //! Finds and reads the archive of a restore, and takes it over.
 
-use std::time::Duration;
-
-use futures_util::{StreamExt, TryStreamExt, future::BoxFuture, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::{
     NodeOptions, ReplicationError,
@@ -10,6 +8,7 @@ use crate::{
         CLUSTER, MARKER, Prefix,
         cluster::ClusterBackup,
         document::{Document, Writer},
+        retry::retried,
         store::{Archive, Store, Stored},
     },
     bucket::Condition,
@@ -19,7 +18,6 @@ use crate::{
 
 /// A running cluster uploads its metadata five times as often.
 const SILENCE_MS: i64 = 300_000;
-const ATTEMPTS: u32 = 6;
 
 pub(super) struct Source {
     pub(super) archive: Archive,
@@ -153,17 +151,4 @@ impl Source {
 
 fn overtaken() -> ReplicationError {
     ReplicationError::Rejected("another restore is taking the archive over".to_owned())
-}
-
-async fn retried<'a, T>(
-    attempt: &(dyn Fn() -> BoxFuture<'a, Result<T, ReplicationError>> + Sync),
-) -> Result<T, ReplicationError> {
-    for failures in 1..ATTEMPTS {
-        match attempt().await {
-            Err(ReplicationError::Bucket(_)) => {}
-            result => return result,
-        }
-        tokio::time::sleep(Duration::from_millis(25 << failures)).await;
-    }
-    attempt().await
 }

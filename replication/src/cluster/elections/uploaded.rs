@@ -11,6 +11,7 @@ use crate::{
     archive::{
         Prefix,
         check::Depth,
+        retry::retried,
         store::{Archive, Stored},
     },
     metadata::{MetadataImage, TopicInfo},
@@ -41,11 +42,14 @@ pub(crate) async fn manifests(
         return Ok(found);
     }
     let load = async {
-        let archive = archive?;
+        let archive = &archive?;
         archive.marker().await?;
         for partitions in partitions.chunks(CONCURRENT_FILLS) {
             let prefixes = partitions.iter().map(|&(topic, partition)| Prefix { topic, partition });
-            let loads = Vec::from_iter(prefixes.map(|it| archive.manifest_or_rebuilt(it)));
+            let loads = Vec::from_iter(
+                prefixes
+                    .map(|it| async move { retried(&|| Box::pin(archive.manifest_or_rebuilt(it))).await }),
+            );
             for (key, stored) in partitions.iter().zip(join_all(loads).await) {
                 found.insert(*key, stored?.0);
             }
@@ -80,7 +84,8 @@ impl Behind {
         let Self { topic, partition, local_offsets } = self;
         let checked = async {
             let prefix = Prefix { topic: topic.id, partition: *partition };
-            let Stored { manifest, is_rebuilt, .. } = archive.whole_manifest(prefix).await?;
+            let Stored { manifest, is_rebuilt, .. } =
+                retried(&|| Box::pin(archive.whole_manifest(prefix))).await?;
             let missing = local_offsets.start..manifest.log_start.min(local_offsets.end);
             if is_rebuilt && !missing.is_empty() {
                 let reason =

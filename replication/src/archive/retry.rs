@@ -1,0 +1,22 @@
+//! Retries for the steps of a restore or a recovery, which one failed request must not send back to its start.
+
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+
+use crate::ReplicationError;
+
+const ATTEMPTS: u32 = 6;
+
+pub(crate) async fn retried<'a, T>(
+    attempt: &(dyn Fn() -> BoxFuture<'a, Result<T, ReplicationError>> + Sync),
+) -> Result<T, ReplicationError> {
+    for failures in 1..ATTEMPTS {
+        match attempt().await {
+            Err(ReplicationError::Bucket(_)) => {}
+            result => return result,
+        }
+        tokio::time::sleep(Duration::from_millis(25 << failures)).await;
+    }
+    attempt().await
+}
