@@ -109,7 +109,13 @@ impl History {
         });
         let created = cluster.elected().await.create_topics(topics.collect(), false).await;
         cluster.topics = created.into_iter().map(|topic| (*topic.unwrap()).clone()).collect();
-        Self { workload: Workload::new(&cluster), cluster, backup: None, crashed_tasks: 0, tiering }
+        Self {
+            workload: Workload::new(&cluster, tiering.is_some()),
+            cluster,
+            backup: None,
+            crashed_tasks: 0,
+            tiering,
+        }
     }
 }
 
@@ -243,7 +249,7 @@ fn bugs_on_rare_paths_are_found() {
 #[ignore = ".ci/run long"]
 fn bugs_of_tiered_storage_are_found() {
     find_bugs(
-        [(Bug::ReleaseBeforeUpload, 0), (Bug::ManifestWithoutCondition, 1), (Bug::HolesIgnored, 19)],
+        [(Bug::ReleaseBeforeUpload, 0), (Bug::ManifestWithoutCondition, 1), (Bug::HolesIgnored, 21)],
         history_with_bucket,
     );
 }

@@ -6,7 +6,7 @@ use log_store::{Marker, RecordBatch, producer_state::Producer};
 
 use super::{
     COMPACTED, History, images,
-    workload::{FIRST_DELETED_KEY, Model, Record, SCRATCH},
+    workload::{KEPT_KEYS, Model, Record, SCRATCH},
 };
 use crate::{Offsets, Partition, Waiting, lock, partition::Health, tests::batches_of};
 
@@ -183,8 +183,7 @@ pub(super) fn check_visible(
     }
     let latest = BTreeMap::from_iter(visible.iter().map(|(offset, record)| (record.key, *offset)));
     for (offset, (record, is_committed)) in model.acknowledged[topic].range(range) {
-        let is_superseded =
-            latest.get(&record.key).map_or(record.key >= FIRST_DELETED_KEY, |last| last > offset);
+        let is_superseded = latest.get(&record.key).map_or(record.key >= KEPT_KEYS, |last| last > offset);
         let is_right = match visible.get(offset) {
             Some(found) => *is_committed && found == record,
             None => !is_committed || topic == COMPACTED && is_superseded,

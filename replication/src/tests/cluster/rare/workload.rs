@@ -10,7 +10,11 @@ use log_store::{
     Marker, RecordBatch,
     batch::{BatchBuilder, TRANSACTIONAL_BIT},
 };
-use tokio::{sync::oneshot, task::JoinHandle, time::timeout};
+use tokio::{
+    sync::oneshot,
+    task::JoinHandle,
+    time::{Instant, timeout},
+};
 use uuid::Uuid;
 
 use super::{
@@ -25,7 +29,8 @@ use crate::{
 };
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// The keys from this one on get tombstones.
+/// The keys below this one get no tombstones.
+pub(super) const KEPT_KEYS: u8 = 100;
 pub(super) const FIRST_DELETED_KEY: u8 = 250;
 /// The prefix of the topics that are created and deleted over and over.
 pub(super) const SCRATCH: &str = "scratch";
@@ -63,6 +68,8 @@ pub(super) struct Workload {
     network: Arc<Network>,
     nodes: Arc<Mutex<BTreeMap<i32, Weak<Node>>>>,
     topics: Vec<Uuid>,
+    /// If set, other keys get the tombstones each second, so that no later record hides a lost one.
+    rotates_keys_since: Option<Instant>,
     pub(super) model: Mutex<Model>,
 }
 
@@ -74,13 +81,19 @@ struct Producer {
 }
 
 impl Workload {
-    pub(super) fn new(cluster: &Cluster) -> Arc<Self> {
+    pub(super) fn new(cluster: &Cluster, rotates_keys: bool) -> Arc<Self> {
         Arc::new(Self {
             network: Arc::clone(&cluster.network),
             nodes: Arc::clone(&cluster.running),
             topics: cluster.topics.iter().map(|topic| topic.id).collect(),
+            rotates_keys_since: rotates_keys.then(Instant::now),
             model: Mutex::default(),
         })
+    }
+
+    fn first_deleted_key(&self) -> u8 {
+        let seconds = self.rotates_keys_since.map_or(0, |it| it.elapsed().as_secs());
+        FIRST_DELETED_KEY - (seconds % u64::from(FIRST_DELETED_KEY - KEPT_KEYS)) as u8
     }
 
     pub(super) fn start(self: &Arc<Self>, seed: u64) -> Vec<JoinHandle<()>> {
@@ -155,7 +168,9 @@ impl Workload {
         let losses = lock(&self.model).losses;
         let mut written = Vec::new();
         for _ in 0..=chance.below(2) {
-            let burst = (0..=chance.below(5)).map(|_| producer.next_batch(chance)).collect();
+            let burst = (0..=chance.below(5))
+                .map(|_| producer.next_batch(self.first_deleted_key(), chance))
+                .collect();
             written.extend(self.send(producer, burst).await?);
             sleep_ms(chance.below(300)).await;
         }
@@ -293,19 +308,19 @@ impl Workload {
 }
 
 impl Producer {
-    fn next_batch(&mut self, chance: &mut SeededRng) -> (RecordBatch, Vec<Record>) {
+    fn next_batch(&mut self, first_deleted_key: u8, chance: &mut SeededRng) -> (RecordBatch, Vec<Record>) {
         let attributes = if self.is_transactional { TRANSACTIONAL_BIT } else { 0 };
         let mut batch = BatchBuilder::default().producer(self.id, 0, self.sequence).attributes(attributes);
         let mut records = Vec::new();
         // Transactions soon overwrite each other, so that compaction can remove their markers.
-        let keys = if self.is_transactional { 6 } else { 100 };
+        let keys = if self.is_transactional { 6 } else { KEPT_KEYS.into() };
         for _ in 0..=chance.below(3) {
             let key = match chance.one_in(15) {
-                true => FIRST_DELETED_KEY + chance.below(4) as u8,
+                true => first_deleted_key + chance.below(4) as u8,
                 false => chance.below(keys) as u8,
             };
-            let value = (key < FIRST_DELETED_KEY || chance.one_in(2))
-                .then(|| format!("{}:{}", self.id, self.sequence));
+            let value =
+                (key < KEPT_KEYS || chance.one_in(2)).then(|| format!("{}:{}", self.id, self.sequence));
             batch.append(0, Some(&[key]), value.as_ref().map(String::as_bytes), &[]);
             records.push(Record { key, value });
             self.sequence += 1;
