@@ -181,6 +181,11 @@ impl Handle {
         manifest.may_be_released = self.partition.has_released() || self.partition.log().config().releases();
         manifest.epochs = self.partition.epochs_in(manifest.log_start..manifest.end);
         let offsets = self.offsets()?;
+        // The log forgets the leader epochs of deleted records, so a restore must not bring those back.
+        let lacks_epochs = manifest.epochs.first().map_or(manifest.end, |it| it.1) > manifest.log_start;
+        if lacks_epochs && manifest.may_be_released {
+            manifest.trim_to(offsets.log_start, self.partition.now_ms());
+        }
         let has_released = manifest.log_start <= offsets.log_start && offsets.local_start <= manifest.end;
         assert!(
             manifest.is_contiguous() && (has_released || offsets.log_start == offsets.local_start),
