@@ -19,7 +19,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::Instant;
+use tokio::{sync::MutexGuard, time::Instant};
 
 pub(super) use self::schedule::Round;
 use self::session::Session;
@@ -98,8 +98,19 @@ impl Handle {
         if !self.resources.concerns(&self.partition) {
             return Err(ReplicationError::Bucket(format!("{:?} is not uploaded", self.partition)));
         }
-        let mut session = self.session.lock().await;
+        let mut session = self.lock_session().await?;
         self.run(&mut session, Round { flushed_upto: Some(upto), ..Round::new(&self.resources) }).await
+    }
+
+    /// A release holds the session until it is committed, so without a majority a command would wait for ever.
+    async fn lock_session(&self) -> Result<MutexGuard<'_, Option<Session>>, ReplicationError> {
+        let mut locked = std::pin::pin!(self.session.lock());
+        loop {
+            match tokio::time::timeout(5 * super::TICK, &mut locked).await {
+                Ok(session) => return Ok(session),
+                Err(_) => self.partition.confirm_leadership().await?,
+            }
+        }
     }
 
     /// Does what is due. Returns the uploaded end.

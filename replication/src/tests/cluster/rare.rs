@@ -239,6 +239,13 @@ fn more_seeds_with_a_bucket() {
     simulate_with_marks(8..40, "a_faulty_bucket_loses_nothing", history_with_bucket, true);
 }
 
+/// Seed 89 restores a manifest that a trim has overtaken. The others reset one while a release waits for a majority.
+#[test]
+#[ignore = ".ci/run long"]
+fn rare_seeds_with_a_bucket() {
+    simulate_all([44, 89, 339, 1504].into_iter(), "a_faulty_bucket_loses_nothing", history_with_bucket);
+}
+
 #[test]
 #[ignore = ".ci/run long"]
 fn bugs_on_rare_paths_are_found() {

@@ -21,7 +21,7 @@ impl Handle {
         from: i64,
         reads_records: bool,
     ) -> Result<Verification, ReplicationError> {
-        let mut slot = self.session.lock().await;
+        let mut slot = self.lock_session().await?;
         let begun = Instant::now();
         let (mut session, conflict) = self.inspect().await?;
         let may_write = session.writer.is_some() && conflict.is_none();
@@ -63,7 +63,7 @@ impl Handle {
     /// Keeps the objects with released records, and discards the others. The local log is then uploaded again.
     pub(in crate::tier) async fn reset(&self, preview: bool) -> Result<Option<Reset>, ReplicationError> {
         let writer = self.resources.writer(self.epoch)?;
-        let mut slot = self.session.lock().await;
+        let mut slot = self.lock_session().await?;
         let (mut session, Some(reason)) = self.inspect().await? else { return Ok(None) };
         let prefix = self.partition.prefix();
         let names = session.archive.objects(prefix).await?;
