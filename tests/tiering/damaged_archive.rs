@@ -71,6 +71,18 @@ fn recover_keeps_a_survivor_whose_replacement_is_corrupt() {
 
 #[test]
 #[ignore = ".ci/run long"]
+fn recover_does_not_read_the_objects_of_released_records() {
+    let mut tiered = Tiered::one_node(&[]);
+    tiered.create_released("t", 10, 10);
+    tiered.wait_until_first_segment_is_deleted(0, "t");
+    let released = tiered.objects("t");
+    let recover = fall_behind(&mut tiered, &[]);
+    released.iter().for_each(|it| fs::write(it, "corrupt").unwrap());
+    assert_eq!(row(&offline(&tiered), &recover, "t")["end_offset"], 11);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
 fn recover_stores_a_rebuilt_manifest() {
     for is_missing in [true, false] {
         let (mut tiered, object) = with_topic("delete");
@@ -188,7 +200,7 @@ fn recover_keeps_a_survivor_with_records_that_a_rebuilt_manifest_lacks() {
     let recover = fall_behind(&mut tiered, &[]);
     fs::remove_file(object.with_file_name("manifest")).unwrap();
     fs::remove_file(object).unwrap();
-    fails(&offline(&tiered), &recover, 1, "only the survivor has the offsets 0..1");
+    fails(&offline(&tiered), &recover, 1, "no objects are found for the offsets 0..1");
     tiered.start_all();
     assert_eq!(tiered.read("t").listing(), "0:1");
 }

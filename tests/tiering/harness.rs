@@ -17,7 +17,7 @@ use crate::{
         cluster::{Cluster, StopMode},
         peer,
         ports::free_addresses,
-        wait::{poll, wait_for},
+        wait::{eventually, poll, wait_for},
         wire::Wire,
     },
 };
@@ -147,6 +147,11 @@ impl Tiered {
 impl Tiered {
     pub(super) fn url(&self) -> String {
         format!("file://{}", self.bucket.display())
+    }
+
+    pub(super) fn wait_until_first_segment_is_deleted(&self, at: usize, topic: &str) {
+        let first = self.data(at).join(format!("{topic}-0/{:020}.log", 0));
+        eventually("the first segment is deleted", || !first.exists());
     }
 
     pub(super) fn begin_outage(&self) {

@@ -210,6 +210,32 @@ fn an_unclean_election_checks_the_objects_and_stores_a_rebuilt_manifest() {
 
 #[test]
 #[ignore = ".ci/run long"]
+fn an_unclean_election_without_a_manifest_waits_for_a_released_object() {
+    let mut tiered = five_nodes();
+    place(&tiered, "t", RELEASING, "3,4,5");
+    eventually("node 3 leads", || tiered.leader_at("t") == 2);
+    tiered.append("t", 0..10, 10);
+    tiered.wait_until_released("t", 10);
+    tiered.wait_until_first_segment_is_deleted(2, "t");
+    let released = tiered.objects("t").remove(0);
+    tiered.stop(2, StopMode::Stopped);
+    tiered.append("t", 10..20, 10);
+    tiered.ok("tier flush");
+    (3..5).for_each(|at| tiered.stop(at, StopMode::Killed));
+    let site = start_node(&mut tiered, 2);
+    eventually("an election is possible", || site.run("cluster recover t --dry-run").success);
+
+    let aside = tiered.folder.path().join("aside");
+    fs::remove_file(released.with_file_name("manifest")).unwrap();
+    fs::rename(&released, &aside).unwrap();
+    fails(&site, "cluster recover t --yes", 1, "no objects are found for the offsets 0..10");
+    fs::rename(aside, released).unwrap();
+    site.ok("cluster recover t --yes");
+    assert_eq!(site.read("t").records().len(), 20);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
 fn an_unclean_election_needs_the_bucket_unless_it_is_ignored() {
     let (tiered, site) = lose_two_of_five();
     tiered.begin_outage();
@@ -258,8 +284,7 @@ fn a_repair_keeps_the_released_records_of_a_topic_that_has_become_compacted() {
     tiered.create_released("t", 20, 10);
     tiered.ok("topic config set t local.retention.ms=-2");
     tiered.append("t", 20..25, 10);
-    let first_segment = tiered.data(0).join(format!("t-0/{:020}.log", 0));
-    eventually("the released segment is deleted", || !first_segment.exists());
+    tiered.wait_until_first_segment_is_deleted(0, "t");
     tiered.arguments.push("--set=log.cleanup.policy=compact".to_owned());
     tiered.restart();
     tiered.ok("topic config set t cleanup.policy=compact");
@@ -271,21 +296,28 @@ fn a_repair_keeps_the_released_records_of_a_topic_that_has_become_compacted() {
 
 #[test]
 #[ignore = ".ci/run long"]
-fn a_repair_does_not_revive_the_deleted_records_of_a_compacted_topic() {
+fn a_repair_keeps_what_the_bucket_has_of_a_compacted_topic() {
     let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
-    tiered.ok("topic create t -p 1 -c cleanup.policy=compact,delete");
-    tiered.write("t", "a=1");
-    tiered.ok("tier flush");
-    tiered.ok("topic trim t --before end --yes");
-    let first_segment = tiered.data(0).join(format!("t-0/{:020}.log", 0));
-    eventually("the segment is deleted", || !first_segment.exists());
-    tiered.write("t", "b=2");
+    for topic in ["trimmed", "unknown"] {
+        tiered.ok(&format!("topic create {topic} -p 1 -c cleanup.policy=compact,delete"));
+        tiered.write(topic, "a=1");
+        tiered.ok("tier flush");
+        tiered.ok(&format!("topic trim {topic} --before end --yes"));
+        tiered.wait_until_first_segment_is_deleted(0, topic);
+        tiered.write(topic, "b=2");
+    }
     tiered.stop(0, StopMode::Stopped);
     repair_without_checkpoint(&tiered);
     tiered.start_all();
     tiered.ok("tier flush");
-    assert_eq!(tiered.read("t").listing(), "1:2");
-    wait_for_state(&tiered, "t", "backup");
+    assert_eq!(tiered.read("trimmed").listing(), "1:2");
+    wait_for_state(&tiered, "trimmed", "backup");
+
+    // The last trim was not uploaded, so its segment may as well have been lost. The operator decides.
+    assert_eq!(tiered.read("unknown").listing(), "0:1 1:2");
+    wait_for_state(&tiered, "unknown", "failing");
+    tiered.ok("topic trim unknown --before 1 --yes");
+    wait_for_state(&tiered, "unknown", "backup");
 }
 
 #[test]

@@ -138,7 +138,7 @@ impl Partition {
         (marks.applied, marks.membership.clone())
     }
 
-    /// The last applied entry and the log start, for the checkpoint.
+    /// The last applied entry and the log start, as a checkpoint stores them.
     pub(crate) fn checkpoint_marks(&self) -> (Option<LogId>, i64) {
         let marks = lock(&self.marks);
         (marks.applied, marks.log_start())

@@ -42,7 +42,10 @@ impl Uploaded {
         let defaults = unopened.replicas.log_defaults(&image);
         let states = unopened.groups.iter().map(|it| &it.state);
         let ends: HashMap<_, _> = states
-            .map(|it| ((it.topic_id, it.partition), (it.end.last, it.log_start..it.end.next_offset)))
+            .map(|it| {
+                let local_start = it.log_start.max(it.floor.map_or(0, |(_, offset)| offset));
+                ((it.topic_id, it.partition), (it.end.last, it.log_start, local_start..it.end.next_offset))
+            })
             .collect();
         Box::pin(async move {
             if !image.owns_archive() {
@@ -58,13 +61,18 @@ impl Uploaded {
             let manifests = manifests(&image, Ok(archive.clone()), &all).await?;
             let mut behind = Vec::new();
             for key in &all {
-                let (last, local_offsets) = ends.get(key).cloned().unwrap_or_default();
+                let (last, log_start, local_offsets) = ends.get(key).cloned().unwrap_or_default();
                 let topic = &image.topics_by_id[&key.0];
                 // With a replica on another survivor, a later election decides.
                 let is_shared =
                     survivors.iter().any(|node| *node != own && topic.replica(key.1, *node).is_some());
                 if !is_shared && is_bucket_ahead(&manifests[key], last, local_offsets.end) {
-                    behind.push(Behind { topic: Arc::clone(topic), partition: key.1, local_offsets });
+                    behind.push(Behind {
+                        topic: Arc::clone(topic),
+                        partition: key.1,
+                        log_start,
+                        local_offsets,
+                    });
                 }
             }
             for checked in check_all(&behind, &archive, &defaults, is_preview).await {

@@ -9,7 +9,8 @@
 //!
 //! The bucket of tiered storage is a candidate too. If it has records that the best replica lacks, that node gets a new
 //! replica, which is filled from the bucket. In `LeadAlone`, its ID has the highest bit set. In `LogEnds`, that bit asks
-//! for the local start offset instead of the end offset. An older node knows no such replica, and leaves it out.
+//! for the local start offset instead of the end offset, and the next bit for the log start offset. An older node knows
+//! no such replica, and leaves it out.
 //!
 //! ```text
 //!  LogEnds     { u64 replica }  ->  { u64 replica | u64 term | u64 index + 1 | i64 end offset | u8 corrupt | u32 sets { u32 voters { u64 } } }
@@ -56,6 +57,7 @@ use crate::{
 const LEAD_TIMEOUT: Duration = Duration::from_secs(60);
 const FROM_BUCKET: u64 = 1 << 63;
 const LOCAL_START: u64 = 1 << 63;
+const LOG_START: u64 = 1 << 62;
 
 /// Each partition's manifest, or why the bucket cannot be a candidate.
 type Uploaded = HashMap<(Uuid, i32), Result<Stored, ReplicationError>>;
@@ -248,7 +250,8 @@ impl UncleanElections {
     pub(crate) fn log_ends(&self, mut replicas: Bytes) -> Bytes {
         let mut out = BytesMut::new();
         while let Ok(replica) = replicas.try_get_u64().map(ReplicaId) {
-            let named = self.context.replicas.by_replica(ReplicaId(replica.0 & !LOCAL_START));
+            let asked = replica.0 & (LOCAL_START | LOG_START);
+            let named = self.context.replicas.by_replica(ReplicaId(replica.0 & !asked));
             let Some(partition) = named.filter(|it| it.is_online()) else {
                 continue;
             };
@@ -259,7 +262,11 @@ impl UncleanElections {
                 // It will lead. Another election would start its download again.
                 voter_sets = vec![BTreeSet::from([replica.0])];
             }
-            let offset = if replica.0 & LOCAL_START == 0 { log.next_offset() } else { log.log_start() };
+            let offset = match asked {
+                LOCAL_START => log.log_start(),
+                LOG_START => partition.checkpoint_marks().1,
+                _ => log.next_offset(),
+            };
             put_log_end(
                 &mut out,
                 replica,
@@ -414,9 +421,10 @@ impl UncleanElections {
         };
         let requested = partitions.iter().flatten().flat_map(|(topic, index)| placed(topic, *index));
         let mut requested: Vec<_> = requested.filter(|(node, _)| self.membership.is_alive(*node)).collect();
-        let start_of = |replica: ReplicaId| ReplicaId(replica.0 | LOCAL_START);
         if !uploaded.is_empty() {
-            requested.extend(requested.clone().into_iter().map(|(node, it)| (node, start_of(it))));
+            for (node, replica) in requested.clone() {
+                requested.extend([LOCAL_START, LOG_START].map(|bit| (node, ReplicaId(replica.0 | bit))));
+            }
         }
         let (mut ends, mut responding) = (HashMap::new(), BTreeSet::new());
         for (node, response) in
@@ -460,12 +468,14 @@ impl UncleanElections {
             let own_end = if end.voter_sets.is_empty() { 0 } else { end.offset };
             let ahead = uploaded.filter(|it| is_bucket_ahead(it, end.last, own_end));
             if ahead.is_some() {
-                let local_offsets = ends.get(&start_of(winner)).map_or(0, |it| it.offset)..own_end;
+                let reported = |bit| ends.get(&ReplicaId(winner.0 | bit)).map_or(0, |it| it.offset);
+                let log_start = reported(LOG_START);
+                let local_offsets = reported(LOCAL_START)..own_end;
                 if checked.is_some_and(|it| it.get(&(topic.id, index)) != Some(&local_offsets)) {
                     let reason = "its replicas changed while the bucket was checked: try again";
                     return Err(NotElected::Unavailable(reason.to_owned()));
                 }
-                behind.push(Behind { topic: Arc::clone(topic), partition: index, local_offsets });
+                behind.push(Behind { topic: Arc::clone(topic), partition: index, log_start, local_offsets });
             }
             if chosen_replicas.insert(winner) {
                 plan.keep_only(topic, index, winner, |replica| ends.contains_key(&replica));

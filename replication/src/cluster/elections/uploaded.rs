@@ -69,6 +69,7 @@ pub(crate) fn unknown_bucket(error: ReplicationError) -> ReplicationError {
 pub(crate) struct Behind {
     pub(crate) topic: Arc<TopicInfo>,
     pub(crate) partition: i32,
+    pub(crate) log_start: i64,
     pub(crate) local_offsets: Range<i64>,
 }
 
@@ -81,15 +82,16 @@ impl Behind {
         defaults: &LogConfig,
         is_preview: bool,
     ) -> Result<(), ReplicationError> {
-        let Self { topic, partition, local_offsets } = self;
+        let Self { topic, partition, log_start, local_offsets } = self;
         let checked = async {
             let prefix = Prefix { topic: topic.id, partition: *partition };
             let Stored { manifest, is_rebuilt, .. } =
                 retried(&|| Box::pin(archive.whole_manifest(prefix))).await?;
-            let missing = local_offsets.start..manifest.log_start.min(local_offsets.end);
+            // A stored manifest would declare these deleted, and their objects could not be brought back.
+            let missing = *log_start..manifest.log_start.min(local_offsets.end);
             if is_rebuilt && !missing.is_empty() {
                 let reason =
-                    format!("its manifest is lost, and only the survivor has the offsets {missing:?}");
+                    format!("its manifest is lost, and no objects are found for the offsets {missing:?}");
                 return Err(ReplicationError::Bucket(reason));
             }
             let is_downloaded = *topic.name == *archive.store.options.group_topic

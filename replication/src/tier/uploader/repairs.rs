@@ -118,14 +118,17 @@ impl Handle {
         let manifest = Arc::clone(&session.stored.manifest);
         let prefix = self.partition.prefix();
         let depth = session.archive.release_depth();
+        let part = |row: &Row| Row { base: row.base.max(range.start), end: row.end.min(range.end), ..*row };
+        let mut intact = HashSet::new();
         for row in manifest.rows_in(range.clone()) {
-            let part = Row { base: row.base.max(range.start), end: row.end.min(range.end), ..*row };
-            if session.archive.fault_or_failure(prefix, &part, depth).await?.is_some() {
-                self.upload_again(session, row).await?;
-                let replacements = session.stored.manifest.rows_in(part.base..part.end);
-                session.archive.require_intact(prefix, replacements, depth).await?;
+            match session.archive.fault_or_failure(prefix, &part(row), depth).await? {
+                Some(_) => _ = self.upload_again(session, row).await?,
+                None => _ = intact.insert(row.name.random),
             }
         }
-        Ok(())
+        // The repair of a compacted log replaces the intact objects too.
+        let rows = session.stored.manifest.rows_in(range.clone()).iter();
+        let unchecked = Vec::from_iter(rows.filter(|row| !intact.contains(&row.name.random)).map(part));
+        session.archive.require_intact(prefix, &unchecked, depth).await
     }
 }

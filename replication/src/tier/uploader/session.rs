@@ -9,7 +9,7 @@ use super::{Handle, Round};
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
-    Offsets, ReplicationError,
+    ReplicationError,
     archive::{
         document::{Document, Writer},
         manifest::{Manifest, comparable_crc},
@@ -66,12 +66,7 @@ impl Session {
 
 impl Handle {
     pub(super) async fn load(&self) -> Result<Session, ReplicationError> {
-        let (mut session, mut conflict) = self.inspect().await?;
-        let offsets = self.offsets()?;
-        if self.is_mistaken_for_released(&session.stored, offsets) {
-            self.partition.trim_unguarded(offsets.local_start).await?;
-            conflict = self.conflict(&session).await?;
-        }
+        let (mut session, conflict) = self.inspect().await?;
         // If the manifest is lost, the objects can still be read with the one in memory.
         if session.stored.manifest.end > 0 || !self.partition.has_released() {
             self.publish(&session.stored.manifest).await?;
@@ -81,7 +76,7 @@ impl Handle {
             coverage::mark("a manifest conflicts with the log");
             return Err(ReplicationError::Bucket(format!("{reason}. See 'alluvium tier reset'")));
         }
-        // A clone, or the winner of an unclean election, has not seen the trim that deleted these records.
+        // A clone, a repaired log or the winner of an unclean election has not seen the trim that deleted these records.
         let offsets = self.offsets()?;
         let deleted_to = session.stored.manifest.log_start.min(offsets.local_start);
         if deleted_to > offsets.log_start {
@@ -98,15 +93,6 @@ impl Handle {
             }
         }
         Ok(session)
-    }
-
-    /// A repair without a checkpoint cannot tell deleted records from released ones, and knows no leader epoch for them.
-    fn is_mistaken_for_released(&self, stored: &Stored, offsets: Offsets) -> bool {
-        offsets.log_start < offsets.local_start
-            && self.partition.epoch_at(offsets.log_start).is_none()
-            && self.partition.log().config().cleanup_policy.compact
-            && stored.manifest.end > 0
-            && !stored.manifest.may_be_released
     }
 
     /// Loads the manifest, and says why this leader must not continue it. A corrupt one counts as empty.
@@ -183,7 +169,7 @@ impl Handle {
         let offsets = self.offsets()?;
         // The log forgets the leader epochs of deleted records, so a restore must not bring those back.
         let lacks_epochs = manifest.epochs.first().map_or(manifest.end, |it| it.1) > manifest.log_start;
-        if lacks_epochs && manifest.may_be_released {
+        if lacks_epochs && manifest.may_be_released && !self.partition.is_internal() {
             manifest.trim_to(offsets.log_start, self.partition.now_ms());
         }
         let has_released = manifest.log_start <= offsets.log_start && offsets.local_start <= manifest.end;
