@@ -75,6 +75,7 @@ fn a_client_that_never_reads_is_not_read_from() {
 /// A 1 MB request lists many partitions of an unknown topic with a long name. Neither the response nor a fetch session
 /// may copy the name per partition.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn a_long_name_of_many_partitions_costs_little_memory() {
     let broker = Broker::ephemeral();
     assert_still_serving(&broker);

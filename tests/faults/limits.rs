@@ -14,6 +14,7 @@ use crate::support::{
 /// User topics must leave enough file descriptors for the lazily created offsets topic. Tested at the usual default
 /// limit and at a quarter of it.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn descriptors_are_reserved_for_the_offsets_topic() {
     for (descriptors, partitions) in [(1_024, 10), (256, 2)] {
         let broker = Broker::ephemeral_with_descriptors(descriptors, &[]);

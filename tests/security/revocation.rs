@@ -240,6 +240,7 @@ const ROUNDS: usize = 7;
 const EFFECTS: &[&[Effect]] = &[forwarding::EFFECTS, consumers::EFFECTS];
 
 #[test]
+#[ignore = ".ci/run cluster"]
 fn each_effect_ends_with_a_permission() {
     let (_broker, target) = start();
     check_all(&target, EFFECTS, seed() as usize % ROUNDS);

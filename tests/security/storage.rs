@@ -94,6 +94,7 @@ fn replies_that_are_consumed_never_reach_the_cap() {
 }
 
 #[test]
+#[ignore = ".ci/run cluster"]
 fn persistent_sessions_are_capped_and_still_resume() {
     let (broker, _) = start(&[MQTT, ONE_MIB]);
     assert_eq!(subscribe(&broker, &device("u1", "a"), 900), 900);

@@ -240,11 +240,13 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(500))]
 
         #[test]
+        #[ignore = ".ci/run cluster"]
         fn decisions_are_those_of_a_model(steps in prop::collection::vec(any::<u64>(), 1000)) {
             follows_the_model(steps, false)?;
         }
 
         #[test]
+        #[ignore = ".ci/run cluster"]
         fn decisions_are_those_of_a_model_with_open_access(steps in prop::collection::vec(any::<u64>(), 1000)) {
             follows_the_model(steps, true)?;
         }

@@ -134,6 +134,7 @@ proptest! {
     /// Injects failovers and partly persisted updates. No record may be lost, delivered early, or locked by two
     /// consumers. Once a record's completion is persisted, the record must not be redelivered.
     #[test]
+    #[ignore = ".ci/run cluster"]
     fn no_record_is_lost_or_has_two_owners(spread in 1..900_i64, lookahead in 1..3000_usize, steps in vec((0..12, 0..3_usize, 1..400_usize), 0..80)) {
         let policy = Policy { backoff_ms: 10, lookahead: if spread % 2 == 0 { lookahead / 10 + 1 } else { lookahead }, reads_backlog: spread % 2 == 0, ..POLICY };
         let mut world = World::new(policy, 2500, |offset| (offset * 7919 % spread, (offset % 7 / 6) as u8));

@@ -559,6 +559,7 @@ fn missing_truncated_and_corrupt_indexes_are_rebuilt() {
 }
 
 #[test]
+#[ignore = ".ci/run cluster"]
 fn every_flipped_byte_of_a_segment_is_found() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), LogConfig::default());

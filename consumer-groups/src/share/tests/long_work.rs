@@ -116,6 +116,7 @@ proptest! {
 
     /// A record is delivered only when all earlier records of its key are finished, and all are delivered in the end.
     #[test]
+    #[ignore = ".ci/run cluster"]
     fn records_of_a_key_are_delivered_in_order(
         keys in 20..200_u64,
         lookahead in 1..3000_usize,
@@ -208,6 +209,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
     #[test]
+    #[ignore = ".ci/run cluster"]
     fn runs_keep_their_order_and_one_owner(steps in vec((0..6, 1..12_usize), 0..150)) {
         let (mut world, mut unfinished) = (fifo_world(1100), std::collections::BTreeSet::from_iter(0..1100));
         let mut held = Vec::<(String, i64)>::new();

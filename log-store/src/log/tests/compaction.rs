@@ -325,6 +325,7 @@ fn copy(steps: Vec<(Vec<(u8, bool)>, u8)>) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(150))]
     #[test]
+    #[ignore = ".ci/run cluster"]
     fn a_replica_gets_a_compacted_log_from_several_others(
         steps in proptest::collection::vec((proptest::collection::vec((0..6_u8, Just(true)), 1..5), any::<u8>()), 5..60),
     ) {
