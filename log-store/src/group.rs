@@ -55,6 +55,11 @@ pub struct GroupState {
 }
 
 impl GroupState {
+    /// The first offset that the segments must have. The records before it are deleted or released.
+    pub fn local_start(&self) -> i64 {
+        self.log_start.max(self.floor.map_or(0, |(_, offset)| offset))
+    }
+
     /// A replica that was just created: an empty log that begins at offset 0.
     pub fn new(replica: ReplicaId, topic_id: Uuid, topic: String, partition: i32) -> Self {
         Self {

@@ -115,7 +115,7 @@ pub fn rebuild_topic_records(replicas: &[GroupState], node: i32, now_ms: i64) ->
 fn released_before(state: &GroupState, named: &GroupState, local_start: i64) -> Option<Released> {
     let released_in = |it: &GroupState| SnapshotContents::decode(&it.snapshot).ok()??.released;
     // The state may be older than the first release.
-    let log_start = state.log_start.max(state.floor.map_or(0, |(_, offset)| offset));
+    let log_start = state.local_start();
     let mut released = released_in(state).or_else(|| Some(Released { log_start, ..released_in(named)? }))?;
     for control in &state.controls {
         if let Ok(Payload::Trim { log_start }) = Payload::decode_control(&control.payload) {

@@ -318,7 +318,7 @@ fn examine_partition(
     };
     let end = (state.end.segment, state.end.position, state.end.next_offset);
     let end = held.map_or(end, |held| end.min(*held));
-    let start = state.log_start.max(state.floor.map_or(0, |(_, offset)| offset));
+    let start = state.local_start();
     found.lost = scan.lost(start, end.2);
     for corruption in &scan.corruptions {
         if (corruption.file, corruption.position) < (end.0, end.1) {

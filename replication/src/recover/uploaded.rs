@@ -43,8 +43,10 @@ impl Uploaded {
         let states = unopened.groups.iter().map(|it| &it.state);
         let ends: HashMap<_, _> = states
             .map(|it| {
-                let local_start = it.log_start.max(it.floor.map_or(0, |(_, offset)| offset));
-                ((it.topic_id, it.partition), (it.end.last, it.log_start, local_start..it.end.next_offset))
+                (
+                    (it.topic_id, it.partition),
+                    (it.end.last, it.log_start, it.local_start()..it.end.next_offset),
+                )
             })
             .collect();
         Box::pin(async move {
