@@ -169,6 +169,7 @@ fn clients_cannot_change_the_registrys_topic() {
 }
 
 #[test]
+#[ignore = ".ci/run timing"]
 fn a_schema_opens_nothing_and_takes_bounded_memory() {
     let (broker, listener) = (start(), TcpListener::bind("127.0.0.1:0").expect("a port"));
     listener.set_nonblocking(true).expect("a socket");
