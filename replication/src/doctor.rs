@@ -128,6 +128,11 @@ fn released_before(state: &GroupState, named: &GroupState, local_start: i64) -> 
     (released.log_start < local_start).then_some(released)
 }
 
+/// The log start offset of a replica that is not open. Released records count.
+pub(crate) fn log_start_of(state: &GroupState) -> i64 {
+    released_before(state, state, state.local_start()).map_or(state.log_start, |it| it.log_start)
+}
+
 /// Builds a Raft snapshot at `log_id` and `next_offset` with this replica as the only voter. `named` is its state
 /// from [`replicas_of`].
 pub fn single_voter_snapshot(

@@ -372,9 +372,7 @@ async fn take_over_cluster(
         let mut kept = (**topic).clone();
         let mut outcomes = drop_lost(&mut kept, survivors, own, &mut next_replica);
         for (index, outcome) in (0..).zip(&mut outcomes) {
-            if let Some(stored) = uploaded.manifests.get(&(topic.id, index))
-                && replace_if_behind(context, &mut kept, index, stored, &mut next_replica)
-            {
+            if replace_if_behind(context, &mut kept, index, uploaded, &mut next_replica) {
                 *outcome = Outcome::FromBucket;
             }
         }

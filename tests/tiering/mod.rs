@@ -11,6 +11,7 @@ mod operator;
 mod outages;
 mod readers;
 mod recovery;
+mod repair;
 mod restore;
 mod s3;
 mod s3_minio;

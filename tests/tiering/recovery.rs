@@ -5,8 +5,8 @@ use std::fs;
 use serde_json::json;
 
 use super::{
-    harness::{RELEASING, Tiered, entries},
-    operator::{MANUAL_UPLOADS, fails, files, offline, row, start_clone, wait_for_state},
+    harness::{RELEASING, Tiered},
+    operator::{fails, files, offline, row, start_clone, wait_for_state},
 };
 use crate::{
     mirrors::site::Site,
@@ -265,88 +265,4 @@ fn recover_takes_later_topics_and_settings_from_the_bucket() {
     for topic in ["late", "kept"] {
         assert_eq!([&site, &*clone].map(|it| it.read(topic).records().len()), [20; 2], "{topic}");
     }
-}
-
-fn repair_without_checkpoint(tiered: &Tiered) {
-    let data = tiered.data(0);
-    for path in entries(&data) {
-        if path.file_name().is_some_and(|it| it.to_string_lossy().starts_with("checkpoint")) {
-            fs::remove_file(path).expect("removing a checkpoint");
-        }
-    }
-    offline(tiered).ok(&format!("doctor --data-dir {} --repair --yes", data.display()));
-}
-
-#[test]
-#[ignore = ".ci/run long"]
-fn a_repair_keeps_the_released_records_of_a_topic_that_has_become_compacted() {
-    let mut tiered = Tiered::one_node(&[]);
-    tiered.create_released("t", 20, 10);
-    tiered.ok("topic config set t local.retention.ms=-2");
-    tiered.append("t", 20..25, 10);
-    tiered.wait_until_first_segment_is_deleted(0, "t");
-    tiered.arguments.push("--set=log.cleanup.policy=compact".to_owned());
-    tiered.restart();
-    tiered.ok("topic config set t cleanup.policy=compact");
-    tiered.stop(0, StopMode::Stopped);
-    repair_without_checkpoint(&tiered);
-    tiered.start_all();
-    tiered.assert_log("t", 0..25);
-}
-
-#[test]
-#[ignore = ".ci/run long"]
-fn a_repair_keeps_what_the_bucket_has_of_a_compacted_topic() {
-    let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
-    for topic in ["trimmed", "unknown"] {
-        tiered.ok(&format!("topic create {topic} -p 1 -c cleanup.policy=compact,delete"));
-        tiered.write(topic, "a=1");
-        tiered.ok("tier flush");
-        tiered.ok(&format!("topic trim {topic} --before end --yes"));
-        tiered.wait_until_first_segment_is_deleted(0, topic);
-        tiered.write(topic, "b=2");
-    }
-    tiered.stop(0, StopMode::Stopped);
-    repair_without_checkpoint(&tiered);
-    tiered.start_all();
-    tiered.ok("tier flush");
-    assert_eq!(tiered.read("trimmed").listing(), "1:2");
-    wait_for_state(&tiered, "trimmed", "backup");
-
-    // The last trim was not uploaded, so its segment may as well have been lost. The operator decides.
-    assert_eq!(tiered.read("unknown").listing(), "0:1 1:2");
-    wait_for_state(&tiered, "unknown", "failing");
-    tiered.ok("topic trim unknown --before 1 --yes");
-    wait_for_state(&tiered, "unknown", "backup");
-}
-
-#[test]
-#[ignore = ".ci/run cluster"]
-fn a_repair_without_a_checkpoint_keeps_the_released_records() {
-    let mut tiered = Tiered::one_node(&[]);
-    for (topic, setting) in
-        [("frozen", "remote.log.copy.disable=true"), ("waits", "retention.wait.for.groups=g")]
-    {
-        tiered.create_released(topic, 20, 10);
-        tiered.ok(&format!("topic config set {topic} {setting}"));
-        tiered.append(topic, 20..25, 10);
-    }
-    tiered.create_released("quiet", 25, 10);
-    let data = tiered.data(0);
-    eventually("the released segments are deleted", || {
-        ["frozen", "waits", "quiet"].iter().all(|it| !data.join(format!("{it}-0/{:020}.log", 0)).exists())
-    });
-    tiered.stop(0, StopMode::Stopped);
-    repair_without_checkpoint(&tiered);
-    tiered.start_all();
-    ["frozen", "waits"].into_iter().for_each(|it| tiered.assert_log(it, 0..25));
-    // No local batch tells where this log ended.
-    wait_for_state(&tiered, "quiet", "conflict");
-    tiered.stop(0, StopMode::Stopped);
-    let url = tiered.url();
-    offline(&tiered)
-        .ok(&format!("recover --data-dir {} --set remote.log.storage.url={url} --yes", data.display()));
-    tiered.start_all();
-    tiered.ok("tier flush");
-    ["frozen", "waits", "quiet"].into_iter().for_each(|it| tiered.assert_log(it, 0..25));
 }

@@ -110,13 +110,14 @@ fn released_records_in_a_compacted_topic_are_reported_until_they_are_trimmed() {
     let mut site = Tiered::one_node(&[]);
     site.create_released("t", 10, 10);
     // No request can reject a change of the broker's file.
-    site.arguments = arguments(&site.bucket, &["log.cleanup.policy=compact,delete"]);
+    site.arguments = arguments(&site.bucket, &["log.cleanup.policy=compact"]);
     site.restart();
     eventually("the status has the problem", || {
         let status = site.run("tier status t -O json");
         !status.success && status.stdout.contains("trim the topic to its local start")
     });
     site.assert_log("t", 0..10);
+    site.ok("topic config set t cleanup.policy=compact,delete retention.ms=-1");
     site.ok("topic trim t --before 10 --yes");
     eventually("the problem is gone", || site.run("tier status t").success);
 }

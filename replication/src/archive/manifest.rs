@@ -14,6 +14,10 @@ use log_store::{BatchHeader, batch::DELETE_HORIZON_BIT, config::LogConfig, segme
 
 use super::{Corrupt, get_list, object::Row};
 
+/// See [`Manifest::has_lost_start`].
+pub(crate) const LOST_START: &str = "a repair did not find its first segments. To download them, stop its producers, run 'alluvium tier flush', \
+                                     stop the broker, and run 'alluvium recover'";
+
 /// The rows are contiguous, and cover `log_start..end`. The first may begin earlier.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Manifest {
@@ -64,6 +68,12 @@ impl Manifest {
     /// Whether a replica that continues from the bucket needs the records on its disk.
     pub(crate) fn is_downloaded(&self, config: &LogConfig) -> bool {
         config.cleanup_policy.compact || config.has_key_index || config.stays_local() && !self.may_be_released
+    }
+
+    /// Whether this is the backup of a compacted log that has lost the segments before `local_start`. The objects do not
+    /// fit the other segments, in which compaction may have removed the tombstones of their keys.
+    pub(crate) fn has_lost_start(&self, config: &LogConfig, local_start: i64) -> bool {
+        config.cleanup_policy.compact && !self.may_be_released && self.log_start < local_start.min(self.end)
     }
 
     pub(crate) fn last_epoch(&self) -> Option<i32> {

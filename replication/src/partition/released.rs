@@ -16,7 +16,12 @@ pub(crate) use self::downloads::Remote;
 use super::{Isolation, Offsets, Partition, ReadOutcome};
 use crate::{
     ReplicationError,
-    archive::{Corrupt, Prefix, object::headers, store::Archive},
+    archive::{
+        Corrupt, Prefix,
+        manifest::{LOST_START, Manifest},
+        object::headers,
+        store::Archive,
+    },
     lock,
 };
 
@@ -27,6 +32,12 @@ impl Partition {
     /// Whether some of the records are only in the bucket.
     pub fn has_released(&self) -> bool {
         lock(&self.marks).has_released()
+    }
+
+    /// Whether the records below the local start offset were lost, and not released.
+    pub(crate) fn has_lost_start(&self, manifest: &Manifest) -> bool {
+        let local_start = lock(&self.marks).local_start;
+        self.has_released() && manifest.has_lost_start(&self.log().config(), local_start)
     }
 
     /// The offset after the last uploaded record; `None` if the bucket has no record of the log.
@@ -71,6 +82,9 @@ impl Partition {
         }
         let archive = self.archive()?;
         let manifest = self.manifest(epoch, offset..offset + 1)?;
+        if self.has_lost_start(&manifest) {
+            return Err(ReplicationError::Bucket(format!("{self:?}: {LOST_START}")));
+        }
         let row = manifest.rows_in(offset..local_start).first().ok_or(ReplicationError::NotLeader)?;
         let end = row.end.min(local_start);
         let index = self.object_index(&archive, row)?;

@@ -1,6 +1,9 @@
 //! What a recovery takes from the bucket of tiered storage: the records, topics and settings that the survivor lacks.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
 
 use futures_util::future::BoxFuture;
 use log_store::ReplicaId;
@@ -16,8 +19,10 @@ use crate::{
     },
     cluster::elections::uploaded::{Behind, check_all, is_bucket_ahead, manifests, unknown_bucket},
     context::NodeContext,
+    doctor::log_start_of,
     metadata::{MetadataImage, MetadataRecord, TopicInfo},
     node::Unopened,
+    partition::replicas::log_config,
 };
 
 #[derive(Default)]
@@ -25,6 +30,8 @@ pub(super) struct Uploaded {
     /// Changes of the metadata that the survivor has missed.
     pub(super) records: Vec<MetadataRecord>,
     pub(super) manifests: HashMap<(Uuid, i32), Stored>,
+    /// The compacted partitions that have lost their first segments, and of which the bucket has everything.
+    incomplete: HashSet<(Uuid, i32)>,
     /// A node that needs no other may still be behind: it is an old backup, or has been repaired.
     pub(super) is_ahead: bool,
 }
@@ -45,7 +52,7 @@ impl Uploaded {
             .map(|it| {
                 (
                     (it.topic_id, it.partition),
-                    (it.end.last, it.log_start, it.local_start()..it.end.next_offset),
+                    (it.end.last, log_start_of(it), it.local_start()..it.end.next_offset),
                 )
             })
             .collect();
@@ -62,13 +69,20 @@ impl Uploaded {
                 Vec::from_iter(image.topics.values().flat_map(|it| it.indexes().map(|index| (it.id, index))));
             let manifests = manifests(&image, Ok(archive.clone()), &all).await?;
             let mut behind = Vec::new();
+            let mut incomplete = HashSet::new();
             for key in &all {
                 let (last, log_start, local_offsets) = ends.get(key).cloned().unwrap_or_default();
                 let topic = &image.topics_by_id[&key.0];
                 // With a replica on another survivor, a later election decides.
                 let is_shared =
                     survivors.iter().any(|node| *node != own && topic.replica(key.1, *node).is_some());
-                if !is_shared && is_bucket_ahead(&manifests[key], last, local_offsets.end) {
+                let manifest = &manifests[key].manifest;
+                let is_incomplete = log_start <= manifest.log_start
+                    && local_offsets.end == manifest.end
+                    && manifest.has_lost_start(&log_config(topic, &defaults), local_offsets.start);
+                if !is_shared && (is_incomplete || is_bucket_ahead(&manifests[key], last, local_offsets.end))
+                {
+                    incomplete.extend(is_incomplete.then_some(*key));
                     behind.push(Behind {
                         topic: Arc::clone(topic),
                         partition: key.1,
@@ -81,7 +95,7 @@ impl Uploaded {
                 checked?;
             }
             let is_ahead = !records.is_empty() || !behind.is_empty();
-            Ok(Self { records, manifests, is_ahead })
+            Ok(Self { records, manifests, incomplete, is_ahead })
         })
     }
 }
@@ -156,9 +170,11 @@ pub(super) fn replace_if_behind(
     context: &NodeContext,
     topic: &mut TopicInfo,
     index: i32,
-    stored: &Stored,
+    uploaded: &Uploaded,
     next_replica: &mut u64,
 ) -> bool {
+    let key = (topic.id, index);
+    let Some(stored) = uploaded.manifests.get(&key) else { return false };
     let Some(own) = topic.replica(index, context.node_id()).filter(|_| topic.replicas_of(index).len() == 1)
     else {
         return false;
@@ -171,7 +187,8 @@ pub(super) fn replace_if_behind(
     // A replica without voters was being filled from the bucket when a recovery was interrupted.
     let end = here.filter(|it| !it.voters().is_empty()).map(|it| it.log().end());
     let end_offset = end.map_or(0, |it| it.next_offset);
-    let is_behind = is_bucket_ahead(stored, end.and_then(|it| it.last), end_offset);
+    let is_behind =
+        uploaded.incomplete.contains(&key) || is_bucket_ahead(stored, end.and_then(|it| it.last), end_offset);
     if is_behind {
         topic.replace_replica(index, own, ReplicaId(*next_replica), end_offset > 0);
         *next_replica += 1;

@@ -27,7 +27,7 @@ use super::{
     PartitionStatus, Pending, TierState,
     resources::{Problem, Resources},
 };
-use crate::{Offsets, Partition, ReplicationError, lock};
+use crate::{Offsets, Partition, ReplicationError, archive::manifest::LOST_START, lock};
 
 pub(super) struct Handle {
     resources: Arc<Resources>,
@@ -139,7 +139,13 @@ impl Handle {
     /// The controller rejects such settings, but cannot know whether a disabled topic has dropped its released records yet.
     fn blocked_compaction(&self) -> Option<String> {
         let config = self.partition.has_released().then(|| self.partition.log().config())?;
-        let reason = "it has released records, and is not compacted until they are deleted: trim the topic to its local start";
+        let reason = match self.partition.remote.manifest(self.epoch) {
+            Some(manifest) if self.partition.has_lost_start(&manifest) => LOST_START,
+            _ => {
+                "it has released records, and is not compacted until they are deleted. To keep them, set cleanup.policy=delete and \
+                 retention.ms=-1. To delete them, with the keys that only they have, use compact,delete instead, and trim the topic to its local start"
+            }
+        };
         (config.cleanup_policy.compact && !config.remote.discards()).then(|| reason.to_owned())
     }
 

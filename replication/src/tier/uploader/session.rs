@@ -164,7 +164,8 @@ impl Handle {
         session: &mut Session,
         mut manifest: Manifest,
     ) -> Result<(), ReplicationError> {
-        manifest.may_be_released = self.partition.has_released() || self.partition.log().config().releases();
+        manifest.may_be_released = self.partition.log().config().releases()
+            || self.partition.has_released() && !self.partition.has_lost_start(&session.stored.manifest);
         manifest.epochs = self.partition.epochs_in(manifest.log_start..manifest.end);
         let offsets = self.offsets()?;
         // The log forgets the leader epochs of deleted records, so a restore must not bring those back.
