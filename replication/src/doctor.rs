@@ -27,12 +27,12 @@ pub fn metadata_replica() -> GroupState {
 /// Reads the metadata log `log` to find the replicas assigned to `node`. Returns an initial state for each of them.
 ///
 /// # Errors
-/// The metadata cannot be read, or belongs to a multi-node cluster.
-pub fn replicas_of(log: &Log, node: i32) -> Result<Vec<GroupState>, LogStoreError> {
+/// The metadata cannot be read, or belongs to a multi-node cluster although `is_in_cluster` is false.
+pub fn replicas_of(log: &Log, node: i32, is_in_cluster: bool) -> Result<Vec<GroupState>, LogStoreError> {
     let image = MetadataImage::of(log).map_err(|error| {
         LogStoreError::Rejected(format!("the cluster's metadata cannot be read: {error}"))
     })?;
-    if image.brokers.len() > 1 {
+    if image.brokers.len() > 1 && !is_in_cluster {
         return Err(LogStoreError::Rejected(log_store::repair::doctor::REPLACE_NODE.to_owned()));
     }
     let mut replicas = Vec::new();
@@ -128,9 +128,9 @@ fn released_before(state: &GroupState, named: &GroupState, local_start: i64) -> 
     (released.log_start < local_start).then_some(released)
 }
 
-/// The log start offset of a replica that is not open. Released records count.
-pub(crate) fn log_start_of(state: &GroupState) -> i64 {
-    released_before(state, state, state.local_start()).map_or(state.log_start, |it| it.log_start)
+/// The log start offset of a replica that is not open, if it has released records.
+pub(crate) fn released_start(state: &GroupState) -> Option<i64> {
+    released_before(state, state, state.local_start()).map(|it| it.log_start)
 }
 
 /// Builds a Raft snapshot at `log_id` and `next_offset` with this replica as the only voter. `named` is its state

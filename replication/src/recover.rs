@@ -8,6 +8,7 @@
 //! A marker file keeps the server from starting between these steps. Each step is idempotent. The file lists the partitions
 //! that start empty, because the metadata no longer shows that when the command is repeated.
 
+mod survivor;
 mod uploaded;
 
 use std::{

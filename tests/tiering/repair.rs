@@ -1,11 +1,11 @@
-//! A single broker with a bucket, after `doctor --repair` without a checkpoint.
+//! What the bucket keeps and brings back after `doctor --repair`.
 
 use std::fs;
 
 use super::{
     clients::assert_unreadable,
     harness::{Tiered, entries},
-    operator::{MANUAL_UPLOADS, offline, wait_for_state},
+    operator::{MANUAL_UPLOADS, fails, offline, wait_for_state},
 };
 use crate::support::{cluster::StopMode, toolchain::run_checked, wait::eventually};
 
@@ -98,37 +98,60 @@ fn a_repair_without_a_checkpoint_keeps_the_released_records() {
     ["frozen", "waits", "quiet"].into_iter().for_each(|it| tiered.assert_log(it, 0..25));
 }
 
+const EAGER_CLEANER: [&str; 2] = [MANUAL_UPLOADS, "log.cleaner.backoff.ms=100"];
+
+/// Uploads four records. The last is in a segment that is too large to be merged with the first.
+fn create_two_segments(tiered: &Tiered, topic: &str, policy: &str) {
+    let eager = "-c delete.retention.ms=1 -c min.cleanable.dirty.ratio=0 -c min.compaction.lag.ms=900000";
+    tiered.ok(&format!(
+        "topic create {topic} -p 1 -r 1 -c cleanup.policy={policy} -c segment.bytes=1048576 {eager}"
+    ));
+    tiered.write(topic, "deleted=secret kept=1");
+    ["a", "b"].into_iter().for_each(|key| write_large(tiered, topic, key));
+    tiered.ok("tier flush");
+}
+
+fn write_large(tiered: &Tiered, topic: &str, key: &str) {
+    tiered.write(topic, &format!("{key}={}", "x".repeat(600_000)));
+}
+
+fn delete_key(tiered: &Tiered, topic: &str) {
+    run_checked(&mut tiered.command(&format!("produce {topic} --key deleted --tombstone")), "\n");
+}
+
+/// Waits until the deleted key and its tombstone are gone. Compaction removes no other record.
+fn compact(tiered: &Tiered, topic: &str) {
+    tiered.ok(&format!("topic config set {topic} min.compaction.lag.ms=0 segment.ms=500"));
+    eventually("the value and its tombstone are gone", || {
+        let log = tiered.read(topic);
+        tiered.write(topic, &format!("{}=x", log.end));
+        log.records().iter().all(|(offset, _)| ![0, 4].contains(offset))
+    });
+}
+
+fn trim_lost_start(tiered: &Tiered) {
+    tiered.ok("topic config set t cleanup.policy=compact,delete retention.ms=-1");
+    tiered.ok("topic trim t --before 3 --yes");
+}
+
+fn lose_segment(tiered: &Tiered, at: usize, topic: &str, base: i64) {
+    fs::remove_file(tiered.data(at).join(format!("{topic}-0/{base:020}.log"))).expect("a segment");
+}
+
 #[test]
 #[ignore = ".ci/run long"]
 fn a_compacted_topic_gets_its_lost_first_segment_back_and_no_deleted_key() {
-    let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS, "log.cleaner.backoff.ms=100"]);
+    let mut tiered = Tiered::one_node(&EAGER_CLEANER);
     let topics = ["uploaded", "t"];
-    let first_segment = |tiered: &Tiered, topic| tiered.data(0).join(format!("{topic}-0/{:020}.log", 0));
-    let compact = |tiered: &Tiered, topic| {
-        tiered.ok(&format!("topic config set {topic} min.compaction.lag.ms=0"));
-        eventually("the value and its tombstone are gone", || {
-            tiered.write(topic, "filler=x");
-            tiered.ok("tier flush");
-            tiered.read(topic).records().iter().all(|(offset, _)| ![0, 4].contains(offset))
-        });
-    };
     for topic in topics {
-        let eager = "-c delete.retention.ms=1 -c segment.ms=1000 -c min.cleanable.dirty.ratio=0";
-        tiered.ok(&format!(
-            "topic create {topic} -p 1 -c cleanup.policy=compact -c segment.bytes=1048576 -c min.compaction.lag.ms=900000 {eager}"
-        ));
-        tiered.write(topic, "deleted=secret kept=1");
-        // The segments of these two are too large to be merged.
-        for key in ["a", "b"] {
-            tiered.write(topic, &format!("{key}={}", "x".repeat(600_000)));
-        }
-        run_checked(&mut tiered.command(&format!("produce {topic} --key deleted --tombstone")), "\n");
+        create_two_segments(&tiered, topic, "compact");
+        delete_key(&tiered, topic);
         tiered.ok("tier flush");
         compact(&tiered, topic);
     }
     let last = tiered.write("t", "last=2");
     tiered.stop(0, StopMode::Killed);
-    topics.into_iter().for_each(|it| fs::remove_file(first_segment(&tiered, it)).unwrap());
+    topics.into_iter().for_each(|it| lose_segment(&tiered, 0, it, 0));
     repair_without_checkpoint(&tiered);
     recover(&tiered);
     tiered.start_all();
@@ -146,4 +169,78 @@ fn a_compacted_topic_gets_its_lost_first_segment_back_and_no_deleted_key() {
         assert_eq!(tiered.read(topic).records()[0], (1, "1".to_owned()), "{topic}");
     }
     assert!(tiered.read("t").records().contains(&(last, "2".to_owned())));
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_lost_start_is_not_joined_to_a_log_whose_tombstone_was_never_uploaded() {
+    let mut tiered = Tiered::one_node(&EAGER_CLEANER);
+    create_two_segments(&tiered, "t", "compact");
+    tiered.begin_outage();
+    delete_key(&tiered, "t");
+    compact(&tiered, "t");
+    tiered.stop(0, StopMode::Killed);
+    tiered.end_outage();
+    lose_segment(&tiered, 0, "t", 0);
+    repair_without_checkpoint(&tiered);
+    tiered.start_all();
+    fails(&tiered, "tier flush t", 1, "may lack tombstones");
+    assert_unreadable(&tiered, 0);
+    trim_lost_start(&tiered);
+    tiered.ok("tier flush t");
+    wait_for_state(&tiered, "t", "backup");
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn recover_does_not_take_a_trim_for_a_lost_start() {
+    let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
+    create_two_segments(&tiered, "t", "compact,delete");
+    tiered.ok("topic trim t --before 3 --yes");
+    tiered.wait_until_first_segment_is_deleted(0, "t");
+    tiered.stop(0, StopMode::Killed);
+    recover(&tiered);
+    tiered.start_all();
+    assert_eq!(tiered.read("t").records().len(), 1);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_conflict_with_a_lost_start_stays_until_a_trim_and_a_reset() {
+    let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
+    create_two_segments(&tiered, "t", "compact");
+    write_large(&tiered, "t", "c");
+    tiered.ok("tier flush");
+    tiered.stop(0, StopMode::Stopped);
+    [0, 4].into_iter().for_each(|base| lose_segment(&tiered, 0, "t", base));
+    repair_without_checkpoint(&tiered);
+    tiered.start_all();
+    assert_eq!(tiered.write("t", "new=2"), 4);
+    tiered.stop(0, StopMode::Stopped);
+    recover(&tiered);
+    tiered.start_all();
+    wait_for_state(&tiered, "t", "conflict");
+
+    fails(&tiered, "tier reset t --yes", 1, "could bring back deleted keys");
+    fs::remove_file(tiered.prefix("t").join("manifest")).unwrap();
+    fails(&tiered, "tier reset t --yes", 1, "could bring back deleted keys");
+    trim_lost_start(&tiered);
+    tiered.ok("tier reset t --yes");
+    tiered.ok("tier flush t");
+    assert_eq!(tiered.read("t").records()[1..], [(4, "2".to_owned())]);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_repair_in_a_cluster_reads_a_lost_start_from_the_bucket() {
+    let mut tiered = Tiered::three_nodes(&[]);
+    create_two_segments(&tiered, "t", "delete");
+    let at = tiered.leader_at("t");
+    (0..3).for_each(|at| tiered.stop(at, StopMode::Stopped));
+    lose_segment(&tiered, at, "t", 0);
+    offline(&tiered).ok(&format!("doctor --data-dir {} --repair --yes", tiered.data(at).display()));
+    tiered.start_all();
+    tiered.write("t", "new=2");
+    tiered.ok("tier flush t");
+    assert_eq!(tiered.read("t").records().len(), 5);
 }

@@ -89,7 +89,7 @@ pub(super) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exi
         let message = format!("{} is not a data directory: it has no meta.toml", data.display());
         return Err(Failure::usage("--data-dir", message).into());
     };
-    let replicas = |log: &log_store::Log| replicas_of(log, identity.node_id);
+    let replicas = |log: &log_store::Log, is_in_cluster| replicas_of(log, identity.node_id, is_in_cluster);
     let now_ms = context.clock.now_ms();
     let rebuild_topic_records =
         |replicas: &[GroupState]| rebuild_topic_records(replicas, identity.node_id, now_ms);
@@ -147,6 +147,11 @@ pub(super) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exi
         "the directory is repaired; replaced and unusable files are in {}: delete them when no longer needed",
         backup_dir.display()
     );
+    if context.terminal.mode == OutputMode::Table {
+        note(
+            "with tiered storage, the bucket may still have the missing records: see \"Repair with a bucket\" in RECOVERY.md before you start the node",
+        );
+    }
     report(&found, "repaired", false).print(&context.terminal)
 }
 

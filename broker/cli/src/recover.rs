@@ -198,7 +198,7 @@ fn preview(node: i32, has_bucket: bool, recovery: &Recovery, result: &recover::R
         (Outcome::Served, "may lack the last acknowledged records"),
         (
             Outcome::FromBucket,
-            "will continue after the last record in the bucket, which has more than any survivor",
+            "will continue after the last record in the bucket, which has records that no survivor has",
         ),
         (
             Outcome::Empty,

@@ -59,6 +59,10 @@ pub const REPLACE_NODE: &str = "this node belongs to a cluster, and repairing it
 pub const START_NODE: &str = "the corrupt partitions have replicas on other nodes, and repairing one replica could lose acknowledged records. Start \
  the node: the cluster replaces a corrupt replica automatically if the partition has three or more replicas";
 
+/// Reads the metadata log and returns the initial state of every replica on this node. The flag says whether the node is
+/// known to belong to a cluster.
+pub type ListReplicas<'a> = dyn Fn(&Log, bool) -> Result<Vec<GroupState>, LogStoreError> + 'a;
+
 /// The data directory to check or repair, with callbacks for the metadata and Raft logic that other crates implement.
 pub struct RepairTarget<'a> {
     pub disk: Arc<dyn Disk>,
@@ -71,8 +75,7 @@ pub struct RepairTarget<'a> {
     pub now_ms: i64,
     /// The initial state of the metadata replica, whose log lists all other replicas.
     pub metadata: GroupState,
-    /// Reads the metadata log and returns the initial state of every replica on this node.
-    pub replicas: &'a dyn Fn(&Log) -> Result<Vec<GroupState>, LogStoreError>,
+    pub replicas: &'a ListReplicas<'a>,
     /// Returns the members of a replica's Raft group; empty if unknown.
     pub members: &'a dyn Fn(&GroupState) -> BTreeSet<ReplicaId>,
     /// Builds metadata records that recreate the topics of these replicas.
@@ -403,11 +406,23 @@ pub fn repair(target: &RepairTarget<'_>) -> Result<PathBuf, LogStoreError> {
         }
     };
     let mut repaired = GroupStates::default();
+    // Find the metadata replica by topic ID rather than by replica ID. If a cluster has shrunk to one node, that node's
+    // metadata replica may have any replica ID.
+    let metadata =
+        states.iter().find(|state| state.topic_id == target.metadata.topic_id).unwrap_or(&target.metadata);
+    let named_in = |metadata: &GroupState, is_in_cluster| {
+        let dir = data.join(metadata.directory());
+        let log = Log::open(&pool, &dir, metadata, None, LogConfig::default(), target.now_ms)?;
+        (target.replicas)(&log, is_in_cluster)
+    };
     if target.is_in_cluster(&states)? {
         let position = position.ok_or_else(|| LogStoreError::Rejected(REPLACE_NODE.to_owned()))?;
+        // A node that was catching up has no complete metadata.
+        let named = named_in(metadata, true).unwrap_or_default();
+        let named: HashMap<_, _> = named.iter().map(|state| (state.replica, state)).collect();
         for state in states.iter() {
             repaired.insert(if target.is_only_replica(state) {
-                rebuild(target, &backup_dir, state, state)?
+                rebuild(target, &backup_dir, state, named.get(&state.replica).unwrap_or(&state))?
             } else {
                 state.clone()
             });
@@ -418,23 +433,10 @@ pub fn repair(target: &RepairTarget<'_>) -> Result<PathBuf, LogStoreError> {
             backup_dir,
         );
     }
-    // Find the metadata replica by topic ID rather than by replica ID. If a cluster has shrunk to one node, that node's
-    // metadata replica may have any replica ID.
-    let metadata =
-        states.iter().find(|state| state.topic_id == target.metadata.topic_id).unwrap_or(&target.metadata);
     let metadata_replica = metadata.replica;
     repaired.insert(rebuild(target, &backup_dir, metadata, metadata)?);
     let metadata = repaired.get(metadata_replica).unwrap_or(metadata);
-    let log = Log::open(
-        &pool,
-        &data.join(metadata.directory()),
-        metadata,
-        None,
-        LogConfig::default(),
-        target.now_ms,
-    )?;
-    let mut named = (target.replicas)(&log)?;
-    drop(log);
+    let mut named = named_in(metadata, false)?;
     let orphaned_replicas = orphaned_replicas(target, &states, &named);
     if !orphaned_replicas.is_empty() {
         let metadata = metadata.clone();

@@ -15,8 +15,8 @@ use log_store::{BatchHeader, batch::DELETE_HORIZON_BIT, config::LogConfig, segme
 use super::{Corrupt, get_list, object::Row};
 
 /// See [`Manifest::has_lost_start`].
-pub(crate) const LOST_START: &str = "a repair did not find its first segments. To download them, stop its producers, run 'alluvium tier flush', \
-                                     stop the broker, and run 'alluvium recover'";
+pub(crate) const LOST_START: &str = "a repair did not find its first segments. A single broker that uploads the topic can download them: stop its producers, \
+    run 'alluvium tier flush', stop the broker, and run 'alluvium recover'. Otherwise, see \"Repair with a bucket\" in RECOVERY.md";
 
 /// The rows are contiguous, and cover `log_start..end`. The first may begin earlier.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

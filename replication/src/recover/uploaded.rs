@@ -9,6 +9,7 @@ use futures_util::future::BoxFuture;
 use log_store::ReplicaId;
 use uuid::Uuid;
 
+use super::survivor::Survivor;
 use crate::{
     ReplicationError,
     archive::{
@@ -19,7 +20,6 @@ use crate::{
     },
     cluster::elections::uploaded::{Behind, check_all, is_bucket_ahead, manifests, unknown_bucket},
     context::NodeContext,
-    doctor::log_start_of,
     metadata::{MetadataImage, MetadataRecord, TopicInfo},
     node::Unopened,
     partition::replicas::log_config,
@@ -47,14 +47,10 @@ impl Uploaded {
         let mut image = Arc::clone(&unopened.known);
         let archive = Archive::current(unopened.replicas.store.as_ref().inspect(|it| it.learn(&image)));
         let defaults = unopened.replicas.log_defaults(&image);
-        let states = unopened.groups.iter().map(|it| &it.state);
-        let ends: HashMap<_, _> = states
-            .map(|it| {
-                (
-                    (it.topic_id, it.partition),
-                    (it.end.last, log_start_of(it), it.local_start()..it.end.next_offset),
-                )
-            })
+        let mut replicas: HashMap<_, _> = unopened
+            .groups
+            .iter()
+            .map(|it| ((it.state.topic_id, it.state.partition), Survivor::of(it)))
             .collect();
         Box::pin(async move {
             if !image.owns_archive() {
@@ -71,15 +67,14 @@ impl Uploaded {
             let mut behind = Vec::new();
             let mut incomplete = HashSet::new();
             for key in &all {
-                let (last, log_start, local_offsets) = ends.get(key).cloned().unwrap_or_default();
+                let survivor = replicas.remove(key).unwrap_or_default();
                 let topic = &image.topics_by_id[&key.0];
                 // With a replica on another survivor, a later election decides.
                 let is_shared =
                     survivors.iter().any(|node| *node != own && topic.replica(key.1, *node).is_some());
-                let manifest = &manifests[key].manifest;
-                let is_incomplete = log_start <= manifest.log_start
-                    && local_offsets.end == manifest.end
-                    && manifest.has_lost_start(&log_config(topic, &defaults), local_offsets.start);
+                let is_incomplete =
+                    survivor.is_completed_by(&manifests[key].manifest, &log_config(topic, &defaults));
+                let Survivor { last, log_start, local_offsets, .. } = survivor;
                 if !is_shared && (is_incomplete || is_bucket_ahead(&manifests[key], last, local_offsets.end))
                 {
                     incomplete.extend(is_incomplete.then_some(*key));

@@ -107,7 +107,7 @@ impl Behind {
         };
         checked.await.map_err(|error| {
             ReplicationError::Rejected(format!(
-                "the bucket has later records, but {}-{partition} cannot be downloaded ({error}). Try again, pass \
+                "the bucket has more records, but {}-{partition} cannot be downloaded ({error}). Try again, pass \
                  --ignore-bucket to keep the survivor's records, or see 'alluvium restore'",
                 topic.name
             ))

@@ -88,6 +88,14 @@ impl Handle {
             offsets.log_start.max(listed.log_start).min(offsets.local_start),
             self.partition.now_ms(),
         );
+        // The objects with the tombstones would be discarded, and those with their keys kept.
+        if !listed.may_be_released && self.partition.has_lost_start(&manifest) {
+            return Err(ReplicationError::Bucket(format!(
+                "a reset could bring back deleted keys, because the topic is compacted and its first records are not local. Trim it to \
+                 offset {} first: see \"Repair with a bucket\" in RECOVERY.md",
+                offsets.local_start
+            )));
+        }
         let kept: HashSet<u128> = manifest.rows.iter().map(|row| row.name.random).collect();
         let end = rows.iter().map(|row| row.end).fold(offsets.local_start, i64::max);
         rows.retain(|row| !kept.contains(&row.name.random));

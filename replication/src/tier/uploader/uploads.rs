@@ -28,6 +28,9 @@ const MAX_SMALL_OBJECTS: Threshold<usize> = Threshold::new("small objects", 2..=
 const TURN: Duration = Duration::from_secs(10);
 /// For an object whose failure would waste the upload of others.
 const ATTEMPTS: u32 = 4;
+/// Such a log can neither continue its objects nor be uploaded afresh.
+const UNKNOWN_TOMBSTONES: &str = "a repair did not find its first segments, and the bucket may lack tombstones that compaction has removed. \
+    See \"Repair with a bucket\" in RECOVERY.md";
 
 /// The part of the log that new objects get.
 #[derive(Clone, Copy)]
@@ -63,7 +66,8 @@ impl Handle {
             if end >= stable || !is_afresh && end >= due && !self.fills_object(end, stable).await? {
                 break;
             }
-            let small = self.small_objects(&manifest)?;
+            let has_lost_start = self.partition.has_lost_start(&manifest);
+            let small = if has_lost_start { &[] } else { self.small_objects(&manifest)? };
             let start = small.first().map_or(end, |row| row.base);
             let merges = small.len() >= MAX_SMALL_OBJECTS.get()
                 || start < end && self.fills_object(start, stable).await?;
@@ -75,8 +79,11 @@ impl Handle {
             // A part of a compacted log, or of a coordinator's, is no state that the partition has ever had.
             let reach = if is_afresh || self.partition.is_internal() { stable } else { end + 1 };
             let extent = Extent { from: if merges { start } else { end }, reach, limit: stable };
-            let rejects_holes = !is_afresh && self.may_be_compacted(extent.from);
+            let rejects_holes = has_lost_start || !is_afresh && self.may_be_compacted(extent.from);
             is_afresh = !self.rewrite(session, manifest, extent, rejects_holes).await?;
+            if is_afresh && has_lost_start {
+                return Err(ReplicationError::Bucket(UNKNOWN_TOMBSTONES.to_owned()));
+            }
             coverage::mark_if("a compaction overtakes the uploads", || is_afresh);
         }
         if session.stored.manifest.end >= stable {
@@ -128,6 +135,9 @@ impl Handle {
         while from < row.end {
             let _memory = self.resources.admit(row.bytes as usize).await;
             let packed = self.pack(from..row.end, row.end, Default::default()).await?;
+            if packed.has_holes && self.partition.has_lost_start(&manifest) {
+                return Err(ReplicationError::Bucket(UNKNOWN_TOMBSTONES.to_owned()));
+            }
             from = packed.draft.offsets.end;
             rows.push(self.put(session, packed.draft, 1).await?);
         }
