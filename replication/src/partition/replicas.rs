@@ -445,7 +445,7 @@ impl Replicas {
             if let Some(voters) = voters {
                 begin(&partition, voters, &timers).await?;
             }
-            settled(&partition).await
+            settled(&partition, &timers).await
         }))
     }
 
@@ -454,7 +454,7 @@ impl Replicas {
         let timers = self.timers_of(&partition);
         Opening::of(partition, async move |partition| {
             begin(&partition, voters, &timers).await?;
-            settled(&partition).await
+            settled(&partition, &timers).await
         })
     }
 
@@ -558,9 +558,10 @@ impl Replicas {
         });
         reopening.await.unwrap_or_else(|panic| Err(ReplicationError::Storage(panic.to_string())))?;
         let started = self.start_raft_task(Arc::clone(&partition));
+        let timers = self.timers_of(&partition);
         Opening::of(Arc::clone(&partition), async move |partition| {
             started.await?;
-            settled(&partition).await
+            settled(&partition, &timers).await
         })
         .serves()
         .await

@@ -24,6 +24,7 @@ mod commands;
 pub(crate) mod costs;
 mod faults;
 mod forwarding;
+mod growth;
 mod lasting;
 mod liveness;
 mod metadata_rewrite;

@@ -9,12 +9,14 @@ use futures_util::{
 use log_store::ReplicaId;
 use openraft::{
     Config, EmptyNode, Raft, SnapshotPolicy,
+    async_runtime::WatchReceiver,
     errors::{InitializeError, RaftError},
 };
 
 use crate::{
     Partition, ReplicationError,
     partition::{
+        RaftHandle,
         adapters::{log::RaftLog, network::Peers, state_machine::StateMachine},
         ended,
     },
@@ -24,6 +26,8 @@ use crate::{
 /// The initial voters of a new Raft group take turns to initialize it. If the group is still uninitialized after this
 /// long, the next voter tries.
 const INITIALIZE_STAGGER: Duration = Duration::from_secs(2);
+/// How often an only voter that is being opened checks whether it has lost its election.
+const ELECTION_RETRY: Duration = Duration::from_secs(1);
 
 /// Election timer settings for Raft groups with several voters.
 #[derive(Clone, Debug)]
@@ -118,14 +122,35 @@ async fn initialize(partition: &Partition, voters: &[ReplicaId]) -> Result<(), R
     }
 }
 
-/// If this replica is the partition's only voter, waits until it is serving. Otherwise returns immediately, because the
-/// other voters may be down.
-pub(super) async fn settled(partition: &Partition) -> Result<(), ReplicationError> {
+/// Waits until this replica serves, for as long as it is the partition's only voter. Other voters may be down.
+///
+/// Even the only voter can lose an election: its learners may have a membership that makes them voters, and that a
+/// crash has cut from its own log. No control loop would start another election before the node has started.
+pub(super) async fn settled(partition: &Partition, timers: &Timers) -> Result<(), ReplicationError> {
     let Some(raft_handle) = partition.raft_handle() else { return partition.serving().await };
     if !partition.is_alone() {
         return Ok(());
     }
-    match select(pin!(partition.serving()), pin!(ended(&raft_handle))).await {
+    let result = loop {
+        match tokio::time::timeout(ELECTION_RETRY, serving(partition, &raft_handle)).await {
+            Ok(result) => break result,
+            Err(_) if !partition.is_alone() => break Ok(()),
+            Err(_) => {}
+        }
+        let is_deposed = raft_handle.metrics().borrow_watched().state.is_follower();
+        if is_deposed {
+            // `serving` reports a Raft task that has exited.
+            let _ = raft_handle.trigger().elect(false).await;
+        }
+    };
+    if timers.run && partition.members().len() > 1 {
+        raft_handle.runtime_config().tick(true);
+    }
+    result
+}
+
+async fn serving(partition: &Partition, raft_handle: &RaftHandle) -> Result<(), ReplicationError> {
+    match select(pin!(partition.serving()), pin!(ended(raft_handle))).await {
         Either::Left((serving, _)) => serving,
         // Prefer the partition's own error, if it has one.
         Either::Right((_, serving)) => serving.now_or_never().unwrap_or_else(|| {
