@@ -41,6 +41,16 @@ fn a_repair_keeps_the_released_records_of_a_topic_that_has_become_compacted() {
     repair_without_checkpoint(&tiered);
     tiered.start_all();
     tiered.assert_log("t", 0..25);
+
+    let manifest = tiered.prefix("t").join("manifest");
+    tiered.stop(0, StopMode::Stopped);
+    fs::remove_file(manifest).unwrap();
+    tiered.start_all();
+    wait_for_state(&tiered, "t", "conflict");
+    fails(&tiered, "tier reset t --yes", 1, "set cleanup.policy=delete");
+    tiered.ok("topic config set t cleanup.policy=delete retention.ms=-1");
+    tiered.ok("tier reset t --yes");
+    tiered.assert_log("t", 0..25);
 }
 
 #[test]

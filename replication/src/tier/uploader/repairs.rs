@@ -91,8 +91,9 @@ impl Handle {
         // The objects with the tombstones would be discarded, and those with their keys kept.
         if !listed.may_be_released && self.partition.has_lost_start(&manifest) {
             return Err(ReplicationError::Bucket(format!(
-                "a reset could bring back deleted keys, because the topic is compacted and its first records are not local. Trim it to \
-                 offset {} first: see \"Repair with a bucket\" in RECOVERY.md",
+                "a reset could bring back deleted keys, because the topic is compacted and its first records are not local. If it became \
+                 compacted after releasing them, set cleanup.policy=delete and retention.ms=-1 first. If they were lost, copy what you \
+                 need, and delete them with a trim to offset {}: see \"Repair with a bucket\" in RECOVERY.md",
                 offsets.local_start
             )));
         }
