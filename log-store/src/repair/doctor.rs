@@ -417,8 +417,11 @@ pub fn repair(target: &RepairTarget<'_>) -> Result<PathBuf, LogStoreError> {
     };
     if target.is_in_cluster(&states)? {
         let position = position.ok_or_else(|| LogStoreError::Rejected(REPLACE_NODE.to_owned()))?;
-        // A node that was catching up has no complete metadata.
-        let named = named_in(metadata, true).unwrap_or_default();
+        let named = match named_in(metadata, true) {
+            // A node that was catching up has no complete metadata.
+            Err(LogStoreError::Rejected(_)) => Vec::new(),
+            named => named?,
+        };
         let named: HashMap<_, _> = named.iter().map(|state| (state.replica, state)).collect();
         for state in states.iter() {
             repaired.insert(if target.is_only_replica(state) {
