@@ -139,10 +139,12 @@ pub(super) async fn settled(partition: &Partition, timers: &Timers) -> Result<()
         }
         let is_deposed = raft_handle.metrics().borrow_watched().state.is_follower();
         if is_deposed {
+            tracing::info!(?partition, "the only voter has lost its election, and starts another");
             // `serving` reports a Raft task that has exited.
             let _ = raft_handle.trigger().elect(false).await;
         }
     };
+    // A learner with a later term can still depose this replica, and only the timers would then elect a leader.
     if timers.run && partition.members().len() > 1 {
         raft_handle.runtime_config().tick(true);
     }
