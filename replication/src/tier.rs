@@ -7,7 +7,8 @@
 //! 1. A record is released only after this leader has written a manifest that lists it.
 //! 2. A manifest lists only objects that exist. Objects are deleted only after a successful write of a manifest without them.
 //! 3. Only a committed `Trim`, a topic's settings or deletion, and an operator's reset remove offsets from the bucket.
-//!    Missing local state never does.
+//!    Missing local state never does, unless a repair has accepted its loss and the log is compacted: its objects must
+//!    be replaced, or deleted keys would stay.
 //! 4. No byte from the bucket is served before its CRC is checked, and no fault of it looks like a deleted offset.
 //!
 //! Each partition that this node leads has an `uploader`. `keeper` checks the archive, and on the controller uploads the

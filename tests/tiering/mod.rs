@@ -12,6 +12,7 @@ mod outages;
 mod readers;
 mod recovery;
 mod repair;
+mod repair_gaps;
 mod restore;
 mod s3;
 mod s3_minio;

@@ -16,7 +16,7 @@ fn recover(tiered: &Tiered) {
         .ok(&format!("recover --data-dir {} --set remote.log.storage.url={url} --yes", data.display()));
 }
 
-fn repair_without_checkpoint(tiered: &Tiered) {
+pub(super) fn repair_without_checkpoint(tiered: &Tiered) {
     let data = tiered.data(0);
     for path in entries(&data) {
         if path.file_name().is_some_and(|it| it.to_string_lossy().starts_with("checkpoint")) {
@@ -144,7 +144,7 @@ fn trim_lost_start(tiered: &Tiered) {
     tiered.ok("topic trim t --before 3 --yes");
 }
 
-fn lose_segment(tiered: &Tiered, at: usize, topic: &str, base: i64) {
+pub(super) fn lose_segment(tiered: &Tiered, at: usize, topic: &str, base: i64) {
     fs::remove_file(tiered.data(at).join(format!("{topic}-0/{base:020}.log"))).expect("a segment");
 }
 
@@ -231,7 +231,7 @@ fn a_conflict_with_a_lost_start_stays_until_a_trim_and_a_reset() {
     tiered.start_all();
     wait_for_state(&tiered, "t", "conflict");
 
-    fails(&tiered, "tier reset t --yes", 1, "could bring back deleted keys");
+    fails(&tiered, "tier reset t --yes", 1, "are not local. Copy what you need");
     fs::remove_file(tiered.prefix("t").join("manifest")).unwrap();
     fails(&tiered, "tier reset t --yes", 1, "could bring back deleted keys");
     trim_lost_start(&tiered);

@@ -6,8 +6,10 @@
 //!         └─ after any failure, because a failed write may still take effect
 //! ```
 //! `session` loads and replaces the manifest, and `schedule` decides what is due. `uploads` chooses the offsets of the
-//! objects, and `packing` reads them from the log. `repairs` checks objects, and replaces bad ones.
+//! objects, and `packing` reads them from the log. `repairs` checks objects, and replaces bad ones. `gaps` finds the
+//! objects that the log must not replace.
 
+mod gaps;
 mod packing;
 mod repairs;
 mod schedule;
@@ -48,6 +50,8 @@ struct View {
     behind_since: Option<Instant>,
     /// The uploaded bytes of the segment in which the manifest ends.
     uploaded_in_segment: u64,
+    /// The objects below this offset are not merged, because they may have records that the log has lost.
+    merge_start: i64,
     /// A disk was short of space, and nothing has been released since.
     is_pressed: bool,
 }

@@ -90,9 +90,15 @@ impl Handle {
         );
         // The objects with the tombstones would be discarded, and those with their keys kept.
         if !listed.may_be_released && self.partition.has_lost_start(&manifest) {
+            // Only the manifest proves that they were not released.
+            let advice = match listed.end {
+                0 => {
+                    "If it became compacted after releasing them, set cleanup.policy=delete and retention.ms=-1 first. If they were lost, copy"
+                }
+                _ => "Copy",
+            };
             return Err(ReplicationError::Bucket(format!(
-                "a reset could bring back deleted keys, because the topic is compacted and its first records are not local. If it became \
-                 compacted after releasing them, set cleanup.policy=delete and retention.ms=-1 first. If they were lost, copy what you \
+                "a reset could bring back deleted keys, because the topic is compacted and its first records are not local. {advice} what you \
                  need, and delete them with a trim to offset {}: see \"Repair with a bucket\" in RECOVERY.md",
                 offsets.local_start
             )));

@@ -1,7 +1,7 @@
 //! Chooses the offsets of new objects. An upload always replaces the manifest's rows from some offset on: none of them
 //! to append, the last small ones to merge them, and all after a compaction.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use log_store::{Threshold, coverage};
 use tokio::time::Instant;
@@ -41,6 +41,16 @@ struct Extent {
     limit: i64,
 }
 
+/// How the upload of an extent has ended.
+#[derive(PartialEq)]
+enum Outcome {
+    Committed,
+    /// The log has holes, which the caller has rejected.
+    Holes,
+    /// The log lacks records of the objects to merge. Those no longer count as small objects.
+    NotMerged,
+}
+
 impl Handle {
     pub(super) async fn upload(
         &self,
@@ -56,6 +66,9 @@ impl Handle {
             upload.stable = self.offsets()?.last_stable;
         }
         let Upload { log_start, stable, due, mut is_afresh } = upload;
+        if is_afresh && !self.partition.is_internal() && !self.may_be_compacted(log_start) {
+            self.check_lost_trim(&session.stored.manifest, log_start).await?;
+        }
         while is_awaited || is_afresh || begun.elapsed() < TURN {
             let mut manifest = match is_afresh {
                 true => Manifest::empty_at(log_start),
@@ -80,7 +93,7 @@ impl Handle {
             let reach = if is_afresh || self.partition.is_internal() { stable } else { end + 1 };
             let extent = Extent { from: if merges { start } else { end }, reach, limit: stable };
             let rejects_holes = has_lost_start || !is_afresh && self.may_be_compacted(extent.from);
-            is_afresh = !self.rewrite(session, manifest, extent, rejects_holes).await?;
+            is_afresh = self.rewrite(session, manifest, extent, rejects_holes).await? == Outcome::Holes;
             if is_afresh && has_lost_start {
                 return Err(ReplicationError::Bucket(UNKNOWN_TOMBSTONES.to_owned()));
             }
@@ -99,18 +112,22 @@ impl Handle {
         session: &mut Session,
         local_start: i64,
     ) -> Result<(), ReplicationError> {
-        let manifest = &*session.stored.manifest;
-        if let [first, _, ..] = self.small_objects(manifest)?
+        let manifest = Arc::clone(&session.stored.manifest);
+        while let [first, _, ..] = self.small_objects(&manifest)?
             && first.base < local_start
         {
             let extent = Extent { from: first.base, reach: manifest.end, limit: manifest.end };
-            let manifest = manifest.clone();
-            self.rewrite(session, manifest, extent, self.may_be_compacted(extent.from)).await?;
+            let rejects_holes = self.may_be_compacted(extent.from);
+            if self.rewrite(session, Manifest::clone(&manifest), extent, rejects_holes).await?
+                != Outcome::NotMerged
+            {
+                break;
+            }
         }
         Ok(())
     }
 
-    /// Replaces a bad object, as far as its records are local. Returns whether any are.
+    /// Replaces a bad object, as far as its records are local. Returns whether it has.
     pub(super) async fn upload_again(
         &self,
         session: &mut Session,
@@ -121,7 +138,7 @@ impl Handle {
         let listed = session.stored.manifest.rows.iter().position(|it| it == row);
         let Some(at) = listed.filter(|_| from < row.end) else { return Ok(false) };
         coverage::mark("a bad object is uploaded again");
-        tracing::warn!(partition = ?self.partition, object = %row.name, "an object is missing or corrupt, and is uploaded again");
+        tracing::warn!(partition = ?self.partition, object = %row.name, "an object is missing or corrupt, and is uploaded again if the log has its records");
         let no_compaction = self.partition.remote.cleaning.lock().await;
         if self.may_be_compacted(from) && !self.partition.is_internal() {
             drop(no_compaction);
@@ -134,9 +151,16 @@ impl Handle {
             Vec::from_iter((from > row.base.max(manifest.log_start)).then_some(Row { end: from, ..*row }));
         while from < row.end {
             let _memory = self.resources.admit(row.bytes as usize).await;
-            let packed = self.pack(from..row.end, row.end, Default::default()).await?;
+            let packed = self.pack(from..row.end, row.end, Default::default()).await;
+            if packed.is_err() && self.ends_in_gap(row).await? {
+                return Ok(false);
+            }
+            let packed = packed?;
             if packed.has_holes && self.partition.has_lost_start(&manifest) {
                 return Err(ReplicationError::Bucket(UNKNOWN_TOMBSTONES.to_owned()));
+            }
+            if packed.has_holes && self.may_be_only_copy(&session.archive, row).await? {
+                return Ok(false);
             }
             from = packed.draft.offsets.end;
             rows.push(self.put(session, packed.draft, 1).await?);
@@ -173,7 +197,8 @@ impl Handle {
 
     /// The small objects at the end of the manifest that the local log can replace.
     pub(super) fn small_objects<'a>(&self, manifest: &'a Manifest) -> Result<&'a [Row], ReplicationError> {
-        let start = self.offsets()?.local_start.max(self.partition.log().cleaned_upto());
+        let merge_start = lock(&self.view).merge_start;
+        let start = self.offsets()?.local_start.max(self.partition.log().cleaned_upto()).max(merge_start);
         let is_final = |row: &Row| row.base < start || row.bytes >= self.full_bytes() as u64;
         Ok(&manifest.rows[manifest.rows.iter().rposition(is_final).map_or(0, |last| last + 1)..])
     }
@@ -202,20 +227,20 @@ impl Handle {
                 || log.config().cleanup_policy.compact && self.partition.epoch_at(offset) != Some(self.epoch))
     }
 
-    /// Uploads an extent, and commits the manifest. Returns `false` instead if it finds holes and `rejects_holes`.
+    /// Uploads an extent, and commits the manifest.
     async fn rewrite(
         &self,
         session: &mut Session,
         mut manifest: Manifest,
         extent: Extent,
         rejects_holes: bool,
-    ) -> Result<bool, ReplicationError> {
+    ) -> Result<Outcome, ReplicationError> {
         if !session.stored.exists() {
             // Objects without a manifest must mean that it was lost, and not that the first upload is unfinished.
             self.commit(session, Manifest::default()).await?;
         }
         let known_end = manifest.end;
-        manifest.rows.retain(|row| row.base < extent.from);
+        let merged = manifest.rows.split_off(manifest.rows.partition_point(|row| row.base < extent.from));
         manifest.end = extent.from;
         while manifest.end < extent.reach {
             if manifest.rows.len() >= MAX_OBJECTS {
@@ -228,8 +253,14 @@ impl Handle {
             let bytes = self.measure(range.clone(), self.resources.object_bytes()).await?;
             let _memory = self.resources.admit(bytes).await;
             let packed = self.pack(range, known_end, std::mem::take(&mut manifest.cut)).await?;
-            if packed.has_holes && rejects_holes {
-                return Ok(false);
+            if packed.has_holes {
+                if let Some(end) = self.end_of_loss(&merged).await? {
+                    lock(&self.view).merge_start = end;
+                    return Ok(Outcome::NotMerged);
+                }
+                if rejects_holes {
+                    return Ok(Outcome::Holes);
+                }
             }
             let row = self
                 .put(session, packed.draft, if manifest.end > extent.from { ATTEMPTS } else { 1 })
@@ -240,7 +271,7 @@ impl Handle {
             manifest.rows.push(row);
         }
         self.commit(session, manifest).await?;
-        Ok(true)
+        Ok(Outcome::Committed)
     }
 
     async fn put(&self, session: &mut Session, draft: Draft, attempts: u32) -> Result<Row, ReplicationError> {

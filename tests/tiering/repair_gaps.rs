@@ -1,0 +1,129 @@
+//! Uploaded records that `doctor --repair` has replaced by empty batches stay in the bucket.
+
+use std::{
+    fs::{self, File},
+    os::unix::fs::{FileExt, symlink},
+};
+
+use super::{
+    harness::Tiered,
+    operator::{MANUAL_UPLOADS, fails, offline},
+    repair::{lose_segment, repair_without_checkpoint},
+};
+use crate::support::cluster::StopMode;
+
+/// A segment has room for one batch of such values.
+const VALUE_BYTES: usize = 60_000;
+
+/// Uploads 30 records, as three segments and three objects.
+fn create(tiered: &Tiered, topic: &str) {
+    tiered.ok(&format!("topic create {topic} -p 1 -r 1 -c retention.ms=-1 -c segment.bytes=1048576"));
+    for first in [0, 10, 20] {
+        tiered.append(topic, first..first + 10, VALUE_BYTES);
+        tiered.ok(&format!("tier flush {topic}"));
+    }
+}
+
+fn repair_and_start(tiered: &mut Tiered, at: usize) {
+    offline(tiered).ok(&format!("doctor --data-dir {} --repair --yes", tiered.data(at).display()));
+    tiered.start_all();
+}
+
+fn release(tiered: &Tiered, topic: &str, end: i64) {
+    tiered.ok(&format!("tier flush {topic}"));
+    tiered.ok(&format!("topic config set {topic} local.retention.ms=100"));
+    tiered.wait_until_released(topic, end);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_release_brings_back_a_lost_middle_segment() {
+    let mut tiered = Tiered::three_nodes(&[MANUAL_UPLOADS]);
+    create(&tiered, "t");
+    let at = tiered.leader_at("t");
+    (0..3).for_each(|at| tiered.stop(at, StopMode::Stopped));
+    lose_segment(&tiered, at, "t", 10);
+    repair_and_start(&mut tiered, at);
+    assert_eq!(tiered.read("t").records().len(), 20);
+    release(&tiered, "t", 30);
+    tiered.assert_log("t", 0..30);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_release_brings_back_the_uploaded_part_of_a_lost_end() {
+    let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
+    create(&tiered, "t");
+    tiered.append("t", 30..40, VALUE_BYTES);
+    tiered.stop(0, StopMode::Stopped);
+    [20, 30].into_iter().for_each(|base| lose_segment(&tiered, 0, "t", base));
+    repair_and_start(&mut tiered, 0);
+    tiered.append("t", 40..50, 10);
+    release(&tiered, "t", 50);
+    let offsets = Vec::from_iter(tiered.read("t").records().iter().map(|it| it.0));
+    assert_eq!(offsets, Vec::from_iter((0..30).chain(40..50)));
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn only_the_objects_after_a_corrupt_batch_are_merged() {
+    let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
+    create(&tiered, "t");
+    tiered.stop(0, StopMode::Stopped);
+    let segment = tiered.data(0).join(format!("t-0/{:020}.log", 10));
+    File::options().write(true).open(segment).unwrap().write_all_at(b"corrupt", 1000).unwrap();
+    repair_and_start(&mut tiered, 0);
+    for offset in 30..100 {
+        tiered.append("t", offset..offset + 1, 10);
+        tiered.ok("tier flush t");
+    }
+    assert!(tiered.objects("t").len() < 20, "the small objects are not merged");
+    release(&tiered, "t", 100);
+    tiered.assert_log("t", 0..100);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_lost_trim_does_not_replace_the_object_of_a_lost_segment() {
+    let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
+    create(&tiered, "t");
+    tiered.ok("topic trim t --before 5 --yes");
+    tiered.ok("tier flush t");
+    tiered.stop(0, StopMode::Stopped);
+    lose_segment(&tiered, 0, "t", 10);
+    repair_without_checkpoint(&tiered);
+    tiered.start_all();
+    fails(&tiered, "tier flush t", 1, "trim it to offset 5 again");
+    tiered.ok("topic trim t --before 5 --yes");
+    release(&tiered, "t", 30);
+    tiered.assert_log("t", 5..30);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn failed_requests_do_not_replace_the_objects_of_lost_segments() {
+    let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
+    create(&tiered, "t");
+    tiered.stop(0, StopMode::Stopped);
+    [10, 20].into_iter().for_each(|base| lose_segment(&tiered, 0, "t", base));
+    repair_and_start(&mut tiered, 0);
+    tiered.append("t", 30..40, 10);
+    tiered.ok("tier flush t");
+    let objects = Vec::from_iter(tiered.objects("t").into_iter().map(|it| (fs::read(&it).unwrap(), it)));
+    for (_, path) in &objects {
+        // A link to itself cannot be opened.
+        fs::remove_file(path).unwrap();
+        symlink(path, path).unwrap();
+    }
+    let verified = tiered.run("tier verify t");
+    for offsets in ["offsets 10..20", "offsets 20..30"] {
+        assert!(verified.stderr.contains(offsets), "{}{}", verified.stdout, verified.stderr);
+    }
+    for (bytes, path) in objects.iter().filter(|it| it.1.is_symlink()) {
+        let copy = tiered.folder.path().join("object");
+        fs::write(&copy, bytes).unwrap();
+        fs::rename(copy, path).unwrap();
+    }
+    release(&tiered, "t", 40);
+    tiered.assert_log("t", 0..40);
+}
