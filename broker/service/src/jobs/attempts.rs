@@ -273,6 +273,8 @@ impl JobQueue {
         decide: impl Fn(&Status) -> Option<Event>,
     ) -> Result<AcquiredBatches, ServiceError> {
         records.sort_unstable_by_key(|(record, _)| record.offset);
+        // The queue may have held a job twice, and `read_jobs` would take the second for a deleted one.
+        records.dedup_by_key(|(record, _)| record.offset);
         let wanted = Vec::from_iter(records.iter().map(|(record, _)| *record));
         let started = async {
             let (batches, mut jobs) =
