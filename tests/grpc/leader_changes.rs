@@ -1,4 +1,4 @@
-//! Deliveries through planned changes of leader.
+//! Deliveries through planned changes of leader, and through a lost connection to it.
 
 use std::{
     process::Command,
@@ -7,11 +7,13 @@ use std::{
     time::Duration,
 };
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::{bytes, client::Client, produce, text};
 use crate::support::{
     broker::program,
+    http::ok,
     nodes::{Nodes, leader_of},
     wait::{eventually, poll},
 };
@@ -25,12 +27,7 @@ const LEADER_CHANGES: usize = 4;
 fn a_delivery_that_a_leader_change_interrupts_uses_no_attempt() {
     for are_jobs in [false, true] {
         let (nodes, urls) = Nodes::start("http");
-        let run = |line: &str| {
-            let arguments = line.split_whitespace();
-            let ran = Command::new(program()).args(arguments).args(["-B", &nodes.cluster.brokers()]).output();
-            let ran = ran.expect("a command");
-            assert!(ran.status.success(), "{line}: {ran:?}");
-        };
+        let run = |line: &str| run(&nodes, line);
         let kind = if are_jobs { "--jobs" } else { "" };
         run(&format!("queue create q --partitions 1 --attempts 1 --url {} {kind}", urls[0]));
         run("group config q share.partition.max.record.locks=120000");
@@ -70,8 +67,53 @@ fn a_delivery_that_a_leader_change_interrupts_uses_no_attempt() {
             (received.len() >= sent.len()).then_some(())
         });
         let missing = Vec::from_iter(sent.iter().filter(|it| !received.contains(it)).take(20));
+        for id in missing.iter().filter(|_| are_jobs) {
+            println!("{}", ok(&urls[0], &format!("GET /v1/jobs/q/{id}"), Value::Null));
+            println!("{}", ok(&urls[0], "GET /v1/queues/q", Value::Null)["counts"]);
+        }
         assert_eq!((missing, received.len()), (Vec::new(), sent.len()), "jobs: {are_jobs}");
     }
+}
+
+/// Node 1 leads, and cannot commit while node 2 is frozen. Node 3 loses its connection to the leader meanwhile.
+#[test]
+#[ignore = ".ci/run long"]
+fn a_job_returns_if_its_request_is_lost_while_the_attempt_is_committed() {
+    let (nodes, urls) = Nodes::start("http");
+    run(&nodes, &format!("queue create q --partitions 1 --attempts 1 --jobs --url {}", urls[0]));
+    run(&nodes, "cluster reassign q 0:1,2");
+    let follower = nodes.cluster.nodes[1].as_ref().unwrap();
+    let client = Client::open(&urls[2]);
+    for id in ["a", "b", "c"] {
+        eventually("node 1 leads", || {
+            let partition = &ok(&urls[2], "GET /v1/topics/q", Value::Null)["partitions"][0];
+            partition["leader"] == 1 && partition["replicas"] == json!([1, 2])
+        });
+        run(&nodes, "cluster health --wait");
+        assert!(receive(&client).is_empty());
+        send(&client, id, true);
+        follower.signal(Signal::STOP);
+        let mut received = thread::scope(|scope| {
+            scope.spawn(|| {
+                thread::sleep(Duration::from_millis(100));
+                nodes.cluster.gates[0].disconnect();
+                thread::sleep(Duration::from_millis(500));
+                follower.signal(Signal::CONT);
+            });
+            receive(&client)
+        });
+        eventually("the job is delivered", || {
+            received.extend(receive(&client));
+            received == [id]
+        });
+    }
+}
+
+fn run(nodes: &Nodes, line: &str) {
+    let arguments = line.split_whitespace();
+    let ran = Command::new(program()).args(arguments).args(["-B", &nodes.cluster.brokers()]).output();
+    let ran = ran.expect("a command");
+    assert!(ran.status.success(), "{line}: {ran:?}");
 }
 
 fn send(client: &Client, value: &str, is_job: bool) {

@@ -28,6 +28,8 @@ struct State {
     /// The bandwidth limit in bytes/s, per connection and direction. 0 means unlimited.
     rate: AtomicU64,
     gone: AtomicBool,
+    /// A connection closes when this number changes.
+    disconnects: AtomicU64,
     /// The PIDs whose connections are blocked.
     blocked: Mutex<Vec<u32>>,
     /// A temporary destination for new connections, and its expiry time.
@@ -85,6 +87,11 @@ impl Gate {
 
     pub(crate) fn shut(&self, shut: bool) {
         self.state.shut.store(shut, Ordering::Relaxed);
+    }
+
+    /// Closes the open connections within 100 ms.
+    pub(crate) fn disconnect(&self) {
+        self.state.disconnects.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Blocks the connections opened by one process, including traffic that it relays for other nodes.
@@ -149,7 +156,8 @@ fn forward(mut from: TcpStream, mut to: TcpStream, caller: &Caller, state: &Stat
     drop(from.set_nonblocking(false));
     drop(from.set_read_timeout(Some(Duration::from_millis(100))));
     drop(to.set_nodelay(true));
-    while !state.gone.load(Ordering::Relaxed) {
+    let disconnects = state.disconnects.load(Ordering::Relaxed);
+    while !state.gone.load(Ordering::Relaxed) && state.disconnects.load(Ordering::Relaxed) == disconnects {
         let count = match from.read(&mut buffer) {
             Ok(0) => break,
             Ok(count) => count,

@@ -432,14 +432,21 @@ impl HostedQueue {
         memory: &mut Share,
     ) -> Result<Vec<(RecordMeta, i16)>, ServiceError> {
         let records = self.change(broker, |queue, _, now_ms| {
-            let is_fenced = lock(&self.fenced).iter().any(|it| it == member);
-            if is_fenced { Vec::new() } else { queue.acquire(&member.into(), terms, limit, now_ms) }
+            if self.is_fenced(member) {
+                Vec::new()
+            } else {
+                queue.acquire(&member.into(), terms, limit, now_ms)
+            }
         })?;
         lock(&self.state).active = Instant::now();
         let records = records.unwrap_or_default();
         let batches = records.chunk_by(|one, next| one.0.batch == next.0.batch);
         memory.charge(batches.map(|it| it[0].0.batch_bytes as usize).sum());
         Ok(records)
+    }
+
+    fn is_fenced(&self, member: &str) -> bool {
+        lock(&self.fenced).iter().any(|it| it == member)
     }
 
     /// Acquires records until the driver delivers some.
@@ -461,6 +468,12 @@ impl HostedQueue {
             let offsets = Vec::from_iter(records.iter().map(|(it, _)| it.offset));
             let started = driver.deliver(broker, self, records, member, terms.duration_ms).await;
             let started = started.inspect_err(|_| self.give_back_stored(broker, (member, terms), offsets))?;
+            if !started.records.is_empty() && self.is_fenced(member) {
+                // `EndLocks` came before these attempts were committed, and found nothing to end.
+                let offsets = started.records.iter().map(|(it, _)| it.offset).collect();
+                self.give_back_stored(broker, (member, terms), offsets);
+                return Ok(None);
+            }
             if !started.records.is_empty() {
                 memory.charge(started.batches.len());
                 broker.metrics.queue_deliveries.inc_by(started.records.len() as u64);
