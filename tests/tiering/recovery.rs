@@ -253,6 +253,8 @@ fn recover_takes_later_topics_and_settings_from_the_bucket() {
     eventually("node 3 has the topic", || tiered.data(2).join("kept-0").exists());
     tiered.stop(2, StopMode::Stopped);
     tiered.ok("topic config set kept retention.ms=-1");
+    // Until then, the controller may place one of the two replicas there.
+    (0..2).for_each(|at| tiered.node(at).wait_for_log("node 3 is down"));
     tiered.ok("topic create late -p 1 -r 2 -c retention.ms=-1");
     ["late", "kept"].into_iter().for_each(|it| tiered.append(it, 0..20, 10));
     tiered.ok("tier flush");
