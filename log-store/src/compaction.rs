@@ -311,19 +311,28 @@ fn finish(mut header: BatchHeader, records: Vec<u8>) -> RecordBatch {
     batch
 }
 
-/// A run of consecutive batches that compaction emptied.
+/// See [`BatchHeader::is_loss`]. Clients ignore the base timestamp of a batch without records.
+const LOSS_TIMESTAMP: i64 = -2;
+
+/// A run of consecutive batches that compaction emptied, or that are lost.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Gap {
     base_offset: i64,
     next_offset: i64,
     epoch: i32,
     entries: u32,
+    is_loss: bool,
 }
 
 impl Gap {
     /// One entry without records, which covers at most `i32::MAX` offsets.
     pub(crate) fn between(base_offset: i64, next_offset: i64) -> Self {
-        Self { base_offset, next_offset, epoch: -1, entries: 1 }
+        Self { base_offset, next_offset, epoch: -1, entries: 1, is_loss: false }
+    }
+
+    /// Like `between`, for records that a repair did not find.
+    pub(crate) fn loss(base_offset: i64, next_offset: i64, epoch: i32) -> Self {
+        Self { base_offset, next_offset, epoch, entries: 1, is_loss: true }
     }
 
     pub(crate) fn of(header: &BatchHeader) -> Self {
@@ -332,6 +341,7 @@ impl Gap {
             next_offset: header.next_offset(),
             epoch: header.partition_leader_epoch,
             entries: header.entries(),
+            is_loss: header.is_loss(),
         }
     }
 
@@ -339,7 +349,8 @@ impl Gap {
     pub(crate) fn and(self, next: Self) -> Option<Self> {
         let entries = self.entries.checked_add(next.entries)?;
         let is_short = next.next_offset - self.base_offset <= i64::from(i32::MAX);
-        let can_merge = self.epoch == next.epoch && i32::try_from(entries).is_ok() && is_short;
+        let is_alike = self.epoch == next.epoch && self.is_loss == next.is_loss;
+        let can_merge = is_alike && i32::try_from(entries).is_ok() && is_short;
         can_merge.then_some(Self { next_offset: next.next_offset, entries, ..self })
     }
 
@@ -357,7 +368,7 @@ impl Gap {
             crc: 0,
             attributes: 0,
             last_offset_delta: (self.next_offset - self.base_offset - 1) as i32,
-            base_timestamp: -1,
+            base_timestamp: if self.is_loss { LOSS_TIMESTAMP } else { -1 },
             max_timestamp: -1,
             producer_id: -1,
             producer_epoch: -1,
@@ -397,6 +408,11 @@ pub fn follow(batch: RecordBatch, next_offset: i64) -> Result<RecordBatch, Batch
 }
 
 impl BatchHeader {
+    /// Whether a repair has put this empty batch in the place of lost records. Compaction and replication keep the mark.
+    pub fn is_loss(&self) -> bool {
+        self.record_count == 0 && !self.has_producer() && self.base_timestamp == LOSS_TIMESTAMP
+    }
+
     /// The number of Raft log entries that this batch represents. Compaction can replace several consecutive batches
     /// with one empty batch. It stores the number of replaced batches, negated, as the empty batch's base sequence. In
     /// a batch without a producer ID, the base sequence is normally -1 and clients ignore it.
@@ -414,8 +430,7 @@ impl BatchHeader {
         let first = self.base_offset + i64::from(at);
         let next_offset =
             if at + count == self.entries() { self.next_offset() } else { first + i64::from(count) };
-        Gap { base_offset: first, next_offset, epoch: self.partition_leader_epoch, entries: count }
-            .into_batch()
+        Gap { base_offset: first, next_offset, entries: count, ..Gap::of(self) }.into_batch()
     }
 
     /// The ID of this batch's last Raft entry, given the ID of its first.
@@ -607,5 +622,15 @@ mod tests {
             [(1, 10, 11), (1, 11, 15)]
         );
         assert!(first.and(Gap { epoch: 4, ..second }).is_none(), "batches of different terms are not merged");
+    }
+
+    #[test]
+    fn a_loss_stays_apart_from_emptied_batches() {
+        let loss = Gap::of(&Gap::loss(10, 20, -1).into_batch().header());
+        assert!(Gap::between(5, 10).and(loss).or(loss.and(Gap::between(20, 25))).is_none());
+        let merged = loss.and(Gap::loss(20, 25, -1)).unwrap().into_batch();
+        assert!(merged.header().part(1, 1).header().is_loss());
+        assert!(follow(merged, 8).unwrap().header().is_loss());
+        assert!(!Gap::between(5, 10).into_batch().header().is_loss());
     }
 }

@@ -108,10 +108,10 @@ fn a_repair_without_a_checkpoint_keeps_the_released_records() {
     ["frozen", "waits", "quiet"].into_iter().for_each(|it| tiered.assert_log(it, 0..25));
 }
 
-const EAGER_CLEANER: [&str; 2] = [MANUAL_UPLOADS, "log.cleaner.backoff.ms=100"];
+pub(super) const EAGER_CLEANER: [&str; 2] = [MANUAL_UPLOADS, "log.cleaner.backoff.ms=100"];
 
 /// Uploads four records. The last is in a segment that is too large to be merged with the first.
-fn create_two_segments(tiered: &Tiered, topic: &str, policy: &str) {
+pub(super) fn create_two_segments(tiered: &Tiered, topic: &str, policy: &str) {
     let eager = "-c delete.retention.ms=1 -c min.cleanable.dirty.ratio=0 -c min.compaction.lag.ms=900000";
     tiered.ok(&format!(
         "topic create {topic} -p 1 -r 1 -c cleanup.policy={policy} -c segment.bytes=1048576 {eager}"
@@ -121,7 +121,7 @@ fn create_two_segments(tiered: &Tiered, topic: &str, policy: &str) {
     tiered.ok("tier flush");
 }
 
-fn write_large(tiered: &Tiered, topic: &str, key: &str) {
+pub(super) fn write_large(tiered: &Tiered, topic: &str, key: &str) {
     tiered.write(topic, &format!("{key}={}", "x".repeat(600_000)));
 }
 

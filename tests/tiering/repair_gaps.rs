@@ -7,10 +7,10 @@ use std::{
 
 use super::{
     harness::Tiered,
-    operator::{MANUAL_UPLOADS, fails, offline},
-    repair::{lose_segment, repair_without_checkpoint},
+    operator::{MANUAL_UPLOADS, fails, offline, start_clone, wait_for_state},
+    repair::{EAGER_CLEANER, create_two_segments, lose_segment, repair_without_checkpoint, write_large},
 };
-use crate::support::cluster::StopMode;
+use crate::support::{cluster::StopMode, wait::eventually};
 
 /// A segment has room for one batch of such values.
 const VALUE_BYTES: usize = 60_000;
@@ -126,4 +126,56 @@ fn failed_requests_do_not_replace_the_objects_of_lost_segments() {
     }
     release(&tiered, "t", 40);
     tiered.assert_log("t", 0..40);
+}
+
+/// Follows the manual for a topic from `create_two_segments` that has lost its second segment.
+fn resolve_conflict(tiered: &Tiered) {
+    fails(tiered, "tier flush t", 1, "a repair has lost the offsets 3..");
+    wait_for_state(tiered, "t", "conflict");
+    assert!(start_clone(tiered, "before").read("t").records().iter().any(|it| it.0 == 3));
+    tiered.ok("tier reset t --yes");
+    let last = tiered.write("t", "last=1");
+    tiered.ok("tier flush t");
+    let records = start_clone(tiered, "after").read("t").records();
+    assert!(records.contains(&(last, "1".to_owned())) && records.iter().all(|it| it.0 != 3));
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_compaction_on_another_node_does_not_replace_the_object_of_a_lost_segment() {
+    let mut tiered = Tiered::three_nodes(&EAGER_CLEANER);
+    create_two_segments(&tiered, "t", "compact");
+    write_large(&tiered, "t", "a");
+    tiered.ok("tier flush");
+    let at = tiered.leader_at("t");
+    (0..3).for_each(|at| tiered.stop(at, StopMode::Stopped));
+    lose_segment(&tiered, at, "t", 3);
+    repair_and_start(&mut tiered, at);
+    let other = (at + 1) % 3;
+    tiered.ok(&format!("cluster reassign t 0:{}", other + 1));
+    eventually("the partition has moved", || tiered.leader_at("t") == other);
+    tiered.ok("topic config set t min.compaction.lag.ms=0 segment.ms=500");
+    eventually("the batch before the loss is emptied", || {
+        tiered.write("t", "roll=1");
+        tiered.read("t").records().iter().all(|it| it.0 != 2)
+    });
+    tiered.ok("topic config set t cleanup.policy=delete");
+    wait_for_state(&tiered, "t", "conflict");
+    tiered.restart();
+    resolve_conflict(&tiered);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn the_lost_end_of_a_compacted_topic_is_a_conflict_only_if_it_was_uploaded() {
+    let mut tiered = Tiered::one_node(&EAGER_CLEANER);
+    let topics = ["t", "local"];
+    topics.into_iter().for_each(|it| create_two_segments(&tiered, it, "compact"));
+    topics.into_iter().for_each(|it| write_large(&tiered, it, "c"));
+    tiered.stop(0, StopMode::Stopped);
+    topics.into_iter().for_each(|it| lose_segment(&tiered, 0, it, 4));
+    lose_segment(&tiered, 0, "t", 3);
+    repair_and_start(&mut tiered, 0);
+    tiered.ok("tier flush local");
+    resolve_conflict(&tiered);
 }

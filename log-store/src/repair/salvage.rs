@@ -23,6 +23,7 @@ use std::{
 use crate::{
     BatchHeader, GroupState, LogEnd, LogId, LogStoreError, TermStart, Vote,
     batch::{self, HEADER_BYTES},
+    compaction::Gap,
     data_directory::SAVED_PRODUCERS,
     disk::{Access, Disk, DiskFile, temporary_name, write_file_atomically},
     partition_files::{is_missing, parse_name},
@@ -282,7 +283,7 @@ impl SegmentScan {
         for (start, run) in places {
             while next < start {
                 let covered = next..start.min(next.saturating_add(i64::from(i32::MAX)));
-                let bytes = batch_without_records(&covered, epoch);
+                let bytes = Gap::loss(covered.start, covered.end, epoch).into_batch().head;
                 let path = dir.join(log_name(next));
                 write_file_atomically(disk, &path, &bytes).map_err(LogStoreError::io("write", &path))?;
                 kept.insert(next, bytes.len() as u64);
@@ -353,26 +354,6 @@ impl RepairedLog {
 
 fn log_name(base: i64) -> String {
     format!("{base:020}.log")
-}
-
-/// A batch without records that covers these offsets, at most `i32::MAX` of them.
-fn batch_without_records(offsets: &Range<i64>, epoch: i32) -> [u8; HEADER_BYTES] {
-    let mut header = BatchHeader {
-        base_offset: offsets.start,
-        batch_length: HEADER_BYTES as i32 - 12,
-        partition_leader_epoch: epoch,
-        crc: 0,
-        attributes: 0,
-        last_offset_delta: i32::try_from(offsets.end - offsets.start - 1).unwrap_or(i32::MAX),
-        base_timestamp: -1,
-        max_timestamp: -1,
-        producer_id: -1,
-        producer_epoch: -1,
-        base_sequence: -1,
-        record_count: 0,
-    };
-    header.crc = batch::crc32c(&header.encode()[21..]);
-    header.encode()
 }
 
 /// Copies a file to the folder `backup_dir` under its own name. An existing copy is kept: it was made earlier, before the file

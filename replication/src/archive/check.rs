@@ -1,12 +1,12 @@
 //! Tells a missing or corrupt object from a request that has failed.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 use futures_util::future::{BoxFuture, join_all};
 
 use super::{
     Prefix,
-    object::{Block, Index, Row},
+    object::{Block, Index, Row, headers},
     store::Archive,
     unseal,
 };
@@ -75,6 +75,25 @@ impl Archive {
         Ok(failure)
     }
 
+    /// Whether an intact block of the object has records in `range`.
+    pub(crate) async fn has_records(
+        &self,
+        prefix: Prefix,
+        row: &Row,
+        range: Range<i64>,
+    ) -> Result<bool, ReplicationError> {
+        let key = prefix.object(row.name);
+        let Ok(index) = self.confirmed(&|| Box::pin(self.read_index(&key, row))).await? else {
+            return Ok(false);
+        };
+        for block in index.blocks_in(&range) {
+            if let Ok(true) = self.confirmed(&|| Box::pin(self.find_records(&key, block, &range))).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// How an object is checked before the local records go. S3 has compared each upload with its checksum, and keeps
     /// it intact, but a directory does neither.
     pub(crate) fn release_depth(&self) -> Depth {
@@ -121,6 +140,15 @@ impl Archive {
             Some(bytes) => unseal(key, &bytes).and_then(Index::decode).map_err(|it| it.of(key)),
             None => Err(ReplicationError::Bucket(format!("the object {key} does not exist"))),
         })
+    }
+
+    async fn find_records(&self, key: &str, block: &Block, range: &Range<i64>) -> Reading<bool> {
+        let _memory = self.store.admit_check(block.bytes).await;
+        let mut bytes = self.get_range(key, block.position..block.position + block.bytes as u64).await?;
+        Ok(block.take(&mut bytes).map_err(|it| it.of(key)).map(|block| {
+            headers(&block)
+                .any(|it| it.record_count > 0 && it.base_offset < range.end && range.start < it.next_offset())
+        }))
     }
 
     async fn read_blocks(&self, key: &str, blocks: Vec<Block>) -> Reading<()> {

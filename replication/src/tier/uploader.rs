@@ -17,6 +17,7 @@ mod session;
 mod uploads;
 
 use std::{
+    ops::Range,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -45,7 +46,8 @@ pub(super) struct Handle {
 struct View {
     problem: Option<Problem>,
     is_conflict: bool,
-
+    /// Lost offsets whose objects an upload was about to replace.
+    loss: Option<Range<i64>>,
     /// Since when the manifest has lacked records or a trim.
     behind_since: Option<Instant>,
     /// The uploaded bytes of the segment in which the manifest ends.

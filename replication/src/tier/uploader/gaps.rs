@@ -1,15 +1,56 @@
 //! Finds the objects with records that the log has lost, because they may be the only copy.
 //!
-//! A repair replaces lost batches by empty ones. Mirrors and compaction make such batches too, so only an object that is
-//! larger than its part of the log shows a loss.
+//! A repair replaces lost batches by empty ones, as mirrors and compaction make them too. Without compaction, an object
+//! that is larger than its part of the log shows a loss, and stays. A compacted log can only replace all its objects, so
+//! a loss is a conflict. There, only the mark of `BatchHeader::is_loss` shows it.
 
-use super::Handle;
+use std::ops::Range;
+
+use super::{Handle, session::Session};
 use crate::{
     ReplicationError,
     archive::{check::Depth, manifest::Manifest, object::Row, store::Archive},
+    lock,
 };
 
 impl Handle {
+    /// Fails if an object with these lost offsets would replace their records.
+    pub(super) async fn check_losses(
+        &self,
+        session: &Session,
+        losses: &[Range<i64>],
+    ) -> Result<(), ReplicationError> {
+        // A coordinator has gone on without the lost records, and its next rewrite deletes them.
+        if self.partition.is_internal() {
+            return Ok(());
+        }
+        for loss in losses {
+            if let Some(reason) = self.conflict_of_loss(session, loss).await? {
+                lock(&self.view).loss = Some(loss.clone());
+                return self.set_conflict(Some(reason));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn conflict_of_loss(
+        &self,
+        session: &Session,
+        loss: &Range<i64>,
+    ) -> Result<Option<String>, ReplicationError> {
+        let manifest = &session.stored.manifest;
+        let kept = loss.start.max(manifest.log_start).max(self.offsets()?.log_start)..loss.end;
+        for row in manifest.rows_in(kept.clone()) {
+            let part = kept.start.max(row.base)..kept.end.min(row.end);
+            if session.archive.has_records(self.partition.prefix(), row, part).await? {
+                return Ok(Some(format!(
+                    "a repair has lost the offsets {kept:?}, and only the bucket has records of them: copy what you need from a clone first"
+                )));
+            }
+        }
+        Ok(None)
+    }
+
     /// The end of the last of these objects that the log does not have in full.
     pub(super) async fn end_of_loss(&self, rows: &[Row]) -> Result<Option<i64>, ReplicationError> {
         for row in rows.iter().rev() {

@@ -21,6 +21,8 @@ const BLOCK_BYTES: Threshold<usize> = Threshold::new("object block", 100..=1 << 
 pub(super) struct Packed {
     pub(super) draft: Draft,
     pub(super) has_holes: bool,
+    /// The offsets whose records a repair has lost.
+    pub(super) losses: Vec<Range<i64>>,
     /// As in the manifest, for one that ends with this object.
     pub(super) last_crc: Option<u32>,
     pub(super) cut: BTreeMap<i64, CutTransaction>,
@@ -115,6 +117,7 @@ impl Packed {
                 if !is_next {
                     return Err(corrupt(next));
                 }
+                self.losses.extend(header.is_loss().then(|| next..header.next_offset()));
                 next = header.next_offset();
                 self.note(&header, known_end);
                 if rest.is_empty() {

@@ -71,11 +71,7 @@ impl Handle {
         if session.stored.manifest.end > 0 || !self.partition.has_released() {
             self.publish(&session.stored.manifest).await?;
         }
-        lock(&self.view).is_conflict = conflict.is_some();
-        if let Some(reason) = conflict {
-            coverage::mark("a manifest conflicts with the log");
-            return Err(ReplicationError::Bucket(format!("{reason}. See 'alluvium tier reset'")));
-        }
+        self.set_conflict(conflict)?;
         // A clone, a repaired log or the winner of an unclean election has not seen the trim that deleted these records.
         let offsets = self.offsets()?;
         let deleted_to = session.stored.manifest.log_start.min(offsets.local_start);
@@ -93,6 +89,18 @@ impl Handle {
             }
         }
         Ok(session)
+    }
+
+    /// Fails if there is a reason.
+    pub(super) fn set_conflict(&self, reason: Option<String>) -> Result<(), ReplicationError> {
+        let mut view = lock(&self.view);
+        view.is_conflict = reason.is_some();
+        let Some(reason) = reason else {
+            view.loss = None;
+            return Ok(());
+        };
+        coverage::mark("a manifest conflicts with the log");
+        Err(ReplicationError::Bucket(format!("{reason}. See 'alluvium tier reset'")))
     }
 
     /// Loads the manifest, and says why this leader must not continue it. A corrupt one counts as empty.
@@ -155,7 +163,11 @@ impl Handle {
                 comparable_crc(&it).is_some_and(|own| own != crc || it.last_offset() != last)
             });
         }
-        Ok(differs.then(|| format!("the bucket and the log have different records at offset {last}")))
+        if differs {
+            return Ok(Some(format!("the bucket and the log have different records at offset {last}")));
+        }
+        let Some(loss) = lock(&self.view).loss.clone() else { return Ok(None) };
+        self.conflict_of_loss(session, &loss).await
     }
 
     /// Replaces the manifest, and then deletes the objects that it does not list.

@@ -261,6 +261,7 @@ impl Handle {
                 if rejects_holes {
                     return Ok(Outcome::Holes);
                 }
+                self.check_losses(session, &packed.losses).await?;
             }
             let row = self
                 .put(session, packed.draft, if manifest.end > extent.from { ATTEMPTS } else { 1 })
