@@ -84,27 +84,30 @@ fn a_job_returns_if_its_request_is_lost_while_the_attempt_is_committed() {
     run(&nodes, "cluster reassign q 0:1,2");
     let follower = nodes.cluster.nodes[1].as_ref().unwrap();
     let client = Client::open(&urls[2]);
-    for id in ["a", "b", "c"] {
+    // A queue remembers fewer than 100 fenced members.
+    for numbers in [0..1, 1..2, 2..102, 102..202] {
+        let ids = Vec::from_iter(numbers.map(|it| format!("{it:03}")));
+        let workers = Vec::from_iter(ids.iter().map(|_| Client::open(&urls[2])));
         eventually("node 1 leads", || {
             let partition = &ok(&urls[2], "GET /v1/topics/q", Value::Null)["partitions"][0];
             partition["leader"] == 1 && partition["replicas"] == json!([1, 2])
         });
         run(&nodes, "cluster health --wait");
         assert!(receive(&client).is_empty());
-        send(&client, id, true);
+        ids.iter().for_each(|id| send(&client, id, true));
         follower.signal(Signal::STOP);
         let mut received = thread::scope(|scope| {
-            scope.spawn(|| {
-                thread::sleep(Duration::from_millis(100));
-                nodes.cluster.gates[0].disconnect();
-                thread::sleep(Duration::from_millis(500));
-                follower.signal(Signal::CONT);
-            });
-            receive(&client)
+            let requests = Vec::from_iter(workers.into_iter().map(|it| scope.spawn(move || receive(&it))));
+            thread::sleep(Duration::from_millis(100));
+            nodes.cluster.gates[0].disconnect();
+            thread::sleep(Duration::from_millis(500));
+            follower.signal(Signal::CONT);
+            Vec::from_iter(requests.into_iter().flat_map(|it| it.join().unwrap()))
         });
-        eventually("the job is delivered", || {
+        eventually("the jobs are delivered", || {
             received.extend(receive(&client));
-            received == [id]
+            received.sort();
+            received == ids
         });
     }
 }

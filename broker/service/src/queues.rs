@@ -22,6 +22,7 @@ mod disk_target;
 pub(crate) mod disk_use;
 pub(crate) mod driver;
 pub(crate) mod drops;
+mod fences;
 pub(crate) mod hosted;
 mod idle;
 pub(crate) mod length;

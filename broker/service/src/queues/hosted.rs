@@ -8,7 +8,7 @@
 mod dead_lettering;
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::BTreeMap,
     convert::Infallible,
     sync::{Arc, Mutex},
     time::Duration,
@@ -36,6 +36,7 @@ use super::{
     counts::Counted,
     driver::Driver,
     drops::{self, DropReason},
+    fences::Fences,
     idle::Idle,
     lock,
     memory::QUEUE_BYTES,
@@ -112,8 +113,8 @@ pub(crate) struct HostedQueue {
     pub(super) turns: Mutex<Turns>,
     /// The topics that already have a copy of a dead letter that waits for another one, by offset.
     pub(crate) partial_letters: Mutex<BTreeMap<i64, Vec<Uuid>>>,
-    /// The last members whose locks were ended by `unseen::EndLocks`. Lock this after `state`.
-    pub(super) fenced: Mutex<VecDeque<String>>,
+    /// Lock this after `state`.
+    pub(super) fences: Mutex<Fences>,
     /// Lock this after `state`.
     pub(super) traces: Mutex<Traces>,
     /// Wakes waiting consumers.
@@ -158,7 +159,7 @@ impl HostedQueue {
 
             turns: Mutex::default(),
             partial_letters: Mutex::default(),
-            fenced: Mutex::default(),
+            fences: Mutex::default(),
             traces: Mutex::default(),
             readers: Notify::new(),
             feeding: Arc::default(),
@@ -446,7 +447,7 @@ impl HostedQueue {
     }
 
     fn is_fenced(&self, member: &str) -> bool {
-        lock(&self.fenced).iter().any(|it| it == member)
+        lock(&self.fences).is_fenced(member)
     }
 
     /// Acquires records until the driver delivers some.
@@ -459,6 +460,7 @@ impl HostedQueue {
         memory: &mut Share,
     ) -> Result<Option<AcquiredBatches>, ServiceError> {
         let (deadline, before) = (Instant::now() + CATCH_UP_TIMEOUT, *limit);
+        let _delivery = lock(&self.fences).begin_delivery(member);
         loop {
             let mut own = broker.budget.charge(0);
             let records = self.acquire(broker, (member, terms), limit, &mut own)?;
@@ -469,7 +471,7 @@ impl HostedQueue {
             let started = driver.deliver(broker, self, records, member, terms.duration_ms).await;
             let started = started.inspect_err(|_| self.give_back_stored(broker, (member, terms), offsets))?;
             if !started.records.is_empty() && self.is_fenced(member) {
-                // `EndLocks` came before these attempts were committed, and found nothing to end.
+                // `EndLocks` came before these attempts were committed, and may have given up.
                 let offsets = started.records.iter().map(|(it, _)| it.offset).collect();
                 self.give_back_stored(broker, (member, terms), offsets);
                 return Ok(None);

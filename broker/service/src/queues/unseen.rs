@@ -23,9 +23,6 @@ use crate::{
     tasks,
 };
 
-/// The number of members that a queue remembers as fenced.
-const MAX_FENCED: usize = 64;
-
 pub(super) fn register(broker: &mut Broker) {
     rpc::register::<EndLocks>(broker);
     rpc::register::<LockOwners>(broker);
@@ -59,9 +56,7 @@ impl Call for EndLocks {
         let settlement =
             Settlement { ack_type: is_attempt.then_some(AckType::Release), delay_ms: None, reason: None };
         let offsets = hosted.change(broker, |queue, _, now_ms| {
-            let mut fenced = lock(&hosted.fenced);
-            fenced.push_front(member.clone());
-            fenced.truncate(MAX_FENCED);
+            lock(&hosted.fences).fence(&member);
             // Only the driver knows who holds a lock without an owner.
             let own = queue
                 .locks()
@@ -75,6 +70,10 @@ impl Call for EndLocks {
         })?;
         // Storing also finds out whether another leader has taken over.
         let Some(driver) = &hosted.driver else { return hosted.stored().await };
+        if lock(&hosted.fences).is_delivering(&member) {
+            // An attempt can be ended only once it is committed.
+            return Err(ErrorCode::LeaderNotAvailable.into());
+        }
         let reports = offsets.into_iter().flatten().map(|offset| (offset, Report::default())).collect();
         driver.settle(broker, &hosted, &member, reports, settlement).await.map(drop)
     }

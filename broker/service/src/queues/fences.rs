@@ -1,0 +1,44 @@
+//! Orders `unseen::EndLocks` and the requests whose locks it ends.
+
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Weak},
+};
+
+/// The number of members that a queue remembers as fenced.
+const MAX_FENCED: usize = 64;
+
+#[derive(Default)]
+pub(super) struct Fences {
+    /// The last members whose locks were ended.
+    fenced: VecDeque<String>,
+    /// The members whose attempts may not be committed yet.
+    delivering: Vec<Weak<str>>,
+}
+
+impl Fences {
+    pub(super) fn fence(&mut self, member: &str) {
+        self.fenced.retain(|it| it != member);
+        self.fenced.push_front(member.to_owned());
+        self.fenced.truncate(MAX_FENCED);
+    }
+
+    pub(super) fn is_fenced(&self, member: &str) -> bool {
+        self.fenced.iter().any(|it| it == member)
+    }
+
+    /// The delivery lasts until the result is dropped.
+    pub(super) fn begin_delivery(&mut self, member: &str) -> Arc<str> {
+        if self.delivering.len() == self.delivering.capacity() {
+            self.delivering.retain(|it| it.strong_count() > 0);
+            self.delivering.reserve(self.delivering.len());
+        }
+        let delivery = Arc::from(member);
+        self.delivering.push(Arc::downgrade(&delivery));
+        delivery
+    }
+
+    pub(super) fn is_delivering(&self, member: &str) -> bool {
+        self.delivering.iter().filter_map(Weak::upgrade).any(|it| *it == *member)
+    }
+}
