@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use log_store::{
     GroupState, Log, LogId, LogStoreError, RecordBatch, ReplicaId, config::LogConfig, leader_epochs,
+    repair::doctor::NamedReplica,
 };
 use openraft::{EmptyNode, Membership, StoredMembership};
 
@@ -28,7 +29,7 @@ pub fn metadata_replica() -> GroupState {
 ///
 /// # Errors
 /// The metadata cannot be read, or belongs to a multi-node cluster although `is_in_cluster` is false.
-pub fn replicas_of(log: &Log, node: i32, is_in_cluster: bool) -> Result<Vec<GroupState>, LogStoreError> {
+pub fn replicas_of(log: &Log, node: i32, is_in_cluster: bool) -> Result<Vec<NamedReplica>, LogStoreError> {
     let image = MetadataImage::of(log).map_err(|error| {
         LogStoreError::Rejected(format!("the cluster's metadata cannot be read: {error}"))
     })?;
@@ -45,13 +46,17 @@ pub fn replicas_of(log: &Log, node: i32, is_in_cluster: bool) -> Result<Vec<Grou
         // A user's topic may have become compacted after a release.
         let was_always_local =
             config.has_key_index || config.cleanup_policy.compact && topic.name.starts_with("__");
-        let may_have_released = image.archive.is_some() && config.remote.is_enabled && !was_always_local;
+        let is_uploaded = image.archive.is_some() && config.remote.is_enabled;
+        let may_have_released = is_uploaded && !was_always_local;
         let released =
             SnapshotContents { released: Some(Released::default()), ..SnapshotContents::default() };
         let snapshot = if may_have_released { released.encode() } else { Bytes::new() };
-        replicas.extend(placed.map(|(partition, replica)| GroupState {
-            snapshot: snapshot.clone(),
-            ..GroupState::new(replica, topic.id, topic.name.to_string(), partition)
+        replicas.extend(placed.map(|(partition, replica)| NamedReplica {
+            state: GroupState {
+                snapshot: snapshot.clone(),
+                ..GroupState::new(replica, topic.id, topic.name.to_string(), partition)
+            },
+            keeps_start: is_uploaded && config.has_key_index && !topic.name.starts_with("__"),
         }));
     }
     Ok(replicas)

@@ -93,8 +93,6 @@ fn a_lost_trim_does_not_replace_the_object_of_a_lost_segment() {
     lose_segment(&tiered, 0, "t", 10);
     repair_without_checkpoint(&tiered);
     tiered.start_all();
-    fails(&tiered, "tier flush t", 1, "trim it to offset 5 again");
-    tiered.ok("topic trim t --before 5 --yes");
     release(&tiered, "t", 30);
     tiered.assert_log("t", 5..30);
 }
@@ -126,6 +124,69 @@ fn failed_requests_do_not_replace_the_objects_of_lost_segments() {
     }
     release(&tiered, "t", 40);
     tiered.assert_log("t", 0..40);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_bad_object_is_rebuilt_from_its_intact_blocks_and_the_log() {
+    let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
+    tiered.ok("topic create t -p 1 -c retention.ms=-1 -c segment.bytes=1048576");
+    [0, 10, 20].into_iter().for_each(|first| tiered.append("t", first..first + 10, VALUE_BYTES));
+    tiered.ok("tier flush t");
+    let object = File::options().write(true).open(&tiered.objects("t")[0]).unwrap();
+    tiered.stop(0, StopMode::Stopped);
+    object.write_all_at(b"corrupt", object.metadata().unwrap().len() - 100).unwrap();
+    lose_segment(&tiered, 0, "t", 10);
+    repair_and_start(&mut tiered, 0);
+    release(&tiered, "t", 30);
+    tiered.assert_log("t", 0..30);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn records_that_are_lost_twice_do_not_block_releases() {
+    let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
+    create(&tiered, "t");
+    let earlier = tiered.objects("t");
+    tiered.append("t", 30..40, VALUE_BYTES);
+    tiered.ok("tier flush t");
+    let lost = tiered.objects("t").into_iter().find(|it| !earlier.contains(it)).unwrap();
+    tiered.append("t", 40..50, VALUE_BYTES);
+    tiered.ok("tier flush t");
+    tiered.stop(0, StopMode::Stopped);
+    fs::remove_file(lost).unwrap();
+    [20, 30, 40].into_iter().for_each(|base| lose_segment(&tiered, 0, "t", base));
+    repair_and_start(&mut tiered, 0);
+    tiered.append("t", 50..60, 10);
+    release(&tiered, "t", 60);
+    let offsets = Vec::from_iter(tiered.read("t").records().iter().map(|it| it.0));
+    assert_eq!(offsets, Vec::from_iter((0..30).chain(40..60)));
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_topic_with_a_key_index_keeps_the_backup_of_its_lost_start() {
+    for has_checkpoint in [true, false] {
+        let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
+        tiered.ok("topic create t -p 1 -c key.index.enable=true -c segment.bytes=1048576");
+        tiered.write("t", "trimmed=1");
+        ["a", "b"].into_iter().for_each(|key| write_large(&tiered, "t", key));
+        tiered.ok("topic trim t --before 1 --yes");
+        tiered.ok("tier flush");
+        tiered.stop(0, StopMode::Stopped);
+        lose_segment(&tiered, 0, "t", 0);
+        if has_checkpoint {
+            lose_segment(&tiered, 0, "t", 2);
+        } else {
+            repair_without_checkpoint(&tiered);
+        }
+        repair_and_start(&mut tiered, 0);
+        assert_eq!(tiered.write("t", "c=1"), 3);
+        tiered.ok("tier flush");
+        assert_eq!(tiered.offset("t", -2), 1);
+        let records = start_clone(&tiered, "clone").read("t").records();
+        assert_eq!(Vec::from_iter(records.iter().map(|it| it.0)), [1, 2, 3]);
+    }
 }
 
 /// Follows the manual for a topic from `create_two_segments` that has lost its second segment.

@@ -24,7 +24,7 @@ use bytes::Bytes;
 
 use super::{
     inspect::{offset_entries, time_entries},
-    salvage::SegmentScan,
+    salvage::{Bounds, SegmentScan},
 };
 use crate::{
     BatchHeader, GroupState, GroupStates, Log, LogId, LogStoreError, RecordBatch, ReplicaId, SegmentPool,
@@ -61,7 +61,14 @@ pub const START_NODE: &str = "the corrupt partitions have replicas on other node
 
 /// Reads the metadata log and returns the initial state of every replica on this node. The flag says whether the node is
 /// known to belong to a cluster.
-pub type ListReplicas<'a> = dyn Fn(&Log, bool) -> Result<Vec<GroupState>, LogStoreError> + 'a;
+pub type ListReplicas<'a> = dyn Fn(&Log, bool) -> Result<Vec<NamedReplica>, LogStoreError> + 'a;
+
+/// A replica according to the metadata.
+pub struct NamedReplica {
+    pub state: GroupState,
+    /// Whether lost first segments become a gap. A higher log start offset would delete their backup.
+    pub keeps_start: bool,
+}
 
 /// The data directory to check or repair, with callbacks for the metadata and Raft logic that other crates implement.
 pub struct RepairTarget<'a> {
@@ -422,10 +429,10 @@ pub fn repair(target: &RepairTarget<'_>) -> Result<PathBuf, LogStoreError> {
             Err(LogStoreError::Rejected(_)) => Vec::new(),
             named => named?,
         };
-        let named: HashMap<_, _> = named.iter().map(|state| (state.replica, state)).collect();
+        let named: HashMap<_, _> = named.iter().map(|it| (it.state.replica, it)).collect();
         for state in states.iter() {
             repaired.insert(if target.is_only_replica(state) {
-                rebuild(target, &backup_dir, state, named.get(&state.replica).unwrap_or(&state))?
+                rebuild(target, &backup_dir, state, named.get(&state.replica).copied())?
             } else {
                 state.clone()
             });
@@ -437,28 +444,29 @@ pub fn repair(target: &RepairTarget<'_>) -> Result<PathBuf, LogStoreError> {
         );
     }
     let metadata_replica = metadata.replica;
-    repaired.insert(rebuild(target, &backup_dir, metadata, metadata)?);
+    repaired.insert(rebuild(target, &backup_dir, metadata, None)?);
     let metadata = repaired.get(metadata_replica).unwrap_or(metadata);
     let mut named = named_in(metadata, false)?;
     let orphaned_replicas = orphaned_replicas(target, &states, &named);
     if !orphaned_replicas.is_empty() {
         let metadata = metadata.clone();
         append_topic_records(target, &metadata, &orphaned_replicas)?;
-        repaired.insert(rebuild(target, &backup_dir, &metadata, &metadata)?);
-        named.extend(orphaned_replicas);
+        repaired.insert(rebuild(target, &backup_dir, &metadata, None)?);
+        named.extend(orphaned_replicas.into_iter().map(|state| NamedReplica { state, keeps_start: false }));
     }
     // The checkpoint may be older than the metadata log. It can lack replicas that were created later, and list
     // replicas that have since been replaced.
-    let still_there: HashMap<_, _> = named.iter().map(|state| (state.replica, state)).collect();
-    let unknown = named.iter().filter(|state| states.get(state.replica).is_none());
+    let still_there: HashMap<_, _> = named.iter().map(|it| (it.state.replica, it)).collect();
+    let unknown = named.iter().filter(|it| states.get(it.state.replica).is_none());
     let known = states.iter().filter(|state| position.is_some() || still_there.contains_key(&state.replica));
     for state in known.filter(|state| state.replica != metadata_replica) {
-        let named = still_there.get(&state.replica).unwrap_or(&state);
+        let named = still_there.get(&state.replica).copied();
         repaired.insert(rebuild(target, &backup_dir, state, named)?);
     }
-    for state in unknown.filter(|state| is_directory_of(disk, &data.join(state.directory()), state.topic_id))
+    for named in
+        unknown.filter(|it| is_directory_of(disk, &data.join(it.state.directory()), it.state.topic_id))
     {
-        repaired.insert(rebuild(target, &backup_dir, state, state)?);
+        repaired.insert(rebuild(target, &backup_dir, &named.state, Some(named))?);
     }
     let position = match position {
         Some(position) => position,
@@ -483,10 +491,10 @@ fn finish_repair(
 fn orphaned_replicas(
     target: &RepairTarget<'_>,
     states: &GroupStates,
-    named: &[GroupState],
+    named: &[NamedReplica],
 ) -> Vec<GroupState> {
-    let known: HashSet<_> = named.iter().map(|state| state.replica).collect();
-    let names: HashSet<_> = named.iter().map(|state| state.topic.as_str()).collect();
+    let known: HashSet<_> = named.iter().map(|it| it.state.replica).collect();
+    let names: HashSet<_> = named.iter().map(|it| it.state.topic.as_str()).collect();
     let unknown = || {
         states.iter().filter(|state| {
             state.topic_id != target.metadata.topic_id
@@ -521,7 +529,7 @@ fn rebuild(
     target: &RepairTarget<'_>,
     backup_dir: &Path,
     state: &GroupState,
-    named: &GroupState,
+    named: Option<&NamedReplica>,
 ) -> Result<GroupState, LogStoreError> {
     let disk = &*target.disk;
     restore_rescued(target, backup_dir, state)?;
@@ -532,7 +540,11 @@ fn rebuild(
     }
     let backup_dir = backup_dir.join(state.directory());
     disk.create_dir(&backup_dir).map_err(LogStoreError::io("make", &backup_dir))?;
-    let repaired = scan.rebuild(disk, &dir, &backup_dir, state.end.next_offset)?;
+    let end = state.end.next_offset;
+    let start = named.is_some_and(|it| it.keeps_start).then(|| state.local_start());
+    let epoch = state.end.last.map_or(0, |last| i32::try_from(last.term).unwrap_or(i32::MAX));
+    let repaired = scan.rebuild(disk, &dir, &backup_dir, Bounds { start, end, epoch })?;
+    let named = named.map_or(state, |it| &it.state);
     let floor = repaired.floor(state);
     Ok(repaired.state(state, (target.snapshot)(state, named, floor, repaired.start)))
 }

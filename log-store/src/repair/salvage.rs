@@ -6,7 +6,7 @@
 //!   repaired   0.log                500.log       900.log       1100.log       1150.log
 //!              unchanged            no records    truncated     no records     the rest, copied
 //! ```
-//! Every record keeps its offset and lost offsets are not reused, so committed consumer offsets stay valid. Gaps are filled with empty batches, like those left by Kafka's compaction, which clients skip. The repaired log starts at the first intact batch.
+//! Every record keeps its offset and lost offsets are not reused, so committed consumer offsets stay valid. Gaps are filled with empty batches, like those left by Kafka's compaction, which clients skip. The repaired log starts at the first intact batch, unless the caller wants a gap there too.
 //!
 //! # Crashes
 //! Each file is backed up before it is changed, and each run of intact batches is copied to its own file before the
@@ -56,6 +56,15 @@ pub struct Corruption {
     pub position: u64,
     /// Length of the corrupt range.
     pub bytes: u64,
+}
+
+/// The offsets that a repaired log covers at least.
+#[derive(Clone, Copy, Debug)]
+pub struct Bounds {
+    pub start: Option<i64>,
+    pub end: i64,
+    /// The leader epoch of the gap, if no batch is intact.
+    pub epoch: i32,
 }
 
 /// The result of scanning a partition's `.log` files.
@@ -194,9 +203,8 @@ impl SegmentScan {
         self.corruptions.is_empty() && ends_there && self.lost(floor, state.end.next_offset).is_empty()
     }
 
-    /// Builds a log from the intact batches. The log ends at offset `end` or after the last intact batch, whichever is
-    /// later. Files that must be changed or cannot be used are first copied to `backup_dir`. All changes are durable on
-    /// return. The caller must not have any segment of the partition open.
+    /// Builds a log from the intact batches. Files that must be changed or cannot be used are first copied to
+    /// `backup_dir`. All changes are durable on return. The caller must not have any segment of the partition open.
     ///
     /// # Errors
     /// [`LogStoreError::Io`]; the repair can be repeated.
@@ -205,7 +213,7 @@ impl SegmentScan {
         disk: &dyn Disk,
         dir: &Path,
         backup_dir: &Path,
-        end: i64,
+        bounds: Bounds,
     ) -> Result<RepairedLog, LogStoreError> {
         disk.create_dir(dir).map_err(LogStoreError::io("make", dir))?;
         let fits = |base: &i64| {
@@ -235,7 +243,7 @@ impl SegmentScan {
                 )?;
             }
         }
-        let repaired = self.fill_gaps(disk, dir, end, &mut kept)?;
+        let repaired = self.fill_gaps(disk, dir, bounds, &mut kept)?;
         for base in changed {
             let path = dir.join(log_name(base));
             match kept.get(&base) {
@@ -267,17 +275,20 @@ impl SegmentScan {
         &self,
         disk: &dyn Disk,
         dir: &Path,
-        end: i64,
+        Bounds { start, end, epoch }: Bounds,
         kept: &mut BTreeMap<i64, u64>,
     ) -> Result<RepairedLog, LogStoreError> {
+        let first = self.runs.first().map_or(end, |run| run.offsets.start);
         let mut repaired = RepairedLog {
-            start: self.runs.first().map_or(end, |run| run.offsets.start),
+            start: start.map_or(first, |it| it.min(first)),
             end: LogEnd { segment: 0, position: 0, last: None, next_offset: 0 },
             batches: 0,
             epochs: Vec::new(),
         };
         let mut next = repaired.start;
-        let mut epoch = 0;
+        let mut epoch =
+            self.runs.first().and_then(|run| run.epochs.first()).map_or(epoch, |(epoch, ..)| *epoch);
+        repaired.epochs.extend((next < first).then_some((epoch, 0, next)));
         let behind = self.runs.last().map_or(end, |run| run.offsets.end.max(end));
         let places = self.runs.iter().map(|run| (run.offsets.start, Some(run))).chain([(behind, None)]);
         for (start, run) in places {
@@ -515,7 +526,9 @@ mod tests {
             let backup_dir = self.folder.path().join("aside");
             fs::create_dir_all(&backup_dir).unwrap();
             let scan = SegmentScan::read(&RealDisk, &self.dir()).unwrap();
-            let repaired = scan.rebuild(&RealDisk, &self.dir(), &backup_dir, END).unwrap();
+            let repaired = scan
+                .rebuild(&RealDisk, &self.dir(), &backup_dir, Bounds { start: None, end: END, epoch: 0 })
+                .unwrap();
             let before = GroupState::new(ReplicaId(3), Uuid::from_u128(1), "t".to_owned(), 0);
             let state = repaired.state(&before, Bytes::new());
             assert_eq!(state.end.next_offset, END, "no offset is reused");

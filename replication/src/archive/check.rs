@@ -2,11 +2,12 @@
 
 use std::{ops::Range, time::Duration};
 
+use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 
 use super::{
     Prefix,
-    object::{Block, Index, Row, headers},
+    object::{Block, Index, Row, batches_in, headers},
     store::Archive,
     unseal,
 };
@@ -75,6 +76,27 @@ impl Archive {
         Ok(failure)
     }
 
+    /// `None` if the object is missing, or its index is corrupt.
+    pub(crate) async fn intact_index(
+        &self,
+        prefix: Prefix,
+        row: &Row,
+    ) -> Result<Option<Index>, ReplicationError> {
+        let key = prefix.object(row.name);
+        Ok(self.confirmed(&|| Box::pin(self.read_index(&key, row))).await?.ok())
+    }
+
+    /// `None` if the block is corrupt.
+    pub(crate) async fn intact_block(
+        &self,
+        prefix: Prefix,
+        row: &Row,
+        block: &Block,
+    ) -> Result<Option<Bytes>, ReplicationError> {
+        let key = prefix.object(row.name);
+        Ok(self.confirmed(&|| Box::pin(self.read_block(&key, block))).await?.ok())
+    }
+
     /// Whether an intact block of the object has records in `range`.
     pub(crate) async fn has_records(
         &self,
@@ -82,12 +104,10 @@ impl Archive {
         row: &Row,
         range: Range<i64>,
     ) -> Result<bool, ReplicationError> {
-        let key = prefix.object(row.name);
-        let Ok(index) = self.confirmed(&|| Box::pin(self.read_index(&key, row))).await? else {
-            return Ok(false);
-        };
+        let Some(index) = self.intact_index(prefix, row).await? else { return Ok(false) };
         for block in index.blocks_in(&range) {
-            if let Ok(true) = self.confirmed(&|| Box::pin(self.find_records(&key, block, &range))).await? {
+            let bytes = self.intact_block(prefix, row, block).await?.unwrap_or_default();
+            if headers(&batches_in(&bytes, &range)).any(|it| it.record_count > 0) {
                 return Ok(true);
             }
         }
@@ -142,13 +162,10 @@ impl Archive {
         })
     }
 
-    async fn find_records(&self, key: &str, block: &Block, range: &Range<i64>) -> Reading<bool> {
+    async fn read_block(&self, key: &str, block: &Block) -> Reading<Bytes> {
         let _memory = self.store.admit_check(block.bytes).await;
         let mut bytes = self.get_range(key, block.position..block.position + block.bytes as u64).await?;
-        Ok(block.take(&mut bytes).map_err(|it| it.of(key)).map(|block| {
-            headers(&block)
-                .any(|it| it.record_count > 0 && it.base_offset < range.end && range.start < it.next_offset())
-        }))
+        Ok(block.take(&mut bytes).map_err(|it| it.of(key)))
     }
 
     async fn read_blocks(&self, key: &str, blocks: Vec<Block>) -> Reading<()> {

@@ -136,6 +136,14 @@ pub(crate) fn headers(mut block: &[u8]) -> impl Iterator<Item = BatchHeader> {
     })
 }
 
+/// The batches of a checked block that overlap `range`.
+pub(crate) fn batches_in(block: &Bytes, range: &Range<i64>) -> Bytes {
+    let start: usize =
+        headers(block).take_while(|it| it.next_offset() <= range.start).map(|it| it.size()).sum();
+    let end: usize = headers(block).take_while(|it| it.base_offset < range.end).map(|it| it.size()).sum();
+    block.slice(start..end)
+}
+
 pub(crate) struct Index {
     pub(crate) blocks: Vec<Block>,
     aborted: Bytes,
@@ -199,6 +207,14 @@ impl Draft {
             }
         }
         self.blocks.push((block, batches));
+    }
+
+    /// Adds the blocks and the aborted transactions of the next offsets.
+    pub(crate) fn append(&mut self, next: Self) {
+        self.blocks.extend(next.blocks);
+        self.aborted.extend(next.aborted);
+        self.aborted.sort_unstable_by_key(|it| it.first_offset);
+        self.aborted.dedup();
     }
 
     pub(crate) fn bytes(&self) -> usize {

@@ -7,10 +7,11 @@
 //! ```
 //! `session` loads and replaces the manifest, and `schedule` decides what is due. `uploads` chooses the offsets of the
 //! objects, and `packing` reads them from the log. `repairs` checks objects, and replaces bad ones. `gaps` finds the
-//! objects that the log must not replace.
+//! objects that the log must not replace, and `patching` saves what is intact of those.
 
 mod gaps;
 mod packing;
+mod patching;
 mod repairs;
 mod schedule;
 mod session;

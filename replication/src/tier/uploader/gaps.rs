@@ -6,10 +6,12 @@
 
 use std::ops::Range;
 
+use log_store::BatchHeader;
+
 use super::{Handle, session::Session};
 use crate::{
     ReplicationError,
-    archive::{check::Depth, manifest::Manifest, object::Row, store::Archive},
+    archive::{manifest::Manifest, object::Row},
     lock,
 };
 
@@ -61,44 +63,50 @@ impl Handle {
         Ok(None)
     }
 
-    /// For an object that has failed a check. Failed requests are no reason to give up its records.
-    pub(super) async fn may_be_only_copy(
-        &self,
-        archive: &Archive,
-        row: &Row,
-    ) -> Result<bool, ReplicationError> {
-        Ok(self.exceeds_log(row).await?
-            && !matches!(archive.fault(self.partition.prefix(), row, Depth::AllBlocks).await, Ok(Some(_))))
-    }
-
-    /// Whether one empty batch covers the object's last offset and later ones. The log then cannot fill such an object.
-    pub(super) async fn ends_in_gap(&self, row: &Row) -> Result<bool, ReplicationError> {
-        Ok(self.header_at(row.end - 1).await?.is_some_and(|it| it.next_offset() > row.end))
-    }
-
-    /// A log that starts before its manifest replaces all objects. Fails if that could lose records.
-    pub(super) async fn check_lost_trim(
-        &self,
-        manifest: &Manifest,
-        log_start: i64,
-    ) -> Result<(), ReplicationError> {
-        if log_start >= manifest.log_start {
-            return Ok(());
+    /// Whether the object may have records from offset `from` on that the log lacks.
+    pub(super) async fn may_be_only_copy(&self, row: &Row, mut from: i64) -> Result<bool, ReplicationError> {
+        if self.gap_across(row.end).await?.is_some() {
+            return Ok(true);
         }
+        if !self.exceeds_log(row).await? {
+            return Ok(false);
+        }
+        let _memory = self.resources.admit(row.bytes as usize).await;
+        while from < row.end {
+            let packed = self.pack(from..row.end, row.end, Default::default()).await?;
+            if packed.has_holes {
+                return Ok(true);
+            }
+            from = packed.draft.offsets.end;
+        }
+        Ok(false)
+    }
+
+    /// The empty batch that covers this offset and the one before it. No read of the log can end there.
+    pub(super) async fn gap_across(&self, offset: i64) -> Result<Option<BatchHeader>, ReplicationError> {
+        Ok(self.header_at(offset - 1).await?.filter(|it| it.record_count == 0 && it.next_offset() > offset))
+    }
+
+    /// A log that starts before its manifest has lost a trim, and replaces all objects. If that could lose records, the
+    /// trim is repeated instead. Returns whether it was.
+    pub(super) async fn repeat_lost_trim(&self, manifest: &Manifest) -> Result<bool, ReplicationError> {
         for row in &manifest.rows {
-            if !self.exceeds_log(row).await? {
-                continue;
-            }
-            let _memory = self.resources.admit(row.bytes as usize).await;
-            let kept = row.base.max(manifest.log_start)..row.end;
-            if self.ends_in_gap(row).await? || self.pack(kept, row.end, Default::default()).await?.has_holes {
-                return Err(ReplicationError::Bucket(format!(
-                    "the log has lost a trim, and may lack records that the bucket has: trim it to offset {} again",
-                    manifest.log_start
-                )));
+            if self.may_be_only_copy(row, row.base.max(manifest.log_start)).await? {
+                return self.partition.trim_unguarded(manifest.log_start).await.map(|_| true);
             }
         }
-        Ok(())
+        Ok(false)
+    }
+
+    /// How far the manifest's log start can be applied to the log without deleting a local record.
+    pub(super) async fn deleted_end(&self, manifest: &Manifest) -> Result<i64, ReplicationError> {
+        let mut start = self.offsets()?.local_start;
+        while start < manifest.log_start
+            && let Some(loss) = self.header_at(start).await?.filter(BatchHeader::is_loss)
+        {
+            start = loss.next_offset();
+        }
+        Ok(start.min(manifest.log_start))
     }
 
     /// This is also true if the object begins before the local start offset, or if the read is cut short.

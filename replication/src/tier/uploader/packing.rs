@@ -105,7 +105,7 @@ impl Packed {
                     "the local batch at offset {offset} is corrupt, and is not uploaded"
                 ))
             };
-            let block = load(read).map_err(|_| corrupt(next))?;
+            let mut block = load(read).map_err(|_| corrupt(next))?;
             let mut rest = block.clone();
             loop {
                 // Fetches do not check batches, so this may be the first look at them since they were written.
@@ -116,6 +116,10 @@ impl Packed {
                     || next == range.start && (header.base_offset..header.next_offset()).contains(&next);
                 if !is_next {
                     return Err(corrupt(next));
+                }
+                if header.base_offset < next && header.record_count == 0 && !header.has_producer() {
+                    // The bucket may have records for the gap's first offsets.
+                    block = [clip_gap(header, next..header.next_offset()), rest.clone()].concat().into();
                 }
                 self.losses.extend(header.is_loss().then(|| next..header.next_offset()));
                 next = header.next_offset();
@@ -151,6 +155,14 @@ impl Packed {
             self.cut.entry(header.producer_id).or_insert(open);
         }
     }
+}
+
+/// An empty batch for some of the offsets of `gap`.
+pub(super) fn clip_gap(gap: BatchHeader, offsets: Range<i64>) -> Bytes {
+    let last_offset_delta = (offsets.end - offsets.start - 1) as i32;
+    BatchHeader { base_offset: offsets.start, last_offset_delta, base_sequence: -1, ..gap }
+        .part(0, 1)
+        .to_bytes()
 }
 
 fn read(

@@ -73,9 +73,8 @@ impl Handle {
         }
         self.set_conflict(conflict)?;
         // A clone, a repaired log or the winner of an unclean election has not seen the trim that deleted these records.
-        let offsets = self.offsets()?;
-        let deleted_to = session.stored.manifest.log_start.min(offsets.local_start);
-        if deleted_to > offsets.log_start {
+        let deleted_to = self.deleted_end(&session.stored.manifest).await?;
+        if deleted_to > self.offsets()?.log_start {
             self.partition.trim_unguarded(deleted_to).await?;
         }
         if let Some(own) = session.writer.filter(|_| session.stored.exists()) {

@@ -14,7 +14,7 @@ use crate::{
     archive::{
         check::BLOCKS_PER_REQUEST,
         manifest::Manifest,
-        object::{Draft, Name, Row, headers},
+        object::{Draft, Name, Row, batches_in},
     },
     bucket::Condition,
     lock,
@@ -66,8 +66,9 @@ impl Handle {
             upload.stable = self.offsets()?.last_stable;
         }
         let Upload { log_start, stable, due, mut is_afresh } = upload;
-        if is_afresh && !self.partition.is_internal() && !self.may_be_compacted(log_start) {
-            self.check_lost_trim(&session.stored.manifest, log_start).await?;
+        let has_lost_trim = is_afresh && log_start < session.stored.manifest.log_start;
+        if has_lost_trim && !self.partition.is_internal() && !self.may_be_compacted(log_start) {
+            is_afresh = !self.repeat_lost_trim(&session.stored.manifest).await?;
         }
         while is_awaited || is_afresh || begun.elapsed() < TURN {
             let mut manifest = match is_afresh {
@@ -149,21 +150,23 @@ impl Handle {
         let mut manifest = Manifest::clone(&session.stored.manifest);
         let mut rows =
             Vec::from_iter((from > row.base.max(manifest.log_start)).then_some(Row { end: from, ..*row }));
+        let is_patched = self.may_be_only_copy(row, from).await?;
         while from < row.end {
             let _memory = self.resources.admit(row.bytes as usize).await;
-            let packed = self.pack(from..row.end, row.end, Default::default()).await;
-            if packed.is_err() && self.ends_in_gap(row).await? {
-                return Ok(false);
-            }
-            let packed = packed?;
-            if packed.has_holes && self.partition.has_lost_start(&manifest) {
+            let (draft, has_holes) = if is_patched {
+                match self.patch(&session.archive, row, from).await {
+                    Err(ReplicationError::Bucket(_)) => return Ok(false),
+                    draft => (draft?, true),
+                }
+            } else {
+                let packed = self.pack(from..row.end, row.end, Default::default()).await?;
+                (packed.draft, packed.has_holes)
+            };
+            if has_holes && self.partition.has_lost_start(&manifest) {
                 return Err(ReplicationError::Bucket(UNKNOWN_TOMBSTONES.to_owned()));
             }
-            if packed.has_holes && self.may_be_only_copy(&session.archive, row).await? {
-                return Ok(false);
-            }
-            from = packed.draft.offsets.end;
-            rows.push(self.put(session, packed.draft, 1).await?);
+            from = draft.offsets.end;
+            rows.push(self.put(session, draft, 1).await?);
         }
         manifest.rows.splice(at..=at, rows);
         self.commit(session, manifest).await.map(|()| true)
@@ -181,9 +184,7 @@ impl Handle {
         let mut draft = Draft::default();
         for blocks in index.blocks_in(&kept).chunks(BLOCKS_PER_REQUEST) {
             for block in session.archive.blocks(prefix.object(row.name), blocks.to_vec()).await {
-                let block = block?;
-                let deleted = headers(&block).take_while(|it| it.next_offset() <= kept.start);
-                draft.push(block.slice(deleted.map(|it| it.size()).sum::<usize>()..));
+                draft.push(batches_in(&block?, &(kept.start..i64::MAX)));
             }
             tokio::task::yield_now().await;
         }
