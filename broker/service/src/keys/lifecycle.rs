@@ -4,6 +4,7 @@ use std::{ops::ControlFlow, sync::Arc};
 
 use bytes::Bytes;
 use log_store::batch::record::Record;
+use replication::{Isolation, Partition};
 
 use super::{
     checks::Check,
@@ -15,7 +16,7 @@ use crate::{
     error::ServiceError,
     partitions::{
         Topic,
-        local_log::{corrupt, run_blocking},
+        local_log::{self, corrupt, run_blocking},
     },
 };
 
@@ -63,7 +64,7 @@ pub(crate) struct Totals {
 }
 
 impl Totals {
-    /// Reads them from the last event. Without one, the deleted offsets count as no keys.
+    /// Reads them from the last event. Without one, the deleted offsets and a lost start count as no keys.
     pub(super) async fn load(
         indexed: &Arc<IndexedPartition>,
         lifecycle: &'static dyn Lifecycle,
@@ -84,7 +85,11 @@ impl Totals {
             });
             totals = read.await?;
         }
-        Ok(totals.unwrap_or(Self { events: indexed.offsets()?.log_start.unsigned_abs(), ..Self::default() }))
+        if let Some(totals) = totals {
+            return Ok(totals);
+        }
+        let start = run_blocking(&indexed.partition, first_kept_offset).await?;
+        Ok(Self { events: start.unsigned_abs(), ..Self::default() })
     }
 
     /// Counts an event.
@@ -105,4 +110,18 @@ impl Totals {
     pub(super) fn unfinished(&self, lifecycle: &dyn Lifecycle, end: i64) -> u64 {
         (0..STATES as KeyState).filter(|it| !lifecycle.is_final(*it)).map(|it| self.count(it, end)).sum()
     }
+}
+
+/// The first offset that is neither deleted nor lost in a repair. Blocks.
+fn first_kept_offset(partition: &Arc<Partition>) -> Result<i64, ServiceError> {
+    let offsets = partition.offsets()?;
+    let mut start = offsets.log_start;
+    while start < offsets.high_watermark {
+        let (batches, next) = local_log::read(partition, start, 1, Isolation::ReadUncommitted)?;
+        if !batches.iter().all(|it| it.header().is_loss()) {
+            break;
+        }
+        start = next;
+    }
+    Ok(start)
 }
