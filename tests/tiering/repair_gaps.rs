@@ -154,9 +154,11 @@ fn records_that_are_lost_twice_do_not_block_releases() {
     tiered.append("t", 40..50, VALUE_BYTES);
     tiered.ok("tier flush t");
     tiered.stop(0, StopMode::Stopped);
-    fs::remove_file(lost).unwrap();
+    File::options().write(true).open(&lost).unwrap().write_all_at(b"index", 90).unwrap();
     [20, 30, 40].into_iter().for_each(|base| lose_segment(&tiered, 0, "t", base));
     repair_and_start(&mut tiered, 0);
+    assert!(tiered.run("tier verify t").stderr.contains("offsets 30..40"));
+    fs::remove_file(lost).expect("an object with intact blocks stays until the operator removes it");
     tiered.append("t", 50..60, 10);
     release(&tiered, "t", 60);
     let offsets = Vec::from_iter(tiered.read("t").records().iter().map(|it| it.0));
@@ -173,6 +175,11 @@ fn a_topic_with_a_key_index_keeps_the_backup_of_its_lost_start() {
         ["a", "b"].into_iter().for_each(|key| write_large(&tiered, "t", key));
         tiered.ok("topic trim t --before 1 --yes");
         tiered.ok("tier flush");
+        if has_checkpoint {
+            // The gap gets a later leader epoch than the uploaded records.
+            tiered.restart();
+            tiered.ok("tier flush");
+        }
         tiered.stop(0, StopMode::Stopped);
         lose_segment(&tiered, 0, "t", 0);
         if has_checkpoint {
@@ -187,6 +194,21 @@ fn a_topic_with_a_key_index_keeps_the_backup_of_its_lost_start() {
         let records = start_clone(&tiered, "clone").read("t").records();
         assert_eq!(Vec::from_iter(records.iter().map(|it| it.0)), [1, 2, 3]);
     }
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn the_jobs_of_a_lost_start_do_not_fill_their_queue() {
+    let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS, "http.listen=127.0.0.1:0"]);
+    tiered.ok("queue create q --jobs --partitions 1 --max-records 1");
+    tiered.ok("job submit q lost --id a");
+    tiered.ok("tier flush");
+    tiered.stop(0, StopMode::Stopped);
+    lose_segment(&tiered, 0, "q", 0);
+    repair_and_start(&mut tiered, 0);
+    tiered.ok("job submit q new --id b");
+    tiered.ok("work q --exit -- cat");
+    assert!(tiered.ok("job wait q b").contains("new"));
 }
 
 /// Follows the manual for a topic from `create_two_segments` that has lost its second segment.

@@ -97,14 +97,20 @@ impl Archive {
         Ok(self.confirmed(&|| Box::pin(self.read_block(&key, block))).await?.ok())
     }
 
-    /// Whether an intact block of the object has records in `range`.
+    pub(crate) async fn has_object(&self, prefix: Prefix, row: &Row) -> Result<bool, ReplicationError> {
+        Ok(self.get_range_if_exists(&prefix.object(row.name), row.index_range()).await?.is_some())
+    }
+
+    /// Whether an intact block of the object has records in `range`. With a corrupt index, any block may.
     pub(crate) async fn has_records(
         &self,
         prefix: Prefix,
         row: &Row,
         range: Range<i64>,
     ) -> Result<bool, ReplicationError> {
-        let Some(index) = self.intact_index(prefix, row).await? else { return Ok(false) };
+        let Some(index) = self.intact_index(prefix, row).await? else {
+            return self.has_object(prefix, row).await;
+        };
         for block in index.blocks_in(&range) {
             let bytes = self.intact_block(prefix, row, block).await?.unwrap_or_default();
             if headers(&batches_in(&bytes, &range)).any(|it| it.record_count > 0) {

@@ -82,6 +82,11 @@ impl Handle {
         Ok(false)
     }
 
+    pub(super) async fn is_lost(&self, offset: i64) -> Result<bool, ReplicationError> {
+        Ok(offset >= self.offsets()?.local_start
+            && self.header_at(offset).await?.is_some_and(|it| it.is_loss()))
+    }
+
     /// The empty batch that covers this offset and the one before it. No read of the log can end there.
     pub(super) async fn gap_across(&self, offset: i64) -> Result<Option<BatchHeader>, ReplicationError> {
         Ok(self.header_at(offset - 1).await?.filter(|it| it.record_count == 0 && it.next_offset() > offset))

@@ -24,7 +24,10 @@ impl Handle {
         draft.offsets = from..row.end;
         draft.last_append_ms = row.last_append_ms;
         let Some(index) = archive.intact_index(prefix, row).await? else {
-            self.add_local(&mut draft, from..row.end).await?;
+            if self.add_local(&mut draft, from..row.end).await? && archive.has_object(prefix, row).await? {
+                let reason = "its index is corrupt, and it may have records that the log has lost. Move it out of the bucket to go on";
+                return Err(ReplicationError::Bucket(reason.to_owned()));
+            }
             return Ok(draft);
         };
         let mut next = from;
@@ -33,7 +36,7 @@ impl Handle {
             next = part.end;
             match archive.intact_block(prefix, row, block).await? {
                 Some(bytes) => draft.push(batches_in(&bytes, &part)),
-                None => self.add_local(&mut draft, part).await?,
+                None => _ = self.add_local(&mut draft, part).await?,
             }
         }
         // The log may have lost a transaction's marker too.
@@ -41,18 +44,21 @@ impl Handle {
         Ok(draft)
     }
 
-    async fn add_local(&self, draft: &mut Draft, range: Range<i64>) -> Result<(), ReplicationError> {
+    /// Returns whether a repair has lost some of these records.
+    async fn add_local(&self, draft: &mut Draft, range: Range<i64>) -> Result<bool, ReplicationError> {
         let last_gap = self.gap_across(range.end).await?;
         let end = last_gap.map_or(range.end, |it| it.base_offset);
         let mut next = range.start;
+        let mut has_loss = last_gap.is_some_and(|it| it.is_loss());
         while next < end {
             let packed = self.pack(next..end, end, Default::default()).await?;
             next = packed.draft.offsets.end;
+            has_loss |= !packed.losses.is_empty();
             draft.append(packed.draft);
         }
         if let Some(gap) = last_gap {
             draft.push(clip_gap(gap, next..range.end));
         }
-        Ok(())
+        Ok(has_loss)
     }
 }

@@ -162,7 +162,8 @@ impl Handle {
                 comparable_crc(&it).is_some_and(|own| own != crc || it.last_offset() != last)
             });
         }
-        if differs {
+        // A repair does not know the leader epochs of lost records.
+        if differs && !self.is_lost(last).await? {
             return Ok(Some(format!("the bucket and the log have different records at offset {last}")));
         }
         let Some(loss) = lock(&self.view).loss.clone() else { return Ok(None) };

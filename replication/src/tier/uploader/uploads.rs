@@ -155,7 +155,10 @@ impl Handle {
             let _memory = self.resources.admit(row.bytes as usize).await;
             let (draft, has_holes) = if is_patched {
                 match self.patch(&session.archive, row, from).await {
-                    Err(ReplicationError::Bucket(_)) => return Ok(false),
+                    Err(ReplicationError::Bucket(reason)) => {
+                        tracing::warn!(partition = ?self.partition, object = %row.name, "an object is not replaced: {reason}");
+                        return Ok(false);
+                    }
                     draft => (draft?, true),
                 }
             } else {
