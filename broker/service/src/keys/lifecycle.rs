@@ -2,6 +2,7 @@
 
 use std::{ops::ControlFlow, sync::Arc};
 
+use alluvium_protocol::ErrorCode;
 use bytes::Bytes;
 use log_store::batch::record::Record;
 use replication::{Isolation, Partition};
@@ -117,11 +118,12 @@ fn first_kept_offset(partition: &Arc<Partition>) -> Result<i64, ServiceError> {
     let offsets = partition.offsets()?;
     let mut start = offsets.log_start;
     while start < offsets.high_watermark {
-        let (batches, next) = local_log::read(partition, start, 1, Isolation::ReadUncommitted)?;
-        if !batches.iter().all(|it| it.header().is_loss()) {
-            break;
+        match local_log::read(partition, start, 1, Isolation::ReadUncommitted) {
+            Ok((batches, next)) if batches.iter().all(|it| it.header().is_loss()) => start = next,
+            // A corrupt batch must not stop the other keys.
+            Err(error) if error.error != ErrorCode::KafkaStorageError => return Err(error),
+            _ => break,
         }
-        start = next;
     }
     Ok(start)
 }
