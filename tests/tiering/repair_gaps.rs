@@ -3,6 +3,7 @@
 use std::{
     fs::{self, File},
     os::unix::fs::{FileExt, symlink},
+    process::Command,
 };
 
 use super::{
@@ -10,7 +11,7 @@ use super::{
     operator::{MANUAL_UPLOADS, fails, offline, start_clone, wait_for_state},
     repair::{EAGER_CLEANER, create_two_segments, lose_segment, repair_without_checkpoint, write_large},
 };
-use crate::support::{cluster::StopMode, wait::eventually};
+use crate::support::{cluster::StopMode, toolchain::run_checked, wait::eventually};
 
 /// A segment has room for one batch of such values.
 const VALUE_BYTES: usize = 60_000;
@@ -209,6 +210,32 @@ fn the_jobs_of_a_lost_start_do_not_fill_their_queue() {
     tiered.ok("job submit q new --id b");
     tiered.ok("work q --exit -- cat");
     assert!(tiered.ok("job wait q b").contains("new"));
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_lost_end_does_not_hide_a_conflict_before_it() {
+    let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
+    let append =
+        |tiered: &Tiered| [30..40, 40..50].into_iter().for_each(|it| tiered.append("t", it, VALUE_BYTES));
+    let backup = tiered.folder.path().join("backup");
+    create(&tiered, "t");
+    tiered.stop(0, StopMode::Stopped);
+    run_checked(Command::new("cp").arg("-R").args([&tiered.data(0), &backup]), "");
+    tiered.start_all();
+    append(&tiered);
+    tiered.ok("tier flush t");
+    tiered.stop(0, StopMode::Stopped);
+    fs::remove_dir_all(tiered.data(0)).unwrap();
+    fs::rename(backup, tiered.data(0)).unwrap();
+    tiered.start_all();
+    wait_for_state(&tiered, "t", "conflict");
+    tiered.restart();
+    append(&tiered);
+    tiered.stop(0, StopMode::Stopped);
+    lose_segment(&tiered, 0, "t", 40);
+    repair_and_start(&mut tiered, 0);
+    fails(&tiered, "tier flush t", 1, "different records");
 }
 
 /// Follows the manual for a topic from `create_two_segments` that has lost its second segment.

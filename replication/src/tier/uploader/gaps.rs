@@ -82,9 +82,18 @@ impl Handle {
         Ok(false)
     }
 
-    pub(super) async fn is_lost(&self, offset: i64) -> Result<bool, ReplicationError> {
-        Ok(offset >= self.offsets()?.local_start
-            && self.header_at(offset).await?.is_some_and(|it| it.is_loss()))
+    /// Whether the manifest ends in lost records, whose leader epochs a repair has guessed, and fits the log before them.
+    pub(super) async fn fits_before_loss(&self, manifest: &Manifest) -> Result<bool, ReplicationError> {
+        let offsets = self.offsets()?;
+        let mut end = manifest.end;
+        while end > offsets.local_start
+            && let Some(loss) = self.header_at(end - 1).await?.filter(BatchHeader::is_loss)
+        {
+            end = loss.base_offset;
+        }
+        let uploaded_epoch = manifest.epochs.iter().rfind(|(_, start)| *start < end).map(|(epoch, _)| *epoch);
+        let has_no_common_record = end <= offsets.log_start.max(manifest.log_start);
+        Ok(end < manifest.end && (has_no_common_record || uploaded_epoch == self.partition.epoch_at(end - 1)))
     }
 
     /// The empty batch that covers this offset and the one before it. No read of the log can end there.

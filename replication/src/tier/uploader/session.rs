@@ -162,8 +162,7 @@ impl Handle {
                 comparable_crc(&it).is_some_and(|own| own != crc || it.last_offset() != last)
             });
         }
-        // A repair does not know the leader epochs of lost records.
-        if differs && !self.is_lost(last).await? {
+        if differs && !self.fits_before_loss(manifest).await? {
             return Ok(Some(format!("the bucket and the log have different records at offset {last}")));
         }
         let Some(loss) = lock(&self.view).loss.clone() else { return Ok(None) };
