@@ -83,18 +83,19 @@ fn a_job_returns_if_its_request_is_lost_while_the_attempt_is_committed() {
     run(&nodes, &format!("queue create q --partitions 1 --attempts 1 --jobs --url {}", urls[0]));
     run(&nodes, "cluster reassign q 0:1,2");
     let follower = nodes.cluster.nodes[1].as_ref().unwrap();
-    let client = Client::open(&urls[2]);
     // A queue remembers fewer than 100 fenced members.
     for numbers in [0..1, 1..2, 2..102, 102..202] {
         let ids = Vec::from_iter(numbers.map(|it| format!("{it:03}")));
-        let workers = Vec::from_iter(ids.iter().map(|_| Client::open(&urls[2])));
         eventually("node 1 leads", || {
             let partition = &ok(&urls[2], "GET /v1/topics/q", Value::Null)["partitions"][0];
             partition["leader"] == 1 && partition["replicas"] == json!([1, 2])
         });
         run(&nodes, "cluster health --wait");
+        // A connection is closed if its first call takes 10 s to come, so none is opened before a wait.
+        let client = Client::open(&urls[2]);
         assert!(receive(&client).is_empty());
         ids.iter().for_each(|id| send(&client, id, true));
+        let workers = Vec::from_iter(ids.iter().map(|_| Client::open(&urls[2])));
         follower.signal(Signal::STOP);
         let mut received = thread::scope(|scope| {
             let requests = Vec::from_iter(workers.into_iter().map(|it| scope.spawn(move || receive(&it))));
