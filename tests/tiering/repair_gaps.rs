@@ -3,13 +3,17 @@
 use std::{
     fs::{self, File},
     os::unix::fs::{FileExt, symlink},
+    path::Path,
     process::Command,
 };
 
 use super::{
-    harness::Tiered,
-    operator::{MANUAL_UPLOADS, fails, offline, start_clone, wait_for_state},
+    harness::{Tiered, numbered},
+    operator::{
+        MANUAL_UPLOADS, fails, offline, restore_command, start_clone, start_restored, wait_for_state,
+    },
     repair::{EAGER_CLEANER, create_two_segments, lose_segment, repair_without_checkpoint, write_large},
+    restore::TAKE_OVER,
 };
 use crate::support::{cluster::StopMode, toolchain::run_checked, wait::eventually};
 
@@ -25,7 +29,7 @@ fn create(tiered: &Tiered, topic: &str) {
     }
 }
 
-fn repair_and_start(tiered: &mut Tiered, at: usize) {
+pub(super) fn repair_and_start(tiered: &mut Tiered, at: usize) {
     offline(tiered).ok(&format!("doctor --data-dir {} --repair --yes", tiered.data(at).display()));
     tiered.start_all();
 }
@@ -164,6 +168,7 @@ fn records_that_are_lost_twice_do_not_block_releases() {
     release(&tiered, "t", 60);
     let offsets = Vec::from_iter(tiered.read("t").records().iter().map(|it| it.0));
     assert_eq!(offsets, Vec::from_iter((0..30).chain(40..60)));
+    tiered.node(0).wait_for_log("the offsets 30..40 are lost");
 }
 
 #[test]
@@ -199,17 +204,54 @@ fn a_topic_with_a_key_index_keeps_the_backup_of_its_lost_start() {
 
 #[test]
 #[ignore = ".ci/run long"]
-fn the_jobs_of_a_lost_start_do_not_fill_their_queue() {
-    let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS, "http.listen=127.0.0.1:0"]);
-    tiered.ok("queue create q --jobs --partitions 1 --max-records 1");
-    tiered.ok("job submit q lost --id a");
+fn a_take_over_continues_the_uploads_of_a_log_that_ends_in_a_gap() {
+    let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
+    tiered.ok("topic create t -p 1 -c key.index.enable=true -c segment.bytes=1048576");
+    write_large(&tiered, "t", "a");
+    tiered.restart();
+    write_large(&tiered, "t", "b");
+    tiered.ok("tier flush");
+    write_large(&tiered, "t", "c");
+    tiered.stop(0, StopMode::Stopped);
+    [1, 2].into_iter().for_each(|base| lose_segment(&tiered, 0, "t", base));
+    repair_and_start(&mut tiered, 0);
     tiered.ok("tier flush");
     tiered.stop(0, StopMode::Stopped);
-    lose_segment(&tiered, 0, "q", 0);
-    repair_and_start(&mut tiered, 0);
-    tiered.ok("job submit q new --id b");
-    tiered.ok("work q --exit -- cat");
-    assert!(tiered.ok("job wait q b").contains("new"));
+
+    let data = tiered.folder.path().join("restored");
+    offline(&tiered).ok(&format!("{} {TAKE_OVER}", restore_command(&tiered, &data)));
+    let restored = start_restored(&tiered, data);
+    restored.write("t", "d=1");
+    restored.ok("tier flush");
+    assert_eq!(Vec::from_iter(restored.read("t").records().iter().map(|it| it.0)), [0, 1, 3]);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_corrupt_block_keeps_its_intact_batches_that_the_log_has_lost() {
+    // The batches have ten records each. The log loses those from 10 to 40.
+    for (corrupt, lost) in [(4, 0..0), (2, 20..30)] {
+        let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
+        tiered.ok("topic create t -p 1 -c retention.ms=-1");
+        tiered.append("t", 0..50, 100);
+        tiered.ok("tier flush t");
+        let object = tiered.objects("t").remove(0);
+        tiered.stop(0, StopMode::Stopped);
+        let size = numbered(0..10, 100).size() as u64;
+        let corrupt_at = |path: &Path, at| {
+            File::options().write(true).open(path).unwrap().write_all_at(b"corrupt", at).unwrap()
+        };
+        corrupt_at(&object, object.metadata().unwrap().len() - (5 - corrupt) * size + 100);
+        (1..4).for_each(|batch| corrupt_at(&tiered.segments(0, "t")[0], batch * size + 100));
+        repair_and_start(&mut tiered, 0);
+        assert!(tiered.run("tier verify t --records").stderr.contains("uploaded again"));
+        release(&tiered, "t", 50);
+        let offsets = Vec::from_iter(tiered.read("t").records().iter().map(|it| it.0));
+        assert_eq!(offsets, Vec::from_iter((0..50).filter(|it| !lost.contains(it))));
+        if !lost.is_empty() {
+            tiered.node(0).wait_for_log("the offsets 20..30 are lost");
+        }
+    }
 }
 
 #[test]

@@ -16,7 +16,7 @@ use crate::{
     support::{broker::Broker, cluster::StopMode, http::ok, toolchain::run_checked, wait::eventually},
 };
 
-const TAKE_OVER: &str = "--take-over --force --yes";
+pub(super) const TAKE_OVER: &str = "--take-over --force --yes";
 
 fn cluster_id(site: &Site) -> String {
     ok(&site.urls[0], "GET /v1/cluster", json!(null))["id"].as_str().expect("an ID").to_owned()

@@ -4,10 +4,11 @@ use std::{ops::Range, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
+use log_store::RecordBatch;
 
 use super::{
     Prefix,
-    object::{Block, Index, Row, batches_in, headers},
+    object::{Block, Index, Row, batches_in, headers, intact_batches},
     store::Archive,
     unseal,
 };
@@ -95,6 +96,19 @@ impl Archive {
     ) -> Result<Option<Bytes>, ReplicationError> {
         let key = prefix.object(row.name);
         Ok(self.confirmed(&|| Box::pin(self.read_block(&key, block))).await?.ok())
+    }
+
+    /// What is left of a corrupt block that begins at offset `start`.
+    pub(crate) async fn intact_batches(
+        &self,
+        prefix: Prefix,
+        row: &Row,
+        block: &Block,
+        start: i64,
+    ) -> Result<Vec<RecordBatch>, ReplicationError> {
+        let _memory = self.store.admit_check(block.bytes).await;
+        let range = block.position..block.position + block.bytes as u64;
+        Ok(intact_batches(&self.get_range(&prefix.object(row.name), range).await?, &(start..block.end)))
     }
 
     pub(crate) async fn has_object(&self, prefix: Prefix, row: &Row) -> Result<bool, ReplicationError> {

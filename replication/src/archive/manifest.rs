@@ -80,6 +80,12 @@ impl Manifest {
         self.epochs.last().map(|(epoch, _)| *epoch)
     }
 
+    pub(crate) fn epoch_at(&self, offset: i64) -> Option<i32> {
+        self.epochs[..self.epochs.partition_point(|(_, start)| *start <= offset)]
+            .last()
+            .map(|(epoch, _)| *epoch)
+    }
+
     /// The rows that overlap `range`.
     pub(crate) fn rows_in(&self, range: Range<i64>) -> &[Row] {
         let rows = &self.rows[self.rows.partition_point(|row| row.end <= range.start)..];

@@ -14,7 +14,7 @@
 use std::{fmt, ops::Range};
 
 use bytes::{Buf, BufMut, Bytes};
-use log_store::{BatchHeader, batch::crc32c, producer_state::EndedTransaction};
+use log_store::{BatchHeader, RecordBatch, batch::crc32c, producer_state::EndedTransaction};
 
 use super::{Corrupt, Prefix, get_list, seal, unseal};
 
@@ -134,6 +134,31 @@ pub(crate) fn headers(mut block: &[u8]) -> impl Iterator<Item = BatchHeader> {
         block = block.get(header.size()..)?;
         Some(header)
     })
+}
+
+/// The batches of a corrupt block with these offsets, as far as their own checksums match. Those do not cover the base
+/// offset, so a neighbour must confirm it.
+pub(crate) fn intact_batches(block: &Bytes, offsets: &Range<i64>) -> Vec<RecordBatch> {
+    let parse_from = |position: usize| {
+        let mut rest = block.slice(position..);
+        let batches = Vec::from_iter(std::iter::from_fn(|| RecordBatch::take_first(&mut rest).ok()?));
+        (batches, rest.is_empty())
+    };
+    let (mut batches, is_whole) = parse_from(0);
+    if !is_whole {
+        // The last length that was followed may be the corrupt one. A record's value never reaches the block's end.
+        let last_start: usize = batches.iter().rev().skip(1).map(RecordBatch::size).sum();
+        let mut ends = (last_start + 1..block.len()).map(parse_from);
+        batches.extend(ends.find_map(|(batches, is_whole)| is_whole.then_some(batches)).unwrap_or_default());
+    }
+    let next_offset =
+        |it: &RecordBatch| it.base_offset().checked_add(i64::from(it.header().last_offset_delta) + 1);
+    let is_intact = |(at, batch): &(usize, &RecordBatch)| {
+        let start = batches[..*at].last().map_or(Some(offsets.start), next_offset);
+        let end = batches.get(at + 1).map_or(offsets.end, RecordBatch::base_offset);
+        (start == Some(batch.base_offset()) || next_offset(batch) == Some(end)) && batch.is_crc_valid()
+    };
+    batches.iter().enumerate().filter(is_intact).map(|(_, batch)| batch.clone()).collect()
 }
 
 /// The batches of a checked block that overlap `range`.
@@ -257,5 +282,35 @@ impl Draft {
         assert_eq!(parts[0].len() as u64, HEADER_BYTES, "the size of an object's header has changed");
         parts.extend(self.blocks.into_iter().map(|(_, batches)| batches));
         (row, parts)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use log_store::batch::{BatchBuilder, compression::Codec};
+
+    use super::*;
+
+    #[test]
+    fn one_corrupt_byte_loses_at_most_its_own_batch() {
+        let batch = |offset| {
+            let mut builder = BatchBuilder::new(Codec::None);
+            builder.append(0, None, Some(b"value"), &[]);
+            let mut batch = builder.build();
+            batch.set_base_offset(offset);
+            batch.to_bytes()
+        };
+        let block = Vec::from_iter((10..14).map(batch)).concat();
+        for at in 0..block.len() {
+            let hit = 10 + (at * 4 / block.len()) as i64;
+            for bits in [1, 0x10, 0x80] {
+                let mut corrupt = block.clone();
+                corrupt[at] ^= bits;
+                let found = intact_batches(&corrupt.into(), &(10..14));
+                let offsets = Vec::from_iter(found.iter().map(RecordBatch::base_offset));
+                let expected = (10..14).filter(|it| *it != hit || offsets.contains(it));
+                assert_eq!(offsets, Vec::from_iter(expected), "byte {at}, bits {bits}");
+            }
+        }
     }
 }

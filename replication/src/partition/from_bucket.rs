@@ -241,7 +241,7 @@ impl Filling<'_> {
 
             for blocks in index.blocks_in(&(log.next_offset()..end)).chunks(BLOCKS_PER_REQUEST) {
                 for block in archive.blocks(key.clone(), blocks.to_vec()).await {
-                    let batches = self.continuation(&block?, log.next_offset(), end)?;
+                    let batches = self.continuation(manifest, &block?, log.next_offset(), end)?;
                     self.append(batches, row.last_append_ms).await?;
                     let next = log.next_offset();
                     self.aborting = index.aborted_in(next..next).map(|it| it.producer_id).collect();
@@ -257,6 +257,7 @@ impl Filling<'_> {
     /// The batches of a block from offset `next` on. An empty batch becomes one Raft entry, however many it stood for.
     fn continuation(
         &self,
+        manifest: &Manifest,
         block: &Bytes,
         mut next: i64,
         end: i64,
@@ -269,8 +270,10 @@ impl Filling<'_> {
                 return Err(self.failed(&error));
             }
             next = copy.next_offset;
+            // Where a repair has guessed the epochs, the objects differ from the manifest, with which the log must agree.
+            let epoch = manifest.epoch_at(header.last_offset()).unwrap_or(header.partition_leader_epoch);
             for mut batch in copy.batches {
-                batch.set_leader_epoch(header.partition_leader_epoch);
+                batch.set_leader_epoch(epoch);
                 batches.push(batch);
             }
         }

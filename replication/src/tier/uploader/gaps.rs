@@ -91,7 +91,7 @@ impl Handle {
         {
             end = loss.base_offset;
         }
-        let uploaded_epoch = manifest.epochs.iter().rfind(|(_, start)| *start < end).map(|(epoch, _)| *epoch);
+        let uploaded_epoch = manifest.epoch_at(end - 1);
         let has_no_common_record = end <= offsets.log_start.max(manifest.log_start);
         Ok(end < manifest.end && (has_no_common_record || uploaded_epoch == self.partition.epoch_at(end - 1)))
     }

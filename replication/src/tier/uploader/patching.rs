@@ -1,6 +1,8 @@
-//! Builds the replacement of a bad object from two incomplete copies: its intact blocks, and a log with gaps.
+//! Builds the replacement of a bad object from two incomplete copies: its intact batches, and a log with gaps.
 
 use std::ops::Range;
+
+use log_store::RecordBatch;
 
 use super::{Handle, packing::clip_gap};
 use crate::{
@@ -24,10 +26,12 @@ impl Handle {
         draft.offsets = from..row.end;
         draft.last_append_ms = row.last_append_ms;
         let Some(index) = archive.intact_index(prefix, row).await? else {
-            if self.add_local(&mut draft, from..row.end).await? && archive.has_object(prefix, row).await? {
+            let losses = self.add_local(&mut draft, from..row.end).await?;
+            if !losses.is_empty() && archive.has_object(prefix, row).await? {
                 let reason = "its index is corrupt, and it may have records that the log has lost. Move it out of the bucket to go on";
                 return Err(ReplicationError::Bucket(reason.to_owned()));
             }
+            self.report_losses(row, &losses);
             return Ok(draft);
         };
         let mut next = from;
@@ -36,7 +40,10 @@ impl Handle {
             next = part.end;
             match archive.intact_block(prefix, row, block).await? {
                 Some(bytes) => draft.push(batches_in(&bytes, &part)),
-                None => _ = self.add_local(&mut draft, part).await?,
+                None => {
+                    let intact = archive.intact_batches(prefix, row, block, part.start).await?;
+                    self.report_losses(row, &self.add_merged(&mut draft, part, intact).await?);
+                }
             }
         }
         // The log may have lost a transaction's marker too.
@@ -44,21 +51,66 @@ impl Handle {
         Ok(draft)
     }
 
-    /// Returns whether a repair has lost some of these records.
-    async fn add_local(&self, draft: &mut Draft, range: Range<i64>) -> Result<bool, ReplicationError> {
+    /// Like `add_local`, but takes these batches where the log has lost them.
+    async fn add_merged(
+        &self,
+        draft: &mut Draft,
+        range: Range<i64>,
+        uploaded: Vec<RecordBatch>,
+    ) -> Result<Vec<Range<i64>>, ReplicationError> {
+        let mut kept: Vec<RecordBatch> = Vec::new();
+        for mut batch in uploaded {
+            let start = kept.last().map_or(range.start, RecordBatch::next_offset);
+            if (start..range.end).contains(&batch.base_offset())
+                && batch.next_offset() <= range.end
+                && batch.record_count() > 0
+                && self.header_at(batch.base_offset()).await?.is_some_and(|it| it.is_loss())
+            {
+                // A batch's checksum does not cover its leader epoch.
+                batch.set_leader_epoch(batch.leader_epoch().min(self.epoch).max(0));
+                kept.push(batch);
+            }
+        }
+        let mut next = range.start;
+        let mut losses = Vec::new();
+        for run in kept.chunk_by(|one, other| one.next_offset() == other.base_offset()) {
+            losses.extend(self.add_local(draft, next..run[0].base_offset()).await?);
+            draft.push(Vec::from_iter(run.iter().map(RecordBatch::to_bytes)).concat().into());
+            next = run[run.len() - 1].next_offset();
+        }
+        losses.extend(self.add_local(draft, next..range.end).await?);
+        Ok(losses)
+    }
+
+    fn report_losses(&self, row: &Row, losses: &[Range<i64>]) {
+        for loss in losses {
+            tracing::error!(partition = ?self.partition, object = %row.name, "the offsets {loss:?} are lost: neither the log nor the object has an intact copy");
+        }
+    }
+
+    /// Returns the offsets in `range` whose records a repair has lost.
+    async fn add_local(
+        &self,
+        draft: &mut Draft,
+        range: Range<i64>,
+    ) -> Result<Vec<Range<i64>>, ReplicationError> {
+        if range.is_empty() {
+            return Ok(Vec::new());
+        }
         let last_gap = self.gap_across(range.end).await?;
         let end = last_gap.map_or(range.end, |it| it.base_offset);
         let mut next = range.start;
-        let mut has_loss = last_gap.is_some_and(|it| it.is_loss());
+        let mut losses = Vec::new();
         while next < end {
             let packed = self.pack(next..end, end, Default::default()).await?;
             next = packed.draft.offsets.end;
-            has_loss |= !packed.losses.is_empty();
+            losses.extend(packed.losses);
             draft.append(packed.draft);
         }
         if let Some(gap) = last_gap {
             draft.push(clip_gap(gap, next..range.end));
+            losses.extend(gap.is_loss().then_some(next..range.end));
         }
-        Ok(has_loss)
+        Ok(losses)
     }
 }
