@@ -42,6 +42,9 @@ const ACCEPT_LOSS: &str = "If the objects cannot be brought back, pass --accept-
 /// the batches that lower the groups' offsets to the ends of the restored partitions.
 pub type LowerOffsets = fn(&[RecordBatch], &[RestoredPartition], i64) -> Result<Vec<RecordBatch>, String>;
 
+/// Reads these offsets of a job topic's partition. Returns the offsets of its unfinished jobs, in ascending order.
+pub type UnfinishedJobs = fn(&Arc<Partition>, Range<i64>) -> Result<Vec<i64>, String>;
+
 /// The options of `alluvium restore`.
 #[derive(Clone, Debug)]
 pub struct Restore {
@@ -55,6 +58,7 @@ pub struct Restore {
     /// Whether to go on without the records of missing or corrupt objects.
     pub accepts_loss: bool,
     pub lower_offsets: LowerOffsets,
+    pub unfinished_jobs: UnfinishedJobs,
 }
 
 #[derive(Clone, Debug)]
@@ -79,6 +83,8 @@ pub struct RestoredPartition {
     /// Whether the topic stays local, so that its records are copied to the disk.
     pub is_downloaded: bool,
     pub has_manifest: bool,
+    /// The offsets that the topic's job queue must deliver, even if it has finished them.
+    pub unfinished_jobs: Vec<i64>,
 }
 
 /// Restores a cluster into `options.data_dir`, from the bucket of `options.tier`.
@@ -215,6 +221,7 @@ fn describe(image: &MetadataImage, options: &NodeOptions, manifests: &[Stored]) 
             bytes: stored.manifest.bytes(),
             is_downloaded: is_internal || stored.manifest.is_downloaded(&config),
             has_manifest: stored.manifest.end > 0,
+            unfinished_jobs: Vec::new(),
         }));
     }
     partitions
@@ -256,6 +263,16 @@ async fn build(
     for (at, offsets, losses) in filled {
         restored.partitions[at].offsets = offsets;
         restored.losses.extend(losses);
+    }
+    for it in &mut restored.partitions {
+        let replica = context.partition(it.topic_id, it.partition);
+        let Some(replica) = replica.filter(|it| it.log().config().has_jobs) else { continue };
+        match (request.unfinished_jobs)(&replica, it.offsets.clone()) {
+            Ok(offsets) => it.unfinished_jobs = offsets,
+            Err(reason) => restored
+                .losses
+                .push(format!("{}-{}: its jobs cannot be read: {reason}", it.topic, it.partition)),
+        }
     }
     let group_topic = context.archive()?.store.options.group_topic;
     for replica in context.replicas.partitions().iter().filter(|it| **it.topic() == *group_topic) {

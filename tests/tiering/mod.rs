@@ -7,6 +7,7 @@ mod corruption;
 mod damaged_archive;
 mod deletion;
 mod harness;
+mod jobs;
 mod operator;
 mod outages;
 mod readers;

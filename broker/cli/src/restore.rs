@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_config::{Config, bucket::URL, topic_names::is_internal};
 use alluvium_formats::time::Rfc3339;
-use alluvium_service::operations::tier::lower_offsets;
+use alluvium_service::operations::{jobs::unfinished_jobs, tier::lower_offsets};
 use clap::Args;
 use log_store::disk::RealDisk;
 use replication::restore::{Restore, Restored, restore};
@@ -78,6 +78,7 @@ pub(super) async fn run(context: &Context, arguments: &RestoreArgs) -> Result<Ex
             is_dry_run,
             accepts_loss: arguments.accept_loss,
             lower_offsets,
+            unfinished_jobs,
         };
         restore(options, &request)
             .await

@@ -19,6 +19,7 @@ pub(crate) mod event;
 mod lifecycle;
 pub(crate) mod listing;
 mod owner;
+mod restore;
 pub(crate) mod schedules;
 pub(crate) mod store;
 pub(crate) mod transitions;

@@ -21,6 +21,7 @@ pub(crate) mod index;
 pub(crate) mod lifecycle;
 mod memory;
 pub(crate) mod produce;
+pub(crate) mod recount;
 mod tail;
 mod window;
 mod writer;

@@ -12,6 +12,11 @@ use crate::{
 };
 
 impl Coordinator {
+    /// The records that make a queue deliver these offsets again, if it has finished them. `offsets` must be sorted.
+    pub fn reopen(&mut self, queue: &str, partition: PartitionId, offsets: &[i64]) -> Vec<Record> {
+        self.ledger.reopen(queue, partition, offsets)
+    }
+
     /// The records that move each group and queue back to the end of its partition, if it is beyond that.
     pub fn lower_offsets(
         mut self,

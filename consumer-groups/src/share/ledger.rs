@@ -15,7 +15,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{Page, Progress, StoredLocks, or_default};
+use super::{Bits, PAGE, Page, Progress, StoredLocks, or_default};
 use crate::{
     GroupError, Record, RecordError,
     assigned::PartitionId,
@@ -235,6 +235,25 @@ impl Ledger {
                 records.push(self.put_head(&group, partition, Some(head)));
             }
         }
+    }
+
+    /// Returns the finished records among the sorted `offsets` to the queue, also those that await their dead letter.
+    pub(crate) fn reopen(&mut self, group: &str, partition: PartitionId, offsets: &[i64]) -> Vec<Record> {
+        let Some(head) = self.head(group, partition) else { return Vec::new() };
+        let read = &offsets[..offsets.partition_point(|it| *it < head.end)];
+        let mut records = Vec::new();
+        for offsets in read.chunk_by(|one, next| one / PAGE == next / PAGE) {
+            let base = offsets[0] / PAGE * PAGE;
+            let empty = || Page { open: Bits::default(), due_ms: 0, tried: Vec::new(), locks: Vec::new() };
+            let before = self.groups[group][&partition].pages.get(&base).cloned().unwrap_or_else(empty);
+            let mut page = before.clone();
+            offsets.iter().for_each(|it| page.open.set(*it, true));
+            page.tried.retain(|(offset, it)| it.cause.is_none() || offsets.binary_search(offset).is_err());
+            if page != before {
+                records.push(self.put_page(group, partition, base, Some(Page { due_ms: 0, ..page })));
+            }
+        }
+        records
     }
 
     /// Resets a queue to offset `start`, discarding its delivery state.

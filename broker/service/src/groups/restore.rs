@@ -1,5 +1,6 @@
 //! Fits the restored offsets of groups and queues to the restored logs. Partitions are uploaded independently, so an offset
-//! can be ahead of its log, and its group would skip the new records that reuse the lost offsets.
+//! can be ahead of its log, and its group would skip the new records that reuse the lost offsets. A job queue would
+//! also skip the jobs whose last events are lost.
 
 use std::collections::HashMap;
 
@@ -24,9 +25,14 @@ pub fn lower_offsets(
         replay(&mut coordinator, batch, &mut decompressor, now_ms)
             .map_err(|reason| format!("the group offsets at offset {}: {reason}", batch.base_offset()))?;
     }
+    let mut records = Vec::new();
+    for it in ends {
+        records.extend(coordinator.reopen(&it.topic, (it.topic_id, it.partition), &it.unfinished_jobs));
+    }
     let ids = HashMap::from_iter(ends.iter().map(|it| (&*it.topic, it.topic_id)));
     let ends = HashMap::from_iter(ends.iter().map(|it| ((it.topic_id, it.partition), it.offsets.end)));
-    Ok(coordinators::batches(&coordinator.lower_offsets(&ids, &ends), now_ms))
+    records.extend(coordinator.lower_offsets(&ids, &ends));
+    Ok(coordinators::batches(&records, now_ms))
 }
 
 fn replay(

@@ -21,6 +21,7 @@ use super::{
 };
 pub use crate::jobs::{
     event::{Event, JobCounts, State, Status},
+    restore::unfinished_jobs,
     store::Job,
 };
 use crate::{

@@ -1,5 +1,7 @@
 //! The rules of a job topic, for the key index.
 
+use std::num::NonZeroU64;
+
 use bytes::Bytes;
 use log_store::batch::record::Record;
 use serde::{Deserialize, Serialize};
@@ -15,6 +17,7 @@ use super::{
 use crate::{
     keys::{
         checks::{Check, REUSE, parse_offset},
+        entry::header,
         index::Indexed,
         lifecycle::{KeyState, Lifecycle, Totals},
     },
@@ -29,6 +32,8 @@ struct StoredTotals {
     completed: u64,
     failed: u64,
     cancelled: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    gaps: Option<NonZeroU64>,
 }
 
 pub(super) struct JobStates;
@@ -40,6 +45,10 @@ impl Lifecycle for JobStates {
 
     fn state_of(&self, record: &Record<'_>) -> KeyState {
         State::of(record) as KeyState
+    }
+
+    fn is_event(&self, record: &Record<'_>) -> bool {
+        header(record, STATE).is_some()
     }
 
     fn is_final(&self, state: KeyState) -> bool {
@@ -80,14 +89,18 @@ impl Lifecycle for JobStates {
     }
 
     fn encode_totals(&self, totals: &Totals) -> Bytes {
-        let Totals { events, by_state: [_, running, completed, failed, cancelled, ..] } = *totals;
-        json(&StoredTotals { events, running, completed, failed, cancelled })
+        let Totals { events, by_state: [_, running, completed, failed, cancelled, ..], gaps } = *totals;
+        json(&StoredTotals { events, running, completed, failed, cancelled, gaps: NonZeroU64::new(gaps) })
     }
 
     fn decode_totals(&self, value: &[u8]) -> Option<Totals> {
-        let StoredTotals { events, running, completed, failed, cancelled } =
+        let StoredTotals { events, running, completed, failed, cancelled, gaps } =
             serde_json::from_slice(value).ok()?;
-        Some(Totals { events, by_state: [0, running, completed, failed, cancelled, 0, 0, 0] })
+        Some(Totals {
+            events,
+            by_state: [0, running, completed, failed, cancelled, 0, 0, 0],
+            gaps: gaps.map_or(0, NonZeroU64::get),
+        })
     }
 }
 

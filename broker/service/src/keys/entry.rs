@@ -29,6 +29,8 @@ pub(crate) enum Term<'a> {
     Id(&'a [u8]),
     /// The events that carry the partition's totals.
     Totals,
+    /// The last offset of each empty batch, if the keys have a lifecycle. Its records were lost.
+    Gap,
 }
 
 impl Term<'_> {
@@ -38,6 +40,7 @@ impl Term<'_> {
             Self::Key(key) => (0, key),
             Self::Id(id) => (1, id),
             Self::Totals => (2, &[][..]),
+            Self::Gap => (3, &[][..]),
         };
         let mut hasher = SipHasher13::new_with_key(topic.as_bytes());
         hasher.write(&[kind]);
@@ -71,7 +74,38 @@ pub(super) fn scan(
     lifecycle: Option<&dyn Lifecycle>,
     range: Range<i64>,
 ) -> Result<Vec<Entry>, ServiceError> {
-    let (topic, mut offset, mut entries) = (partition.topic_id(), range.start, Vec::new());
+    let topic = partition.topic_id();
+    let mut entries = Vec::new();
+    for_each(partition, range, |scanned| match scanned {
+        Scanned::Record(record) => {
+            let state = lifecycle.map_or(INITIAL, |it| it.state_of(&record));
+            let totals = lifecycle.and_then(|it| header(&record, it.totals_header()));
+            let terms = [header(&record, ID).map(Term::Id), totals.map(|_| Term::Totals)];
+            let terms = terms.into_iter().flatten().chain(record.key.map(Term::Key));
+            entries.extend(terms.map(|it| Entry { hash: it.hash(topic), offset: record.offset, state }));
+        }
+        Scanned::Gap { last_offset } => {
+            entries.extend(lifecycle.map(|_| Entry::new(Term::Gap.hash(topic), last_offset)));
+        }
+    })?;
+    Ok(entries)
+}
+
+pub(super) enum Scanned<'a> {
+    Record(Record<'a>),
+    /// An empty batch.
+    Gap {
+        last_offset: i64,
+    },
+}
+
+/// Visits a range of committed offsets in order, on any replica. Blocks.
+pub(super) fn for_each(
+    partition: &Arc<Partition>,
+    range: Range<i64>,
+    mut visit: impl FnMut(Scanned<'_>),
+) -> Result<(), ServiceError> {
+    let mut offset = range.start;
     while offset < range.end {
         let corrupt = |reason: String| {
             partition.check_read(offset, READ_BYTES);
@@ -81,17 +115,13 @@ pub(super) fn scan(
         let batches = bytes.map_err(|it| it.to_string()).and_then(|it| records::batches(it, Vec::new()));
         let batches = batches.map_err(corrupt)?;
         for (batch, _) in batches.iter().filter(|(_, is_visible)| *is_visible) {
+            let last_offset = batch.next_offset() - 1;
+            if batch.record_count() == 0 && (offset..range.end).contains(&last_offset) {
+                visit(Scanned::Gap { last_offset });
+            }
             let visited = bounded::for_each(batch, |record| {
                 if let Some(record) = record.ok().filter(|it| (offset..range.end).contains(&it.offset)) {
-                    let state = lifecycle.map_or(INITIAL, |it| it.state_of(&record));
-                    let totals = lifecycle.and_then(|it| header(&record, it.totals_header()));
-                    let terms = [header(&record, ID).map(Term::Id), totals.map(|_| Term::Totals)];
-                    let terms = terms.into_iter().flatten().chain(record.key.map(Term::Key));
-                    entries.extend(terms.map(|it| Entry {
-                        hash: it.hash(topic),
-                        offset: record.offset,
-                        state,
-                    }));
+                    visit(Scanned::Record(record));
                 }
                 ControlFlow::Continue(())
             });
@@ -100,7 +130,7 @@ pub(super) fn scan(
         let next = batches.last().map(|(batch, _)| batch.next_offset()).filter(|next| *next > offset);
         offset = next.ok_or_else(|| corrupt("nothing can be read".to_owned()))?;
     }
-    Ok(entries)
+    Ok(())
 }
 
 /// Visits the records at `offsets`, which must be sorted, on the leader. Skips those that have been deleted. Blocks.

@@ -11,6 +11,7 @@ use super::{
     checks::Check,
     entry::{Entry, Term, header, visit},
     index::IndexedPartition,
+    recount::unfinished,
 };
 use crate::{
     broker::Broker,
@@ -33,6 +34,8 @@ pub(crate) trait Lifecycle: Sync {
     fn applies_to(&self, topic: &Topic) -> bool;
 
     fn state_of(&self, record: &Record<'_>) -> KeyState;
+
+    fn is_event(&self, record: &Record<'_>) -> bool;
 
     fn is_final(&self, state: KeyState) -> bool;
 
@@ -62,11 +65,50 @@ pub(crate) struct Totals {
     pub(crate) events: u64,
     /// The keys in each state, and 0 for `INITIAL`.
     pub(crate) by_state: [u64; STATES],
+    /// A checksum of the gaps that the log had when it was last counted; 0 for none.
+    pub(crate) gaps: u64,
 }
 
 impl Totals {
-    /// Reads them from the last event. Without one, the deleted offsets and a lost start count as no keys.
+    /// The totals of a log that ends at `end`. If its gaps have changed since the last event, reads the whole log.
     pub(super) async fn load(
+        indexed: &Arc<IndexedPartition>,
+        lifecycle: &'static dyn Lifecycle,
+        end: i64,
+    ) -> Result<Self, ServiceError> {
+        let stored = Self::read(indexed, lifecycle).await?;
+        let gap_ends = indexed.range(indexed.hash(Term::Gap), 0, usize::MAX).await?;
+        let gaps =
+            gap_ends.iter().fold(0_u64, |sum, it| sum.wrapping_mul(31).wrapping_add(it.unsigned_abs() + 1));
+        if gaps == stored.gaps {
+            return Ok(stored);
+        }
+        let log = indexed.offsets()?.log_start..end;
+        let keys = match run_blocking(&indexed.partition, move |it| unfinished(it, lifecycle, log)).await {
+            // A corrupt batch must not stop the other keys.
+            Err(error) if error.error == ErrorCode::KafkaStorageError => return Ok(stored),
+            keys => keys?,
+        };
+        Ok(Self { gaps, ..stored }.with_unfinished(lifecycle, end, keys.iter().map(|it| it.state)))
+    }
+
+    /// Replaces the counts of the states that are not final. The offsets that remain count as events.
+    fn with_unfinished(
+        mut self,
+        lifecycle: &dyn Lifecycle,
+        end: i64,
+        states: impl Iterator<Item = KeyState>,
+    ) -> Self {
+        let unfinished_states = (0..STATES as KeyState).filter(|it| !lifecycle.is_final(*it));
+        unfinished_states.for_each(|it| self.by_state[usize::from(it)] = 0);
+        states.for_each(|it| self.by_state[usize::from(it)] += 1);
+        self.events = end.unsigned_abs().saturating_sub(self.by_state.iter().sum());
+        self.by_state[usize::from(INITIAL)] = 0;
+        self
+    }
+
+    /// Reads them from the last event. Without one, the deleted offsets and a lost start count as no keys.
+    async fn read(
         indexed: &Arc<IndexedPartition>,
         lifecycle: &'static dyn Lifecycle,
     ) -> Result<Self, ServiceError> {

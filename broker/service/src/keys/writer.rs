@@ -137,7 +137,7 @@ impl Writer {
                 None => self.load(offsets.log_start..offsets.high_watermark).await?,
             }
             if let Some(lifecycle) = self.indexed.lifecycle {
-                self.totals = Totals::load(&self.indexed, lifecycle).await?;
+                self.totals = Totals::load(&self.indexed, lifecycle, offsets.high_watermark).await?;
             }
             self.end = Some(offsets.high_watermark);
             self.publish(topic);

@@ -148,6 +148,7 @@ impl History {
                 is_dry_run: false,
                 accepts_loss: false,
                 lower_offsets,
+                unfinished_jobs: |_, _| Ok(Vec::new()),
             };
             let restored = restore(options.clone(), &request).await.unwrap();
             let node = Node::start(options).await.unwrap();
