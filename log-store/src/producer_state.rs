@@ -16,9 +16,13 @@
 //! Alluvium still detects duplicates after a restart. Kafka's parser keeps only each producer's last row, which is the
 //! row that Kafka would have written.
 //!
-//! This module provides the sequence checks (`check_sequence` and `Producer::find`), but the caller chooses what to
-//! check a new batch against. If the producer has batches in flight, the caller uses those. Otherwise it uses
-//! `ProducerState`.
+//! One more row may precede a producer's five batches. It holds the sequence numbers of the older batches (see
+//! [`Producer::has_older`]) as if they were one batch, with timestamp -1 and an upper bound as lastOffset. A reader
+//! that keeps only a producer's last five rows loses nothing else.
+//!
+//! This module provides the sequence checks (`check_sequence`, `Producer::find` and `Producer::has_older`), but the
+//! caller chooses what to check a new batch against. If the producer has batches in flight, the caller uses those.
+//! Otherwise it uses `ProducerState`.
 //!
 //! Source: KIP-98, KIP-360; `ProducerStateManager`, `ProducerAppendInfo` of Kafka.
 
@@ -26,8 +30,10 @@ use std::collections::{BTreeSet, HashMap};
 
 use crate::{BatchHeader, Marker, batch::crc32c};
 
-/// Number of batches tracked per producer. Clients keep at most this many in flight.
+/// Number of batches tracked per producer. Clients keep at most this many in flight to one broker.
 pub const RECENT_BATCHES: usize = 5;
+/// How far back `Producer::has_older` looks. Sequence numbers wrap around, so their other half counts as being ahead.
+const MAX_OLDER_SEQUENCES: i32 = 1 << 30;
 
 /// The first single-use producer ID. IDs from this value up are never allocated to clients, and each is used for only
 /// one request. A partition therefore keeps state for only the newest `MAX_SINGLE_USE` such IDs.
@@ -64,6 +70,10 @@ impl RecentBatch {
         self.last_sequence.wrapping_sub(self.offset_delta) & i32::MAX
     }
 
+    fn adjoins(&self, next: &Self) -> bool {
+        self.last_sequence.wrapping_add(1) & i32::MAX == next.first_sequence()
+    }
+
     /// Offset of the first record.
     pub fn base_offset(&self) -> i64 {
         self.last_offset.wrapping_sub(i64::from(self.offset_delta))
@@ -81,6 +91,8 @@ pub struct Producer {
     /// Time of the producer's last write, in milliseconds on this broker's clock.
     pub last_write_ms: i64,
     batches: [RecentBatch; RECENT_BATCHES],
+    /// How many sequence numbers directly before `batches` are known to have been appended.
+    older_sequences: i32,
     count: u8,
     has_written: bool,
 }
@@ -93,6 +105,7 @@ impl Producer {
             transaction_start: None,
             last_write_ms: now_ms,
             batches: Default::default(),
+            older_sequences: 0,
             count: 0,
             has_written: false,
         }
@@ -117,6 +130,36 @@ impl Producer {
         self.batches().iter().find(same).copied().filter(|_| epoch == self.epoch)
     }
 
+    /// Whether this batch's sequence numbers were all appended before the recent batches, so that it is a duplicate
+    /// whose offset is no longer known. While a request waits at a former leader, its producer can send any number of
+    /// batches to the new one.
+    ///
+    /// A low sequence number alone is no proof, because an unknown producer may begin at any sequence. A transactional
+    /// producer retries only within its open transaction, so older transactions do not count. Neither does sequence 0:
+    /// it may be new records of a client that has dropped its state for the partition (see
+    /// [`ProducerState::note_restart`]).
+    pub fn has_older(&self, header: &BatchHeader) -> bool {
+        let Some(oldest) = self.batches().first() else { return false };
+        let distance = oldest.first_sequence().wrapping_sub(header.base_sequence) & i32::MAX;
+        header.producer_epoch == self.epoch
+            && header.base_sequence > 0
+            && header.is_transactional() == self.transaction_start.is_some()
+            && header.last_offset_delta < distance
+            && distance <= self.older_sequences
+            && self.batches().is_sorted_by(RecentBatch::adjoins)
+    }
+
+    /// The older sequence numbers as a row of the `.snapshot` file. `remember` turns the row back into their count.
+    fn older_row(&self) -> Option<RecentBatch> {
+        let oldest = self.batches().first().filter(|_| self.older_sequences > 0)?;
+        Some(RecentBatch {
+            last_sequence: oldest.first_sequence().wrapping_sub(1) & i32::MAX,
+            last_offset: oldest.base_offset().wrapping_sub(1),
+            offset_delta: self.older_sequences - 1,
+            timestamp: -1,
+        })
+    }
+
     /// Whether this producer is known only from transaction markers. A producer that has written a batch is not, even
     /// if that batch had no sequence number or belonged to an earlier epoch.
     pub fn is_marker_only(&self) -> bool {
@@ -125,6 +168,11 @@ impl Producer {
 
     fn remember(&mut self, batch: RecentBatch) {
         if usize::from(self.count) == RECENT_BATCHES {
+            let [oldest, next, ..] = self.batches;
+            let has_ended = self.transaction_start.is_some_and(|start| oldest.last_offset < start);
+            let older = self.older_sequences.saturating_add(oldest.offset_delta).saturating_add(1);
+            self.older_sequences =
+                if oldest.adjoins(&next) && !has_ended { older.clamp(0, MAX_OLDER_SEQUENCES) } else { 0 };
             self.batches.rotate_left(1);
             self.count -= 1;
         }
@@ -136,6 +184,7 @@ impl Producer {
         if self.epoch != epoch {
             self.epoch = epoch;
             self.count = 0;
+            self.older_sequences = 0;
         }
     }
 }
@@ -228,14 +277,23 @@ impl ProducerState {
         producer.enter_epoch(epoch);
         producer.last_write_ms = producer.last_write_ms.max(now_ms);
         self.writers += usize::from(!std::mem::replace(&mut producer.has_written, true));
-        if header.base_sequence >= 0 {
-            producer.remember(RecentBatch::of(header));
-        }
         // A batch that compaction has emptied belongs to a transaction that has ended. Its marker may be gone from the
         // replica that the rest of the log is copied from.
         if header.is_transactional() && header.record_count > 0 && producer.transaction_start.is_none() {
             producer.transaction_start = Some(header.base_offset);
+            producer.older_sequences = 0;
             self.open.insert((header.base_offset, header.producer_id));
+        }
+        if header.base_sequence >= 0 {
+            producer.remember(RecentBatch::of(header));
+        }
+    }
+
+    /// Records that a producer has sent sequence 0. If its epoch is in use, it may have begun to count again, as franz-go
+    /// does after purging a topic. Its next batches then hold new records under old sequence numbers.
+    pub fn note_restart(&mut self, producer_id: i64, epoch: i16) {
+        if let Some(producer) = self.producers.get_mut(&producer_id).filter(|it| it.epoch == epoch) {
+            producer.older_sequences = 0;
         }
     }
 
@@ -320,7 +378,7 @@ impl ProducerState {
     pub fn to_snapshot(&self) -> Vec<u8> {
         let mut rows: Vec<_> = self.producers.iter().collect();
         rows.sort_unstable_by_key(|(id, _)| **id);
-        let count: usize = rows.iter().map(|(_, producer)| producer.batches().len().max(1)).sum();
+        let count: usize = rows.iter().map(|(_, producer)| rows_of(producer).count()).sum();
         let count = count + self.aborted.len();
         let mut bytes = Vec::with_capacity(HEAD_BYTES + count * ROW_BYTES);
         bytes.extend_from_slice(&SNAPSHOT_VERSION.to_be_bytes());
@@ -394,7 +452,8 @@ fn rows_of(producer: &Producer) -> impl Iterator<Item = (RecentBatch, bool)> {
         (0, true) => &[RecentBatch { timestamp: 0, ..NO_BATCH }],
         _ => producer.batches(),
     };
-    batches.iter().enumerate().map(|(at, batch)| (*batch, at + 1 == batches.len()))
+    let older = producer.older_row().map(|row| (row, false));
+    older.into_iter().chain(batches.iter().enumerate().map(|(at, batch)| (*batch, at + 1 == batches.len())))
 }
 
 /// Placeholder for a snapshot row without a batch.
@@ -577,6 +636,66 @@ mod tests {
         }
     }
 
+    /// The positions of the batches that `has_older` reports. A snapshot must give the same answer.
+    fn older(state: &ProducerState, batches: &[BatchHeader]) -> Vec<usize> {
+        let restarted = ProducerState::from_snapshot(&state.to_snapshot(), NOW).unwrap();
+        let [live, restarted] = [state, &restarted].map(|state| {
+            Vec::from_iter((0..batches.len()).filter(|at| state.get(7).unwrap().has_older(&batches[*at])))
+        });
+        assert_eq!(live, restarted);
+        live
+    }
+
+    #[test]
+    fn only_appended_sequences_are_older() {
+        for start in [0, 77, i32::MAX - 3, i32::MAX - 4, i32::MAX - 10] {
+            let sequence = |record: i32| start.wrapping_add(record) & i32::MAX;
+            let batches =
+                Vec::from_iter((0..20).map(|at| header(7, 1, sequence(at * 3), 3, i64::from(at) * 10)));
+            let mut state = ProducerState::default();
+            batches[1..9].iter().for_each(|batch| state.apply(batch, NOW));
+            assert_eq!(older(&state, &batches), [1, 2, 3], "{start}");
+            let overlaps = [header(7, 1, sequence(2), 3, 0), header(7, 1, sequence(10), 3, 0)];
+            let other_epochs = [header(7, 0, sequence(3), 3, 0), header(7, 2, sequence(3), 3, 0)];
+            assert_eq!(older(&state, &[overlaps, other_epochs].concat()), [0; 0], "{start}");
+            // Compaction or a repair has removed batch 9.
+            state.apply(&batches[10], NOW);
+            assert_eq!(older(&state, &batches), [0; 0], "{start}");
+            batches[11..17].iter().for_each(|batch| state.apply(batch, NOW));
+            assert_eq!(older(&state, &batches), [10, 11], "{start}");
+            state.apply(&header(7, 2, 0, 1, 200), NOW);
+            assert_eq!(older(&state, &[header(7, 2, i32::MAX, 1, 0)]), [0; 0], "{start}");
+        }
+    }
+
+    #[test]
+    fn a_sequence_that_is_ahead_is_not_older_after_a_wrap_around() {
+        let mut state = ProducerState::default();
+        for at in 0..100 {
+            let batch = header(7, 1, (at % 64) << 25, 1, i64::from(at) << 25);
+            state.apply(&BatchHeader { last_offset_delta: (1 << 25) - 1, ..batch }, NOW);
+        }
+        let batches = [30, 37, 36].map(|at| header(7, 1, at << 25, 1, 0));
+        assert_eq!(older(&state, &batches), [0]);
+    }
+
+    #[test]
+    fn only_batches_of_the_open_transaction_are_older() {
+        let batches = Vec::from_iter((0..15).map(|at| {
+            let batch = header(7, 1, at, 1, i64::from(at) * 2);
+            BatchHeader { attributes: batch.attributes | TRANSACTIONAL_BIT, ..batch }
+        }));
+        let mut state = ProducerState::default();
+        batches[..7].iter().for_each(|batch| state.apply(batch, NOW));
+        assert_eq!(older(&state, &batches), [1]);
+        state.end_transaction(&header(7, 1, -1, 1, 13), Marker { commits: false, coordinator_epoch: 0 }, NOW);
+        for batch in &batches[7..13] {
+            assert_eq!(older(&state, &batches), [0; 0]);
+            state.apply(batch, NOW);
+        }
+        assert_eq!(older(&state, &batches), [7]);
+    }
+
     #[test]
     fn a_new_epoch_forgets_the_batches_of_the_old_one() {
         let mut state = ProducerState::default();
@@ -643,7 +762,7 @@ mod tests {
             state.apply(&header(8, 0, batch, 1, i64::from(batch) * 4 + 3), NOW);
         }
         let bytes = state.to_snapshot();
-        assert_eq!(bytes.len(), HEAD_BYTES + 10 * ROW_BYTES);
+        assert_eq!(bytes.len(), HEAD_BYTES + 12 * ROW_BYTES);
         assert_eq!(ProducerState::from_snapshot(&bytes, NOW), Ok(state));
     }
 

@@ -29,6 +29,9 @@ pub enum ReplicationError {
         sequence: i32,
         expected: i32,
     },
+    /// The batch was appended before, but its offset is no longer known. Producers take this as success.
+    #[error("sequence {sequence} of producer {producer} was already appended")]
+    DuplicateSequence { producer: i64, sequence: i32 },
     /// The producer epoch is stale.
     #[error("epoch {epoch} of producer {producer} is fenced by {current}")]
     ProducerFenced {

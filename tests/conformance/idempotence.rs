@@ -103,11 +103,35 @@ fn the_last_five_batches_are_deduplicated() {
         let again = produce(&mut wire, 9, &topic, topic_id, 0, batch.clone());
         assert_eq!((again.error_code, again.base_offset), (0, number * 2));
     }
-    for batch in &batches[..2] {
-        let older = produce(&mut wire, 9, &topic, topic_id, 0, batch.clone());
-        assert_ne!(older.error_code, 0, "older than five batches: no offset is known any more");
-    }
+    let older = produce(&mut wire, 9, &topic, topic_id, 0, batches[1].clone());
+    assert_eq!(code(&older), ErrorCode::DuplicateSequenceNumber, "no offset is known any more");
     assert_eq!(end_of(&mut wire, &topic, 0), 14);
+}
+
+/// After purging a topic, franz-go sends new records from sequence 0 in the same epoch. It would take
+/// DUPLICATE_SEQUENCE_NUMBER as success, and lose them.
+#[test]
+fn a_producer_that_counts_from_zero_again_sends_no_duplicates() {
+    let mut wire = Wire::open(shared());
+    let topic = fresh("purged");
+    let topic_id = create(&mut wire, &topic, 1, &[]);
+    let id = fresh_id(&mut wire);
+    let mut send =
+        |sequence| code(&produce(&mut wire, 9, &topic, topic_id, 0, of_producer(id, 0, sequence, 1)));
+    (0..10).for_each(|sequence| assert_eq!(send(sequence), ErrorCode::None));
+    assert_eq!([0, 1, 2].map(send), [ErrorCode::OutOfOrderSequenceNumber; 3]);
+}
+
+#[test]
+fn a_batch_from_before_a_producers_first_is_no_duplicate() {
+    let mut wire = Wire::open(shared());
+    let topic = fresh("skipped");
+    let topic_id = create(&mut wire, &topic, 1, &[]);
+    let id = fresh_id(&mut wire);
+    let mut send =
+        |sequence| code(&produce(&mut wire, 9, &topic, topic_id, 0, of_producer(id, 0, sequence, 1)));
+    (2..9).for_each(|sequence| assert_eq!(send(sequence), ErrorCode::None));
+    assert_eq!([1, 2].map(send), [ErrorCode::OutOfOrderSequenceNumber, ErrorCode::DuplicateSequenceNumber]);
 }
 
 /// With LogAppendTime, the response to a duplicate has the original batch's timestamp.
@@ -174,7 +198,7 @@ fn duplicates_are_recognised_after_a_stop_and_after_a_kill() {
     let mut wire = Wire::open(&broker.bootstrap);
     let topic_id = create(&mut wire, "kept", 1, &[]);
     let id = fresh_id(&mut wire);
-    for sequence in 0..6 {
+    for sequence in 0..7 {
         let response = produce(&mut wire, 9, "kept", topic_id, 0, of_producer(id, 0, sequence, 1));
         assert_eq!(response.error_code, 0);
     }
@@ -187,14 +211,16 @@ fn duplicates_are_recognised_after_a_stop_and_after_a_kill() {
         }
         broker = Broker::on(data.path(), &[]);
         let mut wire = Wire::open(&broker.bootstrap);
-        for sequence in 2..6 {
+        for sequence in 2..7 {
             let again = produce(&mut wire, 9, "kept", topic_id, 0, of_producer(id, 0, sequence, 1));
             assert_eq!((again.error_code, again.base_offset), (0, i64::from(sequence)), "killed: {kill}");
         }
-        let gap = produce(&mut wire, 9, "kept", topic_id, 0, of_producer(id, 0, 7, 1));
+        let older = produce(&mut wire, 9, "kept", topic_id, 0, of_producer(id, 0, 1, 1));
+        assert_eq!(code(&older), ErrorCode::DuplicateSequenceNumber, "killed: {kill}");
+        let gap = produce(&mut wire, 9, "kept", topic_id, 0, of_producer(id, 0, 8, 1));
         assert_eq!(code(&gap), ErrorCode::OutOfOrderSequenceNumber);
         let fetched = fetch_all(&mut wire, topic_id, 0);
-        assert_eq!(values(&fetched), (0..6).map(|number| format!("{id}-0-{number}")).collect::<Vec<_>>());
+        assert_eq!(values(&fetched), (0..7).map(|number| format!("{id}-0-{number}")).collect::<Vec<_>>());
     }
 }
 

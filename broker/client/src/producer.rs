@@ -527,8 +527,7 @@ impl PartitionSender {
         };
         match ErrorCode::from_number(reply.error_code) {
             Some(ErrorCode::None) => Attempt::Written(reply.base_offset),
-            // Apache Kafka returns this code if the batch was already written, but so long ago that its offset is
-            // forgotten. An Alluvium broker returns OUT_OF_ORDER_SEQUENCE_NUMBER (45) instead.
+            // The batch was already written, but so long ago that its offset is forgotten.
             Some(ErrorCode::DuplicateSequenceNumber) => Attempt::Written(-1),
             Some(ErrorCode::MessageTooLarge) => Attempt::TooLarge(failure()),
             // The batch may still have been appended.

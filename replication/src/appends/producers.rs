@@ -165,6 +165,9 @@ impl Producers {
 
     /// Records that a batch was rejected with a retriable error.
     pub(crate) fn rejected(&mut self, producer: (i64, i16), sequence: i32) {
+        if sequence == 0 {
+            self.committed.note_restart(producer.0, producer.1);
+        }
         self.rejections.insert(producer, sequence);
     }
 
@@ -178,7 +181,9 @@ impl Producers {
 
     pub(crate) fn is_duplicate(&self, header: &BatchHeader) -> bool {
         let (epoch, first, last) = (header.producer_epoch, header.base_sequence, header.last_sequence());
-        self.committed.get(header.producer_id).is_some_and(|state| state.find(epoch, first, last).is_some())
+        self.committed
+            .get(header.producer_id)
+            .is_some_and(|state| state.find(epoch, first, last).is_some() || state.has_older(header))
     }
 
     /// Starts a transaction verification. Returns `None` if the transaction is already open in this partition.
@@ -246,9 +251,9 @@ impl Producers {
     /// ownership of `completion` and replaces it with [`Completion::Discard`].
     ///
     /// # Errors
-    /// [`ReplicationError::ProducerFenced`], [`ReplicationError::OutOfOrderSequence`] or
-    /// [`ReplicationError::NotInTransaction`]. A batch that may have overtaken an earlier batch gets
-    /// [`ReplicationError::NotLeader`].
+    /// [`ReplicationError::ProducerFenced`], [`ReplicationError::OutOfOrderSequence`],
+    /// [`ReplicationError::DuplicateSequence`] or [`ReplicationError::NotInTransaction`]. A batch that may have
+    /// overtaken an earlier batch gets [`ReplicationError::NotLeader`].
     ///
     /// Source: KIP-98; `ProducerAppendInfo.checkSequence` of Kafka.
     pub(crate) fn admit(
@@ -259,6 +264,9 @@ impl Producers {
     ) -> Result<Admission, ReplicationError> {
         let (producer, epoch) = (header.producer_id, header.producer_epoch);
         let (first, last) = (header.base_sequence, header.last_sequence());
+        if first == 0 {
+            self.committed.note_restart(producer, epoch);
+        }
         let in_flight = self.in_flight.entry(producer).or_default();
         let committed = self.committed.get(producer);
         let newest = match (in_flight.back(), committed) {
@@ -280,6 +288,9 @@ impl Producers {
             }
             (_, Some(batch)) if is_newest_epoch => {
                 Ok(Admission::Duplicate { base_offset: batch.base_offset(), timestamp: batch.timestamp })
+            }
+            _ if is_newest_epoch && committed.is_some_and(|state| state.has_older(header)) => {
+                Err(ReplicationError::DuplicateSequence { producer, sequence: first })
             }
             _ if newest.is_none() && self.rejections.overtakes(header, None) => {
                 Err(ReplicationError::NotLeader)
@@ -483,6 +494,46 @@ mod tests {
         let guard = producers.start_verification(7, 1).map(VerificationGuard::for_new_producer);
         let admitted = producers.admit(&header, &mut Completion::Discard, guard);
         assert!(matches!(admitted, Err(ReplicationError::OutOfOrderSequence { .. })), "{admitted:?}");
+    }
+
+    #[test]
+    fn an_old_batch_is_a_duplicate_until_its_transaction_ends() {
+        let header = |sequence| {
+            let mut batch = BatchBuilder::default()
+                .producer(7, 1, sequence)
+                .attributes(log_store::batch::TRANSACTIONAL_BIT);
+            batch.append(0, None, None, &[]);
+            batch.build().header()
+        };
+        let mut producers = Producers::default();
+        for sequence in 0..7 {
+            producers.apply(&header(sequence), 0);
+        }
+        assert!(producers.is_duplicate(&header(1)));
+        let admitted = producers.admit(&header(1), &mut Completion::Discard, None);
+        assert!(matches!(admitted, Err(ReplicationError::DuplicateSequence { .. })), "{admitted:?}");
+        let marker = Marker { commits: false, coordinator_epoch: 0 };
+        producers.end_transaction(&marker.into_batch(7, 1, 0).header(), marker, 0);
+        let guard = producers.start_verification(7, 1);
+        let admitted = producers.admit(&header(1), &mut Completion::Discard, guard);
+        assert!(matches!(admitted, Err(ReplicationError::OutOfOrderSequence { .. })), "{admitted:?}");
+    }
+
+    #[test]
+    fn nothing_behind_a_rejected_sequence_zero_is_an_old_duplicate() {
+        let header = |sequence| {
+            let mut batch = BatchBuilder::default().producer(7, 1, sequence);
+            batch.append(0, None, None, &[]);
+            batch.build().header()
+        };
+        let mut producers = Producers::default();
+        for sequence in 0..7 {
+            producers.apply(&header(sequence), 0);
+        }
+        producers.rejected((7, 0), 0);
+        assert!(producers.is_duplicate(&header(1)));
+        producers.rejected((7, 1), 0);
+        assert!(!producers.is_duplicate(&header(1)));
     }
 
     #[test]

@@ -22,6 +22,7 @@ impl HasErrorCode for ReplicationError {
             Self::Mirrored(MirrorState::Mirroring) => ErrorCode::PolicyViolation,
             Self::NotEnoughReplicas | Self::Mirrored(_) => ErrorCode::NotEnoughReplicas,
             Self::OutOfOrderSequence { .. } => ErrorCode::OutOfOrderSequenceNumber,
+            Self::DuplicateSequence { .. } => ErrorCode::DuplicateSequenceNumber,
             Self::ProducerFenced { .. } => ErrorCode::InvalidProducerEpoch,
             Self::NotInTransaction { .. } => ErrorCode::InvalidTxnState,
             Self::CoordinatorFenced { .. } => ErrorCode::TransactionCoordinatorFenced,

@@ -242,6 +242,28 @@ fn a_partitioned_leader_returns_no_fatal_producer_error() {
     });
 }
 
+/// While a committed batch's response waits at the old leader, the producer sends more batches to the new leader than a
+/// partition remembers.
+#[test]
+fn a_new_leader_recognises_a_retry_behind_many_newer_batches() {
+    on_virtual_time(async {
+        let mut cluster = Cluster::start(6, 3).await;
+        let old = cluster.wait_for_leader(0).await;
+        append(&old, 7, 0..3).await;
+        cluster.crash_node(cluster.node_of(&old), CrashKind::PowerCut).await;
+        sleep_ms(3000).await;
+        let new = cluster.wait_for_leader(0).await;
+        append(&new, 7, 3..12).await;
+        let retried = new.append_committed(sequenced(7, 0, 2, &["x"])).await;
+        assert!(
+            matches!(retried, Err(ReplicationError::DuplicateSequence { sequence: 2, .. })),
+            "{retried:?}"
+        );
+        assert_eq!(contents(&new).len(), 12);
+        cluster.end().await;
+    });
+}
+
 /// Invalid Raft requests are rejected without stopping the Raft group. The tested requests either have a term too large
 /// for a leader epoch, or target an offline or unknown replica.
 #[test]
