@@ -174,6 +174,11 @@ fn commits_outlive_their_coordinator() {
         (response.error_code == 0).then_some(response.node_id)
     };
     eventually("there is a coordinator", || find(&brokers[0]).is_some());
+    // Otherwise a preferred leader election could move the coordinator during the test.
+    eventually("the preferred replicas lead", || {
+        let partitions = describe(&mut Wire::open(&brokers[0]), "__consumer_offsets").partitions;
+        !partitions.is_empty() && partitions.iter().all(|it| it.leader_id == it.replica_nodes[0])
+    });
     let first = find(&brokers[0]).expect("a coordinator");
     eventually("all brokers report it", || brokers.iter().all(|broker| find(broker) == Some(first)));
     let commit = |node: i32, offset: i64| {
