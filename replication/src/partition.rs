@@ -37,6 +37,7 @@ mod compacted;
 mod corruption;
 pub(crate) mod election;
 mod files;
+mod first_entry;
 mod from_bucket;
 pub(crate) mod hibernation;
 pub(crate) mod key_files;

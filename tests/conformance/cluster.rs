@@ -159,6 +159,22 @@ fn min_isr_and_follower_fetching() {
     assert_eq!(produce(&mut wire, 9, "two", topic.topic_id, 0, batch(&["z"])).error_code, 0);
 }
 
+/// A broker is killed while the first elections of a new topic are running, and stays down.
+#[test]
+#[ignore = ".ci/run long"]
+fn a_topic_gets_leaders_if_a_broker_dies_while_it_is_created() {
+    let mut cluster = start();
+    let topics = vec![CreatableTopic { replication_factor: 3, ..new_topic("new", 150, &[]) }];
+    let request = CreateTopicsRequest { topics, timeout_ms: 30_000, ..CreateTopicsRequest::default() };
+    let mut creating = Wire::open(&cluster.bootstrap[1]);
+    creating.send(&request, 7);
+    let mut wire = Wire::open(&cluster.bootstrap[1]);
+    let mut leaders = || Vec::from_iter(describe(&mut wire, "new").partitions.iter().map(|it| it.leader_id));
+    eventually("the first leader is elected", || leaders().iter().any(|leader| *leader > 0));
+    cluster.end(0, StopMode::Killed);
+    eventually("the other brokers lead", || leaders().iter().filter(|leader| **leader > 1).count() == 150);
+}
+
 /// All brokers agree on a group's coordinator, other brokers reject the group's requests, and committed offsets survive
 /// a coordinator crash.
 #[test]

@@ -440,10 +440,11 @@ impl Replicas {
         self.flusher.add_partition(&partition);
         let started = self.start_raft_task(Arc::clone(&partition));
         let timers = self.timers_of(&partition);
+        let initial = voters.map(|voters| (voters, self.raft_setup(&partition)));
         Ok(Opening::of(partition, async move |partition| {
             started.await?;
-            if let Some(voters) = voters {
-                begin(&partition, voters, &timers).await?;
+            if let Some((voters, setup)) = initial {
+                begin(&partition, voters, setup).await?;
             }
             settled(&partition, &timers).await
         }))
@@ -452,8 +453,9 @@ impl Replicas {
     /// Initializes the Raft group of an open replica with an empty log.
     fn begin(&self, partition: Arc<Partition>, voters: Vec<ReplicaId>) -> Opening {
         let timers = self.timers_of(&partition);
+        let setup = self.raft_setup(&partition);
         Opening::of(partition, async move |partition| {
-            begin(&partition, voters, &timers).await?;
+            begin(&partition, voters, setup).await?;
             settled(&partition, &timers).await
         })
     }

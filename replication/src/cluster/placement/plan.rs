@@ -152,10 +152,13 @@ impl Plan {
             for (partition, lost) in topic.placed_on(node) {
                 self.renew(topic, partition, lost);
                 let (replicas, planned) = (topic.replicas_of(partition), self.planned(topic));
-                // An initial voter that has not created its replica yet will initialize the Raft group. If the
-                // remaining initial voters are not a majority, this would put an empty partition in place of the lost
-                // one. So mark them as `added`, because added replicas never initialize a group.
-                if 2 * planned.initial_voters(partition).len() <= replicas.len() {
+                // An initial voter that has no entry yet will initialize the Raft group with the remaining initial
+                // voters. If they are not a majority, or if a quorum of them can have missed a commit, this could put an
+                // empty partition in place of the lost one. So mark them as `added`, because added replicas never
+                // initialize a group.
+                let remaining = planned.initial_voters(partition).len();
+                let quorums_overlap = (remaining / 2 + 1) + (replicas.len() / 2 + 1) > replicas.len();
+                if 2 * remaining <= replicas.len() || !quorums_overlap {
                     planned.moves.added.extend(replicas.iter().filter(|it| **it != lost));
                 }
             }
@@ -558,6 +561,23 @@ mod tests {
         let moves = plan.plan_moves(|_| true, &Meter::default()).is_some();
         plan.into_records().into_iter().for_each(|record| image.apply(record));
         moves
+    }
+
+    #[test]
+    fn no_quorum_that_can_have_missed_a_commit_initializes_a_group() {
+        for (replicas, lost, initial_voters) in [(3, 1, 2), (3, 2, 0), (5, 1, 4), (5, 2, 0)] {
+            let mut image = cluster("     ", vec![Vec::from_iter(1..=replicas)]);
+            for node in 1..=lost {
+                let mut plan = Plan::of_all(&image);
+                plan.renew_node(node);
+                plan.into_records().into_iter().for_each(|record| image.apply(record));
+            }
+            assert_eq!(
+                image.topics["orders"].initial_voters(0).len(),
+                initial_voters,
+                "{lost} of {replicas}"
+            );
+        }
     }
 
     #[test]

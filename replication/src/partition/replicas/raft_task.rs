@@ -85,9 +85,9 @@ impl RaftSetup {
 pub(super) async fn begin(
     partition: &Arc<Partition>,
     voters: Vec<ReplicaId>,
-    timers: &Timers,
+    setup: RaftSetup,
 ) -> Result<(), ReplicationError> {
-    if timers.run
+    if setup.timers.run
         && let Some(raft_handle) = partition.raft_handle()
     {
         // A single voter needs no timers, and running them for thousands of partitions is expensive.
@@ -95,13 +95,13 @@ pub(super) async fn begin(
     }
     let place = voters.iter().position(|voter| *voter == partition.replica());
     match u32::try_from(place.unwrap_or(0)).unwrap_or(0) {
-        0 => initialize(partition, &voters).await,
+        0 => initialize(partition, &voters, setup).await,
         place => {
             let partition = Arc::clone(partition);
             tasks::spawn(async move {
                 tokio::time::sleep(INITIALIZE_STAGGER * place).await;
                 if partition.is_blank()
-                    && let Err(error) = initialize(&partition, &voters).await
+                    && let Err(error) = initialize(&partition, &voters, setup).await
                 {
                     tracing::warn!(%error, ?partition, "failed to initialize the partition's Raft group");
                 }
@@ -111,13 +111,20 @@ pub(super) async fn begin(
     }
 }
 
-async fn initialize(partition: &Partition, voters: &[ReplicaId]) -> Result<(), ReplicationError> {
+async fn initialize(
+    partition: &Arc<Partition>,
+    voters: &[ReplicaId],
+    setup: RaftSetup,
+) -> Result<(), ReplicationError> {
     let Some(raft_handle) = partition.raft_handle() else { return Ok(()) };
     let members = voters.iter().map(|ReplicaId(voter)| (*voter, EmptyNode {})).collect::<BTreeMap<_, _>>();
     partition.starts_with(voters);
-    match raft_handle.initialize(members).await {
-        // `NotAllowed` means that another voter has already initialized the group.
-        Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
+    match raft_handle.initialize(members.clone()).await {
+        Ok(()) => Ok(()),
+        // Another voter has already initialized the group, but it may have failed before it sent the entry.
+        Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {
+            Box::pin(partition.append_first_entry(members.into(), setup)).await
+        }
         Err(error) => Err(ReplicationError::Storage(format!("initializing the Raft group: {error}"))),
     }
 }

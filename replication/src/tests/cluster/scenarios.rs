@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use log_store::{ReplicaId, Vote, wal::WalRecord};
+use log_store::{LogId, ReplicaId, Vote, wal::WalRecord};
 use openraft::{
     RaftLogReader,
     raft::{AppendEntriesRequest, VoteRequest},
@@ -22,7 +22,7 @@ use crate::{
         adapters::log::RaftLog,
         storage::flusher::{AfterDurable, Work},
     },
-    raft::entry::vote_to_raft,
+    raft::entry::{to_raft, vote_to_raft},
     tests::{batch, sequenced},
 };
 
@@ -58,6 +58,56 @@ fn a_contested_election_crashes_no_node() {
         assert_eq!(contents(&leader).len(), 20);
         cluster.end().await;
     });
+}
+
+/// A new group's first candidate gets the other replicas' votes, and fails before it sends them an entry.
+#[test]
+fn replicas_that_have_only_voted_elect_a_leader() {
+    for restarts in [false, true] {
+        on_virtual_time(async {
+            let mut cluster = Cluster::unstarted(1, 3, Mutation::None);
+            cluster.heal().await;
+            let controller = cluster.elected().await;
+            let first = cluster
+                .members
+                .iter()
+                .position(|it| it.node.as_ref().is_some_and(|node| !Arc::ptr_eq(node, &controller)))
+                .unwrap();
+            let others = [(first + 1) % 3, (first + 2) % 3];
+            cluster.crash_node(first, CrashKind::PowerCut).await;
+            let topic = NewTopic {
+                name: "orders".to_owned(),
+                partitions: vec![[first, others[0], others[1]].map(|at| cluster.members[at].id).to_vec()],
+                configs: Configs::new(),
+                is_pinned: true,
+                is_automatic: false,
+            };
+            let created = controller.controller.commit_topics(vec![topic], false).await;
+            cluster.topics = created.into_iter().map(|topic| (*topic.unwrap()).clone()).collect();
+            drop(controller);
+            sleep_ms(500).await;
+            let vote = Vote { term: 1, node: cluster.topics[0].replicas_of(0)[0].0, committed: false };
+            assert_eq!(cluster.network.replicas(cluster.topics[0].id).len(), 2);
+            for replica in cluster.network.replicas(cluster.topics[0].id) {
+                let mut request =
+                    VoteRequest::new(vote_to_raft(vote), Some(to_raft(LogId { term: 0, index: 0 })));
+                request.leadership_transfer = true;
+                assert!(replica.awake().await.unwrap().vote(request).await.unwrap().vote_granted);
+                assert!(replica.is_blank());
+            }
+            if restarts {
+                for at in others {
+                    cluster.crash_node(at, CrashKind::PowerCut).await;
+                }
+                cluster.start_nodes(others.to_vec()).await;
+            }
+            cluster.wait_for_leader(0).await.append_committed(batch(&["x"])).await.unwrap();
+            cluster.heal().await;
+            cluster.agree().await;
+            assert_eq!(contents(&*cluster.wait_for_leader(0).await), [(0, "x".to_owned())]);
+            cluster.end().await;
+        });
+    }
 }
 
 /// A WAL record that is inconsistent with its replica's state would keep the replica offline permanently. Such a record

@@ -1,0 +1,57 @@
+//! Initializes the Raft group on a replica that has already voted.
+//!
+//! A group's first candidate can fail after it got the votes of the other replicas, but before it sent them an entry.
+//! They then know no voters, so they cannot campaign. openraft does not initialize a replica that has voted. But every
+//! candidate has a first entry, so the vote would also have been granted after initializing. The replica therefore stops
+//! its Raft task, appends the entry itself, and starts a new task.
+
+use std::{sync::Arc, time::Duration};
+
+use log_store::LogId;
+use openraft::{EmptyNode, Membership};
+
+use super::{Partition, adapters::log::RaftLog, replicas::RaftSetup};
+use crate::{
+    ReplicationError,
+    raft::entry::{Payload, RaftEntry, to_raft},
+};
+
+/// How often to check whether the Raft task has finished its requests.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+impl Partition {
+    /// Appends the group's first entry, unless a leader sends entries first.
+    ///
+    /// # Errors
+    /// The entry could not be written, or the Raft task could not be started.
+    pub(super) async fn append_first_entry(
+        self: &Arc<Self>,
+        membership: Membership<u64, EmptyNode>,
+        setup: RaftSetup,
+    ) -> Result<(), ReplicationError> {
+        let is_needed = || self.is_online() && self.is_blank() && self.log().floor().is_none();
+        let (_next, raft_handle) = loop {
+            let next = self.hibernation.next.lock().await;
+            if !is_needed() {
+                return Ok(());
+            }
+            if let Some(raft_handle) = self.detach_if(|| self.hibernation.is_unused()) {
+                break (next, raft_handle);
+            }
+            drop(next);
+            tokio::time::sleep(IDLE_CHECK_INTERVAL).await;
+        };
+        // Check again, because the Raft task may have appended entries before it stopped.
+        if self.shut_down(raft_handle).await && is_needed() {
+            let log_id = to_raft(LogId { term: 0, index: 0 });
+            let entry = RaftEntry { log_id, payload: Payload::Membership(membership) };
+            let appended = RaftLog::new(Arc::clone(self)).append_entries([entry], None);
+            appended.map_err(|error| ReplicationError::Storage(error.to_string()))?;
+        }
+        // The new task assumes that the whole log is durable.
+        if !self.flushed().await || self.is_flushing() || !self.is_online() {
+            return Err(self.rejection());
+        }
+        setup.open(self, false).await.inspect_err(|error| self.stop_after_write_error(&error.to_string()))
+    }
+}
