@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal, Write};
 use alluvium_client::failure::{Exit, Failure};
 use clap::Args;
 
-use super::output::count_of;
+use super::{notice, output::count_of};
 
 // Flags shared by destructive commands.
 #[derive(Args)]
@@ -32,6 +32,20 @@ impl Consent {
             confirm(targets, question, noun).await?;
         }
         Ok(should_apply)
+    }
+
+    /// Prints `loss`, and returns whether to go ahead. Prompts only if something would be lost and standard input is a
+    /// terminal, so a script continues without `--yes`.
+    pub(super) async fn accepts_loss(&self, loss: &[String], question: &str) -> Result<bool, Failure> {
+        for line in loss {
+            notice::warn(line);
+        }
+
+        let should_ask = !self.dry_run && !self.yes && !loss.is_empty() && io::stdin().is_terminal();
+        if should_ask {
+            confirm(Vec::new(), question.to_owned(), "confirmation").await?;
+        }
+        Ok(!self.dry_run)
     }
 
     pub(super) fn is_dry_run(&self) -> bool {
