@@ -47,6 +47,7 @@ mod table;
 mod tier;
 mod topic;
 mod transactions;
+mod units;
 mod user;
 mod work;
 

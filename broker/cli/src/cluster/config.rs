@@ -47,8 +47,8 @@ pub(crate) struct GetArgs {
 
 #[derive(Args)]
 pub(crate) struct SetArgs {
-    /// Settings, such as replica.absence.max.ms=3600000
-    #[arg(required = true, value_name = "KEY=VALUE")]
+    /// Settings, such as replica.absence.max.ms=1h
+    #[arg(required = true, value_name = "KEY=VALUE", value_parser = crate::units::plain_pair)]
     settings: Vec<String>,
     #[command(flatten)]
     scope: Scope,

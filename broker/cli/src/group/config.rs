@@ -34,12 +34,12 @@ pub(crate) struct ConfigArgs {
     empty: Vec<String>,
 }
 
-fn change(text: &str) -> Result<AlterableConfig, &'static str> {
+fn change(text: &str) -> Result<AlterableConfig, String> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     Ok(AlterableConfig {
         name: name.into(),
         config_operation: value.is_empty().into(),
-        value: Some(value.into()),
+        value: Some(crate::units::plain_value(name, value)?.into()),
     })
 }
 

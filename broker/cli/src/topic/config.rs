@@ -49,8 +49,8 @@ pub(crate) struct SetArgs {
     /// A topic, or a pattern such as 'orders.*'
     #[arg(value_name = "TOPIC")]
     topic: String,
-    /// Settings, such as retention.ms=86400000
-    #[arg(required = true, value_name = "KEY=VALUE")]
+    /// Settings, such as retention.ms=30d or retention.bytes=5GiB
+    #[arg(required = true, value_name = "KEY=VALUE", value_parser = crate::units::plain_pair)]
     settings: Vec<String>,
     /// Validate the change without applying it
     #[arg(long)]
