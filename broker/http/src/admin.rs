@@ -8,7 +8,7 @@
 //! | `/readyz?strict=1` | also requires all replicas of this broker's partitions to be in sync |
 //! | `/readyz?caught-up=1` | also requires this broker's replicas to have caught up once since startup |
 //! | `/healthz` | node and cluster health checks as JSON, with reasons |
-//! | `/events` | this broker's recent leader changes, replica moves and group rebalances, with causes |
+//! | `/events` | this broker's recent leader changes, replica moves, group rebalances and audited changes, with causes |
 
 pub mod connection;
 pub mod pages;
@@ -35,6 +35,8 @@ use axum::{
 use replication::Progress;
 use serde_json::{Value, json};
 use tokio::{runtime, time::Instant};
+
+use crate::history::Change;
 
 /// How often each of the broker's Tokio runtimes records a timestamp to show that it is responsive.
 const TICK: Duration = Duration::from_secs(1);
@@ -218,6 +220,11 @@ async fn events(State(admin): State<Admin>) -> impl IntoResponse {
             )
         });
         rows.extend(rebalances);
+        for change in operator.changes() {
+            let mut row = json!(Change::from(&change));
+            row["event"] = change.message().into();
+            rows.push((change.at_ms, row));
+        }
     }
     rows.sort_by_key(|(at_ms, _)| *at_ms);
     let mut out = String::new();

@@ -1,9 +1,11 @@
 //! Endpoints for the last hour of traffic and lag, and for recent events.
 
+use std::cmp::Reverse;
+
 use alluvium_formats::time::parse_duration;
 use alluvium_service::{
     error::ServiceError,
-    operations::monitoring::{self, EventKind, Selection, Traffic},
+    operations::monitoring::{self, EventKind, Selection, SettingChange, Traffic},
 };
 use axum::Json;
 use serde::{Deserialize, Serialize};
@@ -137,6 +139,8 @@ async fn history(user: User, Query(query): Query<HistoryParams>) -> Reply<Histor
 struct EventParams {
     /// Only the rebalances of this group.
     group: Option<String>,
+    /// Only the events whose kind begins with this, such as `change` or `broker`.
+    kind: Option<String>,
     /// The most events to return (default 1000).
     limit: Option<usize>,
 }
@@ -153,7 +157,7 @@ struct Events {
 struct Event {
     /// Milliseconds since the Unix epoch.
     time: i64,
-    /// `broker_down`, `broker_up`, `broker_started`, `broker_state`, `controller`, `replicas` or `rebalance`.
+    /// `broker_down`, `broker_up`, `broker_started`, `broker_state`, `controller`, `replicas`, `rebalance` or `change`.
     kind: &'static str,
     message: String,
     /// The node ID of the broker that reported the event.
@@ -162,6 +166,66 @@ struct Event {
     /// The number of affected partitions, and the first few of them.
     count: usize,
     partitions: Vec<String>,
+    /// Set for the kind `change`.
+    change: Option<Change>,
+}
+
+/// A change that can delete or skip records, reduce redundancy or lock somebody out.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = AuditedChange))]
+pub(crate) struct Change {
+    /// Such as `topic_deleted`.
+    action: String,
+    /// Null if the broker acted on its own.
+    user: Option<String>,
+    /// As in an ACL.
+    resource_type: &'static str,
+    resource: String,
+    /// The number of records that were deleted or skipped, if it is known.
+    records: Option<u64>,
+    /// Empty without DESCRIBE_CONFIGS on the resource.
+    settings: Vec<ChangedSetting>,
+}
+
+/// A value is null where the default applies.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct ChangedSetting {
+    name: String,
+    old: Option<String>,
+    new: Option<String>,
+}
+
+impl From<&monitoring::Change> for Change {
+    fn from(change: &monitoring::Change) -> Self {
+        let settings = change.settings.iter().cloned();
+        Self {
+            action: change.action.clone(),
+            user: change.user.clone(),
+            resource_type: change.resource_type(),
+            resource: change.resource.clone(),
+            records: change.records,
+            settings: settings
+                .map(|SettingChange { name, old, new }| ChangedSetting { name, old, new })
+                .collect(),
+        }
+    }
+}
+
+impl From<monitoring::Change> for Event {
+    fn from(change: monitoring::Change) -> Self {
+        Self {
+            time: change.at_ms,
+            kind: "change",
+            message: change.message(),
+            reported_by: change.node,
+            group: None,
+            count: 0,
+            partitions: Vec::new(),
+            change: Some(Change::from(&change)),
+        }
+    }
 }
 
 impl From<monitoring::Event> for Event {
@@ -174,6 +238,7 @@ impl From<monitoring::Event> for Event {
             group: None,
             count: 0,
             partitions: Vec::new(),
+            change: None,
         };
         match kind {
             EventKind::BrokerDown(id) => event("broker_down", format!("broker {id} stopped responding")),
@@ -201,7 +266,17 @@ impl From<monitoring::Event> for Event {
 #[cfg_attr(test, utoipa::path(get, path = "/v1/events", params(EventParams),
     responses((status = 200, body = Events), (status = "default", body = crate::Failure))))]
 async fn events(user: User, Query(query): Query<EventParams>) -> Reply<Events> {
-    let events = monitoring::events(&user).into_iter().map(Event::from);
-    let events = events.filter(|it| query.group.is_none() || it.group == query.group);
-    Ok(Json(Events { events: events.take(query.limit.unwrap_or(1000)).collect() }))
+    let mut events: Vec<Event> = monitoring::events(&user).into_iter().map(Event::from).collect();
+    events.extend(monitoring::changes(&user).into_iter().rev().map(Event::from));
+
+    if query.group.is_some() {
+        events.retain(|event| event.group == query.group);
+    }
+    if let Some(kind) = &query.kind {
+        events.retain(|event| event.kind.starts_with(kind));
+    }
+
+    events.sort_by_key(|event| Reverse(event.time));
+    events.truncate(query.limit.unwrap_or(1000));
+    Ok(Json(Events { events }))
 }

@@ -14,6 +14,7 @@ pub mod port;
 pub mod quotas;
 pub mod registry;
 mod rules;
+pub(crate) mod trail;
 
 use std::sync::{
     Arc,
@@ -37,6 +38,7 @@ pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(connections::ByUser::default());
     broker.set_state(registry::Registry::new());
     keys::register(broker);
+    trail::register(broker);
 }
 
 pub type Resource<'a> = (ResourceType, &'a str);

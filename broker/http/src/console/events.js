@@ -9,6 +9,9 @@ import { listing, selected, table } from "./table.js";
 /** @import { Column } from "./table.js" */
 /** @import { ClusterEvent, Page, View } from "./types.js" */
 
+/** More than a broker keeps, so that the events of one kind do not hide the others. */
+const ALL_EVENTS = 20_000;
+
 /** @type {Record<string, ["good" | "warn" | "bad" | "plain", string]>} */
 const KINDS = {
   broker_down: ["bad", "Broker down"],
@@ -18,9 +21,10 @@ const KINDS = {
   controller: ["plain", "Controller"],
   replicas: ["plain", "Replicas"],
   rebalance: ["plain", "Rebalance"],
+  change: ["warn", "Change"],
 };
 
-/** @param {AbortSignal} signal @param {{ group?: string, limit?: number }} [query] @returns {Promise<ClusterEvent[]>} */
+/** @param {AbortSignal} signal @param {{ group?: string, kind?: string, limit?: number }} [query] @returns {Promise<ClusterEvent[]>} */
 export const readEvents = async (signal, query = {}) => (await read(`events${search(query)}`, { signal })).events;
 
 /** A member ID ends in a UUID, of which the first digits are enough to tell members apart. @param {string} message */
@@ -59,18 +63,18 @@ export function eventsPage(page) {
     { title: "Event", style: "wide", cell: described },
     { title: "Reported by", cell: (it) => `Broker ${it.reported_by}` },
   ];
-  const kinds = { "": "All events", broker: "Brokers", controller: "Controller", replicas: "Leaders and replicas", rebalance: "Rebalances" };
+  const kinds = { "": "All events", broker: "Brokers", controller: "Controller", replicas: "Leaders and replicas", rebalance: "Rebalances", change: "Deletions and changes" };
   /** @type {(event: { target: HTMLSelectElement }) => void} */
   const change = ({ target }) => list.select({ kind: target.value });
   const list = listing(page, {
     name: "Events",
     async load(selection, signal) {
-      const events = (await readEvents(signal)).filter((it) => it.kind.startsWith(page.query.kind ?? ""));
+      const events = await readEvents(signal, { kind: page.query.kind, limit: ALL_EVENTS });
       return { ...selected(events, selection, (it) => `${textOf(it)} ${it.partitions.join(" ")}`), data: null };
     },
     columns: () => columns,
     key: (it) => `${it.time} ${it.reported_by} ${it.group} ${it.message}`,
-    empty: () => empty("No events", "Broker failures, leader changes, replica moves and rebalances appear here."),
+    empty: () => empty("No events", "Broker failures, leader changes, replica moves, rebalances, deletions and changed settings appear here."),
     controls: h("select", { "aria-label": "Kind of event", change }, options(kinds, page.query.kind)),
   });
   return { content: list.content };

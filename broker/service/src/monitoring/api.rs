@@ -17,6 +17,7 @@ pub use status::{
 };
 
 use super::{Monitor, calls};
+pub use crate::access::trail::{Entry as Change, SettingChange};
 pub use crate::monitoring::{
     calls::versions,
     events::{Event, EventKind},
@@ -25,7 +26,7 @@ pub use crate::monitoring::{
     snapshot::{PartitionStatus, ReplicaStatus, TopicStatus},
 };
 use crate::{
-    access::{AccessCheck, CLUSTER},
+    access::{AccessCheck, CLUSTER, trail},
     broker::Broker,
     caller::Caller,
     lock,
@@ -49,6 +50,11 @@ pub fn events(caller: &Caller) -> Vec<Event> {
     });
     events.sort_by_key(|it| Reverse(it.at_ms));
     events
+}
+
+/// The recent changes on all nodes, from the audit trail.
+pub fn changes(caller: &Caller) -> Vec<Change> {
+    trail::visible(&AccessCheck::new(&caller.broker, &caller.context))
 }
 
 /// The URL at which browsers reach this broker's HTTP port.

@@ -18,6 +18,7 @@ use super::{
     report::TopicLag,
 };
 use crate::{
+    access::trail,
     broker::Broker,
     clock::entropy,
     groups::{Groups, lag},
@@ -45,7 +46,8 @@ const HEARTBEAT_WAIT: Duration = Duration::from_millis(200);
 pub(crate) async fn run(broker: Weak<Broker>) {
     let Some(mut sampler) = broker.upgrade().map(|it| Sampler::new(&it)) else { return };
     while let Some(broker) = broker.upgrade().filter(|it| !it.stopping.is_set()) {
-        calls::pull(&broker, (sampler.id.sequence as usize) < OUTBOX_SAMPLES).await;
+        let is_starting = (sampler.id.sequence as usize) < OUTBOX_SAMPLES;
+        tokio::join!(calls::pull(&broker, is_starting), trail::pull(&broker, calls::live_peers(&broker)));
         // Intervals are aligned to the wall clock, so that those of all nodes coincide.
         let now_ms = broker.clock.now_ms();
         let wait_ms = STEP_MS - now_ms.rem_euclid(STEP_MS);

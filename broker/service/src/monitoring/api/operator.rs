@@ -12,6 +12,7 @@ use tokio::time::timeout;
 
 pub use crate::health::{CONTROLLER_CHECK, MAX_LISTED};
 use crate::{
+    access::trail,
     broker::Broker,
     configs::topic_settings,
     groups::Groups,
@@ -68,6 +69,11 @@ impl Operator {
     /// This broker's recent leader changes and replica moves.
     pub fn events(&self) -> Vec<Event> {
         self.0.node.events()
+    }
+
+    /// The recent changes that this broker has recorded in the audit trail.
+    pub fn changes(&self) -> Vec<trail::Entry> {
+        trail::local(&self.0)
     }
 
     /// Recent rebalances of the groups that this broker coordinates, with their group IDs.

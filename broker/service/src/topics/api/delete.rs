@@ -14,7 +14,10 @@ use tokio::time::Instant;
 
 use super::{MutationOptions, Mutations, Results, TopicRef, mutation, remote};
 use crate::{
-    access::AccessCheck,
+    access::{
+        AccessCheck,
+        trail::{self, Actor, Change},
+    },
     broker::Broker,
     caller::Caller,
     context::Context,
@@ -49,7 +52,7 @@ pub async fn delete_topics(
     let (topics, denied) =
         split_denied(topics, TopicRef::clone, |it| authorize(&access, it, options.strict_quota));
     let request = || remote::delete_topics(&topics, options.timeout_ms);
-    let local = delete_locally(broker, &topics, options.timeout_ms);
+    let local = delete_locally(broker, context, &topics, options.timeout_ms);
     let mut results = on_controller(broker, context, request, remote::deleted_topics, local).await;
     results.extend(denied);
     Mutations { results, throttle_time_ms: access.mutation_throttle_ms() }
@@ -75,7 +78,12 @@ fn authorize(access: &AccessCheck<'_>, topic: &TopicRef, strict_quota: bool) -> 
     }
 }
 
-async fn delete_locally(broker: &Arc<Broker>, topics: &[TopicRef], timeout_ms: i32) -> Results<TopicRef> {
+async fn delete_locally(
+    broker: &Arc<Broker>,
+    context: &Context,
+    topics: &[TopicRef],
+    timeout_ms: i32,
+) -> Results<TopicRef> {
     let deadline = deadline_after(timeout_ms);
     let image = broker.node.metadata();
     let identity =
@@ -100,7 +108,7 @@ async fn delete_locally(broker: &Arc<Broker>, topics: &[TopicRef], timeout_ms: i
         lookups.push((if same.iter().any(|other| *other != topic) { key } else { topic.clone() }, found));
     }
     let found = lookups.iter().filter_map(|(_, found)| found.as_ref().ok()).cloned().collect();
-    let mut deleted = delete_all(broker, found, deadline).await.into_iter();
+    let mut deleted = delete_all(broker, context, found, deadline).await.into_iter();
     let results = lookups.into_iter().map(|(topic, found)| {
         match found.and_then(|info| deleted.next().unwrap_or(Ok(())).map(|()| info)) {
             Ok(info) => (name_and_id(&info), Ok(())),
@@ -128,21 +136,47 @@ fn find(image: &MetadataImage, topic: &TopicRef) -> Result<Arc<TopicInfo>, Servi
     }
 }
 
+/// `None` unless this node has a replica of each partition. The offsets of a compacted topic say little about its records.
+fn count_records(broker: &Broker, info: &TopicInfo) -> Option<u64> {
+    let topic = broker.partitions.topic_by_id(info.id)?;
+    if topic.config.cleanup_policy.compact {
+        return None;
+    }
+
+    let mut records = 0;
+    for index in (0..).take(topic.partition_count()) {
+        let replica = broker.partitions.replica(&topic, index).ok()?;
+        let offsets = replica.offsets().or_else(|_| replica.follower_offsets()).ok()?;
+        records += u64::try_from(offsets.high_watermark - offsets.log_start).ok()?;
+    }
+    Some(records)
+}
+
 async fn delete_all(
     broker: &Arc<Broker>,
+    context: &Context,
     topics: Vec<Arc<TopicInfo>>,
     deadline: Instant,
 ) -> Vec<Result<(), ServiceError>> {
     let count = topics.len();
     // Spawn a task so that deletion continues if the client disconnects or the request times out.
     let deletion = tasks::spawn({
-        let broker = Arc::clone(broker);
+        let (broker, context) = (Arc::clone(broker), context.clone());
         async move {
+            let records: Vec<_> = topics.iter().map(|info| count_records(&broker, info)).collect();
             let deleted = broker.node.delete_topics(topics.iter().map(|info| info.id).collect()).await;
             // Clean up even after an error, because the deletion may already have been written to the metadata log.
             let image = broker.node.metadata();
             for info in topics.iter().filter(|info| !image.topics_by_id.contains_key(&info.id)) {
                 coordinators::kinds::topic_deleted(&broker, info);
+            }
+
+            for ((info, records), result) in topics.iter().zip(records).zip(&deleted) {
+                if result.is_ok() {
+                    let what = format!("deleted topic '{}'", info.name);
+                    let change = Change::new("topic_deleted", (Topic, &info.name), what).records(records);
+                    trail::record(&broker, Actor::Client(&context), change);
+                }
             }
             deleted
         }

@@ -1,0 +1,156 @@
+//! The audit trail: who made a change that can delete or skip records, reduce redundancy or lock somebody out.
+//!
+//! ```text
+//! record ──> the `audit` log target
+//!       └──> `Store` ──> `/events` of this node
+//!                   └──> pulled by every node ──> `/v1/events` and the console
+//! ```
+//! Call [`record`] once, after the change has succeeded, on a node that knows the client. Never pass it a secret.
+
+mod entry;
+mod pull;
+mod store;
+
+use std::sync::Mutex;
+
+use replication::metadata::access::acl::{
+    Operation::{Describe, DescribeConfigs},
+    ResourceType,
+};
+
+pub use self::entry::{Entry, SettingChange};
+pub(crate) use self::pull::pull;
+use self::store::Store;
+use super::{AccessCheck, CLUSTER, Resource};
+use crate::{broker::Broker, clock::entropy, context::Context, lock};
+
+/// Longer names, values and messages are truncated.
+const MAX_TEXT_BYTES: usize = 512;
+/// The longest encoding of a character.
+const MAX_CHAR_BYTES: usize = 4;
+
+pub(super) fn register(broker: &mut Broker) {
+    broker.set_state(Trail(Mutex::new(Store::new(entropy()))));
+    pull::register(broker);
+}
+
+struct Trail(Mutex<Store>);
+
+#[derive(Clone, Copy)]
+pub(crate) enum Actor<'a> {
+    /// A request that a broker sends on its own behalf leaves no trace. Its sender knows the reason, and records it.
+    Client(&'a Context),
+    /// The broker itself, with its reason, such as "the queue has expired".
+    Broker(&'a str),
+}
+
+pub(crate) struct Change<'a> {
+    action: &'static str,
+    resource: Resource<'a>,
+    what: String,
+    topic: Option<&'a str>,
+    records: Option<u64>,
+    settings: Vec<SettingChange>,
+}
+
+impl<'a> Change<'a> {
+    /// `action` is a stable name, such as `topic_deleted`, and is listed in `deploy/SECURITY.md`. Whoever may describe
+    /// `resource` sees the change. `what` follows the actor in a sentence: "deleted topic 'orders'".
+    pub(crate) fn new(action: &'static str, resource: Resource<'a>, what: impl Into<String>) -> Self {
+        Self { action, resource, what: what.into(), topic: None, records: None, settings: Vec::new() }
+    }
+
+    /// For a change that names a topic besides its resource. A reader must be allowed to describe both.
+    pub(crate) fn in_topic(self, topic: &'a str) -> Self {
+        Self { topic: Some(topic), ..self }
+    }
+
+    /// The number of records that were deleted or skipped, if it is known.
+    pub(crate) fn records(self, records: impl Into<Option<u64>>) -> Self {
+        Self { records: records.into(), ..self }
+    }
+
+    pub(crate) fn settings(self, settings: Vec<SettingChange>) -> Self {
+        Self { settings, ..self }
+    }
+}
+
+/// Records a change that has happened. Each call writes a log line, so sum up what can happen many times per second.
+pub(crate) fn record(broker: &Broker, actor: Actor<'_>, change: Change<'_>) {
+    let (client, reason) = match actor {
+        Actor::Client(context) if context.is_broker_request => return,
+        Actor::Client(context) => (Some(context), None),
+        Actor::Broker(reason) => (None, Some(reason)),
+    };
+
+    let (resource_type, resource) = change.resource;
+    let settings = change.settings.iter().map(|setting| SettingChange {
+        name: short(&setting.name),
+        old: setting.old.as_deref().map(short),
+        new: setting.new.as_deref().map(short),
+    });
+    let entry = Entry {
+        at_ms: broker.clock.now_ms(),
+        node: broker.config.node_id,
+        action: change.action.to_owned(),
+        user: client.map(|client| short(client.principal.name())),
+        reason: reason.map(short),
+        resource_code: resource_type as i8,
+        resource: short(resource),
+        topic: change.topic.map(short),
+        what: short(&change.what),
+        records: change.records,
+        settings: settings.collect(),
+    };
+
+    tracing::info!(
+        target: "audit",
+        principal = client.map(|client| short(client.principal.as_str())),
+        peer = client.map(|client| tracing::field::display(client.peer)),
+        action = change.action,
+        resource = format!("{}:{}", resource_type.name(), entry.resource),
+        records = entry.records,
+        change = entry.message(),
+        "changed"
+    );
+    lock(&broker.state::<Trail>().0).add_own(entry);
+}
+
+/// The changes that this node has recorded.
+pub(crate) fn local(broker: &Broker) -> Vec<Entry> {
+    let store = lock(&broker.state::<Trail>().0);
+    store.entries().filter(|entry| entry.node == broker.config.node_id).cloned().collect()
+}
+
+/// The changes on all nodes that the client may see. The values of settings require DESCRIBE_CONFIGS.
+pub(crate) fn visible(access: &AccessCheck<'_>) -> Vec<Entry> {
+    let entries: Vec<Entry> = lock(&access.broker.state::<Trail>().0).entries().cloned().collect();
+
+    let mut visible = Vec::new();
+    for mut entry in entries {
+        let resource = guarding_resource(&entry);
+        let sees_topic = entry.topic.as_deref().is_none_or(|topic| access.may_describe_topic(topic));
+        if !sees_topic || !access.is_allowed(Describe, resource) {
+            continue;
+        }
+
+        if !access.is_allowed(DescribeConfigs, resource) {
+            entry.settings.clear();
+        }
+        visible.push(entry);
+    }
+    visible
+}
+
+/// The cluster stands in for a name that may be truncated, which the ACLs of another resource could match.
+fn guarding_resource(entry: &Entry) -> Resource<'_> {
+    let is_whole = entry.resource.len() + MAX_CHAR_BYTES <= MAX_TEXT_BYTES;
+    match ResourceType::from_number(entry.resource_code) {
+        Some(resource_type) if is_whole => (resource_type, &entry.resource),
+        _ => CLUSTER,
+    }
+}
+
+fn short(text: &str) -> String {
+    text[..text.floor_char_boundary(MAX_TEXT_BYTES)].to_owned()
+}
