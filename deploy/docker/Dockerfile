@@ -14,10 +14,12 @@ COPY --from=build /stop-now /usr/bin/stop-now
 COPY --from=build --chown=65532:65532 /data /data
 USER 65532
 VOLUME /data
-# HTTP binds the Kafka listener's host, with its authentication. Any http.listen overrides this.
-ENV ALLUVIUM_HTTP_BIND=listener
+# Any flag, variable or file overrides a fallback. These two also apply to a command that replaces CMD.
+# HTTP binds the Kafka listener's host, with its authentication.
+ENV ALLUVIUM_FALLBACK_LOG_DIR=/data ALLUVIUM_FALLBACK_HTTP_BIND=listener
 # HTTP, Kafka clients, the peer port, the admin port (health and metrics)
 EXPOSE 8082 9092 9093 9644
 HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["/usr/bin/alluvium", "api", "versions"]
 ENTRYPOINT ["/usr/bin/alluvium"]
-CMD ["server", "--data-dir", "/data", "--listen", "PLAINTEXT://0.0.0.0:9092", "--advertise", "PLAINTEXT://localhost:9092", "--admin-listen", "0.0.0.0:9644"]
+# The listeners are not in ENV, so that a command of your own opens only the ports that it names.
+CMD ["server", "--fallback", "listeners=PLAINTEXT://0.0.0.0:9092", "--fallback", "advertised.listeners=PLAINTEXT://localhost:9092", "--fallback", "admin.listen=0.0.0.0:9644"]

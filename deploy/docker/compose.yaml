@@ -1,7 +1,7 @@
 # Three nodes with Prometheus, and a Grafana dashboard at http://localhost:3000:
 # docker compose -f deploy/docker/compose.yaml up
 # Bootstrap servers: localhost:19091, 19092 or 19093 from the host, and node1:9092 from other containers.
-# protocols.yaml publishes the console and the other protocols too.
+# protocols.yaml publishes the console and the other protocols too. A node's `environment` overrides any of its settings.
 x-node: &node
   image: alluvium
   pull_policy: never
@@ -17,32 +17,32 @@ services:
       dockerfile: deploy/docker/Dockerfile
       args: [ALLUVIUM_COMMIT]
     pull_policy: build
-    command: [server, --data-dir, /data, --node-id, "1", --admin-listen, "0.0.0.0:9644",
-              --set, "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,HOST:PLAINTEXT",
-              --listen, "PLAINTEXT://0.0.0.0:9092", --advertise, "PLAINTEXT://node1:9092",
-              --listen, "HOST://0.0.0.0:19091", --advertise, "HOST://localhost:19091",
-              --peer-listen, "0.0.0.0:9093", --peer-advertise, "node1:9093", --seeds, "node1:9093,node2:9093,node3:9093",
-              --set, cluster.bootstrap=all]
+    command: [server, --fallback, "node.id=1", --fallback, "admin.listen=0.0.0.0:9644",
+              --fallback, "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,HOST:PLAINTEXT",
+              --fallback, "listeners=PLAINTEXT://0.0.0.0:9092,HOST://0.0.0.0:19091",
+              --fallback, "advertised.listeners=PLAINTEXT://node1:9092,HOST://localhost:19091",
+              --fallback, "peer.listen=0.0.0.0:9093", --fallback, "peer.advertise=node1:9093",
+              --fallback, "peer.seeds=node1:9093,node2:9093,node3:9093", --fallback, "cluster.bootstrap=all"]
     ports: ["127.0.0.1:19091:19091"]
     volumes: ["data1:/data"]
   node2:
     <<: *node
-    command: [server, --data-dir, /data, --node-id, "2", --admin-listen, "0.0.0.0:9644",
-              --set, "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,HOST:PLAINTEXT",
-              --listen, "PLAINTEXT://0.0.0.0:9092", --advertise, "PLAINTEXT://node2:9092",
-              --listen, "HOST://0.0.0.0:19092", --advertise, "HOST://localhost:19092",
-              --peer-listen, "0.0.0.0:9093", --peer-advertise, "node2:9093", --seeds, "node1:9093,node2:9093,node3:9093",
-              --set, cluster.bootstrap=all]
+    command: [server, --fallback, "node.id=2", --fallback, "admin.listen=0.0.0.0:9644",
+              --fallback, "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,HOST:PLAINTEXT",
+              --fallback, "listeners=PLAINTEXT://0.0.0.0:9092,HOST://0.0.0.0:19092",
+              --fallback, "advertised.listeners=PLAINTEXT://node2:9092,HOST://localhost:19092",
+              --fallback, "peer.listen=0.0.0.0:9093", --fallback, "peer.advertise=node2:9093",
+              --fallback, "peer.seeds=node1:9093,node2:9093,node3:9093", --fallback, "cluster.bootstrap=all"]
     ports: ["127.0.0.1:19092:19092"]
     volumes: ["data2:/data"]
   node3:
     <<: *node
-    command: [server, --data-dir, /data, --node-id, "3", --admin-listen, "0.0.0.0:9644",
-              --set, "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,HOST:PLAINTEXT",
-              --listen, "PLAINTEXT://0.0.0.0:9092", --advertise, "PLAINTEXT://node3:9092",
-              --listen, "HOST://0.0.0.0:19093", --advertise, "HOST://localhost:19093",
-              --peer-listen, "0.0.0.0:9093", --peer-advertise, "node3:9093", --seeds, "node1:9093,node2:9093,node3:9093",
-              --set, cluster.bootstrap=all]
+    command: [server, --fallback, "node.id=3", --fallback, "admin.listen=0.0.0.0:9644",
+              --fallback, "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,HOST:PLAINTEXT",
+              --fallback, "listeners=PLAINTEXT://0.0.0.0:9092,HOST://0.0.0.0:19093",
+              --fallback, "advertised.listeners=PLAINTEXT://node3:9092,HOST://localhost:19093",
+              --fallback, "peer.listen=0.0.0.0:9093", --fallback, "peer.advertise=node3:9093",
+              --fallback, "peer.seeds=node1:9093,node2:9093,node3:9093", --fallback, "cluster.bootstrap=all"]
     ports: ["127.0.0.1:19093:19093"]
     volumes: ["data3:/data"]
   prometheus:

@@ -17,6 +17,7 @@ mod json;
 mod offsets;
 mod operations;
 mod outputs;
+mod packaging;
 mod produce;
 mod queue_import;
 mod readme;

@@ -179,7 +179,8 @@ fn command_line() -> clap::Command {
 /// Options without an environment variable, as (long name, value name). One variable cannot serve an option whose
 /// meaning differs between commands. `--port` is listed because Kubernetes sets `ALLUVIUM_PORT` (to e.g.
 /// `tcp://10.0.0.1:9092`) in every pod that shares a namespace with a service named `alluvium`.
-const WITHOUT_VARIABLE: [(&str, &str); 11] = [
+const WITHOUT_VARIABLE: [(&str, &str); 12] = [
+    ("fallback", "KEY=VALUE"),
     ("set", "KEY=VALUE"),
     ("config", "KEY=VALUE"),
     ("partitions", "N,.."),

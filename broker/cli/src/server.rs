@@ -87,6 +87,9 @@ pub(super) struct ServerArgs {
     /// Set any setting, such as --set log.retention.hours=24; may be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
+    /// For images and service units: set a setting unless a flag, variable or file does; may be repeated
+    #[arg(long, value_name = "KEY=VALUE")]
+    fallback: Vec<String>,
     /// For parent processes: shut down gracefully when standard input closes
     #[arg(long, hide = true)]
     until_stdin_ends: bool,
@@ -221,9 +224,10 @@ fn load(arguments: &ServerArgs, mut sources: Sources) -> Result<Config, Failure>
     sources.file.clone_from(&arguments.config);
     sources.known_variables = variables(&super::command_line());
     sources.set.extend(parse_settings(&arguments.set)?);
+    sources.fallbacks = parse_settings(&arguments.fallback)?;
     if arguments.ephemeral && arguments.config.is_none() {
-        // Insert the defaults first, so that an explicit `--set` overrides them. Flags always take precedence.
-        sources.set.splice(0..0, ephemeral_defaults(&sources));
+        // These come first, so that the flags below override them.
+        sources.flags.extend(ephemeral_defaults(&sources));
     }
     let mut flag = |name: &'static str, setting: &'static str, value: Option<String>| {
         if let Some(value) = value {
@@ -240,7 +244,12 @@ fn load(arguments: &ServerArgs, mut sources: Sources) -> Result<Config, Failure>
     flag("--peer-listen", "peer.listen", arguments.peer_listen.clone());
     flag("--peer-advertise", "peer.advertise", arguments.peer_advertise.clone());
     flag("--seeds", "peer.seeds", arguments.seeds.clone());
-    Config::load(&sources).map_err(|error| reject(&error))
+
+    let config = Config::load(&sources).map_err(|error| reject(&error))?;
+    if !arguments.ephemeral {
+        config.check_no_data_is_abandoned(&sources).map_err(|error| reject(&error))?;
+    }
+    Ok(config)
 }
 
 /// The environment variable names of all long options, including those of subcommands.
@@ -249,17 +258,18 @@ pub(super) fn variables(command: &clap::Command) -> Vec<String> {
     own.chain(command.get_subcommands().flat_map(variables)).collect()
 }
 
-/// Default listeners for `--ephemeral`, unless set in the environment. They use port 0, so that many brokers can run at
-/// once.
-fn ephemeral_defaults(sources: &Sources) -> Vec<(String, String)> {
-    let by_variable = |name: &str| {
+/// Default listeners for `--ephemeral`, unless a variable or `--set` has them. They use port 0, so that many brokers can
+/// run at once.
+fn ephemeral_defaults(sources: &Sources) -> Vec<(&'static str, &'static str, String)> {
+    let is_given = |name: &str| {
         sources.environment.contains_key(&environment_name(name))
             || sources.variables.iter().any(|(_, setting, _)| *setting == name)
+            || sources.set.iter().any(|(setting, _)| setting == name)
     };
     [("listeners", "PLAINTEXT://127.0.0.1:0"), ("admin.listen", "127.0.0.1:0")]
         .into_iter()
-        .filter(|(name, _)| !by_variable(name))
-        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .filter(|(name, _)| !is_given(name))
+        .map(|(name, value)| ("--ephemeral", name, value.to_owned()))
         .collect()
 }
 

@@ -57,6 +57,7 @@ pub fn unknown_variables(sources: &Sources) -> Vec<UnknownVariable> {
     let clients = CLIENT_SETTINGS.iter().flat_map(|setting| [Some(setting.variable), setting.variable_alias]);
     let known: Vec<String> = setting_names()
         .map(environment_name)
+        .chain(SETTINGS.iter().map(|setting| super::fallbacks::variable_of(setting.name)))
         .chain(clients.flatten().map(str::to_owned))
         .chain(sources.known_variables.iter().cloned())
         .collect();

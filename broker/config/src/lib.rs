@@ -1,7 +1,7 @@
 //! Loads and validates the server configuration.
 //!
 //! ```text
-//! flag > --set key=value > ALLUVIUM_<KEY> > file > default
+//! flag > --set key=value > ALLUVIUM_<KEY> > file > fallback > default
 //!
 //! file: the one given with -c, or else every existing file in config_files(); earlier files win
 //! ```
@@ -15,6 +15,7 @@
 pub mod bucket;
 mod environment;
 mod error;
+mod fallbacks;
 mod file;
 mod http;
 mod listeners;

@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, ffi::OsString, fmt, path::PathBuf};
 use super::{
     Config, ConfigError, SETTINGS, Values,
     bucket::AwsVariables,
-    environment_name, file,
-    names::setting_names,
+    environment_name, fallbacks, file, find,
+    names::{canonical, setting_names, shown},
     security::{ListenerOverrides, parse_listener_override},
     unknown_variables,
     validation::put,
@@ -56,6 +56,8 @@ pub struct Sources {
     pub files: Vec<PathBuf>,
     /// Other `ALLUVIUM_` variables that the program reads.
     pub known_variables: Vec<String>,
+    /// `--fallback key=value`, for the settings that no other source sets.
+    pub fallbacks: Vec<(String, String)>,
 }
 
 impl Sources {
@@ -96,6 +98,38 @@ pub fn config_files(env: &dyn Fn(&str) -> Option<String>) -> Vec<PathBuf> {
         .flatten()
         .map(|folder| folder.join("alluvium.toml"))
         .collect()
+}
+
+/// Warns of each value from a file or a variable that the command line replaces with another. `given` has (name, value,
+/// origin) in ascending precedence.
+fn hidden_values(given: &[(String, String, Origin)]) -> Vec<String> {
+    let mut configured = BTreeMap::new();
+    let mut on_command_line = BTreeMap::new();
+    for (name, value, origin) in given {
+        let values = if matches!(origin, Origin::Set | Origin::Flag(_)) {
+            &mut on_command_line
+        } else {
+            &mut configured
+        };
+        values.insert(canonical(name), (value.trim(), origin));
+    }
+
+    let mut warnings = Vec::new();
+    for (name, (value, flag)) in on_command_line {
+        let Some(&(hidden, origin)) = configured.get(name) else { continue };
+
+        let setting = parse_listener_override(name).map_or(name, |(_, setting)| setting);
+        let normal =
+            |text: &str| find(setting).map_or_else(|| text.to_owned(), |found| found.normalize(text));
+        if normal(value) != normal(hidden) {
+            warnings.push(format!(
+                "{origin}: {name} = '{}' is ignored, because {flag} sets it to '{}'",
+                shown(setting, hidden),
+                shown(setting, value)
+            ));
+        }
+    }
+    warnings
 }
 
 impl Config {
@@ -142,6 +176,7 @@ impl Config {
         let flags = sources.flags.iter();
         given
             .extend(flags.map(|(flag, name, value)| ((*name).to_owned(), value.clone(), Origin::Flag(flag))));
+        warnings.extend(hidden_values(&given));
         let mut listener_overrides = ListenerOverrides::new();
         for (name, value, origin) in given {
             let (values, name) = match parse_listener_override(&name) {
@@ -159,6 +194,7 @@ impl Config {
             };
             errors.extend(put(values, name, &value, origin).err());
         }
+        errors.extend(fallbacks::apply(sources, &mut values, &mut warnings));
         warnings.extend(unknown_variables(sources).iter().map(ToString::to_string));
         if values[super::bucket::URL].0.is_empty() {
             errors.extend(errors_without_bucket);

@@ -7,6 +7,17 @@
 {{- fail (printf "config: the chart itself sets %s" .) }}
 {{- end }}
 {{- end }}
+{{- /* The flags below would hide these variables. */}}
+{{- $variables := dict }}
+{{- range .Values.extraEnv }}
+{{- $_ := set $variables .name true }}
+{{- end }}
+{{- range list "NODE_ID" "BROKER_ID" "LOG_DIR" "LOG_DIRS" "LISTEN" "LISTENERS" "ADVERTISE" "ADVERTISED_LISTENERS"
+               "ADMIN_LISTEN" "PEER_LISTEN" "PEER_ADVERTISE" }}
+{{- if hasKey $variables (print "ALLUVIUM_" .) }}
+{{- fail (printf "extraEnv: ALLUVIUM_%s would be ignored, because the chart itself sets it" .) }}
+{{- end }}
+{{- end }}
 {{- $name := .Release.Name }}
 {{- /* With helm upgrade --reuse-values, values that the older chart lacked are missing. */}}
 {{- $security := .Values.security | default dict }}
@@ -132,7 +143,7 @@ spec:
             - --admin-listen=0.0.0.0:9644
             - --peer-listen=0.0.0.0:9093
             - --peer-advertise=$(POD).{{ $name }}-nodes:9093
-            {{- if not (hasKey .Values.config "cluster.bootstrap") }}
+            {{- if not (or (hasKey .Values.config "cluster.bootstrap") (hasKey $variables "ALLUVIUM_CLUSTER_BOOTSTRAP")) }}
             - --set=cluster.bootstrap=all
             {{- end }}
             {{- if $secrets.tls }}
