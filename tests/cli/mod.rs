@@ -25,6 +25,7 @@ mod reference;
 mod schemas;
 mod tables;
 mod topics;
+mod units;
 
 use std::{
     io::{BufRead, BufReader, Read, Write},

@@ -121,7 +121,7 @@ pub(super) struct CreateArgs {
     /// Do not copy the offsets of these groups
     #[arg(long, value_name = "REGEX,..")]
     exclude_groups: Option<String>,
-    /// Any setting of a mirror, such as max.bytes.per.second=50000000
+    /// Any setting of a mirror, such as max.bytes.per.second=50MB
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
     /// Create nothing; exits with 6 if a topic cannot be copied
@@ -254,7 +254,9 @@ fn parse_pairs(pairs: &[String]) -> Result<BTreeMap<String, String>, Failure> {
         let invalid =
             || Failure::usage("KEY=VALUE", format!("setting number {} is not KEY=VALUE", index + 1));
         let (key, value) = pair.split_once('=').ok_or_else(invalid)?;
-        source_config::insert(&mut settings, key.trim(), value)
+        let value =
+            crate::units::plain_value(key.trim(), value).map_err(|reason| Failure::usage(key, reason))?;
+        source_config::insert(&mut settings, key.trim(), &value)
             .map_err(|reason| Failure::usage(key, format!("{key}: {reason}")))?;
     }
     Ok(settings)

@@ -24,7 +24,7 @@ const DEFAULT: &str = "*";
 #[command(
     after_help = "For users and client IDs: producer_byte_rate, consumer_byte_rate, request_percentage, controller_mutation_rate.\nFor \
  addresses: connection_creation_rate. All rates are per second and per broker.\n\nalluvium quota set --for-user ann \
- producer_byte_rate=1048576"
+ producer_byte_rate=1MiB"
 )]
 pub(super) enum QuotaCommand {
     /// Set quotas
@@ -63,8 +63,8 @@ pub(super) struct Entity {
 
 fn with_value(text: &str) -> Result<OpData, String> {
     let (key, value) = text.split_once('=').ok_or("expected QUOTA=NUMBER")?;
-    let value =
-        value.trim().parse().map_err(|_| format!("'{value}' is not a number (units are not supported)"))?;
+    let number = crate::units::plain_value(key.trim(), value.trim().trim_end_matches("/s"))?;
+    let value = number.parse().map_err(|_| format!("'{value}' is not a number"))?;
     Ok(OpData { key: Str::from(key.trim()), value, remove: false })
 }
 

@@ -23,7 +23,7 @@ use tokio::sync::oneshot;
 use crate::{
     error::CommandError,
     output::{Column, OutputMode, Report, Terminal},
-    variable,
+    units, variable,
 };
 
 /// The functions that run a broker. The binary supplies them, so that this crate does not depend on the front ends.
@@ -134,14 +134,15 @@ pub(super) fn run(server: Server, arguments: ServerArgs, terminal: &Terminal) ->
     }
 }
 
-/// Splits the arguments of `--set`.
+/// Splits the arguments of `--set`, and converts their units.
 pub(super) fn parse_settings(pairs: &[String]) -> Result<Vec<(String, String)>, Failure> {
     let parse = |pair: &String| {
         let (name, value) = pair.split_once('=').ok_or_else(|| {
             Failure::usage("--set", format!("--set {pair}: not KEY=VALUE"))
                 .hint("--set log.retention.hours=24")
         })?;
-        Ok((name.to_owned(), value.to_owned()))
+        let value = units::plain_value(name, value).map_err(|reason| Failure::usage("--set", reason))?;
+        Ok((name.to_owned(), value))
     };
     pairs.iter().map(parse).collect()
 }

@@ -102,8 +102,8 @@ pub(super) struct CreateArgs {
     /// Number of replicas of each partition [default: the broker's default.replication.factor]
     #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(i16).range(1..))]
     replication_factor: Option<i16>,
-    /// A setting of the topic, such as -c retention.ms=-1; may be repeated
-    #[arg(short, long, value_name = "KEY=VALUE")]
+    /// A setting of the topic, such as -c retention.ms=30d; may be repeated
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = crate::units::plain_pair)]
     config: Vec<String>,
     /// Succeed if the topic already exists
     #[arg(long)]

@@ -1,7 +1,7 @@
 //! Converts settings with units, such as `retention.ms=30d` or `segment.bytes=5GiB`, to plain numbers.
 //!
 //! Brokers accept only numbers, so the conversion happens here and also works against Kafka. A setting's name tells what
-//! it measures. The console has the same rules in `http/src/console/format.js`.
+//! it measures. The console accepts the same units, in `http/src/console/format.js`.
 
 const SECOND: u128 = 1_000;
 const MINUTE: u128 = 60 * SECOND;
@@ -70,7 +70,10 @@ fn no_limit(name: &str) -> Option<String> {
         }
     }
 
-    Measure::of(name)?;
+    if Measure::of(name).is_none() && !name.ends_with(".messages") {
+        return None;
+    }
+
     let unprefixed = name.trim_start_matches("log.").trim_start_matches("local.");
     let is_retention = unprefixed.rsplit_once('.').is_some_and(|(stem, _)| stem == "retention");
     Some(if is_retention { "-1".to_owned() } else { i64::MAX.to_string() })

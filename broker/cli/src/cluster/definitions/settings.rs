@@ -7,7 +7,7 @@ use replication::{
     metadata::access::{Quota, Rate},
 };
 
-use crate::acl::parse_enum_name;
+use crate::{acl::parse_enum_name, units::plain_value};
 
 pub(super) const PROTECTION: &str = "deletion.protection";
 pub(super) const AWAITED_GROUPS: &str = "retention.wait.for.groups";
@@ -75,11 +75,12 @@ impl Family {
             Self::Sqs | Self::Tags => value.to_owned(),
             Self::Quota => {
                 let quota = parse_enum_name(name, Quota::VALUES, Quota::name)?;
-                let rate = value.trim().parse().ok().filter(|it| Rate::new(*it).is_some());
+                let rate = plain_value(quota.name(), value)?.trim().parse().ok();
+                let rate = rate.filter(|rate| Rate::new(*rate).is_some());
                 let rate = rate.ok_or_else(|| format!("'{name}' must be a number above 0"))?;
                 return Ok((quota.name().to_owned(), rate.to_string()));
             }
-            _ => self.find(name)?.normalize(value).map_err(|it| it.to_string())?,
+            _ => self.find(name)?.normalize(&plain_value(name, value)?).map_err(|it| it.to_string())?,
         };
         Ok((name.to_owned(), value))
     }

@@ -1,0 +1,83 @@
+//! Settings and times with units.
+
+use super::{rows, run, run_ok, topic};
+
+/// The `value` in the row of `line`'s output that has `name` in any column.
+fn value_in(line: &str, name: &str) -> String {
+    let rows = rows(&run_ok(&format!("{line} -O json")));
+    let has_name =
+        |row: &&serde_json::Value| row.as_object().expect("a row").values().any(|cell| cell == name);
+    let row = rows.iter().find(has_name).unwrap_or_else(|| panic!("{name} is not in {rows:?}"));
+    row["value"].to_string().replace('"', "")
+}
+
+#[test]
+fn settings_take_units() {
+    run_ok("topic create units -c retention.ms=30d -c segment.bytes=1.5MiB");
+    assert_eq!(value_in("topic config get units", "retention.ms"), "2592000000");
+    assert_eq!(value_in("topic config get units", "segment.bytes"), "1572864");
+
+    for (name, typed, plain) in [
+        ("retention.ms", "1h30m", "5400000"),
+        ("retention.ms", "2Weeks", "1209600000"),
+        ("retention.ms", "unlimited", "-1"),
+        ("delete.retention.ms", "forever", "9223372036854775807"),
+        ("retention.bytes", "5GiB", "5368709120"),
+        ("retention.bytes", "1,500kB", "1500000"),
+        ("retention.wait.for.groups", "30d", "30d"),
+        ("retention.wait.for.groups", "unlimited", "unlimited"),
+    ] {
+        run_ok(&format!("topic config set units {name}={typed}"));
+        assert_eq!(value_in("topic config get units", name), plain, "{name}={typed}");
+    }
+
+    assert_eq!(value_in("group config units share.record.ttl.ms=2h", "share.record.ttl.ms"), "7200000");
+    assert_eq!(value_in("quota set --for-user units producer_byte_rate=2MB/s", "units"), "2000000");
+    assert_eq!(value_in("quota set --for-user units producer_byte_rate=1e6", "units"), "1000000");
+    assert_eq!(value_in("server --check-config --set log.retention.hours=2d", "log.retention.hours"), "48");
+
+    let dry_run = run_ok("cluster config set log.retention.ms=30d --dry-run");
+    assert!(dry_run.stdout.contains("2592000000"), "{dry_run:?}");
+
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let definitions = "[[topic]]\nname = 'units-applied'\nsettings = { 'retention.ms' = '7d' }\n";
+    std::fs::write(&file, definitions).expect("its contents");
+    run_ok(&format!("cluster apply {} --yes", file.path().display()));
+    assert_eq!(value_in("topic config get units-applied", "retention.ms"), "604800000");
+}
+
+#[test]
+fn a_wrong_unit_is_explained() {
+    for (line, reason) in [
+        ("topic create wrong-unit -c retention.ms=5GiB", "5GiB is a size"),
+        ("topic config set wrong-unit retention.bytes=30d", "30d is a duration"),
+        ("topic config set wrong-unit retention.bytes=5G", "use B, kB, MB"),
+        ("topic config set wrong-unit retention.ms=3M", "write months and years as days"),
+        ("cluster config set log.retention.ms=3months", "write months and years as days"),
+        ("cluster config set log.retention.ms=99999999999999999999d", "cannot be as large"),
+        ("queue config wrong-unit share.record.ttl.ms=1MB", "1MB is a size"),
+        ("quota set --for-user wrong-unit consumer_byte_rate=1h", "1h is a duration"),
+        ("mirror create wrong-unit --from 127.0.0.1:1 --set max.bytes.per.second=1h", "1h is a duration"),
+        ("server --check-config --set log.retention.hours=90m", "takes whole hours"),
+    ] {
+        let ran = run(line);
+        assert_eq!(ran.code, 2, "{line}: {ran:?}");
+        assert!(ran.stderr.contains(reason), "{line}: {ran:?}");
+    }
+}
+
+#[test]
+fn no_command_reads_months_as_minutes() {
+    topic("months", 1);
+    for months in ["3M", "3mo", "3months"] {
+        for line in [
+            format!("consume months -e -o @-{months}"),
+            format!("topic trim months --before @-{months} --dry-run"),
+            format!("group seek months --topics months --to @-{months} --dry-run"),
+            format!("topic list --timeout {months}"),
+            format!("produce months value --delivery-timeout {months}"),
+        ] {
+            assert_eq!(run(&line).code, 2, "{line}");
+        }
+    }
+}
