@@ -23,6 +23,7 @@ mod queue_import;
 mod readme;
 mod reference;
 mod schemas;
+mod suggestions;
 mod tables;
 mod topics;
 mod units;

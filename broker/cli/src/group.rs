@@ -42,6 +42,7 @@ pub(super) enum GroupCommand {
     /// Show the lag of all groups, or the per-partition lag of the given groups
     Lag(lag::LagArgs),
     /// Move the committed offsets of a group that has no members
+    #[command(visible_aliases = ["reset", "reset-offsets"])]
     Seek(seek::SeekArgs),
     /// Show or change the settings of a group or a queue
     Config(config::ConfigArgs),

@@ -43,6 +43,7 @@ mod schema;
 mod seek;
 mod server;
 mod settings;
+mod suggestions;
 mod table;
 mod tier;
 mod topic;
@@ -237,7 +238,8 @@ fn run(arguments: impl IntoIterator<Item = OsString>, server: Server) -> Exit {
         .and_then(|matches| Arguments::from_arg_matches(&matches));
     let parsed = match parsed {
         Ok(parsed) => parsed,
-        Err(error) => {
+        Err(mut error) => {
+            suggestions::remove_destructive(&mut error);
             // Ignore write errors: the stream may be closed.
             let _ = error.print();
             return if error.use_stderr() { Exit::Usage } else { Exit::Success };

@@ -67,6 +67,7 @@ pub(super) enum QueueCommand {
         urls: UrlArgs,
     },
     /// Reset the start offsets of a queue that has no members; creates the queue if needed
+    #[command(visible_aliases = ["reset", "reset-offsets"])]
     Seek {
         /// The share group
         group: String,
