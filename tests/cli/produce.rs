@@ -191,3 +191,20 @@ fn large_batches_are_split() {
     let read = run_ok("consume narrow -o start -e -f %v\\n");
     assert_eq!(read.stdout, lines, "in order, each once");
 }
+
+#[test]
+fn a_format_that_joins_lines_gets_a_warning() {
+    run_ok("topic create unsplit");
+    for (format, input, warns) in [
+        ("%k:%v", "a:1\nb:2\n", true),
+        ("%k:%v/n", "a:1\nb:2\n", true),
+        ("%k:%v", "a:1\n", false),
+        ("%k:%v;", "a:1\n2;", false),
+        ("%k:%v\\n", "a:1\nb:2", false),
+    ] {
+        let ran = run_with(shared(), &format!("produce unsplit -f {format}"), input);
+        assert_eq!(ran.code, 0, "{ran:?}");
+        assert_eq!(ran.stderr.contains("all remaining lines become one record"), warns, "{format}: {ran:?}");
+    }
+    assert_eq!(records_in("unsplit"), 6);
+}

@@ -30,7 +30,7 @@ use super::{
     Context, encoding, interrupted,
     notice::{note, warn},
     output::{Column, Progress, Report},
-    record_format::{RecordFormat, RecordReader},
+    record_format::{RecordFormat, RecordReader, UNSPLIT_LINES},
     schema::codecs::{EncodeArgs, with_stack},
     table::{self, Notes, TableArgs, TableReader},
 };
@@ -621,7 +621,7 @@ async fn produce_stream(
                 }
                 Some(Ok((number, record))) => {
                     if let Some(remark) = record.remark.filter(|remark| !remarks.contains(remark)) {
-                        let notify = if remark == NO_VALUE { warn } else { note };
+                        let notify = if [NO_VALUE, UNSPLIT_LINES].contains(&remark) { warn } else { note };
                         notify(format!("{}: {remark}", input.position(number)));
                         remarks.push(remark);
                     }

@@ -377,6 +377,9 @@ enum Framing {
     Bytes,
 }
 
+pub(crate) const UNSPLIT_LINES: &str =
+    "all remaining lines become one record; to make a record of each line, end the format with \\n";
+
 /// Parses input into records according to a `RecordFormat`.
 #[derive(Debug)]
 pub(crate) struct RecordReader {
@@ -593,9 +596,14 @@ impl RecordReader {
                         continue;
                     }
                     let last = index + 2 >= self.pieces.len();
-                    let mut text = read_delimited(input, delimiter, last)
-                        .map_err(read_error)?
-                        .ok_or("ends inside a record")?;
+                    let Delimited { mut text, is_rest_of_input } =
+                        read_delimited(input, delimiter).map_err(read_error)?;
+                    if is_rest_of_input && !last {
+                        return Err("ends inside a record".to_owned());
+                    }
+                    if is_rest_of_input && self.framing == Framing::Bytes && has_several_lines(&text) {
+                        record.remark = Some(UNSPLIT_LINES);
+                    }
                     if self.framing == Framing::Text
                         && delimiter.is_some_and(|literal| literal.starts_with(b"\n"))
                     {
@@ -662,27 +670,34 @@ fn parse_time(text: &[u8], style: Style) -> Option<Instant> {
     }
 }
 
-/// Reads up to and consumes `delimiter`, or reads to EOF if `delimiter` is `None`. Returns `None` if EOF comes before
-/// the delimiter, unless this is the record's last field (`last`).
-fn read_delimited(
-    input: &mut dyn BufRead,
-    delimiter: Option<&[u8]>,
-    last: bool,
-) -> io::Result<Option<Vec<u8>>> {
+/// A field that was read up to its delimiter.
+struct Delimited {
+    text: Vec<u8>,
+    /// Whether the input ended before a delimiter did.
+    is_rest_of_input: bool,
+}
+
+/// Reads up to and consumes `delimiter`, or reads to EOF if `delimiter` is `None`.
+fn read_delimited(input: &mut dyn BufRead, delimiter: Option<&[u8]>) -> io::Result<Delimited> {
     let mut text = Vec::new();
     let Some((&end, delimiter)) = delimiter.and_then(|delimiter| Some((delimiter.last()?, delimiter))) else {
         input.read_to_end(&mut text)?;
-        return Ok(Some(text));
+        return Ok(Delimited { text, is_rest_of_input: true });
     };
     loop {
         if input.read_until(end, &mut text)? == 0 {
-            return Ok(last.then_some(text));
+            return Ok(Delimited { text, is_rest_of_input: true });
         }
         if text.ends_with(delimiter) {
             text.truncate(text.len() - delimiter.len());
-            return Ok(Some(text));
+            return Ok(Delimited { text, is_rest_of_input: false });
         }
     }
+}
+
+/// Binary data has no lines, even if it contains the byte of a line feed.
+fn has_several_lines(text: &[u8]) -> bool {
+    !text.contains(&0) && text.trim_ascii_end().contains(&b'\n')
 }
 
 /// Reads a field of `length` bytes. A negative length means null.
