@@ -1,10 +1,12 @@
 //! Tests of `consume`: group membership changes and broker failures.
 
+use std::{io::Read, process::Command};
+
 use alluvium::protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
 
-use super::{Broker, Running, document, rows, run, run_ok, run_with, shared, topic};
+use super::{Broker, Running, command, document, rows, run, run_ok, run_with, shared, topic};
 use crate::support::{wait::eventually, wire::Wire};
 
 /// The record value in a line of JSONL output.
@@ -330,4 +332,23 @@ fn consume_waits_while_throttled() {
     }
     let ran = run_with(&broker.bootstrap, "consume t -o start -e -f %o", "");
     assert_eq!((ran.code, &*ran.stdout, &*ran.stderr), (0, "01", ""));
+}
+
+#[test]
+fn a_bounded_read_ends_if_its_remaining_records_are_deleted() {
+    run_ok("topic create emptied --partitions 1");
+    // More than the fetcher reads ahead.
+    let input = format!("{}\n", "x".repeat(600_000)).repeat(12);
+    assert_eq!(run_with(shared(), "produce emptied", &input).code, 0);
+
+    let mut program = Command::new("timeout");
+    program.args(["60", env!("CARGO_BIN_EXE_alluvium")]);
+    let mut reader = command(program, shared(), "consume emptied -e -f %v\\n");
+    // From the first byte on, the full pipe holds the reader back.
+    reader.stdout.as_mut().expect("a pipe").read_exact(&mut [0]).expect("a record");
+    run_ok("topic trim emptied --before end --yes");
+
+    let output = reader.wait_with_output().expect("the exit status");
+    assert_eq!(output.status.code(), Some(0));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("were removed before they were read"));
 }

@@ -100,17 +100,22 @@ struct Offline {
 }
 
 impl Fetched {
-    /// Reports that a partition cannot be read.
-    fn offline(partition: TopicPartition, failure: Failure) -> Self {
+    /// Reports a position, without records.
+    fn empty(partition: TopicPartition, next_offset: i64) -> Self {
         Self {
             partition,
             records: Vec::new(),
             batches: Vec::new(),
             count: 0,
             bytes: 0,
-            next_offset: -1,
-            offline: Some(failure),
+            next_offset,
+            offline: None,
         }
+    }
+
+    /// Reports that a partition cannot be read.
+    fn offline(partition: TopicPartition, failure: Failure) -> Self {
+        Self { offline: Some(failure), ..Self::empty(partition, -1) }
     }
 }
 
@@ -159,8 +164,14 @@ impl Fetcher {
                 };
                 let Stopped { partition, failure } =
                     match reset_if_out_of_range(&client, &shared, options, stopped).await {
-                        None => continue,
-                        Some(stopped) => stopped,
+                        Ok(skipped) => {
+                            // No record may follow, so a reader that stops at an offset must hear of the new position.
+                            if sender.send(Ok(skipped)).await.is_err() {
+                                return;
+                            }
+                            continue;
+                        }
+                        Err(stopped) => stopped,
                     };
                 if let Some(partition) =
                     partition.filter(|_| options.skip_unavailable && is_offline(&failure))
@@ -298,17 +309,17 @@ async fn may_be_tiered(client: &Client, topic: &Arc<str>) -> bool {
 }
 
 /// If retention caused an OFFSET_OUT_OF_RANGE error and `options.skip_unavailable` is set, resets the position to the
-/// log start offset. Returns any error that it does not handle.
+/// log start offset, and returns that position. Returns any error that it does not handle.
 async fn reset_if_out_of_range(
     client: &Client,
     shared: &Shared,
     options: FetchOptions,
     stopped: Stopped,
-) -> Option<Stopped> {
+) -> Result<Fetched, Stopped> {
     let Some(partition) = stopped.partition.clone().filter(|_| {
         options.skip_unavailable && stopped.failure.error_code() == Some(ErrorCode::OffsetOutOfRange)
     }) else {
-        return Some(stopped);
+        return Err(stopped);
     };
     let position = lock(&shared.positions).get(&partition).copied().unwrap_or_default();
     match client.watermarks(std::slice::from_ref(&partition)).await {
@@ -318,12 +329,12 @@ async fn reset_if_out_of_range(
                     "{partition}: the records from offset {position} to {} were removed before they were read",
                     start - 1
                 ));
-                lock(&shared.positions).insert(partition, *start);
-                None
+                lock(&shared.positions).insert(partition.clone(), *start);
+                Ok(Fetched::empty(partition, *start))
             }
-            _ => Some(stopped),
+            _ => Err(stopped),
         },
-        Err(failure) => Some(failure.into()),
+        Err(failure) => Err(failure.into()),
     }
 }
 
