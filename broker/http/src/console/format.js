@@ -108,22 +108,61 @@ const SIZES = [
   ...["k", "m", "g", "t"].flatMap((it, at) => /** @type {[RegExp, number][]} */ ([[RegExp(`^${it}b$`), 1000 ** (at + 1)], [RegExp(`^${it}ib$`), 1024 ** (at + 1)]])),
 ];
 
-/** Converts `7d` or `2 GiB` to the setting's own unit. Other text is left for the broker to check. @param {string} name @param {string} text */
-export function parseSetting(name, text) {
-  const units = name.endsWith(".ms") ? DURATIONS : /\.bytes$|_byte_rate$/.test(name) ? SIZES : [];
-  if (/^\s*(unlimited|forever)\s*$/i.test(text)) return name.includes("retention") ? "-1" : (NO_LIMIT.get(name) ?? MAX_LONG);
-  const [, number, unit] = /^(\d{1,3}(?:,\d{3})+|\d+(?:\.\d+)?) *([a-z]+)$/.exec(text.trim().toLowerCase()) ?? [];
-  const factor = units.find(([pattern]) => pattern.test(unit))?.[1];
-  return number && factor ? String(Math.round(Number(number.replaceAll(",", "")) * factor)) : text.trim();
+/** Many tools write months as `M`, so that is not read as minutes. @param {[RegExp, number][]} units @param {string} unit */
+const factorOf = (units, unit) => (unit === "M" ? undefined : units.find(([pattern]) => pattern.test(unit.toLowerCase()))?.[1]);
+
+/** The value with which a setting sets no limit, if it is a limit. @param {string} name */
+function noLimit(name) {
+  if (/^(log\.)?(local\.)?retention\.(ms|bytes)$/.test(name)) return "-1";
+  return NO_LIMIT.get(name) ?? (/\.(ms|bytes|messages)$|_rate$|_percentage$/.test(name) ? MAX_LONG : undefined);
 }
 
-/** Converts a position in a log to the API's syntax. A time without a zone is local, like the times shown. @param {string} typed */
+/** Converts `7d` or `2 GiB` to the setting's own unit. Other text is left for the broker to check. @param {string} name @param {string} typed */
+export function parseSetting(name, typed) {
+  const text = typed.trim();
+  if (/^(unlimited|forever)$/i.test(text)) return noLimit(name) ?? text;
+
+  const units = name.endsWith(".ms") ? DURATIONS : /\.bytes$|_byte_rate$/.test(name) ? SIZES : [];
+  const [, number, unit = ""] = /^([1-9]\d{0,2}(?:,\d{3})+|\d+(?:\.\d+)?) *([a-z]+)$/i.exec(text) ?? [];
+  const factor = factorOf(units, unit);
+  return factor ? String(Math.round(Number(number.replaceAll(",", "")) * factor)) : text;
+}
+
+/** The same local time so many months ago, on the last day of that month if it is too short. @param {number} months */
+function monthsAgo(months) {
+  const time = new Date();
+  const day = time.getDate();
+  time.setMonth(time.getMonth() - months, 1);
+  const lastDay = new Date(time.getFullYear(), time.getMonth() + 1, 0).getDate();
+  time.setDate(Math.min(day, lastDay));
+  return time;
+}
+
+/** Converts `15m ago` or `3 months ago` to the API's syntax. @param {string} text */
+function relativeTime(text) {
+  const [, number, unit = ""] = /^(\d+) *([a-z]+) +ago$/i.exec(text) ?? [];
+  const factor = factorOf(DURATIONS, unit);
+  if (factor) return `@-${Number(number) * factor}ms`;
+
+  const months = factorOf([[/^months?$/, 1], [/^years?$/, 12]], unit);
+  const time = months && monthsAgo(Number(number) * months).toJSON();
+  return time ? `@${time}` : undefined;
+}
+
+/** Converts a date with an optional local time to the API's syntax. @param {string} text */
+function localTime(text) {
+  const [, date, time] = /^@?(\d{4}-\d\d-\d\d)(?:[ T](\d\d:\d\d(?::\d\d(?:\.\d+)?)?))?$/.exec(text) ?? [];
+  // JavaScript reads February 30 as a day in March.
+  const exists = date && new Date(date).toJSON()?.startsWith(date);
+  const instant = exists && new Date(`${date}T${time ?? "00:00"}`).toJSON();
+  return instant ? `@${instant}` : undefined;
+}
+
+/** Converts a position in a log to the API's syntax. A time without a zone is local, like the times shown. Other text is left for the broker to check. @param {string} typed */
 export function position(typed) {
   const text = typed.trim();
-  const [, date, time] = /^@?(\d{4}-\d\d-\d\d)(?:[ T](\d\d:\d\d(?::\d\d(?:\.\d+)?)?))?$/.exec(text) ?? [];
-  const ms = new Date(`${date}T${time ?? "00:00"}`).getTime();
-  if (date && !Number.isNaN(ms)) return `@${new Date(ms).toISOString()}`;
-  return /^\d{1,3}(,\d{3})+$/.test(text) ? text.replaceAll(",", "") : text.replace(/^(\d+) *([smhd])[a-z]* ago$/i, "@-$1$2");
+  if (/^\d{1,3}(,\d{3})+$/.test(text)) return text.replaceAll(",", "");
+  return localTime(text) ?? relativeTime(text) ?? text;
 }
 
 export const POSITION_HELP = "start, end, an offset, a local time such as 2026-02-14 08:00, or 15m ago";
