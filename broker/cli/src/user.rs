@@ -2,6 +2,7 @@
 //! sends it to a broker.
 
 mod key;
+mod routes;
 
 use std::io::{self, IsTerminal, Read};
 
@@ -31,6 +32,7 @@ use serde_json::json;
 use super::{
     Context,
     confirmation::Consent,
+    http::UrlArgs,
     output::{Column, Report},
 };
 use crate::error::CommandError;
@@ -49,13 +51,15 @@ pub(super) enum UserCommand {
     },
     /// List the users
     List,
-    /// Delete users and close their connections; their ACLs are kept
+    /// Delete users, close their connections and suspend their routes; their ACLs are kept
     Delete {
         /// User names
         #[arg(required = true, value_name = "USER")]
         users: Vec<String>,
         #[command(flatten)]
         consent: Consent,
+        #[command(flatten)]
+        urls: UrlArgs,
     },
     /// Manage the access keys with which users sign SQS requests
     #[command(subcommand)]
@@ -109,7 +113,7 @@ pub(super) async fn run(context: &Context, command: UserCommand) -> Result<Exit,
                 json!({"user": user, "result": if find(&user).is_some() { "replaced" } else { "created" }}),
             );
         }
-        UserCommand::Delete { users, consent } => {
+        UserCommand::Delete { users, consent, urls } => {
             let (to_delete, unknown): (Vec<_>, Vec<_>) =
                 users.into_iter().partition(|user| find(user).is_some());
             for user in unknown {
@@ -121,6 +125,7 @@ pub(super) async fn run(context: &Context, command: UserCommand) -> Result<Exit,
                 );
                 report.fail(failure.hint("alluvium user list"));
             }
+            routes::preview(context, &urls, &to_delete).await;
             let should_apply = consent.confirm_deletion(to_delete.clone(), "user").await?;
             for known in to_delete.iter().filter_map(|user| find(user)) {
                 match if should_apply { delete(&client, known).await } else { Ok(()) } {

@@ -1,9 +1,10 @@
-// The routes of a queue that depend on a user's permissions.
+// The routes that depend on a user's permissions.
 
-import { send } from "./api.js";
+import { read, send } from "./api.js";
 import { ask } from "./dialog.js";
-import { badge, button, card, h, path } from "./dom.js";
+import { badge, button, card, h, notice, path } from "./dom.js";
 import { and, capitalized, label, plural, printable } from "./format.js";
+import { messageOf } from "./live.js";
 import { PAGE_ROWS, table } from "./table.js";
 
 /** @import { Column } from "./table.js" */
@@ -33,4 +34,16 @@ export function routesCard({ name, routes = [] }) {
   const shown = [...suspended, ...routes.filter((it) => !it.suspended)].slice(0, PAGE_ROWS);
   const title = shown.length < routes.length ? `${shown.length} of ${plural(routes.length, "route")}` : "Routes";
   return routes.length > 0 && card(title, suspended.length > 0 && button("Take over", () => takeOver(name)), table("Routes", COLUMNS, shown));
+}
+
+/** The routes that deleting a user would suspend, or why they cannot be listed. @param {string} user */
+export async function routesOfUser(user) {
+  try {
+    /** @type {{ routes: QueueRoute[] }} */
+    const { routes } = await read(path`routes?user=${user}`);
+    const advice = `A route stops forwarding messages when its last user is deleted. This concerns ${plural(routes.length, "route")}. To keep them working, first run alluvium queue take-over --of-user ${label(user)}.`;
+    return routes.length > 0 && [notice("warn", advice), table("Routes", COLUMNS, routes.slice(0, PAGE_ROWS))];
+  } catch (error) {
+    return notice("warn", `The routes that the deletion would suspend cannot be listed: ${messageOf(error)}`);
+  }
 }

@@ -2,9 +2,10 @@
 
 import { aclsView, checkView, grant, readAcls, resourceOf } from "./acls.js";
 import { read, send } from "./api.js";
-import { ask, choice, confirmByName, field, row } from "./dialog.js";
+import { ask, choice, confirmByName, field, row, whenLoaded } from "./dialog.js";
 import { button, empty, h, link, notice, path, span } from "./dom.js";
 import { byteRate, label, parseSetting, rate } from "./format.js";
+import { routesOfUser } from "./forwarding.js";
 import { tabs } from "./route.js";
 import { listing, selected } from "./table.js";
 
@@ -26,9 +27,11 @@ function userActions({ name }, hasAcls) {
   const to = path`users/${name}`;
   const changePassword = () =>
     ask(`Change the password of ${label(name)}`, passwordField(), "Save", ({ password }) => send("PATCH", to, { password }).then(() => "The password was changed."));
+  const question = `Delete user ${label(name)}?`;
+  const consequence = "Its connections are closed. Its ACLs and quotas stay, and apply to a new user of the same name.";
   const remove = () =>
-    confirmByName(`Delete user ${label(name)}?`, name, "Its connections are closed. Its ACLs and quotas stay, and apply to a new user of the same name.", "Delete user",
-      () => send("DELETE", to).then(() => `User ${label(name)} was deleted.`));
+    whenLoaded(question, routesOfUser(name), (routes) =>
+      confirmByName(question, name, [consequence, routes], "Delete user", () => send("DELETE", to).then(() => `User ${label(name)} was deleted.`)));
   return Object.entries({ ...(hasAcls && { "Grant a topic": () => grant(name) }), "Change password": changePassword, Delete: remove })
     .map(([text, click]) => button(text, click, { "aria-label": `${text}: ${label(name)}` }));
 }
