@@ -1,5 +1,6 @@
 //! What operators see of a suspended route, and how a route changes hands.
 
+use alluvium_formats::amqp::properties::Properties;
 use serde_json::{Value, json};
 
 use super::{
@@ -8,7 +9,7 @@ use super::{
     start,
 };
 use crate::{
-    amqp::client::DURABLE,
+    amqp::client::{DURABLE, Field, header, method},
     security::{fails, run, run_ok},
     support::{http::each, wait::eventually},
 };
@@ -115,6 +116,39 @@ fn publishers_get_nacks_only_if_others_depend_on_a_suspended_binding() {
     }
     let queues = ["billing", "ann-own", unnamed.as_str(), "other", "unrouted"];
     assert_eq!(queues.map(|it| operator.drain(it)), ["", "", "", "both", "unnamed named chain"]);
+}
+
+#[test]
+fn deleting_a_user_lists_its_routes_and_a_publisher_without_confirms_gets_an_error() {
+    let (broker, target) = start();
+    let case = Case::new(&target, "ann", BINDS);
+    let mut publisher = bind(&case, "ann");
+    publisher.queue("other", []);
+    publisher.bind("other", "ann-in", "", []).unwrap();
+
+    let as_operator =
+        format!("--url {} -X user={OPERATOR} -X password={PASSWORD} -X sasl.mechanism=PLAIN", target.http);
+    let preview = run(&target.endpoints.secured, &format!("user delete ann --dry-run {as_operator}"), "");
+    assert!(
+        preview.stderr.contains("binding route from 'exchange/ann-in' to 'ann-to', of ann"),
+        "{}",
+        preview.stderr
+    );
+
+    // Without credentials, the HTTP port lists nothing.
+    let deletion = run(&target.endpoints.open, "user delete ann --yes", "");
+    assert!(deletion.success && deletion.stderr.contains("cannot list the routes"), "{}", deletion.stderr);
+
+    let fields = [Field::Short(0), Field::Text("ann-in"), Field::Text(""), Field::Bits(0)];
+    publisher.write(&[method((60, 40), &fields), header(0, &Properties::default())].concat()).unwrap();
+    let (code, reason) = publisher.sync().expect_err("the channel is closed");
+    assert!(code == 403 && reason.contains("suspended route"), "{code} {reason}");
+
+    let dropped =
+        |queue: &str| case.http(OPERATOR, &format!("GET /v1/queues/{queue}"), Value::Null)["dropped"].take();
+    assert_eq!(["ann-to", "other"].map(dropped), [json!({"route_suspended": 1}), json!({})]);
+    assert_eq!(case.amqp(OPERATOR).count("other"), 1);
+    broker.wait_for_log("their route is suspended");
 }
 
 #[test]

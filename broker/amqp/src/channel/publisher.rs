@@ -24,6 +24,8 @@ pub(super) struct Publisher {
     pending: VecDeque<Pending>,
     /// In confirm mode, the number of messages that have been confirmed.
     pub(super) confirmed: Option<u64>,
+    /// Set from the first commit on, which reports a lost message by failing.
+    pub(super) is_transactional: bool,
     /// Set when a full queue has rejected a message.
     pub(super) has_overflowed: bool,
     /// Set while the oldest message waits for disk space.
@@ -37,11 +39,13 @@ impl Publisher {
             channel,
             pending: VecDeque::new(),
             confirmed: None,
+            is_transactional: false,
             has_overflowed: false,
             blocked: None,
         }
     }
 
+    /// Fails if nothing else would tell the client that a suspended route has not forwarded the message.
     pub(super) async fn publish(
         &mut self,
         publish: Publish,
@@ -49,11 +53,17 @@ impl Publisher {
     ) -> Result<(), AmqpError> {
         let Publish { mut message, is_mandatory, bytes, memory } = publish;
         let publication = self.client.session.publish(&mut message, bytes).await?;
-        if is_mandatory && !publication.is_routed {
+
+        let is_returned = is_mandatory && !publication.is_routed;
+        if is_returned {
             self.client.outbox.send(self.channel, &Reply::Return(&message));
         }
+
+        let learns_of_loss = is_returned || self.confirmed.is_some() || self.is_transactional;
+        let forwarded =
+            if learns_of_loss { Ok(()) } else { self.client.session.require_forwarded(&publication) };
         self.pending.push_back(Pending { publication, _memory: memory, _permit: permit });
-        Ok(())
+        forwarded
     }
 
     /// Never returns while nothing is pending. Cancel-safe.

@@ -121,6 +121,7 @@ impl Channel {
 
     /// A commit is not atomic. It stores the messages before the acknowledgements, so a failure loses nothing.
     async fn commit(&mut self) -> Result<(), AmqpError> {
+        self.publisher.is_transactional = true;
         self.publisher.has_overflowed = false;
         for publish in
             self.transaction.as_mut().map(|it| std::mem::take(&mut it.publishes)).unwrap_or_default()

@@ -36,8 +36,40 @@ pub(crate) fn route<'a>(
     topology: &'a Topology,
     exchange: &Name,
     message: &Message,
-    mut relaying: &'a [Author],
+    relaying: &'a [Author],
 ) -> Routed<'a> {
+    follow(broker, topology, exchange, message, relaying, AtBlockedRoute::Stop)
+}
+
+/// The queues that a published message would also reach if no route were blocked.
+pub(crate) fn behind_blocked_routes(
+    broker: &Broker,
+    topology: &Topology,
+    exchange: &Name,
+    message: &Message,
+    reached: &[Arc<Queue>],
+) -> Vec<Arc<Queue>> {
+    let mut queues = follow(broker, topology, exchange, message, &[], AtBlockedRoute::Continue).queues;
+    let reached: HashSet<_> = reached.iter().map(Arc::as_ptr).collect();
+    queues.retain(|queue| !reached.contains(&Arc::as_ptr(queue)));
+    queues
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AtBlockedRoute {
+    Stop,
+    Continue,
+}
+
+fn follow<'a>(
+    broker: &Broker,
+    topology: &'a Topology,
+    exchange: &Name,
+    message: &Message,
+    mut relaying: &'a [Author],
+    at_blocked: AtBlockedRoute,
+) -> Routed<'a> {
+    let ignores_blocks = at_blocked == AtBlockedRoute::Continue;
     let mut keys = Vec::from_iter(routing_keys(message));
     keys.sort_unstable();
     keys.dedup();
@@ -47,7 +79,7 @@ pub(crate) fn route<'a>(
     let mut check = |hop: &dyn Fn() -> Hop| {
         let own = offset.map_or(HopState::Open, |it| hop().state(broker, topology, it));
         state = state.max(own);
-        own
+        if ignores_blocks && own == HopState::Blocked { HopState::Open } else { own }
     };
     let (mut queues, mut bindings) = (Vec::new(), Vec::new());
     // Most messages visit only the first exchange, for which these collections allocate nothing.
@@ -55,9 +87,10 @@ pub(crate) fn route<'a>(
     while let Some(name) = next {
         if name.name.is_empty() {
             for queue in keys.iter().filter_map(|key| topology.queues.get(&name.sibling(key))) {
-                match may_relay(broker, relaying, &queue.name) {
-                    true => queues.push(Arc::clone(queue)),
-                    false => is_denied = true,
+                if ignores_blocks || may_relay(broker, relaying, &queue.name) {
+                    queues.push(Arc::clone(queue));
+                } else {
+                    is_denied = true;
                 }
             }
         } else if let Some(definition) = topology.exchange(&name) {

@@ -1,4 +1,4 @@
-//! Counts and logs the records that queues drop. Each node keeps the counts for the time that it led a partition.
+//! Counts and logs the records that queues drop. Each node keeps the counts of the drops that happened on it.
 
 use std::{
     collections::BTreeMap,
@@ -34,6 +34,7 @@ pub(crate) enum DropReason {
     Refused,
     Cycle,
     Retention,
+    RouteSuspended,
     /// Records only wait for this reason.
     Suspended,
 }
@@ -69,6 +70,9 @@ impl DropReason {
             Self::Unroutable => ("unroutable", "the dead-letter exchange has no route for them"),
             Self::Refused => ("dead_letter_refused", "the dead-letter queue is full or rejects them"),
             Self::Suspended => ("suspended", "a route from the dead-letter exchange is suspended"),
+            Self::RouteSuspended => {
+                ("route_suspended", "their route is suspended, and their publisher uses no confirms")
+            }
             Self::Cycle => ("cycle", "they would be dead-lettered in a cycle"),
             Self::Retention => {
                 ("retention", "they were deleted before their queue had finished processing them")
@@ -110,19 +114,32 @@ pub(super) fn report(broker: &Broker, queue: &HostedQueue, reason: DropReason, r
     if records == 0 {
         return;
     }
-    let metrics = &broker.metrics;
-    if reason == DropReason::Retention { &metrics.queue_expired } else { &metrics.queue_dropped }
-        .inc_by(records);
     let key = DropKey {
         group: queue.group.clone(),
         topic: Arc::clone(queue.partition.topic()),
         topic_id: queue.id().0,
         reason,
     };
+    add(broker, &key, records);
+}
+
+/// Counts a message that has not reached the queue of this topic.
+pub(crate) fn report_missed(broker: &Broker, topic_id: Uuid, reason: DropReason) {
+    let Some(topic) = broker.partitions.topic_by_id(topic_id) else { return };
+    let key = DropKey { group: topic.name().to_string(), topic: Arc::clone(topic.name()), topic_id, reason };
+    add(broker, &key, 1);
+}
+
+fn add(broker: &Broker, key: &DropKey, records: u64) {
+    let metrics = &broker.metrics;
+    let total =
+        if key.reason == DropReason::Retention { &metrics.queue_expired } else { &metrics.queue_dropped };
+    total.inc_by(records);
+
     let mut all = lock(&broker.state::<Queues>().drops.0);
     let count = all.entry(key.clone()).or_default();
     count.total += records;
-    count.log(&key, LOG_INTERVAL);
+    count.log(key, LOG_INTERVAL);
 }
 
 /// Logs the sums that are due, and forgets the counts of deleted topics.

@@ -1,5 +1,7 @@
 //! Publishes messages.
 
+use std::sync::Arc;
+
 use alluvium_formats::amqp::{message::Message, table::Value};
 use futures_util::FutureExt;
 use replication::metadata::access::Quota;
@@ -20,18 +22,21 @@ use crate::{
         changes::not_found,
         copies::{self, Demand, Marks},
         replies,
-        routing::{Routed, route},
-        topology::{Name, Topology},
+        routing::{Routed, behind_blocked_routes, route},
+        topology::{Name, Queue, Topology},
     },
     append::batcher::Ticket,
     error::ServiceError,
     memory::Share,
+    queues::drops::{self, DropReason},
     schemas::validation::check_records,
 };
 
 /// A message on its way into its queues.
 pub struct Publication {
     pub is_routed: bool,
+    /// The queues that get no copy, if the message has met a suspended route.
+    missed: Option<Vec<Arc<Queue>>>,
     tickets: Vec<Ticket>,
     _copies: Option<Share>,
     /// False if a queue gets no copy, because its route is blocked or its creator has reached its cap.
@@ -73,6 +78,20 @@ impl Session {
         self.check_in(&*self.topology().await?, &self.name(&message.exchange), message)
     }
 
+    /// Call this for a message whose publisher gets neither a nack nor a return. Fails if the message has met a suspended
+    /// route, and counts it as a drop of each queue behind that.
+    pub fn require_forwarded(&self, publication: &Publication) -> Result<(), AmqpError> {
+        let Some(missed) = &publication.missed else { return Ok(()) };
+
+        for queue in missed {
+            drops::report_missed(&self.caller.broker, queue.storage.topic_id, DropReason::RouteSuspended);
+        }
+        Err(AccessRefused.because(
+            "the message was not forwarded by a suspended route, whose user was deleted or lacks a permission: \
+             see 'alluvium queue routes --suspended'",
+        ))
+    }
+
     /// `name` is the message's exchange.
     fn check_in(&self, topology: &Topology, name: &Name, message: &Message) -> Result<(), AmqpError> {
         require_user(&self.caller)?;
@@ -110,6 +129,8 @@ impl Session {
             (&self.caller.broker, self.topology().await?, self.name(&message.exchange));
         self.check_in(&topology, &name, message)?;
         let Routed { mut queues, bindings, state } = route(broker, &topology, &name, message, &[]);
+        let missed = (state == HopState::Blocked)
+            .then(|| behind_blocked_routes(broker, &topology, &name, message, &queues));
         message.properties.headers.iter_mut().for_each(|it| _ = it.remove("BCC"));
         byte_rate::charge(&self.caller, Quota::Produce, bytes * queues.len().max(1));
         let mut is_routed = !queues.is_empty();
@@ -169,6 +190,13 @@ impl Session {
         if !bindings.is_empty() {
             broker.state::<Amqp>().binding_rates.count(bindings);
         }
-        Ok(Publication { is_routed, tickets, _copies: copies, is_admitted, _reservations: reservations })
+        Ok(Publication {
+            is_routed,
+            missed,
+            tickets,
+            _copies: copies,
+            is_admitted,
+            _reservations: reservations,
+        })
     }
 }
