@@ -152,6 +152,41 @@ fn deleting_a_user_lists_its_routes_and_a_publisher_without_confirms_gets_an_err
 }
 
 #[test]
+fn a_user_who_is_denied_a_queues_topic_or_group_cannot_empty_it() {
+    let (_broker, target) = start();
+    let case = Case::new(&target, "ann", &["all topic:* group:*"]);
+    let mut operator = case.amqp(OPERATOR);
+    operator.queue("ann-from", []);
+    case.produce("kept");
+
+    let attempts = [
+        ("PATCH /v1/groups/ann-from/settings", json!({"share.record.ttl.ms": "1"})),
+        ("PATCH /v1/groups/ann-from/settings", json!({"amqp.max.length": "0"})),
+        ("POST /v1/queues/ann-from/purge", Value::Null),
+        ("DELETE /v1/groups/ann-from", Value::Null),
+        ("DELETE /v1/queues/ann-from", Value::Null),
+        ("DELETE /v1/topics/ann-from", Value::Null),
+    ];
+    for resource in ["topic:ann-from", "group:ann-from"] {
+        case.run(&format!("acl create ann all {resource} --deny"));
+
+        for (line, body) in &attempts {
+            let (status, response) = case.try_http("ann", line, body.clone());
+            assert_eq!(status, 403, "{line}, denied {resource}: {response}");
+        }
+
+        let fields = [Field::Short(0), Field::Text("ann-from"), Field::Bits(0)];
+        for (name, id) in [("queue.purge", (50, 30)), ("queue.delete", (50, 40))] {
+            let refusal = case.amqp("ann").call(id, &fields).err();
+            assert_eq!(refusal.map(|(code, _)| code), Some(403), "{name}, denied {resource}");
+        }
+
+        case.run(&format!("acl delete ann all {resource} --deny --yes"));
+    }
+    assert_eq!(operator.drain("ann-from"), "kept");
+}
+
+#[test]
 fn routes_to_the_default_exchange_obey_a_denial_on_the_queue_that_a_message_names() {
     let (broker, target) = start();
     let case = Case::new(&target, "ann", &["read,write topic:exchange/* topic:@-*"]);

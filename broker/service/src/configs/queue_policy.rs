@@ -21,7 +21,11 @@ use super::group_settings::{
     self, AMQP_SETTINGS, DEAD_LETTER_EXCHANGE, DEAD_LETTERS, DELAY, DELIVERY_LIMIT, GROUP_SETTINGS,
     GroupSettings, LOCK, ORDER, QueueKind, RESET,
 };
-use crate::{access::AccessCheck, broker::Broker, error::ServiceError};
+use crate::{
+    access::{AccessCheck, Resource},
+    broker::Broker,
+    error::ServiceError,
+};
 
 /// The delivery limit that stands for none.
 pub(crate) const UNLIMITED: i16 = i16::MAX;
@@ -239,13 +243,31 @@ impl<'a> QueuePolicy<'a> {
     }
 }
 
-/// Changing a queue's policy requires ALTER_CONFIGS on its topic or on its group, by every protocol.
+/// Changing a queue's policy requires ALTER_CONFIGS on its topic or on its group, by every protocol. A deny ACL on either wins.
 pub(crate) fn authorize(
     access: &AccessCheck<'_>,
     queue: &str,
     reported: ResourceType,
 ) -> Result<(), ErrorCode> {
-    let mut both = [ResourceType::Group, ResourceType::Topic].into_iter();
-    let allowed = both.find(|kind| access.is_allowed(Operation::AlterConfigs, (*kind, queue)));
+    let both = [ResourceType::Group, ResourceType::Topic];
+    for kind in both {
+        access.require_not_denied(Operation::AlterConfigs, (kind, queue))?;
+    }
+
+    let allowed = both.into_iter().find(|kind| access.is_allowed(Operation::AlterConfigs, (*kind, queue)));
     access.require(Operation::AlterConfigs, (allowed.unwrap_or(reported), queue))
+}
+
+/// A queue is a topic and a group. An operation that needs a permission on only one of them calls this for the other.
+/// It allows everything on a name that is not a queue's.
+pub(crate) fn require_not_denied(
+    access: &AccessCheck<'_>,
+    operation: Operation,
+    resource: Resource<'_>,
+) -> Result<(), ErrorCode> {
+    let (broker, (_, name)) = (access.broker, resource);
+    if access.is_checked() && QueuePolicy::of(broker, &broker.node.metadata(), name).is_queue() {
+        access.require_not_denied(operation, resource)?;
+    }
+    Ok(())
 }

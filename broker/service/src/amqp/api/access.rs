@@ -99,10 +99,13 @@ pub(crate) fn require_queue(
     if !access.is_checked() {
         return Ok(());
     }
+    let topic = name.qualified();
+    if operation == Operation::Delete && access.require_not_denied(operation, (Group, &topic)).is_err() {
+        return Err(refused(caller, operation, "queue", name));
+    }
     if queue.is_some_and(|it| is_creator(caller, it)) {
         return require_not_denied(caller, operation, name);
     }
-    let topic = name.qualified();
     let may_join = || operation != Operation::Read || access.require(operation, (Group, &topic)).is_ok();
     if require(&access, operation, &topic) && may_join() {
         Ok(())

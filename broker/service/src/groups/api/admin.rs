@@ -14,8 +14,8 @@ use consumer_groups::{
 use replication::metadata::{
     MetadataImage,
     access::acl::{
-        Operation::{Delete, Describe},
-        ResourceType::Group,
+        Operation::{Delete, Describe, Read},
+        ResourceType::{Group, Topic},
     },
 };
 use uuid::Uuid;
@@ -24,6 +24,7 @@ use super::{code_of, has_offsets_topic};
 use crate::{
     access::{AccessCheck, CLUSTER, authorize_each},
     broker::Broker,
+    configs::queue_policy,
     context::Context,
     error::{HasErrorCode, ServiceError},
     groups::{GroupUser, Groups, has_other_consumers},
@@ -134,7 +135,12 @@ pub async fn describe_assigned(
 /// Deletes empty groups with their offsets. Requires DELETE on each group.
 pub async fn delete(broker: &Arc<Broker>, context: &Context, group_ids: Vec<Str>) -> Vec<(Str, ErrorCode)> {
     let access = AccessCheck::new(broker, context);
-    let (group_ids, denied) = authorize_each(group_ids, |id| access.require(Delete, (Group, id)));
+    let (group_ids, denied) = authorize_each(group_ids, |id| {
+        access.require(Delete, (Group, id))?;
+        // As for the deletion of a queue's offsets.
+        queue_policy::require_not_denied(&access, Read, (Topic, id))
+            .or(Err(ErrorCode::GroupAuthorizationFailed))
+    });
     let mut results = Vec::with_capacity(group_ids.len());
     for group_id in group_ids {
         let is_needed = || broker.extensions::<dyn GroupUser>().iter().any(|it| it.needs(broker, &group_id));

@@ -56,6 +56,7 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<Vec<String>, ServiceE
     let owned = owned_topics(broker, &image, name);
     let owns_topic = owned.iter().any(|it| it == name);
     owned.iter().try_for_each(|topic| access.require_or_cluster(Delete, (Topic, topic), Delete))?;
+    queue_policy::require_not_denied(&access, Delete, (Group, name))?;
     if !owns_topic {
         access.require(Delete, (Group, name))?;
         if is_queue {

@@ -7,7 +7,7 @@ use replication::metadata::{
     MetadataImage, TopicInfo,
     access::acl::{
         Operation::{Delete, Describe},
-        ResourceType::Topic,
+        ResourceType::{Group, Topic},
     },
 };
 use tokio::time::Instant;
@@ -20,6 +20,7 @@ use crate::{
     },
     broker::Broker,
     caller::Caller,
+    configs::queue_policy,
     context::Context,
     coordinators,
     error::ServiceError,
@@ -72,6 +73,7 @@ fn authorize(access: &AccessCheck<'_>, topic: &TopicRef, strict_quota: bool) -> 
         (None, None) => return Ok(()),
     };
     access.require_or_cluster(Describe, (Topic, name), Delete)?;
+    queue_policy::require_not_denied(access, Delete, (Group, name))?;
     match (access.require_or_cluster(Delete, (Topic, name), Delete), access.partitions_of(name)) {
         (Err(_), None) => Err(ErrorCode::UnknownTopicOrPartition),
         (allowed, partitions) => allowed.and_then(|()| mutation::charge(access, partitions, strict_quota)),
