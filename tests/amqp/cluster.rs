@@ -12,6 +12,7 @@ use std::{
 
 use alluvium_formats::amqp::properties::Properties;
 use rustix::process::Signal;
+use serde_json::{Value, json};
 
 use super::{
     assert_closed,
@@ -19,10 +20,13 @@ use super::{
     length::{bind_delayed, publish_delayed},
     run_ok,
 };
+use crate::sqs;
 use crate::support::{
     broker::{earlier, program},
-    cluster::StopMode,
+    cluster::{Cluster, StopMode},
+    http::ok,
     nodes::{Nodes, random},
+    peer,
     seed::seed,
     wait::{eventually, wait_for},
 };
@@ -36,6 +40,41 @@ pub(super) fn start() -> (Nodes, Vec<String>) {
 pub(super) fn connect(urls: &[String], first: usize) -> Client {
     let mut urls = urls.iter().cycle().skip(first);
     wait_for(|| Client::open_as(urls.next()?, "", "", "/").ok())
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_queue_is_replicated_although_a_kafka_client_has_created_its_topic_with_one_replica() {
+    let settings = [
+        "default.replication.factor=1",
+        "offsets.topic.num.partitions=1",
+        "amqp.listen=127.0.0.1:0",
+        "http.listen=127.0.0.1:0",
+    ];
+    let cluster = Cluster::start(&mut || settings.map(|setting| format!("--set={setting}")).into());
+    let nodes: Vec<_> = cluster.nodes.iter().flatten().collect();
+    let replicas = |topic: &str| {
+        let described = ok(&nodes[0].http, &format!("GET /v1/topics/{topic}"), Value::Null);
+        described["partitions"][0]["replicas"].as_array().map_or(0, Vec::len)
+    };
+
+    for topic in ["amqp", "sqs-0", "sqs-1", "used", "plain"] {
+        wait_for(|| peer::leader(&nodes[0].bootstrap, topic, 0).ok());
+        assert_eq!(replicas(topic), 1);
+    }
+
+    Client::open(&nodes[0].amqp).queue("amqp", [("x-queue-type", "quorum".into())]);
+    // At least one of these nodes is not the controller.
+    sqs::Queue::create(&nodes[0].http, "sqs-0", json!({}));
+    sqs::Queue::create(&nodes[1].http, "sqs-1", json!({}));
+    // The controller finds this one later, as it does those of an older version.
+    ok(&nodes[0].http, "POST /v1/topics/used/records", json!([{"value": "first"}]));
+    ok(&nodes[0].http, "PUT /v1/queues/used", json!({}));
+
+    eventually("the queues have three replicas", || {
+        ["amqp", "sqs-0", "sqs-1", "used"].map(replicas) == [3; 4]
+    });
+    assert_eq!(replicas("plain"), 1);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 pub mod api;
 pub(crate) mod creation;
 pub(crate) mod ownership;
+pub(crate) mod replicas;
 
 use std::{
     collections::{BTreeMap, HashSet},

@@ -25,7 +25,10 @@ use crate::{
     partitions::Topic,
     read::api::leader_offsets,
     rpc::{Call, routing::RetryBackoff},
-    topics::api::{self as topics, TopicSpec},
+    topics::{
+        api::{self as topics, TopicSpec},
+        replicas,
+    },
 };
 
 const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
@@ -82,6 +85,7 @@ pub(crate) async fn claim_if_unused(
         }
         if ends.len() == topic.partition_count() {
             forget_predecessor(broker, topic.name()).await?;
+            replicas::replicate(broker, &topic.info).await?;
             return configs::alter(&caller, TOPIC, topic.name(), values(settings)).await.map(|()| true);
         }
         retries.back_off(ErrorCode::LeaderNotAvailable.into()).await?;
@@ -132,7 +136,8 @@ pub(crate) async fn forget_predecessor(broker: &Arc<Broker>, queue: &str) -> Res
     reset_settings(broker, queue, left).await
 }
 
-/// On the controller, completes the settings of the queue topics that an older version has created or changed.
+/// On the controller, completes the settings of the queue topics that an older version has created or changed, and the
+/// replicas of those that were created automatically.
 pub(super) async fn repair(broker: Weak<Broker>) {
     let mut checked = -1;
     loop {
@@ -143,6 +148,11 @@ pub(super) async fn repair(broker: Weak<Broker>) {
             || std::mem::replace(&mut checked, image.next_offset) == checked
         {
             continue;
+        }
+        for info in image.topics.values().filter(|info| info.is_automatic() && info.has_queue()) {
+            if replicas::add_missing(&broker, info).await.is_err() {
+                checked = -1;
+            }
         }
         for info in
             image.topics.values().filter(|it| !it.has_queue() || !it.configs.contains_key(NOT_COMPACTED.0))
