@@ -5,7 +5,11 @@ use serde_json::{Value, json};
 use super::{
     ORDER, VALIDATED, append, assert_fails, avro, framed, get, register, run, run_ok, start, try_register,
 };
-use crate::support::http::{each, ok};
+use crate::support::{
+    http::{each, ok},
+    peer,
+    wait::wait_for,
+};
 
 #[test]
 fn an_import_keeps_ids_versions_and_deletions_and_can_be_repeated() {
@@ -45,6 +49,15 @@ fn an_import_keeps_ids_versions_and_deletions_and_can_be_repeated() {
 fn foreign(subject: &str, id: i32, schema: &str) -> Value {
     let key = format!(r#"{{"subject": "{subject}", "version": 1, "magic": 1, "keytype": "SCHEMA"}}"#);
     json!({"key": key, "value": json!({"subject": subject, "version": 1, "id": id, "schema": schema, "deleted": false}).to_string()})
+}
+
+#[test]
+fn a_lookup_of_the_topic_does_not_make_the_registry_read_only() {
+    let broker = start();
+    wait_for(|| peer::leader(&broker.bootstrap, "_schemas", 0).ok());
+
+    assert_eq!(get(&broker.http, "mode")["mode"], "READWRITE");
+    assert_eq!(register(&broker.http, "orders", ORDER), 1);
 }
 
 #[test]

@@ -261,10 +261,9 @@ impl<'a> Registry<'a> {
     pub fn mode(&self, subject: Option<&str>) -> Result<(Mode, bool), ServiceError> {
         subject.map_or(Ok(()), |it| authorize_subject(self.caller, it))?;
         let broker = &self.caller.broker;
-        let is_foreign = broker
-            .partitions
-            .topic(ownership::registry_topic(broker))
-            .is_some_and(|it| !it.config.schemas.is_owned);
+        let is_foreign = broker.partitions.topic(ownership::registry_topic(broker)).is_some_and(|topic| {
+            !topic.config.schemas.is_owned && !super::follower::is_unused(broker, &topic)
+        });
         Ok((
             if is_foreign { Mode::ReadOnly } else { self.image.mode(subject) },
             self.image.own_mode(subject).is_some(),

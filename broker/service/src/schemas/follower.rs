@@ -103,6 +103,13 @@ pub(crate) async fn current_within(
     })
 }
 
+/// Whether a client has only looked the topic up, and so created it, as of the last read.
+pub(super) fn is_unused(broker: &Broker, topic: &Topic) -> bool {
+    let loaded = broker.state::<Schemas>().follower.loaded.load_full().unwrap_or_default();
+    let is_empty = loaded.topic == topic.id() && loaded.offset == 0;
+    is_empty && topic.info.is_automatic() && topic.info.configs.is_empty()
+}
+
 /// One attempt. Callers that arrive during a read share the next one.
 pub(super) async fn catch_up(broker: &Arc<Broker>, confirms: bool) -> Result<Arc<Loaded>, ServiceError> {
     let (asked, follower) = (Instant::now(), &broker.state::<Schemas>().follower);

@@ -98,7 +98,7 @@ fn is_gone(code: Code) -> bool {
         .contains(&code)
 }
 
-/// Creates the topic if there is none. With `adopts`, takes over one that exists.
+/// Creates the topic if there is none. Takes over one that exists if it is unused, or with `adopts`.
 async fn owned_topic(
     broker: &Arc<Broker>,
     adopts: bool,
@@ -117,9 +117,12 @@ async fn owned_topic(
                 topics::create_for_broker(broker, name, 1, topic_settings::internal_factor(broker), &CONFIGS)
                     .await?;
             }
-            Some(topic) if adopts && topic.partition_count() == 1 => {
+            Some(topic)
+                if (adopts || follower::is_unused(broker, &topic)) && topic.partition_count() == 1 =>
+            {
                 topic.require_unmirrored()?;
                 feature_levels::raise(broker, (SCHEMAS, 1)).await?;
+                topics::replicas::replicate(broker, &topic.info).await?;
                 let values = CONFIGS.map(|(name, value)| (name.into(), Some(value.into())));
                 configs::alter(&Caller::of(broker), configs::TOPIC, name, values.into()).await?;
             }
