@@ -66,6 +66,8 @@ fn subscriptions_and_retained_messages_have_a_memory_limit() {
 fn mqtt_makes_its_topics_on_first_use_and_spares_one_that_it_cannot_use() {
     let broker = Broker::ephemeral_with(&SETTINGS);
     assert_eq!(each(&ok(&broker.http, "GET /v1/topics", Value::Null)["topics"], "name"), json!([]));
+    let unindexed = json!({"name": "mqtt", "settings": {"key.index.enable": "false"}});
+    ok(&broker.http, "POST /v1/topics", unindexed);
     ok(&broker.http, "POST /v1/topics/mqtt/records", json!([{"value": "mine"}]));
     assert!(Client::try_with(&broker.mqtt, &Connect::default()).is_err());
     broker.wait_for_log("MQTT cannot use the topic 'mqtt'");

@@ -8,6 +8,7 @@ mod delivery;
 mod limits;
 mod sessions;
 mod subscriptions;
+mod topics;
 
 use self::client::Client;
 use crate::support::broker::Broker;

@@ -4,6 +4,7 @@ pub mod api;
 pub(crate) mod creation;
 pub(crate) mod ownership;
 pub(crate) mod replicas;
+pub(crate) mod reserved;
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -135,8 +136,8 @@ pub(crate) fn candidates(broker: &Broker, factor: i16) -> Vec<Candidate> {
 const COORDINATOR_CONFIGS: [(&str, &str); 3] =
     [("cleanup.policy", "compact"), ("compression.type", "producer"), ("segment.bytes", "104857600")];
 
-/// Auto-creates a topic. `__consumer_offsets` and `__transaction_state` have their own settings, and any other topic
-/// gets the broker's defaults. The topic is ready when this function returns.
+/// Auto-creates a topic. `__consumer_offsets`, `__transaction_state` and the `reserved` topics have their own settings, and
+/// any other topic gets the broker's defaults. The topic is ready when this function returns.
 ///
 /// # Errors
 /// The same as `Node::create_topics`, except that an existing topic is returned instead of an error.
@@ -149,7 +150,10 @@ pub(crate) async fn create_with_defaults(
     let (partitions, factor, configs) = match name {
         CONSUMER_OFFSETS => (config.offsets_topic_partitions, coordinators, &COORDINATOR_CONFIGS[..]),
         TRANSACTION_STATE => (config.transaction_topic_partitions, coordinators, &COORDINATOR_CONFIGS[..]),
-        _ => (config.num_partitions, default_factor(broker), &[][..]),
+        _ => match reserved::settings(broker, name) {
+            Some(settings) => (1, reserved::replication_factor(broker), settings),
+            None => (config.num_partitions, default_factor(broker), &[][..]),
+        },
     };
     create_for_broker(broker, name, partitions, factor, configs).await
 }

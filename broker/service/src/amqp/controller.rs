@@ -34,6 +34,7 @@ use crate::{
     queues::{named, progress::DeleteGroup, storage},
     read::api::rotate_randomly,
     rpc::Call,
+    topics::reserved,
 };
 
 /// The number of topics that one commit deletes.
@@ -117,6 +118,9 @@ pub(super) async fn declare_queue(broker: &Arc<Broker>, new: NewQueue) -> Change
     for topic in topic_names(&new) {
         let locked = [broker.state::<Amqp>().controller.lock_topic(&topic).await];
         delete_loose_topics(broker, &locked).await?;
+        if new.may_create {
+            reserved::create_before_queue(broker, &topic).await?;
+        }
         let own = new.clone();
         let name = topic.clone();
         let storage = match commit(broker, move |plan, image| claim(plan, image, &own, name)).await? {

@@ -6,7 +6,7 @@ use alluvium_formats::{
     mqtt::{self, Message},
     records::json::ProducedRecord,
 };
-use alluvium_protocol::ErrorCode;
+use alluvium_protocol::{ErrorCode, Str};
 use futures_util::FutureExt;
 use replication::metadata::features::MQTT;
 use serde::{Deserialize, Serialize};
@@ -17,8 +17,9 @@ use crate::{
     broker::Broker,
     caller::Caller,
     configs::{
-        api::{TOPIC, alter},
-        topic_settings,
+        api::{ConfigValues, TOPIC, alter},
+        queue_policy::QueuePolicy,
+        queue_topic,
     },
     error::ServiceError,
     feature_levels,
@@ -29,7 +30,10 @@ use crate::{
         record::WireRecord,
         routing::RetryBackoff,
     },
-    topics,
+    topics::{
+        self, replicas,
+        reserved::{self, COMPACTED, INDEXED, KEPT_FOR_A_DAY, Setting, UNCOMPACTED},
+    },
 };
 
 /// How much of the log one query looks at.
@@ -42,15 +46,6 @@ pub(crate) enum Log {
     Sessions,
 }
 
-const INDEXED: (&str, &str) = ("key.index.enable", "true");
-/// A packet of 1 MiB, and the headers that the broker adds.
-const LARGE: (&str, &str) = ("max.message.bytes", "1114112");
-const DEDUPLICATED: (&str, &str) = ("dedupe.window.ms", "3600000");
-const COMPACTED: (&str, &str) = ("cleanup.policy", "compact");
-/// Compaction, if it is the brokers' default, would keep only the last message of each subject.
-const UNCOMPACTED: (&str, &str) = ("cleanup.policy", "delete");
-const SMALL_SEGMENTS: (&str, &str) = ("segment.bytes", "16777216");
-
 impl Log {
     pub(crate) fn name(self, broker: &Broker) -> &str {
         match self {
@@ -60,59 +55,114 @@ impl Log {
         }
     }
 
-    /// Creates the topic if it is missing.
+    fn settings(self) -> &'static [Setting] {
+        match self {
+            Self::Messages => reserved::MQTT_MESSAGES_SETTINGS,
+            Self::Retained => reserved::MQTT_RETAINED_SETTINGS,
+            Self::Sessions => reserved::MQTT_SESSIONS_SETTINGS,
+        }
+    }
+
+    fn is_compacted(self) -> bool {
+        !matches!(self, Self::Messages)
+    }
+
+    /// Creates the topic if it is missing, and completes its settings if nobody has written to it.
     pub(crate) async fn open(self, broker: &Arc<Broker>) -> Result<Arc<Topic>, ServiceError> {
-        let (name, retries) = (self.name(broker), RetryBackoff::new());
+        let retries = RetryBackoff::new();
         let topic = loop {
-            if let Some(topic) = broker.partitions.topic(name) {
+            let is_enabled = broker.node.metadata().features.level(MQTT) > 0;
+            if let Some(topic) = broker.partitions.topic(self.name(broker))
+                && is_enabled
+                && self.can_use(&topic)
+            {
                 break topic;
             }
-            if let Err(error) = self.create(broker, name).boxed().await {
-                retries.back_off(error).await?;
+            match self.prepare(broker).boxed().await {
+                Ok(topic) => break topic,
+                Err(error) => retries.back_off(error).await?,
             }
         };
-        let needs_compaction = !matches!(self, Self::Messages)
-            && (!topic.config.cleanup_policy.compact || topic.config.cleanup_policy.delete);
-        if !topic.config.has_key_index
-            || topic.config.has_jobs
-            || topic.partition_count() != 1
-            || needs_compaction
-        {
-            let compact = if matches!(self, Self::Messages) { "" } else { ", cleanup.policy=compact" };
-            let reason = format!(
-                "MQTT cannot use the topic '{name}' (mqtt.topic): it needs one partition{compact} and key.index.enable=true"
-            );
-            return Err(ServiceError::new(ErrorCode::InvalidConfig, reason));
-        }
+
         // A user or an earlier version may have created the topic without a policy of its own.
-        if matches!(self, Self::Messages)
+        if !self.is_compacted()
             && topic.config.cleanup_policy.compact
             && !topic.info.configs.contains_key(UNCOMPACTED.0)
         {
-            let values = vec![(UNCOMPACTED.0.into(), Some(UNCOMPACTED.1.into()))];
-            alter(&Caller::of(broker), TOPIC, name, values).boxed().await?;
+            alter(&Caller::of(broker), TOPIC, topic.name(), vec![value_of(UNCOMPACTED)]).boxed().await?;
         }
         Ok(topic)
     }
 
-    async fn create(self, broker: &Broker, name: &str) -> Result<(), ServiceError> {
-        feature_levels::raise(broker, (MQTT, 1)).await?;
-        let configs: &[_] = match self {
-            Self::Messages => &[
-                INDEXED,
-                LARGE,
-                UNCOMPACTED,
-                ("retention.ms", "86400000"),
-                ("segment.ms", "3600000"),
-                DEDUPLICATED,
-            ],
-            Self::Retained => &[INDEXED, LARGE, COMPACTED, SMALL_SEGMENTS, DEDUPLICATED],
-            Self::Sessions => &[INDEXED, LARGE, COMPACTED, SMALL_SEGMENTS],
-        };
-        let factor = topic_settings::default_factor(broker).max(topic_settings::internal_factor(broker));
-        topics::create_for_broker(broker, name, 1, factor, configs).await?;
-        Ok(())
+    fn can_use(self, topic: &Topic) -> bool {
+        let policy = &topic.config.cleanup_policy;
+        let has_right_policy = !self.is_compacted() || policy.compact && !policy.delete;
+        topic.config.has_key_index
+            && !topic.config.has_jobs
+            && topic.partition_count() == 1
+            && has_right_policy
     }
+
+    async fn prepare(self, broker: &Arc<Broker>) -> Result<Arc<Topic>, ServiceError> {
+        let name = self.name(broker);
+        let find = || broker.partitions.topic(name).ok_or(ErrorCode::UnknownTopicOrPartition);
+
+        feature_levels::raise(broker, (MQTT, 1)).await?;
+        if find().is_err() {
+            topics::create_for_broker(broker, name, 1, reserved::replication_factor(broker), self.settings())
+                .await?;
+        }
+
+        let topic = find()?;
+        if !self.can_use(&topic) && is_unused(broker, &topic).await? {
+            replicas::replicate(broker, &topic.info).await?;
+            alter(&Caller::of(broker), TOPIC, name, self.missing_settings(broker, &topic)).await?;
+        }
+
+        let topic = find()?;
+        if !self.can_use(&topic) {
+            let compact = if self.is_compacted() { ", cleanup.policy=compact" } else { "" };
+            let reason = format!(
+                "MQTT cannot use the topic '{name}': it needs one partition{compact} and key.index.enable=true. \
+                 Change mqtt.topic, or delete the topic, which is then created again with those settings"
+            );
+            return Err(ServiceError::new(ErrorCode::InvalidConfig, reason));
+        }
+        Ok(topic)
+    }
+
+    /// What a user has set stays, unless MQTT cannot work with it.
+    fn missing_settings(self, broker: &Broker, topic: &Topic) -> ConfigValues {
+        // A queue keeps finished records only briefly, but offline clients still need them.
+        let image = broker.node.metadata();
+        let has_queue_retention =
+            queue_topic::is_owned(&QueuePolicy::of(broker, &image, topic.name()), &topic.info);
+
+        let mut values = ConfigValues::new();
+        for setting in self.settings() {
+            let is_required =
+                [INDEXED, COMPACTED].contains(setting) || has_queue_retention && *setting == KEPT_FOR_A_DAY;
+            if is_required || !topic.info.configs.contains_key(setting.0) {
+                values.push(value_of(*setting));
+            }
+        }
+        if has_queue_retention {
+            values.push(("retention.bytes".into(), None));
+        }
+        values
+    }
+}
+
+fn value_of((name, value): Setting) -> (Str, Option<Str>) {
+    (name.into(), Some(value.into()))
+}
+
+/// Whether the topic can still get a key index, because it has never had a record.
+async fn is_unused(broker: &Arc<Broker>, topic: &Topic) -> Result<bool, ServiceError> {
+    if topic.partition_count() != 1 || topic.config.has_jobs || topic.require_unmirrored().is_err() {
+        return Ok(false);
+    }
+    Ok(end(broker, topic.id()).await? == 0)
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -30,7 +30,7 @@ use crate::{
         Call,
         routing::{RetryBackoff, RouteTarget},
     },
-    topics::api as topics,
+    topics::{api as topics, reserved},
 };
 
 /// A named queue: a topic and a share group of the same name, and a dead-letter topic `NAME.dead`.
@@ -60,10 +60,12 @@ pub async fn create(caller: &Caller, name: &str, mut spec: QueueSpec) -> Result<
     let access = AccessCheck::new(broker, context);
     access.describes(name)?;
     broker.node.confirmed_metadata().await?;
-    let existing = broker.partitions.topic(name);
-    if existing.is_none() && access.creates(name).is_ok() {
+    let is_new = broker.partitions.topic(name).is_none();
+    if is_new && access.creates(name).is_ok() {
         storage::forget_predecessor(broker, name).await?;
+        reserved::create_before_queue(broker, name).await?;
     }
+    let existing = broker.partitions.topic(name);
     let image = broker.node.metadata();
     let mut policy = QueuePolicy::of(broker, &image, name);
     let has_own = spec.settings.contains_key(DEAD_LETTERS)
@@ -143,7 +145,7 @@ pub async fn create(caller: &Caller, name: &str, mut spec: QueueSpec) -> Result<
     }
     named::reserve_group(broker, &topic).await?;
     Ok(CreatedQueue {
-        is_new: existing.is_none(),
+        is_new,
         has_jobs: topic.config.has_jobs,
         partitions: topic.partition_count(),
         dead_letters: spec

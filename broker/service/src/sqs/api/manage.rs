@@ -29,7 +29,7 @@ use crate::{
         routing::{RetryBackoff, RouteTarget},
     },
     sqs::{calls::Define, definition::ENTRY, policy},
-    topics::api as topics,
+    topics::{api as topics, reserved},
 };
 
 /// A message of 1 MiB, and the headers that it may get as a dead letter.
@@ -135,6 +135,9 @@ pub async fn create(
     Box::pin(set_author(caller, name, None, &mut definition)).await?;
     check(caller, name, None, &definition)?;
     let attributes = &definition.attributes;
+    if reserved::settings(broker, name).is_some() && AccessCheck::new(broker, context).creates(name).is_ok() {
+        reserved::create_before_queue(broker, name).await?;
+    }
     // Only a new topic can get the key index of a FIFO queue.
     if let Some(topic) =
         broker.partitions.topic(name).filter(|it| it.info.is_automatic() && attributes.fifo.is_none())

@@ -32,7 +32,7 @@ use crate::{
     feature_levels,
     items::{deadline_after, occurrences, single, split_denied, truncated, with_api},
     rpc::{kafka::on_controller, routing::RetryBackoff},
-    topics::{self, MAX_PARTITIONS},
+    topics::{self, MAX_PARTITIONS, reserved},
 };
 
 pub struct TopicSpec {
@@ -87,10 +87,14 @@ pub async fn create(caller: &Caller, mut topic: TopicSpec) -> Result<CreatedTopi
 pub async fn create_topics(
     broker: &Arc<Broker>,
     context: &Context,
-    topics: Vec<TopicSpec>,
+    mut topics: Vec<TopicSpec>,
     validate_only: bool,
     options: MutationOptions,
 ) -> Mutations<Str, CreatedTopic> {
+    for topic in &mut topics {
+        complete_reserved(broker, topic);
+    }
+
     let access = AccessCheck::new(broker, context);
     let authorize = |topic: &TopicSpec| {
         access.creates(&topic.name)?;
@@ -113,6 +117,27 @@ pub async fn create_topics(
     }
     results.extend(denied);
     Mutations { results, throttle_time_ms: access.mutation_throttle_ms() }
+}
+
+/// Where the request leaves a choice to the broker, a feature's topic gets what the feature needs.
+fn complete_reserved(broker: &Broker, topic: &mut TopicSpec) {
+    let Some(settings) = reserved::settings(broker, &topic.name) else { return };
+
+    if topic.assignments.is_empty() && topic.num_partitions == -1 {
+        topic.num_partitions = 1;
+    }
+    if topic.assignments.is_empty() && topic.replication_factor == -1 {
+        topic.replication_factor = reserved::replication_factor(broker);
+    }
+    if requested_partitions(broker, topic) != 1 {
+        return;
+    }
+
+    for (name, value) in settings {
+        if topic.configs.iter().all(|(given, _)| given.as_str() != *name) {
+            topic.configs.push((Str::from_static(name), Some(Str::from_static(value))));
+        }
+    }
 }
 
 async fn create_locally(
