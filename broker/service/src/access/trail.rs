@@ -13,6 +13,7 @@ mod store;
 
 use std::sync::Mutex;
 
+use alluvium_security::Principal;
 use replication::metadata::access::acl::{
     Operation::{Describe, DescribeConfigs},
     ResourceType,
@@ -26,6 +27,7 @@ use crate::{broker::Broker, clock::entropy, context::Context, lock};
 
 /// Longer names, values and messages are truncated.
 const MAX_TEXT_BYTES: usize = 512;
+const MAX_LISTED: usize = 5;
 /// The longest encoding of a character.
 const MAX_CHAR_BYTES: usize = 4;
 
@@ -40,6 +42,8 @@ struct Trail(Mutex<Store>);
 pub(crate) enum Actor<'a> {
     /// A request that a broker sends on its own behalf leaves no trace. Its sender knows the reason, and records it.
     Client(&'a Context),
+    /// The user of a call from another node, which does not pass on the client's address.
+    User(&'a Principal),
     /// The broker itself, with its reason, such as "the queue has expired".
     Broker(&'a str),
 }
@@ -60,6 +64,14 @@ impl<'a> Change<'a> {
         Self { action, resource, what: what.into(), topic: None, records: None, settings: Vec::new() }
     }
 
+    /// A queue that has its topic's name is authorized as that topic, and any other as a group.
+    pub(crate) fn of_queue(action: &'static str, group: &'a str, topic: &'a str, what: String) -> Self {
+        if group == topic {
+            return Self::new(action, (ResourceType::Topic, topic), what);
+        }
+        Self::new(action, (ResourceType::Group, group), what).in_topic(topic)
+    }
+
     /// For a change that names a topic besides its resource. A reader must be allowed to describe both.
     pub(crate) fn in_topic(self, topic: &'a str) -> Self {
         Self { topic: Some(topic), ..self }
@@ -77,11 +89,13 @@ impl<'a> Change<'a> {
 
 /// Records a change that has happened. Each call writes a log line, so sum up what can happen many times per second.
 pub(crate) fn record(broker: &Broker, actor: Actor<'_>, change: Change<'_>) {
-    let (client, reason) = match actor {
+    let (mut user, mut peer, mut reason) = (None, None, None);
+    match actor {
         Actor::Client(context) if context.is_broker_request => return,
-        Actor::Client(context) => (Some(context), None),
-        Actor::Broker(reason) => (None, Some(reason)),
-    };
+        Actor::Client(context) => (user, peer) = (Some(&context.principal), Some(context.peer)),
+        Actor::User(principal) => user = Some(principal),
+        Actor::Broker(why) => reason = Some(why),
+    }
 
     let (resource_type, resource) = change.resource;
     let settings = change.settings.iter().map(|setting| SettingChange {
@@ -93,7 +107,7 @@ pub(crate) fn record(broker: &Broker, actor: Actor<'_>, change: Change<'_>) {
         at_ms: broker.clock.now_ms(),
         node: broker.config.node_id,
         action: change.action.to_owned(),
-        user: client.map(|client| short(client.principal.name())),
+        user: user.map(|user| short(user.name())),
         reason: reason.map(short),
         resource_code: resource_type as i8,
         resource: short(resource),
@@ -105,8 +119,8 @@ pub(crate) fn record(broker: &Broker, actor: Actor<'_>, change: Change<'_>) {
 
     tracing::info!(
         target: "audit",
-        principal = client.map(|client| short(client.principal.as_str())),
-        peer = client.map(|client| tracing::field::display(client.peer)),
+        principal = user.map(|user| short(user.as_str())),
+        peer = peer.map(tracing::field::display),
         action = change.action,
         resource = format!("{}:{}", resource_type.name(), entry.resource),
         records = entry.records,
@@ -114,6 +128,15 @@ pub(crate) fn record(broker: &Broker, actor: Actor<'_>, change: Change<'_>) {
         "changed"
     );
     lock(&broker.state::<Trail>().0).add_own(entry);
+}
+
+/// The first few items, and the number of the others.
+pub(crate) fn listed(items: &[String]) -> String {
+    let (first, others) = items.split_at(items.len().min(MAX_LISTED));
+    match others.len() {
+        0 => first.join(", "),
+        more => format!("{} and {more} more", first.join(", ")),
+    }
 }
 
 /// The changes that this node has recorded.

@@ -3,6 +3,7 @@
 //! When an operation covers several resources, those that the client is not authorized for come last in the results.
 
 mod alter;
+mod audit;
 mod changes;
 mod defaults;
 mod describe;

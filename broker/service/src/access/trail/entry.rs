@@ -1,6 +1,8 @@
 //! A recorded change, and its description for people.
 
-use replication::metadata::access::acl::ResourceType;
+use std::collections::BTreeSet;
+
+use replication::metadata::{Configs, access::acl::ResourceType};
 use serde::{Deserialize, Serialize};
 
 /// Nodes exchange it with `postcard`, so its fields cannot change. It has no enum, so that a node can show the actions
@@ -62,6 +64,20 @@ impl Entry {
 }
 
 impl SettingChange {
+    /// The settings that differ, by name.
+    pub(crate) fn between(old: &Configs, new: &Configs) -> Vec<Self> {
+        let names: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
+
+        let mut changes = Vec::new();
+        for name in names {
+            let (old, new) = (old.get(name).cloned(), new.get(name).cloned());
+            if old != new {
+                changes.push(Self { name: name.clone(), old, new });
+            }
+        }
+        changes
+    }
+
     fn describe(&self) -> String {
         let shown = |value: &Option<String>| match value {
             Some(value) => format!("'{value}'"),

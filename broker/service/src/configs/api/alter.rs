@@ -14,9 +14,9 @@ use replication::metadata::{
 };
 
 use super::{
-    ConfigChange, ConfigResource, GROUP, ResourceKind, TOPIC,
+    ConfigChange, ConfigResource, GROUP, ResourceKind, TOPIC, audit,
     changes::{DELETE, SET, apply, check_keys},
-    overrides::{self, Find},
+    overrides::Find,
     remote,
 };
 use crate::{
@@ -194,7 +194,7 @@ async fn alter_locally(
                 let mut next = base(current);
                 changes.iter().try_for_each(|change| apply(&mut next, change, find)).map(|()| next)
             };
-            overrides::update(broker, resource.kind, &resource.name, validate_only, editor, apply_all).await
+            audit::update(broker, context, resource, validate_only, editor, apply_all).await
         };
         results.push((resource.clone(), result.await));
     }

@@ -13,7 +13,10 @@ use replication::metadata::features::RETENTION;
 use tokio::time::Instant;
 
 use crate::{
-    access::{AccessCheck, authorize_topics},
+    access::{
+        AccessCheck, authorize_topics,
+        trail::{self, Actor, Change},
+    },
     broker::Broker,
     caller::{Caller, only},
     configs::protection::{self, confirm_unprotected},
@@ -52,7 +55,7 @@ pub async fn delete_records(
             if !is_confirmed {
                 return (index, Err(ErrorCode::RequestTimedOut));
             }
-            (index, delete(broker, topic, index, offset, deadline).await)
+            (index, delete(broker, context, topic, index, offset, deadline).await)
         });
         (name, join_all(partitions).await)
     });
@@ -76,6 +79,7 @@ pub async fn delete_records(
 /// Advances one partition's log start offset and returns the new value.
 async fn delete(
     broker: &Broker,
+    context: &Context,
     topic: Option<&Topic>,
     index: i32,
     offset: i64,
@@ -92,14 +96,20 @@ async fn delete(
     {
         return Err(ErrorCode::PolicyViolation);
     }
-    let offset = match offset {
-        HIGH_WATERMARK => partition.offsets().map_err(|error| error.code())?.high_watermark,
-        offset => offset,
-    };
-    match tokio::time::timeout_at(deadline, partition.trim(offset)).await {
+
+    let before = partition.offsets().map_err(|error| error.code())?;
+    let offset = if offset == HIGH_WATERMARK { before.high_watermark } else { offset };
+    let result = match tokio::time::timeout_at(deadline, partition.trim(offset)).await {
         Ok(trimmed) => trimmed.map_err(|error| error.code()),
         Err(_) => Err(ErrorCode::RequestTimedOut),
+    };
+
+    if result.is_ok() && offset > before.log_start {
+        let what = format!("deleted the records of {}-{index} before offset {offset}", topic.name());
+        let change = Change::new("records_deleted", (ResourceType::Topic, topic.name()), what);
+        trail::record(broker, Actor::Client(context), change.records(offset.abs_diff(before.log_start)));
     }
+    result
 }
 
 /// Deletes the records before `offsets` at each partition's leader. Stops at the first partition that fails.
