@@ -6,12 +6,18 @@ use alluvium_protocol::{ErrorCode, Str};
 use futures_util::{StreamExt, stream};
 use replication::{
     Loss, NotElected, NotMoved, UncleanElection,
-    metadata::{TopicInfo, access::acl::Operation},
+    metadata::{
+        TopicInfo,
+        access::acl::{Operation, ResourceType},
+    },
 };
 
 use super::{ByTopic, remote};
 use crate::{
-    access::{AccessCheck, CLUSTER},
+    access::{
+        AccessCheck, CLUSTER,
+        trail::{self, Actor, Change},
+    },
     broker::Broker,
     context::Context,
     error::ServiceError,
@@ -47,6 +53,42 @@ pub async fn elect_leaders(
 ) -> Result<ByTopic<(i32, ElectionResult)>, ErrorCode> {
     AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
     let kind = election_type.ok_or(ErrorCode::InvalidRequest)?;
+    let results = elect(broker, context, kind, topics, timeout).await?;
+
+    // The controller does not learn who asked for a forwarded election.
+    if matches!(kind, ElectionType::Unclean { is_preview: false, .. }) {
+        for (topic, partitions) in &results {
+            record_unclean(broker, context, topic, partitions);
+        }
+    }
+    Ok(results)
+}
+
+fn record_unclean(broker: &Broker, context: &Context, topic: &str, partitions: &[(i32, ElectionResult)]) {
+    let mut elected = Vec::new();
+    for (index, result) in partitions {
+        if let Ok(Some(UncleanElection { node, end_offset, loss, .. })) = result {
+            let loss = loss_name(*loss);
+            elected.push(format!(
+                "partition {index} continues on broker {node} at offset {end_offset} (loss: {loss})"
+            ));
+        }
+    }
+
+    if !elected.is_empty() {
+        let what = format!("held an unclean election in topic '{topic}': {}", trail::listed(&elected));
+        let change = Change::new("unclean_election", (ResourceType::Topic, topic), what);
+        trail::record(broker, Actor::Client(context), change);
+    }
+}
+
+async fn elect(
+    broker: &Broker,
+    context: &Context,
+    kind: ElectionType,
+    topics: Option<ByTopic<i32>>,
+    timeout: Duration,
+) -> Result<ByTopic<(i32, ElectionResult)>, ErrorCode> {
     if let ElectionType::Unclean { is_preview, ignores_bucket } = kind
         && !context.is_forwarded
         && broker.node.controller_guard().await.is_none()

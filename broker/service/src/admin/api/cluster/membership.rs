@@ -3,12 +3,15 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use alluvium_protocol::ErrorCode;
-use replication::metadata::access::acl::Operation;
+use replication::{cluster::placement::NodeState, metadata::access::acl::Operation};
 use uuid::Uuid;
 
 use super::remote;
 use crate::{
-    access::{AccessCheck, CLUSTER},
+    access::{
+        AccessCheck, CLUSTER,
+        trail::{self, Actor, Change},
+    },
     broker::{Broker, Endpoint},
     configs::api::set_node_state,
     context::Context,
@@ -49,13 +52,21 @@ pub async fn unregister_broker(
 ) -> Result<Result<(), ServiceError>, ErrorCode> {
     AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
     let local = async {
-        let is_registered = broker.node.metadata().brokers.contains_key(&node);
-        Ok(match is_registered {
-            true => set_node_state(broker, node, "leaves").await,
-            false => {
-                Err(ServiceError::new(ErrorCode::BrokerIdNotRegistered, format!("there is no broker {node}")))
-            }
-        })
+        let image = broker.node.metadata();
+        if !image.brokers.contains_key(&node) {
+            return Ok(Err(ServiceError::new(
+                ErrorCode::BrokerIdNotRegistered,
+                format!("there is no broker {node}"),
+            )));
+        }
+
+        let result = set_node_state(broker, node, "leaves").await;
+        if result.is_ok() && image.node_state(node) != NodeState::Leaves {
+            let change =
+                Change::new("broker_state_changed", CLUSTER, format!("began to decommission broker {node}"));
+            trail::record(broker, Actor::Client(context), change);
+        }
+        Ok(result)
     };
     remote::unregister_broker(broker, context, node, local).await
 }

@@ -3,12 +3,18 @@
 use alluvium_protocol::{ErrorCode, Str};
 use replication::{
     cluster::placement::{Move, Pinning},
-    metadata::{MetadataError, TopicInfo, access::acl::Operation},
+    metadata::{
+        MetadataError, TopicInfo,
+        access::acl::{Operation, ResourceType},
+    },
 };
 
 use super::{ByTopic, remote};
 use crate::{
-    access::{AccessCheck, CLUSTER},
+    access::{
+        AccessCheck, CLUSTER,
+        trail::{self, Actor, Change},
+    },
     broker::Broker,
     configs::topic_settings::replicas,
     context::Context,
@@ -40,7 +46,7 @@ pub async fn alter_reassignments(
     allow_replication_factor_change: bool,
 ) -> Result<ByTopic<ReassignmentResult>, ErrorCode> {
     AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
-    let local = async { Ok(commit(broker, topics, pinning, allow_replication_factor_change).await) };
+    let local = async { Ok(commit(broker, context, topics, pinning, allow_replication_factor_change).await) };
     remote::alter_reassignments(broker, context, topics, pinning, allow_replication_factor_change, local)
         .await
 }
@@ -65,6 +71,7 @@ pub fn list_reassignments(
 
 async fn commit(
     broker: &Broker,
+    context: &Context,
     topics: &ByTopic<Reassignment>,
     pinning: Pinning,
     allow_replication_factor_change: bool,
@@ -91,7 +98,39 @@ async fn commit(
     for ((_, result), committed) in planned.zip(committed) {
         *result = committed.map_err(ServiceError::from);
     }
+
+    for ((name, requested), (_, results)) in topics.iter().zip(&results) {
+        if let Some(topic) = image.topics.get(name.as_str()) {
+            record(broker, context, topic, requested, results);
+        }
+    }
     results
+}
+
+/// Adds one change to the audit trail for all partitions of a topic. `topic` has the earlier assignment.
+fn record(
+    broker: &Broker,
+    context: &Context,
+    topic: &TopicInfo,
+    requested: &[Reassignment],
+    results: &[ReassignmentResult],
+) {
+    let mut moves = Vec::new();
+    for (Reassignment { partition, replicas }, (_, result)) in requested.iter().zip(results) {
+        let earlier = usize::try_from(*partition).ok().and_then(|index| topic.partitions.get(index));
+        let (Ok(()), Some(earlier)) = (result, earlier) else { continue };
+        match replicas {
+            Some(replicas) if replicas == earlier && !topic.is_moving(*partition) => {}
+            Some(replicas) => moves.push(format!("{partition} from {earlier:?} to {replicas:?}")),
+            None => moves.push(format!("{partition} back, by cancelling its move")),
+        }
+    }
+
+    if !moves.is_empty() {
+        let what = format!("reassigned partitions of topic '{}': {}", topic.name, trail::listed(&moves));
+        let change = Change::new("partitions_reassigned", (ResourceType::Topic, &topic.name), what);
+        trail::record(broker, Actor::Client(context), change);
+    }
 }
 
 fn ongoing(topic: &TopicInfo, indexes: Option<&[i32]>) -> Option<(Str, Vec<OngoingReassignment>)> {
