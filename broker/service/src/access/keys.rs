@@ -12,7 +12,12 @@ use replication::metadata::{
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use super::{AccessCheck, CLUSTER, audit, authorization::ConnectionUser, listener::Authenticator};
+use super::{
+    AccessCheck, CLUSTER, audit,
+    authorization::ConnectionUser,
+    listener::Authenticator,
+    trail::{self, Actor, Change},
+};
 use crate::{
     broker::Broker,
     caller::Caller,
@@ -72,7 +77,22 @@ pub async fn set(
     if secret.is_some() {
         feature_levels::raise_for(&caller.broker, &caller.context, (SQS, 1)).await?;
     }
-    SetAccessKey { user, id, secret }.send_with_retries(&caller.broker, RouteTarget::Controller).await
+
+    // The controller also reports success for a key that does not exist.
+    let mut deletion = None;
+    if secret.is_none() {
+        caller.confirm_metadata().await?;
+        if caller.broker.node.metadata().access.keys.get(&*id).is_some_and(|key| *key.user == *user) {
+            let what = format!("deleted the access key {id} of user '{user}'");
+            deletion = Some(Change::new("access_key_deleted", CLUSTER, what));
+        }
+    }
+
+    SetAccessKey { user, id, secret }.send_with_retries(&caller.broker, RouteTarget::Controller).await?;
+    if let Some(change) = deletion {
+        trail::record(&caller.broker, Actor::Client(&caller.context), change);
+    }
+    Ok(())
 }
 
 /// Asks the controller to store an access key of a user, or to delete it if there is no secret.

@@ -1,6 +1,6 @@
 //! Lists, creates and deletes ACLs (KIP-140, KIP-290).
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use alluvium_protocol::{ErrorCode, Str};
 use alluvium_security::authorizer;
@@ -11,7 +11,10 @@ use replication::metadata::access::{
 
 use super::remote;
 use crate::{
-    access::{AccessCheck, audit},
+    access::{
+        AccessCheck, CLUSTER, audit,
+        trail::{self, Actor, Change},
+    },
     broker::Broker,
     context::Context,
     error::ServiceError,
@@ -41,8 +44,21 @@ pub async fn create_acls(
         audit::change_requested(context, "create an ACL", acl);
     }
     let local = async {
+        let earlier = Arc::clone(&broker.node.metadata().access);
         let changes = acls.iter().flatten().cloned().map(AccessChange::AclAdded).collect();
         let committed = broker.node.change_access(|_| (changes, ())).await.map_err(ServiceError::from);
+
+        if committed.is_ok() {
+            let mut denials: BTreeSet<&Acl> =
+                acls.iter().flatten().filter(|acl| acl.permission == Permission::Deny).collect();
+            for known in earlier.acls.iter() {
+                denials.remove(known);
+            }
+            for acl in denials {
+                let change = Change::new("deny_acl_created", CLUSTER, format!("created the ACL '{acl}'"));
+                trail::record(broker, Actor::Client(context), change);
+            }
+        }
         Ok(acls.into_iter().map(|acl| acl.and(committed.clone())).collect())
     };
     remote::create_acls(broker, context, bindings, local).await
@@ -65,6 +81,11 @@ pub async fn delete_acls(
             found.map(|acl| (AccessChange::AclRemoved(acl.clone()), acl.clone())).unzip()
         });
         let removed: Result<Vec<Acl>, _> = removed.await.map_err(ServiceError::from);
+        for acl in removed.iter().flatten() {
+            let change = Change::new("acl_deleted", CLUSTER, format!("deleted the ACL '{acl}'"));
+            trail::record(broker, Actor::Client(context), change);
+        }
+
         let results = filters.iter().map(|filter| {
             filter.validate()?;
             let removed = removed.as_ref().map_err(ServiceError::clone)?;

@@ -1,6 +1,9 @@
 //! The SCRAM credentials of users (KIP-554).
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use alluvium_protocol::{ErrorCode, Str};
 use alluvium_security::{
@@ -8,11 +11,14 @@ use alluvium_security::{
     sasl::{scram, scram::ITERATIONS},
 };
 use bytes::Bytes;
-use replication::metadata::access::{AccessChange, Credential, Scram, Secret, acl::Operation};
+use replication::metadata::access::{Access, AccessChange, Credential, Scram, Secret, acl::Operation};
 
 use super::remote;
 use crate::{
-    access::{AccessCheck, CLUSTER, audit},
+    access::{
+        AccessCheck, CLUSTER, audit,
+        trail::{self, Actor, Change},
+    },
     broker::Broker,
     clock::entropy,
     context::Context,
@@ -75,8 +81,45 @@ pub async fn alter_credentials(
     AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
     deletions.iter().for_each(|it| audit::change_requested(context, "delete a password", &it.name));
     upsertions.iter().for_each(|it| audit::change_requested(context, "set a password", &it.name));
-    let local = async { Ok(commit(broker, by_user(deletions, upsertions)).await) };
+    let local = async {
+        let earlier = Arc::clone(&broker.node.metadata().access);
+        let results = commit(broker, by_user(deletions, upsertions)).await;
+        record(broker, context, &earlier, deletions, upsertions, &results);
+        Ok(results)
+    };
     remote::alter_credentials(broker, context, deletions, upsertions, local).await
+}
+
+/// Adds the changes that can lock a user out to the audit trail.
+fn record(
+    broker: &Broker,
+    context: &Context,
+    earlier: &Access,
+    deletions: &[CredentialDeletion],
+    upsertions: &[CredentialUpsertion],
+    results: &UserResults<()>,
+) {
+    let changed: BTreeSet<&Str> =
+        results.iter().filter(|(_, result)| result.is_ok()).map(|(user, _)| user).collect();
+
+    for CredentialDeletion { name, .. } in
+        deletions.iter().filter(|deletion| changed.contains(&deletion.name))
+    {
+        let change = if earlier.credentials(&Arc::from(&**name)).count() > 1 {
+            Change::new("password_deleted", CLUSTER, format!("deleted one of the passwords of user '{name}'"))
+        } else {
+            Change::new("user_deleted", CLUSTER, format!("deleted user '{name}'"))
+        };
+        trail::record(broker, Actor::Client(context), change);
+    }
+
+    for CredentialUpsertion { name, mechanism, .. } in upsertions {
+        let Some(scram) = Scram::from_number(*mechanism) else { continue };
+        if changed.contains(name) && earlier.users.contains_key(&(Arc::from(&**name), scram)) {
+            let what = format!("changed the {} password of user '{name}'", scram.name());
+            trail::record(broker, Actor::Client(context), Change::new("password_changed", CLUSTER, what));
+        }
+    }
 }
 
 /// The requested credential for one mechanism. `None` deletes the credential.
