@@ -234,6 +234,7 @@ pub struct Transactions {
     deadlines: Deadlines<Arc<str>>,
     live_bytes: usize,
     expiry_delay_ms: i64,
+    timed_out: Vec<Arc<str>>,
 }
 
 impl Transactions {
@@ -249,6 +250,7 @@ impl Transactions {
             deadlines: Deadlines::default(),
             live_bytes: 0,
             expiry_delay_ms: 0,
+            timed_out: Vec::new(),
         }
     }
 
@@ -304,6 +306,19 @@ impl Transactions {
         self.expiry_delay_ms = ms;
     }
 
+    pub fn is_ongoing(&self, id: &str) -> bool {
+        self.ids.get(id).is_some_and(|transaction| transaction.state == TransactionState::Ongoing)
+    }
+
+    pub fn has_timed_out(&self) -> bool {
+        !self.timed_out.is_empty()
+    }
+
+    /// The transactional IDs whose transaction has timed out since the last call.
+    pub fn take_timed_out(&mut self) -> Vec<Arc<str>> {
+        std::mem::take(&mut self.timed_out)
+    }
+
     /// Aborts timed-out transactions and removes expired transactional IDs. `Request::Decided` then lists the aborted
     /// transactions.
     pub fn tick(&mut self, now_ms: i64) -> Outcome<Response> {
@@ -316,6 +331,7 @@ impl Transactions {
             match transaction.state {
                 TransactionState::Ongoing => {
                     self.store(&id, transaction.fenced(true, now_ms), &mut outcome);
+                    self.timed_out.push(id);
                 }
                 _ if left_ms > 0 => self.deadlines.set(id, now_ms + left_ms.min(EXPIRY_RECHECK_MS)),
                 _ => {

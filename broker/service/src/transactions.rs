@@ -31,12 +31,13 @@ use consumer_groups::{
 };
 use futures_util::future::try_join_all;
 use log_store::coverage;
-use replication::metadata::TopicInfo;
+use replication::metadata::{TopicInfo, access::acl::ResourceType};
 use tokio::task::JoinHandle;
 pub use verification::VerificationMode;
 pub(crate) use verification::{add, verify_or_add, verify_or_add_locally};
 
 use crate::{
+    access::trail::{self, Actor, Change},
     broker::Broker,
     context::Context,
     coordinators::{Coordinators, Host, Rejection, StateMachine, kinds::CoordinatorKind},
@@ -132,6 +133,16 @@ impl Transactions {
             )
         };
         Ok(host.submit_linearizable(request, is_retriable).await?)
+    }
+
+    /// Whether this node coordinates an open transaction with this ID.
+    pub(crate) async fn is_ongoing(&self, broker: &Broker, id: &str) -> bool {
+        let Ok(host) = self.coordinators.of(broker, id) else { return false };
+        host.wait_until_loaded(LOAD_TIMEOUT).await;
+
+        let mut is_ongoing = false;
+        host.read(|machine| is_ongoing = machine.is_ongoing(id));
+        is_ongoing
     }
 
     /// Checks the coordinator memory limit before initializing a producer with this transactional ID.
@@ -280,6 +291,8 @@ pub(crate) async fn watch(broker: Weak<Broker>) {
         let Some(broker) = broker.upgrade() else { return };
         waiting.retain(|(_, task)| !task.is_finished());
         for host in broker.state::<Transactions>().coordinators.all(&broker) {
+            record_timeouts(&broker, &host);
+
             let mut has_decided = false;
             host.read(|machine| has_decided = machine.has_decided());
             if !has_decided || waiting.iter().any(|(queried, _)| queried.as_ptr() == Arc::as_ptr(&host)) {
@@ -298,6 +311,25 @@ pub(crate) async fn watch(broker: Weak<Broker>) {
             });
             waiting.push((Arc::downgrade(&host), task));
         }
+    }
+}
+
+fn record_timeouts(broker: &Broker, host: &Host<Machine>) {
+    let mut has_timed_out = false;
+    host.read(|machine| has_timed_out = machine.has_timed_out());
+    if !has_timed_out {
+        return;
+    }
+
+    let mut ids = Vec::new();
+    host.change(|machine, _| {
+        ids = machine.take_timed_out();
+        Outcome::default()
+    });
+    for id in ids {
+        let what = format!("aborted the transaction of '{id}'");
+        let change = Change::new("transaction_aborted", (ResourceType::TransactionalId, &id), what);
+        trail::record(broker, Actor::Broker("it has timed out (transaction.timeout.ms)"), change);
     }
 }
 

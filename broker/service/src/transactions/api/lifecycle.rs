@@ -6,11 +6,14 @@ use alluvium_protocol::ErrorCode;
 use consumer_groups::transactions::{Producer, Request, Response, TransactionError};
 use replication::metadata::access::acl::{
     Operation::{Alter, ClusterAction, IdempotentWrite, Write},
-    ResourceType::TransactionalId,
+    ResourceType::{Topic, TransactionalId},
 };
 
 use crate::{
-    access::{AccessCheck, CLUSTER},
+    access::{
+        AccessCheck, CLUSTER,
+        trail::{self, Actor, Change},
+    },
     broker::Broker,
     context::Context,
     error::HasErrorCode,
@@ -44,6 +47,8 @@ pub async fn init_producer(
     let Some(id) = transactional_id else { return Ok((next_producer_id(broker).await?, 0)) };
     broker.state::<Transactions>().admit(broker, context, id).map_err(|error| error.code())?;
     let new_id = next_producer_id(broker).await?;
+    // A producer that bumps its own epoch gives up its own transaction.
+    let fences = current.is_none() && broker.state::<Transactions>().is_ongoing(broker, id).await;
     let begin = Request::Begin { id: Arc::from(id), timeout_ms, producer: current, new_id };
     let begun = match broker.state::<Transactions>().submit(broker, id, begin).await {
         Ok(Response::Begin(begun)) => begun,
@@ -51,6 +56,11 @@ pub async fn init_producer(
         Err(error) => Err(error),
     };
     if begun == Err(TransactionError::Ending) {
+        if fences {
+            let what = format!("aborted the transaction of '{id}' by fencing its producer");
+            let change = Change::new("transaction_aborted", (TransactionalId, id), what);
+            trail::record(broker, Actor::Client(context), change);
+        }
         broker.state::<Transactions>().complete_pending(broker, id).await;
     }
     begun.map_err(|error| error.code())
@@ -100,7 +110,18 @@ pub async fn write_markers(
     let sender = if context.is_broker_request { Sender::Coordinator } else { Sender::Operator };
     let mut results = Vec::new();
     for (end, partitions) in markers {
-        results.push(write_locally(broker, sender, end, partitions).await);
+        let written = write_locally(broker, sender, end, partitions).await;
+        for (topic, index, code) in &written {
+            if *code == ErrorCode::None && !context.is_broker_request {
+                let what = format!(
+                    "ended the hanging transaction of producer {} in {topic}-{index}",
+                    end.producer.0
+                );
+                let change = Change::new("hanging_transaction_ended", (Topic, topic), what);
+                trail::record(broker, Actor::Client(context), change);
+            }
+        }
+        results.push(written);
     }
     Ok(results)
 }
