@@ -30,7 +30,10 @@ pub use super::{
     view::{Mirror, MirroredTopic, View},
 };
 use crate::{
-    access::{AccessCheck, CLUSTER, audit},
+    access::{
+        AccessCheck, CLUSTER, audit,
+        trail::{self, Actor},
+    },
     caller::Caller,
     error::ServiceError,
     feature_levels,
@@ -122,7 +125,11 @@ pub async fn set_paused(caller: &Caller, name: &str, is_paused: bool) -> Result<
 
 /// Deletes a mirror whose topics are all stopped. The topics stay.
 pub async fn delete(caller: &Caller, name: &str) -> Result<(), ServiceError> {
-    change(caller, name, "delete a mirror", Change::Delete).await.map(drop)
+    change(caller, name, "delete a mirror", Change::Delete).await?;
+
+    let change = trail::Change::new("mirror_deleted", CLUSTER, format!("deleted mirror '{name}'"));
+    trail::record(&caller.broker, Actor::Client(&caller.context), change);
+    Ok(())
 }
 
 /// Starts to promote some topics, or all if `topics` is empty, and returns the names of those that are not stopped yet.
@@ -173,7 +180,14 @@ pub async fn fail_over(
     name: &str,
     topics: Vec<String>,
 ) -> Result<Vec<String>, ServiceError> {
-    change(caller, name, "fail a mirror over", Change::FailOver { topics }).await
+    let stopping = change(caller, name, "fail a mirror over", Change::FailOver { topics }).await?;
+
+    for topic in &stopping {
+        let what = format!("failed over topic '{topic}' of mirror '{name}'");
+        let change = trail::Change::new("mirror_failed_over", CLUSTER, what).in_topic(topic);
+        trail::record(&caller.broker, Actor::Client(&caller.context), change);
+    }
+    Ok(stopping)
 }
 
 /// Compares records with the source for a few seconds. `rest` is `None` at first, and then the last result's `next` and `end`.
