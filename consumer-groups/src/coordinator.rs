@@ -181,6 +181,8 @@ pub struct Coordinator {
     pending: Pending,
     live_bytes: usize,
     expiry_delay_ms: i64,
+    /// The number of offsets of each group that have expired since `take_expired`.
+    expired: BTreeMap<Arc<str>, usize>,
     /// Counts the offsets visited, so that tests can check the cost of an operation.
     #[cfg(test)]
     pub(crate) offsets_visited: std::cell::Cell<usize>,
@@ -199,6 +201,7 @@ impl Coordinator {
             pending: Pending::default(),
             live_bytes: 0,
             expiry_delay_ms: 0,
+            expired: BTreeMap::new(),
             #[cfg(test)]
             offsets_visited: Default::default(),
         }
@@ -485,6 +488,19 @@ impl Coordinator {
     fn pending_of(&self, is_wanted: impl Fn(Uuid) -> bool) -> Vec<OffsetKey> {
         let all = self.pending.all().into_iter().filter(|(_, _, committed)| is_wanted(committed.topic_id));
         all.map(|(_, offset_key, _)| offset_key.clone()).collect()
+    }
+
+    pub fn committed_offset(&self, group_id: &str, topic: &str, partition: i32) -> Option<i64> {
+        Some(self.groups.get(group_id)?.offsets.get(topic)?.get(&partition)?.offset)
+    }
+
+    pub fn has_expired(&self) -> bool {
+        !self.expired.is_empty()
+    }
+
+    /// The number of offsets of each group that have expired since the last call.
+    pub fn take_expired(&mut self) -> BTreeMap<Arc<str>, usize> {
+        std::mem::take(&mut self.expired)
     }
 
     /// All stored offsets, by group, topic and partition.
@@ -791,6 +807,7 @@ impl Coordinator {
         }
         for (group_id, topic, partition) in expired {
             self.remove_offset(&group_id, &topic, partition, outcome);
+            *self.expired.entry(group_id).or_default() += 1;
         }
         for group_id in unused {
             self.remove_group(&group_id, outcome);

@@ -283,7 +283,7 @@ async fn seek_group(user: User, Path(group): Path<String>, Sent(seek): Sent<Seek
     if kind == Some(Kind::Share) {
         queues::routed::alter_share_offsets(&user, &group, &seek.topic, &positions).await?;
     } else {
-        routed::commit(&user, &group, None, &seek.topic, without_metadata(&positions)).await?;
+        routed::seek(&user, &group, &seek.topic, without_metadata(&positions)).await?;
     }
     describe_group(user, Path(group)).await
 }

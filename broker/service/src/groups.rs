@@ -5,6 +5,7 @@
 //! that needs them: removing the offsets of deleted topics, and rejecting commits that race with a topic deletion.
 
 pub mod api;
+pub(crate) mod audit;
 pub(crate) mod lag;
 pub(crate) mod restore;
 
@@ -53,6 +54,7 @@ const WAL_BATCH_OVERHEAD: u64 = 8 << 10;
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(Groups::new(&broker.config, &broker.node));
     broker.extend::<dyn CoordinatorKind>(&GroupCoordinators);
+    broker.add_task("expired offsets", audit::record_expired);
     if broker.config.peers.is_some() {
         broker.add_task("offsets of deleted topics", forget_deleted_topics);
     }

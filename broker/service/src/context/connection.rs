@@ -4,7 +4,7 @@ use std::{
     net::SocketAddr,
     sync::{
         Arc, Mutex, OnceLock,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
 };
 
@@ -74,6 +74,17 @@ impl Connection {
         }
     }
 
+    /// Administrative tools describe groups, and consumers do not.
+    pub(crate) fn note_described_groups(&self) {
+        if let Some(state) = &self.0 {
+            state.has_described_groups.store(true, Relaxed);
+        }
+    }
+
+    pub(crate) fn has_described_groups(&self) -> bool {
+        self.0.as_ref().is_some_and(|state| state.has_described_groups.load(Relaxed))
+    }
+
     /// Whether an operator has closed the connection.
     pub fn is_closed(&self) -> bool {
         self.0.as_ref().is_some_and(|it| it.is_closed())
@@ -117,6 +128,7 @@ pub(crate) struct State {
     pub(crate) details: Mutex<Details>,
     received: AtomicU64,
     sent: AtomicU64,
+    has_described_groups: AtomicBool,
     /// The byte counts at the last two ticks, the older first.
     samples: Mutex<[(Instant, [u64; 2]); 2]>,
     closed: SetOnce<()>,
@@ -142,6 +154,7 @@ impl State {
             details: Mutex::default(),
             received: AtomicU64::new(0),
             sent: AtomicU64::new(0),
+            has_described_groups: AtomicBool::new(false),
             samples: Mutex::new([(Instant::now(), [0; 2]); 2]),
             closed: SetOnce::new(),
             waker: OnceLock::new(),

@@ -21,11 +21,14 @@ use super::{
     code_of, has_offsets_topic,
 };
 use crate::{
-    access::{AccessCheck, authorize_each},
+    access::{
+        AccessCheck, authorize_each,
+        trail::{self, Actor, Change},
+    },
     broker::Broker,
     context::Context,
     error::HasErrorCode,
-    groups::Groups,
+    groups::{Groups, audit::PossibleReset},
     partitions::Lookup,
 };
 
@@ -80,7 +83,7 @@ pub(super) async fn commit_as_of(
             offset.topic_id = topic.id;
         }
     }
-    let request = Request::OffsetCommit(OffsetCommit {
+    let request = OffsetCommit {
         group_id: Arc::from(&*commit.group_id),
         member_id: Arc::from(&*commit.member_id),
         instance_id: commit.instance_id.as_deref().map(Arc::from),
@@ -88,9 +91,16 @@ pub(super) async fn commit_as_of(
         supports_group_not_found: commit.supports_group_not_found,
         retention_ms: commit.retention_ms,
         offsets,
-    });
+    };
+    let reset = PossibleReset::of(broker, context, &request).await;
+    let request = Request::OffsetCommit(request);
     match broker.state::<Groups>().admit_and_submit(broker, context, &commit.group_id, request).await {
-        Ok(Response::OffsetCommit(Ok(results))) => complete(&mut errors, results.iter().map(code_of)),
+        Ok(Response::OffsetCommit(Ok(results))) => {
+            if let Some(reset) = reset {
+                reset.record(broker, context, &results);
+            }
+            complete(&mut errors, results.iter().map(code_of));
+        }
         Ok(Response::OffsetCommit(Err(error))) | Err(error) => {
             complete(&mut errors, std::iter::repeat(error.code()))
         }
@@ -114,6 +124,7 @@ pub async fn delete_offsets(
     match broker.state::<Groups>().submit(broker, group_id, request).await {
         Ok(Response::OffsetDelete(Ok(results))) => {
             complete(&mut errors, results.iter().map(code_of));
+            record_deletions(broker, context, group_id, &errors);
             Ok(errors)
         }
         Err(GroupError::NotCoordinator) if !has_offsets_topic(broker) => {
@@ -121,6 +132,23 @@ pub async fn delete_offsets(
         }
         Ok(Response::OffsetDelete(Err(error))) | Err(error) => Err(Failed(error)),
         Ok(other) => unreachable!("unexpected response to OffsetDelete: {other:?}"),
+    }
+}
+
+fn record_deletions(broker: &Broker, context: &Context, group_id: &str, errors: &PartitionErrors) {
+    for (topic, partitions) in errors {
+        let deleted = partitions.iter().filter(|(_, code)| *code == ErrorCode::None);
+        let deleted: Vec<String> = deleted.map(|(index, _)| index.to_string()).collect();
+        if deleted.is_empty() {
+            continue;
+        }
+
+        let what = format!(
+            "deleted the offsets of group '{group_id}' in topic '{topic}', partitions {}",
+            trail::listed(&deleted)
+        );
+        let change = Change::new("offsets_deleted", (Group, group_id), what).in_topic(topic);
+        trail::record(broker, Actor::Client(context), change);
     }
 }
 

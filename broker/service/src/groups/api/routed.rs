@@ -14,7 +14,11 @@ use crate::{
     access::AccessCheck,
     caller::{Caller, END, only},
     error::ServiceError,
-    groups::{GroupUser, coordinator_of},
+    groups::{
+        GroupUser,
+        audit::{OffsetMove, record_moves},
+        coordinator_of,
+    },
     items::truncated,
     read::api::leader_offsets,
     rpc::routing::RetryBackoff,
@@ -250,6 +254,20 @@ pub async fn commit(
         partitions.into_iter().try_for_each(|(_, code)| check(code))
     };
     on_coordinator(caller, group, "OffsetCommit", local, |node| remote::commit(caller, node, &commit)).await
+}
+
+/// Like [`commit`] for a group without members, and records the reset in the audit trail.
+pub async fn seek(caller: &Caller, group: &str, topic: &str, commits: Commits) -> Result<(), ServiceError> {
+    let earlier = committed(caller, group).await?.remove(topic).unwrap_or_default();
+    let mut moves = Vec::new();
+    for (&partition, &(to, _)) in &commits {
+        let from = earlier.get(&partition).map(|(offset, _)| *offset);
+        moves.push(OffsetMove { partition, from, to });
+    }
+
+    commit(caller, group, None, topic, commits).await?;
+    record_moves(&caller.broker, &caller.context, "offsets_reset", group, topic, &moves);
+    Ok(())
 }
 
 pub(crate) async fn on_coordinator<T, L, R>(

@@ -18,7 +18,10 @@ use uuid::Uuid;
 
 use super::{SharePartition, ShareTopic};
 use crate::{
-    access::{AccessCheck, authorize_each},
+    access::{
+        AccessCheck, authorize_each,
+        trail::{self, Actor, Change},
+    },
     broker::Broker,
     caller::Caller,
     configs::{
@@ -29,7 +32,11 @@ use crate::{
     context::Context,
     error::ServiceError,
     feature_levels,
-    groups::{self, Groups, api::ByTopic},
+    groups::{
+        self, Groups,
+        api::ByTopic,
+        audit::{OffsetMove, record_moves},
+    },
     queues::{calls, offsets},
 };
 
@@ -166,6 +173,14 @@ pub async fn delete_share_offsets(
         Ok(())
     });
     let result = deleted.await.map_err(ServiceError::from);
+    for (topic, _, forgotten) in &topics {
+        if result.is_ok() && forgotten.is_ok() {
+            let what = format!("deleted the progress of queue '{group_id}' in topic '{topic}'");
+            let change = Change::new("offsets_deleted", (Group, group_id), what).in_topic(topic);
+            trail::record(broker, Actor::Client(context), change);
+        }
+    }
+
     calls::notify_leaders(broker, group_id).await;
     topics.extend(
         denied.into_iter().map(|(name, code)| (name, Uuid::nil(), Err(ServiceError::code_only(code)))),
@@ -213,8 +228,16 @@ async fn reset(
     )?;
     let stored = broker.state::<Groups>().execute(broker, &group, |groups, now_ms, outcome| {
         groups.make(&group, Kind::Share, now_ms, outcome)?;
+        let progress = groups.ledger().progress_by_partition(&group);
         let ledger = groups.ledger_for(&group, true)?;
+        let mut moved = Vec::new();
         for ((topic, count), starts) in starts {
+            let moves = starts.iter().map(|(&partition, &to)| {
+                let from = progress.get(&(topic, partition)).map(|summary| summary.start);
+                OffsetMove { partition, from, to }
+            });
+            moved.push((topic, moves.collect::<Vec<_>>()));
+
             starts.iter().for_each(|(index, start)| {
                 ledger.reset(&group, (topic, *index), *start, &mut outcome.records)
             });
@@ -222,9 +245,13 @@ async fn reset(
                 ledger.begin(&group, topic, &starts, &mut outcome.records);
             }
         }
-        Ok(())
+        Ok(moved)
     });
-    stored.await?;
+    for (topic_id, moves) in stored.await? {
+        if let Some(topic) = broker.partitions.topic_by_id(topic_id) {
+            record_moves(broker, context, "offsets_reset", &group, topic.name(), &moves);
+        }
+    }
     calls::notify_leaders(broker, &group).await;
     Ok(())
 }
