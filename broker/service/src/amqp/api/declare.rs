@@ -12,6 +12,7 @@ use crate::{
     access::{
         author::{Author, Need},
         mutations,
+        trail::{self, Actor},
     },
     amqp::{
         arguments::QueueOptions,
@@ -290,7 +291,10 @@ impl Session {
         }
         let delete =
             Change::DeleteQueue { name: queue.name.clone(), topic_id: queue.storage.topic_id, if_unused };
-        self.change(delete).await.map(|()| depth.ready.records)
+        self.change(delete).await?;
+
+        self.record("queue_deleted", "deleted", &queue, depth.ready.records + depth.others);
+        Ok(depth.ready.records)
     }
 
     /// Drops the messages that no consumer holds, and returns their number.
@@ -298,6 +302,18 @@ impl Session {
         let (queue, broker) = (self.queue(name, Operation::Delete).await?, Caller::of(&self.caller.broker));
         let topic = &*queue.storage.topic;
         let mut ranges = queues::purge_ranges(&broker, topic, topic).await?;
-        Ok(queues::purge(&broker, (topic, topic), &mut ranges, None).await?)
+        let purged = queues::purge(&broker, (topic, topic), &mut ranges, None).await?;
+
+        if purged > 0 {
+            self.record("queue_purged", "purged", &queue, purged);
+        }
+        Ok(purged)
+    }
+
+    fn record(&self, action: &'static str, verb: &str, queue: &Queue, messages: u64) {
+        let topic = &queue.storage.topic;
+        let change =
+            trail::Change::of_queue(action, topic, topic, format!("{verb} AMQP queue {}", queue.name));
+        trail::record(&self.caller.broker, Actor::Client(&self.caller.context), change.records(messages));
     }
 }

@@ -12,6 +12,7 @@ use futures_util::future::{join_all, try_join_all};
 
 use super::Queue;
 use crate::{
+    access::trail::{self, Actor, Change},
     caller::Caller,
     configs::protection::confirm_unprotected,
     error::ServiceError,
@@ -109,7 +110,12 @@ pub async fn purge(caller: &Caller, queue: &Queue) -> Result<(), ServiceError> {
         PurgeMessages { partition: (queue.id(), index), end: range.end }
             .send_with_retries(&caller.broker, RouteTarget::Leader(&queue.topic.info, index))
     });
-    try_join_all(Vec::from_iter(calls)).await.map(drop)
+    try_join_all(Vec::from_iter(calls)).await?;
+
+    let name = queue.name();
+    let change = Change::of_queue("queue_purged", name, name, format!("purged SQS queue '{name}'"));
+    trail::record(&caller.broker, Actor::Client(&caller.context), change);
+    Ok(())
 }
 
 /// Fails rather than leave out a partition, because autoscalers would take that for an empty queue.
