@@ -22,7 +22,10 @@ use uuid::Uuid;
 
 use super::{code_of, has_offsets_topic};
 use crate::{
-    access::{AccessCheck, CLUSTER, authorize_each},
+    access::{
+        AccessCheck, CLUSTER, authorize_each,
+        trail::{self, Actor, Change},
+    },
     broker::Broker,
     configs::queue_policy,
     context::Context,
@@ -148,6 +151,14 @@ pub async fn delete(broker: &Arc<Broker>, context: &Context, group_ids: Vec<Str>
             true => ErrorCode::NonEmptyGroup,
             false => code_of(&delete_group(broker, &group_id).await),
         };
+        if code == ErrorCode::None {
+            let what = format!("deleted group '{group_id}' with its offsets");
+            trail::record(
+                broker,
+                Actor::Client(context),
+                Change::new("group_deleted", (Group, &group_id), what),
+            );
+        }
         results.push((group_id, code));
     }
     results.extend(denied);
@@ -172,6 +183,8 @@ async fn delete_group(broker: &Arc<Broker>, group_id: &str) -> Result<(), GroupE
 /// Returns the IDs of the groups that the caller may describe, and an error result for each other group. The allowed
 /// IDs are deduplicated, so that a small request cannot produce a huge response.
 fn authorize_describe<T>(access: &AccessCheck<'_>, group_ids: Vec<Str>) -> (Vec<Str>, Vec<Described<T>>) {
+    access.context.connection.note_described_groups();
+
     let (mut allowed, denied) = authorize_each(group_ids, |id| access.require(Describe, (Group, id)));
     let mut seen = HashSet::new();
     allowed.retain(|id| seen.insert(id.clone()));
