@@ -15,6 +15,7 @@ use uuid::Uuid;
 
 use super::{Queues, hosted::HostedQueue};
 use crate::{
+    access::trail::{self, Actor, Change},
     broker::Broker,
     error::ServiceError,
     lock,
@@ -97,10 +98,15 @@ struct Count {
 }
 
 impl Count {
-    fn log(&mut self, DropKey { group, topic, reason, .. }: &DropKey, interval: Duration) {
+    fn log(&mut self, broker: &Broker, DropKey { group, topic, reason, .. }: &DropKey, interval: Duration) {
         if self.logged < self.total && self.logged_at.is_none_or(|at| at.elapsed() >= interval) {
             let records = self.total - self.logged;
             tracing::warn!(group, topic = &**topic, records, "records were dropped: {}", reason.meaning());
+
+            let what = format!("dropped messages of queue '{group}'");
+            let change = Change::of_queue("messages_dropped", group, topic, what).records(records);
+            trail::record(broker, Actor::Broker(reason.meaning()), change);
+
             self.logged = self.total;
             self.logged_at = Some(Instant::now());
         }
@@ -139,7 +145,7 @@ fn add(broker: &Broker, key: &DropKey, records: u64) {
     let mut all = lock(&broker.state::<Queues>().drops.0);
     let count = all.entry(key.clone()).or_default();
     count.total += records;
-    count.log(key, LOG_INTERVAL);
+    count.log(broker, key, LOG_INTERVAL);
 }
 
 /// Logs the sums that are due, and forgets the counts of deleted topics.
@@ -147,7 +153,7 @@ pub(super) fn flush(broker: &Broker) {
     let image = broker.node.metadata();
     lock(&broker.state::<Queues>().drops.0).retain(|key, count| {
         let stays = image.topics_by_id.contains_key(&key.topic_id);
-        count.log(key, if stays { LOG_INTERVAL } else { Duration::ZERO });
+        count.log(broker, key, if stays { LOG_INTERVAL } else { Duration::ZERO });
         stays
     });
 }

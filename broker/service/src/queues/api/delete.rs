@@ -11,7 +11,10 @@ use replication::metadata::{
 };
 
 use crate::{
-    access::AccessCheck,
+    access::{
+        AccessCheck,
+        trail::{self, Actor, Change},
+    },
     broker::Broker,
     caller::Caller,
     configs::{
@@ -99,7 +102,9 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<Vec<String>, ServiceE
         Some(topic) => {
             DeleteGroup { group: name.to_owned(), topic_id: topic.id() }
                 .send_with_retries(broker, coordinator_of(name))
-                .await?
+                .await?;
+            let change = Change::of_queue("queue_deleted", name, name, format!("deleted queue '{name}'"));
+            trail::record(broker, Actor::Client(context), change);
         }
         None => routed::delete(caller, name).await?,
     }

@@ -12,7 +12,10 @@ use tokio::time::Instant;
 
 use super::sessionless::authorize;
 use crate::{
-    access::AccessCheck,
+    access::{
+        AccessCheck,
+        trail::{self, Actor, Change},
+    },
     caller::{Caller, END},
     configs::{
         api::{self as configs, GROUP, TOPIC},
@@ -215,18 +218,31 @@ pub async fn purge(
     confirm_unprotected(caller, topic.id()).await?;
     ranges.keys().try_for_each(|index| topic.check_partition(*index).map(drop))?;
     feature_levels::raise_for(&caller.broker, &caller.context, (JOBS, 1)).await?;
+
     let mut total = 0;
+    let mut result = Ok(());
     while let Some((index, range)) = ranges.pop_first() {
         let call = Purge { group: group.to_owned(), partition: (topic.id(), index), rest: Some(range) };
         let (purged, rest): (u64, Range<i64>) =
-            call.send_with_retries(&caller.broker, RouteTarget::Leader(&topic.info, index)).await?;
+            match call.send_with_retries(&caller.broker, RouteTarget::Leader(&topic.info, index)).await {
+                Ok(progress) => progress,
+                Err(error) => {
+                    result = Err(error);
+                    break;
+                }
+            };
         total += purged;
         ranges.extend((!rest.is_empty()).then_some((index, rest)));
         if deadline.is_some_and(|it| it <= Instant::now()) {
             break;
         }
     }
-    Ok(total)
+
+    if total > 0 {
+        let change = Change::of_queue("queue_purged", group, topic.name(), format!("purged queue '{group}'"));
+        trail::record(&caller.broker, Actor::Client(&caller.context), change.records(total));
+    }
+    result.map(|()| total)
 }
 
 async fn authorize_purge(caller: &Caller, group: &str, topic: &str) -> Result<Arc<Topic>, ServiceError> {

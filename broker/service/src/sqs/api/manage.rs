@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use alluvium_protocol::ErrorCode;
 use replication::metadata::{
+    Configs,
     access::{Quota, acl::ResourceType},
     catalog::MAX_ENTRY_BYTES,
     features::SQS,
@@ -12,7 +13,12 @@ use uuid::Uuid;
 
 use super::{Attributes, Definition, Queue, find_current};
 use crate::{
-    access::{AccessCheck, author::Author, byte_rate, mutations},
+    access::{
+        AccessCheck,
+        author::Author,
+        byte_rate, mutations,
+        trail::{self, Actor, Change, SettingChange},
+    },
     caller::Caller,
     configs::{
         group_settings::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS},
@@ -265,11 +271,26 @@ pub async fn alter<E: From<ServiceError>>(
         )?;
         if next == definition || define(caller, topic.id(), Some(&definition), Some(&next)).await? {
             byte_rate::charge(caller, Quota::Mutation, usize::from(next != definition));
+            record_attributes(caller, name, &definition, &next);
             return Ok(storage::reset_settings(&caller.broker, name, &replaced).await?);
         }
         retries
             .back_off(ServiceError::new(ErrorCode::RequestTimedOut, "other requests keep changing the queue"))
             .await?;
+    }
+}
+
+/// Adds the changes of the attributes that become the queue's policy to the audit trail.
+fn record_attributes(caller: &Caller, name: &str, old: &Definition, new: &Definition) {
+    let settings_of = |definition: &Definition| -> Configs {
+        policy::values(definition).into_iter().map(|(setting, value)| (setting.to_owned(), value)).collect()
+    };
+
+    let settings = SettingChange::between(&settings_of(old), &settings_of(new));
+    if !settings.is_empty() {
+        let what = format!("changed the attributes of SQS queue '{name}'");
+        let change = Change::of_queue("settings_changed", name, name, what).settings(settings);
+        trail::record(&caller.broker, Actor::Client(&caller.context), change);
     }
 }
 
@@ -283,7 +304,7 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<(), ServiceError> {
             let delete = DeleteGroup { group: name.to_owned(), topic_id: topic.id() };
             // A group that stays has no progress, and a new queue of this name can use it.
             let _ = delete.send_with_retries(&caller.broker, coordinator_of(name)).await;
-            return Ok(());
+            break;
         }
         queue_policy::authorize(
             &AccessCheck::new(&caller.broker, &caller.context),
@@ -291,8 +312,12 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<(), ServiceError> {
             ResourceType::Topic,
         )?;
         if define(caller, topic.id(), Some(&definition), None).await? {
-            return Ok(());
+            break;
         }
         retries.back_off(ErrorCode::RequestTimedOut.into()).await?;
     }
+
+    let change = Change::of_queue("queue_deleted", name, name, format!("deleted SQS queue '{name}'"));
+    trail::record(&caller.broker, Actor::Client(&caller.context), change);
+    Ok(())
 }
