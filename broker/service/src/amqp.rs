@@ -26,6 +26,7 @@ pub(crate) mod copies;
 pub(crate) mod dead_letters;
 pub(crate) mod depth;
 mod describe;
+mod ended;
 pub(crate) mod error;
 mod handover;
 mod owner;

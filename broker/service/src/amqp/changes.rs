@@ -10,6 +10,7 @@ use uuid::Uuid;
 
 use super::{
     arguments::{COMPARED_EXCHANGE_ARGUMENTS, COMPARED_QUEUE_ARGUMENTS, Invalid, match_mode, queue_type},
+    ended::EndedQueue,
     error::{AmqpError, ReplyCode::*},
     topology::{
         Binding, Consumer, Declaration, Destination, Exchange, Key, Name, Owner, Queue, Storage, Topology,
@@ -52,6 +53,8 @@ pub(crate) struct Plan {
     pub(super) author: Option<Author>,
     /// The part of an edit that names users, and does not count against a definition's size.
     pub(super) user_bytes: usize,
+    /// The queues that the plan deletes without a request to do so.
+    pub(super) ended: Vec<EndedQueue>,
 }
 
 fn encode(value: &impl Serialize) -> Bytes {
@@ -135,7 +138,14 @@ impl Queue {
 
 impl Plan {
     pub(crate) fn new(topology: &Topology, offset: i64) -> Self {
-        Self { topology: topology.clone(), edits: Vec::new(), offset, author: None, user_bytes: 0 }
+        Self {
+            topology: topology.clone(),
+            edits: Vec::new(),
+            offset,
+            author: None,
+            user_bytes: 0,
+            ended: Vec::new(),
+        }
     }
 
     fn edit(&mut self, key: Key, value: Option<Bytes>) {
@@ -174,6 +184,18 @@ impl Plan {
             topic.require_unprotected().map_err(|error| PreconditionFailed.because(error.to_string()))?;
         }
         self.apply(change)
+    }
+
+    /// Like `apply`, for a change of the controller's own, which deletes a queue only if it has expired or lost its topic.
+    pub(super) fn apply_cleanup(&mut self, change: Change) -> Result<(), AmqpError> {
+        let expired = match &change {
+            Change::DeleteQueue { name, topic_id, if_unused: true } => self.queue(name, *topic_id),
+            _ => None,
+        };
+
+        self.apply(change)?;
+        self.ended.extend(expired.map(|queue| EndedQueue { queue, reason: "it has expired (x-expires)" }));
+        Ok(())
     }
 
     /// After an error, the plan must be discarded.
@@ -326,10 +348,17 @@ impl Plan {
         for name in self.topology.owned.get(&owner).cloned().unwrap_or_default() {
             let Some(queue) = self.topology.queues.get(&name).cloned() else { continue };
             let is_last = self.topology.consumer_count(&name) == 1;
-            match queue.declaration.owner == Some(owner) || queue.declaration.is_auto_delete && is_last {
-                true => self.delete_queue(&queue),
-                false => self.remove(Key::Consumer(name, owner)),
-            }
+            let reason = if queue.declaration.owner == Some(owner) {
+                "it is exclusive, and its connection has closed"
+            } else if queue.declaration.is_auto_delete && is_last {
+                "it is auto-delete, and its last consumer has left"
+            } else {
+                self.remove(Key::Consumer(name, owner));
+                continue;
+            };
+
+            self.delete_queue(&queue);
+            self.ended.push(EndedQueue { queue, reason });
         }
     }
 }

@@ -41,6 +41,7 @@ pub(crate) async fn run(broker: Weak<Broker>) {
         } else {
             silent_since.clear();
             lock(&broker.state::<Amqp>().controller.used).clear();
+            broker.state::<Amqp>().controller.ended.clear();
         }
         let pause = if is_used { INTERVAL } else { 8 * INTERVAL };
         tokio::select! {
@@ -57,7 +58,9 @@ async fn clean(broker: &Arc<Broker>, silent_since: &mut HashMap<i32, Instant>) {
     if !changes.is_empty() {
         let _ = commit(broker, |plan, _| {
             // Only a queue that has got a consumer meanwhile fails, and it does so before any edit.
-            changes.into_iter().for_each(|change| _ = plan.apply(change));
+            for change in changes {
+                let _ = plan.apply_cleanup(change);
+            }
             Ok(())
         })
         .await;

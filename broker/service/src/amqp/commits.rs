@@ -54,6 +54,8 @@ async fn commit_all(broker: Arc<Broker>, requests: Vec<Request>) {
             check_limits(&plan, image.definitions.len() + all.edits.len())?;
             all.topology = plan.topology;
             all.edits.extend(plan.edits);
+            // Before the commit, because the topic may be deleted right after it.
+            own.state::<Amqp>().controller.ended.add(plan.ended);
             Ok(())
         }));
         (all.edits, results)

@@ -20,6 +20,7 @@ use super::{
     Amqp,
     changes::Plan,
     commits::{Changed, commit},
+    ended::{EndedQueues, Loss},
     error::{AmqpError, ReplyCode::*},
     known_topology, policy,
     topology::{Declaration, Key, Name, Storage},
@@ -49,6 +50,7 @@ pub(super) struct State {
     unlocked: Notify,
     /// When each queue with `x-expires` was last used, by its topic. A new controller starts counting again.
     pub(super) used: Mutex<HashMap<Uuid, Instant>>,
+    pub(super) ended: EndedQueues,
     /// Wakes `cleanup`.
     pub(super) changed: Notify,
 }
@@ -250,6 +252,9 @@ async fn delete_loose_topics(broker: &Arc<Broker>, locked: &[TopicLock<'_>]) -> 
                 topic = name,
                 "a temporary queue has ended; its topic stays, because it is protected"
             );
+            if let Some(id) = id {
+                broker.state::<Amqp>().controller.ended.take(id);
+            }
             forget_topic(broker, name).await?;
             continue;
         }
@@ -257,7 +262,15 @@ async fn delete_loose_topics(broker: &Arc<Broker>, locked: &[TopicLock<'_>]) -> 
         groups.push(delete_group(broker, name, own.map(|it| it.id).or(id).unwrap_or_default()));
     }
     if !topics.is_empty() {
-        broker.node.delete_topics(topics).await.into_iter().collect::<Result<(), _>>()?;
+        let counting: Vec<_> = topics.iter().map(|id| Loss::of(broker, *id)).collect();
+        let losses = join_all(counting).await;
+        let results = broker.node.delete_topics(topics).await;
+        for (loss, result) in losses.into_iter().zip(&results) {
+            if let (Some(loss), Ok(())) = (loss, result) {
+                loss.record(broker);
+            }
+        }
+        results.into_iter().collect::<Result<(), _>>()?;
     }
     join_all(groups).await.into_iter().collect()
 }
