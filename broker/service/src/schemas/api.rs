@@ -24,7 +24,10 @@ use replication::metadata::{
 use super::{Schemas, threads::Work};
 pub use crate::schemas::decoding::decode;
 use crate::{
-    access::{AccessCheck, CLUSTER, Resource},
+    access::{
+        AccessCheck, CLUSTER, Resource,
+        trail::{self, Actor},
+    },
     caller::Caller,
     error::ServiceError,
     feature_levels::audit_first_use,
@@ -120,6 +123,14 @@ pub async fn change(caller: &Caller, change: Change) -> Result<Outcome, SchemaEr
             let spelling = run(caller, move || image.look_up_spelling(&subject, &schema, false)).await?;
             let found = closest_version(spelling.ok_or(error)?);
             Ok(Outcome::Registered { id: found.entry.id, version: found.number })
+        }
+        (Ok(Outcome::Deleted(versions)), Change::Delete { subject, is_permanent, .. }) => {
+            let verb = if is_permanent { "permanently deleted" } else { "soft-deleted" };
+            let numbers: Vec<String> = versions.iter().map(i32::to_string).collect();
+            let what = format!("{verb} subject '{subject}', versions {}", trail::listed(&numbers));
+            let change = trail::Change::new("schema_deleted", resource_of(&subject), what);
+            trail::record(&caller.broker, Actor::Client(&caller.context), change);
+            Ok(Outcome::Deleted(versions))
         }
         (outcome, _) => Ok(outcome?),
     }
