@@ -1,5 +1,6 @@
 //! Cluster operations: the documented recovery procedures, health signals, and adding nodes.
 
+mod alerts;
 mod coordinators;
 mod corruption;
 mod feature_levels;

@@ -55,6 +55,8 @@ pub struct Metrics {
     pub(crate) spans: IntCounterVec,
     /// Closed connections, by reason.
     pub connections_closed: IntCounterVec,
+    /// New connections of any protocol that exceeded a limit, by limit.
+    pub(crate) connections_rejected: IntCounterVec,
     /// Authentication attempts, by mechanism and result.
     pub authentications: IntCounterVec,
     /// Operations denied by ACLs, by resource type.
@@ -218,6 +220,11 @@ impl Metrics {
                 "alluvium_connections_closed_total",
                 "Connections closed by the broker",
                 &["reason"],
+            )?,
+            connections_rejected: counters(
+                "alluvium_connections_rejected_total",
+                "New connections that were closed because they exceeded a limit",
+                &["limit"],
             )?,
             authentications: counters(
                 "alluvium_sign_ins_total",

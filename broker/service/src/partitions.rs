@@ -6,9 +6,12 @@
 pub(crate) mod downloads;
 pub(crate) mod local_log;
 
-use std::sync::{
-    Arc, Mutex, OnceLock,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use alluvium_config::topic_names::{self, MAX_NAME};
@@ -46,6 +49,8 @@ pub(crate) struct TopicCounters {
     pub produce_requests: AtomicU64,
     /// Failed produce requests, counted once per failed partition.
     pub failed_produce_requests: AtomicU64,
+    /// The same, by the name of the error.
+    pub produce_errors: Mutex<BTreeMap<&'static str, u64>>,
     /// Fetch requests, counted once per partition.
     pub fetch_requests: AtomicU64,
     /// Failed fetch requests, counted once per failed partition.
@@ -55,6 +60,11 @@ pub(crate) struct TopicCounters {
 impl TopicCounters {
     pub(crate) fn add(counter: &AtomicU64, amount: u64) {
         counter.fetch_add(amount, Ordering::Relaxed);
+    }
+
+    pub(crate) fn add_produce_error(&self, code: ErrorCode) {
+        Self::add(&self.failed_produce_requests, 1);
+        *crate::lock(&self.produce_errors).entry(code.name()).or_default() += 1;
     }
 }
 

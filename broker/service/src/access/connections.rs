@@ -55,34 +55,46 @@ impl Admission {
 impl ConnectionSlot {
     /// Acquires a connection slot. The error names the limit that was reached and the setting to change.
     fn take(broker: &Arc<Broker>, by_address: &ByAddress, address: IpAddr) -> Result<Self, String> {
-        let open = usize::try_from(broker.metrics.connections.get()).unwrap_or(0);
-        let max = broker.config.max_connections;
-        if open >= max {
-            return Err(format!("max.connections={max} reached"));
-        }
-        let by_descriptors = broker.limits.connections();
-        if open as u64 >= by_descriptors {
-            return Err(format!(
-                "{by_descriptors} connections are open, the maximum for a limit of {} file descriptors; raise `ulimit \
-                 -n` (LimitNOFILE in a systemd unit)",
-                broker.limits.descriptors
-            ));
-        }
-        if open >= broker.pools.connections() {
-            return Err(format!(
-                "{open} connections are open, the maximum for node.memory.bytes; raise it, or set max.connections"
-            ));
-        }
+        check_broker_limits(broker).inspect_err(|_| count_rejection(broker, "broker"))?;
+
         let mut counts = by_address.lock().unwrap_or_else(PoisonError::into_inner);
         let count = counts.entry(address).or_default();
         let max = broker.config.max_connections_per_ip;
         if *count >= max {
+            count_rejection(broker, "address");
             return Err(format!("max.connections.per.ip={max} reached for this address"));
         }
         *count += 1;
         broker.metrics.connections.inc();
         Ok(Self { broker: Arc::clone(broker), by_address: Arc::clone(by_address), address })
     }
+}
+
+/// `limit` is the value of the metric's label.
+pub(super) fn count_rejection(broker: &Broker, limit: &str) {
+    broker.metrics.connections_rejected.with_label_values(&[limit]).inc();
+}
+
+fn check_broker_limits(broker: &Broker) -> Result<(), String> {
+    let open = usize::try_from(broker.metrics.connections.get()).unwrap_or(0);
+    let max = broker.config.max_connections;
+    if open >= max {
+        return Err(format!("max.connections={max} reached"));
+    }
+    let by_descriptors = broker.limits.connections();
+    if open as u64 >= by_descriptors {
+        return Err(format!(
+            "{by_descriptors} connections are open, the maximum for a limit of {} file descriptors; raise `ulimit \
+                 -n` (LimitNOFILE in a systemd unit)",
+            broker.limits.descriptors
+        ));
+    }
+    if open >= broker.pools.connections() {
+        return Err(format!(
+            "{open} connections are open, the maximum for node.memory.bytes; raise it, or set max.connections"
+        ));
+    }
+    Ok(())
 }
 
 impl Drop for ConnectionSlot {
@@ -128,6 +140,7 @@ impl UserConnectionSlot {
         let mut counts = lock(&broker.state::<ByUser>().0);
         let count = counts.entry(user.as_str().to_owned()).or_default();
         if *count >= per_user_limit(all) {
+            count_rejection(broker, "user");
             return Err(format!(
                 "the user {:?} has {count} of the broker's {all} connections (max.connections)",
                 user.name()

@@ -148,7 +148,10 @@ pub async fn admit(broker: &Broker, address: IpAddr) -> bool {
         match bucket.take_within(1.0, SECOND) {
             Ok(Duration::ZERO) => {}
             Ok(delay) => tokio::time::sleep(delay).await,
-            Err(_) => return false,
+            Err(_) => {
+                super::connections::count_rejection(broker, "rate");
+                return false;
+            }
         }
     }
     true

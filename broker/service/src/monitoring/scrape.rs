@@ -445,6 +445,12 @@ fn topics(broker: &Broker, families: &mut Families, budget: &mut SeriesBudget) {
         ] {
             families.add(name, "counter", help, &labels, counter.load(Ordering::Relaxed));
         }
+
+        let help = "Partitions in produce requests that returned this error";
+        for (&error, &count) in crate::lock(&counters.produce_errors).iter() {
+            let labels = [("topic", &**topic.name()), ("error", error)];
+            families.add("alluvium_produce_errors_total", "counter", help, &labels, count);
+        }
     }
     for (node, bytes) in missing {
         let help = "Replication lag in bytes of a follower node, over the partitions led by this broker";

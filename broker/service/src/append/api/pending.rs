@@ -240,11 +240,11 @@ impl PendingAppend {
     pub(super) fn set_result(&mut self, slot: usize, result: Result<Appended, AppendError>) {
         let Some(slot) = self.slots.get_mut(slot).filter(|slot| slot.result.is_none()) else { return };
         let counters = &slot.topic.counters;
-        if result.is_ok() {
+        if let Err(error) = &result {
+            counters.add_produce_error(error.code);
+        } else {
             TopicCounters::add(&counters.messages_in, slot.records);
             TopicCounters::add(&counters.bytes_in, slot.bytes);
-        } else {
-            TopicCounters::add(&counters.failed_produce_requests, 1);
         }
         slot.result = Some(result);
         self.unfinished -= 1;

@@ -179,7 +179,7 @@ impl<'a> Submission<'a> {
                 self.pending.set_result(slot, Err(error));
             }
             Err(error) => {
-                TopicCounters::add(&topic.counters.failed_produce_requests, 1);
+                topic.counters.add_produce_error(error.code);
                 return Err(error);
             }
         }
