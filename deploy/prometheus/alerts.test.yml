@@ -1,6 +1,90 @@
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 tests:
+  # One rejected producer among many counts, and so do invalid records, but not a few lost conditional appends.
+  - interval: 1m
+    input_series:
+      - {series: 'alluvium_produce_errors_total{instance="a",topic="t",error="KAFKA_STORAGE_ERROR"}', values: '1+1x10'}
+      - {series: 'alluvium_produce_errors_total{instance="a",topic="invalid",error="INVALID_RECORD"}', values: '1+60x10'}
+      - {series: 'alluvium_produce_errors_total{instance="a",topic="keyed",error="INVALID_RECORD"}', values: '1+10x10'}
+      - {series: 'kafka_server_brokertopicmetrics_totalproducerequests_total{instance="a",topic="t"}', values: '0+9000x10'}
+      - {series: 'kafka_server_brokertopicmetrics_totalproducerequests_total{instance="a",topic="invalid"}', values: '1+60x10'}
+      - {series: 'kafka_server_brokertopicmetrics_totalproducerequests_total{instance="a",topic="keyed"}', values: '0+60x10'}
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: AlluviumProduceFailing
+        exp_alerts:
+          - exp_labels: {instance: "a", topic: "t", error: "KAFKA_STORAGE_ERROR", severity: "page"}
+            exp_annotations:
+              summary: "Produce requests for topic t fail on a with KAFKA_STORAGE_ERROR"
+              runbook: RUNBOOKS.md#alluviumproducefailing
+          - exp_labels: {instance: "a", topic: "invalid", error: "INVALID_RECORD", severity: "page"}
+            exp_annotations:
+              summary: "Produce requests for topic invalid fail on a with INVALID_RECORD"
+              runbook: RUNBOOKS.md#alluviumproducefailing
+  # A rolling restart: leaders move all the time, and requests time out on one node after another.
+  - interval: 1m
+    input_series:
+      - {series: 'alluvium_produce_errors_total{instance="a",topic="t",error="NOT_LEADER_OR_FOLLOWER"}', values: '0+50x12'}
+      - {series: 'alluvium_produce_errors_total{instance="a",topic="t",error="NOT_ENOUGH_REPLICAS_AFTER_APPEND"}', values: '0+50x12'}
+      - {series: 'alluvium_produce_errors_total{instance="a",topic="t",error="OUT_OF_ORDER_SEQUENCE_NUMBER"}', values: '0+50x12'}
+      - {series: 'alluvium_produce_errors_total{instance="a",topic="t",error="REQUEST_TIMED_OUT"}', values: '0 9x11'}
+      - {series: 'alluvium_produce_errors_total{instance="b",topic="t",error="REQUEST_TIMED_OUT"}', values: '0x2 9x9'}
+      - {series: 'alluvium_produce_errors_total{instance="c",topic="t",error="REQUEST_TIMED_OUT"}', values: '0x4 9x7'}
+    alert_rule_test:
+      - {eval_time: 6m, alertname: AlluviumProduceFailing, exp_alerts: []}
+      - {eval_time: 8m, alertname: AlluviumProduceFailing, exp_alerts: []}
+      - {eval_time: 10m, alertname: AlluviumProduceFailing, exp_alerts: []}
+  # Node b only rejects the burst of connections after a failover.
+  - interval: 1m
+    input_series:
+      - {series: 'alluvium_connections_rejected_total{instance="a",limit="address"}', values: '1+3x10'}
+      - {series: 'alluvium_connections_rejected_total{instance="b",limit="rate"}', values: '0 500 600x8'}
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: AlluviumConnectionsRejected
+        exp_alerts:
+          - exp_labels: {instance: "a", limit: "address", severity: "page"}
+            exp_annotations:
+              summary: "a rejects connections at its address limit"
+              runbook: RUNBOOKS.md#alluviumconnectionsrejected
+  # Neither a full cache nor a short peak counts.
+  - interval: 1m
+    input_series:
+      - {series: 'alluvium_memory_pool_bytes{instance="a",pool="coordinators",kind="used"}', values: '80x15'}
+      - {series: 'alluvium_memory_pool_bytes{instance="a",pool="coordinators",kind="limit"}', values: '100x15'}
+      - {series: 'alluvium_memory_pool_bytes{instance="a",pool="segment_indexes",kind="used"}', values: '100x15'}
+      - {series: 'alluvium_memory_pool_bytes{instance="a",pool="segment_indexes",kind="limit"}', values: '100x15'}
+      - {series: 'alluvium_memory_pool_bytes{instance="a",pool="requests",kind="used"}', values: '10x5 100x3 10x5'}
+      - {series: 'alluvium_memory_pool_bytes{instance="a",pool="requests",kind="limit"}', values: '100x15'}
+      - {series: 'alluvium_memory_pool_bytes{instance="a",pool="producers",kind="used"}', values: '20x15'}
+      - {series: 'alluvium_memory_pool_bytes{instance="a",pool="producers",kind="limit"}', values: '100x15'}
+      - {series: 'alluvium_producer_state_usage_ratio{instance="a"}', values: '0.78x15'}
+    alert_rule_test:
+      - eval_time: 11m
+        alertname: AlluviumMemoryPoolFull
+        exp_alerts:
+          - exp_labels: {instance: "a", pool: "coordinators", severity: "ticket"}
+            exp_annotations:
+              summary: "the memory pool coordinators of a is 80% full"
+              runbook: RUNBOOKS.md#alluviummemorypoolfull
+          - exp_labels: {instance: "a", pool: "producers", severity: "ticket"}
+            exp_annotations:
+              summary: "the memory pool producers of a is 78% full"
+              runbook: RUNBOOKS.md#alluviummemorypoolfull
+  # The next attempt succeeds on node b.
+  - interval: 1m
+    input_series:
+      - {series: 'alluvium_compaction_failing_logs{instance="a"}', values: '2x20'}
+      - {series: 'alluvium_compaction_failing_logs{instance="b"}', values: '1x10 0x9'}
+    alert_rule_test:
+      - eval_time: 16m
+        alertname: AlluviumCompactionFailing
+        exp_alerts:
+          - exp_labels: {instance: "a", severity: "ticket"}
+            exp_annotations:
+              summary: "a cannot compact 2 logs, so they keep growing"
+              runbook: RUNBOOKS.md#alluviumcompactionfailing
   - interval: 1m
     input_series:
       - {series: 'up{job="alluvium",instance="a"}', values: '0x10'}

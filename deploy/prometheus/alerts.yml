@@ -99,6 +99,48 @@ groups:
         annotations:
           summary: "p99 fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
           runbook: RUNBOOKS.md#alluviumslowdisk
+      - alert: AlluviumProduceFailing
+        expr: |
+          # Clients retry the excluded errors after a leader change, and AlluviumTooFewCopies covers NOT_ENOUGH_REPLICAS.
+          sum by (job, cluster, namespace, service, instance, topic, error) (
+            rate(alluvium_produce_errors_total{error!~"NOT_LEADER_OR_FOLLOWER|NOT_ENOUGH_REPLICAS.*|(OUT_OF_ORDER|DUPLICATE)_SEQUENCE_NUMBER|CONCURRENT_TRANSACTIONS|NOT_COORDINATOR|COORDINATOR_LOAD_IN_PROGRESS|INVALID_RECORD"}[2m]) > 0
+            # A conditional append that loses a race also gets INVALID_RECORD.
+            or rate(alluvium_produce_errors_total{error="INVALID_RECORD"}[2m])
+              > ignoring (error) group_left () 0.5 * rate(kafka_server_brokertopicmetrics_totalproducerequests_total[2m])
+          )
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "Produce requests for topic {{ $labels.topic }} fail on {{ $labels.instance }} with {{ $labels.error }}"
+          runbook: RUNBOOKS.md#alluviumproducefailing
+      - alert: AlluviumConnectionsRejected
+        expr: rate(alluvium_connections_rejected_total[2m]) > 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }} rejects connections at its {{ $labels.limit }} limit"
+          runbook: RUNBOOKS.md#alluviumconnectionsrejected
+      - alert: AlluviumMemoryPoolFull
+        expr: |
+          # The other pools are caches, which are meant to be full. Producer state is limited per share of its pool.
+          max by (job, cluster, namespace, service, instance, pool) (
+            alluvium_memory_pool_bytes{kind="used", pool=~"requests|connections|coordinators|queues|mqtt_.+|schemas"}
+              / ignoring (kind) alluvium_memory_pool_bytes{kind="limit"}
+            or label_replace(alluvium_producer_state_usage_ratio, "pool", "producers", "", "")
+          ) > 0.75
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "the memory pool {{ $labels.pool }} of {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
+          runbook: RUNBOOKS.md#alluviummemorypoolfull
+      - alert: AlluviumCompactionFailing
+        expr: alluvium_compaction_failing_logs > 0
+        # The broker tries again after ten minutes.
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} cannot compact {{ $value }} logs, so they keep growing"
+          runbook: RUNBOOKS.md#alluviumcompactionfailing
       - alert: AlluviumGroupBehind
         expr: sum by (job, cluster, namespace, service, consumergroup) (kafka_consumergroup_lag_sum) > 1e6
         for: 15m
