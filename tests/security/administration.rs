@@ -1,5 +1,7 @@
 //! Admin APIs for ACLs, users and quotas: validation, and the state described afterwards.
 
+mod lockouts;
+
 use alluvium::protocol::{
     Str,
     messages::{create_acls::AclCreation, describe_acls::DescribeAclsRequest},

@@ -1,6 +1,8 @@
 //! `alluvium acl`: manages ACLs. `acl check` runs the broker's authorizer locally, on the ACLs and settings that a
 //! broker reports.
 
+pub(crate) mod lockout;
+
 use std::{net::IpAddr, sync::Arc};
 
 use alluvium_client::{
@@ -13,7 +15,10 @@ use alluvium_protocol::messages::{
     delete_acls::DeleteAclsRequest,
     describe_acls::DescribeAclsRequest,
 };
-use alluvium_security::authorizer::{Authorizer, CLUSTER, Requester};
+use alluvium_security::{
+    authorizer::{Authorizer, CLUSTER, Requester},
+    lockout::Change,
+};
 use alluvium_service::operations::security::{AclBinding, AclFilter};
 use clap::{Args, Subcommand};
 use replication::metadata::access::acl::{Acl, Acls, EVERY, Operation, Pattern, Permission, ResourceType};
@@ -24,7 +29,7 @@ use super::{
     confirmation::Consent,
     output::{Column, Report},
 };
-use crate::error::CommandError;
+use crate::{error::CommandError, notice::warn};
 
 #[derive(Subcommand)]
 #[command(after_help = "\
@@ -33,7 +38,12 @@ use crate::error::CommandError;
     alluvium acl check ann read topic:orders")]
 pub(super) enum AclCommand {
     /// Allow or deny operations on resources
-    Create(Rules),
+    Create {
+        #[command(flatten)]
+        rules: Rules,
+        #[command(flatten)]
+        consent: Consent,
+    },
     /// List the ACLs
     List {
         /// List only the ACLs of this user
@@ -129,7 +139,7 @@ fn resource(text: &str) -> Result<(ResourceType, String), String> {
 impl AclCommand {
     pub(super) fn name(&self) -> &'static str {
         match self {
-            Self::Create(_) => "acl create",
+            Self::Create { .. } => "acl create",
             Self::List { .. } => "acl list",
             Self::Delete { .. } => "acl delete",
             Self::Check(_) => "acl check",
@@ -184,11 +194,19 @@ pub(super) async fn run(context: &Context, command: AclCommand) -> Result<Exit, 
             all(&client).await?.iter().filter(is_wanted).for_each(|acl| report.row(row(acl)));
             return report.print(&context.terminal);
         }
-        AclCommand::Create(rules) => {
+        AclCommand::Create { rules, consent } => {
             let acls = rules.acls();
-            let creations = acls.iter().map(|acl| AclCreation::from(&AclBinding::from(acl))).collect();
-            let results = client.request_admin(&CreateAclsRequest { creations }).await?.results;
-            (acls, results.into_iter().map(|it| (it.error_code, it.error_message)).collect(), "created")
+            let changes: Vec<_> = acls.iter().cloned().map(Change::AddAcl).collect();
+            let lockouts = lockout::preview(&context.settings, &client, &changes).await;
+
+            let mut errors = vec![(0, None); acls.len()];
+            if consent.accepts_loss(&lockouts, lockout::QUESTION).await? {
+                let creations = acls.iter().map(|acl| AclCreation::from(&AclBinding::from(acl))).collect();
+                let results = client.request_admin(&CreateAclsRequest { creations }).await?.results;
+                errors =
+                    results.into_iter().map(|result| (result.error_code, result.error_message)).collect();
+            }
+            (acls, errors, if consent.is_dry_run() { "would be created" } else { "created" })
         }
         AclCommand::Delete { rules, consent } => {
             let known = all(&client).await?;
@@ -203,6 +221,12 @@ pub(super) async fn run(context: &Context, command: AclCommand) -> Result<Exit, 
                 );
                 report.fail(failure.hint("alluvium acl list"));
             }
+
+            let changes: Vec<_> = acls.iter().cloned().map(Change::RemoveAcl).collect();
+            for line in lockout::preview(&context.settings, &client, &changes).await {
+                warn(line);
+            }
+
             let mut errors = vec![(0, None); acls.len()];
             if consent.confirm_deletion(acls.iter().map(Acl::to_string).collect(), "ACL").await? {
                 let results = client
@@ -271,16 +295,21 @@ pub(crate) async fn bindings(client: &Client) -> Result<Vec<AclBinding>, Failure
     Ok(acls)
 }
 
-async fn check(context: &Context, client: &Client, arguments: &CheckArgs) -> Result<Exit, CommandError> {
-    let CheckArgs { user, operation, resource: (resource_type, name), from_host } = arguments;
-    let acls = all(client).await?;
+/// An authorizer with the settings that a broker reports.
+async fn authorizer(client: &Client) -> Result<Authorizer, Failure> {
     let node = client.metadata(Some(&[])).await?.brokers.first().map_or(-1, |broker| broker.node_id);
     let settings = client.settings_of_broker(node).await?;
     let setting =
         |start: &str| settings.lines().find_map(|line| line.strip_prefix(start)).unwrap_or_default();
-    let authorizer =
-        Authorizer::new(setting("super.users="), setting("allow.everyone.if.no.acl.found=") == "true")
-            .map_err(|reason| Failure::local(Exit::Failed, "MALFORMED_ANSWER", "super.users", reason))?;
+
+    Authorizer::new(setting("super.users="), setting("allow.everyone.if.no.acl.found=") == "true")
+        .map_err(|reason| Failure::local(Exit::Failed, "MALFORMED_ANSWER", "super.users", reason))
+}
+
+async fn check(context: &Context, client: &Client, arguments: &CheckArgs) -> Result<Exit, CommandError> {
+    let CheckArgs { user, operation, resource: (resource_type, name), from_host } = arguments;
+    let acls = all(client).await?;
+    let authorizer = authorizer(client).await?;
     let decision = authorizer.decide(
         &acls,
         Requester { principal: user, host: *from_host },

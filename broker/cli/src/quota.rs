@@ -15,7 +15,7 @@ use super::{
     Context,
     output::{Column, Report},
 };
-use crate::error::CommandError;
+use crate::{acl::lockout, confirmation::Consent, error::CommandError, notice::note};
 
 /// Denotes the default entity, whose quota applies to every name without its own.
 const DEFAULT: &str = "*";
@@ -34,6 +34,8 @@ pub(super) enum QuotaCommand {
         /// Quotas with their values
         #[arg(required = true, value_name = "QUOTA=NUMBER", value_parser = with_value)]
         quotas: Vec<OpData>,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Remove quotas
     Unset {
@@ -42,6 +44,8 @@ pub(super) enum QuotaCommand {
         /// Quota names
         #[arg(required = true, value_name = "QUOTA")]
         quotas: Vec<String>,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// List the quotas
     List,
@@ -97,11 +101,12 @@ pub(super) async fn run(context: &Context, command: QuotaCommand) -> Result<Exit
         Column::right("VALUE", "value"),
     ];
     let mut report = Report::new(command.name(), &columns);
-    let (Entity { for_user, for_client, for_ip }, ops) = match command {
-        QuotaCommand::Set { entity, quotas } => (entity, quotas),
-        QuotaCommand::Unset { entity, quotas } => (
+    let (Entity { for_user, for_client, for_ip }, ops, consent) = match command {
+        QuotaCommand::Set { entity, quotas, consent } => (entity, quotas, consent),
+        QuotaCommand::Unset { entity, quotas, consent } => (
             entity,
             quotas.into_iter().map(|key| OpData { key: key.into(), value: 0.0, remove: true }).collect(),
+            consent,
         ),
         QuotaCommand::List => {
             let response = client.request(&DescribeClientQuotasRequest::default()).await?;
@@ -122,10 +127,17 @@ pub(super) async fn run(context: &Context, command: QuotaCommand) -> Result<Exit
     );
     let entity: Vec<_> = parts.collect();
     ops.iter().for_each(|it| report.row(row(&entity, &it.key, (!it.remove).then_some(it.value))));
-    let request =
-        AlterClientQuotasRequest { entries: vec![QuotaAlteration { entity, ops }], validate_only: false };
+
+    let alteration = QuotaAlteration { entity, ops };
+    let lockouts = lockout::preview(&context.settings, &client, &lockout::quota_changes(&alteration)).await;
+    let validate_only = !consent.accepts_loss(&lockouts, lockout::QUESTION).await?;
+
+    let request = AlterClientQuotasRequest { entries: vec![alteration], validate_only };
     for result in client.request_admin(&request).await?.entries {
         succeeded(result.error_code, "quotas", result.error_message.as_deref())?;
+    }
+    if validate_only {
+        note("nothing was changed");
     }
     report.print(&context.terminal)
 }

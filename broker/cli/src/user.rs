@@ -23,7 +23,10 @@ use alluvium_protocol::{
         },
     },
 };
-use alluvium_security::sasl::{scram, scram::ITERATIONS};
+use alluvium_security::{
+    lockout::Change,
+    sasl::{scram, scram::ITERATIONS},
+};
 use clap::Subcommand;
 use replication::metadata::access::Scram;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
@@ -35,7 +38,7 @@ use super::{
     http::UrlArgs,
     output::{Column, Report},
 };
-use crate::error::CommandError;
+use crate::{acl::lockout, error::CommandError, notice::warn};
 
 const MAX_PASSWORD_BYTES: u64 = 16 << 10;
 
@@ -48,6 +51,8 @@ pub(super) enum UserCommand {
         /// Replace the password if the user already exists
         #[arg(long)]
         replace: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// List the users
     List,
@@ -99,19 +104,26 @@ pub(super) async fn run(context: &Context, command: UserCommand) -> Result<Exit,
                 report.row(json!({"user": *known.user, "mechanisms": mechanisms.map(Scram::name).collect::<Vec<_>>()}));
             }
         }
-        UserCommand::Create { user, replace: false } if find(&user).is_some() => {
+        UserCommand::Create { user, replace: false, .. } if find(&user).is_some() => {
             let failure =
                 Failure::local(Exit::Failed, "USER_EXISTS", &user, format!("the user '{user}' exists"));
             report.fail(failure.hint("--replace sets a new password"));
         }
-        UserCommand::Create { user, .. } => {
-            let password = password().await.map_err(|reason| {
-                Failure::usage("password", format!("cannot read the password: {reason}"))
-            })?;
-            create(&client, &user, &password).await?;
-            report.row(
-                json!({"user": user, "result": if find(&user).is_some() { "replaced" } else { "created" }}),
-            );
+        UserCommand::Create { user, consent, .. } => {
+            let exists = find(&user).is_some();
+            let replaced = exists.then(|| Change::ReplacePassword(user.clone()));
+            let lockouts = lockout::preview(&context.settings, &client, replaced.as_slice()).await;
+
+            let mut result = if exists { "replaced" } else { "created" }.to_owned();
+            if consent.accepts_loss(&lockouts, lockout::QUESTION).await? {
+                let password = password().await.map_err(|reason| {
+                    Failure::usage("password", format!("cannot read the password: {reason}"))
+                })?;
+                create(&client, &user, &password).await?;
+            } else {
+                result = format!("would be {result}");
+            }
+            report.row(json!({"user": user, "result": result}));
         }
         UserCommand::Delete { users, consent, urls } => {
             let (to_delete, unknown): (Vec<_>, Vec<_>) =
@@ -125,7 +137,13 @@ pub(super) async fn run(context: &Context, command: UserCommand) -> Result<Exit,
                 );
                 report.fail(failure.hint("alluvium user list"));
             }
+
             routes::preview(context, &urls, &to_delete).await;
+            let changes: Vec<_> = to_delete.iter().cloned().map(Change::DeleteUser).collect();
+            for line in lockout::preview(&context.settings, &client, &changes).await {
+                warn(line);
+            }
+
             let should_apply = consent.confirm_deletion(to_delete.clone(), "user").await?;
             for known in to_delete.iter().filter_map(|user| find(user)) {
                 match if should_apply { delete(&client, known).await } else { Ok(()) } {

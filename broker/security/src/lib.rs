@@ -8,6 +8,7 @@
 //! may be stale, so the controller checks them again. Requests that brokers send on their own behalf are trusted.
 
 pub mod authorizer;
+pub mod lockout;
 pub mod log_limit;
 pub mod sasl;
 pub mod socket;

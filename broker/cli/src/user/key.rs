@@ -1,6 +1,7 @@
 //! `alluvium user key`: manages access keys.
 
 use alluvium_client::failure::{Exit, Failure};
+use alluvium_formats::printable;
 use alluvium_security::sasl::scram::random_text;
 use clap::Subcommand;
 use hyper::Method;
@@ -11,6 +12,7 @@ use crate::{
     confirmation::Consent,
     error::CommandError,
     http::{Api, Request, UrlArgs, encoded},
+    notice::warn,
     output::{Column, Report},
 };
 
@@ -95,10 +97,19 @@ pub(super) async fn run(context: &Context, command: KeyCommand) -> Result<Exit, 
             }
         }
         KeyCommand::Delete { id, consent, .. } => {
-            let key = list().await?.into_iter().find(|it| it["id"] == *id).ok_or_else(|| {
+            let keys = list().await?;
+            let key = keys.iter().find(|key| key["id"] == *id).ok_or_else(|| {
                 Failure::local(Exit::NotFound, "NOT_FOUND", &id, format!("there is no access key '{id}'"))
                     .hint("alluvium user key list")
             })?;
+
+            if keys.iter().filter(|other| other["user"] == key["user"]).count() == 1 {
+                let user = printable::line(key["user"].as_str().unwrap_or_default());
+                warn(format!(
+                    "this is the last access key of '{user}', who could no longer sign SQS requests"
+                ));
+            }
+
             if consent.confirm_deletion(vec![id.clone()], "access key").await? {
                 api.call(&id, request(Method::DELETE, key["user"].as_str().unwrap_or_default(), &id)).await?;
             }

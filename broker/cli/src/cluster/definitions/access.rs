@@ -7,9 +7,15 @@ use alluvium_protocol::messages::{
     alter_client_quotas::{OpData, QuotaAlteration},
     describe_client_quotas::EntityData,
 };
-use alluvium_security::authorizer::{Authorizer, CLUSTER, Requester};
+use alluvium_security::{
+    authorizer::Authorizer,
+    lockout::{self, Rules},
+};
 use alluvium_service::operations::security::AclBinding;
-use replication::metadata::access::acl::{Acl, Acls, Operation, Pattern, Permission, ResourceType};
+use replication::metadata::access::{
+    Quota,
+    acl::{Acl, Operation, Pattern, Permission, ResourceType},
+};
 use serde_json::json;
 
 use super::{
@@ -18,7 +24,13 @@ use super::{
     plan::{Change, Plan},
     settings::Family,
 };
-use crate::{acl::parse_enum_name, settings::Settings};
+use crate::{
+    acl::{
+        lockout::{administrator, entity, quota_changes},
+        parse_enum_name,
+    },
+    settings::Settings,
+};
 
 /// A quota's fields, and their entity types.
 pub(super) const ENTITY_FIELDS: [(&str, &str); 3] =
@@ -71,14 +83,6 @@ fn all_acls(definitions: &Definitions) -> BTreeSet<Acl> {
     definitions.of(Kind::Acl).flat_map(|it| acls_of(it).expect("an entry is valid")).collect()
 }
 
-/// `None` if the broker derives it from a token or a certificate.
-fn own_principal(client: &Settings) -> Option<String> {
-    match &client.credentials {
-        Some(it) => (!it.user.is_empty()).then(|| format!("User:{}", it.user)),
-        None => client.tls.as_ref().is_none_or(|it| it.own.is_empty()).then(|| "User:ANONYMOUS".to_owned()),
-    }
-}
-
 impl Plan<'_> {
     pub(super) fn converge_quota(&mut self, entry: &Entry, current: Option<&Entry>, change: &mut Change) {
         let before = current.map(|it| it.configs("limits")).unwrap_or_default();
@@ -100,7 +104,7 @@ impl Plan<'_> {
         }
     }
 
-    pub(super) fn converge_acls(&mut self, client: &Settings) {
+    pub(super) fn converge_acls(&mut self) {
         let before = all_acls(&self.live.definitions);
         let mut after = all_acls(self.wanted);
         if self.live.lacks_authorizer && !after.is_empty() {
@@ -127,45 +131,54 @@ impl Plan<'_> {
                 ..change
             });
         }
-        self.check_lockout(client, [&before, &after]);
     }
 
-    /// A user with ALTER on the cluster can repair any other ACL. The address that the broker sees is unknown here, so each one
-    /// that an ACL names is tried, and likewise each principal if that is unknown.
-    fn check_lockout(&mut self, client: &Settings, states: [&BTreeSet<Acl>; 2]) {
+    fn live_rules(&self) -> Rules {
         let setting = |name| self.live.setting(Family::Cluster, "", name);
         let authorizer =
-            Authorizer::new(setting("super.users"), setting("allow.everyone.if.no.acl.found") == "true")
-                .unwrap_or_default();
-        let own = own_principal(client);
-        let mut principals = BTreeSet::from([own.as_deref().unwrap_or("User:*")]);
-        let mut hosts = BTreeSet::from([None]);
-        let mut indexes = [Acls::default(), Acls::default()];
-        for (index, acls) in indexes.iter_mut().zip(states) {
-            for acl in acls.iter().filter(|it| it.resource_type == ResourceType::Cluster) {
-                index.add(acl.clone());
-                hosts.insert(acl.host.parse().ok());
-                principals.extend(own.is_none().then_some(&*acl.principal));
+            Authorizer::new(setting("super.users"), setting("allow.everyone.if.no.acl.found") == "true");
+
+        let mut rules = Rules {
+            authorizer: (!self.live.lacks_authorizer).then(|| authorizer.unwrap_or_default()),
+            users: self.live.users.iter().map(|known| known.user.to_string()).collect(),
+            ..Rules::default()
+        };
+        for acl in all_acls(&self.live.definitions) {
+            rules.acls.add(acl);
+        }
+        for entry in self.live.definitions.of(Kind::Quota) {
+            for (name, rate) in entry.configs("limits") {
+                if let (Some(quota), Ok(rate)) = (Quota::from_name(&name), rate.parse()) {
+                    rules.quotas.insert((entity(&entity_of(entry)), quota), rate);
+                }
             }
         }
-        let may_alter = |acls, it: &Requester<'_>| {
-            authorizer.decide(acls, *it, Operation::Alter, (ResourceType::Cluster, CLUSTER)).allows()
-        };
-        let all = principals
-            .iter()
-            .flat_map(|principal| hosts.iter().map(|host| Requester { principal, host: *host }));
-        let (kept, lost): (Vec<_>, Vec<_>) =
-            all.filter(|it| may_alter(&indexes[0], it)).partition(|it| may_alter(&indexes[1], it));
-        for Requester { principal, host } in lost {
-            let from = host.map(|it| format!(" from {it}")).unwrap_or_default();
-            let message = format!("with these ACLs, {principal} could no longer change ACLs{from}");
-            if kept.is_empty() && own.is_some() {
-                let hint = "allow it 'alter' on the cluster in the file, or apply the file as a super user";
-                return self
-                    .failures
-                    .push(Failure::local(Exit::Failed, "LOCKOUT", principal, message).hint(hint));
+        rules
+    }
+
+    /// Rejects a plan that certainly locks its user out, and warns of one that may.
+    pub(super) fn check_lockouts(&mut self, client: &Settings) {
+        let mut changes = Vec::new();
+        for (phase, step) in self.changes.iter().flat_map(|change| &change.steps) {
+            match (phase, step) {
+                (Phase::Grant, Step::Acl(acl)) => changes.push(lockout::Change::AddAcl(acl.clone())),
+                (_, Step::Acl(acl)) => changes.push(lockout::Change::RemoveAcl(acl.clone())),
+                (_, Step::DeleteUser(known)) => {
+                    changes.push(lockout::Change::DeleteUser(known.user.to_string()))
+                }
+                (_, Step::Quota(alteration)) => changes.extend(quota_changes(alteration)),
+                _ => {}
             }
-            self.warnings.push(message);
+        }
+
+        for lockout in self.live_rules().lockouts(&administrator(client), &changes) {
+            if let Some(principal) = lockout.locked_out {
+                let hint = "allow it 'alter' on the cluster in the file, or apply the file as a super user";
+                self.failures
+                    .push(Failure::local(Exit::Failed, "LOCKOUT", principal, lockout.message).hint(hint));
+                return;
+            }
+            self.warnings.push(lockout.message);
         }
     }
 }

@@ -149,7 +149,8 @@ impl<'a> Plan<'a> {
             wanted.entries.values().for_each(|it| plan.collect_settings(it));
             wanted.entries.values().for_each(|it| plan.converge(it));
             plan.remove_others(client);
-            plan.converge_acls(client);
+            plan.converge_acls();
+            plan.check_lockouts(client);
             let has_overrides = plan
                 .changes
                 .iter()
