@@ -85,3 +85,39 @@ fn only_the_static_files_are_served_without_authentication() {
         }
     }
 }
+
+#[test]
+fn lockouts_are_previewed() {
+    let broker = start_secured(&[]);
+    for line in ["user create ann", "user create bob", "acl create ann alter,alter-configs cluster"] {
+        run(&broker.bootstrap, line, PASSWORD);
+    }
+
+    let own_acl = json!({"principal": "User:ann", "operation": "alter", "resource_type": "cluster"});
+    let denial =
+        json!({"principal": "User:*", "operation": "all", "resource_type": "cluster", "permission": "deny"});
+    let quota =
+        |user: &str| json!({"quotas": {"entity": {"user": user}, "values": {"request_percentage": 0.01}}});
+    for (user, change, warning) in [
+        ("ann", json!({"delete_acls": [own_acl]}), Some("User:ann could no longer change ACLs")),
+        ("admin", json!({"delete_acls": [own_acl]}), None),
+        ("ann", json!({"create_acls": [denial]}), Some("User:ann could no longer change ACLs")),
+        ("ann", json!({"delete_user": "ann"}), Some("you are logged in as 'ann'")),
+        ("ann", json!({"delete_user": "bob"}), None),
+        ("ann", json!({"change_password": "ann"}), Some("only with the new password")),
+        ("ann", quota("ann"), Some("request_percentage=0.01 would apply to you")),
+        ("ann", quota("bob"), None),
+    ] {
+        let (status, preview) = call_as(&broker, user, "POST /v1/lockouts/preview", change.clone());
+        assert_eq!(status, 200, "{change}: {preview}");
+
+        match warning {
+            Some(warning) => assert!(preview.to_string().contains(warning), "{change}: {preview}"),
+            None => assert_eq!(preview, json!({"warnings": []}), "{change}"),
+        }
+    }
+
+    for change in [json!({"delete_user": "admin"}), quota("bob")] {
+        assert_eq!(call_as(&broker, "bob", "POST /v1/lockouts/preview", change).0, 403);
+    }
+}

@@ -342,3 +342,10 @@ fn typed_times_and_settings_keep_their_units() {
     let printed = run_within(60, &mut node, "");
     assert!(printed.success, "{}", printed.stderr);
 }
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn a_change_that_can_lock_the_user_out_is_confirmed() {
+    let broker = start_secured(&[]);
+    browse("lockout", &broker.http, &[PASSWORD]);
+}

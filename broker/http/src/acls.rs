@@ -1,9 +1,9 @@
-//! Endpoints to list, create, delete and check ACLs.
+//! Endpoints to list, create, delete and check ACLs, and to preview lockouts.
 
 use std::net::IpAddr;
 
 use alluvium_protocol::ErrorCode;
-use alluvium_security::authorizer::CLUSTER;
+use alluvium_security::{authorizer::CLUSTER, lockout::Change};
 use alluvium_service::{
     error::ServiceError,
     operations::security::{self, AclFilter, routed},
@@ -12,7 +12,11 @@ use axum::{Json, http::StatusCode};
 use replication::metadata::access::acl::{self, EVERY, Operation, Pattern, Permission, ResourceType};
 use serde::{Deserialize, Serialize};
 
-use super::{Reply, User, body::Sent, users::check_text};
+use super::{
+    Reply, User,
+    body::Sent,
+    users::{Quotas, check_text},
+};
 use crate::{failure::HttpError, openapi::routes, parameters::Query};
 
 routes! {
@@ -20,6 +24,7 @@ routes! {
     post "/v1/acls" => create_acls,
     delete "/v1/acls" => delete_acl,
     get "/v1/acls/check" => check_access,
+    post "/v1/lockouts/preview" => preview_lockouts,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -189,4 +194,49 @@ async fn check_access(user: User, Query(access): Query<Access>) -> Reply<Decisio
     let operation = named("operation", &access.operation, Operation::VALUES, Operation::name)?;
     let (allowed, rule) = routed::check(&user, &access.principal, access.host, operation, (kind, &name))?;
     Ok(Json(Decision { allowed, rule }))
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+struct SecurityChange {
+    #[serde(default)]
+    create_acls: Vec<Acl>,
+    #[serde(default)]
+    delete_acls: Vec<Acl>,
+    /// The name of a user.
+    delete_user: Option<String>,
+    /// The name of a user.
+    change_password: Option<String>,
+    quotas: Option<Quotas>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct Lockouts {
+    /// A sentence for each way in which access would be lost.
+    warnings: Vec<String>,
+}
+
+/// Show whether a change to ACLs, users or quotas would lock the caller or others out
+#[cfg_attr(test, utoipa::path(post, path = "/v1/lockouts/preview", request_body = SecurityChange, responses((status = 200, body = Lockouts), (status = "default", body = crate::Failure))))]
+async fn preview_lockouts(user: User, Sent(change): Sent<SecurityChange>) -> Reply<Lockouts> {
+    let mut changes = Vec::new();
+    for acl in change.create_acls {
+        changes.push(Change::AddAcl(acl.parse()?));
+    }
+    for acl in change.delete_acls {
+        changes.push(Change::RemoveAcl(acl.parse()?));
+    }
+    changes.extend(change.delete_user.map(Change::DeleteUser));
+    changes.extend(change.change_password.map(Change::ReplacePassword));
+
+    let mut warnings = Vec::new();
+    if !changes.is_empty() {
+        warnings.extend(routed::preview_lockouts(&user, &changes)?);
+    }
+    if let Some(quotas) = change.quotas {
+        warnings.extend(routed::preview_quotas(&user, &quotas.parse()?)?);
+    }
+    Ok(Json(Lockouts { warnings }))
 }

@@ -146,13 +146,33 @@ struct QuotaList {
 #[derive(Deserialize, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-struct Quotas {
+pub(super) struct Quotas {
     /// Names by entity type: `user`, `client-id` or `ip`. A null name is the default for its type.
     #[cfg_attr(test, schema(example = json!({"user": "ann"})))]
     entity: BTreeMap<String, Option<String>>,
     /// Values by quota name. In a change, null removes the quota.
     #[cfg_attr(test, schema(example = json!({"producer_byte_rate": 1_000_000})))]
     values: BTreeMap<String, Option<f64>>,
+}
+
+impl Quotas {
+    pub(super) fn parse(self) -> Result<QuotaAlteration, ServiceError> {
+        let Self { entity, values } = self;
+        for name in entity.keys().chain(entity.values().flatten()).chain(values.keys()) {
+            check_text("a name", name)?;
+        }
+
+        let entity = entity.into_iter().map(|(kind, name)| EntityComponent {
+            entity_type: kind.into(),
+            entity_name: name.map(Into::into),
+        });
+        let changes = values.into_iter().map(|(key, value)| QuotaChange {
+            key: key.into(),
+            value: value.unwrap_or(0.0),
+            remove: value.is_none(),
+        });
+        Ok(QuotaAlteration { entity: entity.collect(), changes: changes.collect() })
+    }
 }
 
 /// List the quotas
@@ -176,21 +196,7 @@ async fn list_quotas(user: User) -> Reply<QuotaList> {
 
 /// Set or remove quotas of a user, a client ID or an address
 #[cfg_attr(test, utoipa::path(patch, path = "/v1/quotas", request_body = Quotas, responses((status = 204), (status = "default", body = crate::Failure))))]
-async fn change_quotas(
-    user: User,
-    Sent(Quotas { entity, values }): Sent<Quotas>,
-) -> Result<StatusCode, HttpError> {
-    let mut names = entity.keys().chain(entity.values().flatten()).chain(values.keys());
-    names.try_for_each(|name| check_text("a name", name))?;
-    let entity = entity
-        .into_iter()
-        .map(|(kind, name)| EntityComponent { entity_type: kind.into(), entity_name: name.map(Into::into) });
-    let changes = values.into_iter().map(|(key, value)| QuotaChange {
-        key: key.into(),
-        value: value.unwrap_or(0.0),
-        remove: value.is_none(),
-    });
-    routed::alter_quotas(&user, QuotaAlteration { entity: entity.collect(), changes: changes.collect() })
-        .await?;
+async fn change_quotas(user: User, Sent(quotas): Sent<Quotas>) -> Result<StatusCode, HttpError> {
+    routed::alter_quotas(&user, quotas.parse()?).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -3,7 +3,7 @@
 import { ApiError, read, send } from "./api.js";
 import { ask, checkbox, choice, field, form, row } from "./dialog.js";
 import { badge, button, card, empty, h, notice, replace, search, span } from "./dom.js";
-import { capitalized, label } from "./format.js";
+import { capitalized, label, printable } from "./format.js";
 import { remember } from "./route.js";
 import { listing, selected } from "./table.js";
 
@@ -30,6 +30,29 @@ const described = (acl) => `${acl.permission} ${label(acl.principal)} to ${acl.o
 const resource = (type, text, name = text.trim()) =>
   type === "cluster" ? { resource_type: type } : { resource_type: type, ...(/.\*$/.test(name) ? { name: name.slice(0, -1), pattern: "prefixed" } : { name }) };
 
+/** Asks once more if a change would lock somebody out, and fails unless the user agrees. @param {object} change */
+export async function confirmLockouts(change) {
+  /** @type {{ warnings: string[] }} */
+  const { warnings } = await read("lockouts/preview", { method: "POST", body: change }).catch((error) => {
+    // The change itself reports invalid input. An older broker has no preview, and ACLs may deny it.
+    if (error instanceof ApiError && error.status >= 400 && error.status < 500) return { warnings: [] };
+    throw error;
+  });
+  if (!warnings.length) return;
+
+  const lines = warnings.map((warning) => notice("warn", `${capitalized(printable(warning))}.`));
+  await new Promise((resolve, reject) => {
+    const element = ask("Access may be lost", lines, "Continue anyway", async () => resolve(undefined), "danger");
+    element.addEventListener("close", () => reject(new Error("Nothing was changed.")));
+  });
+}
+
+/** @param {object[]} acls */
+async function createAcls(acls) {
+  await confirmLockouts({ create_acls: acls });
+  await send("POST", "acls", { acls });
+}
+
 /** Grants what a producer or a consumer of a topic needs. @param {string} [user] */
 export function grant(user) {
   const content = [
@@ -44,7 +67,7 @@ export function grant(user) {
       ...["write", "read"].filter((operation) => it[operation]).map((operation) => ({ operation, ...resource("topic", it.topic) })),
       ...(it.group.trim() ? [{ operation: "read", ...resource("group", it.group) }] : []),
     ];
-    await send("POST", "acls", { acls: acls.map((acl) => ({ ...acl, principal: principalOf(it.user) })) });
+    await createAcls(acls.map((acl) => ({ ...acl, principal: principalOf(it.user) })));
     return `${label(it.user)} was granted ${label(it.topic)}.`;
   });
 }
@@ -56,14 +79,18 @@ function newAcl() {
     row(field("Resource name", "name", {}, "End it with * for a prefix."), field("From address", "host", { placeholder: "any" })),
   ];
   ask("New ACL", content, "Create", async ({ user, permission, operation, type, name, host }) => {
-    await send("POST", "acls", { acls: [{ principal: principalOf(user), permission, operation, host: host.trim() || "*", ...resource(type, name) }] });
+    await createAcls([{ principal: principalOf(user), permission, operation, host: host.trim() || "*", ...resource(type, name) }]);
     return "The ACL was created.";
   });
 }
 
 /** @param {Acl} acl */
 function remove(acl) {
-  const run = () => send("DELETE", `acls${search(acl)}`).then(() => "The ACL was deleted.");
+  const run = async () => {
+    await confirmLockouts({ delete_acls: [acl] });
+    await send("DELETE", `acls${search(acl)}`);
+    return "The ACL was deleted.";
+  };
   ask("Delete this ACL?", h("p", {}, `${capitalized(described(acl))}.`), "Delete ACL", run, "danger");
 }
 

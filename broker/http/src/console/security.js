@@ -1,6 +1,6 @@
 // The Security page, and its tabs for users and quotas.
 
-import { aclsView, checkView, grant, readAcls, resourceOf } from "./acls.js";
+import { aclsView, checkView, confirmLockouts, grant, readAcls, resourceOf } from "./acls.js";
 import { read, send } from "./api.js";
 import { ask, choice, confirmByName, field, row, whenLoaded } from "./dialog.js";
 import { button, empty, h, link, notice, path, span } from "./dom.js";
@@ -26,12 +26,20 @@ function newUser() {
 function userActions({ name }, hasAcls) {
   const to = path`users/${name}`;
   const changePassword = () =>
-    ask(`Change the password of ${label(name)}`, passwordField(), "Save", ({ password }) => send("PATCH", to, { password }).then(() => "The password was changed."));
+    ask(`Change the password of ${label(name)}`, passwordField(), "Save", async ({ password }) => {
+      await confirmLockouts({ change_password: name });
+      await send("PATCH", to, { password });
+      return "The password was changed.";
+    });
   const question = `Delete user ${label(name)}?`;
   const consequence = "Its connections are closed. Its ACLs and quotas stay, and apply to a new user of the same name.";
   const remove = () =>
     whenLoaded(question, routesOfUser(name), (routes) =>
-      confirmByName(question, name, [consequence, routes], "Delete user", () => send("DELETE", to).then(() => `User ${label(name)} was deleted.`)));
+      confirmByName(question, name, [consequence, routes], "Delete user", async () => {
+        await confirmLockouts({ delete_user: name });
+        await send("DELETE", to);
+        return `User ${label(name)} was deleted.`;
+      }));
   return Object.entries({ ...(hasAcls && { "Grant a topic": () => grant(name) }), "Change password": changePassword, Delete: remove })
     .map(([text, click]) => button(text, click, { "aria-label": `${text}: ${label(name)}` }));
 }
@@ -78,6 +86,13 @@ const QUOTAS = {
 /** @param {Quota["entity"]} entity */
 const entityOf = (entity) => Object.entries(entity).map(([type, name]) => (name === null ? `default ${type}` : `${type} ${label(name)}`)).join(", ");
 
+/** @param {Quota["entity"]} entity @param {string} quota @param {number | null} value Null removes the quota. */
+async function changeQuota(entity, quota, value) {
+  const quotas = { entity, values: { [quota]: value } };
+  await confirmLockouts({ quotas });
+  await send("PATCH", "quotas", quotas);
+}
+
 function setQuota() {
   const content = [
     row(choice("Applies to", "type", { user: "A user", "client-id": "A client ID", ip: "An address" }), field("Name", "name", { placeholder: "the default" })),
@@ -87,7 +102,7 @@ function setQuota() {
   ask("Set a quota", content, "Save", async ({ type, name, quota, limit }) => {
     const value = Number(parseSetting(quota, limit.replace(/\/s$/, "")));
     if (!Number.isFinite(value)) throw new Error(`The limit '${limit}' is not a number or a size.`);
-    await send("PATCH", "quotas", { entity: { [type]: name || null }, values: { [quota]: value } });
+    await changeQuota({ [type]: name || null }, quota, value);
     return "The quota was set.";
   });
 }
@@ -98,7 +113,7 @@ function quotasView(page) {
   /** @param {Row} row */
   const remove = ({ entity, name }) =>
     ask("Remove this quota?", h("p", {}, `${name} of ${entityOf(entity)}`), "Remove quota",
-      () => send("PATCH", "quotas", { entity, values: { [name]: null } }).then(() => "The quota was removed."), "danger");
+      () => changeQuota(entity, name, null).then(() => "The quota was removed."), "danger");
   /** @type {Column<Row>[]} */
   const columns = [
     { title: "Applies to", style: "name", cell: (it) => entityOf(it.entity) },

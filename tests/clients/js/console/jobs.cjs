@@ -311,3 +311,23 @@ exports.followBinding = async ({ page, open, sees, press, inspect }) => {
   await press("billing");
   await page.waitForURL(/#\/queues\/eu.billing/);
 };
+
+exports.lockout = async ({ open, sees, press, type }, password) => {
+  await open("security/quotas");
+  await type("User", "admin");
+  await type("Password", `${password}\n`);
+  await press("Set a quota");
+  await type("Limit", "10 B\n");
+  await sees("The quota producer_byte_rate=10 would apply to you");
+  await press("Cancel");
+  await sees("Nothing was changed.");
+  await press("Cancel");
+  await sees("No quotas");
+
+  await press("Users");
+  await press("Change password: admin");
+  await type("Password", `${password}\n`);
+  await sees("You are logged in as 'admin', and could log in only with the new password.");
+  await press("Continue anyway");
+  await sees("The password was changed.");
+};

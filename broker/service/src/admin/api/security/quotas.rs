@@ -110,6 +110,11 @@ async fn commit(
     checked.into_iter().map(|checked| checked.map_err(ServiceError::invalid).and(committed.clone())).collect()
 }
 
+/// The changes that `alteration` would make.
+pub(super) fn changes_of(alteration: &QuotaAlteration) -> Result<Vec<AccessChange>, String> {
+    parse_changes(&parse_entity(&alteration.entity)?, &alteration.changes)
+}
+
 fn parse_entity(parts: &[EntityComponent]) -> Result<Entity, String> {
     let mut entity = Entity::default();
     for EntityComponent { entity_type, entity_name } in parts {

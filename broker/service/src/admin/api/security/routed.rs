@@ -5,10 +5,11 @@ use std::net::IpAddr;
 use alluvium_protocol::ErrorCode;
 use alluvium_security::{
     authorizer::Requester,
+    lockout::{Administrator, Change, Rules},
     sasl::scram::{self, ITERATIONS},
 };
 use replication::metadata::access::{
-    Scram,
+    AccessChange, Rate, Scram,
     acl::{Acl, Operation},
 };
 
@@ -112,4 +113,40 @@ pub async fn alter_quotas(caller: &Caller, alteration: QuotaAlteration) -> Resul
         only(super::alter_quotas(&broker, &context, &[alteration], false).await?)?
     };
     with_api(caller, "AlterClientQuotas", 1).run(operation).await
+}
+
+/// Describes how changes to ACLs or users would lock the caller or others out. Requires DESCRIBE on the cluster.
+pub fn preview_lockouts(caller: &Caller, changes: &[Change]) -> Result<Vec<String>, ServiceError> {
+    AccessCheck::new(&caller.broker, &caller.context).require(Operation::Describe, CLUSTER)?;
+    Ok(lockouts(caller, changes))
+}
+
+/// Like `preview_lockouts`, for a change of quotas. Requires DESCRIBE_CONFIGS on the cluster.
+pub fn preview_quotas(caller: &Caller, alteration: &QuotaAlteration) -> Result<Vec<String>, ServiceError> {
+    AccessCheck::new(&caller.broker, &caller.context).require(Operation::DescribeConfigs, CLUSTER)?;
+
+    let mut changes = Vec::new();
+    for change in super::quotas::changes_of(alteration).map_err(ServiceError::invalid)? {
+        if let AccessChange::Quota(entity, quota, rate) = change {
+            changes.push(Change::Quota { entity, quota, rate: rate.map(Rate::value) });
+        }
+    }
+    Ok(lockouts(caller, &changes))
+}
+
+fn lockouts(caller: &Caller, changes: &[Change]) -> Vec<String> {
+    let image = caller.broker.node.metadata();
+    let rules = Rules {
+        authorizer: caller.broker.config.security.authorizer.clone(),
+        acls: image.access.acls.clone(),
+        users: image.access.users.keys().map(|(user, _)| user.to_string()).collect(),
+        quotas: image.access.quotas.iter().map(|(key, rate)| (key.clone(), rate.value())).collect(),
+    };
+
+    let administrator = Administrator {
+        user: Some(caller.context.principal.name().to_owned()),
+        host: Some(caller.context.peer.ip()),
+        client_id: caller.context.client_id.to_string(),
+    };
+    rules.lockouts(&administrator, changes).into_iter().map(|lockout| lockout.message).collect()
 }
