@@ -1,13 +1,23 @@
 //! How requests share threads and batches.
 
-use std::{collections::BTreeMap, thread};
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
+    time::Duration,
+};
 
 use log_store::RecordBatch;
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::support::{
-    broker::{Broker, http_get},
-    http::{each, ok},
+use crate::{
+    mirrors::site::Site,
+    support::{
+        broker::{Broker, http_get},
+        http::{each, ok, send_within},
+        wait::wait_for,
+    },
 };
 
 const POST: &str = "POST /v1/topics/t/records?partition=0";
@@ -42,12 +52,67 @@ fn small_requests_share_batches_and_get_their_own_offsets() {
     assert!(batches < 401, "each request has its own batch");
 }
 
+#[test]
+#[ignore = ".ci/run long"]
+fn a_client_that_gives_up_duplicates_no_record_of_its_batch() {
+    const CLIENTS: usize = 32;
+    const PAUSE: Duration = Duration::from_secs(2);
+    let (nodes, site) = Site::three_nodes();
+    site.ok("topic create t -p 1");
+    let leader =
+        || wait_for(|| site.brokers.iter().position(|broker| Some(broker) == site.leader("t", 0).as_ref()));
+
+    let mut acknowledged = Vec::new();
+    for round in 0..4 {
+        site.ok("cluster health --wait");
+        let paused = leader();
+        let url = &site.urls[(paused + 1) % 3];
+        let is_over = AtomicBool::new(false);
+        let post_until_over = |client: usize| {
+            let timeout = if client.is_multiple_of(4) { PAUSE / 8 } else { 20 * PAUSE };
+            let mut stored = Vec::new();
+            for number in 0.. {
+                if is_over.load(Ordering::Relaxed) {
+                    break;
+                }
+                let value = format!("{round}-{client}-{number}");
+                if send_within(timeout, url, POST, &[("Content-Type", "text/plain")], value.as_bytes()).0
+                    == 200
+                {
+                    stored.push(value);
+                }
+            }
+            stored
+        };
+
+        thread::scope(|scope| {
+            let clients: Vec<_> =
+                (0..CLIENTS).map(|client| scope.spawn(move || post_until_over(client))).collect();
+            let node = nodes.cluster.nodes[paused].as_ref().expect("a running node");
+            thread::sleep(PAUSE / 4);
+            node.signal(Signal::STOP);
+            thread::sleep(PAUSE);
+            is_over.store(true, Ordering::Relaxed);
+            node.signal(Signal::CONT);
+            for client in clients {
+                acknowledged.extend(client.join().expect("a client"));
+            }
+        });
+    }
+
+    let mut copies: BTreeMap<String, usize> = BTreeMap::new();
+    for (_, value) in site.read("t").records() {
+        *copies.entry(value).or_default() += 1;
+    }
+    assert!(!acknowledged.is_empty());
+    acknowledged.retain(|value| copies.get(value) != Some(&1));
+    assert!(acknowledged.is_empty(), "not stored exactly once: {acknowledged:?}");
+}
+
 #[cfg(target_os = "linux")]
 #[test]
 #[ignore = ".ci/run timing"]
 fn light_load_wakes_one_worker_and_one_flusher() {
-    use std::time::Duration;
-
     use log_store::batch::BatchBuilder;
     use uuid::Uuid;
 

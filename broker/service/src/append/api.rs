@@ -8,6 +8,7 @@
 //! so a batch costs no task.
 
 mod checks;
+mod delivery;
 pub(crate) mod keyed;
 mod pending;
 mod records;
@@ -33,14 +34,14 @@ use uuid::Uuid;
 pub use validation::validate_record;
 pub(crate) use validation::{validate_delivery_headers, validate_size};
 
-use super::producers;
+pub(super) use self::delivery::Delivery;
 pub use crate::error::AppendError;
 pub use crate::partitions::TopicKey;
 use crate::{
     access::{AccessCheck, byte_rate},
     caller::Caller,
     error::ServiceError,
-    rpc::routing::{REQUEST_TIMEOUT, RetryBackoff, RouteTarget},
+    rpc::routing::REQUEST_TIMEOUT,
 };
 
 /// Checks that the caller has WRITE on the topic. A protocol handler can call this before it reads a large request.
@@ -59,52 +60,19 @@ pub async fn wait_for_quota(caller: &Caller) -> WithinQuota {
     WithinQuota(())
 }
 
-/// Appends a batch with `acks=all` and returns its base offset. Charges no quota. Retries can duplicate the batch only if
-/// the leader rejects the borrowed producer.
+/// Appends a batch with `acks=all` and returns its base offset. Charges no quota. Retries do not duplicate the batch.
 pub(crate) async fn produce(
     caller: &Caller,
     topic: &TopicInfo,
     index: i32,
     batch: &RecordBatch,
 ) -> Result<i64, ServiceError> {
-    produce_while(caller, topic, index, batch, &|| true)
-        .await?
-        .ok_or_else(|| ErrorCode::RequestTimedOut.into())
-}
-
-/// Like `produce`, but returns `None` instead of another attempt once the batch is no longer wanted.
-pub(super) async fn produce_while(
-    caller: &Caller,
-    topic: &TopicInfo,
-    index: i32,
-    batch: &RecordBatch,
-    is_wanted: &(dyn Fn() -> bool + Sync),
-) -> Result<Option<i64>, ServiceError> {
-    let broker = &caller.broker;
-    let partition = (topic.id, index);
-    let mut producer = (batch.producer_id() < 0).then(|| producers::borrow(broker, partition));
-    let mut bytes = producer.as_mut().map_or_else(|| batch.to_bytes(), |it| it.adopt(batch).to_bytes());
-    let retries = RetryBackoff::new();
-    while is_wanted() {
-        let produced = match RouteTarget::Leader(topic, index).node(broker).await {
-            Ok(node) => produce_on(caller, node, topic.id, index, bytes.clone()).await,
-            Err(error) => Err(error),
-        };
-        match produced {
-            Ok(offset) => {
-                if let Some(producer) = producer {
-                    producers::give_back(broker, partition, producer);
-                }
-                return Ok(Some(offset));
-            }
-            Err(error) if producer.is_some() && producers::is_rejected(&error) => {
-                producer = None;
-                bytes = batch.to_bytes();
-            }
-            Err(error) => retries.back_off(error).await?,
+    let mut delivery = Delivery::new(caller, topic, index, batch);
+    loop {
+        if let Some(offset) = delivery.attempt().await? {
+            return Ok(offset);
         }
     }
-    Ok(None)
 }
 
 /// One attempt of `produce`.

@@ -55,7 +55,7 @@ pub(super) fn give_back(broker: &Broker, partition: PartitionId, producer: Produ
     idle.entry(partition).or_default().push(producer);
 }
 
-/// Whether the leader does not have the batch, and would take it without a producer. It has no memory for a new producer
+/// Whether the leader does not have the batch, and may take it from another producer or none. It has no memory for a new producer
 /// then, or has lost this one's last batches in an unclean election.
 pub(super) fn is_rejected(error: &ServiceError) -> bool {
     matches!(error.error, ErrorCode::OutOfOrderSequenceNumber | ErrorCode::InvalidProducerEpoch)

@@ -2,7 +2,8 @@
 //!
 //! Requests are collected while earlier ones are in flight, but no longer than `MAX_WAIT`. A request on its own does not
 //! wait. If the leader rejects a shared batch, each request is sent by itself, so that it gets its own error. The same
-//! happens if one is cancelled before a retry, so that it is not written later. That can store the others twice.
+//! happens if one is cancelled, so that it is not written later. Neither is done once an attempt may have stored the batch:
+//! it is then retried unchanged while any of its requests waits, and they share its result.
 
 use std::{
     collections::HashMap,
@@ -20,7 +21,7 @@ use futures_util::{FutureExt, future::join_all};
 use replication::metadata::TopicInfo;
 use tokio::{sync::oneshot, time::timeout};
 
-use super::api::produce_while;
+use super::api::Delivery;
 use crate::{
     caller::Caller,
     error::ServiceError,
@@ -121,18 +122,35 @@ async fn send(caller: Caller, topic: Arc<TopicInfo>, source: Source, turn: Arc<t
     }
 }
 
+/// A request that gets no result here is sent by itself.
 async fn send_batch(caller: &Caller, topic: &TopicInfo, index: i32, requests: Vec<Request>) {
     let now_ms = caller.broker.clock.now_ms();
     let batch = pack(requests.iter().flat_map(|it| &it.records), BATCH_BYTES, None, now_ms).remove(0);
-    let is_wanted = || requests.iter().all(|it| !it.first_offset.is_closed());
-    let mut offset = match produce_while(caller, topic, index, &batch, &is_wanted).await {
-        Ok(Some(offset)) => offset,
-        // Fewer records may still fit into a full queue.
-        Err(error) if error.error.is_retriable() && error.error != ErrorCode::ThrottlingQuotaExceeded => {
-            return requests.into_iter().for_each(|it| _ = it.first_offset.send(Err(error.clone())));
+
+    let mut delivery = Delivery::new(caller, topic, index, &batch);
+    let mut offset = loop {
+        let cancelled = requests.iter().filter(|request| request.first_offset.is_closed()).count();
+        if cancelled == requests.len() || cancelled > 0 && !delivery.may_be_stored() {
+            return;
         }
-        Ok(None) | Err(_) => return,
+
+        match delivery.attempt().await {
+            Ok(Some(offset)) => break offset,
+            Ok(None) => {}
+            Err(error) => {
+                // Fewer records may still fit into a full queue.
+                let is_unavailable =
+                    error.error.is_retriable() && error.error != ErrorCode::ThrottlingQuotaExceeded;
+                if is_unavailable || delivery.may_be_stored() {
+                    for request in requests {
+                        _ = request.first_offset.send(Err(error.clone()));
+                    }
+                }
+                return;
+            }
+        }
     };
+
     if let Some(topic) = caller.broker.partitions.topic_by_id(topic.id) {
         // The leader has counted one request.
         TopicCounters::add(&topic.counters.produce_requests, requests.len() as u64 - 1);

@@ -1,0 +1,116 @@
+//! Gets one batch to its partition's leader, so that no retry stores it twice.
+
+use alluvium_protocol::ErrorCode;
+use bytes::Bytes;
+use log_store::RecordBatch;
+use replication::metadata::TopicInfo;
+
+use super::produce_on;
+use crate::{
+    append::producers::{self, Producer},
+    caller::Caller,
+    error::ServiceError,
+    rpc::routing::{RetryBackoff, RouteTarget},
+};
+
+/// What lets the leader recognize a retry.
+enum Identity {
+    /// The batch came with a producer ID.
+    Own,
+    Borrowed(Producer),
+    /// The leader has rejected the borrowed producer.
+    Renewed(Producer),
+    /// The leader takes no new producer, so the batch is sent at most once.
+    None,
+}
+
+pub(in crate::append) struct Delivery<'a> {
+    caller: &'a Caller,
+    topic: &'a TopicInfo,
+    index: i32,
+    batch: &'a RecordBatch,
+    identity: Identity,
+    /// The batch with that identity.
+    bytes: Bytes,
+    retries: RetryBackoff,
+    may_be_stored: bool,
+}
+
+impl<'a> Delivery<'a> {
+    pub(in crate::append) fn new(
+        caller: &'a Caller,
+        topic: &'a TopicInfo,
+        index: i32,
+        batch: &'a RecordBatch,
+    ) -> Self {
+        let (identity, bytes) = if batch.producer_id() < 0 {
+            let mut producer = producers::borrow(&caller.broker, (topic.id, index));
+            let bytes = producer.adopt(batch).to_bytes();
+            (Identity::Borrowed(producer), bytes)
+        } else {
+            (Identity::Own, batch.to_bytes())
+        };
+
+        let retries = RetryBackoff::new();
+        Self { caller, topic, index, batch, identity, bytes, retries, may_be_stored: false }
+    }
+
+    /// Whether a failed attempt may have stored the batch. Its records must then not be sent in another one.
+    pub(in crate::append) fn may_be_stored(&self) -> bool {
+        self.may_be_stored
+    }
+
+    /// Returns the base offset, or `None` once it is time for another attempt. An error is final.
+    pub(in crate::append) async fn attempt(&mut self) -> Result<Option<i64>, ServiceError> {
+        let broker = &self.caller.broker;
+        let node = match RouteTarget::Leader(self.topic, self.index).node(broker).await {
+            Ok(node) => node,
+            Err(error) => return self.retries.back_off(error).await.map(|()| None),
+        };
+
+        let error = match produce_on(self.caller, node, self.topic.id, self.index, self.bytes.clone()).await {
+            Ok(offset) => {
+                if let Identity::Borrowed(producer) | Identity::Renewed(producer) =
+                    std::mem::replace(&mut self.identity, Identity::None)
+                {
+                    producers::give_back(broker, (self.topic.id, self.index), producer);
+                }
+                return Ok(Some(offset));
+            }
+            Err(error) => error,
+        };
+
+        if producers::is_rejected(&error) && self.change_identity() {
+            return Ok(None);
+        }
+
+        self.may_be_stored |= leaves_outcome_open(&error);
+        if matches!(self.identity, Identity::None) {
+            return Err(error);
+        }
+        self.retries.back_off(error).await.map(|()| None)
+    }
+
+    /// Replaces a producer that the leader has rejected. Returns whether there is anything left to try.
+    fn change_identity(&mut self) -> bool {
+        match self.identity {
+            Identity::Borrowed(_) => {
+                let mut producer = Producer::new();
+                self.bytes = producer.adopt(self.batch).to_bytes();
+                self.identity = Identity::Renewed(producer);
+            }
+            Identity::Renewed(_) => {
+                self.bytes = self.batch.to_bytes();
+                self.identity = Identity::None;
+            }
+            Identity::Own | Identity::None => return false,
+        }
+        true
+    }
+}
+
+/// A full queue rejects a batch before it is appended. The other retriable errors can also follow the append.
+fn leaves_outcome_open(error: &ServiceError) -> bool {
+    error.error == ErrorCode::UnknownServerError
+        || error.error.is_retriable() && error.error != ErrorCode::ThrottlingQuotaExceeded
+}
