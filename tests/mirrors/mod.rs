@@ -7,6 +7,7 @@ mod divergence;
 mod groups;
 mod guard;
 mod kafka;
+mod queues;
 mod scripted;
 pub(crate) mod site;
 mod sources;

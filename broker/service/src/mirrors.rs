@@ -23,6 +23,7 @@ mod changes;
 mod groups;
 pub(crate) mod progress;
 mod report;
+mod safeguards;
 mod settings;
 mod status;
 mod stopping;

@@ -15,7 +15,7 @@ pub type MirrorPlan = Box<dyn FnOnce(&Arc<MetadataImage>) -> Result<MirrorEdits,
 #[derive(Debug, Default)]
 pub struct MirrorEdits {
     pub stored: Vec<(String, Bytes)>,
-    /// All overrides of each topic. They must need no feature level but that of mirrors and those already in use.
+    /// All overrides of each topic. Only the feature level of mirrors is raised for them, so every version with that must know them.
     pub topics: Vec<(Uuid, Configs)>,
     pub removed: Vec<String>,
 }

@@ -36,6 +36,11 @@ pub(crate) const ORDER: &str = "share.order";
 pub const DEAD_LETTER_EXCHANGE: &str = "amqp.dead.letter.exchange";
 pub(crate) const DEAD_LETTER_KEY: &str = "amqp.dead.letter.routing.key";
 
+/// The mark of a group that a mirror has copied without its dead-letter destination. Until one is set, even an empty one,
+/// records are delivered without a limit by default.
+pub(crate) const LACKS_DEAD_LETTERS: &str = "internal.lacks.dead.letters";
+
+const UNLIMITED_DELIVERIES: &str = "32767";
 const LIMIT: SettingKind = SettingKind::Long { min: -1 };
 const NUMBER: SettingKind = SettingKind::Int { min: 0, max: i32::MAX };
 
@@ -259,6 +264,14 @@ impl<'a> GroupSettings<'a> {
     }
 
     pub(crate) fn text(self, name: &str) -> &'a str {
+        if name == DELIVERY_LIMIT
+            && self.is_set(LACKS_DEAD_LETTERS)
+            && !self.is_set(name)
+            && !self.is_set(DEAD_LETTERS)
+        {
+            return UNLIMITED_DELIVERIES;
+        }
+
         let of_broker = || self.config.values.get(format!("group.{name}").as_str()).map(|(value, _)| value);
         let value = self.own.and_then(|own| own.get(name)).or_else(of_broker);
         value.map(String::as_str).unwrap_or_else(|| match (name, self.kind) {

@@ -9,8 +9,8 @@ use replication::metadata::Configs;
 use super::api::topic_entries;
 use crate::{broker::Broker, error::ServiceError};
 
-/// Whether a mirror copies the setting. Those of replication and tiered storage, and those that decide who deletes records,
-/// belong to each cluster.
+/// Whether a mirror copies the setting. Those of replication and tiered storage, and the disk target, belong to each
+/// cluster. `mirrors::safeguards` merges those that keep records from being deleted.
 pub(crate) fn is_copied(name: &str) -> bool {
     let has_name = |settings: &[TopicSetting]| settings.iter().any(|it| it.name == name);
     match name {

@@ -28,12 +28,20 @@ pub(crate) fn settings(queue: &str) -> impl Iterator<Item = (&str, &str)> {
     RETENTION.into_iter().chain([(AWAITED_GROUPS, queue)])
 }
 
+/// Whether the topic has the settings that a queue gives it, of which an operator may have changed one.
+pub(crate) fn has_queue_retention(topic: &TopicInfo) -> bool {
+    changed_retention_settings(topic) <= 1
+}
+
+fn changed_retention_settings(topic: &TopicInfo) -> usize {
+    RETENTION.iter().filter(|(name, value)| topic.configs.get(*name).is_none_or(|own| own != value)).count()
+}
+
 /// Whether the queue has created the topic, so that they end together.
 pub(crate) fn is_owned(policy: &QueuePolicy<'_>, topic: &TopicInfo) -> bool {
     // Under an older version, one of them may have been changed without the mark.
-    let is_changed = |(name, value): &&(&str, &str)| topic.configs.get(*name).is_none_or(|it| it != value);
     let has_retention =
-        || RETENTION.iter().filter(is_changed).count() <= usize::from(policy.group.is_set(DEAD_LETTERS));
+        || changed_retention_settings(topic) <= usize::from(policy.group.is_set(DEAD_LETTERS));
     policy.creator().is_some()
         || match policy.group.kind {
             QueueKind::Plain => false,

@@ -1,5 +1,5 @@
 //! The controller's loop for the changes that need no source: it turns stopping topics into ordinary ones, ends the
-//! promotions that have timed out, and removes the entries of deleted topics.
+//! promotions that have timed out, adds missing safeguards, and removes the entries of deleted topics.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -17,6 +17,7 @@ use super::{
     Mirrors,
     calls::StopPartitions,
     changes::{self, set_state, store_topic},
+    safeguards,
     stored::{self, StoppedTopic},
     view::{self, Mirror, View},
 };
@@ -120,6 +121,7 @@ async fn advance(broker: &Broker, view: &View, stopped: &Stopped) -> Result<(), 
     if edits.topics.is_empty() && edits.removed.is_empty() {
         return Ok(());
     }
+    safeguards::raise_levels(broker, &edits).await;
     let plan = move |image: &MetadataImage, view: &View, edits: &mut MirrorEdits| {
         step.plan(image, view, edits);
         Ok(())
@@ -154,7 +156,10 @@ impl Step {
     }
 
     fn plan(&self, image: &MetadataImage, view: &View, edits: &mut MirrorEdits) {
-        view.mirrors.values().for_each(|it| self.widen_promotion(it, edits));
+        for mirror in view.mirrors.values() {
+            safeguards::restore_missing(image, mirror, edits);
+            self.widen_promotion(mirror, edits);
+        }
         for (name, topic) in
             view.mirrors.iter().flat_map(|(name, it)| it.topics.values().map(move |topic| (name, topic)))
         {
@@ -169,11 +174,17 @@ impl Step {
             }
             let ends = topic.indexes().map(|index| self.stopped.get(&(topic.id(), index)).copied());
             if let Some(ends) = ends.collect::<Option<Vec<_>>>().filter(|_| !topic.state.is_copying()) {
-                let stopped =
-                    StoppedTopic { id: topic.id(), source_id: topic.source_id, ends, missed: topic.missed() };
+                let stopped = StoppedTopic {
+                    id: topic.id(),
+                    source_id: topic.source_id,
+                    ends,
+                    missed: topic.missed(),
+                    has_safeguards: true,
+                };
                 edits.stored.push(stored::entry(stored::stopped_key(name, topic.name()), &stopped));
                 let mut configs = topic.info.configs.clone();
                 configs.retain(|name, _| MIRROR_SETTINGS.iter().all(|it| it.name != name));
+                safeguards::add_at_stop(image, topic, &mut configs);
                 edits.topics.push((topic.id(), configs));
             }
         }

@@ -40,6 +40,16 @@ pub(super) struct StoredTopic {
     pub(super) closes_mirror: bool,
     /// Why it timed out.
     pub(super) note: Option<String>,
+    /// `None` until this version has read the source's settings.
+    pub(super) safeguards: Option<Safeguards>,
+}
+
+/// A topic's safeguards at the source.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Safeguards {
+    pub(super) awaited_groups: Vec<String>,
+    pub(super) is_protected: bool,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -59,6 +69,8 @@ pub(super) struct StoppedTopic {
     /// Where the copy of each partition ends.
     pub(super) ends: Vec<i64>,
     pub(super) missed: i64,
+    /// False if an older version has stopped the topic.
+    pub(super) has_safeguards: bool,
 }
 
 /// Why a partition can never be copied again.

@@ -18,6 +18,7 @@ use super::{
     Mirrors,
     api::source::Survey,
     report::{Plan, PlannedTopic},
+    safeguards,
     settings::Settings,
     view::{self, Mirror, MirroredTopic},
 };
@@ -189,6 +190,11 @@ pub(super) struct Synced {
 
 pub(super) async fn sync(broker: &Arc<Broker>, name: &str, sources: &[SourceTopic]) -> Synced {
     let mut synced = Synced::default();
+    // A lower retention must not arrive before the groups that it waits for.
+    if !learn_safeguards(broker, name, sources).await {
+        return synced;
+    }
+
     let Some(mirror) = view::current(broker).mirrors.get(name).cloned() else { return synced };
     let mut new = Vec::new();
     for source in sources {
@@ -215,17 +221,29 @@ pub(super) async fn sync(broker: &Arc<Broker>, name: &str, sources: &[SourceTopi
         let Some(mirror) = view::current(broker).mirrors.get(name).cloned() else { break };
         let wanted = step.iter().filter(|it| mirror.wants(&it.name) && !mirror.is_paused());
         let creations = Vec::from_iter(
-            wanted.map(|source| async { (source.name.clone(), create(broker, name, source).await) }),
+            wanted.map(|source| async { (source.name.clone(), create(broker, &mirror, source).await) }),
         );
         let results = join_all(creations).await.into_iter();
         synced.skipped.extend(results.filter_map(|(topic, result)| Some((topic, result.err()?))));
     }
+
+    learn_safeguards(broker, name, sources).await;
     synced
 }
 
-async fn create(broker: &Broker, mirror: &str, source: &SourceTopic) -> Result<(), String> {
+/// Returns whether they are stored. If not, the next round tries again.
+async fn learn_safeguards(broker: &Broker, name: &str, sources: &[SourceTopic]) -> bool {
+    let learned = safeguards::learn(broker, name, sources).await;
+    if let Err(error) = &learned {
+        tracing::debug!(mirror = name, error.reason, "failed to store the source's safeguards; will retry");
+    }
+    learned.is_ok()
+}
+
+async fn create(broker: &Broker, mirror: &Mirror, source: &SourceTopic) -> Result<(), String> {
     let mut configs = prepare(broker, source)?.configs;
-    configs.insert(MIRROR_NAME.to_owned(), mirror.to_owned());
+    safeguards::add_to_new(broker, mirror, source, &mut configs).await;
+    configs.insert(MIRROR_NAME.to_owned(), mirror.name.clone());
     configs.insert(MIRROR_SINCE.to_owned(), broker.clock.now_ms().to_string());
     configs.insert(MIRROR_SOURCE_ID.to_owned(), source.id.to_string());
     configs.insert(MIRROR_STATE.to_owned(), MirrorState::Mirroring.name().to_owned());

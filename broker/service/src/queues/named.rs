@@ -104,6 +104,11 @@ pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
         let image = broker.node.metadata();
 
         let has_work = |topic: &Topic| {
+            // A mirror moves the start offsets of a queue only while that is not loaded.
+            if topic.config.mirror.is_some() {
+                return false;
+            }
+
             let policy = QueuePolicy::of(&broker, &image, topic.name());
             owners(&broker).any(|it| it.has_work(&broker, &image, topic, round))
                 || policy.is_queue()
