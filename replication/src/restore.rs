@@ -7,6 +7,7 @@
 //! Without a take-over, nothing is written to the bucket, and the result is a clone that only reads it. A marker file keeps
 //! the server from starting before the end. An interrupted restore starts over.
 
+mod claim;
 mod source;
 
 use std::{ops::Range, sync::Arc};
@@ -19,7 +20,7 @@ use log_store::{
 };
 use uuid::Uuid;
 
-use self::source::Source;
+use self::{claim::Claim, source::Source};
 use crate::{
     NodeOptions, Partition, ReplicationError,
     archive::{cluster::retention_defaults, store::Stored},
@@ -52,7 +53,7 @@ pub struct Restore {
     pub archive: Option<String>,
     /// Whether the new cluster keeps the cluster ID, and becomes the archive's only writer.
     pub takes_over: bool,
-    /// Whether it takes over even if the old cluster seems to run.
+    /// Whether it takes over even if the old cluster seems to run, or another restore has just taken over.
     pub is_forced: bool,
     pub is_dry_run: bool,
     /// Whether to go on without the records of missing or corrupt objects.
@@ -90,7 +91,8 @@ pub struct RestoredPartition {
 /// Restores a cluster into `options.data_dir`, from the bucket of `options.tier`.
 ///
 /// # Errors
-/// The directory is not empty, the bucket cannot be read or has no such archive, or a take-over finds the cluster running.
+/// The directory is not empty, the bucket cannot be read or has no such archive, or a take-over finds the cluster running
+/// or already taken over.
 pub fn restore(options: NodeOptions, request: &Restore) -> BoxFuture<'_, Result<Restored, ReplicationError>> {
     Box::pin(restore_directory(options, request))
 }
@@ -99,16 +101,19 @@ async fn restore_directory(options: NodeOptions, request: &Restore) -> Result<Re
     let wal_dir = options.wal_dir.clone().unwrap_or_else(|| options.data_dir.join("wal"));
     check_restorable(&*options.disk, &options.data_dir, &wal_dir)?;
     let mut source = Source::find(&options, request.archive.as_deref()).await?;
+    let claim = Claim::of(&options, request.is_forced)?;
     if request.takes_over && !request.is_forced {
+        source.require_unclaimed(claim).await?;
         source.require_stopped((options.now)())?;
     }
     // A take-over that would be refused must not have fenced anything.
     let (mut manifests, mut losses) = checked_manifests(&source, request, false).await?;
     if !request.is_dry_run {
         begin_restore(&*options.disk, &options.data_dir, &wal_dir)?;
+        claim.store(&options)?;
     }
     if request.takes_over && !request.is_dry_run {
-        source.fence().await?;
+        source.fence(claim).await?;
         (manifests, losses) = checked_manifests(&source, request, true).await?;
     }
     let cluster_id =

@@ -41,7 +41,8 @@ pub(super) struct RestoreArgs {
     /// Replace the lost cluster: keep its ID, and continue its uploads
     #[arg(long)]
     take_over: bool,
-    /// Take over although the cluster has written to the bucket in the last five minutes
+    /// Take over although the cluster has written to the bucket in the last five minutes, or another restore has
+    /// taken it over and its node has not run yet
     #[arg(long, requires = "take_over")]
     force: bool,
     /// Leave out the records of missing or corrupt objects, instead of failing
@@ -89,8 +90,10 @@ pub(super) async fn run(context: &Context, arguments: &RestoreArgs) -> Result<Ex
     let mut restored = attempt(arguments.archive.clone(), previews).await?;
     describe(&restored);
     if previews {
-        let effect =
-            format!("{}: its nodes can no longer upload, and must stay off", restored.source_cluster_id);
+        let effect = format!(
+            "{}: its nodes, and those of any earlier take-over, will reject writes, and must stay off",
+            restored.source_cluster_id
+        );
         if !arguments.consent.allows("Take over", vec![effect], "cluster").await? {
             note("nothing was changed");
             return report(&restored).print(&context.terminal);

@@ -1,8 +1,9 @@
-//! The files with which `alluvium recover` and a rejoin tell the next start what is left to do.
+//! The files with which `alluvium recover`, a restore and a rejoin tell the next start what is left to do.
 
 use log_store::{
     LogStoreError,
     data_directory::{RECOVERING, RESTORING, SUPERSEDED},
+    disk::{Access, write_file_atomically},
 };
 
 use crate::NodeOptions;
@@ -20,6 +21,24 @@ pub(crate) fn is_restoring(options: &NodeOptions) -> bool {
 /// Whether this node's metadata replica must be replaced with that of another surviving node.
 pub(crate) fn is_superseded(options: &NodeOptions) -> bool {
     options.disk.exists(&options.data_dir.join(SUPERSEDED)).unwrap_or(false)
+}
+
+/// The text of a file of the data directory, if it exists.
+pub(crate) fn read(options: &NodeOptions, name: &str) -> Result<Option<String>, LogStoreError> {
+    let (disk, path) = (&*options.disk, options.data_dir.join(name));
+    if !disk.exists(&path).map_err(LogStoreError::io("look for", &path))? {
+        return Ok(None);
+    }
+
+    let bytes = disk.open(&path, Access::Read).and_then(|file| file.read_all());
+    let bytes = bytes.map_err(LogStoreError::io("read", &path))?;
+    Ok(Some(String::from_utf8_lossy(&bytes).into_owned()))
+}
+
+/// Durably writes a file of the data directory.
+pub(crate) fn write(options: &NodeOptions, name: &str, text: &str) -> Result<(), LogStoreError> {
+    let path = options.data_dir.join(name);
+    write_file_atomically(&*options.disk, &path, text.as_bytes()).map_err(LogStoreError::io("write", &path))
 }
 
 /// Durably removes a file of the data directory, if it exists.

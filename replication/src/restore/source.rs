@@ -2,6 +2,7 @@
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
+use super::claim::Claim;
 use crate::{
     NodeOptions, ReplicationError,
     archive::{
@@ -88,17 +89,22 @@ impl Source {
         )))
     }
 
+    pub(super) async fn require_unclaimed(&self, claim: Claim) -> Result<(), ReplicationError> {
+        let (marker, _) = retried(&|| Box::pin(read_marker(&self.archive))).await?;
+        claim.require_first(marker.writer, self.document.writer)
+    }
+
     /// Rewrites the marker and the metadata in a new generation. Their time stays, so that the restore can be repeated.
-    pub(super) async fn fence(&mut self) -> Result<(), ReplicationError> {
+    pub(super) async fn fence(&mut self, claim: Claim) -> Result<(), ReplicationError> {
         let archive = &self.archive.clone();
-        let known = self.document.writer.generation;
+        let known = self.document.writer;
         *self = retried(&|| {
             Box::pin(async move {
-                let (marker, condition) = archive.get(MARKER).await?;
-                let marker =
-                    marker.and_then(|bytes| Document::decode(MARKER, &bytes).ok()).unwrap_or_default();
-                let writer =
-                    Writer { generation: known.max(marker.writer.generation) + 1, ..Writer::default() };
+                // The write's condition lets only one of several simultaneous restores pass this check.
+                let (marker, condition) = read_marker(archive).await?;
+                claim.require_first(marker.writer, known)?;
+                let generation = known.generation.max(marker.writer.generation) + 1;
+                let writer = Writer { generation, epoch: 0, token: claim.token };
                 archive.put_document(MARKER, &Document { writer, ..marker }, condition).await?;
                 let source =
                     Self::read(archive).await?.filter(|it| it.document.writer.generation < writer.generation);
@@ -147,6 +153,13 @@ impl Source {
         }
         Ok((stored, loss))
     }
+}
+
+/// A missing or corrupt marker counts as that of the first generation.
+async fn read_marker(archive: &Archive) -> Result<(Document, Condition), ReplicationError> {
+    let (bytes, condition) = archive.get(MARKER).await?;
+    let marker = bytes.and_then(|bytes| Document::decode(MARKER, &bytes).ok());
+    Ok((marker.unwrap_or_default(), condition))
 }
 
 fn overtaken() -> ReplicationError {
