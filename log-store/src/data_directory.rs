@@ -12,6 +12,7 @@
 //!   <data>/promises    in a cluster: the write progress that peers have reported, and what was committed
 //!   <data>/recovering  exists while `alluvium recover` runs, or if it was interrupted
 //!   <data>/rejoining   exists while a node that lost records or votes waits for new replicas
+//!   <data>/taken-over  exists while the node rejects writes, because a restored cluster has replaced its own
 //!   <data>/unclaimed/  directories that no durable record refers to, see `unclaimed`
 //! ```
 //! The first start writes `meta.toml` last, so a directory without it holds no acknowledged data. An interrupted first start is simply repeated; a directory with other files but no `meta.toml` is rejected.
@@ -56,6 +57,8 @@ pub const RESTORING: &str = "restoring";
 pub const SUPERSEDED: &str = "metadata-superseded";
 /// Marks a node known to have lost records or votes, until it has rejoined its cluster.
 pub const REJOINING: &str = "rejoining";
+/// Marks a node that knows that a restored cluster has taken its cluster's archive over.
+pub const TAKEN_OVER: &str = "taken-over";
 /// The file that names the data directory to which a write-ahead log belongs.
 const OWNER: &str = "owner";
 

@@ -5,7 +5,10 @@ pub(crate) mod metadata_store;
 pub(crate) mod selection;
 
 use std::{
-    sync::{Arc, Weak, atomic::AtomicBool},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -47,6 +50,8 @@ pub(crate) struct NodeContext {
     pub(crate) events: Events,
     /// See `NodeFault::Bucket`.
     pub(crate) has_bucket_fault: AtomicBool,
+    /// See `tier::succession`. It stays set for a moment after the cluster has got a new ID.
+    pub(crate) knows_take_over: AtomicBool,
 }
 
 impl NodeContext {
@@ -89,6 +94,11 @@ impl NodeContext {
 
     pub(crate) fn archive(&self) -> Result<Archive, ReplicationError> {
         Archive::current(self.replicas.store.as_ref())
+    }
+
+    /// Whether a restored cluster with the same ID has replaced this one.
+    pub(crate) fn is_superseded(&self) -> bool {
+        self.knows_take_over.load(Ordering::Relaxed) && self.metadata().owns_archive()
     }
 
     /// The free space of the data disk.

@@ -21,6 +21,7 @@
 pub mod access;
 mod archive;
 pub mod catalog;
+pub(crate) mod cluster_id;
 pub mod definitions;
 pub(crate) mod delta;
 pub mod features;

@@ -13,11 +13,13 @@
 //!
 //! Each partition that this node leads has an `uploader`. `keeper` checks the archive, and on the controller uploads the
 //! metadata. `resources` is what they share, and `pressure` finds full disks. Appends never wait for any of them.
+//! `succession` handles a take-over by a restored cluster.
 
 mod keeper;
 mod pressure;
 mod reports;
 mod resources;
+mod succession;
 mod uploader;
 
 use std::{
@@ -31,21 +33,24 @@ use log_store::ReplicaId;
 use tokio::sync::watch;
 
 pub use self::reports::{PartitionStatus, Reset, TierState, TierStatus, Verification};
+pub use self::succession::SUPERSEDED;
 use self::{
     keeper::Keeper,
     pressure::Pressure,
     resources::Resources,
+    succession::Succession,
     uploader::{Handle, Round},
 };
-pub use crate::archive::store::Traffic;
 use crate::{
     NodeFault, Partition, ReplicationError,
     context::NodeContext,
     controller::{Controller, client::ControllerClient},
     lock,
     membership::Membership,
+    metadata::MetadataError,
     tasks,
 };
+pub use crate::archive::store::Traffic;
 
 /// How often the uploaders look for work, unless the upload interval is shorter.
 const TICK: Duration = Duration::from_secs(1);
@@ -57,6 +62,7 @@ pub struct Tier {
     resources: Arc<Resources>,
     membership: Arc<Membership>,
     keeper: Arc<Keeper>,
+    succession: Arc<Succession>,
     uploaders: Mutex<BTreeMap<ReplicaId, Arc<Handle>>>,
     /// Ends all tasks when it is set or dropped. A request that hangs must not keep the data directory locked.
     stopped: watch::Sender<bool>,
@@ -69,6 +75,7 @@ pub(crate) async fn run_uploads(tier: Weak<Tier>) {
         let context = &tier.resources.context;
         let mut pause = 5 * TICK;
         if context.options.tier.is_some() || context.metadata().archive.is_some() {
+            tier.succession.update(|| tier.forget_writers()).await;
             pressure.update(context, &tier.membership).await;
             tier.tick(&pressure);
             pause = TICK.min(tier.resources.interval());
@@ -86,8 +93,10 @@ impl Tier {
         controller_client: &Arc<ControllerClient>,
     ) -> Arc<Self> {
         let resources = Resources::new(context, controller_client);
+        let succession = Succession::new(context, membership, controller);
         Arc::new(Self {
-            keeper: Keeper::new(&resources, controller),
+            keeper: Keeper::new(&resources, controller, &succession),
+            succession,
             resources,
             membership: Arc::clone(membership),
             uploaders: Mutex::default(),
@@ -97,6 +106,8 @@ impl Tier {
 
     /// Rejects a wrong URL. A cluster that has its archive starts even while the bucket is down.
     pub(crate) async fn check_at_start(&self) -> Result<(), ReplicationError> {
+        self.succession.check_at_start().await;
+
         let context = &self.resources.context;
         let Some(options) = &context.options.tier else {
             // While the setting is added node by node, those without it may still start.
@@ -197,6 +208,23 @@ impl Tier {
         self.spawn(async move { keeper.reset(preview).await })
     }
 
+    /// Whether this node knows that a restored cluster has taken the archive over. It must then reject writes.
+    pub fn is_superseded(&self) -> bool {
+        self.resources.context.is_superseded()
+    }
+
+    /// On the controller: lets a superseded cluster continue as a clone, under a new ID.
+    pub fn detach(&self) -> Pending<Result<(), MetadataError>> {
+        let succession = Arc::clone(&self.succession);
+        self.spawn(async move { Ok(succession.detach().await) })
+    }
+
+    /// Drops the sessions in which this node has written the archive.
+    fn forget_writers(&self) {
+        self.keeper.forget_checks();
+        lock(&self.uploaders).clear();
+    }
+
     fn tick(&self, pressure: &Pressure) {
         let context = &self.resources.context;
         if let Some(store) = &context.replicas.store {
@@ -215,7 +243,7 @@ impl Tier {
             }
             failing_for = failing_for.max(handle.failing_for(round.grace()));
         }
-        let has_fault = failing_for >= round.grace();
+        let has_fault = failing_for >= round.grace() || context.is_superseded();
         context.has_bucket_fault.store(has_fault, Ordering::Relaxed);
         self.membership.report_fault(NodeFault::Bucket, has_fault);
     }

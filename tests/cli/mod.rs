@@ -238,7 +238,7 @@ const PRINT_ROWS: [(&str, &str); 36] = [
 
 /// Commands that are tested separately from those in `PRINT_ROWS`. Some print free text or a stream. The others need
 /// files, dead-lettered records, a second cluster, a bucket or a broker with ACLs.
-const PRINT_OTHERWISE: [&str; 62] = [
+const PRINT_OTHERWISE: [&str; 63] = [
     "cluster export",
     "cluster apply",
     "cluster compare",
@@ -255,6 +255,7 @@ const PRINT_OTHERWISE: [&str; 62] = [
     "tier flush",
     "tier verify",
     "tier reset",
+    "tier detach",
     "restore",
     "queue config",
     "queue delete",

@@ -27,8 +27,10 @@ fn the_bucket_needs_permissions_on_the_cluster() {
     assert_eq!(each(&call("GET /v1/tier").1["partitions"], "topic"), json!(["own"]));
     assert_eq!(["secret", "absent"].map(|it| call(&format!("GET /v1/tier?topics={it}")).0), [403; 2]);
     assert_eq!(tasks(), [403; 3]);
+    assert_eq!(call("POST /v1/tier/detach").0, 403);
 
     run_ok(&endpoints.open, "acl create u1 alter cluster");
     assert_eq!(tasks(), [200; 3]);
+    assert_eq!(call("POST /v1/tier/detach").0, 400);
     broker.wait_for_log("asks to discard conflicting objects");
 }

@@ -22,4 +22,5 @@ mod s3_outages;
 mod settings_broker;
 mod settings_topic;
 mod store;
+mod take_over;
 mod transactions;

@@ -18,7 +18,7 @@ use crate::{
 
 pub(super) const TAKE_OVER: &str = "--take-over --force --yes";
 
-fn cluster_id(site: &Site) -> String {
+pub(super) fn cluster_id(site: &Site) -> String {
     ok(&site.urls[0], "GET /v1/cluster", json!(null))["id"].as_str().expect("an ID").to_owned()
 }
 
@@ -204,7 +204,7 @@ fn a_take_over_beside_the_running_cluster_needs_force_and_fences_it() {
     tiered.ok("tier flush");
 
     tiered.ok(&format!("{restore} {TAKE_OVER}"));
-    tiered.write("t", "old");
+    eventually("the cluster knows", || tiered.run("tier status").stderr.contains("taken the archive over"));
     fails(&tiered, "tier flush", 1, "t-0: ");
     fails(&tiered, "tier status", 6, "taken the archive over");
     fails(&tiered, "tier reset --yes", 1, "taken the archive over");

@@ -1,5 +1,6 @@
 //! `alluvium tier`: shows, flushes, verifies and resets what a cluster keeps in its bucket.
 
+mod detach;
 mod reset;
 mod status;
 mod task;
@@ -45,6 +46,17 @@ pub(super) enum TierCommand {
         #[command(flatten)]
         consent: Consent,
     },
+    /// Let a cluster that a restored one has superseded accept writes again, under a new ID and without uploads
+    #[command(
+        after_help = "After 'alluvium restore --take-over', the former cluster rejects writes, because two clusters have its \
+         ID. This command makes it a clone, and cannot be undone. If the restored cluster is the one to keep, stop this one instead."
+    )]
+    Detach {
+        #[command(flatten)]
+        urls: UrlArgs,
+        #[command(flatten)]
+        consent: Consent,
+    },
 }
 
 #[derive(Args)]
@@ -63,6 +75,7 @@ impl TierCommand {
             Self::Flush(_) => "tier flush",
             Self::Verify { .. } => "tier verify",
             Self::Reset { .. } => "tier reset",
+            Self::Detach { .. } => "tier detach",
         }
     }
 }
@@ -84,6 +97,7 @@ pub(super) async fn run(context: &Context, command: TierCommand) -> Result<Exit,
         TierCommand::Reset { selection, consent } => {
             reset::run(&Tasks::connect(context, selection).await?, &consent).await?
         }
+        TierCommand::Detach { urls, consent } => detach::run(context, &urls, &consent).await?,
     };
     report.print(&context.terminal)
 }

@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `/metrics` | all metrics, in Prometheus text format |
 //! | `/livez` | 200 unless the client runtime or the disk is stuck; also during recovery, so that probes do not kill it |
-//! | `/readyz` | 200 once the broker serves clients |
+//! | `/readyz` | 200 once the broker serves clients, unless a restored cluster has superseded its own |
 //! | `/readyz?strict=1` | also requires all replicas of this broker's partitions to be in sync |
 //! | `/readyz?caught-up=1` | also requires this broker's replicas to have caught up once since startup |
 //! | `/healthz` | node and cluster health checks as JSON, with reasons |
@@ -161,6 +161,10 @@ async fn ready(State(admin): State<Admin>, RawQuery(query): RawQuery) -> impl In
     if state != "ready" {
         return (StatusCode::SERVICE_UNAVAILABLE, format!("{state}\n"));
     }
+    if let Some(reason) = admin.operator.get().and_then(Operator::supersession) {
+        return (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n"));
+    }
+
     let has_param =
         |what: &str| query.as_deref().is_some_and(|query| query.split('&').any(|part| part == what));
     let behind = match admin.operator.get() {

@@ -16,6 +16,7 @@ routes! {
     post "/v1/tier/flush" => flush_tier,
     post "/v1/tier/verify" => verify_tier,
     post "/v1/tier/reset" => reset_tier,
+    post "/v1/tier/detach" => detach_tier,
 }
 
 #[derive(Deserialize)]
@@ -242,4 +243,30 @@ async fn verify_tier(user: User, Sent(mut request): Sent<TierTask>) -> Reply<Tie
     responses((status = 200, body = TierProgress), (status = "default", body = crate::Failure))))]
 async fn reset_tier(user: User, Sent(mut request): Sent<TierTask>) -> Reply<TierProgress> {
     run(user, Task::Reset { is_preview: request.dry_run.take() == Some(true) }, request).await
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+struct TierDetach {
+    /// Only check that the cluster is superseded.
+    #[serde(default)]
+    dry_run: bool,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct TierDetachment {
+    /// The ID that the restored cluster keeps.
+    former_cluster_id: String,
+    /// The new ID. Null in a dry run, unless the cluster has it already.
+    cluster_id: Option<String>,
+}
+
+/// Let a cluster that a restored one has superseded accept writes again, as a clone with a new ID
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tier/detach", request_body = TierDetach,
+    responses((status = 200, body = TierDetachment), (status = "default", body = crate::Failure))))]
+async fn detach_tier(user: User, Sent(request): Sent<TierDetach>) -> Reply<TierDetachment> {
+    let tier::Detachment { former_cluster_id, cluster_id } = tier::detach(&user, request.dry_run).await?;
+    Ok(Json(TierDetachment { former_cluster_id, cluster_id }))
 }

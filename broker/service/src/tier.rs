@@ -6,6 +6,7 @@
 //! ```
 
 pub mod api;
+mod detach;
 mod dispatch;
 mod runs;
 pub(crate) mod status;
@@ -19,6 +20,7 @@ pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(runs::Runs::default());
     rpc::register::<status::PullTierStatus>(broker);
     rpc::register::<runs::RunTierTask>(broker);
+    rpc::register::<detach::Detach>(broker);
 }
 
 /// The cluster's bucket, or this node's until the controller has created the archive.

@@ -32,7 +32,7 @@ use crate::{
     config::LogConfig,
     data_directory::{
         DataDirectory, LOCK, META, Opener, PEER_PROGRESS_FILE, RECOVERING, REJOINING, RESTORING, SUPERSEDED,
-        identity, own_wal_dir,
+        TAKEN_OVER, identity, own_wal_dir,
     },
     disk::{Access, Disk, write_file_atomically},
     mutation::Mutation,
@@ -211,7 +211,7 @@ fn examine_locked(target: &RepairTarget<'_>) -> Result<Found, LogStoreError> {
 
 /// Whether `name` is a data directory entry that Alluvium creates, other than a partition directory.
 fn is_ours(name: &str) -> bool {
-    const NAMES: [&str; 14] = [
+    const NAMES: [&str; 15] = [
         META,
         LOCK,
         CHECKPOINT,
@@ -222,6 +222,7 @@ fn is_ours(name: &str) -> bool {
         REJOINING,
         RESTORING,
         SUPERSEDED,
+        TAKEN_OVER,
         UNCLAIMED,
         DAMAGED,
         "wal",

@@ -17,7 +17,7 @@ use crate::{
     context::NodeContext,
     controller::{Controller, client::ControllerClient},
     membership::Membership,
-    metadata::{BrokerInfo, MetadataRecord, NO_REPLICA, PeerInfo},
+    metadata::{BrokerInfo, MetadataRecord, NO_REPLICA, PeerInfo, cluster_id},
     partition::replicas::Confirmation::Confirmed,
     peers::{Failure, NodeRequest, PeerTransport, RETRY, TIMEOUT, cannot_return, frame::Hello, unreachable},
 };
@@ -103,7 +103,11 @@ impl Registration {
             }
             waiter.wake.notified().await;
         };
-        if let Some(pinned) = self.context.options.cluster_id.as_ref().filter(|id| **id != image.cluster_id) {
+        let is_member = !self.context.directory.meta().cluster_id.is_empty();
+        if let Some(pinned) = &self.context.options.cluster_id
+            && *pinned != image.cluster_id
+            && !(is_member && cluster_id::are_consecutive(pinned, &image.cluster_id))
+        {
             return Err(ReplicationError::Rejected(format!(
                 "cluster.id is {pinned}, but another seed has bootstrapped cluster {}: set cluster.id on all seeds or on none",
                 image.cluster_id

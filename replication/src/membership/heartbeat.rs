@@ -38,6 +38,8 @@ const DISK_IS_SLOW: i32 = -3;
 const ONLY_ON_PROBATION: i32 = -4;
 /// Heartbeat flag: another node's clock agrees with this node's.
 const CLOCK_IS_CONFIRMED: i32 = -11;
+/// Heartbeat flag: the node knows that a restored cluster has taken the archive over.
+const IS_SUPERSEDED: i32 = -13;
 /// The node faults that fail the cluster's health check, each with the flag that reports it in heartbeats.
 const FAULTS: [(NodeFault, i32); 8] = [
     (NodeFault::FullDisk, DISK_IS_FULL),
@@ -135,6 +137,7 @@ impl Membership {
             (is_on_probation && !cannot_lead).then_some(ONLY_ON_PROBATION),
             is_full.then_some(DISK_IS_FULL),
             self.is_clock_confirmed().then_some(CLOCK_IS_CONFIRMED),
+            self.context.is_superseded().then_some(IS_SUPERSEDED),
             // A slow thread has the same consequence: peers must not count on this node to take over.
             (progress.is_disk_slow() || progress.has_slow_thread()).then_some(DISK_IS_SLOW),
         ];
@@ -310,6 +313,11 @@ impl Membership {
         self.peer_reports(node, |reaches| {
             reaches.contains(&ONLY_ON_PROBATION) && reaches.contains(&self.context.node_id())
         })
+    }
+
+    /// Whether another node reports that a restored cluster has taken the archive over.
+    pub(crate) fn reports_take_over(&self, node: i32) -> bool {
+        self.peer_reports(node, |reaches| reaches.contains(&IS_SUPERSEDED))
     }
 
     /// The faults that another node reports.

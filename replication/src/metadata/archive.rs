@@ -3,7 +3,7 @@
 use log_store::ReplicaId;
 use uuid::Uuid;
 
-use super::{MetadataImage, TopicInfo};
+use super::{MetadataImage, TopicInfo, cluster_id};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ArchiveInfo {
@@ -38,5 +38,10 @@ impl TopicInfo {
 impl MetadataImage {
     pub fn owns_archive(&self) -> bool {
         self.archive.as_ref().is_some_and(|it| it.owner == self.cluster_id)
+    }
+
+    /// Whether the cluster has owned the archive, and has continued under a new ID after a take-over.
+    pub fn is_detached(&self) -> bool {
+        self.archive.as_ref().is_some_and(|archive| cluster_id::follows(&self.cluster_id, &archive.owner))
     }
 }

@@ -2,7 +2,7 @@
 
 use log_store::{
     LogStoreError,
-    data_directory::{RECOVERING, RESTORING, SUPERSEDED},
+    data_directory::{RECOVERING, RESTORING, SUPERSEDED, TAKEN_OVER},
     disk::{Access, write_file_atomically},
 };
 
@@ -21,6 +21,11 @@ pub(crate) fn is_restoring(options: &NodeOptions) -> bool {
 /// Whether this node's metadata replica must be replaced with that of another surviving node.
 pub(crate) fn is_superseded(options: &NodeOptions) -> bool {
     options.disk.exists(&options.data_dir.join(SUPERSEDED)).unwrap_or(false)
+}
+
+/// Whether an earlier run has found that a restored cluster has taken the archive over.
+pub(crate) fn is_taken_over(options: &NodeOptions) -> bool {
+    options.disk.exists(&options.data_dir.join(TAKEN_OVER)).unwrap_or(false)
 }
 
 /// The text of a file of the data directory, if it exists.

@@ -37,7 +37,7 @@ use crate::{
     },
     metadata::{
         BrokerInfo, METADATA_REPLICA, METADATA_REPLICAS, MetadataImage, MetadataRecord, NO_REPLICA, PeerInfo,
-        features,
+        cluster_id, features,
     },
     options::NodeOptions,
     partition::{
@@ -311,6 +311,7 @@ impl Unopened {
         let events = Events::default();
         replicas.store.iter().for_each(|it| it.learn(&store.image()));
         let context = NodeContext {
+            knows_take_over: markers::is_taken_over(&options).into(),
             options,
             directory,
             flusher,
@@ -350,7 +351,8 @@ fn check_identity(options: &NodeOptions) -> Result<(), ReplicationError> {
         )));
     }
     let held = identity(&*options.disk, &options.data_dir)?.map(|meta| meta.cluster_id).unwrap_or_default();
-    match options.cluster_id.as_ref().filter(|pinned| !held.is_empty() && **pinned != held) {
+    let is_other = |pinned: &&String| **pinned != held && !cluster_id::are_consecutive(pinned, &held);
+    match options.cluster_id.as_ref().filter(|pinned| !held.is_empty() && is_other(pinned)) {
         Some(pinned) => Err(ReplicationError::Rejected(format!(
             "cluster.id is {pinned}, but {dir} belongs to cluster {held}: correct the setting, or choose that cluster's directory"
         ))),
@@ -606,7 +608,8 @@ fn known_metadata(
     // If the metadata log is unreadable, ignore the error here. It is reported when the metadata Raft group is opened.
     let Ok(image) = MetadataImage::of(log) else { return Ok(MetadataImage::default()) };
     let (held, named) = (&image.cluster_id, &directory.meta().cluster_id);
-    if is_recovering || held.is_empty() || named.is_empty() || held == named {
+    let is_changing = is_recovering || cluster_id::are_consecutive(held, named);
+    if is_changing || held.is_empty() || named.is_empty() || held == named {
         return Ok(image);
     }
     let dir = directory.path().display();

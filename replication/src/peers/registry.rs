@@ -28,7 +28,7 @@ use crate::tests::planted::{self, Bug};
 use crate::{
     Partition, ReplicationError, lock,
     metadata::{
-        Gone, METADATA_TOPIC_ID, MetadataImage, NO_REPLICA, PeerInfo, features::Levels,
+        Gone, METADATA_TOPIC_ID, MetadataImage, NO_REPLICA, PeerInfo, cluster_id, features::Levels,
         record::UNKNOWN_DIRECTORIES,
     },
     raft::transport::Target,
@@ -137,6 +137,11 @@ impl PeerRegistry {
 
     /// If `cluster.id` is configured, rejects a peer that belongs to a different cluster.
     pub(super) fn check_pin(&self, other: &Hello) -> Result<(), String> {
+        // This node's own ID may follow the configured one, or precede it.
+        if self.own().cluster == other.cluster || self.is_across_id_change(other) {
+            return Ok(());
+        }
+
         match self.pinned_cluster.as_ref().filter(|id| !other.cluster.is_empty() && **id != other.cluster) {
             Some(id) => Err(format!(
                 "node {} has cluster.id={id}, and node {} at {} belongs to cluster {}",
@@ -202,8 +207,18 @@ impl PeerRegistry {
     /// Whether a peer belongs to another cluster. If so, neither node can fence the other, even if one cluster is a
     /// copy of the other.
     pub(super) fn is_foreign(&self, other: &Hello) -> bool {
-        let own = &lock(&self.own).cluster;
-        !own.is_empty() && !other.cluster.is_empty() && *own != other.cluster
+        let own = self.own().cluster;
+        !own.is_empty()
+            && !other.cluster.is_empty()
+            && own != other.cluster
+            && !self.is_across_id_change(other)
+    }
+
+    /// Whether a peer is a member of this cluster, and only one of the two nodes has its new ID yet. The nodes of the
+    /// cluster that keeps the former ID have other directories.
+    fn is_across_id_change(&self, other: &Hello) -> bool {
+        cluster_id::are_consecutive(&self.own().cluster, &other.cluster)
+            && self.image.load().peer(other.node).is_some_and(|known| known.directory == other.directory)
     }
 
     /// Whether a peer's directory and address match its registration.
@@ -382,7 +397,7 @@ impl PeerRegistry {
         let has_replica = has_replica
             && other.replica != NO_REPLICA
             && !brokers.any(|it| it.peer.as_ref().is_some_and(|peer| peer.replica == other.replica));
-        if !other.cluster.is_empty() && other.cluster != own_cluster {
+        if !other.cluster.is_empty() && other.cluster != own_cluster && !self.is_across_id_change(&other) {
             self.note_cluster_of(&other)?;
         }
         self.lost_writes.met(&other);

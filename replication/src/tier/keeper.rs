@@ -13,6 +13,7 @@ use uuid::Uuid;
 use super::{
     Pending, TierStatus,
     resources::{Problem, Resources},
+    succession::{SUPERSEDED, Succession},
 };
 use crate::{
     ReplicationError, UNCLEAN_EPOCH_STEP,
@@ -37,6 +38,7 @@ const LIST_INTERVAL: Duration = Duration::from_secs(3600);
 pub(super) struct Keeper {
     resources: Arc<Resources>,
     controller: Arc<Controller>,
+    succession: Arc<Succession>,
     view: Mutex<View>,
     /// Locked by each round of work.
     written: Arc<tokio::sync::Mutex<Option<Written>>>,
@@ -67,10 +69,15 @@ struct Written {
 }
 
 impl Keeper {
-    pub(super) fn new(resources: &Arc<Resources>, controller: &Arc<Controller>) -> Arc<Self> {
+    pub(super) fn new(
+        resources: &Arc<Resources>,
+        controller: &Arc<Controller>,
+        succession: &Arc<Succession>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             resources: Arc::clone(resources),
             controller: Arc::clone(controller),
+            succession: Arc::clone(succession),
             view: Mutex::default(),
             written: Arc::default(),
             deleting: Arc::default(),
@@ -78,7 +85,12 @@ impl Keeper {
     }
 
     pub(super) fn is_usable(&self) -> bool {
-        matches!(lock(&self.view).last_check, Some((_, Ok(()))))
+        !self.resources.context.is_superseded() && matches!(lock(&self.view).last_check, Some((_, Ok(()))))
+    }
+
+    /// Makes a new check due.
+    pub(super) fn forget_checks(&self) {
+        *lock(&self.view) = View::default();
     }
 
     pub(super) fn failing_for(&self) -> Duration {
@@ -91,7 +103,11 @@ impl Keeper {
     }
 
     pub(super) fn status(&self) -> TierStatus {
-        let problem = self.problem().map(|it| it.reason);
+        let problem = if self.resources.context.is_superseded() {
+            Some(SUPERSEDED.to_owned())
+        } else {
+            self.problem().map(|problem| problem.reason)
+        };
         let view = lock(&self.view);
         TierStatus {
             problem,
@@ -215,11 +231,7 @@ impl Keeper {
                 self.create().await?;
             }
             let archive = context.archive()?;
-            let generation = archive.marker().await?;
-            match self.resources.writer(0).is_ok_and(|own| own.generation < generation) {
-                true => Err(ReplicationError::Bucket(TAKEN_OVER.to_owned())),
-                false => Ok(archive),
-            }
+            self.succession.check(&archive).await.map(|()| archive)
         };
         let checked = checked.await;
         lock(&self.view).last_check = Some((Instant::now(), checked.clone().map(drop)));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use alluvium_protocol::ErrorCode;
-use replication::{Acks, Partition};
+use replication::{Acks, Partition, tier::SUPERSEDED};
 
 use crate::{
     broker::Broker,
@@ -20,7 +20,10 @@ pub(crate) fn check_writable(
 ) -> Result<(), AppendError> {
     let reject = |code, message| Err(AppendError::from_static(code, message));
     let node = &broker.node;
-    if node.has_withdrawn() {
+    if node.tier().is_superseded() {
+        // A producer refreshes its metadata, and keeps its records for the cluster that it then finds.
+        reject(ErrorCode::KafkaStorageError, SUPERSEDED)
+    } else if node.has_withdrawn() {
         reject(ErrorCode::NotLeaderOrFollower, "the disk of this broker is stalled")
     } else if node.may_be_replaced(partition) {
         // NOT_LEADER_OR_FOLLOWER makes the client refresh its metadata and find the new leader.

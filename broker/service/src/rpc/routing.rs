@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use alluvium_protocol::ErrorCode;
 use consumer_groups::{assigned::PartitionId, partition_for};
 use futures_util::future::BoxFuture;
-use replication::metadata::TopicInfo;
+use replication::{metadata::TopicInfo, tier::SUPERSEDED};
 use tokio::time::Instant;
 
 use crate::{broker::Broker, clock::entropy, error::ServiceError};
@@ -23,9 +23,10 @@ impl RetryBackoff {
 
     /// Sleeps before the next attempt. Returns the error instead if it is not retriable or the deadline has passed.
     pub(crate) async fn back_off(&self, rejected: ServiceError) -> Result<(), ServiceError> {
-        // A queue that is full may stay so for a long time, and its producer should know.
+        // A full queue or a superseded cluster may stay so for a long time, and the producer should know.
         if !rejected.error.is_retriable()
             || rejected.error == ErrorCode::ThrottlingQuotaExceeded
+            || rejected.reason == SUPERSEDED
             || Instant::now() > self.0
         {
             return Err(rejected);

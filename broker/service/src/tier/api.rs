@@ -11,7 +11,7 @@ use replication::metadata::access::acl::{
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::{bucket_url, dispatch, is_in_bucket, is_uploaded};
+use super::{bucket_url, detach::Detach, dispatch, is_in_bucket, is_uploaded};
 pub use super::{
     dispatch::{Item, Progress},
     status::{PartitionStatus, Status, Storage},
@@ -19,11 +19,15 @@ pub use super::{
 };
 pub use crate::groups::restore::lower_offsets;
 use crate::{
-    access::{AccessCheck, CLUSTER, audit},
+    access::{
+        AccessCheck, CLUSTER, audit,
+        trail::{self, Actor, Change},
+    },
     broker::Broker,
     caller::Caller,
     error::ServiceError,
     partitions::Topic,
+    rpc::{Call, routing::RouteTarget},
 };
 
 /// Without a controller, the leaders can still work, so an operation goes on with this node's metadata after this time.
@@ -78,6 +82,41 @@ pub async fn run(caller: &Caller, id: Uuid, task: Task, names: &[String]) -> Res
     }
     let skipped = skipped.iter().filter(|it| !it.is_internal()).map(|it| it.name().to_string()).collect();
     Ok(Progress { skipped, items: dispatch::run(broker, id, task, &topics).await })
+}
+
+/// A cluster's IDs before and after `detach`.
+pub struct Detachment {
+    pub former_cluster_id: String,
+    /// `None` in the preview of a cluster that still has the former one.
+    pub cluster_id: Option<String>,
+}
+
+/// Lets a cluster that a restored one has superseded continue as a clone, under a new ID. Does nothing if it has done so.
+/// Requires ALTER on the cluster.
+pub async fn detach(caller: &Caller, is_preview: bool) -> Result<Detachment, ServiceError> {
+    let Caller { broker, context } = caller;
+    AccessCheck::new(broker, context).require(Alter, CLUSTER)?;
+    caller.confirm_metadata().await?;
+
+    let is_superseded = broker.node.tier().is_superseded();
+    if is_superseded && !is_preview {
+        let former_id = broker.node.metadata().cluster_id.clone();
+        Detach.send_with_retries(broker, RouteTarget::Controller).await?;
+
+        let what = format!("detached cluster {former_id} from its archive, under a new ID");
+        trail::record(broker, Actor::Client(context), Change::new("cluster_detached", CLUSTER, what));
+    }
+
+    let image = broker.node.metadata();
+    match &image.archive {
+        Some(archive) if is_superseded || image.is_detached() => Ok(Detachment {
+            former_cluster_id: archive.owner.clone(),
+            cluster_id: image.is_detached().then(|| image.cluster_id.clone()),
+        }),
+        _ => Err(ServiceError::invalid(
+            "no restored cluster is known to have taken this cluster's archive over",
+        )),
+    }
 }
 
 fn require_archive(broker: &Broker, task: Task) -> Result<(), ServiceError> {

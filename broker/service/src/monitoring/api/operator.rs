@@ -90,6 +90,11 @@ impl Operator {
         })
     }
 
+    /// Why this broker rejects all writes, if a restored cluster has superseded its own.
+    pub fn supersession(&self) -> Option<&'static str> {
+        self.0.node.tier().is_superseded().then_some(replication::tier::SUPERSEDED)
+    }
+
     /// Counts this broker's replicas that are out of sync, except those that a planned move is adding.
     pub fn lagging_replicas(&self) -> usize {
         self.0.node.lagging_replicas()

@@ -1,0 +1,207 @@
+//! What a cluster does once a restored one has taken its archive over. Both then have the same ID.
+//!
+//! ```text
+//!  owner ── a later generation in the marker, or a peer's heartbeat ──> superseded ── `detach`: a new ID ──> clone
+//! ```
+//! A superseded node rejects writes. It keeps that state in a file, because it may have neither a controller nor, after a
+//! restart, the bucket.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use log_store::{LogStoreError, data_directory::TAKEN_OVER, disk::write_file_atomically};
+
+use crate::{
+    ReplicationError,
+    archive::store::Archive,
+    context::NodeContext,
+    controller::Controller,
+    membership::Membership,
+    metadata::{MetadataError, MetadataImage, MetadataRecord, cluster_id},
+    tasks,
+};
+
+/// Why a superseded cluster rejects a write, and is not ready.
+pub const SUPERSEDED: &str = "a restored cluster has taken the archive over, so this one rejects writes: stop it, or see 'alluvium tier detach --help'";
+
+/// How long a start waits for the marker.
+const START_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) struct Succession {
+    context: Arc<NodeContext>,
+    membership: Arc<Membership>,
+    controller: Arc<Controller>,
+    /// Whether the file exists. Locked while it is written or removed.
+    is_stored: tokio::sync::Mutex<bool>,
+    /// Whether this run has written the new cluster ID into the data directory.
+    has_stored_id: AtomicBool,
+}
+
+impl Succession {
+    pub(super) fn new(
+        context: &Arc<NodeContext>,
+        membership: &Arc<Membership>,
+        controller: &Arc<Controller>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            context: Arc::clone(context),
+            membership: Arc::clone(membership),
+            controller: Arc::clone(controller),
+            is_stored: tokio::sync::Mutex::new(context.knows_take_over.load(Ordering::Relaxed)),
+            has_stored_id: AtomicBool::new(false),
+        })
+    }
+
+    /// Reads the marker. Fails if that does, or if this node knows of a take-over.
+    pub(super) async fn check(&self, archive: &Archive) -> Result<(), ReplicationError> {
+        if !self.knows_take_over() {
+            let generation = archive.marker().await?;
+            let image = self.context.metadata();
+            if !image.owns_archive() || image.archive.as_ref().is_none_or(|own| generation <= own.generation)
+            {
+                return Ok(());
+            }
+            self.note_take_over().await;
+        }
+        Err(ReplicationError::Bucket(SUPERSEDED.to_owned()))
+    }
+
+    /// Finds a take-over before the first write, unless the bucket is slow or unreachable.
+    pub(super) async fn check_at_start(&self) {
+        if self.context.is_superseded() {
+            tracing::error!("{SUPERSEDED}");
+        } else if self.context.metadata().owns_archive()
+            && let Ok(archive) = self.context.archive()
+        {
+            // The keeper repeats the check, and reports its failure.
+            let _ = tokio::time::timeout(START_TIMEOUT, self.check(&archive)).await;
+        }
+    }
+
+    /// Follows the other nodes and the metadata. `forget_writers` is called before this node acts as part of a clone.
+    pub(super) async fn update(&self, forget_writers: impl FnOnce()) {
+        let image = self.context.metadata();
+        if image.owns_archive() {
+            if self.knows_take_over()
+                || self.other_nodes(&image).any(|node| self.membership.reports_take_over(node))
+            {
+                self.note_take_over().await;
+            }
+        } else if image.archive.is_some() {
+            if self.knows_take_over() {
+                forget_writers();
+                self.context.knows_take_over.store(false, Ordering::Relaxed);
+            }
+            if let Err(error) = self.store_new_id(&image).await {
+                tracing::warn!(%error, "failed to store the cluster's new ID; will retry");
+            }
+        }
+    }
+
+    /// On the controller: gives a superseded cluster a new ID, which makes it a clone. Does nothing if it has one.
+    pub(super) async fn detach(&self) -> Result<(), MetadataError> {
+        let change_lock = self.controller.change_lock().await?;
+        let image = self.context.metadata();
+        if image.is_detached() {
+            return Ok(());
+        }
+
+        // Only a version that can change its ID reports a take-over.
+        let is_unaware =
+            |node: &i32| self.membership.is_alive(*node) && !self.membership.reports_take_over(*node);
+        let unaware = if self.context.is_superseded() {
+            self.other_nodes(&image).find(is_unaware)
+        } else {
+            Some(self.context.node_id())
+        };
+        if let Some(node) = unaware {
+            return Err(MetadataError::Feature(format!(
+                "node {node} does not report the take-over: try again, and upgrade it if it runs an older version"
+            )));
+        }
+
+        let entropy = &self.context.options.entropy;
+        let id =
+            cluster_id::following(&image.cluster_id, u128::from(entropy()) << 64 | u128::from(entropy()));
+        let record = MetadataRecord::Cluster { id: id.clone() };
+        self.controller.commit_and_reconcile(&change_lock, &[record]).await?;
+        tracing::warn!(
+            former = image.cluster_id,
+            id,
+            "the cluster continues under a new ID, and uploads nothing"
+        );
+        Ok(())
+    }
+
+    fn knows_take_over(&self) -> bool {
+        self.context.knows_take_over.load(Ordering::Relaxed)
+    }
+
+    fn other_nodes(&self, image: &MetadataImage) -> impl Iterator<Item = i32> {
+        image.brokers.keys().copied().filter(|node| *node != self.context.node_id())
+    }
+
+    async fn note_take_over(&self) {
+        let is_news = !self.context.knows_take_over.swap(true, Ordering::Relaxed);
+        if is_news {
+            tracing::error!("{SUPERSEDED}");
+        }
+
+        let mut is_stored = self.is_stored.lock().await;
+        if !*is_stored {
+            let written = self.on_disk(write_file).await;
+            *is_stored = written.is_ok();
+            if is_news && let Err(error) = written {
+                tracing::warn!(%error, "failed to store that the cluster is superseded; will retry");
+            }
+        }
+    }
+
+    /// Also removes the file after `alluvium recover --new-cluster`, which stores its ID itself.
+    async fn store_new_id(&self, image: &MetadataImage) -> Result<(), ReplicationError> {
+        let is_outdated = image.is_detached() && self.context.directory.meta().cluster_id != image.cluster_id;
+        if is_outdated && !self.has_stored_id.load(Ordering::Relaxed) {
+            if let Some(peer_transport) = &self.context.peer_transport {
+                peer_transport.registry.update_hello(|own| own.cluster.clone_from(&image.cluster_id));
+            }
+            let id = image.cluster_id.clone();
+            self.on_disk(move |context| context.directory.set_cluster(&id)).await?;
+            self.has_stored_id.store(true, Ordering::Relaxed);
+        }
+
+        let mut is_stored = self.is_stored.lock().await;
+        if *is_stored {
+            self.on_disk(remove_file).await?;
+            *is_stored = false;
+        }
+        Ok(())
+    }
+
+    async fn on_disk(
+        &self,
+        work: impl FnOnce(&NodeContext) -> Result<(), LogStoreError> + Send + 'static,
+    ) -> Result<(), ReplicationError> {
+        let context = Arc::clone(&self.context);
+        let done = tasks::spawn_blocking(move || work(&context)).await;
+        Ok(done.map_err(|_| ReplicationError::Stopping)??)
+    }
+}
+
+fn write_file(context: &NodeContext) -> Result<(), LogStoreError> {
+    let path = context.options.data_dir.join(TAKEN_OVER);
+    write_file_atomically(&*context.options.disk, &path, b"").map_err(LogStoreError::io("write", &path))
+}
+
+/// This needs no sync: in a cluster with a new ID, the file has no effect.
+fn remove_file(context: &NodeContext) -> Result<(), LogStoreError> {
+    let path = context.options.data_dir.join(TAKEN_OVER);
+    match context.options.disk.remove_file(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        removed => removed.map_err(LogStoreError::io("remove", &path)),
+    }
+}
