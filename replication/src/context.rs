@@ -2,6 +2,7 @@
 //! the recent leader changes and replica moves, and `selection` picks the replicas that a control loop must visit.
 pub(crate) mod events;
 pub(crate) mod metadata_store;
+pub(crate) mod release_pauses;
 pub(crate) mod selection;
 
 use std::{
@@ -15,7 +16,7 @@ use std::{
 use log_store::{ReplicaId, data_directory::DataDirectory};
 use uuid::Uuid;
 
-use self::{events::Events, metadata_store::MetadataStore};
+use self::{events::Events, metadata_store::MetadataStore, release_pauses::ReleasePauses};
 use crate::{
     NodeOptions, Partition, ReplicationError,
     archive::store::Archive,
@@ -52,6 +53,7 @@ pub(crate) struct NodeContext {
     pub(crate) has_bucket_fault: AtomicBool,
     /// See `tier::succession`. It stays set for a moment after the cluster has got a new ID.
     pub(crate) knows_take_over: AtomicBool,
+    pub(crate) release_pauses: ReleasePauses,
 }
 
 impl NodeContext {

@@ -50,7 +50,7 @@ use crate::{
     metadata::MetadataError,
     tasks,
 };
-pub use crate::archive::store::Traffic;
+pub use crate::{archive::store::Traffic, context::release_pauses::ReleasePause};
 
 /// How often the uploaders look for work, unless the upload interval is shorter.
 const TICK: Duration = Duration::from_secs(1);
@@ -217,6 +217,22 @@ impl Tier {
     pub fn detach(&self) -> Pending<Result<(), MetadataError>> {
         let succession = Arc::clone(&self.succession);
         self.spawn(async move { Ok(succession.detach().await) })
+    }
+
+    /// On the controller: keeps all leaders from beginning a release.
+    pub fn pause_releases(&self) -> ReleasePause {
+        self.resources.context.pause_releases()
+    }
+
+    /// Whether this node has been the controller throughout the pause.
+    pub fn is_pause_unbroken(&self, pause: &ReleasePause) -> bool {
+        self.resources.context.is_pause_unbroken(pause)
+    }
+
+    /// On a partition's leader: whether it has released records, or has begun a release.
+    pub fn may_have_released(&self, partition: &Arc<Partition>) -> Pending<bool> {
+        let handle = self.uploader(partition);
+        self.spawn(async move { handle?.may_have_released().await })
     }
 
     /// Drops the sessions in which this node has written the archive.

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     Partition,
-    context::NodeContext,
+    context::{NodeContext, release_pauses::BEFORE_RELEASE},
     controller::client::ControllerClient,
     membership::Membership,
     metadata::MetadataRecord,
@@ -99,6 +99,9 @@ impl Dispatcher {
                 Ok(Bytes::copy_from_slice(&first.to_be_bytes()))
             }
             NodeRequest::ReadIndex => {
+                if body == BEFORE_RELEASE && !self.context.permits_release().await {
+                    return Ok(Bytes::new());
+                }
                 self.context.metadata.confirm_leadership().await.map_err(unreachable)?;
                 let committed = self.context.metadata.offsets().map_err(unreachable)?.high_watermark;
                 Ok(Bytes::copy_from_slice(&committed.to_be_bytes()))

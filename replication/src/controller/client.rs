@@ -6,7 +6,7 @@ use log_store::Threshold;
 
 use crate::{
     ReplicationError,
-    context::{CATCH_UP, NodeContext},
+    context::{CATCH_UP, NodeContext, release_pauses::BEFORE_RELEASE},
     membership::{Membership, heartbeat::LIVENESS_TIMEOUT},
     metadata::{METADATA_TOPIC_ID, MetadataImage, PRODUCER_ID_BLOCK},
     peers::{Failure, NodeRequest, PeerTransport, RETRY, TIMEOUT},
@@ -44,6 +44,21 @@ impl ControllerClient {
         }
         let committed = self.committed_offset().await?;
         self.context.metadata_upto(committed).await.ok_or(ReplicationError::NotLeader)
+    }
+
+    /// Like [`Self::confirmed_metadata`], but `None` while the controller has paused releases.
+    pub(crate) async fn metadata_for_release(&self) -> Result<Option<Arc<MetadataImage>>, ReplicationError> {
+        if self.context.peer_transport.is_none() {
+            if !self.context.permits_release().await {
+                return Ok(None);
+            }
+            return self.confirmed_metadata().await.map(Some);
+        }
+
+        let body = Bytes::from_static(BEFORE_RELEASE);
+        let mut response = self.request_controller_with_retry(NodeRequest::ReadIndex, body, CATCH_UP).await?;
+        let Ok(committed) = response.try_get_i64() else { return Ok(None) };
+        self.context.metadata_upto(committed).await.map(Some).ok_or(ReplicationError::NotLeader)
     }
 
     /// The metadata log's high watermark, from a controller that has confirmed its leadership with a quorum.

@@ -312,6 +312,7 @@ impl Unopened {
         replicas.store.iter().for_each(|it| it.learn(&store.image()));
         let context = NodeContext {
             knows_take_over: markers::is_taken_over(&options).into(),
+            release_pauses: Default::default(),
             options,
             directory,
             flusher,

@@ -39,6 +39,8 @@ pub(super) struct Handle {
     pub(super) epoch: i32,
     /// Locked by each round of work. `None` until the manifest is loaded, and after a failure.
     session: Arc<tokio::sync::Mutex<Option<Session>>>,
+    /// Held from before a release asks for the topic's settings until it has ended.
+    releasing: tokio::sync::Mutex<()>,
     view: Mutex<View>,
 }
 
@@ -66,6 +68,7 @@ impl Handle {
             partition: Arc::clone(partition),
             epoch,
             session: Arc::default(),
+            releasing: tokio::sync::Mutex::default(),
             view: Mutex::default(),
         })
     }
@@ -107,6 +110,13 @@ impl Handle {
         }
         let mut session = self.lock_session().await?;
         self.run(&mut session, Round { flushed_upto: Some(upto), ..Round::new(&self.resources) }).await
+    }
+
+    pub(super) async fn may_have_released(&self) -> Result<bool, ReplicationError> {
+        self.partition.confirm_leadership().await?;
+        let is_releasing = self.releasing.try_lock().is_err();
+        let offsets = self.offsets()?;
+        Ok(is_releasing || offsets.log_start < offsets.local_start)
     }
 
     /// A release holds the session until it is committed, so without a majority a command would wait for ever.

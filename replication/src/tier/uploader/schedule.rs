@@ -8,8 +8,8 @@ use super::{Handle, session::Session};
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
-    Offsets, ReplicationError, archive::manifest::Manifest, lock, partition::replicas::log_config,
-    tier::resources::Resources,
+    Offsets, ReplicationError, archive::manifest::Manifest, lock, metadata::MetadataImage,
+    partition::replicas::log_config, tier::resources::Resources,
 };
 
 /// A full disk does not close an active segment below one part in this many of an object.
@@ -56,7 +56,7 @@ impl Round {
 pub(super) struct Plan {
     /// Remove all of the partition's records from the bucket.
     discards: bool,
-    /// Write the manifest, so that unlisted objects can be deleted.
+    /// Write the manifest, so that unlisted objects can be deleted, or because the topic has become compacted.
     sweeps: bool,
     /// Record the log start offset.
     trims: bool,
@@ -95,7 +95,10 @@ impl Handle {
         if session.writer.is_none() || is_partial {
             return Ok(Plan::default());
         }
-        let mut plan = Plan { sweeps: !session.unlisted.is_empty(), ..Plan::default() };
+        // A repair that loses the start of a compacted log must not take it for released.
+        let has_become_backup =
+            manifest.may_be_released && config.cleanup_policy.compact && log_start == offsets.local_start;
+        let mut plan = Plan { sweeps: !session.unlisted.is_empty() || has_become_backup, ..Plan::default() };
         if config.remote.discards() {
             plan.discards = !manifest.rows.is_empty();
             return Ok(plan);
@@ -207,9 +210,13 @@ impl Handle {
     }
 
     async fn release(&self, session: &mut Session, local_start: i64) -> Result<(), ReplicationError> {
-        if !self.confirmed_config().await?.releases() {
+        let _releasing = self.releasing.lock().await;
+        let permitted = self.resources.controller_client.metadata_for_release().await;
+        let Some(image) = permitted.map_err(|_| unconfirmed())? else { return Ok(()) };
+        if !self.config_in(&image)?.releases() {
             return Ok(());
         }
+
         self.merge_below(session, local_start).await?;
         self.check_before_release(session, self.offsets()?.local_start..local_start).await?;
         if !session.has_written || !session.stored.manifest.may_be_released {
@@ -231,11 +238,16 @@ impl Handle {
     /// A node that is catching up may have settings that no longer hold.
     async fn confirmed_config(&self) -> Result<LogConfig, ReplicationError> {
         let image = self.resources.controller_client.confirmed_metadata().await;
-        let image = image.map_err(|_| {
-            ReplicationError::Bucket("no controller confirms the topic's settings".to_owned())
-        })?;
+        self.config_in(&*image.map_err(|_| unconfirmed())?)
+    }
+
+    fn config_in(&self, image: &MetadataImage) -> Result<LogConfig, ReplicationError> {
         let topic =
             image.topics_by_id.get(&self.partition.topic_id()).ok_or(ReplicationError::TopicDeleted)?;
-        Ok(log_config(topic, &self.resources.context.replicas.log_defaults(&image)))
+        Ok(log_config(topic, &self.resources.context.replicas.log_defaults(image)))
     }
+}
+
+fn unconfirmed() -> ReplicationError {
+    ReplicationError::Bucket("no controller confirms the topic's settings".to_owned())
 }

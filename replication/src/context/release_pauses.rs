@@ -1,0 +1,54 @@
+//! Lets the controller change a topic's settings on the condition that nothing is released.
+//!
+//! ```text
+//!  controller   pause ─> ask each leader ─> commit the change, under the change lock ─> resume
+//!  leader       note that it releases ─> have the controller confirm the settings ─> release
+//! ```
+//! A release that was confirmed before the pause is known to its leader, or to that one's successor if it has taken effect. None is
+//! confirmed during the pause, and a later one sees the change.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::time::timeout;
+
+use super::NodeContext;
+
+/// The body of a `ReadIndex` request that precedes a release. Older versions ignore it.
+pub(crate) const BEFORE_RELEASE: &[u8] = &[1];
+
+/// A long change of the metadata postpones a release, and does not let its request fail.
+const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Each pause holds a reference.
+#[derive(Default)]
+pub(crate) struct ReleasePauses(Arc<()>);
+
+/// No release begins while this exists. Drop it only under the change lock, or if nothing is to be changed.
+pub struct ReleasePause {
+    _reference: Arc<()>,
+    /// Another controller does not know of the pause.
+    controller_epoch: Option<i32>,
+}
+
+impl NodeContext {
+    pub(crate) fn pause_releases(&self) -> ReleasePause {
+        let reference = Arc::clone(&self.release_pauses.0);
+        ReleasePause { _reference: reference, controller_epoch: self.controller_epoch() }
+    }
+
+    pub(crate) fn is_pause_unbroken(&self, pause: &ReleasePause) -> bool {
+        pause.controller_epoch.is_some() && pause.controller_epoch == self.controller_epoch()
+    }
+
+    /// On the controller. If this returns true, the changes of all earlier pauses have ended.
+    pub(crate) async fn permits_release(&self) -> bool {
+        if Arc::strong_count(&self.release_pauses.0) > 1 {
+            return false;
+        }
+        timeout(LOCK_TIMEOUT, self.store.change_lock()).await.is_ok()
+    }
+
+    fn controller_epoch(&self) -> Option<i32> {
+        self.metadata.offsets().ok().map(|offsets| offsets.epoch)
+    }
+}
