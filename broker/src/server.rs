@@ -335,18 +335,20 @@ async fn serve(
     let mirror_thread =
         RuntimeThread::start("mirror", READER_NICE).context("could not start the mirror thread")?;
     alluvium_mirror::start(Host::new(&broker, &node), &mirror_thread.runtime);
-    let kafka = KafkaBroker::new(&broker);
     if fault_switch::FILE.get().is_some() {
         tokio::spawn(fault_switch::watch(Arc::downgrade(&node)));
     }
     let mut accepting = Vec::new();
     let by_address = ByAddress::default();
     let affordable = broker.budget.total() / HTTP_THREAD_BYTES;
-    let http_threads = (0..node.workers().len().div_ceil(2).min(affordable).max(1))
-        .filter(|_| http.is_some() || registry.is_some())
+    // Without a port, one thread serves the requests that the Kafka listeners relay.
+    let has_http_port = http.is_some() || registry.is_some();
+    let wanted = if has_http_port { node.workers().len().div_ceil(2) } else { 1 };
+    let http_threads = (0..wanted.min(affordable).max(1))
         .map(|number| RuntimeThread::start(&format!("http-{number}"), READER_NICE))
         .collect::<Result<Vec<_>, _>>()
         .context("could not start the HTTP threads")?;
+    let kafka = KafkaBroker::new(&broker, alluvium_http::relay::on(http_threads[0].runtime.clone()));
     for port in http.into_iter().chain(registry) {
         let balancer = Balancer::new(http_threads.iter().map(|it| Worker::on(&it.runtime)).collect());
         accepting.push(http_threads[0].runtime.spawn(port.serve(

@@ -4,7 +4,7 @@ use std::{io::ErrorKind, net::TcpListener};
 
 use serde_json::{Value, json};
 
-use super::{ORDER, SETTINGS, assert_fails, avro, code, get, register, run, run_ok, start, try_register};
+use super::{ORDER, SETTINGS, avro, code, get, register, run, run_ok, start, try_register};
 use crate::support::{
     broker::{Broker, http_get},
     http::{each, ok, send, send_json},
@@ -222,5 +222,5 @@ fn the_registrys_own_port_serves_nothing_else() {
     );
     assert_eq!(run_ok(&broker.bootstrap, "topic list -O name", ""), "mine\n");
     assert_eq!(run_ok(&broker.bootstrap, &format!("schema list -O name --url {base}"), ""), "s\n");
-    assert_fails(run(&broker.bootstrap, "schema list", ""), 4, "--url");
+    assert_eq!(run_ok(&broker.bootstrap, "schema list -O name", ""), "s\n", "through the Kafka port");
 }

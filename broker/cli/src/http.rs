@@ -1,5 +1,7 @@
 //! A client for the brokers' HTTP API, for the commands that have no Kafka API. It asks a broker for the URLs, and
-//! continues with another broker if one fails.
+//! continues with another broker if one fails. If no broker has a URL, it sends the requests to the Kafka port (`relay`).
+
+mod relay;
 
 use std::{
     cell::{Cell, RefCell},
@@ -10,6 +12,7 @@ use std::{
 
 use alluvium_client::{
     Client,
+    connection::Connection,
     failure::{Exit, Failure},
 };
 use alluvium_protocol::{ErrorCode, messages::describe_cluster::DescribeClusterRequest};
@@ -98,14 +101,35 @@ impl Request {
     }
 }
 
+struct RawResponse {
+    status: u16,
+    body: Bytes,
+}
+
+/// An open connection, which serves one request at a time.
+enum Link {
+    Http(SendRequest<Full<Bytes>>),
+    Kafka(Box<Connection>),
+}
+
+impl Link {
+    fn is_open(&self) -> bool {
+        match self {
+            Self::Http(connection) => !connection.is_closed(),
+            Self::Kafka(connection) => connection.is_open(),
+        }
+    }
+}
+
 pub(super) struct Api {
     urls: RefCell<Vec<Uri>>,
-    /// How to ask the brokers for their URLs, and when that was last done. `None` if the user gave the URLs.
-    discovery: Option<(Settings, Cell<Instant>)>,
+    settings: Settings,
+    /// When the brokers were last asked for their URLs. `None` if the user gave the URLs.
+    discovered: Option<Cell<Instant>>,
     /// The index of the URL in use.
     current: Cell<usize>,
     /// Open connections to that URL.
-    idle: RefCell<Vec<SendRequest<Full<Bytes>>>>,
+    idle: RefCell<Vec<Link>>,
     tls: Option<Arc<rustls::ClientConfig>>,
     authorization: Option<String>,
     /// How long a request is retried.
@@ -120,6 +144,10 @@ impl Api {
     pub(super) async fn connect(context: &Context, arguments: &UrlArgs) -> Result<Self, Failure> {
         let settings = &context.settings;
         let urls = if arguments.url.is_empty() { discover(settings).await? } else { arguments.url.clone() };
+        if urls.is_empty() {
+            return Self::over_kafka(context).await?.ok_or_else(no_address);
+        }
+
         let scheme = if settings.tls.is_some() { "https" } else { "http" };
         if let Some(url) = urls.iter().find(|it| it.scheme_str() != Some(scheme) || it.host().is_none()) {
             let hint = "a URL such as http://127.0.0.1:8082; with -X tls=true, it must start with https";
@@ -138,7 +166,8 @@ impl Api {
         Ok(Self {
             current: Cell::new(alluvium_service::clock::entropy() as usize % urls.len()),
             urls: urls.into(),
-            discovery: arguments.url.is_empty().then(|| (settings.clone(), Instant::now().into())),
+            settings: settings.clone(),
+            discovered: arguments.url.is_empty().then(|| Instant::now().into()),
             idle: RefCell::default(),
             tls: settings
                 .tls
@@ -149,6 +178,30 @@ impl Api {
             authorization,
             timeout: Duration::from_millis(settings.timeout_ms),
         })
+    }
+
+    /// Uses only the Kafka port. Returns `None` for Kafka and older versions, which do not serve the API there.
+    pub(super) async fn over_kafka(context: &Context) -> Result<Option<Self>, Failure> {
+        let settings = &context.settings;
+        let urls = relay::discover(settings).await?;
+        if urls.is_empty() {
+            return Ok(None);
+        }
+
+        Ok(Some(Self {
+            current: Cell::new(0),
+            urls: urls.into(),
+            settings: settings.clone(),
+            discovered: Some(Instant::now().into()),
+            idle: RefCell::default(),
+            tls: None,
+            authorization: None,
+            timeout: Duration::from_millis(settings.timeout_ms),
+        }))
+    }
+
+    fn is_relayed(&self) -> bool {
+        self.urls.borrow()[0].scheme_str() == Some(relay::SCHEME)
     }
 
     /// Sends a request, and fails unless it succeeds. `item` names what it concerns.
@@ -207,13 +260,20 @@ impl Api {
 
     /// A worker runs for months, during which the nodes may be replaced.
     async fn discover_again(&self) {
-        let Some((settings, last)) =
-            self.discovery.as_ref().filter(|it| it.1.get().elapsed() >= DISCOVERY_INTERVAL)
-        else {
+        let Some(last) = &self.discovered else { return };
+        if last.get().elapsed() < DISCOVERY_INTERVAL {
             return;
-        };
+        }
         last.set(Instant::now());
-        let Ok(Ok(mut urls)) = timeout(DISCOVERY_INTERVAL, discover(settings)).await else { return };
+
+        let discovering = async {
+            if self.is_relayed() {
+                relay::discover(&self.settings).await
+            } else {
+                discover(&self.settings).await
+            }
+        };
+        let Ok(Ok(mut urls)) = timeout(DISCOVERY_INTERVAL, discovering).await else { return };
         urls.retain(|it| it.scheme() == self.urls.borrow()[0].scheme());
         if !urls.is_empty() && urls != *self.urls.borrow() {
             self.current.set(0);
@@ -228,12 +288,35 @@ impl Api {
         request: &Request,
         connected: &Cell<Option<Instant>>,
     ) -> Result<(u16, Value), String> {
-        let idle = std::iter::from_fn(|| self.idle.borrow_mut().pop()).find(|it| !it.is_closed());
-        let mut connection = match idle {
-            Some(connection) => connection,
+        let idle = std::iter::from_fn(|| self.idle.borrow_mut().pop()).find(Link::is_open);
+        let mut link = match idle {
+            Some(link) => link,
             None => self.open(url).await?,
         };
         connected.set(Some(Instant::now()));
+
+        let RawResponse { status, body } = match &mut link {
+            Link::Http(connection) => self.exchange(connection, url, request).await?,
+            Link::Kafka(connection) => relay::exchange(connection, request).await?,
+        };
+        if self.is_current(url) {
+            self.idle.borrow_mut().push(link);
+        }
+
+        match serde_json::from_slice(&body) {
+            Err(_) if (200..300).contains(&status) && !body.is_empty() => {
+                Err("the response is not JSON".to_owned())
+            }
+            json => Ok((status, json.unwrap_or_default())),
+        }
+    }
+
+    async fn exchange(
+        &self,
+        connection: &mut SendRequest<Full<Bytes>>,
+        url: &Uri,
+        request: &Request,
+    ) -> Result<RawResponse, String> {
         let mut head = hyper::Request::builder()
             .method(&request.method)
             .uri(format!("{}/{}", url.path().trim_end_matches('/'), request.path))
@@ -247,20 +330,16 @@ impl Api {
         let (head, body) = connection.send_request(sent).await.map_err(|it| it.to_string())?.into_parts();
         let body =
             Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(|it| it.to_string())?.to_bytes();
-        if self.is_current(url) {
-            self.idle.borrow_mut().push(connection);
-        }
-        match serde_json::from_slice(&body) {
-            Err(_) if head.status.is_success() && !body.is_empty() => {
-                Err("the response is not JSON".to_owned())
-            }
-            json => Ok((head.status.as_u16(), json.unwrap_or_default())),
-        }
+        Ok(RawResponse { status: head.status.as_u16(), body })
     }
 
-    async fn open(&self, url: &Uri) -> Result<SendRequest<Full<Bytes>>, String> {
+    async fn open(&self, url: &Uri) -> Result<Link, String> {
         let port = url.port_u16().unwrap_or(if self.tls.is_some() { 443 } else { 80 });
         let address = format!("{}:{port}", url.host().unwrap_or_default());
+        if self.is_relayed() {
+            return Ok(Link::Kafka(Box::new(relay::open(&self.settings, &address).await?)));
+        }
+
         let stream = TcpStream::connect(&address).await.map_err(|it| it.to_string())?;
         stream.set_nodelay(true).map_err(|it| it.to_string())?;
         match &self.tls {
@@ -270,12 +349,10 @@ impl Api {
     }
 }
 
-async fn start(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-) -> Result<SendRequest<Full<Bytes>>, String> {
+async fn start(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> Result<Link, String> {
     let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(|it| it.to_string())?;
     tokio::spawn(connection);
-    Ok(sender)
+    Ok(Link::Http(sender))
 }
 
 async fn discover(settings: &Settings) -> Result<Vec<Uri>, Failure> {
@@ -286,11 +363,13 @@ async fn discover(settings: &Settings) -> Result<Vec<Uri>, Failure> {
         // The loopback address of another machine would lead to a different server.
         (!is_loopback(url.host()?) || is_loopback(&broker.host)).then_some(url)
     });
-    Some(Vec::from_iter(urls)).filter(|it| !it.is_empty()).ok_or_else(|| {
-        let message = "this command needs the HTTP API, and no broker advertises an address for it that is reachable from here";
-        Failure::local(Exit::Unreachable, "UNREACHABLE", "--url", message)
-            .hint("pass --url, or set http.listen and http.advertised.url on the brokers")
-    })
+    Ok(urls.collect())
+}
+
+fn no_address() -> Failure {
+    let message = "this command needs the HTTP API, and no broker advertises an address for it that is reachable from here";
+    Failure::local(Exit::Unreachable, "UNREACHABLE", "--url", message)
+        .hint("pass --url, or set http.listen and http.advertised.url on the brokers")
 }
 
 pub(super) fn items(list: &Value) -> &[Value] {

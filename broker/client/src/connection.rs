@@ -18,7 +18,7 @@ use std::{
 
 use alluvium_protocol::{
     ErrorCode, Request, Str, decode_response, encode_request,
-    messages::api_versions::{ApiVersion, ApiVersionsRequest},
+    messages::api_versions::{ApiVersion, ApiVersionsRequest, OWN_SOFTWARE},
 };
 use alluvium_security::tls;
 use bytes::{Bytes, BytesMut};
@@ -34,7 +34,7 @@ use super::failure::{Exit, Failure, error_name};
 use crate::{Options, sasl::Credentials};
 
 /// The APIs that this client supports: (key, name, min version, max version).
-const CLIENT_APIS: [(i16, &str, i16, i16); 52] = [
+const CLIENT_APIS: [(i16, &str, i16, i16); 53] = [
     (0, "Produce", 3, 12),
     (1, "Fetch", 4, 12),
     (2, "ListOffsets", 1, 7),
@@ -87,6 +87,7 @@ const CLIENT_APIS: [(i16, &str, i16, i16); 52] = [
     (79, "ShareAcknowledge", 2, 2),
     (90, "DescribeShareGroupOffsets", 0, 1),
     (91, "AlterShareGroupOffsets", 0, 0),
+    (30000, "RelayHttp", 0, 0),
 ];
 
 /// A failure to connect, or to get a response to a request.
@@ -213,7 +214,7 @@ fn client_api(key: i16) -> (&'static str, i16, i16) {
 
 pub fn versions_request() -> ApiVersionsRequest {
     ApiVersionsRequest {
-        client_software_name: Str::from_static("alluvium"),
+        client_software_name: Str::from_static(OWN_SOFTWARE),
         client_software_version: Str::from_static(env!("CARGO_PKG_VERSION")),
         ..Default::default()
     }
@@ -318,9 +319,10 @@ impl Connection {
         if is_of_version_0 {
             reply = self.submit_at(&request, 0).within(self.timeout).await;
         }
-        self.offered = reply?.api_keys;
-        self.versions =
-            self.offered.iter().map(|api| (api.api_key, (api.min_version, api.max_version))).collect();
+        let response = reply?;
+        let apis = response.api_keys.iter().chain(&response.extension_keys);
+        self.versions = apis.map(|api| (api.api_key, (api.min_version, api.max_version))).collect();
+        self.offered = response.api_keys;
         Ok(())
     }
 
@@ -335,6 +337,10 @@ impl Connection {
     /// The APIs and versions that the broker supports.
     pub fn api_versions(&self) -> &[ApiVersion] {
         &self.offered
+    }
+
+    pub fn supports<R: Request>(&self) -> bool {
+        self.version_of::<R>().is_ok()
     }
 
     pub fn is_open(&self) -> bool {

@@ -47,13 +47,22 @@ pub(super) struct User {
 /// Per-connection state, shared by the connection's requests and streams. The connection counts against the connection
 /// limits until the last reference to this struct is dropped.
 pub(super) struct Connection {
-    _slot: ConnectionSlot,
+    /// `None` for a Kafka connection, which has its own.
+    _slot: Option<ConnectionSlot>,
     user: ConnectionUser,
     pub(super) buffered: Arc<Buffered>,
 }
 
 impl User {
     pub(super) fn new(caller: Caller, slot: ConnectionSlot) -> Self {
+        Self::with_slot(caller, Some(slot))
+    }
+
+    pub(super) fn of_kafka_connection(caller: Caller) -> Self {
+        Self::with_slot(caller, None)
+    }
+
+    fn with_slot(caller: Caller, slot: Option<ConnectionSlot>) -> Self {
         let buffered = Buffered::new(caller.budget().charge(0));
         Self {
             caller,
@@ -199,7 +208,7 @@ impl Guard {
     }
 
     async fn handle(&self, mut user: User, request: Request, next: Next) -> Result<Response, HttpError> {
-        let (mut head, body) = request.into_parts();
+        let (head, body) = request.into_parts();
         let body = UnreadBody::new(body, &head.headers, Arc::clone(&user.connection.buffered));
         self.check_host_and_origin(&user.broker, &head.headers)
             .map_err(|reason| ServiceError::new(ErrorCode::PolicyViolation, reason))?;
@@ -237,35 +246,45 @@ impl Guard {
         if let Some(file) = file {
             return Ok(file.respond(&user.broker).await);
         }
-        user.caller.context.trace =
-            RequestTrace::of(|name| head.headers.get_all(name).into_iter().map(HeaderValue::as_bytes));
-        let (content, budget) = (authorize(&user, &mut head).await?, user.budget());
-        // A client that is throttled by its quota should hold no memory. So it waits at two points: before the request
-        // body is read, and after the body's memory is released.
-        let payer = (content == Content::Records).then(|| user.caller.clone());
-        head.extensions.insert(user);
-        if let Some(payer) = &payer {
-            head.extensions.insert(append::wait_for_quota(payer).await);
-        }
-        let max_bytes = match content {
-            Content::Records | Content::Receipts => BODY_BYTES,
-            Content::Schema => registry::BODY_BYTES,
-            Content::Other => SMALL_BODY_BYTES,
-        };
-        let (body, mut memory) = body.read(&head.headers, max_bytes, &budget).await?;
-        if body.is_empty() && !budget.has_capacity() {
-            // A request without a body must wait for free memory too. Otherwise the responses that this user has not
-            // read could pile up.
-            memory.push(budget.reserve(1).await?);
-        }
-        let response =
-            charge_response(next.run(Request::from_parts(head, Body::from(body))).await, &budget).await;
-        drop(memory);
-        if let Some(payer) = &payer {
-            append::wait_for_quota(payer).await;
-        }
-        Ok(response)
+        run_authenticated(user, head, body, next).await
     }
+}
+
+/// Authorizes a request, reads its body within the memory budget, and runs its handler.
+pub(super) async fn run_authenticated(
+    mut user: User,
+    mut head: Parts,
+    body: UnreadBody,
+    next: Next,
+) -> Result<Response, HttpError> {
+    user.caller.context.trace =
+        RequestTrace::of(|name| head.headers.get_all(name).into_iter().map(HeaderValue::as_bytes));
+    let (content, budget) = (authorize(&user, &mut head).await?, user.budget());
+    // A client that is throttled by its quota should hold no memory. So it waits at two points: before the request
+    // body is read, and after the body's memory is released.
+    let payer = (content == Content::Records).then(|| user.caller.clone());
+    head.extensions.insert(user);
+    if let Some(payer) = &payer {
+        head.extensions.insert(append::wait_for_quota(payer).await);
+    }
+    let max_bytes = match content {
+        Content::Records | Content::Receipts => BODY_BYTES,
+        Content::Schema => registry::BODY_BYTES,
+        Content::Other => SMALL_BODY_BYTES,
+    };
+    let (body, mut memory) = body.read(&head.headers, max_bytes, &budget).await?;
+    if body.is_empty() && !budget.has_capacity() {
+        // A request without a body must wait for free memory too. Otherwise the responses that this user has not
+        // read could pile up.
+        memory.push(budget.reserve(1).await?);
+    }
+    let response =
+        charge_response(next.run(Request::from_parts(head, Body::from(body))).await, &budget).await;
+    drop(memory);
+    if let Some(payer) = &payer {
+        append::wait_for_quota(payer).await;
+    }
+    Ok(response)
 }
 
 fn describe_connection(user: &User, protocol: &'static str, headers: &HeaderMap) {

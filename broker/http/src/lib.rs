@@ -37,6 +37,7 @@ mod queues;
 mod reading;
 mod redrive;
 mod registry;
+pub mod relay;
 mod rest_proxy;
 mod schedules;
 mod search;

@@ -9,7 +9,7 @@ pub mod output;
 
 use std::{ops::Deref, sync::Arc};
 
-use alluvium_service::{broker::Broker, rpc::serve_peers};
+use alluvium_service::{access::port::HttpRelay, broker::Broker, rpc::serve_peers};
 
 use self::api::{fetch::session::Sessions, metadata::cache::MetadataResponseCache};
 
@@ -18,18 +18,20 @@ pub struct KafkaBroker {
     broker: Arc<Broker>,
     fetch_sessions: Sessions,
     metadata_response_cache: MetadataResponseCache,
+    http_relay: HttpRelay,
 }
 
 impl KafkaBroker {
     /// Creates the Kafka front end. It also handles requests forwarded by other nodes, until the returned `KafkaBroker`
     /// is dropped.
-    pub fn new(broker: &Arc<Broker>) -> Arc<Self> {
+    pub fn new(broker: &Arc<Broker>, http_relay: HttpRelay) -> Arc<Self> {
         let fetch_sessions =
             Sessions::new(broker.config.fetch_session_slots).with_budget(broker.fetch_session_budget.clone());
         let kafka = Arc::new(Self {
             broker: Arc::clone(broker),
             fetch_sessions,
             metadata_response_cache: MetadataResponseCache::default(),
+            http_relay,
         });
         let weak = Arc::downgrade(&kafka);
         serve_peers(broker, move |context, frame| Some(api::handle_frame(weak.upgrade()?, context, frame)));

@@ -31,7 +31,7 @@ use crate::{
         list_transactions::ListTransactionsRequest, metadata::MetadataRequest,
         offset_commit::OffsetCommitRequest, offset_delete::OffsetDeleteRequest,
         offset_fetch::OffsetFetchRequest, offset_for_leader_epoch::OffsetForLeaderEpochRequest,
-        produce::ProduceRequest, sasl_authenticate::SaslAuthenticateRequest,
+        produce::ProduceRequest, relay_http::RelayHttpRequest, sasl_authenticate::SaslAuthenticateRequest,
         sasl_handshake::SaslHandshakeRequest, share_acknowledge::ShareAcknowledgeRequest,
         share_fetch::ShareFetchRequest, share_group_describe::ShareGroupDescribeRequest,
         share_group_heartbeat::ShareGroupHeartbeatRequest, sync_group::SyncGroupRequest,
@@ -128,3 +128,6 @@ pub const APIS: &[Api] = &[
     api::<AlterShareGroupOffsetsRequest>("AlterShareGroupOffsets", 0, 0),
     api::<DeleteShareGroupOffsetsRequest>("DeleteShareGroupOffsets", 0, 0),
 ];
+
+/// Alluvium's own APIs. They are not among the advertised keys, from which tools derive a broker's Kafka version.
+pub const EXTENSIONS: &[Api] = &[api::<RelayHttpRequest>("RelayHttp", 0, 0)];

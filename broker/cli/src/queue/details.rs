@@ -29,10 +29,13 @@ pub(super) async fn fetch(context: &Context, urls: &UrlArgs, name: &str) -> Opti
     let request = Request::new(Method::GET, format!("queues/{}", encoded(name)));
     let fetched = async {
         // This command must not begin to send a password in plain text, which SCRAM does not.
-        if context.settings.credentials.is_some() && context.settings.tls.is_none() && !urls.is_given() {
-            return Err("without TLS, that needs --url".to_owned());
-        }
-        let api = Api::connect(context, urls).await.map_err(|it| it.message)?;
+        let hides_password = context.settings.credentials.is_some() && context.settings.tls.is_none();
+        let api = if hides_password && !urls.is_given() {
+            let relayed = Api::over_kafka(context).await.map_err(|failure| failure.message)?;
+            relayed.ok_or("without TLS, that needs --url")?
+        } else {
+            Api::connect(context, urls).await.map_err(|failure| failure.message)?
+        };
         api.call(name, request).await.map_err(|it| it.message)
     };
     let fetched = tokio::time::timeout(TIMEOUT, fetched)

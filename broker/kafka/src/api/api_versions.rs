@@ -15,9 +15,9 @@ use std::sync::Arc;
 
 use alluvium_protocol::{
     ErrorCode, Request, Str,
-    apis::{APIS, METADATA_LEVEL, METADATA_VERSION},
+    apis::{APIS, Api, EXTENSIONS, METADATA_LEVEL, METADATA_VERSION},
     messages::api_versions::{
-        ApiVersion, ApiVersionsRequest, ApiVersionsResponse, FinalizedFeature, SupportedFeature,
+        ApiVersion, ApiVersionsRequest, ApiVersionsResponse, FinalizedFeature, OWN_SOFTWARE, SupportedFeature,
     },
 };
 use alluvium_service::{
@@ -47,8 +47,10 @@ pub async fn handle(
     let finalized = levels.chain([(METADATA_VERSION, METADATA_LEVEL)]).map(|(name, level)| {
         FinalizedFeature { name: Str::from(name), max_version_level: level, min_version_level: level }
     });
+    let extensions = if *request.client_software_name == *OWN_SOFTWARE { EXTENSIONS } else { &[] };
     ApiVersionsResponse {
-        api_keys: keys(),
+        api_keys: keys(APIS),
+        extension_keys: keys(extensions),
         supported_features: supported.collect(),
         finalized_features_epoch: *epoch,
         finalized_features: finalized.collect(),
@@ -61,7 +63,7 @@ pub async fn handle(
 pub fn unsupported() -> ApiVersionsResponse {
     ApiVersionsResponse {
         error_code: ErrorCode::UnsupportedVersion.number(),
-        api_keys: keys().into_iter().filter(|api| api.api_key == ApiVersionsRequest::KEY).collect(),
+        api_keys: keys(APIS).into_iter().filter(|api| api.api_key == ApiVersionsRequest::KEY).collect(),
         ..ApiVersionsResponse::default()
     }
 }
@@ -79,8 +81,8 @@ fn validate(broker: &Broker, version: i16, request: &ApiVersionsRequest) -> Resu
     }
 }
 
-fn keys() -> Vec<ApiVersion> {
-    APIS.iter()
+fn keys(apis: &[Api]) -> Vec<ApiVersion> {
+    apis.iter()
         .map(|api| ApiVersion { api_key: api.key, min_version: api.min, max_version: api.max })
         .collect()
 }
@@ -111,7 +113,7 @@ mod tests {
     #[test]
     fn ranges_that_old_clients_derive_features_from() {
         let range = |key: i16| {
-            keys().iter().find(|api| api.api_key == key).map(|api| (api.min_version, api.max_version))
+            keys(APIS).iter().find(|api| api.api_key == key).map(|api| (api.min_version, api.max_version))
         };
         assert_eq!(range(0), Some((0, 13)));
         assert!(range(22).is_some_and(|(_, max)| max < 6));

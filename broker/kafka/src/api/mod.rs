@@ -14,7 +14,7 @@ use alluvium_formats::records;
 pub use alluvium_protocol::apis::APIS;
 use alluvium_protocol::{
     DecodeError, ErrorCode, Piece, Request, RequestHeader, Str,
-    apis::Api,
+    apis::{Api, EXTENSIONS},
     decode_counted, decode_request, encode_response,
     header::key_and_version,
     messages::{
@@ -46,7 +46,7 @@ use alluvium_protocol::{
         list_transactions::ListTransactionsRequest, metadata::MetadataRequest,
         offset_commit::OffsetCommitRequest, offset_delete::OffsetDeleteRequest,
         offset_fetch::OffsetFetchRequest, offset_for_leader_epoch::OffsetForLeaderEpochRequest,
-        produce::ProduceRequest, sasl_authenticate::SaslAuthenticateRequest,
+        produce::ProduceRequest, relay_http::RelayHttpRequest, sasl_authenticate::SaslAuthenticateRequest,
         sasl_handshake::SaslHandshakeRequest, share_acknowledge::ShareAcknowledgeRequest,
         share_fetch::ShareFetchRequest, share_group_describe::ShareGroupDescribeRequest,
         share_group_heartbeat::ShareGroupHeartbeatRequest, sync_group::SyncGroupRequest,
@@ -112,6 +112,7 @@ pub mod offset_delete;
 pub mod offset_fetch;
 pub mod offset_for_leader_epoch;
 pub mod produce;
+mod relay_http;
 mod sasl;
 mod share_fetch;
 pub(crate) mod share_offsets;
@@ -229,6 +230,7 @@ apis! {
     DescribeShareGroupOffsetsRequest => share_offsets::describe;
     AlterShareGroupOffsetsRequest => share_offsets::alter;
     DeleteShareGroupOffsetsRequest => share_offsets::delete;
+    RelayHttpRequest => relay_http::handle;
 }
 
 /// A handler's return value.
@@ -263,7 +265,7 @@ fn encode_error<R: ErrorResponse>(frame: Bytes, code: ErrorCode) -> Option<Vec<P
 /// Returns the frame's API, or `None` if its key or version is unsupported.
 pub(crate) fn served(frame: &[u8]) -> Option<Api> {
     let (key, version) = key_and_version(frame)?;
-    Some(APIS[position(key)?]).filter(|api| (api.served_from..=api.max).contains(&version))
+    Some(api_at(position(key)?)).filter(|api| (api.served_from..=api.max).contains(&version))
 }
 
 /// Concatenates the pieces of a response that contains no records.
@@ -284,7 +286,7 @@ pub enum Started {
     Produce(PendingProduce),
     /// Any other request. The caller must poll its handler future.
     Task {
-        /// Index into `APIS`.
+        /// Index into `names`.
         api: usize,
         future: Pin<Box<dyn Future<Output = HandlerResult> + Send>>,
     },
@@ -309,17 +311,18 @@ pub const PANIC_CLIENT_ID: &str = "alluvium-test-panic";
 /// can be released early. This matters because a rebalance can take minutes, and a reservation held that long could
 /// keep other requests from being read.
 pub fn releases_frame_early(api: usize) -> bool {
-    [JoinGroupRequest::KEY, SyncGroupRequest::KEY].contains(&APIS[api].key)
+    [JoinGroupRequest::KEY, SyncGroupRequest::KEY].contains(&api_at(api).key)
 }
 
 /// Whether the API's response can be delayed while waiting for other group members or for new records.
 pub fn may_wait(api: usize) -> bool {
-    releases_frame_early(api) || [FetchRequest::KEY, ShareFetchRequest::KEY].contains(&APIS[api].key)
+    let long_polls = [FetchRequest::KEY, ShareFetchRequest::KEY, RelayHttpRequest::KEY];
+    releases_frame_early(api) || long_polls.contains(&api_at(api).key)
 }
 
-/// The API names, in the order of `APIS`.
+/// The API names, in the order of `APIS` and `EXTENSIONS`.
 pub fn names() -> Vec<&'static str> {
-    APIS.iter().map(|api| api.name).collect()
+    APIS.iter().chain(EXTENSIONS).map(|api| api.name).collect()
 }
 
 /// Handles a request forwarded by another node and returns the complete response frame, or empty bytes if there is no
@@ -356,9 +359,13 @@ pub(crate) async fn handle_frame(broker: Arc<KafkaBroker>, mut context: Context,
         .unwrap_or_default()
 }
 
-/// The index of an API in `APIS`.
+/// The index of an API in `names`.
 fn position(key: i16) -> Option<usize> {
-    APIS.iter().position(|api| api.key == key)
+    APIS.iter().chain(EXTENSIONS).position(|api| api.key == key)
+}
+
+fn api_at(position: usize) -> Api {
+    APIS.get(position).copied().unwrap_or_else(|| EXTENSIONS[position - APIS.len()])
 }
 
 /// Decodes a frame and starts handling the request. For Produce, append results arrive in the `completions` queue,
@@ -383,7 +390,7 @@ pub fn start(
     let Some(api) = position(key) else {
         return Err(unsupported("unknown", client_of(&frame, context)));
     };
-    let row = APIS[api];
+    let row = api_at(api);
     let correlation_id = frame.get(4..8).and_then(|bytes| bytes.try_into().ok()).map(i32::from_be_bytes);
     if key == ApiVersionsRequest::KEY
         && !(row.served_from..=row.max).contains(&version)

@@ -6,6 +6,9 @@ use super::{
     Request, carries, default_of, message, nullable_in, tag_of,
 };
 
+/// The `client_software_name` of Alluvium's own client.
+pub const OWN_SOFTWARE: &str = "alluvium";
+
 message! {
     ApiVersionsRequest {
         client_software_name: Str = 3..;
@@ -31,6 +34,8 @@ message! {
         finalized_features_epoch: i64 = 3.., tag 1, default -1;
         finalized_features: Vec<FinalizedFeature> = 3.., tag 2;
         zk_migration_ready: bool = 3.., tag 3;
+        /// Alluvium extension: its own APIs, which only its own client is told.
+        extension_keys: Vec<ApiVersion> = 3.., tag 10000;
     }
 }
 

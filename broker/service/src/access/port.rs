@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use alluvium_config::Config;
+use alluvium_protocol::messages::relay_http::{RelayHttpRequest, RelayHttpResponse};
 use alluvium_security::socket::Socket;
 use futures_util::future::BoxFuture;
 use tokio::{
@@ -22,6 +23,10 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// Serves a connection after its TLS handshake.
 pub type Server = fn(Box<dyn Stream>, Caller, Option<Arc<Authenticator>>) -> BoxFuture<'static, ()>;
+
+/// Runs a request of the HTTP API for a client that a Kafka listener has authenticated.
+pub type HttpRelay =
+    Box<dyn Fn(Caller, RelayHttpRequest) -> BoxFuture<'static, RelayHttpResponse> + Send + Sync>;
 
 #[derive(Clone, Copy)]
 pub struct Protocol {
