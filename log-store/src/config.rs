@@ -202,23 +202,39 @@ impl LogConfig {
 
     /// The first setting by which this configuration deletes records that `before` keeps.
     pub fn keeps_less_than(&self, before: &Self) -> Option<&'static str> {
-        let CleanupPolicy { delete, compact } = self.cleanup_policy;
-        if delete && !before.cleanup_policy.delete || compact && !before.cleanup_policy.compact {
-            Some("cleanup.policy")
-        } else if compact && self.min_compaction_lag_ms < before.min_compaction_lag_ms {
-            Some("min.compaction.lag.ms")
-        } else if compact && self.delete_retention_ms < before.delete_retention_ms {
-            Some("delete.retention.ms")
-        } else if self.remote.discards() && before.remote.is_enabled {
-            Some(REMOTE_STORAGE)
-        } else if !delete {
+        let leaves_bucket = self.remote.discards() && before.remote.is_enabled;
+        self.compacts_more_than(before)
+            .or(leaves_bucket.then_some(REMOTE_STORAGE))
+            .or_else(|| self.retains_less_than(before))
+    }
+
+    /// The first setting by which compaction removes records that it keeps under `before`.
+    pub fn compacts_more_than(&self, before: &Self) -> Option<&'static str> {
+        if !self.cleanup_policy.compact {
             None
+        } else if !before.cleanup_policy.compact {
+            Some("cleanup.policy")
+        } else if self.min_compaction_lag_ms < before.min_compaction_lag_ms {
+            Some("min.compaction.lag.ms")
+        } else if self.delete_retention_ms < before.delete_retention_ms {
+            Some("delete.retention.ms")
+        } else {
+            None
+        }
+    }
+
+    /// The first setting by which retention deletes records that it keeps under `before`.
+    pub fn retains_less_than(&self, before: &Self) -> Option<&'static str> {
+        if !self.cleanup_policy.delete {
+            None
+        } else if !before.cleanup_policy.delete {
+            Some("cleanup.policy")
         } else if self.retention_ms.unwrap_or(i64::MAX) < before.retention_ms.unwrap_or(i64::MAX) {
             Some("retention.ms")
         } else if self.retention_bytes.unwrap_or(u64::MAX) < before.retention_bytes.unwrap_or(u64::MAX) {
             Some("retention.bytes")
         } else {
-            let drops_group = before.awaited_groups.iter().any(|it| !self.awaited_groups.contains(it));
+            let drops_group = before.awaited_groups.iter().any(|group| !self.awaited_groups.contains(group));
             drops_group.then_some("retention.wait.for.groups")
         }
     }

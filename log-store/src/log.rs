@@ -25,6 +25,7 @@
 mod append;
 mod clean;
 mod entry;
+mod measure;
 mod open;
 mod prefix;
 mod read;
@@ -47,6 +48,7 @@ pub(crate) use self::clean::CLEANED;
 pub use self::clean::{Compacted, CompactionJob, CompactionResult, DirtyRange, hollow::Checkpointed};
 pub use self::{
     entry::{Entry, EntryHead},
+    measure::share_of,
     prefix::{Portion, TrimmedPrefix},
     write::{QueuedWrite, write_to_segments},
 };

@@ -44,6 +44,7 @@ pub(crate) mod key_files;
 pub(crate) mod leader_status;
 mod local_acks;
 mod marks;
+mod measure;
 mod mirroring;
 pub(crate) mod readers;
 #[cfg(test)]

@@ -4,7 +4,9 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use log_store::{LogId, Threshold, config::LogConfig, coverage, retention::retention_start};
+use log_store::{
+    LogId, Threshold, config::LogConfig, coverage, retention::retention_start, segment::SegmentSummary,
+};
 
 use super::{
     Expired, Offsets, Partition, RaftHandle,
@@ -20,6 +22,16 @@ use crate::{
 
 /// See [`Partition::close_below`].
 const TRIMS_PER_SEGMENT: Threshold<usize> = Threshold::new("trims per segment", 2..=32);
+
+/// What a retention check looks at.
+pub(super) struct RetentionScope {
+    offsets: Offsets,
+    /// The released objects, and then the local segments.
+    segments: Vec<SegmentSummary>,
+    /// Nothing from this offset on may be deleted.
+    pub(super) end: i64,
+    now_ms: i64,
+}
 
 impl Partition {
     /// Moves the log start to `offset` (-1: the high watermark) by committing a Raft entry. Returns the new log start,
@@ -106,7 +118,7 @@ impl Partition {
     pub(crate) async fn retain(
         self: &Arc<Self>,
         config: &LogConfig,
-        mut now_ms: i64,
+        now_ms: i64,
         is_urgent: bool,
     ) -> Result<Option<Expired>, ReplicationError> {
         let offsets = match self.offsets() {
@@ -119,36 +131,20 @@ impl Partition {
             }
             offsets => offsets?,
         };
-        let mut segments = self.log().segments();
-
-        if let Some(manifest) = self.remote.manifest(offsets.epoch) {
-            segments.splice(..0, manifest.summaries(offsets.log_start..segments[0].base_offset));
-        } else if offsets.log_start < offsets.local_start {
-            // Only the local segments count. Released records were appended earlier, but may have later timestamps.
-            now_ms = now_ms.saturating_sub(config.timestamp_after_max_ms);
-        }
         let unfinished = self.readers.take_unfinished();
-        let end = offsets.high_watermark.min(if config.waits_for_groups() { unfinished } else { i64::MAX });
+        let scope = self.retention_scope(config, offsets, unfinished, now_ms);
         let follows_source = config.follows_source_start();
-        let start = |config: &LogConfig| match follows_source {
-            true => Some(self.source_start().min(end)),
-            false => retention_start(&segments, config, end, now_ms),
-        };
-        let mut within = None;
-        let from = start(config).unwrap_or(0).max(offsets.log_start);
-        if is_urgent && !follows_source && from >= offsets.local_start && self.log().is_divisible() {
-            let config = config.clone();
-            within = self.read_log(move |log| log.retention_within(from, &config, now_ms)).await.flatten();
-        }
-        let Some(log_start) =
-            start(config).max(within.map(|it| it.min(end))).filter(|start| *start > offsets.log_start)
-        else {
+        let start = |config: &LogConfig| self.start_by_segments(config, &scope);
+
+        let log_start = self.retained_start(config, &scope, is_urgent).await;
+        if log_start <= offsets.log_start {
             // Retry removing any segments that are already below the log start offset.
             self.release().await;
             return Ok(None);
-        };
+        }
+
         let by_time = start(&LogConfig { retention_bytes: None, ..config.clone() }) == Some(log_start);
-        let gone = segments.iter().filter(|segment| segment.end_offset <= log_start);
+        let gone = scope.segments.iter().filter(|segment| segment.end_offset <= log_start);
         let expired = Expired {
             segments: gone.clone().count(),
             bytes: gone.map(|segment| segment.size).sum(),
@@ -165,6 +161,52 @@ impl Partition {
         };
         self.trim_unguarded(log_start).await?;
         Ok(Some(expired))
+    }
+
+    pub(super) fn retention_scope(
+        &self,
+        config: &LogConfig,
+        offsets: Offsets,
+        unfinished: i64,
+        mut now_ms: i64,
+    ) -> RetentionScope {
+        let mut segments = self.log().segments();
+        if let Some(manifest) = self.remote.manifest(offsets.epoch) {
+            segments.splice(..0, manifest.summaries(offsets.log_start..segments[0].base_offset));
+        } else if offsets.log_start < offsets.local_start {
+            // Only the local segments count. Released records were appended earlier, but may have later timestamps.
+            now_ms = now_ms.saturating_sub(config.timestamp_after_max_ms);
+        }
+
+        let end = offsets.high_watermark.min(if config.waits_for_groups() { unfinished } else { i64::MAX });
+        RetentionScope { offsets, segments, end, now_ms }
+    }
+
+    /// The log start offset after deleting whole segments and objects.
+    fn start_by_segments(&self, config: &LogConfig, scope: &RetentionScope) -> Option<i64> {
+        if config.follows_source_start() {
+            return Some(self.source_start().min(scope.end));
+        }
+        retention_start(&scope.segments, config, scope.end, scope.now_ms)
+    }
+
+    /// The log start offset after a retention check. An urgent one also deletes a part of a segment.
+    pub(super) async fn retained_start(
+        &self,
+        config: &LogConfig,
+        scope: &RetentionScope,
+        is_urgent: bool,
+    ) -> i64 {
+        let RetentionScope { offsets, end, now_ms, .. } = *scope;
+        let start = self.start_by_segments(config, scope).unwrap_or(0).max(offsets.log_start);
+
+        let may_divide = is_urgent && !config.follows_source_start() && start >= offsets.local_start;
+        if !may_divide || !self.log().is_divisible() {
+            return start;
+        }
+        let config = config.clone();
+        let within = self.read_log(move |log| log.retention_within(start, &config, now_ms)).await.flatten();
+        within.map_or(start, |offset| offset.min(end).max(start))
     }
 
     /// Takes over the leader's start offsets, as far as this follower has applied the log. On a full disk, the

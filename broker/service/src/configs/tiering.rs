@@ -90,7 +90,7 @@ pub(super) fn check_defaults(
 }
 
 /// The topic defaults of `node`, which may have the URL even if this one does not.
-pub(super) fn log_defaults(broker: &Broker, image: &MetadataImage, node: i32) -> LogConfig {
+pub(crate) fn log_defaults(broker: &Broker, image: &MetadataImage, node: i32) -> LogConfig {
     let mut defaults = image.log_defaults(node, &broker.config.log_defaults);
     defaults.remote.is_enabled |= image.archive.is_some();
     defaults

@@ -1,0 +1,61 @@
+//! Measures what a deletion would remove from a partition that this node leads. Nothing here changes the log.
+
+use std::ops::Range;
+
+use log_store::{config::LogConfig, log::share_of};
+
+use super::Partition;
+use crate::ReplicationError;
+
+impl Partition {
+    /// The size of the partition in the bucket. `None` on a follower, and while the manifest is not in memory.
+    pub fn remote_size(&self) -> Option<u64> {
+        let manifest = self.remote.manifest(self.offsets().ok()?.epoch)?;
+        Some(manifest.bytes())
+    }
+
+    /// The size of the records at `offsets` on this replica. `None` if the log cannot be read.
+    pub async fn local_bytes_in(&self, offsets: &Range<i64>) -> Option<u64> {
+        let local = offsets.start.max(self.offsets().ok()?.local_start)..offsets.end;
+        if local.is_empty() {
+            return Some(0);
+        }
+        self.read_log(move |log| log.bytes_in(&local)).await
+    }
+
+    /// The size of the records at `offsets` in the bucket. [`Partition::uploaded_end`] must have succeeded first, which
+    /// loads the manifest. An object that is cut counts in proportion.
+    pub fn remote_bytes_in(&self, offsets: &Range<i64>) -> u64 {
+        let manifest = self.offsets().ok().and_then(|leader| self.remote.manifest(leader.epoch));
+        let Some(manifest) = manifest else { return 0 };
+        manifest
+            .rows_in(offsets.clone())
+            .iter()
+            .map(|row| share_of(row.bytes, row.base..row.end, offsets))
+            .sum()
+    }
+
+    /// Predicts the effect of lowering the retention to `config`. The records below the returned range are deleted at once.
+    /// Those within it exceed the limits too, and follow with the rest of their segment. `unfinished` is the first offset
+    /// that an awaited group has not finished.
+    ///
+    /// # Errors
+    /// As [`Partition::offsets`].
+    pub async fn predict_retention(
+        &self,
+        config: &LogConfig,
+        unfinished: i64,
+        now_ms: i64,
+    ) -> Result<Range<i64>, ReplicationError> {
+        let offsets = self.offsets()?;
+        let scope = self.retention_scope(config, offsets, unfinished, now_ms);
+        let start = self.retained_start(config, &scope, true).await;
+        if start < offsets.local_start || config.follows_source_start() {
+            return Ok(start..start);
+        }
+
+        let config = config.clone();
+        let overdue_end = self.read_log(move |log| log.overdue_end(start, &config, now_ms)).await;
+        Ok(start..overdue_end.unwrap_or(start).min(scope.end).max(start))
+    }
+}
