@@ -76,23 +76,49 @@ pub(crate) struct Column {
     labels: &'static [(&'static str, &'static str)],
     right: bool,
     wide: bool,
+    is_optional: bool,
     width: usize,
 }
 
 impl Column {
     /// A left-aligned column.
     pub(crate) const fn left(header: &'static str, field: &'static str) -> Self {
-        Self { header, csv_header: header, field, labels: &[], right: false, wide: false, width: 0 }
+        Self {
+            header,
+            csv_header: header,
+            field,
+            labels: &[],
+            right: false,
+            wide: false,
+            is_optional: false,
+            width: 0,
+        }
     }
 
     /// A right-aligned column, for numbers.
     pub(crate) const fn right(header: &'static str, field: &'static str) -> Self {
-        Self { header, csv_header: header, field, labels: &[], right: true, wide: false, width: 0 }
+        Self {
+            header,
+            csv_header: header,
+            field,
+            labels: &[],
+            right: true,
+            wide: false,
+            is_optional: false,
+            width: 0,
+        }
     }
 
     /// Shows the column only in `wide` and `csv` output.
     pub(crate) const fn wide(mut self) -> Self {
         self.wide = true;
+        self
+    }
+
+    /// Shows the column only in a report's tables, and only if a row has a value for it. Scripts depend on the number of
+    /// columns in `csv` output.
+    pub(crate) const fn optional(mut self) -> Self {
+        self.is_optional = true;
         self
     }
 
@@ -198,9 +224,11 @@ impl Report {
                 Ok(())
             }
             OutputMode::Csv => {
-                write_csv(out, self.columns.iter().map(|column| column.csv_header.to_lowercase()))?;
+                let columns: Vec<&Column> =
+                    self.columns.iter().filter(|column| !column.is_optional).collect();
+                write_csv(out, columns.iter().map(|column| column.csv_header.to_lowercase()))?;
                 for row in &self.rows {
-                    write_csv(out, self.columns.iter().map(|column| terminal.csv_cell(row, column)))?;
+                    write_csv(out, columns.iter().map(|column| terminal.csv_cell(row, column)))?;
                 }
                 Ok(())
             }
@@ -219,7 +247,9 @@ impl Report {
         if self.rows.is_empty() && !self.failures.is_empty() {
             return Ok(());
         }
-        let columns: Vec<&Column> = self.columns.iter().filter(|column| wide || !column.wide).collect();
+        let has_value = |column: &Column| self.rows.iter().any(|row| !row[column.field].is_null());
+        let mut columns: Vec<&Column> = self.columns.iter().filter(|column| wide || !column.wide).collect();
+        columns.retain(|column| !column.is_optional || has_value(column));
         let mut cells: Vec<Vec<String>> = self
             .rows
             .iter()

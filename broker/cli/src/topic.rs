@@ -40,6 +40,9 @@ use super::{
 };
 use crate::error::CommandError;
 
+/// The size in the bucket. The other sizes are those of the replicas' disks.
+const REMOTE_BYTES: Column = Column::right("REMOTE-BYTES", "remote_bytes").optional();
+
 #[derive(Subcommand)]
 pub(super) enum TopicCommand {
     /// List topics
@@ -161,6 +164,7 @@ async fn list(context: &Context, arguments: &ListArgs) -> Result<Exit, CommandEr
             Column::left("INTERNAL", "internal").wide(),
             Column::left("TOPIC-ID", "topic_id").wide(),
             Column::right("BYTES", "bytes").wide(),
+            REMOTE_BYTES.wide(),
         ],
     );
     let meant = |text: &str, topic: &MetadataTopic| {
@@ -188,12 +192,14 @@ async fn list(context: &Context, arguments: &ListArgs) -> Result<Exit, CommandEr
             report.fail(kafka_failure(topic.error_code, name, &format!("topic '{name}'"), None));
             continue;
         }
-        let bytes = |partition: &MetadataPartition| {
-            disk.as_ref()?.of(name, partition.partition_index).map(|used| used.bytes)
-        };
+        let usage = |partition: &MetadataPartition| disk.as_ref()?.of(name, partition.partition_index);
+        let bytes = |partition| usage(partition).map(|used| used.bytes);
+        let remote_bytes: Option<i64> =
+            topic.partitions.iter().map(|partition| usage(partition)?.remote_bytes).sum();
         report.row(json!({
             "name": name,
             "bytes": topic.partitions.iter().filter_map(bytes).reduce(|one, other| one + other),
+            "remote_bytes": remote_bytes,
             "partitions": topic.partitions.len(),
             "replicas": topic.partitions.first().map_or(0, |partition| partition.replica_nodes.len()),
             "internal": is_internal(topic),
@@ -285,6 +291,7 @@ async fn describe(context: &Context, arguments: &DescribeArgs) -> Result<Exit, C
             Column::left("OFFLINE", "offline").wide(),
             Column::left("TOPIC-ID", "topic_id").wide(),
             Column::right("BYTES", "bytes"),
+            REMOTE_BYTES,
             Column::right("LAG-BYTES", "bytes_behind").in_csv("behind").wide(),
             Column::right("DIRTY-BYTES", "bytes_to_compact").in_csv("to-compact").wide(),
             Column::right("RECLAIMED-BYTES", "bytes_compacted_away").in_csv("compacted-away").wide(),
@@ -311,6 +318,7 @@ async fn describe(context: &Context, arguments: &DescribeArgs) -> Result<Exit, C
                 "replicas": partition.replica_nodes,
                 "isr": partition.isr_nodes,
                 "bytes": used.map(|used| used.bytes),
+                "remote_bytes": used.and_then(|used| used.remote_bytes),
                 "bytes_behind": used.map(|used| used.behind),
                 "bytes_to_compact": to_compact,
                 "bytes_compacted_away": compacted_away,

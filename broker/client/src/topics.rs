@@ -36,6 +36,8 @@ const UNSET: i8 = 1;
 pub struct PartitionUsage {
     /// Total size of all replicas.
     pub bytes: i64,
+    /// The size in the bucket; `None` if the partition does not use one, or its leader does not tell.
+    pub remote_bytes: Option<i64>,
     /// Lag of the slowest replica, in bytes.
     pub behind: i64,
     /// (Bytes awaiting compaction, bytes removed by compaction), summed over replicas; `None` if the topic is not
@@ -264,6 +266,9 @@ impl Client {
                         TopicPartition { topic: Arc::clone(&name), partition: partition.partition_index };
                     let used = used.entry(key).or_default();
                     used.bytes += partition.partition_size;
+                    if partition.remote_bytes >= 0 {
+                        used.remote_bytes = Some(partition.remote_bytes);
+                    }
                     used.behind = partition.bytes_behind.max(used.behind);
                     if partition.bytes_to_compact >= 0 {
                         let (waiting, saved) = used.compacted.get_or_insert_default();

@@ -68,6 +68,7 @@ enum TopicOrder {
     RecordsIn,
     RecordsOut,
     Bytes,
+    RemoteBytes,
     Records,
     Partitions,
     Replicas,
@@ -105,6 +106,8 @@ struct TopicStats {
     replicas: usize,
     /// The size of one replica of each partition; null if a partition does not report.
     bytes: Option<u64>,
+    /// The size in the bucket; null if the topic does not use one, or a leader does not report.
+    remote_bytes: Option<u64>,
     /// The number of retained offsets; null if a leader does not report.
     records: Option<i64>,
     rates: Rates,
@@ -129,6 +132,7 @@ impl TopicStats {
                 .first()
                 .map_or(0, |it| it.replicas.iter().filter(|it| !it.is_adding).count()),
             bytes: partitions.iter().map(PartitionStatus::bytes).sum(),
+            remote_bytes: partitions.iter().map(|partition| partition.remote_bytes).sum(),
             records: partitions.iter().map(|it| it.offsets.as_ref().map(|it| it.end - it.start)).sum(),
             rates: (*traffic).into(),
             retention_ms: retention.as_ref().map(|it| it.ms.unwrap_or(-1)),
@@ -158,6 +162,7 @@ async fn list_topic_stats(user: User, Query(query): Query<TopicParams>) -> Reply
             }
             TopicOrder::RecordsOut => a.rates.records_out.total_cmp(&b.rates.records_out),
             TopicOrder::Bytes => a.bytes.cmp(&b.bytes),
+            TopicOrder::RemoteBytes => a.remote_bytes.cmp(&b.remote_bytes),
             TopicOrder::Records => a.records.cmp(&b.records),
             TopicOrder::Partitions => a.partitions.cmp(&b.partitions),
             TopicOrder::Replicas => a.replicas.cmp(&b.replicas),
@@ -187,6 +192,8 @@ pub(super) struct PartitionStats {
     end: Option<i64>,
     /// The size of the largest replica.
     bytes: Option<u64>,
+    /// The size in the bucket; null if the partition does not use one, or the leader does not report.
+    remote_bytes: Option<u64>,
     offline: bool,
 }
 
@@ -219,6 +226,7 @@ impl PartitionStats {
             start: it.offsets.as_ref().map(|it| it.start),
             end: it.offsets.as_ref().map(|it| it.end),
             bytes: it.bytes(),
+            remote_bytes: it.remote_bytes,
             offline: it.is_offline,
         }
     }

@@ -22,6 +22,9 @@ export function retention({ retention_ms: ms, compacted, keeps_unfinished: waits
 export const condition = ({ offline, under_replicated: behind }) =>
   offline ? badge("bad", `${count(offline)} offline`) : behind > 0 && badge("warn", `${count(behind)} under-replicated`);
 
+/** The size on one replica, and below it the size in the bucket. @param {Topic} topic */
+const sizes = ({ bytes, remote_bytes: remote }) => [size(bytes), Boolean(remote) && h("small", { class: "description" }, `${size(remote)} in the bucket`)];
+
 /** @param {History} history @returns {Record<string, Column<Topic>>} */
 export function topicColumns(history) {
   const trend = (/** @type {Topic} */ { name }) => sparkline(history, history.topics.find((it) => it.name === name)?.records_in);
@@ -30,7 +33,7 @@ export function topicColumns(history) {
     trend: { title: "Trend", style: "minor", cell: trend },
     into: { title: "In", style: "number", sort: "records_in", cell: (it) => rate(it.rates.records_in) },
     out: { title: "Out", style: "number minor", sort: "records_out", cell: (it) => rate(it.rates.records_out) },
-    bytes: { title: "Size", style: "number", sort: "bytes", cell: (it) => size(it.bytes) },
+    bytes: { title: "Size", style: "number", sort: "bytes", cell: sizes },
     records: { title: "Records", style: "number", sort: "records", cell: (it) => count(it.records) },
     partitions: { title: "Partitions", style: "number", sort: "partitions", cell: (it) => count(it.partitions) },
     replicas: { title: "Replicas", style: "number", sort: "replicas", cell: (it) => span("inline", !it.offline && condition(it), count(it.replicas)) },

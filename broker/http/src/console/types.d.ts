@@ -34,6 +34,8 @@ export interface Partition {
   start: number | null;
   end: number | null;
   bytes: number | null;
+  /** Older brokers omit it. */
+  remote_bytes?: number | null;
   offline: boolean;
 }
 
@@ -83,6 +85,7 @@ export interface Topic {
   partitions: number;
   replicas: number;
   bytes: number | null;
+  remote_bytes?: number | null;
   records: number | null;
   rates: Rates;
   retention_ms: number | null;

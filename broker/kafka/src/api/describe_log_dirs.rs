@@ -64,6 +64,7 @@ fn partition(replica: ReplicaUsage) -> DescribeLogDirsPartition {
         bytes_behind: bytes(replica.bytes_behind),
         bytes_to_compact: replica.compacted.map_or(-1, |it| bytes(it.waiting)),
         bytes_compacted_away: replica.compacted.map_or(0, |it| bytes(it.saved)),
+        remote_bytes: replica.remote_bytes.map_or(-1, bytes),
     }
 }
 

@@ -62,5 +62,7 @@ message! {
         bytes_to_compact: i64 = 2.., tag 10001, default -1;
         /// Alluvium extension: bytes removed by compaction since the broker started.
         bytes_compacted_away: i64 = 2.., tag 10002;
+        /// Alluvium extension: the size in the bucket, reported by the leader, or else -1.
+        remote_bytes: i64 = 2.., tag 10003, default -1;
     }
 }

@@ -8,7 +8,8 @@ use std::{
 };
 
 use alluvium_protocol::ErrorCode;
-use futures_util::future::{join_all, join3};
+use consumer_groups::assigned::PartitionId;
+use futures_util::future::{join_all, join4};
 use replication::{Assessment, PartitionName, metadata::MetadataImage};
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
@@ -25,6 +26,7 @@ use crate::{
     partitions::Topic,
     rpc::{Call, routing::RouteTarget},
     tasks::blocking::run_cancellable,
+    tier::status::remote_sizes,
 };
 
 /// Requests share a snapshot for this long, so its cost does not grow with the number of open consoles.
@@ -33,6 +35,7 @@ const MAX_AGE: Duration = Duration::from_secs(1);
 const AGE_PER_PARTITION: Duration = Duration::from_micros(1500);
 const MAX_HEALTHY_AGE: Duration = Duration::from_secs(20);
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(3);
+const REMOTE_SIZES_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct Snapshot {
     taken: Instant,
@@ -69,6 +72,8 @@ pub struct PartitionStatus {
     pub replicas: Vec<ReplicaStatus>,
     /// From the log start offset to the high watermark. `None` if the leader does not report.
     pub offsets: Option<Range<i64>>,
+    /// The size in the bucket. `None` if the partition does not use one, or its leader does not report.
+    pub remote_bytes: Option<u64>,
     pub is_offline: bool,
     pub is_under_replicated: bool,
     /// How many more replicas may fail before `acks=all` writes stop. Negative if they have stopped.
@@ -104,11 +109,13 @@ pub(crate) async fn current(broker: &Arc<Broker>) -> Result<Arc<Snapshot>, Servi
     let remote = live_peers(broker).into_iter().map(|node| async move {
         Some((node, PullReport.send(broker, RouteTarget::Node(node)).await.ok()?))
     });
-    let (local, remote, versions) =
-        join3(timeout(LOCAL_TIMEOUT, report::local(broker)), join_all(remote), versions(broker)).await;
+    let local = timeout(LOCAL_TIMEOUT, report::local(broker));
+    let in_bucket = remote_sizes(broker, REMOTE_SIZES_TIMEOUT);
+    let (local, remote, versions, in_bucket) =
+        join4(local, join_all(remote), versions(broker), in_bucket).await;
     let local = local.ok().flatten().map(|report| (broker.config.node_id, report));
     let (shared, reports) = (Arc::clone(broker), remote.into_iter().flatten().chain(local).collect());
-    let snapshot = run_cancellable(move || assemble(&shared, reports, versions)).await;
+    let snapshot = run_cancellable(move || assemble(&shared, reports, versions, &in_bucket)).await;
     Ok(Arc::clone(cached.insert(Arc::new(snapshot.ok_or(ErrorCode::BrokerNotAvailable)?))))
 }
 
@@ -116,6 +123,7 @@ fn assemble(
     broker: &Broker,
     mut reports: BTreeMap<i32, Report>,
     versions: BTreeMap<i32, String>,
+    in_bucket: &HashMap<PartitionId, u64>,
 ) -> Snapshot {
     let leaders_version = broker.node.leaders_version();
     let (image, assessment) = (broker.node.metadata(), broker.node.assess());
@@ -131,6 +139,7 @@ fn assemble(
         let mut partitions = Vec::from_iter((0..topic.partition_count() as i32).map(|index| {
             let name = (Arc::clone(topic.name()), index);
             PartitionStatus {
+                remote_bytes: in_bucket.get(&(topic.id(), index)).copied(),
                 is_offline: offline.contains(&name),
                 is_under_replicated: under_replicated.contains(&name),
                 ..placement(broker, &topic, index, &assessment.down_nodes)

@@ -9,9 +9,11 @@ use std::{
 
 use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
+use consumer_groups::assigned::PartitionId;
 use futures_util::future::join_all;
 use replication::tier::{self, TierState};
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::{bucket_url, is_uploaded};
@@ -133,6 +135,32 @@ async fn pull(broker: &Arc<Broker>, node: i32, topics: &[Uuid]) -> Result<NodeRe
         return Err(ServiceError::new(ErrorCode::NetworkException, "it is down"));
     }
     PullTierStatus { topics: topics.to_vec() }.send(broker, RouteTarget::Node(node)).await
+}
+
+/// The size in the bucket of each partition whose leader reports it within `limit`.
+pub(crate) async fn remote_sizes(broker: &Arc<Broker>, limit: Duration) -> HashMap<PartitionId, u64> {
+    let image = broker.node.metadata();
+    let mut sizes = HashMap::new();
+    if image.archive.is_none() {
+        return sizes;
+    }
+
+    let mut topics: Vec<Uuid> = image.topics_by_id.keys().copied().collect();
+    topics.sort_unstable();
+    let mut pulls = Vec::new();
+    for node in image.brokers.keys() {
+        pulls.push(timeout(limit, pull(broker, *node, &topics)));
+    }
+
+    for report in join_all(pulls).await {
+        let Ok(Ok(report)) = report else { continue };
+        for (topic, index, storage) in report.partitions {
+            if storage.uploaded_end.is_some() {
+                sizes.insert((topic, index), storage.remote_bytes);
+            }
+        }
+    }
+    sizes
 }
 
 pub(super) async fn gather(broker: &Arc<Broker>, topics: &[Arc<Topic>]) -> Status {

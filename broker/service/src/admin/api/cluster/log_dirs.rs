@@ -33,6 +33,8 @@ pub struct ReplicaUsage {
     pub partition: i32,
     /// Counts segments, but not indexes or the write-ahead log.
     pub size_bytes: u64,
+    /// On the leader of a partition that uses the bucket, its size there.
+    pub remote_bytes: Option<u64>,
     /// Whether the replica is currently a leader or a follower.
     pub is_online: bool,
     /// On the leader, the approximate lag of the slowest follower.
@@ -82,6 +84,7 @@ fn replicas(broker: &Broker, selected: Option<ByTopic<i32>>) -> BTreeMap<Arc<str
         topics.entry(Arc::clone(&topic.name)).or_default().push(ReplicaUsage {
             partition: index,
             size_bytes: partition.size(),
+            remote_bytes: partition.remote_size(),
             is_online: partition.offsets().or_else(|_| partition.follower_offsets()).is_ok(),
             bytes_behind: behind.max().unwrap_or(0),
             compacted,
