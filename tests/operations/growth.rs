@@ -106,6 +106,34 @@ fn new_nodes_get_their_share_and_explicit_assignments_stay() {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
+fn a_grown_cluster_is_healthy_only_once_it_survives_its_first_node() {
+    let mut site = Site::new();
+    site.seeds = site.hosts[&1].peer.clone();
+    site.start(&[1]);
+    site.run("topic create orders -p 1").succeeds();
+    site.run("produce orders first").succeeds();
+
+    // The pause extends the moment before growth begins.
+    site.run("cluster balance pause").succeeds();
+    site.start(&[2, 3]);
+    eventually("all nodes have joined", || {
+        site.run("cluster info -O json").rows().iter().filter(|row| row["state"] == "up").count() == 3
+    });
+    site.run("cluster health").fails(6, "orders-0");
+
+    // Without automatic moves, no growth is pending.
+    site.run("cluster balance off").succeeds();
+    site.wait_until_healthy();
+
+    site.run("cluster balance on").succeeds();
+    super::run(&site.nodes[&1].bootstrap, "cluster health --wait", "").succeeds();
+    site.lose(&[1]);
+    site.run("produce orders second --timeout 30s").succeeds();
+    assert_eq!(site.run("consume orders -o start -e -f %v,").succeeds().stdout, "first,second,");
+}
+
+#[test]
 #[ignore = ".ci/run cluster"]
 fn a_partition_is_never_reported_offline_while_it_gets_replicas() {
     let site = Site::of(3);

@@ -54,6 +54,7 @@ pub(crate) fn checks(assessment: &Assessment, visible: impl Fn(&str) -> bool) ->
     let all = |names: Vec<String>| (names.len(), names.into_iter().take(MAX_LISTED).collect());
     let voter =
         |node: &Option<i32>| node.map_or("one that is not registered".to_owned(), |it| it.to_string());
+    let pending_voters = assessment.pending_voters.iter().map(|node| format!("{node} (not a voter yet)"));
     [
         (
             "brokers that answer",
@@ -83,7 +84,7 @@ pub(crate) fn checks(assessment: &Assessment, visible: impl Fn(&str) -> bool) ->
             "metadata voters that are up",
             "voters_down",
             "metadata voters down",
-            all(assessment.down_voters.iter().map(voter).collect()),
+            all(assessment.down_voters.iter().map(voter).chain(pending_voters).collect()),
         ),
         (
             "brokers without faults",

@@ -10,6 +10,7 @@ use log_store::{ReplicaId, unclaimed::unclaimed};
 use super::Membership;
 use crate::{
     Partition, lock,
+    metadata::{MetadataImage, STANDARD_REPLICATION_FACTOR, TopicInfo},
     partition::{Health, replicas::log_config},
 };
 
@@ -62,9 +63,11 @@ pub struct Assessment {
     pub controller: Option<i32>,
     /// Node IDs of the metadata voters that are down; `None` for an unregistered voter.
     pub down_voters: Vec<Option<i32>>,
+    /// The nodes that the metadata quorum has yet to grow to, before it tolerates a failure.
+    pub pending_voters: Vec<i32>,
     /// Partitions that lack a live leader with an in-sync majority.
     pub offline: Vec<PartitionName>,
-    /// Online partitions with an out-of-sync replica.
+    /// Online partitions with an out-of-sync replica, or that have yet to grow to three replicas.
     pub under_replicated: Vec<PartitionName>,
     /// Faults reported by live nodes.
     pub faults: Vec<(i32, NodeFault)>,
@@ -96,10 +99,9 @@ impl Membership {
             others.map(|voter| self.context.node_of_replica(&self.context.metadata, ReplicaId(voter)));
         found.down_voters =
             nodes.filter(|node| node.is_none_or(|it| found.down_nodes.contains(&it))).collect();
+        found.pending_voters = self.pending_voters(&image);
+
         for topic in image.topics.values() {
-            let min_in_sync = || {
-                log_config(topic, &self.context.replicas.log_defaults(&image)).min_insync_replicas as usize
-            };
             for index in topic.indexes() {
                 let leader = self.leader(topic, index).filter(|it| !found.down_nodes.contains(&it.node));
                 let in_sync = leader.map_or(0, |leader| leader.in_sync.len());
@@ -107,12 +109,51 @@ impl Membership {
                     && (in_sync == 0 || !topic.is_moving(index))
                 {
                     found.offline.push((Arc::clone(&topic.name), index));
-                } else if in_sync < topic.full_replication(index, image.brokers.len(), min_in_sync) {
+                } else if in_sync < self.full_replication(&image, topic, index) {
                     found.under_replicated.push((Arc::clone(&topic.name), index));
                 }
             }
         }
         found
+    }
+
+    /// The ISR size below which a partition is under-replicated. It includes growth that has not begun yet.
+    pub(crate) fn full_replication(&self, image: &MetadataImage, topic: &TopicInfo, partition: i32) -> usize {
+        let current =
+            topic.full_replication(partition, image.brokers.len(), || self.min_in_sync(image, topic));
+
+        let will_grow = current < STANDARD_REPLICATION_FACTOR
+            && image.brokers.len() >= STANDARD_REPLICATION_FACTOR
+            && !topic.moves.fixed
+            && topic.moves.former_factor.is_none()
+            && !topic.is_pinned(partition)
+            && self.may_grow(topic)
+            && image.plans_moves()
+            && image.eligible_nodes().len() >= STANDARD_REPLICATION_FACTOR;
+        if will_grow { STANDARD_REPLICATION_FACTOR } else { current }
+    }
+
+    /// Whether this node's settings let a topic grow to three replicas automatically.
+    pub(crate) fn may_grow(&self, topic: &TopicInfo) -> bool {
+        let options = &self.context.options;
+        let all_grow = options.cluster.as_ref().is_some_and(|cluster| cluster.topics_grow);
+        all_grow || options.internal_topics.contains(&&*topic.name)
+    }
+
+    pub(super) fn min_in_sync(&self, image: &MetadataImage, topic: &TopicInfo) -> usize {
+        log_config(topic, &self.context.replicas.log_defaults(image)).min_insync_replicas as usize
+    }
+
+    /// The nodes that do not vote, in a cluster that has the nodes for three voters but fewer voters.
+    pub(super) fn pending_voters(&self, image: &MetadataImage) -> Vec<i32> {
+        let voters = self.context.metadata.voters();
+        let mut nodes = image.eligible_nodes();
+        if voters.len() >= STANDARD_REPLICATION_FACTOR || nodes.len() < STANDARD_REPLICATION_FACTOR {
+            return Vec::new();
+        }
+
+        nodes.retain(|node| image.peer(*node).is_none_or(|peer| !voters.contains(&peer.replica.0)));
+        nodes
     }
 
     fn own_faults(&self) -> Vec<NodeFault> {
