@@ -132,6 +132,12 @@ impl Controller {
             for topic in created {
                 let (partitions, settings) = (topic.partitions.len(), set(&topic.configs));
                 tracing::info!(topic = %topic.name, id = %topic.id, partitions, settings, "topic created");
+                if topic.has_two_replicas() {
+                    tracing::warn!(
+                        topic = %topic.name,
+                        "two replicas tolerate no failure or restart, because writes need a majority; three tolerate one"
+                    );
+                }
             }
             return results;
         };

@@ -65,6 +65,11 @@ impl MetadataImage {
 }
 
 impl TopicInfo {
+    /// Whether a partition has exactly two replicas once its reassignment is complete. It then tolerates no failure.
+    pub fn has_two_replicas(&self) -> bool {
+        self.indexes().any(|partition| self.wanted(partition).count() == 2)
+    }
+
     /// Whether a reassignment is adding this replica to a partition that does not depend on it yet (KIP-352). That
     /// excludes the replacement of a lost replica, also after a recovery, and automatic growth to three replicas.
     pub(crate) fn is_planned_addition(&self, partition: i32, replica: ReplicaId) -> bool {
