@@ -144,6 +144,15 @@ impl Elections {
         placed.filter(|(_, replica)| voters.is_empty() || voters.contains(&replica.0)).collect()
     }
 
+    /// Whether a move adds this replica, and its leader has not reached it yet. That lasts while the move is paused or
+    /// waits for disk space. Such a replica cannot campaign, and would only delay the elections of others.
+    fn awaits_first_entry(&self, partition: &Partition) -> bool {
+        let image = self.context.metadata();
+        let topic = image.topics_by_id.get(&partition.topic_id());
+        partition.voters().is_empty()
+            && topic.is_some_and(|topic| topic.moves.joining.contains(&partition.replica()))
+    }
+
     /// Why a local replica needs an election, if it does.
     fn needs_election(&self, partition: &Partition, nodes: &[i32]) -> Option<ElectionReason> {
         let own = self.context.node_id();
@@ -454,7 +463,7 @@ impl ElectionQueue {
             let is_due = |need| need == ElectionReason::Gone || !partition.is_flushing();
             partition.vote() == vote && elections.needs_election(&partition, &nodes).is_some_and(is_due)
         };
-        if !is_needed() {
+        if !is_needed() || elections.awaits_first_entry(&partition) {
             return None;
         }
         let later_term = candidate::pre_vote(&partition, elections.context.peer_transport.as_deref()?)
