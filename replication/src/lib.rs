@@ -99,6 +99,8 @@ pub use log_store::{log::Waiting, recovery::Progress};
 pub use membership::clocks::CLOCK_TOLERANCE_MS;
 pub use membership::health::{Assessment, NodeFault, PartitionName};
 pub use membership::heartbeat::Leader;
+pub use membership::room::WaitingMove;
+pub use membership::stop_check::{Absence, Shortfall, StopCheck};
 pub use node::Node;
 pub use options::{CacheBytes, ClusterOptions, NodeOptions, Tuning};
 pub use partition::key_files::SealedSegment;

@@ -11,6 +11,8 @@
 //! | `threads` | detects a blocked local thread |
 //! | `routing` | relays connections around a broken link |
 //! | `replica_stats` | queries disk usage, and the offsets and sizes of replicas |
+//! | `room` | decides which new replicas fit on their nodes' disks |
+//! | `stop_check` | decides whether the cluster can do without a node |
 //! | `health` | summarizes the cluster's health |
 //! | `catch_up` | decides whether this node holds its data |
 mod catch_up;
@@ -22,7 +24,9 @@ pub(crate) mod leaders;
 pub(crate) mod liveness;
 pub(crate) mod progress;
 pub(crate) mod replica_stats;
+pub(crate) mod room;
 mod routing;
+pub(crate) mod stop_check;
 pub(crate) mod threads;
 
 use std::{

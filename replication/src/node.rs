@@ -16,7 +16,13 @@ pub(crate) mod markers;
 mod memory;
 pub(crate) mod start;
 
-use std::{collections::HashSet, fmt, ops::Range, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, HashSet},
+    fmt,
+    ops::Range,
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -35,14 +41,14 @@ use crate::{
             unclean::{Mode, NotElected, UncleanElection, UncleanElections},
         },
         isr::IsrTracker,
-        placement::{Move, Placement},
+        placement::{DiskWaits, Move, Placement},
         reconfiguration::{Quorum, Reconfiguration},
         registration::Registration,
         repair::Repair,
     },
     context::{NodeContext, events::Event},
     controller::{Controller, client::ControllerClient},
-    membership::{Membership, health::Assessment, heartbeat::Leader},
+    membership::{Membership, health::Assessment, heartbeat::Leader, stop_check::StopCheck},
     metadata::{
         Configs, MetadataError, MetadataImage, NewTopic, TopicInfo,
         access::{Access, AccessChange},
@@ -317,6 +323,19 @@ impl Node {
         self.membership.assess()
     }
 
+    pub fn full_replication(&self, image: &MetadataImage, topic: &TopicInfo, partition: i32) -> usize {
+        self.membership.full_replication(image, topic, partition)
+    }
+
+    pub fn check_stop<'a>(&'a self, image: &'a MetadataImage, node: i32) -> BoxFuture<'a, StopCheck> {
+        Box::pin(self.membership.check_stop(image, node))
+    }
+
+    /// The data disks of the nodes that respond and whose version reports them.
+    pub fn disks(&self) -> BoxFuture<'_, BTreeMap<i32, DiskSpace>> {
+        Box::pin(async { self.membership.survey_with_disks(&[]).await.disks })
+    }
+
     pub fn lagging_replicas(&self) -> usize {
         self.membership.lagging_replicas()
     }
@@ -509,6 +528,14 @@ impl Node {
 
     pub fn reassign(&self, moves: Vec<Move>) -> BoxFuture<'_, Vec<Result<(), MetadataError>>> {
         Box::pin(self.placement.reassign(moves))
+    }
+
+    pub fn disk_waits(&self) -> BoxFuture<'_, DiskWaits> {
+        Box::pin(self.placement.disk_waits())
+    }
+
+    pub fn check_room_to_leave(&self, node: i32) -> BoxFuture<'_, Result<(), MetadataError>> {
+        Box::pin(self.placement.check_room_to_leave(node))
     }
 
     pub fn set_client_handler(&self, handler: ClientHandler) {

@@ -271,17 +271,16 @@ fn a_broker_is_replaced() {
     create_on(&cluster, "single", &[0]);
     assert!(run("cluster maintenance on 1 --wait").contains("maintenance"));
     assert!(all_topics(&fourth.bootstrap).topics[0].partitions.iter().all(|it| it.leader_id != 1));
-    // The 0% disk limit blocks replica moves, so broker 1 keeps its replicas and its decommission can still be
-    // cancelled.
-    run("cluster decommission 1");
     eventually("the reason is reported", || {
         let mut nodes = cluster.nodes.iter().flatten();
         nodes.any(|node| http_get(&node.admin, "/events").contains("replica moves are blocked: the disks"))
     });
+    // While moves are paused, broker 1 keeps its replicas and its decommission can still be cancelled.
+    run("cluster balance pause");
+    cluster.ignore_disk_use();
+    run("cluster decommission 1");
     let cancelled = run("cluster decommission 1 --cancel -O csv");
     assert!(cancelled.contains("1,serves,4,"), "{cancelled}");
-    cluster.ignore_disk_use();
-    run("cluster balance pause");
     run("cluster reassign single 0:2");
     thread::sleep(Duration::from_secs(3));
     assert!(run("cluster moves").contains("single"), "a paused move has ended");

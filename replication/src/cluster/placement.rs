@@ -13,6 +13,9 @@
 //! The controller commits which replicas join and leave (`Plan`), and partition leaders reconfigure their Raft groups to match. The
 //! number of concurrent moves is limited. `replica.moves.enable=false` stops automatic moves; `replica.moves.paused` pauses all moves.
 //!
+//! An automatic move goes only to a node that stays within `replica.moves.disk.max.percent` with it and with the moves
+//! that are running (`Room`). Otherwise it waits.
+//!
 //! A Raft group with two replicas stops if either is lost, so it is less available than a group with one replica.
 //! Topics therefore gain replicas only once there are three nodes.
 
@@ -21,7 +24,7 @@ mod plan;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Weak},
+    sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
@@ -36,8 +39,9 @@ use crate::{
     ReplicationError,
     context::NodeContext,
     controller::Controller,
-    membership::{Membership, replica_stats::Survey},
-    metadata::{Gone, MetadataError, MetadataImage, MetadataRecord},
+    lock,
+    membership::{Membership, replica_stats::Survey, room::WaitingMove},
+    metadata::{Gone, MetadataError, MetadataImage, MetadataRecord, TopicInfo},
 };
 
 /// How often moves are planned.
@@ -66,6 +70,15 @@ pub enum Pinning {
     Keep,
     /// Unpin the assignment without moving anything.
     Release,
+}
+
+/// The moves that wait for disk space.
+#[derive(Clone, Debug, Default)]
+pub struct DiskWaits {
+    /// The new replicas that the cluster needs or a user has requested. Balancing is not listed.
+    pub moves: Vec<WaitingMove>,
+    /// The nodes that the next automatic moves, including those for balancing, would go to if they had room.
+    pub nodes: BTreeSet<i32>,
 }
 
 /// The result of a planning pass.
@@ -115,6 +128,8 @@ pub(crate) struct Placement {
     membership: Arc<Membership>,
     controller: Arc<Controller>,
     reconfiguration: Arc<Reconfiguration>,
+    /// The automatic moves that the last planning pass had no room for.
+    unplanned: Mutex<DiskWaits>,
 }
 
 impl Placement {
@@ -129,6 +144,7 @@ impl Placement {
             membership: Arc::clone(membership),
             controller: Arc::clone(controller),
             reconfiguration: Arc::clone(reconfiguration),
+            unplanned: Mutex::default(),
         })
     }
 
@@ -165,16 +181,62 @@ impl Placement {
         moved.await.unwrap_or_else(|error| (0..count).map(|_| Err(error.clone())).collect())
     }
 
+    /// Only the controller knows the automatic moves that wait.
+    pub(crate) async fn disk_waits(&self) -> DiskWaits {
+        let room = self.membership.room().await;
+        let mut waits = lock(&self.unplanned).clone();
+        waits.moves.extend(room.waiting.into_values());
+        waits
+    }
+
+    /// Checks that the other nodes have the disk space for all replicas of `node`.
+    ///
+    /// # Errors
+    /// `MetadataError::Limit`, with the size of what does not fit.
+    pub(crate) async fn check_room_to_leave(&self, node: i32) -> Result<(), MetadataError> {
+        let mut image = (*self.context.metadata()).clone();
+        let survey = self.survey(&image).await;
+
+        image.assume_leaving(node);
+        let alive = survey.used_percent.keys().copied().collect();
+        let mut plan = self.new_plan(&image, Presence { alive, lost: BTreeSet::new() }, &survey);
+        plan.plan_whole_decommission(&Meter::new(self.context.options.internal_topics));
+
+        let mut left: Vec<WaitingMove> = plan.waiting.into_values().collect();
+        left.retain(|waiting| image.topics[&waiting.topic].replica(waiting.partition, node).is_some());
+        if left.is_empty() {
+            return Ok(());
+        }
+
+        let megabytes = left.iter().map(|waiting| waiting.bytes).sum::<u64>().div_ceil(1_000_000);
+        Err(MetadataError::Limit(format!(
+            "the other nodes have no room for {} of the replicas on node {node} ({megabytes} MB): add a node, free \
+             disk space, or raise replica.moves.disk.max.percent",
+            left.len()
+        )))
+    }
+
     /// Collects disk usage and replica statistics from the live nodes.
-    async fn measure(&self, presence: &Presence, meter: &mut Meter) -> Survey {
+    async fn survey(&self, image: &MetadataImage) -> Survey {
+        let mut partitions: Vec<(&TopicInfo, i32)> = Vec::new();
+        for topic in image.topics.values() {
+            partitions.extend(topic.indexes().map(|index| (&**topic, index)));
+        }
+        self.membership.survey_with_disks(&partitions).await
+    }
+
+    async fn measure(&self, meter: &mut Meter) -> Survey {
         let image = self.context.metadata();
-        let placed_on = |node| {
-            let replicas = image.topics.values().flat_map(|topic| topic.placed_on(node));
-            (node, replicas.map(|(_, replica)| replica).collect())
-        };
-        let survey = self.membership.survey(presence.alive.iter().copied().map(placed_on).collect()).await;
+        let survey = self.survey(&image).await;
         meter.update(&image, &survey, Instant::now());
         survey
+    }
+
+    fn new_plan(&self, image: &MetadataImage, presence: Presence, survey: &Survey) -> Plan {
+        let mut plan = Plan::new(image, presence, survey);
+        plan.limits = image.brokers.keys().map(|node| (*node, self.context.replica_limit(*node))).collect();
+        plan.is_upgrading = self.controller.is_upgrading();
+        plan
     }
 
     /// Plans automatic moves, and removes decommissioning nodes that have no replicas left.
@@ -183,30 +245,40 @@ impl Placement {
         presence: &Presence,
         meter: &mut Meter,
     ) -> Result<PlanOutcome, ReplicationError> {
-        let all_grow = self.context.options.cluster.as_ref().is_some_and(|cluster| cluster.topics_grow);
+        let grows = |topic: &TopicInfo| self.membership.may_grow(topic);
         let plan = |image: &MetadataImage, survey: &Survey, meter: &Meter| {
-            let mut plan = Plan::new(image, presence.clone(), survey);
-            plan.limits =
-                image.brokers.keys().map(|node| (*node, self.context.replica_limit(*node))).collect();
-            plan.is_upgrading = self.controller.is_upgrading();
-            let reason = plan.plan_moves(|topic| all_grow || meter.is_internal(topic), meter);
+            let mut plan = self.new_plan(image, presence.clone(), survey);
+            let reason = plan.plan_moves(grows, meter);
             (plan, reason)
         };
         let image = self.context.metadata();
         if image.moves_are_paused() {
+            *lock(&self.unplanned) = DiskWaits::default();
             return Ok(PlanOutcome::Done);
         }
         let has_emptied = !self.emptied(&image).is_empty();
         // Getting replica statistics requires querying the other nodes. Plan without statistics first, and fetch them
         // only if that plan would move something.
         if plan(&image, &Survey::default(), meter).1.is_none() && !has_emptied {
+            *lock(&self.unplanned) = DiskWaits::default();
             let leaves = image.brokers.keys().any(|node| image.node_state(*node) == NodeState::Leaves);
             return Ok(if leaves { PlanOutcome::Busy } else { PlanOutcome::Done });
         }
-        let survey = self.measure(presence, meter).await;
-        if !has_emptied && let (Plan { full, .. }, None) = plan(&image, &survey, meter) {
-            return Ok(if full.is_empty() { PlanOutcome::Busy } else { PlanOutcome::DisksFull(full) });
+
+        let survey = self.measure(meter).await;
+        let (measured, reason) = plan(&image, &survey, meter);
+        let moves = measured.waiting.into_values().collect();
+        if !has_emptied && reason.is_none() {
+            let mut unlimited = self.new_plan(&image, presence.clone(), &survey);
+            unlimited.ignores_disks = true;
+            unlimited.plan_moves(grows, meter);
+
+            let nodes = unlimited.recipients();
+            *lock(&self.unplanned) = DiskWaits { moves, nodes: nodes.clone() };
+            return Ok(if nodes.is_empty() { PlanOutcome::Busy } else { PlanOutcome::DisksFull(nodes) });
         }
+        *lock(&self.unplanned) = DiskWaits { moves, nodes: BTreeSet::new() };
+
         let change_lock = self.controller.change_lock().await?;
         let image = self.context.metadata();
         let ((plan, reason), emptied) = (plan(&image, &survey, meter), self.emptied(&image));
@@ -264,6 +336,8 @@ pub(crate) async fn place(placement: Weak<Placement>) {
         let image = placement.context.metadata();
         if !placement.context.is_metadata_leader() || image.brokers.len() < 2 {
             silent.clear();
+            done = None;
+            *lock(&placement.unplanned) = DiskWaits::default();
             placement.reconfiguration.set_lost_nodes(BTreeSet::new());
             continue;
         }
@@ -279,7 +353,7 @@ pub(crate) async fn place(placement: Weak<Placement>) {
         placement.reconfiguration.set_lost_nodes(lost.clone());
         let now = (image, Presence { alive, lost });
         if now.0.plans_moves() && meter.is_due() {
-            placement.measure(&now.1, &mut meter).await;
+            placement.measure(&mut meter).await;
             done = None;
         }
         let is_done = |(image, presence): &(Arc<MetadataImage>, Presence)| {
@@ -295,7 +369,7 @@ pub(crate) async fn place(placement: Weak<Placement>) {
             Ok(PlanOutcome::Busy) => done = None,
             Ok(PlanOutcome::DisksFull(full)) => {
                 if blocked_by_full_disks.is_none_or(|(before, _)| before != full) {
-                    let reason = "are fuller than replica.moves.disk.max.percent";
+                    let reason = "would be fuller than replica.moves.disk.max.percent allows";
                     placement.context.note(
                         &format!("replica moves are blocked: the disks of nodes {full:?} {reason}"),
                         Vec::new(),

@@ -9,9 +9,10 @@
 //! A leader that is being removed transfers leadership first. Each step is derived from the current and the target membership, so a
 //! new leader can resume where the previous one stopped, even in the middle of a change.
 //!
-//! The `safety` submodule checks that a change does not remove a partition's last intact replica. The `voters`
-//! submodule chooses the members of the metadata quorum.
+//! The `admission` submodule delays a new replica until its node has room for it. The `safety` submodule checks that a
+//! change does not remove a partition's last intact replica. The `voters` submodule chooses the members of the metadata quorum.
 
+mod admission;
 mod safety;
 mod voters;
 
@@ -28,13 +29,14 @@ use openraft::{ChangeMembers, EmptyNode, async_runtime::WatchReceiver};
 use tokio::time::Instant;
 use uuid::Uuid;
 
+use self::admission::Admission;
 use super::elections::Elections;
 use crate::{
     Partition, ReplicationError,
     context::NodeContext,
     controller::{Controller, client::ControllerClient},
     lock,
-    membership::Membership,
+    membership::{Membership, room::NEGLIGIBLE_BYTES},
     metadata::{Gone, MetadataImage, MetadataRecord},
     peers::{NodeRequest, TIMEOUT},
     tasks,
@@ -223,6 +225,7 @@ pub(crate) struct Reconfiguration {
     controller: Arc<Controller>,
     controller_client: Arc<ControllerClient>,
     elections: Arc<Elections>,
+    admission: Arc<Admission>,
     /// Raft groups with a membership change in progress on this node.
     groups: Mutex<HashSet<ReplicaId>>,
     /// When each local replica last passed a full scrub.
@@ -245,6 +248,7 @@ impl Reconfiguration {
             controller: Arc::clone(controller),
             controller_client: Arc::clone(controller_client),
             elections: Arc::clone(elections),
+            admission: Admission::new(membership),
             groups: Default::default(),
             verified: Default::default(),
             lost: Default::default(),
@@ -306,6 +310,13 @@ impl Reconfiguration {
             Step::Done => return is_committed.then_some(members.voters),
             Step::Wait => return None,
             Step::TransferLeadership(to) => Err(ReplicaId(to)),
+            Step::Change(ChangeMembers::AddNodes(mut learners)) => {
+                learners.retain(|learner, _| self.may_copy(partition, ReplicaId(*learner)));
+                if learners.is_empty() {
+                    return None;
+                }
+                Ok(ChangeMembers::AddNodes(learners))
+            }
             Step::Change(change) => Ok(change),
         };
         {
@@ -367,6 +378,15 @@ impl Reconfiguration {
             lock(&reconfiguration.groups).remove(&replica);
         }));
         None
+    }
+
+    /// Whether the leader may begin to send its log to a new replica.
+    fn may_copy(&self, partition: &Partition, replica: ReplicaId) -> bool {
+        let image = self.context.metadata();
+        let topic = image.topics_by_id.get(&partition.topic_id());
+        let is_joining = topic.is_some_and(|topic| topic.moves.joining.contains(&replica));
+
+        !is_joining || partition.size() <= NEGLIGIBLE_BYTES || self.admission.admits(replica)
     }
 
     /// `Self::reconfigure_group` for a partition that is being reassigned.

@@ -148,14 +148,16 @@ impl Repair {
             && voter_sets[0].iter().any(|it| counts(it) && survey.is_intact(*it))
     }
 
-    /// On a full disk, the files of replaced replicas occupy the space that their replacements need. Returns the
-    /// partitions for which those files can be deleted early. For that, the leader and a majority of the replicas must
-    /// be on other nodes, and must confirm that they are intact.
+    /// On a disk that is full, or has no room for a replacement, the files of replaced replicas occupy the space that it
+    /// needs. Returns the partitions for which those files can be deleted early. For that, the leader and a majority of
+    /// the replicas must be on other nodes, and must confirm that they are intact.
     async fn dispensable_on_full_disk(&self, image: &MetadataImage) -> HashSet<(Uuid, i32)> {
+        let mut partitions = self.context.replicas.partitions();
         if self.context.space.admit().is_ok() {
-            return HashSet::new();
+            let room = self.membership.room().await;
+            partitions.retain(|partition| room.waiting.contains_key(&partition.replica()));
         }
-        let partitions = self.context.replicas.partitions();
+
         let new = partitions.iter().filter_map(|partition| {
             let topic = &**image.topics_by_id.get(&partition.topic_id())?;
             topic.moves.joining.contains(&partition.replica()).then_some((topic, partition.index()))

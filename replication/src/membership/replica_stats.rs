@@ -5,6 +5,7 @@
 //!  response   u8 disk usage in percent | { u64 replica | i64 log start | i64 high watermark | u64 bytes | i64 compacted up to }
 //! ```
 //! For a replica ID with its highest bit set, the response has the local start offset instead of the log start offset.
+//! For the ID `DISK`, which older versions ignore, the row is `u64 DISK | u64 free | u64 used | u64 reserve | u64 is full`.
 //! A replica with corrupt records reports -1 as its compacted offset. Nodes that time out or do not support the request are omitted.
 
 use std::{
@@ -18,13 +19,15 @@ use futures_util::future::join_all;
 use log_store::ReplicaId;
 
 use super::Membership;
-use crate::{metadata::TopicInfo, partition::Health, peers::NodeRequest};
+use crate::{DiskSpace, metadata::TopicInfo, partition::Health, peers::NodeRequest};
 
 /// Timeout for a statistics request.
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// The response size per replica, in bytes.
 const ROW: usize = 40;
 const LOCAL_START: u64 = 1 << 63;
+/// Requests the node's disk space. No replica has this ID.
+const DISK: ReplicaId = ReplicaId(u64::MAX);
 
 /// One replica's statistics.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,6 +44,8 @@ pub(crate) struct ReplicaStats {
 pub(crate) struct Survey {
     /// Disk usage by node ID.
     pub(crate) used_percent: BTreeMap<i32, u8>,
+    /// The disks of the nodes that were asked for `DISK`, and whose version reports it.
+    pub(crate) disks: BTreeMap<i32, DiskSpace>,
     pub(crate) replicas: HashMap<ReplicaId, ReplicaStats>,
 }
 
@@ -53,13 +58,38 @@ impl Survey {
         self.replicas.get(&replica).is_some_and(|holding| holding.compacted_upto != CORRUPT)
     }
 
+    pub(crate) fn has_responded(&self, node: i32) -> bool {
+        self.used_percent.contains_key(&node)
+    }
+
     fn add(&mut self, node: i32, mut response: Bytes) {
         self.used_percent.extend(response.try_get_u8().map(|used| (node, used)));
         while response.len() >= ROW {
-            let (replica, offsets) = (ReplicaId(response.get_u64()), response.get_i64()..response.get_i64());
+            let replica = ReplicaId(response.get_u64());
+            if replica == DISK {
+                self.disks.insert(node, get_disk(&mut response));
+                continue;
+            }
+
+            let offsets = response.get_i64()..response.get_i64();
             let (bytes, compacted_upto) = (response.get_u64(), response.get_i64());
             self.replicas.insert(replica, ReplicaStats { offsets, bytes, compacted_upto });
         }
+    }
+}
+
+fn get_disk(row: &mut Bytes) -> DiskSpace {
+    DiskSpace {
+        free_bytes: row.get_u64(),
+        used_bytes: row.get_u64(),
+        reserve_bytes: row.get_u64(),
+        full: row.get_u64() != 0,
+    }
+}
+
+fn put_disk(out: &mut BytesMut, disk: DiskSpace) {
+    for field in [DISK.0, disk.free_bytes, disk.used_bytes, disk.reserve_bytes, disk.full.into()] {
+        out.put_u64(field);
     }
 }
 
@@ -95,13 +125,21 @@ impl Membership {
 
     /// Requests statistics from all replicas of these partitions.
     pub(crate) async fn survey_partitions(&self, partitions: &[(&TopicInfo, i32)]) -> Survey {
-        let mut requested: BTreeMap<i32, Vec<ReplicaId>> = BTreeMap::new();
-        for (topic, partition) in partitions {
-            for replica in topic.replicas_of(*partition) {
-                if let Some(node) = topic.node_of(*partition, *replica) {
-                    requested.entry(node).or_default().push(*replica);
-                }
-            }
+        self.survey(replicas_by_node(partitions)).await
+    }
+
+    /// Like `survey_partitions`, and also requests the disk space of every node.
+    pub(crate) async fn survey_with_disks(&self, partitions: &[(&TopicInfo, i32)]) -> Survey {
+        let mut requested = replicas_by_node(partitions);
+
+        // The disk comes last, so that bytes that are copied during the survey count twice rather than not at all.
+        for node in self.context.metadata().brokers.keys() {
+            requested.entry(*node).or_default().push(DISK);
+        }
+
+        // A query of a stalled disk could block forever.
+        if self.disk_stall().is_some() {
+            requested.remove(&self.context.node_id());
         }
         self.survey(requested).await
     }
@@ -112,6 +150,13 @@ impl Membership {
         // Ignore errors: a failing disk is reported by the next write.
         out.put_u8(self.context.options.disk.used_percent(&self.context.options.data_dir).unwrap_or(0));
         while let Ok(replica) = node_request.try_get_u64() {
+            if replica == DISK.0 {
+                if let Ok(disk) = self.context.disk_space() {
+                    put_disk(&mut out, disk);
+                }
+                continue;
+            }
+
             let Some(partition) = self.context.replicas.by_replica(ReplicaId(replica & !LOCAL_START)) else {
                 continue;
             };
@@ -162,4 +207,16 @@ impl Membership {
         let survey = self.survey(requested).await;
         leaders.into_iter().map(|replica| Some(survey.replicas.get(&replica?)?.offsets.clone())).collect()
     }
+}
+
+fn replicas_by_node(partitions: &[(&TopicInfo, i32)]) -> BTreeMap<i32, Vec<ReplicaId>> {
+    let mut replicas: BTreeMap<i32, Vec<ReplicaId>> = BTreeMap::new();
+    for (topic, partition) in partitions {
+        for replica in topic.replicas_of(*partition) {
+            if let Some(node) = topic.node_of(*partition, *replica) {
+                replicas.entry(node).or_default().push(*replica);
+            }
+        }
+    }
+    replicas
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use log_store::config::{SettingKind, TopicSetting};
 
-use crate::metadata::MetadataImage;
+use crate::metadata::{MetadataImage, MetadataRecord};
 
 const STATE: &str = "node.state";
 const MOVES: &str = "replica.moves.enable";
@@ -60,7 +60,7 @@ pub const NODE_SETTINGS: &[TopicSetting] = &[
         MAX_DISK_PERCENT,
         SettingKind::Long { min: 0 },
         "80",
-        "No replica moves automatically to a broker whose disk is fuller than this, in percent",
+        "No replica moves automatically to a broker whose disk would then be fuller than this, in percent",
     ),
     TopicSetting::new(
         MAX_ABSENCE_SETTING,
@@ -161,6 +161,13 @@ impl MetadataImage {
             Some("leaves") => NodeState::Leaves,
             _ => NodeState::Serves,
         }
+    }
+
+    /// Changes this copy of the metadata as if `node` were being decommissioned.
+    pub(crate) fn assume_leaving(&mut self, node: i32) {
+        let mut configs = self.broker_configs(Some(node)).clone();
+        configs.insert(STATE.to_owned(), "leaves".to_owned());
+        self.apply(MetadataRecord::BrokerConfigs { broker: Some(node), configs });
     }
 
     /// The replication throttle for replicas that are far behind, in bytes per second.

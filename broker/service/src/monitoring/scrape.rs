@@ -383,8 +383,7 @@ fn topics(broker: &Broker, families: &mut Families, budget: &mut SeriesBudget) {
             let in_sync = leader.in_sync.len();
             let factor = topic.required_in_sync(index).factor;
             let min_isr = (topic.config.min_insync_replicas as usize).min(factor);
-            let is_under_replicated =
-                in_sync < topic.info.full_replication(index, image.brokers.len(), || min_isr);
+            let is_under_replicated = in_sync < broker.node.full_replication(&image, &topic.info, index);
             behind += i64::from(is_under_replicated);
             under_min_isr += i64::from(in_sync < min_isr);
             at_min_isr += i64::from(in_sync == min_isr);

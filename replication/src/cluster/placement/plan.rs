@@ -13,7 +13,11 @@ use uuid::Uuid;
 
 use super::{Move, NodeState, Pinning, meter::Meter};
 use crate::{
-    membership::replica_stats::Survey,
+    PartitionName,
+    membership::{
+        replica_stats::Survey,
+        room::{Room, WaitingMove},
+    },
     metadata::{
         MetadataError, MetadataImage, MetadataRecord, Moves, STANDARD_REPLICATION_FACTOR, TopicInfo,
         WIDE_REPLICATION_FACTOR,
@@ -45,16 +49,21 @@ pub(crate) struct Plan {
     load: BTreeMap<i32, usize>,
     /// The planned replica count per (topic, node).
     topic_load: HashMap<(Uuid, i32), usize>,
-    /// Nodes whose disks are too full for more replicas.
-    pub(super) full: BTreeSet<i32>,
+    /// The disk usage of each node. Older versions report only this, and no sizes for `room`.
+    used_percent: BTreeMap<i32, u8>,
+    /// The disk space that the running and the planned moves leave.
+    room: Room,
+    /// If set, every replica fits. That shows which moves only disk space prevents.
+    pub(super) ignores_disks: bool,
+    /// The partitions that must move or grow, but fit on no node.
+    pub(super) waiting: BTreeMap<PartitionName, WaitingMove>,
     /// The largest number of replicas that each node can hold, if known.
     pub(super) limits: BTreeMap<i32, u64>,
     /// If set, internal topics keep three replicas. An older controller would not shrink them for a decommission.
     pub(super) is_upgrading: bool,
-    /// Replicas that take a while to copy.
-    large: BTreeSet<ReplicaId>,
     /// The number of large replicas being copied to each node.
     incoming: BTreeMap<i32, usize>,
+    max_incoming: usize,
     /// The next replica ID to allocate.
     next: u64,
     /// How many more reassignments may start.
@@ -65,19 +74,20 @@ impl Plan {
     pub(super) fn new(image: &MetadataImage, presence: Presence, survey: &Survey) -> Self {
         let eligible_nodes = image.eligible_nodes().into_iter().filter(|node| presence.alive.contains(node));
         let load: BTreeMap<_, _> = eligible_nodes.map(|node| (node, 0)).collect();
-        let full = survey.used_percent.iter().filter(|(node, used)| image.is_too_full(**node, **used));
-        let large = survey.replicas.iter().filter(|(_, holding)| holding.bytes > FAR_BEHIND.get());
         let mut plan = Self {
             image: image.clone(),
             presence,
             records: BTreeMap::new(),
             topic_load: HashMap::new(),
             load,
-            full: full.map(|(node, _)| *node).collect(),
-            large: large.map(|(replica, _)| *replica).collect(),
+            used_percent: survey.used_percent.clone(),
+            room: Room::new(image, survey),
+            ignores_disks: false,
+            waiting: BTreeMap::new(),
             limits: BTreeMap::new(),
             is_upgrading: false,
             incoming: BTreeMap::new(),
+            max_incoming: INCOMING,
             next: image.next_replica(),
             remaining_moves: MAX_CONCURRENT_MOVES.get(),
         };
@@ -87,6 +97,7 @@ impl Plan {
                 if topic.is_moving(partition)
                     && !plan.is_stuck(topic, partition)
                     && plan.can_move(topic, partition)
+                    && !plan.room.delays(topic, partition)
                 {
                     plan.remaining_moves = plan.remaining_moves.saturating_sub(1);
                     if plan.is_large(topic, partition) {
@@ -113,8 +124,9 @@ impl Plan {
         nodes.iter().for_each(|node| *self.incoming.entry(*node).or_default() += 1);
     }
 
+    /// Whether a partition takes a while to copy.
     fn is_large(&self, topic: &TopicInfo, partition: i32) -> bool {
-        topic.replicas_of(partition).iter().any(|replica| self.large.contains(replica))
+        self.room.size(topic, partition) > FAR_BEHIND.get()
     }
 
     /// A plan that treats all nodes as alive.
@@ -182,7 +194,8 @@ impl Plan {
         let mut wanted = before.clone();
         for at in 0..wanted.len() {
             if !self.presence.alive.contains(&wanted[at]) && !topic.is_pinned(partition) {
-                wanted[at] = self.best_node(topic.id, &wanted, Some(wanted[at])).unwrap_or(wanted[at]);
+                wanted[at] =
+                    self.best_node(topic, partition, &wanted, Some(wanted[at])).unwrap_or(wanted[at]);
             }
         }
         let planned = self.planned(topic);
@@ -272,19 +285,32 @@ impl Plan {
         topic
     }
 
-    /// Whether a node has the disk space and the descriptors for another replica.
-    fn has_room(&self, node: i32) -> bool {
+    /// Whether a node has the disk space and the descriptors for another replica of this size.
+    fn has_room(&self, node: i32, bytes: u64) -> bool {
         let load = self.load.get(&node).map_or(0, |load| *load as u64);
-        !self.full.contains(&node) && self.limits.get(&node).is_none_or(|limit| load < *limit)
+        self.has_disk_space(node, bytes) && self.limits.get(&node).is_none_or(|limit| load < *limit)
+    }
+
+    /// Whether a node would accept writes and stay within `replica.moves.disk.max.percent` with `bytes` more.
+    fn has_disk_space(&self, node: i32, bytes: u64) -> bool {
+        if self.ignores_disks {
+            return true;
+        }
+
+        let used_now = self.used_percent.get(&node).copied();
+        let used_then = self.room.used_percent_with(node, bytes).or(used_now);
+        self.room.fits(node, bytes) && !used_then.is_some_and(|used| self.image.is_too_full(node, used))
     }
 
     /// Picks the node for a partition's new replica. `placed` lists the nodes that have a replica now. `leaver` is the
     /// node being replaced, if any. Prefers the rack that has the fewest of its replicas. Ties go to the node with
     /// the fewest replicas of this topic, then to the node with the fewest replicas overall.
-    fn best_node(&self, topic: Uuid, placed: &[i32], leaver: Option<i32>) -> Option<i32> {
+    fn best_node(&self, topic: &TopicInfo, index: i32, placed: &[i32], leaver: Option<i32>) -> Option<i32> {
+        let bytes = self.room.size(topic, index);
         let stay = without(placed, leaver);
-        let free = self.load.iter().filter(|(node, _)| !placed.contains(node) && self.has_room(**node));
-        let of_topic = |node: i32| self.topic_load.get(&(topic, node)).copied().unwrap_or(0);
+        let free =
+            self.load.iter().filter(|(node, _)| !placed.contains(node) && self.has_room(**node, bytes));
+        let of_topic = |node: i32| self.topic_load.get(&(topic.id, node)).copied().unwrap_or(0);
         free.min_by_key(|(node, load)| (self.rack_mates(**node, &stay), of_topic(**node), **load))
             .map(|(node, _)| *node)
     }
@@ -327,16 +353,26 @@ impl Plan {
     }
 
     /// Plans an automatic move of a partition. If a manual assignment had pinned the partition, the move unpins it.
-    /// Returns `false` if a concurrency limit is reached.
+    /// Returns `false` if a concurrency limit is reached, or a new replica does not fit.
     fn try_move(&mut self, topic: &Arc<TopicInfo>, index: i32, placed: &[i32], wanted: &[i32]) -> bool {
         let (Ok(partition), 1..) = (usize::try_from(index), self.remaining_moves) else { return false };
+
+        let bytes = self.room.size(topic, index);
+        let new: Vec<i32> = wanted.iter().copied().filter(|node| !placed.contains(node)).collect();
+        if !new.iter().all(|node| self.has_disk_space(*node, bytes)) {
+            return false;
+        }
+
         if self.is_large(topic, index) {
-            let new: Vec<i32> = wanted.iter().copied().filter(|it| !placed.contains(it)).collect();
-            if new.iter().any(|node| self.incoming.get(node) >= Some(&INCOMING)) {
+            if new.iter().any(|node| self.incoming.get(node) >= Some(&self.max_incoming)) {
                 return false;
             }
             self.expect(&new);
         }
+        for node in new {
+            self.room.reserve(node, bytes);
+        }
+
         self.count(topic.id, placed, -1);
         self.count(topic.id, wanted, 1);
         self.place(topic, partition, wanted).moves.pinned.remove(&index);
@@ -361,10 +397,56 @@ impl Plan {
         }
     }
 
+    /// Like `improve`, for moves that the cluster needs. Those that only disk space prevents are added to `waiting`.
+    fn require(&mut self, better: impl Fn(&Self, &TopicInfo, i32, &[i32]) -> Option<Vec<i32>>) {
+        self.improve(&better);
+        if self.used_percent.is_empty() || self.ignores_disks {
+            return;
+        }
+
+        for topic in self.image.clone().topics.values() {
+            for index in topic.indexes() {
+                let placed: Vec<i32> = topic.wanted_nodes(index).collect();
+                if !self.is_movable(topic, index) || better(self, topic, index, &placed).is_some() {
+                    continue;
+                }
+
+                self.ignores_disks = true;
+                let lacks_only_space = better(self, topic, index, &placed).is_some();
+                self.ignores_disks = false;
+
+                if lacks_only_space {
+                    let bytes = self.room.size(topic, index);
+                    let waiting =
+                        WaitingMove { topic: Arc::clone(&topic.name), partition: index, bytes, node: None };
+                    self.waiting.insert((Arc::clone(&topic.name), index), waiting);
+                }
+            }
+        }
+    }
+
+    /// Plans all moves off the nodes that are being decommissioned at once, so that `waiting` has all that do not fit.
+    pub(super) fn plan_whole_decommission(&mut self, meter: &Meter) {
+        self.remaining_moves = usize::MAX;
+        self.max_incoming = usize::MAX;
+        self.empty(false, meter);
+    }
+
+    /// The nodes that get a replica from this plan.
+    pub(super) fn recipients(&self) -> BTreeSet<i32> {
+        let first_new = ReplicaId(self.image.next_replica());
+        let mut recipients = BTreeSet::new();
+        for topic in self.records.values() {
+            let placed = topic.partitions.iter().flatten().zip(topic.replicas.iter().flatten());
+            recipients.extend(placed.filter(|(_, replica)| **replica >= first_new).map(|(node, _)| *node));
+        }
+        recipients
+    }
+
     /// Adds replicas to partitions that have too few.
     fn grow(&mut self, grows: impl Fn(&TopicInfo) -> bool, meter: &Meter) {
         let coordinator_factor = self.image.coordinator_factor(&Vec::from_iter(self.load.keys().copied()));
-        self.improve(|plan, topic, index, placed| {
+        self.require(|plan, topic, index, placed| {
             let usual = (!topic.moves.fixed && grows(topic)).then_some(STANDARD_REPLICATION_FACTOR);
             let mut factor = topic.moves.former_factor.or(usual)?.min(plan.load.len());
             let widens =
@@ -380,7 +462,7 @@ impl Plan {
             }
             let mut wanted = placed.to_vec();
             while wanted.len() < factor {
-                wanted.push(plan.best_node(topic.id, &wanted, None)?);
+                wanted.push(plan.best_node(topic, index, &wanted, None)?);
             }
             if widens {
                 // The coordinator stays where it is.
@@ -410,7 +492,7 @@ impl Plan {
         let remaining =
             Vec::from_iter(eligible.iter().copied().filter(|it| !self.presence.lost.contains(it)));
         let coordinator_factor = self.image.coordinator_factor(&remaining);
-        self.improve(|plan, topic, index, placed| {
+        self.require(|plan, topic, index, placed| {
             let mut wanted = placed.to_vec();
             // A factor that a user has chosen stays while there are enough nodes for it.
             let is_chosen =
@@ -421,7 +503,7 @@ impl Plan {
             }
             for at in 0..wanted.len() {
                 if leaves.contains(&wanted[at]) {
-                    wanted[at] = plan.best_node(topic.id, &wanted, Some(wanted[at]))?;
+                    wanted[at] = plan.best_node(topic, index, &wanted, Some(wanted[at]))?;
                 }
             }
             (wanted != placed).then_some(wanted)
@@ -635,7 +717,7 @@ mod tests {
         let incoming = |bytes, used| {
             let holding = ReplicaStats { offsets: 0..1, bytes, compacted_upto: 0 };
             let replicas = (100..190).map(|number| (ReplicaId(number), holding.clone())).collect();
-            let survey = Survey { used_percent: BTreeMap::from([(4, used)]), replicas };
+            let survey = Survey { used_percent: BTreeMap::from([(4, used)]), replicas, ..Survey::default() };
             let mut image = cluster("    ", vec![vec![1, 2, 3]; 30]);
             (0..3).for_each(|_| _ = plan_moves(&mut image, &survey));
             (0..30).filter(|at| image.topics["orders"].moving(*at).0 == [4]).count()

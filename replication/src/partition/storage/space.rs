@@ -38,6 +38,17 @@ pub struct DiskSpace {
     pub full: bool,
 }
 
+impl DiskSpace {
+    /// The free bytes at which a full disk accepts appends again.
+    pub fn required_bytes(&self) -> u64 {
+        with_hysteresis(self.reserve_bytes)
+    }
+}
+
+fn with_hysteresis(reserve: u64) -> u64 {
+    reserve.saturating_add(reserve / 8)
+}
+
 /// Keeps track of the free space.
 pub(crate) struct Space {
     disk: Arc<dyn Disk>,
@@ -215,7 +226,7 @@ impl Space {
 
     /// Bytes that must be free for appends to be accepted.
     fn wanted(&self, full: bool) -> u64 {
-        if full { self.reserve + self.reserve / 8 } else { self.reserve }
+        if full { with_hysteresis(self.reserve) } else { self.reserve }
     }
 
     fn set(&self, full: bool, free: u64) {

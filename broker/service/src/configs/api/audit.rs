@@ -27,7 +27,7 @@ pub(super) async fn update(
     resource: &ConfigResource,
     validate_only: bool,
     editor: Option<Editor>,
-    change: impl FnOnce(&Configs, Find) -> Result<Configs, ServiceError> + Send + 'static,
+    change: impl Fn(&Configs, Find) -> Result<Configs, ServiceError> + Send + 'static,
 ) -> Result<(), ServiceError> {
     let (sender, differences) = mpsc::channel();
     let compared = move |current: &Configs, find: Find| -> Result<Configs, ServiceError> {
@@ -44,7 +44,7 @@ pub(super) async fn update(
         let result =
             overrides::update(&broker, resource.kind, &resource.name, validate_only, editor, compared).await;
         if result.is_ok() && !validate_only {
-            record(&broker, &context, &resource, differences.try_recv().unwrap_or_default());
+            record(&broker, &context, &resource, differences.try_iter().last().unwrap_or_default());
         }
         result
     });

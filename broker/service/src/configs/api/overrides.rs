@@ -6,7 +6,7 @@ use alluvium_config::{self as config, topic_names};
 use alluvium_protocol::{ErrorCode, Str};
 use log_store::config::{LogConfig, TopicSetting, normalized};
 use replication::{
-    cluster::placement::NODE_SETTINGS,
+    cluster::placement::{NODE_SETTINGS, NodeState},
     metadata::{Configs, MetadataImage},
 };
 
@@ -26,6 +26,7 @@ use crate::{
 pub(super) type Find = fn(&str) -> Result<&'static TopicSetting, ServiceError>;
 
 /// Updates the config overrides of a topic, broker or group. `change` computes the new overrides from the current ones.
+/// It may be called twice, and its last result counts.
 ///
 /// # Errors
 /// The resource does not exist or the new settings are invalid. Nothing is changed.
@@ -35,7 +36,7 @@ pub(super) async fn update(
     name: &Str,
     validate_only: bool,
     editor: Option<Editor>,
-    change: impl FnOnce(&Configs, Find) -> Result<Configs, ServiceError> + Send + 'static,
+    change: impl Fn(&Configs, Find) -> Result<Configs, ServiceError> + Send + 'static,
 ) -> Result<(), ServiceError> {
     match kind {
         TOPIC if name.is_empty() => {
@@ -97,6 +98,14 @@ pub(super) async fn update(
                     return Err(ServiceError::invalid(reason));
                 }
             };
+            // This asks the other nodes, so it cannot run under the controller's lock with the checks below.
+            if let Some(node) = node
+                && image.node_state(node) != NodeState::Leaves
+                && is_leaving(&change(image.broker_configs(Some(node)), find_broker_setting)?)
+            {
+                broker.node.check_room_to_leave(node).await?;
+            }
+
             let controller = Arc::clone(broker);
             let change = move |current: &Configs| -> Result<Configs, ServiceError> {
                 let mut next = change(current, find_broker_setting)?;
@@ -137,6 +146,10 @@ pub(crate) async fn set_node_state(
         Ok(next)
     };
     update(broker, BROKER, &Str::from(node.to_string()), false, None, set).await
+}
+
+fn is_leaving(configs: &Configs) -> bool {
+    configs.get("node.state").is_some_and(|state| state.trim().eq_ignore_ascii_case("leaves"))
 }
 
 /// Validates the dynamic broker settings that are not topic defaults.

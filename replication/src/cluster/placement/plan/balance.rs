@@ -288,11 +288,13 @@ impl Plan {
     }
 
     /// The nodes that can take over the replica on `from`.
-    fn targets(&self, nodes: &[i32], from: i32) -> impl Iterator<Item = i32> {
+    fn targets(&self, item: &Item<'_>, from: i32) -> impl Iterator<Item = i32> {
+        let nodes = &item.nodes;
+        let bytes = self.room.size(item.topic, item.index);
         let stay = without(nodes, Some(from));
         self.load.keys().copied().filter(move |to| {
             !nodes.contains(to)
-                && self.has_room(*to)
+                && self.has_room(*to, bytes)
                 && self.rack_mates(*to, &stay) <= self.rack_mates(from, &stay)
         })
     }
@@ -302,7 +304,7 @@ impl Plan {
         let (nodes, leader) = (&item.nodes, *item.nodes.first()?);
         let mut ways = Vec::new();
         for from in nodes.iter().filter(|_| kind != Kind::Leader) {
-            ways.extend(self.targets(nodes, *from).map(|to| (*from, to)));
+            ways.extend(self.targets(item, *from).map(|to| (*from, to)));
         }
         ways.extend((kind == Kind::Leader).then_some((leader, leader)));
         let mut best: Option<Change> = None;

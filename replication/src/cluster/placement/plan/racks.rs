@@ -15,7 +15,7 @@ impl Plan {
             let crowding = |node: &&i32| (plan.rack_mates(**node, placed), plan.load.get(node));
             let from = *placed.iter().max_by_key(crowding).filter(|_| !topic.is_pinned(index))?;
             let mates = Some(plan.rack_mates(from, placed)).filter(|mates| *mates > 0)?;
-            let to = plan.best_node(topic.id, placed, Some(from))?;
+            let to = plan.best_node(topic, index, placed, Some(from))?;
             (plan.image.rack(to).is_some() && plan.rack_mates(to, &without(placed, Some(from))) < mates)
                 .then(|| replaced(placed, from, to))
         });
@@ -39,7 +39,8 @@ impl Plan {
             let is_preferred = |node: &i32| plan.image.is_in_preferred_rack(*node);
             let (mut first, mut rest): (Vec<i32>, Vec<i32>) = placed.iter().copied().partition(is_preferred);
             if first.is_empty() && may_copy && placed.iter().all(|node| plan.load.contains_key(node)) {
-                let free = plan.load.keys().filter(|node| is_preferred(node) && plan.has_room(**node));
+                let bytes = plan.room.size(topic, index);
+                let free = plan.load.keys().filter(|node| is_preferred(node) && plan.has_room(**node, bytes));
                 first.push(*free.min_by_key(|node| plan.load[node])?);
                 let from =
                     placed.iter().max_by_key(|node| (plan.rack_mates(**node, placed), plan.load[node]));

@@ -52,7 +52,7 @@ impl Plan {
         let plan = &*self;
         let ways = || {
             let followers = items.iter().flat_map(|it| it.nodes.iter().skip(1).map(move |from| (*from, it)));
-            followers.flat_map(|(from, it)| plan.targets(&it.nodes, from).map(move |to| ((from, to), it)))
+            followers.flat_map(|(from, it)| plan.targets(it, from).map(move |to| ((from, to), it)))
         };
         // Swapping replicas of similar size would move much data for little gain.
         let best = best_swap(ways, replicas, |it| it.of_replica, |large, small| large > 2.0 * small);
@@ -73,9 +73,7 @@ impl Plan {
         let mut best = Trade::new();
         for item in led.into_iter().take(CANDIDATES) {
             let followers = item.nodes[1..].iter().map(|to| ((from, from), *to));
-            for (replica, leader) in
-                followers.chain(self.targets(&item.nodes, from).map(|to| ((from, to), to)))
-            {
+            for (replica, leader) in followers.chain(self.targets(item, from).map(|to| ((from, to), to))) {
                 if !leaders.includes(leader) {
                     continue;
                 }
