@@ -12,6 +12,29 @@ fn hide(text: &mut String, found: &str, letter: &str) {
     *text = text.replace(found, &letter.repeat(found.len()));
 }
 
+/// Replaces the free space in the output of `cluster info` with `F`. That column's position depends on the version, and
+/// its width on the disk, so this also removes its padding.
+fn hide_free_bytes(printed: &str) -> String {
+    let mut masked = String::new();
+    for line in printed.lines() {
+        let without_number = line.trim_end_matches(|character: char| character.is_ascii_digit());
+        if let Some((before, after)) = line.split_once("\"free_bytes\":") {
+            let after = after.trim_start_matches(|character: char| character.is_ascii_digit());
+            masked.push_str(&format!("{before}\"free_bytes\":F{after}"));
+        } else if let Some(before) = line.strip_suffix("FREE-BYTES") {
+            masked.push_str(&format!("{}  FREE-BYTES", before.trim_end()));
+        } else if without_number.ends_with(' ') {
+            masked.push_str(&format!("{}  F", without_number.trim_end()));
+        } else if without_number.ends_with(',') {
+            masked.push_str(&format!("{without_number}F"));
+        } else {
+            masked.push_str(line);
+        }
+        masked.push('\n');
+    }
+    masked
+}
+
 /// Checks columns, alignment, whitespace and fields for topics, groups and the cluster in every output format.
 #[test]
 fn listings_match_the_expected_output() {
@@ -55,7 +78,10 @@ fn listings_match_the_expected_output() {
         "cluster info",
     ] {
         for mode in ["table", "wide", "json", "jsonl", "csv", "name"] {
-            let printed = run_ok(&format!("{line} -O {mode}"), "").stdout;
+            let mut printed = run_ok(&format!("{line} -O {mode}"), "").stdout;
+            if line == "cluster info" {
+                printed = hide_free_bytes(&printed);
+            }
             transcript.push_str(&format!("$ alluvium {line} -O {mode}\n{printed}\n"));
         }
     }

@@ -174,12 +174,20 @@ impl Client {
     /// Fetches broker states and cluster health. Returns `None` from Apache Kafka or an older Alluvium version, which
     /// do not report health.
     pub async fn cluster_health(&self) -> Result<Option<DescribeClusterResponse>, Failure> {
-        let request = DescribeClusterRequest {
-            include_fenced_brokers: true,
-            include_health: true,
-            ..Default::default()
-        };
+        self.cluster_health_with(DescribeClusterRequest::default()).await
+    }
+
+    /// Like `cluster_health`, and also fetches what `details` requests. An older version leaves those fields empty.
+    pub async fn cluster_health_with(
+        &self,
+        details: DescribeClusterRequest,
+    ) -> Result<Option<DescribeClusterResponse>, Failure> {
+        let request =
+            DescribeClusterRequest { include_fenced_brokers: true, include_health: true, ..details };
         match self.request(&request).await {
+            Ok(response) if response.error_code == ErrorCode::ClusterAuthorizationFailed.number() => {
+                Err(kafka_failure(response.error_code, "cluster", "the cluster was not described", None))
+            }
             Ok(response) => Ok((!response.health.is_empty()).then_some(response)),
             Err(failure) if failure.exit() == Exit::Unreachable => Err(failure),
             Err(_) => Ok(None),

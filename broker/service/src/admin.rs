@@ -1,3 +1,10 @@
 //! The administration of the cluster.
 
 pub(crate) mod api;
+mod disk_waits;
+
+use crate::{broker::Broker, rpc};
+
+pub(crate) fn register(broker: &mut Broker) {
+    rpc::register::<disk_waits::PullDiskWaits>(broker);
+}

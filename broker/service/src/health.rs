@@ -43,6 +43,8 @@ pub(crate) async fn assess(broker: &Broker) -> Assessment {
 }
 
 pub const CONTROLLER_CHECK: &str = "active controller";
+pub(crate) const IN_SYNC_CHECK: &str = "partitions with all replicas in sync";
+pub(crate) const FAULTS_CHECK: &str = "brokers without faults";
 
 /// Builds all checks. Counts include every partition, but only partitions of `visible` topics are listed by name.
 pub(crate) fn checks(assessment: &Assessment, visible: impl Fn(&str) -> bool) -> [Check; 6] {
@@ -69,7 +71,7 @@ pub(crate) fn checks(assessment: &Assessment, visible: impl Fn(&str) -> bool) ->
             partitions(&[&assessment.offline]),
         ),
         (
-            "partitions with all replicas in sync",
+            IN_SYNC_CHECK,
             "under_replicated_partitions",
             "under-replicated partitions",
             partitions(&[&assessment.offline, &assessment.under_replicated]),
@@ -87,13 +89,35 @@ pub(crate) fn checks(assessment: &Assessment, visible: impl Fn(&str) -> bool) ->
             all(assessment.down_voters.iter().map(voter).chain(pending_voters).collect()),
         ),
         (
-            "brokers without faults",
+            FAULTS_CHECK,
             "broker_faults",
             "faults",
             all(assessment.faults.iter().map(|(node, fault)| format!("{node} ({fault})")).collect()),
         ),
     ]
     .map(|(name, label, problem, (failures, first))| Check { name, label, problem, failures, first })
+}
+
+/// Counts all `partitions`, and names the first of those whose topics are `visible`: "7 partitions: a-0, a-1 and 5 more".
+pub(crate) fn list_partitions(partitions: &[PartitionName], visible: impl Fn(&str) -> bool) -> String {
+    let count = partitions.len();
+    let noun = if count == 1 { "partition" } else { "partitions" };
+
+    let shown = partitions.iter().filter(|(topic, _)| visible(topic)).take(MAX_LISTED);
+    let names: Vec<String> = shown.map(|(topic, index)| format!("{topic}-{index}")).collect();
+    if names.is_empty() {
+        return format!("{count} {noun}");
+    }
+    format!("{count} {noun}: {}", list_names(&names, count))
+}
+
+/// Joins the first `names`, and says how many of `count` are left out.
+pub(crate) fn list_names(names: &[String], count: usize) -> String {
+    let shown = &names[..names.len().min(MAX_LISTED)];
+    match count - shown.len() {
+        0 => shown.join(", "),
+        more => format!("{} and {more} more", shown.join(", ")),
+    }
 }
 
 /// A broker's state, as `cluster info` and the console show it.

@@ -24,6 +24,7 @@ const MODULES: &[fn(&mut Broker)] = &[
     crate::groups::register,
     crate::transactions::register,
     crate::append::register,
+    crate::admin::register,
     crate::queues::register,
     crate::mirrors::register,
     crate::tier::register,

@@ -75,7 +75,11 @@ pub(super) async fn health(context: &Context, arguments: &HealthArgs) -> Result<
             tokio::time::sleep(POLL_INTERVAL / 4).await;
             continue;
         }
-        let printed = report(&checked?).print(&context.terminal)?;
+        let checks = checked?;
+        let printed = report(&checks).print(&context.terminal)?;
+        for warning in checks.iter().flat_map(|check| &check.warnings) {
+            crate::notice::warn(warning);
+        }
         if !arguments.watch {
             return Ok(if is_healthy { printed } else { Exit::Unhealthy });
         }
@@ -88,14 +92,20 @@ fn obstacle(checked: &Result<Vec<HealthCheck>, Failure>) -> String {
         Err(failure) => failure.message.clone(),
         Ok(checks) => {
             let failed = checks.iter().filter(|it| it.failures > 0).map(|it| &*it.name);
-            format!("these checks fail: {}", Vec::from_iter(failed).join(", "))
+            let mut obstacle = format!("these checks fail: {}", Vec::from_iter(failed).join(", "));
+            for warning in checks.iter().filter(|check| check.failures > 0).flat_map(|check| &check.warnings)
+            {
+                obstacle.push_str(&format!("; {warning}"));
+            }
+            obstacle
         }
     }
 }
 
 async fn checks(context: &Context) -> Result<Vec<HealthCheck>, Failure> {
     let client = Client::connect(&context.settings).await?;
-    match client.cluster_health().await? {
+    let details = DescribeClusterRequest { include_warnings: true, ..Default::default() };
+    match client.cluster_health_with(details).await? {
         Some(response) => Ok(response.health),
         None => Ok(checks_of_metadata(&client.metadata(None).await?)),
     }
@@ -122,6 +132,7 @@ fn checks_of_metadata(response: &MetadataResponse) -> Vec<HealthCheck> {
         name: Str::from_static(name),
         failures: i32::try_from(failures.len()).unwrap_or(i32::MAX),
         first: failures.into_iter().take(MAX_LISTED).map(Str::from).collect(),
+        warnings: Vec::new(),
     };
     rows.map(check).into()
 }
@@ -134,13 +145,20 @@ fn report(checks: &[HealthCheck]) -> Report {
         Column::left("FAILING", "which").in_csv("which"),
     ];
     let mut report = Report::new("cluster health", &columns);
-    for HealthCheck { name, failures, first } in checks {
+    for HealthCheck { name, failures, first, warnings } in checks {
         let mut failing = first.iter().map(|it| &**it).collect::<Vec<_>>().join(", ");
         let more = usize::try_from(*failures).unwrap_or(0).saturating_sub(first.len());
         if more > 0 && !first.is_empty() {
             failing.push_str(&format!(" and {more} more"));
         }
-        report.row(json!({ "check": &**name, "well": *failures == 0, "wrong": failures, "which": failing }));
+        let warnings: Vec<&str> = warnings.iter().map(Str::as_str).collect();
+        report.row(json!({
+            "check": &**name,
+            "well": *failures == 0,
+            "wrong": failures,
+            "which": failing,
+            "warnings": warnings,
+        }));
     }
     report
 }
@@ -159,11 +177,13 @@ pub(super) async fn info(context: &Context) -> Result<Exit, CommandError> {
             Column::left("RACK", "rack").wide(),
             Column::left("STATE", "state"),
             Column::left("VERSION", "version"),
+            Column::right("FREE-BYTES", "free_bytes"),
         ],
     );
     let listed = response.brokers.into_iter().map(|it| DescribeClusterBroker {
         http_url: Default::default(),
         software_version: Default::default(),
+        free_bytes: -1,
         broker_id: it.node_id,
         host: it.host,
         port: it.port,
@@ -171,7 +191,8 @@ pub(super) async fn info(context: &Context) -> Result<Exit, CommandError> {
         is_fenced: false,
         state: Str::from_static("up"),
     });
-    let described = client.cluster_health().await?;
+    let details = DescribeClusterRequest { include_disks: true, ..Default::default() };
+    let described = client.cluster_health_with(details).await?;
     let versions = match &described {
         Some(described) => versions(&client, &described.brokers).await,
         None => BTreeMap::new(),
@@ -194,6 +215,7 @@ pub(super) async fn info(context: &Context) -> Result<Exit, CommandError> {
             "rack": broker.rack.as_deref(),
             "state": &*broker.state,
             "version": versions.get(&broker.broker_id).map(Str::as_str),
+            "free_bytes": (broker.free_bytes >= 0).then_some(broker.free_bytes),
         }));
     }
     report.print(&context.terminal)

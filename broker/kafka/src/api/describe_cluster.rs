@@ -3,7 +3,8 @@
 //! Only the broker endpoint type is supported (KIP-919, v1). The controller type gets MISMATCHED_ENDPOINT_TYPE and
 //! unknown types get UNSUPPORTED_ENDPOINT_TYPE; a differential test checks this against Kafka 4.3.
 //! Brokers that are down are reported as fenced (KIP-1073, v2). On request,
-//! Alluvium-specific fields report each broker's state, version and HTTP URL, and the cluster's health.
+//! Alluvium-specific fields report each broker's state, version, HTTP URL and free disk space, the cluster's health,
+//! the replica moves that wait, and whether a broker can stop.
 
 use std::sync::Arc;
 
@@ -11,7 +12,8 @@ use alluvium_protocol::{
     ErrorCode, Str,
     messages::{
         describe_cluster::{
-            DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse, HealthCheck,
+            DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse, HealthCheck, StopCheck,
+            WaitingMove,
         },
         metadata::OPERATIONS_NOT_ASKED,
     },
@@ -19,7 +21,7 @@ use alluvium_protocol::{
 use alluvium_service::{
     broker::{Broker, Context},
     operations::{
-        monitoring,
+        cluster, monitoring,
         topics::{self, ClusterQuery},
     },
 };
@@ -46,6 +48,24 @@ pub(crate) async fn handle(
             ..DescribeClusterResponse::default()
         };
     }
+
+    // This comes first, because it brings the node's metadata up to date.
+    let stop_checks = match stop_checks(broker, context, request.stopping_broker).await {
+        Ok(checks) => checks,
+        Err(error) => {
+            return DescribeClusterResponse {
+                error_code: error.number(),
+                ..DescribeClusterResponse::default()
+            };
+        }
+    };
+    let free_bytes =
+        if request.include_disks { cluster::free_bytes(broker, context).await } else { Default::default() };
+    let warnings =
+        if request.include_warnings { cluster::health_warnings(broker, context).await } else { Vec::new() };
+    let waiting_moves =
+        if request.include_waiting_moves { waiting_moves(broker, context).await } else { Vec::new() };
+
     let query = ClusterQuery {
         include_fenced: request.include_fenced_brokers,
         include_health: request.include_health,
@@ -60,6 +80,9 @@ pub(crate) async fn handle(
         broker_id: it.address.node_id,
         http_url: urls.get(&it.address.node_id).map(|url| url.as_str().into()).unwrap_or_default(),
         software_version: versions.remove(&it.address.node_id).map(Str::from).unwrap_or_default(),
+        free_bytes: free_bytes
+            .get(&it.address.node_id)
+            .map_or(-1, |bytes| i64::try_from(*bytes).unwrap_or(i64::MAX)),
         host: it.address.host,
         port: it.address.port,
         rack: it.address.rack,
@@ -70,13 +93,43 @@ pub(crate) async fn handle(
         name: Str::from_static(check.name),
         failures: i32::try_from(check.failures).unwrap_or(i32::MAX),
         first: check.first.into_iter().map(Str::from).collect(),
+        warnings: warnings
+            .iter()
+            .filter(|warning| warning.check == check.name)
+            .map(|warning| Str::from(warning.text.as_str()))
+            .collect(),
     });
     DescribeClusterResponse {
         cluster_id: cluster.id,
         controller_id: cluster.controller.unwrap_or(-1),
         brokers: brokers.collect(),
         health: health.collect(),
+        waiting_moves,
+        stop_checks,
         cluster_authorized_operations: cluster.authorized_operations.unwrap_or(OPERATIONS_NOT_ASKED),
         ..DescribeClusterResponse::default()
     }
+}
+
+/// Empty for a negative `node`, which requests no check.
+async fn stop_checks(broker: &Broker, context: &Context, node: i32) -> Result<Vec<StopCheck>, ErrorCode> {
+    if node < 0 {
+        return Ok(Vec::new());
+    }
+
+    let check = cluster::check_stop(broker, context, node).await?;
+    Ok(vec![StopCheck {
+        risks: check.risks.into_iter().map(Str::from).collect(),
+        is_permanent: check.is_permanent,
+        leaders: i32::try_from(check.leaders).unwrap_or(i32::MAX),
+    }])
+}
+
+async fn waiting_moves(broker: &Arc<Broker>, context: &Context) -> Vec<WaitingMove> {
+    let moves = cluster::waiting_moves(broker, context).await.into_iter().map(|waiting| WaitingMove {
+        topic: Str::from(waiting.topic),
+        partition: waiting.partition,
+        reason: Str::from(waiting.reason),
+    });
+    moves.collect()
 }

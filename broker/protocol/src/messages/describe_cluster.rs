@@ -14,6 +14,11 @@ message! {
         include_health: bool = .., tag 10000;
         include_http_urls: bool = .., tag 10001;
         include_versions: bool = .., tag 10002;
+        include_disks: bool = .., tag 10003;
+        include_warnings: bool = .., tag 10004;
+        include_waiting_moves: bool = .., tag 10005;
+        /// The broker to return a `StopCheck` for.
+        stopping_broker: i32 = .., tag 10006, default -1;
     }
 }
 
@@ -34,6 +39,28 @@ message! {
         brokers: Vec<DescribeClusterBroker> = ..;
         cluster_authorized_operations: i32 = .., default i32::MIN;
         health: Vec<HealthCheck> = .., tag 10000;
+        waiting_moves: Vec<WaitingMove> = .., tag 10001;
+        stop_checks: Vec<StopCheck> = .., tag 10002;
+    }
+}
+
+message! {
+    /// Alluvium extension: a new replica that waits for disk space.
+    WaitingMove {
+        topic: Str = ..;
+        partition: i32 = ..;
+        reason: Str = ..;
+    }
+}
+
+message! {
+    /// Alluvium extension: what would fail if a broker stopped now. It can stop if there are no `risks`.
+    StopCheck {
+        risks: Vec<Str> = ..;
+        /// Whether a risk remains even when all other brokers are up and in sync.
+        is_permanent: bool = ..;
+        /// How many partitions the broker leads that have another replica.
+        leaders: i32 = ..;
     }
 }
 
@@ -44,6 +71,8 @@ message! {
         name: Str = ..;
         failures: i32 = ..;
         first: Vec<Str> = ..;
+        /// What else an operator should know. These do not fail the check.
+        warnings: Vec<Str> = .., tag 10000;
     }
 }
 
@@ -57,5 +86,6 @@ message! {
         state: Str = .., tag 10000;
         http_url: Str = .., tag 10001;
         software_version: Str = .., tag 10002;
+        free_bytes: i64 = .., tag 10003, default -1;
     }
 }

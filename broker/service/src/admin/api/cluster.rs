@@ -4,6 +4,7 @@
 //! error, a `ServiceError`, reports a failure that happened after authorization.
 
 mod discovery;
+mod disks;
 mod elections;
 mod features;
 mod log_dirs;
@@ -11,9 +12,12 @@ mod membership;
 mod reassignments;
 mod remote;
 pub mod status;
+mod stop_check;
+mod warnings;
 
 use alluvium_protocol::Str;
 pub use discovery::{CoordinatorType, find_coordinators};
+pub use disks::{WaitingMove, free_bytes, waiting_moves};
 pub use elections::{ElectionResult, ElectionType, elect_leaders, loss_name};
 pub use features::{FeatureUpdate, update_features};
 pub use log_dirs::{LogDir, LogDirUsage, ReplicaUsage, describe_log_dir};
@@ -22,6 +26,8 @@ pub use reassignments::{
     OngoingReassignment, Reassignment, ReassignmentResult, alter_reassignments, list_reassignments,
 };
 pub(super) use remote::controller_result;
+pub use stop_check::{StopCheck, check_stop};
+pub use warnings::{Warning, health_warnings};
 
 /// Per-partition items, grouped by topic name.
 pub type ByTopic<T> = Vec<(Str, Vec<T>)>;

@@ -1,0 +1,78 @@
+//! Says what would fail if a broker stopped now.
+
+use std::time::Duration;
+
+use alluvium_protocol::ErrorCode;
+use replication::{
+    Shortfall,
+    metadata::access::acl::Operation::{AlterConfigs, Describe},
+};
+use tokio::time::timeout;
+
+use crate::{
+    access::{AccessCheck, CLUSTER},
+    broker::Broker,
+    context::Context,
+    health::list_partitions,
+};
+
+const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+pub struct StopCheck {
+    /// Empty if the broker can stop.
+    pub risks: Vec<String>,
+    /// Whether a risk remains even when all other brokers are up and in sync.
+    pub is_permanent: bool,
+    /// How many partitions the broker leads that have another replica.
+    pub leaders: usize,
+}
+
+/// Checks all partitions, but names only those of topics that the caller may describe. Requires DESCRIBE on the cluster,
+/// or the ALTER_CONFIGS that maintenance requires.
+pub async fn check_stop(broker: &Broker, context: &Context, node: i32) -> Result<StopCheck, ErrorCode> {
+    let access = AccessCheck::new(broker, context);
+    if !access.is_allowed(Describe, CLUSTER) {
+        access.require(AlterConfigs, CLUSTER)?;
+    }
+
+    // Stale metadata could lack a new topic, or another broker's maintenance.
+    let confirmed = timeout(CONTROLLER_TIMEOUT, broker.node.confirmed_metadata()).await;
+    let mut risks = Vec::new();
+    let image = match confirmed {
+        Ok(Ok(image)) => image,
+        Ok(Err(_)) | Err(_) => {
+            risks.push("the controller cannot be reached".to_owned());
+            broker.node.metadata()
+        }
+    };
+    let check = broker.node.check_stop(&image, node).await;
+
+    if let Some(shortfall) = check.quorum {
+        let cause = match shortfall {
+            Shortfall::OthersUnavailable => "too few other voters are available",
+            Shortfall::TooFewReplicas | Shortfall::MinInSync => "it has fewer than three voters",
+        };
+        risks.push(format!("the metadata quorum would lose its majority, because {cause}"));
+    }
+
+    for (shortfall, partitions) in &check.partitions {
+        let cause = match shortfall {
+            Shortfall::TooFewReplicas => "a majority of one or two replicas needs all of them",
+            Shortfall::MinInSync => "min.insync.replicas needs all replicas",
+            Shortfall::OthersUnavailable => "too few other replicas are available and in sync",
+        };
+        let partitions = list_partitions(partitions, |topic| access.may_describe_topic(topic));
+        risks.push(format!("writes would fail because {cause}, for {partitions}"));
+    }
+
+    let shortfalls: Vec<Shortfall> = check.partitions.keys().copied().chain(check.quorum).collect();
+    if shortfalls.contains(&Shortfall::OthersUnavailable) {
+        for (other, absence) in &check.absent {
+            risks.push(format!("broker {other} {absence}"));
+        }
+    }
+
+    let is_permanent = shortfalls.iter().any(|shortfall| *shortfall != Shortfall::OthersUnavailable);
+    Ok(StopCheck { risks, is_permanent, leaders: check.leaders })
+}

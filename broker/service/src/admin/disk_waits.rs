@@ -1,0 +1,53 @@
+//! Asks the controller which replica moves wait for disk space.
+
+use std::{sync::Arc, time::Duration};
+
+use alluvium_security::Principal;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    broker::Broker,
+    error::ServiceError,
+    rpc::{Call, CallId, routing::RouteTarget},
+};
+
+/// See `replication::cluster::placement::DiskWaits`.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct DiskWaits {
+    pub(super) moves: Vec<WaitingReplica>,
+    pub(super) nodes: Vec<i32>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct WaitingReplica {
+    pub(super) topic: String,
+    pub(super) partition: i32,
+    pub(super) bytes: u64,
+    pub(super) node: Option<i32>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct PullDiskWaits;
+
+impl Call for PullDiskWaits {
+    type Response = DiskWaits;
+    const ID: CallId = CallId::Plain(75);
+    const TIMEOUT: Option<Duration> = Some(Duration::from_secs(2));
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<DiskWaits, ServiceError> {
+        let waits = broker.node.disk_waits().await;
+        let moves = waits.moves.into_iter().map(|waiting| WaitingReplica {
+            topic: waiting.topic.to_string(),
+            partition: waiting.partition,
+            bytes: waiting.bytes,
+            node: waiting.node,
+        });
+        Ok(DiskWaits { moves: moves.collect(), nodes: waits.nodes.into_iter().collect() })
+    }
+}
+
+/// Empty if there is no controller, or if it runs an older version.
+pub(super) async fn current(broker: &Arc<Broker>) -> DiskWaits {
+    let Some(controller) = broker.node.active_controller() else { return DiskWaits::default() };
+    PullDiskWaits.send(broker, RouteTarget::Node(controller)).await.unwrap_or_default()
+}
