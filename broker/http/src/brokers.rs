@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use alluvium_config::topic_names::is_listed_as_internal;
 use alluvium_service::operations::{
+    cluster,
     configs::{self, BROKER},
     monitoring::{self, PartitionStatus, TopicStatus},
     tier,
@@ -37,6 +38,8 @@ routes! {
 struct ClusterParams {
     /// How many partitions to list in `placement` (default 0, at most 1000).
     partitions: Option<usize>,
+    /// The ID of a broker to return `stop_risks` for. This needs DESCRIBE or ALTER_CONFIGS on the cluster.
+    stop: Option<i32>,
 }
 
 /// Counts include only the topics and groups that the caller may describe.
@@ -68,6 +71,9 @@ struct ClusterStats {
     /// Present if the cluster has a bucket, and the caller may read `/v1/tier`.
     #[serde(skip_serializing_if = "Option::is_none")]
     has_bucket: Option<bool>,
+    /// With `stop`: what would fail if that broker stopped now. Empty if it can stop.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stop_risks: Option<Vec<String>>,
 }
 
 #[derive(Serialize)]
@@ -147,6 +153,11 @@ struct BrokerStats {
 #[cfg_attr(test, utoipa::path(get, path = "/v1/stats/cluster", params(ClusterParams),
     responses((status = 200, body = ClusterStats), (status = "default", body = crate::Failure))))]
 async fn cluster_stats(user: User, Query(query): Query<ClusterParams>) -> Reply<ClusterStats> {
+    let stop_risks = match query.stop {
+        Some(id) => Some(cluster::check_stop(&user.broker, &user.context, id).await?.risks),
+        None => None,
+    };
+
     let (status, groups) = (monitoring::brokers(&user).await?, monitoring::groups(&user).await?.groups);
     let all = || status.topics.iter().flat_map(|it| &it.partitions);
     let mut held: BTreeMap<i32, (usize, usize)> = BTreeMap::new();
@@ -217,6 +228,7 @@ async fn cluster_stats(user: User, Query(query): Query<ClusterParams>) -> Reply<
         moves: listed(&user_topics, is_moving, MAX_LISTED),
         moves_paused: status.moves_are_paused,
         has_bucket: tier::has_status(&user).then_some(true),
+        stop_risks,
     }))
 }
 

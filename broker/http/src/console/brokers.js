@@ -1,8 +1,8 @@
 // The Brokers page: where the replicas are, what is moving, and maintenance and decommissioning.
 
-import { cluster, send } from "./api.js";
-import { ask, confirmByName } from "./dialog.js";
-import { badge, button, card, figures, h, link, meter, path, span } from "./dom.js";
+import { cluster, read, send } from "./api.js";
+import { ask, confirmByName, whenLoaded } from "./dialog.js";
+import { badge, button, card, figures, h, link, meter, notice, path, span } from "./dom.js";
 import { and, byteRate, count, NONE, plural, size } from "./format.js";
 import { brokerStatus } from "./health.js";
 import { live } from "./live.js";
@@ -52,9 +52,37 @@ function disk({ disk_total_bytes: total, disk_free_bytes: free }) {
 /** @param {Broker} broker @param {string} state */
 const setState = ({ id }, state) => send("PATCH", `brokers/${id}`, { state });
 
-/** @param {Broker} broker */
-function actions(broker) {
-  const { id, state, leaders, replicas } = broker;
+/** Asks before maintenance, and says what a stop would interrupt. @param {Broker} broker */
+function startMaintenance(broker) {
+  const { id, leaders } = broker;
+  const title = `Put broker ${id} into maintenance?`;
+  const start = () => setState(broker, "maintenance").then(() => `Broker ${id} is in maintenance.`);
+
+  /** @param {{ stop_risks: string[] }} check */
+  function open({ stop_risks: risks }) {
+    const effect = h("p", {}, `Its ${plural(leaders, "leader")} move to other brokers. Its replicas stay.`);
+    if (risks.length === 0) {
+      ask(title, [effect, h("p", {}, "It can then be stopped without a pause for clients.")], "Start maintenance", start);
+      return;
+    }
+
+    const warning = notice("bad", `Do not stop broker ${id} now: ${risks.join("; ")}.`);
+    ask(title, [effect, warning], "Start maintenance", start, "danger");
+  }
+  whenLoaded(title, read(`stats/cluster?stop=${id}`), open);
+}
+
+/** What the cluster loses in redundancy without a broker, or "". @param {Broker} broker @param {Cluster} cluster */
+function lostRedundancy({ id }, { brokers }) {
+  const left = brokers.filter((other) => other.id !== id && other.state !== "decommissioning").length;
+  if (left === 4) return " With four brokers, the metadata quorum and the internal topics shrink from five replicas to three, and tolerate one failure instead of two.";
+  if (left === 2) return " With two brokers, the metadata quorum tolerates no failure.";
+  return "";
+}
+
+/** @param {Broker} broker @param {Cluster} cluster */
+function actions(broker, cluster) {
+  const { id, state, replicas } = broker;
   /** @param {string} text @param {() => unknown} click */
   const action = (text, click) => button(text, click, { "aria-label": `${text}: broker ${id}` });
   /** @param {string} title @param {string} text @param {string} verb @param {string} next @param {string} done */
@@ -63,10 +91,9 @@ function actions(broker) {
     const verb = state === "maintenance" ? "End maintenance" : "Cancel decommission";
     return action(verb, confirm(`Return broker ${id} to service?`, "Leaders and replicas return to it automatically.", "Return to service", "up", `Broker ${id} is back in service.`));
   }
-  const maintain = `Its ${plural(leaders, "leader")} move to other brokers, so that it can be stopped without a pause for clients. Its replicas stay. A partition with no other replica is offline while the broker is stopped.`;
-  const remove = `Its ${plural(replicas, "replica")} move to other brokers. The broker then leaves the cluster for good, and stops. You can cancel until then.`;
+  const remove = `Its ${plural(replicas, "replica")} move to other brokers. The broker then leaves the cluster for good, and stops. You can cancel until then.${lostRedundancy(broker, cluster)}`;
   return [
-    action("Maintenance", confirm(`Put broker ${id} into maintenance?`, maintain, "Start maintenance", "maintenance", `Broker ${id} is in maintenance.`)),
+    action("Maintenance", () => startMaintenance(broker)),
     action("Decommission", () =>
       confirmByName(`Decommission broker ${id}?`, `broker ${id}`, remove, "Decommission", () => setState(broker, "decommissioning").then(() => `Broker ${id} is being decommissioned.`))),
   ];
@@ -133,7 +160,7 @@ function render(cluster, tier) {
   const { brokers, partitions, controller } = cluster;
   const { id, status, version, rack, disk, into, out, leaders, replicas, map } = columnsOf(cluster);
   const voters = brokers.filter((it) => it.voter).map((it) => it.id);
-  const columns = [id, status, version, brokers.some((it) => it.rack) && rack, disk, into, out, brokers.length > 1 && { title: "Actions", style: "actions", cell: actions }];
+  const columns = [id, status, version, brokers.some((it) => it.rack) && rack, disk, into, out, brokers.length > 1 && { title: "Actions", style: "actions", cell: (/** @type {Broker} */ broker) => actions(broker, cluster) }];
   const faults = cluster.problems.filter((it) => it.check === "broker_faults");
   return [
     figures({
