@@ -106,7 +106,9 @@ fn the_version_names_the_commit() {
 
 #[test]
 fn csv_headers_outlast_those_of_tables() {
-    for (line, header) in [("cluster health", "check,well,wrong,which\n"), ("cluster moves", ",come,go\n")] {
+    for (line, header) in
+        [("cluster health", "check,well,wrong,which\n"), ("cluster moves", ",come,go,waiting\n")]
+    {
         let printed = run_ok(&format!("{line} -O csv")).stdout;
         assert!(printed.contains(header), "{printed}");
     }

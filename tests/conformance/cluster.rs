@@ -269,7 +269,7 @@ fn a_broker_is_replaced() {
     };
     write(20);
     create_on(&cluster, "single", &[0]);
-    assert!(run("cluster maintenance on 1 --wait").contains("maintenance"));
+    assert!(run("cluster maintenance on 1 --wait --force").contains("maintenance"));
     assert!(all_topics(&fourth.bootstrap).topics[0].partitions.iter().all(|it| it.leader_id != 1));
     eventually("the reason is reported", || {
         let mut nodes = cluster.nodes.iter().flatten();

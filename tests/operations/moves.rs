@@ -1,5 +1,8 @@
 //! What the health signals and commands say while replicas are being copied.
 
+mod disk_space;
+mod redundancy;
+
 use serde_json::json;
 
 use super::{Site, run};

@@ -1,5 +1,7 @@
 //! `controlled.shutdown.max.wait.ms`: a node that gets SIGTERM waits until the cluster can do without it.
 
+mod maintenance;
+
 use std::thread;
 
 use super::{Site, run};

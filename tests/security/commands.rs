@@ -70,6 +70,27 @@ fn a_user_gets_permissions() {
     );
 }
 
+#[test]
+fn maintenance_counts_hidden_topics_and_free_space_needs_describe() {
+    let (_broker, endpoints) = start(&[]);
+    let (admin, user) = (&endpoints.open, format!("-X user=u1 -X password={PASSWORD} -X mechanism=PLAIN"));
+    run_ok(admin, "topic create secret -p 1");
+    let free_bytes = || rows(&endpoints.secured, &format!("cluster info {user}"))[0]["free_bytes"].take();
+    let maintenance = format!("cluster maintenance on 1 --wait {user}");
+
+    assert_eq!(free_bytes(), Value::Null);
+    fails(&endpoints.secured, &maintenance, 5, "CLUSTER_AUTHORIZATION_FAILED");
+
+    run_ok(admin, "acl create u1 alter_configs cluster");
+    let rejected = run(&endpoints.secured, &maintenance, "");
+    let counts_without_name =
+        rejected.stderr.contains("writes would fail") && !rejected.stderr.contains("secret");
+    assert!(rejected.code == Some(6) && counts_without_name, "{}", rejected.stderr);
+
+    run_ok(admin, "acl create u1 describe cluster");
+    assert!(free_bytes().is_u64());
+}
+
 /// A broker without security settings logs who can reach it, and rejects ACL changes.
 #[test]
 fn a_broker_reports_that_security_is_disabled() {

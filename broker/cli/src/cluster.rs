@@ -4,8 +4,11 @@ mod compare;
 mod config;
 mod decommission;
 mod definitions;
+mod maintenance;
+pub(crate) mod moves;
 mod nodes;
 mod recover;
+pub(crate) mod redundancy;
 mod release;
 mod status;
 
@@ -31,24 +34,24 @@ use crate::error::CommandError;
 
 #[derive(Subcommand)]
 pub(super) enum ClusterCommand {
-    /// Show the cluster ID and the state of each broker
+    /// Show the cluster ID, and the state and free disk space of each broker
     Info,
     /// Check brokers, the controller and partitions; exits with status 6 if a check fails
     Health(status::HealthArgs),
     /// Show and change settings of running brokers
     #[command(subcommand)]
     Config(config::ConfigCommand),
-    /// Turn maintenance mode on or off; a broker in maintenance gives up partition leadership
-    Maintenance(nodes::MaintenanceArgs),
+    /// Turn maintenance mode on or off; exits with status 6 if stopping the broker would interrupt writes
+    Maintenance(maintenance::MaintenanceArgs),
     /// Move a broker's replicas to other brokers, then remove it from the cluster
     Decommission(decommission::DecommissionArgs),
     /// Assign partitions to brokers; the balancer leaves these assignments alone
-    Reassign(nodes::ReassignArgs),
+    Reassign(moves::ReassignArgs),
     /// Let the balancer change explicit assignments again
     Release(release::ReleaseArgs),
     /// Recover partitions that have lost their majority by electing the best surviving replica
     Recover(recover::RecoverArgs),
-    /// Show replica moves in progress
+    /// Show replica moves in progress, and those that wait for disk space
     Moves,
     /// Enable, disable or pause automatic replica balancing
     Balance(nodes::BalanceArgs),
@@ -91,12 +94,12 @@ pub(super) async fn run(context: &Context, command: ClusterCommand) -> Result<Ex
         ClusterCommand::Info => status::info(context).await,
         ClusterCommand::Health(arguments) => status::health(context, &arguments).await,
         ClusterCommand::Config(command) => config::run(context, &command).await,
-        ClusterCommand::Maintenance(arguments) => nodes::maintenance(context, &arguments).await,
+        ClusterCommand::Maintenance(arguments) => maintenance::run(context, &arguments).await,
         ClusterCommand::Decommission(arguments) => decommission::run(context, &arguments).await,
-        ClusterCommand::Reassign(arguments) => nodes::reassign(context, &arguments).await,
+        ClusterCommand::Reassign(arguments) => moves::reassign(context, &arguments).await,
         ClusterCommand::Release(arguments) => release::run(context, &arguments).await,
         ClusterCommand::Recover(arguments) => recover::run(context, &arguments).await,
-        ClusterCommand::Moves => nodes::moves(context).await,
+        ClusterCommand::Moves => moves::list(context).await,
         ClusterCommand::Balance(arguments) => nodes::balance(context, &arguments).await,
         ClusterCommand::Export(scope) => definitions::export(context, &scope).await,
         ClusterCommand::Apply(arguments) => definitions::apply(context, &arguments).await,

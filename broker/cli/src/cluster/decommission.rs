@@ -2,7 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use alluvium_client::{Client, failure::Exit};
+use alluvium_client::{
+    Client,
+    failure::{Exit, Failure},
+};
+use alluvium_config::topic_names::INTERNAL;
 use alluvium_protocol::messages::metadata::{MetadataPartition, MetadataResponse};
 use clap::Args;
 use serde_json::json;
@@ -11,12 +15,15 @@ use tokio::time::Instant;
 use super::{
     super::{
         Context,
+        confirmation::Consent,
         notice::note,
         output::{Column, Report},
     },
     POLL_INTERVAL,
+    moves::waiting_moves,
     nodes::{PAUSE, STALL_TIMEOUT, STATE, is_in_state},
     partitions,
+    redundancy::{Reductions, tolerated_failures},
 };
 use crate::error::CommandError;
 
@@ -29,8 +36,10 @@ pub(crate) struct DecommissionArgs {
     #[arg(long)]
     cancel: bool,
     /// Wait until the decommission completes, showing progress
-    #[arg(short, long, conflicts_with = "cancel")]
+    #[arg(short, long, conflicts_with_all = ["cancel", "dry_run"])]
     wait: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 pub(super) async fn run(context: &Context, arguments: &DecommissionArgs) -> Result<Exit, CommandError> {
@@ -38,7 +47,15 @@ pub(super) async fn run(context: &Context, arguments: &DecommissionArgs) -> Resu
     let broker = arguments.broker;
     let state = (!arguments.cancel).then_some("leaves");
     let stays_in_maintenance = arguments.cancel && is_in_state(&client, broker, "maintenance").await?;
-    if !stays_in_maintenance {
+
+    let mut loss = Vec::new();
+    if !arguments.cancel {
+        // What the controller rejects needs no question.
+        client.alter_brokers(Some(broker), &[(STATE, state)], true).await?;
+        loss = lost_redundancy(&client, broker).await?;
+    }
+    let proceeds = arguments.consent.accepts_loss(&loss, &format!("Decommission broker {broker}?")).await?;
+    if proceeds && !stays_in_maintenance {
         client.set_on_broker(Some(broker), STATE, state).await?;
     }
     let begun = Instant::now();
@@ -86,12 +103,57 @@ pub(super) async fn run(context: &Context, arguments: &DecommissionArgs) -> Resu
     );
     let state = match (arguments.cancel, arguments.wait) {
         (true, _) if stays_in_maintenance => "maintenance",
+        (true, _) if !proceeds => "would serve",
+        (false, _) if !proceeds => "would leave",
         (true, _) => "serves",
         (false, true) => "gone",
         (false, false) => "leaves",
     };
     report.row(json!({ "broker": broker, "state": state, "partitions": left, "bytes": bytes }));
     report.print(&context.terminal)
+}
+
+/// The metadata quorum and the internal topics shrink if too few brokers remain. For any other topic, the controller
+/// rejects the decommission.
+async fn lost_redundancy(client: &Client, broker: i32) -> Result<Vec<String>, Failure> {
+    let Some(cluster) = client.cluster_health().await? else { return Ok(Vec::new()) };
+    let mut staying = cluster.brokers;
+    staying.retain(|other| !other.state.ends_with("decommissioning"));
+    if staying.iter().all(|other| other.broker_id != broker) {
+        return Ok(Vec::new());
+    }
+
+    let voters_before = voters_among(staying.len());
+    let voters_after = voters_among(staying.len() - 1);
+    let mut lines = Vec::new();
+    if voters_after < voters_before {
+        lines.push(format!(
+            "the metadata quorum would go from {voters_before} voters to {voters_after}, and tolerate {}",
+            tolerated_failures(voters_after)
+        ));
+    }
+
+    let mut reductions = Reductions::default();
+    for topic in client.metadata(None).await?.topics {
+        let Some(name) = topic.name.as_deref().filter(|name| INTERNAL.contains(name)) else { continue };
+        for partition in &topic.partitions {
+            let replicas = partition.replica_nodes.len();
+            if replicas >= staying.len() && partition.replica_nodes.contains(&broker) {
+                reductions.add(name, replicas, voters_after);
+            }
+        }
+    }
+    lines.extend(reductions.preview());
+    Ok(lines)
+}
+
+/// The size of the metadata quorum in a cluster of so many brokers.
+fn voters_among(brokers: usize) -> usize {
+    match brokers {
+        5.. => 5,
+        3.. => 3,
+        _ => brokers,
+    }
 }
 
 /// Prints why each replica that remains on `broker` has not moved yet.
@@ -104,7 +166,15 @@ async fn explain(client: &Client, response: &MetadataResponse, broker: i32) {
         let named = topic.partitions.into_iter();
         adding.extend(named.map(|it| (format!("{}-{}", topic.name, it.partition_index), it.adding_replicas)));
     }
+    let waiting = waiting_moves(client).await;
+    let waiting: BTreeMap<String, String> =
+        waiting.into_iter().map(|(partition, reason)| (partition.to_string(), reason)).collect();
+
     for (name, partition) in partitions(response).filter(|(_, it)| it.replica_nodes.contains(&broker)) {
+        if let Some(reason) = waiting.get(&name) {
+            note(format!("{name}: {reason}"));
+            continue;
+        }
         note(format!(
             "{name}: {}",
             reason(partition, adding.get(&name).map(Vec::as_slice), &live_brokers, &settings)

@@ -23,12 +23,15 @@ use super::{
     super::{
         Context,
         confirmation::Consent,
-        notice::note,
+        notice::{note, warn},
         output::{Column, Report, count_of},
     },
     named::resolve_topics,
 };
-use crate::error::CommandError;
+use crate::{
+    cluster::{moves::waiting_moves, redundancy::Reductions},
+    error::CommandError,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often `--wait` reports its progress.
@@ -239,6 +242,15 @@ pub(super) async fn run(context: &Context, arguments: &ReplicationArgs) -> Resul
     for topic in BTreeSet::from_iter(changes.iter().map(|it| &it.partition.topic)) {
         warn_if_two_replicas(context, topic, arguments.replication_factor);
     }
+
+    let mut reductions = Reductions::default();
+    for change in changes.iter().filter(|change| change.is_due()) {
+        reductions.add(&change.partition.topic, change.current.len(), change.new.len());
+    }
+    for line in reductions.preview() {
+        warn(line);
+    }
+
     let removed = changes.iter().filter(|it| it.is_due()).flat_map(|it| {
         let nodes = it.current.iter().filter(|node| !it.new.contains(node));
         nodes.map(|node| format!("{} on broker {node}", it.partition))
@@ -247,6 +259,12 @@ pub(super) async fn run(context: &Context, arguments: &ReplicationArgs) -> Resul
     if !arguments.consent.is_dry_run() {
         let rejected = submit(&client, &changes, &mut report).await?;
         changes.retain(|it| !rejected.contains(&it.partition));
+
+        for (partition, reason) in waiting_moves(&client).await {
+            if topics.contains(&partition.topic) {
+                warn(format!("{partition} waits: {reason}"));
+            }
+        }
     }
     if arguments.wait && !changes.is_empty() {
         wait_for(&client, &changes, factor).await?;

@@ -1,0 +1,237 @@
+//! `alluvium cluster maintenance`. Without `--force`, exit status 0 of `on` means that the broker can be stopped.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use alluvium_client::{
+    Client,
+    failure::{Exit, Failure},
+};
+use alluvium_protocol::{
+    ErrorCode,
+    messages::{
+        describe_cluster::{DescribeClusterRequest, HealthCheck},
+        metadata::MetadataResponse,
+    },
+};
+use clap::{Args, ValueEnum};
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use super::{
+    nodes::{STATE, is_in_state},
+    partitions,
+};
+use crate::{
+    Context,
+    error::CommandError,
+    notice::{note, warn},
+    output::{Column, Report, count_of},
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How often `--wait` says what it waits for.
+const NOTICE_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Switch {
+    On,
+    Off,
+}
+
+#[derive(Args)]
+pub(crate) struct MaintenanceArgs {
+    /// On: move leadership off the broker, so that stopping it does not affect clients. Off: return it to normal
+    /// service
+    #[arg(value_name = "on|off")]
+    switch: Switch,
+    /// Node ID of the broker
+    #[arg(value_name = "BROKER")]
+    broker: i32,
+    /// Wait until the other brokers are in sync, and then until this one leads no partition that has another replica
+    #[arg(short, long)]
+    wait: bool,
+    /// Move leadership off the broker even if stopping it would interrupt writes
+    #[arg(long)]
+    force: bool,
+}
+
+/// Whether the cluster can do without the broker.
+struct Readiness {
+    /// What would fail if the broker stopped now.
+    risks: Vec<String>,
+    /// Whether waiting cannot end the risks.
+    is_permanent: bool,
+    /// How many partitions the broker leads that have another replica.
+    leaders: usize,
+    /// The other brokers in maintenance.
+    others: BTreeSet<i32>,
+}
+
+pub(super) async fn run(context: &Context, arguments: &MaintenanceArgs) -> Result<Exit, CommandError> {
+    let client = Client::connect(&context.settings).await?;
+    let broker = arguments.broker;
+
+    // To the controller, ending maintenance and cancelling a decommission are the same request.
+    if is_in_state(&client, broker, "decommissioning").await? {
+        let item = format!("broker {broker}");
+        let message = format!("{item} is being decommissioned");
+        let failure = Failure::kafka(ErrorCode::InvalidRequest.number(), &item, message);
+        return Err(failure
+            .hint(format!("to keep it: alluvium cluster decommission {broker} --cancel"))
+            .into());
+    }
+
+    let state = match arguments.switch {
+        Switch::On => {
+            enter(&client, arguments).await?;
+            "maintenance"
+        }
+        Switch::Off => {
+            client.set_on_broker(Some(broker), STATE, None).await?;
+            "serves"
+        }
+    };
+
+    let metadata = client.metadata(None).await?;
+    let leads = partitions(&metadata).filter(|(_, partition)| partition.leader_id == broker).count();
+    let columns = [
+        Column::right("BROKER", "broker"),
+        Column::left("STATE", "state").labels(&[("serves", "active")]),
+        Column::right("LEADERS", "leads").in_csv("leads"),
+    ];
+    let mut report = Report::new("cluster maintenance", &columns);
+    report.row(json!({ "broker": broker, "state": state, "leads": leads }));
+    report.print(&context.terminal)
+}
+
+async fn enter(client: &Client, arguments: &MaintenanceArgs) -> Result<(), Failure> {
+    let broker = arguments.broker;
+    let mut progress = Progress { noticed: Instant::now() };
+
+    // An unknown broker or a missing permission must not cause a wait.
+    client.alter_brokers(Some(broker), &[(STATE, Some("maintenance"))], true).await?;
+
+    // The state changes only after this wait. Otherwise, the commands for two brokers would wait for each other.
+    let mut before = readiness(client, broker).await?;
+    while !arguments.force && !before.risks.is_empty() {
+        if !arguments.wait || before.is_permanent {
+            return Err(unsafe_to_stop(broker, &before, "nothing was changed"));
+        }
+        progress.wait(&before.risks.join("; ")).await;
+        before = readiness(client, broker).await?;
+    }
+    for risk in &before.risks {
+        warn(format!("do not stop broker {broker} now: {risk}"));
+    }
+
+    let was_in_maintenance = is_in_state(client, broker, "maintenance").await?;
+    client.set_on_broker(Some(broker), STATE, Some("maintenance")).await?;
+
+    loop {
+        let now = readiness(client, broker).await?;
+        let is_unsafe = !arguments.force && !now.risks.is_empty();
+
+        // Of two commands that run at once, at least one sees the other's change here.
+        let has_rival = !now.others.is_subset(&before.others);
+        if is_unsafe && (has_rival || now.is_permanent) {
+            if !was_in_maintenance {
+                client.set_on_broker(Some(broker), STATE, None).await?;
+            }
+            return Err(unsafe_to_stop(broker, &now, "its state is as before"));
+        }
+
+        // A partition has no leader for a moment during its transfer, so only `--wait` judges other risks again.
+        if !arguments.wait || now.leaders == 0 && !is_unsafe {
+            return Ok(());
+        }
+
+        let mut obstacles = now.risks;
+        if now.leaders > 0 {
+            obstacles.insert(0, format!("broker {broker} leads {}", count_of(now.leaders, "partition")));
+        }
+        progress.wait(&obstacles.join("; ")).await;
+    }
+}
+
+fn unsafe_to_stop(broker: i32, readiness: &Readiness, outcome: &str) -> Failure {
+    let remedy = if readiness.is_permanent {
+        "three replicas with min.insync.replicas=2 tolerate a stop"
+    } else {
+        "--wait waits until it is safe"
+    };
+    let message =
+        format!("it is not safe to stop broker {broker}, so {outcome}: {}", readiness.risks.join("; "));
+
+    Failure::local(Exit::Unhealthy, "UNSAFE_TO_STOP", format!("broker {broker}"), message)
+        .hint(format!("{remedy}; --force moves leadership off the broker anyway"))
+}
+
+async fn readiness(client: &Client, broker: i32) -> Result<Readiness, Failure> {
+    let request = DescribeClusterRequest { stopping_broker: broker, ..Default::default() };
+    let cluster = client.cluster_health_with(request).await?.unwrap_or_default();
+
+    let mut others = BTreeSet::new();
+    for other in &cluster.brokers {
+        if other.broker_id != broker && other.state.ends_with("maintenance") {
+            others.insert(other.broker_id);
+        }
+    }
+
+    let Some(check) = cluster.stop_checks.first() else {
+        return Ok(estimate(&client.metadata(None).await?, &cluster.health, broker, others));
+    };
+    Ok(Readiness {
+        risks: check.risks.iter().map(ToString::to_string).collect(),
+        is_permanent: check.is_permanent,
+        leaders: usize::try_from(check.leaders).unwrap_or(0),
+        others,
+    })
+}
+
+/// For a version that has no check of its own, as during an upgrade: requires a healthy cluster and three replicas.
+fn estimate(
+    metadata: &MetadataResponse,
+    health: &[HealthCheck],
+    broker: i32,
+    others: BTreeSet<i32>,
+) -> Readiness {
+    let mut leaders = 0;
+    let mut unprotected = Vec::new();
+    for (name, partition) in partitions(metadata) {
+        let replicas = &partition.replica_nodes;
+        if partition.leader_id == broker && replicas.len() > 1 {
+            leaders += 1;
+        }
+        if replicas.contains(&broker) && replicas.len() < 3 {
+            unprotected.push(name);
+        }
+    }
+
+    let mut risks = Vec::new();
+    if let Some(first) = unprotected.first() {
+        let count = count_of(unprotected.len(), "partition");
+        risks.push(format!("writes would fail for {count} with one or two replicas, such as {first}"));
+    }
+    for check in health.iter().filter(|check| check.failures > 0) {
+        risks.push(format!("the health check '{}' fails", check.name));
+    }
+    for other in &others {
+        risks.push(format!("broker {other} is in maintenance"));
+    }
+    Readiness { risks, is_permanent: !unprotected.is_empty(), leaders, others }
+}
+
+/// Paces the polling, and says what it waits for once that takes longer than a normal drain.
+struct Progress {
+    noticed: Instant,
+}
+
+impl Progress {
+    async fn wait(&mut self, obstacle: &str) {
+        if self.noticed.elapsed() >= NOTICE_INTERVAL {
+            self.noticed = Instant::now();
+            note(format!("still waiting: {obstacle}"));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
