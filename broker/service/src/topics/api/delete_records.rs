@@ -1,6 +1,6 @@
 //! Advances the log start offsets of partitions.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use alluvium_protocol::{
     ErrorCode, Str,
@@ -26,6 +26,7 @@ use crate::{
     items::{deadline_after, with_api},
     partitions::Topic,
     rpc::routing::{RetryBackoff, RouteTarget},
+    tasks,
 };
 
 const HIGH_WATERMARK: i64 = -1;
@@ -37,7 +38,7 @@ pub type LogStartOffsets = Vec<(i32, Result<i64, ErrorCode>)>;
 /// Deletes the records before the given offset in each partition. The pairs in `topics` are (partition, offset), and
 /// offset -1 means the high watermark. Requires DELETE on each topic.
 pub async fn delete_records(
-    broker: &Broker,
+    broker: &Arc<Broker>,
     context: &Context,
     topics: Vec<(Str, Vec<(i32, i64)>)>,
     timeout_ms: i32,
@@ -78,7 +79,7 @@ pub async fn delete_records(
 
 /// Advances one partition's log start offset and returns the new value.
 async fn delete(
-    broker: &Broker,
+    broker: &Arc<Broker>,
     context: &Context,
     topic: Option<&Topic>,
     index: i32,
@@ -99,17 +100,28 @@ async fn delete(
 
     let before = partition.offsets().map_err(|error| error.code())?;
     let offset = if offset == HIGH_WATERMARK { before.high_watermark } else { offset };
-    let result = match tokio::time::timeout_at(deadline, partition.trim(offset)).await {
-        Ok(trimmed) => trimmed.map_err(|error| error.code()),
-        Err(_) => Err(ErrorCode::RequestTimedOut),
-    };
 
-    if result.is_ok() && offset > before.log_start {
-        let what = format!("deleted the records of {}-{index} before offset {offset}", topic.name());
-        let change = Change::new("records_deleted", (ResourceType::Topic, topic.name()), what);
-        trail::record(broker, Actor::Client(context), change.records(offset.abs_diff(before.log_start)));
+    // The deletion goes on if the client disconnects or the request times out, and so must its recording.
+    let (broker, context) = (Arc::clone(broker), context.clone());
+    let trimming = tasks::spawn(async move {
+        let result = partition.trim(offset).await;
+        if result.is_ok() && offset > before.log_start {
+            let name = partition.topic();
+            let what = format!("deleted the records of {name}-{index} before offset {offset}");
+            let change = Change::new("records_deleted", (ResourceType::Topic, name), what);
+            trail::record(
+                &broker,
+                Actor::Client(&context),
+                change.records(offset.abs_diff(before.log_start)),
+            );
+        }
+        result
+    });
+    match tokio::time::timeout_at(deadline, trimming).await {
+        Ok(Ok(trimmed)) => trimmed.map_err(|error| error.code()),
+        Ok(Err(_)) => Err(ErrorCode::UnknownServerError),
+        Err(_) => Err(ErrorCode::RequestTimedOut),
     }
-    result
 }
 
 /// Deletes the records before `offsets` at each partition's leader. Stops at the first partition that fails.
