@@ -81,7 +81,7 @@ pub async fn run(caller: &Caller, id: Uuid, task: Task, names: &[String]) -> Res
         audit::change_requested(context, "discard conflicting objects in the bucket", subject);
     }
     let skipped = skipped.iter().filter(|it| !it.is_internal()).map(|it| it.name().to_string()).collect();
-    Ok(Progress { skipped, items: dispatch::run(broker, id, task, &topics).await })
+    Ok(Progress { skipped, items: dispatch::run(broker, &context.principal, id, task, &topics).await })
 }
 
 /// A cluster's IDs before and after `detach`.

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use alluvium_protocol::ErrorCode;
+use alluvium_security::Principal;
 use futures_util::future::join_all;
 use uuid::Uuid;
 
@@ -31,12 +32,18 @@ pub struct Item {
     pub result: Result<Option<Outcome>, ServiceError>,
 }
 
-pub(super) async fn run(broker: &Arc<Broker>, id: Uuid, task: Task, topics: &[Arc<Topic>]) -> Vec<Item> {
+pub(super) async fn run(
+    broker: &Arc<Broker>,
+    user: &Principal,
+    id: Uuid,
+    task: Task,
+    topics: &[Arc<Topic>],
+) -> Vec<Item> {
     let mut items = Vec::new();
     if !matches!(task, Task::Verify { .. }) {
         let call = RunTierTask { id, task, subjects: vec![Subject::Metadata] };
         let result = match broker.node.active_controller() {
-            Some(node) => send(broker, node, call).await.swap_remove(0),
+            Some(node) => send(broker, user, node, call).await.swap_remove(0),
             None => Err(ServiceError::new(ErrorCode::NotController, "there is no active controller")),
         };
         // A partition cannot be reset while the archive's marker is missing.
@@ -57,7 +64,7 @@ pub(super) async fn run(broker: &Arc<Broker>, id: Uuid, task: Task, topics: &[Ar
         }
     }
     let calls = Vec::from_iter(by_leader.iter().map(|(node, led)| {
-        send(broker, *node, RunTierTask { id, task, subjects: led.iter().map(|it| it.1).collect() })
+        send(broker, user, *node, RunTierTask { id, task, subjects: led.iter().map(|it| it.1).collect() })
     }));
     let results = join_all(calls).await;
     for ((at, _), result) in by_leader.into_values().flatten().zip(results.into_iter().flatten()) {
@@ -69,6 +76,7 @@ pub(super) async fn run(broker: &Arc<Broker>, id: Uuid, task: Task, topics: &[Ar
 /// Returns one result for each subject.
 async fn send(
     broker: &Arc<Broker>,
+    user: &Principal,
     node: i32,
     call: RunTierTask,
 ) -> Vec<Result<Option<Outcome>, ServiceError>> {
@@ -76,7 +84,7 @@ async fn send(
     let decode = |(code, reason): (i16, String)| {
         ServiceError::new(ErrorCode::from_number(code).unwrap_or(ErrorCode::UnknownServerError), reason)
     };
-    let error = match call.send(broker, RouteTarget::Node(node)).await {
+    let error = match call.send_as(broker, RouteTarget::Node(node), user).await {
         Ok(results) if results.len() == count => {
             return results.into_iter().map(|it| it.transpose().map_err(decode)).collect();
         }

@@ -13,6 +13,7 @@ use futures_util::{
     FutureExt,
     future::{BoxFuture, Shared},
 };
+use replication::metadata::access::acl::ResourceType;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::Semaphore,
@@ -22,6 +23,10 @@ use uuid::Uuid;
 
 use super::work::{self, Outcome, Subject, Task};
 use crate::{
+    access::{
+        CLUSTER,
+        trail::{self, Actor, Change},
+    },
     broker::Broker,
     error::ServiceError,
     lock,
@@ -61,10 +66,10 @@ impl Call for RunTierTask {
     type Response = Vec<Option<Result<Outcome, (i16, String)>>>;
     const ID: CallId = CallId::Plain(91);
 
-    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
+    async fn handle(self, broker: &Arc<Broker>, user: &Principal) -> Result<Self::Response, ServiceError> {
         let deadline = Instant::now() + WAIT;
         let mut results = Vec::new();
-        for work in self.start(broker) {
+        for work in self.start(broker, user) {
             let result = timeout_at(deadline, work).await.ok();
             results.push(result.map(|it| it.map_err(|error| (error.error.number(), error.reason))));
         }
@@ -78,7 +83,7 @@ impl Call for RunTierTask {
 
 impl RunTierTask {
     /// Returns the work of each subject. It is started if it is new, or has failed only because this node did not lead.
-    fn start(&self, broker: &Arc<Broker>) -> Vec<Work> {
+    fn start(&self, broker: &Arc<Broker>, user: &Principal) -> Vec<Work> {
         let key = (self.id, self.task);
         let mut runs = lock(&broker.state::<Runs>().0);
         if runs.len() >= MAX_RUNS
@@ -98,20 +103,53 @@ impl RunTierTask {
             error.is_none_or(|it| !it.is_retriable() || it == ErrorCode::KafkaStorageError)
         });
         let work = self.subjects.iter().map(|subject| {
-            run.work.entry(*subject).or_insert_with(|| spawn(broker, self.task, *subject, &run.slots)).clone()
+            run.work
+                .entry(*subject)
+                .or_insert_with(|| spawn(broker, user, self.task, *subject, &run.slots))
+                .clone()
         });
         work.collect()
     }
 }
 
-fn spawn(broker: &Broker, task: Task, subject: Subject, slots: &Arc<Semaphore>) -> Work {
+fn spawn(
+    broker: &Arc<Broker>,
+    user: &Principal,
+    task: Task,
+    subject: Subject,
+    slots: &Arc<Semaphore>,
+) -> Work {
     let node = Arc::clone(&broker.node);
     let slots = Arc::clone(slots);
+    let (owner, user) = (Arc::downgrade(broker), user.clone());
     let running = tasks::run_on(broker.worker(), async move {
         let _slot = slots.acquire().await;
-        Box::pin(work::perform(&node, task, subject)).await
+        let result = Box::pin(work::perform(&node, task, subject)).await;
+        if task == (Task::Reset { is_preview: false })
+            && let (Ok(outcome), Some(broker)) = (&result, owner.upgrade())
+        {
+            record_reset(&broker, &user, subject, outcome);
+        }
+        result
     });
     async move { running.await.ok_or(ErrorCode::NotLeaderOrFollower)? }.boxed().shared()
+}
+
+fn record_reset(broker: &Broker, user: &Principal, subject: Subject, outcome: &Outcome) {
+    let Outcome::Reset { objects, bytes, lost, .. } = outcome else { return };
+    let Subject::Partition(topic_id, index) = subject else {
+        let change = Change::new("tier_reset", CLUSTER, "reset the cluster's metadata in the bucket");
+        return trail::record(broker, Actor::User(user), change);
+    };
+    let Some(topic) = broker.partitions.topic_by_id(topic_id) else { return };
+
+    let what = format!(
+        "reset {}-{index} in the bucket, discarding {bytes} bytes in {objects} objects",
+        topic.name()
+    );
+    let lost = lost.map(|(start, end)| end.abs_diff(start));
+    let change = Change::new("tier_reset", (ResourceType::Topic, topic.name()), what).records(lost);
+    trail::record(broker, Actor::User(user), change);
 }
 
 async fn expire(broker: Weak<Broker>, key: RunKey) {
