@@ -413,6 +413,7 @@ fn a_transaction_that_lost_its_marker_is_aborted() {
     });
     assert!(code == Some(0) && shown.contains("aborted"), "{shown}");
     assert_eq!(site.committed("ledger"), ["behind"]);
+    assert!(site.nodes[&2].log().contains("user 'ANONYMOUS' ended the hanging transaction of producer"));
 }
 
 /// The share group has acknowledged ten records, but the surviving replica has only five. New records reuse the lost

@@ -19,6 +19,7 @@ mod sqs;
 mod storage;
 mod tier;
 pub(crate) mod tls;
+mod trail;
 
 use std::process::Command;
 

@@ -99,6 +99,10 @@ fn an_old_backup_conflicts_until_a_reset() {
     fails(&tiered, "tier reset", 2, "ONLY COPY");
     let reset = row(&tiered, "tier reset --yes", "t");
     assert_eq!((&reset["discarded"], &reset["lost_offsets"]), (&json!([10, 30]), &json!(0)));
+    eventually("the reset leaves one trace", || {
+        let logs: String = tiered.cluster.nodes.iter().flatten().map(|node| node.log()).collect();
+        logs.matches("user 'ANONYMOUS' reset t-0 in the bucket").count() == 1
+    });
     tiered.ok("tier flush");
     tiered.ok("cluster health --wait");
     tiered.assert_log("t", 0..15);
