@@ -48,6 +48,9 @@ fn a_planned_move_is_healthy_and_a_lost_disk_is_not() {
     site.run("cluster config set leader.replication.throttled.rate=1000").succeeds();
 
     site.run("cluster decommission 3").succeeds();
+    eventually("the decommission leaves a trace", || {
+        site.nodes.values().any(|node| node.log().contains("user 'ANONYMOUS' began to decommission broker 3"))
+    });
     eventually("the move begins", || site.assignment("orders") == [[1, 2, 4, 3]]);
     site.wait_until_healthy();
     eventually("nothing is missing", || site.total(UNDER_REPLICATED) == 0 && site.is_caught_up(4));
