@@ -61,7 +61,7 @@ tests:
       - {series: 'alluvium_memory_pool_bytes{instance="a",pool="producers",kind="limit"}', values: '100x15'}
       - {series: 'alluvium_producer_state_usage_ratio{instance="a"}', values: '0.78x15'}
     alert_rule_test:
-      - eval_time: 11m
+      - eval_time: 9m
         alertname: AlluviumMemoryPoolFull
         exp_alerts:
           - exp_labels: {instance: "a", pool: "coordinators", severity: "ticket"}

@@ -128,7 +128,8 @@ groups:
               / ignoring (kind) alluvium_memory_pool_bytes{kind="limit"}
             or label_replace(alluvium_producer_state_usage_ratio, "pool", "producers", "", "")
           ) > 0.75
-        for: 10m
+        # Idle producers expire after ten minutes, which must not end the alert before it fires.
+        for: 5m
         labels: {severity: ticket}
         annotations:
           summary: "the memory pool {{ $labels.pool }} of {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
