@@ -25,6 +25,7 @@
 mod append;
 mod clean;
 mod entry;
+mod late_appends;
 mod measure;
 mod open;
 mod prefix;
@@ -158,6 +159,7 @@ struct State {
     /// Bytes removed by compaction since the log was opened.
     saved: u64,
     checkpointed: Checkpointed,
+    late_appends: late_appends::LateAppends,
 }
 
 /// A segment with its statistics and index.
@@ -385,6 +387,7 @@ impl Log {
                 cleaned: None,
                 saved: 0,
                 checkpointed: Checkpointed::default(),
+                late_appends: Default::default(),
             }),
             files: Mutex::default(),
             rewriting: Mutex::default(),

@@ -470,6 +470,12 @@ impl Partition {
         released.unwrap_or_else(|| self.log.load().as_ref().map_or(0, |log| log.appended_ms(offset)))
     }
 
+    /// When the batch at `offset` was appended, or a later time. `None` if its largest timestamp is no older than that.
+    pub fn late_append_ms(&self, offset: i64) -> Option<i64> {
+        let released = self.with_released_from(offset, |rows| rows.first().map(|row| row.last_append_ms));
+        released.or_else(|| self.log.load().as_ref()?.late_append_ms(offset))
+    }
+
     /// Calls `read` with the objects between `offset` and the local start offset, if the manifest is in memory.
     fn with_released_from<T: Default>(&self, offset: i64, read: fn(&[Row]) -> T) -> T {
         let offsets = self.host.store.as_ref().and_then(|_| self.offsets().ok());

@@ -2,6 +2,7 @@
 //! and browser tests are in `tests/clients`.
 
 mod consumers;
+mod event_time;
 mod extensions;
 mod forwarding;
 mod http;

@@ -75,6 +75,7 @@ impl Log {
         }
         let interval = state.interval();
         let next_offset = header.next_offset();
+        state.late_appends.note(header.base_offset..next_offset, header.max_timestamp, now_ms);
         let slot = state.segments.back_mut().expect("a log has an active segment");
         if slot.is_empty() {
             slot.first = Some(log_id);

@@ -10,7 +10,7 @@
 
 use std::{io, path::Path, sync::Arc};
 
-use super::{Log, Slot};
+use super::{Log, Slot, late_appends::LateAppends};
 use crate::{
     GroupState, LogEnd, LogId, LogStoreError, Threshold,
     batch::HEADER_BYTES,
@@ -88,6 +88,9 @@ impl Log {
                 let next_offset = inner.next_offset;
                 inner.segments.push_back(Slot::new(log.segment(next_offset)));
             }
+            let last_append_ms = inner.segments.iter().map(|slot| slot.stats.last_append_ms).max();
+            inner.late_appends = LateAppends::opened(inner.next_offset, last_append_ms.unwrap_or(now_ms));
+
             let first = inner.segments[0].base_offset();
             inner.log_start = inner.log_start.max(first);
             let closed = inner.segments.len() - 1;

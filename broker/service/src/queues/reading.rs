@@ -1,6 +1,7 @@
 //! Log reads for queues: scanning records for their due time and priority, and fetching the batches to deliver.
 
 use std::{
+    cell::LazyCell,
     ops::{ControlFlow, Range},
     slice,
     sync::Arc,
@@ -26,6 +27,9 @@ use crate::{
 
 /// Maximum number of offsets per scan. A compressed batch may contain millions.
 pub(super) const SCAN_OFFSETS: i64 = 1 << 15;
+
+/// The broker has stamped a record with one of these headers when a client published it.
+const ENVELOPES: [&[u8]; 3] = [b"amqp", b"sqs", b"mqtt"];
 
 /// A scan that collects delivery metadata for the records in an offset range.
 pub(super) struct Scan {
@@ -115,12 +119,15 @@ impl Scan {
                 end = end.min(if batches.is_empty() { next } else { next.min(start + SCAN_OFFSETS) });
             }
             for batch in batches.iter().take_while(|batch| batch.base_offset() < end) {
+                let appended_ms = LazyCell::new(|| {
+                    partition.late_append_ms(batch.base_offset()).unwrap_or(batch.max_timestamp())
+                });
                 bounded::for_each(batch, |record| {
                     let at = record.as_ref().map_or_else(|place| place.offset, |it| it.offset);
                     cancelled.extend(record.as_ref().ok().and_then(self.settings.cancelled_by));
                     let key = Term::Key(record.as_ref().ok().and_then(|it| it.key).unwrap_or_default());
                     if (offset..end).contains(&at)
-                        && let Some(meta) = self.record_meta(batch, record)
+                        && let Some(meta) = self.record_meta(batch, record, || *appended_ms)
                     {
                         records.push(meta);
                         key_hashes.extend((at < self.hash_below).then(|| key.hash(partition.topic_id())));
@@ -136,7 +143,12 @@ impl Scan {
 
     /// Extracts a record's delivery metadata, or returns `None` if the record is meant for another group or skipped. Malformed
     /// headers are ignored. If the record is too large to load, all its headers are ignored.
-    fn record_meta(&self, batch: &RecordBatch, record: Bounded<'_>) -> Option<RecordMeta> {
+    fn record_meta(
+        &self,
+        batch: &RecordBatch,
+        record: Bounded<'_>,
+        appended_ms: impl FnOnce() -> i64,
+    ) -> Option<RecordMeta> {
         let (offset, timestamp) =
             record.as_ref().map_or_else(|it| (it.offset, it.timestamp), |it| (it.offset, it.timestamp));
         let mut queue_delay_ms = self.settings.policy.delay_ms;
@@ -152,7 +164,9 @@ impl Scan {
             return None;
         }
         let mut is_traced = false;
+        let mut has_broker_time = false;
         for (name, value) in record.into_iter().flat_map(|it| it.headers) {
+            has_broker_time |= ENVELOPES.contains(&name);
             match parse_delivery_header(name, value.unwrap_or_default()) {
                 Ok(Some(DeliveryOption::Delay(ms))) => delay_ms = Some(ms),
                 Ok(Some(DeliveryOption::At(ms))) => at_ms = Some(ms),
@@ -175,13 +189,23 @@ impl Scan {
         // A record with no delay gets due time 0 instead of its timestamp. It is then due immediately, even if the
         // producer's clock is ahead.
         let due_ms = at_ms.unwrap_or(if delay_ms > 0 { timestamp.saturating_add(delay_ms) } else { 0 });
+
+        // A producer's timestamp may be the time of an event long ago, so the time to live counts from the append.
+        let expires_ms = if ttl_ms <= 0 || timestamp < 0 {
+            0
+        } else if has_broker_time {
+            timestamp.saturating_add(ttl_ms)
+        } else {
+            timestamp.max(appended_ms()).saturating_add(ttl_ms)
+        };
+
         Some(RecordMeta {
             offset,
             due_ms,
             priority,
             batch: batch.base_offset(),
             batch_bytes: batch.size() as u32,
-            expires_ms: if ttl_ms > 0 && timestamp >= 0 { timestamp.saturating_add(ttl_ms) } else { 0 },
+            expires_ms,
             key_hash: key.map_or(0, |key| SipHasher13::new().hash(key) | 1),
             is_started: false,
             value_bytes,
