@@ -52,6 +52,8 @@ pub(crate) struct Membership {
     cluster: Option<ClusterView>,
     /// The local replicas that are corrupt or stopped.
     unhealthy: Mutex<Subset>,
+    /// See `NodeFault::DiskTarget`.
+    misses_disk_target: AtomicBool,
 }
 
 impl Membership {
@@ -60,6 +62,7 @@ impl Membership {
             context: Arc::clone(context),
             cluster: context.peer_transport.clone().map(ClusterView::new),
             unhealthy: Mutex::new(Subset::new(|_, partition| partition.health() != Health::Healthy)),
+            misses_disk_target: AtomicBool::new(false),
         })
     }
 

@@ -565,6 +565,11 @@ impl Node {
         self.context.space.excess(self.metadata().disk_target(self.context.node_id())).saturating_sub(held)
     }
 
+    /// Sets or clears `NodeFault::DiskTarget`.
+    pub fn report_missed_disk_target(&self, is_missed: bool) {
+        self.membership.report_missed_disk_target(is_missed);
+    }
+
     /// Whether the disk was full or above its target at the last check.
     pub fn is_short_of_space(&self) -> bool {
         self.context.space.is_short()

@@ -6,7 +6,7 @@ use super::{Site, run};
 use crate::{
     faults::full_disk::SmallDisk,
     support::{
-        broker::Broker,
+        broker::{Broker, http_get},
         cluster::StopMode,
         peer::{self, Connection},
         wait::{eventually, wait_for},
@@ -54,21 +54,58 @@ fn a_lower_retention_frees_space_within_the_active_segment() {
     assert_eq!(rows[0]["freed_bytes"].as_u64().map(|it| it / RECORD_BYTES), Some(21));
 }
 
+const SHORTFALL: &str = "alluvium_disk_target_shortfall_bytes";
+
 #[test]
-fn the_disk_target_deletes_only_from_topics_that_opt_in() {
+fn a_disk_target_that_cannot_be_reached_deletes_nothing_and_is_reported() {
     // The disk with the build is more than 1 % full, unlike a tmpfs.
     let data = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
-    let broker = Broker::on(data.path(), &["--set=offsets.topic.num.partitions=1"]);
+    let broker = Broker::on(data.path(), &["--set=log.disk.target.min.age.ms=0"]);
+    let cli = |line: &str| run(&broker.bootstrap, line, "");
+    cli("topic create logs -p 1 --config disk.target.enable=true").succeeds();
+    fill(&broker.bootstrap, "logs", 2);
+
+    cli("cluster config set log.disk.target.percent=1").succeeds();
+    broker.wait_for_log("the disk stays above log.disk.target.percent");
+    assert_eq!(offsets(&broker.bootstrap, "logs"), [0, 1]);
+    assert!(broker.metric(SHORTFALL) > 0);
+    eventually("the health check names it", || cli("cluster health").stdout.contains("disk target"));
+}
+
+#[test]
+#[ignore = ".ci/run system"]
+fn the_disk_target_deletes_only_old_records_of_topics_that_opt_in_and_leaves_a_trace() {
+    const RECORDS: u64 = 150;
+    let disk = SmallDisk::mount(256);
+    let broker = Broker::on(
+        &disk.path().join("data"),
+        &["--set=offsets.topic.num.partitions=1", "--set=wal.file.bytes=1048576"],
+    );
     let cli = |line: &str| run(&broker.bootstrap, line, "").succeeds();
     cli("topic create kept -p 1");
     cli("topic create unread -p 1 --config disk.target.enable=true --config retention.wait.for.groups=g");
     cli("topic create logs -p 1 --config disk.target.enable=true");
     let topics = ["kept", "unread", "logs"];
-    topics.iter().for_each(|topic| fill(&broker.bootstrap, topic, 2));
-    cli("cluster config set log.disk.target.percent=1");
+    for topic in topics {
+        fill(&broker.bootstrap, topic, RECORDS);
+    }
+    let remaining = || topics.map(|topic| offsets(&broker.bootstrap, topic).len() as u64);
+
+    let percent =
+        log_store::disk::Disk::used_percent(&log_store::disk::RealDisk, &disk.path()).expect("statvfs");
+    cli(&format!("cluster config set log.disk.target.percent={}", percent - 2));
     broker.wait_for_log("the disk stays above log.disk.target.percent");
-    assert_eq!(topics.map(|topic| offsets(&broker.bootstrap, topic).len()), [2, 2, 0]);
-    assert_eq!(broker.metric("alluvium_disk_target_deleted_bytes_total") / RECORD_BYTES, 2);
+    assert_eq!(remaining(), [RECORDS; 3], "all records are too young");
+
+    cli("cluster config set log.disk.target.min.age.ms=0");
+    eventually("the deletion is in the events", || {
+        http_get(&broker.admin, "/events").contains("records_deleted")
+    });
+    let [kept, unread, logs] = remaining();
+    assert!([kept, unread] == [RECORDS; 2] && logs < RECORDS, "{kept} {unread} {logs}");
+    assert!(http_get(&broker.admin, "/events").contains(&format!("({} records)", RECORDS - logs)));
+    eventually("the target is met", || broker.metric(SHORTFALL) == 0);
+    cli("cluster health --wait");
 }
 
 #[test]
@@ -90,6 +127,10 @@ fn a_follower_on_a_small_disk_keeps_its_target_and_frees_space_when_full() {
         || log_store::disk::Disk::used_percent(&log_store::disk::RealDisk, &disk.path()).expect("statvfs");
     let target = percent() - 8;
     site.run(&format!("cluster config set log.disk.target.percent={target} --node 3")).succeeds();
+    eventually("another node reports that the records are too young", || {
+        run(&bootstrap, "cluster health", "").stdout.contains("disk target")
+    });
+    site.run("cluster config set log.disk.target.min.age.ms=0").succeeds();
     eventually("the target is reached", || percent() <= target);
     std::thread::sleep(std::time::Duration::from_secs(5));
     let kept = ["old", "new"].map(|topic| offsets(&bootstrap, topic).len());

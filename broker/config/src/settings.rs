@@ -828,6 +828,7 @@ pub const SETTINGS: &[Setting] = &[
     unset(topic_default("log.retention.ms")),
     topic_default("log.retention.bytes"),
     dynamic_setting("log.disk.target.percent"),
+    dynamic_setting("log.disk.target.min.age.ms"),
     topic_default("log.segment.bytes"),
     setting(
         "log.roll.hours",

@@ -39,6 +39,8 @@ pub struct Portion {
     pub bytes: u64,
     /// The time of the last append. It is interpolated within a segment.
     pub appended_ms: i64,
+    /// None of its batches was appended after this time.
+    pub appended_by_ms: i64,
     /// Whether it lies below the log start offset already.
     pub is_trimmed: bool,
 }
@@ -141,7 +143,8 @@ impl Log {
         let first = state.view(&state.segments[state.slot_of(start)]);
         let is_divisible = allows_holes(&state.config);
         let filled = state.segments.iter().filter(|slot| !slot.is_empty());
-        let segments = Vec::from_iter(filled.map(|slot| (slot.base_offset(), slot.stats, slot.hole)));
+        let segments =
+            Vec::from_iter(filled.map(|slot| (slot.base_offset(), slot.stats, slot.hole, slot.ages.clone())));
         drop(state);
         let mut trimmed = (first.segment.base_offset(), 0);
         if start > trimmed.0 {
@@ -149,7 +152,7 @@ impl Log {
         }
         let mut portions = Vec::new();
         let mut appended_ms = i64::MIN;
-        for (base_offset, stats, hole) in segments {
+        for (base_offset, stats, hole, ages) in segments {
             let size = stats.bytes - hole;
             let divides = is_divisible && size >= PORTIONS * MIN_BYTES.get() && size > max_bytes;
             let count = if divides { PORTIONS } else { 1 };
@@ -163,11 +166,14 @@ impl Log {
                 let earlier_ms = span_ms * (stats.bytes - end.1) as f64 / stats.bytes as f64;
                 appended_ms = appended_ms.max(stats.last_append_ms - earlier_ms as i64);
                 let end_offset = (number == count).then_some(stats.end_offset);
+                let next_sample = ages.iter().find(|(position, _)| *position >= end.1);
+                let sampled_ms = next_sample.map_or(i64::MAX, |(_, ms)| *ms);
                 portions.push(Portion {
                     end,
                     end_offset,
                     bytes: end.1 - std::mem::replace(&mut begin, end.1),
                     appended_ms,
+                    appended_by_ms: sampled_ms.min(stats.last_append_ms),
                     is_trimmed: end <= trimmed,
                 });
             }

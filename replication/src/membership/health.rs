@@ -34,6 +34,8 @@ pub enum NodeFault {
     RecoveredApart,
     /// Uploads or downloads of tiered storage keep failing.
     Bucket,
+    /// The disk is above `log.disk.target.percent`, and deleting what may be deleted would not change that.
+    DiskTarget,
 }
 
 impl fmt::Display for NodeFault {
@@ -46,6 +48,7 @@ impl fmt::Display for NodeFault {
             Self::MetadataLags => "a follower of its metadata lags",
             Self::CutOff => "cut off",
             Self::Bucket => "tiered storage fails: see 'alluvium tier status'",
+            Self::DiskTarget => "the disk target cannot be reached",
             Self::RecoveredApart => "another node serves the same cluster ID after a separate recovery",
         })
     }
@@ -173,8 +176,14 @@ impl Membership {
             (NodeFault::CutOff, !is_stalled && self.has_stale_view()),
             (NodeFault::RecoveredApart, reports(NodeFault::RecoveredApart)),
             (NodeFault::Bucket, self.context.has_bucket_fault.load(Ordering::Relaxed)),
+            (NodeFault::DiskTarget, self.misses_disk_target.load(Ordering::Relaxed)),
         ];
         faults.into_iter().filter_map(|(fault, is_set)| is_set.then_some(fault)).collect()
+    }
+
+    pub(crate) fn report_missed_disk_target(&self, is_missed: bool) {
+        self.misses_disk_target.store(is_missed, Ordering::Relaxed);
+        self.report_fault(NodeFault::DiskTarget, is_missed);
     }
 
     pub(crate) fn has_offline_replicas(&self) -> bool {

@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     sync::{
         Arc, Mutex, Weak,
-        atomic::{AtomicU8, Ordering},
+        atomic::{AtomicU16, Ordering},
     },
     time::Duration,
 };
@@ -33,7 +33,7 @@ pub(crate) struct Liveness {
     /// When each local replica began to need an election.
     leaderless: Mutex<HashMap<ReplicaId, Instant>>,
     /// A bit for each [`NodeFault`] that this node's heartbeats report.
-    faults: AtomicU8,
+    faults: AtomicU16,
 }
 
 impl Liveness {

@@ -13,6 +13,7 @@ const MAX_DISK_PERCENT: &str = "replica.moves.disk.max.percent";
 const RATE: &str = "leader.replication.throttled.rate";
 const MAX_ABSENCE_SETTING: &str = "replica.absence.max.ms";
 const DISK_TARGET: &str = "log.disk.target.percent";
+const DISK_TARGET_MIN_AGE: &str = "log.disk.target.min.age.ms";
 const HOLD: &str = "feature.levels.hold";
 const PREFERRED_RACK: &str = "leader.preferred.rack";
 const CHECKS: &str = "log.check.interval.ms";
@@ -73,6 +74,12 @@ pub const NODE_SETTINGS: &[TopicSetting] = &[
         SettingKind::Int { min: 0, max: 99 },
         "0",
         "Disk usage, in percent, above which the oldest records of topics with disk.target.enable are deleted; 0 is off",
+    ),
+    TopicSetting::new(
+        DISK_TARGET_MIN_AGE,
+        SettingKind::Long { min: 0 },
+        "3600000",
+        "Milliseconds after their append during which the disk target does not delete records",
     ),
     TopicSetting::new(
         HOLD,
@@ -208,6 +215,11 @@ impl MetadataImage {
     /// The disk usage, in percent, above which a node deletes old records.
     pub fn disk_target(&self, node: i32) -> Option<u64> {
         Some(self.value(node, DISK_TARGET) as u64).filter(|percent| (1..100).contains(percent))
+    }
+
+    /// How long after their append a node's disk target spares records.
+    pub fn disk_target_min_age(&self, node: i32) -> Duration {
+        self.duration(Some(node), DISK_TARGET_MIN_AGE)
     }
 
     /// How often closed segments are scrubbed for corruption.

@@ -1,9 +1,12 @@
 //! Keeps a node's disk below `log.disk.target.percent`, by deleting the oldest records of topics with
 //! `disk.target.enable`. Each node chooses among its own replicas, and asks their leaders to trim. Like retention, it
 //! spares what a queue has not finished.
+//!
+//! One node's disk costs records on all replicas. So it spares young records, and deletes nothing unless that reaches the
+//! target. A node that misses its target reports that as a fault.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -12,15 +15,19 @@ use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
 use consumer_groups::assigned::PartitionId;
 use log_store::log::Portion;
-use replication::Partition;
+use prometheus::IntGauge;
+use replication::{Partition, metadata::access::acl::ResourceType};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::retention::{first_unfinished, progress_of_groups};
 use crate::{
+    access::trail::{self, Actor, Change},
     broker::Broker,
+    caller::{Caller, START},
     error::ServiceError,
     partitions::Topic,
+    read::api::leader_offsets,
     rpc::{self, Call, CallId, routing::RouteTarget},
     tasks,
 };
@@ -31,52 +38,106 @@ const FUTILE_PAUSE: Duration = Duration::from_secs(60);
 /// A segment that takes more than one part in this many of the disk is deleted in several steps.
 const STEPS_PER_DISK: u64 = 100;
 
-type Candidate = (Arc<Topic>, Arc<Partition>, Portion);
+struct Candidate {
+    topic: Arc<Topic>,
+    replica: Arc<Partition>,
+    portion: Portion,
+}
+
+/// The deletion of one partition's records below `offset`.
+struct Trim {
+    topic: Arc<Topic>,
+    replica: Arc<Partition>,
+    offset: i64,
+    bytes: u64,
+}
+
+struct Plan {
+    trims: BTreeMap<PartitionId, Trim>,
+    /// The part of the excess that the trims do not free.
+    shortfall: u64,
+}
+
+struct Shortfall(IntGauge);
 
 pub(super) fn register(broker: &mut Broker) {
+    let help = "Bytes above log.disk.target.percent that the disk target cannot free";
+    let gauge =
+        IntGauge::new("alluvium_disk_target_shortfall_bytes", help).expect("the metric's name is valid");
+    broker.metrics.registry.register(Box::new(gauge.clone())).expect("the metric's name is unique");
+    broker.set_state(Shortfall(gauge));
+
     broker.add_task("disk target", run);
     rpc::register::<TrimForTarget>(broker);
 }
 
 async fn run(broker: Weak<Broker>) {
-    let mut has_warned = false;
     let mut before_deletion: Option<Usage> = None;
     loop {
         sleep(INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
         if excess(&broker).await == 0 {
-            has_warned = false;
+            set_shortfall(&broker, 0);
             continue;
         }
+
         // Measure after listing, and give deleted files time to go. Space that is freed in between then counts twice,
         // which only postpones a deletion. In the opposite order, it would be freed a second time.
         let candidates = candidates(&broker).await;
         sleep(INTERVAL).await;
+
         // The target or a topic's settings may have changed.
-        let mut reason = "the controller cannot be reached";
-        if broker.node.confirmed_metadata().await.is_ok() {
-            let usage = Usage::measure(&broker).await;
-            if before_deletion.take_if(|before| usage.is_futile_since(before)).is_some() {
-                tracing::warn!(
-                    "the disk target pauses: deleting records freed no space; look for snapshots and hard links"
-                );
-                drop(broker);
-                sleep(FUTILE_PAUSE).await;
-                continue;
-            }
-            let remaining = delete_oldest(&broker, candidates, usage.excess).await;
-            if broker.metrics.disk_target_bytes.get() > usage.deleted {
-                before_deletion = Some(usage);
-            }
-            if remaining == 0 {
-                sleep(2 * INTERVAL).await;
-                continue;
-            }
-            reason = "no more records may be deleted";
+        let is_confirmed = broker.node.confirmed_metadata().await.is_ok();
+        let usage = Usage::measure(&broker).await;
+        if !is_confirmed {
+            report_miss(&broker, usage.excess, "the controller cannot be reached");
+            continue;
         }
-        if !std::mem::replace(&mut has_warned, true) {
-            tracing::warn!("the disk stays above log.disk.target.percent: {reason}");
+
+        if before_deletion.take_if(|before| usage.is_futile_since(before)).is_some() {
+            tracing::warn!(
+                "the disk target pauses: deleting records freed no space; look for snapshots and hard links"
+            );
+            set_shortfall(&broker, usage.excess);
+            drop(broker);
+            sleep(FUTILE_PAUSE).await;
+            continue;
         }
+
+        let Plan { trims, shortfall } = plan(&broker, candidates, usage.excess).await;
+        if shortfall > 0 {
+            report_miss(&broker, shortfall, "too few records may be deleted to reach it, so none are");
+            continue;
+        }
+
+        let mut undeleted = 0;
+        for trim in trims.into_values() {
+            if let Err(error) = delete(&broker, &trim).await {
+                tracing::warn!(partition = ?trim.replica, reason = %error.reason, "failed to trim for the disk target");
+                undeleted += trim.bytes;
+            }
+        }
+        set_shortfall(&broker, undeleted);
+
+        if broker.metrics.disk_target_bytes.get() > usage.deleted {
+            before_deletion = Some(usage);
+        }
+        sleep(2 * INTERVAL).await;
+    }
+}
+
+fn set_shortfall(broker: &Broker, bytes: u64) {
+    broker.state::<Shortfall>().0.set(bytes.cast_signed());
+    broker.node.report_missed_disk_target(bytes > 0);
+}
+
+/// Warns when the target begins to be missed.
+fn report_miss(broker: &Broker, shortfall_bytes: u64, reason: &str) {
+    let was_met = broker.state::<Shortfall>().0.get() == 0;
+    set_shortfall(broker, shortfall_bytes);
+
+    if was_met && shortfall_bytes > 0 {
+        tracing::warn!(shortfall_bytes, "the disk stays above log.disk.target.percent: {reason}");
     }
 }
 
@@ -131,63 +192,88 @@ async fn candidates(broker: &Broker) -> Vec<Candidate> {
     let Some(Ok(disk)) = tasks::run_blocking(move || node.disk_space()).await else { return Vec::new() };
     let step = disk.free_bytes.saturating_add(disk.used_bytes) / STEPS_PER_DISK;
     let now_ms = broker.clock.expiry_ms();
+    let min_age = broker.node.metadata().disk_target_min_age(broker.config.node_id);
+    let min_age_ms = i64::try_from(min_age.as_millis()).unwrap_or(i64::MAX);
+
     let mut candidates = Vec::new();
-    for (info, _, partition) in broker.node.partitions() {
+    for (info, _, replica) in broker.node.partitions() {
         let Some(topic) = broker.partitions.topic_by_id(info.id) else { continue };
-        if topic.is_internal() || partition.size() == 0 {
+        if topic.is_internal() || replica.size() == 0 {
             continue;
         }
-        for portion in partition.portions(step).await {
-            let is_deduplicating =
-                topic.config.has_key_index && now_ms - portion.appended_ms <= topic.config.dedupe_window_ms;
-            if portion.is_trimmed || may_trim(&topic, &partition) && !is_deduplicating {
-                candidates.push((Arc::clone(&topic), Arc::clone(&partition), portion));
+
+        for portion in replica.portions(step).await {
+            let age_ms = now_ms.saturating_sub(portion.appended_by_ms).max(0);
+            let is_deduplicating = topic.config.has_key_index && age_ms <= topic.config.dedupe_window_ms;
+            let is_deletable = may_trim(&topic, &replica) && age_ms >= min_age_ms && !is_deduplicating;
+            if !portion.is_trimmed && !is_deletable {
+                // Deleting a later portion would delete this one too.
+                break;
             }
+            candidates.push(Candidate { topic: Arc::clone(&topic), replica: Arc::clone(&replica), portion });
         }
     }
-    candidates.sort_by_key(|(_, _, portion)| (!portion.is_trimmed, portion.appended_ms));
+
+    candidates.sort_by_key(|candidate| (!candidate.portion.is_trimmed, candidate.portion.appended_ms));
     candidates
 }
 
-/// Returns the part of `excess` that remains.
-async fn delete_oldest(broker: &Arc<Broker>, candidates: Vec<Candidate>, mut excess: u64) -> u64 {
+/// Chooses the oldest records that take `excess` bytes.
+async fn plan(broker: &Arc<Broker>, candidates: Vec<Candidate>, mut excess: u64) -> Plan {
+    let mut trims = BTreeMap::new();
     let mut progress = HashMap::new();
     let mut exhausted = HashSet::new();
-    for (topic, replica, portion) in candidates {
-        let index = replica.index();
-        let partition = (topic.id(), index);
+
+    for Candidate { topic, replica, portion } in candidates {
         if excess == 0 || portion.is_trimmed {
             excess = excess.saturating_sub(portion.bytes);
             continue;
         }
+
+        let index = replica.index();
+        let partition = (topic.id(), index);
         if exhausted.contains(&partition) || broker.node.leader(&topic.info, index).is_none() {
             continue;
         }
+
         if topic.config.waits_for_groups() && !progress.contains_key(&topic.id()) {
             progress.insert(topic.id(), progress_of_groups(broker, &topic).await);
         }
         let unfinished = progress.get(&topic.id()).map_or(i64::MAX, |all| first_unfinished(all, index));
-        let Some(offset) = replica.offset_after(portion).await.filter(|it| *it <= unfinished) else {
+        let Some(offset) = replica.offset_after(portion).await.filter(|offset| *offset <= unfinished) else {
             exhausted.insert(partition);
             continue;
         };
-        let trim = TrimForTarget { partition, offset };
-        match trim.send(broker, RouteTarget::Leader(&topic.info, index)).await {
-            Ok(true) => {
-                let bytes = portion.bytes;
-                broker.metrics.disk_target_bytes.inc_by(bytes);
-                tracing::info!(partition = ?replica, bytes, log_start = offset, "the disk target deleted old records");
-            }
-            Ok(false) => {}
-            // The trim may still commit, so nothing is deleted in its place.
-            Err(error) => {
-                tracing::warn!(partition = ?replica, reason = %error.reason, "failed to trim for the disk target");
-                exhausted.insert(partition);
-            }
-        }
+
+        let trim = trims.entry(partition).or_insert(Trim { topic, replica, offset, bytes: 0 });
+        trim.offset = offset;
+        trim.bytes += portion.bytes;
         excess = excess.saturating_sub(portion.bytes);
     }
-    excess
+
+    Plan { trims, shortfall: excess }
+}
+
+/// A trim that fails may still commit, so nothing is deleted in its place.
+async fn delete(broker: &Arc<Broker>, trim: &Trim) -> Result<(), ServiceError> {
+    let Trim { topic, replica, offset, bytes } = trim;
+    let index = replica.index();
+
+    let starts = leader_offsets(&Caller::of(broker), &topic.info, vec![index], START, false).await;
+    let records = starts.get(&index).and_then(|start| u64::try_from(offset - start).ok());
+
+    let call = TrimForTarget { partition: (topic.id(), index), offset: *offset };
+    let has_deleted = call.send(broker, RouteTarget::Leader(&topic.info, index)).await?;
+    if has_deleted {
+        broker.metrics.disk_target_bytes.inc_by(*bytes);
+        tracing::info!(partition = ?replica, bytes, log_start = offset, "the disk target deleted old records");
+
+        let what = format!("deleted the records of {}-{index} below offset {offset}", topic.name());
+        let change =
+            Change::new("records_deleted", (ResourceType::Topic, topic.name()), what).records(records);
+        trail::record(broker, Actor::Broker("its disk is above log.disk.target.percent"), change);
+    }
+    Ok(())
 }
 
 /// Moves the log start offset at the partition leader. Responds whether it was lower.
