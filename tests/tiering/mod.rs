@@ -3,6 +3,7 @@
 mod clients;
 mod cluster;
 mod commands;
+mod compaction;
 mod corruption;
 mod damaged_archive;
 mod deletion;

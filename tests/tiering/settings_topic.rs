@@ -36,8 +36,6 @@ fn a_tiered_topic_follows_kafkas_rules() {
         ("topic config set t local.retention.ms=1001", "keeps more than retention.ms=1000"),
         ("topic config set t local.retention.bytes=1001", "keeps more than retention.bytes=1000"),
         ("topic config set t remote.storage.enable=false", "remote.log.delete.on.disable=true"),
-        ("topic config set t cleanup.policy=compact,delete", "cannot become compacted"),
-        ("cluster config set log.cleanup.policy=compact", "topic 't' is tiered"),
     ] {
         assert_rejected(&site, command, words);
     }
@@ -84,7 +82,6 @@ fn a_node_without_the_url_keeps_the_rules_and_does_not_start_with_released_recor
     site.ok("tier flush");
     site.arguments = arguments(&site.bucket, &["remote.log.storage.url="]);
     site.restart();
-    assert_rejected(&site, "topic config set u cleanup.policy=compact", "cannot become compacted");
     assert_rejected(
         &site,
         "topic config set u remote.storage.enable=false",
@@ -140,6 +137,8 @@ fn a_mirror_leaves_tiering_to_each_cluster() {
     tiered.wait_for_topic("warm", |it| it["lag"] == 0);
     assert_eq!(setting(&tiered, "warm", "remote.storage.enable"), "true");
     tiered.ok("topic config set warm local.retention.ms=100");
+    source.write("warm", "k=1");
+    tiered.wait_until_released("warm", 1);
     source.ok("topic config set warm cleanup.policy=compact");
     tiered.wait_for_status(|it| it.to_string().contains("cannot become compacted"));
     assert_eq!(setting(&tiered, "warm", "cleanup.policy"), "delete");

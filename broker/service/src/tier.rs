@@ -14,13 +14,14 @@ mod work;
 
 use alluvium_config::{bucket::URL, topic_names::TRANSACTION_STATE};
 
-use crate::{broker::Broker, partitions::Topic, rpc};
+use crate::{broker::Broker, configs::compaction::FindReleased, partitions::Topic, rpc};
 
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(runs::Runs::default());
     rpc::register::<status::PullTierStatus>(broker);
     rpc::register::<runs::RunTierTask>(broker);
     rpc::register::<detach::Detach>(broker);
+    rpc::register::<FindReleased>(broker);
 }
 
 /// The cluster's bucket, or this node's until the controller has created the archive.

@@ -58,37 +58,6 @@ pub(crate) fn check_topic(
     Ok(())
 }
 
-/// Rejects the `next` settings of one broker or of all, if a tiered topic would inherit compaction from them.
-pub(super) fn check_defaults(
-    broker: &Broker,
-    scope: Option<i32>,
-    next: &Configs,
-) -> Result<(), ServiceError> {
-    if !has_bucket(broker) {
-        return Ok(());
-    }
-    let image = broker.node.metadata();
-    let changed = image.with_broker_configs(scope, next.clone());
-    for node in image.brokers.keys() {
-        let defaults = [&*image, &changed].map(|it| log_defaults(broker, it, *node));
-        if defaults[0].cleanup_policy == defaults[1].cleanup_policy {
-            continue;
-        }
-        for topic in image.topics.values() {
-            if let [Ok(before), Ok(after)] =
-                defaults.each_ref().map(|it| LogConfig::from_settings(&topic.configs, it))
-                && becomes_compacted(&before, &after)
-            {
-                return Err(ServiceError::invalid(format!(
-                    "topic '{}' is tiered and cannot become compacted: first give it its own cleanup.policy=delete",
-                    topic.name
-                )));
-            }
-        }
-    }
-    Ok(())
-}
-
 /// The topic defaults of `node`, which may have the URL even if this one does not.
 pub(crate) fn log_defaults(broker: &Broker, image: &MetadataImage, node: i32) -> LogConfig {
     let mut defaults = image.log_defaults(node, &broker.config.log_defaults);
@@ -110,19 +79,7 @@ fn check_change(name: &str, before: &LogConfig, after: &LogConfig) -> Result<(),
              remote.log.delete.on.disable=true, or only stop the uploads with remote.log.copy.disable=true"
         ));
     }
-    if becomes_compacted(before, after) {
-        return reject(format!(
-            "topic '{name}' is tiered and cannot become compacted: create a compacted topic, or first set \
-             {REMOTE_STORAGE}=false and remote.log.delete.on.disable=true, which deletes its records in the bucket"
-        ));
-    }
     Ok(())
-}
-
-/// Compaction would miss the keys of released records. A topic with a key index has never released any.
-fn becomes_compacted(before: &LogConfig, after: &LogConfig) -> bool {
-    let is_tiered = before.remote.is_enabled && after.remote.is_enabled && !before.has_key_index;
-    is_tiered && !before.cleanup_policy.compact && after.cleanup_policy.compact
 }
 
 fn check_local_retention(name: &str, local: Option<&String>, total: Option<u64>) -> Result<(), ServiceError> {

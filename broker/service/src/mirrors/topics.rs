@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     broker::Broker,
-    configs::{mirrored, protection, tiering, topic_settings},
+    configs::{compaction::Survey as ReleaseSurvey, mirrored, protection, tiering, topic_settings},
     error::ServiceError,
     lock,
     topics::{
@@ -279,6 +279,7 @@ async fn follow(
     }
     let followed = Followed::new(broker, source, &topic.info.configs);
     if followed.configs != topic.info.configs {
+        let releases = ReleaseSurvey::of_topic(broker, &topic.info, &followed.configs).await;
         let own = Arc::clone(broker);
         let source = source.clone();
         let change = move |current: &Configs| -> Result<Configs, ServiceError> {
@@ -296,6 +297,7 @@ async fn follow(
             topic_settings::check_settings(Some(current), &next)?;
             protection::check_topic(&own, &source.name, current, &next)?;
             tiering::check_topic(&own, &source.name, Some(current), &next)?;
+            releases.check_topic(&own, &source.name, current, &next)?;
             normalized(&next).map_err(|error| ServiceError::invalid(error.to_string()))
         };
         let altered = broker.node.alter_topic::<ServiceError>(topic.id(), change).await;

@@ -14,6 +14,7 @@ use super::{BROKER, GROUP, ResourceKind, TOPIC};
 use crate::{
     broker::Broker,
     configs::{
+        compaction::Survey,
         dead_letter_route::{Editor, mark_author},
         group_settings, mirrored, protection,
         queue_policy::QueuePolicy,
@@ -56,6 +57,10 @@ pub(super) async fn update(
             if !validate_only {
                 queue_topic::mark_owner(broker, &image, topic).await?;
             }
+
+            let planned = change(&topic.configs, find_topic_setting)?;
+            let releases = Survey::of_topic(broker, topic, &planned).await;
+
             let own = Arc::clone(broker);
             let name = name.clone();
             let change = move |current: &Configs| -> Result<Configs, ServiceError> {
@@ -65,6 +70,7 @@ pub(super) async fn update(
                 mirrored::check_change(&own, current, &next)?;
                 protection::check_topic(&own, &name, current, &next)?;
                 tiering::check_topic(&own, &name, Some(current), &next)?;
+                releases.check_topic(&own, &name, current, &next)?;
                 Ok(if validate_only { current.clone() } else { next })
             };
             broker.node.alter_topic::<ServiceError>(topic.id, change).await.map(drop)
@@ -98,13 +104,16 @@ pub(super) async fn update(
                     return Err(ServiceError::invalid(reason));
                 }
             };
-            // This asks the other nodes, so it cannot run under the controller's lock with the checks below.
+
+            // These ask the other nodes, so they cannot run under the controller's lock with the checks below.
+            let planned = change(image.broker_configs(node), find_broker_setting)?;
             if let Some(node) = node
                 && image.node_state(node) != NodeState::Leaves
-                && is_leaving(&change(image.broker_configs(Some(node)), find_broker_setting)?)
+                && is_leaving(&planned)
             {
                 broker.node.check_room_to_leave(node).await?;
             }
+            let releases = Survey::of_defaults(broker, node, &planned).await;
 
             let controller = Arc::clone(broker);
             let change = move |current: &Configs| -> Result<Configs, ServiceError> {
@@ -118,7 +127,7 @@ pub(super) async fn update(
                 LogConfig::from_broker_settings(|name| next.get(name).cloned())
                     .map_err(|error| ServiceError::invalid(error.to_string()))?;
                 protection::check_defaults(&controller, node, &next)?;
-                tiering::check_defaults(&controller, node, &next)?;
+                releases.check_defaults(&controller, node, &next)?;
                 check_node_settings(&image, node, current, &next)?;
                 Ok(if validate_only { current.clone() } else { next })
             };
