@@ -13,6 +13,7 @@ use kafka_protocol::messages::{
 
 use super::Site;
 use crate::support::{
+    broker::http_get,
     peer::{self, Connection},
     wait::eventually,
 };
@@ -108,24 +109,27 @@ fn new_nodes_get_their_share_and_explicit_assignments_stay() {
 #[test]
 #[ignore = ".ci/run long"]
 fn a_grown_cluster_is_healthy_only_once_it_survives_its_first_node() {
-    let mut site = Site::new();
+    let mut site = Site { cuts_power: false, ..Site::new() };
     site.seeds = site.hosts[&1].peer.clone();
     site.start(&[1]);
     site.run("topic create orders -p 1").succeeds();
     site.run("produce orders first").succeeds();
 
-    // The pause extends the moment before growth begins.
-    site.run("cluster balance pause").succeeds();
+    // This limit extends the moment before growth begins.
+    site.run("cluster config set replica.moves.disk.max.percent=0").succeeds();
     site.start(&[2, 3]);
     eventually("all nodes have joined", || {
         site.run("cluster info -O json").rows().iter().filter(|row| row["state"] == "up").count() == 3
     });
     site.run("cluster health").fails(6, "orders-0");
+    assert!(http_get(&site.nodes[&1].admin, "/readyz?strict=1").starts_with("HTTP/1.1 503"));
+    eventually("the wait is reported", || site.run("cluster moves").stdout.contains("no broker has room"));
 
     // Without automatic moves, no growth is pending.
     site.run("cluster balance off").succeeds();
     site.wait_until_healthy();
 
+    site.run("cluster config unset replica.moves.disk.max.percent").succeeds();
     site.run("cluster balance on").succeeds();
     super::run(&site.nodes[&1].bootstrap, "cluster health --wait", "").succeeds();
     site.lose(&[1]);
@@ -146,7 +150,7 @@ fn a_partition_is_never_reported_offline_while_it_gets_replicas() {
             let change = scope.spawn(move || super::run(&brokers, &line, "").succeeds());
             while done.is_none_or(|it| it.elapsed() < Duration::from_secs(1)) {
                 for node in site.nodes.values() {
-                    let health = crate::support::broker::http_get(&node.admin, "/healthz");
+                    let health = http_get(&node.admin, "/healthz");
                     assert!(!health.contains("offline partitions"), "{health}");
                 }
                 done = done.or(change.is_finished().then(Instant::now));

@@ -7,7 +7,10 @@ use log_store::{
     disk::RealDisk,
     recovery::{self, UNCLAIMED},
 };
-use replication::{Assessment, Event, Node, metadata::TopicInfo};
+use replication::{
+    Assessment, Event, Node,
+    metadata::{STANDARD_REPLICATION_FACTOR, TopicInfo},
+};
 use tokio::time::timeout;
 
 pub use crate::health::{CONTROLLER_CHECK, MAX_LISTED};
@@ -154,14 +157,21 @@ impl Operator {
     }
 }
 
-/// Counts this broker's partitions whose ISR fails `is_enough`. While there are any, it is unsafe to stop another
-/// broker. Single-replica partitions are ignored, because they have no follower to wait for.
+/// Counts this broker's partitions whose ISR fails `is_enough`, or that have yet to grow. While there are any, it is unsafe
+/// to stop another broker. Other single-replica partitions are ignored, because they have no follower to wait for.
 fn not_in_sync(broker: &Broker, is_enough: impl Fn(&TopicInfo, i32, &[i32]) -> bool) -> usize {
     let partitions = broker.node.partitions();
+    let image = broker.node.metadata();
+    let can_grow = image.brokers.len() >= STANDARD_REPLICATION_FACTOR && !image.moves_are_paused();
+
     let behind = partitions.iter().filter(|(topic, index, _)| {
+        let replicas = topic_settings::replicas(topic, *index);
+        if can_grow && replicas < broker.node.full_replication(&image, topic, *index) {
+            return true;
+        }
+
         let in_sync = broker.node.leader(topic, *index).map(|leader| leader.in_sync).unwrap_or_default();
-        (topic_settings::replicas(topic, *index) > 1 || topic.is_moving(*index))
-            && !is_enough(topic, *index, &in_sync)
+        (replicas > 1 || topic.is_moving(*index)) && !is_enough(topic, *index, &in_sync)
     });
     behind.count()
 }
