@@ -33,6 +33,7 @@ fn commands_that_reduce_redundancy_show_a_preview() {
 
     assert_eq!(site.run("cluster reassign orders 0:1,2,4 --dry-run").succeeds().stderr, "");
     site.run("cluster reassign orders 7:1,2 --dry-run").fails(3, "orders:7");
+    site.run("cluster reassign orders 0:1,2,9 --dry-run").fails(1, "there is no node 9");
 
     // A script gets the preview, and no question.
     assert!(site.run("cluster reassign orders 0:1,2").succeeds().stderr.contains(fewer));

@@ -1,14 +1,15 @@
 //! `alluvium cluster reassign` and `moves`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use alluvium_client::{
     Client, TopicPartition,
     connection::kafka_failure,
     failure::{Exit, Failure},
 };
-use alluvium_protocol::messages::{
-    alter_partition_reassignments::PIN, describe_cluster::DescribeClusterRequest,
+use alluvium_protocol::{
+    ErrorCode,
+    messages::{alter_partition_reassignments::PIN, describe_cluster::DescribeClusterRequest},
 };
 use clap::Args;
 use serde_json::json;
@@ -51,17 +52,7 @@ pub(super) async fn reassign(context: &Context, arguments: &ReassignArgs) -> Res
 
     let loss = lost_redundancy(&client, topic, &wanted).await?;
     if !arguments.consent.accepts_loss(&loss, "Reassign with fewer replicas?").await? {
-        let metadata = client.metadata(None).await?;
-        for (partition, replicas) in wanted {
-            if let Err(failure) = super::selected(&metadata, &[format!("{topic}:{partition}")]) {
-                report.fail(failure);
-                continue;
-            }
-            let result = if replicas.is_some() { "would move" } else { "would be taken back" };
-            report.row(
-                json!({ "topic": topic, "partition": partition, "replicas": replicas, "result": result }),
-            );
-        }
+        report_dry_run(&client, topic, wanted, &mut report).await?;
         return report.print(&context.terminal);
     }
 
@@ -87,6 +78,37 @@ pub(super) async fn reassign(context: &Context, arguments: &ReassignArgs) -> Res
         }
     }
     report.print(&context.terminal)
+}
+
+/// The protocol cannot validate a reassignment without starting it, so this checks only the names.
+async fn report_dry_run(
+    client: &Client,
+    topic: &str,
+    wanted: BTreeMap<i32, Option<Vec<i32>>>,
+    report: &mut Report,
+) -> Result<(), Failure> {
+    let metadata = client.metadata(None).await?;
+    let known: BTreeSet<i32> = match client.cluster_health().await? {
+        Some(cluster) => cluster.brokers.iter().map(|broker| broker.broker_id).collect(),
+        None => metadata.brokers.iter().map(|broker| broker.node_id).collect(),
+    };
+
+    for (partition, replicas) in wanted {
+        if let Err(failure) = super::selected(&metadata, &[format!("{topic}:{partition}")]) {
+            report.fail(failure);
+            continue;
+        }
+        if let Some(unknown) = replicas.iter().flatten().find(|broker| !known.contains(broker)) {
+            let item = format!("{topic}-{partition}");
+            let message = format!("{item} would not be reassigned: there is no node {unknown}");
+            report.fail(Failure::kafka(ErrorCode::InvalidReplicaAssignment.number(), item, message));
+            continue;
+        }
+
+        let result = if replicas.is_some() { "would move" } else { "would be taken back" };
+        report.row(json!({ "topic": topic, "partition": partition, "replicas": replicas, "result": result }));
+    }
+    Ok(())
 }
 
 /// Compares the requested replicas with those that each partition has, or is getting from a reassignment.
