@@ -8,7 +8,7 @@ use crate::support::wait::{eventually, wait_for};
 
 impl Site {
     /// Waits until the node's replica of `topic` contains `text`, then flips one bit of that text in the segment file.
-    fn corrupt(&self, node: usize, topic: &str, text: &str) {
+    pub(super) fn corrupt(&self, node: usize, topic: &str, text: &str) {
         let find = |partition| {
             let path = self.data(node).join(format!("{topic}-{partition}/00000000000000000000.log"));
             let at = fs::read(&path).ok()?.windows(text.len()).position(|it| it == text.as_bytes())?;

@@ -142,6 +142,27 @@ fn requested_moves_and_repairs_wait_for_disk_space() {
 }
 
 #[test]
+#[ignore = ".ci/run system"]
+fn a_corrupt_replica_makes_room_for_its_replacement() {
+    let tight = Tight::new();
+    let site = &tight.site;
+    site.run("cluster reassign a 0:4,1,2").succeeds();
+    eventually("the replica has moved", || site.assignment("a") == [[4, 1, 2]]);
+    site.wait_for_leader("a", 0, 4);
+    tight.leave_room_for(0);
+
+    site.corrupt(4, "a", "xxxxxxxx");
+    eventually("the corruption is found", || {
+        site.run("consume a -o start -n 1 -f %o");
+        site.nodes.values().any(|node| node.log().contains("replacing corrupt replicas"))
+    });
+
+    eventually("the repair is complete", || tight.moves().is_empty());
+    site.wait_until_healthy();
+    assert!(!site.nodes[&4].log().contains("disk nearly full"));
+}
+
+#[test]
 fn the_commands_show_the_free_space_and_what_a_full_disk_must_free() {
     const FREE_BYTES: u64 = 2 << 20;
 
