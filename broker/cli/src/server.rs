@@ -225,7 +225,9 @@ fn load(arguments: &ServerArgs, mut sources: Sources) -> Result<Config, Failure>
     sources.file.clone_from(&arguments.config);
     sources.known_variables = variables(&super::command_line());
     sources.set.extend(parse_settings(&arguments.set)?);
-    sources.fallbacks = parse_settings(&arguments.fallback)?;
+    for (name, value) in parse_settings(&arguments.fallback)? {
+        sources.add_fallback(&name, value).map_err(|error| reject(&error))?;
+    }
     if arguments.ephemeral && arguments.config.is_none() {
         // These come first, so that the flags below override them.
         sources.flags.extend(ephemeral_defaults(&sources));

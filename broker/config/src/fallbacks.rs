@@ -9,6 +9,9 @@ use log_store::{data_directory::META, wal::last_round::LAST_ROUND};
 
 use super::{Config, ConfigError, Origin, SETTINGS, Sources, Values, environment_name, find};
 
+/// Among `Sources::flags`, those of this name have the lowest precedence instead of the highest.
+pub(super) const FLAG: &str = "--fallback";
+
 const DATA_DIR: &str = "log.dir";
 const LISTENERS: &str = "listeners";
 const ADVERTISED: &str = "advertised.listeners";
@@ -36,11 +39,27 @@ fn fallbacks(sources: &Sources) -> BTreeMap<&str, Fallback> {
         }
     }
 
-    for (name, value) in &sources.fallbacks {
-        let name = super::names::canonical(name);
-        fallbacks.insert(name, Fallback { value: value.clone(), origin: Origin::Flag("--fallback") });
+    for (flag, name, value) in &sources.flags {
+        if *flag == FLAG {
+            fallbacks.insert(name, Fallback { value: value.clone(), origin: Origin::Flag(FLAG) });
+        }
     }
     fallbacks
+}
+
+impl Sources {
+    /// Adds a value for a setting that applies unless another source sets it.
+    ///
+    /// # Errors
+    /// There is no such setting.
+    pub fn add_fallback(&mut self, name: &str, value: String) -> Result<(), ConfigError> {
+        let Some(setting) = find(super::names::canonical(name)) else {
+            // This gives the error that any other source gets, with its suggestion.
+            return super::put(&mut Values::new(), name, &value, Origin::Flag(FLAG));
+        };
+        self.flags.push((FLAG, setting.name, value));
+        Ok(())
+    }
 }
 
 /// Gives each setting that no source has set its fallback.

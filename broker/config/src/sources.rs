@@ -56,8 +56,6 @@ pub struct Sources {
     pub files: Vec<PathBuf>,
     /// Other `ALLUVIUM_` variables that the program reads.
     pub known_variables: Vec<String>,
-    /// `--fallback key=value`, for the settings that no other source sets.
-    pub fallbacks: Vec<(String, String)>,
 }
 
 impl Sources {
@@ -173,7 +171,7 @@ impl Config {
             }
         }
         given.extend(sources.set.iter().map(|(name, value)| (name.clone(), value.clone(), Origin::Set)));
-        let flags = sources.flags.iter();
+        let flags = sources.flags.iter().filter(|(flag, ..)| *flag != fallbacks::FLAG);
         given
             .extend(flags.map(|(flag, name, value)| ((*name).to_owned(), value.clone(), Origin::Flag(flag))));
         warnings.extend(hidden_values(&given));
