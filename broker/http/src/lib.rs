@@ -32,6 +32,7 @@ mod mqtt;
 mod named_queues;
 mod openapi;
 mod parameters;
+mod preview;
 mod producing;
 mod queues;
 mod reading;
@@ -320,6 +321,7 @@ openapi::routes! {
     schedules,
     exchanges, declarations, sqs_queues,
     settings,
+    preview,
     search,
     stats,
     brokers,

@@ -38,6 +38,7 @@ mod monitoring;
 mod mqtt;
 pub mod operations;
 mod partitions;
+mod preview;
 mod queues;
 mod read;
 pub mod rpc;

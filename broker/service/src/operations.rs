@@ -22,6 +22,7 @@ pub use crate::keys::api as keys;
 pub use crate::mirrors::api as mirrors;
 pub use crate::monitoring::api as monitoring;
 pub use crate::mqtt::api as mqtt;
+pub use crate::preview::api as preview;
 pub use crate::queues::api as queues;
 pub use crate::read::api as read;
 pub use crate::schemas::api as schemas;

@@ -33,7 +33,7 @@ pub(crate) mod owner;
 pub(crate) mod progress;
 pub(crate) mod reading;
 pub(crate) mod redrive;
-mod retention;
+pub(crate) mod retention;
 pub(crate) mod routes;
 pub(crate) mod sessions;
 pub(crate) mod settings;

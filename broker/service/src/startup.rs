@@ -33,6 +33,7 @@ const MODULES: &[fn(&mut Broker)] = &[
     crate::sqs::register,
     crate::mqtt::register,
     crate::monitoring::register,
+    crate::preview::register,
 ];
 
 /// `None` without `remote.log.storage.url`. The bucket is not contacted yet.

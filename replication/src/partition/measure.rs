@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use log_store::{config::LogConfig, log::share_of};
+use log_store::{config::LogConfig, log::share_of, segment::SegmentSummary};
 
 use super::Partition;
 use crate::ReplicationError;
@@ -50,12 +50,27 @@ impl Partition {
         let offsets = self.offsets()?;
         let scope = self.retention_scope(config, offsets, unfinished, now_ms);
         let start = self.retained_start(config, &scope, true).await;
-        if start < offsets.local_start || config.follows_source_start() {
+        if config.follows_source_start() {
             return Ok(start..start);
+        }
+        if start < offsets.local_start {
+            return Ok(start..surplus_end(&scope.segments, start, config).min(scope.end).max(start));
         }
 
         let config = config.clone();
         let overdue_end = self.read_log(move |log| log.overdue_end(start, &config, now_ms)).await;
         Ok(start..overdue_end.unwrap_or(start).min(scope.end).max(start))
     }
+}
+
+/// Estimates the end of the records that exceed `retention.bytes` in the object that contains `start`.
+fn surplus_end(segments: &[SegmentSummary], start: i64, config: &LogConfig) -> i64 {
+    let kept = &segments[segments.partition_point(|segment| segment.end_offset <= start)..];
+    let (Some(object), Some(retained)) = (kept.first(), config.retention_bytes) else { return start };
+
+    let size: u64 = kept.iter().map(|segment| segment.size).sum();
+    let surplus = size.saturating_sub(retained).min(object.size);
+    let records = object.end_offset.abs_diff(object.base_offset);
+    let surplus_records = u128::from(records) * u128::from(surplus) / u128::from(object.size.max(1));
+    object.base_offset + surplus_records as i64
 }

@@ -27,7 +27,7 @@ const TRIMS_PER_SEGMENT: Threshold<usize> = Threshold::new("trims per segment", 
 pub(super) struct RetentionScope {
     offsets: Offsets,
     /// The released objects, and then the local segments.
-    segments: Vec<SegmentSummary>,
+    pub(super) segments: Vec<SegmentSummary>,
     /// Nothing from this offset on may be deleted.
     pub(super) end: i64,
     now_ms: i64,

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The number of topics whose groups are asked for their progress at once.
-pub(super) const CONCURRENT_TOPICS: usize = 32;
+pub(crate) const CONCURRENT_TOPICS: usize = 32;
 
 /// Call this before each retention check. Where a group's progress is unknown, that check deletes nothing.
 pub async fn prepare_retention(broker: &Arc<Broker>) {
@@ -126,15 +126,24 @@ async fn keep_unfinished(
 /// The `progress` of each group that a topic waits for. It is empty where it is unknown.
 pub(super) async fn progress_of_groups(broker: &Arc<Broker>, topic: &Topic) -> Vec<BTreeMap<i32, i64>> {
     let own = topic.config.has_jobs.then(|| topic.name().to_string());
+    let groups: Vec<String> = topic.config.awaited_groups.iter().cloned().chain(own).collect();
+    progress_of(broker, topic, &groups).await
+}
+
+pub(crate) async fn progress_of(
+    broker: &Arc<Broker>,
+    topic: &Topic,
+    groups: &[String],
+) -> Vec<BTreeMap<i32, i64>> {
     let mut all = Vec::new();
-    for group in topic.config.awaited_groups.iter().chain(&own) {
+    for group in groups {
         let starts = timeout(REQUEST_TIMEOUT / 2, progress(broker, topic, group)).await;
         all.push(starts.ok().flatten().unwrap_or_default());
     }
     all
 }
 
-pub(super) fn first_unfinished(groups: &[BTreeMap<i32, i64>], index: i32) -> i64 {
+pub(crate) fn first_unfinished(groups: &[BTreeMap<i32, i64>], index: i32) -> i64 {
     groups.iter().map(|it| it.get(&index).copied().unwrap_or(0)).min().unwrap_or(0)
 }
 

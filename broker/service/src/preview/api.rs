@@ -1,0 +1,119 @@
+//! Previews what changes would lose.
+//!
+//! A preview needs DESCRIBE on the topics and groups that a change names, and DESCRIBE_CONFIGS for settings. It names no
+//! other topic or group that the caller may not describe.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures_util::{FutureExt, StreamExt, stream};
+use tokio::time::timeout;
+
+use super::{groups, readers, topics};
+pub use super::{
+    loss::{Effect, Loss},
+    settings::Edits,
+    summary::lines,
+};
+use crate::{access::AccessCheck, caller::Caller, error::ServiceError, queues::retention::CONCURRENT_TOPICS};
+
+const CONTROLLER_WAIT: Duration = Duration::from_secs(2);
+
+pub enum Change {
+    DeleteTopic {
+        topic: String,
+    },
+    /// `before` has the new log start offset of each partition.
+    Trim {
+        topic: String,
+        before: BTreeMap<i32, i64>,
+    },
+    TopicSettings {
+        topic: String,
+        settings: Edits,
+    },
+    /// Without a node, the settings of the whole cluster.
+    BrokerSettings {
+        node: Option<i32>,
+        settings: Edits,
+    },
+    GroupSettings {
+        group: String,
+        settings: Edits,
+    },
+    Seek {
+        group: String,
+        topic: String,
+        offsets: BTreeMap<i32, i64>,
+    },
+    Purge {
+        group: String,
+        topic: String,
+    },
+    /// Without topics, the whole group is deleted.
+    DeleteOffsets {
+        group: String,
+        topics: Option<Vec<String>>,
+    },
+    DeleteQueue {
+        queue: String,
+    },
+}
+
+/// Returns the losses that are not zero. Each change is judged on its own.
+pub async fn preview(caller: &Caller, changes: Vec<Change>) -> Vec<Loss> {
+    // A change that has just been made on another node must count. Without a controller, this node's view has to do.
+    let _ = timeout(CONTROLLER_WAIT, caller.broker.node.confirmed_metadata()).await;
+
+    let mut previews = Vec::new();
+    for change in changes {
+        let caller = caller.clone();
+        let preview = async move {
+            losses_of(&caller, &change).await.unwrap_or_else(|error| vec![Loss::unknown(&error)])
+        };
+        previews.push(preview.boxed());
+    }
+    let mut losses: Vec<Loss> = stream::iter(previews).buffered(CONCURRENT_TOPICS).concat().await;
+    losses.retain(|loss| !loss.is_zero());
+
+    hide_topics(caller, &mut losses);
+    readers::add_unread(caller, &mut losses).await;
+    losses
+}
+
+async fn losses_of(caller: &Caller, change: &Change) -> Result<Vec<Loss>, ServiceError> {
+    match change {
+        Change::DeleteTopic { topic } => Ok(vec![topics::delete(caller, topic).await?]),
+        Change::Trim { topic, before } => Ok(vec![topics::trim(caller, topic, before).await?]),
+        Change::TopicSettings { topic, settings } => topics::change_settings(caller, topic, settings).await,
+        Change::BrokerSettings { node, settings } => topics::change_defaults(caller, *node, settings).await,
+        Change::GroupSettings { group, settings } => groups::change_settings(caller, group, settings).await,
+        Change::Seek { group, topic, offsets } => {
+            Ok(vec![groups::seek(caller, group, topic, offsets).await?])
+        }
+        Change::Purge { group, topic } => Ok(vec![groups::purge(caller, group, topic).await?]),
+        Change::DeleteOffsets { group, topics } => {
+            let is_selected = |topic: &String| topics.as_ref().is_none_or(|names| names.contains(topic));
+            groups::delete_offsets(caller, group, is_selected).await
+        }
+        Change::DeleteQueue { queue } => groups::delete_queue(caller, queue).await,
+    }
+}
+
+/// Replaces the losses of the topics that the caller may not describe by one sum for each effect.
+fn hide_topics(caller: &Caller, losses: &mut Vec<Loss>) {
+    let access = AccessCheck::new(&caller.broker, &caller.context);
+    let is_hidden =
+        |loss: &mut Loss| loss.topic.as_deref().is_some_and(|topic| !access.may_describe_topic(topic));
+
+    let mut sums: Vec<Loss> = Vec::new();
+    for hidden in losses.extract_if(.., is_hidden) {
+        if let Some(sum) = sums.iter_mut().find(|sum| sum.effect == hidden.effect) {
+            sum.add(&hidden);
+        } else {
+            let mut sum = Loss::new(hidden.effect.clone(), None);
+            sum.add(&hidden);
+            sums.push(sum);
+        }
+    }
+    losses.extend(sums);
+}

@@ -1,0 +1,269 @@
+//! The losses of moving, purging and deleting groups and queues, and of changing a queue's policy.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use alluvium_protocol::ErrorCode;
+use consumer_groups::assigned::Kind;
+use replication::metadata::features::OVERRIDES_DECLARATION;
+
+use super::{
+    loss::{Effect, Loss},
+    measure::{LOOK_AHEAD_MS, Selection, at_leaders},
+    settings::{Edits, edited, is_rejected},
+    topics,
+};
+use crate::{
+    broker::Broker,
+    caller::Caller,
+    configs::{
+        api::GROUP,
+        group_settings::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS, TIME_TO_LIVE},
+        queue_policy::QueuePolicy,
+    },
+    error::ServiceError,
+    groups::api::routed,
+    queues::api as queues,
+    topics::api::find,
+};
+
+/// Where a group is in one partition.
+#[derive(Clone, Copy)]
+struct Position {
+    /// The committed offset, or a queue's first unfinished one.
+    start: i64,
+    /// A queue finishes records out of order, so these two can be less than what follows `start`. They are `None` for a
+    /// consumer group, and if the leader does not count them.
+    unfinished: Option<u64>,
+    /// The unfinished records that no consumer holds.
+    waiting: Option<u64>,
+}
+
+type Positions = BTreeMap<i32, Position>;
+
+/// The records of a group that a change affects in one partition.
+struct Affected {
+    offsets: Range<i64>,
+    /// At most so many of them.
+    max_records: Option<u64>,
+}
+
+pub(super) async fn seek(
+    caller: &Caller,
+    group: &str,
+    topic: &str,
+    offsets: &BTreeMap<i32, i64>,
+) -> Result<Loss, ServiceError> {
+    let positions = positions_of(caller, group).await?.remove(topic).unwrap_or_default();
+
+    let mut affected = BTreeMap::new();
+    for (index, position) in positions {
+        if let Some(&target) = offsets.get(&index)
+            && target > position.start
+        {
+            affected.insert(
+                index,
+                Affected { offsets: position.start..target, max_records: position.unfinished },
+            );
+        }
+    }
+    measure(caller, group, topic, Effect::Skipped, Selection::All, affected).await
+}
+
+pub(super) async fn purge(caller: &Caller, group: &str, topic: &str) -> Result<Loss, ServiceError> {
+    let positions = positions_of(caller, group).await?.remove(topic).unwrap_or_default();
+    let affected = from_each(&positions, |position| position.waiting);
+    measure(caller, group, topic, Effect::Skipped, Selection::All, affected).await
+}
+
+/// For the deletion of a group's offsets in the topics that `is_selected`.
+pub(super) async fn delete_offsets(
+    caller: &Caller,
+    group: &str,
+    is_selected: impl Fn(&String) -> bool,
+) -> Result<Vec<Loss>, ServiceError> {
+    let mut losses = Vec::new();
+    for (topic, positions) in positions_of(caller, group).await? {
+        if is_selected(&topic) {
+            let affected = from_each(&positions, |position| position.unfinished);
+            losses.push(
+                measure(caller, group, &topic, Effect::OffsetsDeleted, Selection::All, affected).await?,
+            );
+        }
+    }
+    Ok(losses)
+}
+
+pub(super) async fn delete_queue(caller: &Caller, queue: &str) -> Result<Vec<Loss>, ServiceError> {
+    let owned = queues::describe(caller, queue).await?.owned_topics;
+    let mut losses = delete_offsets(caller, queue, |topic| !owned.contains(topic)).await?;
+    for topic in &owned {
+        losses.push(topics::delete(caller, topic).await?);
+    }
+    Ok(losses)
+}
+
+pub(super) async fn change_settings(
+    caller: &Caller,
+    group: &str,
+    edits: &Edits,
+) -> Result<Vec<Loss>, ServiceError> {
+    let lowered = Limits::lowered_by(&caller.broker, group, edits);
+    if lowered.is_unlimited() || is_rejected(caller, GROUP, group, edits).await {
+        return Ok(Vec::new());
+    }
+
+    let effect = if lowered.has_dead_letters { Effect::DeadLettered } else { Effect::Skipped };
+    let mut losses = Vec::new();
+    for (topic, positions) in positions_of(caller, group).await? {
+        let waiting = || from_each(&positions, |position| position.waiting);
+
+        if let Some(ms) = lowered.time_to_live_ms {
+            let timestamp_ms = (caller.broker.clock.now_ms() + LOOK_AHEAD_MS).saturating_sub_unsigned(ms);
+            let expired = Selection::Before { timestamp_ms };
+            let loss = measure(caller, group, &topic, effect.clone(), expired, waiting()).await?;
+            // A record that was appended after its timestamp lives longer.
+            losses.push(Loss { is_upper_bound: true, ..loss });
+        }
+        if let Some(limit) = lowered.max_records {
+            let excess =
+                from_each(&positions, |position| position.waiting.map(|count| count.saturating_sub(limit)));
+            losses.push(measure(caller, group, &topic, effect.clone(), Selection::All, excess).await?);
+        }
+        if let Some(limit) = lowered.max_bytes {
+            let loss = measure(caller, group, &topic, effect.clone(), Selection::All, waiting()).await?;
+            if loss.local_bytes > limit || loss.unmeasured_partitions > 0 {
+                losses.push(Loss { is_upper_bound: true, ..loss });
+            }
+        }
+        if let Some(ms) = lowered.expires_ms {
+            let deletion = Effect::AtRisk(format!("after {ms} ms without use, the queue is deleted with"));
+            losses.push(measure(caller, group, &topic, deletion, Selection::All, waiting()).await?);
+        }
+    }
+    Ok(losses)
+}
+
+/// The limits by which a queue gives up records that wait. `None` is no limit.
+struct Limits {
+    time_to_live_ms: Option<u64>,
+    max_records: Option<u64>,
+    max_bytes: Option<u64>,
+    expires_ms: Option<u64>,
+    has_dead_letters: bool,
+}
+
+impl Limits {
+    fn of(policy: &QueuePolicy<'_>) -> Self {
+        let number = |name: &str| policy.text(name).trim().parse::<u64>().ok();
+        let is_amqp = policy.has_protocol("amqp");
+        let drops_head = is_amqp && policy.text("amqp.overflow") == "drop-head";
+        let has_exchange = is_amqp && !policy.text(DEAD_LETTER_EXCHANGE).is_empty();
+
+        Self {
+            time_to_live_ms: number(TIME_TO_LIVE).filter(|ms| *ms > 0),
+            max_records: if drops_head { number("amqp.max.length") } else { None },
+            max_bytes: if drops_head { number("amqp.max.length.bytes") } else { None },
+            expires_ms: if is_amqp { number("amqp.expires.ms") } else { None },
+            has_dead_letters: has_exchange || !policy.text(DEAD_LETTERS).is_empty(),
+        }
+    }
+
+    /// Only the limits that the edits lower.
+    fn lowered_by(broker: &Broker, group: &str, edits: &Edits) -> Self {
+        let image = broker.node.metadata();
+        let policy = QueuePolicy::of(broker, &image, group);
+        let before = Self::of(&policy);
+
+        let mut own = edited(&policy.own(), edits);
+        own.insert(OVERRIDES_DECLARATION.to_owned(), true.to_string());
+        let proposed =
+            QueuePolicy { group: policy.group.with_own(Some(&own)), declarations: policy.declarations };
+        let after = Self::of(&proposed);
+
+        let if_lower = |new: Option<u64>, old: Option<u64>| new.filter(|new| *new < old.unwrap_or(u64::MAX));
+        Self {
+            time_to_live_ms: if_lower(after.time_to_live_ms, before.time_to_live_ms),
+            max_records: if_lower(after.max_records, before.max_records),
+            max_bytes: if_lower(after.max_bytes, before.max_bytes),
+            expires_ms: if_lower(after.expires_ms, before.expires_ms),
+            has_dead_letters: after.has_dead_letters,
+        }
+    }
+
+    fn is_unlimited(&self) -> bool {
+        [self.time_to_live_ms, self.max_records, self.max_bytes, self.expires_ms].iter().all(Option::is_none)
+    }
+}
+
+/// In each partition, the records from the group's position on, but at most `max_records`.
+fn from_each(
+    positions: &Positions,
+    max_records: impl Fn(&Position) -> Option<u64>,
+) -> BTreeMap<i32, Affected> {
+    let mut affected = BTreeMap::new();
+    for (index, position) in positions {
+        affected.insert(
+            *index,
+            Affected { offsets: position.start..i64::MAX, max_records: max_records(position) },
+        );
+    }
+    affected
+}
+
+async fn measure(
+    caller: &Caller,
+    group: &str,
+    topic: &str,
+    effect: Effect,
+    selection: Selection,
+    affected: BTreeMap<i32, Affected>,
+) -> Result<Loss, ServiceError> {
+    let topic = find(caller, topic, false).await?;
+    let ranges = affected.iter().map(|(index, affected)| (*index, affected.offsets.clone())).collect();
+    let mut measured = at_leaders(&caller.broker, &topic, selection, ranges).await;
+
+    let mut is_upper_bound = false;
+    for (index, partition) in &mut measured {
+        let (Some(partition), Some(max_records)) = (partition, affected[index].max_records) else { continue };
+        // Which of the records after the group's position are finished is known only as a total.
+        let has_finished_ones = max_records < partition.high_watermark.abs_diff(partition.offsets.start);
+        is_upper_bound |= has_finished_ones && partition.offsets.end < partition.high_watermark;
+        partition.limit_to(max_records);
+    }
+
+    let mut loss = Loss::measured(effect, &topic, measured);
+    loss.group = Some(group.to_owned());
+    loss.is_upper_bound |= is_upper_bound;
+    Ok(loss)
+}
+
+/// By topic. It is empty if the group does not exist.
+async fn positions_of(caller: &Caller, group: &str) -> Result<BTreeMap<String, Positions>, ServiceError> {
+    let kind = match routed::describe(caller, group).await {
+        Ok(summary) => summary.kind,
+        Err(error) if error.error == ErrorCode::GroupIdNotFound => return Ok(BTreeMap::new()),
+        Err(error) => return Err(error),
+    };
+
+    let mut topics: BTreeMap<String, Positions> = BTreeMap::new();
+    if kind != Some(Kind::Share) {
+        for (topic, commits) in routed::committed(caller, group).await? {
+            let positions = topics.entry(topic).or_default();
+            for (index, (start, _)) in commits {
+                positions.insert(index, Position { start, unfinished: None, waiting: None });
+            }
+        }
+        return Ok(topics);
+    }
+
+    for topic in queues::routed::share_offsets(caller, group).await? {
+        let positions = topics.entry(topic.name.to_string()).or_default();
+        for partition in topic.partitions.iter().filter(|partition| partition.start_offset >= 0) {
+            let waiting = partition.counted.map(|counted| counted.counts.ready + counted.counts.delayed);
+            let unfinished = partition.lag.and_then(|lag| u64::try_from(lag).ok());
+            positions
+                .insert(partition.partition, Position { start: partition.start_offset, unfinished, waiting });
+        }
+    }
+    Ok(topics)
+}

@@ -1,0 +1,215 @@
+//! The losses of deleting and trimming topics, and of changing their settings.
+
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
+
+use futures_util::{FutureExt, StreamExt, stream};
+use log_store::config::LogConfig;
+use replication::metadata::access::acl::{Operation::DescribeConfigs, ResourceType};
+
+use super::{
+    loss::{Effect, Loss},
+    measure::{Selection, all_offsets_of, at_leaders},
+    settings::{Edits, Proposal, edited, is_rejected},
+};
+use crate::{
+    access::{AccessCheck, CLUSTER},
+    broker::Broker,
+    caller::Caller,
+    configs::{
+        api::{BROKER, TOPIC},
+        tiering::log_defaults,
+    },
+    error::ServiceError,
+    partitions::Topic,
+    queues::retention::{CONCURRENT_TOPICS, first_unfinished, progress_of},
+    topics::api::find,
+};
+
+pub(super) async fn delete(caller: &Caller, name: &str) -> Result<Loss, ServiceError> {
+    let topic = find(caller, name, false).await?;
+    Ok(whole_topic(&caller.broker, &topic, Effect::Deleted).await)
+}
+
+pub(super) async fn trim(
+    caller: &Caller,
+    name: &str,
+    before: &BTreeMap<i32, i64>,
+) -> Result<Loss, ServiceError> {
+    let topic = find(caller, name, false).await?;
+    let mut ranges = BTreeMap::new();
+    for (index, offset) in before {
+        ranges.insert(topic.check_partition(*index)?, 0..*offset);
+    }
+
+    let measured = at_leaders(&caller.broker, &topic, Selection::All, ranges).await;
+    Ok(Loss::measured(Effect::Deleted, &topic, measured))
+}
+
+pub(super) async fn change_settings(
+    caller: &Caller,
+    name: &str,
+    edits: &Edits,
+) -> Result<Vec<Loss>, ServiceError> {
+    let Caller { broker, context } = caller;
+    let topic = find(caller, name, false).await?;
+    AccessCheck::new(broker, context).require(DescribeConfigs, (ResourceType::Topic, name))?;
+
+    let proposal = Proposal::Topic(edits.clone());
+    let hazards = hazards(broker, &topic, &proposal);
+    if hazards.is_empty() || is_rejected(caller, TOPIC, name, edits).await {
+        return Ok(Vec::new());
+    }
+    Ok(measure_hazards(Arc::clone(broker), topic, proposal, hazards).await)
+}
+
+/// The losses of all topics that inherit a broker's settings, including those that the caller may not describe.
+pub(super) async fn change_defaults(
+    caller: &Caller,
+    node: Option<i32>,
+    edits: &Edits,
+) -> Result<Vec<Loss>, ServiceError> {
+    let Caller { broker, context } = caller;
+    AccessCheck::new(broker, context).require(DescribeConfigs, CLUSTER)?;
+
+    let proposal = Proposal::Broker { node, edits: edits.clone() };
+    let lowers_target = lowers_disk_target(broker, node, edits);
+    let mut measurements = Vec::new();
+    for topic in broker.partitions.topics() {
+        if topic.is_internal() {
+            continue;
+        }
+        let mut hazards = hazards(broker, &topic, &proposal);
+        if lowers_target && topic.config.has_disk_target {
+            hazards.push(Hazard::Later(DISK_TARGET));
+        }
+        if !hazards.is_empty() {
+            measurements.push(measure_hazards(Arc::clone(broker), topic, proposal.clone(), hazards).boxed());
+        }
+    }
+
+    let resource = node.map(|node| node.to_string()).unwrap_or_default();
+    if measurements.is_empty() || is_rejected(caller, BROKER, &resource, edits).await {
+        return Ok(Vec::new());
+    }
+    let mut losses: Vec<Loss> = stream::iter(measurements).buffer_unordered(CONCURRENT_TOPICS).concat().await;
+    losses.sort_by(|one, other| one.topic.cmp(&other.topic));
+    Ok(losses)
+}
+
+/// A way in which new settings lose records.
+#[derive(PartialEq)]
+enum Hazard {
+    /// Retention keeps less. It still waits for these groups.
+    Retention { awaited_groups: Vec<String> },
+    /// The topic leaves the bucket, with its released records.
+    LeavesBucket,
+    /// Any record may be lost later, as the text says.
+    Later(&'static str),
+}
+
+const COMPACTS: &str = "compaction will keep only the last record of each key, out of";
+const COMPACTS_SOONER: &str = "compaction will remove replaced records and tombstones sooner, out of";
+const DISK_TARGET: &str = "a node above its disk target will delete the oldest of";
+const ERASES_BACKUP: &str = "deletes the bucket's copy of";
+const STOPS_BACKUP: &str = "stops the uploads, so a restore would have no more than the current";
+
+/// Looks at every node, because each has its own defaults and may become the leader.
+fn hazards(broker: &Broker, topic: &Topic, proposal: &Proposal) -> Vec<Hazard> {
+    let image = broker.node.metadata();
+    let mut all = Vec::new();
+    for node in image.brokers.keys().copied() {
+        let before = LogConfig::from_settings(&topic.info.configs, &log_defaults(broker, &image, node));
+        let (Ok(before), Some(after)) = (before, proposal.config_of(broker, topic, node)) else { continue };
+        for hazard in compare(topic, &before, &after) {
+            if !all.contains(&hazard) {
+                all.push(hazard);
+            }
+        }
+    }
+    all
+}
+
+fn compare(topic: &Topic, before: &LogConfig, after: &LogConfig) -> Vec<Hazard> {
+    let mut hazards = Vec::new();
+
+    if after.retains_less_than(before).is_some() {
+        let mut awaited_groups = after.awaited_groups.clone();
+        awaited_groups.extend(after.has_jobs.then(|| topic.name().to_string()));
+        hazards.push(Hazard::Retention { awaited_groups });
+    }
+
+    if after.remote.discards() && before.remote.is_enabled {
+        hazards.push(Hazard::LeavesBucket);
+    } else if before.remote.uploads() && !after.remote.uploads() {
+        hazards.push(Hazard::Later(STOPS_BACKUP));
+    }
+
+    if after.compacts_more_than(before).is_some() {
+        hazards.push(Hazard::Later(if before.cleanup_policy.compact { COMPACTS_SOONER } else { COMPACTS }));
+    }
+    if after.has_disk_target && !before.has_disk_target {
+        hazards.push(Hazard::Later(DISK_TARGET));
+    }
+    hazards
+}
+
+fn lowers_disk_target(broker: &Broker, scope: Option<i32>, edits: &Edits) -> bool {
+    let before = broker.node.metadata();
+    let after = before.with_broker_configs(scope, edited(before.broker_configs(scope), edits));
+    before.brokers.keys().any(|node| {
+        after.disk_target(*node).unwrap_or(u64::MAX) < before.disk_target(*node).unwrap_or(u64::MAX)
+    })
+}
+
+async fn measure_hazards(
+    broker: Arc<Broker>,
+    topic: Arc<Topic>,
+    proposal: Proposal,
+    hazards: Vec<Hazard>,
+) -> Vec<Loss> {
+    let mut losses = Vec::new();
+    for hazard in hazards {
+        match hazard {
+            Hazard::Retention { awaited_groups } => {
+                let ranges = finished_offsets(&broker, &topic, &awaited_groups).await;
+                let measured =
+                    at_leaders(&broker, &topic, Selection::Expired(proposal.clone()), ranges).await;
+                losses.push(Loss::measured(Effect::Deleted, &topic, measured));
+            }
+            Hazard::LeavesBucket => {
+                let released = at_leaders(&broker, &topic, Selection::Released, all_offsets_of(&topic)).await;
+                losses.push(Loss::measured(Effect::Deleted, &topic, released));
+
+                let backup = whole_topic(&broker, &topic, Effect::AtRisk(ERASES_BACKUP.to_owned())).await;
+                if backup.remote_bytes != Some(0) {
+                    losses.push(backup);
+                }
+            }
+            Hazard::Later(how) => {
+                losses.push(whole_topic(&broker, &topic, Effect::AtRisk(how.to_owned())).await);
+            }
+        }
+    }
+    losses
+}
+
+/// By partition, the offsets that all of the groups have finished.
+async fn finished_offsets(
+    broker: &Arc<Broker>,
+    topic: &Topic,
+    groups: &[String],
+) -> BTreeMap<i32, Range<i64>> {
+    let mut ranges = all_offsets_of(topic);
+    if !groups.is_empty() {
+        let progress = progress_of(broker, topic, groups).await;
+        for (index, range) in &mut ranges {
+            range.end = first_unfinished(&progress, *index);
+        }
+    }
+    ranges
+}
+
+async fn whole_topic(broker: &Arc<Broker>, topic: &Topic, effect: Effect) -> Loss {
+    let measured = at_leaders(broker, topic, Selection::All, all_offsets_of(topic)).await;
+    Loss::measured(effect, topic, measured)
+}
