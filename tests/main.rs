@@ -18,6 +18,7 @@ mod grpc;
 mod jobs;
 mod layout;
 mod limits;
+mod losses;
 mod mirrors;
 mod mqtt;
 mod operations;

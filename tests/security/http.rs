@@ -10,8 +10,41 @@ use replication::metadata::access::acl::{
 use serde_json::json;
 use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
 
-use super::{PASSWORD, requests::acl, run_ok, start, tls::certificates};
+use super::{PASSWORD, fails, requests::acl, run, run_ok, start, tls::certificates};
 use crate::support::{broker::Broker, http::send, tokens::Issuer, wire::Wire};
+
+/// The Kafka listener relays the requests, as the connection's user.
+#[test]
+fn commands_and_previews_work_without_the_http_port() {
+    let (_broker, endpoints) = start(&[]);
+    let as_u1 = format!("-X user=u1 -X password={PASSWORD} -X sasl.mechanism=PLAIN");
+    fails(&endpoints.secured, &format!("queue create q {as_u1}"), 5, "AUTHORIZATION_FAILED");
+    for right in ["all topic:q*", "all group:q", "describe-configs,alter-configs cluster"] {
+        run_ok(&endpoints.open, &format!("acl create u1 {right}"));
+    }
+    run_ok(&endpoints.secured, &format!("queue create q {as_u1}"));
+
+    for line in [
+        "topic create secret",
+        "produce q a b",
+        "produce secret a b c",
+        "group seek spy --topics q --to start",
+    ] {
+        run_ok(&endpoints.open, line);
+    }
+    let preview = |line: &str| run(&endpoints.secured, &format!("{line} --dry-run {as_u1}"), "").stderr;
+
+    let deletion = preview("topic delete q");
+    assert!(
+        deletion.contains("deletes 2 records") && deletion.contains("Not read by: 'q' (2)."),
+        "{deletion}"
+    );
+    assert!(!deletion.contains("spy") && deletion.contains("Groups that are not shown"), "{deletion}");
+
+    let defaults = preview("cluster config set log.retention.ms=1");
+    assert!(defaults.contains("topics that you may not describe: deletes 3 records"), "{defaults}");
+    assert!(!defaults.contains("secret"), "{defaults}");
+}
 
 #[test]
 fn requests_are_authenticated_and_authorized() {

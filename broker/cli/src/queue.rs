@@ -5,20 +5,14 @@ mod import;
 mod named;
 mod redrive;
 mod routes;
+mod seek;
 
 use alluvium_client::{
     Client, TopicPartition,
     connection::kafka_failure,
     failure::{Exit, Failure},
 };
-use alluvium_formats::offset_spec::OffsetSpec;
-use alluvium_protocol::{
-    ErrorCode,
-    messages::{
-        alter_share_group_offsets::{AlterShareGroupOffsetsRequest, RequestPartition, RequestTopic},
-        describe_share_group_offsets::ResponsePartition,
-    },
-};
+use alluvium_protocol::{ErrorCode, messages::describe_share_group_offsets::ResponsePartition};
 use alluvium_service::operations::queues::redrive::Selection;
 use clap::Subcommand;
 use serde_json::{Value, json};
@@ -68,15 +62,7 @@ pub(super) enum QueueCommand {
     },
     /// Reset the start offsets of a queue that has no members; creates the queue if needed
     #[command(visible_aliases = ["reset", "reset-offsets"])]
-    Seek {
-        /// The share group
-        group: String,
-        /// The topic
-        topic: String,
-        /// start, end, 10, -5 (the last 5 of each partition), @2026-02-14 or @-1h
-        #[arg(long, value_name = "PLACE", allow_hyphen_values = true)]
-        to: String,
-    },
+    Seek(seek::SeekArgs),
     /// Send dead-letter records back to their source partitions, skipping those already redriven
     Redrive {
         /// The share group
@@ -107,7 +93,7 @@ impl QueueCommand {
             Self::TakeOver(_) => "queue take-over",
             Self::List => "queue list",
             Self::Describe { .. } => "queue describe",
-            Self::Seek { .. } => "queue seek",
+            Self::Seek(_) => "queue seek",
             Self::Redrive { .. } => "queue redrive",
         }
     }
@@ -126,16 +112,17 @@ pub(super) async fn run(context: &Context, command: QueueCommand) -> Result<Exit
     };
     let client = Client::connect(&context.settings).await?;
     let (QueueCommand::Describe { group, .. }
-    | QueueCommand::Seek { group, .. }
+    | QueueCommand::Seek(seek::SeekArgs { group, .. })
     | QueueCommand::Redrive { group, .. }) = &command
     else {
         return list(context, &client).await;
     };
-    if let QueueCommand::Seek { topic, to, .. } = &command {
-        seek(context, &client, group, topic, to).await?;
+    let mut is_dry_run = false;
+    if let QueueCommand::Seek(arguments) = &command {
+        is_dry_run = !seek::run(context, &client, arguments).await?;
     }
     let queues = client.share_group_offsets(group, true).await?;
-    if queues.is_empty() {
+    if queues.is_empty() && !is_dry_run {
         return Err(not_found(group).into());
     }
     if let QueueCommand::Redrive { letters, filter, from, urls, .. } = &command {
@@ -224,26 +211,4 @@ fn with_counts(mut row: Value, partitions: &[&ResponsePartition]) -> Value {
     row["dead_lettered"] = sum(|it| it.dead_lettered).into();
     row["oldest_age_ms"] = partitions.iter().map(|it| it.oldest_age_ms).max().filter(|ms| *ms >= 0).into();
     row
-}
-
-async fn seek(context: &Context, client: &Client, group: &str, topic: &str, to: &str) -> Result<(), Failure> {
-    let Ok((OffsetSpec { from, to: None }, _)) = OffsetSpec::parse(to, context.clock.now_ms()) else {
-        return Err(Failure::usage("--to", format!("--to {to}: not a valid offset or time"))
-            .hint("start, end, 10, -5, @2026-02-14 or @-1h"));
-    };
-    let limits = client.watermarks(&client.partitions(&[topic.into()]).await?).await?;
-    let start = |(it, offset): (TopicPartition, i64)| RequestPartition {
-        partition_index: it.partition,
-        start_offset: offset.clamp(limits[&it].0, limits[&it].1),
-    };
-    let partitions = client.resolve(from, &limits).await?.into_iter().map(start).collect();
-    let request = AlterShareGroupOffsetsRequest {
-        group_id: group.into(),
-        topics: vec![RequestTopic { topic_name: topic.into(), partitions }],
-    };
-    let moved = client.request_coordinator(group, &request, |response| {
-        let mut codes = response.responses.iter().flat_map(|it| &it.partitions).map(|it| it.error_code);
-        codes.find(|code| *code != 0).unwrap_or(response.error_code)
-    });
-    moved.await.map(drop)
 }

@@ -1,6 +1,7 @@
 //! `alluvium group seek`: resets the committed offsets of a group that has no members.
 
 pub(crate) mod file;
+pub(crate) mod selection;
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
@@ -21,14 +22,19 @@ use alluvium_protocol::{
 use clap::Args;
 use serde_json::json;
 
+use self::selection::Selection;
 use super::{
     Context,
     group::known,
     notice::{note, warn},
     output::{Column, Report, count_of},
-    topic::{matches_pattern, resolve_topics},
+    topic::resolve_topics,
 };
-use crate::error::CommandError;
+use crate::{
+    confirmation::Consent,
+    error::CommandError,
+    preview::{self, Change},
+};
 
 #[derive(Args)]
 #[command(group(clap::ArgGroup::new("target").required(true).args(["to", "to_group", "to_file"])))]
@@ -42,16 +48,18 @@ pub(super) struct SeekArgs {
     /// Copy the committed offsets of another group
     #[arg(long, value_name = "GROUP")]
     to_group: Option<String>,
-    /// Read offsets from a file: TOPIC PARTITION OFFSET lines, separated by spaces or commas, or the output of
+    /// Read offsets from a file, or - for standard input: TOPIC PARTITION OFFSET lines, separated by spaces or commas, or the output of
     /// `group lag`
     #[arg(long, value_name = "FILE")]
     to_file: Option<PathBuf>,
-    /// Only these topics [default: those with a committed offset]
+    /// Only these topics; orders:0,2 names partitions [default: those with a committed offset]
     #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
     topics: Vec<String>,
-    /// Show what would be committed and commit nothing
-    #[arg(long)]
-    dry_run: bool,
+    /// Only these partitions [default: all]
+    #[arg(short, long, value_name = "N,..", value_delimiter = ',')]
+    partitions: Vec<i32>,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 /// The source of the new offsets: `--to`, `--to-group` or `--to-file`.
@@ -84,6 +92,7 @@ impl SeekArgs {
 pub(super) async fn run(context: &Context, arguments: &SeekArgs) -> Result<Exit, CommandError> {
     let group = arguments.group.as_str();
     let destination = arguments.destination(context.clock.now_ms())?;
+    let selection = Selection::parse(&arguments.topics, &arguments.partitions)?;
     let client = Client::connect(&context.settings).await?;
     let members = members(&client, group).await?;
     if !members.is_empty() {
@@ -104,12 +113,9 @@ pub(super) async fn run(context: &Context, arguments: &SeekArgs) -> Result<Exit,
     let mut new = match destination {
         Destination::Offsets(offsets) => clamped(&client, offsets).await?,
         Destination::Group(other) => clamped(&client, known(&client, other).await?.committed).await?,
-        Destination::Place(target) => offsets_at(&client, target, &committed, &arguments.topics).await?,
+        Destination::Place(target) => offsets_at(&client, target, &committed, &selection.patterns()).await?,
     };
-    new.retain(|partition, _| {
-        arguments.topics.is_empty()
-            || arguments.topics.iter().any(|text| matches_pattern(text, &partition.topic))
-    });
+    selection.apply(&mut new)?;
     if new.is_empty() {
         return Err(Failure::local(
             Exit::NotFound,
@@ -120,11 +126,40 @@ pub(super) async fn run(context: &Context, arguments: &SeekArgs) -> Result<Exit,
         .hint("specify topics: --topics TOPIC,..")
         .into());
     }
-    let codes = match arguments.dry_run {
-        true => BTreeMap::new(),
-        false => commit_offsets(&client, group, &new).await?,
-    };
+
+    let mut codes = BTreeMap::new();
+    if accept_skips(context, &arguments.consent, group, &committed, &new).await? {
+        codes = commit_offsets(&client, group, &new).await?;
+    }
     seek_report(group, &committed, &new, &codes).print(&context.terminal)
+}
+
+/// Shows what a group or queue skips by moving from its `current` offsets to `new`. Returns whether to go ahead.
+pub(crate) async fn accept_skips(
+    context: &Context,
+    consent: &Consent,
+    group: &str,
+    current: &BTreeMap<TopicPartition, i64>,
+    new: &BTreeMap<TopicPartition, i64>,
+) -> Result<bool, Failure> {
+    let mut forward = BTreeMap::new();
+    let mut skipped = 0;
+    for (partition, offset) in new {
+        if let Some(from) = current.get(partition).filter(|from| *from < offset) {
+            forward.insert(partition.clone(), *offset);
+            skipped += offset.abs_diff(*from) as usize;
+        }
+    }
+    if forward.is_empty() {
+        return Ok(!consent.is_dry_run());
+    }
+
+    let suspected = vec![format!("group '{group}': skips {}.", count_of(skipped, "record"))];
+    let question = match forward.len() {
+        1 => "Skip them?".to_owned(),
+        partitions => format!("Skip records in {partitions} partitions? --partitions would select some."),
+    };
+    preview::accept(context, consent, &Change::seeks(group, &forward), suspected, &question).await
 }
 
 /// Lists a group's members. A missing group has none and is not an error, because `seek` can create it.

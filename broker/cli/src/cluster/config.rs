@@ -15,7 +15,12 @@ use super::super::{
     output::{Column, Report},
     topic::parse_changes,
 };
-use crate::error::CommandError;
+use super::definitions::settings::Family;
+use crate::{
+    confirmation::Consent,
+    error::CommandError,
+    preview::{self, Change},
+};
 
 // Kafka's config source codes. The lowest code takes precedence.
 const NODE_SOURCE: i8 = 2;
@@ -68,9 +73,8 @@ struct Scope {
     /// Change only this broker's value, which overrides the cluster-wide value
     #[arg(long, value_name = "ID")]
     node: Option<i32>,
-    /// Validate the change without applying it
-    #[arg(long)]
-    dry_run: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 impl ConfigCommand {
@@ -177,6 +181,27 @@ fn value_after<'a>(setting: &'a Setting, source: i8, value: Option<&'a str>) -> 
     values.min_by_key(|(source, _)| *source)?.1
 }
 
+/// A line for each change that can delete records on one of the `brokers`.
+fn suspected_losses(
+    brokers: &[(i32, Result<Vec<Setting>, Failure>)],
+    source: i8,
+    changes: &[(&str, Option<&str>)],
+) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (key, value) in changes {
+        let is_risky = |setting: &Setting| {
+            let after = value_after(setting, source, *value);
+            after
+                .is_some_and(|after| Family::Cluster.can_delete_records(key, setting.value.as_deref(), after))
+        };
+        let settings = brokers.iter().flat_map(|(_, settings)| settings.iter().flatten());
+        if settings.filter(|setting| *setting.name == **key).any(is_risky) {
+            lines.push(preview::uncounted("topics without a value of their own", key));
+        }
+    }
+    lines
+}
+
 async fn change(
     context: &Context,
     command: &'static str,
@@ -187,7 +212,14 @@ async fn change(
     // An offline broker is not an error: it picks up the change when it returns.
     let before = describe(&client, scope.node).await?;
     check_keys(changes.iter().map(|(key, _)| *key), &before)?;
-    client.alter_brokers(scope.node, changes, scope.dry_run).await?;
+
+    let source = if scope.node.is_some() { NODE_SOURCE } else { CLUSTER_SOURCE };
+    let planned = [Change::BrokerSettings { node: scope.node, settings: preview::edits_of(changes) }];
+    let suspected = suspected_losses(&before, source, changes);
+    let question = "Change the settings? Deleted records cannot be restored.";
+    let dry_run = !preview::accept(context, &scope.consent, &planned, suspected, question).await?;
+    client.alter_brokers(scope.node, changes, dry_run).await?;
+
     let columns = [
         Column::left("NAME", "name"),
         Column::right("BROKER", "broker"),
@@ -196,9 +228,8 @@ async fn change(
         Column::left("RESULT", "result"),
     ];
     let mut report = Report::new(command, &columns);
-    let source = if scope.node.is_some() { NODE_SOURCE } else { CLUSTER_SOURCE };
     for (key, value) in changes {
-        let result = match (value.is_some(), scope.dry_run) {
+        let result = match (value.is_some(), dry_run) {
             (true, false) => "set",
             (true, true) => "would be set",
             (false, false) => "unset",

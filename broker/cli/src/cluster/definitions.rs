@@ -14,7 +14,7 @@ mod live_queues;
 mod model;
 mod plan;
 mod removals;
-mod settings;
+pub(super) mod settings;
 
 use std::{
     io::{self, Write},
@@ -39,6 +39,7 @@ use crate::{
     http::UrlArgs,
     notice::{note, warn},
     output::{Column, OutputMode, Report},
+    preview,
 };
 
 #[derive(Args)]
@@ -119,8 +120,11 @@ pub(super) async fn apply(context: &Context, arguments: &ApplyArgs) -> Result<Ex
         note("nothing was changed");
     } else if changes.is_empty() {
         note("no difference");
-    } else if consent.allows("Apply", changes.iter().map(|it| it.preview()).collect(), "change").await? {
-        failures = target.run(&mut changes).await;
+    } else {
+        preview::show(context, &execute::risky_steps(&changes)).await;
+        if consent.allows("Apply", changes.iter().map(|change| change.preview()).collect(), "change").await? {
+            failures = target.run(&mut changes).await;
+        }
     }
     let columns = [
         Column::left("NAME", "name"),

@@ -14,8 +14,12 @@ use serde_json::json;
 
 use crate::{
     Context,
+    confirmation::Consent,
     error::CommandError,
+    hazards,
+    notice::note,
     output::{Column, Report},
+    preview::{self, Change, Edits},
 };
 
 /// Kafka's codes for the GROUP resource type and the DYNAMIC_GROUP_CONFIG source.
@@ -32,6 +36,8 @@ pub(crate) struct ConfigArgs {
     /// Set this setting to an empty value, such as a declared dead-letter exchange
     #[arg(long, value_name = "NAME")]
     empty: Vec<String>,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 fn change(text: &str) -> Result<AlterableConfig, String> {
@@ -58,10 +64,36 @@ pub(crate) async fn settings_of(
         .map(|()| result.configs)
 }
 
+/// Shows which of a queue's records the changes give up. Returns whether to go ahead.
+async fn accept_losses(
+    context: &Context,
+    consent: &Consent,
+    group: &str,
+    current: &[DescribeConfigsResourceResult],
+    changes: &[AlterableConfig],
+) -> Result<bool, Failure> {
+    let mut settings = Edits::new();
+    let mut suspected = Vec::new();
+    for change in changes {
+        let is_reset = change.config_operation != 0;
+        let value = if is_reset { None } else { change.value.as_deref() };
+        settings.insert(change.name.to_string(), value.map(str::to_owned));
+
+        let before = current.iter().find(|setting| setting.name == change.name);
+        let before = before.and_then(|setting| setting.value.as_deref());
+        if value.is_some_and(|after| hazards::can_delete_records(&change.name, before, after)) {
+            suspected.push(preview::uncounted(&format!("group '{group}'"), &change.name));
+        }
+    }
+
+    let planned = [Change::GroupSettings { group: group.to_owned(), settings }];
+    preview::accept(context, consent, &planned, suspected, "Change the settings?").await
+}
+
 pub(crate) async fn run(
     context: &Context,
     command: &'static str,
-    ConfigArgs { group, mut changes, empty }: ConfigArgs,
+    ConfigArgs { group, mut changes, empty, consent }: ConfigArgs,
 ) -> Result<Exit, CommandError> {
     changes.extend(empty.into_iter().map(|name| AlterableConfig {
         name: name.into(),
@@ -80,17 +112,22 @@ pub(crate) async fn run(
                 Failure::usage(&*unknown.name, format!("groups have no setting '{}'", unknown.name)).into()
             );
         }
+        let dry_run = !accept_losses(context, &consent, &group, &settings, &changes).await?;
+
         let resources = vec![AlterConfigsResource {
             resource_type: GROUP,
             resource_name: group.as_str().into(),
             configs: changes.clone(),
         }];
         for result in client
-            .request_admin(&IncrementalAlterConfigsRequest { resources, validate_only: false })
+            .request_admin(&IncrementalAlterConfigsRequest { resources, validate_only: dry_run })
             .await?
             .responses
         {
             succeeded(result.error_code, &format!("group '{group}'"), result.error_message.as_deref())?;
+        }
+        if dry_run {
+            note("nothing was changed; these are the current values");
         }
         settings = settings_of(&client, &group).await?;
         settings.retain(|it| changes.iter().any(|change| change.name == it.name));

@@ -13,7 +13,10 @@ use super::{
     },
     known,
 };
-use crate::error::CommandError;
+use crate::{
+    error::CommandError,
+    preview::{self, Change},
+};
 
 #[derive(Args)]
 pub(crate) struct DeleteArgs {
@@ -61,6 +64,12 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
             Err(failure) => return Err(failure.into()),
         }
     }
+
+    let planned: Vec<Change> = to_delete
+        .iter()
+        .map(|(group, _)| Change::DeleteOffsets { group: (*group).clone(), topics: None })
+        .collect();
+    preview::show(context, &planned).await;
     if !to_delete.is_empty() && !arguments.yes && !arguments.dry_run {
         let list = to_delete.iter().map(|(group, partitions)| {
             format!("{group}: committed offsets of {}", count_of(*partitions, "partition"))

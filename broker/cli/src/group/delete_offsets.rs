@@ -24,7 +24,10 @@ use super::{
     },
     known,
 };
-use crate::error::CommandError;
+use crate::{
+    error::CommandError,
+    preview::{self, Change},
+};
 
 #[derive(Args)]
 pub(crate) struct DeleteOffsetsArgs {
@@ -77,6 +80,12 @@ pub(super) async fn run(context: &Context, arguments: &DeleteOffsetsArgs) -> Res
         }
         !is_read
     });
+
+    if !to_delete.is_empty() {
+        let mut topics: Vec<String> = to_delete.keys().map(|partition| partition.topic.to_string()).collect();
+        topics.dedup();
+        preview::show(context, &[Change::DeleteOffsets { group: group.clone(), topics: Some(topics) }]).await;
+    }
     if !to_delete.is_empty() && !arguments.yes && !arguments.dry_run {
         let list = to_delete.iter().map(|(partition, offset)| format!("{partition}: {offset}"));
         let offsets = count_of(to_delete.len(), "committed offset");

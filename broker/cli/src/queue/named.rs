@@ -1,6 +1,7 @@
 //! `alluvium queue create`, `queue purge` and `queue delete`.
 
 use alluvium_client::failure::{Exit, Failure};
+use alluvium_formats::time::parse_duration;
 use clap::Args;
 use hyper::Method;
 use serde_json::{Value, json};
@@ -11,6 +12,7 @@ use crate::{
     error::CommandError,
     http::{Api, Request, UrlArgs, encoded, failure},
     output::{Column, Report},
+    preview::{self, Change, Edits},
 };
 
 #[derive(Args)]
@@ -48,6 +50,8 @@ pub(crate) struct CreateArgs {
     #[arg(long)]
     no_dead_letters: bool,
     #[command(flatten)]
+    consent: Consent,
+    #[command(flatten)]
     urls: UrlArgs,
 }
 
@@ -66,7 +70,17 @@ pub(super) async fn create(context: &Context, it: CreateArgs) -> Result<Exit, Co
         Column::left("DEAD-LETTERS", "dead_letters").in_csv("dead_letters"),
     ];
     let mut report = Report::new("queue create", &columns);
-    report.row(Api::connect(context, &it.urls).await?.call(&it.name, request).await?);
+    let api = Api::connect(context, &it.urls).await?;
+
+    // On a queue that exists, a shorter time to live gives up records.
+    let mut planned = Vec::new();
+    if let Some(ttl_ms) = it.ttl.as_deref().and_then(parse_duration) {
+        let settings = Edits::from([("share.record.ttl.ms".to_owned(), Some(ttl_ms.to_string()))]);
+        planned.push(Change::GroupSettings { group: it.name.clone(), settings });
+    }
+    if preview::accept(context, &it.consent, &planned, Vec::new(), "Change the queue?").await? {
+        report.row(api.call(&it.name, request).await?);
+    }
     report.print(&context.terminal)
 }
 
@@ -85,6 +99,8 @@ pub(crate) struct PurgeArgs {
 pub(super) async fn purge(context: &Context, it: PurgeArgs) -> Result<Exit, CommandError> {
     let api = Api::connect(context, &it.urls).await?;
     let mut row = json!({"queue": it.group, "purged": null, "result": "would be purged"});
+    let topic = it.topic.clone().unwrap_or_else(|| it.group.clone());
+    preview::show(context, &[Change::Purge { group: it.group.clone(), topic }]).await;
     if it.consent.allows("Purge", vec![it.group.clone()], "queue").await? {
         let (mut purged, mut cursor) = (0, Some("start".to_owned()));
         while let Some(from) = cursor {
@@ -142,6 +158,7 @@ pub(super) async fn delete(
         Some(all) if !all.is_empty() => format!("{name}, with the topics {topics}"),
         _ => name.clone(),
     };
+    preview::show(context, &[Change::DeleteQueue { queue: name.clone() }]).await;
     if consent.confirm_deletion(vec![target], "queue").await? {
         topics = api.call(&name, request(Method::DELETE)).await?["deleted_topics"].take();
     }

@@ -61,8 +61,11 @@ type OffsetsOfGroups = BTreeMap<Option<String>, BTreeMap<TopicPartition, i64>>;
 /// all of its offsets are used.
 pub(super) fn read_offsets(path: &Path, group: &str) -> Result<BTreeMap<TopicPartition, i64>, Failure> {
     let name = path.display().to_string();
-    let mut text =
-        TextInput::open(path).map_err(|error| Failure::usage(&name, format!("{name}: {error}")))?;
+    let mut text = if name == "-" {
+        TextInput::stdin()
+    } else {
+        TextInput::open(path).map_err(|error| Failure::usage(&name, format!("{name}: {error}")))?
+    };
     let mut groups = parse_offsets(&mut text).map_err(|reason| {
         Failure::usage(&name, format!("{name}, line {}: {reason}; nothing was moved", text.number()))
             .hint("a line has TOPIC PARTITION OFFSET, such as: orders 0 42")

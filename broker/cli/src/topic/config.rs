@@ -22,7 +22,12 @@ use super::{
     freed::{self, SpaceWatch},
     named::resolve_topics,
 };
-use crate::error::CommandError;
+use crate::{
+    confirmation::Consent,
+    error::CommandError,
+    hazards,
+    preview::{self, Change},
+};
 
 #[derive(Subcommand)]
 pub(crate) enum ConfigCommand {
@@ -52,9 +57,8 @@ pub(crate) struct SetArgs {
     /// Settings, such as retention.ms=30d or retention.bytes=5GiB
     #[arg(required = true, value_name = "KEY=VALUE", value_parser = crate::units::plain_pair)]
     settings: Vec<String>,
-    /// Validate the change without applying it
-    #[arg(long)]
-    dry_run: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 #[derive(Args)]
@@ -65,9 +69,8 @@ pub(crate) struct UnsetArgs {
     /// Settings, such as retention.ms
     #[arg(required = true, value_name = "KEY")]
     keys: Vec<String>,
-    /// Validate the change without applying it
-    #[arg(long)]
-    dry_run: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 impl ConfigCommand {
@@ -88,11 +91,11 @@ pub(super) async fn run(context: &Context, command: &ConfigCommand) -> Result<Ex
         }
         ConfigCommand::Set(arguments) => {
             let pairs = parse_changes(&arguments.settings, "retention.ms=-1")?;
-            change(context, name, &arguments.topic, &pairs, arguments.dry_run).await
+            change(context, name, &arguments.topic, &pairs, &arguments.consent).await
         }
         ConfigCommand::Unset(arguments) => {
             let keys: Vec<_> = arguments.keys.iter().map(|key| (key.as_str(), None)).collect();
-            change(context, name, &arguments.topic, &keys, arguments.dry_run).await
+            change(context, name, &arguments.topic, &keys, &arguments.consent).await
         }
     }
 }
@@ -233,13 +236,44 @@ fn lowers_retention(setting: &DescribeConfigsResourceResult, (key, value): (&str
         && value.or_else(|| inherited(setting)).map(limit) < setting.value.as_deref().map(limit)
 }
 
+/// Shows what the changes delete from `topics`, which come with their current settings. Returns whether to go ahead.
+async fn accept_losses(
+    context: &Context,
+    consent: &Consent,
+    topics: &[(Arc<str>, Vec<DescribeConfigsResourceResult>)],
+    changes: &[(&str, Option<&str>)],
+) -> Result<bool, Failure> {
+    let mut planned = Vec::new();
+    let mut suspected = Vec::new();
+    for (topic, settings) in topics {
+        planned
+            .push(Change::TopicSettings { topic: topic.to_string(), settings: preview::edits_of(changes) });
+
+        for (key, value) in changes {
+            let Some(setting) = settings.iter().find(|setting| *setting.name == **key) else { continue };
+            let Some(after) = value.or_else(|| inherited(setting)) else { continue };
+            if hazards::can_delete_records(key, setting.value.as_deref(), after) {
+                suspected.push(preview::uncounted(&format!("topic '{topic}'"), key));
+            }
+        }
+    }
+    preview::accept(
+        context,
+        consent,
+        &planned,
+        suspected,
+        "Change the settings? Deleted records cannot be restored.",
+    )
+    .await
+}
+
 /// Applies `changes` to the matching topics. A `None` value removes the topic-level override.
 async fn change(
     context: &Context,
     command: &'static str,
     topic: &String,
     changes: &[(&str, Option<&str>)],
-    dry_run: bool,
+    consent: &Consent,
 ) -> Result<Exit, CommandError> {
     let client = Client::connect(&context.settings).await?;
     let mut report = Report::new(
@@ -261,6 +295,8 @@ async fn change(
         invalid.into_iter().for_each(|(key, _)| report.fail(unknown(topic, key, settings)));
         invalid.is_none()
     });
+    let dry_run = !accept_losses(context, consent, &before, changes).await?;
+
     let topics: Vec<Arc<str>> = before.iter().map(|(topic, _)| Arc::clone(topic)).collect();
     let lowered = before.iter().filter(|(_, settings)| {
         !dry_run

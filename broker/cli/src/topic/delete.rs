@@ -23,7 +23,10 @@ use super::{
     },
     named::resolve_topics,
 };
-use crate::error::CommandError;
+use crate::{
+    error::CommandError,
+    preview::{self, Change},
+};
 
 #[derive(Args)]
 pub(crate) struct DeleteArgs {
@@ -121,6 +124,10 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
         )
         .into());
     }
+
+    let planned: Vec<Change> =
+        to_delete.iter().map(|topic| Change::DeleteTopic { topic: topic.name.to_string() }).collect();
+    preview::show(context, &planned).await;
     if !to_delete.is_empty() && !arguments.yes && !arguments.dry_run {
         let list = to_delete.iter().map(|topic| format!("{}: {}", topic.name, records_of(topic.records)));
         let question = format!(

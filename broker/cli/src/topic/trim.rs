@@ -24,7 +24,10 @@ use super::{
     log_position,
     named::resolve_topics,
 };
-use crate::error::CommandError;
+use crate::{
+    error::CommandError,
+    preview::{self, Change},
+};
 
 #[derive(Args)]
 pub(crate) struct TrimArgs {
@@ -83,6 +86,7 @@ pub(super) async fn run(context: &Context, arguments: &TrimArgs) -> Result<Exit,
         .filter(|(partition, then)| lost(partition, **then) > 0)
         .map(|(partition, then)| (partition.clone(), *then))
         .collect();
+    preview::show(context, &Change::trims(&to_delete)).await;
     if !to_delete.is_empty() && !arguments.yes && !arguments.dry_run {
         let list = to_delete
             .iter()

@@ -32,7 +32,7 @@ use crate::{
     acl::exact_filter,
     http::{Api, Request},
     output::Progress,
-    user,
+    preview, user,
 };
 
 const CONCURRENT_REQUESTS: usize = 8;
@@ -80,6 +80,33 @@ impl Step {
     pub(super) fn needs_http(&self) -> bool {
         matches!(self, Self::Http(..))
     }
+}
+
+/// The steps that can lose records.
+pub(super) fn risky_steps(changes: &[Change]) -> Vec<preview::Change> {
+    let mut risky = Vec::new();
+    for change in changes.iter().filter(|change| change.action != "create") {
+        for (phase, step) in &change.steps {
+            let name = change.resource.clone();
+            risky.push(match step {
+                Step::DeleteTopic => preview::Change::DeleteTopic { topic: name },
+                Step::Http(..) if *phase == Phase::DeleteQueues => {
+                    preview::Change::DeleteQueue { queue: name }
+                }
+                Step::Alter(Family::Topic, edits) => {
+                    preview::Change::TopicSettings { topic: name, settings: edits.clone() }
+                }
+                Step::Alter(Family::Group, edits) => {
+                    preview::Change::GroupSettings { group: name, settings: edits.clone() }
+                }
+                Step::Alter(Family::Cluster, edits) => {
+                    preview::Change::BrokerSettings { node: None, settings: edits.clone() }
+                }
+                _ => continue,
+            });
+        }
+    }
+    risky
 }
 
 /// The body of an HTTP response, or null.

@@ -1,23 +1,19 @@
-//! Which settings are definitions, their normal form, and which of them decide how long records live.
+//! Which settings are definitions, and their normal form.
 
-use alluvium_service::operations::queues::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS, declared};
-use log_store::config::{REMOTE_STORAGE, SCHEMA_OWNER, TopicSetting};
+use alluvium_service::operations::queues::declared;
+use log_store::config::{SCHEMA_OWNER, TopicSetting};
 use replication::{
     cluster::placement::NODE_SETTINGS,
     metadata::access::{Quota, Rate},
 };
 
-use crate::{acl::parse_enum_name, units::plain_value};
-
-pub(super) const PROTECTION: &str = "deletion.protection";
-pub(super) const AWAITED_GROUPS: &str = "retention.wait.for.groups";
-pub(super) const DELIVERY_LIMIT: &str = "share.delivery.count.limit";
-pub(super) const TIME_TO_LIVE: &str = "share.record.ttl.ms";
-pub(super) const REDRIVE: &str = "RedrivePolicy";
-pub(super) const SQS_RETENTION: &str = "MessageRetentionPeriod";
+pub(super) use crate::hazards::{
+    AWAITED_GROUPS, DELIVERY_LIMIT, PROTECTION, REDRIVE, SQS_RETENTION, TIME_TO_LIVE,
+};
+use crate::{acl::parse_enum_name, hazards, units::plain_value};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Family {
+pub(in crate::cluster) enum Family {
     Cluster,
     Topic,
     Group,
@@ -31,18 +27,6 @@ pub(super) fn is_state(name: &str) -> bool {
     name.contains(".replication.throttled.")
         || name.starts_with("internal.")
         || ["node.state", "replica.moves.paused", "feature.levels.hold", SCHEMA_OWNER].contains(&name)
-}
-
-/// Which change of a setting can delete records.
-enum Hazard {
-    /// A lower value. Values below this one mean no limit.
-    Lower(i64),
-    AddedItem,
-    RemovedItem,
-    Becomes(&'static str),
-    Replaced,
-    /// None by itself, but the setting is a safeguard.
-    Indirect,
 }
 
 impl Family {
@@ -85,60 +69,32 @@ impl Family {
         Ok((name.to_owned(), value))
     }
 
-    fn hazard(self, name: &str) -> Option<Hazard> {
-        Some(match self.find(name).map_or(name, |it| it.name) {
-            _ if self == Self::Tags => return None,
-            "retention.ms" | "retention.bytes" | "delete.retention.ms" | "min.compaction.lag.ms" => {
-                Hazard::Lower(0)
-            }
-            "amqp.max.length" | "amqp.max.length.bytes" | "amqp.expires.ms" => Hazard::Lower(0),
-            TIME_TO_LIVE | DELIVERY_LIMIT | SQS_RETENTION | "log.disk.target.percent" => Hazard::Lower(1),
-            "cleanup.policy" => Hazard::AddedItem,
-            AWAITED_GROUPS => Hazard::RemovedItem,
-            "disk.target.enable" => Hazard::Becomes("true"),
-            PROTECTION | REMOTE_STORAGE | "errors.deadletterqueue.copy.record.enable" => {
-                Hazard::Becomes("false")
-            }
-            "amqp.overflow" => Hazard::Becomes("drop-head"),
-            "amqp.dead.letter.strategy" => Hazard::Becomes("at-most-once"),
-            DEAD_LETTERS => Hazard::Becomes(""),
-            DEAD_LETTER_EXCHANGE | "amqp.dead.letter.routing.key" => Hazard::Replaced,
-            REDRIVE
-            | "errors.deadletterqueue.group.enable"
-            | "jobs.enable"
-            | "key.index.enable"
-            | "share.auto.offset.reset" => Hazard::Indirect,
-            _ => return None,
-        })
+    /// The name under which `hazards` knows a setting: for a broker's default, that of the topic setting.
+    fn hazard_name(self, name: &str) -> Option<&str> {
+        (self != Self::Tags).then(|| self.find(name).map_or(name, |setting| setting.name))
     }
 
     /// Whether the setting changes only if the file gives it a value.
     pub(super) fn guards_records(self, name: &str) -> bool {
-        self.hazard(name).is_some()
+        self.hazard_name(name).is_some_and(hazards::guards_records)
     }
 
     /// `before` is the value in effect, if that is known.
-    pub(super) fn can_delete_records(self, name: &str, before: Option<&str>, after: &str) -> bool {
-        let has_more = |one: &str, other: &str| {
-            one.split(',')
-                .map(str::trim)
-                .any(|it| !it.is_empty() && !other.split(',').any(|known| known.trim() == it))
-        };
-        let limit = |text: &str, min: i64| text.parse().ok().filter(|it| *it >= min).unwrap_or(i64::MAX);
-        let before = before.unwrap_or_default();
-        match self.hazard(name).filter(|_| before != after) {
-            Some(Hazard::Lower(min)) => limit(after, min) < limit(before, min),
-            Some(Hazard::AddedItem) => has_more(after, before),
-            Some(Hazard::RemovedItem) => has_more(before, after),
-            Some(Hazard::Becomes(value)) => after == value,
-            Some(Hazard::Replaced) => true,
-            Some(Hazard::Indirect) | None => false,
-        }
+    pub(in crate::cluster) fn can_delete_records(
+        self,
+        name: &str,
+        before: Option<&str>,
+        after: &str,
+    ) -> bool {
+        self.hazard_name(name).is_some_and(|name| hazards::can_delete_records(name, before, after))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use alluvium_service::operations::queues::DEAD_LETTERS;
+    use log_store::config::REMOTE_STORAGE;
+
     use super::{Family::*, *};
 
     #[test]

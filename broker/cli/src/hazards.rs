@@ -1,0 +1,76 @@
+//! Which changes of a setting can delete records, judging by its name and values alone. `preview` has the broker count them.
+
+use alluvium_service::operations::queues::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS};
+use log_store::config::REMOTE_STORAGE;
+
+pub(crate) const PROTECTION: &str = "deletion.protection";
+pub(crate) const AWAITED_GROUPS: &str = "retention.wait.for.groups";
+pub(crate) const DELIVERY_LIMIT: &str = "share.delivery.count.limit";
+pub(crate) const TIME_TO_LIVE: &str = "share.record.ttl.ms";
+pub(crate) const REDRIVE: &str = "RedrivePolicy";
+pub(crate) const SQS_RETENTION: &str = "MessageRetentionPeriod";
+
+/// Which change of a setting can delete records.
+enum Hazard {
+    /// A lower value. Values below this one mean no limit.
+    Lower(i64),
+    AddedItem,
+    RemovedItem,
+    Becomes(&'static str),
+    Replaced,
+    /// None by itself, but the setting is a safeguard.
+    Indirect,
+}
+
+fn hazard(name: &str) -> Option<Hazard> {
+    Some(match name {
+        "retention.ms" | "retention.bytes" | "delete.retention.ms" | "min.compaction.lag.ms" => {
+            Hazard::Lower(0)
+        }
+        "amqp.max.length" | "amqp.max.length.bytes" | "amqp.expires.ms" => Hazard::Lower(0),
+        TIME_TO_LIVE | DELIVERY_LIMIT | SQS_RETENTION | "log.disk.target.percent" => Hazard::Lower(1),
+        "cleanup.policy" => Hazard::AddedItem,
+        AWAITED_GROUPS => Hazard::RemovedItem,
+        "disk.target.enable" => Hazard::Becomes("true"),
+        PROTECTION | REMOTE_STORAGE | "errors.deadletterqueue.copy.record.enable" => Hazard::Becomes("false"),
+        "amqp.overflow" => Hazard::Becomes("drop-head"),
+        "amqp.dead.letter.strategy" => Hazard::Becomes("at-most-once"),
+        DEAD_LETTERS => Hazard::Becomes(""),
+        DEAD_LETTER_EXCHANGE | "amqp.dead.letter.routing.key" => Hazard::Replaced,
+        REDRIVE
+        | "errors.deadletterqueue.group.enable"
+        | "jobs.enable"
+        | "key.index.enable"
+        | "share.auto.offset.reset" => Hazard::Indirect,
+        _ => return None,
+    })
+}
+
+/// Whether a setting of a topic or group decides which records are kept.
+pub(crate) fn guards_records(name: &str) -> bool {
+    hazard(name).is_some()
+}
+
+/// `before` is the value in effect, if that is known.
+pub(crate) fn can_delete_records(name: &str, before: Option<&str>, after: &str) -> bool {
+    let before = before.unwrap_or_default();
+    if before == after {
+        return false;
+    }
+
+    let limit = |text: &str, min: i64| text.parse().ok().filter(|value| *value >= min).unwrap_or(i64::MAX);
+    match hazard(name) {
+        Some(Hazard::Lower(min)) => limit(after, min) < limit(before, min),
+        Some(Hazard::AddedItem) => has_item_missing_from(after, before),
+        Some(Hazard::RemovedItem) => has_item_missing_from(before, after),
+        Some(Hazard::Becomes(value)) => after == value,
+        Some(Hazard::Replaced) => true,
+        Some(Hazard::Indirect) | None => false,
+    }
+}
+
+/// Both are comma-separated lists.
+fn has_item_missing_from(list: &str, other: &str) -> bool {
+    let is_known = |item: &str| other.split(',').any(|known| known.trim() == item);
+    list.split(',').map(str::trim).any(|item| !item.is_empty() && !is_known(item))
+}
