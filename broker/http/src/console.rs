@@ -39,7 +39,7 @@ const FILES: &[File] = files! {
     "text/javascript; charset=utf-8":
         "acls.js" "amqp.js" "api.js" "brokers.js" "bytes.js" "chart.js" "clients.js" "dead-letters.js"
         "diagnosis.js" "dialog.js" "diff.js" "dom.js" "events.js" "exchanges.js" "export.js" "format.js"
-        "forwarding.js" "mirrors.js"
+        "forwarding.js" "losses.js" "mirrors.js"
         "group.js" "groups.js" "headers.js" "health.js" "job.js" "jobs.js" "live.js" "main.js" "overview.js"
         "pager.js" "palette.js" "produce.js" "queue-actions.js" "queue.js" "queues.js" "record.js"
         "records.js" "route.js" "schema-actions.js" "schemas.js" "security.js" "seek.js" "session.js"

@@ -4,13 +4,13 @@ import { ApiError, now, read, send } from "./api.js";
 import { chart, headline, latest, windowChoice, windowOf } from "./chart.js";
 import { deadLettersView } from "./dead-letters.js";
 import { diagnosis } from "./diagnosis.js";
-import { confirmByName } from "./dialog.js";
 import { badge, button, card, empty, figures, h, link, meter, path, span } from "./dom.js";
 import { eventsTable, marksOf, readEvents } from "./events.js";
 import { amount, count, duration, label, NONE, short, sum } from "./format.js";
 import { routesCard } from "./forwarding.js";
 import { stateBadge } from "./groups.js";
 import { live } from "./live.js";
+import { confirmLoss } from "./losses.js";
 import { deleteQueue, purgeQueue } from "./queue-actions.js";
 import { consumersCard, declarationsView, dropsCard, hasConsumers, kindOf, readQueue, warnings } from "./queue.js";
 import { deadLetters } from "./queues.js";
@@ -152,7 +152,7 @@ function progressView(page) {
 
 /** @param {string} name */
 function deleteGroup(name) {
-  confirmByName(`Delete group ${label(name)}?`, name, "Its offsets are deleted, so its consumers lose their positions. The records stay in their topics.", "Delete group", async () => {
+  confirmLoss([{ delete_offsets: { group: name } }], `Delete group ${label(name)}?`, name, "Its offsets are deleted, so its consumers lose their positions. The records stay in their topics.", "Delete group", async () => {
     await send("DELETE", path`groups/${name}`);
     go("groups");
     return `The group ${label(name)} was deleted.`;

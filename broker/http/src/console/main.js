@@ -3,7 +3,7 @@
 //   pages       overview, topics, topic, records, schemas, subject, groups, group, queues, queue, dead-letters, jobs, job, exchanges,
 //               mirrors, clients, brokers, security, acls, events
 //   dialogs     record, produce, export, seek, queue-actions, schema-actions, settings, palette, session
-//   components  table, pager, chart, bytes, headers, diff, dialog, health, diagnosis, tier
+//   components  table, pager, chart, bytes, headers, diff, dialog, losses, health, diagnosis, tier
 //   basics      api (requests, failover), live (refreshing), route, dom, format, amqp (decoding)
 //
 // A page returns its elements at once, and `live` fills them in.

@@ -4,6 +4,7 @@ import { read, send } from "./api.js";
 import { ask, choice, confirmByName, field, row, whenLoaded } from "./dialog.js";
 import { h, path } from "./dom.js";
 import { and, label, plural } from "./format.js";
+import { confirmLoss } from "./losses.js";
 import { kindName, readQueue } from "./queue.js";
 import { go } from "./route.js";
 
@@ -62,7 +63,8 @@ export function purgeQueue(name) {
     const topics = partitions.length ? [...new Set(partitions.map((it) => it.topic))] : [name];
     const waiting = counts ? `, currently ${plural(counts.ready + counts.delayed, "record")}` : "";
     const text = `This drops what waits for this queue in ${and(topics.map(label))}${waiting}. In a job queue, it cancels the pending jobs. Records in flight and other groups are not affected.`;
-    confirmByName(title, name, text, "Purge queue", () => purge(name, topics));
+    const purges = topics.map((topic) => ({ purge: { group: name, topic } }));
+    confirmLoss(purges, title, name, text, "Purge queue", () => purge(name, topics));
   });
 }
 
@@ -99,5 +101,5 @@ export function deleteQueue(name) {
     go("queues");
     return `The queue ${label(name)} was deleted${topics.length ? `, with ${topicNoun(topics.length)} ${and(topics)}` : ""}.`;
   };
-  whenLoaded(title, readQueue(name), (queue) => (queue ? confirmByName(title, name, consequences(queue), "Delete queue", run) : deleteShareGroup(name)));
+  whenLoaded(title, readQueue(name), (queue) => (queue ? confirmLoss([{ delete_queue: { queue: name } }], title, name, consequences(queue), "Delete queue", run) : deleteShareGroup(name)));
 }

@@ -4,6 +4,7 @@ import { read, send } from "./api.js";
 import { askWithPreview, choice, field, row } from "./dialog.js";
 import { h, notice, path, span } from "./dom.js";
 import { count, label, plural, position, POSITION_HELP, sum } from "./format.js";
+import { lossNotices } from "./losses.js";
 import { table } from "./table.js";
 
 /** @import { Column } from "./table.js" */
@@ -35,9 +36,12 @@ export function seek(name, topics) {
     const preview = await read(path`groups/${name}/seek/preview`, { method: "POST", body });
     const [replayed, skipped] = [1, -1].map((sign) => sum(preview.partitions, ({ from, to }) => Math.max(0, sign * ((from ?? to) - to))));
     const outcome = [replayed > 0 && `replays ${plural(replayed, "record")}`, skipped > 0 && `skips ${plural(skipped, "record")}`].filter(Boolean).join(" and ");
+    const offsets = Object.fromEntries(preview.partitions.map((jump) => [jump.partition, jump.to]));
+    const losses = skipped ? await lossNotices([{ seek: { group: name, topic, offsets } }]) : [];
     return {
       content: [
         notice(skipped ? "warn" : "plain", h("strong", {}, `This ${outcome || "neither replays nor skips records"}.`), skipped > 0 && " Skipped records are never delivered to this group."),
+        losses,
         table("Preview", COLUMNS, preview.partitions.slice(0, 100)),
         preview.members > 0 && notice("warn", `Stop the group's ${plural(preview.members, "member")} first, and then preview again. A running member would overwrite the new offsets.`),
       ],

@@ -4,6 +4,7 @@ import { read, send } from "./api.js";
 import { ask, field } from "./dialog.js";
 import { badge, button, empty, h, span } from "./dom.js";
 import { label, parseSetting, printable, settingValue } from "./format.js";
+import { runUnlessLossy } from "./losses.js";
 import { readQueue, warnings } from "./queue.js";
 import { listing, selected } from "./table.js";
 
@@ -21,8 +22,8 @@ function sourceOf(setting) {
   return [badge("good", "Changed"), declared != null && h("small", { class: "description" }, `declared as ${label(settingValue(name, declared))}`)];
 }
 
-/** @param {string} resource @param {Setting} setting */
-function edit(resource, setting) {
+/** @param {Page} page @param {string} resource @param {Setting} setting */
+function edit(page, resource, setting) {
   const { name, value, meaning, declared } = setting;
   const overrides = isDeclared(setting) || declared != null;
   const origin = overrides ? "declared value" : "default";
@@ -33,8 +34,13 @@ function edit(resource, setting) {
     field("Value", "value", { value: settingValue(name, value) }, `${units}Leave it empty to restore the ${origin}.`),
   ];
   const element = ask(`Change ${name}`, content, "Save", async (it) => {
-    await send("PATCH", `${resource}/settings`, { [name]: it.value === '""' ? "" : parseSetting(name, it.value) || null });
-    return `${name} was ${it.value.trim() ? "changed" : `reset to its ${origin}`}.`;
+    const settings = { [name]: it.value === '""' ? "" : parseSetting(name, it.value) || null };
+    const change = page.section === "topics" ? { topic_settings: { topic: page.name, settings } } : { group_settings: { group: page.name, settings } };
+    const shown = settings[name] ? settingValue(name, settings[name]) : `its ${origin}`;
+    return runUnlessLossy([change], `Set ${name} to ${shown}?`, "Save anyway", async () => {
+      await send("PATCH", `${resource}/settings`, settings);
+      return `${name} was ${it.value.trim() ? "changed" : `reset to its ${origin}`}.`;
+    });
   });
   element.querySelector("input")?.select();
 }
@@ -54,7 +60,7 @@ export function settingsList(page, resource, applies = () => true) {
     { title: "Setting", style: "wide", cell: (it) => [h("code", {}, it.name), h("small", { class: "description" }, it.meaning)] },
     { title: "Value", cell: valueOf },
     { title: "Source", cell: sourceOf },
-    { title: "Actions", style: "actions", cell: (it) => button("Edit", () => edit(resource, it), { "aria-label": `Edit ${it.name}` }) },
+    { title: "Actions", style: "actions", cell: (it) => button("Edit", () => edit(page, resource, it), { "aria-label": `Edit ${it.name}` }) },
   ];
   return listing(page, {
     name: "Settings",

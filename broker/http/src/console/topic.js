@@ -2,12 +2,13 @@
 
 import { read, send } from "./api.js";
 import { trafficCharts, windowChoice, windowOf } from "./chart.js";
-import { ask, askWithPreview, confirmByName, field, row } from "./dialog.js";
+import { ask, askWithPreview, field, row } from "./dialog.js";
 import { badge, button, empty, figures, h, link, meter, notice, path, span } from "./dom.js";
 import { marksOf, readEvents } from "./events.js";
 import { count, NONE, plural, position, POSITION_HELP, rate, size, sum } from "./format.js";
 import { groupsList } from "./groups.js";
 import { live } from "./live.js";
+import { confirmLoss, lossNotices } from "./losses.js";
 import { recordsView } from "./records.js";
 import { go, tabs } from "./route.js";
 import { subjectNames, subjectsFigure } from "./schemas.js";
@@ -51,13 +52,18 @@ function trim(name) {
     const to = path`topics/${name}/trim`;
     const body = { before: position(it.before), partition: it.partition ? Number(it.partition) : null, preview: true };
     const { records, before, topic_id } = await read(to, { method: "POST", body });
+    const offsets = Object.fromEntries(String(before).split(",").map((pair) => pair.split(":").map(Number)));
+    const losses = records ? await lossNotices([{ trim: { topic: name, before: offsets } }]) : [];
     return {
-      content: records ? notice("warn", `This deletes ${plural(records, "record")} from ${name}. They cannot be restored.`) : notice("plain", "No record is that old."),
+      content: records ? [notice("warn", `This deletes ${plural(records, "record")} from ${name}. They cannot be restored.`), losses] : notice("plain", "No record is that old."),
       action: records ? `Delete ${plural(records, "record")}` : undefined,
       run: async () => `${plural((await send("POST", to, { before, topic_id })).records, "record")} deleted from ${name}.`,
     };
   });
 }
+
+/** @type {Column<Partition>} */
+const REMOTE_SIZE = { title: "In the bucket", style: "number", cell: (partition) => size(partition.remote_bytes) };
 
 /** @param {Page} page @returns {View} */
 function partitionsView(page) {
@@ -65,15 +71,16 @@ function partitionsView(page) {
   const replicas = ({ replicas }) =>
     span("inline", replicas.map((it) =>
       it.adding || it.removing ? badge("warn", `${it.broker} ${it.adding ? "adding" : "removing"}`) : it.in_sync ? badge("plain", String(it.broker)) : badge("bad", `${it.broker} out of sync`)));
-  /** @param {{ mean: number, largest: number }} sizes @returns {Column<Partition>[]} */
-  const columns = ({ mean, largest }) => [
+  /** @param {{ mean: number, largest: number, hasBucket: boolean }} sizes @returns {Column<Partition>[]} */
+  const columns = ({ mean, largest, hasBucket }) => [
     { title: "Partition", sort: "partition", cell: (it) => link(path`topics/${it.topic}/records?partition=${it.partition}`, `Partition ${it.partition}`) },
     { title: "Leader", sort: "leader", cell: (it) => (it.leader === null || it.offline ? badge("bad", "Offline") : `Broker ${it.leader}`) },
     { title: "Replicas", cell: replicas },
     { title: "In sync", style: "number", cell: (it) => `${it.replicas.filter((replica) => replica.in_sync).length} of ${it.replicas.length}` },
     { title: "Start offset", style: "number", cell: (it) => count(it.start) },
     { title: "End offset", style: "number", sort: "end", cell: (it) => count(it.end) },
-    { title: "Size", style: "number", sort: "size", cell: (it) => size(it.bytes) },
+    { title: hasBucket ? "Local size" : "Size", style: "number", sort: "size", cell: (it) => size(it.bytes) },
+    ...(hasBucket ? [REMOTE_SIZE] : []),
     { title: "Skew", cell: ({ bytes }) => (bytes === null || !mean ? NONE : span("inline", meter(bytes / largest, bytes > 2 * mean ? "warn" : ""), `${(bytes / mean).toFixed(2)} × average`)) },
   ];
   const list = listing(page, {
@@ -81,7 +88,11 @@ function partitionsView(page) {
     sort: "partition",
     async load(selection, signal) {
       const { partitions } = await readTopic(page.name, signal);
-      const data = { mean: sum(partitions, (it) => it.bytes) / partitions.length, largest: partitions.reduce((most, it) => Math.max(most, it.bytes ?? 0), 0) };
+      const data = {
+        mean: sum(partitions, (it) => it.bytes) / partitions.length,
+        largest: partitions.reduce((most, it) => Math.max(most, it.bytes ?? 0), 0),
+        hasBucket: partitions.some((partition) => partition.remote_bytes != null),
+      };
       const text = (/** @type {Partition} */ it) => `partition ${it.partition} ${it.offline ? "offline" : `broker ${it.leader}`}`;
       /** @type {Record<string, (it: Partition) => number>} */
       const orders = { partition: (it) => it.partition, leader: (it) => it.leader ?? -1, end: (it) => it.end ?? -1, size: (it) => it.bytes ?? -1 };
@@ -98,7 +109,7 @@ function partitionsView(page) {
 function settingsView(page) {
   const { name } = page;
   const remove = () =>
-    confirmByName(`Delete topic ${name}?`, name, "All its records are deleted, and so are the offsets that groups have committed for it.", "Delete topic", async () => {
+    confirmLoss([{ delete_topic: { topic: name } }], `Delete topic ${name}?`, name, "All its records are deleted, and so are the offsets that groups have committed for it.", "Delete topic", async () => {
       await send("DELETE", path`topics/${name}`);
       go("topics");
       return `Topic ${name} was deleted.`;

@@ -121,6 +121,12 @@ exports.createAndProduce = async ({ page, open, sees, press, type, toggle, inspe
   await press("Edit retention.ms");
   await type("Value", "90 minutes\n");
   await page.getByRole("cell", { name: "90 minutes" }).waitFor();
+  await press("Edit retention.ms");
+  await type("Value", "30\n");
+  await sees("Topic 'mail': deletes 2,005 records");
+  await inspect("lower-retention");
+  await page.keyboard.press("Escape");
+  assert.equal((await api("topics/mail/settings")).settings.find((setting) => setting.name === "retention.ms").value, "5400000");
 
   await open("topics");
   await toggle("Show internal topics");
@@ -135,6 +141,7 @@ exports.createAndProduce = async ({ page, open, sees, press, type, toggle, inspe
 
   await open("topics/mail/settings");
   await press("Delete topic");
+  await sees("Topic 'mail': deletes 2,005 records");
   await type("Type mail to confirm", "male\n");
   await sees("The name does not match.");
   await type("Type mail to confirm", "mail\n");

@@ -53,6 +53,7 @@ async function purgeAndDelete({ base, open, press, type, sees, inspect, api }, n
   await open(`queues/${name}`);
   await press("Purge");
   await sees("currently 2 records");
+  await sees(`Group '${name}': skips 2 records`);
   await type(`Type ${name} to confirm`, `${name}\n`);
   await sees(`2 records purged from ${name}.`);
   await becomes(async () => (await api(`queues/${name}`)).counts.ready, 0);
