@@ -62,7 +62,7 @@ fn concurrent_changes_of_tags_and_attributes_all_count() {
 #[test]
 fn an_existing_topic_is_consumed_from_its_start_and_outlives_the_queue() {
     let (broker, _) = start();
-    let old = json!([{"value": "old", "timestamp": "2001-01-01T00:00:00Z"}, {"value": "new"}]);
+    let old = json!([{"value": "old", "headers": {"sqs": "{}"}, "timestamp": "2001-01-01T00:00:00Z"}, {"value": "new"}]);
     for name in ["t", "u"] {
         ok(&broker.http, &format!("POST /v1/topics/{name}/records"), old.clone());
     }

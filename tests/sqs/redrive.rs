@@ -56,10 +56,11 @@ fn a_message_that_cannot_move_stays_and_blocks_no_other() {
 fn an_expired_message_gets_no_dead_letter() {
     let (broker, dead) = start();
     let queue = Queue::create(&broker.http, "source", redrive_to("q", 1));
+    // With the header of SQS, the timestamp counts as the time at which the message was sent.
     ok(
         &broker.http,
         "POST /v1/topics/source/records",
-        json!([{"value": "expired", "timestamp": "2001-01-01T00:00:00Z"}, {"value": "failed"}]),
+        json!([{"value": "expired", "headers": {"sqs": "{}"}, "timestamp": "2001-01-01T00:00:00Z"}, {"value": "failed"}]),
     );
     assert_eq!(bodies(&queue.receive_with(json!({"VisibilityTimeout": 0}))), "failed");
     assert_eq!(bodies(&dead.poll()), "failed");
