@@ -167,6 +167,7 @@ fn a_user_who_is_denied_a_queues_topic_or_group_cannot_empty_it() {
         ("DELETE /v1/queues/ann-from", Value::Null),
         ("DELETE /v1/topics/ann-from", Value::Null),
     ];
+    let as_ann = format!("-X user=ann -X password={PASSWORD} -X sasl.mechanism=PLAIN");
     for resource in ["topic:ann-from", "group:ann-from"] {
         case.run(&format!("acl create ann all {resource} --deny"));
 
@@ -174,6 +175,7 @@ fn a_user_who_is_denied_a_queues_topic_or_group_cannot_empty_it() {
             let (status, response) = case.try_http("ann", line, body.clone());
             assert_eq!(status, 403, "{line}, denied {resource}: {response}");
         }
+        fails(&target.endpoints.secured, &format!("topic trim ann-from --before end --yes {as_ann}"), 5, "");
 
         let fields = [Field::Short(0), Field::Text("ann-from"), Field::Bits(0)];
         for (name, id) in [("queue.purge", (50, 30)), ("queue.delete", (50, 40))] {

@@ -19,7 +19,10 @@ use crate::{
     },
     broker::Broker,
     caller::{Caller, only},
-    configs::protection::{self, confirm_unprotected},
+    configs::{
+        protection::{self, confirm_unprotected},
+        queue_policy,
+    },
     context::Context,
     error::{HasErrorCode, ServiceError},
     feature_levels,
@@ -44,7 +47,10 @@ pub async fn delete_records(
     timeout_ms: i32,
 ) -> Vec<(Str, LogStartOffsets)> {
     let access = AccessCheck::new(broker, context);
-    let may_delete = |name: &str| access.require(Delete, (ResourceType::Topic, name));
+    let may_delete = |name: &str| {
+        access.require(Delete, (ResourceType::Topic, name))?;
+        queue_policy::require_not_denied(&access, Delete, (ResourceType::Group, name))
+    };
     let (topics, denied) = authorize_topics(topics, |(index, _)| *index, may_delete);
     // This node may not have heard yet that a topic is protected.
     let is_confirmed = topics.is_empty() || protection::is_known(broker).await;
