@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::{SETTINGS, client::*};
 use crate::{
     amqp, sqs,
-    support::{broker::Broker, http::ok},
+    support::{broker::Broker, http::ok, peer, wait::wait_for},
 };
 
 const MORE_SETTINGS: [&str; 2] = ["--set=amqp.listen=127.0.0.1:0", "--set=num.partitions=2"];
@@ -45,4 +45,21 @@ fn a_queue_that_is_declared_before_the_first_device_consumes_mqtts_topic() {
         let queue = ok(&broker.http, "GET /v1/queues/mqtt", Value::Null);
         assert!(!queue["owned_topics"].as_array().unwrap().contains(&json!("mqtt")), "{queue}");
     }
+}
+
+/// Without `mqtt.listen`, the topics get the same settings as from an older version.
+#[test]
+fn empty_topics_that_were_created_without_mqtts_settings_get_them() {
+    let without_mqtt = [SETTINGS[0], SETTINGS[1], MORE_SETTINGS[0]];
+    let data = tempfile::tempdir().expect("a directory");
+    let mut broker = Broker::on(data.path(), &without_mqtt);
+    amqp::client::Client::open(&broker.amqp).queue("mqtt", []);
+    for topic in ["mqtt.retained", "__mqtt_sessions"] {
+        wait_for(|| peer::leader(&broker.bootstrap, topic, 0).ok());
+    }
+    broker.kill();
+
+    let broker = Broker::on(data.path(), &[&SETTINGS[..], &MORE_SETTINGS[..1]].concat());
+    assert_devices_work(&broker);
+    assert_eq!(amqp::client::Client::open(&broker.amqp).drain("mqtt"), "hello");
 }

@@ -46,6 +46,17 @@ pub(crate) fn check_settings(current: Option<&Configs>, next: &Configs) -> Resul
     Err(ServiceError::new(ErrorCode::InvalidConfig, reason))
 }
 
+/// Like `check_settings`, but the broker may add a key index. It does so only to a topic that has never had a record.
+pub(crate) fn check_own_change(current: &Configs, next: &Configs) -> Result<(), ServiceError> {
+    const KEY_INDEX: &str = "key.index.enable";
+
+    let mut current = current.clone();
+    if let Some(value) = next.get(KEY_INDEX).filter(|value| *value == "true") {
+        current.insert(KEY_INDEX.to_owned(), value.clone());
+    }
+    check_settings(Some(&current), next)
+}
+
 /// The default replication factor, if there are enough brokers.
 const DEFAULT_REPLICAS: usize = 3;
 

@@ -63,10 +63,15 @@ pub(super) async fn update(
 
             let own = Arc::clone(broker);
             let name = name.clone();
+            let is_broker_request = editor.is_none();
             let change = move |current: &Configs| -> Result<Configs, ServiceError> {
                 let mut next = normalized(&change(current, find_topic_setting)?).map_err(invalid)?;
                 queue_topic::check(&own, &name, &mut next)?;
-                topic_settings::check_settings(Some(current), &next)?;
+                if is_broker_request {
+                    topic_settings::check_own_change(current, &next)?;
+                } else {
+                    topic_settings::check_settings(Some(current), &next)?;
+                }
                 mirrored::check_change(&own, current, &next)?;
                 protection::check_topic(&own, &name, current, &next)?;
                 tiering::check_topic(&own, &name, Some(current), &next)?;
