@@ -347,6 +347,20 @@ tests:
     alert_rule_test:
       - eval_time: 8m
         alertname: AlluviumNoTargets
+  # A disk target that is missed briefly raises no alert.
+  - interval: 1m
+    input_series:
+      - {series: 'alluvium_disk_target_shortfall_bytes{instance="a"}', values: '0 1048576x2 0x5 1048576x10'}
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: AlluviumDiskTargetMissed
+      - eval_time: 17m
+        alertname: AlluviumDiskTargetMissed
+        exp_alerts:
+          - exp_labels: {instance: "a", severity: "ticket"}
+            exp_annotations:
+              summary: "the disk target of a deletes nothing until 1MiB are freed"
+              runbook: RUNBOOKS.md#alluviumdisktargetmissed
   # A ticket comes at 80 %, and a page at 95 %.
   - interval: 1m
     input_series:

@@ -92,6 +92,13 @@ groups:
         annotations:
           summary: "the disk of {{ $labels.instance }} will be full within a day"
           runbook: RUNBOOKS.md#alluviumdiskfullsoon
+      - alert: AlluviumDiskTargetMissed
+        expr: alluvium_disk_target_shortfall_bytes > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "the disk target of {{ $labels.instance }} deletes nothing until {{ $value | humanize1024 }}B are freed"
+          runbook: RUNBOOKS.md#alluviumdisktargetmissed
       - alert: AlluviumSlowDisk
         expr: histogram_quantile(0.99, sum by (job, cluster, namespace, service, instance, le) (rate(alluvium_fsync_seconds_bucket[5m]))) > 0.05
         for: 10m
