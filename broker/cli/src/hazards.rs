@@ -29,6 +29,7 @@ fn hazard(name: &str) -> Option<Hazard> {
         }
         "amqp.max.length" | "amqp.max.length.bytes" | "amqp.expires.ms" => Hazard::Lower(0),
         TIME_TO_LIVE | DELIVERY_LIMIT | SQS_RETENTION | "log.disk.target.percent" => Hazard::Lower(1),
+        "log.disk.target.min.age.ms" => Hazard::Lower(0),
         "cleanup.policy" => Hazard::AddedItem,
         AWAITED_GROUPS => Hazard::RemovedItem,
         "disk.target.enable" => Hazard::Becomes("true"),
