@@ -253,6 +253,10 @@ fn each_dangerous_action_leaves_one_trace_with_its_user() {
             &["mirror_failed_over: failed over topic 'copied' of mirror 'm'"],
         ),
         case(Command("mirror delete m"), &["mirror_deleted: deleted mirror 'm'"]),
+        case(
+            Command("quota set producer_byte_rate=1000000 --for-user ann"),
+            &["quotas_changed: changed quotas: user=ann producer_byte_rate=1000000"],
+        ),
         case(Command("acl create ann write topic:t"), &[]),
         case(
             Command("acl create ann write topic:t --deny"),

@@ -7,7 +7,10 @@ use replication::metadata::access::{Access, AccessChange, Entity, Part, Quota, R
 
 use super::remote;
 use crate::{
-    access::{AccessCheck, CLUSTER, audit},
+    access::{
+        AccessCheck, CLUSTER, audit,
+        trail::{self, Actor, Change},
+    },
     broker::Broker,
     context::Context,
     error::ServiceError,
@@ -76,19 +79,37 @@ pub async fn alter_quotas(
     validate_only: bool,
 ) -> Result<Vec<Result<(), ServiceError>>, ErrorCode> {
     AccessCheck::new(broker, context).require(Operation::AlterConfigs, CLUSTER)?;
-    for entry in entries.iter().filter(|_| !validate_only) {
-        let parts = entry
-            .entity
-            .iter()
-            .map(|it| format!("{}={}", it.entity_type, it.entity_name.as_deref().unwrap_or("<default>")));
-        let values = entry
-            .changes
-            .iter()
-            .map(|it| if it.remove { format!("{}=", it.key) } else { format!("{}={}", it.key, it.value) });
-        audit::change_requested(context, "change quotas", parts.chain(values).collect::<Vec<_>>().join(" "));
+    if !validate_only {
+        for entry in entries {
+            audit::change_requested(context, "change quotas", describe(entry));
+        }
     }
-    let local = async { Ok(commit(broker, entries, validate_only).await) };
+
+    let local = async {
+        let results = commit(broker, entries, validate_only).await;
+        for (entry, result) in entries.iter().zip(&results) {
+            if result.is_ok() && !validate_only {
+                let change =
+                    Change::new("quotas_changed", CLUSTER, format!("changed quotas: {}", describe(entry)));
+                trail::record(broker, Actor::Client(context), change);
+            }
+        }
+        Ok(results)
+    };
     remote::alter_quotas(broker, context, entries, validate_only, local).await
+}
+
+/// Such as `user=ann producer_byte_rate=1024`. A quota that is removed has no value.
+fn describe(alteration: &QuotaAlteration) -> String {
+    let mut words = Vec::new();
+    for part in &alteration.entity {
+        words.push(format!("{}={}", part.entity_type, part.entity_name.as_deref().unwrap_or("<default>")));
+    }
+    for change in &alteration.changes {
+        let value = if change.remove { String::new() } else { change.value.to_string() };
+        words.push(format!("{}={value}", change.key));
+    }
+    words.join(" ")
 }
 
 async fn commit(
