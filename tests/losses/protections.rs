@@ -43,6 +43,13 @@ const CASES: &[Case] = &[
         trace: ["partitions_reassigned", "assigned"],
     },
     Case {
+        command: "cluster config set node.state=maintenance --node 3",
+        always_asks: false,
+        preview: "'alluvium cluster maintenance on' does",
+        has_happened: |bench| bench.site.ok("cluster info").contains("maintenance"),
+        trace: ["broker_state_changed", "kafka-cluster"],
+    },
+    Case {
         command: "acl create ann read topic:open --deny",
         always_asks: false,
         preview: "this is the first ACL on topic:open",

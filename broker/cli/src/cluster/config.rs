@@ -181,6 +181,19 @@ fn value_after<'a>(setting: &'a Setting, source: i8, value: Option<&'a str>) -> 
     values.min_by_key(|(source, _)| *source)?.1
 }
 
+/// A warning if the changes take a broker out of service, for which there are commands with checks.
+fn unchecked_node_state(changes: &[(&str, Option<&str>)]) -> Option<String> {
+    let (_, state) = changes.iter().find(|(key, _)| *key == "node.state")?;
+    let command = match (*state)? {
+        "maintenance" => "cluster maintenance on",
+        "leaves" => "cluster decommission",
+        _ => return None,
+    };
+    Some(format!(
+        "setting node.state does not check whether the cluster can do without the broker; 'alluvium {command}' does"
+    ))
+}
+
 /// A line for each change that can delete records on one of the `brokers`.
 fn suspected_losses(
     brokers: &[(i32, Result<Vec<Setting>, Failure>)],
@@ -217,7 +230,13 @@ async fn change(
     let planned = [Change::BrokerSettings { node: scope.node, settings: preview::edits_of(changes) }];
     let suspected = suspected_losses(&before, source, changes);
     let question = "Change the settings? Deleted records cannot be restored.";
-    let dry_run = !preview::accept(context, &scope.consent, &planned, suspected, question).await?;
+    let dry_run = match unchecked_node_state(changes) {
+        Some(warning) => {
+            preview::show(context, &planned).await;
+            !scope.consent.accepts_loss(&[warning], "Change the broker's state without the checks?").await?
+        }
+        None => !preview::accept(context, &scope.consent, &planned, suspected, question).await?,
+    };
     client.alter_brokers(scope.node, changes, dry_run).await?;
 
     let columns = [
