@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::Bench;
 use crate::{
@@ -11,7 +11,7 @@ use crate::{
         cluster::Cluster,
         http::ok,
         peer,
-        wait::{eventually, poll},
+        wait::{eventually, poll, wait_for},
     },
 };
 
@@ -21,6 +21,9 @@ const BATCH_RECORDS: u64 = 40;
 const RECORDS: u64 = BATCHES * BATCH_RECORDS;
 /// Where the topic's consumer group, or its queue, is.
 const POSITION: u64 = 30;
+
+/// The exit code for a topic that does not exist.
+const NOT_FOUND: i32 = 3;
 
 /// Who reads a case's topic. The topic, the group and the queue have the case's name, which replaces `NAME` in its texts.
 #[derive(Clone, Copy, PartialEq)]
@@ -152,11 +155,17 @@ impl Case {
     }
 
     fn stock(&self, bench: &Bench) -> Stock {
-        if !bench.site.run(&self.text("topic describe NAME")).success {
+        // The command also fails for a moment while a leader moves.
+        let described = wait_for(|| {
+            let printed = bench.site.run(&self.text("topic describe NAME -O json"));
+            matches!(printed.code, Some(0 | NOT_FOUND)).then_some(printed)
+        });
+        if described.code == Some(NOT_FOUND) {
             return Stock::default();
         }
 
-        let partition = bench.rows(&self.text("topic describe NAME")).remove(0);
+        let document: Value = serde_json::from_str(&described.stdout).expect("JSON");
+        let partition = &document["data"][0];
         let replicas = partition["replicas"].as_array().map_or(1, Vec::len) as u64;
         let mut stock = Stock {
             records: bench.total(&self.text("topic offsets NAME"), "records"),

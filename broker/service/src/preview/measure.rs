@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
 use futures_util::future::join_all;
+use log_store::log::share_of;
 use replication::{Isolation, Partition, ReplicationError};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -64,10 +65,9 @@ impl Measured {
         if records >= self.records {
             return;
         }
-        let all = u128::from(self.records);
-        let share = |bytes: u64| (u128::from(bytes) * u128::from(records) / all) as u64;
-        self.local_bytes = share(self.local_bytes);
-        self.remote_bytes = self.remote_bytes.map(share);
+        let affected = self.offsets.start..self.offsets.start.saturating_add_unsigned(records);
+        self.local_bytes = share_of(self.local_bytes, self.offsets.clone(), &affected);
+        self.remote_bytes = self.remote_bytes.map(|bytes| share_of(bytes, self.offsets.clone(), &affected));
         self.records = records;
     }
 }
