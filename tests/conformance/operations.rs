@@ -255,7 +255,7 @@ fn lag_metric_is_never_negative() {
     assert_eq!(wire.call(&join("readers", &id, &["p"]), 9).error_code, 0);
     assert_eq!(members(), Some(1));
     let events = http_get(&broker.admin, "/events");
-    let reported = events.lines().find(|line| line.contains("\"readers\"")).expect("a rebalance");
+    let reported = events.lines().find(|line| line.contains(r#""group":"readers""#)).expect("a rebalance");
     assert!(reported.contains(&format!("member {id} joined")), "{events}");
 }
 

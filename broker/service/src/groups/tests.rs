@@ -42,6 +42,7 @@ fn with_broker(timeout: Duration, test: impl AsyncFnOnce(&Arc<Broker>)) {
         let stopping = Arc::new(Stopping::default());
         let metrics = Metrics::new(&[], fsync_seconds).expect("metrics");
         let mut broker = Broker::new(config, clock, node, Vec::new(), limits, stopping, metrics);
+        crate::access::register(&mut broker);
         topics::register(&mut broker);
         crate::coordinators::register(&mut broker);
         register(&mut broker);
