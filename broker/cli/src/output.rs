@@ -115,8 +115,8 @@ impl Column {
         self
     }
 
-    /// Shows the column only in a report's tables, and only if a row has a value for it. Scripts depend on the number of
-    /// columns in `csv` output.
+    /// Shows the column only in a report's tables, and only if a row has a value for it. JSON omits a null, and
+    /// CSV the whole column, because scripts depend on the number of columns.
     pub(crate) const fn optional(mut self) -> Self {
         self.is_optional = true;
         self
@@ -171,8 +171,15 @@ impl Report {
     }
 
     /// Adds a row: a JSON object that has at least the fields of the columns.
-    pub(crate) fn row(&mut self, row: Value) {
+    pub(crate) fn row(&mut self, mut row: Value) {
         debug_assert!(row.is_object(), "a row is an object");
+        for column in self.columns.iter().filter(|column| column.is_optional) {
+            if row[column.field].is_null()
+                && let Some(fields) = row.as_object_mut()
+            {
+                fields.remove(column.field);
+            }
+        }
         self.rows.push(row);
     }
 
