@@ -70,6 +70,10 @@ const DELETES: Case = Case {
 };
 const SKIPS: Case = Case { fate: Fate::Skipped, records: RECORDS - POSITION, ..DELETES };
 const RELEASE: &str = "topic config set NAME local.retention.ms=1";
+const DEAD_LETTERS: &[&str] = &[
+    "topic create NAME.failed -c errors.deadletterqueue.group.enable=true -c retention.ms=-1",
+    "queue config NAME errors.deadletterqueue.topic.name=NAME.failed",
+];
 const UNPOSITIONS: Fate = Fate::AtRisk("has not read");
 
 #[rustfmt::skip]
@@ -92,6 +96,9 @@ const CASES: &[Case] = &[
     Case { name: "length", reader: Reader::AmqpQueue, command: "queue config NAME amqp.max.length=10", records: 80, ..SKIPS },
     Case { name: "group-delete", command: "group delete NAME", always_asks: true, fate: UNPOSITIONS, trace: "group_deleted", ..SKIPS },
     Case { name: "offsets", command: "group delete-offsets NAME --topics NAME", always_asks: true, fate: UNPOSITIONS, trace: "offsets_deleted", ..SKIPS },
+    Case { name: "no-dead", reader: Reader::Queue, setup: DEAD_LETTERS, command: "queue config NAME errors.deadletterqueue.topic.name=", fate: Fate::AtRisk("will drop what fails or expires"), ..SKIPS },
+    Case { name: "no-copy", reader: Reader::Queue, setup: DEAD_LETTERS, command: "queue config NAME errors.deadletterqueue.copy.record.enable=false", fate: Fate::AtRisk("will lack the contents"), ..SKIPS },
+    Case { name: "attempts", reader: Reader::Queue, command: "queue config NAME share.delivery.count.limit=2", fate: Fate::AtRisk("will drop what fails 2 times"), ..SKIPS },
     Case { name: "compact", command: "topic config set NAME cleanup.policy=compact", fate: Fate::AtRisk("compaction will keep only"), ..DELETES },
     Case { name: "target", command: "topic config set NAME disk.target.enable=true", fate: Fate::AtRisk("disk target"), ..DELETES },
     Case { name: "backup", command: "topic config set NAME remote.log.copy.disable=true", fate: Fate::AtRisk("stops the uploads"), ..DELETES },

@@ -11,6 +11,7 @@ pub mod api;
 mod groups;
 mod loss;
 mod measure;
+mod policy;
 mod readers;
 mod settings;
 mod summary;

@@ -4,25 +4,16 @@ use std::{collections::BTreeMap, ops::Range};
 
 use alluvium_protocol::ErrorCode;
 use consumer_groups::assigned::Kind;
-use replication::metadata::features::OVERRIDES_DECLARATION;
 
 use super::{
     loss::{Effect, Loss},
     measure::{LOOK_AHEAD_MS, Selection, at_leaders},
-    settings::{Edits, edited, is_rejected},
+    policy::Edited,
+    settings::{Edits, is_rejected},
     topics,
 };
 use crate::{
-    broker::Broker,
-    caller::Caller,
-    configs::{
-        api::GROUP,
-        group_settings::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS, TIME_TO_LIVE},
-        queue_policy::QueuePolicy,
-    },
-    error::ServiceError,
-    groups::api::routed,
-    queues::api as queues,
+    caller::Caller, configs::api::GROUP, error::ServiceError, groups::api::routed, queues::api as queues,
     topics::api::find,
 };
 
@@ -107,12 +98,14 @@ pub(super) async fn change_settings(
     group: &str,
     edits: &Edits,
 ) -> Result<Vec<Loss>, ServiceError> {
-    let lowered = Limits::lowered_by(&caller.broker, group, edits);
-    if lowered.is_unlimited() || is_rejected(caller, GROUP, group, edits).await {
+    let Edited { before, after } = Edited::new(&caller.broker, group, edits);
+    let lowered = after.limits.lower_than(&before.limits);
+    let weakened = after.failures.weaker_than(&before.failures);
+    if lowered.is_unlimited() && weakened.is_empty() || is_rejected(caller, GROUP, group, edits).await {
         return Ok(Vec::new());
     }
 
-    let effect = if lowered.has_dead_letters { Effect::DeadLettered } else { Effect::Skipped };
+    let effect = if after.failures.has_dead_letters { Effect::DeadLettered } else { Effect::Skipped };
     let mut losses = Vec::new();
     for (topic, positions) in positions_of(caller, group).await? {
         let waiting = || from_each(&positions, |position| position.waiting);
@@ -139,60 +132,13 @@ pub(super) async fn change_settings(
             let deletion = Effect::AtRisk(format!("after {ms} ms without use, the queue is deleted with"));
             losses.push(measure(caller, group, &topic, deletion, Selection::All, waiting()).await?);
         }
+        for how in &weakened {
+            let unfinished = from_each(&positions, |position| position.unfinished);
+            let risk = Effect::AtRisk(format!("{how}, out of its unfinished"));
+            losses.push(measure(caller, group, &topic, risk, Selection::All, unfinished).await?);
+        }
     }
     Ok(losses)
-}
-
-/// The limits by which a queue gives up records that wait. `None` is no limit.
-struct Limits {
-    time_to_live_ms: Option<u64>,
-    max_records: Option<u64>,
-    max_bytes: Option<u64>,
-    expires_ms: Option<u64>,
-    has_dead_letters: bool,
-}
-
-impl Limits {
-    fn of(policy: &QueuePolicy<'_>) -> Self {
-        let number = |name: &str| policy.text(name).trim().parse::<u64>().ok();
-        let is_amqp = policy.has_protocol("amqp");
-        let drops_head = is_amqp && policy.text("amqp.overflow") == "drop-head";
-        let has_exchange = is_amqp && !policy.text(DEAD_LETTER_EXCHANGE).is_empty();
-
-        Self {
-            time_to_live_ms: number(TIME_TO_LIVE).filter(|ms| *ms > 0),
-            max_records: if drops_head { number("amqp.max.length") } else { None },
-            max_bytes: if drops_head { number("amqp.max.length.bytes") } else { None },
-            expires_ms: if is_amqp { number("amqp.expires.ms") } else { None },
-            has_dead_letters: has_exchange || !policy.text(DEAD_LETTERS).is_empty(),
-        }
-    }
-
-    /// Only the limits that the edits lower.
-    fn lowered_by(broker: &Broker, group: &str, edits: &Edits) -> Self {
-        let image = broker.node.metadata();
-        let policy = QueuePolicy::of(broker, &image, group);
-        let before = Self::of(&policy);
-
-        let mut own = edited(&policy.own(), edits);
-        own.insert(OVERRIDES_DECLARATION.to_owned(), true.to_string());
-        let proposed =
-            QueuePolicy { group: policy.group.with_own(Some(&own)), declarations: policy.declarations };
-        let after = Self::of(&proposed);
-
-        let if_lower = |new: Option<u64>, old: Option<u64>| new.filter(|new| *new < old.unwrap_or(u64::MAX));
-        Self {
-            time_to_live_ms: if_lower(after.time_to_live_ms, before.time_to_live_ms),
-            max_records: if_lower(after.max_records, before.max_records),
-            max_bytes: if_lower(after.max_bytes, before.max_bytes),
-            expires_ms: if_lower(after.expires_ms, before.expires_ms),
-            has_dead_letters: after.has_dead_letters,
-        }
-    }
-
-    fn is_unlimited(&self) -> bool {
-        [self.time_to_live_ms, self.max_records, self.max_bytes, self.expires_ms].iter().all(Option::is_none)
-    }
 }
 
 /// In each partition, the records from the group's position on, but at most `max_records`.
