@@ -28,6 +28,10 @@ fn a_seek_moves_only_the_partitions_that_it_names() {
     }
     assert_eq!(offsets(), "t 0 1\nt 1 2\nt 2 3\n");
 
+    site.ok("group seek partly --topics t:0 --to end");
+    let preview = site.run("group seek partly --topics t --to end --dry-run").stderr;
+    assert!(preview.contains("skips 8 records"), "it has read nothing of the other partitions: {preview}");
+
     site.ok("queue seek q t --to start");
     site.ok("queue seek q t --to end --partitions 2");
     let described = site.ok("queue describe q -O csv");

@@ -3,7 +3,11 @@
 pub(crate) mod file;
 pub(crate) mod selection;
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    sync::Arc,
+};
 
 use alluvium_client::{
     Client, TopicPartition,
@@ -142,19 +146,22 @@ pub(crate) async fn accept_skips(
     current: &BTreeMap<TopicPartition, i64>,
     new: &BTreeMap<TopicPartition, i64>,
 ) -> Result<bool, Failure> {
+    let known_topics: BTreeSet<&str> = current.keys().map(|partition| &*partition.topic).collect();
     let mut forward = BTreeMap::new();
     let mut skipped = 0;
     for (partition, offset) in new {
-        if let Some(from) = current.get(partition).filter(|from| *from < offset) {
+        // A group that has an offset in some partitions of a topic has read nothing of the others.
+        let from = current.get(partition).copied().unwrap_or(0);
+        if known_topics.contains(&*partition.topic) && from < *offset {
             forward.insert(partition.clone(), *offset);
-            skipped += offset.abs_diff(*from) as usize;
+            skipped += offset.abs_diff(from) as usize;
         }
     }
     if forward.is_empty() {
         return Ok(!consent.is_dry_run());
     }
 
-    let suspected = vec![format!("group '{group}': skips {}.", count_of(skipped, "record"))];
+    let suspected = vec![format!("group '{group}': skips up to {}.", count_of(skipped, "record"))];
     let question = match forward.len() {
         1 => "Skip them?".to_owned(),
         partitions => format!("Skip records in {partitions} partitions? --partitions would select some."),

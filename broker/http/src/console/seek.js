@@ -37,10 +37,12 @@ export function seek(name, topics) {
     const [replayed, skipped] = [1, -1].map((sign) => sum(preview.partitions, ({ from, to }) => Math.max(0, sign * ((from ?? to) - to))));
     const outcome = [replayed > 0 && `replays ${plural(replayed, "record")}`, skipped > 0 && `skips ${plural(skipped, "record")}`].filter(Boolean).join(" and ");
     const offsets = Object.fromEntries(preview.partitions.map((jump) => [jump.partition, jump.to]));
-    const losses = skipped ? await lossNotices([{ seek: { group: name, topic, offsets } }]) : [];
+    // Only the broker knows what a partition without an offset would skip.
+    const losses = await lossNotices([{ seek: { group: name, topic, offsets } }]);
+    const otherwise = losses.length ? "skips records" : "neither replays nor skips records";
     return {
       content: [
-        notice(skipped ? "warn" : "plain", h("strong", {}, `This ${outcome || "neither replays nor skips records"}.`), skipped > 0 && " Skipped records are never delivered to this group."),
+        notice(skipped ? "warn" : "plain", h("strong", {}, `This ${outcome || otherwise}.`), skipped > 0 && " Skipped records are never delivered to this group."),
         losses,
         table("Preview", COLUMNS, preview.partitions.slice(0, 100)),
         preview.members > 0 && notice("warn", `Stop the group's ${plural(preview.members, "member")} first, and then preview again. A running member would overwrite the new offsets.`),

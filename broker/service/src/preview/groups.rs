@@ -194,7 +194,14 @@ async fn positions_of(caller: &Caller, group: &str) -> Result<BTreeMap<String, P
     let mut topics: BTreeMap<String, Positions> = BTreeMap::new();
     if kind != Some(Kind::Share) {
         for (topic, commits) in routed::committed(caller, group).await? {
+            let partitions =
+                caller.broker.partitions.topic(&topic).map_or(0, |topic| topic.partition_count());
             let positions = topics.entry(topic).or_default();
+
+            // A group that has committed in some partitions has read nothing of the others.
+            for index in 0..partitions as i32 {
+                positions.insert(index, Position { start: 0, unfinished: None, waiting: None });
+            }
             for (index, (start, _)) in commits {
                 positions.insert(index, Position { start, unfinished: None, waiting: None });
             }
