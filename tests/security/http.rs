@@ -41,6 +41,12 @@ fn commands_and_previews_work_without_the_http_port() {
     );
     assert!(!deletion.contains("spy") && deletion.contains("Groups that are not shown"), "{deletion}");
 
+    run_ok(&endpoints.open, "topic create seen");
+    run_ok(&endpoints.open, "produce seen a");
+    run_ok(&endpoints.open, "acl create u1 describe,describe-configs topic:seen");
+    let denied = preview("topic config set seen retention.ms=1");
+    assert!(denied.contains("deletes 1 record") && denied.contains("AUTHORIZATION_FAILED"), "{denied}");
+
     let defaults = preview("cluster config set log.retention.ms=1");
     assert!(defaults.contains("topics that you may not describe: deletes 3 records"), "{defaults}");
     assert!(!defaults.contains("secret"), "{defaults}");

@@ -11,7 +11,7 @@ use crate::{
     Context,
     confirmation::Consent,
     http::{Api, Request, items, text},
-    notice::{note, warn},
+    notice::warn,
 };
 
 /// A preview of many topics, or of one whose leader is down, takes longer than other requests.
@@ -76,11 +76,8 @@ pub(crate) async fn accept(
     suspected: Vec<String>,
     question: &str,
 ) -> Result<bool, Failure> {
-    let lines = losses(context, changes).await;
-    if consent.is_dry_run() && !changes.is_empty() && lines.as_ref().is_some_and(Vec::is_empty) {
-        note("no record would be lost");
-    }
-    consent.accepts_loss(&lines.unwrap_or(suspected), question).await
+    let lines = losses(context, changes).await.unwrap_or(suspected);
+    consent.accepts_loss(&lines, question).await
 }
 
 /// What `accept` shows for a risky setting if the broker has no preview.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use alluvium_protocol::ErrorCode;
 use log_store::config::LogConfig;
 use replication::metadata::Configs;
 use serde::{Deserialize, Serialize};
@@ -23,6 +24,12 @@ pub type Edits = BTreeMap<String, Option<String>>;
 /// Kafka's IDs of the config operations.
 const SET: ChangeKind = ChangeKind(0);
 const DELETE: ChangeKind = ChangeKind(1);
+
+const DENIALS: [ErrorCode; 3] = [
+    ErrorCode::TopicAuthorizationFailed,
+    ErrorCode::GroupAuthorizationFailed,
+    ErrorCode::ClusterAuthorizationFailed,
+];
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Proposal {
@@ -63,7 +70,8 @@ pub(super) fn edited(current: &Configs, edits: &Edits) -> Configs {
     next
 }
 
-/// Whether the controller would reject the caller's edits, which then lose nothing.
+/// Whether the controller would reject the edits, which then lose nothing. A caller who may only look gets the preview
+/// of those who may make them.
 pub(super) async fn is_rejected(caller: &Caller, kind: ResourceKind, name: &str, edits: &Edits) -> bool {
     let changes = edits.iter().map(|(name, value)| ConfigChange {
         name: truncated(name),
@@ -76,5 +84,5 @@ pub(super) async fn is_rejected(caller: &Caller, kind: ResourceKind, name: &str,
         single(alter_configs(&broker, &context, resources, true).await)
     };
     let result = with_api(caller, "IncrementalAlterConfigs", 1).run(validate).await;
-    result.is_err_and(|error| !error.error.is_retriable())
+    result.is_err_and(|error| !error.error.is_retriable() && !DENIALS.contains(&error.error))
 }
