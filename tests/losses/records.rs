@@ -10,7 +10,7 @@ use crate::{
     support::{
         cluster::Cluster,
         http::ok,
-        peer,
+        peer, toolchain,
         wait::{eventually, poll, wait_for},
     },
 };
@@ -320,4 +320,31 @@ fn records_that_outlast_a_new_limit_only_with_their_segment_are_counted() {
     eventually("the records are released", || bench.total("topic describe released", "bytes") == 0);
     let preview = bench.warnings_of("topic config set released retention.bytes=1");
     assert_eq!(preview, [expected.replace("'t'", "'released'")]);
+}
+
+#[test]
+fn a_file_of_definitions_gets_the_same_previews() {
+    let bench = Bench::start(Cluster::alone);
+    bench.site.ok("topic create t -p 1");
+    bench.site.ok("queue create q --protocol sqs");
+    let an_hour_ago = peer::now_ms() - 3_600_000;
+    for topic in ["t", "q"] {
+        let mut bytes = peer::batch_at(&["a".to_owned(), "b".to_owned()], an_hour_ago);
+        let batch = log_store::RecordBatch::take_first(&mut bytes).expect("valid").expect("whole");
+        assert_eq!(bench.site.produce(topic, 0, &batch).0, 0);
+    }
+
+    let file = r#"
+        [[topic]]
+        name = "t"
+        partitions = 1
+        config = { "retention.ms" = 30 }
+
+        [[sqs_queue]]
+        name = "q"
+        attributes = { MessageRetentionPeriod = 60 }
+    "#;
+    let preview = toolchain::run(&mut bench.site.command("cluster apply - --dry-run"), file).stderr;
+    assert!(preview.contains("topic 't': deletes 2 records"), "{preview}");
+    assert!(preview.contains("group 'q': skips up to 2 records"), "{preview}");
 }

@@ -27,7 +27,11 @@ use hyper::Method;
 use replication::metadata::access::acl::Acl;
 use serde_json::Value;
 
-use super::{plan::Change, settings::Family};
+use super::{
+    model::Kind,
+    plan::Change,
+    settings::{Family, SQS_RETENTION, TIME_TO_LIVE},
+};
 use crate::{
     acl::exact_filter,
     http::{Api, Request},
@@ -93,6 +97,10 @@ pub(super) fn risky_steps(changes: &[Change]) -> Vec<preview::Change> {
                 Step::Http(..) if *phase == Phase::DeleteQueues => {
                     preview::Change::DeleteQueue { queue: name }
                 }
+                Step::Http(_, _, body) if change.kind == Kind::SqsQueue => {
+                    let Some(settings) = time_to_live_of(&body["attributes"]) else { continue };
+                    preview::Change::GroupSettings { group: name, settings }
+                }
                 Step::Alter(Family::Topic, edits) => {
                     preview::Change::TopicSettings { topic: name, settings: edits.clone() }
                 }
@@ -107,6 +115,12 @@ pub(super) fn risky_steps(changes: &[Change]) -> Vec<preview::Change> {
         }
     }
     risky
+}
+
+/// The setting of a queue that an SQS queue's retention period stands for.
+fn time_to_live_of(attributes: &Value) -> Option<Edits> {
+    let seconds: u64 = attributes[SQS_RETENTION].as_str()?.parse().ok()?;
+    Some(Edits::from([(TIME_TO_LIVE.to_owned(), Some(seconds.saturating_mul(1000).to_string()))]))
 }
 
 /// The body of an HTTP response, or null.
