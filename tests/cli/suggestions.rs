@@ -3,9 +3,10 @@
 use super::{rows, run, run_ok, topic};
 
 /// The parts of names that no suggestion may have.
-const DESTRUCTIVE: [&str; 22] = [
+const DESTRUCTIVE: [&str; 23] = [
     "delete",
     "'rm'",
+    "detach",
     "purge",
     "trim",
     "abort",
@@ -48,6 +49,7 @@ fn a_harmless_word_gets_no_destructive_suggestion() {
     for line in [
         "group select",
         "topic detail",
+        "tier detail",
         "queue peek",
         "transaction about",
         "client clone",

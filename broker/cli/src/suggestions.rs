@@ -7,7 +7,7 @@ use clap::error::{ContextKind, ContextValue};
 
 /// A command or flag with one of these words in its name can delete or skip records, reduce redundancy, cut off clients,
 /// or bypass a safeguard.
-const DESTRUCTIVE_WORDS: [&str; 36] = [
+const DESTRUCTIVE_WORDS: [&str; 37] = [
     "abort",
     "ack",
     "adopt",
@@ -18,6 +18,7 @@ const DESTRUCTIVE_WORDS: [&str; 36] = [
     "decommission",
     "delete",
     "deny",
+    "detach",
     "ephemeral",
     "failover",
     "force",
