@@ -150,6 +150,7 @@ impl Succession {
         let is_news = !self.context.knows_take_over.swap(true, Ordering::Relaxed);
         if is_news {
             tracing::error!("{SUPERSEDED}");
+            self.context.note("a restored cluster has superseded this one", Vec::new());
         }
 
         let mut is_stored = self.is_stored.lock().await;

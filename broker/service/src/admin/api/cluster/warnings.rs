@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use alluvium_config::topic_names::INTERNAL;
-use replication::{PartitionName, metadata::access::acl::Operation::Describe};
+use replication::{PartitionName, metadata::access::acl::Operation::Describe, tier::SUPERSEDED};
 
 use super::disks::megabytes;
 use crate::{
@@ -56,6 +56,10 @@ fn two_replicas(broker: &Broker, access: &AccessCheck<'_>) -> Option<String> {
 }
 
 fn failing_writes(broker: &Broker, access: &AccessCheck<'_>) -> Option<String> {
+    if broker.node.tier().is_superseded() {
+        return Some(format!("writes fail: {SUPERSEDED}"));
+    }
+
     let image = broker.node.metadata();
     let mut failing: Vec<PartitionName> = Vec::new();
 
