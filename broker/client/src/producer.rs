@@ -597,7 +597,9 @@ impl PartitionSender {
             }
             Attempt::Failed { failure, in_doubt } => {
                 first.in_doubt |= in_doubt;
-                if Instant::now() >= first.deadline || self.gives_up() {
+                // An attempt without time for its response would replace the cause with a timeout.
+                let has_time_to_retry = Instant::now() + 2 * BACKOFF < first.deadline;
+                if !has_time_to_retry || self.gives_up() {
                     self.last_timeout = Some(failure.clone());
                     self.give_up(first, &failure);
                     self.renew_producer_id(in_flight).await;
