@@ -95,7 +95,7 @@ pub(crate) fn id_in_use(node: i32, address: &str) -> String {
 pub(crate) fn cannot_return(node: i32) -> String {
     format!(
         "this data directory of node {node} was removed from the cluster (decommissioned, replaced, or dropped by \
-         'alluvium recover'), and cannot come back. Keep it if the cluster may lack its records: 'alluvium recover \
+         'alluvium recover' or a take-over), and cannot come back. Keep it if the cluster may lack its records: 'alluvium recover \
          --new-cluster' serves them separately"
     )
 }
@@ -197,7 +197,8 @@ impl PeerRegistry {
             |known: &&PeerInfo| known.directory != other.directory && known.replica >= other.replica;
         if let Some(known) = image.peer(other.node).filter(is_other).filter(|_| !other.cluster.is_empty()) {
             return Err(format!(
-                "node {} of cluster {} has the data directory {}, and this one is {}: start it on its own data directory",
+                "node {} of cluster {} has the data directory {}, and this one is {}: start it on its own data directory. \
+                 If 'alluvium restore --take-over' made this one, stop the old nodes first",
                 other.node, own.cluster, known.directory, other.directory
             ));
         }
