@@ -54,23 +54,36 @@ impl Partition {
             return Ok(start..start);
         }
         if start < offsets.local_start {
-            return Ok(start..surplus_end(&scope.segments, start, config).min(scope.end).max(start));
+            return Ok(start
+                ..self
+                    .surplus_end(&scope.segments, start, offsets.local_start, config)
+                    .min(scope.end)
+                    .max(start));
         }
 
         let config = config.clone();
         let overdue_end = self.read_log(move |log| log.overdue_end(start, &config, now_ms)).await;
         Ok(start..overdue_end.unwrap_or(start).min(scope.end).max(start))
     }
-}
 
-/// Estimates the end of the records that exceed `retention.bytes` in the object that contains `start`.
-fn surplus_end(segments: &[SegmentSummary], start: i64, config: &LogConfig) -> i64 {
-    let kept = &segments[segments.partition_point(|segment| segment.end_offset <= start)..];
-    let (Some(object), Some(retained)) = (kept.first(), config.retention_bytes) else { return start };
+    /// Estimates the end of the records that exceed `retention.bytes` in the released object that contains `start`.
+    fn surplus_end(
+        &self,
+        segments: &[SegmentSummary],
+        start: i64,
+        local_start: i64,
+        config: &LogConfig,
+    ) -> i64 {
+        let object = segments.iter().find(|segment| segment.end_offset > start);
+        let (Some(object), Some(retained)) = (object, config.retention_bytes) else { return start };
 
-    let size: u64 = kept.iter().map(|segment| segment.size).sum();
-    let surplus = size.saturating_sub(retained).min(object.size);
-    let records = object.end_offset.abs_diff(object.base_offset);
-    let surplus_records = u128::from(records) * u128::from(surplus) / u128::from(object.size.max(1));
-    object.base_offset + surplus_records as i64
+        // Retention gives no size to an object that reaches into the local segments, but will once those are released.
+        let size = self.remote_bytes_in(&(start..local_start)) + self.size();
+        let object_size = self.remote_bytes_in(&(start..object.end_offset));
+        let surplus = size.saturating_sub(retained).min(object_size);
+
+        let records = object.end_offset.abs_diff(start);
+        let surplus_records = u128::from(records) * u128::from(surplus) / u128::from(object_size.max(1));
+        start + surplus_records as i64
+    }
 }
