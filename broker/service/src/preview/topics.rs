@@ -157,7 +157,9 @@ fn lowers_disk_target(broker: &Broker, scope: Option<i32>, edits: &Edits) -> boo
     let before = broker.node.metadata();
     let after = before.with_broker_configs(scope, edited(before.broker_configs(scope), edits));
     before.brokers.keys().any(|node| {
-        after.disk_target(*node).unwrap_or(u64::MAX) < before.disk_target(*node).unwrap_or(u64::MAX)
+        let Some(target) = after.disk_target(*node) else { return false };
+        target < before.disk_target(*node).unwrap_or(u64::MAX)
+            || after.disk_target_min_age(*node) < before.disk_target_min_age(*node)
     })
 }
 
