@@ -167,6 +167,8 @@ async fn measure(
         }
     };
 
+    // A clone only reads the bucket, so nothing that it does changes that.
+    let owns_bucket = broker.node.metadata().owns_archive();
     let start = range.start.min(log.high_watermark).max(log.log_start);
     let offsets = start..selected_end.min(range.end).max(start);
     Some(Measured {
@@ -174,7 +176,11 @@ async fn measure(
         overdue_end: overdue_end.max(offsets.end),
         high_watermark: log.high_watermark,
         local_bytes: partition.local_bytes_in(&offsets).await?,
-        remote_bytes: has_manifest.then(|| partition.remote_bytes_in(&offsets)),
+        remote_bytes: if owns_bucket {
+            has_manifest.then(|| partition.remote_bytes_in(&offsets))
+        } else {
+            Some(0)
+        },
         offsets,
     })
 }
