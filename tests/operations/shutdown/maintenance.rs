@@ -23,6 +23,7 @@ fn a_single_broker_enters_maintenance_only_by_force() {
 
     cli("cluster maintenance on 1").fails(6, "metadata quorum");
     cli("cluster maintenance on 1 --wait").fails(6, "orders-0");
+    cli("cluster maintenance on 1 --dry-run").fails(6, "orders-0");
     cli("cluster maintenance on 9 --wait").fails(1, "there is no broker '9'");
     assert_eq!(state(), "up");
 

@@ -53,6 +53,9 @@ pub(crate) struct MaintenanceArgs {
     /// Move leadership off the broker even if stopping it would interrupt writes
     #[arg(long)]
     force: bool,
+    /// Only check whether the broker could be stopped now
+    #[arg(long, conflicts_with_all = ["wait", "force"])]
+    dry_run: bool,
 }
 
 /// Whether the cluster can do without the broker.
@@ -82,6 +85,11 @@ pub(super) async fn run(context: &Context, arguments: &MaintenanceArgs) -> Resul
     }
 
     let state = match arguments.switch {
+        Switch::Off if arguments.dry_run => "would serve",
+        Switch::On if arguments.dry_run => {
+            enter(&client, arguments).await?;
+            "would be in maintenance"
+        }
         Switch::On => {
             enter(&client, arguments).await?;
             "maintenance"
@@ -122,6 +130,10 @@ async fn enter(client: &Client, arguments: &MaintenanceArgs) -> Result<(), Failu
     }
     for risk in &before.risks {
         warn(format!("do not stop broker {broker} now: {risk}"));
+    }
+
+    if arguments.dry_run {
+        return Ok(());
     }
 
     let was_in_maintenance = is_in_state(client, broker, "maintenance").await?;

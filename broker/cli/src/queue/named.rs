@@ -11,6 +11,7 @@ use crate::{
     confirmation::Consent,
     error::CommandError,
     http::{Api, Request, UrlArgs, encoded, failure},
+    notice::note,
     output::{Column, Report},
     preview::{self, Change, Edits},
 };
@@ -80,6 +81,8 @@ pub(super) async fn create(context: &Context, it: CreateArgs) -> Result<Exit, Co
     }
     if preview::accept(context, &it.consent, &planned, Vec::new(), "Change the queue?").await? {
         report.row(api.call(&it.name, request).await?);
+    } else {
+        note("nothing was created or changed");
     }
     report.print(&context.terminal)
 }
