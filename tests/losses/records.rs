@@ -338,7 +338,7 @@ fn a_file_of_definitions_gets_the_same_previews() {
         [[topic]]
         name = "t"
         partitions = 1
-        config = { "retention.ms" = 30 }
+        settings = { "retention.ms" = 30 }
 
         [[sqs_queue]]
         name = "q"

@@ -168,7 +168,14 @@ fn a_superseded_node_rejects_every_protocol_until_it_is_detached() {
     assert_rejects_writes(&tiered, "t");
     assert_rejects_other_protocols(&tiered);
     fails(&tiered, "tier status", 6, REASON);
-    assert!(!tiered.run("cluster health").success);
+    let health = tiered.run("cluster health");
+    assert!(
+        !health.success && health.stderr.contains("writes fail: a restored cluster"),
+        "{}",
+        health.stderr
+    );
+    let produced = tiered.run("produce t late --delivery-timeout 1s").stderr;
+    assert!(produced.contains("a restored cluster has taken the archive over"), "{produced}");
     tiered.end_outage();
 
     tiered.assert_log("t", 0..20);
