@@ -139,6 +139,22 @@ fn a_repeated_take_over_and_a_later_disaster_need_no_force() {
     assert_eq!(later.write("table", "c=3"), 2);
 }
 
+/// The restored metadata log has no history, so it is shorter than the lost one.
+#[test]
+fn a_restored_cluster_uploads_its_shorter_metadata() {
+    let mut tiered = Tiered::one_node(&[]);
+    tiered.ok("topic create t -p 1");
+    for days in 10..40 {
+        let settings = json!({"retention.ms": days * 86_400_000_i64});
+        assert_eq!(send_json(&tiered.urls[0], "PATCH /v1/topics/t/settings", settings).0, 200);
+    }
+    tiered.ok("tier flush");
+    tiered.stop(0, StopMode::Killed);
+
+    force_take_over(&tiered, "restored");
+    start_restored(&tiered, directory(&tiered, "restored")).ok("tier flush");
+}
+
 #[test]
 #[ignore = ".ci/run long"]
 fn a_superseded_node_rejects_every_protocol_until_it_is_detached() {

@@ -22,6 +22,9 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
+    /// The epoch with which a take-over rewrites the lost cluster's documents. No leader has it.
+    pub(crate) const RESTORE_EPOCH: i32 = 0;
+
     /// Why this writer must not replace what `other` has written.
     pub(crate) fn fenced_by(self, other: Self) -> Option<String> {
         if other.generation != self.generation {

@@ -104,7 +104,7 @@ impl Source {
                 let (marker, condition) = read_marker(archive).await?;
                 claim.require_first(marker.writer, known)?;
                 let generation = known.generation.max(marker.writer.generation) + 1;
-                let writer = Writer { generation, epoch: 0, token: claim.token };
+                let writer = Writer { generation, epoch: Writer::RESTORE_EPOCH, token: claim.token };
                 archive.put_document(MARKER, &Document { writer, ..marker }, condition).await?;
                 let source =
                     Self::read(archive).await?.filter(|it| it.document.writer.generation < writer.generation);

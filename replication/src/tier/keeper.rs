@@ -277,6 +277,7 @@ impl Keeper {
             Ok((other, backup)) => {
                 // A recovery or a take-over has accepted the loss of the latest changes.
                 let is_same_log = other.generation == writer.generation
+                    && other.epoch != Writer::RESTORE_EPOCH
                     && u64::from(writer.epoch.abs_diff(other.epoch)) < UNCLEAN_EPOCH_STEP / 2;
                 let is_newer =
                     is_same_log && backup.next_offset > self.resources.context.store.advance()?.next_offset;
