@@ -21,7 +21,7 @@ use std::{
 };
 
 use log_store::{
-    BatchHeader, ReplicaId, Threshold,
+    BatchHeader, LogStoreError, ReplicaId, Threshold,
     compaction::Rules,
     log::{CompactionJob, CompactionResult, DirtyRange, Waiting},
     producer_state::EndedTransaction,
@@ -330,7 +330,13 @@ fn compact(
         memory,
         owns_directory,
         should_continue: &mut should_continue,
+    });
+    // Other errors may concern the new segment, and so say nothing about the replica's data.
+    let cleaned = cleaned.map_err(|error| match error {
+        LogStoreError::Corrupt { .. } => partition.read_failed(error),
+        other => other.into(),
     })?;
+
     match aborted.into_inner() {
         Some(Err(error)) => Err(error),
         _ => Ok(cleaned),

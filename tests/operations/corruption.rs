@@ -87,3 +87,24 @@ fn a_new_node_gets_the_metadata_although_the_controllers_is_corrupt() {
     }
     site.wait_until_healthy();
 }
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_follower_that_cannot_compact_a_corrupt_segment_is_replaced() {
+    let site = Site { cuts_power: false, ..Site::new() }.started(3);
+    site.create_on("table", &[1, 2, 3]);
+    site.run("produce table --key k damaged-value").succeeds();
+
+    site.corrupt(3, "table", "damaged-value");
+    let segment = site.data(3).join("table-0/00000000000000000000.log");
+    let corrupt_value = b"eamaged-value";
+
+    site.run("cluster config set log.cleaner.backoff.ms=100").succeeds();
+    site.run("topic config set table cleanup.policy=compact segment.ms=1 min.cleanable.dirty.ratio=0")
+        .succeeds();
+    eventually("the replica is replaced", || {
+        site.run("produce table --key other value").succeeds();
+        let bytes = fs::read(&segment).unwrap_or_default();
+        !bytes.windows(corrupt_value.len()).any(|window| window == corrupt_value)
+    });
+}
