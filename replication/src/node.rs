@@ -336,6 +336,21 @@ impl Node {
         Box::pin(async { self.membership.survey_with_disks(&[]).await.disks })
     }
 
+    /// The other nodes that count as alive, but fail two requests in a row. Heartbeats take seconds to show that.
+    pub fn unresponsive_nodes(&self) -> BoxFuture<'_, Vec<i32>> {
+        Box::pin(async {
+            let mut nodes: Vec<i32> = self.metadata().brokers.keys().copied().collect();
+            nodes.retain(|node| *node != self.context.node_id() && self.is_alive(*node));
+
+            for _ in 0..2 {
+                let survey =
+                    self.membership.survey(nodes.iter().map(|node| (*node, Vec::new())).collect()).await;
+                nodes.retain(|node| !survey.has_responded(*node));
+            }
+            nodes
+        })
+    }
+
     pub fn lagging_replicas(&self) -> usize {
         self.membership.lagging_replicas()
     }

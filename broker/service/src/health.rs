@@ -42,6 +42,16 @@ pub(crate) async fn assess(broker: &Broker) -> Assessment {
     run_cancellable(move || node.assess()).await.unwrap_or_default()
 }
 
+/// Like `assess`, and also asks each node, for a client that goes on to stop one if all are up.
+pub(crate) async fn assess_now(broker: &Broker) -> Assessment {
+    let unresponsive = broker.node.unresponsive_nodes().await;
+    let mut assessment = assess(broker).await;
+    assessment.down_nodes.extend(unresponsive);
+    assessment.down_nodes.sort_unstable();
+    assessment.down_nodes.dedup();
+    assessment
+}
+
 pub const CONTROLLER_CHECK: &str = "active controller";
 pub(crate) const IN_SYNC_CHECK: &str = "partitions with all replicas in sync";
 pub(crate) const FAULTS_CHECK: &str = "brokers without faults";

@@ -80,6 +80,7 @@ fn maintenance_waits_for_brokers_that_are_down_or_in_maintenance() {
     site.run("cluster maintenance off 3").succeeds();
 
     site.end(&[3], StopMode::Killed);
+    assert_eq!(site.run("cluster health").code, 6, "before the heartbeats show it");
     site.run("cluster maintenance on 1").fails(6, "broker 3 is down");
 
     let brokers = site.brokers();

@@ -68,7 +68,7 @@ pub async fn describe_cluster(broker: &Broker, context: &Context, query: Cluster
     let brokers = brokers.collect();
     let health = match query.include_health {
         true => {
-            health::checks(&health::assess(broker).await, |topic| access.may_describe_topic(topic)).into()
+            health::checks(&health::assess_now(broker).await, |topic| access.may_describe_topic(topic)).into()
         }
         false => Vec::new(),
     };
