@@ -100,7 +100,7 @@ const CASES: &[Case] = &[
     Case { name: "no-copy", reader: Reader::Queue, setup: DEAD_LETTERS, command: "queue config NAME errors.deadletterqueue.copy.record.enable=false", fate: Fate::AtRisk("will lack the contents"), ..SKIPS },
     Case { name: "attempts", reader: Reader::Queue, command: "queue config NAME share.delivery.count.limit=2", fate: Fate::AtRisk("will drop what fails 2 times"), ..SKIPS },
     Case { name: "compact", command: "topic config set NAME cleanup.policy=compact", fate: Fate::AtRisk("compaction will keep only"), ..DELETES },
-    Case { name: "target", command: "topic config set NAME disk.target.enable=true", fate: Fate::AtRisk("disk target"), ..DELETES },
+    Case { name: "target", setup: &["topic config set NAME remote.log.copy.disable=true"], command: "topic config set NAME disk.target.enable=true", fate: Fate::AtRisk("disk target"), ..DELETES },
     Case { name: "backup", command: "topic config set NAME remote.log.copy.disable=true", fate: Fate::AtRisk("stops the uploads"), ..DELETES },
 ];
 

@@ -79,7 +79,7 @@ pub(super) async fn change_defaults(
             continue;
         }
         let mut hazards = hazards(broker, &topic, &proposal);
-        if lowers_target && topic.config.has_disk_target {
+        if lowers_target && is_trimmed_for_disk_target(&topic.config) {
             hazards.push(Hazard::Later(DISK_TARGET));
         }
         if !hazards.is_empty() {
@@ -147,10 +147,15 @@ fn compare(topic: &Topic, before: &LogConfig, after: &LogConfig) -> Vec<Hazard> 
     if after.compacts_more_than(before).is_some() {
         hazards.push(Hazard::Later(if before.cleanup_policy.compact { COMPACTS_SOONER } else { COMPACTS }));
     }
-    if after.has_disk_target && !before.has_disk_target {
+    if is_trimmed_for_disk_target(after) && !is_trimmed_for_disk_target(before) {
         hazards.push(Hazard::Later(DISK_TARGET));
     }
     hazards
+}
+
+/// A tiered topic releases its records to the bucket instead.
+fn is_trimmed_for_disk_target(config: &LogConfig) -> bool {
+    config.has_disk_target && !config.releases()
 }
 
 fn lowers_disk_target(broker: &Broker, scope: Option<i32>, edits: &Edits) -> bool {
