@@ -120,13 +120,13 @@ async fn enter(client: &Client, arguments: &MaintenanceArgs) -> Result<(), Failu
     client.alter_brokers(Some(broker), &[(STATE, Some("maintenance"))], true).await?;
 
     // The state changes only after this wait. Otherwise, the commands for two brokers would wait for each other.
-    let mut before = readiness(client, broker).await?;
+    let mut before = steady_readiness(client, broker).await?;
     while !arguments.force && !before.risks.is_empty() {
         if !arguments.wait || before.is_permanent {
             return Err(unsafe_to_stop(broker, &before, "nothing was changed"));
         }
         progress.wait(&before.risks.join("; ")).await;
-        before = readiness(client, broker).await?;
+        before = steady_readiness(client, broker).await?;
     }
     for risk in &before.risks {
         warn(format!("do not stop broker {broker} now: {risk}"));
@@ -176,6 +176,19 @@ fn unsafe_to_stop(broker: i32, readiness: &Readiness, outcome: &str) -> Failure 
 
     Failure::local(Exit::Unhealthy, "UNSAFE_TO_STOP", format!("broker {broker}"), message)
         .hint(format!("{remedy}; --force moves leadership off the broker anyway"))
+}
+
+/// A readiness whose risks take all its `others` into account. The cluster lists those after it has judged the risks, so
+/// one that has just entered maintenance needs a second look.
+async fn steady_readiness(client: &Client, broker: i32) -> Result<Readiness, Failure> {
+    let mut known = BTreeSet::new();
+    loop {
+        let now = readiness(client, broker).await?;
+        if now.others.is_subset(&known) {
+            return Ok(now);
+        }
+        known = now.others;
+    }
 }
 
 async fn readiness(client: &Client, broker: i32) -> Result<Readiness, Failure> {
