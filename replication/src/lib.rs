@@ -117,7 +117,7 @@ pub use self::net::{PeerEncryption, Stream};
 pub use self::partition::election::UNCLEAN_EPOCH_STEP;
 pub use self::partition::readers::FetchWaiter;
 pub use self::partition::storage::flusher::FlusherStats;
-pub use self::partition::storage::space::DiskSpace;
+pub use self::partition::storage::space::{DiskExcess, DiskSpace};
 
 /// Locks a mutex, ignoring poisoning.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

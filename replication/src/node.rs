@@ -55,7 +55,7 @@ use crate::{
         features::{Cause, FeatureChange},
         mirrors::MirrorPlan,
     },
-    partition::storage::space::DiskSpace,
+    partition::storage::space::{DiskExcess, DiskSpace},
     peers::known_loss,
     retention::Retention,
     tasks,
@@ -575,9 +575,9 @@ impl Node {
     }
 
     /// How many bytes must be freed to reach `log.disk.target.percent`. May wait for the disk.
-    pub fn disk_excess(&self) -> u64 {
+    pub fn disk_excess(&self) -> DiskExcess {
         let held = self.context.replicas.pool().held_bytes();
-        self.context.space.excess(self.metadata().disk_target(self.context.node_id())).saturating_sub(held)
+        self.context.space.excess(self.metadata().disk_target(self.context.node_id())).without(held)
     }
 
     /// Sets or clears `NodeFault::DiskTarget`.

@@ -110,6 +110,33 @@ fn the_disk_target_deletes_only_old_records_of_topics_that_opt_in_and_leaves_a_t
 
 #[test]
 #[ignore = ".ci/run system"]
+fn a_disk_target_that_cannot_be_reached_still_keeps_writes_going() {
+    const RECORDS: u64 = 500;
+    let disk = SmallDisk::mount(256);
+    let broker = Broker::on(
+        &disk.path().join("data"),
+        &["--set=offsets.topic.num.partitions=1", "--set=wal.file.bytes=1048576"],
+    );
+    let cli = |line: &str| run(&broker.bootstrap, line, "").succeeds();
+    cli("topic create logs -p 1 --config disk.target.enable=true --config segment.bytes=1MiB");
+    cli("topic create orders -p 1");
+    fill(&broker.bootstrap, "logs", RECORDS);
+
+    let free = broker.metric("alluvium_storage_free_bytes");
+    fs::write(disk.path().join("ballast"), vec![7; free as usize - (6 << 20)]).expect("the ballast fits");
+    // A scrape measures the disk.
+    broker.metric("alluvium_storage_free_bytes");
+    broker.wait_for_log("disk nearly full");
+    cli("cluster config set log.disk.target.percent=30 log.disk.target.min.age.ms=0");
+
+    fill(&broker.bootstrap, "orders", 1);
+    let kept = offsets(&broker.bootstrap, "logs").len() as u64;
+    assert!((1..RECORDS).contains(&kept), "{kept}");
+    assert!(broker.metric(SHORTFALL) > 0);
+}
+
+#[test]
+#[ignore = ".ci/run system"]
 fn a_follower_on_a_small_disk_keeps_its_target_and_frees_space_when_full() {
     let disk = SmallDisk::mount(160);
     let mut site = Site { cuts_power: false, ..Site::new() };

@@ -3,7 +3,7 @@
 //! spares what a queue has not finished.
 //!
 //! One node's disk costs records on all replicas. So it spares young records, and deletes nothing unless that reaches the
-//! target. A node that misses its target reports that as a fault.
+//! target, or at least keeps the node accepting writes. A node that misses its target reports that as a fault.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -16,7 +16,7 @@ use alluvium_security::Principal;
 use consumer_groups::assigned::PartitionId;
 use log_store::log::Portion;
 use prometheus::IntGauge;
-use replication::{Partition, metadata::access::acl::ResourceType};
+use replication::{DiskExcess, Partition, metadata::access::acl::ResourceType};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
@@ -38,6 +38,7 @@ const FUTILE_PAUSE: Duration = Duration::from_secs(60);
 /// A segment that takes more than one part in this many of the disk is deleted in several steps.
 const STEPS_PER_DISK: u64 = 100;
 
+#[derive(Clone)]
 struct Candidate {
     topic: Arc<Topic>,
     replica: Arc<Partition>,
@@ -76,7 +77,7 @@ async fn run(broker: Weak<Broker>) {
     loop {
         sleep(INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
-        if excess(&broker).await == 0 {
+        if excess(&broker).await.above_target == 0 {
             set_shortfall(&broker, 0);
             continue;
         }
@@ -90,7 +91,7 @@ async fn run(broker: Weak<Broker>) {
         let is_confirmed = broker.node.confirmed_metadata().await.is_ok();
         let usage = Usage::measure(&broker).await;
         if !is_confirmed {
-            report_miss(&broker, usage.excess, "the controller cannot be reached");
+            report_miss(&broker, usage.excess.above_target, "the controller cannot be reached");
             continue;
         }
 
@@ -98,16 +99,24 @@ async fn run(broker: Weak<Broker>) {
             tracing::warn!(
                 "the disk target pauses: deleting records freed no space; look for snapshots and hard links"
             );
-            set_shortfall(&broker, usage.excess);
+            set_shortfall(&broker, usage.excess.above_target);
             drop(broker);
             sleep(FUTILE_PAUSE).await;
             continue;
         }
 
-        let Plan { trims, shortfall } = plan(&broker, candidates, usage.excess).await;
+        let Plan { mut trims, shortfall } =
+            plan(&broker, candidates.clone(), usage.excess.above_target).await;
         if shortfall > 0 {
-            report_miss(&broker, shortfall, "too few records may be deleted to reach it, so none are");
-            continue;
+            let reason =
+                "too few records may be deleted to reach it, so none are until writes are about to fail";
+            report_miss(&broker, shortfall, reason);
+
+            let for_writes = plan(&broker, candidates, usage.excess.for_writes).await;
+            if for_writes.shortfall > 0 || for_writes.trims.is_empty() {
+                continue;
+            }
+            trims = for_writes.trims;
         }
 
         let mut undeleted = 0;
@@ -117,7 +126,7 @@ async fn run(broker: Weak<Broker>) {
                 undeleted += trim.bytes;
             }
         }
-        set_shortfall(&broker, undeleted);
+        set_shortfall(&broker, shortfall + undeleted);
 
         if broker.metrics.disk_target_bytes.get() > usage.deleted {
             before_deletion = Some(usage);
@@ -146,7 +155,7 @@ struct Usage {
     logs: u64,
     /// What the target has deleted so far.
     deleted: u64,
-    excess: u64,
+    excess: DiskExcess,
 }
 
 impl Usage {
@@ -163,16 +172,16 @@ impl Usage {
     fn is_futile_since(&self, before: &Self) -> bool {
         self.at - before.at < FUTILE_PAUSE
             && self.logs + (self.deleted - before.deleted) / 2 < before.logs
-            && self.excess >= before.excess
+            && self.excess.above_target >= before.excess.above_target
     }
 }
 
-async fn excess(broker: &Broker) -> u64 {
+async fn excess(broker: &Broker) -> DiskExcess {
     let node = Arc::clone(&broker.node);
     if node.metadata().disk_target(broker.config.node_id).is_none() && !node.is_short_of_space() {
-        return 0;
+        return DiskExcess::default();
     }
-    tasks::run_blocking(move || node.disk_excess()).await.unwrap_or(0)
+    tasks::run_blocking(move || node.disk_excess()).await.unwrap_or_default()
 }
 
 /// A trim of a tiered topic would also delete all its earlier records in the bucket. Its uploader frees the disk instead.

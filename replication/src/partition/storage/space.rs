@@ -25,6 +25,24 @@ const AMPLE: u64 = 8;
 /// Under heavy load, free space is checked each time this many bytes have been written.
 const INTERVAL_BYTES: u64 = 16 << 20;
 
+/// The bytes that a node with a disk target must free.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DiskExcess {
+    pub above_target: u64,
+    /// The part of `above_target` that keeps the node from rejecting appends soon.
+    pub for_writes: u64,
+}
+
+impl DiskExcess {
+    /// What remains once `bytes` that are in use only for a moment are free again.
+    pub(crate) fn without(self, bytes: u64) -> Self {
+        Self {
+            above_target: self.above_target.saturating_sub(bytes),
+            for_writes: self.for_writes.saturating_sub(bytes),
+        }
+    }
+}
+
 /// The free space of the data disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
@@ -174,17 +192,23 @@ impl Space {
 
     /// Measures how many bytes must be freed to reach a disk target. The target is at least a quarter of the reserve
     /// away from rejecting appends.
-    pub(crate) fn excess(&self, target_percent: Option<u64>) -> u64 {
-        let excess = target_percent.and_then(|percent| {
-            let copying = self.backlog.copying();
-            let DiskSpace { free_bytes, used_bytes, .. } = self.state().ok()?;
-            let wanted =
-                (free_bytes.saturating_add(used_bytes) / 100 * (100 - percent)).max(self.reserve / 4 * 5);
-            Some((wanted.saturating_sub(free_bytes), copying.max(self.backlog.copying())))
-        });
-        let (excess, temporary) = excess.unwrap_or_default();
-        self.is_above_target.store(excess > 0, Ordering::Relaxed);
-        excess.saturating_sub(temporary)
+    pub(crate) fn excess(&self, target_percent: Option<u64>) -> DiskExcess {
+        let copying_before = self.backlog.copying();
+        let disk = target_percent.and_then(|_| self.state().ok());
+        let (Some(percent), Some(DiskSpace { free_bytes, used_bytes, .. })) = (target_percent, disk) else {
+            self.is_above_target.store(false, Ordering::Relaxed);
+            return DiskExcess::default();
+        };
+
+        let free_for_writes = self.reserve / 4 * 5;
+        let free_at_target = free_bytes.saturating_add(used_bytes) / 100 * (100 - percent);
+        let excess = DiskExcess {
+            above_target: free_at_target.max(free_for_writes).saturating_sub(free_bytes),
+            for_writes: free_for_writes.saturating_sub(free_bytes),
+        };
+        self.is_above_target.store(excess.above_target > 0, Ordering::Relaxed);
+
+        excess.without(copying_before.max(self.backlog.copying()))
     }
 
     /// The space for the copy of a segment, once a running one has ended. It includes most of the reserve only if
