@@ -476,6 +476,11 @@ impl Partition {
         released.or_else(|| self.log.load().as_ref()?.late_append_ms(offset))
     }
 
+    /// Whether this replica has appended the batch at `offset` since it was opened, and later than its timestamps say.
+    pub fn has_seen_late_append(&self, offset: i64) -> bool {
+        self.log.load().as_ref().is_some_and(|log| log.has_seen_late_append(offset))
+    }
+
     /// Calls `read` with the objects between `offset` and the local start offset, if the manifest is in memory.
     fn with_released_from<T: Default>(&self, offset: i64, read: fn(&[Row]) -> T) -> T {
         let offsets = self.host.store.as_ref().and_then(|_| self.offsets().ok());

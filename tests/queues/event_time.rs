@@ -63,6 +63,19 @@ fn old_events_are_delivered_also_after_a_restart() {
 }
 
 #[test]
+fn an_old_copy_of_another_protocols_message_is_delivered() {
+    let broker = Broker::ephemeral_with(&SETTINGS);
+    ok(&broker.http, "PUT /v1/queues/named", json!({"ttl": "1h"}));
+
+    let timestamp = peer::now_ms() - 5 * 24 * HOUR_MS;
+    let copy = json!({"value": "old-copy", "timestamp": timestamp, "headers": {"mqtt": ""}});
+    ok(&broker.http, "POST /v1/topics/named/records", json!([copy]));
+
+    let received = ok(&broker.http, "POST /v1/queues/named/receive?wait=20s", Value::Null);
+    assert!(received.to_string().contains("old-copy"), "{received}");
+}
+
+#[test]
 fn an_old_event_expires_when_its_time_to_live_has_passed_since_the_append() {
     const TTL_MS: i64 = 500;
     let broker = Broker::ephemeral_with(&SETTINGS);

@@ -18,15 +18,25 @@ struct Span {
     last_append_ms: i64,
 }
 
-/// In offset order.
 #[derive(Debug, Default)]
-pub(super) struct LateAppends(Vec<Span>);
+pub(super) struct LateAppends {
+    /// In offset order.
+    spans: Vec<Span>,
+    /// The records below this offset were there when the log was opened.
+    opened_end: i64,
+}
 
 impl Log {
     /// When the batch at `offset` was appended, or a later time. `None` if its largest timestamp is no older than that.
     pub fn late_append_ms(&self, offset: i64) -> Option<i64> {
         let of_span = self.state().late_appends.append_ms(offset)?;
         Some(of_span.min(self.appended_ms(offset)))
+    }
+
+    /// Whether `late_append_ms` has a time because the append was seen to be late, and not only for lack of knowledge.
+    pub fn has_seen_late_append(&self, offset: i64) -> bool {
+        let late_appends = &self.state().late_appends;
+        offset >= late_appends.opened_end && late_appends.append_ms(offset).is_some()
     }
 }
 
@@ -36,7 +46,8 @@ impl LateAppends {
         if end_offset == 0 {
             return Self::default();
         }
-        Self(vec![Span { offsets: 0..end_offset, first_append_ms: last_append_ms, last_append_ms }])
+        let all = Span { offsets: 0..end_offset, first_append_ms: last_append_ms, last_append_ms };
+        Self { spans: vec![all], opened_end: end_offset }
     }
 
     /// Call this for every batch that is appended.
@@ -48,7 +59,7 @@ impl LateAppends {
             return;
         }
 
-        if let Some(last) = self.0.last_mut()
+        if let Some(last) = self.spans.last_mut()
             && now_ms.saturating_sub(last.first_append_ms) <= TOLERANCE_MS
         {
             last.offsets.end = offsets.end;
@@ -56,24 +67,25 @@ impl LateAppends {
             return;
         }
 
-        if self.0.len() == MAX_SPANS {
+        if self.spans.len() == MAX_SPANS {
             self.merge_closest(now_ms);
         }
-        self.0.push(Span { offsets, first_append_ms: now_ms, last_append_ms: now_ms });
+        self.spans.push(Span { offsets, first_append_ms: now_ms, last_append_ms: now_ms });
     }
 
     fn append_ms(&self, offset: i64) -> Option<i64> {
-        let at = self.0.partition_point(|span| span.offsets.end <= offset);
-        let span = self.0.get(at)?;
+        let at = self.spans.partition_point(|span| span.offsets.end <= offset);
+        let span = self.spans.get(at)?;
         span.offsets.contains(&offset).then_some(span.last_append_ms)
     }
 
     /// After a truncation, offsets are used again.
     fn forget_from(&mut self, offset: i64) {
-        while self.0.last().is_some_and(|span| span.offsets.start >= offset) {
-            self.0.pop();
+        self.opened_end = self.opened_end.min(offset);
+        while self.spans.last().is_some_and(|span| span.offsets.start >= offset) {
+            self.spans.pop();
         }
-        if let Some(last) = self.0.last_mut() {
+        if let Some(last) = self.spans.last_mut() {
             last.offsets.end = last.offsets.end.min(offset);
         }
     }
@@ -81,17 +93,17 @@ impl LateAppends {
     /// Merges the two neighbours whose records lose the smallest share of their age by that.
     fn merge_closest(&mut self, now_ms: i64) {
         let lost_share = |at: usize| {
-            let first_append_ms = self.0[at].first_append_ms;
-            let lost_ms = self.0[at + 1].last_append_ms.saturating_sub(first_append_ms);
+            let first_append_ms = self.spans[at].first_append_ms;
+            let lost_ms = self.spans[at + 1].last_append_ms.saturating_sub(first_append_ms);
             let age_ms = now_ms.saturating_sub(first_append_ms).max(1);
             lost_ms as f64 / age_ms as f64
         };
         let closest =
-            (0..self.0.len() - 1).min_by(|one, other| lost_share(*one).total_cmp(&lost_share(*other)));
+            (0..self.spans.len() - 1).min_by(|one, other| lost_share(*one).total_cmp(&lost_share(*other)));
         let Some(at) = closest else { return };
 
-        let later = self.0.remove(at + 1);
-        let merged = &mut self.0[at];
+        let later = self.spans.remove(at + 1);
+        let merged = &mut self.spans[at];
         merged.offsets.end = later.offsets.end;
         merged.last_append_ms = merged.last_append_ms.max(later.last_append_ms);
     }
@@ -111,7 +123,7 @@ mod tests {
             late.note(offset..offset + 1, 0, append_ms(offset));
         }
 
-        assert_eq!(late.0.len(), MAX_SPANS);
+        assert_eq!(late.spans.len(), MAX_SPANS);
         for offset in 0..BATCHES {
             let error_ms = late.append_ms(offset).unwrap() - append_ms(offset);
             let age_ms = append_ms(BATCHES) - append_ms(offset);

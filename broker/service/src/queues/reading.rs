@@ -28,8 +28,16 @@ use crate::{
 /// Maximum number of offsets per scan. A compressed batch may contain millions.
 pub(super) const SCAN_OFFSETS: i64 = 1 << 15;
 
-/// The broker has stamped a record with one of these headers when a client published it.
+/// The broker has stamped a record with one of these headers when a client published it, unless it is a copy.
 const ENVELOPES: [&[u8]; 3] = [b"amqp", b"sqs", b"mqtt"];
+
+/// What a replica knows about the append of a batch.
+#[derive(Clone, Copy)]
+struct AppendTime {
+    /// The batch was appended no later than this.
+    latest_ms: i64,
+    is_seen_late: bool,
+}
 
 /// A scan that collects delivery metadata for the records in an offset range.
 pub(super) struct Scan {
@@ -119,15 +127,16 @@ impl Scan {
                 end = end.min(if batches.is_empty() { next } else { next.min(start + SCAN_OFFSETS) });
             }
             for batch in batches.iter().take_while(|batch| batch.base_offset() < end) {
-                let appended_ms = LazyCell::new(|| {
-                    partition.late_append_ms(batch.base_offset()).unwrap_or(batch.max_timestamp())
+                let append_time = LazyCell::new(|| AppendTime {
+                    latest_ms: partition.late_append_ms(batch.base_offset()).unwrap_or(batch.max_timestamp()),
+                    is_seen_late: partition.has_seen_late_append(batch.base_offset()),
                 });
                 bounded::for_each(batch, |record| {
                     let at = record.as_ref().map_or_else(|place| place.offset, |it| it.offset);
                     cancelled.extend(record.as_ref().ok().and_then(self.settings.cancelled_by));
                     let key = Term::Key(record.as_ref().ok().and_then(|it| it.key).unwrap_or_default());
                     if (offset..end).contains(&at)
-                        && let Some(meta) = self.record_meta(batch, record, || *appended_ms)
+                        && let Some(meta) = self.record_meta(batch, record, || *append_time)
                     {
                         records.push(meta);
                         key_hashes.extend((at < self.hash_below).then(|| key.hash(partition.topic_id())));
@@ -147,7 +156,7 @@ impl Scan {
         &self,
         batch: &RecordBatch,
         record: Bounded<'_>,
-        appended_ms: impl FnOnce() -> i64,
+        append_time: impl Fn() -> AppendTime,
     ) -> Option<RecordMeta> {
         let (offset, timestamp) =
             record.as_ref().map_or_else(|it| (it.offset, it.timestamp), |it| (it.offset, it.timestamp));
@@ -164,9 +173,9 @@ impl Scan {
             return None;
         }
         let mut is_traced = false;
-        let mut has_broker_time = false;
+        let mut has_envelope = false;
         for (name, value) in record.into_iter().flat_map(|it| it.headers) {
-            has_broker_time |= ENVELOPES.contains(&name);
+            has_envelope |= ENVELOPES.contains(&name);
             match parse_delivery_header(name, value.unwrap_or_default()) {
                 Ok(Some(DeliveryOption::Delay(ms))) => delay_ms = Some(ms),
                 Ok(Some(DeliveryOption::At(ms))) => at_ms = Some(ms),
@@ -193,10 +202,10 @@ impl Scan {
         // A producer's timestamp may be the time of an event long ago, so the time to live counts from the append.
         let expires_ms = if ttl_ms <= 0 || timestamp < 0 {
             0
-        } else if has_broker_time {
+        } else if has_envelope && !append_time().is_seen_late {
             timestamp.saturating_add(ttl_ms)
         } else {
-            timestamp.max(appended_ms()).saturating_add(ttl_ms)
+            timestamp.max(append_time().latest_ms).saturating_add(ttl_ms)
         };
 
         Some(RecordMeta {
