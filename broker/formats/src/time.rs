@@ -7,6 +7,15 @@ use jiff::{Timestamp, civil::Date, tz::Offset};
 const SECOND: i64 = 1_000;
 const DAY: i64 = 86_400 * SECOND;
 
+/// Parses a number of seconds, or a duration with units, into milliseconds.
+pub fn parse_seconds_or_duration(text: &str) -> Option<i64> {
+    let ms = match text.parse::<f64>() {
+        Ok(seconds) if seconds.is_finite() => (seconds * 1e3) as i64,
+        _ => parse_duration(text)?,
+    };
+    (ms >= 0).then_some(ms)
+}
+
 /// Parses a duration such as `90s`, `1h30m`, `7d` or `250ms` into milliseconds. Units are required.
 pub fn parse_duration(text: &str) -> Option<i64> {
     let mut rest = text;

@@ -1,6 +1,6 @@
 //! Extracts the parameters of a URL's query and path, with errors that name the parameter and what it takes.
 
-use alluvium_formats::{records::json_errors::explain_parameters, time::parse_duration};
+use alluvium_formats::{records::json_errors::explain_parameters, time::parse_seconds_or_duration};
 use alluvium_service::error::ServiceError;
 use axum::{
     extract::{self, FromRequestParts, RawPathParams},
@@ -13,14 +13,11 @@ use crate::failure::HttpError;
 /// Parses seconds, or a duration such as `1h30m`, from a parameter or from JSON.
 pub(crate) fn duration_ms(name: &str, text: &str) -> Result<i64, ServiceError> {
     let text = text.trim_matches('"');
-    let seconds = text.parse().ok().filter(|it: &f64| it.is_finite());
-    seconds.map(|it| (it * 1e3) as i64).or_else(|| parse_duration(text)).filter(|ms| *ms >= 0).ok_or_else(
-        || {
-            ServiceError::invalid(format!(
-                "the {name} '{text:.100}' is neither seconds nor a duration such as 1h30m"
-            ))
-        },
-    )
+    parse_seconds_or_duration(text).ok_or_else(|| {
+        ServiceError::invalid(format!(
+            "the {name} '{text:.100}' is neither seconds nor a duration such as 1h30m"
+        ))
+    })
 }
 
 pub(crate) struct Query<T>(pub(crate) T);

@@ -1,7 +1,7 @@
 //! `alluvium queue create`, `queue purge` and `queue delete`.
 
 use alluvium_client::failure::{Exit, Failure};
-use alluvium_formats::time::parse_duration;
+use alluvium_formats::time::parse_seconds_or_duration;
 use clap::Args;
 use hyper::Method;
 use serde_json::{Value, json};
@@ -73,9 +73,9 @@ pub(super) async fn create(context: &Context, it: CreateArgs) -> Result<Exit, Co
     let mut report = Report::new("queue create", &columns);
     let api = Api::connect(context, &it.urls).await?;
 
-    // On a queue that exists, a shorter time to live gives up records.
+    // On a topic that exists, a shorter time to live gives up records.
     let mut planned = Vec::new();
-    if let Some(ttl_ms) = it.ttl.as_deref().and_then(parse_duration) {
+    if let Some(ttl_ms) = it.ttl.as_deref().and_then(parse_seconds_or_duration) {
         let settings = Edits::from([("share.record.ttl.ms".to_owned(), Some(ttl_ms.to_string()))]);
         planned.push(Change::GroupSettings { group: it.name.clone(), settings });
     }

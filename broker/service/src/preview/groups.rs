@@ -106,8 +106,13 @@ pub(super) async fn change_settings(
     }
 
     let effect = if after.failures.has_dead_letters { Effect::DeadLettered } else { Effect::Skipped };
+    let mut topics = positions_of(caller, group).await?;
+    if topics.is_empty() && lowered.time_to_live_ms.is_some() {
+        topics = positions_of_new_queue(caller, group);
+    }
+
     let mut losses = Vec::new();
-    for (topic, positions) in positions_of(caller, group).await? {
+    for (topic, positions) in topics {
         let waiting = || from_each(&positions, |position| position.waiting);
 
         if let Some(ms) = lowered.time_to_live_ms {
@@ -181,6 +186,17 @@ async fn measure(
     loss.group = Some(group.to_owned());
     loss.is_upper_bound |= is_upper_bound;
     Ok(loss)
+}
+
+/// A new queue consumes the topic of its name from the start, if there is one.
+fn positions_of_new_queue(caller: &Caller, queue: &str) -> BTreeMap<String, Positions> {
+    let Some(topic) = caller.broker.partitions.topic(queue) else { return BTreeMap::new() };
+
+    let mut positions = Positions::new();
+    for index in 0..topic.partition_count() as i32 {
+        positions.insert(index, Position { start: 0, unfinished: None, waiting: None });
+    }
+    BTreeMap::from([(queue.to_owned(), positions)])
 }
 
 /// By topic. It is empty if the group does not exist.
