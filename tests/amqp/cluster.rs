@@ -58,7 +58,7 @@ fn a_queue_is_replicated_although_a_kafka_client_has_created_its_topic_with_one_
         described["partitions"][0]["replicas"].as_array().map_or(0, Vec::len)
     };
 
-    for topic in ["amqp", "sqs-0", "sqs-1", "used", "plain"] {
+    for topic in ["amqp", "sqs-0", "sqs-1", "used", "used-amqp", "plain"] {
         wait_for(|| peer::leader(&nodes[0].bootstrap, topic, 0).ok());
         assert_eq!(replicas(topic), 1);
     }
@@ -67,12 +67,14 @@ fn a_queue_is_replicated_although_a_kafka_client_has_created_its_topic_with_one_
     // At least one of these nodes is not the controller.
     sqs::Queue::create(&nodes[0].http, "sqs-0", json!({}));
     sqs::Queue::create(&nodes[1].http, "sqs-1", json!({}));
-    // The controller finds this one later, as it does those of an older version.
+
+    ok(&nodes[0].http, "POST /v1/topics/used-amqp/records", json!([{"value": "first"}]));
+    Client::open(&nodes[0].amqp).queue("used-amqp", [("x-queue-type", "quorum".into())]);
     ok(&nodes[0].http, "POST /v1/topics/used/records", json!([{"value": "first"}]));
     ok(&nodes[0].http, "PUT /v1/queues/used", json!({}));
 
     eventually("the queues have three replicas", || {
-        ["amqp", "sqs-0", "sqs-1", "used"].map(replicas) == [3; 4]
+        ["amqp", "sqs-0", "sqs-1", "used", "used-amqp"].map(replicas) == [3; 5]
     });
     assert_eq!(replicas("plain"), 1);
 }

@@ -60,6 +60,7 @@ pub(crate) async fn create(
 }
 
 /// Makes a topic the queue's own if a client has only looked it up, and so created it. Returns whether it has.
+/// If a client has also written to it, the topic only gets the replicas of a queue.
 pub(crate) async fn claim_if_unused(
     broker: &Arc<Broker>,
     topic: &Topic,
@@ -81,6 +82,7 @@ pub(crate) async fn claim_if_unused(
         )
         .await;
         if ends.values().any(|end| *end > 0) {
+            replicas::add_missing(broker, &topic.info).await?;
             return Ok(false);
         }
         if ends.len() == topic.partition_count() {
