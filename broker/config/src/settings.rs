@@ -535,9 +535,10 @@ pub const SETTINGS: &[Setting] = &[
         "http.listen",
         Kind::Text,
         "127.0.0.1:8082",
-        "The address of the HTTP API, gRPC, the schema registry and the console. An empty value disables them. A broker with \
-         TLS, SASL or ACLs serves them only if this or http.bind is set. If it is not set, a free port is picked when \
-         the default port is in use or the first listener has port 0.",
+        "The address of the HTTP API, gRPC, the schema registry and the console. An empty value closes the port. A broker with \
+         TLS, SASL or ACLs opens it only if this or http.bind is set. If it is not set, a free port is picked when \
+         the default port is in use or the first listener has port 0. Without the port, the CLI reaches the HTTP API \
+         and the schema registry through a Kafka listener.",
     ),
     setting(
         "http.bind",
