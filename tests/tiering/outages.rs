@@ -175,7 +175,7 @@ fn a_disk_that_fills_during_an_outage_is_freed_by_uploads() {
     let produce = |first: i64| tiered.produce("t", 0, &numbered(first..first + 10, 50_000)).0;
     let end = (10..).step_by(10).find(|first| produce(*first) != 0).unwrap();
     wait_for_health(&tiered, false);
-    tiered.node(0).wait_for_log("no more records may be deleted");
+    tiered.node(0).wait_for_log("too few records may be deleted");
     assert_eq!(produce(end), KAFKA_STORAGE_ERROR);
     assert!(tiered.offset("t", EARLIEST_LOCAL) <= 10);
 
