@@ -26,14 +26,20 @@ pub use self::{
     schemas::{SCHEMA_OWNER, SCHEMA_SETTINGS, SchemaRules, SubjectStrategy},
     setting::{SettingKind, TopicSetting},
     table::{
-        DELETION_PROTECTION, DISK_TARGET, JOB_SETTINGS, QUEUE_SETTINGS, RETENTION_SETTINGS, TOPIC_SETTINGS,
+        CACHING_SETTINGS, DELETION_PROTECTION, DISK_TARGET, JOB_SETTINGS, QUEUE_SETTINGS, RETENTION_SETTINGS,
+        TOPIC_SETTINGS, WRITE_CACHING,
     },
 };
 use crate::batch::compression::Codec;
 
 /// The settings that Apache Kafka does not have. They are listed only where they are set.
 pub fn extra_settings() -> impl Iterator<Item = &'static TopicSetting> {
-    QUEUE_SETTINGS.iter().chain(JOB_SETTINGS).chain(SCHEMA_SETTINGS).chain(RETENTION_SETTINGS)
+    QUEUE_SETTINGS
+        .iter()
+        .chain(JOB_SETTINGS)
+        .chain(SCHEMA_SETTINGS)
+        .chain(RETENTION_SETTINGS)
+        .chain(CACHING_SETTINGS)
 }
 
 /// `cleanup.policy`: what happens to old records. Both policies may be set, or (from Kafka 4 on) neither.
@@ -113,6 +119,12 @@ pub struct LogConfig {
     pub is_protected: bool,
     /// `disk.target.enable`.
     pub has_disk_target: bool,
+    /// `write.caching`: batches are acknowledged before they are synced. Never set together with a key index.
+    pub write_caching: bool,
+    /// `flush.ms`, which applies only with `write_caching`; `None` = unset.
+    pub flush_ms: Option<u64>,
+    /// `flush.messages`, likewise.
+    pub flush_messages: Option<u64>,
     pub schemas: SchemaRules,
     /// Set while a mirror writes the topic.
     pub mirror: Option<MirrorState>,
@@ -155,6 +167,9 @@ impl Default for LogConfig {
             awaited_groups: Vec::new(),
             is_protected: false,
             has_disk_target: false,
+            write_caching: false,
+            flush_ms: None,
+            flush_messages: None,
             schemas: SchemaRules::default(),
             mirror: None,
             remote: RemoteConfig::default(),
@@ -183,6 +198,7 @@ impl LogConfig {
             config.cleanup_policy.compact = false;
         }
         if config.has_key_index {
+            config.write_caching = false;
             config.segment_bytes = config.segment_bytes.min(INDEXED_SEGMENT_BYTES);
             // Compaction would remove the record IDs that must still be recognized.
             config.min_compaction_lag_ms = config.min_compaction_lag_ms.max(config.dedupe_window_ms);
@@ -285,6 +301,9 @@ impl LogConfig {
             DISK_TARGET => self.has_disk_target = value == "true",
             MIRROR_NAME | MIRROR_SINCE | MIRROR_SOURCE_ID => {}
             MIRROR_STATE => self.mirror = MirrorState::parse(value),
+            WRITE_CACHING => self.write_caching = value == "true",
+            "flush.messages" => self.flush_messages = flush_interval(number(value)),
+            "flush.ms" => self.flush_ms = flush_interval(number(value)),
             "jobs.enable" => self.has_jobs = value == "true",
             "key.index.enable" => self.has_key_index = value == "true",
             "retention.wait.for.groups" => {
@@ -350,6 +369,11 @@ pub fn normalized(settings: &BTreeMap<String, String>) -> Result<BTreeMap<String
         1 => Err(errors.remove(0)),
         _ => Err(SettingError::Several(errors)),
     }
+}
+
+/// Kafka's default for both flush intervals is the largest long, which tools write back as if it were a choice.
+fn flush_interval(value: i64) -> Option<u64> {
+    if value == i64::MAX { None } else { u64::try_from(value).ok() }
 }
 
 fn check_compaction_lags(settings: &BTreeMap<String, String>) -> Result<(), SettingError> {
@@ -434,6 +458,20 @@ mod tests {
             from(&[("cleanup.policy", "")]).unwrap().cleanup_policy,
             CleanupPolicy { delete: false, compact: false }
         );
+    }
+
+    #[test]
+    fn only_its_own_setting_makes_a_topic_cache_writes() {
+        let intervals = from(&[("flush.ms", "1000"), ("flush.messages", "50")]).unwrap();
+        assert!(!intervals.write_caching);
+        assert_eq!((intervals.flush_ms, intervals.flush_messages), (Some(1000), Some(50)));
+
+        let cached = from(&[(WRITE_CACHING, "True"), ("flush.ms", "9223372036854775807")]).unwrap();
+        assert!(cached.write_caching);
+        assert_eq!((cached.flush_ms, cached.flush_messages), (None, None));
+
+        assert!(!from(&[(WRITE_CACHING, "true"), ("jobs.enable", "true")]).unwrap().write_caching);
+        assert!(!broker(&[(WRITE_CACHING, "true")]).unwrap().write_caching);
     }
 
     #[test]

@@ -23,7 +23,9 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use log_store::{
     Threshold,
-    config::{JOB_SETTINGS, MIRROR_SETTINGS, QUEUE_SETTINGS, RETENTION_SETTINGS, SCHEMA_SETTINGS},
+    config::{
+        CACHING_SETTINGS, JOB_SETTINGS, MIRROR_SETTINGS, QUEUE_SETTINGS, RETENTION_SETTINGS, SCHEMA_SETTINGS,
+    },
 };
 use uuid::Uuid;
 
@@ -323,6 +325,7 @@ impl Controller {
             (SCHEMA_SETTINGS, features::SCHEMAS),
             (RETENTION_SETTINGS, features::RETENTION),
             (MIRROR_SETTINGS, features::MIRRORS),
+            (CACHING_SETTINGS, features::WRITE_CACHING),
         ]
         .into_iter();
         let needed = needed.filter(|(settings, _)| settings.iter().any(|it| configs.contains_key(it.name)));

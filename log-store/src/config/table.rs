@@ -86,19 +86,19 @@ pub const TOPIC_SETTINGS: &[TopicSetting] = &[
         &[("log.segment.delete.delay.ms", 1)],
         "Milliseconds that Kafka waits before deleting a file. Ignored: Alluvium needs no delay to protect reads.",
     ),
-    shown(
+    setting(
         "flush.messages",
         long(1),
         "9223372036854775807",
         &[("log.flush.interval.messages", 1)],
-        "Messages between forced syncs in Kafka. Ignored: every acknowledged record is already on disk.",
+        "Records after which a topic with write.caching starts a sync. Other topics sync before they acknowledge.",
     ),
-    shown(
+    setting(
         "flush.ms",
         long(0),
         "9223372036854775807",
         &[("log.flush.interval.ms", 1), ("log.flush.scheduler.interval.ms", 1)],
-        "Milliseconds between forced syncs in Kafka. Ignored: every acknowledged record is already on disk.",
+        "Milliseconds within which a topic with write.caching syncs; the default means 100. Other topics always sync.",
     ),
     shown(
         "follower.replication.throttled.replicas",
@@ -351,3 +351,15 @@ pub const RETENTION_SETTINGS: &[TopicSetting] = &[
         "Whether the oldest records are deleted early when a disk is fuller than log.disk.target.percent.",
     ),
 ];
+
+pub const WRITE_CACHING: &str = "write.caching";
+
+/// Redpanda's setting, which does not exist in Kafka 4.3. It has no broker default, so that each topic opts in.
+pub const CACHING_SETTINGS: &[TopicSetting] = &[setting(
+    WRITE_CACHING,
+    SettingKind::Boolean,
+    "false",
+    &[],
+    "Whether records are acknowledged before they are synced. If a majority of the replicas loses power, the records \
+     of the last flush.ms may be lost.",
+)];

@@ -67,6 +67,9 @@ pub const MIRRORS: &str = "mirror.version";
 /// Enables tiered storage: the archive in the metadata, and released records in Raft entries and snapshots.
 pub const TIER: &str = "tier.version";
 
+/// Enables the topic setting `write.caching`, and the WAL record that marks a replica with unsynced batches.
+pub const WRITE_CACHING: &str = "write.caching.version";
+
 /// The text with which the message of `MetadataError::FeatureUnconfirmed` ends. If the controller runs an older
 /// version, other nodes can recognize that error only by this text.
 pub const SILENT: &str = "which does not answer";
@@ -139,6 +142,7 @@ pub const FEATURES: &[Feature] = &[
     },
     Feature { name: MIRRORS, newest: 1, meaning: "1: mirrors of other clusters; set on first use" },
     Feature { name: TIER, newest: 1, meaning: "1: tiered storage; set once the controller has a bucket" },
+    Feature { name: WRITE_CACHING, newest: 1, meaning: "1: topics with write caching; set on first use" },
 ];
 
 /// A cluster's finalized feature levels.

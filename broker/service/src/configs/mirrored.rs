@@ -2,19 +2,20 @@
 
 use alluvium_protocol::ErrorCode;
 use log_store::config::{
-    MIRROR_NAME, QUEUE_SETTINGS, SCHEMA_OWNER, SCHEMA_SETTINGS, TOPIC_SETTINGS, TopicSetting,
+    MIRROR_NAME, QUEUE_SETTINGS, SCHEMA_OWNER, SCHEMA_SETTINGS, TOPIC_SETTINGS, TopicSetting, WRITE_CACHING,
 };
 use replication::metadata::Configs;
 
 use super::api::topic_entries;
 use crate::{broker::Broker, error::ServiceError};
 
-/// Whether a mirror copies the setting. Those of replication and tiered storage, and the disk target, belong to each
-/// cluster. `mirrors::safeguards` merges those that keep records from being deleted.
+/// Whether a mirror copies the setting. Those of replication, durability and tiered storage, and the disk target, belong
+/// to each cluster. `mirrors::safeguards` merges those that keep records from being deleted.
 pub(crate) fn is_copied(name: &str) -> bool {
     let has_name = |settings: &[TopicSetting]| settings.iter().any(|it| it.name == name);
     match name {
         "internal.segment.bytes" | "min.insync.replicas" | SCHEMA_OWNER => false,
+        "flush.messages" | "flush.ms" | WRITE_CACHING => false,
         "dedupe.window.ms" | "key.index.enable" => true,
         _ if name.starts_with("remote.") || name.starts_with("local.retention.") => false,
         _ => {
