@@ -41,6 +41,16 @@ pub const FIRST_SINGLE_USE: i64 = 1 << 62;
 /// Maximum number of single-use producer IDs (see `FIRST_SINGLE_USE`) that a partition tracks. Tracking this many takes
 /// about 10 MB.
 pub const MAX_SINGLE_USE: usize = 50_000;
+/// The epoch of a single-use producer whose batches must be synced even in a topic with `write.caching`. The broker moves
+/// records with it, such as dead letters, and then finishes the originals.
+pub const SYNCED_EPOCH: i16 = 1;
+
+impl BatchHeader {
+    /// Whether replicas sync this batch before they acknowledge it, even in a topic with `write.caching`.
+    pub fn needs_sync(&self) -> bool {
+        self.is_transactional() || self.producer_id >= FIRST_SINGLE_USE && self.producer_epoch == SYNCED_EPOCH
+    }
+}
 
 /// Metadata of a recently appended batch, for duplicate detection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
