@@ -93,7 +93,7 @@ pub use cluster::dispatch::ClientHandler;
 pub use cluster::elections::NotMoved;
 pub use cluster::elections::unclean::{Loss, NotElected, UncleanElection};
 pub use cluster::reconfiguration::{Quorum, QuorumReplica};
-pub use context::events::{Event, GroupStats};
+pub use context::events::{Event, GroupStats, PossibleLosses};
 pub use error::ReplicationError;
 pub use log_store::{log::Waiting, recovery::Progress};
 pub use membership::clocks::CLOCK_TOLERANCE_MS;

@@ -186,7 +186,8 @@ impl Node {
 
     pub fn group_stats(&self) -> GroupStats {
         let (repaired, unclean_elections) = (self.repair.repaired_count(), self.unclean.held_count());
-        let mut stats = GroupStats { repaired, unclean_elections, ..GroupStats::default() };
+        let possible_losses = self.context.possible_losses();
+        let mut stats = GroupStats { repaired, unclean_elections, possible_losses, ..GroupStats::default() };
         for (topic, index, partition) in self.partitions() {
             match partition.offsets().is_ok() {
                 true => stats.hibernating_leaders += u64::from(partition.is_hibernating()),

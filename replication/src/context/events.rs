@@ -37,11 +37,23 @@ pub struct GroupStats {
     pub repaired: u64,
     /// Unclean elections that this node has held since its start, as the controller.
     pub unclean_elections: u64,
+    pub possible_losses: PossibleLosses,
+}
+
+/// The elections since this node's start in which it has found that acknowledged records may be lost.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PossibleLosses {
+    pub partitions: u64,
+    /// The time of the last one, in milliseconds since the epoch, or 0.
+    pub last_ms: i64,
 }
 
 /// A node's most recent events.
 #[derive(Debug, Default)]
-pub(crate) struct Events(Mutex<VecDeque<Event>>);
+pub(crate) struct Events {
+    recent: Mutex<VecDeque<Event>>,
+    possible_losses: Mutex<PossibleLosses>,
+}
 
 impl NodeContext {
     /// Logs an event and adds it to the history.
@@ -53,7 +65,7 @@ impl NodeContext {
         }
         let partitions = partitions.into_iter().take(MAX_LISTED_PARTITIONS).collect();
         let event = Event { at_ms: (self.options.now)(), what: what.to_owned(), count, partitions };
-        let mut events = lock(&self.events.0);
+        let mut events = lock(&self.events.recent);
         if events.len() == MAX_EVENTS {
             events.pop_front();
         }
@@ -62,6 +74,20 @@ impl NodeContext {
 
     /// Recent leader changes and replica moves initiated or performed by this node, oldest first.
     pub(crate) fn events(&self) -> Vec<Event> {
-        lock(&self.events.0).iter().cloned().collect()
+        lock(&self.events.recent).iter().cloned().collect()
+    }
+
+    /// Like `note`, for partitions that may have lost acknowledged records. It also counts them for the metrics.
+    pub(crate) fn note_possible_loss(&self, what: &str, partitions: Vec<String>) {
+        let mut losses = lock(&self.events.possible_losses);
+        losses.partitions += partitions.len() as u64;
+        losses.last_ms = (self.options.now)();
+        drop(losses);
+
+        self.note(what, partitions);
+    }
+
+    pub(crate) fn possible_losses(&self) -> PossibleLosses {
+        *lock(&self.events.possible_losses)
     }
 }

@@ -498,7 +498,7 @@ impl UncleanElections {
         drop(change_lock);
         self.held.fetch_add(names.len() as u64, Ordering::Relaxed);
         coverage::mark("an unclean election");
-        self.context.note("unclean leader election: acknowledged records may be lost", names);
+        self.context.note_possible_loss("unclean leader election: acknowledged records may be lost", names);
         let led = self
             .request_for_replicas(
                 NodeRequest::LeadAlone,
