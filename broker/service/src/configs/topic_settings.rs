@@ -1,7 +1,8 @@
 //! The rules for a topic's settings, and its replication factor.
 
+use alluvium_config::topic_names;
 use alluvium_protocol::ErrorCode;
-use log_store::config::{DELETION_PROTECTION, DISK_TARGET, MIRROR_SETTINGS, SCHEMA_OWNER};
+use log_store::config::{DELETION_PROTECTION, DISK_TARGET, MIRROR_SETTINGS, SCHEMA_OWNER, WRITE_CACHING};
 use replication::metadata::{Configs, TopicInfo};
 
 use crate::{broker::Broker, error::ServiceError};
@@ -43,6 +44,26 @@ pub(crate) fn check_settings(current: Option<&Configs>, next: &Configs) -> Resul
         }
         None => return Ok(()),
     };
+    Err(ServiceError::new(ErrorCode::InvalidConfig, reason))
+}
+
+/// Rejects `write.caching` for the topics that always sync, because the broker's own state depends on their records.
+pub(crate) fn check_caching(topic: &str, configs: &Configs) -> Result<(), ServiceError> {
+    let is_on = |name: &str| configs.get(name).is_some_and(|value| value == "true");
+    if !is_on(WRITE_CACHING) {
+        return Ok(());
+    }
+
+    let kind = if topic_names::is_listed_as_internal(topic) {
+        "an internal topic"
+    } else if is_on("jobs.enable") || is_on("key.index.enable") {
+        "a topic with a key index, such as that of jobs, of a FIFO queue or of MQTT,"
+    } else if is_on(SCHEMA_OWNER) {
+        "the schema registry's topic"
+    } else {
+        return Ok(());
+    };
+    let reason = format!("{kind} always syncs its records, so it cannot have {WRITE_CACHING}=true");
     Err(ServiceError::new(ErrorCode::InvalidConfig, reason))
 }
 

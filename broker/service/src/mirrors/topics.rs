@@ -9,7 +9,7 @@ use alluvium_config::topic_names;
 use futures_util::future::join_all;
 use log_store::config::{
     MIRROR_NAME, MIRROR_SINCE, MIRROR_SOURCE_ID, MIRROR_STATE, MirrorState, SettingError, TopicSetting,
-    normalized,
+    WRITE_CACHING, normalized,
 };
 use replication::metadata::{Configs, MetadataError, NewTopic};
 use uuid::Uuid;
@@ -101,6 +101,15 @@ impl Followed {
                     if is_overridden
                         && tiering::enables(name, Some(&value))
                         && !broker.config.has_bucket() =>
+                {
+                    unsupported.push(format!("{name}={value}"))
+                }
+                // The copy syncs unless an operator chooses otherwise here.
+                Ok(value)
+                    if is_overridden
+                        && name == WRITE_CACHING
+                        && value == "true"
+                        && !current.contains_key(name) =>
                 {
                     unsupported.push(format!("{name}={value}"))
                 }

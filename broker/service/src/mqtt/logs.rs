@@ -8,6 +8,7 @@ use alluvium_formats::{
 };
 use alluvium_protocol::{ErrorCode, Str};
 use futures_util::FutureExt;
+use log_store::config::WRITE_CACHING;
 use replication::metadata::features::MQTT;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -148,6 +149,9 @@ impl Log {
         }
         if has_queue_retention {
             values.push(("retention.bytes".into(), None));
+        }
+        if topic.config.write_caching {
+            values.push((WRITE_CACHING.into(), None));
         }
         values
     }

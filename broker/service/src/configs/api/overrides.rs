@@ -72,6 +72,7 @@ pub(super) async fn update(
                 } else {
                     topic_settings::check_settings(Some(current), &next)?;
                 }
+                topic_settings::check_caching(&name, &next)?;
                 mirrored::check_change(&own, current, &next)?;
                 protection::check_topic(&own, &name, current, &next)?;
                 tiering::check_topic(&own, &name, Some(current), &next)?;

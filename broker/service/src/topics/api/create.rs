@@ -211,6 +211,7 @@ fn check(broker: &Broker, context: &Context, topic: &TopicSpec) -> Result<NewTop
     let configs = normalized(&configs)
         .map_err(|error| ServiceError::new(ErrorCode::InvalidConfig, error.to_string()))?;
     topic_settings::check_settings(None, &configs)?;
+    topic_settings::check_caching(&topic.name, &configs)?;
     tiering::check_topic(broker, &topic.name, None, &configs)?;
     if topic_names::is_internal(&topic.name) && JOB_SETTINGS.iter().any(|it| configs.contains_key(it.name)) {
         return Err(ServiceError::new(
