@@ -28,7 +28,8 @@ pub use self::{
     assignors::Assignor,
     stored::{Member, Subscription},
     types::{
-        Catalog, Description, Kind, MemberHeartbeat, MemberHeartbeatResponse, NoTopics, PartitionId, Rules,
+        Caching, Catalog, Description, Kind, MemberHeartbeat, MemberHeartbeatResponse, NoTopics, PartitionId,
+        Rules,
     },
 };
 use crate::{

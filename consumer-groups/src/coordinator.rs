@@ -1,6 +1,7 @@
 //! The groups and offsets of one partition of `__consumer_offsets`.
 
 mod assigned;
+pub(crate) mod cached;
 mod group;
 pub(crate) mod memory;
 mod mirrored;
@@ -687,6 +688,7 @@ impl Coordinator {
                     .map(|retention_ms| now_ms.saturating_add(retention_ms)),
                 topic_id: partition.topic_id,
                 is_mirrored: false,
+                caching_epoch: self.caching_epoch(&commit.group_id, partition),
             };
             let (group_id, topic) = (commit.group_id.clone(), partition.topic.clone());
             let key = Key::Offset { group_id, topic, partition: partition.partition }.encode();

@@ -36,6 +36,7 @@ pub mod share;
 mod state;
 pub mod transactions;
 
+pub use coordinator::cached::{CachedPosition, Lowered, Survivors};
 pub use coordinator::memory::{ENTRY_BYTES, MEMORY_PER_BYTE};
 pub use coordinator::{Coordinator, GroupConfig, Outcome, StoredOffset};
 pub use error::{GroupError, RecordError};

@@ -47,7 +47,7 @@ impl CommittedOffset {
     pub fn encoded_len(&self) -> usize {
         let text = self.metadata.len();
         if self.expire_timestamp_ms.is_some() {
-            return 2 + 8 + 2 + text + 8 + 8;
+            return 2 + 8 + 2 + text + 8 + 8 + 4 * usize::from(self.caching_epoch.is_some());
         }
         let length = match text + 1 {
             0..0x80 => 1,
@@ -55,7 +55,8 @@ impl CommittedOffset {
             _ => 3,
         };
         let tags = if self.topic_id.is_nil() { 1 } else { 1 + 2 + 16 };
-        2 + 8 + 4 + length + text + 8 + tags + 3 * usize::from(self.is_mirrored)
+        let own_tags = 3 * usize::from(self.is_mirrored) + 7 * usize::from(self.caching_epoch.is_some());
+        2 + 8 + 4 + length + text + 8 + tags + own_tags
     }
 }
 

@@ -103,6 +103,8 @@ impl Key {
 
 /// An empty tagged field, far above those that Kafka assigns.
 const MIRRORED_TAG: u32 = 10_000;
+/// The tagged field for `caching_epoch`, an int32. Version 1 has no tagged fields, so the number follows its last field.
+const CACHING_EPOCH_TAG: u32 = 10_001;
 
 impl CommittedOffset {
     /// Encodes the value of an offset commit record.
@@ -114,6 +116,9 @@ impl CommittedOffset {
             put_string(&mut out, &self.metadata);
             out.put_i64(self.commit_timestamp_ms);
             out.put_i64(expire_timestamp_ms);
+            if let Some(epoch) = self.caching_epoch {
+                out.put_i32(epoch);
+            }
         } else {
             out.put_i16(4);
             out.put_i64(self.offset);
@@ -121,7 +126,8 @@ impl CommittedOffset {
             put_varint(&mut out, self.metadata.len() as u32 + 1);
             out.put_slice(self.metadata.as_bytes());
             out.put_i64(self.commit_timestamp_ms);
-            out.put_u8(u8::from(!self.topic_id.is_nil()) + u8::from(self.is_mirrored));
+            let tags = [!self.topic_id.is_nil(), self.is_mirrored, self.caching_epoch.is_some()];
+            out.put_u8(tags.into_iter().map(u8::from).sum());
             if !self.topic_id.is_nil() {
                 out.put_slice(&[0, 16]); // tag 0, 16 bytes
                 out.put_slice(self.topic_id.as_bytes());
@@ -129,6 +135,11 @@ impl CommittedOffset {
             if self.is_mirrored {
                 put_varint(&mut out, MIRRORED_TAG);
                 out.put_u8(0);
+            }
+            if let Some(epoch) = self.caching_epoch {
+                put_varint(&mut out, CACHING_EPOCH_TAG);
+                out.put_u8(4);
+                out.put_i32(epoch);
             }
         }
         out.freeze()
@@ -154,12 +165,16 @@ impl CommittedOffset {
             if version == 1 { Some(reader.int64()?).filter(|&time| time != -1) } else { None };
         let mut topic_id = Uuid::nil();
         let mut is_mirrored = false;
+        let mut caching_epoch = if version == 1 { reader.int32().ok() } else { None };
         if version >= 4 {
             reader.tagged_fields(|tag, field| {
                 if let (0, Ok(id)) = (tag, <[u8; 16]>::try_from(field)) {
                     topic_id = Uuid::from_bytes(id);
                 }
                 is_mirrored |= tag == MIRRORED_TAG;
+                if let (CACHING_EPOCH_TAG, Ok(epoch)) = (tag, <[u8; 4]>::try_from(field)) {
+                    caching_epoch = Some(i32::from_be_bytes(epoch));
+                }
             })?;
         }
         Ok(Self {
@@ -170,6 +185,7 @@ impl CommittedOffset {
             expire_timestamp_ms,
             topic_id,
             is_mirrored,
+            caching_epoch,
         })
     }
 }
@@ -451,6 +467,7 @@ mod tests {
             expire_timestamp_ms: None,
             topic_id: Uuid::nil(),
             is_mirrored: false,
+            caching_epoch: None,
         };
         assert_eq!(
             &offset.encode()[..],
@@ -550,6 +567,7 @@ mod tests {
         fn an_offset()(
             offset: i64, leader_epoch: i32, metadata in text(), commit_timestamp_ms: i64,
             expires in proptest::option::of(0..i64::MAX), topic_id: u128, is_mirrored: bool,
+            caching_epoch: Option<i32>,
         ) -> CommittedOffset {
             CommittedOffset {
                 offset,
@@ -560,6 +578,7 @@ mod tests {
                 expire_timestamp_ms: expires,
                 topic_id: if expires.is_some() { Uuid::nil() } else { Uuid::from_u128(topic_id) },
                 is_mirrored: is_mirrored && expires.is_none(),
+                caching_epoch,
             }
         }
     }

@@ -201,6 +201,9 @@ pub struct CommittedOffset {
     pub topic_id: Uuid,
     /// Whether a mirror has copied the offset from another cluster. Such an offset has no expiry time.
     pub is_mirrored: bool,
+    /// In a topic with `write.caching`, the partition's leader epoch at commit time. It tells whether records were lost
+    /// before or after the commit. `leader_epoch` does not, because many clients omit it, or never update it.
+    pub caching_epoch: Option<i32>,
 }
 
 /// Committed offsets by topic and partition.

@@ -7,6 +7,7 @@
 pub mod api;
 pub(crate) mod audit;
 pub(crate) mod lag;
+mod lost_records;
 pub(crate) mod restore;
 
 use std::{
@@ -30,6 +31,7 @@ use replication::{
     Node,
     metadata::{MetadataError, TopicInfo},
 };
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use self::lag::{EndOffsetHistory, GroupLag};
@@ -55,6 +57,7 @@ pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(Groups::new(&broker.config, &broker.node));
     broker.extend::<dyn CoordinatorKind>(&GroupCoordinators);
     broker.add_task("expired offsets", audit::record_expired);
+    lost_records::register(broker);
     if broker.config.peers.is_some() {
         broker.add_task("offsets of deleted topics", forget_deleted_topics);
     }
@@ -87,6 +90,7 @@ pub(crate) trait GroupUser: Sync {
 pub(crate) struct Groups {
     config: GroupConfig,
     load_timeout: Duration,
+    started: Instant,
     /// Whether the failure to create the offsets topic has already been logged.
     creation_failed: AtomicBool,
     coordinators: Coordinators<PartitionGroups>,
@@ -114,6 +118,7 @@ impl Groups {
         Self {
             config,
             load_timeout: LOAD_TIMEOUT,
+            started: Instant::now(),
             creation_failed: AtomicBool::new(false),
             coordinators: Coordinators::new(CONSUMER_OFFSETS, empty),
             ends: EndOffsetHistory::default(),

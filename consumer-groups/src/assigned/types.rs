@@ -35,6 +35,16 @@ impl Kind {
     }
 }
 
+/// Whether a partition can lose records that consumers have read, because its topic has `write.caching`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Caching {
+    Off,
+    /// With the latest leader epoch that this node knows.
+    On {
+        leader_epoch: Option<i32>,
+    },
+}
+
 /// Gives the coordinator access to topic metadata and per-group settings.
 pub trait Catalog: Debug + Send + Sync {
     /// A number that changes whenever topic metadata changes.
@@ -42,6 +52,9 @@ pub trait Catalog: Debug + Send + Sync {
     /// Looks up a topic's ID and partition count.
     fn topic(&self, name: &str) -> Option<(Uuid, i32)>;
     fn name(&self, topic: Uuid) -> Option<Arc<str>>;
+    fn caching(&self, _: PartitionId) -> Caching {
+        Caching::Off
+    }
     fn rules(&self, _group: &str, _kind: Kind) -> Rules {
         Rules {
             session_timeout_ms: 45_000,

@@ -36,7 +36,8 @@ impl Coordinator {
             _ => {}
         }
         let refresh_ms = self.config.offsets_retention_ms / REFRESHES_PER_RETENTION;
-        for PartitionCommit { topic, topic_id, partition, offset, metadata, .. } in offsets {
+        for commit in offsets {
+            let PartitionCommit { topic, topic_id, partition, offset, metadata, .. } = commit;
             let metadata = Arc::from(&metadata[..metadata.floor_char_boundary(MAX_STRING_BYTES)]);
             let stored = self.groups.get(group_id).and_then(|it| it.offsets.get(topic)?.get(partition));
             let is_kept = stored.is_some_and(|it| {
@@ -55,6 +56,7 @@ impl Coordinator {
                 expire_timestamp_ms: None,
                 topic_id: *topic_id,
                 is_mirrored: true,
+                caching_epoch: self.caching_epoch(group_id, commit),
             };
             let key = Key::Offset { group_id: group_id.clone(), topic: topic.clone(), partition: *partition };
             outcome.records.push(Record::new(key.encode(), Some(committed.encode())));
@@ -90,9 +92,10 @@ impl Coordinator {
             }
         }
         // Once a topic has begun, a partition without an offset starts at its first record instead of at `latest`.
-        moved
-            .iter()
-            .for_each(|(topic, starts)| self.ledger.begin(group_id, *topic, starts, &mut outcome.records));
+        for (topic, starts) in &moved {
+            self.ledger.begin(group_id, *topic, starts, &mut outcome.records);
+            self.note_start_epochs(group_id, *topic, outcome);
+        }
         Ok(!moved.is_empty())
     }
 }

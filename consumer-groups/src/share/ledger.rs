@@ -57,11 +57,29 @@ struct Head {
     /// topic's partitions. The topic counts as initialized if any of its partitions has the flag or a lease.
     #[serde(deserialize_with = "or_default")]
     has_begun: bool,
+    /// In a topic with `write.caching`, the leader epoch that `end` belongs to while no leader holds the lease.
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
+    caching_epoch: Option<i32>,
 }
 
 impl Head {
     fn has_begun(&self) -> bool {
         self.has_begun || self.lease.id != 0
+    }
+
+    fn leader_epoch(&self) -> Option<i32> {
+        if self.lease.id == 0 { self.caching_epoch } else { Some(self.lease.leader_epoch) }
+    }
+
+    /// The head with this end offset, and without a lease.
+    fn revoked_at(self, end: i64) -> Self {
+        Self {
+            lease: Lease { id: 0, ..self.lease },
+            end,
+            has_begun: self.has_begun(),
+            caching_epoch: None,
+            ..self
+        }
     }
 }
 
@@ -151,7 +169,7 @@ impl Ledger {
         if head.lease.leader_epoch > lease.leader_epoch {
             return Err(GroupError::FencedLeader);
         }
-        records.push(self.put_head(group, partition, Some(Head { lease, ..head })));
+        records.push(self.put_head(group, partition, Some(Head { lease, caching_epoch: None, ..head })));
         let pages =
             self.groups[group][&partition].pages.iter().map(|(base, page)| (*base, Some(page.clone())));
         Ok(Progress {
@@ -192,9 +210,31 @@ impl Ledger {
     }
 
     /// The leader epoch in which the share partition's state was written; `None` if no leader has loaded the state
-    /// since the start offset was set.
+    /// since the start offset was set, unless `set_epoch` has noted one.
     pub fn leader_epoch(&self, group: &str, partition: PartitionId) -> Option<i32> {
-        self.head(group, partition).filter(|head| head.lease.id != 0).map(|head| head.lease.leader_epoch)
+        self.head(group, partition)?.leader_epoch()
+    }
+
+    /// Each of a group's share partitions, with its `leader_epoch`.
+    pub(crate) fn leader_epochs(&self, group: &str) -> impl Iterator<Item = (PartitionId, Option<i32>)> {
+        let entries = self.groups.get(group).into_iter().flatten();
+        entries.filter_map(|(partition, entry)| Some((*partition, entry.head?.leader_epoch())))
+    }
+
+    /// Notes that the state belongs to `epoch`, and lowers its end offset to `max_end`. This revokes the lease. Returns
+    /// the former end offset.
+    pub(crate) fn set_epoch(
+        &mut self,
+        group: &str,
+        partition: PartitionId,
+        epoch: i32,
+        max_end: i64,
+        records: &mut Vec<Record>,
+    ) -> Option<i64> {
+        let before = self.head(group, partition)?;
+        let head = Head { caching_epoch: Some(epoch), ..before.revoked_at(before.end.min(max_end)) };
+        records.push(self.put_head(group, partition, Some(head)));
+        Some(before.end)
     }
 
     /// Discards the delivery state from offset `end` on. This is needed when the log has lost those records, because it
@@ -213,8 +253,7 @@ impl Ledger {
         let Some(head) = self.head(group, partition).filter(|head| is_current && head.end > end) else {
             return false;
         };
-        let (lease, has_begun) = (Lease { id: 0, ..head.lease }, head.has_begun());
-        records.push(self.put_head(group, partition, Some(Head { lease, end, has_begun, ..head })));
+        records.push(self.put_head(group, partition, Some(head.revoked_at(end))));
         true
     }
 
@@ -226,12 +265,7 @@ impl Ledger {
                 let Some((head, end)) = self.head(&group, partition).zip(ends.get(&partition)) else {
                     continue;
                 };
-                let head = Head {
-                    lease: Lease::default(),
-                    end: head.end.min(*end),
-                    has_begun: head.has_begun(),
-                    ..head
-                };
+                let head = Head { lease: Lease::default(), ..head.revoked_at(head.end.min(*end)) };
                 records.push(self.put_head(&group, partition, Some(head)));
             }
         }
@@ -259,13 +293,7 @@ impl Ledger {
     /// Resets a queue to offset `start`, discarding its delivery state.
     pub fn reset(&mut self, group: &str, partition: PartitionId, start: i64, records: &mut Vec<Record>) {
         let before = self.head(group, partition).unwrap_or_default();
-        let (lease, has_begun) = (Lease { id: 0, ..before.lease }, before.has_begun());
-        self.replace(
-            group,
-            partition,
-            Some(Head { lease, end: start, delay_ms: 0, has_begun, ..before }),
-            records,
-        );
+        self.replace(group, partition, Some(Head { delay_ms: 0, ..before.revoked_at(start) }), records);
     }
 
     /// Removes a group's queues (share partitions) for the topics that match `is_selected`. Returns whether any queue

@@ -80,7 +80,7 @@ fn encode<Topic>(
 }
 
 async fn single_group(
-    broker: &Broker,
+    broker: &Arc<Broker>,
     context: &Context,
     request: OffsetFetchRequest,
     options: FetchOptions,

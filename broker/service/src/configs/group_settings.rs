@@ -7,7 +7,7 @@ use alluvium_config::Config;
 use alluvium_formats::time::parse_duration;
 use alluvium_protocol::ErrorCode;
 use consumer_groups::{
-    assigned::{Catalog, Kind, Rules},
+    assigned::{Caching, Catalog, Kind, PartitionId, Rules},
     share::queue::locks::MAX_LOCK_MS,
 };
 use log_store::config::{SettingKind, TopicSetting, closest};
@@ -17,7 +17,7 @@ use replication::{
 };
 use uuid::Uuid;
 
-use crate::error::ServiceError;
+use crate::{error::ServiceError, partitions::caching};
 
 /// The setting that names a group's dead-letter topic (KIP-1191).
 pub const DEAD_LETTERS: &str = "errors.deadletterqueue.topic.name";
@@ -402,6 +402,10 @@ impl Catalog for NodeCatalog {
 
     fn name(&self, topic: Uuid) -> Option<Arc<str>> {
         self.image().topics_by_id.get(&topic).map(|topic| Arc::clone(&topic.name))
+    }
+
+    fn caching(&self, partition: PartitionId) -> Caching {
+        self.node.upgrade().map_or(Caching::Off, |node| caching::of(&node, partition))
     }
 
     fn rules(&self, group: &str, kind: Kind) -> Rules {

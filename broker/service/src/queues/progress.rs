@@ -50,6 +50,7 @@ impl Call for Begin {
         let begun = broker.state::<Groups>().execute(broker, &group, |groups, now_ms, outcome| {
             groups.make(&group.as_str().into(), Kind::Share, now_ms, outcome)?;
             groups.ledger_for(&group, false)?.begin(&group, topic, &starts, &mut outcome.records);
+            groups.note_start_epochs(&group, topic, outcome);
             Ok(())
         });
         Ok(begun.await?)

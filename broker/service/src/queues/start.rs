@@ -14,6 +14,7 @@ use crate::{
     configs::group_settings::{GroupSettings, QueueKind, RESET, Reset},
     error::ServiceError,
     groups::coordinator_of,
+    partitions::caching,
     read::api::leader_offsets,
     rpc::{Call, routing::RetryBackoff},
 };
@@ -50,14 +51,14 @@ pub(super) async fn load(
     }
 }
 
-/// If an unclean election truncated the log, rewinds the queue to the truncation offset, as consumers do under KIP-320.
+/// If an unclean election or a power cut truncated the log, rewinds the queue to the truncation offset, as consumers do under KIP-320.
 /// New records reuse the truncated offsets, so the queue would otherwise skip those records.
 async fn truncate(broker: &Arc<Broker>, group: &str, replica: &Partition) -> Result<(), ServiceError> {
     let (partition, coordinator) = ((replica.topic_id(), replica.index()), coordinator_of(group));
     let epoch: Option<i32> =
         LeaderEpoch { group: group.to_owned(), partition }.send_with_retries(broker, coordinator).await?;
     let current = replica.offsets()?.epoch;
-    let Some((_, end)) = replica.end_offset_for_epoch(epoch.unwrap_or(current))? else { return Ok(()) };
+    let Some(end) = caching::surviving_end(replica, epoch.unwrap_or(current))? else { return Ok(()) };
     let truncate = Truncate { group: group.to_owned(), partition, epoch, end };
     if truncate.send_with_retries(broker, coordinator).await? {
         tracing::warn!(group, partition = ?replica, offset = end, "rewound a queue because recovery truncated its log");

@@ -18,7 +18,7 @@ use crate::{
     broker::Broker,
     context::Context,
     error::HasErrorCode,
-    groups::Groups,
+    groups::{Groups, lost_records},
 };
 
 pub struct OffsetQuery<Topic = Str> {
@@ -49,7 +49,7 @@ pub struct GroupOffsets<Topic = Str> {
 /// A partition that is listed twice is returned only once. Its commit metadata can be a thousand times larger than its
 /// entry in the request, so repeats would let a small request cause a huge response.
 pub async fn fetch_offsets(
-    broker: &Broker,
+    broker: &Arc<Broker>,
     context: &Context,
     queries: Vec<OffsetQuery>,
     options: FetchOptions,
@@ -85,7 +85,7 @@ pub async fn fetch_offsets(
     groups
 }
 
-async fn fetch_group(broker: &Broker, query: OffsetQuery, options: FetchOptions) -> GroupOffsets {
+async fn fetch_group(broker: &Arc<Broker>, query: OffsetQuery, options: FetchOptions) -> GroupOffsets {
     let (error, topics) = match read(broker, &query, options.require_stable).await {
         Ok(topics) => (ErrorCode::None, topics),
         Err(error) => {
@@ -99,7 +99,7 @@ async fn fetch_group(broker: &Broker, query: OffsetQuery, options: FetchOptions)
 }
 
 async fn read(
-    broker: &Broker,
+    broker: &Arc<Broker>,
     query: &OffsetQuery,
     report_unstable: bool,
 ) -> Result<ByTopic<(PartitionOffset, ErrorCode)>, GroupError> {
@@ -115,6 +115,7 @@ async fn read(
         other => unreachable!("unexpected response to OffsetFetch: {other:?}"),
     };
     drop_offsets_of_recreated_topics(broker, &mut stored);
+    lost_records::lower_fetched(broker, &mut stored).await?;
     if let Some((member, epoch)) = &query.member {
         broker
             .state::<Groups>()

@@ -1,7 +1,7 @@
 //! Commits and reads offsets by topic ID. A consumer of a deleted topic then cannot commit its position for a new topic
 //! of the same name. An unknown ID gets UNKNOWN_TOPIC_ID.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, sync::Arc};
 
 use alluvium_protocol::{ErrorCode, Str};
 use replication::metadata::MetadataImage;
@@ -36,7 +36,7 @@ pub async fn commit_offsets_by_id(
 
 /// Like [`fetch_offsets`]. A query for all offsets omits those of deleted topics.
 pub async fn fetch_offsets_by_id(
-    broker: &Broker,
+    broker: &Arc<Broker>,
     context: &Context,
     queries: Vec<OffsetQuery<Uuid>>,
     options: FetchOptions,

@@ -245,6 +245,9 @@ async fn reset(
                 ledger.begin(&group, topic, &starts, &mut outcome.records);
             }
         }
+        for (topic, _) in &moved {
+            groups.note_start_epochs(&group, *topic, outcome);
+        }
         Ok(moved)
     });
     for (topic_id, moves) in stored.await? {

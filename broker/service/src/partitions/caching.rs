@@ -1,0 +1,38 @@
+//! Tells from leader epochs whether a partition has lost records.
+//!
+//! The epoch jumps by `UNCLEAN_EPOCH_STEP` in an unclean election, and after a power cut that may have taken the cached
+//! records of a topic with `write.caching`. No other election loses a committed record.
+
+use consumer_groups::assigned::{Caching, PartitionId};
+use log_store::config::WRITE_CACHING;
+use replication::{Node, Partition, ReplicationError, UNCLEAN_EPOCH_STEP};
+
+/// Ordinary elections stay below this distance, so an epoch that was a few elections out of date still gives the right answer.
+const MIN_JUMP: i32 = (UNCLEAN_EPOCH_STEP / 2) as i32;
+
+/// A topic with `write.caching=false` counts as caching, because it may have been switched a moment ago.
+pub(crate) fn of(node: &Node, (topic_id, index): PartitionId) -> Caching {
+    match node.metadata().topics_by_id.get(&topic_id) {
+        Some(topic) if topic.configs.contains_key(WRITE_CACHING) => {
+            Caching::On { leader_epoch: node.last_leader_epoch(topic, index) }
+        }
+        _ => Caching::Off,
+    }
+}
+
+/// Whether records may have been lost between two leader epochs.
+pub(crate) fn has_jumped(earlier: i32, later: i32) -> bool {
+    later > earlier.saturating_add(MIN_JUMP)
+}
+
+/// The offset below which the log is still that of `epoch`: where the first loss since then began, or else the log's end.
+/// `None` if this leader is older than `epoch`.
+pub(crate) fn surviving_end(leader: &Partition, epoch: i32) -> Result<Option<i64>, ReplicationError> {
+    let current = leader.offsets()?.epoch;
+    if epoch > current {
+        return Ok(None);
+    }
+
+    let before_loss = epoch.saturating_add(MIN_JUMP).min(current);
+    Ok(leader.end_offset_for_epoch(before_loss)?.map(|(_, end)| end))
+}

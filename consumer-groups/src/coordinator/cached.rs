@@ -1,0 +1,192 @@
+//! Offsets in topics with `write.caching`, whose last records a power cut can take.
+//!
+//! New records then reuse the lost offsets, so comparing an offset with the log's end does not show whether it is still
+//! right. Each offset and each queue therefore notes a leader epoch, and the partition's leader tells how much of that
+//! epoch's log has survived.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use uuid::Uuid;
+
+use super::{Coordinator, Outcome};
+use crate::{
+    assigned::{Caching, PartitionId},
+    record::{Key, Record},
+    request::{CommittedOffset, PartitionCommit},
+};
+
+/// A partition, and the leader epoch in which an offset in it was stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CachedPosition {
+    pub partition: PartitionId,
+    pub leader_epoch: i32,
+}
+
+/// What a loss has left of the log of a `CachedPosition`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Survivors {
+    /// The offsets from here on belong to new records.
+    pub end_offset: i64,
+    /// The partition's current epoch.
+    pub leader_epoch: i32,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Lowered {
+    pub group_id: Arc<str>,
+    pub partition: PartitionId,
+    pub from: i64,
+    pub to: i64,
+}
+
+impl CommittedOffset {
+    /// Moves the offset into the current epoch, and back to the first new record if it is beyond that.
+    pub fn fit_to(&mut self, survivors: Survivors) {
+        self.caching_epoch = Some(survivors.leader_epoch);
+        if self.offset > survivors.end_offset {
+            self.offset = survivors.end_offset;
+            // The committed epoch is that of a lost record.
+            self.leader_epoch = -1;
+        }
+    }
+}
+
+impl Coordinator {
+    /// The epoch to store with a commit. A node that has just started may know none.
+    pub(super) fn caching_epoch(&self, group_id: &str, commit: &PartitionCommit) -> Option<i32> {
+        let Caching::On { leader_epoch } = self.catalog.caching((commit.topic_id, commit.partition)) else {
+            return None;
+        };
+
+        let of_last_commit =
+            || self.groups.get(group_id)?.offsets.get(&commit.topic)?.get(&commit.partition)?.caching_epoch;
+        let of_client = (commit.leader_epoch >= 0).then_some(commit.leader_epoch);
+        leader_epoch.or_else(of_last_commit).or(of_client)
+    }
+
+    /// Call this after setting a queue's start offsets, which no leader may load before the records are lost.
+    pub fn note_start_epochs(&mut self, group_id: &str, topic: Uuid, outcome: &mut Outcome) {
+        let stored: Vec<_> = self.ledger.leader_epochs(group_id).collect();
+        for (partition, stored_epoch) in stored {
+            if partition.0 == topic
+                && stored_epoch.is_none()
+                && let Caching::On { leader_epoch: Some(epoch) } = self.catalog.caching(partition)
+            {
+                self.ledger.set_epoch(group_id, partition, epoch, i64::MAX, &mut outcome.records);
+            }
+        }
+    }
+
+    /// The positions of all offsets and queues that a loss can affect.
+    pub fn cached_positions(&self) -> BTreeSet<CachedPosition> {
+        let mut positions = BTreeSet::new();
+        for stored in self.offsets() {
+            positions.extend(self.position_of(stored.topic, stored.partition, stored.committed));
+        }
+        for group_id in self.ledger.groups() {
+            positions.extend(self.positions_of_queue(group_id));
+        }
+        positions
+    }
+
+    /// Lowers the offsets and queues that are beyond the surviving records.
+    pub fn lower_after_losses(
+        &mut self,
+        losses: &BTreeMap<CachedPosition, Survivors>,
+        now_ms: i64,
+        outcome: &mut Outcome,
+    ) -> Vec<Lowered> {
+        let mut lowered = self.lower_groups(losses, now_ms, outcome);
+        lowered.extend(self.lower_queues(losses, outcome));
+        lowered
+    }
+
+    fn lower_groups(
+        &mut self,
+        losses: &BTreeMap<CachedPosition, Survivors>,
+        now_ms: i64,
+        outcome: &mut Outcome,
+    ) -> Vec<Lowered> {
+        let mut lowered = Vec::new();
+        let mut fitted = Vec::new();
+        for stored in self.offsets() {
+            let position = self.position_of(stored.topic, stored.partition, stored.committed);
+            let Some((position, survivors)) = position.and_then(|position| losses.get_key_value(&position))
+            else {
+                continue;
+            };
+            // A write would supersede the offset of an open transaction, so wait for that to end.
+            let key = super::offset_key(stored);
+            if self.pending.has(&key) {
+                continue;
+            }
+
+            let mut committed = stored.committed.clone();
+            committed.fit_to(*survivors);
+            if committed.offset < stored.committed.offset {
+                lowered.push(Lowered {
+                    group_id: Arc::clone(stored.group_id),
+                    partition: position.partition,
+                    from: stored.committed.offset,
+                    to: committed.offset,
+                });
+            }
+            fitted.push((key, committed));
+        }
+
+        for ((group_id, topic, partition), committed) in fitted {
+            let key = Key::Offset { group_id: Arc::clone(&group_id), topic: Arc::clone(&topic), partition };
+            outcome.records.push(Record::new(key.encode(), Some(committed.encode())));
+            self.put_offset(&group_id, &topic, partition, committed, now_ms);
+        }
+        lowered
+    }
+
+    fn lower_queues(
+        &mut self,
+        losses: &BTreeMap<CachedPosition, Survivors>,
+        outcome: &mut Outcome,
+    ) -> Vec<Lowered> {
+        let mut lowered = Vec::new();
+        let group_ids: Vec<_> = self.ledger.groups().cloned().collect();
+        for group_id in group_ids {
+            for position in self.positions_of_queue(&group_id) {
+                let Some(&Survivors { end_offset: to, leader_epoch }) = losses.get(&position) else {
+                    continue;
+                };
+                let partition = position.partition;
+                let before =
+                    self.ledger.set_epoch(&group_id, partition, leader_epoch, to, &mut outcome.records);
+                if let Some(from) = before
+                    && from > to
+                {
+                    lowered.push(Lowered { group_id: Arc::clone(&group_id), partition, from, to });
+                }
+            }
+        }
+        lowered
+    }
+
+    fn position_of(&self, topic: &str, index: i32, committed: &CommittedOffset) -> Option<CachedPosition> {
+        let leader_epoch = committed.caching_epoch?;
+        // The record of an offset with an expiry time has no topic ID.
+        let topic_id =
+            if committed.topic_id.is_nil() { self.catalog.topic(topic)?.0 } else { committed.topic_id };
+        Some(CachedPosition { partition: (topic_id, index), leader_epoch })
+    }
+
+    fn positions_of_queue(&self, group_id: &str) -> Vec<CachedPosition> {
+        let mut positions = Vec::new();
+        for (partition, epoch) in self.ledger.leader_epochs(group_id) {
+            if let Some(leader_epoch) = epoch
+                && self.catalog.caching(partition) != Caching::Off
+            {
+                positions.push(CachedPosition { partition, leader_epoch });
+            }
+        }
+        positions
+    }
+}
