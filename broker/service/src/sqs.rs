@@ -4,6 +4,7 @@ pub mod api;
 pub(crate) mod calls;
 pub(crate) mod dead_letters;
 pub(crate) mod definition;
+mod handles;
 mod owner;
 mod policy;
 

@@ -146,7 +146,9 @@ fn to_json(
         );
         encode_base64(bytes.as_bytes())
     });
-    let mut message = json!({"MessageId": envelope.id, "ReceiptHandle": receipt.to_string(), "MD5OfBody": md5_of(body.as_bytes())});
+    let handle = sqs::receipt_handle(request, &receipt);
+    let mut message =
+        json!({"MessageId": envelope.id, "ReceiptHandle": handle, "MD5OfBody": md5_of(body.as_bytes())});
     message["Body"] = body.into();
     if !system.is_empty() {
         message["Attributes"] = system.into();

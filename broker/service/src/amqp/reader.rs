@@ -8,7 +8,10 @@ use std::{
 
 use alluvium_formats::amqp::message::Message;
 use alluvium_protocol::ErrorCode;
-use consumer_groups::share::queue::FetchLimit;
+use consumer_groups::{
+    assigned::{Caching, PartitionId},
+    share::queue::FetchLimit,
+};
 use futures_util::future::select_all;
 use replication::metadata::access::Quota;
 use uuid::Uuid;
@@ -22,10 +25,11 @@ use super::{
 };
 use crate::{
     access::byte_rate,
+    broker::Broker,
     caller::Caller,
     error::ServiceError,
     memory::Share,
-    partitions::Topic,
+    partitions::{Topic, caching},
     queues::{
         ShareConsumer,
         api::{self, HoldTerms, Lock, LockHolder, deliveries},
@@ -80,10 +84,27 @@ pub(crate) struct Member {
 struct Takes {
     /// Grows after each failure, so that what the failed take has locked can be told from later deliveries.
     generation: u64,
+    /// The leader epoch of each partition with `write.caching`, as of the last take.
+    epochs: BTreeMap<i32, i32>,
     /// The partitions in which a failed take may have locked messages, with its member ID.
     in_doubt: BTreeMap<i32, String>,
     /// The partitions that wait for `handover::take_over`.
     not_taken_over: BTreeSet<i32>,
+}
+
+impl Takes {
+    /// Starts a new generation after a partition has lost records. The channel may still hold one of them, and acknowledging it
+    /// must not finish the new record at its offset.
+    fn notice_losses(&mut self, broker: &Broker, partitions: &[PartitionId]) {
+        for partition in partitions {
+            if let Caching::On { leader_epoch: Some(epoch) } = caching::of(&broker.node, *partition)
+                && let Some(earlier) = self.epochs.insert(partition.1, epoch)
+                && caching::has_jumped(earlier, epoch)
+            {
+                self.generation += 1;
+            }
+        }
+    }
 }
 
 impl Member {
@@ -201,6 +222,7 @@ impl Member {
                     }
                 }
             }
+            takes.notice_losses(broker, &partitions);
             let member = handover::member_id(self.token.owner, takes.generation);
             let consumer = ShareConsumer { group: queue.storage.topic.clone(), member };
             let take = TakeShare {

@@ -11,6 +11,7 @@ pub use manage::{alter, create, delete};
 pub use messages::{change_visibility, count, delete_messages, purge};
 
 pub use super::definition::{Attributes, Definition, Fifo, MAX_MESSAGE_BYTES, Redrive};
+pub use super::handles::receipt_handle;
 use super::{definition::ENTRY, policy};
 use crate::{
     access::AccessCheck, caller::Caller, configs::queue_policy::QueuePolicy, error::ServiceError,

@@ -9,10 +9,11 @@ use consumer_groups::assigned::PartitionId;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::definition::ENTRY;
+use super::{definition::ENTRY, handles::Holder};
 use crate::{
     broker::Broker,
     error::ServiceError,
+    partitions::caching,
     queues::named,
     rpc::{self, Call, CallId},
 };
@@ -56,9 +57,24 @@ impl Call for DeleteMessages {
     const ID: CallId = CallId::Nested(27, 1);
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Vec<i64>, ServiceError> {
-        let Self { partition, member, offsets } = self;
-        named::change(broker, partition, |queue, _, now_ms| queue.accept_late(&member, &offsets, now_ms))
-            .await
+        let Self { partition, member, mut offsets } = self;
+        let Holder { member, leader_epoch } = Holder::parse(&member);
+
+        let mut surviving_end = i64::MAX;
+        if let Some(epoch) = leader_epoch {
+            let topic = broker.partitions.topic_by_id(partition.0).ok_or(ErrorCode::UnknownTopicId)?;
+            let leader = broker.partitions.replica(&topic, partition.1)?;
+            surviving_end = caching::surviving_end(&leader, epoch)?.unwrap_or(i64::MAX);
+        }
+
+        let deleted = named::change(broker, partition, |queue, _, now_ms| {
+            // A lock shows that the message is a new one, and that the handle's epoch was out of date.
+            offsets.retain(|offset| {
+                *offset < surviving_end || queue.locks().any(|lock| lock == (*offset, member))
+            });
+            queue.accept_late(member, &offsets, now_ms)
+        });
+        deleted.await
     }
 
     fn affinity(&self, _: &Broker) -> Option<PartitionId> {

@@ -26,7 +26,10 @@ use crate::{
         Call,
         routing::{RetryBackoff, RouteTarget},
     },
-    sqs::calls::{DeleteMessages, PurgeMessages},
+    sqs::{
+        calls::{DeleteMessages, PurgeMessages},
+        handles::Holder,
+    },
 };
 
 /// For each receipt: INVALID_REQUEST if it is of another queue, and INVALID_RECORD_STATE if its lock has ended.
@@ -89,7 +92,8 @@ pub async fn change_visibility(
     queue: &Queue,
     receipts: &[(Receipt, u32)],
 ) -> Result<Results, ServiceError> {
-    let call = |member, partition, offsets, seconds: u32| {
+    let call = |holder: String, partition, offsets, seconds: u32| {
+        let member = Holder::parse(&holder).member.to_owned();
         let ack_type = Some(if seconds == 0 { AckType::Release } else { AckType::Renew });
         let settlement = Settlement { ack_type, delay_ms: Some(i64::from(seconds) * 1000), reason: None };
         Settle {
