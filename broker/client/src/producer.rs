@@ -33,6 +33,7 @@ use alluvium_protocol::{
 use bytes::Bytes;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use log_store::batch::{BatchBuilder, RecordBatch, TRANSACTIONAL_BIT, compression::Codec};
+use log_store::producer_state::{FIRST_SINGLE_USE, SYNCED_EPOCH};
 use tokio::{
     sync::{Semaphore, mpsc},
     time::Instant,
@@ -58,6 +59,8 @@ pub struct ProducerOptions {
     pub delivery_timeout: Duration,
     /// The transaction that all records belong to.
     pub transaction: Option<Transaction>,
+    /// Whether even a topic with `write.caching` must sync the records before it acknowledges them.
+    pub needs_sync: bool,
 }
 
 impl Default for ProducerOptions {
@@ -69,6 +72,7 @@ impl Default for ProducerOptions {
             linger: Duration::ZERO,
             delivery_timeout: Duration::from_secs(60),
             transaction: None,
+            needs_sync: false,
         }
     }
 }
@@ -409,6 +413,13 @@ impl PartitionSender {
             let message = format!("{} has lost a record of the transaction", self.partition);
             let item = self.partition.to_string();
             return Err(Failure::local(Exit::Failed, "TRANSACTION_ABORTED", item, message));
+        }
+        if self.options.needs_sync {
+            let (_, random) = uuid::Uuid::new_v4().as_u64_pair();
+            let identity = (random.cast_signed() & i64::MAX | FIRST_SINGLE_USE, SYNCED_EPOCH);
+            (self.sequence, self.is_known) = (0, false);
+            self.identity = Some(identity);
+            return Ok(identity);
         }
         let request = InitProducerIdRequest { transaction_timeout_ms: 60_000, ..Default::default() };
         loop {

@@ -6,6 +6,7 @@ pub(crate) mod delivery_headers;
 mod producers;
 pub(crate) mod shared_batches;
 
+pub(crate) use self::producers::Durability;
 use crate::broker::Broker;
 
 pub(crate) fn register(broker: &mut Broker) {

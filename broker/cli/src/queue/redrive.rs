@@ -179,7 +179,7 @@ impl Transport for OverKafka<'_> {
         let (mut producer, mut deliveries) = Producer::new(
             Arc::clone(self.client),
             topic,
-            ProducerOptions::default(),
+            ProducerOptions { needs_sync: true, ..ProducerOptions::default() },
             self.context.clock.timestamps(),
         )
         .await?;

@@ -17,6 +17,7 @@ use super::{
 };
 use crate::{
     append::{
+        Durability,
         api::validate_record,
         batcher::{self, Ticket},
         delivery_headers::{DELAY, PRIORITY, TIME_TO_LIVE},
@@ -83,6 +84,7 @@ pub(crate) fn append(
     queues: &[Arc<Queue>],
     message: &Message,
     Marks { delay_ms, own_deaths }: Marks,
+    durability: Durability,
 ) -> Result<Vec<Ticket>, AmqpError> {
     let (expiration_ms, mut copies) = (expiration_ms(message)?, Vec::with_capacity(queues.len()));
     for (queue, mut copy) in queues.iter().zip(std::iter::repeat_n(message.to_record(), queues.len())) {
@@ -110,7 +112,7 @@ pub(crate) fn append(
         let index = partition_of_key(message.routing_key.as_bytes(), topic.partition_count()) as i32;
         copies.push((topic, index, copy));
     }
-    Ok(batcher::append(broker, "AMQP", copies))
+    Ok(batcher::append(broker, "AMQP", durability, copies))
 }
 
 /// The positions of the records that a queue with `x-overflow=reject-publish` has no room for.

@@ -22,7 +22,7 @@ use super::{
     topology::{Queue, Topology},
 };
 use crate::{
-    append::batcher::Ticket,
+    append::{Durability, batcher::Ticket},
     broker::Broker,
     error::ServiceError,
     lock,
@@ -131,7 +131,8 @@ impl Letter {
         };
         let has_rest = targets.len() < count;
         let copies = targets.chunks(1).map(|one| {
-            let tickets = copies::append(broker, topology, one, &message, Marks { delay_ms: 0, own_deaths });
+            let marks = Marks { delay_ms: 0, own_deaths };
+            let tickets = copies::append(broker, topology, one, &message, marks, Durability::Synced);
             (one[0].storage.topic_id, tickets.ok().and_then(|mut it| it.pop()))
         });
         Some(Self { copies: copies.collect(), stored, is_routed, memory, has_rest, route: state })

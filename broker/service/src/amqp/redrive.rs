@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     access::byte_rate,
-    append::batcher::Ticket,
+    append::{Durability, batcher::Ticket},
     caller::Caller,
     error::ServiceError,
     queues::{
@@ -113,6 +113,7 @@ async fn move_back(
                     std::slice::from_ref(queue),
                     &message,
                     Marks::default(),
+                    Durability::Synced,
                 );
                 copies.push((lock, tickets.ok().and_then(|mut it| it.pop())));
             }

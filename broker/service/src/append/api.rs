@@ -23,6 +23,7 @@ use alluvium_protocol::ErrorCode;
 use bytes::Bytes;
 use log_store::RecordBatch;
 pub use pending::PendingAppend;
+pub(crate) use records::append_moved;
 pub use records::{AppendedRecords, MAX_RECORDS, RecordResults, append, single_use_producer_id};
 use replication::{
     Acks,
@@ -35,6 +36,7 @@ pub use validation::validate_record;
 pub(crate) use validation::{validate_delivery_headers, validate_size};
 
 pub(super) use self::delivery::Delivery;
+use super::Durability;
 pub use crate::error::AppendError;
 pub use crate::partitions::TopicKey;
 use crate::{
@@ -61,13 +63,15 @@ pub async fn wait_for_quota(caller: &Caller) -> WithinQuota {
 }
 
 /// Appends a batch with `acks=all` and returns its base offset. Charges no quota. Retries do not duplicate the batch.
+/// `durability` applies unless the batch has its own producer.
 pub(crate) async fn produce(
     caller: &Caller,
     topic: &TopicInfo,
     index: i32,
     batch: &RecordBatch,
+    durability: Durability,
 ) -> Result<i64, ServiceError> {
-    let mut delivery = Delivery::new(caller, topic, index, batch);
+    let mut delivery = Delivery::new(caller, topic, index, batch, durability);
     loop {
         if let Some(offset) = delivery.attempt().await? {
             return Ok(offset);

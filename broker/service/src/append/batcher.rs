@@ -17,7 +17,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{api::produce, producers::Producer};
+use super::{Durability, api::produce, producers::Producer};
 use crate::{
     broker::Broker, caller::Caller, error::ServiceError, lock, partitions::Topic, traces::Appending,
 };
@@ -54,6 +54,8 @@ struct Outcome {
 struct Batch {
     records: Vec<ProducedRecord>,
     bytes: usize,
+    /// The highest that one of the records needs.
+    durability: Durability,
     outcome: Arc<Outcome>,
     appending: Option<Appending>,
 }
@@ -120,6 +122,7 @@ impl Ticket {
 pub(crate) fn append(
     broker: &Arc<Broker>,
     protocol: &'static str,
+    durability: Durability,
     records: impl IntoIterator<Item = (Arc<Topic>, i32, ProducedRecord)>,
 ) -> Vec<Ticket> {
     let mut writers = lock(&broker.state::<Batcher>().writers);
@@ -133,7 +136,7 @@ pub(crate) fn append(
             crate::tasks::spawn_on(runtime, serve(Arc::clone(broker), id, Arc::clone(&writer.arrived)));
             writer
         });
-        writer.push(record, BATCH_BYTES.min(topic.config.max_message_bytes as usize), || {
+        writer.push(record, durability, BATCH_BYTES.min(topic.config.max_message_bytes as usize), || {
             Appending::begin(broker, protocol)
         })
     });
@@ -144,6 +147,7 @@ impl Writer {
     fn push(
         &mut self,
         record: ProducedRecord,
+        durability: Durability,
         max_bytes: usize,
         begin: impl FnOnce() -> Option<Appending>,
     ) -> Ticket {
@@ -154,6 +158,9 @@ impl Writer {
         }
         let batch = self.waiting.back_mut().expect("there is a batch");
         batch.bytes += bytes;
+        if durability == Durability::Synced {
+            batch.durability = durability;
+        }
         batch.records.push(record);
         Ticket { outcome: Arc::clone(&batch.outcome), position: batch.records.len() - 1 }
     }
@@ -162,7 +169,7 @@ impl Writer {
 impl Producer {
     fn pack(&mut self, records: &[&ProducedRecord], now_ms: i64) -> RecordBatch {
         let mut batch = BatchBuilder::default()
-            .producer(self.id, 0, self.advance(records.len() as i32))
+            .producer(self.id, self.epoch(), self.advance(records.len() as i32))
             .capacity(records.iter().map(|it| it.batch_bytes()).sum());
         let mut headers = Vec::new();
         for record in records {
@@ -176,7 +183,8 @@ impl Producer {
 
 /// Runs a writer until it is idle.
 async fn serve(broker: Arc<Broker>, id: PartitionId, arrived: Arc<Notify>) {
-    let mut producer = Producer::new();
+    let mut usual_producer = Producer::new(Durability::OfTopic);
+    let mut synced_producer = Producer::new(Durability::Synced);
     let mut is_idle = false;
     let writers = &broker.state::<Batcher>().writers;
     loop {
@@ -187,22 +195,26 @@ async fn serve(broker: Arc<Broker>, id: PartitionId, arrived: Arc<Notify>) {
                 next => next,
             }
         };
-        let Some(Batch { records, outcome, appending, .. }) = next else {
+        let Some(Batch { records, durability, outcome, appending, .. }) = next else {
             is_idle = tokio::select! {
                 waited = timeout(IDLE_TIMEOUT, arrived.notified()) => waited.is_err(),
                 () = broker.stopping.wait() => true,
             };
             continue;
         };
+        let producer = match durability {
+            Durability::OfTopic => &mut usual_producer,
+            Durability::Synced => &mut synced_producer,
+        };
         let result = tokio::select! {
             biased;
-            result = write(&broker, id, &mut producer, (&records, appending), &outcome) => result,
+            result = write(&broker, id, producer, (&records, appending), &outcome) => result,
             // The messages share the fate of the queue's other messages.
             () = broker.partitions.deleted(id.0) => Ok(Vec::new()),
         };
         if result.is_err() {
             // The batch may or may not have been stored, so the next sequence number is unknown.
-            producer = Producer::new();
+            *producer = Producer::new(durability);
         }
         if result.as_ref().is_err_and(|it| it.error.is_retriable()) {
             // The partition is unavailable. Each of the waiting batches would otherwise wait for its own timeout.
@@ -232,7 +244,9 @@ async fn write(
     let fitting = records.iter().enumerate().filter(|(at, _)| rejected.binary_search(at).is_err());
     let fitting = Vec::from_iter(fitting.map(|(_, record)| record));
     if !fitting.is_empty() {
-        let (batch, caller) = (producer.pack(&fitting, broker.clock.now_ms()), Caller::of(broker));
+        let caller = Caller::of(broker);
+        let mut batch = producer.pack(&fitting, broker.clock.now_ms());
+        let mut is_renewed = false;
         let fills_up = async || {
             while !broker.node.lacks_space(topic_id, index) {
                 sleep(SPACE_INTERVAL).await;
@@ -240,18 +254,33 @@ async fn write(
         };
         loop {
             // An attempt that is given up may still be stored. The next one has the same sequence number.
-            tokio::select! {
+            let attempt = tokio::select! {
                 biased;
-                produced = produce(&caller, &topic.info, index, &batch) => {
-                    let results = (0..).zip(fitting).map(|(at, record)| (record, index, produced.as_ref().map(|first| first + at)));
-                    appending.inspect(|it| it.end(broker, topic.name(), results));
+                produced = produce(&caller, &topic.info, index, &batch, producer.durability) => Some(produced),
+                () = fills_up() => None,
+            };
+
+            match attempt {
+                // The partition has lost this producer's last batches, and so does not have this one either.
+                Some(Err(error)) if error.error == ErrorCode::OutOfOrderSequenceNumber && !is_renewed => {
+                    *producer = Producer::new(producer.durability);
+                    batch = producer.pack(&fitting, broker.clock.now_ms());
+                    is_renewed = true;
+                }
+                Some(produced) => {
+                    let offset_at = |at: i64| produced.as_ref().map(|first| first + at);
+                    let results = (0..).zip(fitting).map(|(at, record)| (record, index, offset_at(at)));
+                    if let Some(appending) = &appending {
+                        appending.end(broker, topic.name(), results);
+                    }
                     return produced.map(|_| rejected);
                 }
-                () = fills_up() => {}
+                None => {
+                    // A full disk must not hold up the partitions on other nodes.
+                    drop(permit.take());
+                    wait_for_space(broker, (topic_id, index), outcome).await?;
+                }
             }
-            // A full disk must not hold up the partitions on other nodes.
-            drop(permit.take());
-            wait_for_space(broker, (topic_id, index), outcome).await?;
         }
     }
     Ok(rejected)

@@ -21,7 +21,7 @@ use futures_util::{FutureExt, future::join_all};
 use replication::metadata::TopicInfo;
 use tokio::{sync::oneshot, time::timeout};
 
-use super::api::Delivery;
+use super::{Durability, api::Delivery};
 use crate::{
     caller::Caller,
     error::ServiceError,
@@ -127,7 +127,7 @@ async fn send_batch(caller: &Caller, topic: &TopicInfo, index: i32, requests: Ve
     let now_ms = caller.broker.clock.now_ms();
     let batch = pack(requests.iter().flat_map(|it| &it.records), BATCH_BYTES, None, now_ms).remove(0);
 
-    let mut delivery = Delivery::new(caller, topic, index, &batch);
+    let mut delivery = Delivery::new(caller, topic, index, &batch, Durability::OfTopic);
     let mut offset = loop {
         let cancelled = requests.iter().filter(|request| request.first_offset.is_closed()).count();
         if cancelled == requests.len() || cancelled > 0 && !delivery.may_be_stored() {

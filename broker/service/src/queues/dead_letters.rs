@@ -16,6 +16,7 @@ use replication::Isolation;
 use super::{drops::DropReason, hosted::HostedQueue, settings::Settings};
 use crate::{
     append::{
+        Durability,
         api::produce,
         delivery_headers::{self, DELAY, DELIVER_AT, ONLY_GROUP, TIME_TO_LIVE},
     },
@@ -129,7 +130,7 @@ async fn write_to_topic(
     let index = queue.id().1 % topic.info.partitions.len() as i32;
     let mut written = 0;
     for batch in records::pack(dead_letters.iter(), max_bytes, None, broker.clock.now_ms()) {
-        match produce(&Caller::of(broker), &topic.info, index, &batch).await {
+        match produce(&Caller::of(broker), &topic.info, index, &batch, Durability::Synced).await {
             Ok(_) => written += batch.record_count() as usize,
             Err(error) if written == 0 => return Err(error),
             Err(_) => break,

@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 
 use super::definition::Definition;
 use crate::{
-    append::api::{append, validate_record, wait_for_quota},
+    append::api::{append_moved, validate_record, wait_for_quota},
     broker::Broker,
     caller::Caller,
     error::ServiceError,
@@ -98,7 +98,7 @@ async fn write_to_queue(
         }
     }
     let caller = Caller::of(broker);
-    let appended = append(&caller, wait_for_quota(&caller).await, &target, &letters, None).await?;
+    let appended = append_moved(&caller, wait_for_quota(&caller).await, &target, &letters).await?;
     appended.results.into_iter().try_for_each(|(_, result)| result.map(drop))?;
     broker.metrics.dead_letters.inc_by(letters.len() as u64);
     Ok((dead.partition_point(|it| it.offset < next), offsets))

@@ -25,7 +25,7 @@ use crate::{
         routing::{Routed, behind_blocked_routes, route},
         topology::{Name, Queue, Topology},
     },
-    append::batcher::Ticket,
+    append::{Durability, batcher::Ticket},
     error::ServiceError,
     memory::Share,
     queues::drops::{self, DropReason},
@@ -181,6 +181,7 @@ impl Session {
             &queues,
             message,
             Marks { delay_ms: delay_ms.unwrap_or(0).clamp(0, MAX_TTL_MS), own_deaths: 0 },
+            Durability::OfTopic,
         )?;
         if is_routed { &broker.state::<Amqp>().routed } else { &broker.state::<Amqp>().unroutable }.inc();
         broker.state::<Amqp>().exchange_rates.count([&name]);

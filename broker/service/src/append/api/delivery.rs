@@ -2,12 +2,12 @@
 
 use alluvium_protocol::ErrorCode;
 use bytes::Bytes;
-use log_store::RecordBatch;
+use log_store::{RecordBatch, config::WRITE_CACHING};
 use replication::metadata::TopicInfo;
 
 use super::produce_on;
 use crate::{
-    append::producers::{self, Producer},
+    append::producers::{self, Durability, Producer},
     caller::Caller,
     error::ServiceError,
     rpc::routing::{RetryBackoff, RouteTarget},
@@ -42,9 +42,10 @@ impl<'a> Delivery<'a> {
         topic: &'a TopicInfo,
         index: i32,
         batch: &'a RecordBatch,
+        durability: Durability,
     ) -> Self {
         let (identity, bytes) = if batch.producer_id() < 0 {
-            let mut producer = producers::borrow(&caller.broker, (topic.id, index));
+            let mut producer = producers::borrow(&caller.broker, (topic.id, index), durability);
             let bytes = producer.adopt(batch).to_bytes();
             (Identity::Borrowed(producer), bytes)
         } else {
@@ -93,9 +94,14 @@ impl<'a> Delivery<'a> {
 
     /// Replaces a producer that the leader has rejected. Returns whether there is anything left to try.
     fn change_identity(&mut self) -> bool {
-        match self.identity {
-            Identity::Borrowed(_) => {
-                let mut producer = Producer::new();
+        let is_cached = self.topic.configs.get(WRITE_CACHING).is_some_and(|value| value == "true");
+        match &self.identity {
+            // A batch without a producer cannot ask for a sync.
+            Identity::Renewed(rejected) if rejected.durability == Durability::Synced && is_cached => {
+                return false;
+            }
+            Identity::Borrowed(rejected) => {
+                let mut producer = Producer::new(rejected.durability);
                 self.bytes = producer.adopt(self.batch).to_bytes();
                 self.identity = Identity::Renewed(producer);
             }

@@ -19,8 +19,14 @@ use replication::metadata::access::Quota;
 
 use super::{WithinQuota, authorize_append, keyed, produce, validation::validate_record};
 use crate::{
-    access::byte_rate::charge, append::shared_batches, caller::Caller, context::trace::inherited_memory,
-    error::ServiceError, keys::checks::Conflict, partitions::Topic, traces::Appending,
+    access::byte_rate::charge,
+    append::{Durability, shared_batches},
+    caller::Caller,
+    context::trace::inherited_memory,
+    error::ServiceError,
+    keys::checks::Conflict,
+    partitions::Topic,
+    traces::Appending,
 };
 
 /// Limits for one call of `append`.
@@ -48,6 +54,26 @@ pub async fn append(
     records: &[ProducedRecord],
     producer: Option<i64>,
 ) -> Result<AppendedRecords, ServiceError> {
+    append_with(caller, topic, records, producer, Durability::OfTopic).await
+}
+
+/// Like `append`, for records that the broker moves; see `Durability::Synced`.
+pub(crate) async fn append_moved(
+    caller: &Caller,
+    _: WithinQuota,
+    topic: &Topic,
+    records: &[ProducedRecord],
+) -> Result<AppendedRecords, ServiceError> {
+    append_with(caller, topic, records, None, Durability::Synced).await
+}
+
+async fn append_with(
+    caller: &Caller,
+    topic: &Topic,
+    records: &[ProducedRecord],
+    producer: Option<i64>,
+    durability: Durability,
+) -> Result<AppendedRecords, ServiceError> {
     authorize_append(caller, &topic.info.name)?;
     let max_bytes = topic.config.max_message_bytes as usize;
     // A front end has reserved the records' memory, but `Budget::reserve` grants at most a quarter of the budget.
@@ -62,7 +88,7 @@ pub async fn append(
     let _memory = traced.as_ref().map(|it| caller.budget().charge(inherited_memory(it)));
     let (records, appending) =
         (traced.as_deref().unwrap_or(records), Appending::begin(&caller.broker, caller.context.api));
-    let appended = validate_and_append(caller, topic, records, producer).await?;
+    let appended = validate_and_append(caller, topic, records, producer, durability).await?;
     // The broker's own appends are dead letters, which the span of their last delivery stands for.
     if let Some(appending) = appending.filter(|_| !caller.context.is_broker_request) {
         let results = records
@@ -79,6 +105,7 @@ async fn validate_and_append(
     topic: &Topic,
     records: &[ProducedRecord],
     producer: Option<i64>,
+    durability: Durability,
 ) -> Result<AppendedRecords, ServiceError> {
     let (count, max_bytes) = (topic.info.partitions.len(), topic.config.max_message_bytes as usize);
     // Unlike `entropy`, this needs no system call.
@@ -125,7 +152,7 @@ async fn validate_and_append(
     let _memory = caller.budget().charge(bytes);
     let appends = by_partition.into_iter().zip(batches).map(|((index, positions), batches)| async move {
         let (mut offsets, mut first) = (Vec::new(), Ok(0));
-        let may_share = producer.is_none() && batches.len() == 1;
+        let may_share = producer.is_none() && batches.len() == 1 && durability == Durability::OfTopic;
         for batch in batches {
             if first.is_ok() {
                 let shared = match may_share {
@@ -134,7 +161,7 @@ async fn validate_and_append(
                 };
                 first = match shared {
                     Some(result) => result,
-                    None => produce(caller, &topic.info, index, &batch).boxed().await,
+                    None => produce(caller, &topic.info, index, &batch, durability).boxed().await,
                 };
             }
             offsets.extend(

@@ -14,6 +14,7 @@ use super::check_subject;
 use crate::{
     access::byte_rate,
     append::{
+        Durability,
         api::validate_record,
         batcher::{self, Ticket},
     },
@@ -151,7 +152,7 @@ impl<T> Publisher<T> {
     }
 
     fn append(&self, topic: Arc<Topic>, record: ProducedRecord) -> Option<Ticket> {
-        batcher::append(&self.caller.broker, "MQTT", [(topic, 0, record)]).pop()
+        batcher::append(&self.caller.broker, "MQTT", Durability::OfTopic, [(topic, 0, record)]).pop()
     }
 
     fn advance(&mut self) {

@@ -16,7 +16,7 @@ pub use crate::queues::{
     redrive::{Selection, Sent, Totals, Transport, run},
 };
 use crate::{
-    append::api::{WithinQuota, append, validate_record, wait_for_quota},
+    append::api::{WithinQuota, append_moved, validate_record, wait_for_quota},
     caller::Caller,
     configs::{group_settings::DEAD_LETTER_EXCHANGE, queue_policy::QueuePolicy},
     error::ServiceError,
@@ -139,7 +139,7 @@ impl Transport for InBroker {
             let mut positions = 0_usize..;
             records.retain(|it| positions.next() == last.get(&it.key).copied());
         }
-        let appended = append(&self.caller, self.within_quota, &topic, &records, None).await?;
+        let appended = append_moved(&self.caller, self.within_quota, &topic, &records).await?;
         appended.results.into_iter().try_for_each(|(_, offset)| offset.map(drop))?;
         Ok(records.len() - appended.duplicates.len())
     }
