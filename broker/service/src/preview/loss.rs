@@ -17,6 +17,8 @@ pub enum Effect {
     OffsetsDeleted,
     /// The change allows a later loss of these records. The text says how, and continues with their number.
     AtRisk(String),
+    /// The topic's future records stay unsynced for up to this long.
+    Unsynced { flush_ms: u64 },
     /// The reason why nothing is known.
     Unknown(String),
 }
@@ -28,7 +30,7 @@ impl Effect {
             Self::Skipped => "skipped",
             Self::DeadLettered => "dead_lettered",
             Self::OffsetsDeleted => "offsets_deleted",
-            Self::AtRisk(_) => "at_risk",
+            Self::AtRisk(_) | Self::Unsynced { .. } => "at_risk",
             Self::Unknown(_) => "unknown",
         }
     }
@@ -130,6 +132,7 @@ impl Loss {
     /// Whether it is certain that nothing is lost.
     pub(super) fn is_zero(&self) -> bool {
         let is_known = self.unmeasured_partitions == 0 && !matches!(self.effect, Effect::Unknown(_));
-        is_known && self.records == 0 && self.overdue_records == 0
+        let is_about_later_records = matches!(self.effect, Effect::Unsynced { .. });
+        is_known && !is_about_later_records && self.records == 0 && self.overdue_records == 0
     }
 }

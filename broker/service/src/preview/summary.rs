@@ -45,6 +45,11 @@ fn line(loss: &Loss) -> String {
             "{group}: has not read {amount} of {topic}, and skips them unless its consumers restart at the earliest offset"
         ),
         Effect::AtRisk(how) => format!("{topic}: {how} {amount}"),
+        Effect::Unsynced { flush_ms } => format!(
+            "{topic}: acknowledges records before they are synced. If a majority of a partition's replicas loses power, \
+             the records of about the last {} ms are lost",
+            digits(*flush_ms)
+        ),
         Effect::Unknown(reason) => format!("the loss is unknown: {reason}"),
     };
     format!("{sentence}.{}", remarks(loss))

@@ -105,6 +105,8 @@ enum Hazard {
     LeavesBucket,
     /// Any record may be lost later, as the text says.
     Later(&'static str),
+    /// Acknowledged records stay unsynced for longer than before.
+    Unsynced { flush_ms: u64 },
 }
 
 const COMPACTS: &str = "compaction will keep only the last record of each key, out of";
@@ -150,7 +152,21 @@ fn compare(topic: &Topic, before: &LogConfig, after: &LogConfig) -> Vec<Hazard> 
     if is_trimmed_for_disk_target(after) && !is_trimmed_for_disk_target(before) {
         hazards.push(Hazard::Later(DISK_TARGET));
     }
+
+    if unsynced_ms(after) > unsynced_ms(before) {
+        hazards.push(Hazard::Unsynced { flush_ms: unsynced_ms(after) });
+    }
     hazards
+}
+
+/// How long an acknowledged record may stay unsynced.
+fn unsynced_ms(config: &LogConfig) -> u64 {
+    const DEFAULT_FLUSH_MS: u64 = 100;
+
+    if !config.write_caching || config.flush_messages == Some(1) {
+        return 0;
+    }
+    config.flush_ms.unwrap_or(DEFAULT_FLUSH_MS)
 }
 
 /// A tiered topic releases its records to the bucket instead.
@@ -191,6 +207,9 @@ async fn measure_hazards(
                 if backup.remote_bytes != Some(0) {
                     losses.push(backup);
                 }
+            }
+            Hazard::Unsynced { flush_ms } => {
+                losses.push(Loss::new(Effect::Unsynced { flush_ms }, Some(topic.name())));
             }
             Hazard::Later(how) => {
                 losses.push(whole_topic(&broker, &topic, Effect::AtRisk(how.to_owned())).await);
