@@ -361,6 +361,21 @@ tests:
             exp_annotations:
               summary: "the disk target of a deletes nothing until 1MiB are freed"
               runbook: RUNBOOKS.md#alluviumdisktargetmissed
+  # A loss that precedes a node's first scrape counts, for an hour.
+  - interval: 1m
+    input_series:
+      - {series: 'alluvium_possible_record_loss_timestamp_seconds{instance="a"}', values: '_x5 290x70'}
+      - {series: 'alluvium_possible_record_loss_timestamp_seconds{instance="b"}', values: '0x75'}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: AlluviumRecordsMayBeLost
+        exp_alerts:
+          - exp_labels: {instance: "a", severity: "ticket"}
+            exp_annotations:
+              summary: "a reports that acknowledged records may be lost"
+              runbook: RUNBOOKS.md#alluviumrecordsmaybelost
+      - eval_time: 66m
+        alertname: AlluviumRecordsMayBeLost
   # A ticket comes at 80 %, and a page at 95 %.
   - interval: 1m
     input_series:

@@ -43,6 +43,13 @@ groups:
         annotations:
           summary: "the health check {{ $labels.check }} fails"
           runbook: RUNBOOKS.md#alluviumnodefault
+      # The loss follows a restart, so a counter would already include it at the first scrape.
+      - alert: AlluviumRecordsMayBeLost
+        expr: alluvium_possible_record_loss_timestamp_seconds > 0 and time() - alluvium_possible_record_loss_timestamp_seconds < 3600
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} reports that acknowledged records may be lost"
+          runbook: RUNBOOKS.md#alluviumrecordsmaybelost
       - alert: AlluviumTooFewCopies
         expr: sum by (job, cluster, namespace, service) (kafka_server_replicamanager_underminisrpartitioncount) > 0
         for: 1m

@@ -300,6 +300,18 @@ fn moves(broker: &Broker, families: &mut Families) {
     let name = "kafka_controller_controllerstats_uncleanleaderelections_total";
     let help = "Unclean leader elections that operators requested, reported by the controller";
     families.add(name, "counter", help, &[], stats.unclean_elections);
+
+    let losses = stats.possible_losses;
+    let help = "Partitions that may have lost acknowledged records in a power cut or an unclean election";
+    families.add("alluvium_possible_record_losses_total", "counter", help, &[], losses.partitions);
+    let help = "When this broker last counted a possible loss of records, or 0";
+    families.add(
+        "alluvium_possible_record_loss_timestamp_seconds",
+        "gauge",
+        help,
+        &[],
+        losses.last_ms / 1000,
+    );
 }
 
 fn cluster_health(broker: &Broker, assessment: &Assessment, families: &mut Families) {
