@@ -295,10 +295,12 @@ async fn describe(context: &Context, arguments: &DescribeArgs) -> Result<Exit, C
             Column::right("LAG-BYTES", "bytes_behind").in_csv("behind").wide(),
             Column::right("DIRTY-BYTES", "bytes_to_compact").in_csv("to-compact").wide(),
             Column::right("RECLAIMED-BYTES", "bytes_compacted_away").in_csv("compacted-away").wide(),
+            Column::left("WRITE-CACHING", "write_caching").optional(),
         ],
     );
     missing.into_iter().for_each(|failure| report.fail(failure));
     let disk = client.disk_usage().await;
+    let caching = config::caching_topics(&client, &topics).await;
     for topic in &response.topics {
         let name = topic.name.as_deref().unwrap_or_default();
         if topic.error_code != 0 {
@@ -324,6 +326,7 @@ async fn describe(context: &Context, arguments: &DescribeArgs) -> Result<Exit, C
                 "bytes_compacted_away": compacted_away,
                 "offline": partition.offline_replicas,
                 "topic_id": topic.topic_id.to_string(),
+                "write_caching": caching.contains(name).then_some(true),
             }));
             if partition.error_code != 0 {
                 let item = format!("{name}-{}", partition.partition_index);

@@ -147,10 +147,13 @@ impl Client {
 
     /// Whether the cluster has tiered storage. This needs no permission.
     pub async fn has_bucket(&self) -> Result<bool, Failure> {
+        self.has_feature(replication::metadata::features::TIER).await
+    }
+
+    /// Whether a feature's level is above 0. This needs no permission.
+    pub async fn has_feature(&self, name: &str) -> Result<bool, Failure> {
         let finalized = self.features().await?.finalized_features;
-        Ok(finalized
-            .iter()
-            .any(|it| &*it.name == replication::metadata::features::TIER && it.max_version_level > 0))
+        Ok(finalized.iter().any(|feature| &*feature.name == name && feature.max_version_level > 0))
     }
 
     pub async fn raise_feature(&self, feature: &str, level: i16, validate_only: bool) -> Result<(), Failure> {

@@ -119,6 +119,8 @@ struct TopicStats {
     /// The number of partitions in each condition.
     offline: usize,
     under_replicated: usize,
+    /// Whether records are acknowledged before they are synced. Null without DESCRIBE_CONFIGS.
+    write_caching: Option<bool>,
 }
 
 impl TopicStats {
@@ -137,6 +139,7 @@ impl TopicStats {
             rates: (*traffic).into(),
             retention_ms: retention.as_ref().map(|it| it.ms.unwrap_or(-1)),
             keeps_unfinished: retention.as_ref().map(|it| it.keeps_unfinished),
+            write_caching: retention.as_ref().map(|retention| retention.caches_writes),
             compacted: retention.map(|it| it.is_compacted),
             offline: partitions.iter().filter(|it| it.is_offline).count(),
             under_replicated: partitions.iter().filter(|it| it.is_under_replicated).count(),

@@ -1,6 +1,6 @@
 //! `alluvium topic config`: shows and changes topic configs.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use alluvium_client::{
     Client,
@@ -10,7 +10,8 @@ use alluvium_client::{
 use alluvium_protocol::messages::describe_configs::{DescribeConfigsResourceResult, DescribeConfigsResult};
 use alluvium_service::operations::configs::Source;
 use clap::{Args, Subcommand};
-use log_store::config::{SettingError, TopicSetting, closest, extra_settings};
+use log_store::config::{SettingError, TopicSetting, WRITE_CACHING, closest, extra_settings};
+use replication::metadata::features;
 use serde_json::json;
 
 use super::{
@@ -154,6 +155,22 @@ async fn show(
         }
     }
     report.print(&context.terminal)
+}
+
+/// The topics that have `write.caching=true`, as far as the user may see their settings.
+pub(super) async fn caching_topics(client: &Client, topics: &[Arc<str>]) -> BTreeSet<String> {
+    let mut caching = BTreeSet::new();
+    if !client.has_feature(features::WRITE_CACHING).await.unwrap_or(false) {
+        return caching;
+    }
+
+    for topic in client.settings_of(topics).await.unwrap_or_default() {
+        let setting = topic.configs.iter().find(|setting| *setting.name == *WRITE_CACHING);
+        if setting.is_some_and(|setting| setting.value.as_deref() == Some("true")) {
+            caching.insert(topic.resource_name.to_string());
+        }
+    }
+    caching
 }
 
 /// Fetches the configs of the matching topics, sorted by config name. Per-topic errors are added to `report`.

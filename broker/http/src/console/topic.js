@@ -131,6 +131,7 @@ export function topicPage(page) {
       Partitions: span("inline", count(topic.partitions), condition(topic)),
       "Replication factor": count(topic.replicas),
       Retention: retention(topic),
+      ...(topic.write_caching ? { "Write caching": "on" } : {}),
       ...subjectsFigure(page.name, subjects),
     }));
   void subjectNames(`${page.name}-`, page.signal).then((names) => {

@@ -91,6 +91,7 @@ export interface Topic {
   retention_ms: number | null;
   compacted: boolean | null;
   keeps_unfinished?: boolean | null;
+  write_caching?: boolean | null;
   offline: number;
   under_replicated: number;
 }

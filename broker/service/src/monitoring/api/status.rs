@@ -59,6 +59,7 @@ pub struct Retention {
     pub ms: Option<i64>,
     pub is_compacted: bool,
     pub keeps_unfinished: bool,
+    pub caches_writes: bool,
 }
 
 /// Returns `None` without DESCRIBE_CONFIGS on the topic.
@@ -68,6 +69,7 @@ pub fn retention(caller: &Caller, topic: &Topic) -> Option<Retention> {
         ms: topic.config.retention_ms.filter(|_| policy.delete),
         is_compacted: policy.compact,
         keeps_unfinished: topic.config.waits_for_groups(),
+        caches_writes: topic.config.write_caching,
     })
 }
 
