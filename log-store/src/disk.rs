@@ -24,6 +24,7 @@
 //! disk contents are unknown and the next sync may succeed without writing the data, so the first error is fatal
 //! (durability rule 6 in the crate documentation). A write past the end of a file fills the gap with zeros.
 
+pub mod held;
 pub mod overlay;
 
 use std::{
@@ -34,7 +35,7 @@ use std::{
     ops::Range,
     os::{
         fd::{AsFd, BorrowedFd},
-        unix::fs::FileExt,
+        unix::fs::{FileExt, MetadataExt},
     },
     path::{Path, PathBuf},
     sync::Arc,
@@ -291,7 +292,15 @@ impl Disk for RealDisk {
             Access::Write | Access::Direct => _ = options.write(true).create(true).truncate(false),
             Access::Replace => _ = options.write(true).create(true).truncate(true),
         }
-        Ok(Arc::new(RealFile { file: sys::open(options, path, access == Access::Direct)?, is_locked: false }))
+
+        let is_direct = access == Access::Direct;
+        let mut file = sys::open(options.clone(), path, is_direct)?;
+        if file.metadata()?.nlink() == 0 {
+            // The file was removed during the call, so `HeldFile` may have found it unused and truncated it.
+            file = sys::open(options, path, is_direct)?;
+        }
+
+        Ok(Arc::new(RealFile { file, is_locked: false }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

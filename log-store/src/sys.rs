@@ -6,7 +6,8 @@
 //!
 //! Memory maps are handed out as `Bytes` that keep the mapping alive, so a slice stays readable after the file is
 //! unlinked. Truncating a mapped file is not safe, so soundness rests on one rule: **bytes handed out from a mapping
-//! are never truncated**. Slices cover only committed data, and files are truncated only above their committed end.
+//! are never truncated**. Slices cover only committed data, and files are truncated only above their committed end,
+//! or once nothing maps them (`disk::held`).
 
 #![expect(unsafe_code, reason = "system calls; all unsafe code of the project is in this module")]
 
@@ -87,6 +88,15 @@ pub(crate) fn map(file: &File, range: Range<u64>) -> io::Result<Bytes> {
 
 /// The usual size of a huge page.
 pub(crate) const HUGE_PAGE: usize = 2 << 20;
+
+/// The size of the largest page in the page cache: what one page of 8-byte page table entries maps.
+pub(crate) fn largest_page_bytes() -> u64 {
+    const ENTRY_BYTES: u64 = 8;
+
+    // SAFETY: the call takes no pointers.
+    let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) }.unsigned_abs();
+    (page_bytes / ENTRY_BYTES * page_bytes).max(HUGE_PAGE as u64)
+}
 
 /// Allocates zeroed, page-aligned memory. Only the part that is used takes physical memory. A direct I/O write
 /// processes its buffer page by page, so larger pages are cheaper. A large buffer therefore uses huge pages if the

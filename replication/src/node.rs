@@ -179,8 +179,13 @@ impl Node {
                 peer_transport.stop();
             }
             let flusher = Arc::clone(&self.context.flusher);
+            let freeing = Arc::clone(&self.context.space.freeing);
             // Use a blocking thread, because stopping waits for fsyncs.
-            let _ = tasks::spawn_blocking(move || flusher.stop()).await;
+            let _ = tasks::spawn_blocking(move || {
+                flusher.stop();
+                freeing.stop();
+            })
+            .await;
         })
     }
 

@@ -1,5 +1,7 @@
 //! Trimming, a lower retention and the disk target free space without waiting for a retention check.
 
+mod freeing;
+
 use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
 use super::{Site, run};

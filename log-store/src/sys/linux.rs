@@ -88,6 +88,36 @@ pub(crate) fn reserve(file: &File, range: Range<u64>) -> io::Result<()> {
     }
 }
 
+/// Whether [`is_open_elsewhere`] can be trusted on the file's file system. On overlayfs it misses memory maps, and NFS
+/// gives a removed file a new name while it is open.
+pub(crate) fn has_exact_leases(file: &File) -> bool {
+    const EXT4: i128 = 0xEF53;
+    const XFS: i128 = 0x5846_5342;
+
+    rustix::fs::fstatfs(file).is_ok_and(|stat| matches!(i128::from(stat.f_type), EXT4 | XFS))
+}
+
+/// Whether any process has opened or mapped the file other than through `file`. The kernel grants a write lease only
+/// if none has.
+pub(crate) fn is_open_elsewhere(file: &File) -> io::Result<bool> {
+    const F_SETSIG: libc::c_int = 10;
+
+    let control = |command: libc::c_int, argument: libc::c_int| {
+        // SAFETY: these commands take no pointers, and the descriptor is open for as long as `file` is borrowed.
+        let status = unsafe { libc::fcntl(file.as_raw_fd(), command, argument) };
+        if status < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    };
+
+    // Opening a leased file, here through /proc, signals the holder. SIGIO would end the process; SIGURG is ignored.
+    control(F_SETSIG, libc::SIGURG)?;
+
+    match control(libc::F_SETLEASE, libc::F_WRLCK) {
+        Ok(()) => control(libc::F_SETLEASE, libc::F_UNLCK).map(|()| false),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(true),
+        Err(error) => Err(error),
+    }
+}
+
 /// Fills `buffer` from the page cache. Returns `false` if that needs a disk read, or if the file is too short.
 pub(crate) fn read_resident_at(file: &File, buffer: &mut [u8], position: u64) -> io::Result<bool> {
     let wanted = buffer.len();

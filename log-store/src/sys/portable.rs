@@ -54,6 +54,16 @@ pub(crate) fn reserve(_file: &File, _range: Range<u64>) -> io::Result<()> {
     Ok(())
 }
 
+/// There are no leases, so removed files are freed at once.
+pub(crate) fn has_exact_leases(_file: &File) -> bool {
+    false
+}
+
+/// Not supported.
+pub(crate) fn is_open_elsewhere(_file: &File) -> io::Result<bool> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
 /// Uses `mincore` to check that the pages are in the page cache, then reads them. If a page is evicted after the check,
 /// the read blocks.
 pub(crate) fn read_resident_at(file: &File, buffer: &mut [u8], position: u64) -> io::Result<bool> {

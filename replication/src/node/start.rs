@@ -44,6 +44,7 @@ use crate::{
         replicas::{Confirmation::Confirmed, FileDisposition, Replicas, stop_raft_tasks},
         storage::{
             flusher::{Faults, Flusher, FlusherSetup},
+            freeing::{Freeing, PacedDisk},
             space::Space,
         },
     },
@@ -58,6 +59,9 @@ use crate::{
     supervise, tasks,
     tier::{Tier, run_uploads},
 };
+
+/// The removed files that wait to be freed may take one descriptor for this many segments that are open for reading.
+const OPEN_SEGMENTS_PER_WAITING_FILE: usize = 8;
 
 /// A starting node whose storage is running but whose replicas are not open yet.
 pub(crate) struct Unopened {
@@ -93,10 +97,14 @@ impl Unopened {
     }
 
     fn new(
-        options: NodeOptions,
+        mut options: NodeOptions,
         faults: Faults,
         transport: Arc<dyn Transport>,
     ) -> Result<Self, ReplicationError> {
+        let max_waiting_files = options.open_segments / OPEN_SEGMENTS_PER_WAITING_FILE;
+        let freeing = Freeing::new(max_waiting_files, Arc::clone(&faults.fatal));
+        options.disk = Arc::new(PacedDisk::new(Arc::clone(&options.disk), Arc::clone(&freeing)));
+
         let Opened { directory, pool, mut recovered } = Opened::recover(&options)?;
         let is_superseded = options.cluster.is_some() && markers::is_superseded(&options);
         let superseded = recovered.groups.extract_if(.., |it| is_superseded && is_metadata(&&*it)).last();
@@ -135,6 +143,7 @@ impl Unopened {
             peer_transport.as_ref().map_or(transport, |peer_transport| Arc::clone(peer_transport) as _);
         let space = Arc::new(Space::new(
             Arc::clone(&options.disk),
+            freeing,
             options.data_dir.clone(),
             options.wal_file_bytes * RING_FILES as u64,
             Arc::clone(&options.now),
@@ -261,8 +270,13 @@ impl Unopened {
             peer_transport.stop();
         }
         let flusher = self.flusher;
+        let freeing = Arc::clone(&self.space.freeing);
         // Ignore a join error: the panic has already been logged.
-        let _ = tasks::spawn_blocking(move || flusher.stop()).await;
+        let _ = tasks::spawn_blocking(move || {
+            flusher.stop();
+            freeing.stop();
+        })
+        .await;
         if let Err(error) = self.directory.undo_first_start() {
             tracing::warn!(%error, "failed to remove the files of a rejected first start");
         }

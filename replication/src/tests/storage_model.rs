@@ -122,6 +122,7 @@ impl Storage {
         let Opened { directory, pool, recovered } = Opened::recover(options).unwrap();
         let space = Arc::new(Space::new(
             Arc::clone(&options.disk),
+            crate::partition::storage::freeing::Freeing::new(0, Arc::new(|error| panic!("{error}"))),
             options.data_dir.clone(),
             0,
             Arc::clone(&options.now),

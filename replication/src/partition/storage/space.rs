@@ -16,12 +16,15 @@ use std::{
 
 use log_store::{disk::Disk, sys};
 
+use super::freeing::Freeing;
 use crate::{ReplicationError, partition::reclaim::Backlog};
 
 /// How often free space is checked under light load.
 const INTERVAL_MS: i64 = 1_000;
 /// The WAL may grow beyond its minimum size if the free disk space is at least `AMPLE` times the reserved disk space.
 const AMPLE: u64 = 8;
+/// Removed files are freed at once unless the free disk space is at least this many times the reserved disk space.
+const PACED: u64 = 2;
 /// Under heavy load, free space is checked each time this many bytes have been written.
 const INTERVAL_BYTES: u64 = 16 << 20;
 
@@ -46,7 +49,7 @@ impl DiskExcess {
 /// The free space of the data disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// Bytes that can still be written.
+    /// Bytes that can still be written, including those of removed files that wait to be freed.
     pub free_bytes: u64,
     /// Bytes in use, by any program. With `free_bytes`, this is the size by which `df` computes percentages.
     pub used_bytes: u64,
@@ -78,6 +81,9 @@ pub(crate) struct Space {
     checked_ms: AtomicI64,
     written: AtomicU64,
     is_above_target: AtomicBool,
+    /// Like `is_above_target`, but counts the files in `freeing` as used.
+    needs_freeing: AtomicBool,
+    pub(crate) freeing: Arc<Freeing>,
     pub(crate) backlog: Backlog,
 }
 
@@ -94,6 +100,7 @@ impl Space {
     /// `ring_bytes` is the total size of all WAL files.
     pub(crate) fn new(
         disk: Arc<dyn Disk>,
+        freeing: Arc<Freeing>,
         dir: PathBuf,
         ring_bytes: u64,
         now: Arc<dyn Fn() -> i64 + Send + Sync>,
@@ -108,6 +115,8 @@ impl Space {
             checked_ms: AtomicI64::new(i64::MIN),
             written: AtomicU64::new(0),
             is_above_target: AtomicBool::new(false),
+            needs_freeing: AtomicBool::new(false),
+            freeing,
             backlog: Backlog::default(),
         };
         space.refresh();
@@ -182,9 +191,12 @@ impl Space {
     /// I/O errors.
     pub(crate) fn state(&self) -> io::Result<DiskSpace> {
         self.refresh();
+
+        // Read this first, so that bytes that are freed meanwhile never count as used.
+        let waiting_bytes = self.freeing.bytes();
         Ok(DiskSpace {
-            free_bytes: self.disk.free_bytes(&self.dir)?,
-            used_bytes: self.disk.used_bytes(&self.dir)?,
+            free_bytes: self.disk.free_bytes(&self.dir)?.saturating_add(waiting_bytes),
+            used_bytes: self.disk.used_bytes(&self.dir)?.saturating_sub(waiting_bytes),
             reserve_bytes: self.reserve,
             full: self.full.load(Ordering::Relaxed),
         })
@@ -197,6 +209,7 @@ impl Space {
         let disk = target_percent.and_then(|_| self.state().ok());
         let (Some(percent), Some(DiskSpace { free_bytes, used_bytes, .. })) = (target_percent, disk) else {
             self.is_above_target.store(false, Ordering::Relaxed);
+            self.needs_freeing.store(false, Ordering::Relaxed);
             return DiskExcess::default();
         };
 
@@ -207,6 +220,10 @@ impl Space {
             for_writes: free_for_writes.saturating_sub(free_bytes),
         };
         self.is_above_target.store(excess.above_target > 0, Ordering::Relaxed);
+
+        let free_now = free_bytes.saturating_sub(self.freeing.bytes());
+        self.needs_freeing.store(free_now < free_at_target, Ordering::Relaxed);
+        self.set_pace(self.full.load(Ordering::Relaxed));
 
         excess.without(copying_before.max(self.backlog.copying()))
     }
@@ -253,7 +270,16 @@ impl Space {
         if full { with_hysteresis(self.reserve) } else { self.reserve }
     }
 
+    fn set_pace(&self, full: bool) {
+        if full || self.needs_freeing.load(Ordering::Relaxed) {
+            self.freeing.hurry();
+        } else {
+            self.freeing.pace_above(self.reserve.saturating_mul(PACED));
+        }
+    }
+
     fn set(&self, full: bool, free: u64) {
+        self.set_pace(full);
         self.ample.store(free / 2 >= self.reserve && !sys::limits_file_size(), Ordering::Relaxed);
         if self.full.swap(full, Ordering::Relaxed) == full {
             return;
