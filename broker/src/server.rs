@@ -158,6 +158,9 @@ fn run_on_until(
         }
         false => (config, None),
     };
+    let limits = Limits::raise();
+    limits.grow_descriptor_table();
+
     let main =
         reader_runtime(BLOCKING_THREADS).enable_all().build().context("could not start the runtime")?;
     let admin = RuntimeThread::start("admin", READER_NICE).context("could not start the admin thread")?;
@@ -172,7 +175,6 @@ fn run_on_until(
         .then(|| RuntimeThread::start("authentication", PASSWORD_NICE))
         .transpose()
         .context("could not start the authentication thread")?;
-    let limits = Limits::raise();
     let workers = RuntimeThread::start_workers(config.threads.unwrap_or_else(|| limits.threads()))
         .context("could not start the worker threads")?;
     let heartbeat = (config.peers.is_some())

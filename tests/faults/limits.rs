@@ -142,3 +142,13 @@ fn sighup_stops_the_broker_unless_ignored() {
     broker.terminate();
     assert!(broker.wait().success(), "{}", broker.log());
 }
+
+/// Each later growth of the table would stall every thread that opens a file or accepts a connection.
+#[test]
+fn the_descriptor_table_has_its_full_size_from_the_start() {
+    let broker = Broker::ephemeral_with_descriptors(4_096, &[]);
+
+    let status = std::fs::read_to_string(format!("/proc/{}/status", broker.pid())).expect("the process");
+    let slots = status.lines().find_map(|line| line.strip_prefix("FDSize:")).expect("the table's size");
+    assert!(slots.trim().parse::<u32>().expect("a number") >= 4_096, "{slots}");
+}

@@ -6,7 +6,7 @@ use log_store::{segment::MAP_WINDOWS, sys};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// File descriptors reserved for everything but segments and clients: the write-ahead log, indexes being written,
-/// segments being closed and the admin port. The reserve is a quarter of the limit, clamped to this range.
+/// files being closed or freed, and the admin port. The reserve is a quarter of the limit, clamped to this range.
 const RESERVED_DESCRIPTORS: std::ops::RangeInclusive<u64> = 96..=512;
 /// Memory mappings reserved for uses other than segments.
 const RESERVED_MAPS: u64 = 4_096;
@@ -18,6 +18,8 @@ const PARTITIONS_PER_FILE: u64 = 4;
 /// By default, a node has at most one worker thread per this many descriptors. Each worker needs descriptors for its
 /// event loop and its connections to the other nodes.
 const DESCRIPTORS_PER_THREAD: u64 = 256;
+/// The kernel's table of descriptors is enlarged to this size at startup. A slot takes 8 bytes.
+const DESCRIPTOR_TABLE_SLOTS: u64 = 65_536;
 
 /// The process's resource limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +41,14 @@ impl Limits {
         };
         let maps = sys::max_map_count().unwrap_or(65_530);
         Self { descriptors: current.unwrap_or(u64::from(u32::MAX)), maps }
+    }
+
+    /// Enlarges the kernel's table of descriptors in advance. Otherwise Linux doubles it on demand, and with several
+    /// threads, each doubling blocks all that open a file or accept a connection for 10 ms or more. So call this before
+    /// starting threads. A failure only costs latency.
+    pub fn grow_descriptor_table(&self) {
+        let highest = self.descriptors.min(DESCRIPTOR_TABLE_SLOTS).saturating_sub(1);
+        drop(rustix::io::fcntl_dupfd_cloexec(std::io::stderr(), highest as i32));
     }
 
     /// The maximum number of partitions.
