@@ -43,6 +43,7 @@ use std::{
 
 use bytes::Bytes;
 use rustix::{fs::FlockOperation, io::Errno};
+use uuid::Uuid;
 
 use crate::sys;
 
@@ -142,6 +143,9 @@ pub trait Disk: Debug + Send + Sync + 'static {
     /// # Errors
     /// [`io::ErrorKind::WouldBlock`] if another process (or another handle) has the lock.
     fn lock(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
+
+    /// Changes whenever unsynced writes may have been lost, as in a restart of the machine. Nil if it is unknown.
+    fn boot_id(&self) -> Uuid;
 }
 
 /// An open file. Every method may be called from several threads at a time.
@@ -365,6 +369,10 @@ impl Disk for RealDisk {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
         Ok(Arc::new(RealFile { file, is_locked: true }))
+    }
+
+    fn boot_id(&self) -> Uuid {
+        sys::boot_id().and_then(|text| Uuid::try_parse(text.trim()).ok()).unwrap_or_default()
     }
 }
 

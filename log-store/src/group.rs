@@ -24,7 +24,7 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use crate::{
-    BatchHeader, LogStoreError,
+    BatchHeader, Caching, LogStoreError,
     raft::{ControlEntry, LogEnd, LogId, ReplicaId, TermStart, Vote},
     wal::WalRecord,
 };
@@ -52,6 +52,7 @@ pub struct GroupState {
     pub committed: Option<LogId>,
     /// Metadata of the last installed or built snapshot; opaque to this crate.
     pub snapshot: Bytes,
+    pub caching: Caching,
 }
 
 impl GroupState {
@@ -75,6 +76,7 @@ impl GroupState {
             log_start: 0,
             committed: None,
             snapshot: Bytes::new(),
+            caching: Caching::Off,
         }
     }
 
@@ -131,6 +133,10 @@ impl GroupState {
             }
             WalRecord::Snapshot { snapshot, .. } => {
                 self.snapshot = snapshot.clone();
+                Ok(())
+            }
+            WalRecord::Caching { caching, .. } => {
+                self.caching = *caching;
                 Ok(())
             }
             WalRecord::Created { .. } | WalRecord::Dropped { .. } => {

@@ -18,6 +18,8 @@
 //! 6. The first failed sync, WAL write or checkpoint write is fatal: nothing more is acknowledged, the process aborts,
 //!    and recovery determines what is durable at the next startup. A failed segment write stops only its own Raft
 //!    group. If its batches are already in the WAL, no checkpoint covers them before they are saved elsewhere.
+//! 7. With write caching, a batch is acknowledged once it is in its segment's page cache, but only while a durable
+//!    record says that the log may have such batches. They are made durable before anything else happens to the log.
 //!
 //! A segment is rewritten only into a new file, and only when a checkpoint covers it (`log/clean.rs`).
 //!
@@ -27,13 +29,14 @@
 //! | [`segment`] | segment files and their indexes |
 //! | [`log`], [`group`] | one replica's log, and its durable Raft state |
 //! | [`wal`] | the node's write-ahead log (WAL) and checkpoints |
-//! | [`recovery`] | reopens the logs at startup |
+//! | [`recovery`], [`caching`] | reopens the logs at startup; finds the batches that were acknowledged without a sync |
 //! | [`config`], [`retention`], [`compaction`] | topic settings and cleanup policies |
 //! | [`repair`] | tools for a stopped node |
 //! | [`disk`], [`sys`] | file system interface and system calls |
 //! | [`threshold`], [`coverage`] | how randomized tests reach the rare paths, of the crates above this one too |
 
 pub mod batch;
+pub mod caching;
 pub mod compaction;
 pub mod config;
 pub mod coverage;
@@ -59,6 +62,7 @@ pub mod wal;
 
 pub use batch::marker::Marker;
 pub use batch::{BatchHeader, RecordBatch};
+pub use caching::Caching;
 pub use error::LogStoreError;
 pub use group::{GroupState, GroupStates};
 pub use log::{Entry, EntryHead, Log, LogRead, LogSlice, QueuedWrite, Waiting};

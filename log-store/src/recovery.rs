@@ -6,7 +6,7 @@
 //!   2  apply their records in memory, which gives each replica's log end, purge point and vote without reading a segment
 //!   3  delete the directories of dropped replicas and move unreferenced ones aside; compare each surviving batch header
 //!      with its segment, and on a mismatch rewrite that replica's batches from there on
-//!   4  open each log: truncate it to its end and verify every batch written since the checkpoint
+//!   4  open each log: adopt its cached tail (`caching`), truncate it to its end and verify every batch written since the checkpoint
 //!   5  if a log fails to open, rewrite all its batches from the WAL and retry
 //!   6  mark the WAL's batches as unsynced in their segments and resume the WAL after the last round; the next
 //!      checkpoint releases the rounds
@@ -20,6 +20,7 @@
 //! serves requests. These are the cases:
 //! - The node starts for the first time.
 //! - A log cannot be opened.
+//! - A replica had write caching on.
 //! - The checkpoint differs from its copy.
 //! - The WAL files are full, or their size or number is unexpected.
 //! - The previous recovery resumed the WAL, and no checkpoint followed. Each resumption is marked by an empty group
@@ -31,7 +32,7 @@
 //! # Guarantees
 //! A record is durable once its group commit ("round") is synced. Given the disk assumptions in `wal`:
 //! - after any crash, every durable batch is intact and at its position, no vote goes backwards, and no log extends
-//!   past its last round;
+//!   past its last round, unless it had write caching on;
 //! - bytes past a log's end were never acknowledged and are truncated;
 //! - the last round may be torn, in which case it was not acknowledged (recovery cannot tell this from later
 //!   corruption);

@@ -35,6 +35,8 @@ use std::{
     },
 };
 
+use bytes::Bytes;
+
 use self::{
     index::Persisted,
     raft_file::{RaftHead, SegmentOwner},
@@ -315,6 +317,18 @@ impl Segment {
         };
         drop(unsynced);
         Ok(self.make_dirty())
+    }
+
+    /// Reads bytes that have been written.
+    ///
+    /// # Errors
+    /// I/O errors, also if the segment is being deleted.
+    pub fn read_written(&self, range: Range<u64>) -> Result<Bytes, LogStoreError> {
+        let mut bytes = vec![0; (range.end - range.start) as usize];
+        let file = &self.handle()?.file;
+        file.read_exact_at(&mut bytes, range.start)
+            .map_err(|error| LogStoreError::io("read", self.path())(error))?;
+        Ok(bytes.into())
     }
 
     /// Moves the open file to the LRU cache of open segments. The cache may then close the file. Called after the

@@ -37,6 +37,32 @@ pub fn physical_memory() -> Option<u64> {
     value(libc::_SC_PHYS_PAGES)?.checked_mul(value(libc::_SC_PAGESIZE)?)
 }
 
+/// The UUID that the kernel has drawn for this boot.
+#[cfg(not(target_os = "macos"))]
+pub(crate) fn boot_id() -> Option<String> {
+    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()
+}
+
+#[cfg(target_os = "macos")]
+pub(crate) fn boot_id() -> Option<String> {
+    let mut text = [0_u8; 64];
+    let mut len = text.len();
+    // SAFETY: the name ends with a NUL, and the call writes at most `len` bytes to `text`.
+    let status = unsafe {
+        libc::sysctlbyname(
+            c"kern.bootsessionuuid".as_ptr(),
+            text.as_mut_ptr().cast(),
+            &mut len,
+            ptr::null_mut(),
+            0,
+        )
+    };
+    if status != 0 {
+        return None;
+    }
+    Some(CStr::from_bytes_until_nul(&text).ok()?.to_string_lossy().into_owned())
+}
+
 /// Makes the child process of `command` inherit `source` as descriptor `number`. On Linux, the child is also killed if
 /// the thread that starts it dies.
 pub fn supervise_child(command: &mut std::process::Command, source: std::os::fd::OwnedFd, number: i32) {

@@ -22,6 +22,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use uuid::Uuid;
 
 use super::{Access, Advice, DirEntry, Disk, DiskFile, RealDisk};
 
@@ -129,6 +130,8 @@ struct State {
 #[derive(Clone, Debug)]
 pub struct OverlayDisk {
     state: Arc<Mutex<State>>,
+    /// Each overlay is a boot of its own, because the unsynced writes end with it.
+    boot_id: Uuid,
 }
 
 impl OverlayDisk {
@@ -144,7 +147,7 @@ impl OverlayDisk {
             faults,
             is_scratch: false,
         };
-        Self { state: Arc::new(Mutex::new(state)) }
+        Self { state: Arc::new(Mutex::new(state)), boot_id: Uuid::new_v4() }
     }
 
     /// A disk on which no change reaches the real files, synced or not.
@@ -496,6 +499,10 @@ impl State {
 }
 
 impl Disk for OverlayDisk {
+    fn boot_id(&self) -> Uuid {
+        self.boot_id
+    }
+
     fn open(&self, path: &Path, access: Access) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.state();
         let node = match (state.find(path), access) {

@@ -162,7 +162,8 @@ impl History {
             | WalRecord::Batch { .. }
             | WalRecord::Purge { .. }
             | WalRecord::Installed { .. }
-            | WalRecord::Snapshot { .. } => {}
+            | WalRecord::Snapshot { .. }
+            | WalRecord::Caching { .. } => {}
         }
     }
 }

@@ -15,9 +15,10 @@ use super::{
     spill,
 };
 use crate::{
-    BatchHeader, GroupState, Log, LogEnd, LogStoreError, RecordBatch, ReplicaId, Segment, SegmentPool,
-    Threshold, WalRecord,
+    BatchHeader, Caching, GroupState, Log, LogEnd, LogStoreError, RecordBatch, ReplicaId, Segment,
+    SegmentPool, Threshold, WalRecord,
     batch::HEADER_BYTES,
+    caching::adopt_tail,
     data_directory::{DataDirectory, META},
     disk::{Access, Advice, Disk, DiskFile},
     error::doctor,
@@ -372,7 +373,7 @@ impl<'a> Redo<'a> {
             .collect();
         self.write_batches(&repairable, Access::Write, rounds, options)?;
         for group in groups.iter_mut().filter(|group| repairable.contains(&group.state.replica)) {
-            group.log = self.open_log(pool, &group.state, options);
+            *group = self.open_group(pool, &group.state, options);
         }
         for RecoveredGroup { state, log } in groups.iter() {
             if let Err(error) = log {
@@ -394,6 +395,7 @@ impl<'a> Redo<'a> {
         self.rescued.is_empty()
             && self.obsolete.is_empty()
             && self.unwritable.is_empty()
+            && !self.history.states.iter().any(|state| matches!(state.caching, Caching::On { .. }))
             && groups.iter().all(|group| group.log.is_ok())
     }
 
@@ -714,17 +716,30 @@ impl<'a> Redo<'a> {
         let total = self.history.states.len();
         let mut groups = Vec::with_capacity(total);
         for state in self.history.states.iter() {
-            let log = self.open_log(pool, state, options);
-            groups.push(RecoveredGroup { state: state.clone(), log });
+            groups.push(self.open_group(pool, state, options));
             (options.progress)(Progress::Opening(groups.len(), total));
         }
         groups
     }
 
-    fn open_log(
+    /// A replica that cannot be opened keeps its state, so that a later start still looks for its cached tail.
+    fn open_group(
         &mut self,
         pool: &Arc<SegmentPool>,
         state: &GroupState,
+        options: &RecoveryOptions<'_>,
+    ) -> RecoveredGroup {
+        let mut with_tail = state.clone();
+        match self.open_log(pool, &mut with_tail, options) {
+            Ok(log) => RecoveredGroup { state: with_tail, log: Ok(log) },
+            Err(error) => RecoveredGroup { state: state.clone(), log: Err(error) },
+        }
+    }
+
+    fn open_log(
+        &mut self,
+        pool: &Arc<SegmentPool>,
+        state: &mut GroupState,
         options: &RecoveryOptions<'_>,
     ) -> Result<Arc<Log>, LogStoreError> {
         if let Some(error) = self.failed.remove(&state.replica) {
@@ -734,13 +749,14 @@ impl<'a> Redo<'a> {
         if let Some(ReplicaHistory { broken: Some(error), .. }) = known {
             return Err(LogStoreError::Invariant { replica: state.replica, reason: error.to_string() });
         }
+        let adopted = adopt_tail(self.disk, &self.segment_path(state.replica, state.end.segment), state)?;
         let unchecked = self.unchecked(state, options.mutation);
         let dir = &self.dirs[&state.replica];
         // The new checkpoint does not record that a segment was truncated. The log may also roll without ever writing
         // or syncing that segment again. Recovery must therefore sync the truncated segment itself.
         let cut = known.is_some_and(|known| !known.cuts.is_empty()) || self.is_longer(state);
         let log = Log::open(pool, dir, state, unchecked.as_ref(), (options.config)(state), options.now_ms)?;
-        if cut {
+        if cut || !adopted.is_empty() {
             self.touched.entry((state.replica, state.end.segment)).or_default();
         }
         Ok(log)

@@ -65,7 +65,7 @@ impl fmt::Debug for OpenSegment {
 }
 
 impl OpenSegment {
-    pub(super) fn new(file: Arc<dyn DiskFile>) -> Arc<Self> {
+    pub(crate) fn new(file: Arc<dyn DiskFile>) -> Arc<Self> {
         // Disable read-ahead. With read-ahead, reading one batch header would load megabytes and delay the next
         // commit's `fdatasync`. Code that sends a file range requests its own read-ahead. Ignore a failure here,
         // because it only makes reads slower.

@@ -11,6 +11,7 @@
 //!   30 position   8  }                       crc      4  CRC-32 of all     floor: 0 | 1, id 16, offset 8
 //!   38 groups     4                                   bytes before         end: segment 8, position 8, last, offset 8
 //!                                                                          log start 8, committed, snapshot
+//!                                                                          caching, unless it is off
 //!   names and payloads are length-prefixed (2 or 4 bytes); log ids are term 8, index 8; big-endian
 //! ```
 //! Each group has its own CRC, and there is a copy of the whole file. So a corrupt page affects only one group, which is
@@ -38,8 +39,8 @@ use super::{
     take_sized,
 };
 use crate::{
-    ControlEntry, GroupState, GroupStates, LogEnd, LogStoreError, ReplicaId, Segment, TermStart, Threshold,
-    Vote,
+    Caching, ControlEntry, GroupState, GroupStates, LogEnd, LogStoreError, ReplicaId, Segment, TermStart,
+    Threshold, Vote,
     disk::{Access, Disk, write_file_atomically},
     error::doctor,
     partition_files::is_missing,
@@ -350,6 +351,10 @@ fn encode_group(state: &GroupState, out: &mut Vec<u8>) {
     out.put_i64(state.log_start);
     put_optional(out, state.committed);
     put_sized(out, &state.snapshot);
+    // Versions without write caching must be able to read the checkpoint until a topic uses it.
+    if state.caching != Caching::Off {
+        state.caching.encode(out);
+    }
 }
 
 fn put_sized(out: &mut Vec<u8>, bytes: &Bytes) {
@@ -388,5 +393,8 @@ fn decode_group(replica: ReplicaId, bytes: &mut Bytes) -> Option<GroupState> {
     state.log_start = bytes.try_get_i64().ok()?;
     state.committed = take_optional(bytes)?;
     state.snapshot = take_sized(bytes)?;
+    if !bytes.is_empty() {
+        state.caching = Caching::decode(bytes)?;
+    }
     bytes.is_empty().then_some(state)
 }

@@ -4,7 +4,7 @@ use bytes::{Buf, BufMut, Bytes};
 use uuid::Uuid;
 
 use crate::{
-    RecordBatch,
+    Caching, RecordBatch,
     batch::HEADER_BYTES,
     raft::{LogEnd, LogId, ReplicaId, Vote},
 };
@@ -84,6 +84,8 @@ pub enum WalRecord {
         /// The snapshot's bytes; this crate does not interpret them.
         snapshot: Bytes,
     },
+    /// Write caching began or ended.
+    Caching { replica: ReplicaId, caching: Caching },
 }
 
 impl WalRecord {
@@ -98,7 +100,8 @@ impl WalRecord {
             | Self::Cut { replica, .. }
             | Self::Purge { replica, .. }
             | Self::Installed { replica, .. }
-            | Self::Snapshot { replica, .. } => *replica,
+            | Self::Snapshot { replica, .. }
+            | Self::Caching { replica, .. } => *replica,
         }
     }
 
@@ -116,6 +119,7 @@ impl WalRecord {
             Self::Purge { .. } => 24,
             Self::Installed { snapshot, .. } => 28 + snapshot.len(),
             Self::Snapshot { snapshot, .. } => 4 + snapshot.len(),
+            Self::Caching { caching, .. } => caching.encoded_len(),
         }
     }
 
@@ -158,6 +162,7 @@ impl WalRecord {
             Self::Installed { .. } => 8,
             Self::Snapshot { .. } => 9,
             Self::Placed { .. } => 10,
+            Self::Caching { .. } => 11,
         });
         out.put_u64(self.replica().0);
         match self {
@@ -214,6 +219,7 @@ impl WalRecord {
                 out.put_u32(snapshot.len() as u32);
                 out.put_slice(snapshot);
             }
+            Self::Caching { caching, .. } => caching.encode(out),
         }
     }
 
@@ -283,6 +289,7 @@ impl WalRecord {
                 let snapshot = take_sized(bytes)?;
                 Self::Snapshot { replica, snapshot }
             }
+            11 => Self::Caching { replica, caching: Caching::decode(bytes)? },
             5 | 10 => {
                 let index = bytes.try_get_u64().ok()?;
                 let segment = bytes.try_get_i64().ok()?;

@@ -471,6 +471,10 @@ impl State {
 }
 
 impl Disk for RecordingDisk {
+    fn boot_id(&self) -> uuid::Uuid {
+        uuid::Uuid::nil()
+    }
+
     fn open(&self, path: &Path, access: Access) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.state();
         if state.denied.as_ref().is_some_and(|denied| path.starts_with(denied)) {

@@ -31,6 +31,10 @@ impl CrashingDisk {
 }
 
 impl Disk for CrashingDisk {
+    fn boot_id(&self) -> uuid::Uuid {
+        uuid::Uuid::nil()
+    }
+
     fn open(&self, path: &Path, access: Access) -> io::Result<Arc<dyn DiskFile>> {
         if access == Access::Replace || access == Access::Write {
             self.step()?;

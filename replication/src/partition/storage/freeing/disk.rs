@@ -36,6 +36,10 @@ impl PacedDisk {
 
 #[warn(clippy::missing_trait_methods)]
 impl Disk for PacedDisk {
+    fn boot_id(&self) -> uuid::Uuid {
+        self.disk.boot_id()
+    }
+
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.unlink_held(to, || self.disk.rename(from, to))
     }
