@@ -347,7 +347,8 @@ fn compact(
 fn stable_upto(partition: &Partition) -> Option<i64> {
     let offsets = partition.offsets().or_else(|_| partition.follower_offsets()).ok()?;
     // The last stable offset is never below the log start offset, even if an open transaction is.
-    (offsets.last_stable > offsets.log_start).then(|| offsets.last_stable.min(offsets.high_watermark - 1))
+    let stable = partition.synced_stable(offsets);
+    (stable > offsets.log_start).then(|| stable.min(offsets.high_watermark - 1))
 }
 
 #[cfg(test)]

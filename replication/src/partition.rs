@@ -21,6 +21,7 @@
 //! | `mirroring` | copies of another cluster's partitions |
 //! | `adapters`, `replica` | openraft's traits, and their callbacks into the partition |
 //! | `storage`, `files` | group commit, segment writes and checkpoints, for all replicas of the node |
+//! | `caching`, `lost_tail` | write caching; a replica that may have lost cached entries |
 //! | `marks`, `status`, `leader_status`, `election` | role and watermarks; queries that also work on a follower |
 //! | `local_acks`, `readers`, `unsent` | who waits: producers, consumers and followers |
 //! | `saved_producers`, `aborted` | idempotence and transactions |
@@ -32,6 +33,7 @@
 mod aborted;
 pub(crate) mod adapters;
 pub(crate) mod append;
+mod caching;
 pub(crate) mod changes;
 mod compacted;
 mod corruption;
@@ -43,6 +45,7 @@ pub(crate) mod hibernation;
 pub(crate) mod key_files;
 pub(crate) mod leader_status;
 mod local_acks;
+mod lost_tail;
 mod marks;
 mod measure;
 mod mirroring;
@@ -78,6 +81,7 @@ use self::{
     aborted::SegmentEnds,
     adapters::state_machine::StateMachine,
     append::Submit,
+    caching::WriteCache,
     changes::Changes,
     corruption::Damage,
     election::Election,
@@ -85,6 +89,7 @@ use self::{
     hibernation::Hibernation,
     leader_status::LeaderStatus,
     local_acks::LocalAcks,
+    lost_tail::LostTail,
     marks::{Marks, Role},
     mirroring::Mirroring,
     readers::{FetchWaiter, Readers},
@@ -220,6 +225,8 @@ pub struct Partition {
     /// `None` if recovery found the log corrupt. Replaced when the replica restarts after a full disk.
     log: ArcSwapOption<Log>,
     backlog: Backlog,
+    cache: WriteCache,
+    lost_tail: LostTail,
     files: FileState,
     /// This mutex is held across validating and submitting an append, so that batches reach Raft in validation order.
     /// It is also held while the replica starts or stops serving.
@@ -530,6 +537,7 @@ impl Partition {
     /// Replaces the log's settings.
     pub(crate) fn configure(&self, config: LogConfig) {
         self.set_mirror_state(config.mirror);
+        self.configure_caching(&config);
         if let Some(log) = &*self.log.load() {
             log.set_config(config);
         }

@@ -463,7 +463,7 @@ impl ElectionQueue {
             let is_due = |need| need == ElectionReason::Gone || !partition.is_flushing();
             partition.vote() == vote && elections.needs_election(&partition, &nodes).is_some_and(is_due)
         };
-        if !is_needed() || elections.awaits_first_entry(&partition) {
+        if !is_needed() || elections.awaits_first_entry(&partition) || !partition.may_campaign() {
             return None;
         }
         let later_term = candidate::pre_vote(&partition, elections.context.peer_transport.as_deref()?)

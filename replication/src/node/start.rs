@@ -20,7 +20,11 @@ use crate::{
     cluster::{
         bootstrap::{Bootstrap, BootstrapQuorum},
         dispatch::Dispatcher,
-        elections::{Elections, balance_leaders, unclean::UncleanElections, watch_leaders},
+        elections::{
+            Elections, balance_leaders,
+            unclean::{UncleanElections, lost_tails::resolve_lost_tails},
+            watch_leaders,
+        },
         isr::{IsrTracker, watch_replicas},
         local_replicas::{follow, hibernate_replicas, restart_groups},
         placement::{Placement, place},
@@ -422,6 +426,7 @@ impl Node {
             .control_runtime()
             .spawn(tasks::boxed(supervise("partition restarts", restarts)));
         node.context.spawn_loop("progress checks", &node.membership, watch_progress);
+        node.context.spawn_loop("lost tails", &node.unclean, resolve_lost_tails);
         node.context.spawn_loop("hibernation", &node.context, hibernate_replicas);
         node.context.spawn_loop("segment checks", &node.context, scrub_segments);
         node.context.spawn_loop("log cleaner", &node.cleaner, compact_logs);

@@ -58,7 +58,7 @@ impl Partition {
             return Ok(Some(request));
         };
         let storage = |error: std::io::Error| ReplicationError::Storage(error.to_string());
-        RaftLog::new(Arc::clone(self)).append_entries(request.entries, None).map_err(storage)?;
+        RaftLog::new(Arc::clone(self)).append_entries(request.entries).map_err(storage)?;
         if !self.flushed().await || self.is_flushing() {
             return Err(self.rejection());
         }

@@ -7,17 +7,18 @@
 //! and never after the term's first commit.
 
 use std::sync::{
-    Mutex,
+    Arc, Mutex,
     atomic::{AtomicBool, Ordering},
 };
 
-use log_store::LogId;
-use openraft::raft::AppendEntriesRequest;
+use log_store::{LogId, Vote};
+use openraft::raft::{AppendEntriesRequest, VoteRequest};
 
 use super::Partition;
 use crate::{
     lock,
-    raft::entry::{TypeConfig, from_raft, to_raft},
+    metadata::NO_REPLICA,
+    raft::entry::{TypeConfig, from_raft, to_raft, vote_to_raft},
 };
 
 /// How much an unclean election raises the leader epoch. The lost replicas may have held elections that the survivor
@@ -67,9 +68,29 @@ impl Partition {
     /// to date as this replica's. If the logs are equal, this replica must not be campaigning itself. Nothing else is
     /// checked here.
     pub(super) fn grants_pre_vote(&self, last: Option<LogId>) -> bool {
+        if !self.covers_lost_tail(last) {
+            return false;
+        }
         let last = last.map(to_raft);
         let own = self.log().last_log_id().map(to_raft);
         last > own || last == own && !self.election.is_campaigning.load(Ordering::Relaxed)
+    }
+
+    /// A candidate votes for itself, so its own log must be one that it would vote for.
+    pub(crate) fn may_campaign(&self) -> bool {
+        self.open_log().is_none_or(|log| self.covers_lost_tail(log.last_log_id()))
+    }
+
+    /// Advances to `term`, if it is higher, by voting for a nonexistent replica.
+    pub(crate) async fn enter_term(self: &Arc<Self>, term: u64) {
+        let Some(raft_handle) = self.awake().await else { return };
+        // The vote request must pass Raft's up-to-date check, so pretend that the candidate's last log entry is from
+        // the new term.
+        let vote = Vote { term, node: NO_REPLICA.0, committed: false };
+        let mut request = VoteRequest::new(vote_to_raft(vote), Some(to_raft(LogId { term, index: 0 })));
+        request.leadership_transfer = true;
+        // Ignore the error: a stopped Raft task cannot vote.
+        let _ = raft_handle.vote(request).await;
     }
 
     /// Whether this partition may ever have had an unclean election. Every unclean election raises the leader epoch by

@@ -45,7 +45,7 @@ impl Partition {
         if self.shut_down(raft_handle).await && is_needed() {
             let log_id = to_raft(LogId { term: 0, index: 0 });
             let entry = RaftEntry { log_id, payload: Payload::Membership(membership) };
-            let appended = RaftLog::new(Arc::clone(self)).append_entries([entry], None);
+            let appended = RaftLog::new(Arc::clone(self)).append_entries([entry]);
             appended.map_err(|error| ReplicationError::Storage(error.to_string()))?;
         }
         // The new task assumes that the whole log is durable.

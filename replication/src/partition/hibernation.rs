@@ -264,14 +264,16 @@ impl Partition {
     }
 
     /// Stops a Raft task, and waits until its writes are durable. Returns `false` if the flusher has stopped.
-    pub(super) async fn shut_down(&self, raft_handle: RaftHandle) -> bool {
+    pub(super) async fn shut_down(self: &Arc<Self>, raft_handle: RaftHandle) -> bool {
         // The Raft task may have exited already.
         let _ = raft_handle.shutdown().await;
         self.flushed().await
     }
 
     /// Waits until the queued writes are durable. Returns `false` if the flusher has stopped.
-    pub(crate) async fn flushed(&self) -> bool {
+    pub(crate) async fn flushed(self: &Arc<Self>) -> bool {
+        // If this fails for a write that could not be made, the barrier tries that write again.
+        let _ = self.end_caching().await;
         let (sender, written) = oneshot::channel();
         self.host.lane.push(Work::barrier(self.id.replica, sender));
         written.await.is_ok()

@@ -73,7 +73,10 @@ pub(super) struct Marks {
     pub(super) high_watermark: i64,
     /// The first offset of the earliest open transaction.
     pub(super) unstable: Option<i64>,
+    /// The last entry that this replica has acknowledged. With write caching, it may be only in the page cache.
     pub(super) durable: Option<LogId>,
+    /// The last entry that would survive a power cut; `durable_end` is the offset after it.
+    pub(super) synced: Option<LogId>,
     pub(super) durable_end: i64,
     /// Where to take the next snapshot. No snapshot is taken while this is `None`.
     pub(super) boundary: Option<(Boundary, Members)>,
@@ -105,6 +108,7 @@ impl Marks {
             high_watermark: state.log_start,
             unstable: None,
             durable: state.end.last,
+            synced: state.end.last,
             durable_end: state.end.next_offset,
             boundary: None,
             purge_target: 0,
@@ -113,6 +117,11 @@ impl Marks {
             producers_saved: 0,
             invariants: Invariants::new(state.vote, applied, applied),
         }
+    }
+
+    pub(super) fn note_synced(&mut self, last: LogId, next_offset: i64) {
+        self.synced = self.synced.max(Some(last));
+        self.durable_end = self.durable_end.max(next_offset);
     }
 
     /// Moves the log start offset toward `offset`, as far as the high watermark allows.

@@ -12,6 +12,7 @@ use openraft::StoredMembership;
 use super::{
     Identity, Partition, PartitionSetup,
     aborted::marker_at,
+    lost_tail::LostTail,
     marks::{Boundary, Marks, Role},
     mirroring::Mirroring,
     saved_producers,
@@ -51,7 +52,8 @@ impl Partition {
         producers: Producers,
     ) -> Arc<Self> {
         let PartitionSetup { state, internal, host } = setup;
-        Arc::new(Self {
+        let config = log.as_ref().map(|log| log.config());
+        let partition = Self {
             id: Identity {
                 topic: Arc::from(state.topic.as_str()),
                 topic_id: state.topic_id,
@@ -60,7 +62,7 @@ impl Partition {
                 internal,
             },
             host,
-            mirroring: Mirroring::new(log.as_ref().and_then(|log| log.config().mirror)),
+            mirroring: Mirroring::new(config.as_ref().and_then(|config| config.mirror)),
             log: ArcSwapOption::new(log),
             marks: Mutex::new(marks),
             producers: Arc::new(Mutex::new(producers)),
@@ -78,7 +80,17 @@ impl Partition {
             damage: Default::default(),
             restart: Default::default(),
             remote: Default::default(),
-        })
+            cache: Default::default(),
+            lost_tail: LostTail::of(state),
+        };
+
+        if let Some(config) = &config {
+            partition.configure_caching(config);
+        }
+        if partition.has_lost_tail() {
+            partition.note_caching_used();
+        }
+        Arc::new(partition)
     }
 
     /// Reopens the partition at its last durable log entry, after a failed segment write stopped the Raft task.

@@ -254,14 +254,16 @@ impl Partition {
         lock(&self.marks).invariants.entry(log_id, crc32c(payload))
     }
 
-    /// Called when everything up to `last` is locally durable.
-    pub(crate) fn durable(&self, last: LogId, next_offset: i64) -> Result<(), Violation> {
+    /// Called when everything up to `last` is locally durable, or cached if there is no `synced_offset`.
+    pub(crate) fn durable(&self, last: LogId, synced_offset: Option<i64>) -> Result<(), Violation> {
         {
             let mut marks = lock(&self.marks);
             marks.invariants.reported_durable(last)?;
             // The log may have been truncated before an earlier append's completion arrived.
             marks.durable = marks.durable.max(Some(last));
-            marks.durable_end = marks.durable_end.max(next_offset);
+            if let Some(next_offset) = synced_offset {
+                marks.note_synced(last, next_offset);
+            }
         }
         self.local_acks.succeed_through(last.index);
         Ok(())
@@ -274,6 +276,7 @@ impl Partition {
         let mut marks = lock(&self.marks);
         marks.invariants.cut(last);
         marks.durable = last;
+        marks.synced = last;
         marks.durable_end = next_offset;
     }
 
@@ -624,6 +627,7 @@ impl Partition {
                 .map_err(std::io::Error::other)?,
         };
         self.persist_producers(at, Some(known.to_snapshot().into())).await.map_err(std::io::Error::other)?;
+        self.end_caching().await?;
         let replica = self.id.replica;
         coverage::mark_if("a snapshot replaces a replica's log", || !self.id.internal && !self.is_blank());
         coverage::mark_if("a new replica starts from a snapshot", || self.is_blank());
@@ -658,6 +662,9 @@ impl Partition {
     fn installed(&self, marks: &mut Marks, contents: SnapshotContents) {
         marks.applied = contents.log_id;
         marks.durable = marks.durable.max(contents.log_id);
+        if let Some(last) = contents.log_id {
+            marks.note_synced(last, contents.next_offset);
+        }
         marks.committed = marks.committed.max(contents.log_id);
         marks.membership = contents.membership.clone();
         marks.high_watermark = marks.high_watermark.max(contents.next_offset);

@@ -324,8 +324,15 @@ impl Replicas {
     /// The last committed entry of each replica (see `Replicas::last_commit`). Omits any replica that is the only voter
     /// of its Raft group.
     pub(crate) fn last_commits(&self) -> LastCommits {
-        let shared = self.flusher.partitions().into_iter().filter(|it| !it.is_alone());
-        shared.filter_map(|it| Some((it.replica(), self.last_commit(&it)?))).collect()
+        let mut commits = Vec::new();
+        for partition in self.flusher.partitions().into_iter().filter(|partition| !partition.is_alone()) {
+            // A committed entry that is only cached may be lost on all replicas, and then proves no divergence.
+            let known =
+                if partition.uses_caching() { partition.synced_commit() } else { partition.committed() };
+            let before = self.committed_before.get(&partition.replica()).copied();
+            commits.extend(known.max(before).map(|last| (partition.replica(), last)));
+        }
+        commits
     }
 
     /// Number of partitions with a replica on this node.

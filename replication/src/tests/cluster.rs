@@ -15,11 +15,13 @@
 //! These simulations heal every fault before checking the result. The `liveness` module tests faults that persist. It
 //! uses a wider set of faults, which `Fault` lists.
 //!
-//! The `rare` module also draws the thresholds, and adds transactions, compaction and restores.
+//! The `rare` module also draws the thresholds, and adds transactions, compaction and restores. `caching` lets
+//! majorities lose power with write caching on.
 //!
 //! `ALLUVIUM_SEEDS=7` runs one seed, `ALLUVIUM_SEEDS=1000..2000` a range of them.
 
 mod bootstrap;
+mod caching;
 mod commands;
 pub(crate) mod costs;
 mod faults;
@@ -126,6 +128,8 @@ struct Member {
     /// How far the node's wall clock is ahead of simulated time.
     ahead_ms: Arc<AtomicI64>,
     replica_limit: u64,
+    /// For a node that is not running: whether it may start with a replica that has lost its cached tail.
+    may_lose_tail: bool,
 }
 
 impl Member {
@@ -138,7 +142,13 @@ impl Member {
             node: None,
             ahead_ms: Arc::default(),
             replica_limit: u64::MAX,
+            may_lose_tail: false,
         }
+    }
+
+    fn may_lack_tail(&self) -> bool {
+        let Some(node) = &self.node else { return self.may_lose_tail };
+        node.context.flusher.partitions().iter().any(|replica| replica.has_lost_tail())
     }
 
     /// Discards the unsynced writes of a node that is not running.
@@ -168,6 +178,8 @@ struct Cluster {
     acknowledged: Mutex<Vec<(Uuid, i64, String)>>,
     /// The latest incarnation of each node, registered as soon as it starts serving.
     running: Arc<Mutex<BTreeMap<i32, Weak<Node>>>>,
+    /// If set, a power cut is only a kill while another node has not got over one, so that write caching loses nothing.
+    cuts_one_at_a_time: bool,
 }
 
 const TOPICS: [&str; 2] = ["orders", "events"];
@@ -194,6 +206,7 @@ impl Cluster {
             slow_disks: Arc::default(),
             acknowledged: Mutex::default(),
             running: Arc::default(),
+            cuts_one_at_a_time: false,
         }
     }
 
@@ -267,6 +280,7 @@ impl Cluster {
             slow_disks: Arc::default(),
             acknowledged: Mutex::default(),
             running: Arc::default(),
+            cuts_one_at_a_time: false,
         };
         for at in 0..cluster.members.len() {
             cluster.start_node(at).await;
@@ -353,8 +367,15 @@ impl Cluster {
     }
 
     async fn crash_node(&mut self, at: usize, crash_kind: CrashKind) {
+        let is_second_cut =
+            (0..self.members.len()).any(|other| other != at && self.members[other].may_lack_tail());
+        let crash_kind =
+            if self.cuts_one_at_a_time && is_second_cut { CrashKind::Killed } else { crash_kind };
+
         let member = &mut self.members[at];
+        let may_lose_tail = member.may_lack_tail() || crash_kind == CrashKind::PowerCut;
         let Some(node) = member.node.take() else { return };
+        member.may_lose_tail = may_lose_tail;
         tracing::info!(node = member.id, fall = ?crash_kind, "ends");
         self.network.leave(member.id);
         lock(&self.running).remove(&member.id);

@@ -11,7 +11,9 @@ use std::{
 
 use bytes::Bytes;
 use log_store::disk::{Access, Advice, DirEntry, Disk, DiskFile, RealDisk};
+use uuid::Uuid;
 
+use super::planted::{self, Bug};
 use crate::lock;
 
 /// An operation on a file.
@@ -200,6 +202,10 @@ fn ends_with(path: &Path, suffix: &str) -> bool {
 }
 
 impl Disk for TestDisk {
+    fn boot_id(&self) -> Uuid {
+        if planted::has(Bug::BootIgnored) { Uuid::max() } else { self.disk.boot_id() }
+    }
+
     fn open(&self, path: &Path, access: Access) -> io::Result<Arc<dyn DiskFile>> {
         let _change = self.shared.change();
         let file = self.disk.open(path, access)?;

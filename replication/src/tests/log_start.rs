@@ -24,7 +24,7 @@ async fn receive(partition: &Arc<Partition>, payload: Payload) -> Option<Range<i
     let last = partition.log().last_log_id().unwrap();
     let log_id = LogId { index: last.index + 1, ..last };
     let entry = RaftEntry { log_id: to_raft(log_id), payload };
-    RaftLog::new(Arc::clone(partition)).append_entries([entry], None).unwrap();
+    RaftLog::new(Arc::clone(partition)).append_entries([entry]).unwrap();
     assert!(partition.flushed().await);
     partition.apply_committed(log_id).unwrap();
     partition.applied_offsets().unwrap()

@@ -26,6 +26,22 @@ pub(crate) enum Bug {
     ReleaseBeforeUpload,
     /// The upload of a compacted log continues across holes, in which tombstones were.
     HolesIgnored,
+    /// Batches are cached without the WAL record that makes recovery look for them.
+    CachedWithoutMarker,
+    /// A cached tail is synced only when caching ends.
+    TailNeverDue,
+    /// The batches of a transaction are cached like any others.
+    TransactionsCached,
+    /// A power cut is taken for a killed process.
+    BootIgnored,
+    /// A replica that may have lost its tail votes by the log that it has.
+    VoteWithLostTail,
+    /// The leader epoch does not jump after a majority has lost its tails.
+    LossInSameEpoch,
+    /// A replica relies on the commit of an entry that is only cached, also after a power cut.
+    CachedCommitSaved,
+    /// Records are uploaded and compacted by before they are synced.
+    CachedRecordsUploaded,
 }
 
 thread_local!(static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) });

@@ -78,7 +78,12 @@ impl Handle {
     }
 
     fn offsets(&self) -> Result<Offsets, ReplicationError> {
-        Some(self.partition.offsets()?).filter(|it| it.epoch == self.epoch).ok_or(ReplicationError::NotLeader)
+        let offsets = self.partition.offsets()?;
+        if offsets.epoch != self.epoch {
+            return Err(ReplicationError::NotLeader);
+        }
+        // The bucket must get nothing that a power cut can take from the log.
+        Ok(Offsets { last_stable: self.partition.synced_stable(offsets), ..offsets })
     }
 
     pub(super) fn due_work(self: &Arc<Self>, mut round: Round, is_usable: bool) -> Option<Pending<()>> {
@@ -108,6 +113,7 @@ impl Handle {
         if !self.resources.concerns(&self.partition) {
             return Err(ReplicationError::Bucket(format!("{:?} is not uploaded", self.partition)));
         }
+        self.partition.sync_cached(upto).await;
         let mut session = self.lock_session().await?;
         self.run(&mut session, Round { flushed_upto: Some(upto), ..Round::new(&self.resources) }).await
     }

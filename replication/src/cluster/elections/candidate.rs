@@ -16,14 +16,13 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use log_store::{LogId, ReplicaId, Vote};
+use log_store::ReplicaId;
 use openraft::raft::VoteRequest;
 use tokio::time::Instant;
 
 use super::{ELECTION_CHECK_INTERVAL, LEADERLESS_TIMEOUT};
 use crate::{
     Partition,
-    metadata::NO_REPLICA,
     raft::{
         entry::{to_raft, vote_to_raft},
         transport::{Target, Transport},
@@ -38,6 +37,9 @@ const SYNCS_PER_ELECTION: u32 = 4;
 
 /// Starts an election.
 pub(super) async fn start_election(partition: &Arc<Partition>) {
+    if !partition.may_campaign() {
+        return;
+    }
     if let Some(raft_handle) = partition.awake().await {
         tracing::debug!(?partition, replica = %partition.replica(), "starting election");
         // Ignore the error: a stopped Raft task cannot campaign.
@@ -58,7 +60,7 @@ pub(super) async fn campaign(partition: &Arc<Partition>, later_term: Option<u64>
 
 async fn elect_and_wait(partition: &Arc<Partition>, later_term: Option<u64>) -> bool {
     if let Some(term) = later_term {
-        enter_term(partition, term).await;
+        partition.enter_term(term).await;
         if partition.vote().is_none_or(|now| now.term != term || now.committed) {
             return false;
         }
@@ -95,20 +97,8 @@ pub(crate) async fn step_down_and_campaign(partition: &Arc<Partition>) {
 
 pub(super) async fn step_down(partition: &Arc<Partition>) {
     if let Some(vote) = partition.vote() {
-        enter_term(partition, vote.term + 1).await;
+        partition.enter_term(vote.term + 1).await;
     }
-}
-
-/// Advances to `term`, if it is higher, by voting for a nonexistent replica.
-async fn enter_term(partition: &Arc<Partition>, term: u64) {
-    let Some(raft_handle) = partition.awake().await else { return };
-    // The vote request must pass Raft's up-to-date check, so pretend that the candidate's last log entry is from
-    // the new term.
-    let vote = Vote { term, node: NO_REPLICA.0, committed: false };
-    let mut request = VoteRequest::new(vote_to_raft(vote), Some(to_raft(LogId { term, index: 0 })));
-    request.leadership_transfer = true;
-    // Ignore the error: a stopped Raft task cannot vote.
-    let _ = raft_handle.vote(request).await;
 }
 
 /// Runs a pre-vote, which changes no state. Returns `None` if no quorum grants the pre-vote, and `Some(None)` if

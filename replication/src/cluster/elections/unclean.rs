@@ -13,9 +13,12 @@
 //! no such replica, and leaves it out.
 //!
 //! ```text
-//!  LogEnds     { u64 replica }  ->  { u64 replica | u64 term | u64 index + 1 | i64 end offset | u8 corrupt | u32 sets { u32 voters { u64 } } }
+//!  LogEnds     { u64 replica }  ->  { u64 replica | u64 term | u64 index + 1 | i64 end offset | u8 flags | u32 sets { u32 voters { u64 } } }
 //!  LeadAlone   i64 metadata offset | { u64 replica }
 //! ```
+//! An older node takes any flag for `CORRUPT`. The others are set only with write caching, which excludes such nodes.
+
+pub(crate) mod lost_tails;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -58,6 +61,11 @@ const LEAD_TIMEOUT: Duration = Duration::from_secs(60);
 const FROM_BUCKET: u64 = 1 << 63;
 const LOCAL_START: u64 = 1 << 63;
 const LOG_START: u64 = 1 << 62;
+
+/// The flags of a log end.
+const CORRUPT: u8 = 1;
+const LOST_TAIL: u8 = 2;
+const LEADER: u8 = 4;
 
 /// Each partition's manifest, or why the bucket cannot be a candidate.
 type Uploaded = HashMap<(Uuid, i32), Result<Stored, ReplicationError>>;
@@ -117,6 +125,10 @@ struct LogEnd {
     last: Option<LogId>,
     offset: i64,
     is_corrupt: bool,
+    /// See `partition::lost_tail`.
+    has_lost_tail: bool,
+    /// Known only for a topic with write caching.
+    is_leader: bool,
     /// The voter sets: two during joint consensus, otherwise one.
     voter_sets: Vec<BTreeSet<u64>>,
 }
@@ -125,7 +137,10 @@ fn put_log_end(out: &mut BytesMut, replica: ReplicaId, end: &LogEnd) {
     let (term, next) = end.last.map_or((0, 0), |last| (last.term, last.index + 1));
     [replica.0, term, next].into_iter().for_each(|number| out.put_u64(number));
     out.put_i64(end.offset);
-    out.put_u8(end.is_corrupt.into());
+    let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+    out.put_u8(
+        flag(end.is_corrupt, CORRUPT) | flag(end.has_lost_tail, LOST_TAIL) | flag(end.is_leader, LEADER),
+    );
     out.put_u32(end.voter_sets.len() as u32);
     for voters in &end.voter_sets {
         out.put_u32(voters.len() as u32);
@@ -137,12 +152,19 @@ fn get_log_ends(mut bytes: Bytes) -> Result<HashMap<ReplicaId, LogEnd>, TryGetEr
     let mut ends = HashMap::new();
     while !bytes.is_empty() {
         let (replica, term, next) = (bytes.try_get_u64()?, bytes.try_get_u64()?, bytes.try_get_u64()?);
-        let (offset, is_corrupt, sets) =
-            (bytes.try_get_i64()?, bytes.try_get_u8()? != 0, bytes.try_get_u32()?);
+        let (offset, flags, sets) = (bytes.try_get_i64()?, bytes.try_get_u8()?, bytes.try_get_u32()?);
         let voter_sets = (0..sets).map(|_| (0..bytes.try_get_u32()?).map(|_| bytes.try_get_u64()).collect());
         let (last, voter_sets) =
             (next.checked_sub(1).map(|index| LogId { term, index }), voter_sets.collect::<Result<_, _>>()?);
-        ends.insert(ReplicaId(replica), LogEnd { last, offset, is_corrupt, voter_sets });
+        let end = LogEnd {
+            last,
+            offset,
+            is_corrupt: flags & CORRUPT != 0,
+            has_lost_tail: flags & LOST_TAIL != 0,
+            is_leader: flags & LEADER != 0,
+            voter_sets,
+        };
+        ends.insert(ReplicaId(replica), end);
     }
     Ok(ends)
 }
@@ -161,8 +183,13 @@ fn choose<'a>(
         let reason = "no replica with records is online. Start a node that has one; if none is left, start empty nodes under their IDs";
         return Err(NotElected::Unavailable(reason.to_owned()));
     };
+    // A replica with a lost tail does not help to elect a leader while another replica is absent.
+    let is_tail_found = online().count() == replicas.len() || online().any(|(_, end)| end.is_leader);
+    let counts = |end: &LogEnd| is_tail_found || !end.has_lost_tail;
     let holds = |test: fn(usize, usize) -> bool| {
-        let online = |voters: &BTreeSet<u64>| online().filter(|(it, _)| voters.contains(&it.0)).count();
+        let online = |voters: &BTreeSet<u64>| {
+            online().filter(|(it, end)| voters.contains(&it.0) && counts(end)).count()
+        };
         !end.voter_sets.is_empty()
             && end.voter_sets.iter().all(|voters| test(2 * online(voters), voters.len()))
     };
@@ -267,11 +294,12 @@ impl UncleanElections {
                 LOG_START => partition.checkpoint_marks().1,
                 _ => log.next_offset(),
             };
-            put_log_end(
-                &mut out,
-                replica,
-                &LogEnd { last: log.last_log_id(), offset, is_corrupt, voter_sets },
-            );
+            // A leader's log is complete only from its election on, so it is read afterwards.
+            let is_leader = partition.uses_caching() && partition.is_elected();
+            let has_lost_tail = partition.has_lost_tail();
+            let end =
+                LogEnd { last: log.last_log_id(), offset, is_corrupt, has_lost_tail, is_leader, voter_sets };
+            put_log_end(&mut out, replica, &end);
         }
         out.freeze()
     }
@@ -532,6 +560,8 @@ mod tests {
         let end = |index: Option<u64>| LogEnd {
             last: index.map(|index| LogId { term: 1, index }),
             offset: 0,
+            has_lost_tail: false,
+            is_leader: false,
             is_corrupt: false,
             voter_sets: index.map(|_| (1..=count).collect()).into_iter().collect(),
         };
@@ -558,7 +588,8 @@ mod tests {
             voter_sets in collection::vec(collection::btree_set(any::<u64>(), 0..4), 0..3),
             noise in collection::vec(any::<u8>(), 0..80),
         ) {
-            let end = LogEnd { last: last.map(|(term, index)| LogId { term, index }), offset, is_corrupt, voter_sets };
+            let last = last.map(|(term, index)| LogId { term, index });
+            let end = LogEnd { last, offset, is_corrupt, has_lost_tail: offset % 2 == 0, is_leader: offset % 3 == 0, voter_sets };
             let mut bytes = BytesMut::new();
             put_log_end(&mut bytes, ReplicaId(replica), &end);
             prop_assert_eq!(get_log_ends(bytes.freeze()), Ok(HashMap::from([(ReplicaId(replica), end)])));

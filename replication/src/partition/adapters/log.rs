@@ -2,7 +2,7 @@
 //!
 //! | openraft | implementation |
 //! | --- | --- |
-//! | `append` | readable from memory immediately and queued for the next group commit; the callback runs once that is durable |
+//! | `append` | readable from memory immediately and queued for the next group commit; the callback runs once that is durable, or with write caching once the entries are in the page cache |
 //! | `save_vote` | uses the same queue, and returns once durable |
 //! | `truncate_after` | truncates in memory, makes the `Cut` record durable, truncates the files, then returns |
 //! | `purge` | advances the purge point in memory, queues `Snapshot` and `Purge`, and returns; files are unlinked once both are durable |
@@ -31,7 +31,7 @@ use tokio::sync::oneshot;
 use crate::tests::planted::{self, Bug};
 use crate::{
     Partition,
-    partition::storage::flusher::{AfterDurable, Work},
+    partition::storage::flusher::{AfterDurable, Append, Work},
     raft::{
         entry::{Payload, RaftEntry, TypeConfig, from_raft, to_raft, vote_from_raft, vote_to_raft},
         invariants::{Invariants, Violation},
@@ -380,7 +380,11 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         I: IntoIterator<Item = RaftEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        self.append_entries(entries, Some(callback))
+        let previous = self.partition.log().last_log_id();
+        match self.append_in_memory(entries, Some(callback))? {
+            Some(append) => self.partition.store(append, previous).await,
+            None => Ok(()),
+        }
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogIdOf<TypeConfig>>) -> Result<(), io::Error> {
@@ -389,6 +393,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         if after.is_some_and(|after| log.last_log_id().is_none_or(|last| last.index <= after.index)) {
             return Ok(());
         }
+        self.partition.end_caching().await?;
         let end = log.truncate_after(after).map_err(|error| self.failed(error))?;
         test_hook! {
             if planted::has(Bug::CutForgotten) {
@@ -434,6 +439,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
             self.partition.fail("openraft tried to purge a log beyond its end");
             return Err(io::Error::other(format!("purge to {upto:?} above the end {:?}", log.last_log_id())));
         }
+        self.partition.end_caching().await?;
         let (offset, files) = log.purge(upto).map_err(|error| self.failed(error))?;
         let replica = self.partition.replica();
         if let Some(snapshot) = self.partition.snapshot() {
@@ -451,12 +457,20 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
 }
 
 impl RaftLog {
-    /// Appends entries in memory, and queues them for the next group commit. `callback` runs once they are durable.
-    pub(crate) fn append_entries(
+    /// Appends entries for a replica without a Raft task, and queues them for the next group commit.
+    pub(crate) fn append_entries(&self, entries: impl IntoIterator<Item = RaftEntry>) -> io::Result<()> {
+        if let Some(append) = self.append_in_memory(entries, None)? {
+            self.push(Work::append(append));
+        }
+        Ok(())
+    }
+
+    /// Makes entries readable, and returns the work that stores them and then runs `callback`.
+    fn append_in_memory(
         &self,
         entries: impl IntoIterator<Item = RaftEntry>,
         callback: Option<IOFlushed<TypeConfig>>,
-    ) -> io::Result<()> {
+    ) -> io::Result<Option<Append>> {
         // The completion handles of `acks=0` and `acks=1` batches, each with the position of its batch in `entries`.
         let mut tickets = Vec::new();
         let log = self.partition.log();
@@ -510,11 +524,10 @@ impl RaftLog {
         }
         let Some(last) = writes.last().map(QueuedWrite::last_entry) else {
             callback.into_iter().for_each(|callback| callback.io_completed(Ok(())));
-            return Ok(());
+            return Ok(None);
         };
         let next_offset = log.next_offset();
-        self.push(Work::append(Arc::clone(&self.partition), writes, last, next_offset, callback));
-        Ok(())
+        Ok(Some(Append { partition: Arc::clone(&self.partition), writes, last, next_offset, callback }))
     }
 
     /// Whether the log may be purged up to `upto`, which is beyond the log's end. Such a purge removes all entries, so

@@ -64,22 +64,6 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    /// In a two-voter group, allows the follower's match index to move back, which openraft otherwise forbids. In such
-    /// a group, a follower that loses writes keeps its replica instead of getting a new one (see `Bootstrap::rejoin`).
-    /// The leader must therefore resend entries that the follower had already acknowledged.
-    pub(super) async fn allow_log_revert(&self) {
-        let Some(own) = self.own.upgrade().filter(|own| own.voters().len() == 2) else { return };
-        own.forget_followers();
-        if let Some(raft_handle) = own.raft_handle() {
-            // Use a timeout to avoid a deadlock: the Raft task may be waiting for this stream to end.
-            let _ = timeout(
-                RAFT_TASK_TIMEOUT,
-                raft_handle.trigger().allow_next_revert(&self.target.replica.0, true),
-            )
-            .await;
-        }
-    }
-
     /// If reassignments are paused and the peer is a learner, returns a future that completes when they resume.
     pub(super) fn pause(&self) -> Option<BoxFuture<'static, ()>> {
         let is_held = *self.throttle.paused.borrow()
@@ -156,8 +140,6 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     }
 }
 
-/// How long a replication stream waits for the local Raft task.
-const RAFT_TASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait for an unreachable node before reporting an error to openraft. The wait is limited because openraft
 /// cannot purge entries that are waiting to be sent.
 const UNREACHABLE_WAIT: Duration = Duration::from_secs(5);

@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{FutureExt, Stream, StreamExt, future::BoxFuture};
+use futures_util::{FutureExt, Stream, StreamExt};
 use log_store::{LogId, Threshold};
 use openraft::{
     AnyError,
@@ -89,8 +89,6 @@ pub(crate) struct Pipeline<'a, S> {
     commit_timer: Option<Pin<Box<Sleep>>>,
     /// Held until a delayed commit index update has been delivered.
     awake: Option<StayAwake>,
-    /// The last step after a conflict, before it is reported.
-    reporting: Option<BoxFuture<'a, Item>>,
 }
 
 fn unreachable(reason: String) -> Unreachable<TypeConfig> {
@@ -109,7 +107,6 @@ impl<'a, S: Stream<Item = Request> + Unpin> Pipeline<'a, S> {
             backlog: Backlog::default(),
             commit_timer: None,
             awake: None,
-            reporting: None,
         }
     }
 
@@ -237,7 +234,7 @@ impl<'a, S: Stream<Item = Request> + Unpin> Pipeline<'a, S> {
     }
 
     /// Handles the oldest request's response, if it has arrived. Returns what to report to openraft.
-    fn take_response(&mut self) -> Option<Item> {
+    fn take_response(&mut self, own: &Partition) -> Option<Item> {
         let result = self.in_flight.front_mut()?.result.take()?;
         let InFlight { prev, last, is_shortened, pipelined, .. } = self.in_flight.pop_front()?;
         let response = result.map(|reply| {
@@ -254,11 +251,11 @@ impl<'a, S: Stream<Item = Request> + Unpin> Pipeline<'a, S> {
             return Some(item);
         }
         // A pipelined request may have overtaken the previous one, so its conflict proves nothing. It is sent again.
-        if pipelined.is_none() {
-            let peer = self.peer;
-            self.reporting = Some(peer.allow_log_revert().map(|()| item).boxed());
+        if pipelined.is_some() {
+            return None;
         }
-        None
+        own.forget_followers();
+        Some(item)
     }
 }
 
@@ -275,12 +272,7 @@ impl<S: Stream<Item = Request> + Unpin> Stream for Pipeline<'_, S> {
                     request.result = Some(result);
                 }
             }
-            if let Some(item) = this.take_response() {
-                return Poll::Ready(Some(item));
-            }
-            if let Some(reporting) = &mut this.reporting {
-                let item = std::task::ready!(reporting.poll_unpin(context));
-                this.reporting = None;
+            if let Some(item) = this.take_response(&own) {
                 return Poll::Ready(Some(item));
             }
             this.poll_input(&own, context);

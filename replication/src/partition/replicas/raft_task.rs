@@ -67,6 +67,12 @@ impl RaftSetup {
             return Ok(());
         }
         if partition.is_alone() {
+            if !partition.may_campaign()
+                && let Some(last) = partition.log().last_log_id()
+            {
+                // No other voter can have more.
+                Box::pin(partition.accept_loss(last)).await;
+            }
             raft_handle
                 .trigger()
                 .elect(false)
@@ -209,6 +215,9 @@ fn timers(heartbeat: u64, timeout_min: u64, timeout_max: u64, run: bool) -> Resu
         // Require an election after a restart. A restarted leader may have lost its unsynced log tail. If it resumed
         // its term, it would write different entries under the log IDs of the lost entries.
         enable_leader_restore: Some(false),
+        // A follower can lose entries that it has acknowledged: with write caching, and as one of two replicas (see
+        // `Bootstrap::rejoin`). The leader then sends them again.
+        allow_log_reversion: Some(true),
         quorum_loss_probe_interval: None,
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: 0,

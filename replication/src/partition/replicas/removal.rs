@@ -136,6 +136,8 @@ impl Leaving {
             let Some(leaving) = leaving.upgrade() else { return Err(ReplicationError::Stopping) };
             // Stop the Raft task first: nothing may follow the `Dropped` record in the WAL.
             stop_raft_tasks(std::slice::from_ref(&partition)).await;
+            // If this fails, nothing is cached, or the node is stopping.
+            let _ = partition.end_caching().await;
             let renamed = leaving.drop_replica(partition, &directory, disposition).await;
             match &renamed {
                 Ok(()) => _ = lock(&leaving.ends).remove(&key(&directory)),
@@ -196,7 +198,7 @@ impl Leaving {
     /// that record, the directory and all its batches still survive.
     async fn protect(
         &self,
-        partition: &Partition,
+        partition: &Arc<Partition>,
         directory: &str,
         disposition: FileDisposition,
     ) -> Result<(), ReplicationError> {

@@ -93,7 +93,8 @@ impl Replicas {
         let raft_handle = raft_handle(&partition).await?;
         if self.is_watched(replica) {
             let last = partition.log().last_log_id().map(to_raft);
-            let may_lead = request.last_log_id >= last;
+            let may_lead = request.last_log_id >= last
+                && partition.covers_lost_tail(request.last_log_id.as_ref().map(from_raft));
             if is_pre_vote {
                 // Handle the pre-vote without openraft's lease check: the candidate has already found that there is no
                 // leader.

@@ -24,8 +24,10 @@
 //! durable at the next start (durability rule 6). A failed segment write stops only that Raft group.
 //!
 //! Submodules: `round` builds a group commit, `segment_write` writes its segments and `commit` makes it durable.
-//! `checkpoint` frees WAL space, `zeroing` erases old records, and `faults` handles fatal errors.
+//! `checkpoint` frees WAL space, `zeroing` erases old records, and `faults` handles fatal errors. `slow` logs what
+//! a long group commit waited for. `cache` is the path of topics with write caching.
 
+mod cache;
 mod checkpoint;
 mod commit;
 mod faults;
@@ -61,6 +63,7 @@ use log_store::{
 pub(crate) use self::planted::Mutation;
 pub(crate) use self::queue::{AfterDurable, Queue, Work};
 pub(crate) use self::{
+    cache::{Append, Cache, Switch},
     commit::Finished,
     faults::{Fatal, FatalOnPanic, Faults},
 };
@@ -140,6 +143,7 @@ pub(crate) struct Flusher {
     /// Sequence number of the last durable group commit.
     durable_round: AtomicU64,
     threads: Mutex<Vec<JoinHandle<()>>>,
+    cache_threads: Mutex<Vec<JoinHandle<()>>>,
     /// group commits left unsynced by an injected bug.
     #[cfg(test)]
     overtaken: Mutex<Vec<Round>>,
@@ -163,6 +167,8 @@ pub struct FlusherStats {
     pub bytes: u64,
     /// Bytes queued and not yet durable.
     pub queued_bytes: u64,
+    /// Total bytes acknowledged without a sync.
+    pub cached_bytes: u64,
 }
 
 impl Flusher {
@@ -230,6 +236,7 @@ impl Flusher {
             round_total_bytes: AtomicU64::new(0),
             durable_round,
             threads: Mutex::default(),
+            cache_threads: Mutex::default(),
             #[cfg(test)]
             overtaken: Mutex::default(),
             #[cfg(test)]
@@ -267,7 +274,24 @@ impl Flusher {
                 std::thread::Builder::new().name(format!("flusher-{number}")).spawn(move || this.run())?;
             lock(&flusher.threads).push(thread);
         }
+        flusher.start_cache_thread("cache-write", Self::run_cache_writer)?;
+        flusher.start_cache_thread("cache-sync", Self::run_cache_syncer)?;
         Ok(flusher)
+    }
+
+    fn start_cache_thread(self: &Arc<Self>, name: &str, run: fn(Arc<Self>)) -> std::io::Result<()> {
+        let this = Arc::clone(self);
+        let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || run(this))?;
+        lock(&self.cache_threads).push(thread);
+        Ok(())
+    }
+
+    fn stop_cache_threads(&self) {
+        self.queue.cache.stop();
+        for thread in std::mem::take(&mut *lock(&self.cache_threads)) {
+            // A panic has already been logged.
+            let _ = thread.join();
+        }
     }
 
     /// The background file I/O threads.
@@ -328,6 +352,7 @@ impl Flusher {
             rounds: self.rounds.load(Ordering::Relaxed),
             bytes: self.round_total_bytes.load(Ordering::Relaxed),
             queued_bytes: self.queue.queued_bytes(),
+            cached_bytes: self.queue.cache.written_bytes(),
         }
     }
 
@@ -341,6 +366,8 @@ impl Flusher {
 
     /// Makes all queued work durable, writes a checkpoint, and stops the threads.
     pub(crate) fn stop(self: &Arc<Self>) {
+        self.stop_cache_threads();
+        self.end_caching();
         self.queue.stop();
         for thread in std::mem::take(&mut *lock(&self.threads)) {
             // A panic has already been logged.
@@ -370,10 +397,18 @@ impl Flusher {
         let _ = lock(&self.writer).take().map(JoinHandle::join);
     }
 
+    /// Simulates the instant of a crash: nothing more is written or acknowledged.
+    #[cfg(test)]
+    pub(crate) fn halt(&self) {
+        self.queue.end();
+        self.stop_cache_threads();
+    }
+
     /// Simulates a kill: queued work is lost, and no checkpoint is written.
     #[cfg(test)]
     pub(crate) fn abandon(&self) {
-        self.queue.end();
+        self.halt();
+        self.forget_tails();
         for thread in std::mem::take(&mut *lock(&self.threads)) {
             thread.join().unwrap();
         }

@@ -16,7 +16,7 @@ use std::sync::{
 
 use tokio::sync::{Notify, Semaphore};
 
-use super::flusher::{Finished, Queue, Work};
+use super::flusher::{Append, Cache, Finished, Queue, Work};
 use crate::{
     Worker, lock,
     partition::{append::Proposals, unsent::UNSENT_BYTES},
@@ -81,6 +81,14 @@ impl Lane {
         lane
     }
 
+    pub(crate) fn number(&self) -> usize {
+        self.number
+    }
+
+    pub(crate) fn cache(&self) -> &Cache {
+        &self.queue.cache
+    }
+
     pub(crate) fn proposals(&self) -> &Proposals {
         &self.proposals
     }
@@ -129,6 +137,16 @@ impl Lane {
     /// Queues work, preserving the order within each Raft group.
     pub(crate) fn push(&self, work: Work) {
         self.queue.push(work.of_lane(self.number));
+        self.announce();
+    }
+
+    /// Queues an append that is acknowledged without a sync.
+    pub(crate) fn push_cached(&self, append: Append) {
+        self.queue.push_cached(append);
+        self.announce();
+    }
+
+    fn announce(&self) {
         if !self.is_announced.swap(true, Ordering::SeqCst) {
             self.submit_signal.notify_one();
         }
@@ -161,6 +179,7 @@ impl Lane {
             self.submit_signal.notified().await;
             tokio::task::yield_now().await;
             self.is_announced.store(false, Ordering::SeqCst);
+            self.queue.cache.submit();
             self.queue.submit();
         }
     }

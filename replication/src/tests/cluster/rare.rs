@@ -36,6 +36,7 @@ use crate::{
 const COMPACTED: usize = 1;
 /// The number of events in a history.
 const EVENTS: usize = 16;
+const FLUSH_MS: Threshold<u64> = Threshold::new("flush.ms", 10..=5000);
 /// A run of at least this many seeds must reach every coverage mark.
 const LONG_RUN: u64 = 1000;
 
@@ -109,13 +110,21 @@ impl History {
         });
         let created = cluster.elected().await.create_topics(topics.collect(), false).await;
         cluster.topics = created.into_iter().map(|topic| (*topic.unwrap()).clone()).collect();
-        Self {
+        let mut history = Self {
             workload: Workload::new(&cluster, tiering.is_some()),
             cluster,
             backup: None,
             crashed_tasks: 0,
             tiering,
+        };
+
+        if history.has_write_caching() {
+            history.cluster.cuts_one_at_a_time = true;
+            for topic in 0..TOPICS.len() {
+                history.cluster.set_caching(topic, Some(FLUSH_MS.get())).await;
+            }
         }
+        history
     }
 }
 
@@ -164,6 +173,7 @@ async fn run(seed: u64, tiering: Option<Tiering>) -> String {
         if has_bucket {
             history.next_bucket_event().await;
         }
+        history.switch_write_caching().await;
         history.next_event().await;
     }
     history.cluster.heal().await;
@@ -256,13 +266,18 @@ fn bugs_on_rare_paths_are_found() {
 #[ignore = ".ci/run long"]
 fn bugs_of_tiered_storage_are_found() {
     find_bugs(
-        [(Bug::ReleaseBeforeUpload, 0), (Bug::ManifestWithoutCondition, 1), (Bug::HolesIgnored, 21)],
+        [
+            (Bug::ReleaseBeforeUpload, 0),
+            (Bug::ManifestWithoutCondition, 1),
+            (Bug::HolesIgnored, 21),
+            (Bug::CachedRecordsUploaded, 2),
+        ],
         history_with_bucket,
     );
 }
 
 /// The search for each bug begins at a seed that has found it before.
-fn find_bugs<F: Future<Output = String>>(bugs: [(Bug, u64); 3], history: fn(u64) -> F) {
+fn find_bugs<F: Future<Output = String>>(bugs: impl IntoIterator<Item = (Bug, u64)>, history: fn(u64) -> F) {
     for (bug, first) in bugs {
         planted::plant(Some(bug));
         let run = |seed| on_virtual_time(super::bounded(seed, history(seed)));

@@ -26,7 +26,8 @@ pub(crate) enum Finished {
     Appended {
         partition: Arc<Partition>,
         last: LogId,
-        next_offset: i64,
+        /// The offset after the entries; `None` if they are only in the page cache.
+        synced_offset: Option<i64>,
         callback: Option<IOFlushed<TypeConfig>>,
     },
     /// Notifies a caller that is waiting for the group commit.
@@ -58,8 +59,8 @@ impl Finished {
 
     pub(crate) fn complete(self) {
         match self {
-            Self::Appended { partition, last, next_offset, callback } => {
-                let completion_results = partition.durable(last, next_offset).map_err(|violation| {
+            Self::Appended { partition, last, synced_offset, callback } => {
+                let completion_results = partition.durable(last, synced_offset).map_err(|violation| {
                     partition.fail(&violation.to_string());
                     io::Error::other(violation)
                 });
@@ -235,6 +236,7 @@ impl Flusher {
                 }
                 AfterDurable::Unlink(files) => self.files.add(Job::Unlink(files)),
                 AfterDurable::Then(action) => self.files.add(Job::Run(action)),
+                AfterDurable::Inline(action) => action(),
             }
         }
         deliver(&lock(&self.lanes), completion_results);
@@ -242,7 +244,7 @@ impl Flusher {
 }
 
 /// Passes each lane its completions, with one wakeup for each thread.
-fn deliver(lanes: &[Arc<Lane>], completions: &mut [Vec<Finished>]) {
+pub(super) fn deliver(lanes: &[Arc<Lane>], completions: &mut [Vec<Finished>]) {
     let mut first: Option<&Arc<Lane>> = None;
     for (lane, finished) in lanes.iter().zip(completions).filter(|(_, it)| !it.is_empty()) {
         lane.finish(finished.drain(..));

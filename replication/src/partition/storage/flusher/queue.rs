@@ -19,6 +19,7 @@ use log_store::{LogId, ReplicaId, Threshold, log::QueuedWrite, wal::WalRecord};
 use openraft::storage::IOFlushed;
 use tokio::sync::oneshot;
 
+use super::cache::{Append, Cache};
 use crate::{
     Partition, lock, partition::storage::background::DiskWork, raft::entry::TypeConfig, wait, wait_for,
 };
@@ -64,6 +65,8 @@ pub(crate) enum AfterDurable {
     Unlink(Vec<PathBuf>),
     /// Run a closure on the background worker.
     Then(DiskWork),
+    /// Run a closure at once, on the flusher's thread. It must not block.
+    Inline(Box<dyn FnOnce() + Send>),
 }
 
 impl fmt::Debug for Work {
@@ -79,13 +82,8 @@ impl fmt::Debug for Work {
 impl Work {
     /// Creates the work item that writes appended entries to disk. The entries have already been appended to the log in
     /// memory.
-    pub(crate) fn append(
-        partition: Arc<Partition>,
-        writes: Vec<QueuedWrite>,
-        last: LogId,
-        next_offset: i64,
-        callback: Option<IOFlushed<TypeConfig>>,
-    ) -> Self {
+    pub(crate) fn append(append: Append) -> Self {
+        let Append { partition, writes, last, next_offset, callback } = append;
         let bytes = writes.iter().map(write_bytes).sum();
         Self { lane: 0, bytes, kind: Kind::Append { partition, writes, last, next_offset, callback } }
     }
@@ -184,6 +182,8 @@ pub(crate) struct Queue {
     standby: Condvar,
     queued_bytes: AtomicU64,
     completed_rounds: AtomicU64,
+    /// The appends that bypass this queue.
+    pub(crate) cache: Cache,
     /// Wakes the simulated flusher task.
     #[cfg(test)]
     pub(super) arrived: tokio::sync::Notify,
@@ -290,6 +290,25 @@ impl Queue {
         }
     }
 
+    /// Adds an append that is acknowledged without a sync. It may wait until [`Cache::submit`].
+    pub(crate) fn push_cached(&self, append: Append) {
+        self.begin_cache_work(append.bytes());
+        self.cache.push(append);
+    }
+
+    /// Counts disk work of the cache as queued, so that the watchdog notices if it hangs.
+    pub(super) fn begin_cache_work(&self, bytes: u64) {
+        self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    pub(super) fn end_cache_work(&self, bytes: u64) {
+        self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        // Progress in the page cache must not hide a group commit that hangs.
+        if !lock(&self.state).syncing {
+            self.completed_rounds.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
     /// Makes sure that a thread will take the queued work.
     pub(crate) fn submit(&self) {
         let mut state = lock(&self.state);
@@ -323,7 +342,7 @@ impl Queue {
         self.queued_bytes.load(Ordering::Relaxed)
     }
 
-    /// The number of completed group commits, including empty ones.
+    /// The number of completed group commits, including empty ones, and of the cache's steps.
     pub(crate) fn completed_rounds(&self) -> u64 {
         self.completed_rounds.load(Ordering::Relaxed)
     }

@@ -105,7 +105,7 @@ impl Flusher {
                     round.finish(
                         lane,
                         replica,
-                        Finished::Appended { partition, last, next_offset, callback },
+                        Finished::Appended { partition, last, synced_offset: Some(next_offset), callback },
                     );
                 }
                 Kind::Record { record, .. } if !self.prepare_files(&record) => {}
@@ -173,7 +173,7 @@ impl Flusher {
     }
 
     /// Handles the results of the segment writes. Returns the replicas whose writes failed.
-    fn segments_written(&self, groups: &[Writes]) -> HashSet<ReplicaId> {
+    pub(super) fn segments_written(&self, groups: &[Writes]) -> HashSet<ReplicaId> {
         let mut failed = HashSet::new();
         for Writes { partition, writes, result } in groups {
             match result {

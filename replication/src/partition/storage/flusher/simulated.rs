@@ -25,10 +25,27 @@ impl Flusher {
         }
     }
 
+    async fn simulate_cache_writer(self: Arc<Self>) {
+        let cache = &self.queue.cache;
+        while !self.queue.is_ended() {
+            cache.simulated_arrival.notified().await;
+            cache.tails.simulate_wait_for_disk().await;
+            self.write_cached();
+        }
+    }
+
+    async fn simulate_cache_syncer(self: Arc<Self>) {
+        while self.queue.cache.tails.simulate_wait_until_due().await {
+            self.sync_due_tails();
+        }
+    }
+
     /// Spawns the flusher on the current runtime. It runs until the queue is aborted.
     pub(super) fn simulate(self: &Arc<Self>, sync_takes: Arc<dyn Fn() -> Duration + Send + Sync>) {
         self.files.at_once.store(true, Ordering::Relaxed);
         tasks::spawn(Arc::clone(&self.write_behind).simulate());
+        tasks::spawn(Arc::clone(self).simulate_cache_writer());
+        tasks::spawn(Arc::clone(self).simulate_cache_syncer());
         let this = Arc::clone(self);
         tasks::spawn(async move {
             let mut round = Round::new(lock(&this.durable).wal.builder());

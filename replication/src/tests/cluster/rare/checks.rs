@@ -70,6 +70,7 @@ impl History {
         assert_eq!(images::difference(), None, "seed {seed}");
         assert_eq!(*lock(&self.cluster.fatal), [""; 0], "seed {seed}: a node aborts");
         for topic in 0..self.cluster.topics.len() {
+            self.check_uploads_are_synced(topic);
             for replica in self.cluster.network.replicas(self.cluster.topics[topic].id) {
                 let cause = || (replica.applied_offsets().err(), replica.corruption());
                 assert!(
@@ -89,6 +90,28 @@ impl History {
                     self.check_records(topic, &replica, offsets);
                 }
             }
+        }
+    }
+
+    /// The bucket must have no record that a power cut could take from every replica.
+    fn check_uploads_are_synced(&self, topic: usize) {
+        let Some(tiering) = &self.tiering else { return };
+        let id = self.cluster.topics[topic].id;
+        let is_comparable =
+            self.cluster.alive() == self.cluster.members.len() && lock(&self.workload.model).losses == 0;
+        if !self.has_write_caching() || !is_comparable {
+            return;
+        }
+
+        let replicas = self.cluster.network.replicas(id);
+        let offsets: Option<Vec<Offsets>> = replicas.iter().map(|replica| offsets_of(replica)).collect();
+        if let Some(synced) = offsets.and_then(|all| all.iter().map(|offsets| offsets.durable_end).max()) {
+            let uploaded = tiering.uploaded_end(id);
+            assert!(
+                uploaded <= synced,
+                "seed {}: uploaded to {uploaded}, but synced to {synced}",
+                self.cluster.seed
+            );
         }
     }
 

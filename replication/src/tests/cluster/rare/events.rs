@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use super::{
     super::{CrashKind, Member, TOPICS, copy, sleep_ms},
-    COMPACTED, History, images,
+    COMPACTED, FLUSH_MS, History, images,
     workload::FIRST_DELETED_KEY,
 };
 use crate::{
@@ -25,6 +25,19 @@ impl History {
     /// Whether the history may have restores and unclean elections.
     pub(super) fn may_lose(&self) -> bool {
         self.cluster.seed % 5 == 4
+    }
+
+    /// A restore or an unclean election would be a second failure beside a lost tail.
+    pub(super) fn has_write_caching(&self) -> bool {
+        [2, 7].contains(&(self.cluster.seed % 8)) && !self.may_lose()
+    }
+
+    pub(super) async fn switch_write_caching(&mut self) {
+        if self.has_write_caching() && self.cluster.chance.one_in(3) {
+            let topic = self.cluster.chance.below(TOPICS.len() as u64) as usize;
+            let flush_ms = if self.cluster.chance.one_in(3) { None } else { Some(FLUSH_MS.get()) };
+            self.cluster.set_caching(topic, flush_ms).await;
+        }
     }
 
     pub(super) async fn next_event(&mut self) {
@@ -176,6 +189,9 @@ impl History {
         self.cluster.heal().await;
         self.cluster.settle().await;
         self.cluster.recover().await;
+        while self.cluster.has_lost_tails() {
+            sleep_ms(100).await;
+        }
         for topic in &self.cluster.topics {
             let all_vote = |replicas: Vec<Arc<Partition>>| {
                 replicas.iter().all(|it| it.voter_sets().len() == 1 && it.voters().len() == replicas.len())
