@@ -39,6 +39,7 @@ mod segment_sync;
 mod segment_write;
 #[cfg(test)]
 mod simulated;
+mod slow;
 mod zeroing;
 
 use std::{
@@ -67,7 +68,10 @@ pub(crate) use self::{
     commit::Finished,
     faults::{Fatal, FatalOnPanic, Faults},
 };
-use self::{queue::RECORD_BYTES, round::Round, segment_sync::SegmentSyncer, segment_write::SegmentWriter};
+use self::{
+    queue::RECORD_BYTES, round::Round, segment_sync::SegmentSyncer, segment_write::SegmentWriter,
+    slow::SlowWrites,
+};
 use super::{background::Files, lane::Lane, space::Space, write_behind::WriteBehind};
 use crate::{Partition, Tuning, lock, read, write};
 
@@ -144,6 +148,7 @@ pub(crate) struct Flusher {
     durable_round: AtomicU64,
     threads: Mutex<Vec<JoinHandle<()>>>,
     cache_threads: Mutex<Vec<JoinHandle<()>>>,
+    slow_writes: SlowWrites,
     /// group commits left unsynced by an injected bug.
     #[cfg(test)]
     overtaken: Mutex<Vec<Round>>,
@@ -237,6 +242,7 @@ impl Flusher {
             durable_round,
             threads: Mutex::default(),
             cache_threads: Mutex::default(),
+            slow_writes: SlowWrites::default(),
             #[cfg(test)]
             overtaken: Mutex::default(),
             #[cfg(test)]

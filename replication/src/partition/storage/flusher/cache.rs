@@ -23,7 +23,9 @@ use log_store::{LogId, ReplicaId, log::QueuedWrite};
 use openraft::storage::IOFlushed;
 
 pub(crate) use self::tails::{Switch, Tails};
-use super::{FatalOnPanic, Finished, Flusher, commit::deliver, queue::write_bytes, segment_write::Writes};
+use super::{
+    FatalOnPanic, Finished, Flusher, commit::deliver, queue::write_bytes, segment_write::Writes, slow::Steps,
+};
 use crate::{Partition, lock, raft::entry::TypeConfig, wait};
 
 /// Entries that are in the log's memory, and have yet to be written.
@@ -130,11 +132,16 @@ impl Flusher {
     pub(super) fn run_cache_writer(self: Arc<Self>) {
         let _panic_guard = FatalOnPanic(Arc::clone(&self.faults.fatal));
         let cache = &self.queue.cache;
+        let mut steps = Steps::default();
 
         while cache.wait_for_work() {
+            steps.begin();
             cache.tails.wait_for_disk();
+            steps.end("the sync of earlier cached batches");
 
             self.write_cached();
+            steps.end("segment writes");
+            self.slow_writes.report("cached write", &mut steps);
         }
     }
 

@@ -79,7 +79,9 @@ impl Flusher {
     /// Writes and fsyncs a group commit (`round`), then runs its callbacks in order. Returns `false` if the WAL is full
     /// and the node is stopping.
     pub(super) fn sync(self: &Arc<Self>, round: &mut Round) -> Result<bool, LogStoreError> {
+        round.steps.begin();
         self.place(round)?;
+        round.steps.end("segment syncs");
         test_hook! {
             if self.faults.mutation == super::Mutation::AckBeforeSync {
                 self.respond(round);
@@ -100,6 +102,8 @@ impl Flusher {
         let written = self.write(round)?;
         if written {
             self.respond(round);
+            round.steps.end("truncating and removing files");
+            self.slow_writes.report("group commit", &mut round.steps);
         }
         Ok(written)
     }
@@ -154,6 +158,7 @@ impl Flusher {
             return Ok(true);
         }
         let mut durable = lock(&self.durable);
+        round.steps.end("the WAL's lock, held for a checkpoint or for wiping");
         let bytes = round.builder.padded_len();
         let mut waited = false;
         while !durable.wal.has_room(bytes) {
@@ -177,6 +182,7 @@ impl Flusher {
         if waited {
             durable.waits_for_space = false;
             self.files.set_unthrottled(false);
+            round.steps.end("a new WAL file or a checkpoint");
         }
         self.fold(&mut durable, round);
         if round.builder.is_empty() {
@@ -185,8 +191,10 @@ impl Flusher {
         let whole_bytes = bytes as u64 + round.builder.placed_bytes();
         let begun = (self.monotonic)();
         durable.wal.write(&mut round.builder)?;
+        round.steps.end("the WAL write");
         let written = (self.monotonic)();
         durable.wal.sync()?;
+        round.steps.end("the WAL sync");
         self.durable_round.store(durable.wal.position().round, Ordering::Release);
         let synced = (self.monotonic)();
         (self.synced)(synced.saturating_sub(written));

@@ -18,6 +18,7 @@ use super::{
     queue::{AfterDurable, Kind, Work},
     segment_sync::{LARGE_BATCH, Synced},
     segment_write::Writes,
+    slow::Steps,
 };
 use crate::partition::storage::{background::Job, write_behind::stop_after};
 
@@ -46,6 +47,7 @@ pub(super) struct Round {
     /// For some batches, the WAL stores only a pointer into a segment, so that segment must be fsynced. This is the
     /// time that the group commit spent on those fsyncs.
     pub(super) placing: Duration,
+    pub(super) steps: Steps,
 }
 
 impl Round {
@@ -59,6 +61,7 @@ impl Round {
             completion_index: HashMap::new(),
             after: Vec::new(),
             placing: Duration::ZERO,
+            steps: Steps::default(),
         }
     }
 
@@ -94,7 +97,9 @@ impl Round {
 impl Flusher {
     /// Encodes work into the group commit (`round`), in the order in which it was queued.
     pub(super) fn encode(&self, mut work: Vec<Work>, round: &mut Round) {
+        round.steps.begin();
         let failed = self.write_or_delay(&mut work);
+        round.steps.end("segment writes");
         for Work { lane, kind, .. } in work {
             match kind {
                 // The Raft group has been stopped, so drop its queued work and completions.
@@ -125,6 +130,7 @@ impl Flusher {
                 }
             }
         }
+        round.steps.end("encoding and delayed segment writes");
     }
 
     /// Passes all batches to their backlogs or their segments. Returns the replicas for which that failed.
