@@ -2,10 +2,15 @@
 
 use std::{
     fs::{self, Permissions},
+    io::{Read, Write},
+    net::TcpStream,
     os::unix::fs::PermissionsExt,
+    time::Duration,
 };
 
+use alluvium_security::tls::{ClientTls, Pem};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
+use rustls::{ClientConnection, StreamOwned};
 use tempfile::TempDir;
 
 use super::{fails, run, run_ok};
@@ -62,6 +67,56 @@ fn clients_speak_tls() {
     });
     fails(at, &format!("topic list {ca}"), 4, "invalid peer certificate");
     fails(at, &format!("generate certs {certs}"), 1, "nothing was written");
+}
+
+/// An ApiVersions request, padded with its client ID.
+fn padded_request(correlation_id: i32, padding: i16) -> Vec<u8> {
+    const API_VERSIONS_V0: [u8; 4] = [0, 18, 0, 0];
+
+    let client_id = vec![b'x'; padding as usize];
+    let body =
+        [&API_VERSIONS_V0[..], &correlation_id.to_be_bytes(), &padding.to_be_bytes(), &client_id].concat();
+    [&(body.len() as i32).to_be_bytes()[..], &body].concat()
+}
+
+/// The broker sets a low-water mark while a frame is incomplete, which must hold back neither its end nor the next frame.
+#[test]
+fn requests_in_small_records_are_answered_wherever_they_pause() {
+    let (_folder, certs) = certificates();
+    let broker = start(&certs, &[]);
+    let trusted = vec![Pem::File(format!("{certs}/ca.pem").into())];
+    let config = ClientTls { trusted, own: Vec::new() }.load().expect("a configuration");
+    let session = ClientConnection::new(config, "localhost".try_into().expect("a name")).expect("a session");
+    let socket = TcpStream::connect(&broker.bootstrap).expect("a connection");
+    socket.set_read_timeout(Some(Duration::from_secs(30))).expect("a timeout");
+    let mut stream = StreamOwned::new(session, socket);
+    stream.conn.complete_io(&mut stream.sock).expect("a handshake");
+
+    let mut correlation_id = 0;
+    for record_bytes in [10, 1_000, 7_000] {
+        for late_bytes in [1, 30, 1_010, 9_000, 25_000] {
+            for padding in [30_000, 0] {
+                correlation_id += 1;
+                let mut wire = Vec::new();
+                for record in padded_request(correlation_id, padding).chunks(record_bytes) {
+                    stream.conn.writer().write_all(record).expect("a record");
+                    stream.conn.write_tls(&mut wire).expect("its encryption");
+                }
+
+                let (early, late) = wire.split_at(wire.len().saturating_sub(late_bytes));
+                stream.sock.write_all(early).expect("sending");
+                // The pauses lie on both sides of the mark's timeout.
+                std::thread::sleep(Duration::from_micros(300) * (correlation_id as u32 % 11));
+                stream.sock.write_all(late).expect("sending");
+
+                let mut length = [0; 4];
+                stream.read_exact(&mut length).expect("a response");
+                let mut response = vec![0; u32::from_be_bytes(length) as usize];
+                stream.read_exact(&mut response).expect("its body");
+                assert_eq!(response[..4], correlation_id.to_be_bytes());
+            }
+        }
+    }
 }
 
 /// A required client certificate must be valid and from a trusted issuer. It determines the principal.

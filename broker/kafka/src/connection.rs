@@ -379,6 +379,8 @@ impl Connection {
             // Free the read buffer while the connection is idle.
             self.incoming = BytesMut::new();
         }
+        let is_drained = could_read && !more && self.may_read();
+        stream.expect_bytes(if is_drained { self.missing_bytes() } else { 0 }, context);
         // Sending responses, or dispatching the request that was waiting in `self.held`, may have unblocked more work.
         let has_capacity_again = was_full && self.may_take_more();
         Ok(more || (self.may_read() && !could_read) || has_capacity_again || self.may_start_held())
@@ -474,6 +476,11 @@ impl Connection {
             }
             // Read until the socket is drained, which also registers for read readiness.
         }
+    }
+
+    /// How much of the current frame has yet to be read. It is 0 while the frame's length is unknown.
+    fn missing_bytes(&self) -> usize {
+        self.frame.as_ref().map_or(0, |frame| (4 + frame.length).saturating_sub(self.incoming.len()))
     }
 
     /// Reserves buffer capacity for the rest of the current frame. The OS commits the memory only as bytes arrive.

@@ -1,6 +1,7 @@
 //! A client socket, either plaintext or TLS.
 
 mod buffered;
+mod records;
 
 use std::{
     io,
@@ -32,6 +33,14 @@ impl Socket {
         };
         *stream = TcpStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?;
         Ok(())
+    }
+
+    /// Saves wake-ups while a frame arrives in many small TLS records. `missing_bytes` is what the frame lacks after a
+    /// read returned `Pending`, and otherwise 0. Once it was positive, call this again whenever the task is polled.
+    pub fn expect_bytes(&mut self, missing_bytes: usize, context: &mut Context<'_>) {
+        if let Self::Tls(stream) = self {
+            stream.get_mut().0.expect_plaintext(missing_bytes, context);
+        }
     }
 
     /// Writes all of `bytes` and flushes.

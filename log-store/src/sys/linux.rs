@@ -158,6 +158,27 @@ pub fn send_file(
     rustix::fs::sendfile(socket, file, Some(position), len)
 }
 
+/// Lets a socket become readable only once it has received this many bytes, or can receive no more (`SO_RCVLOWAT`).
+///
+/// # Errors
+/// The system rejects the option.
+pub fn set_receive_low_water(socket: BorrowedFd<'_>, bytes: usize) -> io::Result<()> {
+    let value = libc::c_int::try_from(bytes).map_err(io::Error::other)?;
+    let len = size_of_val(&value) as libc::socklen_t;
+
+    // SAFETY: the pointer and the length are those of `value`, and the descriptor is open while it is borrowed.
+    let status = unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_RCVLOWAT,
+            (&raw const value).cast(),
+            len,
+        )
+    };
+    if status == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
 /// Appends `from`, which may be memory-mapped, to `to`. If the mapped file was truncated, a plain copy would raise
 /// SIGBUS. This function returns an error instead.
 ///

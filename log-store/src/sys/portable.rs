@@ -115,6 +115,14 @@ pub fn send_file(
     Ok(sent)
 }
 
+/// Leaves the socket readable from its first byte.
+///
+/// # Errors
+/// Always.
+pub fn set_receive_low_water(_socket: BorrowedFd<'_>, _bytes: usize) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
 /// Appends possibly memory-mapped bytes to `to`.
 ///
 /// # Errors
