@@ -24,12 +24,11 @@ pub(super) struct Records {
 impl Records {
     pub(super) fn advance(&mut self, mut received: &[u8]) {
         while !received.is_empty() {
-            let taken;
-            if self.partial_bytes < HEADER_BYTES {
-                taken = received.len().min(HEADER_BYTES - self.partial_bytes);
+            let is_in_header = self.partial_bytes < HEADER_BYTES;
+            let end = if is_in_header { HEADER_BYTES } else { self.record_bytes };
+            let taken = received.len().min(end - self.partial_bytes);
+            if is_in_header {
                 self.header[self.partial_bytes..][..taken].copy_from_slice(&received[..taken]);
-            } else {
-                taken = received.len().min(self.record_bytes - self.partial_bytes);
             }
             self.partial_bytes += taken;
             received = &received[taken..];
