@@ -43,23 +43,27 @@ def written(pids: Sequence[int]) -> int:
         return 0
 
 
-def log_files(pids: Sequence[int], data: Path) -> Iterator[Path]:
+def log_files(data: Path) -> Iterator[Path]:
+    """A write-ahead log is left out: it grows and shrinks by itself."""
     for folder, subfolders, names in os.walk(data):
         if "wal" in subfolders:
             subfolders.remove("wal")
         yield from (Path(folder, name) for name in names)
 
+
+def deleted_log_files(pids: Sequence[int]) -> Iterator[Path]:
     for pid in pids:
         for descriptor in Path(f"/proc/{pid}/fd").iterdir():
             with suppress(FileNotFoundError):
-                if os.readlink(descriptor).endswith(" (deleted)"):
+                target = descriptor.readlink()
+                if target.name.endswith(" (deleted)") and target.parent.name != "wal":
                     yield descriptor
 
 
 def disk_space(pids: Sequence[int], data: Path) -> int:
-    """Bytes on disk, including deleted files that are still open. A write-ahead log is left out: it grows and shrinks by itself."""
+    """The bytes of the log files, including deleted ones that are still open."""
     blocks = {}
-    for path in log_files(pids, data):
+    for path in (*log_files(data), *deleted_log_files(pids)):
         with suppress(FileNotFoundError):
             found = path.stat()
             blocks[found.st_ino] = found.st_blocks
