@@ -91,17 +91,20 @@ pub struct Walk {
 /// The first record that is malformed.
 pub fn walk(records: &[u8]) -> Result<Walk, MalformedRecord> {
     let mut walk = Walk::default();
-    let mut at = 0;
-    while at < records.len() {
+    let mut rest = records;
+
+    while !rest.is_empty() {
         let malformed = |field| MalformedRecord { index: walk.count, field };
-        let (length, start) = varint(records, at).ok_or(malformed(RecordField::Length))?;
-        let body = usize::try_from(length)
+        let (length, start) = varint(rest, 0).ok_or(malformed(RecordField::Length))?;
+        let (body, after) = usize::try_from(length)
             .ok()
-            .and_then(|length| records.get(start..start.checked_add(length)?))
+            .and_then(|length| rest.get(start..)?.split_at_checked(length))
             .ok_or(malformed(RecordField::Length))?;
-        at = start + body.len();
         let fields = check_body(body).map_err(malformed)?;
         walk.add(&fields);
+
+        // A record with headers is usually followed by more of them.
+        rest = if fields.has_headers { after } else { walk.add_plain_records(after) };
     }
     Ok(walk)
 }
@@ -125,6 +128,23 @@ impl Walk {
         self.null_key |= fields.null_key;
         self.count += 1;
     }
+
+    /// The fast path: adds records for as long as they are `PlainRecord`s, and returns the rest. It is a function of its
+    /// own so that its few variables stay in registers. At least one record must have been added.
+    #[inline(never)]
+    fn add_plain_records<'a>(&mut self, mut records: &'a [u8]) -> &'a [u8] {
+        let mut walk = *self;
+        while let Some(record) = PlainRecord::read(records, walk.count as usize) {
+            walk.min_timestamp_delta = walk.min_timestamp_delta.min(record.timestamp_delta.into());
+            walk.max_timestamp_delta = walk.max_timestamp_delta.max(record.timestamp_delta.into());
+            walk.null_key |= record.null_key;
+            walk.count += 1;
+            records = &records[record.size..];
+        }
+
+        *self = walk;
+        records
+    }
 }
 
 /// The record fields that batch validation needs.
@@ -134,54 +154,71 @@ pub(crate) struct BodyFields {
     /// Relative to the batch's base offset.
     pub(crate) offset_delta: i32,
     pub(crate) null_key: bool,
+    pub(crate) has_headers: bool,
+}
+
+/// The zig-zag encoding of -1, the length of a null key or value.
+const NULL_LENGTH: usize = 1;
+
+/// A valid record without headers.
+struct PlainRecord {
+    /// Including its length field.
+    size: usize,
+    timestamp_delta: i32,
+    null_key: bool,
+}
+
+impl PlainRecord {
+    /// Checks the first record of `records`, and that its offset delta is `index`. Returns `None` for any record that
+    /// needs `check_body`: a malformed one, one with headers, or one with a varint of over three bytes.
+    #[inline(always)]
+    fn read(records: &[u8], index: usize) -> Option<Self> {
+        let window: &[u8; 16] = records.first_chunk()?;
+        let (length, start) = encoded_varint(window, 0)?;
+        let (timestamp_delta, at) = encoded_varint(window, start + 1)?;
+        let (offset_delta, at) = encoded_varint(window, at)?;
+        let (key_length, at) = encoded_varint(window, at)?;
+
+        // Halving decodes an even length, and gives 0 for a null field.
+        let (value_length, at) = encoded_varint(records, at + key_length / 2)?;
+        let header_count_at = at + value_length / 2;
+        let size = start + length / 2;
+
+        let is_length = |encoded: usize| encoded.is_multiple_of(2) || encoded == NULL_LENGTH;
+        let is_valid = length.is_multiple_of(2)
+            && offset_delta == 2 * index
+            && is_length(key_length)
+            && is_length(value_length)
+            && header_count_at + 1 == size
+            && *records.get(header_count_at)? == 0;
+        is_valid.then_some(Self {
+            size,
+            timestamp_delta: zigzag(timestamp_delta as u32),
+            null_key: key_length == NULL_LENGTH,
+        })
+    }
+}
+
+/// Reads a varint of at most three bytes, without decoding its zig-zag form: (value, position after it).
+#[inline(always)]
+fn encoded_varint(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
+    let first = usize::from(*bytes.get(at)?);
+    if first < 0x80 {
+        return Some((first, at + 1));
+    }
+
+    let second = usize::from(*bytes.get(at + 1)?);
+    if second < 0x80 {
+        return Some((first & 0x7f | second << 7, at + 2));
+    }
+
+    let third = usize::from(*bytes.get(at + 2)?);
+    (third < 0x80).then_some((first & 0x7f | (second & 0x7f) << 7 | third << 14, at + 3))
 }
 
 /// Checks one record, without its length field.
 #[inline(always)]
 pub(crate) fn check_body(body: &[u8]) -> Result<BodyFields, RecordField> {
-    if let Some(window) = body.first_chunk()
-        && let Some(fields) = check_short(body, window)
-    {
-        return Ok(fields);
-    }
-    check_long(body)
-}
-
-/// Fast path for common records. The record must have no headers. Its timestamp delta, offset delta and key length must
-/// each take at most two bytes. Returns `None` for any other record, including a malformed one; the caller then uses
-/// `check_long`.
-#[inline(always)]
-fn check_short(body: &[u8], window: &[u8; 16]) -> Option<BodyFields> {
-    let (timestamp_delta, at) = short_varint(window, 1)?;
-    let (offset_delta, at) = short_varint(window, at)?;
-    let (key, at) = short_varint(window, at)?;
-    let at = at + usize::try_from(key).unwrap_or(0);
-    let (value, at) = varint(body, at)?;
-    let at = at + usize::try_from(value).unwrap_or(0);
-    let headers = *body.get(at)?;
-    (headers == 0 && at + 1 == body.len() && key >= -1 && value >= -1).then_some(BodyFields {
-        timestamp_delta: i64::from(timestamp_delta),
-        offset_delta,
-        null_key: key < 0,
-    })
-}
-
-/// Decodes a one- or two-byte varint near the start of a record. `at` is always below 8; the `& 15` masks only
-/// eliminate bounds checks.
-#[inline(always)]
-fn short_varint(window: &[u8; 16], at: usize) -> Option<(i32, usize)> {
-    let first = window[at & 15];
-    let second = window[(at + 1) & 15];
-    if first < 0x80 {
-        Some((zigzag(u32::from(first)), at + 1))
-    } else if second < 0x80 {
-        Some((zigzag(u32::from(first & 0x7f) | u32::from(second) << 7), at + 2))
-    } else {
-        None
-    }
-}
-
-fn check_long(body: &[u8]) -> Result<BodyFields, RecordField> {
     let (timestamp_delta, at) = varlong(body, 1).ok_or(RecordField::TimestampDelta)?;
     let (offset_delta, at) = varint(body, at).ok_or(RecordField::OffsetDelta)?;
     let (key, at) = skip_nullable(body, at).ok_or(RecordField::Key)?;
@@ -191,7 +228,7 @@ fn check_long(body: &[u8]) -> Result<BodyFields, RecordField> {
     if at != body.len() {
         return Err(RecordField::End);
     }
-    Ok(BodyFields { timestamp_delta, offset_delta, null_key: key < 0 })
+    Ok(BodyFields { timestamp_delta, offset_delta, null_key: key < 0, has_headers: headers != 0 })
 }
 
 fn skip_headers(body: &[u8], mut at: usize, headers: i32) -> Result<usize, RecordField> {
@@ -556,6 +593,59 @@ mod tests {
             let whole = walk(&bytes[..cut]).is_ok();
             assert_eq!(whole, cut % (bytes.len() / 3) == 0, "cut to {cut}");
         }
+    }
+
+    /// `walk` without its fast path.
+    fn walk_slowly(records: &[u8]) -> Result<Walk, i32> {
+        let mut walk = Walk::default();
+        for record in Records::new(records, 0, 0, None) {
+            let record = record.map_err(|error| error.index)?;
+            walk.add(&BodyFields {
+                timestamp_delta: record.timestamp,
+                offset_delta: record.offset as i32,
+                null_key: record.key.is_none(),
+                has_headers: !record.headers.is_empty(),
+            });
+        }
+        Ok(walk)
+    }
+
+    #[test]
+    fn the_fast_path_agrees_with_the_iterator_on_every_byte_changed_to_every_value() {
+        let mut bytes = Vec::new();
+        put_record(&mut bytes, 0, 0, Some(b"first"), Some(b"never fast"), &[]);
+        put_record(&mut bytes, 1, -3, Some(b""), None, &[]);
+        put_record(&mut bytes, 2, 300, Some(b"key"), Some(&[0; 70]), &[]);
+        put_record(&mut bytes, 3, -70_000, Some(b"k"), Some(b""), &[]);
+        put_record(&mut bytes, 4, 1 << 30, Some(b"k"), Some(b"a long delta"), &[]);
+        put_record(&mut bytes, 5, 9, Some(b"k"), Some(b"the last record"), &[]);
+
+        for position in 0..bytes.len() {
+            let cut = &bytes[..position];
+            assert_eq!(walk(cut).map_err(|error| error.index), walk_slowly(cut), "cut to {position}");
+
+            for value in 0..=255 {
+                let mut changed = bytes.clone();
+                changed[position] = value;
+                let walked = walk(&changed).map_err(|error| error.index);
+                assert_eq!(walked, walk_slowly(&changed), "byte {position} = {value}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_fast_path_takes_large_values_and_offset_deltas() {
+        const RECORDS: i32 = 10_000;
+        let mut bytes = Vec::new();
+        for index in 1..RECORDS {
+            let value = vec![7; if index == 5 { 100_000 } else { 20 }];
+            put_record(&mut bytes, index, index.into(), None, Some(&value), &[]);
+        }
+
+        let mut walk = Walk { count: 1, ..Walk::default() };
+        assert!(walk.add_plain_records(&bytes).is_empty());
+        assert_eq!((walk.count, walk.null_key), (RECORDS, true));
+        assert_eq!((walk.min_timestamp_delta, walk.max_timestamp_delta), (0, i64::from(RECORDS - 1)));
     }
 
     #[test]

@@ -162,7 +162,7 @@ impl<'a> RecordStream<'a> {
         if body.left > 0 {
             return Err(body.stream.malformed(RecordField::End));
         }
-        Ok(BodyFields { timestamp_delta, offset_delta, null_key })
+        Ok(BodyFields { timestamp_delta, offset_delta, null_key, has_headers: headers != 0 })
     }
 
     /// Reads the next record into the buffer. Returns its size, including its length field; `None` after the last one.
