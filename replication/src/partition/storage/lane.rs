@@ -4,10 +4,12 @@
 //! costs one wakeup of a thread in each direction, regardless of the number of partitions and batches:
 //!
 //! ```text
-//!  Raft tasks ─ append ─> queue ─(one task, after a yield)─> Flusher ─ round ─> finished ─(one task)─> callbacks
+//!  Raft tasks ─ append ─> queue ─(one task)─> Flusher ─ round ─> finished ─(one task)─> callbacks
 //! ```
 //!
-//! The task that wakes the flusher yields first, so that all ready Raft tasks can queue their appends.
+//! The runtime polls tasks in the order in which they were woken. So the Raft tasks that are ready all queue their appends
+//! before the task that wakes the flusher runs. That task must not yield: the runtime would poll the sockets first, which
+//! costs a system call while the flusher sleeps.
 
 use std::sync::{
     Arc, Mutex,
@@ -177,7 +179,6 @@ impl Lane {
     async fn run_submissions(self: Arc<Self>) {
         loop {
             self.submit_signal.notified().await;
-            tokio::task::yield_now().await;
             self.is_announced.store(false, Ordering::SeqCst);
             self.queue.cache.submit();
             self.queue.submit();

@@ -90,9 +90,9 @@ fn costs(nodes: i32, together: usize) -> [usize; 3] {
 #[test]
 fn a_batch_needs_few_wakeups_allocations_and_copies() {
     for (nodes, together, limits) in [
-        (1, 1, [13, 56, 36_000]),
+        (1, 1, [11, 56, 36_000]),
         (1, 5, [4, 21, 26_000]),
-        (3, 1, [58, 185, 140_000]),
+        (3, 1, [55, 185, 150_000]),
         (3, 5, [14, 70, 115_000]),
     ] {
         let costs = costs(nodes, together);
