@@ -19,6 +19,7 @@
 
 mod authentication;
 mod close;
+mod read_size;
 mod setup;
 
 use std::{
@@ -51,6 +52,7 @@ use tokio::{
 pub use self::close::Close;
 use self::{
     authentication::{Authentication, Session},
+    read_size::ReadSize,
     setup::Admitted,
 };
 use crate::{
@@ -71,8 +73,6 @@ const EXEMPT_CLIENT_ID_BYTES: usize = 8 << 10;
 const OVERDRAFT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// No new request starts while at least this many response bytes are unsent.
 const MAX_UNSENT: usize = 4 << 20;
-/// Bounds for the adaptive socket read size.
-const READ_BYTES: std::ops::RangeInclusive<usize> = 4 << 10..=1 << 20;
 /// How often to check that a partially received frame is still arriving fast enough.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Under memory pressure, a client is disconnected if its unread responses hold at least this much memory.
@@ -216,7 +216,7 @@ struct Connection {
     /// Fires when the client's throttle time ends, or when `held` checks the memory budget again.
     delayed: Option<Pin<Box<Sleep>>>,
     incoming: BytesMut,
-    read_bytes: usize,
+    read_size: ReadSize,
     /// The partially received frame, once its length is known and its memory is reserved.
     frame: Option<PartialFrame>,
     waiting_for_budget: Option<Pin<Box<dyn Future<Output = Share> + Send>>>,
@@ -287,7 +287,7 @@ impl Connection {
             renewal: None,
             delayed: None,
             incoming: BytesMut::new(),
-            read_bytes: *READ_BYTES.start(),
+            read_size: ReadSize::new(),
             frame: None,
             waiting_for_budget: None,
             held: None,
@@ -450,15 +450,13 @@ impl Connection {
     }
 
     fn fill_buffer(&mut self, stream: &mut Socket, context: &mut Context<'_>) -> Result<bool, Close> {
-        let before = self.received;
+        let buffered = self.incoming.len();
         loop {
             self.reserve_frame_capacity();
             let spare = self.incoming.capacity() - self.incoming.len();
             let read = match pin!(stream.read_buf(&mut self.incoming)).poll(context) {
                 Poll::Pending => {
-                    if (1..self.read_bytes as u64 / 8).contains(&(self.received - before)) {
-                        self.read_bytes = (self.read_bytes / 2).max(*READ_BYTES.start());
-                    }
+                    self.read_size.drained(buffered, self.incoming.len() - buffered);
                     return Ok(false);
                 }
                 Poll::Ready(read) => read?,
@@ -471,7 +469,7 @@ impl Connection {
             }
             self.received += read as u64;
             if read == spare {
-                self.read_bytes = (self.read_bytes * 2).min(*READ_BYTES.end());
+                self.read_size.filled();
                 return Ok(true);
             }
             // Read until the socket is drained, which also registers for read readiness.
@@ -489,7 +487,7 @@ impl Connection {
         let rest =
             self.frame.as_ref().map_or(4, |frame| 4 + frame.length).saturating_sub(self.incoming.len());
         if spare == 0 || spare < rest {
-            self.incoming.reserve(rest.max(self.read_bytes));
+            self.incoming.reserve(rest.max(self.read_size.bytes()));
         }
     }
 
@@ -509,7 +507,7 @@ impl Connection {
             Some(frame) if self.incoming.len() >= 4 + frame.length => {
                 self.incoming.advance(4);
                 let body = self.incoming.split_to(frame.length).freeze();
-                if frame.length > *READ_BYTES.end() {
+                if frame.length > read_size::MAX_BYTES {
                     // The old buffer shares its allocation with this large frame. Reusing the buffer would keep that
                     // allocation alive after the frame's memory reservation is released. So copy the remaining bytes to
                     // a new buffer.
