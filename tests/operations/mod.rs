@@ -1,6 +1,7 @@
 //! Cluster operations: the documented recovery procedures, health signals, and adding nodes.
 
 mod alerts;
+mod caching;
 mod coordinators;
 mod corruption;
 mod feature_levels;

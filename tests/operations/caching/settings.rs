@@ -1,0 +1,131 @@
+//! Where `write.caching` can be set, and where it shows.
+
+use serde_json::{Value, json};
+
+use super::Nodes;
+use crate::{
+    mqtt,
+    operations::run,
+    support::{
+        broker::{Broker, earlier, program},
+        cluster::{Cluster, StopMode},
+        http::{ok, send_json},
+        wait::eventually,
+    },
+};
+
+const LEVEL: &str = r#"alluvium_feature_level{feature="write.caching.version"}"#;
+const WARNING: &str = "acknowledges records before they are synced";
+
+#[test]
+#[ignore = ".ci/run long"]
+fn each_way_of_setting_write_caching_needs_its_feature_level() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let file = folder.path().join("definitions.toml");
+    let definitions = "[[topic]]\nname = \"t\"\npartitions = 1\nsettings = { \"write.caching\" = true }\n";
+    std::fs::write(&file, definitions).expect("a file");
+    let apply = format!("cluster apply {} --yes", file.display());
+
+    let by_cli = |broker: &Broker, line: &str| run(&broker.bootstrap, line, "").code == 0;
+    let by_http = |broker: &Broker, line: &str, body: Value| send_json(&broker.http, line, body).0 < 300;
+    let ways: [&dyn Fn(&Broker) -> bool; 5] = [
+        &|broker| by_cli(broker, "topic create new -c write.caching=true"),
+        &|broker| by_cli(broker, "topic config set t write.caching=false"),
+        &|broker| by_cli(broker, &apply),
+        &|broker| {
+            by_http(broker, "POST /v1/topics", json!({"name": "new", "settings": {"write.caching": "true"}}))
+        },
+        &|broker| by_http(broker, "PATCH /v1/topics/t/settings", json!({"write.caching": "true"})),
+    ];
+    for (number, set) in ways.into_iter().enumerate() {
+        let broker = Broker::ephemeral_with(&["--set=feature.levels.hold=true"]);
+        assert!(by_cli(&broker, "topic create t -p 1 -c flush.ms=5 -c flush.messages=5"));
+        assert!(!set(&broker) && broker.metric(LEVEL) == 0, "way {number}");
+
+        assert!(by_cli(&broker, "cluster config set feature.levels.hold=false"));
+        assert!(set(&broker) && broker.metric(LEVEL) == 1, "way {number}");
+        assert!(!by_cli(&broker, "cluster config set write.caching=true"));
+    }
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn topics_that_always_sync_reject_write_caching() {
+    let data = tempfile::tempdir().expect("a directory");
+    let mut broker = Broker::on(data.path(), &[]);
+    run(&broker.bootstrap, "topic create devices -p 1 -c write.caching=true", "").succeeds();
+    broker.kill();
+
+    // MQTT takes over the unused topic, so no session has a position in a cached log.
+    let settings =
+        ["--set=mqtt.listen=127.0.0.1:0", "--set=mqtt.topic=devices", "--set=http.listen=127.0.0.1:0"];
+    let broker = Broker::on(data.path(), &settings);
+    let run = |line: &str| run(&broker.bootstrap, line, "");
+    mqtt::client::Client::open(&broker.mqtt, "sensor").publish(mqtt::client::QOS_1, "a", "b");
+    assert!(!run("topic describe devices").succeeds().stdout.contains("WRITE-CACHING"));
+
+    run("queue create reports --jobs").succeeds();
+    for line in [
+        "topic create keyed -c key.index.enable=true -c write.caching=true",
+        "topic config set reports write.caching=true",
+        "topic config set devices write.caching=true",
+        "topic config set __consumer_offsets write.caching=true",
+        "topic create __transaction_state -c write.caching=true",
+    ] {
+        let output = run(line);
+        assert!(output.code != 0 && output.stderr.contains("always syncs its records"), "{line}: {output:?}");
+    }
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn write_caching_is_previewed_traced_and_shown() {
+    let nodes = Nodes::start(1);
+    let http = &nodes.node(1).http;
+    nodes.create("t", "");
+    nodes.create("plain", "");
+    let warning = |line: &str| nodes.ok(line).stderr;
+    assert_eq!(warning("topic config set t flush.ms=200"), "");
+
+    let first = warning("topic config set t write.caching=true");
+    assert!(first.contains(WARNING) && first.contains("the last 200 ms"), "{first}");
+    assert!(warning("topic config set t flush.ms=5000 --dry-run").contains("the last 5,000 ms"));
+    assert_eq!(warning("topic config unset t flush.ms"), "");
+    let inherited = warning("cluster config set log.flush.interval.ms=900 --dry-run");
+    assert!(inherited.contains("topic 't'") && !inherited.contains("topic 'plain'"), "{inherited}");
+    eventually("the change has a trace", || {
+        ok(http, "GET /v1/events?kind=change", Value::Null).to_string().contains("write.caching")
+    });
+
+    let rows = nodes.ok("topic describe plain t -O json").rows();
+    assert_eq!([rows[0].get("write_caching"), rows[1].get("write_caching")], [None, Some(&json!(true))]);
+    assert!(nodes.ok("topic describe t").stdout.contains("WRITE-CACHING"));
+    assert_eq!(ok(http, "GET /v1/stats/topics/t", Value::Null)["topic"]["write_caching"], true);
+    assert_eq!(warning("topic config set t write.caching=false"), "");
+}
+
+#[test]
+#[ignore = ".ci/run system"]
+fn nodes_of_two_versions_cache_writes_only_after_the_upgrade() {
+    // The last release without write.caching.version.
+    let mut cluster = Cluster::start_as(earlier(Some("742ef0a3")));
+    run(&cluster.brokers(), "topic create t -p 1 -c flush.ms=3600000 -c flush.messages=1000", "").succeeds();
+
+    let set = "topic config set t write.caching=true";
+    cluster.program = program();
+    for at in 0..3 {
+        for node in &cluster.bootstrap {
+            let rejected = run(node, set, "");
+            // The second is an older node's own response.
+            let reasons = ["upgrade", "unknown topic setting"];
+            let says_why = reasons.iter().any(|reason| rejected.stderr.contains(reason));
+            assert!(rejected.code != 0 && says_why, "{at} upgraded: {rejected:?}");
+        }
+        cluster.end(at, StopMode::Stopped);
+        cluster.start_all(&mut Vec::new);
+        run(&cluster.brokers(), "cluster health --wait", "").succeeds();
+    }
+
+    assert!(!run(&cluster.brokers(), "topic describe t", "").succeeds().stdout.contains("WRITE-CACHING"));
+    eventually("the setting is accepted", || run(&cluster.brokers(), set, "").code == 0);
+}
