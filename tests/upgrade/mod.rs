@@ -576,6 +576,25 @@ fn format_22_of_a_killed_node_opens_intact() {
     assert_opens_intact("format-22", "killed");
 }
 
+/// The last two records of `cached` are beyond the WAL's end. A group's offset and a queue's start have a leader epoch.
+#[test]
+fn format_23_of_a_killed_node_opens_intact() {
+    let (_data, broker) = open_killed("format-23");
+    let received = ok(&broker.http, "POST /v1/queues/workers/receive?topic=cached&wait=20", Value::Null);
+    assert_eq!(each(&received["records"], "value"), json!(["tail"]));
+
+    // This disk has another boot ID, even on the machine that has written the directory.
+    let (temporary, expected) = unpack("format-23", "killed");
+    let arguments = [
+        "--simulate-power-cuts=seed=1",
+        "--set=log.retention.ms=-1",
+        "--set=offsets.retention.minutes=2147483647",
+    ];
+    let broker = Broker::on(&temporary.path().join("data"), &arguments);
+    broker.wait_for_log("records may be lost");
+    compare(&broker.bootstrap, &expected);
+}
+
 #[test]
 fn format_22_is_restored_from_its_bucket() {
     let (temporary, expected) = unpack("format-22", "killed");
