@@ -9,6 +9,7 @@ mod storage_model;
 mod threads;
 mod transactions;
 mod write_behind;
+mod write_cache;
 
 use std::{
     collections::BTreeMap,

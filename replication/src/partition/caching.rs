@@ -121,6 +121,11 @@ impl Partition {
                 *mode = Mode::Cached;
             }
         }
+        test_hook! {
+            if planted::has(Bug::TailNotEnded) && wanted == Mode::Synced {
+                *mode = Mode::Synced;
+            }
+        }
         if *mode != wanted {
             Box::pin(self.change_mode(&mut mode, segment)).await?;
         }

@@ -30,6 +30,8 @@ pub(crate) enum Bug {
     CachedWithoutMarker,
     /// A cached tail is synced only when caching ends.
     TailNeverDue,
+    /// A synced entry does not wait for the cached tail before it.
+    TailNotEnded,
     /// The batches of a transaction are cached like any others.
     TransactionsCached,
     /// A power cut is taken for a killed process.
@@ -40,7 +42,7 @@ pub(crate) enum Bug {
     LossInSameEpoch,
     /// A replica relies on the commit of an entry that is only cached, also after a power cut.
     CachedCommitSaved,
-    /// Records are uploaded and compacted by before they are synced.
+    /// Records are uploaded, and used for compaction, before they are synced.
     CachedRecordsUploaded,
 }
 

@@ -1,6 +1,8 @@
 //! The simulation of write caching. One topic has the setting, which is switched under load, and the other has not.
 //! Any nodes may lose power, also all at once. A record may then be lost only as the manual says.
 
+mod scenarios;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
@@ -160,14 +162,6 @@ impl Cluster {
         nodes.map(|node| node.context.possible_losses().partitions).sum()
     }
 
-    /// A cluster whose first topic caches for a minute.
-    async fn with_caching(seed: u64, nodes: i32) -> Self {
-        let cluster = Self::found(seed, nodes, Mutation::None).await;
-        while !cluster.set_caching(CACHED, Some(60_000)).await {}
-        cluster.agree_on_metadata().await;
-        cluster
-    }
-
     /// Ends the nodes at the same instant, so that none has time to react.
     async fn crash_together(&mut self, nodes: &[usize], crash_kind: CrashKind) {
         for at in nodes {
@@ -309,11 +303,14 @@ impl History {
     }
 }
 
+fn node_count(seed: u64) -> i32 {
+    [3, 3, 1, 3, 5][seed as usize % 5]
+}
+
 async fn history(seed: u64) -> String {
     // With every other seed, small tails are synced in their segments, and transactions switch the mode each time.
     threshold::draw_for_thread(seed.is_multiple_of(2).then_some(seed));
-    let nodes = [3, 3, 1, 3, 5][seed as usize % 5];
-    let mut cluster = Cluster::found(seed, nodes, Mutation::None).await;
+    let mut cluster = Cluster::found(seed, node_count(seed), Mutation::None).await;
     cluster.network.corrupt_no_frames();
     let flush_ms = [20, 100, 100, 1000, 5000][cluster.chance.below(5) as usize];
     while !cluster.set_caching(CACHED, Some(flush_ms)).await {}
@@ -374,11 +371,11 @@ fn bugs_of_write_caching_are_found() {
     let bugs = [
         Bug::CachedWithoutMarker,
         Bug::TailNeverDue,
+        Bug::TailNotEnded,
         Bug::TransactionsCached,
         Bug::BootIgnored,
         Bug::VoteWithLostTail,
         Bug::LossInSameEpoch,
-        Bug::CachedCommitSaved,
     ];
 
     let mut missed = Vec::new();
@@ -387,118 +384,11 @@ fn bugs_of_write_caching_are_found() {
         let fails = |seed: &u64| {
             std::panic::catch_unwind(|| on_virtual_time(bounded(*seed, history(*seed)))).is_err()
         };
-        match seeds(0..100).find(fails) {
+        match seeds(0..100).filter(|seed| node_count(*seed) > 1).find(fails) {
             Some(seed) => println!("{bug:?}: found by seed {seed}"),
             None => missed.push(bug),
         }
     }
     planted::plant(None);
     assert!(missed.is_empty(), "not found: {missed:?}");
-}
-
-impl Cluster {
-    /// Writes records that stay in the cache, and returns the leader's position in `members`.
-    async fn write_cached(&self) -> usize {
-        let leader = self.wait_for_leader(CACHED).await;
-        for number in 0..5 {
-            write(&leader, &format!("cached {number}")).await.unwrap();
-        }
-        sleep_ms(100).await;
-
-        let offsets = leader.offsets().unwrap();
-        assert!(offsets.durable_end < offsets.high_watermark, "{offsets:?}");
-        self.node_of(&leader)
-    }
-
-    async fn cut_power_of(&mut self, nodes: &[usize]) {
-        self.crash_together(nodes, CrashKind::Killed).await;
-        for at in nodes {
-            self.members[*at].cut_power(0);
-        }
-    }
-}
-
-/// The absent node may have the only copy of a committed record, and one power cut must lose nothing.
-#[test]
-fn a_replica_with_a_lost_tail_waits_for_an_absent_one_or_for_an_operator() {
-    on_virtual_time(async {
-        let mut cluster = Cluster::with_caching(1, 3).await;
-        let topic = cluster.topics[CACHED].id;
-        let leader = cluster.write_cached().await;
-        let follower = (leader + 1) % 3;
-
-        cluster.cut_power_of(&[follower]).await;
-        cluster.crash_node(leader, CrashKind::Killed).await;
-        cluster.start_nodes(vec![follower]).await;
-        sleep_ms(60_000).await;
-        assert!(cluster.network.leader(topic).is_none());
-        cluster.wait_for_leader(SYNCED).await;
-
-        let elected = cluster.elected().await.elect_unclean(vec![(topic, 0)], false).await.remove(0).unwrap();
-        assert_eq!(elected.end_offset, 5);
-        cluster.wait_for_leader(CACHED).await;
-        cluster.end().await;
-    });
-}
-
-#[test]
-fn a_majority_with_lost_tails_continues_without_a_node_that_stays_away() {
-    on_virtual_time(async {
-        let mut cluster = Cluster::with_caching(2, 3).await;
-        let topic = cluster.topics[CACHED].id;
-        cluster.write_cached().await;
-
-        cluster.cut_power_of(&[0, 1, 2]).await;
-        cluster.start_nodes(vec![0, 1]).await;
-        sleep_ms(25_000).await;
-        assert!(cluster.network.leader(topic).is_none());
-        sleep_ms(10_000).await;
-
-        let offsets = cluster.wait_for_leader(CACHED).await.offsets().unwrap();
-        assert!(
-            offsets.high_watermark < 5 && u64::from(offsets.epoch.unsigned_abs()) > UNCLEAN_EPOCH_STEP,
-            "{offsets:?}"
-        );
-        assert!(cluster.reported_losses() > 0);
-
-        cluster.heal().await;
-        cluster.agree().await;
-        cluster.end().await;
-    });
-}
-
-/// The leader of an idle partition believes that the follower has everything.
-#[test]
-fn an_idle_leader_sends_a_lost_tail_again() {
-    on_virtual_time(async {
-        let mut cluster = Cluster::with_caching(4, 3).await;
-        let follower = (cluster.write_cached().await + 1) % 3;
-
-        cluster.cut_power_of(&[follower]).await;
-        sleep_ms(30_000).await;
-        cluster.heal().await;
-        cluster.agree().await;
-        sleep_ms(1000).await;
-
-        assert!(!cluster.has_lost_tails());
-        assert_eq!(cluster.reported_losses(), 0);
-        cluster.end().await;
-    });
-}
-
-#[test]
-fn an_idle_partition_has_nothing_to_lose() {
-    on_virtual_time(async {
-        let mut cluster = Cluster::with_caching(5, 3).await;
-        cluster.write_cached().await;
-        sleep_ms(25_000).await;
-
-        cluster.cut_power_of(&[0, 1, 2]).await;
-        cluster.heal().await;
-
-        let offsets = cluster.wait_for_leader(CACHED).await.offsets().unwrap();
-        assert_eq!((offsets.high_watermark, cluster.reported_losses()), (5, 0));
-        assert!(u64::from(offsets.epoch.unsigned_abs()) < UNCLEAN_EPOCH_STEP);
-        cluster.end().await;
-    });
 }

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use log_store::{Caching, LogId, ReplicaId, Segment, Threshold, WalRecord, coverage, log::QueuedWrite};
+use log_store::{Caching, LogId, ReplicaId, Segment, Threshold, WalRecord, log::QueuedWrite};
 use tokio::{sync::oneshot, time::Instant};
 
 use super::Append;
@@ -245,7 +245,6 @@ impl Tails {
     pub(super) fn wait_for_disk(&self) {
         let mut state = lock(&self.state);
         while state.is_disk_behind() && !state.is_stopping {
-            coverage::mark("cached writes wait for the disk");
             state = wait(&self.synced, state);
         }
     }
@@ -287,7 +286,6 @@ impl Tails {
     pub(in super::super) async fn simulate_wait_for_disk(&self) {
         let must_wait = |state: &State| state.is_disk_behind() && !state.is_stopping;
         while must_wait(&lock(&self.state)) {
-            coverage::mark("cached writes wait for the disk");
             self.simulated_change.notified().await;
         }
     }
