@@ -30,8 +30,9 @@ use crate::{
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// For this long after a node's start, OffsetFetch waits for the leaders of caching partitions. After a power cut, their
-/// election may wait 30 s for an absent replica. Later, one offline partition must not keep a group from reading the others.
-const LEADER_WAIT: Duration = Duration::from_secs(45);
+/// election may wait two minutes for an absent replica. Later, one offline partition must not keep a group from
+/// reading the others.
+const LEADER_WAIT: Duration = Duration::from_secs(135);
 
 pub(super) fn register(broker: &mut Broker) {
     rpc::register::<FindSurvivors>(broker);

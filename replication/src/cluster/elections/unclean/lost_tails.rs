@@ -5,7 +5,7 @@
 //! | one is the leader | the end of its log | none |
 //! | all respond, and a minority has lost its tail | the end of the longest log | none |
 //! | all respond, and a majority has | the same | possible |
-//! | some are absent for 30 s, and a majority has lost its tail | the end of the longest log among the others | possible |
+//! | some are absent for 2 min, and a majority has lost its tail | the end of the longest log among the others | possible |
 //! | some are absent otherwise | unchanged, because they may have committed entries that nobody else has | |
 //!
 //! An absent leader may have uploaded more than the others have. So a partition with a bucket always waits, for that
@@ -26,10 +26,11 @@ use crate::{Partition, peers::NodeRequest};
 const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
 /// With many replicas that wait, the surveys are this much further apart for each.
 const SURVEY_INTERVAL_PER_REPLICA: Duration = Duration::from_micros(200);
-/// How long a majority that has lost its tails waits for the other replicas.
-const WAIT_FOR_ABSENT: Duration = Duration::from_secs(30);
+/// How long a majority that has lost its tails waits for the other replicas. Servers differ by minutes in their boot time.
+const WAIT_FOR_ABSENT: Duration = Duration::from_secs(120);
 /// How often a node says that its replicas are waiting.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+const MAX_LOGGED_NAMES: usize = 100;
 const FIRST_WARNING_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,7 +138,7 @@ impl UncleanElections {
         let what = "a majority of the replicas lost power with write caching on: the last acknowledged records may be lost";
         tracing::warn!(
             partitions = names.len(),
-            first = names[0],
+            names = names[..names.len().min(MAX_LOGGED_NAMES)].join(" "),
             "{what}. Each partition continues from its longest log"
         );
         self.context.note_possible_loss(what, names);

@@ -57,7 +57,7 @@ fn a_replica_with_a_lost_tail_waits_for_an_absent_one_or_for_an_operator() {
         cluster.cut_power_of(&[follower]).await;
         cluster.crash_node(leader, CrashKind::Killed).await;
         cluster.start_nodes(vec![follower]).await;
-        sleep_ms(60_000).await;
+        sleep_ms(180_000).await;
         assert!(cluster.network.leader(topic).is_none());
         cluster.wait_for_leader(SYNCED).await;
 
@@ -77,7 +77,7 @@ fn a_majority_with_lost_tails_continues_without_a_node_that_stays_away() {
 
         cluster.cut_power_of(&[0, 1, 2]).await;
         cluster.start_nodes(vec![0, 1]).await;
-        sleep_ms(25_000).await;
+        sleep_ms(115_000).await;
         assert!(cluster.network.leader(topic).is_none());
         sleep_ms(10_000).await;
 
