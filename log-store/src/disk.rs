@@ -144,8 +144,8 @@ pub trait Disk: Debug + Send + Sync + 'static {
     /// [`io::ErrorKind::WouldBlock`] if another process (or another handle) has the lock.
     fn lock(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// Changes whenever unsynced writes may have been lost, as in a restart of the machine. Nil if it is unknown.
-    fn boot_id(&self) -> Uuid;
+    /// Changes whenever unsynced writes in `dir` may have been lost, as in a reboot or a new mount. Nil if it is unknown.
+    fn page_cache_id(&self, dir: &Path) -> Uuid;
 }
 
 /// An open file. Every method may be called from several threads at a time.
@@ -371,8 +371,11 @@ impl Disk for RealDisk {
         Ok(Arc::new(RealFile { file, is_locked: true }))
     }
 
-    fn boot_id(&self) -> Uuid {
-        sys::boot_id().and_then(|text| Uuid::try_parse(text.trim()).ok()).unwrap_or_default()
+    fn page_cache_id(&self, dir: &Path) -> Uuid {
+        let Some(boot) = sys::boot_id().and_then(|text| Uuid::try_parse(text.trim()).ok()) else {
+            return Uuid::nil();
+        };
+        Uuid::from_u128(boot.as_u128() ^ u128::from(sys::mount_id(dir).unwrap_or(0)))
     }
 }
 

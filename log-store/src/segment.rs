@@ -103,7 +103,7 @@ pub struct Segment {
 const INDEXES: [&str; 3] = ["index", "timeindex", "raft"];
 
 /// The name of a segment's file.
-fn file_name(base_offset: i64, extension: &str) -> String {
+pub(crate) fn file_name(base_offset: i64, extension: &str) -> String {
     format!("{base_offset:020}.{extension}")
 }
 

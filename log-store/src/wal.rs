@@ -23,7 +23,7 @@
 //!   an optional log id is a byte (0 or 1) and,       8 Installed  term 8, index 8, next offset 8, length 4, snapshot
 //!   where it is 1, term 8 and index 8                9 Snapshot   length 4, snapshot
 //!   all numbers are big-endian                      10 Placed     index 8, segment 8, position 8, head of the batch 61
-//!                                                   11 Caching    state 1, and after a 1 the boot ID 16
+//!                                                   11 Caching    state 1, and after a 1 the page cache's ID 16
 //! ```
 //! The contents of the batches (the payload) are stored apart from the records, so that recovery can skip what the segments
 //! already have: it reads the records of all rounds, and then only the payload of batches that are missing from their

@@ -535,7 +535,7 @@ impl Partition {
     }
 
     /// Replaces the log's settings.
-    pub(crate) fn configure(&self, config: LogConfig) {
+    pub(crate) fn configure(self: &Arc<Self>, config: LogConfig) {
         self.set_mirror_state(config.mirror);
         self.configure_caching(&config);
         if let Some(log) = &*self.log.load() {
@@ -545,7 +545,7 @@ impl Partition {
     }
 
     /// Like `configure`, for a replica that already has its topic's settings. A lower retention applies at once.
-    pub(crate) fn reconfigure(&self, config: LogConfig) {
+    pub(crate) fn reconfigure(self: &Arc<Self>, config: LogConfig) {
         if self.open_log().is_some_and(|log| config.keeps_less_than(&log.config()).is_some()) {
             self.host.space.backlog.note_lowered(self.id.topic_id);
         }

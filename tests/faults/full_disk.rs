@@ -14,7 +14,7 @@ use crate::amqp::{
 };
 use crate::mqtt::client::{self as mqtt, PUBACK, QOS_1};
 use crate::support::{
-    broker::{Broker, http_get},
+    broker::{Broker, http_get, program},
     peer::{self, Connection},
     wait::eventually,
 };
@@ -209,6 +209,42 @@ fn nothing_is_acknowledged_on_a_disk_that_became_read_only() {
     assert!(disk.mount_again(), "remounting");
     let broker = Broker::on(&data, &arguments);
     assert_eq!(read(&broker, TOPIC), values(TOPIC, 0..1000));
+}
+
+/// A volume that is detached and mounted again has left its page cache behind, although the machine kept running.
+#[test]
+#[ignore = ".ci/run system"]
+fn a_cached_tail_is_not_trusted_after_a_new_mount() {
+    const LOSS_REPORT: &str = "records may be lost";
+    let disk = SmallDisk::mount(160);
+    let arguments = ["--set", "wal.file.bytes=4194304"];
+    let data = disk.path().join("data");
+    let write_and_kill = |mut broker: Broker| {
+        for _ in 0..3 {
+            let batch = peer::batch(&values(TOPIC, 0..10));
+            assert_eq!(peer::produce(&mut connect(&broker), TOPIC, 0, batch).expect("a response").0, 0);
+        }
+        broker.kill();
+    };
+
+    let broker = Broker::on(&data, &arguments);
+    let mut create = Command::new(program());
+    create.args(["topic", "create", TOPIC, "-p", "1", "-c", "write.caching=true", "-c", "flush.ms=3600000"]);
+    assert!(
+        create.env("ALLUVIUM_BROKERS", &broker.bootstrap).output().expect("the command").status.success()
+    );
+    write_and_kill(broker);
+
+    let same_mount = Broker::on(&data, &arguments);
+    assert_eq!(read(&same_mount, TOPIC).len(), 30);
+    assert!(!same_mount.log().contains(LOSS_REPORT), "{}", same_mount.log());
+    // For a second after an election, all batches are synced.
+    std::thread::sleep(Duration::from_millis(1500));
+    write_and_kill(same_mount);
+
+    disk.unmount();
+    assert!(disk.mount_again(), "remounting");
+    Broker::on(&data, &arguments).wait_for_log(LOSS_REPORT);
 }
 
 /// Topic deletion and retention work on a completely full disk. Once they free space, writes resume without a restart.

@@ -130,8 +130,8 @@ struct State {
 #[derive(Clone, Debug)]
 pub struct OverlayDisk {
     state: Arc<Mutex<State>>,
-    /// Each overlay is a boot of its own, because the unsynced writes end with it.
-    boot_id: Uuid,
+    /// Each overlay is a page cache of its own, because the unsynced writes end with it.
+    page_cache_id: Uuid,
 }
 
 impl OverlayDisk {
@@ -147,7 +147,7 @@ impl OverlayDisk {
             faults,
             is_scratch: false,
         };
-        Self { state: Arc::new(Mutex::new(state)), boot_id: Uuid::new_v4() }
+        Self { state: Arc::new(Mutex::new(state)), page_cache_id: Uuid::new_v4() }
     }
 
     /// A disk on which no change reaches the real files, synced or not.
@@ -499,8 +499,9 @@ impl State {
 }
 
 impl Disk for OverlayDisk {
-    fn boot_id(&self) -> Uuid {
-        self.boot_id
+    fn page_cache_id(&self, dir: &Path) -> Uuid {
+        // A dry run must see what the real run will.
+        if self.state().is_scratch { RealDisk.page_cache_id(dir) } else { self.page_cache_id }
     }
 
     fn open(&self, path: &Path, access: Access) -> io::Result<Arc<dyn DiskFile>> {

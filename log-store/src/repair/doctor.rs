@@ -313,7 +313,7 @@ fn examine_partition(
         topic: state.topic.clone(),
         partition: state.partition,
         dir: dir.clone(),
-        offsets: state.log_start..state.end.next_offset,
+        offsets: state.log_start..crate::caching::end_with_tail(disk, &dir, state),
         lost: Vec::new(),
         faults: Vec::new(),
         indexes: Vec::new(),

@@ -7,7 +7,7 @@ use std::{
     ops::Range,
     os::{
         fd::{AsRawFd, BorrowedFd},
-        unix::fs::OpenOptionsExt,
+        unix::fs::{MetadataExt, OpenOptionsExt},
     },
     path::Path,
 };
@@ -95,6 +95,19 @@ pub(crate) fn has_exact_leases(file: &File) -> bool {
     const XFS: i128 = 0x5846_5342;
 
     rustix::fs::fstatfs(file).is_ok_and(|stat| matches!(i128::from(stat.f_type), EXT4 | XFS))
+}
+
+/// A number that changes when the file system of `dir` is mounted anew, but not in a new container or bind mount. ext4
+/// and XFS create a directory in sysfs when they first mount a device, and its inode number is not used again.
+pub(crate) fn mount_id(dir: &Path) -> Option<u64> {
+    let device = fs::metadata(dir).ok()?.dev();
+    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+    let link = fs::read_link(format!("/sys/dev/block/{major}:{minor}")).ok()?;
+    let name = link.file_name()?;
+
+    let mounted =
+        ["/sys/fs/ext4", "/sys/fs/xfs"].iter().find_map(|kind| fs::metadata(Path::new(kind).join(name)).ok());
+    Some(mounted?.ino())
 }
 
 /// Whether any process has opened or mapped the file other than through `file`. The kernel grants a write lease only

@@ -34,6 +34,11 @@ pub(crate) fn sync_data(file: &File) -> io::Result<()> {
     file.sync_data()
 }
 
+/// Unknown, so only a reboot counts as a loss of the page cache.
+pub(crate) fn mount_id(_dir: &Path) -> Option<u64> {
+    None
+}
+
 /// Not supported: `sync(2)` need not wait and reports no errors. Callers sync each file instead.
 pub(crate) fn sync_file_system(_dir: &Path) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())

@@ -471,7 +471,7 @@ impl State {
 }
 
 impl Disk for RecordingDisk {
-    fn boot_id(&self) -> uuid::Uuid {
+    fn page_cache_id(&self, _dir: &Path) -> uuid::Uuid {
         uuid::Uuid::nil()
     }
 

@@ -20,9 +20,9 @@ use super::{
     Offsets, Partition,
     storage::flusher::{Append, Switch, Work},
 };
-use crate::lock;
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
+use crate::{lock, tasks};
 
 /// How long a batch may stay unsynced if `flush.ms` is unset.
 const DEFAULT_INTERVAL: Duration = Duration::from_millis(100);
@@ -76,7 +76,7 @@ pub(super) struct WriteCache {
 }
 
 impl Partition {
-    pub(super) fn configure_caching(&self, config: &LogConfig) {
+    pub(super) fn configure_caching(self: &Arc<Self>, config: &LogConfig) {
         let policy = if self.id.internal { None } else { Policy::of(config) };
         if policy.is_some() {
             self.cache.is_used.store(true, Ordering::Relaxed);
@@ -84,8 +84,9 @@ impl Partition {
 
         let before = std::mem::replace(&mut *lock(&self.cache.policy), policy);
         if before.is_some() && before != policy {
-            // What is cached must not wait for the old interval.
-            self.host.lane.cache().tails.sync_soon(self.id.replica);
+            // What is cached must not wait for the old interval. With caching off, no power cut must count as a loss.
+            let this = Arc::clone(self);
+            self.runtime().spawn(tasks::boxed(async move { _ = this.end_caching().await }));
         }
     }
 
@@ -177,9 +178,9 @@ impl Partition {
         }
 
         if cached.is_some() {
-            let boot_id = self.host.files.directory().0.boot_id();
+            let page_cache_id = self.host.files.page_cache_id;
             *mode = Mode::Unknown;
-            self.switch_caching(Caching::On { boot_id }, cached).await?;
+            self.switch_caching(Caching::On { page_cache_id }, cached).await?;
             *mode = Mode::Cached;
         }
         Ok(())

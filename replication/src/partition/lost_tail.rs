@@ -1,4 +1,4 @@
-//! A replica whose machine has restarted while it was caching. It may lack entries that it has acknowledged.
+//! A replica that has lost its page cache while it was caching, as in a power cut. It may lack entries that it has acknowledged.
 //!
 //! Raft keeps a committed entry because one voter of every majority has it, and denies its vote to a candidate without
 //! it. This replica therefore votes as if its log reached a *bound*, which is at or above all that it has acknowledged.

@@ -53,7 +53,7 @@ impl Partition {
     ) -> Arc<Self> {
         let PartitionSetup { state, internal, host } = setup;
         let config = log.as_ref().map(|log| log.config());
-        let partition = Self {
+        let partition = Arc::new(Self {
             id: Identity {
                 topic: Arc::from(state.topic.as_str()),
                 topic_id: state.topic_id,
@@ -82,7 +82,7 @@ impl Partition {
             remote: Default::default(),
             cache: Default::default(),
             lost_tail: LostTail::of(state),
-        };
+        });
 
         if let Some(config) = &config {
             partition.configure_caching(config);
@@ -90,7 +90,7 @@ impl Partition {
         if partition.has_lost_tail() {
             partition.note_caching_used();
         }
-        Arc::new(partition)
+        partition
     }
 
     /// Reopens the partition at its last durable log entry, after a failed segment write stopped the Raft task.

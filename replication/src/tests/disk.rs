@@ -202,8 +202,8 @@ fn ends_with(path: &Path, suffix: &str) -> bool {
 }
 
 impl Disk for TestDisk {
-    fn boot_id(&self) -> Uuid {
-        if planted::has(Bug::BootIgnored) { Uuid::max() } else { self.disk.boot_id() }
+    fn page_cache_id(&self, dir: &Path) -> Uuid {
+        if planted::has(Bug::BootIgnored) { Uuid::max() } else { self.disk.page_cache_id(dir) }
     }
 
     fn open(&self, path: &Path, access: Access) -> io::Result<Arc<dyn DiskFile>> {

@@ -7,7 +7,12 @@ use tokio::time::timeout;
 use super::{
     Clock, batch, disk::TestDisk, memory_dir, new_topic, options_on, partition, reopened, until, values,
 };
-use crate::{Node, Partition, metadata::NewTopic, partition::hibernation::StayAwake, tasks};
+use crate::{
+    Node, Partition,
+    metadata::{Configs, MetadataError, NewTopic},
+    partition::hibernation::StayAwake,
+    tasks,
+};
 
 struct Caching {
     node: Arc<Node>,
@@ -97,6 +102,19 @@ async fn flush_messages_starts_a_sync() {
     assert_eq!(caching.synced_end(), 1);
     caching.append(1).await;
     until("the five records are synced", || caching.synced_end() == 6).await;
+    caching.node.shutdown().await;
+}
+
+#[tokio::test]
+async fn turning_the_setting_off_ends_caching_without_another_append() {
+    let caching = Caching::start(&[AN_HOUR]).await;
+    let state = || caching.node.context.flusher.durable_state(caching.metrics.replica()).unwrap();
+    assert_ne!(state().caching, log_store::Caching::Off);
+
+    let no_settings = |_: &Configs| Ok::<_, MetadataError>(Configs::new());
+    caching.node.alter_topic(caching.metrics.topic_id(), no_settings).await.unwrap();
+    until("caching ends", || state().caching == log_store::Caching::Off).await;
+    assert_eq!(state().end.next_offset, 2);
     caching.node.shutdown().await;
 }
 

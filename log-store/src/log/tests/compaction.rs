@@ -31,7 +31,7 @@ impl CrashingDisk {
 }
 
 impl Disk for CrashingDisk {
-    fn boot_id(&self) -> uuid::Uuid {
+    fn page_cache_id(&self, _dir: &Path) -> uuid::Uuid {
         uuid::Uuid::nil()
     }
 

@@ -30,6 +30,7 @@ use log_store::{
         checkpoint::{Checkpoint, CorruptGroup, sync_segments},
     },
 };
+use uuid::Uuid;
 
 use super::{
     flusher::{Fatal, FatalOnPanic},
@@ -249,6 +250,8 @@ struct Jobs {
 pub(crate) struct Files {
     disk: Arc<dyn Disk>,
     data_dir: PathBuf,
+    /// See [`Disk::page_cache_id`]. It cannot change while files are open.
+    pub(crate) page_cache_id: Uuid,
     /// Raft groups whose state was unreadable during recovery.
     corrupt: Mutex<Vec<CorruptGroup>>,
     pub(super) fatal: Fatal,
@@ -287,6 +290,7 @@ impl Files {
         fatal: Fatal,
     ) -> std::io::Result<Arc<Self>> {
         let files = Arc::new(Self {
+            page_cache_id: disk.page_cache_id(&data_dir),
             disk,
             data_dir,
             corrupt: Mutex::new(corrupt),

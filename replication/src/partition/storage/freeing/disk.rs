@@ -36,8 +36,8 @@ impl PacedDisk {
 
 #[warn(clippy::missing_trait_methods)]
 impl Disk for PacedDisk {
-    fn boot_id(&self) -> uuid::Uuid {
-        self.disk.boot_id()
+    fn page_cache_id(&self, dir: &Path) -> uuid::Uuid {
+        self.disk.page_cache_id(dir)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
