@@ -376,6 +376,15 @@ async fn take_over_cluster(
             if replace_if_behind(context, &mut kept, index, uploaded, &mut next_replica) {
                 *outcome = Outcome::FromBucket;
             }
+            // With write caching, a power cut may have taken acknowledged records from this node too.
+            let held = topic.replica(index, own).and_then(|replica| context.replicas.by_replica(replica));
+            if held.is_some_and(|replica| replica.has_lost_tail()) {
+                *outcome = match *outcome {
+                    Outcome::Complete => Outcome::Served,
+                    Outcome::KeepsMajority => Outcome::NeedsElection,
+                    other => other,
+                };
+            }
         }
         partitions.extend((0..).zip(outcomes).map(|(index, outcome)| (topic, index, outcome)));
         records.push(MetadataRecord::Topic(kept));

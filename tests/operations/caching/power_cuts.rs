@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde_json::Value;
 
-use super::{CACHING, EPOCH_STEP, LOSS_REPORT, Nodes};
+use super::{CACHING, EPOCH_STEP, LOSS_REPORT, Nodes, Site};
 use crate::support::{
     broker::{Broker, http_get},
     cluster::StopMode,
@@ -49,6 +49,40 @@ fn assert_loses_only_the_tail(count: usize) -> Nodes {
 #[test]
 fn a_power_cut_of_a_single_node_takes_only_the_cached_tail() {
     assert_loses_only_the_tail(1);
+}
+
+/// The row of an offline command's report about the partition `cached-0` of node 1.
+fn offline_row(nodes: &Nodes, command: &str) -> Value {
+    let line = format!("{command} --data-dir {} -O json", nodes.site.data(1).display());
+    let rows = nodes.ok(&line).rows();
+    rows.into_iter().find(|row| row["topic"] == "cached").expect("a row")
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn offline_recovery_says_that_a_cached_tail_may_be_lost() {
+    let mut nodes = Nodes::start(1);
+    nodes.create("cached", CACHING);
+    nodes.write("cached", "first");
+    nodes.write("cached", "lost too");
+    nodes.kill(&[1]);
+
+    assert_eq!(offline_row(&nodes, "recover --new-cluster --dry-run")["loss"], "possible");
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn offline_commands_count_the_tail_of_a_killed_process() {
+    let mut nodes = Nodes::start_at(Site { cuts_power: false, ..Site::new() }, 1);
+    nodes.create("cached", CACHING);
+    nodes.write("cached", "first");
+    nodes.write("cached", "kept too");
+    nodes.kill(&[1]);
+
+    assert_eq!(offline_row(&nodes, "doctor")["end_offset"], 3);
+    let recovered = offline_row(&nodes, "recover --new-cluster --dry-run");
+    assert_eq!(recovered["end_offset"], 3);
+    assert_eq!(recovered["loss"], "none");
 }
 
 /// The batches that one replica serves, once its high watermark is `end`.
