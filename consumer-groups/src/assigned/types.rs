@@ -55,6 +55,10 @@ pub trait Catalog: Debug + Send + Sync {
     fn caching(&self, _: PartitionId) -> Caching {
         Caching::Off
     }
+    /// Whether records may have been lost between two leader epochs.
+    fn has_jumped(&self, _earlier: i32, _later: i32) -> bool {
+        false
+    }
     fn rules(&self, _group: &str, _kind: Kind) -> Rules {
         Rules {
             session_timeout_ms: 45_000,

@@ -46,11 +46,9 @@ impl CommittedOffset {
     /// Moves the offset into the current epoch, and back to the first new record if it is beyond that.
     pub fn fit_to(&mut self, survivors: Survivors) {
         self.caching_epoch = Some(survivors.leader_epoch);
-        if self.offset > survivors.end_offset {
-            self.offset = survivors.end_offset;
-            // The committed epoch is that of a lost record.
-            self.leader_epoch = -1;
-        }
+        self.offset = self.offset.min(survivors.end_offset);
+        // Some clients commit the epoch that they have fetched with every later offset, which would then be lowered too.
+        self.leader_epoch = -1;
     }
 }
 
@@ -64,7 +62,15 @@ impl Coordinator {
         let of_last_commit =
             || self.groups.get(group_id)?.offsets.get(&commit.topic)?.get(&commit.partition)?.caching_epoch;
         let of_client = (commit.leader_epoch >= 0).then_some(commit.leader_epoch);
-        leader_epoch.or_else(of_last_commit).or(of_client)
+        let latest = leader_epoch.or_else(of_last_commit);
+
+        // A consumer that has not noticed a loss yet commits an offset of the old log.
+        if let (Some(of_client), Some(latest)) = (of_client, latest)
+            && self.catalog.has_jumped(of_client, latest)
+        {
+            return Some(of_client);
+        }
+        latest.or(of_client)
     }
 
     /// Call this after setting a queue's start offsets, which no leader may load before the records are lost.

@@ -5,6 +5,7 @@ use kafka_protocol::{
         AddOffsetsToTxnRequest, ConsumerGroupHeartbeatRequest, EndTxnRequest, FindCoordinatorRequest,
         GroupId, InitProducerIdRequest, InitProducerIdResponse, OffsetCommitRequest, OffsetFetchRequest,
         TopicName, TransactionalId, TxnOffsetCommitRequest,
+        offset_fetch_response::OffsetFetchResponsePartition,
         txn_offset_commit_request::{TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic},
     },
     protocol::{Request, StrBytes},
@@ -120,6 +121,10 @@ fn end_transaction(nodes: &Nodes, id: &str, producer: &InitProducerIdResponse) {
 
 /// The group's one offset, once no transaction has another.
 fn committed(nodes: &Nodes, group: &str) -> i64 {
+    fetch(nodes, group).committed_offset
+}
+
+pub(super) fn fetch(nodes: &Nodes, group: &str) -> OffsetFetchResponsePartition {
     let request = OffsetFetchRequest::default()
         .with_group_id(GroupId(text(group)))
         .with_topics(None)
@@ -129,7 +134,7 @@ fn committed(nodes: &Nodes, group: &str) -> i64 {
             Some(topic) => topic.partitions[0].error_code,
             None => -1,
         });
-    response.topics[0].partitions[0].committed_offset
+    response.topics[0].partitions[0].clone()
 }
 
 fn receive(nodes: &Nodes, queue: &str) -> Value {
@@ -177,8 +182,9 @@ fn assert_groups_are_lowered(count: usize) {
     assert_eq!(committed(&nodes, "open"), SURVIVING_END);
     eventually("also that of the open transaction", || events(&nodes).contains(&trace("open")));
 
-    // Some clients never update the epoch that they commit. Their new offsets must stay, until the next loss.
-    commit(&nodes, &commit_request("epoch", 8, epoch), 8);
+    // Some clients keep committing the epoch that they have fetched. Their new offsets must stay, until the next loss.
+    assert_eq!(fetch(&nodes, "behind").committed_leader_epoch, -1);
+    commit(&nodes, &commit_request("epoch", 8, fetch(&nodes, "epoch").committed_leader_epoch), 8);
     assert_eq!(committed(&nodes, "epoch"), 8);
     nodes.sync("cached");
     nodes.write("cached", "x");
@@ -243,6 +249,27 @@ fn groups_on_one_node_are_lowered_after_a_loss() {
 #[ignore = ".ci/run long"]
 fn groups_on_three_nodes_are_lowered_after_a_loss() {
     assert_groups_are_lowered(3);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn a_late_commit_of_a_lost_offset_is_lowered() {
+    let mut nodes = Nodes::start(1);
+    nodes.create("cached", CACHING);
+    nodes.write("cached", "a");
+    nodes.write("cached", "x y z");
+    let old_epoch = nodes.leader("cached").epoch;
+
+    nodes.kill_and_restart_all();
+    nodes.write("cached", "1 2 3 4 5");
+    commit(&nodes, &commit_request("late", 4, old_epoch), 8);
+    commit(&nodes, &commit_request("current", 4, nodes.leader("cached").epoch), 8);
+    assert_eq!(["late", "current"].map(|group| committed(&nodes, group)), [1, 4]);
+
+    eventually("the stored offset is lowered", || {
+        let events = ok(&nodes.node(1).http, "GET /v1/events?kind=change", Value::Null).to_string();
+        events.contains("group 'late' in topic 'cached': partition 0 from 4 to 1")
+    });
 }
 
 #[test]

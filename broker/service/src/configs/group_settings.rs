@@ -408,6 +408,10 @@ impl Catalog for NodeCatalog {
         self.node.upgrade().map_or(Caching::Off, |node| caching::of(&node, partition))
     }
 
+    fn has_jumped(&self, earlier: i32, later: i32) -> bool {
+        caching::has_jumped(earlier, later)
+    }
+
     fn rules(&self, group: &str, kind: Kind) -> Rules {
         let image = self.image();
         let settings = GroupSettings::of(&self.config, &image, group);
