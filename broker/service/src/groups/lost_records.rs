@@ -140,7 +140,8 @@ pub(super) async fn lower_fetched(
         if let Some(survivors) = findings.losses.get(&position) {
             committed.fit_to(*survivors);
         } else if findings.unknown.contains(&position) && committed.leader_epoch < 0 {
-            // With an epoch, the consumer can detect the truncation itself once there is a leader (KIP-320).
+            // The Java client validates a fetched epoch once there is a leader (KIP-320). librdkafka does not, so only
+            // `LEADER_WAIT` protects it.
             committed.leader_epoch = position.leader_epoch;
         }
     }
