@@ -1,5 +1,6 @@
 //! Topics with `write.caching` under kills and power cuts, beside topics without it.
 
+mod consume;
 mod load;
 mod offsets;
 mod power_cuts;

@@ -15,6 +15,7 @@ use alluvium_client::{
     consumer::{FetchOptions, Fetched, Fetcher, TIMEOUT},
     failure::{Exit, Failure, exit_of},
     group_member::GroupMember,
+    position::Position,
 };
 use alluvium_formats::{
     offset_spec::{Bound, OffsetSpec, timestamp_hint},
@@ -323,6 +324,7 @@ pub(super) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
     let options = FetchOptions {
         read_committed: arguments.isolation == "read_committed",
         skip_unavailable: true,
+        follow_truncation: true,
         ..Default::default()
     };
     if let Some(group) = &arguments.share_group {
@@ -401,7 +403,7 @@ struct ConsumeState<'a> {
     /// Exclusive stop offset per partition; `None` for an unbounded read.
     stops: Option<BTreeMap<TopicPartition, i64>>,
     /// The next offset to process in each partition.
-    positions: BTreeMap<TopicPartition, i64>,
+    positions: BTreeMap<TopicPartition, Position>,
     /// Offline partitions that have already been reported to the user.
     offline: BTreeSet<TopicPartition>,
     /// Failures that determine the exit status. Unused with `Sink::Rows`, which tracks its own.
@@ -448,12 +450,16 @@ impl ConsumeState<'_> {
         if self.stops.is_some() && self.offline.contains(&fetched.partition) {
             return Ok(());
         }
+        if fetched.is_truncated {
+            self.rewind(&fetched.partition, fetched.position_at(fetched.next_offset));
+            return Ok(());
+        }
         let stop = self.stop_of(&fetched.partition);
         for record in &fetched.records {
             if self.left == Some(0) || stop.is_some_and(|stop| record.offset >= stop) {
                 break;
             }
-            self.positions.insert(fetched.partition.clone(), record.offset + 1);
+            self.positions.insert(fetched.partition.clone(), fetched.position_at(record.offset + 1));
             if !self.wants(record) {
                 continue;
             }
@@ -465,8 +471,9 @@ impl ConsumeState<'_> {
         }
         if self.left != Some(0) {
             let reached = stop.map_or(fetched.next_offset, |stop| fetched.next_offset.min(stop));
-            let position = self.positions.entry(fetched.partition.clone()).or_insert(reached);
-            *position = (*position).max(reached);
+            if self.positions.get(&fetched.partition).is_none_or(|position| position.offset < reached) {
+                self.positions.insert(fetched.partition.clone(), fetched.position_at(reached));
+            }
         }
         if self.times.1.is_some()
             && self.silent_since.is_some_and(|since| since.elapsed() >= SCAN_NOTICE_DELAY)
@@ -476,6 +483,20 @@ impl ConsumeState<'_> {
             self.silent_since = None;
         }
         if self.holds_rows { Ok(()) } else { self.sink.flush() }
+    }
+
+    /// Goes back to `end`, from where the partition has lost its records.
+    fn rewind(&mut self, partition: &TopicPartition, end: Position) {
+        if let Some(position) = self.positions.get_mut(partition)
+            && position.offset > end.offset
+        {
+            *position = end;
+        }
+
+        // The rest of a bounded read is lost, and the log may never reach its stop offset again.
+        if let Some(stop) = self.stops.as_mut().and_then(|stops| stops.get_mut(partition)) {
+            *stop = (*stop).min(end.offset);
+        }
     }
 
     fn wants(&self, record: &ConsumedRecord) -> bool {
@@ -509,12 +530,12 @@ impl ConsumeState<'_> {
         self.stops.as_ref().map(|stops| stops.get(partition).copied().unwrap_or(0))
     }
 
-    fn is_open(&self, partition: &TopicPartition, position: i64) -> bool {
-        self.stop_of(partition).is_none_or(|stop| position < stop)
+    fn is_open(&self, partition: &TopicPartition, position: Position) -> bool {
+        self.stop_of(partition).is_none_or(|stop| position.offset < stop)
     }
 
     /// Positions of the partitions that have not reached their stop offset.
-    fn open(&self) -> BTreeMap<TopicPartition, i64> {
+    fn open(&self) -> BTreeMap<TopicPartition, Position> {
         let positions = self.positions.iter().map(|(partition, position)| (partition.clone(), *position));
         positions.filter(|(partition, position)| self.is_open(partition, *position)).collect()
     }
@@ -552,11 +573,11 @@ async fn consume_partitions(
     starts: BTreeMap<TopicPartition, i64>,
     options: FetchOptions,
 ) -> Result<Exit, CommandError> {
-    reading.positions = starts;
+    reading.positions = Position::all_at(&starts);
     if reading.is_done() {
         return reading.finish(Exit::Success);
     }
-    let mut fetcher = Fetcher::start(client, reading.open(), options);
+    let mut fetcher = Fetcher::resume(client, reading.open(), options);
     let mut interrupt = std::pin::pin!(interrupted());
     loop {
         tokio::select! {
@@ -619,7 +640,7 @@ struct Membership<'a> {
     /// The group's committed offsets, as last seen by this member.
     committed: BTreeMap<TopicPartition, i64>,
     /// For each partition that this process has ever owned, the offset after the last record that it printed.
-    printed: BTreeMap<TopicPartition, i64>,
+    printed: BTreeMap<TopicPartition, Position>,
     /// Start of the current outage, if no broker is reachable.
     unreachable_since: Option<Instant>,
     /// True if `--offset` was given and the user has not yet been warned that committed offsets override it.
@@ -627,7 +648,7 @@ struct Membership<'a> {
 }
 
 /// The start offset of each readable partition, and the errors of offline partitions.
-type StartPositions = (BTreeMap<TopicPartition, i64>, Vec<(TopicPartition, Failure)>);
+type StartPositions = (BTreeMap<TopicPartition, Position>, Vec<(TopicPartition, Failure)>);
 
 impl Membership<'_> {
     /// Joins the group and consumes, rejoining after each rebalance, until all requested records are printed.
@@ -689,22 +710,22 @@ impl Membership<'_> {
                 }
                 Err(failure) => return Err(failure),
             };
-            let known = self.committed.get(&partition).max(self.printed.get(&partition)).copied();
+            let known = self.last_position(&partition, end);
             let fresh = self.starts.get(&partition).copied().unwrap_or(start).clamp(start, end);
             let position = match known {
-                Some(known) if (start..=end).contains(&known) => {
-                    resumed += usize::from(known != fresh);
+                Some(known) if (start..=end).contains(&known.offset) => {
+                    resumed += usize::from(known.offset != fresh);
                     known
                 }
                 // The committed offset is out of range, so reset it as `auto.offset.reset` would.
-                Some(known) => {
+                Some(Position { offset: known, .. }) => {
                     let group = self.group;
                     warn(format!(
                         "group '{group}' is at offset {known} of {partition}, outside the range {start} to {end}: resetting to {fresh}"
                     ));
-                    fresh
+                    Position::at(fresh)
                 }
-                None => fresh,
+                None => Position::at(fresh),
             };
             positions.insert(partition, position);
         }
@@ -720,14 +741,31 @@ impl Membership<'_> {
         Ok((positions, offline))
     }
 
+    /// The later of the printed and the committed position, in a log that ends at `log_end`.
+    fn last_position(&self, partition: &TopicPartition, log_end: i64) -> Option<Position> {
+        let printed = self.printed.get(partition).copied();
+        let Some(&committed) = self.committed.get(partition) else { return printed };
+
+        // If printed records are lost, the broker has lowered the committed offset.
+        match printed {
+            Some(printed) if (committed..=log_end).contains(&printed.offset) => Some(printed),
+            _ => Some(Position::at(committed)),
+        }
+    }
+
     /// Consumes the assigned partitions. Returns `true` when done, or `false` if the member must rejoin.
     async fn read_owned(&mut self, reading: &mut ConsumeState<'_>) -> Result<bool, CommandError> {
-        let mut fetcher = Fetcher::start(Arc::clone(&self.client), reading.open(), self.options);
+        let mut fetcher = Fetcher::resume(Arc::clone(&self.client), reading.open(), self.options);
         let mut next_commit = Instant::now() + COMMIT_INTERVAL;
         loop {
             tokio::select! {
                 Some(fetched) = fetcher.next() => {
-                    reading.take(&fetched?).await?;
+                    let fetched = fetched?;
+                    if fetched.is_truncated {
+                        // The broker may have lowered the offset, so even the same one must be committed again.
+                        self.committed.remove(&fetched.partition);
+                    }
+                    reading.take(&fetched).await?;
                     if reading.is_done() {
                         return Ok(true);
                     }
@@ -747,18 +785,19 @@ impl Membership<'_> {
 
     /// Commits the positions that changed since the last commit. Returns `false` if the group has rebalanced without
     /// this member.
-    async fn commit(&mut self, positions: &BTreeMap<TopicPartition, i64>) -> Result<bool, Failure> {
+    async fn commit(&mut self, positions: &BTreeMap<TopicPartition, Position>) -> Result<bool, Failure> {
         if !self.commits {
             return Ok(true);
         }
-        let changes: BTreeMap<TopicPartition, i64> = positions
+        let changes: BTreeMap<TopicPartition, Position> = positions
             .iter()
-            .filter(|(partition, position)| self.committed.get(*partition) != Some(*position))
+            .filter(|(partition, position)| self.committed.get(*partition) != Some(&position.offset))
             .map(|(partition, position)| (partition.clone(), *position))
             .collect();
-        let taken = self.member.commit(&changes).await?;
+        let taken = self.member.commit_positions(&changes).await?;
         if taken {
-            self.committed.extend(changes);
+            self.committed
+                .extend(changes.into_iter().map(|(partition, position)| (partition, position.offset)));
         }
         Ok(taken)
     }

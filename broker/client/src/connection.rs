@@ -34,7 +34,7 @@ use super::failure::{Exit, Failure, error_name};
 use crate::{Options, sasl::Credentials};
 
 /// The APIs that this client supports: (key, name, min version, max version).
-const CLIENT_APIS: [(i16, &str, i16, i16); 53] = [
+const CLIENT_APIS: [(i16, &str, i16, i16); 54] = [
     (0, "Produce", 3, 12),
     (1, "Fetch", 4, 12),
     (2, "ListOffsets", 1, 7),
@@ -54,6 +54,7 @@ const CLIENT_APIS: [(i16, &str, i16, i16); 53] = [
     (20, "DeleteTopics", 1, 5),
     (21, "DeleteRecords", 0, 2),
     (22, "InitProducerId", 0, 4),
+    (23, "OffsetForLeaderEpoch", 2, 4),
     (26, "EndTxn", 0, 5),
     (27, "WriteTxnMarkers", 1, 1),
     (29, "DescribeAcls", 1, 3),

@@ -17,6 +17,7 @@ use tokio::{sync::mpsc, task::JoinHandle, time::Instant};
 use super::{
     connection::{Connection, is_retriable, kafka_failure},
     failure::{Exit, Failure},
+    position::{Position, find_truncations},
 };
 use crate::{BACKOFF, Client, TopicPartition, lock, millis};
 
@@ -33,6 +34,8 @@ pub struct FetchOptions {
     /// Keep reading the other partitions when one is offline (reported in `Fetched::offline`), and print warnings about
     /// outages.
     pub skip_unavailable: bool,
+    /// If the log has lost records that were read, warn and go back to the first new one (see `Fetched::is_truncated`).
+    pub follow_truncation: bool,
 }
 
 impl Default for FetchOptions {
@@ -43,6 +46,7 @@ impl Default for FetchOptions {
             read_committed: false,
             decode: true,
             skip_unavailable: false,
+            follow_truncation: false,
         }
     }
 }
@@ -60,6 +64,10 @@ pub struct Fetched {
     /// Total size of the fetched batches.
     pub bytes: usize,
     pub next_offset: i64,
+    /// Whether the log has lost its records from `next_offset` on, so that the position moves back.
+    pub is_truncated: bool,
+    /// The position after each batch.
+    batch_ends: Vec<Position>,
     /// Set if the partition is offline, in which case there are no records. The fetcher retries it periodically.
     pub offline: Option<Failure>,
 }
@@ -109,8 +117,16 @@ impl Fetched {
             count: 0,
             bytes: 0,
             next_offset,
+            is_truncated: false,
+            batch_ends: Vec::new(),
             offline: None,
         }
+    }
+
+    /// The position of a reader that has processed the records below `offset`.
+    pub fn position_at(&self, offset: i64) -> Position {
+        let batch = self.batch_ends.partition_point(|end| end.offset < offset);
+        Position { offset, leader_epoch: self.batch_ends.get(batch).and_then(|end| end.leader_epoch) }
     }
 
     /// Reports that a partition cannot be read.
@@ -121,10 +137,16 @@ impl Fetched {
 
 /// State shared by the per-leader fetch loops.
 struct Shared {
-    /// Next fetch offset of each partition.
-    positions: Mutex<BTreeMap<TopicPartition, i64>>,
+    /// Where the next fetch of each partition begins.
+    positions: Mutex<BTreeMap<TopicPartition, Position>>,
     /// Time of the last fetch response.
     last_response: Mutex<Instant>,
+}
+
+impl Shared {
+    fn position(&self, partition: &TopicPartition) -> Position {
+        lock(&self.positions).get(partition).copied().unwrap_or_default()
+    }
 }
 
 /// A background task that fetches records. Dropping the `Fetcher` aborts it.
@@ -143,6 +165,15 @@ impl Fetcher {
     pub fn start(
         client: Arc<Client>,
         positions: BTreeMap<TopicPartition, i64>,
+        options: FetchOptions,
+    ) -> Self {
+        Self::resume(client, Position::all_at(&positions), options)
+    }
+
+    /// Like `start`, from positions that may have leader epochs.
+    pub fn resume(
+        client: Arc<Client>,
+        positions: BTreeMap<TopicPartition, Position>,
         options: FetchOptions,
     ) -> Self {
         let (sender, results) = mpsc::channel(4);
@@ -176,7 +207,7 @@ impl Fetcher {
                 if let Some(partition) =
                     partition.filter(|_| options.skip_unavailable && is_offline(&failure))
                 {
-                    let position = lock(&shared.positions).get(&partition).copied();
+                    let position = Some(shared.position(&partition).offset);
                     if let Some(failure) =
                         mark_offline(&client, &mut offline, &partition, position, failure).await
                         && sender.send(Ok(Fetched::offline(partition, failure))).await.is_err()
@@ -227,7 +258,7 @@ impl Fetcher {
 /// Fetches fresh metadata and checks that all consumed topics still exist. A broker also returns
 /// UNKNOWN_TOPIC_OR_PARTITION (3) for a new topic that it has not learned of yet, so a fetch error alone does not prove
 /// that a topic was deleted.
-async fn exists(client: &Client, positions: &Mutex<BTreeMap<TopicPartition, i64>>) -> bool {
+async fn exists(client: &Client, positions: &Mutex<BTreeMap<TopicPartition, Position>>) -> bool {
     let mut names: Vec<Arc<str>> =
         lock(positions).keys().map(|partition| Arc::clone(&partition.topic)).collect();
     names.dedup();
@@ -321,7 +352,7 @@ async fn reset_if_out_of_range(
     }) else {
         return Err(stopped);
     };
-    let position = lock(&shared.positions).get(&partition).copied().unwrap_or_default();
+    let position = shared.position(&partition).offset;
     match client.watermarks(std::slice::from_ref(&partition)).await {
         Ok(watermarks) => match watermarks.get(&partition) {
             Some((start, _)) if position < *start => {
@@ -329,7 +360,7 @@ async fn reset_if_out_of_range(
                     "{partition}: the records from offset {position} to {} were removed before they were read",
                     start - 1
                 ));
-                lock(&shared.positions).insert(partition.clone(), *start);
+                lock(&shared.positions).insert(partition.clone(), Position::at(*start));
                 Ok(Fetched::empty(partition, *start))
             }
             _ => Err(stopped),
@@ -388,8 +419,7 @@ async fn fetch_from_leaders(
         let address = client.address_of(leader).unwrap_or_default();
         // Use a dedicated connection, so that long-polling fetches do not block other requests.
         let connection = client.open_dedicated(&address).await?;
-        let session = Session { id: 0, epoch: 0, sent: HashMap::new() };
-        tasks.push(Box::pin(fetch_from_leader(connection, partitions, shared, options, sender, session)));
+        tasks.push(Box::pin(fetch_from_leader(client, connection, partitions, shared, options, sender)));
     }
     if tasks.is_empty() {
         sender.closed().await;
@@ -407,19 +437,68 @@ struct Session {
     sent: HashMap<TopicPartition, i64>,
 }
 
+/// Moves the positions that are beyond a truncation back, and tells the receiver. Returns whether there was one.
+async fn rewind_truncated(
+    client: &Client,
+    leader: &Connection,
+    partitions: &[TopicPartition],
+    shared: &Shared,
+    sender: &mpsc::Sender<Result<Fetched, Failure>>,
+) -> Result<bool, Stopped> {
+    let positions: BTreeMap<TopicPartition, Position> =
+        partitions.iter().map(|partition| (partition.clone(), shared.position(partition))).collect();
+    let truncations = find_truncations(leader, &positions).await?;
+    let has_truncation = !truncations.is_empty();
+
+    for (partition, end) in truncations {
+        let end = end.map_err(|failure| Stopped { partition: Some(partition.clone()), failure })?;
+        let rewound = Fetched {
+            is_truncated: true,
+            batch_ends: vec![end],
+            ..Fetched::empty(partition.clone(), end.offset)
+        };
+        if sender.send(Ok(rewound)).await.is_err() {
+            break;
+        }
+
+        (client.options.warn)(format!(
+            "{partition}: the log has lost the records from offset {first} to {last}; continuing at offset {first}",
+            first = end.offset,
+            last = positions[&partition].offset - 1
+        ));
+        lock(&shared.positions).insert(partition, end);
+    }
+    Ok(has_truncation)
+}
+
+/// Whether the result of a fetch from `position` may come from a log that has been truncated below it.
+fn may_be_truncated(position: Position, result: &Result<Fetched, Failure>) -> bool {
+    match result {
+        Ok(fetched) => {
+            fetched.batch_ends.first().is_some_and(|end| end.leader_epoch != position.leader_epoch)
+        }
+        Err(failure) => failure.error_code() == Some(ErrorCode::OffsetOutOfRange),
+    }
+}
+
 async fn fetch_from_leader(
+    client: &Client,
     connection: Arc<Connection>,
     partitions: Vec<TopicPartition>,
     shared: &Shared,
     options: FetchOptions,
     sender: &mpsc::Sender<Result<Fetched, Failure>>,
-    mut session: Session,
 ) -> Result<(), Stopped> {
+    if options.follow_truncation {
+        rewind_truncated(client, &connection, &partitions, shared, sender).await?;
+    }
+
+    let mut session = Session { id: 0, epoch: 0, sent: HashMap::new() };
     loop {
         let full = session.epoch == 0;
         let mut topics: BTreeMap<&Arc<str>, Vec<FetchPartition>> = BTreeMap::new();
         for partition in &partitions {
-            let position = lock(&shared.positions).get(partition).copied().unwrap_or_default();
+            let position = shared.position(partition).offset;
             if full || session.sent.get(partition) != Some(&position) {
                 topics.entry(&partition.topic).or_default().push(FetchPartition {
                     partition: partition.partition,
@@ -470,18 +549,27 @@ async fn fetch_from_leader(
             let name: Arc<str> = (&*topic.name).into();
             for partition in topic.partitions {
                 let key = TopicPartition { topic: Arc::clone(&name), partition: partition.partition_index };
-                let position = lock(&shared.positions).get(&key).copied().unwrap_or_default();
-                let fetched = take(key.clone(), position, partition, options)
-                    .map_err(|failure| Stopped { partition: Some(key.clone()), failure })?;
-                let next_offset = fetched.next_offset;
-                if next_offset > position {
+                let position = shared.position(&key);
+                let result = take(key.clone(), position.offset, partition, options);
+                // The epoch can also change while the connection stays open.
+                if options.follow_truncation
+                    && may_be_truncated(position, &result)
+                    && rewind_truncated(client, &connection, std::slice::from_ref(&key), shared, sender)
+                        .await?
+                {
+                    continue;
+                }
+
+                let fetched = result.map_err(|failure| Stopped { partition: Some(key.clone()), failure })?;
+                let next = fetched.position_at(fetched.next_offset);
+                if next.offset > position.offset {
                     if sender.send(Ok(fetched)).await.is_err() {
                         return Ok(());
                     }
                     // Advance the fetch position only after the records are in the channel. A failed fetch from another
                     // leader can cancel this future while `send` is blocked, and the records must then be fetched
                     // again.
-                    lock(&shared.positions).insert(key, next_offset);
+                    lock(&shared.positions).insert(key, next);
                 }
             }
         }
@@ -521,15 +609,7 @@ fn take(
     let bytes = response.records.into_bytes();
     let aborted =
         response.aborted_transactions.iter().flatten().map(|it| (it.producer_id, it.first_offset)).collect();
-    let mut fetched = Fetched {
-        partition,
-        records: Vec::new(),
-        batches: Vec::new(),
-        count: 0,
-        bytes: bytes.len(),
-        next_offset: position,
-        offline: None,
-    };
+    let mut fetched = Fetched { bytes: bytes.len(), ..Fetched::empty(partition, position) };
     for (batch, is_visible) in records::batches(bytes, aborted).map_err(corrupt)? {
         let Fetched { partition: place, records, batches, count, next_offset, .. } = &mut fetched;
         if is_visible && options.decode {
@@ -545,6 +625,7 @@ fn take(
             batches.push(batch.clone());
         }
         *next_offset = batch.next_offset().max(*next_offset);
+        fetched.batch_ends.push(Position::in_epoch(batch.next_offset(), batch.leader_epoch()));
     }
     Ok(fetched)
 }

@@ -30,6 +30,7 @@ use tokio::{sync::watch, task::JoinHandle, time::Instant};
 use super::{
     connection::{ConnectionError, is_retriable, kafka_failure},
     failure::Failure,
+    position::Position,
 };
 use crate::{BACKOFF, Client, TopicPartition, millis};
 
@@ -254,14 +255,22 @@ impl GroupMember {
     /// Commits offsets. Returns `false` if the group is rebalancing; that is not an error, since the next owner rereads
     /// the uncommitted records.
     pub async fn commit(&self, offsets: &BTreeMap<TopicPartition, i64>) -> Result<bool, Failure> {
-        if offsets.is_empty() {
+        self.commit_positions(&Position::all_at(offsets)).await
+    }
+
+    /// Like `commit`, with the leader epochs.
+    pub async fn commit_positions(
+        &self,
+        positions: &BTreeMap<TopicPartition, Position>,
+    ) -> Result<bool, Failure> {
+        if positions.is_empty() {
             return Ok(true);
         }
         let request = OffsetCommitRequest {
             group_id: Str::from(self.group.as_str()),
             generation_id_or_member_epoch: self.generation,
             member_id: self.member.clone(),
-            topics: commit_topics(offsets),
+            topics: position_topics(positions),
             ..Default::default()
         };
         let code = |code: i16| match ErrorCode::from_number(code) {
@@ -308,13 +317,17 @@ impl GroupMember {
 
 /// Groups offsets by topic for an OffsetCommit request.
 pub fn commit_topics(offsets: &BTreeMap<TopicPartition, i64>) -> Vec<OffsetCommitRequestTopic> {
+    position_topics(&Position::all_at(offsets))
+}
+
+fn position_topics(positions: &BTreeMap<TopicPartition, Position>) -> Vec<OffsetCommitRequestTopic> {
     let mut topics: BTreeMap<&Arc<str>, Vec<OffsetCommitRequestPartition>> = BTreeMap::new();
-    for (partition, offset) in offsets {
+    for (partition, position) in positions {
         topics.entry(&partition.topic).or_default().push(OffsetCommitRequestPartition {
             partition_index: partition.partition,
-            committed_offset: *offset,
+            committed_offset: position.offset,
+            committed_leader_epoch: position.leader_epoch.unwrap_or(-1),
             committed_metadata: Some(Str::default()),
-            ..Default::default()
         });
     }
     topics

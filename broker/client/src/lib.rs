@@ -8,6 +8,7 @@ pub mod failure;
 pub mod group_member;
 mod groups;
 mod offsets;
+pub mod position;
 pub mod producer;
 pub mod sasl;
 mod topics;
