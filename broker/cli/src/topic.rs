@@ -23,10 +23,11 @@ use alluvium_formats::{
 use alluvium_protocol::{
     ErrorCode,
     messages::{
-        create_topics::{CreatableTopic, CreatableTopicConfig},
+        create_topics::{CreatableTopic, CreatableTopicConfig, CreatableTopicResult},
         metadata::{MetadataPartition, MetadataTopic},
     },
 };
+use alluvium_service::operations::preview::caching_note;
 use clap::{Args, Subcommand};
 pub(super) use config::parse_changes;
 pub(super) use named::{matches_pattern, resolve_topics};
@@ -246,6 +247,7 @@ async fn create(context: &Context, arguments: &CreateArgs) -> Result<Exit, Comma
         }
         if topic.error_code == 0 {
             replication::warn_if_two_replicas(context, &topic.name, topic.replication_factor);
+            warn_if_caching(context, topic, &configs);
         }
         let result = match ErrorCode::from_number(topic.error_code) {
             Some(ErrorCode::None) if arguments.dry_run => "would be created",
@@ -273,6 +275,22 @@ async fn create(context: &Context, arguments: &CreateArgs) -> Result<Exit, Comma
         }));
     }
     report.print(&context.terminal)
+}
+
+/// Says what a power cut can take from a new topic with `write.caching`.
+fn warn_if_caching(context: &Context, topic: &CreatableTopicResult, requested: &[CreatableTopicConfig]) {
+    let mut settings: BTreeMap<&str, Option<&str>> = BTreeMap::new();
+    for setting in requested {
+        settings.insert(&setting.name, setting.value.as_deref());
+    }
+    // The response adds the inherited settings, if the user may describe them.
+    for setting in topic.configs.iter().flatten() {
+        settings.insert(&setting.name, setting.value.as_deref());
+    }
+
+    if let Some(note) = caching_note(&topic.name, |name| settings.get(name).copied().flatten()) {
+        context.terminal.warn(&note);
+    }
 }
 
 async fn describe(context: &Context, arguments: &DescribeArgs) -> Result<Exit, CommandError> {

@@ -16,6 +16,7 @@ mod readers;
 mod settings;
 mod summary;
 mod topics;
+mod unsynced;
 
 use crate::{broker::Broker, rpc};
 

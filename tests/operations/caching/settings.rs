@@ -105,6 +105,37 @@ fn write_caching_is_previewed_traced_and_shown() {
 }
 
 #[test]
+fn a_caching_topic_shows_the_flush_interval_in_effect() {
+    let broker = Broker::ephemeral();
+    let run = |line: &str| run(&broker.bootstrap, line, "").succeeds();
+    let flush_ms =
+        |topic: &str| run(&format!("topic config get {topic} flush.ms -O json")).rows()[0]["value"].clone();
+    run("topic create cached -p 1 -c write.caching=true");
+    run("topic create plain -p 1 -c write.caching=false");
+
+    assert_eq!([flush_ms("cached"), flush_ms("plain")], ["100", "9223372036854775807"]);
+    assert_eq!(run("topic config set cached flush.ms=50 --dry-run -O json").rows()[0]["now"], "100");
+
+    run("cluster config set log.flush.interval.ms=70");
+    eventually("the default is inherited", || flush_ms("cached") == "70");
+}
+
+#[test]
+fn creating_a_caching_topic_says_what_a_power_cut_can_take() {
+    let broker = Broker::ephemeral();
+    let stderr = |line: &str| run(&broker.bootstrap, line, "").succeeds().stderr;
+    assert_eq!(stderr("topic create t -p 1"), "");
+
+    let note = stderr("topic config set t write.caching=true");
+    assert!(note.contains(WARNING), "{note}");
+    assert_eq!(stderr("topic create new -p 1 -c write.caching=true"), note.replace("'t'", "'new'"));
+    assert!(
+        stderr("topic create slow -c write.caching=true -c flush.ms=5s --dry-run").contains("last 5,000 ms")
+    );
+    assert_eq!(stderr("topic create synced -p 1 -c write.caching=true -c flush.messages=1"), "");
+}
+
+#[test]
 #[ignore = ".ci/run system"]
 fn nodes_of_two_versions_cache_writes_only_after_the_upgrade() {
     // The last release without write.caching.version.

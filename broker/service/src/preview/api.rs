@@ -13,6 +13,7 @@ pub use super::{
     loss::{Effect, Loss},
     settings::Edits,
     summary::lines,
+    unsynced::caching_note,
 };
 use crate::{access::AccessCheck, caller::Caller, error::ServiceError, queues::retention::CONCURRENT_TOPICS};
 

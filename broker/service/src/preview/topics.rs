@@ -10,6 +10,7 @@ use super::{
     loss::{Effect, Loss},
     measure::{Selection, all_offsets_of, at_leaders},
     settings::{Edits, Proposal, edited, is_rejected},
+    unsynced::unsynced_ms,
 };
 use crate::{
     access::{AccessCheck, CLUSTER},
@@ -157,16 +158,6 @@ fn compare(topic: &Topic, before: &LogConfig, after: &LogConfig) -> Vec<Hazard> 
         hazards.push(Hazard::Unsynced { flush_ms: unsynced_ms(after) });
     }
     hazards
-}
-
-/// How long an acknowledged record may stay unsynced.
-fn unsynced_ms(config: &LogConfig) -> u64 {
-    const DEFAULT_FLUSH_MS: u64 = 100;
-
-    if !config.write_caching || config.flush_messages == Some(1) {
-        return 0;
-    }
-    config.flush_ms.unwrap_or(DEFAULT_FLUSH_MS)
 }
 
 /// A tiered topic releases its records to the bucket instead.

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, HashSet};
 
 use alluvium_config::{self as config, Kind, Origin};
 use alluvium_protocol::Str;
-use log_store::config::{REMOTE_STORAGE, SettingKind, TOPIC_SETTINGS, TopicSetting, extra_settings};
+use log_store::config::{
+    REMOTE_STORAGE, SettingKind, TOPIC_SETTINGS, TopicSetting, WRITE_CACHING, extra_settings,
+};
 use replication::cluster::placement::NODE_SETTINGS;
 
 use super::defaults;
@@ -14,6 +16,7 @@ use crate::{
         queue_policy::{self, QueuePolicy},
         tiering,
     },
+    partitions::caching::{DEFAULT_FLUSH_MS, UNSET_FLUSH_MS},
 };
 
 /// Kafka leaves these broker settings unset by default, so that their `.minutes` or `.hours` variants apply. The
@@ -116,7 +119,7 @@ fn topic_entry(
     {
         synonyms.push((Str::from_static(name), Str::from_static(setting.default), Source::Default));
     }
-    let (value, source) = match (synonyms.first(), coarse) {
+    let (mut value, source) = match (synonyms.first(), coarse) {
         // A job topic does not inherit compaction.
         (Some((_, value, _)), _)
             if value.contains("compact")
@@ -132,6 +135,14 @@ fn topic_entry(
         }
         (None, None) => (setting.default.to_owned(), Source::Default),
     };
+
+    // A topic's own value is shown as it was set, because tools compare it with theirs.
+    let inherits_flush_ms = setting.name == "flush.ms" && source != Source::Topic;
+    let is_caching = own.get(WRITE_CACHING).is_some_and(|caching| caching == "true");
+    if inherits_flush_ms && is_caching && value.parse::<u64>() == Ok(UNSET_FLUSH_MS) {
+        value = DEFAULT_FLUSH_MS.to_string();
+    }
+
     ConfigEntry {
         name: Str::from_static(setting.name),
         value: Some(Str::from(value)),
