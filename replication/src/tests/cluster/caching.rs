@@ -372,7 +372,6 @@ fn bugs_of_write_caching_are_found() {
         Bug::CachedWithoutMarker,
         Bug::TailNeverDue,
         Bug::TailNotEnded,
-        Bug::TransactionsCached,
         Bug::BootIgnored,
         Bug::VoteWithLostTail,
         Bug::LossInSameEpoch,

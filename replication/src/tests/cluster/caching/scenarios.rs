@@ -7,7 +7,7 @@ use log_store::{
 
 use super::{
     super::{Cluster, CrashKind, on_virtual_time, sleep_ms},
-    CACHED, SYNCED, write,
+    CACHED, SYNCED, transact, write,
 };
 use crate::{
     UNCLEAN_EPOCH_STEP,
@@ -165,4 +165,28 @@ fn a_lost_commit_is_not_taken_for_a_divergence() {
     let offline = on_virtual_time(offline_after_a_loss_of_saved_commits());
     planted::plant(None);
     assert!(offline > 0, "the planted bug is not found");
+}
+
+/// Returns the high watermark after five cached records, a transaction of one, and a power cut of all nodes.
+async fn end_after_a_transaction_and_a_power_cut() -> i64 {
+    let mut cluster = Cluster::with_caching(8, 3).await;
+    cluster.write_cached().await;
+    transact(&cluster.wait_for_leader(CACHED).await, 1, "committed").await.unwrap();
+
+    cluster.cut_power_of(&[0, 1, 2]).await;
+    cluster.heal().await;
+    let end = cluster.wait_for_leader(CACHED).await.offsets().unwrap().high_watermark;
+    cluster.end().await;
+    end
+}
+
+#[test]
+fn a_committed_transaction_survives_a_power_cut_of_all_nodes() {
+    // The marker takes an offset too.
+    assert_eq!(on_virtual_time(end_after_a_transaction_and_a_power_cut()), 7);
+
+    planted::plant(Some(Bug::TransactionsCached));
+    let end = on_virtual_time(end_after_a_transaction_and_a_power_cut());
+    planted::plant(None);
+    assert!(end < 7, "the planted bug is not found");
 }
