@@ -101,7 +101,8 @@ pub(crate) fn has_exact_leases(file: &File) -> bool {
 /// and XFS create a directory in sysfs when they first mount a device, and its inode number is not used again.
 pub(crate) fn mount_id(dir: &Path) -> Option<u64> {
     let device = fs::metadata(dir).ok()?.dev();
-    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+    let major = rustix::fs::major(device);
+    let minor = rustix::fs::minor(device);
     let link = fs::read_link(format!("/sys/dev/block/{major}:{minor}")).ok()?;
     let name = link.file_name()?;
 

@@ -26,7 +26,8 @@ struct Caching {
 impl Caching {
     /// A partition with one synced record, and one that is cached.
     async fn start(settings: &[(&str, &str)]) -> Self {
-        let (dir, disk) = (memory_dir(), TestDisk::default());
+        let dir = memory_dir();
+        let disk = TestDisk::default();
         disk.set_free(1 << 40);
         let node = Node::start(options_on(Arc::new(disk.clone()), dir.path(), &Clock::new())).await.unwrap();
 

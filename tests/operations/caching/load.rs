@@ -38,7 +38,8 @@ impl Producer {
     fn start(brokers: String, topic: &'static str) -> Self {
         let acknowledged = Arc::<Mutex<Vec<Acknowledged>>>::default();
         let is_stopping = Arc::<AtomicBool>::default();
-        let (results, must_stop) = (Arc::clone(&acknowledged), Arc::clone(&is_stopping));
+        let results = Arc::clone(&acknowledged);
+        let must_stop = Arc::clone(&is_stopping);
         let thread = thread::spawn(move || {
             let mut leader = None;
             for number in 0.. {

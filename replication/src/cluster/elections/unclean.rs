@@ -152,7 +152,9 @@ fn get_log_ends(mut bytes: Bytes) -> Result<HashMap<ReplicaId, LogEnd>, TryGetEr
     let mut ends = HashMap::new();
     while !bytes.is_empty() {
         let (replica, term, next) = (bytes.try_get_u64()?, bytes.try_get_u64()?, bytes.try_get_u64()?);
-        let (offset, flags, sets) = (bytes.try_get_i64()?, bytes.try_get_u8()?, bytes.try_get_u32()?);
+        let offset = bytes.try_get_i64()?;
+        let flags = bytes.try_get_u8()?;
+        let sets = bytes.try_get_u32()?;
         let voter_sets = (0..sets).map(|_| (0..bytes.try_get_u32()?).map(|_| bytes.try_get_u64()).collect());
         let (last, voter_sets) =
             (next.checked_sub(1).map(|index| LogId { term, index }), voter_sets.collect::<Result<_, _>>()?);

@@ -91,7 +91,8 @@ impl Clients {
             };
 
             if let Ok(Some(offset)) = written {
-                let (epoch, at) = (offsets.epoch, Instant::now());
+                let epoch = offsets.epoch;
+                let at = Instant::now();
                 lock(&self.acknowledged).push(Acknowledged {
                     topic,
                     offset,
@@ -189,7 +190,8 @@ impl History {
         let count = self.cluster.members.len();
         let chance = &mut self.cluster.chance;
         let crash_kind = if chance.one_in(3) { CrashKind::Killed } else { CrashKind::PowerCut };
-        let (first, event) = (chance.below(count as u64) as usize, chance.below(20));
+        let first = chance.below(count as u64) as usize;
+        let event = chance.below(20);
         let some = |number: usize| (first..first + number).map(|at| at % count).collect::<Vec<_>>();
         tracing::info!(event, first, ?crash_kind, "next event");
 
@@ -226,7 +228,8 @@ impl History {
     async fn commit_on_a_bare_majority(&mut self, crash_kind: CrashKind) {
         self.cluster.heal().await;
         let Some(leader) = self.cluster.network.leader(self.cluster.topics[CACHED].id) else { return };
-        let (count, at) = (self.cluster.members.len(), self.cluster.node_of(&leader));
+        let count = self.cluster.members.len();
+        let at = self.cluster.node_of(&leader);
         drop(leader);
         let id = |step: usize| ((at + step) % count + 1) as i32;
 

@@ -108,7 +108,8 @@ mod tests {
 
     #[test]
     fn slow_writes_are_logged_with_their_steps_at_a_limited_rate() {
-        let (slow, start) = (SlowWrites::default(), Instant::now());
+        let slow = SlowWrites::default();
+        let start = Instant::now();
         let line = |sync_ms, at_secs| {
             let mut steps = Steps::default();
             steps.add("segment writes", Duration::from_millis(2));
