@@ -12,16 +12,18 @@ use crate::{broker::Broker, context::Context};
 
 /// The client id of a broker's own requests.
 const BROKER: &str = "broker";
-/// The client ID prefix of a request forwarded on behalf of a client: `for ADDRESS USER-ID USER`. Older versions treat
-/// this as an ordinary client ID.
+/// The client ID prefix of a request forwarded on behalf of a client: `for ADDRESS USER-ID USER`.
 const FORWARDED_PREFIX: &str = "for ";
 
-/// Rebuilds a forwarded request's context from its client ID. Returns `None` if the ID is malformed.
+/// Rebuilds a forwarded request's context from its client ID. Returns `None` for any ID that `client_id_for` does not
+/// produce, in this version or an earlier one, so that a request whose identity was left out is rejected.
 pub(crate) fn context_of(client_id: &str) -> Option<Context> {
     let context = Context { is_forwarded: true, ..Context::new(SocketAddr::from(([127, 0, 0, 1], 0)), 0) };
-    let Some(client) = client_id.strip_prefix(FORWARDED_PREFIX) else {
+    if client_id == BROKER {
         return Some(Context { is_broker_request: true, ..context });
-    };
+    }
+
+    let client = client_id.strip_prefix(FORWARDED_PREFIX)?;
     let [peer, id, name] = client.splitn(3, ' ').collect::<Vec<_>>()[..] else { return None };
     let stored_user = id.parse().ok().map(|id| StoredUser { name: name.into(), id });
     Some(Context { peer: peer.parse().ok()?, principal: Principal::user(name), stored_user, ..context })
@@ -121,4 +123,22 @@ pub(crate) async fn on_controller<R: Request, T>(
         }
     }
     local.await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_brokers_own_client_id_bypasses_acls() {
+        assert!(context_of("broker").unwrap().is_broker_request);
+
+        let client = context_of("for 10.0.0.1:5000 7 broker").unwrap();
+        assert!(!client.is_broker_request);
+        assert_eq!(client.principal.as_str(), "User:broker");
+
+        for other in ["", "rdkafka", "broker-1", "Broker", "for", "for ann", "for nowhere 7 ann"] {
+            assert!(context_of(other).is_none(), "{other}");
+        }
+    }
 }
