@@ -18,6 +18,7 @@
 
 mod embedded;
 mod fault_switch;
+mod first_user;
 mod guards;
 mod guests;
 mod log_lines;
@@ -57,7 +58,7 @@ use alluvium_service::{
         monitoring::{operator::Operator, shutdown},
         queues,
     },
-    startup::tier_options,
+    startup::{check_secure_is_not_omitted, tier_options},
     stopping::Stopping,
 };
 use anyhow::Context as _;
@@ -261,6 +262,8 @@ async fn serve(
     let (admin_thread, auth_thread) = (&threads.admin, threads.auth.as_ref());
     let fsync_seconds = metrics::fsync_seconds()?;
     let metrics = Metrics::new(&api::names(), fsync_seconds.clone())?;
+    config.check_certificates_exist()?;
+    let admin_password = config.admin_password()?;
     let PortSecurity { authenticators, peers: peer_encryption, admin: admin_tls } =
         PortSecurity::start(&config, &metrics, admin_thread, auth_thread).map_err(anyhow::Error::msg)?;
     let tier = tier_options(&config, &limits).map_err(anyhow::Error::msg)?;
@@ -332,6 +335,12 @@ async fn serve(
     let broker =
         Broker::new(config, clock.clone(), Arc::clone(&node), endpoints, limits, Arc::default(), metrics);
     let broker = alluvium_service::startup::start(broker);
+    if let Err(reason) = check_secure_is_not_omitted(&broker) {
+        broker.stopping.set();
+        node.prepare_shutdown().await;
+        node.shutdown().await;
+        anyhow::bail!(reason);
+    }
     let operator = Operator::new(&broker, &node);
     admin_thread.runtime.spawn(operator.monitor(advertised_url));
     let mirror_thread =
@@ -403,6 +412,7 @@ async fn serve(
         runtime.spawn(admin.clone().tick());
     }
     tokio::spawn(follow_load(node.workers().to_vec()));
+    first_user::set_up(&broker, admin_password).await;
     admin.started(operator);
     tracing::info!(
         node_id = addresses.node_id,

@@ -96,7 +96,7 @@ fn maintenance_counts_hidden_topics_and_free_space_needs_describe() {
 fn a_broker_reports_that_security_is_disabled() {
     let broker = Broker::ephemeral();
     broker.wait_for_log("only clients on this machine");
-    fails(&broker.bootstrap, "acl create ann read orders", 5, "authorizer.class.name");
+    fails(&broker.bootstrap, "acl create ann read orders", 5, "--secure");
 }
 
 #[test]

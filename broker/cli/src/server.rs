@@ -75,6 +75,15 @@ pub(super) struct ServerArgs {
     /// Listen address for /metrics, /livez, /readyz and /healthz; empty to disable [default: 127.0.0.1:9644]
     #[arg(long, value_name = "HOST:PORT")]
     admin_listen: Option<String>,
+    /// Require a password on every listener, enforce ACLs, create the super user admin, and serve the console
+    #[arg(long)]
+    secure: bool,
+    /// With --secure: a file with admin's password [default: ALLUVIUM_ADMIN_PASSWORD, or generated and shown once]
+    #[arg(long, value_name = "FILE")]
+    admin_password_file: Option<String>,
+    /// Use the certificates that `alluvium generate certs DIR` wrote, for TLS with clients and between nodes
+    #[arg(long, value_name = "DIR")]
+    certs: Option<String>,
     /// Keep the data in a temporary directory and remove it on exit; ports default to free ones
     #[arg(long)]
     ephemeral: bool,
@@ -116,7 +125,7 @@ enum ReadyFormat {
 
 /// Flags that map to a setting, as (flag, setting). The environment variables for these flags must follow the
 /// configuration loader's precedence rules, so the loader reads them instead of clap.
-pub(super) const SETTING_FLAGS: [(&str, &str); 8] = [
+pub(super) const SETTING_FLAGS: [(&str, &str); 11] = [
     ("data-dir", "log.dir"),
     ("node-id", "node.id"),
     ("listen", "listeners"),
@@ -125,6 +134,9 @@ pub(super) const SETTING_FLAGS: [(&str, &str); 8] = [
     ("peer-listen", "peer.listen"),
     ("peer-advertise", "peer.advertise"),
     ("seeds", "peer.seeds"),
+    ("secure", "secure"),
+    ("admin-password-file", "admin.password.file"),
+    ("certs", "certs.dir"),
 ];
 
 pub(super) fn run(server: Server, arguments: ServerArgs, terminal: &Terminal) -> Exit {
@@ -170,11 +182,23 @@ fn print_config(config: &Config, terminal: &Terminal) -> Result<Exit, CommandErr
     Ok(Exit::Success)
 }
 
+/// Reports what a start would fail on or log.
+fn check_config(config: &Config) -> Result<(), ConfigError> {
+    let mut warnings = config.warnings.clone();
+    warnings.extend(config.security_gaps());
+    warnings.extend(config.expected_lockout());
+    for warning in warnings {
+        eprintln!("warning: {warning}");
+    }
+
+    config.admin_password()?;
+    config.check_certificates()
+}
+
 fn start(server: Server, arguments: ServerArgs, terminal: &Terminal) -> Result<Exit, CommandError> {
     let config = load(&arguments, Sources::from_environment().map_err(|error| reject(&error))?)?;
     if arguments.check_config {
-        // Print the warnings here, since no server will start and log them.
-        config.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+        check_config(&config).map_err(|error| reject(&error))?;
         return print_config(&config, terminal);
     }
     let sockets = arguments.sockets_from_stdin.then(|| Sockets::receive(io::stdin())).transpose();
@@ -247,6 +271,9 @@ fn load(arguments: &ServerArgs, mut sources: Sources) -> Result<Config, Failure>
     flag("--peer-listen", "peer.listen", arguments.peer_listen.clone());
     flag("--peer-advertise", "peer.advertise", arguments.peer_advertise.clone());
     flag("--seeds", "peer.seeds", arguments.seeds.clone());
+    flag("--secure", "secure", arguments.secure.then(|| true.to_string()));
+    flag("--admin-password-file", "admin.password.file", arguments.admin_password_file.clone());
+    flag("--certs", "certs.dir", arguments.certs.clone());
 
     let config = Config::load(&sources).map_err(|error| reject(&error))?;
     if !arguments.ephemeral {
@@ -308,12 +335,15 @@ mod tests {
             let (value, other) = match setting {
                 "node.id" => ("7", "8"),
                 "log.dir" => ("/a", "/b"),
+                "secure" => ("true", "false"),
                 _ => ("127.0.0.1:9999", "127.0.0.1:1"),
             };
             let name = variable(flag);
             // The other `peer.*` settings require `peer.listen`.
             let listens = ("ALLUVIUM_PEER_LISTEN", "127.0.0.1:9998");
             let listens = if setting == "peer.listen" { ("HOME", "/") } else { listens };
+            let listens =
+                if setting == "admin.password.file" { ("ALLUVIUM_SECURE", "true") } else { listens };
             let config = loaded(&[], &[listens, (&name, value)]).unwrap();
             let (given, origin) = &config.values[setting];
             assert!(given.ends_with(value), "{flag}: {given}");

@@ -567,7 +567,7 @@ pub fn kafka_failure(code: i16, item: &str, what: &str, message: Option<&str>) -
             | ErrorCode::TransactionalIdAuthorizationFailed,
         ) => failure.hint("alluvium acl check USER OPERATION RESOURCE shows the deciding rule"),
         Some(ErrorCode::SecurityDisabled) => {
-            failure.hint("start the brokers with authorizer.class.name=StandardAuthorizer")
+            failure.hint("start the brokers with --secure, which enables ACLs and creates an administrator")
         }
         Some(ErrorCode::GroupIdNotFound) => failure.hint("alluvium group list"),
         Some(ErrorCode::InvalidConfig) => {

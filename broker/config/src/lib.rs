@@ -13,16 +13,19 @@
 //! All errors are reported together, so that a file can be fixed in one pass.
 
 pub mod bucket;
+mod certificates;
 mod environment;
 mod error;
 mod fallbacks;
 mod file;
 mod http;
 mod listeners;
+mod lockouts;
 mod logging;
 mod mqtt;
 mod names;
 mod peers;
+mod secure;
 mod security;
 mod settings;
 mod sources;
@@ -47,6 +50,7 @@ pub use mqtt::Mqtt;
 pub use names::{ALIASES, find, is_secret};
 pub use peers::{Peers, check_cluster_id};
 use replication::cluster::placement::NODE_SETTINGS;
+pub use secure::ADMIN;
 pub use security::{ListenerSecurity, Security};
 pub use settings::{
     BROKERS, CA, CERTIFICATE, CLIENT_ID, CLIENT_SETTINGS, COLOR, ClientSetting, Kind, MECHANISM, OUTPUT,
@@ -259,7 +263,10 @@ impl Config {
         })
     }
 
-    fn from_values(values: Values, listener_overrides: ListenerOverrides) -> Result<Self, ConfigError> {
+    fn from_values(mut values: Values, listener_overrides: ListenerOverrides) -> Result<Self, ConfigError> {
+        certificates::apply_directory(&mut values);
+        secure::apply(&mut values, &listener_overrides);
+
         let text = |name: &str| values[name].0.clone();
         let optional = |name: &str| Some(values[name].0.clone()).filter(|value| !value.is_empty());
         let number = |name: &str| -> i64 {
@@ -272,6 +279,7 @@ impl Config {
         let short = |name: &str| i16::try_from(number(name)).unwrap_or(i16::MAX);
         let mut errors = check_constraints(&values);
         errors.extend(bucket::syntax_errors(&values));
+        errors.extend(secure::contradiction(&values));
         let listeners = listeners(&values, &listener_overrides).unwrap_or_else(|error| {
             errors.push(error);
             Vec::new()

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    net::{SocketAddr, ToSocketAddrs},
+    net::{IpAddr, SocketAddr, ToSocketAddrs},
 };
 
 use super::{ConfigError, ListenerOverrides, ListenerSecurity, Values, error::invalid};
@@ -88,7 +88,7 @@ pub(super) fn listeners(
 }
 
 /// Maps each listener name to its security protocol.
-fn protocols(values: &Values) -> Result<BTreeMap<String, String>, ConfigError> {
+pub(super) fn protocols(values: &Values) -> Result<BTreeMap<String, String>, ConfigError> {
     const MAP: &str = "listener.security.protocol.map";
     const ALL: [&str; 4] = ["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"];
     let mut protocols: BTreeMap<String, String> = ALL.map(|name| (name.to_owned(), name.to_owned())).into();
@@ -111,7 +111,7 @@ fn protocols(values: &Values) -> Result<BTreeMap<String, String>, ConfigError> {
 }
 
 /// Splits `NAME://HOST:PORT`; without `NAME://` the name is PLAINTEXT.
-fn parse_endpoint(text: &str) -> Result<(String, String, u16), &'static str> {
+pub(super) fn parse_endpoint(text: &str) -> Result<(String, String, u16), &'static str> {
     let (name, address) = text.split_once("://").unwrap_or(("PLAINTEXT", text));
     if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-') {
         return Err("a listener name may contain only letters, digits, _ and -");
@@ -135,6 +135,10 @@ impl Listener {
     /// The host does not resolve.
     pub fn addresses(&self) -> std::io::Result<Vec<SocketAddr>> {
         Ok((self.bound_host(), self.port).to_socket_addrs()?.collect())
+    }
+
+    pub(super) fn is_loopback(&self) -> bool {
+        self.host == "localhost" || self.host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
     }
 
     pub(super) fn bound_host(&self) -> &str {

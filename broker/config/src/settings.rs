@@ -206,6 +206,34 @@ pub const SETTINGS: &[Setting] = &[
          or SASL_SSL. A listener named after its protocol needs no entry.",
     ),
     setting(
+        "secure",
+        Kind::Bool,
+        "false",
+        "Secures the broker in one step (`--secure`): every listener authenticates its clients, with TLS if there is a \
+         certificate; ACLs are enforced; the super user admin is created; and the console is served beside the listener.",
+    ),
+    setting(
+        "admin.password",
+        Kind::Text,
+        "",
+        "With secure, the password of the user admin. A new value applies at the next start, unless `alluvium user create \
+         --replace` has set the password. If empty, a new cluster generates one, and one node shows it once. The value is \
+         never displayed.",
+    ),
+    setting(
+        "admin.password.file",
+        Kind::Text,
+        "",
+        "A file that contains admin.password (`--admin-password-file`).",
+    ),
+    setting(
+        "certs.dir",
+        Kind::Text,
+        "",
+        "A directory that `alluvium generate certs` has written (`--certs`). Its files are the defaults of the ssl.* and \
+         peer.ssl.* keystores and truststores.",
+    ),
+    setting(
         "ssl.keystore.location",
         Kind::Text,
         "",
@@ -536,7 +564,7 @@ pub const SETTINGS: &[Setting] = &[
         Kind::Text,
         "127.0.0.1:8082",
         "The address of the HTTP API, gRPC, the schema registry and the console. An empty value closes the port. A broker with \
-         TLS, SASL or ACLs opens it only if this or http.bind is set. If it is not set, a free port is picked when \
+         TLS, SASL or ACLs opens it only if this, http.bind or secure is set. If it is not set, a free port is picked when \
          the default port is in use or the first listener has port 0. Without the port, the CLI reaches the HTTP API \
          and the schema registry through a Kafka listener.",
     ),
@@ -544,7 +572,7 @@ pub const SETTINGS: &[Setting] = &[
         "http.bind",
         Kind::OneOf(&["loopback", "listener"]),
         "loopback",
-        "The host that HTTP binds if http.listen is not set. With `listener`, which the container image sets, it is that of \
+        "The host that HTTP binds if http.listen is not set. With `listener`, the default under secure and in the container image, it is that of \
          http.listener.name, and a secured broker serves HTTP if that listener authenticates its clients.",
     ),
     setting(

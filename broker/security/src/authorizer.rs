@@ -81,6 +81,10 @@ impl Authorizer {
         }
     }
 
+    pub fn super_user_names(&self) -> impl Iterator<Item = &str> {
+        self.super_users.iter().filter_map(|principal| principal.strip_prefix(crate::USER))
+    }
+
     fn is_super_user(&self, requester: Requester<'_>) -> bool {
         self.super_users.iter().any(|user| user == requester.principal)
     }

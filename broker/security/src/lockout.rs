@@ -175,8 +175,16 @@ impl Rules {
         closed
     }
 
-    /// The users with a stored password who may change ACLs from some address.
-    fn administrators(&self) -> Vec<&str> {
+    /// The names to try if any user may exist: the super users, those that an ACL on the cluster names, and `*` for all
+    /// others.
+    pub fn possible_administrators(&self) -> BTreeSet<String> {
+        let super_users = self.authorizer.iter().flat_map(Authorizer::super_user_names);
+        let named = self.cluster_acls().filter_map(|acl| acl.principal.strip_prefix(crate::USER));
+        super_users.chain(named).chain(["*"]).map(str::to_owned).collect()
+    }
+
+    /// Those of `users` who may change ACLs from some address.
+    pub fn administrators(&self) -> Vec<&str> {
         let hosts = self.hosts();
         let is_administrator = |user: &&str| {
             let principal = format!("User:{user}");

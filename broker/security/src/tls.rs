@@ -48,6 +48,16 @@ pub struct TlsSettings {
     pub versions: Vec<&'static SupportedProtocolVersion>,
 }
 
+impl TlsSettings {
+    /// Loads the files, and discards the result.
+    ///
+    /// # Errors
+    /// As [`Tls::start`].
+    pub fn check(&self) -> Result<(), String> {
+        read(self).map(drop)
+    }
+}
+
 /// Whether clients must present a certificate (`ssl.client.auth`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClientCertificates {
@@ -81,6 +91,8 @@ struct Loaded {
     /// The TLS client configuration for connections to peers that use the same TLS settings as this node. Set only if
     /// client certificates are required.
     caller: Option<Arc<ClientConfig>>,
+    /// When the certificate expires, in seconds since the epoch. `None` if it cannot be parsed.
+    expiry: Option<i64>,
 }
 
 impl Tls {
@@ -98,7 +110,14 @@ impl Tls {
         // happened in a handshake.
         provider().secure_random.fill(&mut [0]).map_err(|_| "the system random number generator failed")?;
         let mut seen = file_stamps(&settings);
-        let tls = Arc::new(Self { loaded: ArcSwap::from_pointee(read(&settings, &expiry)?) });
+        let load = move |settings: &TlsSettings| -> Result<Loaded, String> {
+            let loaded = read(settings)?;
+            if let Some(seconds) = loaded.expiry {
+                expiry.set(seconds);
+            }
+            Ok(loaded)
+        };
+        let tls = Arc::new(Self { loaded: ArcSwap::from_pointee(load(&settings)?) });
         let watched = Arc::clone(&tls);
         runtime.spawn(async move {
             loop {
@@ -107,7 +126,7 @@ impl Tls {
                 if before == seen {
                     continue;
                 }
-                match read(&settings, &expiry) {
+                match load(&settings) {
                     Ok(loaded) => {
                         watched.loaded.store(Arc::new(loaded));
                         tracing::info!("reloaded certificates: {}", names(&files(&settings.keystore)));
@@ -262,7 +281,7 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
 }
 
-fn read(settings: &TlsSettings, expiry: &IntGauge) -> Result<Loaded, String> {
+fn read(settings: &TlsSettings) -> Result<Loaded, String> {
     let identity = identity(&files(&settings.keystore))?;
     let own = identity.cert.first().and_then(|own| Certificate::from_der(own).ok());
     if identity.cert.first().is_some_and(|own| is_version_1(own)) {
@@ -278,10 +297,9 @@ fn read(settings: &TlsSettings, expiry: &IntGauge) -> Result<Loaded, String> {
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
     let caller = ClientTls { trusted: files(&settings.truststore), own: files(&settings.keystore) };
     let caller = (settings.clients == ClientCertificates::Required).then(|| caller.load()).transpose()?;
-    if let Some(own) = own {
-        expiry.set(own.tbs_certificate.validity.not_after.to_unix_duration().as_secs().cast_signed());
-    }
-    Ok(Loaded { server: Arc::new(server), caller })
+    let expiry =
+        own.map(|own| own.tbs_certificate.validity.not_after.to_unix_duration().as_secs().cast_signed());
+    Ok(Loaded { server: Arc::new(server), caller, expiry })
 }
 
 fn verifier(settings: &TlsSettings) -> Result<Arc<dyn ClientCertVerifier>, String> {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use alluvium_config::{Config, topic_names::CONSUMER_OFFSETS};
 use replication::TierOptions;
 
+pub use crate::admin::first_user::{AdminSetup, check_secure_is_not_omitted, report_lockout};
 use crate::{
     broker::Broker,
     coordinators,

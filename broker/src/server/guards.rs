@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use alluvium_config::{Config, Listener, Security};
+use alluvium_config::{Config, Listener, Origin, Security};
 use alluvium_security::{
     sasl::Sasl,
     tls::{Tls, TlsSettings, nodes::NodeTls},
@@ -67,10 +67,15 @@ pub(super) fn warn_about_open_ports(config: &Config, sockets: &[(TcpSocket, Sock
             listener.name
         );
     }
-    let Security { peer_tls, is_peer_tls_required, .. } = &config.security;
-    if config.is_guarded() && config.peers.is_some() && !(peer_tls.is_some() && *is_peer_tls_required) {
-        tracing::warn!(
-            "the peer port accepts unauthenticated connections: require TLS on it with peer.ssl.*"
+    for gap in config.security_gaps() {
+        tracing::warn!("{gap}");
+    }
+
+    let is_http_unset = config.values["http.listen"].1 == Origin::Default;
+    if is_http_unset && !config.serves_http_by_default() {
+        tracing::info!(
+            "the HTTP port, which serves the console, is closed because this broker has TLS, SASL or ACLs. Set \
+             http.listen to open it; the alluvium commands work without it"
         );
     }
     open_to

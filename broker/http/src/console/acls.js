@@ -118,7 +118,7 @@ export function aclsView(page) {
     empty: (isEnabled) =>
       isEnabled
         ? empty("No ACLs yet", "Choose Grant a topic to let a user produce or consume.")
-        : empty("ACLs are not enabled", "Every client may do everything. To enable them, start the brokers with", h("code", {}, "authorizer.class.name and super.users")),
+        : empty("ACLs are not enabled", "Every client may do everything. To enable them, start the brokers with", h("code", {}, "--secure")),
   });
   return { content: list.content, actions };
 }

@@ -50,6 +50,10 @@ impl FixedUsers {
         });
         Ok(Self(users.collect()))
     }
+
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.0.keys().map(String::as_str)
+    }
 }
 
 /// Verifies PLAIN passwords one at a time, and caches the correct ones.

@@ -1,0 +1,91 @@
+//! The setting `certs.dir`, and the check that the files of all keystores and truststores are there.
+
+use std::{fs::File, io::ErrorKind, path::Path};
+
+use alluvium_security::tls::{ClientCertificates, TlsSettings};
+
+use super::{Config, ConfigError, Origin, Values};
+
+/// Gives the keystores and truststores that no source has set the files of `alluvium generate certs`.
+pub(super) fn apply_directory(values: &mut Values) {
+    let directory = values["certs.dir"].0.clone();
+    if directory.is_empty() {
+        return;
+    }
+
+    let mut files = vec![("ssl.keystore.location", "broker.pem"), ("ssl.truststore.location", "ca.pem")];
+    if !values["peer.listen"].0.is_empty() {
+        files.push(("peer.ssl.keystore.location", "node.pem"));
+        files.push(("peer.ssl.truststore.location", "node-ca.pem"));
+    }
+
+    for (setting, file) in files {
+        if values[setting].1 == Origin::Default {
+            let path = Path::new(&directory).join(file);
+            values.insert(setting, (path.display().to_string(), Origin::Flag("--certs")));
+        }
+    }
+}
+
+/// The TLS settings of one port, and the prefix of their names.
+struct TlsPort<'a> {
+    prefix: &'static str,
+    settings: &'a TlsSettings,
+}
+
+impl Config {
+    fn tls_ports(&self) -> Vec<TlsPort<'_>> {
+        let mut ports = Vec::new();
+        for listener in &self.listeners {
+            ports.extend(listener.security.tls.as_ref().map(|settings| TlsPort { prefix: "", settings }));
+        }
+        ports.extend(self.security.peer_tls.as_ref().map(|settings| TlsPort { prefix: "peer.", settings }));
+        ports.extend(self.security.admin_tls.as_ref().map(|settings| TlsPort { prefix: "admin.", settings }));
+        ports
+    }
+
+    /// Checks that every certificate file that the broker needs can be opened.
+    ///
+    /// # Errors
+    /// Each file that cannot, with its setting and the remedy.
+    pub fn check_certificates_exist(&self) -> Result<(), ConfigError> {
+        let mut problems = Vec::new();
+        for TlsPort { prefix, settings } in self.tls_ports() {
+            for path in &settings.keystore {
+                problems.extend(cannot_open(&format!("{prefix}ssl.keystore.location"), path));
+            }
+            if settings.clients != ClientCertificates::None {
+                for path in &settings.truststore {
+                    problems.extend(cannot_open(&format!("{prefix}ssl.truststore.location"), path));
+                }
+            }
+        }
+
+        // Listeners usually share their files.
+        problems.sort();
+        problems.dedup();
+        ConfigError::join(problems.into_iter().map(ConfigError::Contradiction).collect())
+    }
+
+    /// Loads the certificates as a start would.
+    ///
+    /// # Errors
+    /// A file is missing, or lacks the key or certificate that is expected of it.
+    pub fn check_certificates(&self) -> Result<(), ConfigError> {
+        self.check_certificates_exist()?;
+        for port in self.tls_ports() {
+            port.settings.check().map_err(ConfigError::Contradiction)?;
+        }
+        Ok(())
+    }
+}
+
+fn cannot_open(setting: &str, path: &Path) -> Option<String> {
+    let error = File::open(path).err()?;
+    let remedy = if error.kind() == ErrorKind::PermissionDenied {
+        "Let the broker's operating system user read it"
+    } else {
+        "Correct the path, or create certificates with `alluvium generate certs DIR --host NAME` and pass --certs DIR"
+    };
+    Some(format!("{setting}: {}: {error}. {remedy}", path.display()))
+}
