@@ -3,6 +3,7 @@
 
 mod administration;
 mod amqp;
+mod certificates;
 mod clients;
 mod cluster;
 mod commands;

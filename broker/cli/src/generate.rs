@@ -1,4 +1,4 @@
-//! `alluvium generate`: shell completions and man pages derived from the clap definitions, and test TLS certificates.
+//! `alluvium generate`: shell completions and man pages derived from the clap definitions, and TLS certificates.
 
 use std::{
     io::{self, Write},
@@ -25,7 +25,7 @@ pub(super) enum GenerateCommand {
     Completions(CompletionsArgs),
     /// Print the manual page, or write one for each command into a directory
     Man(ManArgs),
-    /// Generate test TLS certificates for a broker, a client and inter-node connections, with their CAs
+    /// Generate TLS certificates for a cluster, with their CAs; issue them for another node; or renew them
     Certs(CertsArgs),
 }
 

@@ -83,7 +83,7 @@ struct Arguments {
 const EXIT_CODES: &str = "Exit codes: 0 success, 1 failure, 2 malformed command line or input, 3 no such topic or group, 4 no broker responded \
  in time, 5 access denied, 6 unhealthy or over a threshold, 130 interrupted.\nLong options can also be set as \
  environment variables, such as ALLUVIUM_BROKERS for --brokers, except for --port, partition lists, KEY=VALUE \
- pairs, and the options of `mirror` and `restore` whose names other commands use differently. Each server setting has its own variable.";
+ pairs, and the options of `mirror`, `restore` and `generate` whose names other commands use differently. Each server setting has its own variable.";
 
 #[derive(Subcommand)]
 enum Command {
@@ -151,7 +151,7 @@ enum Command {
     /// Show the Kafka APIs that a broker supports
     #[command(subcommand)]
     Api(api::ApiCommand),
-    /// Generate shell completions, manual pages and test certificates
+    /// Generate shell completions, manual pages and certificates
     #[command(subcommand)]
     Generate(generate::GenerateCommand),
     /// Reset a group's offsets (the same as `group seek`)
@@ -182,7 +182,8 @@ fn command_line() -> clap::Command {
 /// Options without an environment variable, as (long name, value name). One variable cannot serve an option whose
 /// meaning differs between commands. `--port` is listed because Kubernetes sets `ALLUVIUM_PORT` (to e.g.
 /// `tcp://10.0.0.1:9092`) in every pod that shares a namespace with a service named `alluvium`.
-const WITHOUT_VARIABLE: [(&str, &str); 12] = [
+const WITHOUT_VARIABLE: [(&str, &str); 13] = [
+    ("ca", "DIR"),
     ("fallback", "KEY=VALUE"),
     ("set", "KEY=VALUE"),
     ("config", "KEY=VALUE"),
