@@ -238,7 +238,7 @@ const PRINT_ROWS: [(&str, &str); 36] = [
 
 /// Commands that are tested separately from those in `PRINT_ROWS`. Some print free text or a stream. The others need
 /// files, dead-lettered records, a second cluster, a bucket or a broker with ACLs.
-const PRINT_OTHERWISE: [&str; 63] = [
+const PRINT_OTHERWISE: [&str; 64] = [
     "cluster export",
     "cluster apply",
     "cluster compare",
@@ -265,6 +265,7 @@ const PRINT_OTHERWISE: [&str; 63] = [
     "transaction describe",
     "transaction abort",
     "transaction abort-hanging",
+    "cluster probe",
     "cluster recover",
     "recover",
     "generate certs",

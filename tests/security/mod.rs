@@ -11,6 +11,7 @@ mod grpc;
 mod http;
 mod mqtt;
 mod permissions;
+mod probe;
 mod quotas;
 mod requests;
 mod revocation;

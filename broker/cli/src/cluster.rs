@@ -7,6 +7,7 @@ mod definitions;
 mod maintenance;
 pub(crate) mod moves;
 mod nodes;
+mod probe;
 mod recover;
 pub(crate) mod redundancy;
 mod release;
@@ -38,6 +39,8 @@ pub(super) enum ClusterCommand {
     Info,
     /// Check brokers, the controller and partitions; exits with status 6 if a check fails
     Health(status::HealthArgs),
+    /// Check without credentials that the broker in this container is ready; exits with status 1 if not
+    Probe(probe::ProbeArgs),
     /// Show and change settings of running brokers
     #[command(subcommand)]
     Config(config::ConfigCommand),
@@ -72,6 +75,7 @@ impl ClusterCommand {
         match self {
             Self::Info => "cluster info",
             Self::Health(_) => "cluster health",
+            Self::Probe(_) => "cluster probe",
             Self::Config(command) => command.name(),
             Self::Maintenance(_) => "cluster maintenance",
             Self::Decommission(_) => "cluster decommission",
@@ -93,6 +97,7 @@ pub(super) async fn run(context: &Context, command: ClusterCommand) -> Result<Ex
     match command {
         ClusterCommand::Info => status::info(context).await,
         ClusterCommand::Health(arguments) => status::health(context, &arguments).await,
+        ClusterCommand::Probe(arguments) => probe::run(context, &arguments).await,
         ClusterCommand::Config(command) => config::run(context, &command).await,
         ClusterCommand::Maintenance(arguments) => maintenance::run(context, &arguments).await,
         ClusterCommand::Decommission(arguments) => decommission::run(context, &arguments).await,

@@ -231,7 +231,7 @@ fn start(server: Server, arguments: ServerArgs, terminal: &Terminal) -> Result<E
 }
 
 /// Loads the configuration from the flags and `sources`.
-fn load(arguments: &ServerArgs, mut sources: Sources) -> Result<Config, Failure> {
+pub(super) fn load(arguments: &ServerArgs, mut sources: Sources) -> Result<Config, Failure> {
     for (one, other, both) in [
         ("--ephemeral", "--data-dir", arguments.ephemeral && arguments.data_dir.is_some()),
         ("--port", "--listen", arguments.port.is_some() && !arguments.listen.is_empty()),
