@@ -58,7 +58,7 @@ security:
   tlsSecret: ""
   # Enables mutual TLS between nodes. Keys: tls.key, tls.crt and ca.crt, from a CA used only for nodes.
   peerSecret: ""
-  # Enables SASL and ACLs, with the super user admin. Key: password, without quotes or backslashes.
+  # Enables SASL and ACLs (the setting `secure`), with the super user admin. Key: password, without quotes or backslashes.
   adminSecret: ""
 
 # The HTTP API, the console, gRPC, SQS and the schema registry, on port 8082.

@@ -33,6 +33,11 @@
 {{- with $security.peerSecret }}
 {{- $_ := set $secrets "peer" . }}
 {{- end }}
+{{- /* `secure` would undo values that turn ACLs off, or that take admin out of the super users. */}}
+{{- $isSecure := and (dig "super.users" "User:admin" .Values.config | toString | regexMatch `(^|;)\s*User:admin\s*(;|$)`)
+                     (dig "authorizer.class.name" "StandardAuthorizer" .Values.config)
+                     (dig "secure" true .Values.config | toString | lower | eq "true")
+                     (not (pick $variables "ALLUVIUM_SUPER_USERS" "ALLUVIUM_AUTHORIZER_CLASS_NAME" "ALLUVIUM_SECURE")) }}
 {{- $protocols := include "alluvium.protocols" . | fromYaml }}
 {{- $racks := .Values.rackAwareness | default dict }}
 {{- if and $racks.enabled (hasKey .Values.config "broker.rack") }}
@@ -181,10 +186,34 @@ spec:
             # Environment variables keep the password off the command line, and let `config` override these settings.
             - name: ADMIN_PASSWORD
               valueFrom: {secretKeyRef: {name: {{ toJson . }}, key: password}}
+            {{- if $isSecure }}
+            - {name: ALLUVIUM_SECURE, value: "true"}
+            {{- if not (or (hasKey $.Values.config "admin.password.file") (pick $variables "ALLUVIUM_ADMIN_PASSWORD" "ALLUVIUM_ADMIN_PASSWORD_FILE")) }}
+            - {name: ALLUVIUM_ADMIN_PASSWORD, value: "$(ADMIN_PASSWORD)"}
+            {{- end }}
+            {{- end }}
+            # These also secure an older image, which ignores ALLUVIUM_SECURE.
             - {name: ALLUVIUM_SASL_JAAS_CONFIG, value: 'user_admin="$(ADMIN_PASSWORD)"'}
             - {name: ALLUVIUM_SASL_ENABLED_MECHANISMS, value: "SCRAM-SHA-256,SCRAM-SHA-512,PLAIN"}
             - {name: ALLUVIUM_AUTHORIZER_CLASS_NAME, value: StandardAuthorizer}
             - {name: ALLUVIUM_SUPER_USERS, value: "User:admin"}
+            {{- end }}
+            {{- if $secrets.tls }}
+            # For `kubectl exec POD -- alluvium ...`. Not every Secret has a ca.crt, so the brokers' own certificate is trusted.
+            {{- if not (hasKey $variables "ALLUVIUM_BROKERS") }}
+            - {name: ALLUVIUM_BROKERS, value: "$(POD).{{ $name }}-nodes.$(NAMESPACE).svc:9092"}
+            {{- end }}
+            {{- if not (hasKey $variables "ALLUVIUM_CA") }}
+            - {name: ALLUVIUM_CA, value: /secrets/tls/tls.crt}
+            {{- end }}
+            {{- end }}
+            {{- if and $security.adminSecret (not (pick $variables "ALLUVIUM_SASL_USER" "ALLUVIUM_SASL_PASSWORD" "ALLUVIUM_SASL_TOKEN")) }}
+            - {name: ALLUVIUM_SASL_USER, value: admin}
+            - {name: ALLUVIUM_SASL_PASSWORD, value: "$(ADMIN_PASSWORD)"}
+            {{- if not (or (hasKey .Values.config "sasl.enabled.mechanisms") (pick $variables "ALLUVIUM_SASL_ENABLED_MECHANISMS" "ALLUVIUM_SASL_MECHANISM")) }}
+            # PLAIN accepts the Secret's password with every image, and whatever password the stored user has.
+            - {name: ALLUVIUM_SASL_MECHANISM, value: PLAIN}
+            {{- end }}
             {{- end }}
             {{- range .Values.extraEnv }}
             - {{ toJson . }}
