@@ -122,9 +122,7 @@ fn a_node_with_added_certificates_joins_a_running_cluster() {
     let start_node = |id: &str, certs: &str, peer: &str, seeds: &str| {
         let host = peer.split(':').next().expect("a host");
         let line = format!(
-            "--node-id {id} --listen SSL://{host}:0 --peer-listen {peer} --seeds {seeds} \
-             --set ssl.keystore.location={certs}/broker.pem --set peer.ssl.keystore.location={certs}/node.pem \
-             --set peer.ssl.truststore.location={certs}/node-ca.pem"
+            "--node-id {id} --listen SSL://{host}:0 --peer-listen {peer} --seeds {seeds} --certs {certs}"
         );
         Broker::ephemeral_with(&line.split(' ').collect::<Vec<_>>())
     };
