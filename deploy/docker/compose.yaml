@@ -1,7 +1,8 @@
 # Three nodes with Prometheus, and a Grafana dashboard at http://localhost:3000:
 # docker compose -f deploy/docker/compose.yaml up
 # Bootstrap servers: localhost:19091, 19092 or 19093 from the host, and node1:9092 from other containers.
-# protocols.yaml publishes the console and the other protocols too. A node's `environment` overrides any of its settings.
+# protocols.yaml publishes the console and the other protocols too, and secure.yaml secures the nodes.
+# A node's `environment` overrides any of its settings.
 x-node: &node
   image: alluvium
   pull_policy: never
