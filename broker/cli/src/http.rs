@@ -1,5 +1,6 @@
-//! A client for the brokers' HTTP API, for the commands that have no Kafka API. It asks a broker for the URLs, and
-//! continues with another broker if one fails. If no broker has a URL, it sends the requests to the Kafka port (`relay`).
+//! A client for the brokers' HTTP API, for the commands that have no Kafka API. It sends the requests through the Kafka
+//! port (`relay`), and continues with another broker if one fails. It uses the HTTP port only with `--url`, or if all
+//! brokers are too old to relay.
 
 mod relay;
 
@@ -12,7 +13,7 @@ use std::{
 
 use alluvium_client::{
     Client,
-    connection::Connection,
+    connection::{Connection, ConnectionError},
     failure::{Exit, Failure},
 };
 use alluvium_protocol::{ErrorCode, messages::describe_cluster::DescribeClusterRequest};
@@ -35,18 +36,18 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{Context, settings::Settings};
+use super::{Context, notice::warn, settings::Settings};
 
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
 /// A broker that does not respond within this time, beyond the wait that a request asks for, counts as failed.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
-/// While no broker responds, the brokers are asked for their URLs this often.
+/// While no broker responds, the brokers are asked for their addresses this often.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 #[derive(Args, Clone)]
 pub(super) struct UrlArgs {
-    /// The brokers' HTTP addresses [default: those that the brokers advertise]
+    /// The brokers' HTTP addresses [default: go through the Kafka port]
     #[arg(long, value_name = "URL,..", value_delimiter = ',')]
     url: Vec<Uri>,
 }
@@ -121,7 +122,31 @@ impl Link {
     }
 }
 
+/// Why an attempt got no response.
+enum AttemptError {
+    /// Another broker, or a later attempt, may succeed.
+    Unavailable(String),
+    /// The credentials or the TLS files are invalid.
+    Rejected(Box<Failure>),
+}
+
+impl From<String> for AttemptError {
+    fn from(reason: String) -> Self {
+        Self::Unavailable(reason)
+    }
+}
+
+impl From<ConnectionError> for AttemptError {
+    fn from(error: ConnectionError) -> Self {
+        match error {
+            ConnectionError::Rejected(failure) => Self::Rejected(failure),
+            other => Self::Unavailable(other.to_string()),
+        }
+    }
+}
+
 pub(super) struct Api {
+    /// Never empty. Either all are relays, or none is.
     urls: RefCell<Vec<Uri>>,
     settings: Settings,
     /// When the brokers were last asked for their URLs. `None` if the user gave the URLs.
@@ -132,6 +157,7 @@ pub(super) struct Api {
     idle: RefCell<Vec<Link>>,
     tls: Option<Arc<rustls::ClientConfig>>,
     authorization: Option<String>,
+    has_warned_of_password: Cell<bool>,
     /// How long a request is retried.
     timeout: Duration,
 }
@@ -140,68 +166,65 @@ fn is_loopback(host: &str) -> bool {
     host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|it: IpAddr| it.is_loopback())
 }
 
+fn http_scheme(settings: &Settings) -> &'static str {
+    if settings.tls.is_some() { "https" } else { "http" }
+}
+
 impl Api {
     pub(super) async fn connect(context: &Context, arguments: &UrlArgs) -> Result<Self, Failure> {
         let settings = &context.settings;
-        let urls = if arguments.url.is_empty() { discover(settings).await? } else { arguments.url.clone() };
-        if urls.is_empty() {
-            return Self::over_kafka(context).await?.ok_or_else(no_address);
+        if !arguments.is_given() {
+            return Self::new(settings, discover(settings).await?, Some(Instant::now()));
         }
 
-        let scheme = if settings.tls.is_some() { "https" } else { "http" };
-        if let Some(url) = urls.iter().find(|it| it.scheme_str() != Some(scheme) || it.host().is_none()) {
-            let hint = "a URL such as http://127.0.0.1:8082; with -X tls=true, it must start with https";
-            return Err(Failure::usage("--url", format!("'{url}' is not an {scheme} URL")).hint(hint));
-        }
-        let authorization = settings.credentials.as_ref().map(|it| {
-            match (&*it.user, String::from_utf8_lossy(&it.secret.0)) {
-                ("", token) => format!("Bearer {token}"),
-                (user, password) => format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}"))),
-            }
-        });
-        if authorization.is_some() && scheme == "http" && !urls.iter().filter_map(Uri::host).all(is_loopback)
-        {
-            context.terminal.warn("this command sends the password or token over HTTP, without TLS");
-        }
-        Ok(Self {
-            current: Cell::new(alluvium_service::clock::entropy() as usize % urls.len()),
-            urls: urls.into(),
-            settings: settings.clone(),
-            discovered: arguments.url.is_empty().then(|| Instant::now().into()),
-            idle: RefCell::default(),
-            tls: settings
-                .tls
-                .as_ref()
-                .map(|it| it.load())
-                .transpose()
-                .map_err(|cause| Failure::usage("-X", cause))?,
-            authorization,
-            timeout: Duration::from_millis(settings.timeout_ms),
-        })
+        check_urls(settings, &arguments.url)?;
+        Self::new(settings, arguments.url.clone(), None)
     }
 
     /// Uses only the Kafka port. Returns `None` for Kafka and older versions, which do not serve the API there.
     pub(super) async fn over_kafka(context: &Context) -> Result<Option<Self>, Failure> {
         let settings = &context.settings;
-        let urls = relay::discover(settings).await?;
-        if urls.is_empty() {
+        let client = Client::connect(settings).await?;
+        if !relay::is_supported(&*client.any_broker().await?) {
             return Ok(None);
         }
 
-        Ok(Some(Self {
-            current: Cell::new(0),
-            urls: urls.into(),
-            settings: settings.clone(),
-            discovered: Some(Instant::now().into()),
-            idle: RefCell::default(),
-            tls: None,
-            authorization: None,
-            timeout: Duration::from_millis(settings.timeout_ms),
-        }))
+        let urls = relay::discover(&client).await?;
+        if urls.is_empty() {
+            return Ok(None);
+        }
+        Self::new(settings, urls, Some(Instant::now())).map(Some)
     }
 
-    fn is_relayed(&self) -> bool {
-        self.urls.borrow()[0].scheme_str() == Some(relay::SCHEME)
+    fn new(settings: &Settings, urls: Vec<Uri>, discovered: Option<Instant>) -> Result<Self, Failure> {
+        let authorization = settings.credentials.as_ref().map(|credentials| {
+            match (&*credentials.user, String::from_utf8_lossy(&credentials.secret.0)) {
+                ("", token) => format!("Bearer {token}"),
+                (user, password) => format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}"))),
+            }
+        });
+        let tls = settings.tls.as_ref().map(tls::ClientTls::load).transpose();
+
+        // Only the first relay is known to be reachable from here.
+        let is_relayed = relay::is_relay(&urls[0]);
+        let first = if is_relayed { 0 } else { alluvium_service::clock::entropy() as usize % urls.len() };
+
+        Ok(Self {
+            current: Cell::new(first),
+            urls: urls.into(),
+            settings: settings.clone(),
+            discovered: discovered.map(Cell::new),
+            idle: RefCell::default(),
+            tls: tls.map_err(|cause| Failure::usage("-X", cause))?,
+            authorization,
+            has_warned_of_password: Cell::new(false),
+            timeout: Duration::from_millis(settings.timeout_ms),
+        })
+    }
+
+    /// Whether requests carry the password or token over HTTP, without TLS.
+    pub(super) fn exposes_password(&self) -> bool {
+        self.authorization.is_some() && self.tls.is_none() && !relay::is_relay(&self.urls.borrow()[0])
     }
 
     /// Sends a request, and fails unless it succeeds. `item` names what it concerns.
@@ -223,7 +246,8 @@ impl Api {
                     body["message"].as_str().unwrap_or("the service is unavailable").to_owned()
                 }
                 Ok(Ok(response)) => return Ok(response),
-                Ok(Err(reason)) => {
+                Ok(Err(AttemptError::Rejected(failure))) => return Err(*failure),
+                Ok(Err(AttemptError::Unavailable(reason))) => {
                     // A long poll that breaks was served until now, so the outage has only just begun.
                     if connected.get().is_some_and(|it: Instant| it.elapsed() > 5 * RETRY_BACKOFF) {
                         (deadline, attempts) = (Instant::now() + self.timeout, 0);
@@ -239,7 +263,7 @@ impl Api {
             }
             attempts += 1;
             if attempts >= count && Instant::now() >= deadline {
-                let url = url.to_string();
+                let url = if relay::is_relay(&url) { relay::address(&url) } else { url.to_string() };
                 return Err(Failure::local(
                     Exit::Unreachable,
                     "UNREACHABLE",
@@ -266,16 +290,16 @@ impl Api {
         }
         last.set(Instant::now());
 
-        let discovering = async {
-            if self.is_relayed() {
-                relay::discover(&self.settings).await
-            } else {
-                discover(&self.settings).await
+        // The bootstrap brokers may be the ones that are gone.
+        let mut settings = self.settings.clone();
+        for url in self.urls.borrow().iter() {
+            if relay::is_relay(url) && !settings.brokers.contains(&relay::address(url)) {
+                settings.brokers.push(relay::address(url));
             }
-        };
-        let Ok(Ok(mut urls)) = timeout(DISCOVERY_INTERVAL, discovering).await else { return };
-        urls.retain(|it| it.scheme() == self.urls.borrow()[0].scheme());
-        if !urls.is_empty() && urls != *self.urls.borrow() {
+        }
+
+        let Ok(Ok(urls)) = timeout(DISCOVERY_INTERVAL, discover(&settings)).await else { return };
+        if urls != *self.urls.borrow() {
             self.current.set(0);
             self.urls.replace(urls);
             self.idle.borrow_mut().clear();
@@ -287,7 +311,7 @@ impl Api {
         url: &Uri,
         request: &Request,
         connected: &Cell<Option<Instant>>,
-    ) -> Result<(u16, Value), String> {
+    ) -> Result<(u16, Value), AttemptError> {
         let idle = std::iter::from_fn(|| self.idle.borrow_mut().pop()).find(Link::is_open);
         let mut link = match idle {
             Some(link) => link,
@@ -305,7 +329,7 @@ impl Api {
 
         match serde_json::from_slice(&body) {
             Err(_) if (200..300).contains(&status) && !body.is_empty() => {
-                Err("the response is not JSON".to_owned())
+                Err(AttemptError::Unavailable("the response is not JSON".to_owned()))
             }
             json => Ok((status, json.unwrap_or_default())),
         }
@@ -333,11 +357,19 @@ impl Api {
         Ok(RawResponse { status: head.status.as_u16(), body })
     }
 
-    async fn open(&self, url: &Uri) -> Result<Link, String> {
+    async fn open(&self, url: &Uri) -> Result<Link, AttemptError> {
+        if relay::is_relay(url) {
+            return Ok(Link::Kafka(Box::new(relay::open(&self.settings, url).await?)));
+        }
+        Ok(self.open_http(url).await?)
+    }
+
+    async fn open_http(&self, url: &Uri) -> Result<Link, String> {
+        let host = url.host().unwrap_or_default();
         let port = url.port_u16().unwrap_or(if self.tls.is_some() { 443 } else { 80 });
-        let address = format!("{}:{port}", url.host().unwrap_or_default());
-        if self.is_relayed() {
-            return Ok(Link::Kafka(Box::new(relay::open(&self.settings, &address).await?)));
+        let address = format!("{host}:{port}");
+        if self.exposes_password() && !is_loopback(host) && !self.has_warned_of_password.replace(true) {
+            warn("this command sends the password or token over HTTP, without TLS");
         }
 
         let stream = TcpStream::connect(&address).await.map_err(|it| it.to_string())?;
@@ -355,9 +387,34 @@ async fn start(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> 
     Ok(Link::Http(sender))
 }
 
+/// The relays, or else the HTTP URLs of brokers that are too old to relay. The result is not empty.
 async fn discover(settings: &Settings) -> Result<Vec<Uri>, Failure> {
+    let client = Client::connect(settings).await?;
+    let relays = relay::discover(&client).await?;
+    if !relays.is_empty() {
+        return Ok(relays);
+    }
+
+    let urls = advertised_urls(&client).await?;
+    if urls.is_empty() {
+        return Err(no_address());
+    }
+    check_urls(settings, &urls)?;
+    Ok(urls)
+}
+
+fn check_urls(settings: &Settings, urls: &[Uri]) -> Result<(), Failure> {
+    let scheme = http_scheme(settings);
+    if let Some(url) = urls.iter().find(|url| url.scheme_str() != Some(scheme) || url.host().is_none()) {
+        let hint = "a URL such as http://127.0.0.1:8082; with TLS (-X ca=FILE), it must start with https";
+        return Err(Failure::usage("--url", format!("'{url}' is not an {scheme} URL")).hint(hint));
+    }
+    Ok(())
+}
+
+async fn advertised_urls(client: &Client) -> Result<Vec<Uri>, Failure> {
     let request = DescribeClusterRequest { include_http_urls: true, ..Default::default() };
-    let brokers = Client::connect(settings).await?.request(&request).await?.brokers;
+    let brokers = client.request(&request).await?.brokers;
     let urls = brokers.iter().filter_map(|broker| {
         let url: Uri = broker.http_url.parse().ok()?;
         // The loopback address of another machine would lead to a different server.
@@ -369,7 +426,7 @@ async fn discover(settings: &Settings) -> Result<Vec<Uri>, Failure> {
 fn no_address() -> Failure {
     let message = "this command needs the HTTP API, and no broker advertises an address for it that is reachable from here";
     Failure::local(Exit::Unreachable, "UNREACHABLE", "--url", message)
-        .hint("pass --url, or set http.listen and http.advertised.url on the brokers")
+        .hint("upgrade the brokers, pass --url, or set http.listen and http.advertised.url on the brokers")
 }
 
 pub(super) fn items(list: &Value) -> &[Value] {

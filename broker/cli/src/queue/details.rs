@@ -12,7 +12,7 @@ use crate::{
     output::{Column, OutputMode, Report},
 };
 
-/// The counts are shown even if the HTTP port cannot be reached.
+/// The counts are shown even if the HTTP API does not respond.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// These are shown even if they have their default value.
 const MAIN_SETTINGS: [&str; 4] =
@@ -28,14 +28,11 @@ pub(super) async fn fetch(context: &Context, urls: &UrlArgs, name: &str) -> Opti
     }
     let request = Request::new(Method::GET, format!("queues/{}", encoded(name)));
     let fetched = async {
-        // This command must not begin to send a password in plain text, which SCRAM does not.
-        let hides_password = context.settings.credentials.is_some() && context.settings.tls.is_none();
-        let api = if hides_password && !urls.is_given() {
-            let relayed = Api::over_kafka(context).await.map_err(|failure| failure.message)?;
-            relayed.ok_or("without TLS, that needs --url")?
-        } else {
-            Api::connect(context, urls).await.map_err(|failure| failure.message)?
-        };
+        let api = Api::connect(context, urls).await.map_err(|failure| failure.message)?;
+        // With brokers that cannot relay, this command must not begin to send a password in plain text.
+        if api.exposes_password() && !urls.is_given() {
+            return Err("without TLS, that needs --url".to_owned());
+        }
         api.call(name, request).await.map_err(|it| it.message)
     };
     let fetched = tokio::time::timeout(TIMEOUT, fetched)
