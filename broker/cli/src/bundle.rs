@@ -56,6 +56,9 @@ const HTTPS: &str = "https://";
 /// Number of systemd journal lines to include.
 const LOG_LINES: &str = "20000";
 
+/// Marks the line in which a new server shows its first password.
+const PASSWORD_LINE: &str = "generated the password of the user";
+
 const MAX_RESPONSE_BYTES: u64 = 256 << 20;
 
 #[derive(Args)]
@@ -131,7 +134,7 @@ pub(super) async fn run(context: &Context, arguments: BundleArgs) -> Result<Exit
     let journal = journal.map_err(|error| format!("journalctl: {error}"));
     let log = journal.and_then(|journal| match journal.stdout.is_empty() {
         true => Err(format!("the journal has no entries for unit {}", arguments.unit)),
-        false => Ok(journal.stdout),
+        false => Ok(without_passwords(&journal.stdout)),
     });
     parts.push(Part { name: "log.txt".to_owned(), content: log });
 
@@ -155,6 +158,11 @@ pub(super) async fn run(context: &Context, arguments: BundleArgs) -> Result<Exit
     }
     report.total(json!({ "file": file.display().to_string() }));
     report.print(&context.terminal)
+}
+
+fn without_passwords(journal: &[u8]) -> Vec<u8> {
+    let lines = journal.split_inclusive(|byte| *byte == b'\n');
+    lines.filter(|line| !String::from_utf8_lossy(line).contains(PASSWORD_LINE)).flatten().copied().collect()
 }
 
 /// Runs an `alluvium` subcommand and returns its standard output.
