@@ -19,6 +19,7 @@ mod operations;
 mod outputs;
 mod packaging;
 mod produce;
+mod profiles;
 mod queue_import;
 mod readme;
 mod reference;
@@ -63,6 +64,7 @@ fn command(mut program: Command, broker: &str, line: &str) -> Child {
         .env("ALLUVIUM_BROKERS", broker)
         .env_remove("NO_COLOR")
         .env("HOME", env!("CARGO_TARGET_TMPDIR"))
+        .env_remove("XDG_CONFIG_HOME")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -238,7 +240,7 @@ const PRINT_ROWS: [(&str, &str); 36] = [
 
 /// Commands that are tested separately from those in `PRINT_ROWS`. Some print free text or a stream. The others need
 /// files, dead-lettered records, a second cluster, a bucket or a broker with ACLs.
-const PRINT_OTHERWISE: [&str; 64] = [
+const PRINT_OTHERWISE: [&str; 70] = [
     "cluster export",
     "cluster apply",
     "cluster compare",
@@ -282,6 +284,12 @@ const PRINT_OTHERWISE: [&str; 64] = [
     "quota set",
     "quota unset",
     "quota list",
+    "profile create",
+    "profile list",
+    "profile use",
+    "profile show",
+    "profile set",
+    "profile delete",
     "client list",
     "client close",
     "queue routes",

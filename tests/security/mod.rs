@@ -7,6 +7,7 @@ mod certificates;
 mod clients;
 mod cluster;
 mod commands;
+mod connecting;
 mod grpc;
 mod http;
 mod mqtt;
@@ -70,6 +71,7 @@ fn start(more: &[&str]) -> (Broker, Endpoints) {
 /// Runs an `alluvium` command.
 fn run(brokers: &str, line: &str, input: &str) -> Printed {
     let mut command = Command::new(program());
+    command.env("XDG_CONFIG_HOME", env!("CARGO_TARGET_TMPDIR"));
     toolchain::run(command.args(line.split(' ')).args(["--brokers", brokers, "--timeout", "30s"]), input)
 }
 

@@ -7,6 +7,7 @@ pub(crate) mod batches;
 pub(crate) mod broker;
 pub(crate) mod cluster;
 pub(crate) mod gate;
+pub(crate) mod home;
 pub(crate) mod http;
 pub(crate) mod minio;
 pub(crate) mod nodes;

@@ -29,7 +29,7 @@ use tokio::{
 use super::{
     Context,
     output::{Column, Report},
-    settings::Settings,
+    settings::{COMMAND_CONFIG_VARIABLE, NO_PROFILE, SECURITY_KEYS, Settings},
 };
 use crate::error::CommandError;
 
@@ -172,6 +172,11 @@ fn output_of(line: &str, settings: &Settings) -> Result<Vec<u8>, String> {
     command.args(line.split(' '));
     if !line.starts_with('-') {
         command.args(["--output", "json", "--brokers", &settings.brokers.join(",")]);
+
+        // The child gets the effective settings, and must add none from a profile or a file.
+        command.args(["--profile", NO_PROFILE]).env_remove(COMMAND_CONFIG_VARIABLE);
+        command.env(alluvium_config::TIMEOUT.variable, settings.timeout_ms.to_string());
+        command.envs(SECURITY_KEYS.map(|key| (key.variable, "")));
         command.envs(
             settings.security_variables.iter().map(|(name, value)| (name, OsStr::from_bytes(&value.0))),
         );
@@ -180,7 +185,7 @@ fn output_of(line: &str, settings: &Settings) -> Result<Vec<u8>, String> {
     match ran.stdout.is_empty() {
         true => Err(String::from_utf8_lossy(&ran.stderr)
             .lines()
-            .next()
+            .find(|line| !line.starts_with("warning: "))
             .unwrap_or("the command printed nothing")
             .to_owned()),
         false => Ok(ran.stdout),

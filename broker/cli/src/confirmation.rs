@@ -1,11 +1,22 @@
 //! Confirmation prompts for commands that delete or abort something.
 
-use std::io::{self, IsTerminal, Write};
+use std::{
+    io::{self, IsTerminal, Write},
+    sync::OnceLock,
+};
 
 use alluvium_client::failure::{Exit, Failure};
 use clap::Args;
 
 use super::{notice, output::count_of};
+
+/// The profile that the command connects with.
+static PROFILE: OnceLock<String> = OnceLock::new();
+
+/// Makes every prompt name the profile, because the command line may not show which cluster it changes.
+pub(super) fn name_profile(name: &str) {
+    PROFILE.get_or_init(|| name.to_owned());
+}
 
 // Flags shared by destructive commands.
 #[derive(Args)]
@@ -62,6 +73,11 @@ impl Consent {
 ///
 /// Fails if the user declines or standard input is not a terminal.
 pub(super) async fn confirm(affected: Vec<String>, question: String, what: &str) -> Result<(), Failure> {
+    let question = match PROFILE.get() {
+        Some(profile) => format!("Profile '{profile}': {question}"),
+        None => question,
+    };
+
     if !io::stdin().is_terminal() {
         let message =
             format!("{question} Cannot prompt because standard input is not a terminal; nothing was done.");

@@ -21,6 +21,7 @@ mod complete;
 mod confirmation;
 mod consume;
 mod demo;
+mod diagnosis;
 mod doctor;
 mod dump;
 mod encoding;
@@ -36,6 +37,8 @@ mod notice;
 mod output;
 mod preview;
 mod produce;
+mod profile;
+mod properties;
 mod queue;
 mod quota;
 mod record_format;
@@ -62,12 +65,12 @@ use alluvium_service::clock::Clock;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 pub use self::{
-    cluster::fuzz as fuzz_definitions, mirror::fuzz as fuzz_properties, server::Server, table::fuzz,
+    cluster::fuzz as fuzz_definitions, properties::fuzz as fuzz_properties, server::Server, table::fuzz,
 };
 use self::{
     error::CommandError,
     output::{OutputMode, Terminal, process_env},
-    settings::{GlobalArgs, Settings},
+    settings::{GlobalArgs, ProfileUse, Settings},
 };
 
 /// A Kafka-compatible commit log: broker, client and tools in one program.
@@ -134,6 +137,8 @@ enum Command {
     /// Limit the rates of users, clients and addresses
     #[command(subcommand)]
     Quota(quota::QuotaCommand),
+    #[command(subcommand)]
+    Profile(profile::ProfileCommand),
     /// Benchmark any Kafka-compatible broker
     #[command(subcommand)]
     Bench(bench::BenchCommand),
@@ -157,6 +162,23 @@ enum Command {
     /// Reset a group's offsets (the same as `group seek`)
     #[command(hide = true)]
     ResetOffsets(seek::SeekArgs),
+}
+
+impl Command {
+    /// Whether the command works without a cluster's address and credentials.
+    fn is_local(&self) -> bool {
+        matches!(
+            self,
+            Self::Server(_)
+                | Self::Demo(_)
+                | Self::Profile(_)
+                | Self::Dump(_)
+                | Self::Doctor(_)
+                | Self::Recover(_)
+                | Self::Restore(_)
+                | Self::Generate(_)
+        )
+    }
 }
 
 /// Global state passed to every command.
@@ -262,7 +284,8 @@ fn run(arguments: impl IntoIterator<Item = OsString>, server: Server) -> Exit {
         Command::Server(_) => Vec::new(),
         _ => config_files(&process_env),
     };
-    let settings = match Settings::gather(&parsed.global, &process_env, &files) {
+    let gather = if parsed.command.is_local() { Settings::gather_local } else { Settings::gather };
+    let settings = match gather(&parsed.global, &process_env, &files) {
         Ok(settings) => settings,
         Err(failure) => {
             let terminal = Terminal::new(OutputMode::Table, Default::default(), &process_env);
@@ -270,6 +293,13 @@ fn run(arguments: impl IntoIterator<Item = OsString>, server: Server) -> Exit {
             return failure.exit();
         }
     };
+    for warning in &settings.warnings {
+        notice::warn(warning);
+    }
+    if let ProfileUse::InUse(name) = &settings.profile {
+        confirmation::name_profile(name);
+    }
+
     let terminal = Terminal {
         escapes_formulas: parsed.global.escape_formulas,
         ..Terminal::new(settings.output, settings.color, &process_env)
@@ -287,14 +317,15 @@ fn run(arguments: impl IntoIterator<Item = OsString>, server: Server) -> Exit {
     };
     let exit = runtime.block_on(async {
         let context = Context { settings, terminal, clock: Clock::system(), server };
-        dispatch(&context, parsed.command).await
+        dispatch(&context, &parsed.global, parsed.command).await
     });
     // Do not wait for a thread that is still blocked on standard input.
     runtime.shutdown_background();
     exit
 }
 
-async fn dispatch(context: &Context, command: Command) -> Exit {
+async fn dispatch(context: &Context, flags: &GlobalArgs, command: Command) -> Exit {
+    let uses_settings = !command.is_local();
     let (name, result) = match command {
         Command::Server(_) => unreachable!("the server command is handled before this runtime starts"),
         Command::Demo(arguments) => ("demo", demo::run(context, arguments).await),
@@ -321,6 +352,9 @@ async fn dispatch(context: &Context, command: Command) -> Exit {
         Command::Job(command) => (command.name(), interruptible(job::run(context, command)).await),
         Command::Work(arguments) => ("work", work::run(context, arguments).await),
         Command::Quota(command) => (command.name(), interruptible(quota::run(context, command)).await),
+        Command::Profile(command) => {
+            (command.name(), interruptible(profile::run(context, flags, command)).await)
+        }
         Command::Bench(command) => (command.name(), bench::run(context, command).await),
         Command::Dump(command) => (command.name(), dump::run(context, command)),
         Command::Doctor(arguments) => ("doctor", doctor::run(context, &arguments).await),
@@ -332,6 +366,10 @@ async fn dispatch(context: &Context, command: Command) -> Exit {
     };
     match result {
         Ok(exit) => exit,
+        Err(CommandError::Failure(failure)) if uses_settings => {
+            let explained = diagnosis::explain(&context.settings, failure).await;
+            context.terminal.end(name, &explained.into())
+        }
         Err(error) => context.terminal.end(name, &error),
     }
 }
@@ -407,6 +445,7 @@ mod tests {
                 "user",
                 "acl",
                 "quota",
+                "profile",
                 "bench",
                 "dump",
                 "doctor",
@@ -455,7 +494,12 @@ mod tests {
         for arg in globals.get_arguments().filter(|arg| arg.is_global_set()) {
             if let Some(long) = arg.get_long() {
                 let known = alluvium_config::CLIENT_SETTINGS.iter().find(|setting| setting.name == long);
-                let own = arg.get_env().and_then(|name| name.to_str());
+                let source = match long {
+                    "profile" => Some(settings::PROFILE_VARIABLE),
+                    "command-config" => Some(settings::COMMAND_CONFIG_VARIABLE),
+                    _ => None,
+                };
+                let own = arg.get_env().and_then(|name| name.to_str()).or(source);
                 assert_eq!(known.map(|setting| setting.variable).or(own), Some(&*variable(long)));
             }
         }

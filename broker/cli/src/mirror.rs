@@ -2,8 +2,6 @@
 //!
 //! The brokers do the work, so an interrupted command stops only its own waiting.
 
-mod jaas;
-mod source_config;
 mod status;
 mod switch;
 mod verify;
@@ -16,7 +14,6 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::{Value, json};
 
-pub use self::source_config::fuzz;
 use super::{
     Context,
     confirmation::Consent,
@@ -25,6 +22,7 @@ use super::{
     notice::{note, warn},
     output::{Column, OutputMode, Report, count_of},
     produce::positive_duration,
+    properties,
     settings::parse_brokers,
 };
 
@@ -256,7 +254,7 @@ fn parse_pairs(pairs: &[String]) -> Result<BTreeMap<String, String>, Failure> {
         let (key, value) = pair.split_once('=').ok_or_else(invalid)?;
         let value =
             crate::units::plain_value(key.trim(), value).map_err(|reason| Failure::usage(key, reason))?;
-        source_config::insert(&mut settings, key.trim(), &value)
+        properties::insert(&mut settings, key.trim(), &value)
             .map_err(|reason| Failure::usage(key, format!("{key}: {reason}")))?;
     }
     Ok(settings)
@@ -264,7 +262,7 @@ fn parse_pairs(pairs: &[String]) -> Result<BTreeMap<String, String>, Failure> {
 
 async fn create(context: &Context, arguments: CreateArgs) -> Result<Report, Failure> {
     let mut settings =
-        arguments.source_config.as_deref().map(source_config::read).transpose()?.unwrap_or_default();
+        arguments.source_config.as_deref().map(properties::read_for_mirror).transpose()?.unwrap_or_default();
     for (name, value) in [
         ("bootstrap.servers", arguments.from),
         ("topics", arguments.topics),
@@ -327,12 +325,12 @@ fn changes(
     unset: Vec<String>,
     pairs: &[String],
 ) -> Result<BTreeMap<String, Option<String>>, Failure> {
-    let mut given = file.as_deref().map(source_config::read).transpose()?.unwrap_or_default();
+    let mut given = file.as_deref().map(properties::read_for_mirror).transpose()?.unwrap_or_default();
     // The file's address may be one that only its own client can reach, which `--from` has replaced.
     given.remove("bootstrap.servers");
     let mut changes = BTreeMap::new();
     if given.contains_key("security.protocol") {
-        changes.extend(source_config::security_settings().map(|name| (name.to_owned(), None)));
+        changes.extend(properties::security_settings().map(|name| (name.to_owned(), None)));
     }
     changes.extend(given.into_iter().map(|(name, value)| (name, Some(value))));
     changes.extend(unset.into_iter().map(|name| (name, None)));

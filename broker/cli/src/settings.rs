@@ -1,11 +1,20 @@
 //! Client settings shared by all commands. Their sources, in order of precedence:
 //!
 //! ```text
-//! flag > -X key=value > ALLUVIUM_* variable > ./alluvium.toml > user's config > /etc/alluvium/alluvium.toml > default
+//! flag > -X key=value > --command-config or --profile > ALLUVIUM_* variable > ALLUVIUM_COMMAND_CONFIG
+//!      > ALLUVIUM_PROFILE > ./alluvium.toml > selected profile > user's config > /etc/alluvium/alluvium.toml > default
 //! ```
-//! In a file they go in the `[client]` table; the rest of the file configures the server.
+//! In a file they go in the `[client]` table; the rest of the file configures the server. `sources` decides which of the
+//! sources apply.
 
-use std::path::{Path, PathBuf};
+mod layer;
+mod sources;
+
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+};
 
 use alluvium_client::{failure::Failure, sasl::Credentials};
 use alluvium_config::{
@@ -20,6 +29,11 @@ use alluvium_security::{
 use log_store::config::closest;
 use replication::metadata::access::{Scram, Secret};
 
+use self::sources::Sources;
+pub(crate) use self::{
+    layer::{Layer, SECURITY_KEYS, is_secret},
+    sources::{COMMAND_CONFIG_VARIABLE, NO_PROFILE, PROFILE_VARIABLE, ProfileUse},
+};
 use crate::{
     notice::warn,
     output::{ColorChoice, OutputMode},
@@ -35,6 +49,12 @@ pub(crate) struct GlobalArgs {
     /// Bootstrap brokers, as comma-separated HOST:PORT [default: 127.0.0.1:9092]
     #[arg(short = 'B', long, alias = "bootstrap-server", global = true, value_name = "HOST:PORT,..")]
     pub(crate) brokers: Option<String>,
+    /// The profile to connect with, or none [default: the one that `profile use` selected]
+    #[arg(long, global = true, value_name = "NAME")]
+    pub(crate) profile: Option<String>,
+    /// A Java or librdkafka client.properties with the address, TLS and SASL settings
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) command_config: Option<PathBuf>,
     /// Request timeout, such as 500ms or 10s [default: 4s]
     #[arg(long, global = true, value_name = "DURATION")]
     pub(crate) timeout: Option<String>,
@@ -69,8 +89,13 @@ pub(crate) struct Settings {
     pub(crate) tls: Option<ClientTls>,
     /// SASL credentials.
     pub(crate) credentials: Option<Credentials>,
-    /// The TLS and SASL settings as environment variables, to pass to child `alluvium` processes.
+    /// The TLS and SASL settings that are set, as environment variables for child `alluvium` processes.
     pub(crate) security_variables: Vec<(&'static str, Secret)>,
+    /// The variables that make `alluvium` in a user's script choose the same profile or properties. They hold no secret.
+    pub(crate) source_variables: Vec<(&'static str, String)>,
+    pub(crate) profile: ProfileUse,
+    /// What the user should know about the sources. Shell completion does not print them.
+    pub(crate) warnings: Vec<String>,
 }
 
 impl Default for Settings {
@@ -85,12 +110,15 @@ impl Default for Settings {
             tls: None,
             credentials: None,
             security_variables: Vec::new(),
+            source_variables: Vec::new(),
+            profile: ProfileUse::None,
+            warnings: Vec::new(),
         }
     }
 }
 
 impl Settings {
-    /// Gathers the settings from flags, environment and files.
+    /// Gathers the settings from flags, environment, properties, profiles and files.
     ///
     /// Fails on an unknown key or malformed value; the error names its source.
     pub(crate) fn gather(
@@ -98,47 +126,52 @@ impl Settings {
         env: &dyn Fn(&str) -> Option<String>,
         files: &[PathBuf],
     ) -> Result<Self, Failure> {
-        let mut given = Vec::new();
-        for setting in &flags.setting {
-            let (key, value) = setting
-                .split_once('=')
-                .ok_or_else(|| Failure::usage("-X", format!("-X {setting}: not KEY=VALUE")))?;
-            // Keep the value out of the error message: it may be a password.
-            given.push((known(key, &format!("-X {key}"))?.name, value.to_owned()));
+        let Sources { layers, profile, variables, warnings } = Sources::gather(flags, env, files)?;
+        let mut settings = Self::of(&layers)?;
+
+        settings.has_timeout_flag = flags.timeout.is_some();
+        settings.source_variables = variables;
+        settings.profile = profile;
+        settings.warnings.extend(warnings);
+        Ok(settings)
+    }
+
+    /// The settings of a command that connects to no cluster, which a broken profile must not stop.
+    pub(crate) fn gather_local(
+        flags: &GlobalArgs,
+        env: &dyn Fn(&str) -> Option<String>,
+        files: &[PathBuf],
+    ) -> Result<Self, Failure> {
+        let mut layers = vec![Layer::of_flags(flags)?, Layer::of_variables(env)];
+        for file in files {
+            layers.push(Layer::of_toml(file)?);
         }
-        let tables = files.iter().map(|file| read_client_table(file)).collect::<Result<Vec<_>, _>>()?;
-        let find = |key: &ClientSetting, flag: Option<String>| -> Option<(String, String)> {
-            let long = format!("--{}", key.name);
-            flag.map(|value| (long, value))
-                .or_else(|| {
-                    let last = given.iter().rev().find(|(name, _)| *name == key.name)?;
-                    Some((format!("-X {}", key.name), last.1.clone()))
-                })
-                .or_else(|| {
-                    [Some(key.variable), key.variable_alias]
-                        .into_iter()
-                        .flatten()
-                        .find_map(|name| env(name).map(|value| (name.to_owned(), value)))
-                })
-                .or_else(|| {
-                    tables.iter().zip(files).find_map(|(table, file)| {
-                        let value = table.iter().find(|(name, _)| *name == key.name)?;
-                        Some((format!("{}: client.{}", file.display(), key.name), value.1.clone()))
-                    })
-                })
+
+        for layer in &mut layers {
+            layer.remove(&SECURITY_KEYS);
+        }
+        Self::of(&layers)
+    }
+
+    /// Takes each setting from the first layer that has it.
+    pub(crate) fn of(layers: &[Layer]) -> Result<Self, Failure> {
+        let find = |key: &ClientSetting| {
+            let given = layers.iter().find_map(|layer| layer.get(key))?;
+            Some((given.origin.clone(), given.value.clone()))
         };
-        let mut settings = Self { has_timeout_flag: flags.timeout.is_some(), ..Self::default() };
-        if let Some((origin, value)) = find(&BROKERS, flags.brokers.clone()) {
+
+        let mut settings = Self::default();
+        if let Some((origin, value)) = find(&BROKERS) {
             settings.brokers = parse_brokers(&value)
                 .map_err(|reason| Failure::usage(&origin, format!("{origin}: {reason}")))?;
         }
-        if let Some((origin, value)) = find(&OUTPUT, flags.output.map(value_name)) {
+        if let Some((origin, value)) = find(&OUTPUT) {
             settings.output = parse_value(&value, &origin)?;
         }
-        if let Some((origin, value)) = find(&COLOR, flags.color.map(value_name)) {
+        if let Some((origin, value)) = find(&COLOR) {
             settings.color = parse_value(&value, &origin)?;
         }
-        if let Some((origin, value)) = find(&TIMEOUT, flags.timeout.clone()) {
+        if let Some((origin, value)) = find(&TIMEOUT) {
             settings.timeout_ms = value
                 .parse()
                 .ok()
@@ -149,17 +182,36 @@ impl Settings {
                         .hint("a number with a unit: 500ms, 10s, 1m")
                 })?;
         }
-        if let Some((_, value)) = find(&CLIENT_ID, flags.client_id.clone()) {
+        if let Some((_, value)) = find(&CLIENT_ID) {
             settings.client_id = value;
         }
-        for key in [&SECURITY, &CA, &CERTIFICATE, &USER, &PASSWORD, &TOKEN, &MECHANISM] {
-            let given = find(key, None).filter(|(_, value)| !value.is_empty());
+        for key in SECURITY_KEYS {
+            let given = find(key).filter(|(_, value)| !value.is_empty());
             settings.security_variables.extend(given.map(|(_, value)| (key.variable, Secret(value.into()))));
         }
         (settings.tls, settings.credentials) =
-            security(|key| find(key, None).filter(|(_, value)| !value.is_empty()))?;
+            security(|key| find(key).filter(|(_, value)| !value.is_empty()))?;
+
+        for pem in settings.tls.iter().flat_map(|tls| &tls.own) {
+            if let Pem::File(path) = pem
+                && let Some(warning) = exposure(path)
+                && fs::read_to_string(path).is_ok_and(|text| text.contains("PRIVATE KEY"))
+            {
+                settings.warnings.push(warning);
+            }
+        }
         Ok(settings)
     }
+}
+
+/// The warning for a file with a secret, if every user of the machine may read it.
+pub(crate) fn exposure(path: &Path) -> Option<String> {
+    const READABLE_BY_OTHERS: u32 = 0o004;
+
+    let metadata = fs::metadata(path).ok()?;
+    let is_exposed = metadata.is_file() && metadata.permissions().mode() & READABLE_BY_OTHERS != 0;
+    let name = path.display();
+    is_exposed.then(|| format!("{name} holds a secret, and other users can read it: chmod 600 {name}"))
 }
 
 /// Resolves the TLS and SASL settings. If `security` is unset, certificates imply TLS, and a user or token implies
@@ -169,7 +221,7 @@ fn security(
 ) -> Result<(Option<ClientTls>, Option<Credentials>), Failure> {
     let value = |key| find(key).map(|(_, value)| value);
     let invalid = |origin: &str, reason: &str| Failure::usage(origin, format!("{origin}: {reason}"));
-    let [trusted, own] = [&CA, &CERTIFICATE].map(|key| paths(&value(key).unwrap_or_default()));
+    let [trusted, own] = [&CA, &CERTIFICATE].map(|key| pems(key, &value(key).unwrap_or_default()));
     let tls = ClientTls { trusted, own };
     let (has_tls, has_sasl) = match find(&SECURITY) {
         None => (tls != ClientTls::default(), value(&USER).or(value(&TOKEN)).is_some()),
@@ -197,13 +249,22 @@ fn security(
     Ok((has_tls.then_some(tls), Some(Credentials { mechanism, user, secret: Secret(secret.into()) })))
 }
 
-/// Splits a comma-separated list of paths.
-fn paths(text: &str) -> Vec<Pem> {
-    text.split(',')
-        .map(str::trim)
-        .filter(|path| !path.is_empty())
-        .map(|path| Pem::File(path.into()))
-        .collect()
+/// Whether an item of `ca` or `certificate` is PEM text instead of a path.
+pub(crate) fn is_inline_pem(item: &str) -> bool {
+    item.contains("-----BEGIN ")
+}
+
+/// Splits a comma-separated list of paths and PEM texts.
+fn pems(key: &ClientSetting, list: &str) -> Vec<Pem> {
+    let mut pems = Vec::new();
+    for item in list.split(',').map(str::trim) {
+        if is_inline_pem(item) {
+            pems.push(Pem::Text { name: key.name.to_owned(), text: Secret(format!("{item}\n").into()) });
+        } else if !item.is_empty() {
+            pems.push(Pem::File(item.into()));
+        }
+    }
+    pems
 }
 
 fn value_name<T: clap::ValueEnum>(value: T) -> String {
@@ -243,7 +304,7 @@ pub(super) fn parse_brokers(text: &str) -> Result<Vec<String>, String> {
     }
 }
 
-fn known(key: &str, origin: &str) -> Result<&'static ClientSetting, Failure> {
+pub(crate) fn known(key: &str, origin: &str) -> Result<&'static ClientSetting, Failure> {
     CLIENT_SETTINGS.into_iter().find(|known| known.name == key || known.alias == key).ok_or_else(|| {
         let failure = Failure::usage(key, format!("{origin}: unknown setting '{key}'"));
         let names = CLIENT_SETTINGS.iter().flat_map(|key| [key.name, key.alias]);
@@ -255,7 +316,7 @@ fn known(key: &str, origin: &str) -> Result<&'static ClientSetting, Failure> {
 }
 
 /// Reads the `[client]` table from a default configuration file. Empty if the file or the table is missing.
-fn read_client_table(file: &Path) -> Result<Vec<(&'static str, String)>, Failure> {
+fn read_client_table(file: &Path) -> Result<Vec<(&'static ClientSetting, String)>, Failure> {
     use std::io::ErrorKind;
     let name = file.display().to_string();
     let warn_ignored = |reason: &dyn std::fmt::Display| warn(format!("{name} is ignored: {reason}"));
@@ -278,16 +339,21 @@ fn read_client_table(file: &Path) -> Result<Vec<(&'static str, String)>, Failure
             return Ok(Vec::new());
         }
     };
+    parse_client_table(&name, &text)
+}
+
+/// `name` is that of the file.
+fn parse_client_table(name: &str, text: &str) -> Result<Vec<(&'static ClientSetting, String)>, Failure> {
     let document: toml::Table = text
         .parse()
-        .map_err(|error| Failure::usage(&name, format!("{name}: {}", toml_error(&text, &error))))?;
+        .map_err(|error| Failure::usage(name, format!("{name}: {}", toml_error(text, &error))))?;
     let Some(table) = document.get("client") else { return Ok(Vec::new()) };
     let table =
-        table.as_table().ok_or_else(|| Failure::usage(&name, format!("{name}: 'client' is not a table")))?;
+        table.as_table().ok_or_else(|| Failure::usage(name, format!("{name}: 'client' is not a table")))?;
     table
         .iter()
         .map(|(key, value)| {
-            let key = known(key, &name)?;
+            let key = known(key, name)?;
             let value = match value {
                 toml::Value::String(text) => text.clone(),
                 toml::Value::Array(items) => {
@@ -295,7 +361,7 @@ fn read_client_table(file: &Path) -> Result<Vec<(&'static str, String)>, Failure
                 }
                 other => other.to_string(),
             };
-            Ok((key.name, value))
+            Ok((key, value))
         })
         .collect()
 }

@@ -210,7 +210,7 @@ impl Drop for NoEchoGuard {
 }
 
 /// Reads the password from a terminal prompt, or as the only line of standard input.
-async fn password() -> io::Result<String> {
+pub(super) async fn password() -> io::Result<String> {
     let is_typed = io::stdin().is_terminal();
     let _no_echo = is_typed.then(NoEchoGuard::begin).transpose()?;
     let read = tokio::task::spawn_blocking(move || {

@@ -79,6 +79,8 @@ pub(super) struct WorkArgs {
 struct Worker<'a> {
     api: Api,
     arguments: &'a WorkArgs,
+    /// Makes `alluvium` in the command use the worker's profile, even if another is selected later.
+    source_variables: &'a [(&'static str, String)],
     is_stopping: Cell<bool>,
 }
 
@@ -94,8 +96,15 @@ pub(super) async fn run(context: &Context, arguments: WorkArgs) -> Result<Exit, 
         api = Api::connect(context, &arguments.urls) => api?,
         () = &mut stop => return Ok(Exit::Interrupted),
     };
-    let (worker, mut running) =
-        (Worker { api, arguments: &arguments, is_stopping: Cell::new(false) }, FuturesUnordered::new());
+    let (worker, mut running) = (
+        Worker {
+            api,
+            arguments: &arguments,
+            source_variables: &context.settings.source_variables,
+            is_stopping: Cell::new(false),
+        },
+        FuturesUnordered::new(),
+    );
     let mut receiving = pin!(Fuse::terminated());
     let (mut ending, mut is_drained) = (None, false);
     loop {
@@ -169,8 +178,12 @@ impl Worker<'_> {
             let value = headers.iter().rfind(|it| it[0] == *name.to_ascii_lowercase())?[1].as_str()?;
             (value.len() <= MAX_KEY_BYTES && !value.contains('\0')).then_some((name, value))
         });
-        let variables =
-            VARIABLES.into_iter().zip([&*self.arguments.queue, &id, &attempt, key]).chain(context);
+        let sources = self.source_variables.iter().map(|(name, value)| (*name, value.as_str()));
+        let variables = VARIABLES
+            .into_iter()
+            .zip([&*self.arguments.queue, &id, &attempt, key])
+            .chain(context)
+            .chain(sources);
         let payload = json_to_bytes(&record["value"]).flatten().unwrap_or_default();
         let (progress, reported) = watch::channel(None);
         let (lost, mut is_lost) = watch::channel(None);

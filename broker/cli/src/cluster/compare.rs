@@ -29,7 +29,7 @@ use crate::{
     error::CommandError,
     notice::note,
     output::{Column, Progress, Report},
-    settings::{GlobalArgs, Settings},
+    settings::{GlobalArgs, Layer, Settings},
     topic::{matches_pattern, resolve_topics},
 };
 
@@ -45,7 +45,7 @@ pub(crate) struct CompareArgs {
     /// The bootstrap brokers of the cluster that is being copied
     #[arg(long, value_name = "HOST:PORT,..")]
     source: String,
-    /// A TOML file whose client table has the TLS and SASL settings for the source [default: none are used]
+    /// A client.properties, or a TOML file with a client table, with the source's TLS and SASL settings [default: none are used]
     #[arg(long, value_name = "FILE")]
     source_config: Option<PathBuf>,
     /// Check only the last N offsets of each source partition
@@ -72,19 +72,28 @@ fn missing(item: &str, message: String) -> Failure {
     Failure::local(Exit::Unhealthy, "MISSING", item, message)
 }
 
-pub(super) async fn run(context: &Context, arguments: &CompareArgs) -> Result<Exit, CommandError> {
-    if let Some(path) = &arguments.source_config {
-        std::fs::File::open(path)
-            .map_err(|it| Failure::usage("--source-config", format!("{}: {it}", path.display())))?;
-    }
-    // The source must not get the credentials of this cluster.
+/// The source must not get the credentials of this cluster, so it takes no variable or profile.
+fn source_settings(context: &Context, arguments: &CompareArgs) -> Result<Settings, Failure> {
     let flags = GlobalArgs {
         brokers: Some(arguments.source.clone()),
         timeout: Some(context.settings.timeout_ms.to_string()),
         ..Default::default()
     };
-    let source =
-        Client::connect(&Settings::gather(&flags, &|_| None, arguments.source_config.as_slice())?).await?;
+    let mut layers = vec![Layer::of_flags(&flags)?];
+    let mut warnings = Vec::new();
+    if let Some(path) = &arguments.source_config {
+        layers.push(Layer::of_toml_or_properties(path, &mut warnings)?);
+    }
+
+    let settings = Settings::of(&layers)?;
+    for warning in warnings.iter().chain(&settings.warnings) {
+        context.terminal.warn(warning);
+    }
+    Ok(settings)
+}
+
+pub(super) async fn run(context: &Context, arguments: &CompareArgs) -> Result<Exit, CommandError> {
+    let source = Client::connect(&source_settings(context, arguments)?).await?;
     let target = Client::connect(&context.settings).await?;
     if source.metadata(Some(&[])).await?.cluster_id == target.metadata(Some(&[])).await?.cluster_id {
         return Err(Failure::usage("--source", "--source and --brokers have the same cluster ID").into());

@@ -12,7 +12,7 @@ use super::{
     reports,
     storage::Storage,
 };
-use crate::{Context, output::process_env};
+use crate::{Context, output::process_env, profile};
 
 const COLUMNS: usize = 80;
 
@@ -109,9 +109,15 @@ fn crossing(RoundTrip { payload, offset, key, value }: &RoundTrip) -> String {
 
 fn commands(program: &str, is_default: bool, first: &Addresses) -> String {
     let bootstrap = &first.bootstrap;
-    let option = (!is_default).then(|| format!("-B {bootstrap}"));
+    let address = (!is_default).then(|| format!("-B {bootstrap}"));
+    let no_profile = profile::is_selected().then_some("--profile none");
     let ours = |arguments: &str| {
-        wrap("  ", [program].into_iter().chain(arguments.split(' ')).chain(option.as_deref()), 6, " \\")
+        wrap(
+            "  ",
+            [program].into_iter().chain(arguments.split(' ')).chain(address.as_deref()).chain(no_profile),
+            6,
+            " \\",
+        )
     };
     let other = |words: &[&str]| wrap("  ", words.iter().copied(), 6, " \\");
     let http = first.http.as_deref().unwrap_or_default();

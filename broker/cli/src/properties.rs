@@ -1,25 +1,49 @@
-//! Converts a Java or librdkafka `client.properties` to a mirror's settings.
+//! Reads a Java or librdkafka `client.properties`, for a mirror or for a command's own connection.
 //!
-//! The files that it names are read here, because a broker opens no file for a client. A private key goes only to
-//! `ssl.keystore.key`, which responses hide. No message quotes a password or a key.
+//! The result has the names of a mirror's settings. For a mirror, the files that it names are read here, because a broker
+//! opens no file for a client. A private key goes only to `ssl.keystore.key`, which responses hide. No message quotes a
+//! password or a key.
 
-use std::{collections::BTreeMap, fs, path::Path};
+mod jaas;
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+};
 
 use alluvium_client::failure::Failure;
 use alluvium_formats::text_input::decode_properties;
 use alluvium_security::tls::Pem;
 use alluvium_service::operations::mirrors::SETTING_NAMES;
 
-use super::jaas;
-use crate::notice::warn;
+use crate::{notice::warn, settings::exposure};
 
 type Settings = BTreeMap<String, String>;
 
-const TRUSTED: &str = "ssl.truststore.certificates";
-const CHAIN: &str = "ssl.keystore.certificate.chain";
-const KEY: &str = "ssl.keystore.key";
-const SUPPORTED: &str =
-    "a mirror authenticates with PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or a client certificate";
+pub(super) const TRUSTED: &str = "ssl.truststore.certificates";
+pub(super) const CHAIN: &str = "ssl.keystore.certificate.chain";
+pub(super) const KEY: &str = "ssl.keystore.key";
+/// Comma-separated absolute paths. Only a command gets these two.
+pub(super) const TRUSTED_FILES: &str = "ssl.truststore.location";
+pub(super) const OWN_FILES: &str = "ssl.keystore.location";
+const SUPPORTED: &str = "use PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or a client certificate";
+
+/// Who connects with the settings.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Mirror,
+    Command,
+}
+
+impl Purpose {
+    fn subject(self) -> &'static str {
+        match self {
+            Self::Mirror => "a mirror",
+            Self::Command => "this command",
+        }
+    }
+}
 
 /// Security settings that make no difference once the stores are PEM, the key is not encrypted and the mechanism is supported.
 const WITHOUT_EFFECT: [&str; 8] = [
@@ -38,13 +62,34 @@ pub(super) fn security_settings() -> impl Iterator<Item = &'static str> {
     SETTING_NAMES.into_iter().filter(|it| it.starts_with("sasl.") || it.starts_with("ssl."))
 }
 
-pub(super) fn read(path: &Path) -> Result<Settings, Failure> {
+pub(super) fn read_for_mirror(path: &Path) -> Result<Settings, Failure> {
+    let file = path.display().to_string();
+    let bytes = fs::read(path).map_err(|error| Failure::usage(&file, format!("{file}: {error}")))?;
+
+    let mut warnings = Vec::new();
+    let settings = decode(path, &bytes, Purpose::Mirror, &mut warnings)?;
+    for warning in warnings {
+        warn(warning);
+    }
+    Ok(settings)
+}
+
+/// Converts the contents of the file `path`.
+pub(super) fn decode(
+    path: &Path,
+    bytes: &[u8],
+    purpose: Purpose,
+    warnings: &mut Vec<String>,
+) -> Result<Settings, Failure> {
     let file = path.display().to_string();
     let invalid = |reason: String| Failure::usage(&file, format!("{file}: {reason}"));
-    let bytes = fs::read(path).map_err(|error| invalid(error.to_string()))?;
-    let text = decode_properties(&bytes).map_err(invalid)?;
-    let (settings, warnings) = convert(&text, path.parent().unwrap_or(path)).map_err(invalid)?;
-    warnings.iter().for_each(|it| warn(format!("{file}: {it}")));
+    let text = decode_properties(bytes).map_err(invalid)?;
+    let (settings, ignored) = convert(&text, path.parent().unwrap_or(path), purpose).map_err(invalid)?;
+
+    warnings.extend(ignored.iter().map(|warning| format!("{file}: {warning}")));
+    if settings.contains_key("sasl.password") || text.contains("PRIVATE KEY") {
+        warnings.extend(exposure(path));
+    }
     Ok(settings)
 }
 
@@ -73,7 +118,7 @@ fn parse(text: &str) -> Settings {
 }
 
 /// Returns the settings and the warnings. `folder` is that of the file.
-fn convert(text: &str, folder: &Path) -> Result<(Settings, Vec<String>), String> {
+fn convert(text: &str, folder: &Path, purpose: Purpose) -> Result<(Settings, Vec<String>), String> {
     let properties = parse(text);
     if properties.keys().any(|it| it.starts_with(['[', '{'])) {
         return Err(
@@ -93,7 +138,7 @@ fn convert(text: &str, folder: &Path) -> Result<(Settings, Vec<String>), String>
         let is_indirect = properties.contains_key("config.providers") && value.contains("${");
         let warning = match is_indirect && (name.contains("ssl.") || name.starts_with("sasl.")) {
             true => Err("config providers are not supported: write the value itself".to_owned()),
-            false => add(&mut settings, name, value, folder),
+            false => add(&mut settings, name, value, folder, purpose),
         };
         warnings.extend(
             warning
@@ -101,6 +146,10 @@ fn convert(text: &str, folder: &Path) -> Result<(Settings, Vec<String>), String>
                 .map(|it| format!("{name} is ignored: {it}")),
         );
     }
+    if purpose == Purpose::Command {
+        return Ok((settings, warnings));
+    }
+
     if settings.is_empty() {
         return Err(
             "it has no setting that a mirror uses, such as bootstrap.servers or security.protocol".to_owned()
@@ -114,20 +163,24 @@ fn convert(text: &str, folder: &Path) -> Result<(Settings, Vec<String>), String>
     Ok((settings, warnings))
 }
 
-/// Adds what a property means for a mirror. Returns why it is ignored, if the user should know.
+/// Adds what a property means. Returns why it is ignored, if the user should know.
 fn add(
     settings: &mut Settings,
     name: &str,
     value: &str,
     folder: &Path,
-) -> Result<Option<&'static str>, String> {
-    const ALWAYS_VERIFIED: &str = "a mirror always verifies the source's certificate and host name";
+    purpose: Purpose,
+) -> Result<Option<String>, String> {
+    let always_verified =
+        || format!("{} always verifies the broker's certificate and host name", purpose.subject());
+    let is_command = purpose == Purpose::Command;
+
     match name {
         "ssl.endpoint.identification.algorithm" => {
-            return Ok((!value.eq_ignore_ascii_case("https")).then_some(ALWAYS_VERIFIED));
+            return Ok((!value.eq_ignore_ascii_case("https")).then(always_verified));
         }
         "enable.ssl.certificate.verification" => {
-            return Ok((!value.eq_ignore_ascii_case("true")).then_some(ALWAYS_VERIFIED));
+            return Ok((!value.eq_ignore_ascii_case("true")).then(always_verified));
         }
         _ if value.is_empty() && !SETTING_NAMES.contains(&name) => {}
         "metadata.broker.list" => insert(settings, "bootstrap.servers", value)?,
@@ -135,22 +188,24 @@ fn add(
             known @ ("PLAIN" | "SCRAM-SHA-256" | "SCRAM-SHA-512") => {
                 insert(settings, "sasl.mechanism", known)?
             }
+            "OAUTHBEARER" if is_command => insert(settings, "sasl.mechanism", "OAUTHBEARER")?,
             _ => return Err(format!("{value:.40} is not supported: {SUPPORTED}")),
         },
+        "sasl.jaas.config" if is_command && value.contains("OAuthBearerLoginModule") => {
+            return Ok(Some("the token comes from ALLUVIUM_SASL_TOKEN or -X token".to_owned()));
+        }
         "sasl.jaas.config" => add_login(settings, value)?,
         // For librdkafka, this stands for the system's trust store.
         "ssl.ca.location" if value == "probe" => {}
-        "ssl.truststore.location" | "ssl.ca.location" => {
-            insert(settings, TRUSTED, &read_pem(value, folder)?)?
-        }
-        "ssl.keystore.location" | "ssl.key.location" => insert(settings, KEY, &read_pem(value, folder)?)?,
-        "ssl.certificate.location" => insert(settings, CHAIN, &read_pem(value, folder)?)?,
+        "ssl.truststore.location" | "ssl.ca.location" => add_file(settings, TRUSTED, value, folder, purpose)?,
+        "ssl.keystore.location" | "ssl.key.location" => add_file(settings, KEY, value, folder, purpose)?,
+        "ssl.certificate.location" => add_file(settings, CHAIN, value, folder, purpose)?,
         "ssl.ca.pem" => insert(settings, TRUSTED, value)?,
         "ssl.certificate.pem" => insert(settings, CHAIN, value)?,
         "ssl.key.pem" => insert(settings, KEY, value)?,
         _ if SETTING_NAMES.contains(&name) => insert(settings, name, value)?,
         _ if (name.starts_with("sasl.") || name.starts_with("ssl.")) && !WITHOUT_EFFECT.contains(&name) => {
-            return Ok(Some("a mirror has no such setting"));
+            return Ok(Some(format!("{} has no such setting", purpose.subject())));
         }
         _ => {}
     }
@@ -174,14 +229,41 @@ fn add_login(settings: &mut Settings, text: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// Adds a PEM file to the setting `name`. A command keeps the path, so that a profile follows a renewed certificate.
+fn add_file(
+    settings: &mut Settings,
+    name: &str,
+    path: &str,
+    folder: &Path,
+    purpose: Purpose,
+) -> Result<(), String> {
+    let path = locate(path, folder)?;
+    let text = String::from_utf8_lossy(&Pem::File(path.clone()).read()?).into_owned();
+    let absolute = std::path::absolute(&path).map_err(|error| error.to_string())?.display().to_string();
+    if purpose == Purpose::Mirror || absolute.contains(',') {
+        return insert(settings, name, &text);
+    }
+
+    // Check the contents now, while an error can name the property.
+    insert(&mut Settings::new(), name, &text)?;
+
+    let list = if name == TRUSTED { TRUSTED_FILES } else { OWN_FILES };
+    let files = settings.entry(list.to_owned()).or_default();
+    if files.is_empty() {
+        *files = absolute;
+    } else if *files != absolute {
+        *files = format!("{files},{absolute}");
+    }
+    Ok(())
+}
+
 /// A relative path starts at the working directory, as for Kafka's clients, or else at the folder of the properties.
-fn read_pem(path: &str, folder: &Path) -> Result<String, String> {
+fn locate(path: &str, folder: &Path) -> Result<PathBuf, String> {
     if path.contains("-----") {
         return Err("expected the name of a file, not its contents".to_owned());
     }
     let beside = folder.join(path);
-    let path = if !Path::new(path).exists() && beside.exists() { beside } else { path.into() };
-    Ok(String::from_utf8_lossy(&Pem::File(path).read()?).into_owned())
+    Ok(if !Path::new(path).exists() && beside.exists() { beside } else { path.into() })
 }
 
 /// Sets a value. PEM text is added block by block: certificates where they were given, and keys only to `KEY`.
@@ -236,7 +318,7 @@ mod tests {
         fs::write(folder.path().join("both.pem"), format!("Bag Attributes\n{PRIVATE_KEY}{CERTIFICATE}"))
             .unwrap();
         fs::write(folder.path().join("store.jks"), [0xfe, 0xed, 0xfe, 0xed, 0]).unwrap();
-        convert(text, folder.path())
+        convert(text, folder.path(), Purpose::Mirror)
     }
 
     #[test]
