@@ -136,7 +136,7 @@ fn deleting_a_user_lists_its_routes_and_a_publisher_without_confirms_gets_an_err
     );
 
     // Without credentials, the HTTP port lists nothing.
-    let deletion = run(&target.endpoints.open, "user delete ann --yes", "");
+    let deletion = run(&target.endpoints.open, &format!("user delete ann --yes --url {}", target.http), "");
     assert!(deletion.success && deletion.stderr.contains("cannot list the routes"), "{}", deletion.stderr);
 
     let fields = [Field::Short(0), Field::Text("ann-in"), Field::Text(""), Field::Bits(0)];
