@@ -359,7 +359,8 @@ async fn serve(
         .map(|number| RuntimeThread::start(&format!("http-{number}"), READER_NICE))
         .collect::<Result<Vec<_>, _>>()
         .context("could not start the HTTP threads")?;
-    let kafka = KafkaBroker::new(&broker, alluvium_http::relay::on(http_threads[0].runtime.clone()));
+    let relay = alluvium_http::relay::on(http_threads.iter().map(|thread| thread.runtime.clone()).collect());
+    let kafka = KafkaBroker::new(&broker, relay);
     for port in http.into_iter().chain(registry) {
         let balancer = Balancer::new(http_threads.iter().map(|it| Worker::on(&it.runtime)).collect());
         accepting.push(http_threads[0].runtime.spawn(port.serve(

@@ -1,7 +1,10 @@
 //! Serves the requests that arrive inside Kafka's protocol, whether or not the HTTP port is open. The Kafka listener has
 //! authenticated their client already.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::{
+    Arc, LazyLock,
+    atomic::{AtomicUsize, Ordering},
+};
 
 use alluvium_protocol::{
     ErrorCode,
@@ -30,12 +33,15 @@ static ROUTER: LazyLock<Router> = LazyLock::new(|| {
     routes.layer(DefaultBodyLimit::disable()).layer(middleware::from_fn(admit)).with_state(())
 });
 
-/// Runs the requests on `runtime`, so that their JSON does not delay Kafka clients.
-pub fn on(runtime: Handle) -> HttpRelay {
+/// Runs the requests on `runtimes` in turn, so that their JSON does not delay Kafka clients.
+pub fn on(runtimes: Vec<Handle>) -> HttpRelay {
+    let requests = AtomicUsize::new(0);
     Box::new(move |caller, request| {
+        let runtime = &runtimes[requests.fetch_add(1, Ordering::Relaxed) % runtimes.len()];
+
         // Dropping the set cancels the request.
         let mut task = JoinSet::new();
-        task.spawn_on(serve(caller, request), &runtime);
+        task.spawn_on(serve(caller, request), runtime);
 
         Box::pin(async move {
             let Some(Ok(response)) = task.join_next().await else {
