@@ -262,6 +262,23 @@ fn schemas_are_compared_and_their_records_decoded() {
 
 #[test]
 #[ignore = ".ci/run interop"]
+fn the_console_of_a_cluster_that_is_secured_in_one_step_works() {
+    let (_folder, certs) = crate::security::tls::certificates();
+    let password = format!("--set=admin.password={PASSWORD}");
+    let cluster =
+        Cluster::start(&mut || ["--secure", "--certs", &certs, &password].map(str::to_owned).into());
+
+    let admin = format!("-X ca={certs}/ca.pem -X user=admin -X password={PASSWORD}");
+    for line in
+        ["cluster health --wait", "topic create orders", "produce orders hello", "user create stranger"]
+    {
+        run(&cluster.bootstrap[0], &format!("{line} {admin}"), PASSWORD);
+    }
+    browse("signInOverTls", &cluster.nodes[1].as_ref().expect("a node").http, &[PASSWORD]);
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
 fn a_user_is_created_and_granted_a_topic() {
     let (issuer, keys) = (Issuer::new("only"), tempfile::NamedTempFile::new().expect("a file"));
     std::fs::write(&keys, issuer.keys()).expect("the keys");

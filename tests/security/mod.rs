@@ -11,6 +11,7 @@ mod connecting;
 mod grpc;
 mod http;
 mod mqtt;
+mod one_step;
 mod permissions;
 mod probe;
 mod quotas;

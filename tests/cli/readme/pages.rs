@@ -119,6 +119,23 @@ fn the_examples_of_tiered_storage_work() {
     assert!(output.status.success() && output.stdout.ends_with(b" hello\n"), "{output:?}");
 }
 
+#[test]
+#[ignore = ".ci/run interop"]
+fn the_examples_of_security_work() {
+    let blocks = include_str!("../../../deploy/SECURITY.md").split("```").skip(1).step_by(2);
+    let script: String =
+        blocks.filter(|block| block.starts_with('\n') && !block.contains("# Template")).collect();
+
+    let folder = folder();
+    let mut unshare = isolated(folder.path(), "unshare");
+    unshare.args(["--map-root-user", "--net", "--pid", "--fork", "--kill-child", "timeout", "120"]);
+    let output =
+        unshare.args(["bash", "-ec", &format!("ip link set lo up\n{script}")]).output().expect("unshare");
+
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && printed.contains("allow User:ann read topic:orders-*"), "{output:?}");
+}
+
 /// Runs a page's first example, and any later ones that need only the demo, and checks what they print.
 type Check = fn(&Demo, &Page);
 

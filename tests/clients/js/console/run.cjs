@@ -3,13 +3,13 @@ const assert = require("node:assert/strict");
 const { chromium } = require("playwright-core");
 const { user } = require("./user.cjs");
 
-const scenarios = { ...require("./manual.cjs"), ...require("./pages.cjs"), ...require("./jobs.cjs"), ...require("./queues.cjs"), ...require("./schemas.cjs") };
+const scenarios = { ...require("./manual.cjs"), ...require("./pages.cjs"), ...require("./jobs.cjs"), ...require("./queues.cjs"), ...require("./schemas.cjs"), ...require("./secure.cjs") };
 const [scenario, base, pictures, ...more] = process.argv.slice(2);
 
 (async () => {
   const args = ["--disable-gpu", "--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"];
   const browser = await chromium.launch({ executablePath: process.env.CHROMIUM, args });
-  const [page, errors] = [await browser.newPage({ timezoneId: "Europe/Berlin", viewport: { width: 1440, height: 900 } }), []];
+  const [page, errors] = [await browser.newPage({ ignoreHTTPSErrors: true, timezoneId: "Europe/Berlin", viewport: { width: 1440, height: 900 } }), []];
   page.setDefaultTimeout(60_000);
   page.on("pageerror", (error) => errors.push(error));
   page.on("dialog", (dialog) => errors.push(dialog.message()));

@@ -1,0 +1,151 @@
+//! `alluvium server --secure`: the first administrator, and the reports of configurations that lock everybody out.
+
+mod every_command;
+
+use std::{fs, path::Path, process::Command};
+
+use super::{PASSWORD, fails, run, run_ok};
+use crate::support::{
+    broker::{Broker, program, without_test_variables},
+    http::send,
+    toolchain::{self, Printed},
+};
+
+const SHOWN: &str = "which is shown only this once: ";
+const SMALL_WAL: &str = "--set=wal.file.bytes=4194304";
+
+fn generated_password(log: &str) -> Option<String> {
+    let (_, rest) = log.split_once(SHOWN)?;
+    rest.lines().next().map(str::to_owned)
+}
+
+fn as_admin(password: &str) -> String {
+    format!("-X user=admin -X password={password}")
+}
+
+fn accepts(broker: &Broker, password: &str) -> bool {
+    run(&broker.bootstrap, &format!("user list {}", as_admin(password)), "").success
+}
+
+fn check_config(data: &Path, arguments: &str) -> Printed {
+    let mut command = Command::new(program());
+    without_test_variables(&mut command).args(["server", "--check-config", "--data-dir"]).arg(data);
+    toolchain::run(command.args(arguments.split(' ')), "")
+}
+
+#[test]
+fn a_generated_password_is_shown_once_and_opens_the_commands_and_the_console() {
+    let data = tempfile::tempdir().expect("a directory");
+    let arguments = ["--secure", SMALL_WAL, "--set=log.level=error"];
+    let mut broker = Broker::on(data.path(), &arguments);
+    broker.wait_for_log(SHOWN);
+    let password = generated_password(&broker.log()).expect("a password");
+
+    for mechanism in ["SCRAM-SHA-256", "SCRAM-SHA-512"] {
+        let admin = as_admin(&password);
+        run_ok(
+            &broker.bootstrap,
+            &format!("acl create ann read {mechanism} {admin} -X mechanism={mechanism}"),
+        );
+    }
+    assert!(!run(&broker.bootstrap, "topic list", "").success);
+    assert_eq!(send(&broker.http, "GET /v1/topics", &[], b"").0, 401);
+    let header = every_command::basic("admin", &password);
+    assert_eq!(send(&broker.http, "GET /v1/users", &[("Authorization", &header)], b"").0, 200);
+
+    broker.kill();
+    let broker = Broker::restart(data.path(), &broker.bootstrap, &arguments);
+    assert!(accepts(&broker, &password));
+    assert_eq!(generated_password(&broker.log()), None);
+}
+
+#[test]
+fn a_restart_applies_a_new_password_but_never_undoes_a_clients() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let data = folder.path().join("data");
+    let file = folder.path().join("password");
+    let start = |password: &str| {
+        fs::write(&file, format!("{password}\n")).expect("writing");
+        Broker::on(&data, &["--secure", SMALL_WAL, "--admin-password-file", file.to_str().expect("UTF-8")])
+    };
+
+    // The generated password is lost.
+    drop(Broker::on(&data, &["--secure", SMALL_WAL]));
+    assert!(accepts(&start("first-canary"), "first-canary"));
+
+    let broker = start("second-canary");
+    assert!(accepts(&broker, "second-canary") && !accepts(&broker, "first-canary"));
+    run_ok(&broker.bootstrap, &format!("user create admin --replace {}", as_admin("second-canary")));
+    assert!(!broker.log().contains("-canary"));
+    drop(broker);
+
+    let broker = start("second-canary");
+    assert!(accepts(&broker, PASSWORD) && !accepts(&broker, "second-canary"));
+    broker.wait_for_log("admin.password is ignored");
+}
+
+#[test]
+fn a_secured_broker_does_not_open_up_because_the_flag_is_left_out() {
+    let data = tempfile::tempdir().expect("a directory");
+    let password = format!("--set=admin.password={PASSWORD}");
+    let broker = Broker::on(data.path(), &["--secure", SMALL_WAL, &password]);
+    let settings = run_ok(&broker.bootstrap, &format!("cluster config get --all {}", as_admin(PASSWORD)));
+    assert!(settings.contains("admin.password") && !settings.contains(PASSWORD), "{settings}");
+    run_ok(&broker.bootstrap, &format!("user create admin --replace {}", as_admin(PASSWORD)));
+    drop(broker);
+
+    let arguments = ["--data-dir", data.path().to_str().expect("UTF-8"), SMALL_WAL];
+    let failure = Broker::try_start(&arguments).err().expect("the broker does not start");
+    assert!(failure.code == Some(1) && failure.log.contains("Add --secure"), "{}", failure.log);
+
+    let broker = Broker::on(data.path(), &["--set=secure=false", SMALL_WAL]);
+    run_ok(&broker.bootstrap, "topic list");
+}
+
+#[test]
+fn a_lockout_is_reported_with_a_remedy_that_works() {
+    for (arguments, report) in [
+        ("--listen SASL_PLAINTEXT://127.0.0.1:0", "nobody can connect"),
+        ("--set=authorizer.class.name=StandardAuthorizer", "nobody can administer"),
+    ] {
+        let data = tempfile::tempdir().expect("a directory");
+        let checked = check_config(data.path(), arguments);
+        assert!(
+            checked.success && checked.stderr.starts_with(&format!("warning: {report}")),
+            "{}",
+            checked.stderr
+        );
+
+        let arguments: Vec<&str> = arguments.split(' ').chain([SMALL_WAL]).collect();
+        let broker = Broker::on(data.path(), &arguments);
+        broker.wait_for_log(report);
+        broker.wait_for_log("http.listen");
+        assert_eq!(broker.http, "");
+        drop(broker);
+        assert!(check_config(data.path(), &arguments.join(" ")).stderr.contains(report));
+
+        let arguments = [&arguments[..], &["--secure"]].concat();
+        assert_eq!(check_config(data.path(), &arguments.join(" ")).stderr, "");
+        let broker = Broker::on(data.path(), &arguments);
+        broker.wait_for_log(SHOWN);
+        assert!(accepts(&broker, &generated_password(&broker.log()).expect("a password")));
+        assert!(!broker.log().contains("nobody can"));
+    }
+}
+
+#[test]
+fn a_missing_file_is_reported_before_and_at_a_start() {
+    let data = tempfile::tempdir().expect("a directory");
+    for (arguments, report) in [
+        ("--secure --certs missing", "ssl.keystore.location: missing/broker.pem"),
+        ("--secure --admin-password-file missing", "admin.password.file = 'missing'"),
+    ] {
+        let checked = check_config(data.path(), arguments);
+        assert!(checked.code == Some(2) && checked.stderr.contains(report), "{}", checked.stderr);
+
+        let arguments: Vec<&str> = arguments.split(' ').chain(["--ephemeral"]).collect();
+        let failure = Broker::try_start(&arguments).err().expect("the broker does not start");
+        assert!(failure.code == Some(1) && failure.log.contains(report), "{}", failure.log);
+    }
+    fails("localhost", "server --check-config --set admin.password=a", 2, "needs --secure");
+}
