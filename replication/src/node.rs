@@ -586,6 +586,11 @@ impl Node {
         self.context.space.excess(self.metadata().disk_target(self.context.node_id())).without(held)
     }
 
+    /// Sets `NodeFault::Unsecured`, which lasts until the node restarts.
+    pub fn report_unsecured(&self) {
+        self.membership.report_fault(crate::NodeFault::Unsecured, true);
+    }
+
     /// Sets or clears `NodeFault::DiskTarget`.
     pub fn report_missed_disk_target(&self, is_missed: bool) {
         self.membership.report_missed_disk_target(is_missed);

@@ -36,6 +36,8 @@ pub enum NodeFault {
     Bucket,
     /// The disk is above `log.disk.target.percent`, and deleting what may be deleted would not change that.
     DiskTarget,
+    /// The cluster was started with `--secure`, and this node enforces no ACLs.
+    Unsecured,
 }
 
 impl fmt::Display for NodeFault {
@@ -49,6 +51,7 @@ impl fmt::Display for NodeFault {
             Self::CutOff => "cut off",
             Self::Bucket => "tiered storage fails: see 'alluvium tier status'",
             Self::DiskTarget => "the disk target cannot be reached",
+            Self::Unsecured => "it allows every client everything: restart it with --secure",
             Self::RecoveredApart => "another node serves the same cluster ID after a separate recovery",
         })
     }
@@ -175,6 +178,7 @@ impl Membership {
             (NodeFault::MetadataLags, reports(NodeFault::MetadataLags)),
             (NodeFault::CutOff, !is_stalled && self.has_stale_view()),
             (NodeFault::RecoveredApart, reports(NodeFault::RecoveredApart)),
+            (NodeFault::Unsecured, reports(NodeFault::Unsecured)),
             (NodeFault::Bucket, self.context.has_bucket_fault.load(Ordering::Relaxed)),
             (NodeFault::DiskTarget, self.misses_disk_target.load(Ordering::Relaxed)),
         ];

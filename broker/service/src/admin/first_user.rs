@@ -36,6 +36,7 @@ use crate::{
 const SALT_PREFIX: &str = "node-";
 const CREATED_BY_SECURE: u64 = 0x5ec0_ad31;
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The node whose settings this password came from, or that generated it. `None` if a client has set it.
 fn set_by_node(credential: &Credential) -> Option<i32> {
@@ -213,12 +214,27 @@ pub fn check_secure_is_not_omitted(broker: &Broker) -> Result<(), String> {
 
     if was_secured && config.security.authorizer.is_none() && !config.is_explicitly_insecure() {
         return Err(format!(
-            "this cluster was started with --secure, and without it node {} would allow every client everything. Add \
+            "this cluster was started with --secure, and without it node {} allows every client everything. Add \
              --secure, or turn security off on purpose with --set secure=false",
             config.node_id
         ));
     }
     Ok(())
+}
+
+/// Fails the cluster's health check if the other nodes become secure while this one runs. Stopping it instead would turn
+/// the first step of a rolling restart into an outage.
+pub(super) async fn watch_for_omitted_secure(broker: Weak<Broker>) {
+    while let Some(broker) = broker.upgrade() {
+        if let Err(reason) = check_secure_is_not_omitted(&broker) {
+            tracing::error!("{reason}");
+            broker.node.report_unsecured();
+            return;
+        }
+
+        drop(broker);
+        tokio::time::sleep(WATCH_INTERVAL).await;
+    }
 }
 
 /// Logs whether this node's settings admit nobody, or leave no administrator.
