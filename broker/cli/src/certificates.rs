@@ -3,7 +3,10 @@
 mod authority;
 mod files;
 
-use std::path::{Path, PathBuf};
+use std::{
+    net::IpAddr,
+    path::{Path, PathBuf},
+};
 
 use alluvium_client::failure::{Exit, Failure};
 use clap::Args;
@@ -22,18 +25,19 @@ use crate::error::CommandError;
 
 #[derive(Args)]
 #[command(after_help = "\
-    alluvium generate certs certs --keep-ca-keys\n\
-    alluvium server --listen SSL://127.0.0.1:9093 --set ssl.keystore.location=certs/broker.pem\n\
-    alluvium topic list -B localhost:9093 -X ca=certs/ca.pem\n\
-    alluvium generate certs node4 --ca certs --host node4\n\
-    alluvium generate certs node4 --ca certs --renew")]
+    alluvium generate certs certs\n\
+    alluvium server --secure --certs certs\n\n\
+    For a cluster, keep the CAs, and give each node a directory of its own:\n\
+    alluvium generate certs authority --keep-ca-keys\n\
+    alluvium generate certs node1 --ca authority --host node1\n\
+    alluvium generate certs node1 --ca authority --renew")]
 pub(super) struct CertsArgs {
     /// Output directory; created if missing
     #[arg(value_name = "DIR")]
     folder: PathBuf,
     /// A name or address at which clients and other nodes reach a broker; may be repeated. With --renew, it is added
     /// to the present ones [default: localhost 127.0.0.1 ::1]
-    #[arg(long, value_name = "HOST")]
+    #[arg(long, value_name = "HOST", value_delimiter = ',', value_parser = parse_host)]
     host: Vec<String>,
     /// Also write the keys of the two CAs, which --ca and --renew need; they belong on no broker
     #[arg(long, conflicts_with_all = ["ca", "renew"])]
@@ -50,6 +54,15 @@ pub(super) struct CertsArgs {
     /// Succeed without a change if the directory already has all the files
     #[arg(long, conflicts_with = "renew")]
     if_missing: bool,
+}
+
+fn parse_host(text: &str) -> Result<String, &'static str> {
+    let host = text.trim().trim_matches(['[', ']']);
+    let is_name = !host.is_empty() && !host.contains([':', '/', ' ']);
+    if is_name || host.parse::<IpAddr>().is_ok() {
+        return Ok(host.to_owned());
+    }
+    Err("expected a host name or an IP address, without a scheme or a port")
 }
 
 const DEFAULT_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];

@@ -1,6 +1,6 @@
 //! The setting `certs.dir`, and the check that the files of all keystores and truststores are there.
 
-use std::{fs::File, io::ErrorKind, path::Path};
+use std::{collections::BTreeSet, fs::File, io::ErrorKind, path::Path};
 
 use alluvium_security::tls::{ClientCertificates, TlsSettings};
 
@@ -65,6 +65,49 @@ impl Config {
         problems.sort();
         problems.dedup();
         ConfigError::join(problems.into_iter().map(ConfigError::Contradiction).collect())
+    }
+
+    /// The likely mistakes with `certs.dir`, which do not keep a broker from starting.
+    pub(super) fn certificate_directory_problems(&self) -> Vec<String> {
+        let directory = &self.values["certs.dir"].0;
+        let mut problems = Vec::new();
+        if directory.is_empty() {
+            return problems;
+        }
+
+        if self.listeners.iter().all(|listener| listener.security.tls.is_none()) {
+            let problem =
+                "certs.dir is set, but no listener uses TLS: add --secure, or listen on SSL://HOST:PORT";
+            problems.push(problem.to_owned());
+        }
+
+        if ["ca-key.pem", "node-ca-key.pem"].iter().any(|key| Path::new(directory).join(key).exists()) {
+            problems.push(format!(
+                "{directory} has the key of a CA, with which anyone can act as a node. Keep it off the brokers, and give \
+                 each a directory from `alluvium generate certs NODE --ca {directory} --host NODE`"
+            ));
+        }
+
+        let mut lacking = BTreeSet::new();
+        for listener in &self.listeners {
+            if listener.security.tls.as_ref().is_some_and(|tls| tls.lacks_host(&listener.advertised_host)) {
+                lacking.insert(listener.advertised_host.as_str());
+            }
+        }
+        if let (Some(peers), Some(tls)) = (&self.peers, &self.security.peer_tls)
+            && let Some((host, _)) = peers.advertise.rsplit_once(':')
+            && tls.lacks_host(host.trim_matches(['[', ']']))
+        {
+            lacking.insert(host.trim_matches(['[', ']']));
+        }
+
+        for host in lacking {
+            problems.push(format!(
+                "this node advertises {host}, which its certificate does not name, so connections to it fail. Advertise \
+                 another name, or run `alluvium generate certs {directory} --renew --ca DIR --host {host}`"
+            ));
+        }
+        problems
     }
 
     /// Loads the certificates as a start would.

@@ -165,13 +165,7 @@ impl Config {
             }
         }
 
-        let uses_tls = self.listeners.iter().any(|listener| listener.security.tls.is_some());
-        if !self.values["certs.dir"].0.is_empty() && !uses_tls {
-            gaps.push(
-                "certs.dir is set, but no listener uses TLS: add --secure, or listen on SSL://HOST:PORT"
-                    .to_owned(),
-            );
-        }
+        gaps.extend(self.certificate_directory_problems());
         gaps
     }
 }

@@ -16,7 +16,7 @@ use rustls::{
     ClientConfig, InvalidMessage, RootCertStore, ServerConfig, SupportedProtocolVersion,
     client::{WebPkiServerVerifier, danger::ServerCertVerifier},
     crypto::{CryptoProvider, aws_lc_rs},
-    pki_types::ServerName,
+    pki_types::{CertificateDer, ServerName, pem::PemObject},
     server::{NoClientAuth, WebPkiClientVerifier, danger::ClientCertVerifier},
     sign::SingleCertAndKey,
 };
@@ -55,6 +55,22 @@ impl TlsSettings {
     /// As [`Tls::start`].
     pub fn check(&self) -> Result<(), String> {
         read(self).map(drop)
+    }
+
+    /// Whether the keystore can be read, and has no certificate for `host`.
+    pub fn lacks_host(&self, host: &str) -> bool {
+        let Ok(name) = ServerName::try_from(host) else { return false };
+
+        let mut certificates = Vec::new();
+        for path in &self.keystore {
+            certificates.extend(CertificateDer::pem_file_iter(path).into_iter().flatten().flatten());
+        }
+
+        let has_host = |certificate: &CertificateDer<'_>| {
+            webpki::EndEntityCert::try_from(certificate)
+                .is_ok_and(|certificate| certificate.verify_is_valid_for_subject_name(&name).is_ok())
+        };
+        !certificates.is_empty() && !certificates.iter().any(has_host)
     }
 }
 
