@@ -29,6 +29,7 @@ enum Mismatch {
     NeedsTls,
     HasNoTls,
     UnknownCa,
+    OtherHost,
     NeedsSasl { mechanisms: Vec<String> },
     HasNoSasl,
 }
@@ -43,6 +44,8 @@ pub(super) async fn explain(settings: &Settings, mut failure: Failure) -> Failur
     match &settings.profile {
         ProfileUse::InUse(name) if matches!(failure.exit(), Exit::Unreachable | Exit::Denied) => {
             failure.message = format!("profile '{name}': {}", failure.message);
+            // -B alone would set the profile aside.
+            failure.hint = failure.hint.map(|hint| hint.replace("-B ", &format!("--profile {name} -B ")));
         }
         ProfileUse::Skipped(name) if mismatch.is_some() => {
             let hint = failure.hint.take().unwrap_or_default();
@@ -65,6 +68,9 @@ async fn find_mismatch(settings: &Settings, failure: &Failure, limit: Duration) 
     if failure.name == "BROKER_UNREACHABLE" && failure.message.contains("TLS handshake") {
         if failure.message.contains("UnknownIssuer") {
             return Some(Mismatch::UnknownCa);
+        }
+        if failure.message.contains("not valid for name") {
+            return Some(Mismatch::OtherHost);
         }
         let plaintext = Options { tls: None, ..anonymous };
         return Connection::open(address, &plaintext, limit).await.is_ok().then_some(Mismatch::HasNoTls);
@@ -107,6 +113,9 @@ fn describe(mismatch: &Mismatch, failure: Failure) -> Failure {
             .with_message(format!("cannot connect to {address}: this listener does not use TLS"))
             .hint("pass the address of a TLS listener, or connect without -X ca, -X certificate and -X security"),
         Mismatch::UnknownCa => failure.hint(format!("-X ca=FILE, with the CA that issued the broker's certificate; {SAVE}")),
+        Mismatch::OtherHost => failure.hint(
+            "connect by a name that the certificate has, or add this one: alluvium generate certs DIR --renew --host NAME",
+        ),
         Mismatch::HasNoSasl => {
             failure.hint("pass the address of a SASL listener, or connect without credentials: -X user= -X token=")
         }

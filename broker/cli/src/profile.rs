@@ -5,7 +5,7 @@ pub(crate) mod store;
 
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_config::{
-    BROKERS, CA, CERTIFICATE, CLIENT_SETTINGS, COLOR, ClientSetting, OUTPUT, PASSWORD, TOKEN, USER,
+    BROKERS, CA, CERTIFICATE, CLIENT_SETTINGS, COLOR, ClientSetting, OUTPUT, PASSWORD, TIMEOUT, TOKEN, USER,
 };
 use clap::Subcommand;
 use serde_json::json;
@@ -178,17 +178,23 @@ fn given_values(flags: &GlobalArgs) -> Result<Values, Failure> {
     let mut layers = vec![Layer::of_flags(flags)?];
     let properties =
         flags.command_config.clone().or_else(|| variable(COMMAND_CONFIG_VARIABLE).map(Into::into));
+    let variables = Layer::of_variables(&process_env);
+    let mut values = Values::new();
+    put(&mut values, &BROKERS, variables.value(&BROKERS).unwrap_or(BROKERS.default))?;
+
     if let Some(path) = properties {
         let mut warnings = Vec::new();
         layers.push(Layer::of_properties(&path, &mut warnings)?);
         for warning in warnings {
             warn(warning);
         }
+    } else {
+        // The password is taken only if there is a user, and a token only from a flag.
+        let mut variables = variables;
+        variables.remove(&[&PASSWORD, &TOKEN, &TIMEOUT]);
+        layers.push(variables);
     }
 
-    let variables = Layer::of_variables(&process_env);
-    let mut values = Values::new();
-    put(&mut values, &BROKERS, variables.value(&BROKERS).unwrap_or(BROKERS.default))?;
     for key in CLIENT_SETTINGS {
         // These two are meant for this command's own output.
         let is_about_output = key.name == OUTPUT.name || key.name == COLOR.name;

@@ -153,7 +153,7 @@ impl Layer {
         self.0.insert(key.name, Given { origin, value });
     }
 
-    pub(super) fn remove(&mut self, keys: &[&ClientSetting]) {
+    pub(crate) fn remove(&mut self, keys: &[&ClientSetting]) {
         for key in keys {
             self.0.remove(key.name);
         }

@@ -163,6 +163,12 @@ impl Sources {
             self.layers.push(profile.layer);
         }
 
+        // A child process must not act as the profile's user if the flags name another.
+        let flags = &self.layers[0];
+        if flags.get(&USER).is_some() || flags.get(&TOKEN).is_some() {
+            self.variables.push((USER.variable, flags.value(&USER).unwrap_or_default().to_owned()));
+        }
+
         for file in files {
             file.layer.remove(&SECURITY_KEYS);
             file.layer.remove(&[&BROKERS]);
