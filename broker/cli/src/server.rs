@@ -242,7 +242,10 @@ pub(super) fn load(arguments: &ServerArgs, mut sources: Sources) -> Result<Confi
     }
     for (flag, setting) in SETTING_FLAGS {
         let variable = variable(flag);
-        if let Some(value) = sources.environment.get(&variable).cloned() {
+        // The loader reads a setting's own variable.
+        if variable != environment_name(setting)
+            && let Some(value) = sources.environment.get(&variable).cloned()
+        {
             sources.variables.push((variable, setting, value));
         }
     }
