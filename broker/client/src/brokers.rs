@@ -211,6 +211,6 @@ impl Client {
         } else {
             ErrorCode::NotLeaderOrFollower.number()
         };
-        partition.ok_or_else(|| kafka_failure(code, TOPIC, "the metadata quorum has no leader", None))
+        partition.ok_or_else(|| kafka_failure(code, TOPIC, "cannot describe the metadata quorum", None))
     }
 }

@@ -566,9 +566,9 @@ pub fn kafka_failure(code: i16, item: &str, what: &str, message: Option<&str>) -
             | ErrorCode::ClusterAuthorizationFailed
             | ErrorCode::TransactionalIdAuthorizationFailed,
         ) => failure.hint("alluvium acl check USER OPERATION RESOURCE shows the deciding rule"),
-        Some(ErrorCode::SecurityDisabled) => {
-            failure.hint("start the brokers with --secure, which enables ACLs and creates an administrator")
-        }
+        Some(ErrorCode::SecurityDisabled) => failure.hint(
+            "start the brokers with --secure --admin-password-file FILE; every client then needs a user",
+        ),
         Some(ErrorCode::GroupIdNotFound) => failure.hint("alluvium group list"),
         Some(ErrorCode::InvalidConfig) => {
             failure.hint("alluvium topic describe --configs TOPIC lists the available settings")
