@@ -191,6 +191,8 @@ spec:
             {{- if not (or (hasKey $.Values.config "admin.password.file") (pick $variables "ALLUVIUM_ADMIN_PASSWORD" "ALLUVIUM_ADMIN_PASSWORD_FILE")) }}
             - {name: ALLUVIUM_ADMIN_PASSWORD, value: "$(ADMIN_PASSWORD)"}
             {{- end }}
+            {{- else if not (hasKey $variables "ALLUVIUM_SECURE") }}
+            - {name: ALLUVIUM_SECURE, value: "false"}
             {{- end }}
             # These also secure an older image, which ignores ALLUVIUM_SECURE.
             - {name: ALLUVIUM_SASL_JAAS_CONFIG, value: 'user_admin="$(ADMIN_PASSWORD)"'}
