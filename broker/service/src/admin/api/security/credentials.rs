@@ -120,6 +120,17 @@ fn record(
             trail::record(broker, Actor::Client(context), Change::new("password_changed", CLUSTER, what));
         }
     }
+
+    for listener in &broker.config.listeners {
+        let Some(sasl) = &listener.security.sasl else { continue };
+        for user in sasl.fixed_users.names().filter(|user| changed.contains(&Str::from(*user))) {
+            tracing::warn!(
+                "the user '{user}' also has a password in sasl.jaas.config, which stays valid on the listener {} until \
+                 that setting changes",
+                listener.name
+            );
+        }
+    }
 }
 
 /// The requested credential for one mechanism. `None` deletes the credential.
