@@ -7,8 +7,11 @@ use std::{fs, path::Path, process::Command};
 use super::{PASSWORD, fails, run, run_ok};
 use crate::support::{
     broker::{Broker, program, without_test_variables},
+    cluster::{Cluster, StopMode},
+    home::Home,
     http::send,
     toolchain::{self, Printed},
+    wait::eventually,
 };
 
 const SHOWN: &str = "which is shown only this once: ";
@@ -100,6 +103,55 @@ fn a_secured_broker_does_not_open_up_because_the_flag_is_left_out() {
 
     let broker = Broker::on(data.path(), &["--set=secure=false", SMALL_WAL]);
     run_ok(&broker.bootstrap, "topic list");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_node_that_stays_open_fails_the_health_check() {
+    let mut cluster = Cluster::start(&mut Vec::new);
+    run_ok(&cluster.bootstrap[0], "cluster health --wait");
+
+    cluster.end(0, StopMode::Stopped);
+    cluster.start_all(&mut || vec!["--secure".to_owned(), format!("--set=admin.password={PASSWORD}")]);
+
+    eventually("both open nodes report a fault", || {
+        let health = run(&cluster.bootstrap[0], &format!("cluster health {}", as_admin(PASSWORD)), "");
+        health.code == Some(6) && health.stdout.matches("restart it with --secure").count() == 2
+    });
+    // They keep serving their clients until it is their turn.
+    run_ok(&cluster.bootstrap[1], "topic list");
+}
+
+#[test]
+fn mistakes_with_certificates_are_pointed_out() {
+    let home = Home::new();
+    home.run("alluvium generate certs a --host node1:9092").exits(2).says("without a scheme or a port");
+    home.run("alluvium generate certs authority --keep-ca-keys").exits(0);
+    home.run("alluvium generate certs node --ca authority --host node1,node2").exits(0);
+
+    let check = "alluvium server --secure --check-config --certs";
+    home.run(&format!("{check} authority")).exits(0).says("has the key of a CA");
+    home.run(&format!("{check} node --advertise node2:9092")).exits(0).omits("warning");
+    home.run(&format!("{check} node --advertise node3:9092")).exits(0).says("--renew --ca DIR --host node3");
+    home.run(&format!("{check} node --advertise node1:9092 --peer-listen node3:9093")).says("--host node3");
+}
+
+#[test]
+fn a_workers_commands_do_not_fall_back_to_the_profiles_user() {
+    let broker = Broker::ephemeral_with(&["--secure", "--set=admin.password=first"]);
+    let home = Home::new();
+    let variables = format!("ALLUVIUM_BROKERS={} ALLUVIUM_SASL_USER=admin", broker.bootstrap);
+    home.run(&format!("echo first | {variables} alluvium profile create prod")).exits(0);
+    home.run("echo second | alluvium user create ann && alluvium acl create ann all topic:q* group:q")
+        .exits(0);
+    home.run("alluvium queue create q --jobs --partitions 1 && alluvium job submit q x").exits(0);
+
+    let child = "sh -c 'alluvium user list; echo exit $? >result'";
+    home.run(&format!("alluvium work q --exit -X user=ann -X password=second -- {child}")).exits(0);
+    home.run("cat result").says("exit 2");
+
+    drop(broker);
+    home.run("alluvium topic list --timeout 100ms").exits(4).says("--profile prod -B HOST:PORT");
 }
 
 #[test]
