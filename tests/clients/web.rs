@@ -1,4 +1,4 @@
-//! Tests the chat page in `broker/HTTP.md` against `alluvium demo`, in a real Chromium.
+//! Tests the chat page in `deploy/manual/guides/http.md` against `alluvium demo`, in a real Chromium.
 
 use crate::{
     console::Demo,
@@ -10,7 +10,7 @@ use crate::{
 fn the_chat_page_works_against_the_demo() {
     let demo = Demo::start(&["--rate", "20"]);
     let base = &demo.base;
-    let manual = include_str!("../../broker/HTTP.md").replace("http://127.0.0.1:8082", base);
+    let manual = include_str!("../../deploy/manual/guides/http.md").replace("http://127.0.0.1:8082", base);
     let page = manual.split("```").find_map(|block| block.strip_prefix("html")).expect("an example").trim();
     let mut node = toolchain::browser();
     node.arg(toolchain::sources().join("js/console/run.cjs")).args([

@@ -22,7 +22,7 @@ use crate::support::{
     wait::{eventually, wait_for},
 };
 
-const MANUAL: &str = include_str!("../../broker/JOBS.md");
+const MANUAL: &str = include_str!("../../deploy/manual/guides/jobs.md");
 
 /// Runs the manual's first `sh` block after `heading`, in an empty directory, and then `after`.
 fn run_example(broker: &Broker, heading: &str, after: &str) -> String {

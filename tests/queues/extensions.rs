@@ -91,7 +91,7 @@ fn dead_letters_are_stored_and_redriven() {
 #[test]
 fn the_commands_of_the_manual_work() {
     let broker = start(&[]);
-    let script = include_str!("../../broker/QUEUES.md").split("```").nth(1).expect("commands");
+    let script = include_str!("../../deploy/manual/guides/queues.md").split("```").nth(1).expect("commands");
     let script = script.strip_prefix("sh").expect("a shell example");
     let script = format!("alluvium() {{ \"$0\" \"$@\" --brokers {}; }}{script}", broker.bootstrap);
     let printed = run_checked(Command::new("sh").args(["-ec", &script]).arg(program()), "").stdout;

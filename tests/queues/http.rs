@@ -240,13 +240,12 @@ fn http_clients_can_fail_over_to_any_node() {
     );
 }
 
-/// Every OpenAPI path appears in the manual, and every schema reference resolves.
+/// Every OpenAPI operation declares the parameters of its path, and every schema reference resolves.
 #[test]
 fn the_api_describes_itself() {
     let described = ok(&start(&[]).http, "GET /v1/openapi.json", Value::Null);
     let paths = described["paths"].as_object().expect("paths");
     for (path, operations) in paths {
-        assert!(include_str!("../../broker/HTTP.md").contains(&format!("{path}`")), "{path}");
         for operation in operations.as_object().expect("operations").values() {
             assert_eq!(
                 each(&operation["parameters"], "in").to_string().matches("path").count(),

@@ -1,4 +1,4 @@
-// The chat page of broker/HTTP.md, which arrives on standard input, and a WebSocket.
+// The chat page of deploy/manual/guides/http.md, which arrives on standard input, and a WebSocket.
 const assert = require("node:assert/strict");
 const fs = require("node:fs");
 const http = require("node:http");
