@@ -1,4 +1,4 @@
-"""Tests of the installed wheel, which deploy/try-install runs beside the example of deploy/TESTING.md."""
+"""Tests of the installed wheel, which deploy/try-install runs beside the example of deploy/manual/guides/testing.md."""
 
 import os
 import signal

@@ -14,7 +14,9 @@ use crate::support::{
 
 #[test]
 fn the_manual_shows_the_example_that_is_compiled() {
-    assert!(include_str!("../../deploy/TESTING.md").contains(include_str!("embedded/example.rs")));
+    assert!(
+        include_str!("../../deploy/manual/guides/testing.md").contains(include_str!("embedded/example.rs"))
+    );
 }
 
 #[test]
