@@ -173,7 +173,7 @@ fn acls_neither_lock_the_user_out_nor_hide_topics_silently() {
 
 #[test]
 fn the_manuals_example_applies_and_its_acls_need_an_authorizer() {
-    let manual = include_str!("../../deploy/DEFINITIONS.md");
+    let manual = include_str!("../../deploy/manual/operate/definitions.md");
     let file = manual.split("```").find_map(|it| it.strip_prefix("toml")).expect("an example");
     let broker = Broker::ephemeral_with(&SETTINGS);
     assert!(expect(&broker, 1, "cluster apply - --yes", file).stderr.contains("no authorizer"));

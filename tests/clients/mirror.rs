@@ -14,7 +14,7 @@ fn run_cli(bootstrap: &str, arguments: &[&str], input: &str) -> String {
     run_checked(Command::new(program()).args(["--brokers", bootstrap]).args(arguments), input).stdout
 }
 
-/// Follows `deploy/MIRRORMAKER.md`, with its configuration.
+/// Follows `deploy/manual/guides/mirrormaker.md`, with its configuration.
 #[test]
 #[ignore = ".ci/run interop"]
 fn a_migration_by_the_guide_brings_definitions_records_and_groups() {
@@ -81,8 +81,9 @@ fn a_migration_by_the_guide_brings_definitions_records_and_groups() {
     let compare =
         || run(&mut command(&broker.bootstrap, &format!("cluster compare --source {}", kafka.bootstrap)), "");
     assert_eq!(compare().code, Some(6));
-    let guide =
-        include_str!("../../deploy/MIRRORMAKER.md").split("```").find_map(|it| it.strip_prefix("properties"));
+    let guide = include_str!("../../deploy/manual/guides/mirrormaker.md")
+        .split("```")
+        .find_map(|it| it.strip_prefix("properties"));
     let mut text = guide
         .expect("a configuration")
         .replace("kafka.example:9092", &kafka.bootstrap)

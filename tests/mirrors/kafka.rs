@@ -53,7 +53,7 @@ fn kcat(site: &Site, topic: &str, isolation: &str, arguments: &[&str]) -> Vec<St
 
 /// The shell blocks of the guide's procedure. They are split where the operator waits, and where the clients stop.
 fn procedure() -> [String; 3] {
-    let guide = include_str!("../../deploy/MIGRATION.md");
+    let guide = include_str!("../../deploy/manual/guides/migrate-from-kafka.md");
     let section =
         guide.split("\n## ").find(|it| it.contains("alluvium mirror promote")).expect("the procedure");
     let blocks = Vec::from_iter(section.split("```").filter_map(|it| it.strip_prefix("sh\n")));
@@ -72,7 +72,7 @@ fn follow(commands: &str, folder: &Path, source: &Site, target: &Site) {
     run_checked(shell.env("ALLUVIUM_BROKERS", target.bootstrap()).env("ALLUVIUM_TIMEOUT", "60s"), "");
 }
 
-/// Follows `deploy/MIGRATION.md`. The application of `Streams.java` adds up the numbers of each key, and a librdkafka
+/// Follows `deploy/manual/guides/migrate-from-kafka.md`. The application of `Streams.java` adds up the numbers of each key, and a librdkafka
 /// group copies them to a file. Both stop before the end of their input, and continue in the new cluster.
 #[test]
 #[ignore = ".ci/run interop"]
