@@ -8,7 +8,7 @@ use crate::support::{broker::program, toolchain::run_checked};
 #[test]
 fn the_first_example_of_the_manual_works() {
     let (broker, folder) = (start(), tempfile::tempdir().expect("a directory"));
-    let block = include_str!("../../broker/SCHEMAS.md")
+    let block = include_str!("../../deploy/manual/guides/schemas.md")
         .split("```")
         .nth(1)
         .and_then(|it| it.strip_prefix("sh\n"))
