@@ -36,7 +36,15 @@ use crate::support::{
     wait::{eventually, poll},
 };
 
-const MANUAL: &str = include_str!("../../deploy/RECOVERY.md");
+/// The manual's recovery procedures.
+const MANUAL: &str = concat!(
+    include_str!("../../deploy/manual/operate/replace-a-disk.md"),
+    include_str!("../../deploy/manual/operate/recover-a-partition.md"),
+    include_str!("../../deploy/manual/operate/lost-quorum.md"),
+    include_str!("../../deploy/manual/operate/after-data-loss.md"),
+    include_str!("../../deploy/manual/operate/repair.md"),
+    include_str!("../../deploy/manual/operate/backup.md"),
+);
 
 const SETTINGS: [&str; 6] = [
     "cluster.bootstrap=all",

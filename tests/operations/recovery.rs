@@ -1,5 +1,5 @@
-//! Runs each procedure in `deploy/RECOVERY.md` with the documented commands, then checks records, groups and
-//! transactions.
+//! Runs each recovery procedure in `deploy/manual/operate` with the documented commands, then checks records, groups
+//! and transactions.
 
 use std::{
     collections::BTreeSet,

@@ -28,7 +28,10 @@ use crate::{
     },
 };
 
-const MANUAL: &str = include_str!("../../deploy/TIERING.md");
+const MANUAL: &str = concat!(
+    include_str!("../../deploy/manual/operate/tiered-storage.md"),
+    include_str!("../../deploy/manual/operate/restore-from-a-bucket.md"),
+);
 
 #[test]
 #[ignore = ".ci/run interop"]
@@ -141,7 +144,8 @@ fn the_flights_are_released_replayed_and_restored_as_the_manual_says() {
 
 /// The manual's code block that has this text.
 fn block(text: &str) -> &'static str {
-    MANUAL.split("```").skip(1).step_by(2).find(|it| it.contains(text)).expect(text)
+    let block = MANUAL.split("```").skip(1).step_by(2).find(|it| it.contains(text)).expect(text);
+    block.strip_prefix("sh\n").expect("a shell block")
 }
 
 fn commands(text: &str) -> Vec<&'static str> {
