@@ -42,7 +42,11 @@ use crate::{
         markers::{is_interrupted, is_superseded, remove},
     },
     partition::replicas::Confirmation::Confirmed,
-    peers::{known_loss, lost_writes::former_incarnation, probe::probe},
+    peers::{
+        known_loss,
+        lost_writes::former_incarnation,
+        probe::{probe, responds_to_tls},
+    },
 };
 
 /// How many replica IDs and producer IDs to skip, because the lost nodes may have allocated some that the survivor does
@@ -132,7 +136,7 @@ impl Report {
     /// is inconclusive.
     ///
     /// # Errors
-    /// Another node of the cluster is running.
+    /// Another node of the cluster is running, or may be and cannot be asked without its certificates.
     pub async fn check_others_are_down(
         &self,
         encryption: Option<Arc<dyn PeerEncryption>>,
@@ -150,8 +154,15 @@ impl Report {
                     let member = hello.filter(|it| it.cluster == image.cluster_id);
                     running.extend(member.map(|it| (it.node, it.is_suspect != Some(true))));
                 }
+                Err(error) if responds_to_tls(&peer.address).await => {
+                    return Err(ReplicationError::Rejected(format!(
+                        "a server that uses TLS responds at {}, and may be a running node ({error}): pass this node's \
+                         certificates with --certs DIR or -c FILE, or stop that server",
+                        peer.address
+                    )));
+                }
                 Err(error) => warnings.push(format!(
-                    "{} accepts connections but did not identify itself ({error}). If the nodes use TLS, pass this node's configuration",
+                    "{} accepts connections but did not identify itself ({error})",
                     peer.address
                 )),
             }

@@ -123,6 +123,23 @@ fn a_node_that_stays_open_fails_the_health_check() {
 }
 
 #[test]
+#[ignore = ".ci/run cluster"]
+fn recover_leaves_a_running_secured_cluster_alone() {
+    let (_folder, certs) = super::tls::certificates();
+    let mut cluster = Cluster::start(&mut || ["--secure", "--certs", &certs].map(str::to_owned).into());
+    cluster.end(2, StopMode::Stopped);
+
+    let recover = format!("recover --yes --data-dir {}", cluster.folder.path().join("3").display());
+    fails("localhost", &recover, 1, "pass this node's certificates with --certs");
+    fails("localhost", &format!("{recover} --set certs.dir={certs}"), 1, "they are a majority");
+    fails("localhost", &format!("{recover} --certs {certs}"), 1, "they are a majority");
+
+    cluster.end(0, StopMode::Killed);
+    cluster.end(1, StopMode::Killed);
+    run_ok("localhost", &format!("{recover} --certs {certs}"));
+}
+
+#[test]
 fn mistakes_with_certificates_are_pointed_out() {
     let home = Home::new();
     home.run("alluvium generate certs a --host node1:9092").exits(2).says("without a scheme or a port");

@@ -54,6 +54,9 @@ pub(super) struct RecoverArgs {
     /// Do not look for later records in the bucket, because it is unreachable
     #[arg(long)]
     ignore_bucket: bool,
+    /// The node's certificates, if it runs with --certs
+    #[arg(long, value_name = "DIR")]
+    certs: Option<String>,
     /// Set a server setting, such as remote.log.storage.url; may be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
@@ -69,7 +72,8 @@ fn parse_cluster_id(id: &str) -> Result<String, &'static str> {
 }
 
 pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Exit, CommandError> {
-    let config = load_with(&arguments.directory, &[], &arguments.set)?;
+    let config =
+        load_with(&arguments.directory, &[("--certs", "certs.dir", &arguments.certs)], &arguments.set)?;
     let data = config.data_dir.display().to_string();
     let failed = |error: &dyn std::fmt::Display| {
         Failure::local(Exit::Failed, "NOT_RECOVERED", &data, error.to_string())

@@ -14,7 +14,8 @@ pub(super) fn apply_directory(values: &mut Values) {
     }
 
     let mut files = vec![("ssl.keystore.location", "broker.pem"), ("ssl.truststore.location", "ca.pem")];
-    if !values["peer.listen"].0.is_empty() {
+    // `alluvium recover` contacts the other nodes without a peer listener of its own.
+    if !values["peer.listen"].0.is_empty() || Path::new(&directory).join("node.pem").exists() {
         files.push(("peer.ssl.keystore.location", "node.pem"));
         files.push(("peer.ssl.truststore.location", "node-ca.pem"));
     }

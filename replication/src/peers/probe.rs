@@ -2,7 +2,10 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use tokio::time::timeout;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    time::timeout,
+};
 
 use super::{
     PeerTransport,
@@ -30,6 +33,21 @@ pub(crate) async fn probe(
         identify(&Tcp::new(None, encryption), address).await.map(Some)
     };
     timeout(PROBE_TIMEOUT, handshake).await.unwrap_or(Ok(None))
+}
+
+/// Whether a TLS server responds at `address`. A proxy in front of a node that is gone only accepts the connection.
+pub(crate) async fn responds_to_tls(address: &str) -> bool {
+    /// A handshake record with an empty ClientHello, to which a server responds with an alert.
+    const EMPTY_CLIENT_HELLO: [u8; 9] = [0x16, 3, 1, 0, 4, 1, 0, 0, 0];
+    const ALERT: u8 = 0x15;
+
+    let first_byte = async {
+        let mut stream = Tcp::new(None, None).connect(address).await?;
+        stream.write_all(&EMPTY_CLIENT_HELLO).await?;
+        stream.flush().await?;
+        stream.read_u8().await
+    };
+    matches!(timeout(PROBE_TIMEOUT, first_byte).await, Ok(Ok(ALERT)))
 }
 
 async fn identify(net: &dyn Net, address: &str) -> io::Result<Hello> {
