@@ -67,7 +67,7 @@ pub(super) struct BenchArgs {
     /// How long to measure
     #[arg(long, default_value = "10s", value_name = "DURATION")]
     duration: String,
-    /// Required acknowledgements: all in-sync replicas (all), the leader (1), or none (0)
+    /// Required acknowledgements: a majority of the replicas (all), the leader (1), or none (0)
     #[arg(long, default_value = "all", value_name = "ACKS", value_parser = acks_parser(),
           allow_negative_numbers = true)]
     acks: i16,

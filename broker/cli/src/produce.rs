@@ -88,7 +88,7 @@ pub(super) struct ProduceArgs {
     /// Read records from this file
     #[arg(short = 'F', long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Required acknowledgements: all in-sync replicas (all), the leader (1), or none (0)
+    /// Required acknowledgements: a majority of the replicas (all), the leader (1), or none (0)
     #[arg(long, default_value = "all", value_name = "ACKS", value_parser = acks_parser(),
           allow_negative_numbers = true)]
     acks: i16,
