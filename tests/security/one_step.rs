@@ -140,6 +140,13 @@ fn recover_leaves_a_running_secured_cluster_alone() {
 }
 
 #[test]
+#[ignore = ".ci/run long"]
+fn a_hold_that_prevents_the_administrator_is_logged() {
+    let broker = Broker::ephemeral_with(&["--secure", "--set=feature.levels.hold=true"]);
+    broker.wait_for_log("the password of the user admin cannot be stored yet");
+}
+
+#[test]
 fn mistakes_with_certificates_are_pointed_out() {
     let home = Home::new();
     home.run("alluvium generate certs a --host node1:9092").exits(2).says("without a scheme or a port");

@@ -146,6 +146,7 @@ impl AdminSetup {
 
         let mut was_needed = false;
         let mut is_accepted = false;
+        let mut has_warned = false;
         let access = loop {
             let broker = broker.upgrade()?;
             let access = Arc::clone(&broker.node.metadata().access);
@@ -156,6 +157,13 @@ impl AdminSetup {
             was_needed = true;
 
             let sent = call.clone().send(&broker, RouteTarget::Controller).await;
+            if let Err(error) = &sent
+                && !error.error.is_retriable()
+                && !has_warned
+            {
+                tracing::warn!("the password of the user {ADMIN} cannot be stored yet: {}", error.reason);
+                has_warned = true;
+            }
             is_accepted = sent.is_ok() && broker.node.confirmed_metadata().await.is_ok();
             drop(broker);
             if !is_accepted {
