@@ -52,7 +52,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(600);
     after_help = "The command gets the payload on standard input, and ALLUVIUM_JOB_QUEUE, ALLUVIUM_JOB_ID and \
 ALLUVIUM_JOB_ATTEMPT. Its standard output is the result, the end of its standard error the error, and each line on \
 descriptor 3 the progress. Exit code 0 completes the job, 65 fails it for good, and any other retries it.\n\
-At SIGTERM or Ctrl-C, the worker finishes its jobs and takes no more."
+At SIGTERM or Ctrl-C, the worker stops asking for jobs, and finishes those that it has or is about to get."
 )]
 pub(super) struct WorkArgs {
     /// A job queue or a named queue
