@@ -1,7 +1,7 @@
 //! The suites that test the real binary from outside. They are one target, so that they share their support code and are linked once.
 //!
 //! If plain `cargo test` skips a test, the test's `ignore` attribute names the command that runs its CI tier:
-//! `#[ignore = ".ci/run cluster"]`. `README.md` describes the tiers.
+//! `#[ignore = ".ci/run cluster"]`. `deploy/manual/contributing/tests.md` describes the tiers.
 
 #[macro_use]
 mod support;
@@ -19,6 +19,7 @@ mod jobs;
 mod layout;
 mod limits;
 mod losses;
+mod manual;
 mod mirrors;
 mod mqtt;
 mod operations;

@@ -1,6 +1,6 @@
 //! The Alluvium binary: it starts servers for the command line. [`server`] runs a broker inside another program.
 //!
-//! `broker/ARCHITECTURE.md` describes the crates, threads, request paths and invariants.
+//! `deploy/manual/contributing/architecture.md` describes the crates, threads, request paths and invariants.
 
 /// Temporary data directories.
 pub mod ephemeral {

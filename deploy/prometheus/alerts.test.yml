@@ -17,11 +17,11 @@ tests:
           - exp_labels: {instance: "a", topic: "t", error: "KAFKA_STORAGE_ERROR", severity: "page"}
             exp_annotations:
               summary: "Produce requests for topic t fail on a with KAFKA_STORAGE_ERROR"
-              runbook: RUNBOOKS.md#alluviumproducefailing
+              runbook: manual/operate/runbooks.md#alluviumproducefailing
           - exp_labels: {instance: "a", topic: "invalid", error: "INVALID_RECORD", severity: "page"}
             exp_annotations:
               summary: "Produce requests for topic invalid fail on a with INVALID_RECORD"
-              runbook: RUNBOOKS.md#alluviumproducefailing
+              runbook: manual/operate/runbooks.md#alluviumproducefailing
   # A rolling restart: leaders move all the time, and requests time out on one node after another.
   - interval: 1m
     input_series:
@@ -47,7 +47,7 @@ tests:
           - exp_labels: {instance: "a", limit: "address", severity: "page"}
             exp_annotations:
               summary: "a rejects connections at its address limit"
-              runbook: RUNBOOKS.md#alluviumconnectionsrejected
+              runbook: manual/operate/runbooks.md#alluviumconnectionsrejected
   # Neither a full cache nor a short peak counts.
   - interval: 1m
     input_series:
@@ -67,11 +67,11 @@ tests:
           - exp_labels: {instance: "a", pool: "coordinators", severity: "ticket"}
             exp_annotations:
               summary: "the memory pool coordinators of a is 80% full"
-              runbook: RUNBOOKS.md#alluviummemorypoolfull
+              runbook: manual/operate/runbooks.md#alluviummemorypoolfull
           - exp_labels: {instance: "a", pool: "producers", severity: "ticket"}
             exp_annotations:
               summary: "the memory pool producers of a is 78% full"
-              runbook: RUNBOOKS.md#alluviummemorypoolfull
+              runbook: manual/operate/runbooks.md#alluviummemorypoolfull
   # The next attempt succeeds on node b.
   - interval: 1m
     input_series:
@@ -84,7 +84,7 @@ tests:
           - exp_labels: {instance: "a", severity: "ticket"}
             exp_annotations:
               summary: "a cannot compact 2 logs, so they keep growing"
-              runbook: RUNBOOKS.md#alluviumcompactionfailing
+              runbook: manual/operate/runbooks.md#alluviumcompactionfailing
   - interval: 1m
     input_series:
       - {series: 'up{job="alluvium",instance="a"}', values: '0x10'}
@@ -95,7 +95,7 @@ tests:
           - exp_labels: {job: "alluvium", instance: "a", severity: "page"}
             exp_annotations:
               summary: "a is down"
-              runbook: RUNBOOKS.md#alluviumdown
+              runbook: manual/operate/runbooks.md#alluviumdown
   - interval: 1m
     input_series:
       - {series: 'kafka_controller_kafkacontroller_activecontrollercount{instance="a"}', values: '0x10'}
@@ -106,7 +106,7 @@ tests:
           - exp_labels: {severity: "page"}
             exp_annotations:
               summary: "0 active controllers instead of one: topics cannot be created or changed"
-              runbook: RUNBOOKS.md#alluviumnocontroller
+              runbook: manual/operate/runbooks.md#alluviumnocontroller
   - interval: 1m
     input_series:
       - {series: 'kafka_controller_kafkacontroller_offlinepartitionscount{instance="a"}', values: '3x10'}
@@ -117,7 +117,7 @@ tests:
           - exp_labels: {severity: "page"}
             exp_annotations:
               summary: "3 partitions have no leader: produce and fetch fail"
-              runbook: RUNBOOKS.md#alluviumofflinepartitions
+              runbook: manual/operate/runbooks.md#alluviumofflinepartitions
   - interval: 1m
     input_series:
       - {series: 'alluvium_cluster_check_failures{instance="a",check="broker_faults"}', values: '1x10'}
@@ -130,7 +130,7 @@ tests:
           - exp_labels: {check: "broker_faults", severity: "ticket"}
             exp_annotations:
               summary: "the health check broker_faults fails"
-              runbook: RUNBOOKS.md#alluviumnodefault
+              runbook: manual/operate/runbooks.md#alluviumnodefault
   - interval: 1m
     input_series:
       - {series: 'kafka_server_replicamanager_underminisrpartitioncount{instance="a"}', values: '2x10'}
@@ -141,7 +141,7 @@ tests:
           - exp_labels: {severity: "page"}
             exp_annotations:
               summary: "2 partitions have fewer in-sync replicas than min.insync.replicas: acks=all is rejected"
-              runbook: RUNBOOKS.md#alluviumtoofewcopies
+              runbook: manual/operate/runbooks.md#alluviumtoofewcopies
   - interval: 1m
     input_series:
       - {series: 'kafka_server_replicamanager_underreplicatedpartitions{instance="a"}', values: '2x30'}
@@ -152,7 +152,7 @@ tests:
           - exp_labels: {severity: "ticket"}
             exp_annotations:
               summary: "2 partitions are under-replicated"
-              runbook: RUNBOOKS.md#alluviummissingcopies
+              runbook: manual/operate/runbooks.md#alluviummissingcopies
   - interval: 1m
     input_series:
       - {series: 'alluvium_replication_bytes_behind{instance="a",node="2"}', values: '2147483648x30'}
@@ -163,7 +163,7 @@ tests:
           - exp_labels: {node: "2", severity: "ticket"}
             exp_annotations:
               summary: "node 2 lags by 2GiB"
-              runbook: RUNBOOKS.md#alluviumbehind
+              runbook: manual/operate/runbooks.md#alluviumbehind
   - interval: 1m
     input_series:
       - {series: 'alluvium_storage_free_bytes{instance="a"}', values: '1048576x10'}
@@ -174,7 +174,7 @@ tests:
           - exp_labels: {instance: "a", severity: "page"}
             exp_annotations:
               summary: "a has 1MiB of disk space left"
-              runbook: RUNBOOKS.md#alluviumdiskfull
+              runbook: manual/operate/runbooks.md#alluviumdiskfull
   - interval: 1m
     input_series:
       - {series: 'alluvium_storage_free_bytes{instance="a"}', values: '100e9-100e6x700'}
@@ -185,7 +185,7 @@ tests:
           - exp_labels: {instance: "a", severity: "ticket"}
             exp_annotations:
               summary: "the disk of a will be full within a day"
-              runbook: RUNBOOKS.md#alluviumdiskfullsoon
+              runbook: manual/operate/runbooks.md#alluviumdiskfullsoon
   - interval: 1m
     input_series:
       - {series: 'alluvium_fsync_seconds_bucket{instance="a",le="0.05"}', values: '0+10x30'}
@@ -198,7 +198,7 @@ tests:
           - exp_labels: {instance: "a", severity: "ticket"}
             exp_annotations:
               summary: "p99 fsync latency on a is 99.44ms"
-              runbook: RUNBOOKS.md#alluviumslowdisk
+              runbook: manual/operate/runbooks.md#alluviumslowdisk
   - interval: 1m
     input_series:
       - {series: 'kafka_consumergroup_lag_sum{instance="a",consumergroup="g",topic="t"}', values: '2000000x30'}
@@ -209,7 +209,7 @@ tests:
           - exp_labels: {consumergroup: "g", severity: "ticket"}
             exp_annotations:
               summary: "group g lags by 2e+06 records"
-              runbook: RUNBOOKS.md#alluviumgroupbehind
+              runbook: manual/operate/runbooks.md#alluviumgroupbehind
   - interval: 1m
     input_series:
       - {series: 'process_start_time_seconds{job="alluvium",instance="a"}', values: '0+1x70'}
@@ -220,7 +220,7 @@ tests:
           - exp_labels: {job: "alluvium", instance: "a", severity: "ticket"}
             exp_annotations:
               summary: "a was started 60 times within an hour"
-              runbook: RUNBOOKS.md#alluviumrestarts
+              runbook: manual/operate/runbooks.md#alluviumrestarts
   - interval: 1m
     input_series:
       - {series: 'alluvium_certificate_expiry_timestamp_seconds{instance="a",port="SSL"}', values: '1000000x5'}
@@ -232,7 +232,7 @@ tests:
           - exp_labels: {instance: "a", port: "SSL", severity: "ticket"}
             exp_annotations:
               summary: "the certificate of a for SSL expires within two weeks"
-              runbook: RUNBOOKS.md#alluviumcertificateexpires
+              runbook: manual/operate/runbooks.md#alluviumcertificateexpires
   - interval: 1m
     input_series:
       - {series: 'alluvium_queue_drops_total{group="q",topic="q",reason="expired"}', values: '_x5 1x30 2x9'}
@@ -243,7 +243,7 @@ tests:
           - exp_labels: {group: "q", reason: "expired", severity: "ticket"}
             exp_annotations:
               summary: "queue q has dropped messages: expired"
-              runbook: RUNBOOKS.md#alluviumqueuedrops
+              runbook: manual/operate/runbooks.md#alluviumqueuedrops
       - eval_time: 30m
         alertname: AlluviumQueueDrops
       - eval_time: 40m
@@ -252,7 +252,7 @@ tests:
           - exp_labels: {group: "q", reason: "expired", severity: "ticket"}
             exp_annotations:
               summary: "queue q has dropped messages: expired"
-              runbook: RUNBOOKS.md#alluviumqueuedrops
+              runbook: manual/operate/runbooks.md#alluviumqueuedrops
   - interval: 1m
     input_series:
       - {series: 'alluvium_suspended_routes{instance="a"}', values: '0x5 2x10'}
@@ -263,7 +263,7 @@ tests:
           - exp_labels: {severity: "ticket"}
             exp_annotations:
               summary: "routes forward nothing, because their users lack a permission"
-              runbook: RUNBOOKS.md#alluviumroutesuspended
+              runbook: manual/operate/runbooks.md#alluviumroutesuspended
   - interval: 1m
     input_series:
       - {series: 'alluvium_mqtt_expired_total{instance="a"}', values: '0x5 3x30'}
@@ -274,7 +274,7 @@ tests:
           - exp_labels: {severity: "ticket"}
             exp_annotations:
               summary: "MQTT sessions were away for longer than the retention, and may have lost messages"
-              runbook: RUNBOOKS.md#alluviummqttexpired
+              runbook: manual/operate/runbooks.md#alluviummqttexpired
       - eval_time: 30m
         alertname: AlluviumMqttExpired
   - interval: 1m
@@ -289,7 +289,7 @@ tests:
           - exp_labels: {topic: "q", severity: "ticket"}
             exp_annotations:
               summary: "topic q keeps 20GB for unfinished records"
-              runbook: RUNBOOKS.md#alluviumunfinishedbacklog
+              runbook: manual/operate/runbooks.md#alluviumunfinishedbacklog
   # Controllers are counted per cluster: one cluster must neither mask nor trigger another's alert.
   - interval: 1m
     input_series:
@@ -304,7 +304,7 @@ tests:
           - exp_labels: {cluster: "b", severity: "page"}
             exp_annotations:
               summary: "0 active controllers instead of one: topics cannot be created or changed"
-              runbook: RUNBOOKS.md#alluviumnocontroller
+              runbook: manual/operate/runbooks.md#alluviumnocontroller
   # One cluster vanishes, and another only shrinks.
   - interval: 1m
     input_series:
@@ -320,7 +320,7 @@ tests:
           - exp_labels: {job: "alluvium/shop/a", severity: "page"}
             exp_annotations:
               summary: "Prometheus finds no node of the cluster"
-              runbook: RUNBOOKS.md#alluviumnotargets
+              runbook: manual/operate/runbooks.md#alluviumnotargets
   # The only cluster vanishes: one alert, also after its labels are forgotten.
   - interval: 1m
     input_series:
@@ -332,14 +332,14 @@ tests:
           - exp_labels: {job: "alluvium", severity: "page"}
             exp_annotations:
               summary: "Prometheus finds no node of the cluster"
-              runbook: RUNBOOKS.md#alluviumnotargets
+              runbook: manual/operate/runbooks.md#alluviumnotargets
       - eval_time: 25h
         alertname: AlluviumNoTargets
         exp_alerts:
           - exp_labels: {severity: "page"}
             exp_annotations:
               summary: "Prometheus finds no node of the cluster"
-              runbook: RUNBOOKS.md#alluviumnotargets
+              runbook: manual/operate/runbooks.md#alluviumnotargets
   # A cluster with another job name has not vanished.
   - interval: 1m
     input_series:
@@ -360,7 +360,7 @@ tests:
           - exp_labels: {instance: "a", severity: "ticket"}
             exp_annotations:
               summary: "the disk target of a deletes nothing until 1MiB are freed"
-              runbook: RUNBOOKS.md#alluviumdisktargetmissed
+              runbook: manual/operate/runbooks.md#alluviumdisktargetmissed
   # A loss that precedes a node's first scrape counts, for an hour.
   - interval: 1m
     input_series:
@@ -373,7 +373,7 @@ tests:
           - exp_labels: {instance: "a", severity: "ticket"}
             exp_annotations:
               summary: "a reports that acknowledged records may be lost"
-              runbook: RUNBOOKS.md#alluviumrecordsmaybelost
+              runbook: manual/operate/runbooks.md#alluviumrecordsmaybelost
       - eval_time: 66m
         alertname: AlluviumRecordsMayBeLost
   # A ticket comes at 80 %, and a page at 95 %.
@@ -390,7 +390,7 @@ tests:
           - exp_labels: {instance: "a", severity: "ticket"}
             exp_annotations:
               summary: "the disk of a is 85% full"
-              runbook: RUNBOOKS.md#alluviumdiskusagehigh
+              runbook: manual/operate/runbooks.md#alluviumdiskusagehigh
       - eval_time: 39m
         alertname: AlluviumDiskFull
       - eval_time: 41m
@@ -399,7 +399,7 @@ tests:
           - exp_labels: {instance: "a", severity: "page"}
             exp_annotations:
               summary: "a has 4GiB of disk space left"
-              runbook: RUNBOOKS.md#alluviumdiskfull
+              runbook: manual/operate/runbooks.md#alluviumdiskfull
   # A small disk for wal.dir is not full merely because it has less than 1 GB free.
   - interval: 1m
     input_series:
@@ -414,7 +414,7 @@ tests:
           - exp_labels: {instance: "a", severity: "page"}
             exp_annotations:
               summary: "a has 1MiB left on the disk of wal.dir"
-              runbook: RUNBOOKS.md#alluviumwaldiskfull
+              runbook: manual/operate/runbooks.md#alluviumwaldiskfull
   # A paused mirror falls behind like any other, and causes no second alert for its group offsets.
   - interval: 1m
     input_series:
@@ -434,14 +434,14 @@ tests:
           - exp_labels: {mirror: "paused", severity: "ticket"}
             exp_annotations:
               summary: "mirror paused is 12m 0s behind its source"
-              runbook: RUNBOOKS.md#alluviummirrorbehind
+              runbook: manual/operate/runbooks.md#alluviummirrorbehind
       - eval_time: 12m
         alertname: AlluviumMirrorOffsetsStale
         exp_alerts:
           - exp_labels: {mirror: "old", severity: "ticket"}
             exp_annotations:
               summary: "the group offsets of mirror old are 12m 0s old"
-              runbook: RUNBOOKS.md#alluviummirroroffsetsstale
+              runbook: manual/operate/runbooks.md#alluviummirroroffsetsstale
   - interval: 1m
     input_series:
       - {series: 'alluvium_mirror_failed_partitions{instance="a",mirror="failed",topic="t"}', values: '1x10'}
@@ -456,11 +456,11 @@ tests:
           - exp_labels: {mirror: "failed", severity: "ticket"}
             exp_annotations:
               summary: "mirror failed has failed partitions or skipped topics"
-              runbook: RUNBOOKS.md#alluviummirrorfailed
+              runbook: manual/operate/runbooks.md#alluviummirrorfailed
           - exp_labels: {mirror: "skips", severity: "ticket"}
             exp_annotations:
               summary: "mirror skips has failed partitions or skipped topics"
-              runbook: RUNBOOKS.md#alluviummirrorfailed
+              runbook: manual/operate/runbooks.md#alluviummirrorfailed
   # Offsets are missed while the controller changes. The alert ends after an hour.
   - interval: 1m
     input_series:
@@ -475,7 +475,7 @@ tests:
           - exp_labels: {mirror: "old", topic: "t", severity: "ticket"}
             exp_annotations:
               summary: "the source deleted 40 offsets of topic t before mirror old copied them"
-              runbook: RUNBOOKS.md#alluviummirrormissedoffsets
+              runbook: manual/operate/runbooks.md#alluviummirrormissedoffsets
       - eval_time: 75m
         alertname: AlluviumMirrorMissedOffsets
   - interval: 1m
@@ -495,22 +495,22 @@ tests:
           - exp_labels: {cluster: "keys", severity: "page"}
             exp_annotations:
               summary: "uploads to the bucket or downloads from it fail"
-              runbook: RUNBOOKS.md#alluviumbucketfailing
+              runbook: manual/operate/runbooks.md#alluviumbucketfailing
           - exp_labels: {cluster: "object", severity: "page"}
             exp_annotations:
               summary: "uploads to the bucket or downloads from it fail"
-              runbook: RUNBOOKS.md#alluviumbucketfailing
+              runbook: manual/operate/runbooks.md#alluviumbucketfailing
       - eval_time: 6m
         alertname: AlluviumBucketConflict
         exp_alerts:
           - exp_labels: {cluster: "backup", severity: "page"}
             exp_annotations:
               summary: "2 partitions conflict with the bucket, and are not uploaded"
-              runbook: RUNBOOKS.md#alluviumbucketconflict
+              runbook: manual/operate/runbooks.md#alluviumbucketconflict
       - eval_time: 15m
         alertname: AlluviumUploadsBehind
         exp_alerts:
           - exp_labels: {topic: "stuck", severity: "ticket"}
             exp_annotations:
               summary: "records of topic stuck have waited 40m 0s for their upload"
-              runbook: RUNBOOKS.md#alluviumuploadsbehind
+              runbook: manual/operate/runbooks.md#alluviumuploadsbehind

@@ -1,4 +1,4 @@
-# Each alert has a case in alerts.test.yml, which deploy/check runs, and a section in deploy/RUNBOOKS.md.
+# Each alert has a case in alerts.test.yml, which deploy/check runs, and a section in deploy/manual/operate/runbooks.md.
 # Sums are per cluster. Clusters must differ in one of the labels cluster, namespace and service; the Prometheus operator adds the last two.
 groups:
   - name: alluvium
@@ -9,7 +9,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} is down"
-          runbook: RUNBOOKS.md#alluviumdown
+          runbook: manual/operate/runbooks.md#alluviumdown
       - alert: AlluviumNoTargets
         expr: |
           # absent() alone would miss one of several clusters.
@@ -21,56 +21,56 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "Prometheus finds no node of the cluster"
-          runbook: RUNBOOKS.md#alluviumnotargets
+          runbook: manual/operate/runbooks.md#alluviumnotargets
       - alert: AlluviumNoController
         expr: sum by (job, cluster, namespace, service) (kafka_controller_kafkacontroller_activecontrollercount) != 1
         for: 30s
         labels: {severity: page}
         annotations:
           summary: "{{ $value }} active controllers instead of one: topics cannot be created or changed"
-          runbook: RUNBOOKS.md#alluviumnocontroller
+          runbook: manual/operate/runbooks.md#alluviumnocontroller
       - alert: AlluviumOfflinePartitions
         expr: sum by (job, cluster, namespace, service) (kafka_controller_kafkacontroller_offlinepartitionscount) > 0
         for: 30s
         labels: {severity: page}
         annotations:
           summary: "{{ $value }} partitions have no leader: produce and fetch fail"
-          runbook: RUNBOOKS.md#alluviumofflinepartitions
+          runbook: manual/operate/runbooks.md#alluviumofflinepartitions
       - alert: AlluviumNodeFault
         expr: max by (job, cluster, namespace, service, check) (alluvium_cluster_check_failures{check=~"brokers_down|broker_faults"}) > 0
         for: 5m
         labels: {severity: ticket}
         annotations:
           summary: "the health check {{ $labels.check }} fails"
-          runbook: RUNBOOKS.md#alluviumnodefault
+          runbook: manual/operate/runbooks.md#alluviumnodefault
       # The loss follows a restart, so a counter would already include it at the first scrape.
       - alert: AlluviumRecordsMayBeLost
         expr: alluvium_possible_record_loss_timestamp_seconds > 0 and time() - alluvium_possible_record_loss_timestamp_seconds < 3600
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} reports that acknowledged records may be lost"
-          runbook: RUNBOOKS.md#alluviumrecordsmaybelost
+          runbook: manual/operate/runbooks.md#alluviumrecordsmaybelost
       - alert: AlluviumTooFewCopies
         expr: sum by (job, cluster, namespace, service) (kafka_server_replicamanager_underminisrpartitioncount) > 0
         for: 1m
         labels: {severity: page}
         annotations:
           summary: "{{ $value }} partitions have fewer in-sync replicas than min.insync.replicas: acks=all is rejected"
-          runbook: RUNBOOKS.md#alluviumtoofewcopies
+          runbook: manual/operate/runbooks.md#alluviumtoofewcopies
       - alert: AlluviumMissingCopies
         expr: sum by (job, cluster, namespace, service) (kafka_server_replicamanager_underreplicatedpartitions) > 0
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value }} partitions are under-replicated"
-          runbook: RUNBOOKS.md#alluviummissingcopies
+          runbook: manual/operate/runbooks.md#alluviummissingcopies
       - alert: AlluviumBehind
         expr: sum by (job, cluster, namespace, service, node) (alluvium_replication_bytes_behind) > 1e9
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: "node {{ $labels.node }} lags by {{ $value | humanize1024 }}B"
-          runbook: RUNBOOKS.md#alluviumbehind
+          runbook: manual/operate/runbooks.md#alluviumbehind
       - alert: AlluviumDiskFull
         expr: |
           alluvium_storage_free_bytes < 1e9
@@ -78,41 +78,41 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of disk space left"
-          runbook: RUNBOOKS.md#alluviumdiskfull
+          runbook: manual/operate/runbooks.md#alluviumdiskfull
       - alert: AlluviumWalDiskFull
         expr: alluvium_wal_disk_free_bytes < clamp_max(0.1 * alluvium_wal_disk_size_bytes, 1e9)
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B left on the disk of wal.dir"
-          runbook: RUNBOOKS.md#alluviumwaldiskfull
+          runbook: manual/operate/runbooks.md#alluviumwaldiskfull
       - alert: AlluviumDiskUsageHigh
         expr: 1 - alluvium_storage_free_bytes / alluvium_storage_size_bytes > 0.8
         for: 15m
         labels: {severity: ticket}
         annotations:
           summary: "the disk of {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
-          runbook: RUNBOOKS.md#alluviumdiskusagehigh
+          runbook: manual/operate/runbooks.md#alluviumdiskusagehigh
       - alert: AlluviumDiskFullSoon
         expr: predict_linear(alluvium_storage_free_bytes[6h], 86400) < 0
         for: 30m
         labels: {severity: ticket}
         annotations:
           summary: "the disk of {{ $labels.instance }} will be full within a day"
-          runbook: RUNBOOKS.md#alluviumdiskfullsoon
+          runbook: manual/operate/runbooks.md#alluviumdiskfullsoon
       - alert: AlluviumDiskTargetMissed
         expr: alluvium_disk_target_shortfall_bytes > 0
         for: 5m
         labels: {severity: ticket}
         annotations:
           summary: "the disk target of {{ $labels.instance }} deletes nothing until {{ $value | humanize1024 }}B are freed"
-          runbook: RUNBOOKS.md#alluviumdisktargetmissed
+          runbook: manual/operate/runbooks.md#alluviumdisktargetmissed
       - alert: AlluviumSlowDisk
         expr: histogram_quantile(0.99, sum by (job, cluster, namespace, service, instance, le) (rate(alluvium_fsync_seconds_bucket[5m]))) > 0.05
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: "p99 fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
-          runbook: RUNBOOKS.md#alluviumslowdisk
+          runbook: manual/operate/runbooks.md#alluviumslowdisk
       - alert: AlluviumProduceFailing
         expr: |
           # Clients retry the excluded errors after a leader change, and AlluviumTooFewCopies covers NOT_ENOUGH_REPLICAS.
@@ -126,14 +126,14 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "Produce requests for topic {{ $labels.topic }} fail on {{ $labels.instance }} with {{ $labels.error }}"
-          runbook: RUNBOOKS.md#alluviumproducefailing
+          runbook: manual/operate/runbooks.md#alluviumproducefailing
       - alert: AlluviumConnectionsRejected
         expr: rate(alluvium_connections_rejected_total[2m]) > 0
         for: 5m
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} rejects connections at its {{ $labels.limit }} limit"
-          runbook: RUNBOOKS.md#alluviumconnectionsrejected
+          runbook: manual/operate/runbooks.md#alluviumconnectionsrejected
       - alert: AlluviumMemoryPoolFull
         expr: |
           # The other pools are caches, which are meant to be full. Producer state is limited per share of its pool.
@@ -147,7 +147,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "the memory pool {{ $labels.pool }} of {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
-          runbook: RUNBOOKS.md#alluviummemorypoolfull
+          runbook: manual/operate/runbooks.md#alluviummemorypoolfull
       - alert: AlluviumCompactionFailing
         expr: alluvium_compaction_failing_logs > 0
         # The broker tries again after ten minutes.
@@ -155,14 +155,14 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} cannot compact {{ $value }} logs, so they keep growing"
-          runbook: RUNBOOKS.md#alluviumcompactionfailing
+          runbook: manual/operate/runbooks.md#alluviumcompactionfailing
       - alert: AlluviumGroupBehind
         expr: sum by (job, cluster, namespace, service, consumergroup) (kafka_consumergroup_lag_sum) > 1e6
         for: 15m
         labels: {severity: ticket}
         annotations:
           summary: "group {{ $labels.consumergroup }} lags by {{ $value }} records"
-          runbook: RUNBOOKS.md#alluviumgroupbehind
+          runbook: manual/operate/runbooks.md#alluviumgroupbehind
       - alert: AlluviumQueueDrops
         expr: |
           # A series begins with its first drop, which increase() does not see.
@@ -174,34 +174,34 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "queue {{ $labels.group }} has dropped messages: {{ $labels.reason }}"
-          runbook: RUNBOOKS.md#alluviumqueuedrops
+          runbook: manual/operate/runbooks.md#alluviumqueuedrops
       - alert: AlluviumRouteSuspended
         expr: max by (job, cluster, namespace, service) (alluvium_suspended_routes) > 0
         for: 1m
         labels: {severity: ticket}
         annotations:
           summary: "routes forward nothing, because their users lack a permission"
-          runbook: RUNBOOKS.md#alluviumroutesuspended
+          runbook: manual/operate/runbooks.md#alluviumroutesuspended
       - alert: AlluviumMqttExpired
         expr: sum by (job, cluster, namespace, service) (increase(alluvium_mqtt_expired_total[15m])) > 0
         labels: {severity: ticket}
         annotations:
           summary: "MQTT sessions were away for longer than the retention, and may have lost messages"
-          runbook: RUNBOOKS.md#alluviummqttexpired
+          runbook: manual/operate/runbooks.md#alluviummqttexpired
       - alert: AlluviumUnfinishedBacklog
         expr: max by (job, cluster, namespace, service, topic) (alluvium_topic_unfinished_bytes) > 1e10
         for: 30m
         labels: {severity: ticket}
         annotations:
           summary: "topic {{ $labels.topic }} keeps {{ $value | humanize }}B for unfinished records"
-          runbook: RUNBOOKS.md#alluviumunfinishedbacklog
+          runbook: manual/operate/runbooks.md#alluviumunfinishedbacklog
       - alert: AlluviumMirrorBehind
         expr: max by (job, cluster, namespace, service, mirror) (alluvium_mirror_lag_seconds) > 300
         for: 5m
         labels: {severity: ticket}
         annotations:
           summary: "mirror {{ $labels.mirror }} is {{ $value | humanizeDuration }} behind its source"
-          runbook: RUNBOOKS.md#alluviummirrorbehind
+          runbook: manual/operate/runbooks.md#alluviummirrorbehind
       - alert: AlluviumMirrorFailed
         expr: |
           sum by (job, cluster, namespace, service, mirror) (alluvium_mirror_failed_partitions) > 0
@@ -210,7 +210,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "mirror {{ $labels.mirror }} has failed partitions or skipped topics"
-          runbook: RUNBOOKS.md#alluviummirrorfailed
+          runbook: manual/operate/runbooks.md#alluviummirrorfailed
       - alert: AlluviumMirrorOffsetsStale
         expr: |
           max by (job, cluster, namespace, service, mirror) (alluvium_mirror_offsets_age_seconds) > 300
@@ -219,7 +219,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "the group offsets of mirror {{ $labels.mirror }} are {{ $value | humanizeDuration }} old"
-          runbook: RUNBOOKS.md#alluviummirroroffsetsstale
+          runbook: manual/operate/runbooks.md#alluviummirroroffsetsstale
       - alert: AlluviumMirrorMissedOffsets
         expr: |
           # The series moves with the controller, so delta() would miss an increase during an election.
@@ -228,7 +228,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "the source deleted {{ $value }} offsets of topic {{ $labels.topic }} before mirror {{ $labels.mirror }} copied them"
-          runbook: RUNBOOKS.md#alluviummirrormissedoffsets
+          runbook: manual/operate/runbooks.md#alluviummirrormissedoffsets
       - alert: AlluviumBucketFailing
         expr: |
           min by (job, cluster, namespace, service) (alluvium_tier_bucket_up) == 0
@@ -237,30 +237,30 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "uploads to the bucket or downloads from it fail"
-          runbook: RUNBOOKS.md#alluviumbucketfailing
+          runbook: manual/operate/runbooks.md#alluviumbucketfailing
       - alert: AlluviumBucketConflict
         expr: sum by (job, cluster, namespace, service) (alluvium_tier_partitions{state="conflict"}) > 0
         for: 5m
         labels: {severity: page}
         annotations:
           summary: "{{ $value }} partitions conflict with the bucket, and are not uploaded"
-          runbook: RUNBOOKS.md#alluviumbucketconflict
+          runbook: manual/operate/runbooks.md#alluviumbucketconflict
       - alert: AlluviumUploadsBehind
         expr: max by (job, cluster, namespace, service, topic) (alluvium_tier_pending_seconds) > 1800
         for: 5m
         labels: {severity: ticket}
         annotations:
           summary: "records of topic {{ $labels.topic }} have waited {{ $value | humanizeDuration }} for their upload"
-          runbook: RUNBOOKS.md#alluviumuploadsbehind
+          runbook: manual/operate/runbooks.md#alluviumuploadsbehind
       - alert: AlluviumRestarts
         expr: changes(process_start_time_seconds{job=~"alluvium(/.+)?"}[1h]) > 3
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} was started {{ $value }} times within an hour"
-          runbook: RUNBOOKS.md#alluviumrestarts
+          runbook: manual/operate/runbooks.md#alluviumrestarts
       - alert: AlluviumCertificateExpires
         expr: alluvium_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: ticket}
         annotations:
           summary: "the certificate of {{ $labels.instance }} for {{ $labels.port }} expires within two weeks"
-          runbook: RUNBOOKS.md#alluviumcertificateexpires
+          runbook: manual/operate/runbooks.md#alluviumcertificateexpires

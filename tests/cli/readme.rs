@@ -14,15 +14,16 @@ use super::{Broker, CliOutput, Running, demo, rows, run_with};
 use crate::support::{toolchain, wait::eventually};
 
 const README: &str = include_str!("../../README.md");
+const LOAD_FILES: &str = include_str!("../../deploy/manual/guides/load-files.md");
 
-/// Text that locates two README code blocks: `CLIENTS` precedes the client examples, and `REAL_DATA` the examples that
-/// use the flights data set.
+/// Text that locates two code blocks: `CLIENTS` precedes the README's client examples, and `REAL_DATA` the guide's examples
+/// that use the flights data set.
 const CLIENTS: &str = "Against the demo:\n";
 const REAL_DATA: &str = "in another terminal:\n";
 
-/// The lines of the README code block that follows `sentence`.
-fn block(sentence: &str) -> Vec<&'static str> {
-    let (_, behind) = README.split_once(sentence).expect(sentence);
+/// The lines of the code block that follows `sentence`.
+fn block(page: &'static str, sentence: &str) -> Vec<&'static str> {
+    let (_, behind) = page.split_once(sentence).expect(sentence);
     behind.split("```").nth(1).expect("a block").lines().skip(1).collect()
 }
 
@@ -134,7 +135,7 @@ fn the_client_lines_work_against_the_demo() {
     assert_eq!(demo.end().code, 130);
 }
 
-/// The README's real-data examples work in order, on a generated file in the format of the flights data set.
+/// The guide's real-data examples work in order, on a generated file in the format of the flights data set.
 #[test]
 #[ignore = ".ci/run interop"]
 fn the_lines_for_real_data_work() {
@@ -151,7 +152,7 @@ fn the_lines_for_real_data_work() {
     symlink(Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests"), folder.path().join("tests"))
         .expect("a link");
     let broker = Broker::ephemeral();
-    for line in block(REAL_DATA) {
+    for line in block(LOAD_FILES, REAL_DATA) {
         let ran = run_ok(folder.path(), Some(&broker.bootstrap), line);
         let rows: Vec<Vec<&str>> = ran.stdout.lines().map(|line| line.split_whitespace().collect()).collect();
         match line.split_whitespace().take(4).collect::<Vec<_>>()[..] {
@@ -182,7 +183,7 @@ fn the_lines_for_real_data_work() {
 /// execute.
 #[test]
 fn no_line_of_readme_is_left_out() {
-    let run: Vec<&str> = [block(CLIENTS), block(REAL_DATA)].concat();
+    let run: Vec<&str> = block(README, CLIENTS);
     let programs = ["alluvium", "kcat", "kafka-console-consumer"];
     for line in
         README.lines().filter(|line| line.split(' ').next().is_some_and(|word| programs.contains(&word)))

@@ -1,4 +1,4 @@
-//! Checks that `broker/CLI.md` and `deploy/MONITORING.md` list exactly the commands, flags and metrics that the binary
+//! Checks that `deploy/manual/reference/commands.md` and `deploy/manual/reference/metrics.md` list exactly the commands, flags and metrics that the binary
 //! has.
 
 use std::{collections::BTreeSet, fs, path::Path};
@@ -6,8 +6,8 @@ use std::{collections::BTreeSet, fs, path::Path};
 use super::{Broker, run_ok};
 use crate::support::broker::http_get;
 
-const COMMANDS: &str = include_str!("../../broker/CLI.md");
-const MONITORING: &str = include_str!("../../deploy/MONITORING.md");
+const COMMANDS: &str = include_str!("../../deploy/manual/reference/commands.md");
+const MONITORING: &str = include_str!("../../deploy/manual/reference/metrics.md");
 
 type Names = BTreeSet<String>;
 

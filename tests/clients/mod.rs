@@ -1,4 +1,4 @@
-//! Runs unmodified third-party clients against the real binary. `README.md` lists their requirements and how they are
+//! Runs unmodified third-party clients against the real binary. `deploy/manual/contributing/client-tests.md` lists their requirements and how they are
 //! downloaded.
 //!
 //! Set `ALLUVIUM_TEST_BOOTSTRAP=host:port` to run the same tests against another broker, for example a real Kafka: they

@@ -1,5 +1,5 @@
 //! Kills the broker process at random times and checks that no acknowledged record is lost, duplicated or reordered.
-//! See `README.md` for longer runs.
+//! See `deploy/manual/contributing/crash-tests.md` for longer runs.
 
 mod clients;
 mod cluster;

@@ -1,4 +1,4 @@
-//! The imports of `service` and `replication` follow the diagrams in `broker/ARCHITECTURE.md`.
+//! The imports of `service` and `replication` follow the diagrams in `deploy/manual/contributing/architecture.md`.
 
 mod calls;
 mod source;
@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, path::Path};
 
 use self::source::Source;
 
-const ARCHITECTURE: &str = include_str!("../../broker/ARCHITECTURE.md");
+const ARCHITECTURE: &str = include_str!("../../deploy/manual/contributing/architecture.md");
 
 /// The lines after `title`, to the end of their code block.
 fn diagram(title: &str) -> &'static str {
@@ -61,7 +61,11 @@ fn imports_point_down() {
     for folder in ["broker/service/src", "replication/src"] {
         let sources = Source::read_all(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(folder), &[]);
         let found = violations(diagram(folder), &sources);
-        assert!(found.is_empty(), "{folder} differs from broker/ARCHITECTURE.md:\n{}", found.join("\n"));
+        assert!(
+            found.is_empty(),
+            "{folder} differs from deploy/manual/contributing/architecture.md:\n{}",
+            found.join("\n")
+        );
     }
 }
 

@@ -1,4 +1,4 @@
-//! AMQP 0-9-1, for RabbitMQ's clients. `broker/AMQP.md` is the manual.
+//! AMQP 0-9-1, for RabbitMQ's clients. `deploy/manual/guides/amqp.md` is the manual.
 //!
 //! ```text
 //!  socket ──> `connection`: `frame`s, `method`s, `content` ──> one `channel` task each ──> service operations

@@ -1,4 +1,4 @@
-//! `alluvium mirror`: copies topics and group offsets from another cluster. `deploy/MIRRORS.md` is the manual.
+//! `alluvium mirror`: copies topics and group offsets from another cluster. `deploy/manual/operate/mirrors.md` is the manual.
 //!
 //! The brokers do the work, so an interrupted command stops only its own waiting.
 

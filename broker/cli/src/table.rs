@@ -1,4 +1,4 @@
-//! Turns tables into records: the rows of a CSV file, or plain JSON objects. `broker/FILES.md` states the rules.
+//! Turns tables into records: the rows of a CSV file, or plain JSON objects. `deploy/manual/reference/file-formats.md` states the rules.
 //!
 //! ```text
 //! rows -> csv (header, text) ─┐

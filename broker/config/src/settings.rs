@@ -157,7 +157,7 @@ pub const SETTINGS: &[Setting] = &[
         "node.memory.bytes",
         integer(0, i64::MAX),
         "",
-        "The memory in bytes that the node divides into pools (see SIZING.md). If unset, it follows the memory limit \
+        "The memory in bytes that the node divides into pools (see manual/reference/memory.md). If unset, it follows the memory limit \
          of the cgroup, `ulimit -d` and the physical memory.",
     ),
     setting(
@@ -670,7 +670,7 @@ pub const SETTINGS: &[Setting] = &[
         "offsets.topic.replication.factor",
         integer(1, 32_767),
         "3",
-        "The replication factor of __consumer_offsets, which follows the number of nodes instead (see SIZING.md).",
+        "The replication factor of __consumer_offsets, which follows the number of nodes instead (see manual/reference/limits.md#replicas-of-internal-topics).",
     ),
     setting(
         "offsets.retention.minutes",

@@ -1,4 +1,4 @@
-//! gRPC, on connections that the HTTP port hands over. `broker/GRPC.md` is the manual, and `proto/alluvium/v1.proto` the API.
+//! gRPC, on connections that the HTTP port hands over. `deploy/manual/guides/grpc.md` is the manual, and `proto/alluvium/v1.proto` the API.
 //!
 //! ```text
 //! connection: HTTP/2, keepalive -> call: authentication, deadline, status -> topics, queues, work, jobs -> service operations

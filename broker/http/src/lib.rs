@@ -4,7 +4,7 @@
 //! socket -> TLS -> guard (origin, authentication, authorization, body) -> handler -> service operation
 //! ```
 //! The HTTP server has threads of its own, so that JSON processing does not delay Kafka clients. Any node serves
-//! requests for the whole cluster. `broker/HTTP.md` is the manual.
+//! requests for the whole cluster. `deploy/manual/guides/http.md` is the manual.
 
 mod access_keys;
 mod acls;

@@ -1,4 +1,4 @@
-//! Confluent's Schema Registry API. `broker/SCHEMAS.md` is the manual.
+//! Confluent's Schema Registry API. `deploy/manual/guides/schemas.md` is the manual.
 
 mod schemas;
 mod server;

@@ -7,7 +7,7 @@
 //!  on request       `survey` before a creation;  `compare` for a verification
 //! ```
 //! All of it runs on one thread, and reaches the source through `source`. `alluvium_service::mirrors` has the state in
-//! this cluster, and the invariants. `deploy/MIRRORS.md` is the manual.
+//! this cluster, and the invariants. `deploy/manual/operate/mirrors.md` is the manual.
 
 mod compare;
 mod copier;

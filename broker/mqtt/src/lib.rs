@@ -1,4 +1,4 @@
-//! MQTT 3.1.1 and 5. `broker/MQTT.md` is the manual.
+//! MQTT 3.1.1 and 5. `deploy/manual/guides/mqtt.md` is the manual.
 //!
 //! ```text
 //!  socket ──> `input`: `packet`s with their `properties` ──> `handshake`, then `client` ──> service operations

@@ -64,7 +64,7 @@ const fn api<R: Request>(name: &'static str, min: i16, max: i16) -> Api {
     Api { name, key: R::KEY, min, max, served_from: min }
 }
 
-/// The supported APIs, sorted by API key. ApiVersions advertises this table, and `broker/README.md` shows it.
+/// The supported APIs, sorted by API key. ApiVersions advertises this table, and the manual shows it.
 pub const APIS: &[Api] = &[
     Api { served_from: 3, ..api::<ProduceRequest>("Produce", 0, 13) },
     api::<FetchRequest>("Fetch", 4, 17),

@@ -1,4 +1,4 @@
-//! Amazon SQS's JSON protocol, for the requests that the HTTP port hands over. `broker/SQS.md` is the manual.
+//! Amazon SQS's JSON protocol, for the requests that the HTTP port hands over. `deploy/manual/guides/sqs.md` is the manual.
 //!
 //! ```text
 //! request: `signature`, body -> `queues` with their `attributes`, `sending`, `receiving` -> service operations

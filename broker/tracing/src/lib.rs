@@ -1,4 +1,4 @@
-//! W3C trace context, and the export of spans to an OpenTelemetry collector. `deploy/TRACING.md` is the manual.
+//! W3C trace context, and the export of spans to an OpenTelemetry collector. `deploy/manual/guides/tracing.md` is the manual.
 //!
 //! Invariant: recording a span never waits for the collector. A span that finds no room is dropped and counted.
 

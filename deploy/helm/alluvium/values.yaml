@@ -6,7 +6,7 @@ image:
 imagePullSecrets: []
 
 statefulset:
-  # Three brokers tolerate one failure; two tolerate none. Before scaling down, decommission the highest node IDs: see deploy/KUBERNETES.md.
+  # Three brokers tolerate one failure; two tolerate none. Before scaling down, decommission the highest node IDs: see deploy/manual/operate/kubernetes.md.
   replicas: 3
 
 rollout:
@@ -52,7 +52,7 @@ config: {}
 # As in a container's env, for example to take a setting from a Secret.
 extraEnv: []
 
-# Names of Secrets in the release's namespace; deploy/KUBERNETES.md shows how to create them. Set these before the first start.
+# Names of Secrets in the release's namespace; deploy/manual/operate/kubernetes.md shows how to create them. Set these before the first start.
 security:
   # Enables TLS for Kafka clients and HTTP. Keys: tls.key and tls.crt.
   tlsSecret: ""

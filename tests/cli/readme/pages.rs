@@ -1,4 +1,4 @@
-//! Runs the examples of the README and of each protocol's and feature's page, unmodified, against one demo.
+//! Runs the examples of the README and of the manual's pages, unmodified. Most share one demo.
 //!
 //! The examples name default ports, so they run in a network namespace that has only a loopback interface. Tools are
 //! installed from outside it.
@@ -14,6 +14,7 @@ use serde_json::Value;
 use super::{CLIENTS, README, block, folder, provide};
 use crate::{
     cli::Running,
+    manual,
     support::{toolchain, wait::eventually},
 };
 
@@ -24,21 +25,19 @@ struct Page {
 }
 
 impl Page {
-    /// The pages in the README's table of protocols and features, in its order.
-    fn all() -> Vec<Self> {
-        let (_, rest) = README.split_once("\n## Protocols and features\n").expect("the heading");
-        let section = rest.split("\n## ").next().expect("a section");
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        let read = |row: &'static str| {
-            let path = row.split(['(', ')']).nth(1).expect("a link");
-            Self { path, text: fs::read_to_string(root.join(path)).expect(path) }
-        };
-        section.lines().filter(|line| line.starts_with('|')).skip(2).map(read).collect()
+    fn read(path: &'static str) -> Self {
+        Self { path, text: manual::page(path) }
     }
 
     /// The first code block, which must be in this language.
     fn first(&self, language: &str) -> &str {
         self.after("", language)
+    }
+
+    /// The first code block that is in this language.
+    fn first_of(&self, language: &str) -> &str {
+        let mut blocks = self.text.split("```").skip(1).step_by(2);
+        blocks.find_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).expect(language)
     }
 
     /// The first code block after `text`, which must be in this language.
@@ -106,61 +105,83 @@ fn isolated(folder: &Path, program: &str) -> Command {
     command
 }
 
-#[test]
-#[ignore = ".ci/run interop"]
-fn the_examples_of_tiered_storage_work() {
-    let blocks = include_str!("../../../deploy/TIERING.md").split("```\n").skip(1).step_by(2);
-    let script: String = blocks.filter(|it| !it.starts_with("# Template")).collect();
+/// Runs the shell blocks of these pages as one script, in which they start their own brokers. Returns its output.
+fn run_as_one_script(pages: &[&str]) -> String {
+    let script: String = pages.iter().map(|page| manual::script(&manual::page(page))).collect();
+
     let folder = folder();
     let mut unshare = isolated(folder.path(), "unshare");
     unshare.args(["--map-root-user", "--net", "--pid", "--fork", "--kill-child", "timeout", "120"]);
     let output =
         unshare.args(["bash", "-ec", &format!("ip link set lo up\n{script}")]).output().expect("unshare");
-    assert!(output.status.success() && output.stdout.ends_with(b" hello\n"), "{output:?}");
+
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn the_examples_of_tiered_storage_work() {
+    let printed = run_as_one_script(&["operate/tiered-storage.md", "operate/restore-from-a-bucket.md"]);
+    assert!(printed.ends_with(" hello\n"), "{printed}");
 }
 
 #[test]
 #[ignore = ".ci/run interop"]
 fn the_examples_of_security_work() {
-    let blocks = include_str!("../../../deploy/SECURITY.md").split("```").skip(1).step_by(2);
-    let script: String =
-        blocks.filter(|block| block.starts_with('\n') && !block.contains("# Template")).collect();
-
-    let folder = folder();
-    let mut unshare = isolated(folder.path(), "unshare");
-    unshare.args(["--map-root-user", "--net", "--pid", "--fork", "--kill-child", "timeout", "120"]);
-    let output =
-        unshare.args(["bash", "-ec", &format!("ip link set lo up\n{script}")]).output().expect("unshare");
-
-    let printed = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && printed.contains("allow User:ann read topic:orders-*"), "{output:?}");
+    let printed = run_as_one_script(&[
+        "operate/security.md",
+        "operate/tls.md",
+        "operate/users.md",
+        "operate/quotas.md",
+    ]);
+    assert!(printed.contains("allow User:ann read topic:orders-*"), "{printed}");
 }
 
 /// Runs a page's first example, and any later ones that need only the demo, and checks what they print.
 type Check = fn(&Demo, &Page);
 
-fn check_of(page: &Page) -> Check {
-    match page.path {
-        "broker/README.md" => kafka,
-        "broker/AMQP.md" => amqp,
-        "broker/SQS.md" => sqs,
-        "broker/MQTT.md" => mqtt,
-        "broker/HTTP.md" => http,
-        "broker/GRPC.md" => grpc,
-        "broker/QUEUES.md" => queues,
-        "broker/JOBS.md" => jobs,
-        "broker/SCHEMAS.md" => schemas,
-        "deploy/TRACING.md" => tracing,
-        other => panic!("{other}: no expected output is defined for this page's first example"),
-    }
-}
+/// The pages whose examples run against the demo, in the order in which they do.
+const DEMO_PAGES: [(&str, Check); 14] = [
+    ("concepts/log.md", shown_output),
+    ("concepts/groups-and-queues.md", shown_output),
+    ("concepts/protocols.md", shown_output),
+    ("guides/kafka.md", kafka),
+    ("guides/amqp.md", amqp),
+    ("guides/sqs.md", sqs),
+    ("guides/mqtt.md", mqtt),
+    ("guides/http.md", http),
+    ("guides/grpc.md", grpc),
+    ("guides/queues.md", queues),
+    ("guides/jobs.md", jobs),
+    ("guides/event-sourcing.md", event_sourcing),
+    ("guides/schemas.md", schemas),
+    ("guides/tracing.md", tracing),
+];
+
+/// The guides whose examples need more than the demo, and have tests of their own.
+const OTHER_GUIDES: [&str; 9] = [
+    "go.md",
+    "java.md",
+    "javascript.md",
+    "load-files.md",
+    "migrate-from-kafka.md",
+    "migrate-from-rabbitmq.md",
+    "mirrormaker.md",
+    "python.md",
+    "testing.md",
+];
 
 #[test]
-fn every_page_has_a_check() {
-    let pages = Page::all();
-    assert!(pages.len() >= 10, "the README's table was not found");
-    for page in &pages {
-        check_of(page);
+fn every_guide_has_a_check() {
+    let guides = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/manual/guides");
+    for entry in fs::read_dir(guides).expect("the guides") {
+        let name = entry.expect("an entry").file_name().into_string().expect("UTF-8");
+        let runs_against_demo = DEMO_PAGES.iter().any(|(path, _)| *path == format!("guides/{name}"));
+        assert!(
+            runs_against_demo || OTHER_GUIDES.contains(&name.as_str()),
+            "no test runs the examples of {name}"
+        );
     }
 }
 
@@ -170,9 +191,9 @@ fn the_examples_work_in_order_against_one_demo() {
     install_tools();
     let demo = Demo::start();
     readme(&demo);
-    for page in Page::all() {
-        println!("{}", page.path);
-        check_of(&page)(&demo, &page);
+    for (path, check) in DEMO_PAGES {
+        println!("{path}");
+        check(&demo, &Page::read(path));
     }
     demo.process.interrupt();
     assert_eq!(demo.process.end().code, 130);
@@ -196,7 +217,7 @@ fn readme(demo: &Demo) {
         let records = |line| serde_json::from_str::<Value>(line).expect("JSON")["records"].as_i64();
         offsets.lines().all(|line| records(line) >= Some(5))
     });
-    let lines = block(CLIENTS);
+    let lines = block(README, CLIENTS);
     assert_eq!(lines.len(), 4, "{lines:?}");
     for line in lines {
         provide(demo.folder.path(), line);
@@ -212,6 +233,12 @@ fn readme(demo: &Demo) {
             _ => panic!("{line}: no expected output is defined"),
         }
     }
+}
+
+/// The first shell block prints the text block after it.
+fn shown_output(demo: &Demo, page: &Page) {
+    let script = page.first_of("sh");
+    assert_eq!(demo.shell(script), page.after(&format!("{script}```"), "text"), "{}", page.path);
 }
 
 fn kafka(demo: &Demo, page: &Page) {
@@ -270,7 +297,10 @@ fn jobs(demo: &Demo, page: &Page) {
     assert!(printed.contains("\ninvoice for order 1042\n"), "{printed}");
     assert!(printed.contains("exit code 1: the tax service is down"), "{printed}");
     demo.shell(page.after("## Schedules", "sh"));
-    let topic = page.after("## An event-sourced account", "sh");
+}
+
+fn event_sourcing(demo: &Demo, page: &Page) {
+    let topic = page.first("sh");
     demo.shell(topic);
     let script = page.after(&format!("{topic}```"), "python");
     assert_eq!(demo.python(&toolchain::requests(), script), "3 withdrawals, balance 10\n");

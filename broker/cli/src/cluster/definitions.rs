@@ -1,4 +1,4 @@
-//! `alluvium cluster export` and `cluster apply`. `deploy/DEFINITIONS.md` is the manual.
+//! `alluvium cluster export` and `cluster apply`. `deploy/manual/operate/definitions.md` is the manual.
 //!
 //! ```text
 //! cluster -> `live`, `live_queues` -> `model` <-> `file`

@@ -1,7 +1,7 @@
 //! The demo's queue: a producer of email jobs, and a worker that rejects those with an invalid address.
 //!
-//! The worker uses the HTTP API, as a script would. The topic and group names differ from those in `QUEUES.md` and
-//! `HTTP.md`, so that users can run those examples against the demo without a clash.
+//! The worker uses the HTTP API, as a script would. The topic and group names differ from those in the manual's
+//! guides, so that users can run those examples against the demo without a clash.
 
 use std::{
     sync::{Arc, atomic::Ordering},

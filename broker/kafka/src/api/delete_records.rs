@@ -3,7 +3,7 @@
 //!
 //! - Offset -1 means the high watermark. An offset at or below the log start offset has no effect.
 //! - The log start offset may fall inside a batch. Fetch still returns the whole batch, and clients skip the earlier
-//!   records. `deploy/RETENTION.md` says when disk space is freed.
+//!   records. `deploy/manual/operate/retention.md` says when disk space is freed.
 //! - Compact-only and protected topics fail with POLICY_VIOLATION, and internal topics with INVALID_TOPIC_EXCEPTION.
 //! - A deletion that exceeds the request timeout gets REQUEST_TIMED_OUT, but still completes.
 

@@ -461,7 +461,7 @@ fn client_of(frame: &Bytes, context: &Context) -> String {
     format!("{name:.512}").escape_debug().to_string()
 }
 
-/// Renders `APIS` as the Markdown table in `broker/README.md`.
+/// Renders `APIS` as the Markdown table in `deploy/manual/reference/kafka.md`.
 pub fn table() -> String {
     let mut text = String::from("| key | API | versions |\n| --- | --- | --- |\n");
     for api in APIS {
@@ -483,9 +483,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn readme_shows_the_table() {
-        let readme = include_str!("../../../README.md");
-        assert!(readme.contains(&table()), "broker/README.md lacks this table:\n{}", table());
+    fn the_manual_shows_the_table() {
+        let page = include_str!("../../../../deploy/manual/reference/kafka.md");
+        assert!(page.contains(&table()), "manual/reference/kafka.md lacks this table:\n{}", table());
     }
 
     #[test]

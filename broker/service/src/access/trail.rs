@@ -58,7 +58,7 @@ pub(crate) struct Change<'a> {
 }
 
 impl<'a> Change<'a> {
-    /// `action` is a stable name, such as `topic_deleted`, and is listed in `deploy/SECURITY.md`. Whoever may describe
+    /// `action` is a stable name, such as `topic_deleted`, and is listed in `deploy/manual/reference/audit.md`. Whoever may describe
     /// `resource` sees the change. `what` follows the actor in a sentence: "deleted topic 'orders'".
     pub(crate) fn new(action: &'static str, resource: Resource<'a>, what: impl Into<String>) -> Self {
         Self { action, resource, what: what.into(), topic: None, records: None, settings: Vec::new() }

@@ -1,4 +1,4 @@
-//! The operations of an AMQP connection. `broker/AMQP.md` lists the permissions that each one requires.
+//! The operations of an AMQP connection. `deploy/manual/reference/amqp.md` lists the permissions that each one requires.
 
 pub(super) mod access;
 mod consume;

@@ -1,4 +1,4 @@
-//! The operations of an MQTT connection. `broker/MQTT.md` lists the permissions that each one requires.
+//! The operations of an MQTT connection. `deploy/manual/reference/mqtt.md` lists the permissions that each one requires.
 
 mod declined;
 mod feed;

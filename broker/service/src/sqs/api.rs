@@ -1,4 +1,4 @@
-//! The operations on SQS queues. `broker/SQS.md` lists the permissions that each one requires.
+//! The operations on SQS queues. `deploy/manual/reference/sqs.md` lists the permissions that each one requires.
 
 pub mod attributes;
 mod manage;

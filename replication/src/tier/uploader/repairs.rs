@@ -99,7 +99,7 @@ impl Handle {
             };
             return Err(ReplicationError::Bucket(format!(
                 "a reset could bring back deleted keys, because the topic is compacted and its first records are not local. {advice} what you \
-                 need, and delete them with a trim to offset {}: see \"Repair with a bucket\" in RECOVERY.md",
+                 need, and delete them with a trim to offset {}: see manual/operate/repair-with-a-bucket.md",
                 offsets.local_start
             )));
         }

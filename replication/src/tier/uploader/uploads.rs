@@ -30,7 +30,7 @@ const TURN: Duration = Duration::from_secs(10);
 const ATTEMPTS: u32 = 4;
 /// Such a log can neither continue its objects nor be uploaded afresh.
 const UNKNOWN_TOMBSTONES: &str = "a repair did not find its first segments, and the bucket may lack tombstones that compaction has removed. \
-    See \"Repair with a bucket\" in RECOVERY.md";
+    See manual/operate/repair-with-a-bucket.md";
 
 /// The part of the log that new objects get.
 #[derive(Clone, Copy)]
