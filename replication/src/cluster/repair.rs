@@ -284,7 +284,8 @@ pub(crate) async fn repair_replicas(repair: Weak<Repair>) {
         }
         repair.request_repairs().await;
         // Another program can fill the disk of a node that writes nothing.
-        repair.context.replicas.check_space().await;
+        let space_check = repair.context.replicas.check_space().await;
+        repair.membership.report_data_directory(space_check);
         if repair.context.replicas.has_replaced().await
             && let Ok(image) = repair.controller_client.confirmed_metadata().await
         {

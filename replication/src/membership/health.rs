@@ -38,6 +38,8 @@ pub enum NodeFault {
     DiskTarget,
     /// The cluster was started with `--secure`, and this node enforces no ACLs.
     Unsecured,
+    /// The data directory is missing or unreadable. Writes to open files may still succeed, but will not survive a restart.
+    LostDataDirectory,
 }
 
 impl fmt::Display for NodeFault {
@@ -52,6 +54,7 @@ impl fmt::Display for NodeFault {
             Self::Bucket => "tiered storage fails: see 'alluvium tier status'",
             Self::DiskTarget => "the disk target cannot be reached",
             Self::Unsecured => "it allows every client everything: restart it with --secure",
+            Self::LostDataDirectory => "its data directory is missing or unreadable",
             Self::RecoveredApart => "another node serves the same cluster ID after a separate recovery",
         })
     }
@@ -165,9 +168,12 @@ impl Membership {
     fn own_faults(&self) -> Vec<NodeFault> {
         let is_stalled = self.disk_stall().is_some();
         let reports = |fault| self.cluster.as_ref().is_some_and(|it| it.liveness.has_fault(fault));
+        // Do not query a stalled disk: the call could hang.
+        let space = (!is_stalled).then(|| self.context.disk_space());
+
         let faults = [
-            // Do not query a stalled disk: the call could hang.
-            (NodeFault::FullDisk, !is_stalled && !self.context.disk_space().is_ok_and(|space| !space.full)),
+            (NodeFault::FullDisk, matches!(&space, Some(Ok(space)) if space.full)),
+            (NodeFault::LostDataDirectory, matches!(space, Some(Err(_)))),
             (NodeFault::StalledDisk, is_stalled),
             (NodeFault::OfflineReplicas, self.has_offline_replicas()),
             (
@@ -183,6 +189,33 @@ impl Membership {
             (NodeFault::DiskTarget, self.misses_disk_target.load(Ordering::Relaxed)),
         ];
         faults.into_iter().filter_map(|(fault, is_set)| is_set.then_some(fault)).collect()
+    }
+
+    /// Tells the other nodes whether the data directory can be read.
+    pub(crate) fn report_data_directory(&self, check: std::io::Result<()>) {
+        const FAULT: NodeFault = NodeFault::LostDataDirectory;
+
+        let is_known = self.cluster.as_ref().is_none_or(|cluster| cluster.liveness.has_fault(FAULT));
+        if let Err(error) = &check
+            && !is_known
+        {
+            tracing::error!(
+                "cannot read the data directory {}: {error}. If it is lost, stop this node, and see \
+                 manual/operate/replace-a-disk.md",
+                self.context.options.data_dir.display()
+            );
+        }
+        self.report_fault(FAULT, check.is_err());
+    }
+
+    /// Whether `node`, which may be this one, has found its data directory missing or unreadable.
+    pub(super) fn has_lost_data_directory(&self, node: i32) -> bool {
+        const FAULT: NodeFault = NodeFault::LostDataDirectory;
+
+        if node == self.context.node_id() {
+            return self.cluster.as_ref().is_some_and(|cluster| cluster.liveness.has_fault(FAULT));
+        }
+        self.faults_of(node).contains(&FAULT)
     }
 
     pub(crate) fn report_missed_disk_target(&self, is_missed: bool) {

@@ -41,7 +41,7 @@ const CLOCK_IS_CONFIRMED: i32 = -11;
 /// Heartbeat flag: the node knows that a restored cluster has taken the archive over.
 const IS_SUPERSEDED: i32 = -13;
 /// The node faults that fail the cluster's health check, each with the flag that reports it in heartbeats.
-const FAULTS: [(NodeFault, i32); 10] = [
+const FAULTS: [(NodeFault, i32); 11] = [
     (NodeFault::FullDisk, DISK_IS_FULL),
     (NodeFault::StalledDisk, -5),
     (NodeFault::OfflineReplicas, -6),
@@ -52,6 +52,7 @@ const FAULTS: [(NodeFault, i32); 10] = [
     (NodeFault::Bucket, -12),
     (NodeFault::DiskTarget, -14),
     (NodeFault::Unsecured, -15),
+    (NodeFault::LostDataDirectory, -16),
 ];
 
 /// A partition's leader.

@@ -39,6 +39,7 @@ pub enum Absence {
     Maintenance,
     /// It still counts as a metadata voter.
     FullDisk,
+    LostDataDirectory,
 }
 
 impl fmt::Display for Absence {
@@ -47,6 +48,7 @@ impl fmt::Display for Absence {
             Self::Down => "is down",
             Self::Maintenance => "is in maintenance",
             Self::FullDisk => "has a full disk",
+            Self::LostDataDirectory => "has lost its data directory",
         })
     }
 }
@@ -65,7 +67,9 @@ impl Membership {
 
         let mut check = StopCheck::default();
         for other in image.brokers.keys().copied().filter(|other| *other != node) {
-            if let Some(absence) = absence(image, &survey, other) {
+            if self.has_lost_data_directory(other) {
+                check.absent.insert(other, Absence::LostDataDirectory);
+            } else if let Some(absence) = absence(image, &survey, other) {
                 check.absent.insert(other, absence);
             }
         }

@@ -234,9 +234,13 @@ impl Replicas {
     }
 
     /// Measures the free space, on a thread that may wait for the disk.
-    pub(crate) async fn check_space(&self) {
+    ///
+    /// # Errors
+    /// The data directory is gone, or its disk fails.
+    pub(crate) async fn check_space(&self) -> std::io::Result<()> {
         let space = Arc::clone(&self.space);
-        let _ = self.leaving.on_worker(move |_| space.state().is_ok()).await;
+        // A node that is stopping has nothing to report.
+        self.leaving.on_worker(move |_| space.state().map(drop)).await.unwrap_or(Ok(()))
     }
 
     pub(crate) fn progress(&self) -> &NodeProgress {

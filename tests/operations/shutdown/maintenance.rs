@@ -5,7 +5,12 @@ use std::thread;
 use serde_json::{Value, json};
 
 use super::{Site, run};
-use crate::support::{broker::Broker, cluster::StopMode, http, wait::eventually};
+use crate::support::{
+    broker::Broker,
+    cluster::{Cluster, StopMode},
+    http,
+    wait::eventually,
+};
 
 impl Site {
     fn states(&self) -> Vec<Value> {
@@ -30,6 +35,26 @@ fn a_single_broker_enters_maintenance_only_by_force() {
     let forced = cli("cluster maintenance on 1 --wait --force").succeeds();
     assert!(forced.stderr.contains("do not stop broker 1"), "{forced:?}");
     assert_eq!(state(), "maintenance");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn all_nodes_know_of_a_data_directory_that_is_gone() {
+    let cluster = Cluster::start(&mut Vec::new);
+    let cli = |line: &str| run(&cluster.bootstrap[0], line, "");
+    cli("cluster health --wait").succeeds();
+    cli("cluster maintenance on 1 --dry-run").succeeds();
+
+    let folder = cluster.folder.path();
+    std::fs::rename(folder.join("2"), folder.join("moved")).expect("moving it");
+    eventually("node 1 reports it", || {
+        cli("cluster health").stdout.contains("2 (its data directory is missing")
+    });
+    cli("cluster maintenance on 1 --dry-run").fails(6, "has lost its data directory");
+    cluster.nodes[1].as_ref().expect("a node").wait_for_log("replace-a-disk.md");
+
+    std::fs::rename(folder.join("moved"), folder.join("2")).expect("moving it back");
+    cli("cluster health --wait").succeeds();
 }
 
 #[test]
