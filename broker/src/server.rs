@@ -342,7 +342,7 @@ async fn serve(
         anyhow::bail!(reason);
     }
     let operator = Operator::new(&broker, &node);
-    admin_thread.runtime.spawn(operator.monitor(advertised_url));
+    admin_thread.runtime.spawn(operator.monitor(advertised_url.clone()));
     let mirror_thread =
         RuntimeThread::start("mirror", READER_NICE).context("could not start the mirror thread")?;
     alluvium_mirror::start(Host::new(&broker, &node), &mirror_thread.runtime);
@@ -420,6 +420,7 @@ async fn serve(
         bootstrap = %addresses.bootstrap,
         admin = addresses.admin.as_deref().unwrap_or("none"),
         http = addresses.http.as_deref().unwrap_or("none"),
+        console = advertised_url,
         amqp = amqp_url,
         mqtt = mqtt_url,
         schema_registry = registry_url,

@@ -147,6 +147,25 @@ fn a_hold_that_prevents_the_administrator_is_logged() {
 }
 
 #[test]
+#[ignore = ".ci/run cluster"]
+fn nodes_with_the_same_password_start_without_false_alarms() {
+    let (_folder, certs) = super::tls::certificates();
+    let password = format!("--set=admin.password={PASSWORD}");
+    let mut cluster =
+        Cluster::start(&mut || ["--secure", "--certs", &certs, &password].map(str::to_owned).into());
+
+    cluster.end(2, StopMode::Killed);
+    let health = format!("cluster health -X ca={certs}/ca.pem {}", as_admin(PASSWORD));
+    eventually("the node counts as down", || run(&cluster.bootstrap[0], &health, "").code == Some(6));
+
+    for node in cluster.nodes.iter().flatten() {
+        let log = node.log();
+        assert!(!log.contains("password_changed") && !log.contains("close_notify"), "{log}");
+        assert!(log.contains(&format!("console=\"{}\"", node.http)), "{log}");
+    }
+}
+
+#[test]
 fn mistakes_with_certificates_are_pointed_out() {
     let home = Home::new();
     home.run("alluvium generate certs a --host node1:9092").exits(2).says("without a scheme or a port");

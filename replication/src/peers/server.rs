@@ -60,7 +60,10 @@ impl PeerTransport {
                         let (peer_transport, handshake_guard) = (Arc::clone(&self), Arc::new(()));
                         let watched = Arc::downgrade(&handshake_guard);
                         let connection = connections.spawn(async move {
-                            if let Err(error) = peer_transport.serve(stream, handshake_guard).await {
+                            // TLS reports an error if a node closes its connection without a last alert.
+                            if let Err(error) = peer_transport.serve(stream, handshake_guard).await
+                                && error.kind() != std::io::ErrorKind::UnexpectedEof
+                            {
                                 tracing::info!("peer connection closed: {error}");
                             }
                         });

@@ -49,6 +49,10 @@ fn admin_credentials(access: &Access) -> Vec<(Scram, &Credential)> {
     access.credentials(&Arc::from(ADMIN)).collect()
 }
 
+fn stored_salt(access: &Access) -> Option<Vec<u8>> {
+    admin_credentials(access).first().map(|(_, credential)| credential.salt.0.clone())
+}
+
 fn is_set_by_client(access: &Access) -> bool {
     admin_credentials(access).iter().any(|(_, credential)| set_by_node(credential).is_none())
 }
@@ -70,11 +74,14 @@ pub(super) struct SetAdminPassword {
     salted_passwords: Vec<Vec<u8>>,
     /// A generated password is only for a cluster without users.
     is_generated: bool,
+    /// The salt of the password that the sender has compared its own with. Another node may have stored the same one since.
+    replaced_salt: Option<Vec<u8>>,
 }
 
 impl SetAdminPassword {
     fn changes(&self, access: &Access) -> Vec<AccessChange> {
-        if is_set_by_client(access) || self.is_generated && !access.users.is_empty() {
+        let is_outdated = stored_salt(access) != self.replaced_salt;
+        if is_outdated || is_set_by_client(access) || self.is_generated && !access.users.is_empty() {
             return Vec::new();
         }
 
@@ -96,24 +103,25 @@ impl SetAdminPassword {
 }
 
 impl Call for SetAdminPassword {
-    type Response = ();
+    /// Whether the password was stored.
+    type Response = bool;
     const ID: CallId = CallId::Plain(94);
 
-    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<(), ServiceError> {
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<bool, ServiceError> {
+        let is_replacement = self.replaced_salt.is_some();
         let plan = move |access: &Access| {
             let changes = self.changes(access);
-            let earlier = admin_credentials(access);
-            let replaces = earlier.iter().any(|(_, credential)| credential.salt.0 != self.salt.as_bytes());
-            let is_replacement = replaces && !changes.is_empty();
-            (changes, is_replacement)
+            let is_stored = !changes.is_empty();
+            (changes, is_stored)
         };
 
-        if broker.node.change_access(plan).await? {
+        let is_stored = broker.node.change_access(plan).await?;
+        if is_stored && is_replacement {
             let what = format!("changed the password of user '{ADMIN}'");
             let actor = Actor::Broker("a node started with another admin.password");
             trail::record(broker, actor, Change::new("password_changed", CLUSTER, what));
         }
-        Ok(())
+        Ok(is_stored)
     }
 }
 
@@ -156,7 +164,8 @@ impl AdminSetup {
             }
             was_needed = true;
 
-            let sent = call.clone().send(&broker, RouteTarget::Controller).await;
+            let attempt = SetAdminPassword { replaced_salt: stored_salt(&access), ..call.clone() };
+            let sent = attempt.send(&broker, RouteTarget::Controller).await;
             if let Err(error) = &sent
                 && !error.error.is_retriable()
                 && !has_warned
@@ -164,7 +173,7 @@ impl AdminSetup {
                 tracing::warn!("the password of the user {ADMIN} cannot be stored yet: {}", error.reason);
                 has_warned = true;
             }
-            is_accepted = sent.is_ok() && broker.node.confirmed_metadata().await.is_ok();
+            is_accepted = broker.node.confirmed_metadata().await.is_ok() && matches!(sent, Ok(true));
             drop(broker);
             if !is_accepted {
                 tokio::time::sleep(RETRY_INTERVAL).await;
@@ -184,7 +193,7 @@ impl AdminSetup {
         let salted =
             |scram: &Scram| scram::salted(*scram, &self.password.0, salt.as_bytes(), *ITERATIONS.start());
         let salted_passwords = Scram::VALUES.iter().map(salted).collect();
-        SetAdminPassword { salt, salted_passwords, is_generated: self.is_generated }
+        SetAdminPassword { salt, salted_passwords, is_generated: self.is_generated, replaced_salt: None }
     }
 
     fn log_outcome(&self, access: &Access, was_needed: bool, is_ours: bool) {
