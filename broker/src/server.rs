@@ -29,7 +29,7 @@ mod threads;
 
 use std::{
     io::Write as _,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     path::Path,
     sync::{Arc, Weak},
     time::Duration,
@@ -525,9 +525,24 @@ fn bind_peers(
         Some(host) => format!("{host}:{}", listener.local_addr()?.port()),
         None => peers.advertise.clone(),
     };
+    warn_if_unreachable(&address, listener.local_addr()?);
+
     let topics_grow = config.default_replication_factor.is_none();
     let options = ClusterOptions::new(listener, address, peers.seeds.clone(), topics_grow, peer_encryption);
     Ok(options.require_all_seeds(config.values["cluster.bootstrap"].0.eq_ignore_ascii_case("all")))
+}
+
+/// Debian's hosts file resolves a machine's own name to 127.0.1.1, at which no other machine reaches it.
+fn warn_if_unreachable(advertised: &str, bound: SocketAddr) {
+    let host = advertised.rsplit_once(':').map_or(advertised, |(host, _)| host);
+    let is_name = host != "localhost" && host.trim_matches(['[', ']']).parse::<IpAddr>().is_err();
+
+    if is_name && bound.ip().is_loopback() {
+        tracing::warn!(
+            "this node advertises {advertised}, but listens for other nodes on {bound}, which other machines cannot reach. \
+             Listen on 0.0.0.0, and give the name with --peer-advertise and --advertise"
+        );
+    }
 }
 
 fn bind_listeners(

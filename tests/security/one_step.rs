@@ -10,6 +10,7 @@ use crate::support::{
     cluster::{Cluster, StopMode},
     home::Home,
     http::send,
+    ports::free_addresses,
     toolchain::{self, Printed},
     wait::eventually,
 };
@@ -163,6 +164,14 @@ fn nodes_with_the_same_password_start_without_false_alarms() {
         assert!(!log.contains("password_changed") && !log.contains("close_notify"), "{log}");
         assert!(log.contains(&format!("console=\"{}\"", node.http)), "{log}");
     }
+}
+
+#[test]
+fn a_name_that_only_this_machine_reaches_is_pointed_out() {
+    let peer = free_addresses(1).remove(0);
+    let advertised = peer.replace("127.0.0.1", "node1.invalid");
+    let broker = Broker::ephemeral_with(&["--peer-listen", &peer, "--peer-advertise", &advertised]);
+    broker.wait_for_log("which other machines cannot reach");
 }
 
 #[test]

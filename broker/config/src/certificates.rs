@@ -129,7 +129,8 @@ fn cannot_open(setting: &str, path: &Path) -> Option<String> {
     let remedy = if error.kind() == ErrorKind::PermissionDenied {
         "Let the broker's operating system user read it"
     } else {
-        "Correct the path, or create certificates with `alluvium generate certs DIR --host NAME` and pass --certs DIR"
+        "Correct the path, or run `alluvium generate certs DIR --host NAME` and pass --certs DIR. A node of an existing \
+         cluster needs that cluster's CAs: add --ca CA-DIR"
     };
     Some(format!("{setting}: {}: {error}. {remedy}", path.display()))
 }

@@ -220,7 +220,8 @@ fn explain(error: &io::Error) -> String {
             .to_owned(),
         Some(InvalidCertificate(CertificateError::BadSignature)) => {
             "invalid peer certificate: it is from another CA of the same name as the trusted one, or it or its CA has an RSA key below \
-             2048 bits. Replace such a key with openssl req -newkey rsa:2048"
+             2048 bits. Issue it from the cluster's CA, as `alluvium generate certs DIR --ca CA-DIR` does, or replace such a key with \
+             openssl req -newkey rsa:2048"
                 .to_owned()
         }
         Some(InvalidCertificate(CertificateError::NotValidForNameContext { presented, .. })) if presented.is_empty() => {
