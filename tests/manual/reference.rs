@@ -85,10 +85,8 @@ fn without_effect(names: &[&str]) -> String {
 #[test]
 fn the_page_of_broker_settings_is_current() {
     // The table's order groups the settings by subject, and some descriptions refer to the one before.
-    let settings = SETTINGS;
-
     let mut text = "\n## Settings of a node\n".to_owned();
-    text.extend(settings.iter().filter(|setting| setting.has_effect).map(|setting| broker_entry(setting)));
+    text.extend(SETTINGS.iter().filter(|setting| setting.has_effect).map(broker_entry));
 
     text.push_str("\n## Settings of the cluster\n\nOnly `alluvium cluster config set` changes these. No file has them.\n");
     text.extend(NODE_SETTINGS.iter().filter(|setting| find(setting.name).is_none()).map(topic_entry));
@@ -100,7 +98,7 @@ fn the_page_of_broker_settings_is_current() {
     }
 
     let ignored: Vec<&str> =
-        settings.iter().filter(|setting| !setting.has_effect).map(|setting| setting.name).collect();
+        SETTINGS.iter().filter(|setting| !setting.has_effect).map(|setting| setting.name).collect();
     text.push_str(&without_effect(&ignored));
     check_generated_part("reference/settings.md", &text);
 }
