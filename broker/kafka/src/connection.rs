@@ -36,7 +36,7 @@ use std::{
 
 use alluvium_security::{log_limit::LineLimit, sasl::Sasl, socket::Socket};
 use alluvium_service::{
-    access::{listener::Authenticator, quotas, registry::Registration},
+    access::{connections::UserConnectionSlot, listener::Authenticator, quotas, registry::Registration},
     broker::Context as RequestContext,
     memory::{Budget, Share},
     operations::{cluster::status, queues},
@@ -61,6 +61,8 @@ use crate::{
     output::Output,
 };
 
+/// The size of the length prefix that precedes every frame.
+const PREFIX_BYTES: usize = 4;
 /// Maximum number of in-flight requests per connection.
 const MAX_PIPELINED: usize = 256;
 /// Maximum total size of a connection's in-flight requests. A single request may exceed it.
@@ -69,7 +71,7 @@ const MAX_PIPELINED_BYTES: usize = 32 << 20;
 const SMALL_GROWTH: usize = 16 << 10;
 /// This much of a client ID counts as part of its connection.
 const EXEMPT_CLIENT_ID_BYTES: usize = 8 << 10;
-/// How often any other request checks whether it may start.
+/// How often a request that was postponed because the memory budget is overdrawn checks whether it may start.
 const OVERDRAFT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// No new request starts while at least this many response bytes are unsent.
 const MAX_UNSENT: usize = 4 << 20;
@@ -98,6 +100,9 @@ const STOP_GRACE: Duration = Duration::from_secs(2);
 /// this long. Then it closes the connection.
 const STALE_LOOKUPS: Duration = Duration::from_millis(500);
 
+/// Rate-limits log lines about client errors, so that clients cannot flood the log.
+static CLOSE_LOG_LIMIT: LineLimit = LineLimit::new(5);
+
 /// Serves a client until it disconnects, an error closes the connection, or the server shuts down.
 pub async fn serve(
     broker: Arc<KafkaBroker>,
@@ -108,21 +113,24 @@ pub async fn serve(
 ) {
     let thread = std::thread::current().id();
     let context = RequestContext::new(peer, listener);
-    let admitted = match &authenticator {
-        _ if !quotas::admit(&broker, peer.ip()).await => Err(Close::Rate),
-        Some(authenticator) => setup::admit(authenticator, &broker, stream, context).await,
-        None => Ok(Admitted::new(Socket::Plain(stream), context)),
+    let admitted = if !quotas::admit(&broker, peer.ip()).await {
+        Err(Close::Rate)
+    } else if let Some(authenticator) = &authenticator {
+        setup::admit(authenticator, &broker, stream, context).await
+    } else {
+        Ok(Admitted::new(Socket::Plain(stream), context))
     };
+
+    let sasl = authenticator.as_ref().and_then(|authenticator| authenticator.sasl.as_ref());
     let close = match admitted {
-        Ok(admitted) => {
-            serve_requests(&broker, admitted, thread, authenticator.as_ref().and_then(|it| it.sasl.as_ref()))
-                .await
-        }
+        Ok(admitted) => serve_requests(&broker, admitted, thread, sasl).await,
         Err(close) => close,
     };
-    let (kind, should_log) = close.kind();
-    broker.metrics.connections_closed.with_label_values(&[kind]).inc();
-    if should_log && let Some(suppressed) = LINES.allow(broker.clock.now_ms()) {
+
+    broker.metrics.connections_closed.with_label_values(&[close.metric_label()]).inc();
+    if close.should_log()
+        && let Some(suppressed) = CLOSE_LOG_LIMIT.allow(broker.clock.now_ms())
+    {
         tracing::warn!(target: "alluvium::connection", %peer, listener = %broker.endpoints[listener].listener, suppressed, "connection closed: {close}");
     }
 }
@@ -135,15 +143,16 @@ async fn serve_requests(
     sasl: Option<&Sasl>,
 ) -> Close {
     let Admitted { mut socket, mut context, incoming, session } = admitted;
-    let _place =
-        match alluvium_service::access::connections::UserConnectionSlot::take(broker, &context.principal) {
-            Ok(index) => index,
-            Err(limit) => return Close::Limit(limit),
-        };
+    let _user_slot = match UserConnectionSlot::take(broker, &context.principal) {
+        Ok(slot) => slot,
+        Err(limit) => return Close::Limit(limit),
+    };
+
     let stopping = broker.stopping.register();
     let _registration = Registration::new(broker, &mut context);
     context.connection.wake_on_close(&stopping);
     api::describe_connection(&context);
+
     let mut connection = Connection { incoming, session, ..Connection::new(Arc::clone(broker), context) };
     let close = loop {
         let paused = std::future::poll_fn(|context| {
@@ -151,7 +160,10 @@ async fn serve_requests(
             if connection.context.connection.is_closed() {
                 return Poll::Ready(Err(Close::Operator));
             }
-            if std::mem::replace(&mut thread, std::thread::current().id()) != thread {
+
+            let current_thread = std::thread::current().id();
+            if current_thread != thread {
+                thread = current_thread;
                 // The worker has moved. A socket that cannot follow only costs wakeups.
                 _ = socket.register_here();
             }
@@ -161,6 +173,8 @@ async fn serve_requests(
             Ok(handshake) => handshake,
             Err(close) => break close,
         };
+
+        // The connection pauses only to let the client re-authenticate.
         let Connection { context, incoming, session, .. } = &mut connection;
         let sasl = sasl.expect("only a listener with SASL has sessions");
         let authentication = Authentication {
@@ -176,6 +190,7 @@ async fn serve_requests(
             Err(close) => break close,
         }
     };
+
     quotas::charge_time(broker, &mut connection.context);
     queues::disconnected(broker, &connection.context);
     drop(connection);
@@ -183,12 +198,10 @@ async fn serve_requests(
     close
 }
 
-/// Rate-limits log lines about client errors, so that clients cannot flood the log.
-static LINES: LineLimit = LineLimit::new(5);
-
 /// An in-flight request other than Produce.
 struct Running {
     future: Pin<Box<dyn Future<Output = HandlerResult> + Send>>,
+    /// Index into `api::names`.
     api: usize,
     started: Instant,
     /// When the handler first returned `Pending`.
@@ -232,17 +245,21 @@ struct Connection {
     first_produce: u64,
     running: Option<Running>,
     completions: Arc<CompletionQueue>,
+    /// A reusable buffer for the results that are taken from `completions`.
     finished: Vec<(u64, AppendResult)>,
     output: Output,
     protocol_checked: bool,
     /// The time of the client's first Metadata or FindCoordinator request since this broker became isolated from its
     /// cluster.
     stale_lookups_since: Option<Instant>,
+    /// Whether the client has closed its end of the socket.
     ended: bool,
     /// If set, the connection closes for this reason once the pending responses are sent.
     closing: Option<Close>,
     last_active: Instant,
+    /// The total number of bytes read from the socket.
     received: u64,
+    /// Set once the server is shutting down: when to give up on the requests in flight.
     stop_deadline: Option<Instant>,
     timer: Pin<Box<Sleep>>,
 }
@@ -315,53 +332,54 @@ impl Connection {
     /// closing.
     fn poll(&mut self, stream: &mut Socket, context: &mut Context<'_>) -> Poll<Result<Bytes, Close>> {
         let begun = self.context.worked.map(|_| Instant::now());
-        let progress = self.turn(stream, context);
+        let turn = self.turn(stream, context);
         if let (Some(worked), Some(begun)) = (&mut self.context.worked, begun) {
             *worked += begun.elapsed();
         }
-        match progress {
-            Ok(_)
-                if self.output.is_empty()
-                    && let Some(handshake) = self.renewal.take() =>
-            {
-                Poll::Ready(Ok(handshake))
-            }
-            Ok(true) => {
-                // Yield, so that a connection that always has data to read cannot starve the others.
-                context.waker().wake_by_ref();
-                Poll::Pending
-            }
-            Ok(false) => Poll::Pending,
-            Err(close) => Poll::Ready(Err(close)),
+        let has_more_work = turn?;
+
+        if self.output.is_empty()
+            && let Some(handshake) = self.renewal.take()
+        {
+            return Poll::Ready(Ok(handshake));
         }
+        if has_more_work {
+            // Yield, so that a connection that always has data to read cannot starve the others.
+            context.waker().wake_by_ref();
+        }
+        Poll::Pending
     }
 
     /// Runs one read, dispatch and write pass without blocking. Returns true if more work may be ready.
     fn turn(&mut self, stream: &mut Socket, context: &mut Context<'_>) -> Result<bool, Close> {
-        self.delayed.take_if(|delay| delay.as_mut().poll(context).is_ready());
-        let mut more = false;
+        if let Some(delay) = &mut self.delayed
+            && delay.as_mut().poll(context).is_ready()
+        {
+            self.delayed = None;
+        }
         // Other threads change the flush queue meanwhile, so look only once. Otherwise the connection could wait for
         // neither its socket nor its timer.
         self.backpressure = self.has_backpressure();
+
         let could_read = self.may_read();
+        let mut has_more_input = false;
         if could_read {
             if !self.reading {
                 self.restart_progress();
             }
-            more = self.read(stream, context)?;
+            has_more_input = self.read(stream, context)?;
         }
         self.reading = could_read;
+
         self.check_stop();
-        let step = self
-            .finish_produces(context)
-            .and_then(|()| self.poll_running(context))
-            .and_then(|()| self.start_requests(context));
-        if let Err(close) = step {
+        if let Err(close) = self.advance_requests(context) {
             self.close_after_responses(close);
         }
+
         let was_full = !self.may_take_more();
         self.write(stream, context)?;
-        if !could_read && self.produces.is_empty() && self.running.is_none() && self.backpressure {
+
+        if !could_read && !self.has_requests_in_flight() && self.backpressure {
             // Nothing wakes this connection when the flush queue drains, so poll with the timer.
             self.timer.as_mut().reset(Instant::now() + BACKPRESSURE_POLL_INTERVAL);
         }
@@ -371,19 +389,42 @@ impl Connection {
             // Produce requests have just timed out. Send their responses now instead of at the next wakeup.
             self.write(stream, context)?;
         }
+
         if self.is_finished() {
             let stopped = if self.stop_deadline.is_some() { Close::Stopping } else { Close::Client };
             return Err(self.closing.take().unwrap_or(stopped));
         }
-        if self.incoming.is_empty() && !more {
+
+        if self.incoming.is_empty() && !has_more_input {
             // Free the read buffer while the connection is idle.
             self.incoming = BytesMut::new();
         }
-        let is_drained = could_read && !more && self.may_read();
-        stream.expect_bytes(if is_drained { self.missing_bytes() } else { 0 }, context);
+        let is_drained = could_read && !has_more_input && self.may_read();
+        let expected_bytes = if is_drained { self.missing_bytes() } else { 0 };
+        stream.expect_bytes(expected_bytes, context);
+
         // Sending responses, or dispatching the request that was waiting in `self.held`, may have unblocked more work.
+        let may_read_again = !could_read && self.may_read();
         let has_capacity_again = was_full && self.may_take_more();
-        Ok(more || (self.may_read() && !could_read) || has_capacity_again || self.may_start_held())
+        Ok(has_more_input || may_read_again || has_capacity_again || self.may_start_held())
+    }
+
+    /// Queues the responses of the requests that have completed, then starts the next requests.
+    fn advance_requests(&mut self, context: &mut Context<'_>) -> Result<(), Close> {
+        self.finish_produces(context)?;
+        self.poll_running(context)?;
+        self.start_requests(context)
+    }
+
+    fn has_requests_in_flight(&self) -> bool {
+        self.running.is_some() || !self.produces.is_empty()
+    }
+
+    /// Makes the timer fire no later than `deadline`.
+    fn wake_by(&mut self, deadline: Instant) {
+        if deadline < self.timer.deadline() {
+            self.timer.as_mut().reset(deadline);
+        }
     }
 
     /// Stops accepting requests. Requests that have already started still get their responses before the connection
@@ -394,6 +435,7 @@ impl Connection {
         self.frame = None;
         self.waiting_for_budget = None;
         self.incoming = BytesMut::new();
+
         // `respond_to_produces` stops at a failed `acks=0` request. Later produce requests still need their responses,
         // so call it until it succeeds.
         while self.respond_to_produces().is_err() {}
@@ -417,6 +459,7 @@ impl Connection {
             && !status::has_withdrawn(&self.broker)
     }
 
+    /// Whether another request may be accepted: the connection is not paused, and is within its limits.
     fn may_take_more(&self) -> bool {
         self.delayed.is_none()
             && self.renewal.is_none()
@@ -427,13 +470,18 @@ impl Connection {
     }
 
     /// Throttles a client that exceeded a quota: no request starts for `delay` (KIP-219).
-    fn delay(&mut self, delay: Duration, context: &Context<'_>) {
+    fn throttle(&mut self, delay: Duration, context: &Context<'_>) {
         if !delay.is_zero() {
             self.broker.metrics.throttle(self.context.api, delay);
-            self.delayed = Some(Box::pin(tokio::time::sleep(delay)));
-            // Poll again, so that the new timer registers its waker.
-            context.waker().wake_by_ref();
+            self.pause(delay, context);
         }
+    }
+
+    /// Reads nothing and starts no request for `duration`.
+    fn pause(&mut self, duration: Duration, context: &Context<'_>) {
+        self.delayed = Some(Box::pin(tokio::time::sleep(duration)));
+        // Poll again, so that the new timer registers its waker.
+        context.waker().wake_by_ref();
     }
 
     /// Reads the available bytes. Returns true if they filled the buffer, so more may be waiting.
@@ -461,12 +509,14 @@ impl Connection {
                 }
                 Poll::Ready(read) => read?,
             };
+
             if read == 0 {
                 self.ended = true;
                 // The client disconnected, so cancel the running request.
                 self.running = None;
                 return Ok(false);
             }
+
             self.received += read as u64;
             if read == spare {
                 self.read_size.filled();
@@ -478,14 +528,16 @@ impl Connection {
 
     /// How much of the current frame has yet to be read. It is 0 while the frame's length is unknown.
     fn missing_bytes(&self) -> usize {
-        self.frame.as_ref().map_or(0, |frame| (4 + frame.length).saturating_sub(self.incoming.len()))
+        self.frame
+            .as_ref()
+            .map_or(0, |frame| (PREFIX_BYTES + frame.length).saturating_sub(self.incoming.len()))
     }
 
     /// Reserves buffer capacity for the rest of the current frame. The OS commits the memory only as bytes arrive.
     fn reserve_frame_capacity(&mut self) {
         let spare = self.incoming.capacity() - self.incoming.len();
-        let rest =
-            self.frame.as_ref().map_or(4, |frame| 4 + frame.length).saturating_sub(self.incoming.len());
+        let needed = self.frame.as_ref().map_or(PREFIX_BYTES, |frame| PREFIX_BYTES + frame.length);
+        let rest = needed.saturating_sub(self.incoming.len());
         if spare == 0 || spare < rest {
             self.incoming.reserve(rest.max(self.read_size.bytes()));
         }
@@ -499,37 +551,36 @@ impl Connection {
             let now = self.last_active;
             let progress = Progress { since: now, received: self.received };
             self.frame = Some(PartialFrame { length, share, progress });
-            if self.incoming.len() < 4 + length && self.timer.deadline() > now + PROGRESS_INTERVAL {
-                self.timer.as_mut().reset(now + PROGRESS_INTERVAL);
+            if self.incoming.len() < PREFIX_BYTES + length {
+                self.wake_by(now + PROGRESS_INTERVAL);
             }
         }
-        match self.frame.take() {
-            Some(frame) if self.incoming.len() >= 4 + frame.length => {
-                self.incoming.advance(4);
-                let body = self.incoming.split_to(frame.length).freeze();
-                if frame.length > read_size::MAX_BYTES {
-                    // The old buffer shares its allocation with this large frame. Reusing the buffer would keep that
-                    // allocation alive after the frame's memory reservation is released. So copy the remaining bytes to
-                    // a new buffer.
-                    self.incoming = BytesMut::from(&self.incoming[..]);
-                }
-                Ok(Some(Frame { body, share: frame.share, arrived: self.last_active, grows: false }))
-            }
-            unfinished => {
-                self.frame = unfinished;
-                Ok(None)
-            }
+
+        let buffered = self.incoming.len();
+        let Some(frame) = self.frame.take_if(|frame| buffered >= PREFIX_BYTES + frame.length) else {
+            return Ok(None);
+        };
+
+        self.incoming.advance(PREFIX_BYTES);
+        let body = self.incoming.split_to(frame.length).freeze();
+        if frame.length > read_size::MAX_BYTES {
+            // The old buffer shares its allocation with this large frame. Reusing the buffer would keep that allocation
+            // alive after the frame's memory reservation is released. So copy the remaining bytes to a new buffer.
+            self.incoming = BytesMut::from(&self.incoming[..]);
         }
+        Ok(Some(Frame { body, share: frame.share, arrived: self.last_active, grows: false }))
     }
 
+    /// Returns the length of the next frame once its prefix has arrived, without consuming the prefix.
     fn next_length(&mut self) -> Result<Option<usize>, Close> {
-        let Some(prefix) = self.incoming.first_chunk::<4>() else { return Ok(None) };
+        let Some(prefix) = self.incoming.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
         if !self.protocol_checked {
             if let Some(protocol) = other_protocol(prefix) {
                 return Err(Close::OtherProtocol(protocol));
             }
             self.protocol_checked = true;
         }
+
         let length = i32::from_be_bytes(*prefix);
         let limit = self.broker.config.request_max_bytes.min(self.broker.budget.largest());
         match usize::try_from(length) {
@@ -538,6 +589,7 @@ impl Connection {
         }
     }
 
+    /// Reserves memory for a frame. Returns `None` while the connection has to wait for it.
     fn take_budget(&mut self, bytes: usize, context: &mut Context<'_>) -> Option<Share> {
         if let Some(waiting) = &mut self.waiting_for_budget {
             let Poll::Ready(share) = waiting.as_mut().poll(context) else { return None };
@@ -547,6 +599,7 @@ impl Connection {
         if let Some(share) = self.budget.try_take(bytes) {
             return Some(share);
         }
+
         let budget = self.budget.clone();
         self.waiting_for_budget = Some(Box::pin(async move { budget.take(bytes).await }));
         self.take_budget(bytes, context)
@@ -557,6 +610,7 @@ impl Connection {
         if self.closing.is_some() {
             return Ok(());
         }
+
         while self.may_take_more() && self.running.is_none() {
             let frame = match self.held.take() {
                 Some(frame) => frame,
@@ -572,6 +626,7 @@ impl Connection {
             }
             self.start(frame, context)?;
         }
+
         if self.held.is_none() && self.may_take_more() && self.stop_deadline.is_none() {
             // While a request is being handled, keep reading the socket until one more frame is complete. This lets the
             // broker notice if the client disconnects.
@@ -582,9 +637,10 @@ impl Connection {
 
     /// Whether the request in `held` can start now.
     fn may_start_held(&self) -> bool {
-        self.running.is_none() && self.may_take_more() && self.held.is_some() && self.produces.is_empty()
+        self.held.is_some() && !self.has_requests_in_flight() && self.may_take_more()
     }
 
+    /// Starts the request in `frame`, unless it begins a re-authentication or has to wait for memory.
     fn start(&mut self, mut frame: Frame, context: &mut Context<'_>) -> Result<(), Close> {
         if let Some(session) = &self.session {
             if session.is_renewed_by(&frame.body) {
@@ -601,42 +657,23 @@ impl Connection {
             self.postpone(frame, context);
             return Ok(());
         }
+
         let number = self.first_produce + self.produces.len() as u64;
         let (started, decoded) =
             api::start(&self.broker, &mut self.context, frame.body.clone(), number, &self.completions)?;
-        // This needs no check, because it is less than the frame was granted.
-        let charged = EXEMPT_CLIENT_ID_BYTES + self.client_id_memory.bytes();
-        if self.context.client_id.len() > charged {
-            self.client_id_memory.charge(self.context.client_id.len() - charged);
-        }
+        self.charge_client_id();
+
         // Frames are admitted by their length, so many could grow at once. A task has no effect until it is polled.
         frame.grows = decoded > SMALL_GROWTH && matches!(started, Started::Task { .. });
         if frame.grows && self.budget.is_overdrawn() {
             self.postpone(frame, context);
             return Ok(());
         }
+
         drop(frame.body);
         frame.share.charge(decoded);
         match started {
-            Started::Produce(mut produce) => {
-                let now = Instant::now();
-                self.produce_bytes += frame.share.bytes();
-                self.broker.metrics.phases(produce.api).queue.observe((now - frame.arrived).as_secs_f64());
-                produce.started = now;
-                produce.schedule_next_check(now);
-                produce.share = Some(frame.share);
-                if produce.deadline < self.timer.deadline() {
-                    self.timer.as_mut().reset(produce.deadline);
-                }
-                // Register to be woken when batch validation finishes.
-                produce.poll_checks(context);
-                self.delay(
-                    Duration::from_millis(produce.response.throttle_time_ms.unsigned_abs().into()),
-                    context,
-                );
-                self.produces.push_back(produce);
-                self.respond_to_produces()
-            }
+            Started::Produce(produce) => self.queue_produce(produce, frame.share, frame.arrived, context),
             Started::Task { api, future } => {
                 let started = Instant::now();
                 self.broker.metrics.phases(api).queue.observe((started - frame.arrived).as_secs_f64());
@@ -646,36 +683,73 @@ impl Connection {
         }
     }
 
+    /// Charges the memory of a client ID that is longer than any before it.
+    fn charge_client_id(&mut self) {
+        // This needs no check, because it is less than the frame was granted.
+        let charged = EXEMPT_CLIENT_ID_BYTES + self.client_id_memory.bytes();
+        if self.context.client_id.len() > charged {
+            self.client_id_memory.charge(self.context.client_id.len() - charged);
+        }
+    }
+
+    /// Adds a submitted produce request to the pipeline.
+    fn queue_produce(
+        &mut self,
+        mut produce: PendingProduce,
+        share: Share,
+        arrived: Instant,
+        context: &mut Context<'_>,
+    ) -> Result<(), Close> {
+        let now = Instant::now();
+        self.produce_bytes += share.bytes();
+        self.broker.metrics.phases(produce.api).queue.observe((now - arrived).as_secs_f64());
+
+        produce.started = now;
+        produce.schedule_next_check(now);
+        produce.share = Some(share);
+        self.wake_by(produce.deadline);
+        // Register to be woken when batch validation finishes.
+        produce.poll_checks(context);
+
+        let throttle_time = Duration::from_millis(produce.response.throttle_time_ms.unsigned_abs().into());
+        self.throttle(throttle_time, context);
+
+        self.produces.push_back(produce);
+        self.respond_to_produces()
+    }
+
     /// Keeps a request encoded until there may be memory for it.
     fn postpone(&mut self, frame: Frame, context: &Context<'_>) {
         self.held = Some(frame);
-        self.delayed = Some(Box::pin(tokio::time::sleep(OVERDRAFT_POLL_INTERVAL)));
-        context.waker().wake_by_ref();
+        self.pause(OVERDRAFT_POLL_INTERVAL, context);
     }
 
     /// librdkafka tries no other broker while it is connected to this one. So if this broker's metadata may be stale
     /// and the client keeps sending Metadata or FindCoordinator requests, this closes the connection. The first such
     /// requests are still served, because this may be the only broker left.
     fn check_stale_lookups(&mut self) -> Result<(), Close> {
-        self.stale_lookups_since = status::has_stale_view(&self.broker)
-            .then(|| self.stale_lookups_since.unwrap_or_else(Instant::now));
-        match self.stale_lookups_since {
-            Some(since) if since.elapsed() >= STALE_LOOKUPS => Err(Close::Isolated),
-            _ => Ok(()),
+        if !status::has_stale_view(&self.broker) {
+            self.stale_lookups_since = None;
+            return Ok(());
         }
+
+        let since = self.stale_lookups_since.get_or_insert_with(Instant::now);
+        if since.elapsed() >= STALE_LOOKUPS {
+            return Err(Close::Isolated);
+        }
+        Ok(())
     }
 
     /// Fails if the client's user was deleted.
     fn check_user(&self) -> Result<(), Close> {
-        match self.broker.has_deleted(&self.context) {
-            true => Err(Close::Authentication(format!(
-                "the user {:?} was deleted",
-                self.context.principal.name()
-            ))),
-            false => Ok(()),
+        if self.broker.has_deleted(&self.context) {
+            let user = self.context.principal.name();
+            return Err(Close::Authentication(format!("the user {user:?} was deleted")));
         }
+        Ok(())
     }
 
+    /// Polls the handler of the running request, and queues its response once it completes.
     fn poll_running(&mut self, context: &mut Context<'_>) -> Result<(), Close> {
         let Some(running) = &mut self.running else { return Ok(()) };
         let Poll::Ready(handled) = running.future.as_mut().poll(context) else {
@@ -683,24 +757,27 @@ impl Connection {
             if self.ended && api::may_wait(running.api) {
                 // The client disconnected, so there is no point in waiting to respond.
                 self.running = None;
-                return Ok(());
-            }
-            if api::releases_frame_early(running.api) {
+            } else if api::releases_frame_early(running.api) {
                 running.share.release();
             }
             return Ok(());
         };
+
         if let Some(Running { api, started, waits_since, mut share, .. }) = self.running.take() {
-            let (response, now) = (handled?, Instant::now());
+            let response = handled?;
+            let now = Instant::now();
             if api::may_wait(api) {
+                // The user may have been deleted while the request waited.
                 self.check_user()?;
             }
-            self.delay(response.delay, context);
+            self.throttle(response.delay, context);
+
             let phases = self.broker.metrics.phases(api);
             phases.local.observe((now - started).as_secs_f64());
             if let Some(remote) = &phases.remote {
                 remote.observe((now - waits_since.unwrap_or(now)).as_secs_f64());
             }
+
             share.charge(response.memory());
             self.output.push(response, share, now, &phases.send);
             self.last_active = now;
@@ -710,10 +787,15 @@ impl Connection {
 
     /// Collects the results of finished appends and queues the completed responses in request order.
     fn finish_produces(&mut self, context: &mut Context<'_>) -> Result<(), Close> {
-        let rejected = self.produces.back_mut().is_some_and(|produce| produce.poll_checks(context));
+        // No request starts while another is being validated, so only the newest can have validations pending.
+        let rejected = match self.produces.back_mut() {
+            Some(newest) => newest.poll_checks(context),
+            None => false,
+        };
         if self.completions.poll_finished(context).is_pending() {
             return if rejected { self.respond_to_produces() } else { Ok(()) };
         }
+
         let mut finished = std::mem::take(&mut self.finished);
         self.completions.drain(&mut finished);
         for (token, result) in finished.drain(..) {
@@ -725,9 +807,11 @@ impl Connection {
             }
         }
         self.finished = finished;
+
         self.respond_to_produces()
     }
 
+    /// Queues the responses of the finished requests at the front of the pipeline.
     fn respond_to_produces(&mut self) -> Result<(), Close> {
         let mut now = None;
         while self.produces.front().is_some_and(PendingProduce::is_finished) {
@@ -735,11 +819,16 @@ impl Connection {
             self.first_produce += 1;
             let now = *now.get_or_insert_with(Instant::now);
             self.last_active = now;
+
             let phases = self.broker.metrics.phases(produce.api);
             // `produce.started` was recorded after the batches were submitted, so all time since then was spent waiting
             // for the appends.
             let waited = (now - produce.started).as_secs_f64();
-            [&phases.local].into_iter().chain(&phases.remote).for_each(|phase| phase.observe(waited));
+            phases.local.observe(waited);
+            if let Some(remote) = &phases.remote {
+                remote.observe(waited);
+            }
+
             let Some(share) = produce.share.take() else { continue };
             self.produce_bytes -= share.bytes();
             if let Some(response) = produce.into_response(&self.broker)? {
@@ -753,6 +842,7 @@ impl Connection {
         if self.output.is_empty() {
             return Ok(());
         }
+
         let mut written = 0;
         let rounds = status::flusher_stats(&self.broker).rounds;
         let result = self.output.poll_write(stream, context, rounds, &mut written);
@@ -761,14 +851,12 @@ impl Connection {
             self.context.connection.count_sent(written);
             self.last_active = Instant::now();
         }
+
         match result {
             Poll::Ready(Err(error)) if is_segment_error(&error) => Err(Close::TruncatedSegment(error)),
             Poll::Ready(result) => Ok(result?),
             Poll::Pending => {
-                let next_check = Instant::now() + PROGRESS_INTERVAL;
-                if self.timer.deadline() > next_check {
-                    self.timer.as_mut().reset(next_check);
-                }
+                self.wake_by(Instant::now() + PROGRESS_INTERVAL);
                 Ok(())
             }
         }
@@ -780,13 +868,15 @@ impl Connection {
         // batches.
         let has_left =
             self.ended && (self.delayed.is_none() || (self.incoming.is_empty() && self.held.is_none()));
-        (has_left || self.closing.is_some() || self.stop_deadline.is_some())
-            && self.produces.is_empty()
-            && self.running.is_none()
+        let is_ending = has_left || self.closing.is_some() || self.stop_deadline.is_some();
+
+        is_ending
+            && !self.has_requests_in_flight()
             && (self.held.is_none() || !self.may_take_more())
             && self.output.is_empty()
     }
 
+    /// Begins the grace period if the server is shutting down.
     fn check_stop(&mut self) {
         if self.stop_deadline.is_none() && self.broker.stopping.is_set() {
             let deadline = Instant::now() + STOP_GRACE;
@@ -808,25 +898,41 @@ impl Connection {
             if self.stop_deadline.is_some_and(|deadline| now >= deadline) {
                 return Err(Close::Stopping);
             }
+
             self.check_progress(now)?;
-            let is_unread = !self.output.is_empty() && now - self.last_active >= PROGRESS_INTERVAL;
-            if is_unread && self.output.memory() >= UNREAD_BYTES && self.budget.is_under_pressure() {
-                return Err(Close::Unread);
-            }
+            self.check_unread(now)?;
             self.check_produce_deadlines(now)?;
-            let busy = self.running.is_some() || !self.produces.is_empty();
-            let idle_at = if busy { now } else { self.last_active } + self.broker.config.connections_max_idle;
+
+            let active_at = if self.has_requests_in_flight() { now } else { self.last_active };
+            let idle_at = active_at + self.broker.config.connections_max_idle;
             if now >= idle_at {
                 return Err(Close::Idle);
             }
-            // Ignore the deadlines of finished produce requests. Those requests are only waiting for earlier responses
-            // to be sent.
-            let waiting = self.produces.iter().filter(|produce| !produce.is_finished());
-            let produce_at = waiting.map(|produce| produce.deadline).min();
-            let slow_at = (self.frame.is_some() || !self.output.is_empty()).then(|| now + PROGRESS_INTERVAL);
-            let next =
-                [produce_at, slow_at, self.stop_deadline].into_iter().flatten().fold(idle_at, Instant::min);
+
+            let next = self.next_deadline(now, idle_at);
             self.timer.as_mut().reset(next);
+        }
+        Ok(())
+    }
+
+    /// The earliest of `idle_at` and the connection's other deadlines.
+    fn next_deadline(&self, now: Instant, idle_at: Instant) -> Instant {
+        // Ignore the deadlines of finished produce requests. Those requests are only waiting for earlier responses to
+        // be sent.
+        let waiting = self.produces.iter().filter(|produce| !produce.is_finished());
+        let produce_at = waiting.map(|produce| produce.deadline).min();
+
+        let is_transferring = self.frame.is_some() || !self.output.is_empty();
+        let progress_at = is_transferring.then(|| now + PROGRESS_INTERVAL);
+
+        [produce_at, progress_at, self.stop_deadline].into_iter().flatten().fold(idle_at, Instant::min)
+    }
+
+    /// Fails if the client has stopped reading responses whose memory other clients need.
+    fn check_unread(&self, now: Instant) -> Result<(), Close> {
+        let is_unread = !self.output.is_empty() && now - self.last_active >= PROGRESS_INTERVAL;
+        if is_unread && self.output.memory() >= UNREAD_BYTES && self.budget.is_under_pressure() {
+            return Err(Close::Unread);
         }
         Ok(())
     }
@@ -834,12 +940,13 @@ impl Connection {
     /// Fails if the current frame is arriving below the minimum rate. Time during which the broker paused reading is
     /// excluded.
     fn check_progress(&self, now: Instant) -> Result<(), Close> {
-        match &self.frame {
-            Some(frame) if self.reading && frame.progress.is_slow(frame.length, now, self.received) => {
-                Err(Close::Slow)
-            }
-            _ => Ok(()),
+        if self.reading
+            && let Some(frame) = &self.frame
+            && frame.progress.is_slow(frame.length, now, self.received)
+        {
+            return Err(Close::Slow);
         }
+        Ok(())
     }
 
     /// Restarts the receive rate measurement, so that the client is not penalized for time when the broker was not
@@ -851,8 +958,8 @@ impl Connection {
     }
 
     fn check_produce_deadlines(&mut self, now: Instant) -> Result<(), Close> {
-        for produce in self.produces.iter_mut().filter(|produce| !produce.is_finished()) {
-            if produce.deadline <= now {
+        for produce in &mut self.produces {
+            if !produce.is_finished() && produce.deadline <= now {
                 produce.fail_expired(now);
             }
         }

@@ -11,7 +11,7 @@
 use std::{sync::Arc, time::Duration};
 
 use alluvium_protocol::{
-    ErrorCode, Piece, Request, RequestHeader, Str, decode_request, encode_response,
+    ErrorCode, Request, RequestHeader, Str, decode_request, encode_response,
     header::key_and_version,
     messages::{
         api_versions,
@@ -35,13 +35,15 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout},
 };
 
-use super::{Close, other_protocol};
+use super::{Close, PREFIX_BYTES, other_protocol};
 use crate::{KafkaBroker, api, api::Started};
 
 /// Timeout for the whole SASL exchange.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum time between re-authentications.
 const MIN_REAUTH_INTERVAL: Duration = Duration::from_secs(1);
+/// The free space that the read buffer has at least before each read.
+const READ_BYTES: usize = 1024;
 
 /// An authenticated SASL session.
 #[derive(Debug)]
@@ -63,11 +65,20 @@ impl Session {
 
     /// Fails if the session has expired.
     pub(super) fn check(&self) -> Result<(), Close> {
-        match self.lifetime.is_some_and(|lifetime| self.begun.elapsed() > lifetime) {
-            true => Err(Close::Authentication(format!("the session of {:?} has expired", self.user))),
-            false => Ok(()),
+        if self.lifetime.is_some_and(|lifetime| self.begun.elapsed() > lifetime) {
+            return Err(Close::Authentication(format!("the session of {:?} has expired", self.user)));
         }
+        Ok(())
     }
+}
+
+/// How SASL messages travel. It depends on the version of the SaslHandshake request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Framing {
+    /// With only a length prefix, after SaslHandshake v0.
+    Raw,
+    /// Inside SaslAuthenticate requests and responses.
+    SaslAuthenticate,
 }
 
 /// The connection state needed for a SASL exchange.
@@ -82,9 +93,10 @@ pub(super) struct Authentication<'a> {
 
 impl Authentication<'_> {
     /// Authenticates a new connection.
-    pub(super) async fn first(mut self) -> Result<Session, Close> {
+    pub(super) async fn authenticate(mut self) -> Result<Session, Close> {
         with_timeout(async {
             let mut frame = self.frame().await?;
+
             // A client may repeat ApiVersions until it gets a successful response.
             let mut has_versions = false;
             while !has_versions && matches!(key_and_version(&frame), Some((ApiVersionsRequest::KEY, _))) {
@@ -97,6 +109,7 @@ impl Authentication<'_> {
                 }
                 frame = self.frame().await?;
             }
+
             self.exchange(frame, None).await
         })
         .await
@@ -111,17 +124,20 @@ impl Authentication<'_> {
         with_timeout(self.exchange(handshake, before)).await
     }
 
+    /// Runs the handshake and the mechanism's steps. `before` is the session that a re-authentication replaces.
     async fn exchange(&mut self, handshake: Bytes, before: Option<&Session>) -> Result<Session, Close> {
-        let (mechanism, is_bare) = self.handshake(handshake).await?;
+        let (mechanism, framing) = self.handshake(handshake).await?;
         if before.is_some_and(|before| before.mechanism != mechanism) {
             return Err(Close::Authentication(
                 "the client tried to re-authenticate with another mechanism".to_owned(),
             ));
         }
+
         let mut expected = Expected::First(mechanism);
         loop {
-            let (mut header, message) = self.message(is_bare).await?;
+            let (header, message) = self.message(framing).await?;
             let arrived = Instant::now();
+
             let credentials = listener::Credentials::of(self.broker);
             let reason = match credentials.step(self.sasl, self.context.peer.ip(), expected, &message).await {
                 Ok((reply, Next::Expect(next))) => {
@@ -134,8 +150,9 @@ impl Authentication<'_> {
                 {
                     self.context.principal = Principal::user(&authenticated.user);
                     self.context.stored_user =
-                        credentials.user(&authenticated.user).filter(|_| authenticated.is_stored);
+                        if authenticated.is_stored { credentials.user(&authenticated.user) } else { None };
                     audit::authenticated(self.broker, self.context, mechanism.name());
+
                     let lifetime = self.lifetime(&authenticated);
                     self.send_sasl_response(header, reply, lifetime).await?;
                     return Ok(Session {
@@ -146,38 +163,46 @@ impl Authentication<'_> {
                         is_renewed: before.is_some(),
                     });
                 }
-                Ok(_) => "the client tried to re-authenticate as another user".to_owned(),
+                Ok((_, Next::Done(_))) => "the client tried to re-authenticate as another user".to_owned(),
                 Err(reason) => reason,
             };
+
             audit::rejected(self.broker, self.context, mechanism.name(), &reason);
             sleep_until(arrived + self.sasl.settings.failure_delay).await;
-            if mechanism == Mechanism::OauthBearer {
-                // The client must acknowledge this error challenge before the server fails the exchange (RFC 7628,
-                // 3.2.3).
-                self.send_sasl_response(header, oauth::REJECTION.to_owned(), None).await?;
-                (header, _) = self.message(is_bare).await?;
-            }
-            if let Some(header) = header {
-                let response = SaslAuthenticateResponse {
-                    error_code: ErrorCode::SaslAuthenticationFailed.number(),
-                    error_message: Some(Str::from(format!(
-                        "authentication failed: the credentials for {} are wrong",
-                        mechanism.name()
-                    ))),
-                    ..Default::default()
-                };
-                self.respond::<SaslAuthenticateRequest>(&header, &response).await?;
-            }
+            self.send_failure(header, mechanism, framing).await?;
             return Err(Close::Credentials);
         }
     }
 
-    /// Handles SaslHandshake. Returns the mechanism, and whether the SASL messages will follow without Kafka request
-    /// headers, as they do after SaslHandshake v0.
-    async fn handshake(&mut self, frame: Bytes) -> Result<(Mechanism, bool), Close> {
+    /// Tells the client that authentication failed. Raw framing has no place for the error code.
+    async fn send_failure(
+        &mut self,
+        mut header: Option<RequestHeader>,
+        mechanism: Mechanism,
+        framing: Framing,
+    ) -> Result<(), Close> {
+        if mechanism == Mechanism::OauthBearer {
+            // The client must acknowledge this error challenge before the server fails the exchange (RFC 7628, 3.2.3).
+            self.send_sasl_response(header, oauth::REJECTION.to_owned(), None).await?;
+            (header, _) = self.message(framing).await?;
+        }
+
+        let Some(header) = header else { return Ok(()) };
+        let message = format!("authentication failed: the credentials for {} are wrong", mechanism.name());
+        let response = SaslAuthenticateResponse {
+            error_code: ErrorCode::SaslAuthenticationFailed.number(),
+            error_message: Some(Str::from(message)),
+            ..Default::default()
+        };
+        self.respond::<SaslAuthenticateRequest>(&header, &response).await
+    }
+
+    /// Handles SaslHandshake.
+    async fn handshake(&mut self, frame: Bytes) -> Result<(Mechanism, Framing), Close> {
         let (header, request) = decode::<SaslHandshakeRequest>(frame)?;
         let enabled = &self.sasl.settings.mechanisms;
         let chosen = enabled.iter().copied().find(|mechanism| mechanism.name() == &*request.mechanism);
+
         let mechanisms = enabled.iter().map(|mechanism| Str::from_static(mechanism.name())).collect();
         let mut response = SaslHandshakeResponse { error_code: 0, mechanisms };
         if chosen.is_none() {
@@ -185,26 +210,32 @@ impl Authentication<'_> {
             sleep(self.sasl.settings.failure_delay).await;
         }
         self.respond::<SaslHandshakeRequest>(&header, &response).await?;
-        let unknown = || {
-            Close::Authentication("the client's mechanism is not among sasl.enabled.mechanisms".to_owned())
+
+        let Some(mechanism) = chosen else {
+            return Err(Close::Authentication(
+                "the client's mechanism is not among sasl.enabled.mechanisms".to_owned(),
+            ));
         };
-        Ok((chosen.ok_or_else(unknown)?, header.api_version == 0))
+        let framing = if header.api_version == 0 { Framing::Raw } else { Framing::SaslAuthenticate };
+        Ok((mechanism, framing))
     }
 
     /// The session lifetime: `connections.max.reauth.ms` or the time until the token expires, whichever is shorter.
     fn lifetime(&self, authenticated: &Authenticated) -> Option<Duration> {
-        let rest = |end_ms: i64| {
-            Duration::from_millis(end_ms.saturating_sub(self.broker.clock.now_ms()).max(1).unsigned_abs())
-        };
-        self.sasl.settings.session.into_iter().chain(authenticated.expires_ms.map(rest)).min()
+        let token_lifetime = authenticated.expires_ms.map(|expires_ms| {
+            let remaining_ms = expires_ms.saturating_sub(self.broker.clock.now_ms());
+            Duration::from_millis(remaining_ms.max(1).unsigned_abs())
+        });
+        [self.sasl.settings.session, token_lifetime].into_iter().flatten().min()
     }
 
     /// Reads the next SASL message, and its request header if it has one.
-    async fn message(&mut self, is_bare: bool) -> Result<(Option<RequestHeader>, Bytes), Close> {
+    async fn message(&mut self, framing: Framing) -> Result<(Option<RequestHeader>, Bytes), Close> {
         let frame = self.frame().await?;
-        if is_bare {
+        if framing == Framing::Raw {
             return Ok((None, frame));
         }
+
         match decode::<SaslAuthenticateRequest>(frame.clone()) {
             Ok((header, request)) => Ok((Some(header), request.auth_bytes)),
             Err(close) => {
@@ -224,11 +255,11 @@ impl Authentication<'_> {
         lifetime: Option<Duration>,
     ) -> Result<(), Close> {
         let Some(header) = header else {
-            return Ok(self
-                .socket
-                .send(&[&(message.len() as u32).to_be_bytes(), message.as_bytes()].concat())
-                .await?);
+            let prefix = (message.len() as u32).to_be_bytes();
+            let frame = [&prefix, message.as_bytes()].concat();
+            return Ok(self.socket.send(&frame).await?);
         };
+
         let session_lifetime_ms = i64::try_from(lifetime.unwrap_or_default().as_millis()).unwrap_or(i64::MAX);
         let response = SaslAuthenticateResponse {
             auth_bytes: message.into(),
@@ -243,10 +274,7 @@ impl Authentication<'_> {
         header: &RequestHeader,
         response: &R::Response,
     ) -> Result<(), Close> {
-        self.send(encode_response::<R>(response, header.api_version, header.correlation_id)).await
-    }
-
-    async fn send(&mut self, pieces: Vec<Piece>) -> Result<(), Close> {
+        let pieces = encode_response::<R>(response, header.api_version, header.correlation_id);
         Ok(self.socket.send(&api::joined(pieces)).await?)
     }
 
@@ -256,16 +284,19 @@ impl Authentication<'_> {
         loop {
             if let Some(prefix) = self.incoming.first_chunk() {
                 let length = i32::from_be_bytes(*prefix);
-                let bytes = usize::try_from(length).ok().filter(|bytes| *bytes <= limit);
-                let bytes = bytes.ok_or_else(|| {
-                    other_protocol(prefix).map_or(Close::FrameLength { length, limit }, Close::OtherProtocol)
-                })?;
-                if self.incoming.len() >= 4 + bytes {
-                    self.incoming.advance(4);
+                let Some(bytes) = usize::try_from(length).ok().filter(|bytes| *bytes <= limit) else {
+                    return Err(match other_protocol(prefix) {
+                        Some(protocol) => Close::OtherProtocol(protocol),
+                        None => Close::FrameLength { length, limit },
+                    });
+                };
+                if self.incoming.len() >= PREFIX_BYTES + bytes {
+                    self.incoming.advance(PREFIX_BYTES);
                     return Ok(self.incoming.split_to(bytes).freeze());
                 }
             }
-            self.incoming.reserve(1024);
+
+            self.incoming.reserve(READ_BYTES);
             match self.socket.read_buf(self.incoming).await? {
                 0 => return Err(Close::Client),
                 bytes => self.charge(bytes)?,
@@ -289,8 +320,14 @@ async fn with_timeout(
 /// Decodes the request that the SASL exchange expects next. Any other request is an error.
 fn decode<R: Request>(frame: Bytes) -> Result<(RequestHeader, R), Close> {
     let is_expected = api::served(&frame).is_some_and(|api| api.key == R::KEY);
-    let parts = RequestHeader::decode(frame, R::FLEXIBLE).ok().filter(|_| is_expected);
-    parts.and_then(|(header, body)| Some((header, decode_request(body).ok()?))).ok_or_else(|| {
-        Close::Authentication("received a request before authentication; this listener requires security.protocol=SASL_SSL or SASL_PLAINTEXT".to_owned())
-    })
+    if is_expected
+        && let Ok((header, body)) = RequestHeader::decode(frame, R::FLEXIBLE)
+        && let Ok(request) = decode_request(body)
+    {
+        return Ok((header, request));
+    }
+
+    let reason = "received a request before authentication; this listener requires \
+                  security.protocol=SASL_SSL or SASL_PLAINTEXT";
+    Err(Close::Authentication(reason.to_owned()))
 }

@@ -91,27 +91,52 @@ pub enum Close {
 }
 
 impl Close {
-    /// Returns the metric label for this reason, and whether to log it.
-    pub(super) fn kind(&self) -> (&'static str, bool) {
+    /// The label under which connections that closed for this reason are counted.
+    pub(super) fn metric_label(&self) -> &'static str {
         match self {
-            Self::Client => ("client", false),
-            Self::Socket(_) => ("socket", false),
-            Self::TruncatedSegment(_) => ("cut_segment", true),
-            Self::FrameLength { .. } => ("frame_length", true),
-            Self::OtherProtocol(_) => ("other_protocol", true),
-            Self::Unsupported { .. } => ("unsupported", true),
-            Self::Malformed { .. } => ("malformed", true),
-            Self::AcksZeroFailed(_) => ("unanswered", true),
-            Self::Idle => ("idle", false),
-            Self::Slow | Self::Unread => ("slow", true),
-            Self::Limit(_) | Self::Memory => ("limit", true),
-            Self::Handshake(_) => ("handshake", true),
-            Self::Authentication(_) => ("sign_in", true),
-            Self::Credentials => ("credentials", false),
-            Self::Rate => ("rate", true),
-            Self::Isolated => ("cut_off", true),
-            Self::Operator => ("operator", false),
-            Self::Stopping => ("stopping", false),
+            Self::Client => "client",
+            Self::Socket(_) => "socket",
+            Self::TruncatedSegment(_) => "cut_segment",
+            Self::FrameLength { .. } => "frame_length",
+            Self::OtherProtocol(_) => "other_protocol",
+            Self::Unsupported { .. } => "unsupported",
+            Self::Malformed { .. } => "malformed",
+            Self::AcksZeroFailed(_) => "unanswered",
+            Self::Idle => "idle",
+            Self::Slow | Self::Unread => "slow",
+            Self::Limit(_) | Self::Memory => "limit",
+            Self::Handshake(_) => "handshake",
+            Self::Authentication(_) => "sign_in",
+            Self::Credentials => "credentials",
+            Self::Rate => "rate",
+            Self::Isolated => "cut_off",
+            Self::Operator => "operator",
+            Self::Stopping => "stopping",
+        }
+    }
+
+    pub(super) fn should_log(&self) -> bool {
+        match self {
+            Self::Client
+            | Self::Socket(_)
+            | Self::Idle
+            | Self::Credentials
+            | Self::Operator
+            | Self::Stopping => false,
+            Self::TruncatedSegment(_)
+            | Self::FrameLength { .. }
+            | Self::OtherProtocol(_)
+            | Self::Unsupported { .. }
+            | Self::Malformed { .. }
+            | Self::AcksZeroFailed(_)
+            | Self::Slow
+            | Self::Unread
+            | Self::Limit(_)
+            | Self::Memory
+            | Self::Handshake(_)
+            | Self::Authentication(_)
+            | Self::Rate
+            | Self::Isolated => true,
         }
     }
 }

@@ -35,20 +35,22 @@ impl Admitted {
     }
 }
 
+/// Sets up a connection on the authenticator's thread. Gives up if the server shuts down.
 pub(super) async fn admit(
     authenticator: &Arc<Authenticator>,
     broker: &Arc<KafkaBroker>,
     stream: TcpStream,
     context: Context,
 ) -> Result<Admitted, Close> {
-    let (owned, broker) = (Arc::clone(authenticator), Arc::clone(broker));
-    let admitted = authenticator.runtime.spawn(async move {
+    let task_authenticator = Arc::clone(authenticator);
+    let broker = Arc::clone(broker);
+    let task = authenticator.runtime.spawn(async move {
         tokio::select! {
-            admitted = establish(&owned, &broker, stream, context) => admitted,
+            admitted = establish(&task_authenticator, &broker, stream, context) => admitted,
             () = broker.stopping.wait() => Err(Close::Stopping),
         }
     });
-    admitted.await.unwrap_or(Err(Close::Stopping))
+    task.await.unwrap_or(Err(Close::Stopping))
 }
 
 async fn establish(
@@ -61,14 +63,13 @@ async fn establish(
         Some(tls) => authenticator.handshake(tls, &[], broker, stream, &mut context).await?,
         None => Socket::Plain(stream),
     };
+
     let mut admitted = Admitted::new(socket, context);
     if let Some(sasl) = &authenticator.sasl {
         let Admitted { socket, context, incoming, session } = &mut admitted;
-        *session = Some(
-            Authentication { broker, sasl, socket, context, incoming, memory: Default::default() }
-                .first()
-                .await?,
-        );
+        let authentication =
+            Authentication { broker, sasl, socket, context, incoming, memory: Default::default() };
+        *session = Some(authentication.authenticate().await?);
     }
     Ok(admitted)
 }
