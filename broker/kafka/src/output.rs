@@ -39,6 +39,8 @@ use tokio::{
 const TURN_BYTES: usize = 512 << 10;
 /// Maximum number of slices per vectored write (Linux allows 1,024).
 const SLICES: usize = 128;
+/// Maximum number of bytes per write for a file that cannot be sent with `sendfile`.
+const COPY_BYTES: usize = 64 << 10;
 
 fn len(piece: &Piece) -> usize {
     match piece {
@@ -53,7 +55,7 @@ pub struct EncodedResponse {
     /// The response bytes, starting with the length prefix.
     pub pieces: Vec<Piece>,
     /// The throttle time: how long the connection accepts no requests after this response.
-    pub delay: std::time::Duration,
+    pub delay: Duration,
 }
 
 impl EncodedResponse {
@@ -65,7 +67,7 @@ impl EncodedResponse {
     pub(crate) fn memory(&self) -> usize {
         self.pieces
             .iter()
-            .filter(|it| matches!(it, Piece::Encoded(_) | Piece::Slice(LogSlice::Bytes(_))))
+            .filter(|piece| matches!(piece, Piece::Encoded(_) | Piece::Slice(LogSlice::Bytes(_))))
             .map(len)
             .sum()
     }
@@ -73,7 +75,7 @@ impl EncodedResponse {
 
 impl From<Vec<Piece>> for EncodedResponse {
     fn from(pieces: Vec<Piece>) -> Self {
-        Self { pieces, delay: std::time::Duration::ZERO }
+        Self { pieces, delay: Duration::ZERO }
     }
 }
 
@@ -81,8 +83,7 @@ impl From<Vec<Piece>> for EncodedResponse {
 /// recorded.
 #[derive(Debug)]
 struct Receipt {
-    /// The value that `Output::removed` reaches when this response is fully written. `Output::removed` counts the
-    /// pieces removed from the queue.
+    /// The value that `Output::removed` reaches when this response is fully written.
     until: u64,
     ready: Instant,
     send: Histogram,
@@ -92,22 +93,26 @@ struct Receipt {
 /// The response queue of one connection.
 #[derive(Debug, Default)]
 pub struct Output {
-    /// `rounds` is the node's count of WAL group commits, as of the last time this connection sent file data.
-    /// `committed` is when this connection last saw the count increase.
+    /// The node's count of WAL group commits, as of the last time this connection sent file data.
     rounds: Option<u64>,
+    /// When this connection last saw `rounds` increase.
     committed: Option<Instant>,
     /// Files for which kernel readahead is enabled.
     read_ahead: Vec<Weak<dyn DiskFile>>,
     pieces: VecDeque<Piece>,
     bytes: usize,
     receipts: VecDeque<Receipt>,
+    /// The number of pieces ever added to the queue.
     added: u64,
+    /// The number of pieces ever removed from the queue.
     removed: u64,
+    /// The `sendfile` call in progress.
     sending: Option<JoinHandle<io::Result<usize>>>,
-    /// TLS only. `collected` is plaintext copied from the front of the queue, `reading` is a file read in progress, and
-    /// `unflushed` is set while encrypted bytes are waiting for the socket.
+    /// TLS only: plaintext copied from the front of the queue.
     collected: Bytes,
+    /// TLS only: the file read in progress.
     reading: Option<JoinHandle<io::Result<Bytes>>>,
+    /// TLS only: whether encrypted bytes are waiting for the socket.
     unflushed: bool,
 }
 
@@ -154,6 +159,7 @@ impl Output {
             Socket::Plain(stream) => stream,
             Socket::Tls(stream) => return self.poll_write_tls(stream, context, rounds, written),
         };
+
         let mut turn = TURN_BYTES;
         loop {
             let sent = match self.pieces.front() {
@@ -186,7 +192,8 @@ impl Output {
         limit: usize,
     ) -> Poll<io::Result<usize>> {
         let mut slices = [IoSlice::new(&[]); SLICES];
-        let (mut count, mut left) = (0, limit);
+        let mut count = 0;
+        let mut left = limit;
         for piece in self.pieces.iter().take(SLICES) {
             let (Piece::Encoded(bytes) | Piece::Slice(LogSlice::Bytes(bytes) | LogSlice::Mapped(bytes))) =
                 piece
@@ -200,6 +207,7 @@ impl Output {
             left -= slices[count].len();
             count += 1;
         }
+
         let sent = if count == 1 {
             ready!(Pin::new(stream).poll_write(context, &slices[0]))?
         } else {
@@ -211,6 +219,7 @@ impl Output {
         Poll::Ready(Ok(sent))
     }
 
+    /// Sends the file range at the front of the queue from a blocking thread. Resolves to the number of bytes sent.
     fn poll_send_file(
         &mut self,
         stream: &TcpStream,
@@ -230,12 +239,15 @@ impl Output {
                     Err(error) => return Poll::Ready(Err(error)),
                 }
             }
+
             ready!(stream.poll_write_ready(context))?;
             let Some(Piece::Slice(LogSlice::File { file, position, len })) = self.pieces.front() else {
                 return Poll::Ready(Ok(0));
             };
             let socket = rustix::io::dup(stream)?;
-            let (file, position, len) = (Arc::clone(file), *position, *len);
+            let file = Arc::clone(file);
+            let position = *position;
+            let len = *len;
             let ahead = self.ahead(&file, rounds);
             self.sending =
                 Some(tokio::task::spawn_blocking(move || send_file(&socket, &*file, position, len, ahead)));
@@ -245,27 +257,30 @@ impl Output {
     /// Chooses the readahead mode for `file`: readahead is off if the node's WAL group commit count (`rounds`) has
     /// increased recently. A connection's first call has no earlier count to compare with, so it allows readahead.
     fn ahead(&mut self, file: &Arc<dyn DiskFile>, rounds: u64) -> ReadAhead {
-        if self.rounds.replace(rounds).is_some_and(|before| before != rounds) {
+        let previous_rounds = self.rounds.replace(rounds);
+        if previous_rounds.is_some_and(|previous| previous != rounds) {
             self.committed = Some(Instant::now());
         }
         let is_committing = self.committed.is_some_and(|at| at.elapsed() < READ_AHEAD_COOLDOWN);
-        let known =
+
+        let enabled_index =
             self.read_ahead.iter().position(|known| std::ptr::addr_eq(known.as_ptr(), Arc::as_ptr(file)));
-        match (is_committing, known) {
+        match (is_committing, enabled_index) {
             (false, Some(_)) => ReadAhead::System,
             (false, None) => {
                 self.read_ahead.retain(|known| known.strong_count() > 0);
                 self.read_ahead.push(Arc::downgrade(file));
                 ReadAhead::System
             }
-            (true, Some(known)) => {
-                self.read_ahead.swap_remove(known);
+            (true, Some(index)) => {
+                self.read_ahead.swap_remove(index);
                 ReadAhead::Stopped
             }
             (true, None) => ReadAhead::Nothing,
         }
     }
 
+    /// Removes `sent` bytes from the front of the queue.
     fn advance(&mut self, mut sent: usize) {
         self.bytes -= sent;
         while sent > 0 {
@@ -277,6 +292,7 @@ impl Output {
                 self.pieces.pop_front();
                 continue;
             }
+
             match piece {
                 Piece::Encoded(bytes) | Piece::Slice(LogSlice::Bytes(bytes) | LogSlice::Mapped(bytes)) => {
                     bytes.advance(sent)
@@ -291,6 +307,7 @@ impl Output {
         self.observe_send_times();
     }
 
+    /// Records the send time of each response that is fully written, and releases its memory.
     fn observe_send_times(&mut self) {
         while self.receipts.front().is_some_and(|receipt| receipt.until <= self.removed) {
             if let Some(receipt) = self.receipts.pop_front() {
@@ -311,9 +328,9 @@ fn clear_write_readiness(stream: &TcpStream) {
             _ => Ok(()),
         }
     };
+
     // Ignore errors: the next write will hit and report the same one.
-    let probed: io::Result<()> = stream.try_io(Interest::WRITABLE, probe);
-    drop(probed);
+    let _: io::Result<()> = stream.try_io(Interest::WRITABLE, probe);
 }
 
 /// The size of each disk read while the WAL is being written. Kernel readahead is off during that time, because it
@@ -357,7 +374,8 @@ fn wait_writable(socket: &OwnedFd, timeout: Timespec) -> io::Result<bool> {
 /// Applies the readahead mode to a file. Errors are ignored, since they only affect performance.
 fn prepare(file: &dyn DiskFile, range: Range<u64>, ahead: ReadAhead) {
     let position = range.start;
-    _ = file.advise(range, if ahead == ReadAhead::System { Advice::Normal } else { Advice::Random });
+    let advice = if ahead == ReadAhead::System { Advice::Normal } else { Advice::Random };
+    _ = file.advise(range, advice);
     if ahead == ReadAhead::Stopped {
         _ = file.advise(position..position + READ_AHEAD_BYTES, Advice::DontNeed);
     }
@@ -372,22 +390,24 @@ fn send_file(
     ahead: ReadAhead,
 ) -> io::Result<usize> {
     let Some(descriptor) = file.descriptor() else { return copy_file(socket, file, position, len) };
-    let mut offset = position;
     let end = position + len as u64;
-    let whole = ahead == ReadAhead::System;
     prepare(file, position..end, ahead);
-    let mut advised_end = if whole { end } else { position };
+
+    let mut offset = position;
+    let mut advised_end = if ahead == ReadAhead::System { end } else { position };
     while offset < end {
         if offset == advised_end {
             advised_end = end.min(offset + PIECE_BYTES);
             // Without `WillNeed`, the kernel would read this range one page at a time.
             _ = file.advise(offset..advised_end, Advice::WillNeed);
         }
+
         let left = usize::try_from(advised_end - offset).unwrap_or(usize::MAX);
         match log_store::sys::send_file(socket.as_fd(), descriptor, &mut offset, left) {
             Ok(0) => break,
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(rustix::io::Errno::AGAIN) if wait_writable(socket, SOCKET_TIMEOUT)? => {}
+            // The socket stays full. If nothing was sent, the next arm reports `WouldBlock`.
             Err(rustix::io::Errno::AGAIN) if offset > position => break,
             Err(error) => return Err(error.into()),
         }
@@ -397,7 +417,7 @@ fn send_file(
 
 /// Fallback for `send_file` when the file has no descriptor, as on simulated disks.
 fn copy_file(socket: &OwnedFd, file: &dyn DiskFile, position: u64, len: usize) -> io::Result<usize> {
-    let mut buffer = vec![0; len.min(64 << 10)];
+    let mut buffer = vec![0; len.min(COPY_BYTES)];
     let read = file.read_at(&mut buffer, position)?;
     Ok(rustix::io::write(socket, &buffer[..read])?)
 }

@@ -11,7 +11,11 @@ use std::{
 use alluvium_protocol::Piece;
 use alluvium_security::socket::BufferedStream;
 use bytes::{Buf, Bytes};
-use log_store::{LogSlice, disk::Advice, sys::copy_mapped};
+use log_store::{
+    LogSlice,
+    disk::{Advice, DiskFile},
+    sys::copy_mapped,
+};
 use tokio::io::AsyncWrite;
 use tokio_rustls::server::TlsStream;
 
@@ -35,6 +39,7 @@ impl Output {
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }
+
             if self.collected.is_empty() {
                 self.collected = ready!(self.poll_collect(context, rounds))?;
             }
@@ -43,12 +48,14 @@ impl Output {
             if sent == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
+
             self.unflushed = true;
             self.collected.advance(sent);
             turn -= sent;
             *written += sent as u64;
             self.advance(sent);
         }
+
         if self.unflushed {
             ready!(Pin::new(stream).poll_flush(context))?;
             self.unflushed = false;
@@ -59,31 +66,26 @@ impl Output {
 
     /// Copies the next chunk of the queue into a buffer, reading from disk if necessary.
     fn poll_collect(&mut self, context: &mut Context<'_>, rounds: u64) -> Poll<io::Result<Bytes>> {
-        if let Some(Piece::Slice(LogSlice::File { file, position, len })) = self.pieces.front() {
-            let (file, position, len) = (Arc::clone(file), *position, *len);
-            if self.reading.is_none() {
-                let ahead = self.ahead(&file, rounds);
-                let len = len.min(PIECE_BYTES as usize);
-                self.reading = Some(tokio::task::spawn_blocking(move || {
-                    prepare(&*file, position..position + len as u64, ahead);
-                    if ahead != ReadAhead::System {
-                        _ = file.advise(position..position + len as u64, Advice::WillNeed);
-                    }
-                    let mut buffer = vec![0; len];
-                    let read = file.read_at(&mut buffer, position)?;
-                    buffer.truncate(read);
-                    if buffer.is_empty() {
-                        Err(io::ErrorKind::UnexpectedEof.into())
-                    } else {
-                        Ok(buffer.into())
-                    }
-                }));
-            }
-            let Some(reading) = &mut self.reading else { return Poll::Pending };
-            let read = ready!(Pin::new(reading).poll(context));
-            self.reading = None;
-            return Poll::Ready(read.map_err(io::Error::other)?);
+        let Some(Piece::Slice(LogSlice::File { file, position, len })) = self.pieces.front() else {
+            return Poll::Ready(self.collect_from_memory());
+        };
+        let file = Arc::clone(file);
+        let position = *position;
+        let len = (*len).min(PIECE_BYTES as usize);
+
+        if self.reading.is_none() {
+            let ahead = self.ahead(&file, rounds);
+            self.reading = Some(tokio::task::spawn_blocking(move || read_file(&*file, position, len, ahead)));
         }
+
+        let Some(reading) = &mut self.reading else { return Poll::Pending };
+        let read = ready!(Pin::new(reading).poll(context));
+        self.reading = None;
+        Poll::Ready(read.map_err(io::Error::other)?)
+    }
+
+    /// Copies up to `COLLECTED_BYTES` from the front of the queue, stopping at the first file range.
+    fn collect_from_memory(&self) -> io::Result<Bytes> {
         let mut collected = Vec::with_capacity(self.bytes.min(COLLECTED_BYTES));
         for piece in &self.pieces {
             let spare = COLLECTED_BYTES - collected.len();
@@ -100,6 +102,23 @@ impl Output {
                 break;
             }
         }
-        Poll::Ready(Ok(collected.into()))
+        Ok(collected.into())
     }
+}
+
+/// Reads up to `len` bytes of a file. Fails if the file ends at or before `position`.
+fn read_file(file: &dyn DiskFile, position: u64, len: usize, ahead: ReadAhead) -> io::Result<Bytes> {
+    let range = position..position + len as u64;
+    prepare(file, range.clone(), ahead);
+    if ahead != ReadAhead::System {
+        _ = file.advise(range, Advice::WillNeed);
+    }
+
+    let mut buffer = vec![0; len];
+    let read = file.read_at(&mut buffer, position)?;
+    buffer.truncate(read);
+    if buffer.is_empty() {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(buffer.into())
 }
