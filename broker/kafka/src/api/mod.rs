@@ -139,7 +139,9 @@ macro_rules! apis {
                 $(<$request as Request>::KEY => {
                     let (request, memory) = decode_counted::<$request>(body)?;
                     *decoded = memory;
-                    let (broker, context) = (Arc::clone(broker), context.clone());
+
+                    let broker = Arc::clone(broker);
+                    let context = context.clone();
                     Ok(Box::pin(async move {
                         Ok(match Reply::<<$request as Request>::Response>::from($handler(&broker, &context, request).await) {
                             Reply::Typed(response) => finish::<$request>(&context, header.correlation_id, response),
@@ -246,12 +248,14 @@ impl<T> From<T> for Reply<T> {
     }
 }
 
+/// Encodes a response. Its throttle time is the handler's or `context.delay`, whichever is longer.
 fn finish<R: Request>(context: &Context, correlation_id: i32, mut response: R::Response) -> EncodedResponse {
     let mut delay_ms = throttle_time_ms(context.delay);
     if let Some(field) = response.throttle_time_ms() {
         delay_ms = delay_ms.max(*field);
         *field = delay_ms;
     }
+
     let pieces = encode_response::<R>(&response, context.version, correlation_id);
     EncodedResponse { pieces, delay: Duration::from_millis(delay_ms.unsigned_abs().into()) }
 }
@@ -265,7 +269,12 @@ fn encode_error<R: ErrorResponse>(frame: Bytes, code: ErrorCode) -> Option<Vec<P
 /// Returns the frame's API, or `None` if its key or version is unsupported.
 pub(crate) fn served(frame: &[u8]) -> Option<Api> {
     let (key, version) = key_and_version(frame)?;
-    Some(api_at(position(key)?)).filter(|api| (api.served_from..=api.max).contains(&version))
+    let api = api_at(position(key)?);
+    serves_version(&api, version).then_some(api)
+}
+
+fn serves_version(api: &Api, version: i16) -> bool {
+    (api.served_from..=api.max).contains(&version)
 }
 
 /// Concatenates the pieces of a response that contains no records.
@@ -331,10 +340,12 @@ pub(crate) async fn handle_frame(broker: Arc<KafkaBroker>, mut context: Context,
     if broker.has_deleted(&context) {
         return error_response(frame, ErrorCode::ClusterAuthorizationFailed).map(joined).unwrap_or_default();
     }
+
     let completions = Arc::default();
     let started = start(&broker, &mut context, frame, 0, &completions);
-    let _decoded = broker.budget.charge(started.as_ref().map_or(0, |it| it.1));
-    let response = match started.map(|it| it.0) {
+    let decoded_bytes = started.as_ref().map_or(0, |(_, bytes)| *bytes);
+    let _decoded_memory = broker.budget.charge(decoded_bytes);
+    let response = match started.map(|(started, _)| started) {
         Ok(Started::Task { future, .. }) => future.await.ok(),
         Ok(Started::Produce(mut produce)) => {
             produce.complete(&completions).await;
@@ -342,18 +353,24 @@ pub(crate) async fn handle_frame(broker: Arc<KafkaBroker>, mut context: Context,
         }
         Err(_) => None,
     };
+
     let pieces = response.map(|response| response.pieces).unwrap_or_default();
     if pieces.iter().all(|piece| matches!(piece, Piece::Encoded(_))) {
         return joined(pieces);
     }
-    let response = EncodedResponse::from(pieces);
+    join_with_records(&broker, EncodedResponse::from(pieces)).await
+}
+
+/// Copies a response that contains records into one buffer, which is charged to the memory budget. The records may have
+/// to be read from disk. Returns empty bytes on failure.
+async fn join_with_records(broker: &KafkaBroker, response: EncodedResponse) -> Bytes {
     let Ok(memory) = broker.budget.reserve(response.size()).await else { return Bytes::new() };
-    let pieces = response.pieces;
-    let slice = |piece| match piece {
+
+    let to_slice = |piece| match piece {
         Piece::Encoded(bytes) => LogSlice::Bytes(bytes),
         Piece::Slice(slice) => slice,
     };
-    let slices: Vec<_> = pieces.into_iter().map(slice).collect();
+    let slices: Vec<_> = response.pieces.into_iter().map(to_slice).collect();
     tokio::task::spawn_blocking(move || memory.attach(records::joined(&slices).unwrap_or_default()))
         .await
         .unwrap_or_default()
@@ -385,23 +402,26 @@ pub fn start(
         let reason = format!("a frame of {} bytes", frame.len());
         return Err(Close::Malformed { api: "request header", version: -1, reason });
     };
+
     let unsupported =
         |name: &'static str, client_id: String| Close::Unsupported { api: name, key, version, client_id };
     let Some(api) = position(key) else {
         return Err(unsupported("unknown", client_of(&frame, context)));
     };
     let row = api_at(api);
-    let correlation_id = frame.get(4..8).and_then(|bytes| bytes.try_into().ok()).map(i32::from_be_bytes);
-    if key == ApiVersionsRequest::KEY
-        && !(row.served_from..=row.max).contains(&version)
-        && let Some(correlation_id) = correlation_id
-    {
-        let pieces = encode_response::<ApiVersionsRequest>(&api_versions::unsupported(), 0, correlation_id);
-        return Ok((Started::Task { api, future: Box::pin(std::future::ready(Ok(pieces.into()))) }, 0));
-    }
-    if version < row.served_from || version > row.max {
+    if !serves_version(&row, version) {
+        // A client learns the supported versions from ApiVersions, so that request is answered whatever its version.
+        if key == ApiVersionsRequest::KEY
+            && let Some(correlation_id) = correlation_id(&frame)
+        {
+            let pieces =
+                encode_response::<ApiVersionsRequest>(&api_versions::unsupported(), 0, correlation_id);
+            let future = Box::pin(std::future::ready(Ok(pieces.into())));
+            return Ok((Started::Task { api, future }, 0));
+        }
         return Err(unsupported(row.name, client_of(&frame, context)));
     }
+
     let malformed =
         |error: DecodeError| Close::Malformed { api: row.name, version, reason: error.to_string() };
     context.api = row.name;
@@ -416,6 +436,7 @@ pub fn start(
     }
     #[cfg(debug_assertions)]
     assert!(&*context.client_id != PANIC_CLIENT_ID, "test panic requested by a client");
+
     quotas::charge_time(broker, context);
     if key == ProduceRequest::KEY {
         let request: ProduceRequest = decode_request(body).map_err(malformed)?;
@@ -423,6 +444,7 @@ pub fn start(
         let memory = produce.memory();
         return Ok((Started::Produce(PendingProduce { api, ..produce }), memory));
     }
+
     if key == ApiVersionsRequest::KEY {
         context.software = software(&body);
         describe_connection(context);
@@ -430,6 +452,12 @@ pub fn start(
     let mut decoded = 0;
     let future = start_task(broker, context, header, body, &mut decoded).map_err(malformed)?;
     Ok((Started::Task { api, future }, decoded))
+}
+
+/// Reads the correlation ID, which follows the API key and version, without decoding the header.
+fn correlation_id(frame: &[u8]) -> Option<i32> {
+    let bytes = frame.get(4..8)?.try_into().ok()?;
+    Some(i32::from_be_bytes(bytes))
 }
 
 pub(crate) fn describe_connection(context: &Context) {
@@ -457,6 +485,7 @@ fn client_of(frame: &Bytes, context: &Context) -> String {
         .unwrap_or_default();
     let name =
         if context.software.is_empty() { name.to_string() } else { format!("{name} ({})", context.software) };
+
     // Escape the name, because a line break in it could forge a log line.
     format!("{name:.512}").escape_debug().to_string()
 }
@@ -465,13 +494,15 @@ fn client_of(frame: &Bytes, context: &Context) -> String {
 pub fn table() -> String {
     let mut text = String::from("| key | API | versions |\n| --- | --- | --- |\n");
     for api in APIS {
-        let advertised = match api.served_from == api.min {
-            true => String::new(),
-            false => format!(" (advertised as {} to {}, which old librdkafka needs)", api.min, api.max),
+        let advertised = if api.served_from == api.min {
+            String::new()
+        } else {
+            format!(" (advertised as {} to {}, which old librdkafka needs)", api.min, api.max)
         };
-        let versions = match api.served_from == api.max {
-            true => api.max.to_string(),
-            false => format!("{} to {}", api.served_from, api.max),
+        let versions = if api.served_from == api.max {
+            api.max.to_string()
+        } else {
+            format!("{} to {}", api.served_from, api.max)
         };
         text.push_str(&format!("| {} | {} | {versions}{advertised} |\n", api.key, api.name));
     }
