@@ -39,13 +39,14 @@ const LARGE_FRAME: usize = 64 << 10;
 const LARGE_FRAME_WAIT: Duration = Duration::from_secs(1);
 
 pub async fn handle(broker: &crate::KafkaBroker, context: &Context, request: FetchRequest) -> FetchResponse {
-    let fetch_context =
-        match broker.fetch_sessions.begin(&request, context.version >= TOPIC_IDS, broker.clock.now_ms()) {
-            Ok(fetch_context) => fetch_context,
-            Err(code) => return FetchResponse { error_code: code.number(), ..FetchResponse::default() },
-        };
-    let results = match read::fetch(broker, context, options(context, &request), &fetch_context.targets).await
-    {
+    let by_id = context.version >= TOPIC_IDS;
+    let fetch_context = match broker.fetch_sessions.begin(&request, by_id, broker.clock.now_ms()) {
+        Ok(fetch_context) => fetch_context,
+        Err(code) => return FetchResponse { error_code: code.number(), ..FetchResponse::default() },
+    };
+
+    let options = options(context, &request);
+    let results = match read::fetch(broker, context, options, &fetch_context.targets).await {
         Ok(results) => results,
         Err(Throttled(delay)) => {
             return FetchResponse {
@@ -55,17 +56,24 @@ pub async fn handle(broker: &crate::KafkaBroker, context: &Context, request: Fet
             };
         }
     };
-    let (send, session_id) = broker.fetch_sessions.finish(&fetch_context, &results, broker.clock.now_ms());
+    let (included, session_id) =
+        broker.fetch_sessions.finish(&fetch_context, &results, broker.clock.now_ms());
+
     let mut response = FetchResponse { session_id, ..FetchResponse::default() };
     let mut leaders = BTreeSet::new();
-    let mut last = None;
-    for ((target, result), send) in fetch_context.targets.iter().zip(results).zip(send) {
-        if !send {
+    let mut previous_key = None;
+    for ((target, result), is_included) in fetch_context.targets.iter().zip(results).zip(included) {
+        if !is_included {
             continue;
         }
-        leaders.extend(result.leader.map(|(node, _)| node));
-        let (key, partition) = (&target.fetch.topic, encode(context.version, result));
-        if last.replace(key) == Some(key)
+        if let Some((node, _epoch)) = result.leader {
+            leaders.insert(node);
+        }
+
+        // Consecutive partitions of a topic share one entry.
+        let key = &target.fetch.topic;
+        let partition = encode(context.version, result);
+        if previous_key == Some(key)
             && let Some(topic) = response.responses.last_mut()
         {
             topic.partitions.push(partition);
@@ -73,7 +81,9 @@ pub async fn handle(broker: &crate::KafkaBroker, context: &Context, request: Fet
             let (name, topic_id) = topic_fields(TopicKey::clone(key));
             response.responses.push(TopicRecords { name, topic_id, partitions: vec![partition] });
         }
+        previous_key = Some(key);
     }
+
     response.node_endpoints = node_endpoints(broker, context.listener, &leaders);
     response
 }
@@ -97,6 +107,7 @@ fn encode(version: i16, result: FetchedPartition) -> PartitionRecords {
         Some(ErrorCode::KafkaStorageError) if version <= 5 => ErrorCode::NotLeaderOrFollower,
         error => error.unwrap_or(ErrorCode::None),
     };
+
     let (epoch, end_offset) = result.diverging_epoch.unwrap_or((-1, -1));
     let aborted = |(producer_id, first_offset)| AbortedTransaction { producer_id, first_offset };
     PartitionRecords {
@@ -107,7 +118,9 @@ fn encode(version: i16, result: FetchedPartition) -> PartitionRecords {
         log_start_offset: result.log_start_offset,
         diverging_epoch: EpochEndOffset { epoch, end_offset },
         current_leader: current_leader(result.leader),
-        aborted_transactions: result.aborted_transactions.map(|it| it.into_iter().map(aborted).collect()),
+        aborted_transactions: result
+            .aborted_transactions
+            .map(|transactions| transactions.into_iter().map(aborted).collect()),
         preferred_read_replica: result.preferred_replica.unwrap_or(-1),
         records: Records(result.records),
         ..PartitionRecords::default()

@@ -39,20 +39,23 @@ pub(crate) async fn handle(
 ) -> Reply<MetadataResponse> {
     // Metadata v0 cannot encode a null topic list, so in that version an empty list selects all topics.
     let requested = request.topics.filter(|topics| context.version > 0 || !topics.is_empty());
-    let plain =
-        !request.include_cluster_authorized_operations && !request.include_topic_authorized_operations;
-    if requested.is_none()
-        && plain
+    let wants_operations =
+        request.include_cluster_authorized_operations || request.include_topic_authorized_operations;
+    let is_cacheable = requested.is_none()
+        && !wants_operations
         && topics::may_describe_all_topics(broker, context)
-        && context.delay.is_zero()
-    {
+        && context.delay.is_zero();
+    if is_cacheable {
         return Reply::Encoded(all_topics(broker, context).await);
     }
+
     // Tools that ask for all topics see only live brokers. A producer asks for its own topics, or for none.
     let include_recently_stopped = requested.is_some() && needs_stopped_brokers(context);
+    let topics = requested.map(|topics| {
+        topics.into_iter().map(|topic| TopicRef { name: topic.name, id: topic.topic_id }).collect()
+    });
     let query = MetadataQuery {
-        topics: requested
-            .map(|topics| topics.into_iter().map(|it| TopicRef { name: it.name, id: it.topic_id }).collect()),
+        topics,
         names_only: context.version < 12,
         auto_create: request.allow_auto_topic_creation,
         include_topic_operations: request.include_topic_authorized_operations,
@@ -74,13 +77,16 @@ fn needs_stopped_brokers(context: &Context) -> bool {
 /// Returns the encoded all-topics response, from the cache if possible. On a miss, one request builds it while
 /// concurrent requests wait.
 async fn all_topics(broker: &Arc<KafkaBroker>, context: &Context) -> Bytes {
-    let (version, listener) = (context.version, context.listener);
+    let version = context.version;
+    let listener = context.listener;
     let mut cache = broker.metadata_response_cache.0.lock().await;
     if let Some(frame) = cache.find(version, listener, &MetadataVersion::current(broker)) {
         return frame;
     }
+
     let build = tokio::task::spawn_blocking({
-        let (broker, context) = (Arc::clone(broker), context.clone());
+        let broker = Arc::clone(broker);
+        let context = context.clone();
         move || {
             let (metadata, built_from) = topics::all_metadata(&broker, &context);
             (encode_response_once::<MetadataRequest>(&to_response(metadata), version), built_from)
@@ -90,6 +96,7 @@ async fn all_topics(broker: &Arc<KafkaBroker>, context: &Context) -> Bytes {
         // The thread panicked, or the runtime is shutting down.
         return encode_response_once::<MetadataRequest>(&MetadataResponse::default(), version);
     };
+
     if let Some(built_from) = built_from {
         cache.insert(CachedResponse { version, listener, built_from, frame: frame.clone() });
     }
@@ -97,11 +104,11 @@ async fn all_topics(broker: &Arc<KafkaBroker>, context: &Context) -> Bytes {
 }
 
 fn to_response(metadata: Metadata) -> MetadataResponse {
-    let brokers = metadata.brokers.into_iter().map(|it| MetadataBroker {
-        node_id: it.node_id,
-        host: it.host,
-        port: it.port,
-        rack: it.rack,
+    let brokers = metadata.brokers.into_iter().map(|broker| MetadataBroker {
+        node_id: broker.node_id,
+        host: broker.host,
+        port: broker.port,
+        rack: broker.rack,
     });
     MetadataResponse {
         throttle_time_ms: metadata.throttle_time_ms,
@@ -115,14 +122,17 @@ fn to_response(metadata: Metadata) -> MetadataResponse {
 }
 
 fn to_wire(topic: TopicMetadata) -> MetadataTopic {
-    let partitions = topic.partitions.into_iter().map(|it| MetadataPartition {
-        error_code: it.leader.map_or(ErrorCode::LeaderNotAvailable, |_| ErrorCode::None).number(),
-        partition_index: it.index,
-        leader_id: it.leader.unwrap_or(-1),
-        leader_epoch: it.leader_epoch,
-        replica_nodes: it.replicas,
-        isr_nodes: it.in_sync,
-        offline_replicas: it.offline_replicas,
+    let partitions = topic.partitions.into_iter().map(|partition| MetadataPartition {
+        error_code: match partition.leader {
+            Some(_) => ErrorCode::None.number(),
+            None => ErrorCode::LeaderNotAvailable.number(),
+        },
+        partition_index: partition.index,
+        leader_id: partition.leader.unwrap_or(-1),
+        leader_epoch: partition.leader_epoch,
+        replica_nodes: partition.replicas,
+        isr_nodes: partition.in_sync,
+        offline_replicas: partition.offline_replicas,
     });
     MetadataTopic {
         error_code: topic.error.unwrap_or(ErrorCode::None).number(),

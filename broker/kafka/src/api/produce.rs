@@ -65,23 +65,30 @@ pub fn start(
         allows_zstd: version >= 7,
         leader_hints: version >= 10,
     };
+
     let mut submission = Submission::new(broker, context, options, number, completions);
     let mut responses = Vec::with_capacity(request.topics.len());
     for topic in request.topics {
         let key = topic_key(version >= 13, topic.name, topic.topic_id);
         let mut partitions = Vec::with_capacity(topic.partitions.len());
-        let batches = topic.partitions.into_iter().map(|it| (it.index, it.records.unwrap_or_default()));
+        let batches = topic
+            .partitions
+            .into_iter()
+            .map(|partition| (partition.index, partition.records.unwrap_or_default()));
         submission.submit(&key, batches, |index, result| {
             partitions.push(match result {
                 Ok(()) => PartitionResponse { index, ..PartitionResponse::default() },
                 Err(error) => failed(index, error),
             });
         });
+
         let (name, topic_id) = topic_fields(key);
         responses.push(TopicResponse { name, topic_id, partitions });
     }
+
     let throttle_time_ms = throttle_time_ms(submission.throttle_time().max(context.delay));
     Ok(PendingProduce {
+        // `api::start` sets `api`, and the connection sets `share`.
         api: 0,
         share: None,
         version,
@@ -122,13 +129,16 @@ impl PendingProduce {
 
     /// The memory of the response, which has replaced the decoded request.
     pub(crate) fn memory(&self) -> usize {
-        let partition = |it: &PartitionResponse| {
-            size_of_val(it)
-                + size_of_val(&it.record_errors[..])
-                + it.error_message.as_ref().map_or(0, |text| text.len())
-        };
-        let topic = |it: &TopicResponse| size_of_val(it) + it.partitions.iter().map(partition).sum::<usize>();
-        self.response.responses.iter().map(topic).sum()
+        let mut bytes = 0;
+        for topic in &self.response.responses {
+            bytes += size_of::<TopicResponse>();
+            for partition in &topic.partitions {
+                bytes += size_of::<PartitionResponse>()
+                    + size_of_val(&partition.record_errors[..])
+                    + partition.error_message.as_ref().map_or(0, |message| message.len());
+            }
+        }
+        bytes
     }
 
     pub fn is_finished(&self) -> bool {
@@ -146,9 +156,8 @@ impl PendingProduce {
     pub fn into_response(mut self, broker: &Broker) -> Result<Option<EncodedResponse>, Close> {
         let mut leaders = BTreeSet::new();
         let partitions = self.response.responses.iter_mut().flat_map(|topic| &mut topic.partitions);
-        for (partition, result) in
-            partitions.filter(|it| it.error_code == 0).zip(self.append.into_results(broker))
-        {
+        let submitted = partitions.filter(|partition| partition.error_code == 0);
+        for (partition, result) in submitted.zip(self.append.into_results(broker)) {
             match result {
                 Ok(appended) => {
                     partition.base_offset = appended.base_offset;
@@ -156,20 +165,23 @@ impl PendingProduce {
                     partition.log_start_offset = appended.log_start;
                 }
                 Err(error) => {
-                    leaders.extend(error.leader.map(|(node, _)| node));
+                    if let Some((node, _epoch)) = error.leader {
+                        leaders.insert(node);
+                    }
                     *partition = failed(partition.index, error);
                 }
             }
         }
+
         if !self.expects_response {
             let mut partitions = self.response.responses.iter().flat_map(|topic| &topic.partitions);
-            return match partitions.find(|partition| partition.error_code != 0) {
-                Some(partition) => Err(Close::AcksZeroFailed(
-                    partition.error_message.as_deref().unwrap_or("error").to_owned(),
-                )),
-                None => Ok(None),
-            };
+            if let Some(failed) = partitions.find(|partition| partition.error_code != 0) {
+                let message = failed.error_message.as_deref().unwrap_or("error");
+                return Err(Close::AcksZeroFailed(message.to_owned()));
+            }
+            return Ok(None);
         }
+
         self.response.node_endpoints = node_endpoints(broker, self.listener, &leaders);
         let pieces = encode_response::<ProduceRequest>(&self.response, self.version, self.correlation_id);
         Ok(Some(pieces.into()))

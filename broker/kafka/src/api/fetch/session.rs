@@ -39,6 +39,13 @@ const SESSION_BYTES: usize = 1536;
 const TOPIC_BYTES: usize = 512;
 const PARTITION_BYTES: usize = 192;
 
+/// The session ID of a fetch that has no session.
+const NO_SESSION: i32 = 0;
+/// The session epoch of a full fetch that asks for a new session.
+const INITIAL_EPOCH: i32 = 0;
+/// The session epoch of a full fetch that wants no session.
+const FINAL_EPOCH: i32 = -1;
+
 /// One partition to fetch.
 #[derive(Clone, Debug)]
 pub struct Target {
@@ -87,7 +94,9 @@ struct Session {
     by_id: bool,
     next_epoch: i32,
     used_ms: i64,
+    /// The partitions by their position in the read order.
     partitions: BTreeMap<u64, CachedPartition>,
+    /// The keys of `partitions`, by topic and partition index.
     positions: HashMap<Arc<TopicKey>, HashMap<i32, u64>>,
     next_position: u64,
     memory: Option<Share>,
@@ -96,14 +105,28 @@ struct Session {
 #[derive(Debug)]
 struct CachedPartition {
     target: Target,
-    /// The high watermark and log start offset that were last sent to the client.
-    last_sent: (i64, i64),
+    last_sent: SentOffsets,
+}
+
+/// The offsets of a partition that a response reports to the client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct SentOffsets {
+    high_watermark: i64,
+    log_start_offset: i64,
+}
+
+impl SentOffsets {
+    const NONE: Self = Self { high_watermark: -1, log_start_offset: -1 };
+
+    fn of(result: &FetchedPartition) -> Self {
+        Self { high_watermark: result.high_watermark, log_start_offset: result.log_start_offset }
+    }
 }
 
 impl FetchContext {
     /// The session ID for an empty (throttled) response, which neither creates nor updates a session.
     pub fn session_id(&self) -> i32 {
-        if let Kind::Incremental { id } = self.kind { id } else { 0 }
+        if let Kind::Incremental { id } = self.kind { id } else { NO_SESSION }
     }
 }
 
@@ -124,9 +147,12 @@ impl Session {
     fn charge(&mut self, budget: &Budget) -> bool {
         let bytes =
             SESSION_BYTES + TOPIC_BYTES * self.positions.len() + PARTITION_BYTES * self.partitions.len();
-        if self.memory.as_ref().is_none_or(|it| it.bytes() != bytes) {
+        if self.memory.as_ref().is_none_or(|share| share.bytes() != bytes) {
+            // Release the old charge first, so that it does not count against the new one.
             self.memory = None;
-            self.memory = (budget.used() + bytes <= budget.total()).then(|| budget.charge(bytes));
+            if budget.used() + bytes <= budget.total() {
+                self.memory = Some(budget.charge(bytes));
+            }
         }
         self.memory.is_some()
     }
@@ -143,7 +169,7 @@ impl Session {
     }
 
     /// Appends a partition to the end of the read order.
-    fn put(&mut self, topic: Arc<TopicKey>, wanted: PartitionFetch, last_sent: (i64, i64)) {
+    fn put(&mut self, topic: Arc<TopicKey>, wanted: PartitionFetch, last_sent: SentOffsets) {
         let position = self.next_position;
         self.next_position += 1;
         self.positions.entry(Arc::clone(&topic)).or_default().insert(wanted.partition, position);
@@ -151,8 +177,8 @@ impl Session {
             .insert(position, CachedPartition { target: Target::new(topic, wanted, position), last_sent });
     }
 
-    /// Applies the changes of an incremental request.
-    fn update(&mut self, request: &FetchRequest) {
+    /// Removes the partitions that an incremental request lists as forgotten.
+    fn forget_partitions(&mut self, request: &FetchRequest) {
         for topic in &request.forgotten_topics {
             let key = topic_key(self.by_id, topic.name.clone(), topic.topic_id);
             let Some(positions) = self.positions.get_mut(&key) else { continue };
@@ -165,6 +191,10 @@ impl Session {
                 self.positions.remove(&key);
             }
         }
+    }
+
+    /// Updates the partitions that an incremental request lists, and appends those that are new.
+    fn update_partitions(&mut self, request: &FetchRequest) {
         for topic in &request.topics {
             // Look up the topic once rather than per partition, because hashing a long name is expensive.
             let key = self.shared_key(&topic_key(self.by_id, topic.name.clone(), topic.topic_id));
@@ -179,7 +209,8 @@ impl Session {
                         self.next_position += 1;
                         positions.insert(wanted.partition, position);
                         let target = Target::new(Arc::clone(&key), decode(wanted), position);
-                        self.partitions.insert(position, CachedPartition { target, last_sent: (-1, -1) });
+                        self.partitions
+                            .insert(position, CachedPartition { target, last_sent: SentOffsets::NONE });
                     }
                 }
             }
@@ -222,11 +253,13 @@ impl Sessions {
     /// - FETCH_SESSION_TOPIC_ID_ERROR if the session and the request disagree on whether to use topic IDs.
     pub fn begin(&self, request: &FetchRequest, by_id: bool, now_ms: i64) -> Result<FetchContext, ErrorCode> {
         let mut sessions = self.lock();
-        if request.session_epoch == 0 || request.session_epoch == -1 {
+        if request.session_epoch == INITIAL_EPOCH || request.session_epoch == FINAL_EPOCH {
             sessions.remove(&request.session_id);
-            let kind = if request.session_epoch == 0 { Kind::New { by_id } } else { Kind::Sessionless };
+            let kind =
+                if request.session_epoch == INITIAL_EPOCH { Kind::New { by_id } } else { Kind::Sessionless };
             return Ok(FetchContext { targets: targets(request, by_id), kind });
         }
+
         let session = sessions.get_mut(&request.session_id).ok_or(ErrorCode::FetchSessionIdNotFound)?;
         if session.next_epoch != request.session_epoch {
             return Err(ErrorCode::InvalidFetchSessionEpoch);
@@ -234,7 +267,9 @@ impl Sessions {
         if session.by_id != by_id {
             return Err(ErrorCode::FetchSessionTopicIdError);
         }
-        session.update(request);
+
+        session.forget_partitions(request);
+        session.update_partitions(request);
         if session.partitions.is_empty() {
             sessions.remove(&request.session_id);
             return Ok(FetchContext { targets: Vec::new(), kind: Kind::Sessionless });
@@ -243,6 +278,7 @@ impl Sessions {
             sessions.remove(&request.session_id);
             return Err(ErrorCode::FetchSessionIdNotFound);
         }
+
         session.next_epoch = if session.next_epoch == i32::MAX { 1 } else { session.next_epoch + 1 };
         session.used_ms = now_ms;
         let targets = session.partitions.values().map(|cached| cached.target.clone()).collect();
@@ -258,7 +294,7 @@ impl Sessions {
         now_ms: i64,
     ) -> (Vec<bool>, i32) {
         match fetch_context.kind {
-            Kind::Sessionless => (vec![true; results.len()], 0),
+            Kind::Sessionless => (vec![true; results.len()], NO_SESSION),
             Kind::New { by_id } => {
                 (vec![true; results.len()], self.create(&fetch_context.targets, by_id, results, now_ms))
             }
@@ -266,49 +302,52 @@ impl Sessions {
                 let mut sessions = self.lock();
                 // The session was closed or evicted during the fetch. The client finds out on its next request.
                 let Some(session) = sessions.get_mut(&id) else { return (vec![true; results.len()], id) };
-                let targets = fetch_context.targets.iter().zip(results);
-                let send = targets
-                    .map(|(target, result)| session.record_response(target.position, result))
-                    .collect();
+
+                let mut included = Vec::with_capacity(results.len());
+                for (target, result) in fetch_context.targets.iter().zip(results) {
+                    included.push(session.record_response(target.position, result));
+                }
+
                 if has_too_many_unknown(&fetch_context.targets, results) {
                     sessions.remove(&id);
                 }
-                (send, id)
+                (included, id)
             }
         }
     }
 
+    /// Caches a session for the partitions of a full fetch. Returns its ID, or `NO_SESSION` if it cannot be cached.
     fn create(&self, targets: &[Target], by_id: bool, results: &[FetchedPartition], now_ms: i64) -> i32 {
         if targets.is_empty() || has_too_many_unknown(targets, results) {
-            return 0;
+            return NO_SESSION;
         }
+
         let mut sessions = self.lock();
         if !evict_if_full(&mut sessions, self.slots, targets.len(), now_ms) {
-            return 0;
+            return NO_SESSION;
         }
-        let id = loop {
-            let id = i32::try_from(entropy() >> 33).unwrap_or(i32::MAX);
-            if id != 0 && !sessions.contains_key(&id) {
-                break id;
-            }
-        };
+        let id = unused_id(&sessions);
+
         let mut session = Session::new(by_id, now_ms);
         for (target, result) in targets.iter().zip(results) {
             let key = session.shared_key(&target.fetch.topic);
             // If a partition is listed twice, the last entry wins.
-            if let Some(position) =
-                session.positions.get(&key).and_then(|it| it.get(&target.fetch.wanted.partition))
+            if let Some(positions) = session.positions.get(&key)
+                && let Some(position) = positions.get(&target.fetch.wanted.partition)
             {
                 session.partitions.remove(position);
             }
-            session.put(key, target.fetch.wanted, (result.high_watermark, result.log_start_offset));
+            session.put(key, target.fetch.wanted, SentOffsets::of(result));
         }
+
         if !session.charge(&self.budget) {
-            sessions.retain(|_, it| now_ms - it.used_ms < IDLE_MS);
+            // Free the memory of the idle sessions, and try again.
+            sessions.retain(|_, cached| now_ms - cached.used_ms < IDLE_MS);
             if !session.charge(&self.budget) {
-                return 0;
+                return NO_SESSION;
             }
         }
+
         sessions.insert(id, session);
         id
     }
@@ -319,18 +358,31 @@ impl Session {
     /// anything new and must therefore be included in the incremental response.
     fn record_response(&mut self, position: u64, result: &FetchedPartition) -> bool {
         let Some(cached) = self.partitions.get_mut(&position) else { return true };
-        let now = (result.high_watermark, result.log_start_offset);
-        let changed = cached.last_sent != now;
-        // After a failed read, both offsets in `now` are -1. The next successful read therefore counts as a change and
-        // is included in the response, as in Kafka.
-        cached.last_sent = now;
+        let offsets = SentOffsets::of(result);
+        let changed = cached.last_sent != offsets;
+        // After a failed read, both offsets are -1. The next successful read therefore counts as a change and is
+        // included in the response, as in Kafka.
+        cached.last_sent = offsets;
+
         if result.bytes() > 0 {
+            // Move the partition to the end of the read order, so that it cannot starve the others.
             if let Some(CachedPartition { target, last_sent }) = self.partitions.remove(&position) {
                 self.put(target.fetch.topic, target.fetch.wanted, last_sent);
             }
             return true;
         }
         changed || result.is_urgent()
+    }
+}
+
+/// Picks a random, positive session ID that is not in use.
+fn unused_id(sessions: &HashMap<i32, Session>) -> i32 {
+    loop {
+        // The shift leaves 31 bits.
+        let id = i32::try_from(entropy() >> 33).unwrap_or(i32::MAX);
+        if id != NO_SESSION && !sessions.contains_key(&id) {
+            return id;
+        }
     }
 }
 
@@ -369,14 +421,21 @@ fn decode(wanted: &FetchPartition) -> PartitionFetch {
 
 /// Whether a session must not be cached because it has too many unknown partitions or an overlong topic name.
 fn has_too_many_unknown(targets: &[Target], results: &[FetchedPartition]) -> bool {
-    let codes =
-        [ErrorCode::UnknownTopicOrPartition, ErrorCode::UnknownTopicId, ErrorCode::TopicAuthorizationFailed]
-            .map(Some);
-    let unknown = results.iter().filter(|result| codes.contains(&result.error)).count();
-    unknown > MAX_UNKNOWN
-        || targets
-            .iter()
-            .any(|target| matches!(&*target.fetch.topic, TopicKey::Name(name) if name.len() > MAX_NAME))
+    let is_unknown = |result: &FetchedPartition| {
+        matches!(
+            result.error,
+            Some(
+                ErrorCode::UnknownTopicOrPartition
+                    | ErrorCode::UnknownTopicId
+                    | ErrorCode::TopicAuthorizationFailed
+            )
+        )
+    };
+    let has_overlong_name =
+        |target: &Target| matches!(&*target.fetch.topic, TopicKey::Name(name) if name.len() > MAX_NAME);
+
+    let unknown = results.iter().filter(|result| is_unknown(result)).count();
+    unknown > MAX_UNKNOWN || targets.iter().any(has_overlong_name)
 }
 
 /// Makes room in the cache for a new fetch session of `partitions` partitions, evicting a cached session if needed.
@@ -385,22 +444,23 @@ fn evict_if_full(sessions: &mut HashMap<i32, Session>, slots: usize, partitions:
     if sessions.len() < slots {
         return true;
     }
+
+    let Some(victim) = choose_victim(sessions, partitions, now_ms) else { return false };
+    sessions.remove(&victim);
+    true
+}
+
+/// Returns the session that has been idle longest. If none is idle, returns the smallest one, provided that it has
+/// fewer than `partitions` partitions.
+fn choose_victim(sessions: &HashMap<i32, Session>, partitions: usize, now_ms: i64) -> Option<i32> {
     let idle = sessions.iter().filter(|(_, session)| now_ms - session.used_ms > IDLE_MS);
-    let victim = match idle.min_by_key(|(_, session)| session.used_ms) {
-        Some((id, _)) => Some(*id),
-        None => sessions
-            .iter()
-            .min_by_key(|(_, session)| (session.partitions.len(), session.used_ms))
-            .filter(|(_, session)| session.partitions.len() < partitions)
-            .map(|(id, _)| *id),
-    };
-    match victim {
-        Some(id) => {
-            sessions.remove(&id);
-            true
-        }
-        None => false,
+    if let Some((id, _)) = idle.min_by_key(|(_, session)| session.used_ms) {
+        return Some(*id);
     }
+
+    let (id, smallest) =
+        sessions.iter().min_by_key(|(_, session)| (session.partitions.len(), session.used_ms))?;
+    (smallest.partitions.len() < partitions).then_some(*id)
 }
 
 #[cfg(test)]

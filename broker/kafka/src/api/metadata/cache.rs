@@ -28,8 +28,10 @@ pub(super) struct CachedResponse {
 impl CachedResponses {
     /// Drops stale entries, then returns the cached response for this API version and listener.
     pub(super) fn find(&mut self, version: i16, listener: usize, current: &MetadataVersion) -> Option<Bytes> {
-        self.0.retain(|it| it.built_from == *current);
-        self.0.iter().find(|it| (it.version, it.listener) == (version, listener)).map(|it| it.frame.clone())
+        self.0.retain(|cached| cached.built_from == *current);
+
+        let cached = self.0.iter().find(|cached| cached.version == version && cached.listener == listener)?;
+        Some(cached.frame.clone())
     }
 
     /// Adds a response, evicting the oldest one if the cache is full.
