@@ -25,19 +25,24 @@ pub(super) async fn describe(
         Ok(result) => result,
         Err(code) => return request.error_response(code.number()),
     };
+
     let same_pattern =
         |a: &Acl, b: &Acl| (a.resource_type, a.pattern, &a.name) == (b.resource_type, b.pattern, &b.name);
-    let resources = result.as_deref().unwrap_or_default().chunk_by(same_pattern).map(|acls| {
-        let AclBinding { resource_type, resource_name, pattern_type, .. } = AclBinding::from(&acls[0]);
-        let acls = acls.iter().map(|acl| {
-            let AclBinding { principal, host, operation, permission_type, .. } = acl.into();
-            AclDescription { principal, host, operation, permission_type }
-        });
-        DescribeAclsResource { resource_type, resource_name, pattern_type, acls: acls.collect() }
-    });
-    let resources = resources.collect();
+    let acls = result.as_deref().unwrap_or_default();
+    let resources = acls.chunk_by(same_pattern).map(describe_resource).collect();
+
     let (error_code, error_message) = error_fields(&result.map(drop));
     DescribeAclsResponse { throttle_time_ms: 0, error_code, error_message, resources }
+}
+
+/// Describes the ACLs of one resource pattern. `acls` must not be empty.
+fn describe_resource(acls: &[Acl]) -> DescribeAclsResource {
+    let AclBinding { resource_type, resource_name, pattern_type, .. } = AclBinding::from(&acls[0]);
+    let acls = acls.iter().map(|acl| {
+        let AclBinding { principal, host, operation, permission_type, .. } = acl.into();
+        AclDescription { principal, host, operation, permission_type }
+    });
+    DescribeAclsResource { resource_type, resource_name, pattern_type, acls: acls.collect() }
 }
 
 pub(super) async fn create(
@@ -47,10 +52,14 @@ pub(super) async fn create(
 ) -> CreateAclsResponse {
     let bindings: Vec<_> = request.creations.iter().map(AclBinding::from).collect();
     let results = match security::create_acls(broker, context, &bindings).await {
-        Ok(results) => results.into_iter().map(|it| error_fields(&it)),
+        Ok(results) => results,
         Err(code) => return request.error_response(code.number()),
     };
-    let results = results.map(|(error_code, error_message)| AclCreationResult { error_code, error_message });
+
+    let results = results.into_iter().map(|result| {
+        let (error_code, error_message) = error_fields(&result);
+        AclCreationResult { error_code, error_message }
+    });
     CreateAclsResponse { throttle_time_ms: 0, results: results.collect() }
 }
 
@@ -64,6 +73,7 @@ pub(super) async fn delete(
         Ok(results) => results,
         Err(code) => return request.error_response(code.number()),
     };
+
     let results = results.into_iter().map(|result| {
         let deleted = result.iter().flatten().map(AclBinding::from);
         let matching_acls = deleted.map(|acl| DeleteAclsMatchingAcl::from(&acl)).collect();

@@ -21,7 +21,8 @@ pub(crate) async fn handle(
     context: &Context,
     request: AddOffsetsToTxnRequest,
 ) -> AddOffsetsToTxnResponse {
-    let (id, producer) = (&request.transactional_id, (request.producer_id, request.producer_epoch));
+    let id = &request.transactional_id;
+    let producer = (request.producer_id, request.producer_epoch);
     match transactions::add_offsets(broker, context, id, producer, &request.group_id).await {
         Ok(()) => AddOffsetsToTxnResponse::default(),
         Err(code) => request.error_response(compatible_error_code(code, context.version >= 2)),

@@ -58,17 +58,19 @@ async fn from_leader(
     context: &Context,
     request: &AddPartitionsToTxnRequest,
 ) -> Result<AddPartitionsToTxnResponse, ErrorCode> {
-    let checks = request.transactions.iter().map(|it| LeaderCheck {
-        transactional_id: &it.transactional_id,
-        producer: (it.producer_id, it.producer_epoch),
-        topics: decode(&it.topics),
-        mode: if it.verify_only { VerificationMode::VerifyOnly } else { VerificationMode::Add },
+    let checks = request.transactions.iter().map(|transaction| LeaderCheck {
+        transactional_id: &transaction.transactional_id,
+        producer: (transaction.producer_id, transaction.producer_epoch),
+        topics: decode(&transaction.topics),
+        mode: if transaction.verify_only { VerificationMode::VerifyOnly } else { VerificationMode::Add },
     });
     let results = transactions::add_or_verify_partitions(broker, context, checks.collect()).await?;
-    let results = request.transactions.iter().zip(results).map(|(it, results)| AddPartitionsToTxnResult {
-        transactional_id: it.transactional_id.clone(),
-        topic_results: encode(results, context.version),
-    });
+
+    let results =
+        request.transactions.iter().zip(results).map(|(transaction, results)| AddPartitionsToTxnResult {
+            transactional_id: transaction.transactional_id.clone(),
+            topic_results: encode(results, context.version),
+        });
     Ok(AddPartitionsToTxnResponse { results_by_transaction: results.collect(), ..Default::default() })
 }
 
@@ -85,6 +87,7 @@ fn encode(results: TopicResults, version: i16) -> Vec<AddPartitionsToTxnTopicRes
             Err(code) => compatible_error_code(code, version >= 2),
         },
     };
+
     let topics = results.into_iter().map(|(name, partitions)| AddPartitionsToTxnTopicResult {
         name,
         results_by_partition: partitions.into_iter().map(partition).collect(),

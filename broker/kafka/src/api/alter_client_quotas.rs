@@ -27,6 +27,7 @@ pub(super) async fn handle(
         Ok(results) => results,
         Err(code) => return request.error_response(code.number()),
     };
+
     let entries = request.entries.into_iter().zip(results).map(|(entry, result)| {
         let (error_code, error_message) = error_fields(&result);
         QuotaAlterationResult { error_code, error_message, entity: entry.entity }

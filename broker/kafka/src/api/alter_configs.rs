@@ -25,10 +25,11 @@ pub(crate) async fn handle(
     request: AlterConfigsRequest,
 ) -> AlterConfigsResponse {
     let resources = request.resources.into_iter().map(|resource| {
-        let configs = resource.configs.into_iter().map(|it| (it.name, it.value));
+        let configs = resource.configs.into_iter().map(|config| (config.name, config.value));
         (ConfigResource::new(resource.resource_type, resource.resource_name), configs.collect())
     });
     let results = configs::replace_configs(broker, context, resources.collect(), request.validate_only).await;
+
     let responses = results.into_iter().map(|(resource, result)| {
         let (error_code, error_message) = error_fields(&result);
         AlterConfigsResourceResponse {

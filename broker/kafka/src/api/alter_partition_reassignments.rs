@@ -32,17 +32,20 @@ pub(crate) async fn handle(
         _ => Pinning::Pin,
     };
     let topics = request.topics.drain(..).map(|topic| {
-        let partitions = topic
-            .partitions
-            .into_iter()
-            .map(|it| Reassignment { partition: it.partition_index, replicas: it.replicas });
+        let partitions = topic.partitions.into_iter().map(|partition| Reassignment {
+            partition: partition.partition_index,
+            replicas: partition.replicas,
+        });
         (topic.name, partitions.collect())
     });
-    let (topics, allow_change) = (topics.collect(), request.allow_replication_factor_change);
+    let topics = topics.collect();
+
+    let allow_change = request.allow_replication_factor_change;
     let results = match cluster::alter_reassignments(broker, context, &topics, pinning, allow_change).await {
         Ok(results) => results,
         Err(code) => return request.error_response(code.number()),
     };
+
     let responses = results.into_iter().map(|(name, partitions)| {
         let partitions = partitions.into_iter().map(|(partition_index, result)| {
             let (error_code, error_message) = error_fields(&result);

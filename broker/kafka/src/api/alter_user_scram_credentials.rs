@@ -25,6 +25,7 @@ pub(super) async fn handle(
         Ok(results) => results,
         Err(code) => return request.error_response(code.number()),
     };
+
     let results = results.into_iter().map(|(user, result)| {
         let (error_code, error_message) = error_fields(&result);
         AlterUserScramCredentialsResult { user, error_code, error_message }

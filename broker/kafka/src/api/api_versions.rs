@@ -34,28 +34,41 @@ pub async fn handle(
     if let Err(code) = validate(broker, context.version, &request) {
         return ApiVersionsResponse { error_code: code.number(), ..ApiVersionsResponse::default() };
     }
+
     let FeatureLevels { epoch, levels } = &*status::feature_levels(broker);
-    // ApiVersions v3 does not allow a minimum feature level of 0 (KAFKA-17011).
-    let own = FEATURES.iter().filter(|_| context.version >= 4).map(|it| (it.name, 0, it.newest));
-    let supported = own.chain([(METADATA_VERSION, METADATA_LEVEL, METADATA_LEVEL)]);
-    let supported = supported.map(|(name, min_version, max_version)| SupportedFeature {
-        name: Str::from_static(name),
-        min_version,
-        max_version,
-    });
     let levels = levels.iter().map(|(name, level)| (name.as_str(), *level));
     let finalized = levels.chain([(METADATA_VERSION, METADATA_LEVEL)]).map(|(name, level)| {
         FinalizedFeature { name: Str::from(name), max_version_level: level, min_version_level: level }
     });
+
     let extensions = if *request.client_software_name == *OWN_SOFTWARE { EXTENSIONS } else { &[] };
     ApiVersionsResponse {
         api_keys: keys(APIS),
         extension_keys: keys(extensions),
-        supported_features: supported.collect(),
+        supported_features: supported_features(context.version),
         finalized_features_epoch: *epoch,
         finalized_features: finalized.collect(),
         ..ApiVersionsResponse::default()
     }
+}
+
+fn supported_features(version: i16) -> Vec<SupportedFeature> {
+    let mut supported = Vec::new();
+    // ApiVersions v3 does not allow a minimum feature level of 0 (KAFKA-17011).
+    if version >= 4 {
+        supported.extend(FEATURES.iter().map(|feature| SupportedFeature {
+            name: Str::from_static(feature.name),
+            min_version: 0,
+            max_version: feature.newest,
+        }));
+    }
+
+    supported.push(SupportedFeature {
+        name: Str::from_static(METADATA_VERSION),
+        min_version: METADATA_LEVEL,
+        max_version: METADATA_LEVEL,
+    });
+    supported
 }
 
 /// The response to an ApiVersions request with an unsupported version. The caller must encode the response as
@@ -73,6 +86,8 @@ fn validate(broker: &Broker, version: i16, request: &ApiVersionsRequest) -> Resu
     if version >= 3 && !software.into_iter().all(is_valid_software_field) {
         return Err(ErrorCode::InvalidRequest);
     }
+
+    // The client names both the cluster and the node that it expects, or neither.
     match (&request.cluster_id, request.node_id) {
         (None, -1) => Ok(()),
         (None, _) | (_, -1) => Err(ErrorCode::InvalidRequest),
@@ -89,10 +104,10 @@ fn keys(apis: &[Api]) -> Vec<ApiVersion> {
 
 /// Whether a software name or version matches `[a-zA-Z0-9](?:[a-zA-Z0-9\-.]*[a-zA-Z0-9])?`.
 fn is_valid_software_field(text: &Str) -> bool {
-    let ends = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
+    let is_alphanumeric = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
     let bytes = text.as_bytes();
-    ends(bytes.first())
-        && ends(bytes.last())
+    is_alphanumeric(bytes.first())
+        && is_alphanumeric(bytes.last())
         && bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.'))
 }
 

@@ -25,10 +25,13 @@ pub(crate) async fn handle(
     let requested = request.topics.into_iter().map(|topic| NewPartitions {
         name: topic.name,
         count: topic.count,
-        assignments: topic.assignments.map(|all| all.into_iter().map(|it| it.broker_ids).collect()),
+        assignments: topic
+            .assignments
+            .map(|all| all.into_iter().map(|assignment| assignment.broker_ids).collect()),
     });
     let created =
         topics::create_partitions(broker, context, requested.collect(), request.validate_only, options).await;
+
     let results = created.results.into_iter().map(|(name, result)| {
         let (error_code, error_message) = error_fields(&result);
         CreatePartitionsTopicResult { name, error_code, error_message }

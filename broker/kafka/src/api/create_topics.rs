@@ -43,8 +43,12 @@ fn from_wire(topic: CreatableTopic) -> TopicSpec {
         name: topic.name,
         num_partitions: topic.num_partitions,
         replication_factor: topic.replication_factor,
-        assignments: topic.assignments.into_iter().map(|it| (it.partition_index, it.broker_ids)).collect(),
-        configs: topic.configs.into_iter().map(|it| (it.name, it.value)).collect(),
+        assignments: topic
+            .assignments
+            .into_iter()
+            .map(|assignment| (assignment.partition_index, assignment.broker_ids))
+            .collect(),
+        configs: topic.configs.into_iter().map(|config| (config.name, config.value)).collect(),
     }
 }
 
@@ -57,11 +61,13 @@ fn to_wire((name, result): (Str, Result<CreatedTopic, ServiceError>)) -> Creatab
         configs: Some(Vec::new()),
         ..Default::default()
     };
+
     let Ok(CreatedTopic { id: topic_id, details }) = result else { return base };
     let Some(details) = details else {
         let topic_config_error_code = ErrorCode::TopicAuthorizationFailed.number();
         return CreatableTopicResult { topic_id, topic_config_error_code, ..base };
     };
+
     let configs = details.configs.into_iter().map(|(name, value, source)| CreatableTopicConfigs {
         name,
         value,

@@ -16,8 +16,9 @@ pub async fn handle(
     context: &Context,
     request: DeleteGroupsRequest,
 ) -> DeleteGroupsResponse {
-    let results = groups::delete(broker, context, request.groups_names).await.into_iter();
-    let results =
-        results.map(|(group_id, code)| DeletableGroupResult { group_id, error_code: code.number() });
+    let results = groups::delete(broker, context, request.groups_names).await;
+    let results = results
+        .into_iter()
+        .map(|(group_id, code)| DeletableGroupResult { group_id, error_code: code.number() });
     DeleteGroupsResponse { results: results.collect(), ..DeleteGroupsResponse::default() }
 }

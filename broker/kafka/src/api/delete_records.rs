@@ -26,9 +26,12 @@ pub(crate) async fn handle(
     request: DeleteRecordsRequest,
 ) -> DeleteRecordsResponse {
     let requested = request.topics.into_iter().map(|topic| {
-        (topic.name, topic.partitions.into_iter().map(|it| (it.partition_index, it.offset)).collect())
+        let offsets =
+            topic.partitions.into_iter().map(|partition| (partition.partition_index, partition.offset));
+        (topic.name, offsets.collect())
     });
     let results = topics::delete_records(broker, context, requested.collect(), request.timeout_ms).await;
+
     let topics = results.into_iter().map(|(name, partitions)| {
         let partitions =
             partitions.into_iter().map(|(partition_index, result)| DeleteRecordsPartitionResult {

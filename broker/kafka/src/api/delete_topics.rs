@@ -22,10 +22,15 @@ pub(crate) async fn handle(
 ) -> DeleteTopicsResponse {
     let requested = match context.version {
         ..=5 => request.topic_names.into_iter().map(TopicRef::named).collect(),
-        _ => request.topics.into_iter().map(|it| TopicRef { name: it.name, id: it.topic_id }).collect(),
+        _ => request
+            .topics
+            .into_iter()
+            .map(|topic| TopicRef { name: topic.name, id: topic.topic_id })
+            .collect(),
     };
     let options = MutationOptions { timeout_ms: request.timeout_ms, strict_quota: context.version >= 5 };
     let deleted = topics::delete_topics(broker, context, requested, options).await;
+
     let responses = deleted.results.into_iter().map(|(topic, result)| {
         let (mut error_code, error_message) = error_fields(&result);
         if context.version < 3 && error_code == ErrorCode::TopicDeletionDisabled.number() {

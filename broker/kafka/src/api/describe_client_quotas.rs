@@ -22,12 +22,14 @@ pub(crate) async fn handle(
     context: &Context,
     request: DescribeClientQuotasRequest,
 ) -> DescribeClientQuotasResponse {
-    let filters = request.components.iter().map(|it| QuotaFilter {
-        entity_type: it.entity_type.clone(),
-        match_type: it.match_type,
-        name: it.matched.clone(),
+    let filters = request.components.iter().map(|component| QuotaFilter {
+        entity_type: component.entity_type.clone(),
+        match_type: component.match_type,
+        name: component.matched.clone(),
     });
-    match security::describe_quotas(broker, context, &filters.collect::<Vec<_>>(), request.strict) {
+    let filters: Vec<_> = filters.collect();
+
+    match security::describe_quotas(broker, context, &filters, request.strict) {
         Ok(Ok(entities)) => DescribeClientQuotasResponse {
             // On success, Kafka returns an empty message rather than null.
             error_message: Some(Str::default()),

@@ -76,18 +76,22 @@ pub(crate) async fn handle(
         if request.include_http_urls { monitoring::http_urls(broker).await } else { Default::default() };
     let mut versions =
         if request.include_versions { monitoring::versions(broker).await } else { Default::default() };
-    let brokers = cluster.brokers.into_iter().map(|it| DescribeClusterBroker {
-        broker_id: it.address.node_id,
-        http_url: urls.get(&it.address.node_id).map(|url| url.as_str().into()).unwrap_or_default(),
-        software_version: versions.remove(&it.address.node_id).map(Str::from).unwrap_or_default(),
-        free_bytes: free_bytes
-            .get(&it.address.node_id)
-            .map_or(-1, |bytes| i64::try_from(*bytes).unwrap_or(i64::MAX)),
-        host: it.address.host,
-        port: it.address.port,
-        rack: it.address.rack,
-        is_fenced: it.is_fenced,
-        state: Str::from_static(it.state.unwrap_or_default()),
+
+    let brokers = cluster.brokers.into_iter().map(|node| {
+        let node_id = node.address.node_id;
+        DescribeClusterBroker {
+            broker_id: node_id,
+            http_url: urls.get(&node_id).map(|url| url.as_str().into()).unwrap_or_default(),
+            software_version: versions.remove(&node_id).map(Str::from).unwrap_or_default(),
+            free_bytes: free_bytes
+                .get(&node_id)
+                .map_or(-1, |bytes| i64::try_from(*bytes).unwrap_or(i64::MAX)),
+            host: node.address.host,
+            port: node.address.port,
+            rack: node.address.rack,
+            is_fenced: node.is_fenced,
+            state: Str::from_static(node.state.unwrap_or_default()),
+        }
     });
     let health = cluster.health.into_iter().map(|check| HealthCheck {
         name: Str::from_static(check.name),
@@ -99,6 +103,7 @@ pub(crate) async fn handle(
             .map(|warning| Str::from(warning.text.as_str()))
             .collect(),
     });
+
     DescribeClusterResponse {
         cluster_id: cluster.id,
         controller_id: cluster.controller.unwrap_or(-1),

@@ -31,11 +31,13 @@ pub(crate) async fn handle(
     request: DescribeConfigsRequest,
 ) -> DescribeConfigsResponse {
     let DescribeConfigsRequest { resources, include_synonyms, include_documentation } = request;
-    let resources = resources.into_iter().map(|it| {
-        (ConfigResource::new(it.resource_type, it.resource_name), it.configuration_keys.unwrap_or_default())
+    let resources = resources.into_iter().map(|resource| {
+        let keys = resource.configuration_keys.unwrap_or_default();
+        (ConfigResource::new(resource.resource_type, resource.resource_name), keys)
     });
     let options = DescribeOptions { include_synonyms, include_documentation };
     let results = configs::describe_configs(broker, context, resources.collect(), options);
+
     let results = results.into_iter().map(|(resource, result)| {
         let (error_code, error_message) = error_fields(&result);
         DescribeConfigsResult {

@@ -8,8 +8,11 @@ use std::sync::Arc;
 
 use alluvium_protocol::{
     ErrorCode, Str,
-    messages::describe_groups::{
-        DescribeGroupsRequest, DescribeGroupsResponse, DescribedGroup, DescribedGroupMember,
+    messages::{
+        describe_groups::{
+            DescribeGroupsRequest, DescribeGroupsResponse, DescribedGroup, DescribedGroupMember,
+        },
+        metadata::OPERATIONS_NOT_ASKED,
     },
 };
 use alluvium_service::{
@@ -25,6 +28,7 @@ pub async fn handle(
 ) -> DescribeGroupsResponse {
     let groups =
         describe_classic(broker, context, request.groups, request.include_authorized_operations).await;
+
     let groups = groups.into_iter().map(|Described { group_id, result, authorized_operations }| {
         let group = match result {
             Ok(Some(description)) => described(description),
@@ -34,7 +38,11 @@ pub async fn handle(
                 DescribedGroup { error_code, error_message, ..DescribedGroup::default() }
             }
         };
-        DescribedGroup { group_id, authorized_operations: authorized_operations.unwrap_or(i32::MIN), ..group }
+        DescribedGroup {
+            group_id,
+            authorized_operations: authorized_operations.unwrap_or(OPERATIONS_NOT_ASKED),
+            ..group
+        }
     });
     DescribeGroupsResponse { groups: groups.collect(), ..DescribeGroupsResponse::default() }
 }

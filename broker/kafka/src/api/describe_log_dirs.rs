@@ -28,12 +28,15 @@ pub(crate) async fn handle(
     context: &Context,
     mut request: DescribeLogDirsRequest,
 ) -> DescribeLogDirsResponse {
-    let topics =
-        request.topics.take().map(|topics| topics.into_iter().map(|it| (it.topic, it.partitions)).collect());
+    let topics = request
+        .topics
+        .take()
+        .map(|topics| topics.into_iter().map(|topic| (topic.topic, topic.partitions)).collect());
     let directory = match cluster::describe_log_dir(broker, context, topics) {
         Ok(directory) => directory,
         Err(code) => return request.error_response(code.number()),
     };
+
     let log_dir = Str::from(directory.path.to_string_lossy().into_owned());
     let result = match directory.usage {
         Ok(usage) => {
@@ -62,8 +65,8 @@ fn partition(replica: ReplicaUsage) -> DescribeLogDirsPartition {
         offset_lag: if replica.is_online { 0 } else { UNKNOWN_LAG },
         is_future_key: false,
         bytes_behind: bytes(replica.bytes_behind),
-        bytes_to_compact: replica.compacted.map_or(-1, |it| bytes(it.waiting)),
-        bytes_compacted_away: replica.compacted.map_or(0, |it| bytes(it.saved)),
+        bytes_to_compact: replica.compacted.map_or(-1, |compacted| bytes(compacted.waiting)),
+        bytes_compacted_away: replica.compacted.map_or(0, |compacted| bytes(compacted.saved)),
         remote_bytes: replica.remote_bytes.map_or(-1, bytes),
     }
 }

@@ -27,35 +27,40 @@ pub(crate) async fn handle(
         Ok(quorum) => quorum,
         Err(code) => return request.error_response(code.number()),
     };
+
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|partition| {
-            let known = topic.topic_name.as_str() == METADATA_TOPIC && partition.partition_index == 0;
-            match known {
-                true => QuorumPartition {
+            let is_metadata_partition =
+                topic.topic_name.as_str() == METADATA_TOPIC && partition.partition_index == 0;
+            if is_metadata_partition {
+                QuorumPartition {
                     leader_id: quorum.leader,
                     leader_epoch: quorum.leader_epoch,
                     high_watermark: quorum.high_watermark,
                     current_voters: quorum.voters.iter().map(replica_state).collect(),
                     observers: quorum.observers.iter().map(replica_state).collect(),
                     ..QuorumPartition::default()
-                },
-                false => QuorumPartition {
+                }
+            } else {
+                QuorumPartition {
                     partition_index: partition.partition_index,
                     error_code: ErrorCode::UnknownTopicOrPartition.number(),
                     ..QuorumPartition::default()
-                },
+                }
             }
         });
         QuorumTopic { partitions: partitions.collect(), topic_name: topic.topic_name }
     });
+
     let nodes = quorum.endpoints.into_iter().map(|(node_id, endpoints)| {
-        let listeners = endpoints.into_iter().map(|it| QuorumListener {
-            name: it.listener.into(),
-            host: it.host.into(),
-            port: it.port,
+        let listeners = endpoints.into_iter().map(|endpoint| QuorumListener {
+            name: endpoint.listener.into(),
+            host: endpoint.host.into(),
+            port: endpoint.port,
         });
         QuorumNode { node_id, listeners: listeners.collect() }
     });
+
     DescribeQuorumResponse {
         topics: topics.collect(),
         nodes: nodes.collect(),

@@ -28,14 +28,17 @@ pub(crate) async fn handle(
     context: &Context,
     request: DescribeTopicPartitionsRequest,
 ) -> DescribeTopicPartitionsResponse {
-    let names = request.topics.into_iter().map(|it| it.name).collect();
-    let cursor = request.cursor.map(|it| PageCursor { topic: it.topic_name, partition: it.partition_index });
+    let names = request.topics.into_iter().map(|topic| topic.name).collect();
+    let cursor = request
+        .cursor
+        .map(|cursor| PageCursor { topic: cursor.topic_name, partition: cursor.partition_index });
     let page =
         topics::describe_topic_partitions(broker, context, names, cursor, request.response_partition_limit);
+
     DescribeTopicPartitionsResponse {
         throttle_time_ms: 0,
         topics: page.topics.into_iter().map(to_wire).collect(),
-        next_cursor: page.next.map(|it| Cursor { topic_name: it.topic, partition_index: it.partition }),
+        next_cursor: page.next.map(|next| Cursor { topic_name: next.topic, partition_index: next.partition }),
     }
 }
 

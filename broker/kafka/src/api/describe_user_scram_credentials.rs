@@ -25,6 +25,7 @@ pub(crate) async fn handle(
         Ok(results) => results,
         Err(code) => return request.error_response(code.number()),
     };
+
     let results = results.into_iter().map(|(user, result)| {
         let infos = result.iter().flatten().map(|(scram, iterations)| CredentialInfo {
             mechanism: *scram as i8,

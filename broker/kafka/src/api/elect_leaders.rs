@@ -24,6 +24,9 @@ use alluvium_service::{
 
 use super::error_response::{ErrorResponse, error_fields};
 
+/// A shorter timeout in a request is raised to this.
+const MIN_TIMEOUT_MS: i32 = 1000;
+
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     context: &Context,
@@ -40,8 +43,9 @@ pub(crate) async fn handle(
     let topics = request
         .topic_partitions
         .as_ref()
-        .map(|topics| topics.iter().map(|it| (it.topic.clone(), it.partitions.clone())).collect());
-    let timeout = Duration::from_millis(request.timeout_ms.max(1000).unsigned_abs().into());
+        .map(|topics| topics.iter().map(|topic| (topic.topic.clone(), topic.partitions.clone())).collect());
+    let timeout = Duration::from_millis(request.timeout_ms.max(MIN_TIMEOUT_MS).unsigned_abs().into());
+
     let results = match cluster::elect_leaders(broker, context, election_type, topics, timeout).await {
         Ok(results) => results,
         Err(code @ ErrorCode::InvalidRequest) => {
@@ -49,6 +53,7 @@ pub(crate) async fn handle(
         }
         Err(code) => return request.error_response(code.number()),
     };
+
     let topics = results.into_iter().map(|(topic, partitions)| ReplicaElectionResult {
         topic,
         partition_result: partitions.into_iter().map(partition_result).collect(),

@@ -32,5 +32,8 @@ pub(super) trait ErrorResponse: Request {
 
 /// Converts a result to the `error_code` and `error_message` fields of a response.
 pub(super) fn error_fields<T>(result: &Result<T, ServiceError>) -> (i16, Option<Str>) {
-    result.as_ref().err().cloned().map(ServiceError::fields).unwrap_or_default()
+    match result {
+        Ok(_) => (0, None),
+        Err(error) => error.clone().fields(),
+    }
 }

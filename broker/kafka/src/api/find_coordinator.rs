@@ -26,7 +26,8 @@ pub async fn handle(
     context: &Context,
     request: FindCoordinatorRequest,
 ) -> FindCoordinatorResponse {
-    let keys = if context.version >= 4 { request.coordinator_keys } else { vec![request.key] };
+    let is_batched = context.version >= 4;
+    let keys = if is_batched { request.coordinator_keys } else { vec![request.key] };
     let results = match request.key_type {
         GROUP => find_coordinators(broker, context, CoordinatorType::Group, keys).await,
         TRANSACTION => find_coordinators(broker, context, CoordinatorType::Transaction, keys).await,
@@ -35,6 +36,7 @@ pub async fn handle(
             keys.into_iter().map(|key| (key, Err(error.clone()))).collect()
         }
     };
+
     let mut coordinators = results.into_iter().map(|(key, result)| match result {
         Ok(BrokerAddress { node_id, host, port, .. }) => {
             Coordinator { key, node_id, host, port, ..Default::default() }
@@ -44,9 +46,11 @@ pub async fn handle(
             Coordinator { key, node_id: -1, port: -1, error_code, error_message, ..Default::default() }
         }
     });
-    if context.version >= 4 {
+
+    if is_batched {
         return FindCoordinatorResponse { coordinators: coordinators.collect(), ..Default::default() };
     }
+
     let Coordinator { node_id, host, port, error_code, error_message, .. } =
         coordinators.next().unwrap_or_default();
     FindCoordinatorResponse {

@@ -13,7 +13,9 @@ use alluvium_protocol::{
             Assignment, ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, DescribedGroup, Member,
             TopicPartitions,
         },
-        consumer_group_heartbeat, share_group_describe,
+        consumer_group_heartbeat,
+        metadata::OPERATIONS_NOT_ASKED,
+        share_group_describe,
         share_group_describe::{ShareGroupDescribeRequest, ShareGroupDescribeResponse},
     },
 };
@@ -40,28 +42,29 @@ pub(super) async fn share(
     context: &Context,
     request: ShareGroupDescribeRequest,
 ) -> ShareGroupDescribeResponse {
-    let member = |it: Member| share_group_describe::Member {
-        member_id: it.member_id,
-        rack_id: it.rack_id,
-        member_epoch: it.member_epoch,
-        client_id: it.client_id,
-        client_host: it.client_host,
-        subscribed_topic_names: it.subscribed_topic_names,
-        assignment: it.assignment,
+    let share_member = |member: Member| share_group_describe::Member {
+        member_id: member.member_id,
+        rack_id: member.rack_id,
+        member_epoch: member.member_epoch,
+        client_id: member.client_id,
+        client_host: member.client_host,
+        subscribed_topic_names: member.subscribed_topic_names,
+        assignment: member.assignment,
     };
+
     let groups =
         describe(broker, context, Kind::Share, request.group_ids, request.include_authorized_operations)
             .await;
-    let groups = groups.into_iter().map(|it| share_group_describe::DescribedGroup {
-        error_code: it.error_code,
-        error_message: it.error_message,
-        group_id: it.group_id,
-        group_state: it.group_state,
-        group_epoch: it.group_epoch,
-        assignment_epoch: it.assignment_epoch,
-        assignor_name: it.assignor_name,
-        members: it.members.into_iter().map(member).collect(),
-        authorized_operations: it.authorized_operations,
+    let groups = groups.into_iter().map(|group| share_group_describe::DescribedGroup {
+        error_code: group.error_code,
+        error_message: group.error_message,
+        group_id: group.group_id,
+        group_state: group.group_state,
+        group_epoch: group.group_epoch,
+        assignment_epoch: group.assignment_epoch,
+        assignor_name: group.assignor_name,
+        members: group.members.into_iter().map(share_member).collect(),
+        authorized_operations: group.authorized_operations,
     });
     ShareGroupDescribeResponse { groups: groups.collect(), throttle_time_ms: 0 }
 }
@@ -82,8 +85,12 @@ async fn describe(
                 group_epoch: group.epoch,
                 assignment_epoch: group.target_epoch,
                 assignor_name: group.assignor.name().into(),
-                members: group.members.into_iter().map(|(id, it)| member(&topic_names, &id, it)).collect(),
-                authorized_operations: authorized_operations.unwrap_or(i32::MIN),
+                members: group
+                    .members
+                    .into_iter()
+                    .map(|(id, state)| member(&topic_names, &id, state))
+                    .collect(),
+                authorized_operations: authorized_operations.unwrap_or(OPERATIONS_NOT_ASKED),
                 ..Default::default()
             },
             Err(error) => {
@@ -110,10 +117,12 @@ fn member(names: &HashMap<Uuid, Str>, id: &str, member: assigned::Member) -> Mem
     }
 }
 
+/// Omits the topics that are missing from `names`.
 fn assignment(names: &HashMap<Uuid, Str>, partitions: impl IntoIterator<Item = PartitionId>) -> Assignment {
-    let topics = consumer_group_heartbeat::TopicPartitions::group(partitions).into_iter().filter_map(|it| {
-        let topic_name = names.get(&it.topic_id)?.clone();
-        Some(TopicPartitions { topic_id: it.topic_id, topic_name, partitions: it.partitions })
+    let by_topic = consumer_group_heartbeat::TopicPartitions::group(partitions);
+    let topics = by_topic.into_iter().filter_map(|topic| {
+        let topic_name = names.get(&topic.topic_id)?.clone();
+        Some(TopicPartitions { topic_id: topic.topic_id, topic_name, partitions: topic.partitions })
     });
     Assignment { topic_partitions: topics.collect() }
 }

@@ -30,6 +30,7 @@ pub(super) async fn consumer(
     if context.version == 0 && request.member_epoch == 0 && request.member_id.is_empty() {
         request.member_id = Uuid::new_v4().to_string().into();
     }
+
     let group = request.group_id.clone();
     let response = heartbeat(broker, context, Kind::Consumer, request).await;
     if response.error_code == 0 && response.member_epoch > 0 {
@@ -74,8 +75,9 @@ async fn heartbeat(
         assignor: request.server_assignor,
         owned: request
             .topic_partitions
-            .map(|topics| topics.into_iter().map(|it| (it.topic_id, it.partitions)).collect()),
+            .map(|topics| topics.into_iter().map(|topic| (topic.topic_id, topic.partitions)).collect()),
     };
+
     match member_heartbeat(broker, context, kind, update).await {
         Ok(member) => ConsumerGroupHeartbeatResponse {
             member_id: Some(request.member_id),

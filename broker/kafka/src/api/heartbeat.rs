@@ -17,8 +17,9 @@ pub async fn handle(broker: &Arc<Broker>, context: &Context, request: HeartbeatR
         instance_id: request.group_instance_id.as_deref().map(Arc::from),
         generation: request.generation_id,
     };
-    let error_code =
-        groups::heartbeat(broker, context, heartbeat).await.err().map_or(0, |code| code.number());
+
+    let result = groups::heartbeat(broker, context, heartbeat).await;
+    let error_code = result.err().map_or(0, |code| code.number());
     if error_code == 0 {
         context.connection.polls(SourceKind::Group, &request.group_id);
     }

@@ -22,14 +22,15 @@ pub(crate) async fn handle(
     request: IncrementalAlterConfigsRequest,
 ) -> IncrementalAlterConfigsResponse {
     let resources = request.resources.into_iter().map(|resource| {
-        let configs = resource.configs.into_iter().map(|it| ConfigChange {
-            name: it.name,
-            kind: ChangeKind(it.config_operation),
-            value: it.value,
+        let configs = resource.configs.into_iter().map(|config| ConfigChange {
+            name: config.name,
+            kind: ChangeKind(config.config_operation),
+            value: config.value,
         });
         (ConfigResource::new(resource.resource_type, resource.resource_name), configs.collect())
     });
     let results = configs::alter_configs(broker, context, resources.collect(), request.validate_only).await;
+
     let responses = results.into_iter().map(|(resource, result)| {
         let (error_code, error_message) = error_fields(&result);
         AlterConfigsResourceResponse {

@@ -29,8 +29,10 @@ pub async fn handle(
     context: &Context,
     request: InitProducerIdRequest,
 ) -> InitProducerIdResponse {
-    let current = Some((request.producer_id, request.producer_epoch)).filter(|it| *it != (-1, -1));
+    let has_producer = request.producer_id != -1 || request.producer_epoch != -1;
+    let current = has_producer.then_some((request.producer_id, request.producer_epoch));
     let id = request.transactional_id.as_deref();
+
     match transactions::init_producer(broker, context, id, request.transaction_timeout_ms, current).await {
         Ok((producer_id, producer_epoch)) => {
             InitProducerIdResponse { producer_id, producer_epoch, ..InitProducerIdResponse::default() }

@@ -30,16 +30,19 @@ pub async fn handle(
         reason: member.reason.as_deref().map(Arc::from),
     });
     let leave = LeaveGroup { group_id: Arc::from(&*request.group_id), members: leaving.collect() };
+
     let results = match groups::leave(broker, context, leave).await {
         Ok(results) => results,
         Err(error) => {
             return LeaveGroupResponse { error_code: error.number(), ..LeaveGroupResponse::default() };
         }
     };
+
     if context.version <= 2 {
         let error_code = results.first().map_or(0, |code| code.number());
         return LeaveGroupResponse { error_code, ..LeaveGroupResponse::default() };
     }
+
     let members = members
         .into_iter()
         .zip(&results)

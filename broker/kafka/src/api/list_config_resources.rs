@@ -25,11 +25,13 @@ pub(crate) async fn handle(
         0 => vec![CLIENT_METRICS],
         _ => request.resource_types.iter().copied().map(ResourceKind).collect(),
     };
+
     match configs::list_resources(broker, context, &kinds) {
         Ok(resources) => {
-            let resources = resources
-                .into_iter()
-                .map(|it| ConfigResource { resource_name: it.name, resource_type: it.kind.0 });
+            let resources = resources.into_iter().map(|resource| ConfigResource {
+                resource_name: resource.name,
+                resource_type: resource.kind.0,
+            });
             ListConfigResourcesResponse { config_resources: resources.collect(), ..Default::default() }
         }
         Err(code) => request.error_response(code.number()),

@@ -23,6 +23,7 @@ pub async fn handle(
         types: request.types_filter.iter().map(|kind| Arc::from(&**kind)).collect(),
     };
     let (groups, code) = groups::list(broker, context, filter).await;
+
     let groups = groups.into_iter().map(|group| ListedGroup {
         group_id: Str::from(&*group.group_id),
         protocol_type: Str::from(&*group.protocol_type),

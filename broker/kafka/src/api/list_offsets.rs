@@ -35,17 +35,14 @@ pub async fn handle(
     context: &Context,
     request: ListOffsetsRequest,
 ) -> ListOffsetsResponse {
-    let topics = request
-        .topics
-        .into_iter()
-        .map(|topic| {
-            (topic.name, topic.partitions.into_iter().map(|it| decode(context.version, &it)).collect())
-        })
-        .collect();
+    let topics = request.topics.into_iter().map(|topic| {
+        let queries = topic.partitions.into_iter().map(|partition| decode(context.version, &partition));
+        (topic.name, queries.collect())
+    });
+    let isolation = read::isolation(request.isolation_level == 1);
     let timeout = u64::try_from(request.timeout_ms).ok().filter(|ms| *ms > 0).map(Duration::from_millis);
-    let results =
-        read::list_offsets(broker, context, topics, read::isolation(request.isolation_level == 1), timeout)
-            .await;
+    let results = read::list_offsets(broker, context, topics.collect(), isolation, timeout).await;
+
     let topics = results.into_iter().map(|(name, partitions)| ListOffsetsTopicResponse {
         name,
         partitions: partitions.into_iter().map(encode).collect(),

@@ -24,17 +24,18 @@ pub(crate) async fn handle(
     let topics = request
         .topics
         .take()
-        .map(|topics| topics.into_iter().map(|it| (it.name, it.partition_indexes)).collect());
+        .map(|topics| topics.into_iter().map(|topic| (topic.name, topic.partition_indexes)).collect());
     let ongoing = match cluster::list_reassignments(broker, context, topics) {
         Ok(ongoing) => ongoing,
         Err(code) => return request.error_response(code.number()),
     };
+
     let topics = ongoing.into_iter().map(|(name, partitions)| {
-        let partitions = partitions.into_iter().map(|it| OngoingPartitionReassignment {
-            partition_index: it.partition,
-            replicas: it.replicas,
-            adding_replicas: it.adding,
-            removing_replicas: it.removing,
+        let partitions = partitions.into_iter().map(|reassignment| OngoingPartitionReassignment {
+            partition_index: reassignment.partition,
+            replicas: reassignment.replicas,
+            adding_replicas: reassignment.adding,
+            removing_replicas: reassignment.removing,
         });
         OngoingTopicReassignment { name, partitions: partitions.collect() }
     });

@@ -38,10 +38,11 @@ pub(crate) async fn handle(
         Ok(listings) => listings,
         Err(code) => return request.error_response(code.number()),
     };
-    let states = listings.into_iter().map(|it| ListedTransaction {
-        transactional_id: Str::from(&*it.transactional_id),
-        producer_id: it.producer_id,
-        transaction_state: Str::from_static(it.state.name()),
+
+    let states = listings.into_iter().map(|listing| ListedTransaction {
+        transactional_id: Str::from(&*listing.transactional_id),
+        producer_id: listing.producer_id,
+        transaction_state: Str::from_static(listing.state.name()),
     });
     let unknown =
         names.iter().filter(|name| parse_state(name).is_none() && !UNUSED_STATES.contains(&name.as_str()));

@@ -38,12 +38,14 @@ pub async fn handle(
             .then_some(request.retention_time_ms),
         topics: Vec::new(),
     };
+
     let topics = if context.version >= 10 {
-        let topics = request.topics.into_iter().map(|it| (it.topic_id, decode(it.partitions))).collect();
+        let topics =
+            request.topics.into_iter().map(|topic| (topic.topic_id, decode(topic.partitions))).collect();
         let results = groups::commit_offsets_by_id(broker, context, commit, topics).await.into_iter();
         results.map(|(topic_id, codes)| OffsetCommitResponseTopic { topic_id, ..encode(codes) }).collect()
     } else {
-        let topics = request.topics.into_iter().map(|it| (it.name, decode(it.partitions))).collect();
+        let topics = request.topics.into_iter().map(|topic| (topic.name, decode(topic.partitions))).collect();
         let results = groups::commit_offsets(broker, context, Commit { topics, ..commit }).await.into_iter();
         results.map(|(name, codes)| OffsetCommitResponseTopic { name, ..encode(codes) }).collect()
     };
@@ -51,11 +53,11 @@ pub async fn handle(
 }
 
 fn decode(partitions: Vec<OffsetCommitRequestPartition>) -> Vec<PartitionOffset> {
-    let partitions = partitions.into_iter().map(|it| PartitionOffset {
-        partition: it.partition_index,
-        offset: it.committed_offset,
-        leader_epoch: it.committed_leader_epoch,
-        metadata: it.committed_metadata.unwrap_or_default(),
+    let partitions = partitions.into_iter().map(|partition| PartitionOffset {
+        partition: partition.partition_index,
+        offset: partition.committed_offset,
+        leader_epoch: partition.committed_leader_epoch,
+        metadata: partition.committed_metadata.unwrap_or_default(),
     });
     partitions.collect()
 }

@@ -22,11 +22,11 @@ pub async fn handle(
     context: &Context,
     request: OffsetDeleteRequest,
 ) -> OffsetDeleteResponse {
-    let topics = request
-        .topics
-        .iter()
-        .map(|topic| (topic.name.clone(), topic.partitions.iter().map(|it| it.partition_index).collect()))
-        .collect();
+    let topics = request.topics.iter().map(|topic| {
+        let indexes = topic.partitions.iter().map(|partition| partition.partition_index);
+        (topic.name.clone(), indexes.collect())
+    });
+    let topics = topics.collect();
     let results = match groups::delete_offsets(broker, context, &request.group_id, topics).await {
         Ok(results) => results,
         Err(OperationError::Denied(code)) => return request.error_response(code.number()),
@@ -34,6 +34,7 @@ pub async fn handle(
             return OffsetDeleteResponse { error_code: error.code().number(), ..Default::default() };
         }
     };
+
     let topics = results.into_iter().map(|(name, partitions)| {
         let partitions = partitions.into_iter().map(|(partition_index, code)| {
             OffsetDeleteResponsePartition { partition_index, error_code: code.number() }

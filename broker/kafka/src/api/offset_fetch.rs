@@ -42,68 +42,78 @@ pub async fn handle(
     if context.version < 8 {
         return single_group(broker, context, request, options).await;
     }
+
     if context.version < 10 {
-        let queries = decode(request, |it| it.name.clone());
-        return encode(fetch_offsets(broker, context, queries, options).await, topic);
+        let queries = decode(request, |topic| topic.name.clone());
+        let groups = fetch_offsets(broker, context, queries, options).await;
+        return encode(groups, named_topic);
     }
-    let queries = decode(request, |it| it.topic_id);
-    encode(fetch_offsets_by_id(broker, context, queries, options).await, |(topic_id, partitions)| {
-        OffsetFetchResponseTopics { topic_id, ..topic((Str::default(), partitions)) }
+
+    let queries = decode(request, |topic| topic.topic_id);
+    let groups = fetch_offsets_by_id(broker, context, queries, options).await;
+    encode(groups, |(topic_id, partitions)| OffsetFetchResponseTopics {
+        topic_id,
+        ..named_topic((Str::default(), partitions))
     })
 }
 
+/// `topic_key` selects what identifies a topic: its name or its ID.
 fn decode<Topic>(
     request: OffsetFetchRequest,
-    topic: fn(&OffsetFetchRequestTopics) -> Topic,
+    topic_key: fn(&OffsetFetchRequestTopics) -> Topic,
 ) -> Vec<OffsetQuery<Topic>> {
-    let queries = request.groups.into_iter().map(|group| OffsetQuery {
-        group_id: group.group_id,
-        member: Some((group.member_id.unwrap_or_default(), group.member_epoch))
-            .filter(|(id, epoch)| !id.is_empty() || *epoch >= 0),
-        topics: group
-            .topics
-            .map(|topics| topics.into_iter().map(|it| (topic(&it), it.partition_indexes)).collect()),
+    let queries = request.groups.into_iter().map(|group| {
+        let member_id = group.member_id.unwrap_or_default();
+        let is_member = !member_id.is_empty() || group.member_epoch >= 0;
+        let member = is_member.then_some((member_id, group.member_epoch));
+
+        let topics = group.topics.map(|topics| {
+            topics.into_iter().map(|topic| (topic_key(&topic), topic.partition_indexes)).collect()
+        });
+        OffsetQuery { group_id: group.group_id, member, topics }
     });
     queries.collect()
 }
 
 fn encode<Topic>(
     groups: Vec<GroupOffsets<Topic>>,
-    topic: impl Fn((Topic, Vec<(PartitionOffset, ErrorCode)>)) -> OffsetFetchResponseTopics + Copy,
+    encode_topic: impl Fn((Topic, Vec<(PartitionOffset, ErrorCode)>)) -> OffsetFetchResponseTopics + Copy,
 ) -> OffsetFetchResponse {
     let groups = groups.into_iter().map(|group| OffsetFetchResponseGroup {
         group_id: group.group_id,
-        topics: group.topics.into_iter().map(topic).collect(),
+        topics: group.topics.into_iter().map(encode_topic).collect(),
         error_code: group.error.number(),
     });
     OffsetFetchResponse { groups: groups.collect(), ..Default::default() }
 }
 
+/// Handles the versions before 8, which ask for one group.
 async fn single_group(
     broker: &Arc<Broker>,
     context: &Context,
     request: OffsetFetchRequest,
     options: FetchOptions,
 ) -> OffsetFetchResponse {
-    let topics = request
-        .topics
-        .as_ref()
-        .map(|topics| topics.iter().map(|it| (it.name.clone(), it.partition_indexes.clone())).collect());
+    let topics = request.topics.as_ref().map(|topics| {
+        topics.iter().map(|topic| (topic.name.clone(), topic.partition_indexes.clone())).collect()
+    });
     let query = OffsetQuery { group_id: request.group_id.clone(), member: None, topics };
+
     let group = fetch_offsets(broker, context, vec![query], options).await.remove(0);
     if group.error == ErrorCode::GroupAuthorizationFailed {
         return request.error_response(group.error.number());
     }
-    let topics = group.topics.into_iter().map(topic).map(single_group_topic).collect();
+
+    let topics = group.topics.into_iter().map(named_topic).map(single_group_topic).collect();
     OffsetFetchResponse { topics, error_code: group.error.number(), ..Default::default() }
 }
 
-fn topic((name, partitions): (Str, Vec<(PartitionOffset, ErrorCode)>)) -> OffsetFetchResponseTopics {
-    let partitions = partitions.into_iter().map(|(it, code)| OffsetFetchResponsePartitions {
-        partition_index: it.partition,
-        committed_offset: it.offset,
-        committed_leader_epoch: it.leader_epoch,
-        metadata: Some(it.metadata),
+fn named_topic((name, partitions): (Str, Vec<(PartitionOffset, ErrorCode)>)) -> OffsetFetchResponseTopics {
+    let partitions = partitions.into_iter().map(|(committed, code)| OffsetFetchResponsePartitions {
+        partition_index: committed.partition,
+        committed_offset: committed.offset,
+        committed_leader_epoch: committed.leader_epoch,
+        metadata: Some(committed.metadata),
         error_code: code.number(),
     });
     OffsetFetchResponseTopics { name, partitions: partitions.collect(), ..Default::default() }

@@ -23,9 +23,12 @@ pub async fn handle(
     context: &Context,
     request: OffsetForLeaderEpochRequest,
 ) -> OffsetForLeaderEpochResponse {
-    let topics =
-        request.topics.into_iter().map(|it| (it.topic, it.partitions.into_iter().map(decode).collect()));
+    let topics = request
+        .topics
+        .into_iter()
+        .map(|topic| (topic.topic, topic.partitions.into_iter().map(decode).collect()));
     let results = read::epoch_end_offsets(broker, context, topics.collect());
+
     let topics = results.into_iter().map(|(topic, partitions)| OffsetForLeaderTopicResult {
         topic,
         partitions: partitions.into_iter().map(encode).collect(),

@@ -58,15 +58,16 @@ pub(super) async fn acknowledge(
         ..Default::default()
     };
     let response = serve(broker, context, request, None).await;
-    let partition = |it: PartitionData| share_acknowledge::PartitionData {
-        partition_index: it.partition_index,
-        error_code: it.acknowledge_error_code,
-        error_message: it.acknowledge_error_message,
-        current_leader: it.current_leader,
+
+    let partition = |partition: PartitionData| share_acknowledge::PartitionData {
+        partition_index: partition.partition_index,
+        error_code: partition.acknowledge_error_code,
+        error_message: partition.acknowledge_error_message,
+        current_leader: partition.current_leader,
     };
-    let topic = |it: TopicResponse| share_acknowledge::TopicResponse {
-        topic_id: it.topic_id,
-        partitions: it.partitions.into_iter().map(partition).collect(),
+    let topic = |topic: TopicResponse| share_acknowledge::TopicResponse {
+        topic_id: topic.topic_id,
+        partitions: topic.partitions.into_iter().map(partition).collect(),
     };
     ShareAcknowledgeResponse {
         throttle_time_ms: 0,
@@ -86,26 +87,34 @@ async fn serve(
 ) -> ShareFetchResponse {
     let mut batches: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for topic in request.topics {
-        for it in topic.partitions {
-            batches
-                .entry((topic.topic_id, it.partition_index))
-                .or_default()
-                .extend(it.acknowledgement_batches);
+        for partition in topic.partitions {
+            let id = (topic.topic_id, partition.partition_index);
+            batches.entry(id).or_default().extend(partition.acknowledgement_batches);
         }
     }
+
     let renews_locks = request.is_renew_ack;
     let partitions = batches.into_iter().map(|(id, batches)| {
-        (id, (!batches.is_empty()).then_some(move || acknowledgements(&batches, renews_locks)))
+        let has_acknowledgements = !batches.is_empty();
+        let decode = move || acknowledgements(&batches, renews_locks);
+        (id, has_acknowledgements.then_some(decode))
     });
-    let [group, member] = [request.group_id, request.member_id].map(|id| id.unwrap_or_default().to_string());
+
+    let group = request.group_id.unwrap_or_default().to_string();
+    let member = request.member_id.unwrap_or_default().to_string();
     let session = SessionRequest {
         member: ShareConsumer { group: group.clone(), member },
         epoch: request.share_session_epoch,
         partitions: partitions.collect(),
-        forgotten: request.forgotten_topics_data.into_iter().map(|it| (it.topic_id, it.partitions)).collect(),
+        forgotten: request
+            .forgotten_topics_data
+            .into_iter()
+            .map(|topic| (topic.topic_id, topic.partitions))
+            .collect(),
         renews_locks,
         fetch,
     };
+
     match queues::share_fetch(broker, context, session).await {
         Ok(response) => {
             context.connection.polls(SourceKind::Queue, &group);
@@ -118,40 +127,48 @@ async fn serve(
     }
 }
 
+/// Validates a partition's acknowledgements, and converts them to ranges of offsets that have the same type.
 fn acknowledgements(batches: &[AcknowledgementBatch], may_renew: bool) -> Result<AckRanges, ServiceError> {
-    let (mut acknowledgements, mut before) = (AckRanges::new(), -1);
+    let mut acknowledgements = AckRanges::new();
+    let mut previous_last_offset = -1;
     for &AcknowledgementBatch { first_offset, last_offset, acknowledge_types: ref types } in batches {
-        if first_offset <= std::mem::replace(&mut before, last_offset) || first_offset > last_offset {
+        if first_offset <= previous_last_offset || first_offset > last_offset {
             return Err(ServiceError::invalid("the acknowledged ranges are not in order"));
         }
-        if types.len() != 1 && types.len() as i64 - 1 != last_offset - first_offset {
+        previous_last_offset = last_offset;
+
+        let has_one_type = types.len() == 1;
+        if !has_one_type && types.len() as i64 - 1 != last_offset - first_offset {
             return Err(ServiceError::invalid(
                 "a range must have either one acknowledgement type or one per offset",
             ));
         }
+
         for (offset, kind) in (first_offset..=last_offset).zip(types) {
-            let ack_type = match kind {
-                // Type 0 (GAP) means that there is no record at this offset.
-                0 | 1 => AckType::Accept,
-                2 => AckType::Release,
-                3 => AckType::Reject,
-                4 if may_renew => AckType::Renew,
-                _ => {
-                    return Err(ServiceError::invalid(format!(
-                        "this request cannot have acknowledgements of type {kind}"
-                    )));
-                }
-            };
+            let ack_type = decode_ack_type(*kind, may_renew)?;
             match acknowledgements.last_mut() {
-                Some((range, last)) if offset > first_offset && *last == ack_type => {
-                    *range = *range.start()..=offset
+                Some((range, previous_type)) if offset > first_offset && *previous_type == ack_type => {
+                    *range = *range.start()..=offset;
                 }
-                _ => acknowledgements
-                    .push((offset..=if types.len() == 1 { last_offset } else { offset }, ack_type)),
+                _ => {
+                    let end = if has_one_type { last_offset } else { offset };
+                    acknowledgements.push((offset..=end, ack_type));
+                }
             }
         }
     }
     Ok(acknowledgements)
+}
+
+fn decode_ack_type(kind: i8, may_renew: bool) -> Result<AckType, ServiceError> {
+    match kind {
+        // Type 0 (GAP) means that there is no record at this offset.
+        0 | 1 => Ok(AckType::Accept),
+        2 => Ok(AckType::Release),
+        3 => Ok(AckType::Reject),
+        4 if may_renew => Ok(AckType::Renew),
+        _ => Err(ServiceError::invalid(format!("this request cannot have acknowledgements of type {kind}"))),
+    }
 }
 
 fn encode(response: SessionResponse, batch_size: i32) -> ShareFetchResponse {
@@ -169,11 +186,13 @@ fn encode(response: SessionResponse, batch_size: i32) -> ShareFetchResponse {
         if let Some((leader_id, leader_epoch)) = result.current_leader {
             data.current_leader = LeaderIdAndEpoch { leader_id, leader_epoch };
         }
+
         match responses.last_mut() {
             Some(topic) if topic.topic_id == topic_id => topic.partitions.push(data),
             _ => responses.push(TopicResponse { topic_id, partitions: vec![data] }),
         }
     }
+
     let endpoint = |BrokerAddress { node_id, host, port, rack }| NodeEndpoint { node_id, host, port, rack };
     ShareFetchResponse {
         throttle_time_ms: response.throttle_time_ms,
@@ -189,14 +208,15 @@ fn encode(response: SessionResponse, batch_size: i32) -> ShareFetchResponse {
 fn ranges(records: &[(RecordMeta, i16)], size: i32) -> Vec<AcquiredRecords> {
     let mut ranges: Vec<AcquiredRecords> = Vec::new();
     for &(RecordMeta { offset, batch, .. }, delivery_count) in records {
-        match ranges.last_mut() {
-            Some(last)
-                if (last.last_offset + 1, last.delivery_count) == (offset, delivery_count)
-                    && (offset != batch || offset - last.first_offset < size.into()) =>
-            {
-                last.last_offset = offset
-            }
-            _ => ranges.push(AcquiredRecords { first_offset: offset, last_offset: offset, delivery_count }),
+        let starts_batch = offset == batch;
+        if let Some(last) = ranges.last_mut()
+            && last.last_offset + 1 == offset
+            && last.delivery_count == delivery_count
+            && (!starts_batch || offset - last.first_offset < size.into())
+        {
+            last.last_offset = offset;
+        } else {
+            ranges.push(AcquiredRecords { first_offset: offset, last_offset: offset, delivery_count });
         }
     }
     ranges

@@ -29,16 +29,22 @@ pub(super) async fn describe(
     request: DescribeShareGroupOffsetsRequest,
 ) -> DescribeShareGroupOffsetsResponse {
     let groups = request.groups.into_iter().map(|RequestGroup { group_id, topics }| {
-        (group_id, topics.map(|topics| topics.into_iter().map(|it| (it.topic_name, it.partitions)).collect()))
+        let topics = topics
+            .map(|topics| topics.into_iter().map(|topic| (topic.topic_name, topic.partitions)).collect());
+        (group_id, topics)
     });
     let results =
         queues::describe_share_offsets(broker, context, groups.collect(), request.with_counts).await;
-    let groups = results.into_iter().map(|(group_id, result)| {
-        let (topics, (error_code, error_message)) = match result {
-            Ok(topics) => (topics.into_iter().map(described).collect(), (0, None)),
-            Err(error) => (Vec::new(), error.fields()),
-        };
-        ResponseGroup { group_id, topics, error_code, error_message }
+
+    let groups = results.into_iter().map(|(group_id, result)| match result {
+        Ok(topics) => {
+            let topics = topics.into_iter().map(described).collect();
+            ResponseGroup { group_id, topics, error_code: 0, error_message: None }
+        }
+        Err(error) => {
+            let (error_code, error_message) = error.fields();
+            ResponseGroup { group_id, topics: Vec::new(), error_code, error_message }
+        }
     });
     DescribeShareGroupOffsetsResponse { groups: groups.collect(), throttle_time_ms: 0 }
 }
@@ -48,21 +54,26 @@ pub(super) async fn alter(
     context: &Context,
     request: AlterShareGroupOffsetsRequest,
 ) -> AlterShareGroupOffsetsResponse {
-    let topics = Vec::from_iter(request.topics.iter().map(|topic| {
-        let offsets = topic.partitions.iter().map(|it| (it.partition_index, it.start_offset));
+    let topics = request.topics.iter().map(|topic| {
+        let offsets =
+            topic.partitions.iter().map(|partition| (partition.partition_index, partition.start_offset));
         (topic.topic_name.clone(), offsets.collect())
-    }));
+    });
+    let topics = topics.collect();
     let changes = match queues::alter_share_offsets(broker, context, &request.group_id, topics).await {
         Ok(changes) => changes,
         Err(code) => return request.error_response(code.number()),
     };
-    let responses = Vec::from_iter(changes.topics.into_iter().map(|(topic_name, topic_id, partitions)| {
+
+    let responses = changes.topics.into_iter().map(|(topic_name, topic_id, partitions)| {
         let partitions = partitions.into_iter().map(|(partition_index, result)| {
             let (error_code, error_message) = error_fields(&result);
             alter::ResponsePartition { partition_index, error_code, error_message }
         });
         alter::ResponseTopic { topic_name, topic_id, partitions: partitions.collect() }
-    }));
+    });
+    let responses = responses.collect();
+
     let (error_code, error_message) = error_fields(&changes.result);
     AlterShareGroupOffsetsResponse { error_code, error_message, responses, throttle_time_ms: 0 }
 }
@@ -72,37 +83,37 @@ pub(super) async fn delete(
     context: &Context,
     request: DeleteShareGroupOffsetsRequest,
 ) -> DeleteShareGroupOffsetsResponse {
-    let topics = request.topics.iter().map(|it| it.topic_name.clone()).collect();
+    let topics = request.topics.iter().map(|topic| topic.topic_name.clone()).collect();
     let changes = match queues::delete_share_offsets(broker, context, &request.group_id, topics).await {
         Ok(changes) => changes,
         Err(code) => return request.error_response(code.number()),
     };
-    let responses = Vec::from_iter(changes.topics.into_iter().map(|(topic_name, topic_id, result)| {
+
+    let responses = changes.topics.into_iter().map(|(topic_name, topic_id, result)| {
         let (error_code, error_message) = error_fields(&result);
         delete::ResponseTopic { topic_name, topic_id, error_code, error_message }
-    }));
+    });
+    let responses = responses.collect();
+
     let (error_code, error_message) = error_fields(&changes.result);
     DeleteShareGroupOffsetsResponse { error_code, error_message, responses, throttle_time_ms: 0 }
 }
 
 fn described(topic: ShareTopic) -> ResponseTopic {
-    let partitions = topic.partitions.into_iter().map(|it| {
-        let [ready, in_flight, delayed, dead_lettered] = it.counted.map_or([-1; 4], |counted| {
-            let counts = counted.counts;
-            [counts.ready, counts.in_flight, counts.delayed, counts.dead_lettered].map(u64::cast_signed)
-        });
+    let partitions = topic.partitions.into_iter().map(|partition| {
+        let counts = partition.counted.map(|counted| counted.counts);
         ResponsePartition {
-            partition_index: it.partition,
-            start_offset: it.start_offset,
-            leader_epoch: it.leader_epoch,
-            lag: it.lag.unwrap_or(-1),
+            partition_index: partition.partition,
+            start_offset: partition.start_offset,
+            leader_epoch: partition.leader_epoch,
+            lag: partition.lag.unwrap_or(-1),
             error_code: topic.error.number(),
             error_message: None,
-            ready,
-            in_flight,
-            delayed,
-            dead_lettered,
-            oldest_age_ms: it.counted.and_then(|counted| counted.oldest_age_ms).unwrap_or(-1),
+            ready: counts.map_or(-1, |counts| counts.ready.cast_signed()),
+            in_flight: counts.map_or(-1, |counts| counts.in_flight.cast_signed()),
+            delayed: counts.map_or(-1, |counts| counts.delayed.cast_signed()),
+            dead_lettered: counts.map_or(-1, |counts| counts.dead_lettered.cast_signed()),
+            oldest_age_ms: partition.counted.and_then(|counted| counted.oldest_age_ms).unwrap_or(-1),
         }
     });
     ResponseTopic { topic_name: topic.name, topic_id: topic.topic_id, partitions: partitions.collect() }

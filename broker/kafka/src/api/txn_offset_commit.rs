@@ -39,14 +39,15 @@ pub(crate) async fn handle(
 
 fn decode(request: &TxnOffsetCommitRequest, version: i16) -> TransactionalCommit<'_> {
     let topics = request.topics.iter().map(|topic| {
-        let partitions = topic.partitions.iter().map(|it| PartitionOffset {
-            partition: it.partition_index,
-            offset: it.committed_offset,
-            leader_epoch: it.committed_leader_epoch,
-            metadata: it.committed_metadata.clone().unwrap_or_default(),
+        let partitions = topic.partitions.iter().map(|partition| PartitionOffset {
+            partition: partition.partition_index,
+            offset: partition.committed_offset,
+            leader_epoch: partition.committed_leader_epoch,
+            metadata: partition.committed_metadata.clone().unwrap_or_default(),
         });
         (topic.name.clone(), partitions.collect())
     });
+
     TransactionalCommit {
         transactional_id: &request.transactional_id,
         producer: (request.producer_id, request.producer_epoch),
@@ -68,6 +69,7 @@ fn encode(results: PartitionErrors, version: i16) -> TxnOffsetCommitResponse {
         };
         TxnOffsetCommitResponsePartition { partition_index, error_code: code.number() }
     };
+
     let topics = results.into_iter().map(|(name, partitions)| TxnOffsetCommitResponseTopic {
         name,
         partitions: partitions.into_iter().map(partition).collect(),

@@ -30,10 +30,12 @@ pub(crate) async fn handle(
         },
     });
     let updates: Vec<_> = updates.collect();
+
     let result = match cluster::update_features(broker, context, &updates, request.validate_only).await {
         Ok(result) => result,
         Err(code) => return request.error_response(code.number()),
     };
+
     let (error_code, error_message) = error_fields(&result);
     let results = updates.into_iter().map(|update| UpdatedFeature {
         feature: update.name,

@@ -45,13 +45,12 @@ fn decode(marker: &WritableTxnMarker) -> (End, Targets) {
         number: marker.decision_number,
         is_first_attempt: marker.is_first_attempt,
     };
+
     let mut partitions = Targets::new();
     for topic in &marker.topics {
         let epochs = topic.leader_epochs.iter().copied().chain(std::iter::repeat(-1));
-        partitions
-            .entry(Arc::from(&*topic.name))
-            .or_default()
-            .extend(topic.partition_indexes.iter().copied().zip(epochs));
+        let targets = topic.partition_indexes.iter().copied().zip(epochs);
+        partitions.entry(Arc::from(&*topic.name)).or_default().extend(targets);
     }
     (end, partitions)
 }
@@ -59,14 +58,13 @@ fn decode(marker: &WritableTxnMarker) -> (End, Targets) {
 fn encode(marker: WritableTxnMarker, written: Vec<(Arc<str>, i32, ErrorCode)>) -> WritableTxnMarkerResult {
     let codes: BTreeMap<_, _> =
         written.into_iter().map(|(topic, index, code)| ((topic, index), code)).collect();
+
     let topics = marker.topics.into_iter().map(|topic| {
         let name: Arc<str> = Arc::from(&*topic.name);
-        let partitions = topic.partition_indexes.iter().map(|index| WritableTxnMarkerPartitionResult {
-            partition_index: *index,
-            error_code: codes
-                .get(&(Arc::clone(&name), *index))
-                .map_or(ErrorCode::UnknownServerError, |code| *code)
-                .number(),
+        let partitions = topic.partition_indexes.iter().map(|&partition_index| {
+            let code = codes.get(&(Arc::clone(&name), partition_index)).copied();
+            let error_code = code.unwrap_or(ErrorCode::UnknownServerError).number();
+            WritableTxnMarkerPartitionResult { partition_index, error_code }
         });
         WritableTxnMarkerTopicResult { partitions: partitions.collect(), name: topic.name }
     });

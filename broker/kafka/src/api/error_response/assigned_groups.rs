@@ -51,7 +51,8 @@ macro_rules! description {
     ($request:ident, $response:ident, $group:ident) => {
         impl ErrorResponse for $request {
             fn error_response(&self, error_code: i16) -> Self::Response {
-                response!($response { groups: each!(it in self.group_ids => $group { group_id: it.clone(), error_code }) })
+                let groups = each!(id in self.group_ids => $group { group_id: id.clone(), error_code });
+                response!($response { groups })
             }
         }
     };
@@ -61,7 +62,8 @@ description!(ShareGroupDescribeRequest, ShareGroupDescribeResponse, ShareGroup);
 
 impl ErrorResponse for DescribeShareGroupOffsetsRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        let groups = each!(it in self.groups => ResponseGroup { group_id: it.group_id.clone(), error_code });
+        let groups =
+            each!(group in self.groups => ResponseGroup { group_id: group.group_id.clone(), error_code });
         response!(DescribeShareGroupOffsetsResponse { groups })
     }
 }
@@ -70,7 +72,9 @@ impl ErrorResponse for AlterShareGroupOffsetsRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
         let responses = each!(topic in self.topics => AlteredTopic {
             topic_name: topic.topic_name.clone(),
-            partitions: each!(it in topic.partitions => AlteredPartition { partition_index: it.partition_index, error_code })
+            partitions: each!(partition in topic.partitions => AlteredPartition {
+                partition_index: partition.partition_index, error_code
+            })
         });
         response!(AlterShareGroupOffsetsResponse { error_code, responses })
     }
@@ -79,7 +83,7 @@ impl ErrorResponse for AlterShareGroupOffsetsRequest {
 impl ErrorResponse for DeleteShareGroupOffsetsRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
         let responses =
-            each!(it in self.topics => DeletedTopic { topic_name: it.topic_name.clone(), error_code });
+            each!(topic in self.topics => DeletedTopic { topic_name: topic.topic_name.clone(), error_code });
         response!(DeleteShareGroupOffsetsResponse { error_code, responses })
     }
 }

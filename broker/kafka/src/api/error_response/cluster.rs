@@ -71,8 +71,8 @@ impl ErrorResponse for ElectLeadersRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
         let results = each!(topic in self.topic_partitions.as_deref().unwrap_or_default() => ReplicaElectionResult {
             topic: topic.topic.clone(),
-            partition_result: each!(it in topic.partitions => PartitionResult {
-                partition_id: *it, error_code
+            partition_result: each!(index in topic.partitions => PartitionResult {
+                partition_id: *index, error_code
             })
         });
         response!(ElectLeadersResponse { replica_election_results: results, error_code })
@@ -81,8 +81,8 @@ impl ErrorResponse for ElectLeadersRequest {
 
 impl ErrorResponse for DescribeConfigsRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        let results = each!(it in self.resources => DescribeConfigsResult {
-            resource_type: it.resource_type, resource_name: it.resource_name.clone(), error_code
+        let results = each!(resource in self.resources => DescribeConfigsResult {
+            resource_type: resource.resource_type, resource_name: resource.resource_name.clone(), error_code
         });
         response!(DescribeConfigsResponse { results })
     }
@@ -90,8 +90,8 @@ impl ErrorResponse for DescribeConfigsRequest {
 
 impl ErrorResponse for AlterConfigsRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        let responses = each!(it in self.resources => AlterConfigsResourceResponse {
-            resource_type: it.resource_type, resource_name: it.resource_name.clone(), error_code
+        let responses = each!(resource in self.resources => AlterConfigsResourceResponse {
+            resource_type: resource.resource_type, resource_name: resource.resource_name.clone(), error_code
         });
         response!(AlterConfigsResponse { responses })
     }
@@ -99,8 +99,8 @@ impl ErrorResponse for AlterConfigsRequest {
 
 impl ErrorResponse for IncrementalAlterConfigsRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        let responses = each!(it in self.resources => Altered {
-            resource_type: it.resource_type, resource_name: it.resource_name.clone(), error_code
+        let responses = each!(resource in self.resources => Altered {
+            resource_type: resource.resource_type, resource_name: resource.resource_name.clone(), error_code
         });
         response!(IncrementalAlterConfigsResponse { responses })
     }
@@ -128,10 +128,12 @@ impl ErrorResponse for DeleteAclsRequest {
 
 impl ErrorResponse for AlterUserScramCredentialsRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        let users = self.deletions.iter().map(|it| &it.name).chain(self.upsertions.iter().map(|it| &it.name));
-        let users: Vec<_> = users.cloned().collect();
-        let results = each!(it in users => AlterUserScramCredentialsResult {
-            user: it.clone(), error_code
+        let deleted = self.deletions.iter().map(|deletion| &deletion.name);
+        let upserted = self.upsertions.iter().map(|upsertion| &upsertion.name);
+        let users: Vec<_> = deleted.chain(upserted).cloned().collect();
+
+        let results = each!(user in users => AlterUserScramCredentialsResult {
+            user: user.clone(), error_code
         });
         response!(AlterUserScramCredentialsResponse { results })
     }
@@ -139,8 +141,8 @@ impl ErrorResponse for AlterUserScramCredentialsRequest {
 
 impl ErrorResponse for AlterClientQuotasRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        let entries = each!(it in self.entries => QuotaAlterationResult {
-            entity: it.entity.clone(), error_code
+        let entries = each!(entry in self.entries => QuotaAlterationResult {
+            entity: entry.entity.clone(), error_code
         });
         response!(AlterClientQuotasResponse { entries })
     }

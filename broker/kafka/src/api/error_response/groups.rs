@@ -30,8 +30,8 @@ use super::ErrorResponse;
 
 impl ErrorResponse for FindCoordinatorRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        let coordinators = each!(it in self.coordinator_keys => Coordinator {
-            key: it.clone(), node_id: -1, port: -1, error_code
+        let coordinators = each!(key in self.coordinator_keys => Coordinator {
+            key: key.clone(), node_id: -1, port: -1, error_code
         });
         response!(FindCoordinatorResponse { coordinators, node_id: -1, port: -1, error_code })
     }
@@ -66,8 +66,8 @@ impl ErrorResponse for OffsetCommitRequest {
         let topics = each!(topic in self.topics => OffsetCommitResponseTopic {
             name: topic.name.clone(),
             topic_id: topic.topic_id,
-            partitions: each!(it in topic.partitions => OffsetCommitResponsePartition {
-                partition_index: it.partition_index, error_code
+            partitions: each!(partition in topic.partitions => OffsetCommitResponsePartition {
+                partition_index: partition.partition_index, error_code
             })
         });
         response!(OffsetCommitResponse { topics })
@@ -78,8 +78,8 @@ impl ErrorResponse for OffsetDeleteRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
         let topics = each!(topic in self.topics => OffsetDeleteResponseTopic {
             name: topic.name.clone(),
-            partitions: each!(it in topic.partitions => OffsetDeleteResponsePartition {
-                partition_index: it.partition_index, error_code
+            partitions: each!(partition in topic.partitions => OffsetDeleteResponsePartition {
+                partition_index: partition.partition_index, error_code
             })
         });
         response!(OffsetDeleteResponse { topics, error_code })
@@ -88,13 +88,13 @@ impl ErrorResponse for OffsetDeleteRequest {
 
 impl ErrorResponse for OffsetFetchRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        let groups = each!(it in self.groups => OffsetFetchResponseGroup {
-            group_id: it.group_id.clone(), error_code
+        let groups = each!(group in self.groups => OffsetFetchResponseGroup {
+            group_id: group.group_id.clone(), error_code
         });
         let topics = each!(topic in self.topics.as_deref().unwrap_or_default() => OffsetFetchResponseTopic {
             name: topic.name.clone(),
-            partitions: each!(it in topic.partition_indexes => OffsetFetchResponsePartition {
-                partition_index: *it, error_code, committed_offset: -1, metadata: Some(Str::default())
+            partitions: each!(index in topic.partition_indexes => OffsetFetchResponsePartition {
+                partition_index: *index, error_code, committed_offset: -1, metadata: Some(Str::default())
             })
         });
         response!(OffsetFetchResponse { topics, groups, error_code })
@@ -103,8 +103,8 @@ impl ErrorResponse for OffsetFetchRequest {
 
 impl ErrorResponse for DescribeGroupsRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        let groups = each!(it in self.groups => DescribedGroup {
-            group_id: it.clone(), error_code
+        let groups = each!(id in self.groups => DescribedGroup {
+            group_id: id.clone(), error_code
         });
         response!(DescribeGroupsResponse { groups })
     }
@@ -118,8 +118,8 @@ impl ErrorResponse for ListGroupsRequest {
 
 impl ErrorResponse for DeleteGroupsRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        let results = each!(it in self.groups_names => DeletableGroupResult {
-            group_id: it.clone(), error_code
+        let results = each!(id in self.groups_names => DeletableGroupResult {
+            group_id: id.clone(), error_code
         });
         response!(DeleteGroupsResponse { results })
     }

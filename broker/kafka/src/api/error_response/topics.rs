@@ -37,8 +37,8 @@ impl ErrorResponse for ProduceRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
         let responses = each!(topic in self.topics => TopicResponse {
             name: topic.name.clone(), topic_id: topic.topic_id,
-            partitions: each!(it in topic.partitions => PartitionResponse {
-                index: it.index, error_code
+            partitions: each!(partition in topic.partitions => PartitionResponse {
+                index: partition.index, error_code
             })
         });
         response!(ProduceResponse { responses })
@@ -49,8 +49,8 @@ impl ErrorResponse for FetchRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
         let responses = each!(topic in self.topics => TopicRecords {
             name: topic.name.clone(), topic_id: topic.topic_id,
-            partitions: each!(it in topic.partitions => PartitionRecords {
-                partition_index: it.partition, error_code
+            partitions: each!(partition in topic.partitions => PartitionRecords {
+                partition_index: partition.partition, error_code
             })
         });
         response!(FetchResponse { responses, error_code })
@@ -59,8 +59,8 @@ impl ErrorResponse for FetchRequest {
 
 impl ErrorResponse for MetadataRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        let topics = each!(it in self.topics.as_deref().unwrap_or_default() => MetadataTopic {
-            name: it.name.clone(), topic_id: it.topic_id, error_code
+        let topics = each!(topic in self.topics.as_deref().unwrap_or_default() => MetadataTopic {
+            name: topic.name.clone(), topic_id: topic.topic_id, error_code
         });
         response!(MetadataResponse { topics, error_code })
     }
@@ -68,8 +68,8 @@ impl ErrorResponse for MetadataRequest {
 
 impl ErrorResponse for DescribeTopicPartitionsRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        let topics = each!(it in self.topics => DescribeTopicPartitionsResponseTopic {
-            name: Some(it.name.clone()), error_code
+        let topics = each!(topic in self.topics => DescribeTopicPartitionsResponseTopic {
+            name: Some(topic.name.clone()), error_code
         });
         response!(DescribeTopicPartitionsResponse { topics })
     }
@@ -79,8 +79,8 @@ impl ErrorResponse for ListOffsetsRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
         let topics = each!(topic in self.topics => ListOffsetsTopicResponse {
             name: topic.name.clone(),
-            partitions: each!(it in topic.partitions => ListOffsetsPartitionResponse {
-                partition_index: it.partition_index, error_code
+            partitions: each!(partition in topic.partitions => ListOffsetsPartitionResponse {
+                partition_index: partition.partition_index, error_code
             })
         });
         response!(ListOffsetsResponse { topics })
@@ -91,8 +91,8 @@ impl ErrorResponse for OffsetForLeaderEpochRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
         let topics = each!(topic in self.topics => OffsetForLeaderTopicResult {
             topic: topic.topic.clone(),
-            partitions: each!(it in topic.partitions => EpochEndOffset {
-                partition: it.partition, error_code
+            partitions: each!(partition in topic.partitions => EpochEndOffset {
+                partition: partition.partition, error_code
             })
         });
         response!(OffsetForLeaderEpochResponse { topics })
@@ -103,8 +103,8 @@ impl ErrorResponse for DeleteRecordsRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
         let topics = each!(topic in self.topics => DeleteRecordsTopicResult {
             name: topic.name.clone(),
-            partitions: each!(it in topic.partitions => DeleteRecordsPartitionResult {
-                partition_index: it.partition_index, error_code, low_watermark: -1
+            partitions: each!(partition in topic.partitions => DeleteRecordsPartitionResult {
+                partition_index: partition.partition_index, error_code, low_watermark: -1
             })
         });
         response!(DeleteRecordsResponse { topics })
@@ -115,8 +115,8 @@ impl ErrorResponse for DescribeProducersRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
         let topics = each!(topic in self.topics => TopicProducers {
             name: topic.name.clone(),
-            partitions: each!(it in topic.partition_indexes => Producers {
-                partition_index: *it, error_code
+            partitions: each!(index in topic.partition_indexes => Producers {
+                partition_index: *index, error_code
             })
         });
         response!(DescribeProducersResponse { topics })
@@ -125,8 +125,8 @@ impl ErrorResponse for DescribeProducersRequest {
 
 impl ErrorResponse for CreateTopicsRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        let topics = each!(it in self.topics => CreatableTopicResult {
-            name: it.name.clone(), error_code, configs: Some(Vec::new())
+        let topics = each!(topic in self.topics => CreatableTopicResult {
+            name: topic.name.clone(), error_code, configs: Some(Vec::new())
         });
         response!(CreateTopicsResponse { topics })
     }
@@ -134,8 +134,8 @@ impl ErrorResponse for CreateTopicsRequest {
 
 impl ErrorResponse for CreatePartitionsRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        let results = each!(it in self.topics => CreatePartitionsTopicResult {
-            name: it.name.clone(), error_code
+        let results = each!(topic in self.topics => CreatePartitionsTopicResult {
+            name: topic.name.clone(), error_code
         });
         response!(CreatePartitionsResponse { results })
     }
@@ -144,8 +144,8 @@ impl ErrorResponse for CreatePartitionsRequest {
 impl ErrorResponse for DeleteTopicsRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
         let topics: Vec<_> = self.topic_names.iter().map(by_name).chain(self.topics.clone()).collect();
-        let responses = each!(it in topics => DeletableTopicResult {
-            name: it.name.clone(), topic_id: it.topic_id, error_code
+        let responses = each!(topic in topics => DeletableTopicResult {
+            name: topic.name.clone(), topic_id: topic.topic_id, error_code
         });
         response!(DeleteTopicsResponse { responses })
     }

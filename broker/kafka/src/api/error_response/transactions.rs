@@ -34,8 +34,8 @@ impl ErrorResponse for AddPartitionsToTxnRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
         let topics = each!(topic in self.v3_and_below_topics => AddPartitionsToTxnTopicResult {
             name: topic.name.clone(),
-            results_by_partition: each!(it in topic.partitions => AddPartitionsToTxnPartitionResult {
-                partition_index: *it, partition_error_code: error_code
+            results_by_partition: each!(index in topic.partitions => AddPartitionsToTxnPartitionResult {
+                partition_index: *index, partition_error_code: error_code
             })
         });
         response!(AddPartitionsToTxnResponse { results_by_topic_v3_and_below: topics, error_code })
@@ -58,8 +58,8 @@ impl ErrorResponse for TxnOffsetCommitRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
         let topics = each!(topic in self.topics => TxnOffsetCommitResponseTopic {
             name: topic.name.clone(),
-            partitions: each!(it in topic.partitions => TxnOffsetCommitResponsePartition {
-                partition_index: it.partition_index, error_code
+            partitions: each!(partition in topic.partitions => TxnOffsetCommitResponsePartition {
+                partition_index: partition.partition_index, error_code
             })
         });
         response!(TxnOffsetCommitResponse { topics })
@@ -72,8 +72,8 @@ impl ErrorResponse for WriteTxnMarkersRequest {
             producer_id: marker.producer_id,
             topics: each!(topic in marker.topics => WritableTxnMarkerTopicResult {
                 name: topic.name.clone(),
-                partitions: each!(it in topic.partition_indexes => WritableTxnMarkerPartitionResult {
-                    partition_index: *it, error_code
+                partitions: each!(index in topic.partition_indexes => WritableTxnMarkerPartitionResult {
+                    partition_index: *index, error_code
                 })
             })
         });
@@ -83,8 +83,8 @@ impl ErrorResponse for WriteTxnMarkersRequest {
 
 impl ErrorResponse for DescribeTransactionsRequest {
     fn error_response(&self, error_code: i16) -> Self::Response {
-        let transaction_states = each!(it in self.transactional_ids => TransactionDescription {
-            transactional_id: it.clone(), error_code
+        let transaction_states = each!(id in self.transactional_ids => TransactionDescription {
+            transactional_id: id.clone(), error_code
         });
         response!(DescribeTransactionsResponse { transaction_states })
     }
