@@ -79,12 +79,17 @@ impl Batcher {
         Self { writers: Mutex::default(), units: Semaphore::new(max_units), max_units }
     }
 
+    /// Waits until a batch of these records may be in flight. A small batch needs no permit.
     async fn admit(&self, records: &[ProducedRecord]) -> Option<SemaphorePermit<'_>> {
-        match records.iter().map(|it| it.batch_bytes()).sum::<usize>() / UNIT_BYTES {
-            0 => None,
-            // One unavailable partition must not take all units.
-            units => self.units.acquire_many(units.min(self.max_units / 4) as u32).await.ok(),
+        let bytes: usize = records.iter().map(ProducedRecord::batch_bytes).sum();
+        let units = bytes / UNIT_BYTES;
+        if units == 0 {
+            return None;
         }
+
+        // One unavailable partition must not take all units.
+        let units = units.min(self.max_units / 4);
+        self.units.acquire_many(units as u32).await.ok()
     }
 }
 
@@ -97,7 +102,7 @@ pub(crate) struct Ticket {
 impl Ticket {
     /// Whether the copy was stored, or `None` while that is open. `Ok(false)` means that the queue is full.
     pub(crate) fn result(&self) -> Option<Result<bool, ServiceError>> {
-        self.outcome.rejected.get().map(|it| self.is_stored(it))
+        self.outcome.rejected.get().map(|rejected| self.is_stored(rejected))
     }
 
     pub(crate) async fn wait(&self) -> Result<bool, ServiceError> {
@@ -105,7 +110,10 @@ impl Ticket {
     }
 
     fn is_stored(&self, rejected: &Result<Vec<usize>, ServiceError>) -> Result<bool, ServiceError> {
-        rejected.as_ref().map(|it| it.binary_search(&self.position).is_err()).map_err(Clone::clone)
+        match rejected {
+            Ok(positions) => Ok(positions.binary_search(&self.position).is_err()),
+            Err(error) => Err(error.clone()),
+        }
     }
 
     /// Waits until the copy has a result, or has to wait for disk space. Returns true in the second case.
@@ -132,18 +140,19 @@ pub(crate) fn append(
             let writer = Writer::default();
             // On the thread of a local replica, an append needs no wakeup.
             let replica = broker.partitions.replica(&topic, index).ok();
-            let runtime = replica.as_ref().map_or_else(|| broker.worker(), |it| it.runtime());
+            let runtime = replica.as_ref().map_or_else(|| broker.worker(), |replica| replica.runtime());
             crate::tasks::spawn_on(runtime, serve(Arc::clone(broker), id, Arc::clone(&writer.arrived)));
             writer
         });
-        writer.push(record, durability, BATCH_BYTES.min(topic.config.max_message_bytes as usize), || {
-            Appending::begin(broker, protocol)
-        })
+
+        let max_bytes = BATCH_BYTES.min(topic.config.max_message_bytes as usize);
+        writer.push(record, durability, max_bytes, || Appending::begin(broker, protocol))
     });
     tickets.collect()
 }
 
 impl Writer {
+    /// Adds a record to the last waiting batch, or to a new one if that would exceed `max_bytes`.
     fn push(
         &mut self,
         record: ProducedRecord,
@@ -156,6 +165,7 @@ impl Writer {
             self.waiting.push_back(Batch { appending: begin(), ..Batch::default() });
             self.arrived.notify_one();
         }
+
         let batch = self.waiting.back_mut().expect("there is a batch");
         batch.bytes += bytes;
         if durability == Durability::Synced {
@@ -170,7 +180,8 @@ impl Producer {
     fn pack(&mut self, records: &[&ProducedRecord], now_ms: i64) -> RecordBatch {
         let mut batch = BatchBuilder::default()
             .producer(self.id, self.epoch(), self.advance(records.len() as i32))
-            .capacity(records.iter().map(|it| it.batch_bytes()).sum());
+            .capacity(records.iter().map(|record| record.batch_bytes()).sum());
+
         let mut headers = Vec::new();
         for record in records {
             headers.clear();
@@ -187,11 +198,16 @@ async fn serve(broker: Arc<Broker>, id: PartitionId, arrived: Arc<Notify>) {
     let mut synced_producer = Producer::new(Durability::Synced);
     let mut is_idle = false;
     let writers = &broker.state::<Batcher>().writers;
+    let (topic_id, _) = id;
+
     loop {
         let next = {
             let mut writers = lock(writers);
             match writers.get_mut(&id).and_then(|writer| writer.waiting.pop_front()) {
-                None if is_idle => return drop(writers.remove(&id)),
+                None if is_idle => {
+                    writers.remove(&id);
+                    return;
+                }
                 next => next,
             }
         };
@@ -202,26 +218,31 @@ async fn serve(broker: Arc<Broker>, id: PartitionId, arrived: Arc<Notify>) {
             };
             continue;
         };
+
         let producer = match durability {
             Durability::OfTopic => &mut usual_producer,
             Durability::Synced => &mut synced_producer,
         };
         let result = tokio::select! {
             biased;
-            result = write(&broker, id, producer, (&records, appending), &outcome) => result,
+            result = write(&broker, id, producer, &records, appending, &outcome) => result,
             // The messages share the fate of the queue's other messages.
-            () = broker.partitions.deleted(id.0) => Ok(Vec::new()),
+            () = broker.partitions.deleted(topic_id) => Ok(Vec::new()),
         };
+
         if result.is_err() {
             // The batch may or may not have been stored, so the next sequence number is unknown.
             *producer = Producer::new(durability);
         }
-        if result.as_ref().is_err_and(|it| it.error.is_retriable()) {
+        if result.as_ref().is_err_and(|error| error.error.is_retriable()) {
             // The partition is unavailable. Each of the waiting batches would otherwise wait for its own timeout.
             let waiting = lock(writers).get_mut(&id).map(|writer| std::mem::take(&mut writer.waiting));
-            waiting.into_iter().flatten().for_each(|batch| _ = batch.outcome.rejected.set(result.clone()));
+            for batch in waiting.unwrap_or_default() {
+                let _ = batch.outcome.rejected.set(result.clone());
+            }
         }
-        (_, is_idle) = (outcome.rejected.set(result), false);
+        let _ = outcome.rejected.set(result);
+        is_idle = false;
     }
 }
 
@@ -230,74 +251,87 @@ async fn write(
     broker: &Arc<Broker>,
     (topic_id, index): PartitionId,
     producer: &mut Producer,
-    (records, appending): (&[ProducedRecord], Option<Appending>),
+    records: &[ProducedRecord],
+    appending: Option<Appending>,
     outcome: &Outcome,
 ) -> Result<Vec<usize>, ServiceError> {
     let Some(topic) = broker.partitions.topic_by_id(topic_id) else { return Ok(Vec::new()) };
     wait_for_space(broker, (topic_id, index), outcome).await?;
     let mut permit = broker.state::<Batcher>().admit(records).await;
+
     let mut rejected = Vec::new();
     for check in broker.extensions::<dyn LengthCheck>() {
         rejected.extend(check.overflow(broker, &topic, records).await?);
     }
     rejected.sort_unstable();
-    let fitting = records.iter().enumerate().filter(|(at, _)| rejected.binary_search(at).is_err());
-    let fitting = Vec::from_iter(fitting.map(|(_, record)| record));
-    if !fitting.is_empty() {
-        let caller = Caller::of(broker);
-        let mut batch = producer.pack(&fitting, broker.clock.now_ms());
-        let mut is_renewed = false;
-        let fills_up = async || {
-            while !broker.node.lacks_space(topic_id, index) {
-                sleep(SPACE_INTERVAL).await;
-            }
-        };
-        loop {
-            // An attempt that is given up may still be stored. The next one has the same sequence number.
-            let attempt = tokio::select! {
-                biased;
-                produced = produce(&caller, &topic.info, index, &batch, producer.durability) => Some(produced),
-                () = fills_up() => None,
-            };
+    let fitting: Vec<_> = records
+        .iter()
+        .enumerate()
+        .filter(|(position, _)| rejected.binary_search(position).is_err())
+        .map(|(_, record)| record)
+        .collect();
+    if fitting.is_empty() {
+        return Ok(rejected);
+    }
 
-            match attempt {
-                // The partition has lost this producer's last batches, and so does not have this one either.
-                Some(Err(error)) if error.error == ErrorCode::OutOfOrderSequenceNumber && !is_renewed => {
-                    *producer = Producer::new(producer.durability);
-                    batch = producer.pack(&fitting, broker.clock.now_ms());
-                    is_renewed = true;
-                }
-                Some(produced) => {
-                    let offset_at = |at: i64| produced.as_ref().map(|first| first + at);
-                    let results = (0..).zip(fitting).map(|(at, record)| (record, index, offset_at(at)));
-                    if let Some(appending) = &appending {
-                        appending.end(broker, topic.name(), results);
-                    }
-                    return produced.map(|_| rejected);
-                }
-                None => {
-                    // A full disk must not hold up the partitions on other nodes.
-                    drop(permit.take());
-                    wait_for_space(broker, (topic_id, index), outcome).await?;
-                }
+    let caller = Caller::of(broker);
+    let mut batch = producer.pack(&fitting, broker.clock.now_ms());
+    let mut is_renewed = false;
+    let disk_fills_up = async || {
+        while !broker.node.lacks_space(topic_id, index) {
+            sleep(SPACE_INTERVAL).await;
+        }
+    };
+    let produced = loop {
+        // An attempt that is given up may still be stored. The next one has the same sequence number.
+        let attempt = tokio::select! {
+            biased;
+            produced = produce(&caller, &topic.info, index, &batch, producer.durability) => Some(produced),
+            () = disk_fills_up() => None,
+        };
+
+        match attempt {
+            // The partition has lost this producer's last batches, and so does not have this one either.
+            Some(Err(error)) if error.error == ErrorCode::OutOfOrderSequenceNumber && !is_renewed => {
+                *producer = Producer::new(producer.durability);
+                batch = producer.pack(&fitting, broker.clock.now_ms());
+                is_renewed = true;
+            }
+            Some(produced) => break produced,
+            None => {
+                // A full disk must not hold up the partitions on other nodes.
+                drop(permit.take());
+                wait_for_space(broker, (topic_id, index), outcome).await?;
             }
         }
+    };
+
+    if let Some(appending) = appending {
+        let offset_at = |delta: i64| produced.as_ref().map(|base_offset| base_offset + delta);
+        let results = (0..).zip(fitting).map(|(delta, record)| (record, index, offset_at(delta)));
+        appending.end(broker, topic.name(), results);
     }
+    produced?;
     Ok(rejected)
 }
 
 /// Messages wait for disk space only while they do not take the memory that consumers need.
 async fn wait_for_space(broker: &Broker, id: PartitionId, outcome: &Outcome) -> Result<(), ServiceError> {
-    while broker.node.lacks_space(id.0, id.1) {
+    let (topic_id, index) = id;
+    while broker.node.lacks_space(topic_id, index) {
         if broker.budget.is_under_pressure() || broker.stopping.is_set() {
             return Err(ServiceError::new(
                 ErrorCode::KafkaStorageError,
                 "the disks of the partition's replicas are full",
             ));
         }
+
+        // Tell the senders of this batch, and of those behind it. An error means that they know already.
         let _ = outcome.blocked.set(());
         if let Some(writer) = lock(&broker.state::<Batcher>().writers).get(&id) {
-            writer.waiting.iter().for_each(|batch| _ = batch.outcome.blocked.set(()));
+            for batch in &writer.waiting {
+                let _ = batch.outcome.blocked.set(());
+            }
         }
         sleep(SPACE_INTERVAL).await;
     }

@@ -22,28 +22,24 @@ pub(crate) fn parse_delivery_header(
     value: &[u8],
 ) -> Result<Option<DeliveryOption>, &'static str> {
     let text = || str::from_utf8(value).unwrap_or_default().trim();
-    match name {
-        DELAY => text()
-            .parse()
-            .ok()
-            .or_else(|| parse_duration(text()))
+    let duration_ms = || text().parse::<i64>().ok().or_else(|| parse_duration(text()));
+
+    let option = match name {
+        DELAY => duration_ms()
             .map(DeliveryOption::Delay)
-            .ok_or("the header alluvium-delay takes milliseconds, or a duration such as 1h30m"),
+            .ok_or("the header alluvium-delay takes milliseconds, or a duration such as 1h30m")?,
         DELIVER_AT => Instant::parse(text())
             .map(|time| DeliveryOption::At(time.ms))
-            .ok_or("the header alluvium-deliver-at takes a time such as 2027-01-31T08:00Z"),
-        TIME_TO_LIVE => text()
-            .parse()
-            .ok()
-            .or_else(|| parse_duration(text()))
+            .ok_or("the header alluvium-deliver-at takes a time such as 2027-01-31T08:00Z")?,
+        TIME_TO_LIVE => duration_ms()
             .filter(|ms| *ms > 0)
             .map(DeliveryOption::TimeToLive)
-            .ok_or("the header alluvium-ttl takes milliseconds above 0, or a duration such as 1h30m"),
+            .ok_or("the header alluvium-ttl takes milliseconds above 0, or a duration such as 1h30m")?,
         PRIORITY => text()
             .parse()
             .map(DeliveryOption::Priority)
-            .map_err(|_| "the header alluvium-priority takes 0 to 255"),
+            .map_err(|_| "the header alluvium-priority takes 0 to 255")?,
         _ => return Ok(None),
-    }
-    .map(Some)
+    };
+    Ok(Some(option))
 }

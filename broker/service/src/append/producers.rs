@@ -31,7 +31,8 @@ pub(super) struct Producer {
 
 impl Producer {
     pub(super) fn new(durability: Durability) -> Self {
-        Self { id: entropy().cast_signed() & i64::MAX | FIRST_SINGLE_USE, durability, sequence: 0 }
+        let non_negative = entropy().cast_signed() & i64::MAX;
+        Self { id: non_negative | FIRST_SINGLE_USE, durability, sequence: 0 }
     }
 
     pub(super) fn epoch(&self) -> i16 {
@@ -57,6 +58,8 @@ impl Producer {
             base_sequence,
             ..batch.header()
         };
+
+        // The CRC covers the producer's fields, so it is computed from the new header.
         let mut batch = RecordBatch { head: header.encode(), records: batch.records.clone() };
         batch.head = BatchHeader { crc: batch.computed_crc(), ..header }.encode();
         batch
@@ -75,6 +78,8 @@ pub(super) fn borrow(broker: &Broker, partition: PartitionId, durability: Durabi
 pub(super) fn give_back(broker: &Broker, partition: PartitionId, producer: Producer) {
     let key = (partition, producer.durability);
     let mut idle = lock(&broker.state::<IdleProducers>().0);
+
+    // Before the map grows, forget the producers of deleted topics.
     if idle.len() == idle.capacity() && !idle.contains_key(&key) {
         idle.retain(|((topic, _), _), _| broker.partitions.topic_by_id(*topic).is_some());
     }

@@ -81,6 +81,7 @@ pub(super) async fn append(
     if !may_share {
         return None;
     }
+
     let source = Source {
         partition: (topic.id(), index),
         principal: context.principal.clone(),
@@ -90,9 +91,11 @@ pub(super) async fn append(
     let (first_offset, appended) = oneshot::channel();
     let request =
         Request { records: positions.iter().map(|at| records[*at].clone()).collect(), first_offset };
+
     {
         let mut pipelines = lock(&broker.state::<SharedBatches>().0);
         let Pipeline { waiting, turn } = pipelines.entry(source.clone()).or_default();
+        // The first request starts the task that sends all that are waiting by its turn.
         if waiting.is_empty() {
             tokio::spawn(send(caller.clone(), Arc::clone(&topic.info), source, Arc::clone(turn)).boxed());
         }
@@ -105,19 +108,27 @@ pub(super) async fn append(
 async fn send(caller: Caller, topic: Arc<TopicInfo>, source: Source, turn: Arc<tokio::sync::Mutex<()>>) {
     let pipelines = &caller.broker.state::<SharedBatches>().0;
     let held = timeout(MAX_WAIT, turn.lock()).await;
-    let mut waiting =
-        lock(pipelines).get_mut(&source).map(|it| std::mem::take(&mut it.waiting)).unwrap_or_default();
-    waiting.retain(|it| !it.first_offset.is_closed());
+
+    let mut waiting = lock(pipelines)
+        .get_mut(&source)
+        .map(|pipeline| std::mem::take(&mut pipeline.waiting))
+        .unwrap_or_default();
+    waiting.retain(|request| !request.first_offset.is_closed());
+
+    let (_, index) = source.partition;
     let mut waiting = waiting.into_iter();
     let mut batches = Vec::new();
     while waiting.len() > 0 {
         let requests = waiting.by_ref().take(BATCH_REQUESTS).collect();
-        batches.push(send_batch(&caller, &topic, source.partition.1, requests));
+        batches.push(send_batch(&caller, &topic, index, requests));
     }
     join_all(batches).await;
     drop(held);
-    // The tasks of a source share a thread, so the count cannot change meanwhile.
-    if Arc::strong_count(&turn) == 2 {
+
+    // One reference is the pipeline's, and one is this task's. The tasks of a source share a thread, so the count cannot
+    // change meanwhile.
+    let is_last_task = Arc::strong_count(&turn) == 2;
+    if is_last_task {
         lock(pipelines).remove(&source);
     }
 }
@@ -125,12 +136,13 @@ async fn send(caller: Caller, topic: Arc<TopicInfo>, source: Source, turn: Arc<t
 /// A request that gets no result here is sent by itself.
 async fn send_batch(caller: &Caller, topic: &TopicInfo, index: i32, requests: Vec<Request>) {
     let now_ms = caller.broker.clock.now_ms();
-    let batch = pack(requests.iter().flat_map(|it| &it.records), BATCH_BYTES, None, now_ms).remove(0);
+    let records = requests.iter().flat_map(|request| &request.records);
+    let batch = pack(records, BATCH_BYTES, None, now_ms).remove(0);
 
     let mut delivery = Delivery::new(caller, topic, index, &batch, Durability::OfTopic);
     let mut offset = loop {
         let cancelled = requests.iter().filter(|request| request.first_offset.is_closed()).count();
-        if cancelled == requests.len() || cancelled > 0 && !delivery.may_be_stored() {
+        if cancelled == requests.len() || (cancelled > 0 && !delivery.may_be_stored()) {
             return;
         }
 
@@ -143,7 +155,7 @@ async fn send_batch(caller: &Caller, topic: &TopicInfo, index: i32, requests: Ve
                     error.error.is_retriable() && error.error != ErrorCode::ThrottlingQuotaExceeded;
                 if is_unavailable || delivery.may_be_stored() {
                     for request in requests {
-                        _ = request.first_offset.send(Err(error.clone()));
+                        let _ = request.first_offset.send(Err(error.clone()));
                     }
                 }
                 return;
@@ -157,7 +169,7 @@ async fn send_batch(caller: &Caller, topic: &TopicInfo, index: i32, requests: Ve
     }
     for Request { records, first_offset } in requests {
         // The client may have gone.
-        _ = first_offset.send(Ok(offset));
+        let _ = first_offset.send(Ok(offset));
         offset += records.len() as i64;
     }
 }
