@@ -87,9 +87,10 @@ async fn produce_on(
     index: i32,
     batch: Bytes,
 ) -> Result<i64, ServiceError> {
-    match caller.is_local(node) {
-        true => caller.forwarded().run(|caller| produce_locally(caller, topic, index, batch)).await,
-        false => remote::produce(caller, node, topic, index, batch).await,
+    if caller.is_local(node) {
+        caller.forwarded().run(|caller| produce_locally(caller, topic, index, batch)).await
+    } else {
+        remote::produce(caller, node, topic, index, batch).await
     }
 }
 
@@ -108,10 +109,13 @@ async fn produce_locally(
         allows_zstd: true,
         leader_hints: false,
     };
-    let (completions, mut submitted) = (Arc::default(), Ok(()));
+
+    let completions = Arc::default();
+    let mut submitted = Ok(());
     let mut submission = Submission::new(&caller.broker, &caller.context, options, 0, &completions);
     submission.submit(&TopicKey::Id(topic), [(index, batch)], |_, result| submitted = result);
     submitted?;
+
     let mut pending = submission.finish();
     pending.complete(&completions).await;
     let result = pending.into_results(&caller.broker).next().ok_or(ErrorCode::UnknownServerError)?;

@@ -87,12 +87,15 @@ pub(super) async fn check_long(
         permit = VALIDATION_PERMIT.acquire() => permit,
         () = check_result.closed() => return,
     };
+
     let work = tokio::task::spawn_blocking(move || {
         let limit = thread_cpu_time() + CPU_TIME_LIMIT;
-        let result = batch.validate(&mut || !check_result.is_closed() && thread_cpu_time() < limit);
+        let mut may_continue = || !check_result.is_closed() && thread_cpu_time() < limit;
+        let validated = batch.validate(&mut may_continue);
+
+        let result = validated.map(|batch| Checked { batch, verification }).map_err(Rejection::Batch);
         // The client may have disconnected.
-        let _ =
-            check_result.send(result.map(|batch| Checked { batch, verification }).map_err(Rejection::Batch));
+        let _ = check_result.send(result);
     });
     // If validation panics, the `check_result` sender is dropped, which its receiver notices.
     let _ = work.await;
@@ -106,17 +109,22 @@ pub(super) fn check_schemas(
     topic: &Arc<Topic>,
     earlier: CheckResult,
 ) -> CheckResult {
-    let ((mut sender, check_result), broker, topic) =
-        (oneshot::channel(), Arc::clone(broker), Arc::clone(topic));
+    let (mut sender, check_result) = oneshot::channel();
+    let broker = Arc::clone(broker);
+    let topic = Arc::clone(topic);
+
+    // Yields `None` if the earlier checks ended without a result.
     let check = async move {
-        Some(match earlier.await.ok()? {
-            Ok(checked) => match validation::check_batch(&broker, &user, &topic, &checked.batch).await {
-                Ok(()) => Ok(checked),
-                Err(error) => Err(Rejection::Schema(error, checked.batch.header())),
-            },
-            rejected => rejected,
-        })
+        let checked = match earlier.await.ok()? {
+            Ok(checked) => checked,
+            Err(rejection) => return Some(Err(rejection)),
+        };
+        match validation::check_batch(&broker, &user, &topic, &checked.batch).await {
+            Ok(()) => Some(Ok(checked)),
+            Err(error) => Some(Err(Rejection::Schema(error, checked.batch.header()))),
+        }
     };
+
     tasks::spawn(async move {
         tokio::select! {
             result = check => if let Some(result) = result {

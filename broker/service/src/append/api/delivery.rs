@@ -118,5 +118,5 @@ impl<'a> Delivery<'a> {
 /// A full queue rejects a batch before it is appended. The other retriable errors can also follow the append.
 fn leaves_outcome_open(error: &ServiceError) -> bool {
     error.error == ErrorCode::UnknownServerError
-        || error.error.is_retriable() && error.error != ErrorCode::ThrottlingQuotaExceeded
+        || (error.error.is_retriable() && error.error != ErrorCode::ThrottlingQuotaExceeded)
 }

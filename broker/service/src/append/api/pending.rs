@@ -112,6 +112,7 @@ impl PendingAppend {
                 self.checks.push(check);
                 continue;
             };
+
             let error = match check_result {
                 Some(Ok(Checked { batch, verification })) => {
                     self.set_size(check.slot, &batch);
@@ -126,19 +127,7 @@ impl PendingAppend {
                     }
                     continue;
                 }
-                Some(Err(Rejection::Batch(error))) => error.into(),
-                Some(Err(Rejection::Transaction(code, header))) => {
-                    if matches!(code, ErrorCode::NotEnoughReplicas | ErrorCode::ConcurrentTransactions) {
-                        check.partition.note_rejection(&header);
-                    }
-                    AppendError::from_static(code, "the partition is not part of the producer's transaction")
-                }
-                Some(Err(Rejection::Schema(error, header))) => {
-                    if error.code.is_retriable() {
-                        check.partition.note_rejection(&header);
-                    }
-                    error
-                }
+                Some(Err(rejection)) => reject(&check.partition, rejection),
                 None => {
                     AppendError::from_static(ErrorCode::UnknownServerError, "the batch could not be checked")
                 }
@@ -151,8 +140,8 @@ impl PendingAppend {
 
     /// Sets `deadline` to the time of the next check.
     pub fn schedule_next_check(&mut self, now: Instant) {
-        self.deadline =
-            (now + RECHECK_INTERVAL).max(self.started + FIRST_CHECK_DELAY).min(self.started + self.timeout);
+        let next_check = (now + RECHECK_INTERVAL).max(self.started + FIRST_CHECK_DELAY);
+        self.deadline = next_check.min(self.started + self.timeout);
     }
 
     /// Fails the batches that should not wait any longer. The error is REQUEST_TIMED_OUT if the timeout has passed, or
@@ -163,8 +152,10 @@ impl PendingAppend {
         if has_timed_out {
             self.checks.clear();
         } else if self.is_checking() {
-            return self.schedule_next_check(now);
+            self.schedule_next_check(now);
+            return;
         }
+
         for slot in 0..self.slots.len() {
             let BatchSlot { topic, quorum_partition, result: None, .. } = &self.slots[slot] else { continue };
             let error = match quorum_partition {
@@ -182,6 +173,7 @@ impl PendingAppend {
             };
             self.set_result(slot, Err(error));
         }
+
         self.schedule_next_check(now);
     }
 
@@ -192,13 +184,17 @@ impl PendingAppend {
             if self.is_checking() { Poll::Pending } else { Poll::Ready(()) }
         })
         .await;
+
         let mut finished = Vec::new();
         while !self.is_finished() {
             match tokio::time::timeout_at(self.deadline, completions.finished()).await {
                 Ok(()) => completions.drain(&mut finished),
                 Err(_) => self.fail_expired(Instant::now()),
             }
-            finished.drain(..).for_each(|(token, result)| self.finish(Self::split(token).1, result));
+            for (token, result) in finished.drain(..) {
+                let (_request, slot) = Self::split(token);
+                self.finish(slot, result);
+            }
         }
     }
 
@@ -237,8 +233,13 @@ impl PendingAppend {
         slot.records = u64::from(batch.record_count().unsigned_abs());
     }
 
+    /// Stores a slot's first result, and counts it in the topic metrics. Later results are ignored.
     pub(super) fn set_result(&mut self, slot: usize, result: Result<Appended, AppendError>) {
-        let Some(slot) = self.slots.get_mut(slot).filter(|slot| slot.result.is_none()) else { return };
+        let Some(slot) = self.slots.get_mut(slot) else { return };
+        if slot.result.is_some() {
+            return;
+        }
+
         let counters = &slot.topic.counters;
         if let Err(error) = &result {
             counters.add_produce_error(error.code);
@@ -246,8 +247,29 @@ impl PendingAppend {
             TopicCounters::add(&counters.messages_in, slot.records);
             TopicCounters::add(&counters.bytes_in, slot.bytes);
         }
+
         slot.result = Some(result);
         self.unfinished -= 1;
+    }
+}
+
+/// Returns the error for a batch that failed its check. If the producer will retry it, keeps that producer's
+/// later batches from overtaking the retry.
+fn reject(partition: &Partition, rejection: Rejection) -> AppendError {
+    match rejection {
+        Rejection::Batch(error) => error.into(),
+        Rejection::Transaction(code, header) => {
+            if matches!(code, ErrorCode::NotEnoughReplicas | ErrorCode::ConcurrentTransactions) {
+                partition.note_rejection(&header);
+            }
+            AppendError::from_static(code, "the partition is not part of the producer's transaction")
+        }
+        Rejection::Schema(error, header) => {
+            if error.code.is_retriable() {
+                partition.note_rejection(&header);
+            }
+            error
+        }
     }
 }
 

@@ -14,7 +14,10 @@ use alluvium_protocol::ErrorCode;
 use aws_lc_rs::digest::{self, SHA256};
 use bytes::Buf;
 use futures_util::{FutureExt, future::join_all};
-use log_store::producer_state::{FIRST_SINGLE_USE, RECENT_BATCHES};
+use log_store::{
+    RecordBatch,
+    producer_state::{FIRST_SINGLE_USE, RECENT_BATCHES},
+};
 use replication::metadata::access::Quota;
 
 use super::{WithinQuota, authorize_append, keyed, produce, validation::validate_record};
@@ -75,22 +78,30 @@ async fn append_with(
     durability: Durability,
 ) -> Result<AppendedRecords, ServiceError> {
     authorize_append(caller, &topic.info.name)?;
-    let max_bytes = topic.config.max_message_bytes as usize;
+
     // A front end has reserved the records' memory, but `Budget::reserve` grants at most a quarter of the budget.
     let memory: usize = records.iter().map(ProducedRecord::memory).sum();
-    let _excess = memory.checked_sub(caller.broker.budget.total() / 4).map(|it| caller.budget().charge(it));
-    // A retry may have another context, which must not split the records into other batches. Conditions need one batch.
-    let is_one_batch = || producer.is_some() || keyed::is_conditional(records);
-    let traced =
-        caller.context.trace.as_ref().and_then(|it| {
-            it.applied_to(records, max_bytes, if is_one_batch() { max_bytes } else { MAX_BYTES })
-        });
-    let _memory = traced.as_ref().map(|it| caller.budget().charge(inherited_memory(it)));
-    let (records, appending) =
-        (traced.as_deref().unwrap_or(records), Appending::begin(&caller.broker, caller.context.api));
+    let excess = memory.checked_sub(caller.broker.budget.total() / 4);
+    let _excess_memory = excess.map(|bytes| caller.budget().charge(bytes));
+
+    let max_bytes = topic.config.max_message_bytes as usize;
+    let traced = caller.context.trace.as_ref().and_then(|trace| {
+        // A retry may have another context, which must not split the records into other batches. Conditions need one
+        // batch.
+        let is_one_batch = producer.is_some() || keyed::is_conditional(records);
+        let max_total_bytes = if is_one_batch { max_bytes } else { MAX_BYTES };
+        trace.applied_to(records, max_bytes, max_total_bytes)
+    });
+    let _traced_memory = traced.as_ref().map(|traced| caller.budget().charge(inherited_memory(traced)));
+    let records = traced.as_deref().unwrap_or(records);
+
+    let appending = Appending::begin(&caller.broker, caller.context.api);
     let appended = validate_and_append(caller, topic, records, producer, durability).await?;
+
     // The broker's own appends are dead letters, which the span of their last delivery stands for.
-    if let Some(appending) = appending.filter(|_| !caller.context.is_broker_request) {
+    if let Some(appending) = appending
+        && !caller.context.is_broker_request
+    {
         let results = records
             .iter()
             .zip(&appended.results)
@@ -107,34 +118,20 @@ async fn validate_and_append(
     producer: Option<i64>,
     durability: Durability,
 ) -> Result<AppendedRecords, ServiceError> {
-    let (count, max_bytes) = (topic.info.partitions.len(), topic.config.max_message_bytes as usize);
     // Unlike `entropy`, this needs no system call.
     let random = || RandomState::new().hash_one(());
-    let keyless = producer.map_or_else(random, i64::unsigned_abs) as usize % count;
+    let keyless = producer.map_or_else(random, i64::unsigned_abs) as usize % topic.info.partitions.len();
     let now_ms = caller.broker.clock.now_ms();
-    let mut by_partition: BTreeMap<i32, Vec<usize>> = BTreeMap::new();
-    let mut bytes = 0;
-    for (at, record) in records.iter().enumerate() {
-        bytes += record.batch_bytes();
-        if at == MAX_RECORDS || bytes > MAX_BYTES {
-            return Err(ServiceError::new(
-                ErrorCode::MessageTooLarge,
-                "the request has too many records: split it",
-            ));
-        }
-        let index = record.partition.unwrap_or_else(|| {
-            record.key.as_ref().map_or(keyless, |key| partition_of_key(key, count)) as i32
-        });
-        validate_record(&caller.broker, topic, record, now_ms)
-            .map_err(|it| it.of(format_args!("records[{at}]")))?;
-        by_partition.entry(index).or_default().push(at);
-    }
+
+    let by_partition = validate_and_partition(caller, topic, records, keyless, now_ms)?;
     if topic.config.schemas.validates_any() {
         crate::schemas::validation::check_records(caller, topic, records).boxed().await?;
     }
     if keyed::is_needed(topic, records) {
         return keyed::append(caller, topic, records, producer, keyless as i32).boxed().await;
     }
+
+    let max_bytes = topic.config.max_message_bytes as usize;
     let batches: Vec<_> = by_partition
         .values()
         .map(|positions| pack(positions.iter().map(|at| &records[*at]), max_bytes, producer, now_ms))
@@ -145,38 +142,79 @@ async fn validate_and_append(
         );
         return Err(ServiceError::new(ErrorCode::MessageTooLarge, reason));
     }
-    let bytes = batches.iter().flatten().map(|batch| batch.size()).sum();
+
+    let bytes = batches.iter().flatten().map(RecordBatch::size).sum();
     charge(caller, Quota::Produce, bytes);
     // Charge the encoded batches to the memory budget too. They can be larger than the HTTP request body, because the
     // `key` query parameter is copied into each record.
     let _memory = caller.budget().charge(bytes);
+
     let appends = by_partition.into_iter().zip(batches).map(|((index, positions), batches)| async move {
-        let (mut offsets, mut first) = (Vec::new(), Ok(0));
         let may_share = producer.is_none() && batches.len() == 1 && durability == Durability::OfTopic;
+        let mut offsets = Vec::new();
+        let mut base_offset = Ok(0);
         for batch in batches {
-            if first.is_ok() {
-                let shared = match may_share {
-                    true => shared_batches::append(caller, topic, index, records, &positions).await,
-                    false => None,
+            // After a failure, the partition's remaining batches are not sent, and their records get the same error.
+            if base_offset.is_ok() {
+                let shared = if may_share {
+                    shared_batches::append(caller, topic, index, records, &positions).await
+                } else {
+                    None
                 };
-                first = match shared {
+                base_offset = match shared {
                     Some(result) => result,
                     None => produce(caller, &topic.info, index, &batch, durability).boxed().await,
                 };
             }
-            offsets.extend(
-                (0..batch.record_count()).map(|at| (index, first.clone().map(|first| first + i64::from(at)))),
-            );
+
+            let offset_at = |delta: i32| base_offset.clone().map(|base| base + i64::from(delta));
+            offsets.extend((0..batch.record_count()).map(|delta| (index, offset_at(delta))));
         }
         positions.into_iter().zip(offsets)
     });
+
     let mut results = Vec::with_capacity(records.len());
-    join_all(appends).await.into_iter().for_each(|it| results.extend(it));
-    results.sort_by_key(|(at, _)| *at);
+    for partition_results in join_all(appends).await {
+        results.extend(partition_results);
+    }
+    results.sort_by_key(|(position, _)| *position);
     Ok(AppendedRecords {
-        results: results.into_iter().map(|it| it.1).collect(),
+        results: results.into_iter().map(|(_, result)| result).collect(),
         ..AppendedRecords::default()
     })
+}
+
+/// Validates each record, and returns their positions in `records` by partition. Records with neither a partition nor a
+/// key go to partition `keyless`.
+fn validate_and_partition(
+    caller: &Caller,
+    topic: &Topic,
+    records: &[ProducedRecord],
+    keyless: usize,
+    now_ms: i64,
+) -> Result<BTreeMap<i32, Vec<usize>>, ServiceError> {
+    let partition_count = topic.info.partitions.len();
+    let mut by_partition: BTreeMap<i32, Vec<usize>> = BTreeMap::new();
+    let mut bytes = 0;
+    for (position, record) in records.iter().enumerate() {
+        bytes += record.batch_bytes();
+        if position == MAX_RECORDS || bytes > MAX_BYTES {
+            return Err(ServiceError::new(
+                ErrorCode::MessageTooLarge,
+                "the request has too many records: split it",
+            ));
+        }
+
+        let index = match (record.partition, &record.key) {
+            (Some(index), _) => index,
+            (None, Some(key)) => partition_of_key(key, partition_count) as i32,
+            (None, None) => keyless as i32,
+        };
+        validate_record(&caller.broker, topic, record, now_ms)
+            .map_err(|error| error.of(format_args!("records[{position}]")))?;
+        by_partition.entry(index).or_default().push(position);
+    }
+    Ok(by_partition)
 }
 
 /// Derives a producer ID from an idempotency key, for use with `append`. `content` holds the parts of the request that
@@ -194,5 +232,7 @@ pub fn single_use_producer_id<'a>(
         hash.update(part);
     }
     hash.update(format.unwrap_or_default().as_bytes());
-    hash.finish().as_ref().get_i64() & i64::MAX | FIRST_SINGLE_USE
+
+    let non_negative = hash.finish().as_ref().get_i64() & i64::MAX;
+    non_negative | FIRST_SINGLE_USE
 }

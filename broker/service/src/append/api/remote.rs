@@ -10,6 +10,10 @@ use crate::{
     rpc::routing::REQUEST_TIMEOUT,
 };
 
+const PRODUCE_VERSION: i16 = 13;
+const ACKS_ALL: i16 = -1;
+
+/// Returns the batch's base offset.
 pub(super) async fn produce(
     caller: &Caller,
     node: i32,
@@ -19,11 +23,14 @@ pub(super) async fn produce(
 ) -> Result<i64, ServiceError> {
     let partitions = vec![PartitionData { index, records: Some(batch) }];
     let request = ProduceRequest {
-        acks: -1,
+        acks: ACKS_ALL,
         timeout_ms: REQUEST_TIMEOUT.as_millis() as i32,
         topics: vec![TopicData { topic_id, partitions, ..Default::default() }],
         transactional_id: None,
     };
-    let response = only(only(caller.send(node, &request, 13).await?.responses)?.partitions)?;
-    ServiceError::check(response.error_code, response.error_message.as_deref()).map(|()| response.base_offset)
+
+    let response = caller.send(node, &request, PRODUCE_VERSION).await?;
+    let partition = only(only(response.responses)?.partitions)?;
+    ServiceError::check(partition.error_code, partition.error_message.as_deref())?;
+    Ok(partition.base_offset)
 }

@@ -14,7 +14,7 @@ use alluvium_protocol::ErrorCode;
 use bytes::Bytes;
 use log_store::batch::{self, BatchHeader, ProduceRules, Validated};
 use replication::{
-    Acks, Completion, CompletionQueue, Partition,
+    Acks, Completion, CompletionQueue, Partition, VerificationGuard,
     metadata::access::{
         Quota,
         acl::{Operation::Write, ResourceType::TransactionalId},
@@ -23,7 +23,7 @@ use replication::{
 use tokio::sync::oneshot;
 
 use super::{
-    checks::{Check, Checked, check_long, check_schemas},
+    checks::{Check, CheckResult, Checked, check_long, check_schemas},
     pending::PendingAppend,
     transactions::{Transaction, UnverifiedBatch, verify_all},
 };
@@ -74,6 +74,14 @@ pub struct Submission<'a> {
     unverified: Vec<UnverifiedBatch>,
 }
 
+/// A batch that has passed the synchronous checks.
+struct AdmittedBatch {
+    partition: Arc<Partition>,
+    batch: Validated,
+    /// Set if the key index makes the append.
+    key_index: Option<Admitted>,
+}
+
 impl<'a> Submission<'a> {
     /// Charges the request to the produce quota. A transactional request requires WRITE on its transactional ID.
     /// `number` identifies the request in `completions`.
@@ -86,17 +94,20 @@ impl<'a> Submission<'a> {
     ) -> Self {
         let throttle_time = TokenBucket::of(broker, context, Quota::Produce)
             .map_or(Duration::ZERO, |bucket| bucket.take(options.request_bytes as f64));
+
         let timeout = match options.acks {
             Ok(Acks::All) | Err(_) => options.timeout,
             Ok(Acks::None | Acks::Leader) => NO_TIMEOUT,
         };
         let pending = PendingAppend::new(timeout, options.leader_hints);
+
         let access = AccessCheck::new(broker, context);
         if let Some(transaction) = &options.transaction
             && let Err(code) = access.require(Write, (TransactionalId, &transaction.id))
         {
             options.acks = Err(denied(code));
         }
+
         Self {
             broker,
             context,
@@ -127,9 +138,13 @@ impl<'a> Submission<'a> {
         let (acks, topic) = match self.authorize(topic) {
             Ok(authorized) => authorized,
             Err(error) => {
-                return batches.into_iter().for_each(|(index, _)| report(index, Err(error.clone())));
+                for (index, _) in batches {
+                    report(index, Err(error.clone()));
+                }
+                return;
             }
         };
+
         let rules = ProduceRules {
             transactional: self.options.transaction.is_some(),
             ..ProduceRules::new(&topic.config, self.options.allows_zstd)
@@ -151,12 +166,14 @@ impl<'a> Submission<'a> {
 
     fn authorize(&self, topic: &TopicKey) -> Result<(Acks, Arc<Topic>), AppendError> {
         let acks = self.options.acks.clone()?;
-        let topic = self.broker.partitions.authorized_topic(topic, |name| self.access.writes(name));
-        topic.map(|topic| (acks, topic)).map_err(|code| match code {
+
+        let authorized = self.broker.partitions.authorized_topic(topic, |name| self.access.writes(name));
+        let topic = authorized.map_err(|code| match code {
             ErrorCode::UnknownTopicId => AppendError::from_static(code, "unknown topic ID"),
             ErrorCode::UnknownTopicOrPartition => AppendError::from_static(code, "the topic does not exist"),
             _ => denied(code),
-        })
+        })?;
+        Ok((acks, topic))
     }
 
     fn submit_batch(
@@ -168,10 +185,11 @@ impl<'a> Submission<'a> {
         records: Bytes,
     ) -> Result<(), AppendError> {
         TopicCounters::add(&topic.counters.produce_requests, 1);
+
         // The key index checks conditions against committed records, so it waits for each commit.
         let acks = if topic.config.has_key_index { Acks::All } else { acks };
         match self.admit(topic, rules, acks, index, records) {
-            Ok((partition, batch, admitted)) => self.start(topic, partition, acks, batch, admitted),
+            Ok(admitted) => self.start(topic, acks, admitted),
             // The leader can change while the request waits for its other batches. So only store this error now, and
             // let `into_results` add the leader hint at the end.
             Err(error) if self.options.leader_hints && error.code == ErrorCode::NotLeaderOrFollower => {
@@ -194,14 +212,16 @@ impl<'a> Submission<'a> {
         acks: Acks,
         index: i32,
         records: Bytes,
-    ) -> Result<(Arc<Partition>, Validated, Option<Admitted>), AppendError> {
+    ) -> Result<AdmittedBatch, AppendError> {
         let reject = |code, message| Err(AppendError::from_static(code, message));
+
         if topic.is_internal() && &*self.context.client_id != ADMIN_CLIENT_ID {
             return reject(ErrorCode::InvalidTopicException, "clients may not write to an internal topic");
         }
         if ownership::is_owned(self.broker, topic) {
             return reject(ErrorCode::PolicyViolation, OWNED);
         }
+
         let partition = match self.broker.partitions.replica(topic, index) {
             Ok(partition) => partition,
             Err(code @ ErrorCode::NotLeaderOrFollower) => {
@@ -215,11 +235,13 @@ impl<'a> Submission<'a> {
             }
             return Err(error);
         }
+
         let batch = batch::validate_short(records, rules, self.broker.clock.now_ms())?;
         if matches!(batch, Validated::Long(_)) && topic.is_internal() {
             let message = "the batch is too large for an internal topic, which coordinators must load";
             return reject(ErrorCode::MessageTooLarge, message);
         }
+
         let header = batch.header();
         if !partition.has_remote_leader()
             && !producer_memory::admits(self.broker, self.context, &partition, header.producer_id)
@@ -227,16 +249,17 @@ impl<'a> Submission<'a> {
             partition.note_rejection(&header);
             return reject(ErrorCode::KafkaStorageError, producer_memory::EXHAUSTED);
         }
+
         if !topic.config.has_key_index && !topic.config.waits_for_groups() {
-            return Ok((partition, batch, None));
+            return Ok(AdmittedBatch { partition, batch, key_index: None });
         }
-        let admitted = self.admit_to_queue_and_index(topic, &partition, &batch).map_err(|error| {
+        let key_index = self.admit_to_queue_and_index(topic, &partition, &batch).map_err(|error| {
             if error.error.is_retriable() {
                 partition.note_rejection(&header);
             }
             AppendError::new(error.error, error.reason)
         })?;
-        Ok((partition, batch, admitted))
+        Ok(AdmittedBatch { partition, batch, key_index })
     }
 
     fn admit_to_queue_and_index(
@@ -245,63 +268,100 @@ impl<'a> Submission<'a> {
         partition: &Partition,
         batch: &Validated,
     ) -> Result<Option<Admitted>, ServiceError> {
-        let (header, index) = (batch.header(), partition.index());
+        let header = batch.header();
+        let index = partition.index();
         if !partition.is_duplicate(&header) {
             queue_length::admit(self.broker, topic, index, header.record_count.unsigned_abs().into())?;
         }
-        topic.config.has_key_index.then(|| produce::admit(self.broker, topic, index, batch)).transpose()
+
+        if !topic.config.has_key_index {
+            return Ok(None);
+        }
+        produce::admit(self.broker, topic, index, batch).map(Some)
     }
 
     /// Appends a batch that passed `admit`, or starts its asynchronous checks if it needs any.
-    fn start(
-        &mut self,
-        topic: &Arc<Topic>,
-        partition: Arc<Partition>,
-        acks: Acks,
-        batch: Validated,
-        admitted: Option<Admitted>,
-    ) {
+    fn start(&mut self, topic: &Arc<Topic>, acks: Acks, admitted: AdmittedBatch) {
+        let AdmittedBatch { partition, batch, key_index } = admitted;
         let index = partition.index();
-        let slot = self.pending.add_slot(topic, index, (acks == Acks::All).then(|| Arc::clone(&partition)));
-        let completion =
-            Completion::Queue(Arc::clone(self.completions), PendingAppend::token(self.number, slot));
+        let quorum_partition = (acks == Acks::All).then(|| Arc::clone(&partition));
+        let slot = self.pending.add_slot(topic, index, quorum_partition);
+        let token = PendingAppend::token(self.number, slot);
+        let completion = Completion::Queue(Arc::clone(self.completions), token);
+
         let header = batch.header();
-        let producer = (header.producer_id, header.producer_epoch);
-        let verification =
-            header.is_transactional().then(|| partition.start_verification(producer.0, producer.1)).flatten();
-        // The broker's own batches are dead letters, or were checked record by record. A retry was checked the first time.
-        let needs_schemas = topic.config.schemas.validates_any()
-            && !self.context.is_broker_request
-            && !matches!(&batch, Validated::Whole(batch) if validation::passes_at_once(self.broker, topic, batch))
-            && !partition.is_duplicate(&header);
+        let verification = if header.is_transactional() {
+            partition.start_verification(header.producer_id, header.producer_epoch)
+        } else {
+            None
+        };
+        // A retry was checked the first time.
+        let needs_schemas = self.needs_schema_check(topic, &batch) && !partition.is_duplicate(&header);
+
         if verification.is_none()
             && !needs_schemas
             && let Validated::Whole(batch) = batch
         {
             self.pending.set_size(slot, &batch);
-            return match admitted {
+            match key_index {
                 Some(admitted) => admitted.submit(self.broker, batch, completion),
                 None => partition.append(batch, acks, completion),
-            };
+            }
+            return;
         }
-        let (sender, mut check_result) = oneshot::channel();
-        match (batch, verification) {
-            (batch, Some(verification)) => self.unverified.push(UnverifiedBatch {
-                topic: Arc::clone(&topic.info.name),
-                partition: index,
-                producer,
-                batch,
-                verification,
-                check_result: sender,
-            }),
-            (Validated::Long(batch), None) => _ = tasks::spawn(check_long(batch, None, sender)),
-            (Validated::Whole(batch), None) => _ = sender.send(Ok(Checked { batch, verification: None })),
-        }
+
+        let mut check_result = self.verify_and_validate(topic, index, &header, batch, verification);
         if needs_schemas {
             check_result = check_schemas(self.broker, self.context.user_or_address(), topic, check_result);
         }
-        let admitted = admitted.map(|it| (Arc::clone(self.broker), it));
+        let admitted = key_index.map(|admitted| (Arc::clone(self.broker), admitted));
         self.pending.checks.push(Check { slot, partition, acks, completion, check_result, admitted });
+    }
+
+    /// Whether the batch's schemas must be checked asynchronously.
+    fn needs_schema_check(&self, topic: &Topic, batch: &Validated) -> bool {
+        // The broker's own batches are dead letters, or were checked record by record.
+        if !topic.config.schemas.validates_any() || self.context.is_broker_request {
+            return false;
+        }
+        match batch {
+            Validated::Whole(batch) => !validation::passes_at_once(self.broker, topic, batch),
+            Validated::Long(_) => true,
+        }
+    }
+
+    /// Arranges for the batch's transaction to be verified, and then for a large batch to be validated. If it needs
+    /// neither, the result is ready at once.
+    fn verify_and_validate(
+        &mut self,
+        topic: &Topic,
+        index: i32,
+        header: &BatchHeader,
+        batch: Validated,
+        verification: Option<VerificationGuard>,
+    ) -> CheckResult {
+        let (sender, check_result) = oneshot::channel();
+        match (batch, verification) {
+            // `finish` verifies these batches together.
+            (batch, Some(verification)) => {
+                self.unverified.push(UnverifiedBatch {
+                    topic: Arc::clone(&topic.info.name),
+                    partition: index,
+                    producer: (header.producer_id, header.producer_epoch),
+                    batch,
+                    verification,
+                    check_result: sender,
+                });
+            }
+            (Validated::Long(batch), None) => {
+                tasks::spawn(check_long(batch, None, sender));
+            }
+            (Validated::Whole(batch), None) => {
+                // This cannot fail, because the receiver is still here.
+                let _ = sender.send(Ok(Checked { batch, verification: None }));
+            }
+        }
+        check_result
     }
 }
 

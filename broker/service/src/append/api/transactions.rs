@@ -45,42 +45,49 @@ pub(super) fn verify_all(broker: &Arc<Broker>, transaction: Transaction, unverif
     let broker = Arc::clone(broker);
     tasks::spawn(async move {
         let mut by_producer: HashMap<Producer, Vec<UnverifiedBatch>> = HashMap::new();
-        unverified.into_iter().for_each(|entry| by_producer.entry(entry.producer).or_default().push(entry));
+        for entry in unverified {
+            by_producer.entry(entry.producer).or_default().push(entry);
+        }
+
+        let mode =
+            if transaction.adds_partitions { VerificationMode::Add } else { VerificationMode::VerifyOnly };
         for (producer, unverified) in by_producer {
             let mut partitions = Partitions::new();
             for entry in &unverified {
                 partitions.entry(Arc::clone(&entry.topic)).or_default().insert(entry.partition);
             }
-            let mode = if transaction.adds_partitions {
-                VerificationMode::Add
-            } else {
-                VerificationMode::VerifyOnly
-            };
+
             let joined = verify_or_add(&broker, &transaction.id, producer, &partitions, mode).await;
             for entry in unverified {
-                let verification = if transaction.adds_partitions {
-                    entry.verification.for_new_producer()
-                } else {
-                    entry.verification
-                };
-                match (joined, entry.batch) {
-                    (Ok(()), Validated::Long(batch)) => {
-                        tasks::spawn(check_long(batch, Some(verification), entry.check_result));
-                    }
-                    // Ignore send errors: the client may have disconnected.
-                    (Ok(()), Validated::Whole(batch)) => {
-                        let _ =
-                            entry.check_result.send(Ok(Checked { batch, verification: Some(verification) }));
-                    }
-                    (Err(code), batch) => {
-                        let _ = entry
-                            .check_result
-                            .send(Err(Rejection::Transaction(code_for(code, &transaction), batch.header())));
-                    }
-                }
+                entry.conclude(&transaction, joined);
             }
         }
     });
+}
+
+impl UnverifiedBatch {
+    /// Acts on the coordinator's response: reports the batch's result, or starts to validate a large batch.
+    fn conclude(self, transaction: &Transaction, joined: Result<(), ErrorCode>) {
+        let verification = if transaction.adds_partitions {
+            self.verification.for_new_producer()
+        } else {
+            self.verification
+        };
+
+        // Ignore send errors: the client may have disconnected.
+        match (joined, self.batch) {
+            (Ok(()), Validated::Long(batch)) => {
+                tasks::spawn(check_long(batch, Some(verification), self.check_result));
+            }
+            (Ok(()), Validated::Whole(batch)) => {
+                let _ = self.check_result.send(Ok(Checked { batch, verification: Some(verification) }));
+            }
+            (Err(code), batch) => {
+                let rejection = Rejection::Transaction(code_for(code, transaction), batch.header());
+                let _ = self.check_result.send(Err(rejection));
+            }
+        }
+    }
 }
 
 /// Maps a coordinator error to a Produce error code. Returning coordinator errors unchanged would make the producer

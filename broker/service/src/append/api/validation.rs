@@ -23,21 +23,25 @@ pub fn validate_record(
     record: &ProducedRecord,
     now_ms: i64,
 ) -> Result<(), ServiceError> {
-    record.partition.map(|index| topic.check_partition(index)).transpose()?;
+    if let Some(index) = record.partition {
+        topic.check_partition(index)?;
+    }
     validate_size(record, topic.config.max_message_bytes)?;
     ProduceRules::new(&topic.config, false)
         .check_record(record.timestamp.unwrap_or(now_ms), record.key.is_none(), now_ms)
         .map_err(error_for)?;
+
     let mut headers = record.headers.iter().map(|(name, value)| (&name[..], value.as_deref()));
     if topic.config.has_key_index {
         // A job without a key gets an ID, which decides its partition.
-        let partition = record.partition.filter(|_| record.key.is_some());
+        let partition = if record.key.is_some() { record.partition } else { None };
         Check::of(lifecycle_of(broker, topic), topic, partition, record.key.as_deref(), headers)
             .map_err(ServiceError::invalid)?;
     } else if let Some((name, _)) = headers.find(|(name, _)| [EXPECT, EXPECT_END].contains(name)) {
         require_index(topic)
-            .map_err(|it| it.of(format_args!("the header {}", String::from_utf8_lossy(name))))?;
+            .map_err(|error| error.of(format_args!("the header {}", String::from_utf8_lossy(name))))?;
     }
+
     validate_delivery_headers(record)
 }
 
@@ -50,11 +54,10 @@ pub(crate) fn validate_size(record: &ProducedRecord, max_bytes: u32) -> Result<(
 }
 
 pub(crate) fn validate_delivery_headers(record: &ProducedRecord) -> Result<(), ServiceError> {
-    record.headers.iter().try_for_each(|(name, value)| {
-        parse_delivery_header(name, value.as_deref().unwrap_or_default())
-            .map(drop)
-            .map_err(ServiceError::invalid)
-    })
+    for (name, value) in &record.headers {
+        parse_delivery_header(name, value.as_deref().unwrap_or_default()).map_err(ServiceError::invalid)?;
+    }
+    Ok(())
 }
 
 fn error_for(reason: RejectionReason) -> ServiceError {
