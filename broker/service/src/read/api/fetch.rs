@@ -21,7 +21,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use log_store::{LogSlice, log::Waiting};
 use replication::{
-    FetchWaiter, Isolation, Partition, ReplicationError,
+    FetchWaiter, Isolation, Offsets, Partition, ReadOutcome, ReplicationError,
     metadata::access::{
         Quota,
         acl::{Operation, ResourceType},
@@ -125,6 +125,19 @@ impl Default for FetchedPartition {
 }
 
 impl FetchedPartition {
+    fn failed(code: ErrorCode) -> Self {
+        Self { error: Some(code), ..Self::default() }
+    }
+
+    fn without_records(offsets: &Offsets) -> Self {
+        Self {
+            high_watermark: offsets.high_watermark,
+            last_stable_offset: offsets.last_stable,
+            log_start_offset: offsets.log_start,
+            ..Self::default()
+        }
+    }
+
     /// The size of `records`.
     pub fn bytes(&self) -> usize {
         let len = |slice: &LogSlice| match slice {
@@ -155,6 +168,7 @@ pub async fn fetch(
     if let Some(bucket) = &bucket {
         options.max_bytes = options.max_bytes.min(bucket.capacity() as usize);
     }
+
     let (reads, mut pass) = loop {
         let access = AccessCheck::new(broker, context);
         let reads = Arc::new(Reads::new(broker, &access, &options, targets));
@@ -165,12 +179,15 @@ pub async fn fetch(
         // The client's permissions may have changed during the wait. Authorize and read again, without waiting.
         options.max_wait = Duration::ZERO;
     };
+
     if let Some(bucket) = bucket {
         bucket.take_within(pass.bytes as f64, Duration::ZERO).map_err(Throttled)?;
     }
+
     let unconfirmed =
-        reads.list.iter().zip(&mut pass.results).filter(|(_, it)| it.unconfirmed_epoch.is_some());
+        reads.list.iter().zip(&mut pass.results).filter(|(_, result)| result.unconfirmed_epoch.is_some());
     join_all(unconfirmed.map(|(read, result)| Box::pin(read.confirm_end(result)))).await;
+
     for (read, result) in reads.list.iter().zip(&mut pass.results) {
         read.finish(broker, options.leader_hints, result);
     }
@@ -198,6 +215,29 @@ struct Read {
     rack_followers: Option<RackFollowers>,
 }
 
+/// The result of reading one partition once.
+struct PartitionRead {
+    result: FetchedPartition,
+    /// Whether the byte limit cut the read short.
+    is_cut_short: bool,
+}
+
+impl PartitionRead {
+    fn empty(result: FetchedPartition) -> Self {
+        Self { result, is_cut_short: false }
+    }
+
+    fn of(outcome: ReadOutcome) -> Self {
+        let result = FetchedPartition {
+            aborted_transactions: outcome.aborted,
+            records: outcome.slices,
+            record_count: outcome.records,
+            ..FetchedPartition::without_records(&outcome.offsets)
+        };
+        Self { result, is_cut_short: outcome.is_cut_short }
+    }
+}
+
 /// The result of reading every requested partition once.
 #[derive(Default)]
 struct ReadPass {
@@ -206,6 +246,7 @@ struct ReadPass {
     /// Bytes counted towards `min_bytes`. If a partition has more data than its byte limit allows, the full limit is
     /// counted. The actual result can be smaller, because it holds only whole batches.
     available: usize,
+    /// Whether the fetch completes regardless of `min_bytes`.
     urgent: bool,
     /// Whether any partition needs a blocking disk read.
     would_wait: bool,
@@ -221,22 +262,27 @@ impl Reads {
         options: &FetchOptions<'_>,
         targets: &[impl AsRef<FetchTarget>],
     ) -> Self {
-        let authorize = |name: &str| match options.is_replica {
-            true => access
-                .require(Operation::ClusterAction, CLUSTER)
-                .map_err(|_| ErrorCode::TopicAuthorizationFailed),
-            false => access.require(Operation::Read, (ResourceType::Topic, name)),
+        let authorize = |name: &str| {
+            if options.is_replica {
+                access
+                    .require(Operation::ClusterAction, CLUSTER)
+                    .map_err(|_| ErrorCode::TopicAuthorizationFailed)
+            } else {
+                access.require(Operation::Read, (ResourceType::Topic, name))
+            }
         };
+
         let mut list = Vec::with_capacity(targets.len());
         for targets in targets.chunk_by(|left, right| left.as_ref().topic == right.as_ref().topic) {
             let topic = broker.partitions.authorized_topic(&targets[0].as_ref().topic, authorize);
             if let Ok(topic) = &topic {
                 access.context.connection.polls(SourceKind::Topic, topic.name());
             }
-            list.extend(
-                targets.iter().map(|it| Read::new(broker, it.as_ref().wanted, topic.clone(), options.rack)),
-            );
+            for target in targets {
+                list.push(Read::new(broker, target.as_ref().wanted, topic.clone(), options.rack));
+            }
         }
+
         let is_forwarded = access.context.is_forwarded;
         let is_limited =
             !is_forwarded && broker.node.metadata().archive.is_some() && list.iter().any(Read::is_released);
@@ -251,47 +297,47 @@ impl Reads {
     }
 
     async fn read_and_wait(self: &Arc<Self>, broker: &Broker, options: &FetchOptions<'_>) -> ReadPass {
-        // A response holds at most `max_bytes`, so never wait for more than that.
-        let min_bytes = options.min_bytes.min(self.max_bytes);
-        let enough = |pass: &ReadPass| pass.urgent || pass.available >= min_bytes || self.list.is_empty();
-        let wait_after = |pass: &ReadPass| match pass.downloading > 0 && pass.bytes == 0 && !pass.urgent {
-            true if self.is_forwarded => options.max_wait.max(POLL_INTERVAL),
-            true => options.max_wait.max(broker.node.metadata().remote_fetch_wait(broker.config.node_id)),
-            false if enough(pass) => Duration::ZERO,
-            false => options.max_wait,
-        };
         let pass = self.read().await;
-        if wait_after(&pass).is_zero() && !(pass.has_bucket_fault && pass.bytes == 0) {
+        let has_only_bucket_fault = pass.has_bucket_fault && pass.bytes == 0;
+        if self.wait_after(&pass, broker, options).is_zero() && !has_only_bucket_fault {
             return pass;
         }
+
         let waiter = Arc::new(FetchWaiter::default());
         for partition in self.list.iter().filter_map(|read| read.partition.as_ref().ok()) {
             partition.wait(&waiter);
         }
+
         if pass.has_bucket_fault {
             // A consumer may repeat its fetch at once, for as long as the outage lasts.
             let _ = timeout(options.max_wait.min(POLL_INTERVAL), waiter.wake.notified()).await;
             return pass;
         }
+
         let begun = Instant::now();
         let timer = sleep_until(begun);
         tokio::pin!(timer);
         loop {
             // Read again: records may have arrived before the waiter was registered, or since the previous pass.
             let pass = self.read().await;
+
             // A disconnect may go unnoticed until the wait ends, so cap the wait at the idle connection timeout.
-            let deadline = begun + wait_after(&pass).min(broker.config.connections_max_idle);
+            let wait = self.wait_after(&pass, broker, options).min(broker.config.connections_max_idle);
+            let deadline = begun + wait;
             let now = Instant::now();
             if now >= deadline {
                 return pass;
             }
-            let next = if pass.downloading > 0 { deadline.min(now + POLL_INTERVAL) } else { deadline };
+
+            let next_read = if pass.downloading > 0 { deadline.min(now + POLL_INTERVAL) } else { deadline };
             if pass.downloading == self.list.len() {
                 // Each append and each other reader's download wakes this fetch too.
-                sleep_until(next.min(now + (now - begun) / 4)).await;
+                let backoff = (now - begun) / 4;
+                sleep_until(next_read.min(now + backoff)).await;
             }
-            if next != timer.deadline() {
-                timer.as_mut().reset(next);
+
+            if next_read != timer.deadline() {
+                timer.as_mut().reset(next_read);
             }
             tokio::select! {
                 () = waiter.wake.notified() => {}
@@ -301,11 +347,31 @@ impl Reads {
         }
     }
 
+    /// How long the fetch may wait in total, if `pass` is all that it has. Zero if `pass` completes it.
+    fn wait_after(&self, pass: &ReadPass, broker: &Broker, options: &FetchOptions<'_>) -> Duration {
+        let needs_download = pass.downloading > 0 && pass.bytes == 0 && !pass.urgent;
+        if needs_download {
+            let download_wait = if self.is_forwarded {
+                POLL_INTERVAL
+            } else {
+                broker.node.metadata().remote_fetch_wait(broker.config.node_id)
+            };
+            return options.max_wait.max(download_wait);
+        }
+
+        // A response holds at most `max_bytes`, so never wait for more than that.
+        let min_bytes = options.min_bytes.min(self.max_bytes);
+        let is_complete = pass.urgent || pass.available >= min_bytes || self.list.is_empty();
+        if is_complete { Duration::ZERO } else { options.max_wait }
+    }
+
+    /// Reads from memory, and again on a blocking thread if a partition needs the disk.
     async fn read(self: &Arc<Self>) -> ReadPass {
         let pass = self.read_now(Waiting::Never);
         if !pass.would_wait {
             return pass;
         }
+
         let reads = Arc::clone(self);
         // If the thread panicked or the runtime is shutting down, return the records that were in memory.
         run_cancellable(move || reads.read_now(Waiting::ForDisk)).await.unwrap_or(pass)
@@ -317,8 +383,10 @@ impl Reads {
         let mut pass = ReadPass { results: Vec::with_capacity(self.list.len()), ..ReadPass::default() };
         for read in &self.list {
             let byte_limit = read.wanted.max_bytes.min(self.max_bytes.saturating_sub(pass.bytes));
-            let (mut result, is_cut_short) = read.result(self, byte_limit, waiting, &mut pass);
+            let PartitionRead { mut result, is_cut_short } =
+                read.result(self, byte_limit, waiting, &mut pass);
             result.partition = read.wanted.partition;
+
             let bytes = result.bytes();
             pass.bytes += bytes;
             pass.available += if is_cut_short { bytes.max(byte_limit) } else { bytes };
@@ -346,113 +414,148 @@ impl Read {
         Self { wanted, topic, partition, rack_followers }
     }
 
+    /// Whether the wanted offset lies before the records on this replica's disk.
     fn is_released(&self) -> bool {
-        let offsets = self.partition.as_ref().ok().and_then(|it| it.offsets().ok());
-        offsets.is_some_and(|it| self.wanted.offset < it.local_start)
+        let Ok(partition) = &self.partition else { return false };
+        partition.offsets().is_ok_and(|offsets| self.wanted.offset < offsets.local_start)
     }
 
-    /// Reads this partition. Returns its response and whether the byte limit cut the read short.
+    /// Reads this partition. An error becomes part of the result.
     fn result(
         &self,
         reads: &Reads,
         byte_limit: usize,
         waiting: Waiting,
         pass: &mut ReadPass,
-    ) -> (FetchedPartition, bool) {
-        let failed = |code| FetchedPartition { error: Some(code), ..FetchedPartition::default() };
-        let partition = match &self.partition {
-            Ok(partition) => partition,
-            // As in Kafka, `aborted_transactions` is empty if the partition lookup failed, and null if the read failed.
-            Err(code) => {
-                return (FetchedPartition { aborted_transactions: Some(Vec::new()), ..failed(*code) }, false);
-            }
-        };
-        self.read(partition, reads, byte_limit, waiting, pass).unwrap_or_else(|code| (failed(code), false))
+    ) -> PartitionRead {
+        // As in Kafka, `aborted_transactions` is empty if the partition lookup failed, and null if the read failed.
+        match &self.partition {
+            Ok(partition) => self
+                .read(partition, reads, byte_limit, waiting, pass)
+                .unwrap_or_else(|code| PartitionRead::empty(FetchedPartition::failed(code))),
+            Err(code) => PartitionRead::empty(FetchedPartition {
+                aborted_transactions: Some(Vec::new()),
+                ..FetchedPartition::failed(*code)
+            }),
+        }
     }
 
     fn read(
         &self,
         partition: &Arc<Partition>,
         reads: &Reads,
-        byte_limit: usize,
+        mut byte_limit: usize,
         waiting: Waiting,
         pass: &mut ReadPass,
-    ) -> Result<(FetchedPartition, bool), ErrorCode> {
-        let wanted = &self.wanted;
-        let follows = reads.has_rack && partition.has_remote_leader();
-        let offsets = if follows { partition.follower_offsets() } else { partition.offsets() };
+    ) -> Result<PartitionRead, ErrorCode> {
+        let offset = self.wanted.offset;
+        let is_follower = reads.has_rack && partition.has_remote_leader();
+        let offsets = if is_follower { partition.follower_offsets() } else { partition.offsets() };
         let offsets = offsets.map_err(|error| error.code())?;
-        check_epoch(wanted.current_leader_epoch, offsets.epoch)?;
-        let mut result = FetchedPartition {
-            high_watermark: offsets.high_watermark,
-            last_stable_offset: offsets.last_stable,
-            log_start_offset: offsets.log_start,
-            ..FetchedPartition::default()
-        };
-        // A client that reads from a follower asks the leader before it resets its position (KIP-392).
-        let out_of_range = || FetchedPartition {
-            error: Some(ErrorCode::OffsetOutOfRange),
-            unconfirmed_epoch: (!follows && wanted.offset >= offsets.log_start).then_some(offsets.epoch),
-            ..FetchedPartition::default()
-        };
-        if wanted.last_fetched_epoch >= 0 && !follows {
-            let known = epoch_end(partition, wanted.last_fetched_epoch)?;
-            let Some((epoch, end_offset)) = known else { return Ok((out_of_range(), false)) };
-            if epoch < wanted.last_fetched_epoch || end_offset < wanted.offset {
-                result.diverging_epoch = Some((epoch, end_offset));
-                result.unconfirmed_epoch = Some(offsets.epoch);
-                return Ok((result, false));
-            }
+
+        check_epoch(self.wanted.current_leader_epoch, offsets.epoch)?;
+        if !is_follower && let Some(diverged) = self.check_divergence(partition, &offsets)? {
+            return Ok(PartitionRead::empty(diverged));
         }
-        let offset = wanted.offset;
-        let isolation = reads.isolation;
+
+        // Released records are read from the bucket, within the memory budget.
         let at_least_one = pass.bytes == 0;
-        let is_released = !follows && (offsets.log_start..offsets.local_start).contains(&offset);
-        let room = reads.budget.as_ref().filter(|_| is_released).map_or(usize::MAX, Budget::for_records);
-        let byte_limit = byte_limit.min(room.saturating_sub(pass.bytes));
+        let is_released = !is_follower && (offsets.log_start..offsets.local_start).contains(&offset);
+        let room = match &reads.budget {
+            Some(budget) if is_released => budget.for_records(),
+            _ => usize::MAX,
+        };
+        byte_limit = byte_limit.min(room.saturating_sub(pass.bytes));
         // The last part of the budget, which allows single batches, is left to other readers.
-        if is_released && (room <= 1 || byte_limit == 0 && !at_least_one) {
+        let lacks_room = room <= 1 || (byte_limit == 0 && !at_least_one);
+        if is_released && lacks_room {
             pass.downloading += 1;
-            return Ok((result, false));
+            return Ok(PartitionRead::empty(FetchedPartition::without_records(&offsets)));
         }
-        let outcome = match follows {
-            true => partition.read_as_follower(offset, byte_limit, at_least_one, isolation, waiting),
-            false => partition.read(offset, byte_limit, at_least_one, isolation, waiting),
+
+        let outcome = if is_follower {
+            partition.read_as_follower(offset, byte_limit, at_least_one, reads.isolation, waiting)
+        } else {
+            partition.read(offset, byte_limit, at_least_one, reads.isolation, waiting)
         };
         let mut outcome = match outcome {
             Ok(outcome) => outcome,
-            Err(ReplicationError::OffsetOutOfRange { .. }) => return Ok((out_of_range(), false)),
+            Err(ReplicationError::OffsetOutOfRange { .. }) => {
+                return Ok(PartitionRead::empty(self.out_of_range(&offsets, is_follower)));
+            }
             Err(ReplicationError::Downloading) => {
                 pass.downloading += 1;
-                return Ok((result, false));
+                return Ok(PartitionRead::empty(FetchedPartition::without_records(&offsets)));
             }
             Err(error) => {
                 pass.has_bucket_fault |= matches!(error, ReplicationError::Bucket(_));
                 return Err(error.code());
             }
         };
-        if offset >= outcome.offsets.local_start {
-            result.preferred_replica =
-                self.rack_followers.as_ref().and_then(|it| it.select(partition, outcome.bytes));
+
+        let is_local = offset >= outcome.offsets.local_start;
+        if is_local {
+            if let Some(followers) = &self.rack_followers
+                && let Some(follower) = followers.select(partition, outcome.bytes)
+            {
+                return Ok(PartitionRead::empty(self.redirect(follower, &offsets)));
+            }
         } else if outcome.bytes > 0 {
             pass.urgent = true;
             if !reads.is_forwarded {
-                outcome.slices.iter_mut().for_each(copy_out_of_cache);
+                for slice in &mut outcome.slices {
+                    copy_out_of_cache(slice);
+                }
             }
         }
-        if result.preferred_replica.is_some() {
-            // A follower without readers learns the high watermark late, and the client would take its old one for the
-            // end of the partition. The heartbeats that confirm the leadership carry the current one.
-            result.unconfirmed_epoch = (offset < offsets.high_watermark).then_some(offsets.epoch);
-            return Ok((result, false));
-        }
+
         pass.would_wait |= outcome.would_wait;
-        result.high_watermark = outcome.offsets.high_watermark;
-        result.last_stable_offset = outcome.offsets.last_stable;
-        result.log_start_offset = outcome.offsets.log_start;
-        result.aborted_transactions = outcome.aborted;
-        (result.records, result.record_count) = (outcome.slices, outcome.records);
-        Ok((result, outcome.is_cut_short))
+        Ok(PartitionRead::of(outcome))
+    }
+
+    /// On the leader, compares the client's last fetched epoch with the log. Returns the result for a client whose
+    /// position is not in this log.
+    fn check_divergence(
+        &self,
+        partition: &Partition,
+        offsets: &Offsets,
+    ) -> Result<Option<FetchedPartition>, ErrorCode> {
+        let PartitionFetch { offset, last_fetched_epoch, .. } = self.wanted;
+        if last_fetched_epoch < 0 {
+            return Ok(None);
+        }
+
+        let Some((epoch, end_offset)) = epoch_end(partition, last_fetched_epoch)? else {
+            let is_follower = false;
+            return Ok(Some(self.out_of_range(offsets, is_follower)));
+        };
+        let has_diverged = epoch < last_fetched_epoch || end_offset < offset;
+        Ok(has_diverged.then(|| FetchedPartition {
+            diverging_epoch: Some((epoch, end_offset)),
+            unconfirmed_epoch: Some(offsets.epoch),
+            ..FetchedPartition::without_records(offsets)
+        }))
+    }
+
+    fn out_of_range(&self, offsets: &Offsets, is_follower: bool) -> FetchedPartition {
+        // A client that reads from a follower asks the leader before it resets its position (KIP-392).
+        let needs_confirmation = !is_follower && self.wanted.offset >= offsets.log_start;
+        FetchedPartition {
+            unconfirmed_epoch: needs_confirmation.then_some(offsets.epoch),
+            ..FetchedPartition::failed(ErrorCode::OffsetOutOfRange)
+        }
+    }
+
+    /// The result that sends the client to a follower in its rack.
+    fn redirect(&self, follower: i32, offsets: &Offsets) -> FetchedPartition {
+        // A follower without readers learns the high watermark late, and the client would take its old one for the end
+        // of the partition. The heartbeats that confirm the leadership carry the current one.
+        let has_records_to_read = self.wanted.offset < offsets.high_watermark;
+        FetchedPartition {
+            preferred_replica: Some(follower),
+            unconfirmed_epoch: has_records_to_read.then_some(offsets.epoch),
+            ..FetchedPartition::without_records(offsets)
+        }
     }
 
     /// Lets a result with an `unconfirmed_epoch` stand only if this replica still leads in that epoch. A deposed
@@ -465,11 +568,7 @@ impl Read {
             Ok(_) => ErrorCode::NotLeaderOrFollower,
             Err(error) => error.code(),
         };
-        *result = FetchedPartition {
-            partition: result.partition,
-            error: Some(error),
-            ..FetchedPartition::default()
-        };
+        *result = FetchedPartition { partition: result.partition, ..FetchedPartition::failed(error) };
     }
 
     /// Completes a result that will be returned to the client, and counts it in the topic metrics.
@@ -478,14 +577,16 @@ impl Read {
         let bytes = result.bytes();
         if result.error.is_none()
             && bytes == 0
-            && self.partition.as_ref().is_ok_and(|it| broker.node.may_be_replaced(it))
+            && self.partition.as_ref().is_ok_and(|partition| broker.node.may_be_replaced(partition))
         {
             // Another broker may have become the leader. This error makes the client refresh its metadata.
             result.error = Some(ErrorCode::NotLeaderOrFollower);
         }
+
         TopicCounters::add(&topic.counters.fetch_requests, 1);
         TopicCounters::add(&topic.counters.bytes_out, bytes as u64);
         TopicCounters::add(&topic.counters.messages_out, result.record_count);
+
         let Some(code) = result.error else { return };
         TopicCounters::add(&topic.counters.failed_fetch_requests, 1);
         if leader_hints && matches!(code, ErrorCode::NotLeaderOrFollower | ErrorCode::FencedLeaderEpoch) {

@@ -19,11 +19,16 @@ impl RackFollowers {
         if rack.is_empty() || broker.config.rack.as_deref() == Some(rack) {
             return None;
         }
+
         let node = &broker.node;
-        let leader = node.leader(&topic.info, partition).filter(|it| it.node == broker.config.node_id)?;
+        let leader = node.leader(&topic.info, partition)?;
+        if leader.node != broker.config.node_id {
+            return None;
+        }
+
         let image = node.metadata();
         let mut followers = leader.in_sync;
-        followers.retain(|it| image.rack(*it) == Some(rack) && node.is_alive(*it));
+        followers.retain(|follower| image.rack(*follower) == Some(rack) && node.is_alive(*follower));
         (!followers.is_empty()).then(|| Self { node: Arc::clone(node), topic: Arc::clone(topic), followers })
     }
 
@@ -32,7 +37,7 @@ impl RackFollowers {
     pub(super) fn select(&self, partition: &Partition, read_bytes: usize) -> Option<i32> {
         let lags = self.node.bytes_behind(&self.topic.info, partition).into_iter();
         let (follower, lag) =
-            lags.filter(|(it, _)| self.followers.contains(it)).min_by_key(|(_, lag)| *lag)?;
+            lags.filter(|(replica, _)| self.followers.contains(replica)).min_by_key(|(_, lag)| *lag)?;
         (lag == 0 || lag < read_bytes as u64).then_some(follower)
     }
 }
