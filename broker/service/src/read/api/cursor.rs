@@ -13,7 +13,7 @@ use futures_util::{
     FutureExt,
     future::{join_all, select_all},
 };
-use log_store::batch::record::Record;
+use log_store::{RecordBatch, batch::record::Record};
 use replication::metadata::access::Quota;
 use tokio::time::Instant;
 
@@ -117,7 +117,8 @@ impl Cursor {
         limit: usize,
         wait: Duration,
     ) -> Result<Vec<ConsumedRecord>, ServiceError> {
-        let (started, mut retries) = (Instant::now(), RetryBackoff::new());
+        let started = Instant::now();
+        let mut retries = RetryBackoff::new();
         let budget = caller.budget();
         let mut found = Found {
             records: Vec::new(),
@@ -130,36 +131,31 @@ impl Cursor {
             lacks_memory: false,
         };
         self.memory = None;
+
         loop {
-            self.topic = caller
-                .broker
-                .partitions
-                .topic_by_id(self.topic.info.id)
-                .ok_or(ServiceError::new(ErrorCode::UnknownTopicOrPartition, "the topic was deleted"))?;
-            for index in (0..self.topic.info.partitions.len() as i32).filter(|_| self.reads_all) {
-                self.positions.entry(index).or_default();
-            }
+            self.refresh_topic(caller)?;
             let before = self.positions.clone();
             let nodes =
                 by_leader(&caller.broker, &self.topic.info, before.keys().copied().collect::<Vec<_>>()).await;
-            let fetch = |wait| {
+
+            // No fetch is sent before it is awaited.
+            let fetch_from_all = |wait| {
                 nodes
                     .iter()
                     .map(|(node, indexes)| fetch(caller, *node, self.request(indexes, wait)).boxed())
                     .collect::<Vec<_>>()
             };
-            let (now, later) =
-                (fetch(Duration::ZERO), fetch(wait.saturating_sub(started.elapsed()).min(POLL_TIMEOUT)));
-            let fetched = |indexes: &Vec<i32>| {
-                (indexes.len() * PARTITION_FETCH_BYTES).min(NODE_FETCH_BYTES)
-                    + self.topic.config.max_message_bytes as usize
-            };
-            let taken = match found.budget.reserve(nodes.values().map(fetched).sum()).await {
-                Ok(_reserved) => self.take_all(caller, join_all(now).await, &mut found).await,
+            let immediate_fetches = fetch_from_all(Duration::ZERO);
+            let waiting_fetches = fetch_from_all(wait.saturating_sub(started.elapsed()).min(POLL_TIMEOUT));
+
+            let response_bytes = nodes.values().map(|indexes| self.max_response_bytes(indexes.len())).sum();
+            let taken = match found.budget.reserve(response_bytes).await {
+                Ok(_reserved) => self.take_all(caller, join_all(immediate_fetches).await, &mut found).await,
                 Err(error) if found.records.is_empty() && !self.waits_for_memory => return Err(error),
                 Err(error) => Err(error),
             };
             throttle(caller, Quota::Fetch).await;
+
             let has_moved = self.positions != before;
             match taken {
                 Err(error) if found.records.is_empty() && !has_moved => {
@@ -174,20 +170,44 @@ impl Cursor {
                 _ => retries = RetryBackoff::new(),
             }
             caller.context.connection.polls(SourceKind::Topic, self.topic.name());
+
             let is_over = !found.records.is_empty()
                 || started.elapsed() >= wait
                 || nodes.is_empty()
                 || caller.broker.stopping.is_set();
-            if found.is_full()
-                || is_over && (!has_moved || !wait.is_zero() || started.elapsed() >= POLL_TIMEOUT)
-            {
-                (self.memory, self.notes) = (Some(Arc::new(found.memory)), found.notes);
+            // A read that does not wait still goes on through the records that are there, for a limited time.
+            let keeps_scanning = || has_moved && wait.is_zero() && started.elapsed() < POLL_TIMEOUT;
+            if found.is_full() || (is_over && !keeps_scanning()) {
+                self.memory = Some(Arc::new(found.memory));
+                self.notes = found.notes;
                 return Ok(found.records);
             }
+
             if !has_moved {
-                let _ = select_all(later).await;
+                // This only waits for records to arrive. The next round reads them.
+                let _ = select_all(waiting_fetches).await;
             }
         }
+    }
+
+    /// Takes the topic's current metadata, and with `reads_all` its new partitions.
+    fn refresh_topic(&mut self, caller: &Caller) -> Result<(), ServiceError> {
+        let topic = caller.broker.partitions.topic_by_id(self.topic.info.id);
+        self.topic =
+            topic.ok_or(ServiceError::new(ErrorCode::UnknownTopicOrPartition, "the topic was deleted"))?;
+
+        if self.reads_all {
+            for index in 0..self.topic.info.partitions.len() as i32 {
+                self.positions.entry(index).or_default();
+            }
+        }
+        Ok(())
+    }
+
+    /// The memory to reserve for one node's response. Its first batch may exceed the fetch's limit.
+    fn max_response_bytes(&self, partition_count: usize) -> usize {
+        let fetch_limit = (partition_count * PARTITION_FETCH_BYTES).min(NODE_FETCH_BYTES);
+        fetch_limit + self.topic.config.max_message_bytes as usize
     }
 
     /// Builds the fetch for one node. A fetch with a nonzero `wait` only detects that records have arrived, and is
@@ -218,18 +238,25 @@ impl Cursor {
     ) -> Result<(), ServiceError> {
         let mut result = Ok(());
         for response in rotate_randomly(responses) {
-            for partition in response.map_err(|error| result = Err(error)).unwrap_or_default() {
+            let partitions = match response {
+                Ok(partitions) => partitions,
+                Err(error) => {
+                    result = Err(error);
+                    continue;
+                }
+            };
+
+            for partition in partitions {
                 let index = partition.partition;
-                result = result.and(
-                    self.take(caller, partition, found)
-                        .await
-                        .map_err(|it| it.of(format_args!("{}-{index}", self.topic.info.name))),
-                );
+                let taken = self.take(caller, partition, found).await;
+                let taken = taken.map_err(|error| error.of(format_args!("{}-{index}", self.topic.info.name)));
+                result = result.and(taken);
             }
         }
         result
     }
 
+    /// Collects one partition's records into `found`, and advances its position.
     async fn take(
         &mut self,
         caller: &Caller,
@@ -237,106 +264,187 @@ impl Cursor {
         found: &mut Found,
     ) -> Result<(), ServiceError> {
         let index = response.partition;
-        let Some(position) = self.positions.get_mut(&index).filter(|_| !found.is_full()) else {
+        let Some(position) = self.positions.get_mut(&index) else { return Ok(()) };
+        if found.is_full() {
             return Ok(());
-        };
-        if response.error.as_ref().is_some_and(|it| it.error == ErrorCode::OffsetOutOfRange) {
+        }
+
+        if let Some(error) = response.error {
+            if error.error != ErrorCode::OffsetOutOfRange {
+                return Err(error);
+            }
             let start = locate(caller, &self.topic, Some(index), "start").await?[&index];
             let end = locate(caller, &self.topic, Some(index), "end").await?[&index];
             *position = if self.restarts && *position > end { start } else { end.min(*position).max(start) };
             return Ok(());
         }
-        if let Some(error) = response.error {
-            return Err(error);
-        }
-        let (mut bytes, mut too_large, is_binary) = (0, None, self.is_binary);
-        for (batch, is_visible) in
-            records::batches(response.batches, response.aborted_transactions).map_err(corrupt)?
-        {
+
+        let mut reader = PartitionReader {
+            topic: &self.topic.info.name,
+            index,
+            filter: &self.filter,
+            is_binary: self.is_binary,
+            position,
+            too_large: None,
+        };
+        let batches = records::batches(response.batches, response.aborted_transactions).map_err(corrupt)?;
+        let mut bytes = 0;
+        for (batch, is_visible) in batches {
             bytes += batch.size();
-            let (mut decoded, mut stopped_at) = (None, None);
-            if let Some(decoder) = found.decoder.as_mut().filter(|_| is_visible) {
-                let (topic, filter) = (Arc::clone(&self.topic.info.name), self.filter.clone());
-                let room =
-                    (found.limit - found.records.len(), MAX_MEMORY.saturating_sub(found.memory.bytes()));
-                let step = move |(kept, memory): &mut (VecDeque<_>, usize),
-                                 _: Record<'_>,
-                                 record: Record<'_>,
-                                 notes| {
-                    if has_text(&record, &filter) {
-                        let sizes = sizes_of(&record, is_binary);
-                        *memory += sizes.0;
-                        kept.push_back((ConsumedRecord::new(&topic, index, record), notes, sizes));
-                    }
-                    // `found` is full after the same record.
-                    if kept.len() >= room.0 || *memory >= room.1 {
-                        ControlFlow::Break(())
-                    } else {
-                        ControlFlow::Continue(())
-                    }
-                };
-                let folded = decoding::fold(
-                    caller,
-                    decoder,
-                    (&batch, *position..i64::MAX, DECODING_TIME),
-                    Default::default(),
-                    step,
-                );
-                let ((kept, _), offset) = folded.await?;
-                (decoded, stopped_at) = (Some(kept), offset);
-            }
-            let mut is_whole = true;
-            bounded::for_each(&batch, |record| {
-                match record {
-                    _ if !is_visible => return ControlFlow::Break(()),
-                    Err(oversized) if oversized.offset >= *position => too_large = Some(oversized.offset),
-                    Ok(record) if record.offset >= *position => {
-                        match &mut decoded {
-                            None if has_text(&record, &self.filter)
-                                && found.admit(sizes_of(&record, is_binary)) =>
-                            {
-                                found.records.push(ConsumedRecord::new(&self.topic.info.name, index, record));
-                            }
-                            Some(kept) => {
-                                let next = kept.pop_front_if(|it| it.0.offset == record.offset);
-                                if let Some((record, notes, _)) = next.filter(|it| found.admit(it.2)) {
-                                    found.records.push(record);
-                                    found.notes.push(notes);
-                                }
-                            }
-                            _ => {}
-                        }
-                        if found.lacks_memory || stopped_at == Some(record.offset) {
-                            is_whole = false;
-                            return ControlFlow::Break(());
-                        }
-                        *position = record.offset + 1;
-                    }
-                    _ => {}
-                }
-                is_whole = too_large.is_none() && !found.is_full();
-                if is_whole { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-            })
-            .map_err(corrupt)?;
+            let decoded = if is_visible { reader.decode(caller, &batch, found).await? } else { None };
+            let is_whole = reader.take_batch(&batch, is_visible, decoded, found)?;
             if !is_whole {
                 break;
             }
-            *position = batch.next_offset().max(*position);
         }
         charge(caller, Quota::Fetch, bytes);
+
         if found.lacks_memory {
             return Err(crate::memory::exhausted());
         }
-        too_large.map_or(Ok(()), |offset| {
-            let reason = format!(
-                "the record at offset {offset} has more than {} MiB once decompressed: read it with a Kafka client, \
-                 and continue at offset {}",
-                MAX_RECORD_BYTES >> 20,
-                offset + 1
-            );
-            Err(ServiceError::new(ErrorCode::MessageTooLarge, reason))
-        })
+        match reader.too_large {
+            Some(offset) => Err(record_too_large(offset)),
+            None => Ok(()),
+        }
     }
+}
+
+/// Takes the records that pass the filter from the batches of one partition.
+struct PartitionReader<'a> {
+    topic: &'a Arc<str>,
+    index: i32,
+    filter: &'a str,
+    is_binary: bool,
+    /// The cursor's next offset in this partition.
+    position: &'a mut i64,
+    /// The offset of a record that is too large to decompress, at which the read has stopped.
+    too_large: Option<i64>,
+}
+
+/// The decoded records of a batch that pass the filter.
+#[derive(Default)]
+struct DecodedBatch {
+    records: VecDeque<DecodedRecord>,
+    /// What `records` take of the memory budget.
+    memory: usize,
+    /// The offset at which decoding ran out of time.
+    stopped_at: Option<i64>,
+}
+
+struct DecodedRecord {
+    record: ConsumedRecord,
+    notes: Notes,
+    size: RecordSize,
+}
+
+impl PartitionReader<'_> {
+    /// Decodes as many records from the position on as `found` has room for. `None` if the cursor does not decode.
+    async fn decode(
+        &self,
+        caller: &Caller,
+        batch: &RecordBatch,
+        found: &mut Found,
+    ) -> Result<Option<DecodedBatch>, ServiceError> {
+        let Some(decoder) = &mut found.decoder else { return Ok(None) };
+        let records_left = found.limit - found.records.len();
+        let memory_left = MAX_MEMORY.saturating_sub(found.memory.bytes());
+
+        let Self { index, is_binary, .. } = *self;
+        let topic = Arc::clone(self.topic);
+        let filter = self.filter.to_owned();
+        let step = move |kept: &mut DecodedBatch, _stored: Record<'_>, record: Record<'_>, notes| {
+            if has_text(&record, &filter) {
+                let size = RecordSize::of(&record, is_binary);
+                let record = ConsumedRecord::new(&topic, index, record);
+                kept.memory += size.memory;
+                kept.records.push_back(DecodedRecord { record, notes, size });
+            }
+
+            // `found` is full after the same record.
+            if kept.records.len() >= records_left || kept.memory >= memory_left {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
+        };
+
+        let offsets = *self.position..i64::MAX;
+        let (kept, stopped_at) =
+            decoding::fold(caller, decoder, (batch, offsets, DECODING_TIME), DecodedBatch::default(), step)
+                .await?;
+        Ok(Some(DecodedBatch { stopped_at, ..kept }))
+    }
+
+    /// Adds a batch's records to `found`, and moves the position past them. Returns whether to go on with the next batch.
+    fn take_batch(
+        &mut self,
+        batch: &RecordBatch,
+        is_visible: bool,
+        mut decoded: Option<DecodedBatch>,
+        found: &mut Found,
+    ) -> Result<bool, ServiceError> {
+        let stopped_at = decoded.as_ref().and_then(|decoded| decoded.stopped_at);
+        let mut is_whole = true;
+        bounded::for_each(batch, |record| {
+            if !is_visible {
+                return ControlFlow::Break(());
+            }
+
+            match record {
+                Err(oversized) if oversized.offset >= *self.position => {
+                    self.too_large = Some(oversized.offset)
+                }
+                Ok(record) if record.offset >= *self.position => {
+                    self.take_record(record, decoded.as_mut(), found);
+                    if found.lacks_memory || stopped_at == Some(record.offset) {
+                        is_whole = false;
+                        return ControlFlow::Break(());
+                    }
+                    *self.position = record.offset + 1;
+                }
+                // The first batch may begin before the position.
+                _ => {}
+            }
+
+            is_whole = self.too_large.is_none() && !found.is_full();
+            if is_whole { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })
+        .map_err(corrupt)?;
+
+        if is_whole {
+            *self.position = batch.next_offset().max(*self.position);
+        }
+        Ok(is_whole)
+    }
+
+    /// Adds a record, or its decoded form, to `found` if it passes the filter and fits in the memory budget.
+    fn take_record(&self, record: Record<'_>, decoded: Option<&mut DecodedBatch>, found: &mut Found) {
+        match decoded {
+            Some(decoded) => {
+                if let Some(next) = decoded.records.pop_front_if(|next| next.record.offset == record.offset)
+                    && found.admit(next.size)
+                {
+                    found.records.push(next.record);
+                    found.notes.push(next.notes);
+                }
+            }
+            None => {
+                if has_text(&record, self.filter) && found.admit(RecordSize::of(&record, self.is_binary)) {
+                    found.records.push(ConsumedRecord::new(self.topic, self.index, record));
+                }
+            }
+        }
+    }
+}
+
+fn record_too_large(offset: i64) -> ServiceError {
+    let reason = format!(
+        "the record at offset {offset} has more than {} MiB once decompressed: read it with a Kafka client, \
+         and continue at offset {}",
+        MAX_RECORD_BYTES >> 20,
+        offset + 1
+    );
+    ServiceError::new(ErrorCode::MessageTooLarge, reason)
 }
 
 fn parts_of<'a>(record: &Record<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
@@ -344,19 +452,29 @@ fn parts_of<'a>(record: &Record<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a>
 }
 
 fn has_text(record: &Record<'_>, filter: &str) -> bool {
-    filter.is_empty() || parts_of(record).any(|it| records::has_text(it, filter))
+    filter.is_empty() || parts_of(record).any(|part| records::has_text(part, filter))
 }
 
-/// What a record takes of the memory budget, and of `Cursor::max_bytes`.
-fn sizes_of(record: &Record<'_>, is_binary: bool) -> (usize, usize) {
-    let size = |part: Option<&[u8]>| part.map_or(0, |it| it.len() + 1);
-    let headers: usize = record.headers.map(|(name, value)| size(Some(name)) + size(value)).sum();
-    (
-        if is_binary { memory_of(record) } else { memory_as_json(record) },
-        size(record.key) + size(record.value) + headers,
-    )
+#[derive(Clone, Copy)]
+struct RecordSize {
+    /// What the record takes of the memory budget.
+    memory: usize,
+    /// What it takes of `Cursor::max_bytes`.
+    bytes: usize,
 }
 
+impl RecordSize {
+    fn of(record: &Record<'_>, is_binary: bool) -> Self {
+        let size = |part: Option<&[u8]>| part.map_or(0, |bytes| bytes.len() + 1);
+        let headers: usize = record.headers.map(|(name, value)| size(Some(name)) + size(value)).sum();
+        Self {
+            memory: if is_binary { memory_of(record) } else { memory_as_json(record) },
+            bytes: size(record.key) + size(record.value) + headers,
+        }
+    }
+}
+
+/// What one call of `Cursor::next` has collected, and its limits.
 struct Found {
     records: Vec<ConsumedRecord>,
     decoder: Option<Decoder>,
@@ -371,20 +489,22 @@ struct Found {
 
 impl Found {
     /// Charges a record, unless it does not fit in the memory budget.
-    fn admit(&mut self, (memory, bytes): (usize, usize)) -> bool {
-        self.lacks_memory |= !self.budget.has_capacity_for_record(memory);
-        if !self.lacks_memory {
-            self.bytes_left = self.bytes_left.saturating_sub(bytes);
-            self.memory.charge(memory);
+    fn admit(&mut self, size: RecordSize) -> bool {
+        self.lacks_memory |= !self.budget.has_capacity_for_record(size.memory);
+        if self.lacks_memory {
+            return false;
         }
-        !self.lacks_memory
+
+        self.bytes_left = self.bytes_left.saturating_sub(size.bytes);
+        self.memory.charge(size.memory);
+        true
     }
 
     fn is_full(&self) -> bool {
-        let is_short_of_memory = || {
-            self.memory.bytes() >= MAX_MEMORY || !self.records.is_empty() && self.budget.is_under_pressure()
-        };
-        self.records.len() >= self.limit || self.bytes_left == 0 || is_short_of_memory()
+        self.records.len() >= self.limit
+            || self.bytes_left == 0
+            || self.memory.bytes() >= MAX_MEMORY
+            || (!self.records.is_empty() && self.budget.is_under_pressure())
     }
 }
 
