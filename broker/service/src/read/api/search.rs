@@ -7,6 +7,7 @@ mod scan;
 
 use std::{
     collections::{BTreeSet, BinaryHeap},
+    ops::Range,
     sync::Arc,
     time::Duration,
 };
@@ -95,6 +96,7 @@ pub async fn search(caller: &Caller, topic: &Arc<Topic>, search: &Search) -> Res
     if !(1..=MAX_LIMIT).contains(&search.limit) {
         return Err(ServiceError::invalid(format!("the limit must be from 1 to {MAX_LIMIT}")));
     }
+
     let deadline = Instant::now() + LEADER_WAIT;
     let Opened { mut scans, first, preceding, mut unavailable, unpositioned } = loop {
         let opened = open(caller, topic, search).await?;
@@ -103,55 +105,104 @@ pub async fn search(caller: &Caller, topic: &Arc<Topic>, search: &Search) -> Res
         }
         tokio::time::sleep(BACKOFF).await;
     };
-    let left = |scans: &[Scan]| scans.iter().map(|it| it.remaining(search)).sum::<i64>();
-    let (total, started, budget) = (left(&scans), Instant::now(), caller.budget());
-    let (mut records, mut memory) = (Vec::new(), budget.charge(0));
-    // Equal timestamps are ordered by partition, so that one direction is the reverse of the other.
-    let direction = if search.is_backward { 1 } else { -1 };
-    let priority = |at: usize, scan: &Scan| Some(((scan.priority(search)?, direction * scan.index), at));
-    let mut queue: BinaryHeap<_> = scans.iter().enumerate().filter_map(|(at, it)| priority(at, it)).collect();
-    while let Some((_, at)) = queue.pop().filter(|_| records.len() < search.limit) {
-        if let Some(found) = scans[at].found.pop_front() {
-            records.push(found);
-            queue.extend(priority(at, &scans[at]));
-            continue;
-        }
-        if started.elapsed() >= PAGE_TIME && left(&scans) < total {
-            break;
-        }
-        let mut due = vec![at];
-        while let Some((_, next)) =
-            queue.peek().filter(|it| due.len() < CONCURRENT_SCANS && scans[it.1].found.is_empty())
-        {
-            due.push(*next);
-            queue.pop();
-        }
-        throttle(caller, Quota::Fetch).await;
-        let reads = scans.iter_mut().enumerate().filter(|(at, _)| due.contains(at));
-        let bytes =
-            try_join_all(reads.map(|(_, scan)| scan.advance(caller, topic, search)).collect::<Vec<_>>())
-                .await?;
-        let bytes = bytes.into_iter().sum();
-        if !budget.has_capacity_for_record(bytes) {
-            return Err(exhausted());
-        }
-        memory.charge(bytes);
-        queue.extend(due.into_iter().filter_map(|at| priority(at, &scans[at])));
-    }
-    unavailable.extend(scans.iter().filter(|it| it.is_unavailable).map(|it| it.index));
+
+    let total = offsets_left(&scans, search);
+    let (records, memory) = merge(caller, topic, search, &mut scans).await?;
+
+    unavailable.extend(scans.iter().filter(|scan| scan.is_unavailable).map(|scan| scan.index));
     unavailable.extend(&unpositioned);
     unavailable.sort_unstable();
     unavailable.dedup();
+
+    let next = scans.iter().map(|scan| (scan.index, scan.position(search))).collect();
+    let available = scans.iter().filter(|scan| !scan.is_unavailable);
     Ok(Page {
         records,
         first: cursor(&first, &unpositioned),
-        next: cursor(&scans.iter().map(|it| (it.index, it.position(search))).collect(), &unpositioned),
-        scanned: total - left(&scans),
-        remaining: scans.iter().filter(|it| !it.is_unavailable).map(|it| it.remaining(search)).sum(),
+        next: cursor(&next, &unpositioned),
+        scanned: total - offsets_left(&scans, search),
+        remaining: available.map(|scan| scan.remaining(search)).sum(),
         preceding,
         unavailable,
         _memory: memory,
     })
+}
+
+fn offsets_left(scans: &[Scan], search: &Search) -> i64 {
+    scans.iter().map(|scan| scan.remaining(search)).sum()
+}
+
+/// A scan's place in the merge. The greatest goes next, and the fields are compared in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Turn {
+    priority: i64,
+    /// Equal timestamps are ordered by partition, so that one direction is the reverse of the other.
+    partition_rank: i32,
+    /// The scan's position in the list of scans.
+    at: usize,
+}
+
+impl Turn {
+    /// `None` if the scan has finished.
+    fn of(scans: &[Scan], at: usize, search: &Search) -> Option<Self> {
+        let scan = &scans[at];
+        let priority = scan.priority(search)?;
+        let partition_rank = if search.is_backward { scan.index } else { -scan.index };
+        Some(Self { priority, partition_rank, at })
+    }
+}
+
+/// Merges the scans' records until the page is full or its time is up. Returns them with the memory that they hold.
+async fn merge(
+    caller: &Caller,
+    topic: &Topic,
+    search: &Search,
+    scans: &mut [Scan],
+) -> Result<(Vec<Found>, Share), ServiceError> {
+    let total = offsets_left(scans, search);
+    let started = Instant::now();
+    let budget = caller.budget();
+    let mut records = Vec::new();
+    let mut memory = budget.charge(0);
+
+    let mut queue: BinaryHeap<_> = (0..scans.len()).filter_map(|at| Turn::of(scans, at, search)).collect();
+    while records.len() < search.limit
+        && let Some(Turn { at, .. }) = queue.pop()
+    {
+        if let Some(found) = scans[at].found.pop_front() {
+            records.push(found);
+            if let Some(turn) = Turn::of(scans, at, search) {
+                queue.push(turn);
+            }
+            continue;
+        }
+
+        if started.elapsed() >= PAGE_TIME && offsets_left(scans, search) < total {
+            break;
+        }
+
+        // This scan needs its next chunk. The next scans in the queue read concurrently, if they need one too.
+        let mut due = vec![at];
+        while due.len() < CONCURRENT_SCANS
+            && let Some(next) = queue.peek()
+            && scans[next.at].found.is_empty()
+        {
+            due.push(next.at);
+            queue.pop();
+        }
+
+        throttle(caller, Quota::Fetch).await;
+        let due_scans = scans.iter_mut().enumerate().filter(|(at, _)| due.contains(at));
+        let reads: Vec<_> = due_scans.map(|(_, scan)| scan.advance(caller, topic, search)).collect();
+        let bytes = try_join_all(reads).await?.into_iter().sum();
+        if !budget.has_capacity_for_record(bytes) {
+            return Err(exhausted());
+        }
+
+        memory.charge(bytes);
+        queue.extend(due.into_iter().filter_map(|at| Turn::of(scans, at, search)));
+    }
+    Ok((records, memory))
 }
 
 struct Opened {
@@ -165,9 +216,12 @@ struct Opened {
 }
 
 fn cursor(positions: &Positions, unpositioned: &BTreeSet<i32>) -> String {
-    let known = Some(format_cursor(positions)).filter(|it| !it.is_empty());
-    Vec::from_iter(known.into_iter().chain(unpositioned.iter().map(|it| format!("{it}{NO_POSITION}"))))
-        .join(",")
+    let mut parts = Vec::new();
+    if !positions.is_empty() {
+        parts.push(format_cursor(positions));
+    }
+    parts.extend(unpositioned.iter().map(|index| format!("{index}{NO_POSITION}")));
+    parts.join(",")
 }
 
 /// Parses a position, or a cursor with the partitions for which it has no offset.
@@ -176,15 +230,31 @@ fn parse_cursor(
     topic: &Topic,
     text: &str,
 ) -> Result<(Position, BTreeSet<i32>), ServiceError> {
-    let index = |pair: &str| pair.strip_suffix(NO_POSITION)?.parse().ok();
-    let unpositioned = text.split(',').filter_map(index).map(|it| topic.check_partition(it));
-    let unpositioned = unpositioned.collect::<Result<BTreeSet<_>, _>>()?;
-    let rest = Vec::from_iter(text.split(',').filter(|it| index(it).is_none()));
-    let position = match rest.is_empty() {
-        true => Position::Exact(Positions::new()),
-        false => Position::parse(caller, topic, &rest.join(","))?,
+    let mut unpositioned = BTreeSet::new();
+    let mut rest = Vec::new();
+    for part in text.split(',') {
+        match part.strip_suffix(NO_POSITION).and_then(|index| index.parse().ok()) {
+            Some(index) => {
+                unpositioned.insert(topic.check_partition(index)?);
+            }
+            None => rest.push(part),
+        }
+    }
+
+    let position = if rest.is_empty() {
+        Position::Exact(Positions::new())
+    } else {
+        Position::parse(caller, topic, &rest.join(","))?
     };
     Ok((position, unpositioned))
+}
+
+/// The part of a partition that a search covers.
+struct SearchRange {
+    unread: Range<i64>,
+    last_stable: i64,
+    /// See `Page::preceding`.
+    preceding: i64,
 }
 
 /// Finds each partition's range. Unlike `locate`, it does not wait for a partition that has no leader.
@@ -192,11 +262,15 @@ async fn open(caller: &Caller, topic: &Topic, search: &Search) -> Result<Opened,
     let (begin, end) = if search.is_backward { ("end", "start") } else { ("start", "end") };
     let (from, unpositioned) = parse_cursor(caller, topic, search.from.as_deref().unwrap_or(begin))?;
     let (until, _) = parse_cursor(caller, topic, search.until.as_deref().unwrap_or(end))?;
+
     let mut indexes = match search.partition {
         Some(index) => vec![topic.check_partition(index)?],
         None => (0..topic.partition_count() as i32).collect(),
     };
-    indexes.retain(|index| !matches!(&from, Position::Exact(it) if !it.contains_key(index)));
+    if let Position::Exact(positions) = &from {
+        indexes.retain(|index| positions.contains_key(index));
+    }
+
     let offsets = |at, is_stable| leader_offsets(caller, &topic.info, indexes.clone(), at, is_stable);
     let by_time = |position: &Position| {
         let lookup = match position {
@@ -208,6 +282,7 @@ async fn open(caller: &Caller, topic: &Topic, search: &Search) -> Result<Opened,
     let (starts, ends, from_time, until_time) =
         tokio::join!(offsets(START, false), offsets(END, false), by_time(&from), by_time(&until));
     let stable = offsets(END, true).await;
+
     let mut opened = Opened {
         scans: Vec::new(),
         first: Positions::new(),
@@ -216,32 +291,37 @@ async fn open(caller: &Caller, topic: &Topic, search: &Search) -> Result<Opened,
         unpositioned,
     };
     for &index in &indexes {
+        // `None` if one of the partition's lookups has failed.
         let range = || {
-            let (start, end) = (*starts.get(&index)?, *ends.get(&index)?);
+            let start = *starts.get(&index)?;
+            let end = *ends.get(&index)?;
             let (near, far) = if search.is_backward { (end, start) } else { (start, end) };
             let resolve = |position: &Position, by_time: &Positions| {
                 let offset = match position {
                     Position::Exact(offsets) => offsets.get(&index).copied().unwrap_or(far),
-                    Position::Relative(it @ Bound::Time(_)) => {
-                        it.resolve((start, end), *by_time.get(&index)?)
+                    Position::Relative(bound @ Bound::Time(_)) => {
+                        bound.resolve((start, end), *by_time.get(&index)?)
                     }
-                    Position::Relative(it) => it.resolve((start, end), -1),
+                    Position::Relative(bound) => bound.resolve((start, end), -1),
                 };
                 Some(offset.min(end).max(start))
             };
-            let (from, until) = (resolve(&from, &from_time)?, resolve(&until, &until_time)?);
-            let unread = if search.is_backward { until.min(from)..from } else { from..until.max(from) };
-            Some((unread, *stable.get(&index)?, (near - from).abs()))
+
+            let from = resolve(&from, &from_time)?;
+            let until = resolve(&until, &until_time)?;
+            Some(SearchRange {
+                unread: if search.is_backward { until.min(from)..from } else { from..until.max(from) },
+                last_stable: *stable.get(&index)?,
+                preceding: (near - from).abs(),
+            })
         };
+
         let scan = match (range(), &from) {
-            (Some((unread, stable, preceding)), _) => {
-                opened.preceding += preceding;
-                Scan::new(
-                    index,
-                    unread,
-                    stable,
-                    (2 * search.limit / indexes.len()).clamp(2, search.limit.max(2)),
-                )
+            (Some(range), _) => {
+                opened.preceding += range.preceding;
+                // Twice the partition's even share of the page.
+                let capacity = (2 * search.limit / indexes.len()).clamp(2, search.limit.max(2));
+                Scan::new(index, range.unread, range.last_stable, capacity)
             }
             // Keep the partition's position in the cursor, so that a later page can continue there.
             (None, Position::Exact(offsets)) => {

@@ -33,8 +33,15 @@ use crate::{
 };
 
 const CHUNK_BYTES: usize = 1 << 20;
+const MIN_FETCH_BYTES: usize = 4096;
 /// A backward chunk that turns out to be larger than this is abandoned for a shorter one.
 const MAX_CHUNK_BYTES: usize = 8 * CHUNK_BYTES;
+/// What a scan assumes until it has read a chunk.
+const INITIAL_CHUNK_SIZE: ChunkSize = ChunkSize { offsets: 128, bytes_per_offset: 256 };
+/// A chunk's span is at most this many times the offsets of the last chunk.
+const MAX_SPAN_GROWTH: i64 = 8;
+/// After an abandoned chunk, its offsets are divided by this, so that the next span is at most half as long.
+const ABANDONED_SPAN_DIVISOR: i64 = 2 * MAX_SPAN_GROWTH;
 /// How much of a record a result holds.
 const KEY_BYTES: usize = 1 << 10;
 const VALUE_BYTES: usize = 4 << 10;
@@ -57,23 +64,41 @@ pub(super) struct Scan {
     capacity: usize,
     /// The timestamp of the record that was read last, in the order of the search.
     timestamp: Option<i64>,
-    /// The number of offsets in the last chunk, and their average size.
-    last_chunk: Option<(i64, usize)>,
+    last_chunk: ChunkSize,
     failures: u32,
     pub(super) is_unavailable: bool,
 }
 
+#[derive(Clone, Copy)]
+struct ChunkSize {
+    offsets: i64,
+    /// An average, and at least 1.
+    bytes_per_offset: usize,
+}
+
+/// A chunk that is being read.
+struct Chunk {
+    offsets: Range<i64>,
+    /// The offset of the next fetch.
+    next: i64,
+    /// The size of the batches so far.
+    bytes: usize,
+    /// The timestamp of the chunk's last record so far, in the order of the search.
+    timestamp: Option<i64>,
+    /// Whether more records match than the scan has capacity for.
+    has_overflowed: bool,
+}
+
 impl Scan {
     pub(super) fn new(index: i32, unread: Range<i64>, last_stable: i64, capacity: usize) -> Self {
-        let found = VecDeque::new();
         Self {
             index,
             unread,
             last_stable,
-            found,
+            found: VecDeque::new(),
             capacity,
             timestamp: None,
-            last_chunk: None,
+            last_chunk: INITIAL_CHUNK_SIZE,
             failures: 0,
             is_unavailable: false,
         }
@@ -90,7 +115,9 @@ impl Scan {
 
     pub(super) fn remaining(&self, search: &Search) -> i64 {
         let position = self.position(search);
-        if search.is_backward { position - self.unread.start } else { self.unread.end - position }.max(0)
+        let remaining =
+            if search.is_backward { position - self.unread.start } else { self.unread.end - position };
+        remaining.max(0)
     }
 
     /// The scan with the highest priority goes next. `None` if this one has finished.
@@ -98,8 +125,14 @@ impl Scan {
         if self.found.is_empty() && (self.unread.is_empty() || self.is_unavailable) {
             return None;
         }
-        let timestamp = self.found.front().map(|it| it.record.timestamp).or(self.timestamp);
-        Some(timestamp.map_or(i64::MAX, |it| if search.is_backward { it } else { it.saturating_neg() }))
+
+        let timestamp = self.found.front().map(|next| next.record.timestamp).or(self.timestamp);
+        Some(match timestamp {
+            // A scan that has seen no record yet goes first.
+            None => i64::MAX,
+            Some(timestamp) if search.is_backward => timestamp,
+            Some(timestamp) => timestamp.saturating_neg(),
+        })
     }
 
     /// Reads the next chunk into `found`, which must be empty. Returns the memory that the results use.
@@ -113,6 +146,7 @@ impl Scan {
             self.capacity = (2 * self.capacity).min(search.limit.max(2));
             return Ok(self.found.iter().map(memory_of).sum());
         };
+
         self.found.clear();
         self.failures += 1;
         if error.error == ErrorCode::OffsetOutOfRange {
@@ -135,108 +169,152 @@ impl Scan {
         topic: &Topic,
         search: &Search,
     ) -> Result<(), ServiceError> {
-        let (last_span, bytes_per_offset) = self.last_chunk.unwrap_or((128, 256));
-        let wanted = if search.matcher.is_empty() { self.capacity as i64 } else { i64::MAX };
-        let span =
-            wanted.min(last_span.saturating_mul(8)).min((CHUNK_BYTES / bytes_per_offset) as i64).max(1);
-        let mut chunk = match search.is_backward {
-            true => self.unread.start.max(self.unread.end - span)..self.unread.end,
-            false => self.unread.clone(),
+        let span = self.next_span(search);
+        let offsets = if search.is_backward {
+            self.unread.start.max(self.unread.end - span)..self.unread.end
+        } else {
+            self.unread.clone()
         };
-        let (mut next, mut bytes, mut timestamp, mut has_overflowed) = (chunk.start, 0, None, false);
+        let mut chunk =
+            Chunk { next: offsets.start, offsets, bytes: 0, timestamp: None, has_overflowed: false };
         let mut decoder = search.decodes.then(|| Decoder::new(JsonStyle::Plain));
-        while next < chunk.end && bytes <= MAX_CHUNK_BYTES && (search.is_backward || bytes == 0) {
-            let max_bytes = ((chunk.end - next).min(span) as usize * bytes_per_offset)
-                .max(bytes)
-                .clamp(4096, CHUNK_BYTES);
+
+        // A forward chunk is a single fetch. A backward one must reach its end.
+        while chunk.next < chunk.offsets.end
+            && chunk.bytes <= MAX_CHUNK_BYTES
+            && (search.is_backward || chunk.bytes == 0)
+        {
+            let wanted_offsets = (chunk.offsets.end - chunk.next).min(span) as usize;
+            let expected_bytes = wanted_offsets * self.last_chunk.bytes_per_offset;
+            let max_bytes = expected_bytes.max(chunk.bytes).clamp(MIN_FETCH_BYTES, CHUNK_BYTES);
             let _reserved =
                 caller.budget().reserve(max_bytes + topic.config.max_message_bytes as usize).await?;
-            let (is_stable, before) = (next < self.last_stable, next);
-            let loaded = self.fetch(caller, topic, next, max_bytes, is_stable).await?;
+
+            let fetch_offset = chunk.next;
+            let is_stable = fetch_offset < self.last_stable;
+            let loaded = self.fetch(caller, topic, fetch_offset, max_bytes, is_stable).await?;
             charge(caller, Quota::Fetch, loaded.batches.len());
+
             for (batch, is_visible) in
                 records::batches(loaded.batches, loaded.aborted_transactions).map_err(corrupt)?
             {
                 let header = batch.header();
-                if batch.base_offset() >= chunk.end {
-                    next = chunk.end;
+                if batch.base_offset() >= chunk.offsets.end {
+                    chunk.next = chunk.offsets.end;
                     break;
                 }
+
                 // The whole first batch has been read anyway, so the chunk may as well include it.
-                chunk.start = chunk.start.min(batch.base_offset().max(self.unread.start));
-                (bytes, next) = (bytes + batch.size(), batch.next_offset().min(chunk.end));
+                chunk.offsets.start = chunk.offsets.start.min(batch.base_offset().max(self.unread.start));
+                chunk.bytes += batch.size();
+                chunk.next = batch.next_offset().min(chunk.offsets.end);
                 if header.is_control() {
                     continue;
                 }
+
                 let transaction = header.is_transactional().then_some(match (is_stable, is_visible) {
                     (false, _) => Outcome::Open,
                     (true, true) => Outcome::Committed,
                     (true, false) => Outcome::Aborted,
                 });
-                let mut decoded = None;
-                if let Some(decoder) = &mut decoder {
-                    let place = (Arc::clone(topic.name()), self.index, transaction);
-                    decoded = Some(
-                        decoded_matches(
-                            caller,
-                            decoder,
-                            (&batch, chunk.clone()),
-                            search,
-                            self.capacity + 1,
-                            place,
-                        )
-                        .await?,
-                    );
-                }
-                let visit = |record: Bounded<'_>| {
-                    let (offset, at_ms) = record
-                        .as_ref()
-                        .map_or_else(|it| (it.offset, it.timestamp), |it| (it.offset, it.timestamp));
-                    if !chunk.contains(&offset) {
-                        return ControlFlow::Continue(());
+                let origin = Origin { topic: topic.name(), partition: self.index, transaction };
+                let decoded = match &mut decoder {
+                    Some(decoder) => {
+                        // One more than the capacity, to notice an overflow.
+                        let count = self.capacity + 1;
+                        let offsets = chunk.offsets.clone();
+                        Some(decoded_matches(caller, decoder, &batch, offsets, search, count, origin).await?)
                     }
-                    timestamp = if search.is_backward { timestamp.or(Some(at_ms)) } else { Some(at_ms) };
-                    let found = match (record, &mut decoded) {
-                        (Ok(_), Some(matches)) => matches.pop_front_if(|it| it.record.offset == offset),
-                        (Ok(record), None) if !search.matcher.matches(&record) => None,
-                        _ => Some(preview(topic.name(), self.index, record, transaction)),
-                    };
-                    let Some(found) = found else { return ControlFlow::Continue(()) };
-                    has_overflowed |= self.found.len() == self.capacity;
-                    match (search.is_backward, has_overflowed) {
-                        (false, true) => return ControlFlow::Break(()),
-                        (false, false) => self.found.push_back(found),
-                        (true, _) => {
-                            self.found.truncate(self.capacity - 1);
-                            self.found.push_front(found);
-                        }
-                    }
-                    ControlFlow::Continue(())
+                    None => None,
                 };
-                bounded::for_each(&batch, visit).map_err(corrupt)?;
-                if has_overflowed && !search.is_backward {
+                self.collect_matches(&batch, origin, decoded, search, &mut chunk)?;
+                if chunk.has_overflowed && !search.is_backward {
                     break;
                 }
             }
-            if next <= before {
+
+            if chunk.next <= fetch_offset {
                 return Err(ErrorCode::OffsetNotAvailable.into());
             }
         }
-        self.last_chunk = Some((next - chunk.start, (bytes / (next - chunk.start) as usize).max(1)));
-        let last =
-            self.found.back().filter(|_| has_overflowed).map(|it| (it.record.offset, it.record.timestamp));
-        match search.is_backward {
-            true if next < chunk.end => {
-                self.found.clear();
-                self.last_chunk =
-                    Some(((chunk.end - chunk.start) / 16, self.last_chunk.map_or(1, |it| it.1)));
-                return Ok(());
-            }
-            true => self.unread.end = last.map_or(chunk.start, |(offset, _)| offset),
-            false => self.unread.start = last.map_or(next, |(offset, _)| offset + 1),
-        }
-        self.timestamp = last.map(|(_, at_ms)| at_ms).or(timestamp).or(self.timestamp);
+
+        self.finish_chunk(&chunk, search);
         Ok(())
+    }
+
+    /// How many offsets the next chunk aims for.
+    fn next_span(&self, search: &Search) -> i64 {
+        let wanted = if search.matcher.is_empty() { self.capacity as i64 } else { i64::MAX };
+        let growth_limit = self.last_chunk.offsets.saturating_mul(MAX_SPAN_GROWTH);
+        let size_limit = (CHUNK_BYTES / self.last_chunk.bytes_per_offset) as i64;
+        wanted.min(growth_limit).min(size_limit).max(1)
+    }
+
+    /// Adds a batch's matching records within the chunk to `found`. If the search decodes, they come from `decoded`.
+    fn collect_matches(
+        &mut self,
+        batch: &RecordBatch,
+        origin: Origin<'_>,
+        mut decoded: Option<VecDeque<Found>>,
+        search: &Search,
+        chunk: &mut Chunk,
+    ) -> Result<(), ServiceError> {
+        let visit = |record: Bounded<'_>| {
+            let (offset, timestamp) = match &record {
+                Ok(record) => (record.offset, record.timestamp),
+                Err(oversized) => (oversized.offset, oversized.timestamp),
+            };
+            if !chunk.offsets.contains(&offset) {
+                return ControlFlow::Continue(());
+            }
+            if !search.is_backward || chunk.timestamp.is_none() {
+                chunk.timestamp = Some(timestamp);
+            }
+
+            // A record that is too large to decompress always counts as a match.
+            let found = match (record, &mut decoded) {
+                (Ok(_), Some(matches)) => matches.pop_front_if(|next| next.record.offset == offset),
+                (Ok(record), None) if !search.matcher.matches(&record) => None,
+                _ => Some(preview(origin, record)),
+            };
+            let Some(found) = found else { return ControlFlow::Continue(()) };
+
+            chunk.has_overflowed |= self.found.len() == self.capacity;
+            if search.is_backward {
+                // Later records come first, and push out the earliest.
+                self.found.truncate(self.capacity - 1);
+                self.found.push_front(found);
+            } else if chunk.has_overflowed {
+                return ControlFlow::Break(());
+            } else {
+                self.found.push_back(found);
+            }
+            ControlFlow::Continue(())
+        };
+        bounded::for_each(batch, visit).map_err(corrupt)
+    }
+
+    /// Moves the scan past a chunk, or abandons a backward chunk that was too large to read to its end.
+    fn finish_chunk(&mut self, chunk: &Chunk, search: &Search) {
+        let offsets_read = chunk.next - chunk.offsets.start;
+        let bytes_per_offset = (chunk.bytes / offsets_read as usize).max(1);
+        self.last_chunk = ChunkSize { offsets: offsets_read, bytes_per_offset };
+
+        if search.is_backward && chunk.next < chunk.offsets.end {
+            self.found.clear();
+            self.last_chunk.offsets = (chunk.offsets.end - chunk.offsets.start) / ABANDONED_SPAN_DIVISOR;
+            return;
+        }
+
+        // After an overflow, the scan continues next to the last record that it kept.
+        let last_kept =
+            if chunk.has_overflowed { self.found.back().map(|found| &found.record) } else { None };
+        if search.is_backward {
+            self.unread.end = last_kept.map_or(chunk.offsets.start, |record| record.offset);
+        } else {
+            self.unread.start = last_kept.map_or(chunk.next, |record| record.offset + 1);
+        }
+        self.timestamp = last_kept.map(|record| record.timestamp).or(chunk.timestamp).or(self.timestamp);
     }
 
     /// Below the last stable offset, the fetch is `read_committed`, so that the leader lists the aborted transactions.
@@ -263,6 +341,7 @@ impl Scan {
             max_wait: Duration::ZERO,
             reads_committed,
         };
+
         // Wait here, because a chunk that began again would need all its blocks in the cache at once.
         let deadline = Instant::now() + 2 * DOWNLOAD_TIMEOUT;
         loop {
@@ -270,37 +349,56 @@ impl Scan {
             let may_wait = Instant::now() < deadline && !caller.broker.stopping.is_set();
             match loaded.error.take() {
                 Some(error) if error.is_downloading && may_wait => {}
-                error => return error.map_or(Ok(loaded), Err),
+                Some(error) => return Err(error),
+                None => return Ok(loaded),
             }
         }
     }
+}
+
+/// What the records of a batch have in common.
+#[derive(Clone, Copy)]
+struct Origin<'a> {
+    topic: &'a Arc<str>,
+    partition: i32,
+    transaction: Option<Outcome>,
 }
 
 /// The first `count` records of a batch, in the order of the search, that match once they are decoded. Sorted by offset.
 async fn decoded_matches(
     caller: &Caller,
     decoder: &mut Decoder,
-    (batch, offsets): (&RecordBatch, Range<i64>),
+    batch: &RecordBatch,
+    offsets: Range<i64>,
     search: &Search,
     count: usize,
-    (topic, partition, transaction): (Arc<str>, i32, Option<Outcome>),
+    origin: Origin<'_>,
 ) -> Result<VecDeque<Found>, ServiceError> {
-    let (matcher, is_backward) = (Arc::clone(&search.matcher), search.is_backward);
+    let Origin { topic, partition, transaction } = origin;
+    let topic = Arc::clone(topic);
+    let matcher = Arc::clone(&search.matcher);
+    let is_backward = search.is_backward;
+
     let step = move |matches: &mut VecDeque<Found>, stored: Record<'_>, decoded: Record<'_>, notes| {
         if matcher.matches(&decoded) {
-            let found = preview(&topic, partition, Ok(decoded), transaction);
-            let size =
-                |it: Record<'_>| [it.key, it.value].into_iter().flatten().map(<[u8]>::len).sum::<usize>();
-            let bytes = found.bytes.map(|it| it + size(stored) - size(decoded));
-            matches.drain(..(matches.len() + 1).saturating_sub(count));
+            let found = preview(Origin { topic: &topic, partition, transaction }, Ok(decoded));
+            // Report the size of the record as it is stored.
+            let bytes =
+                found.bytes.map(|bytes| bytes + key_and_value_bytes(&stored) - key_and_value_bytes(&decoded));
+
+            // A backward search keeps the last `count` matches.
+            let surplus = (matches.len() + 1).saturating_sub(count);
+            matches.drain(..surplus);
             matches.push_back(Found { notes, bytes, ..found });
         }
+
         if matches.len() == count && !is_backward {
             ControlFlow::Break(())
         } else {
             ControlFlow::Continue(())
         }
     };
+
     match decoding::fold(caller, decoder, (batch, offsets, DECODING_TIME), VecDeque::new(), step).await? {
         (matches, None) => Ok(matches),
         (_, Some(offset)) => {
@@ -321,46 +419,60 @@ fn beginning(bytes: &[u8], limit: usize) -> Bytes {
 
 fn size_of(record: &ConsumedRecord) -> usize {
     let len = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
-    len(&record.key)
-        + len(&record.value)
-        + record.headers.iter().map(|(name, it)| name.len() + len(it)).sum::<usize>()
+    let headers: usize = record.headers.iter().map(|(name, value)| name.len() + len(value)).sum();
+    len(&record.key) + len(&record.value) + headers
 }
 
 fn memory_of(found: &Found) -> usize {
     size_of(&found.record) + OVERHEAD * (1 + found.record.headers.len())
 }
 
-fn preview(topic: &Arc<str>, partition: i32, whole: Bounded<'_>, transaction: Option<Outcome>) -> Found {
-    let topic = Arc::clone(topic);
-    let mut record = ConsumedRecord {
-        topic,
+fn len_of(bytes: Option<&[u8]>) -> usize {
+    bytes.map_or(0, <[u8]>::len)
+}
+
+fn key_and_value_bytes(record: &Record<'_>) -> usize {
+    len_of(record.key) + len_of(record.value)
+}
+
+/// Makes a search result of a record, with only the beginning of its key, value and headers.
+fn preview(origin: Origin<'_>, whole: Bounded<'_>) -> Found {
+    let Origin { topic, partition, transaction } = origin;
+    let without_content = |offset, timestamp| ConsumedRecord {
+        topic: Arc::clone(topic),
         partition,
-        offset: 0,
-        timestamp: 0,
+        offset,
+        timestamp,
         key: None,
         value: None,
         headers: Vec::new(),
     };
     let whole = match whole {
         Ok(whole) => whole,
-        Err(it) => {
-            (record.offset, record.timestamp) = (it.offset, it.timestamp);
+        Err(oversized) => {
+            let record = without_content(oversized.offset, oversized.timestamp);
             return Found { record, notes: Notes::default(), is_truncated: true, bytes: None, transaction };
         }
     };
-    (record.offset, record.timestamp) = (whole.offset, whole.timestamp);
-    record.key = whole.key.map(|it| beginning(it, KEY_BYTES));
-    record.value = whole.value.map(|it| beginning(it, VALUE_BYTES));
-    let len = |bytes: Option<&[u8]>| bytes.map_or(0, <[u8]>::len);
-    let (mut bytes, mut room, mut headers) = (len(whole.key) + len(whole.value), HEADER_BYTES, 0);
+
+    let mut record = without_content(whole.offset, whole.timestamp);
+    record.key = whole.key.map(|key| beginning(key, KEY_BYTES));
+    record.value = whole.value.map(|value| beginning(value, VALUE_BYTES));
+
+    let mut bytes = key_and_value_bytes(&whole);
+    let mut header_count = 0;
+    let mut header_room = HEADER_BYTES;
     for (name, value) in whole.headers {
-        (bytes, headers) = (bytes + name.len() + len(value), headers + 1);
-        if room > 0 {
-            let kept = (beginning(name, KEY_BYTES), value.map(|it| beginning(it, KEY_BYTES)));
-            room = room.saturating_sub(OVERHEAD + kept.0.len() + len(kept.1.as_deref()));
-            record.headers.push(kept);
+        bytes += name.len() + len_of(value);
+        header_count += 1;
+        if header_room > 0 {
+            let name = beginning(name, KEY_BYTES);
+            let value = value.map(|value| beginning(value, KEY_BYTES));
+            header_room = header_room.saturating_sub(OVERHEAD + name.len() + len_of(value.as_deref()));
+            record.headers.push((name, value));
         }
     }
-    let is_truncated = size_of(&record) < bytes || record.headers.len() < headers;
+
+    let is_truncated = size_of(&record) < bytes || record.headers.len() < header_count;
     Found { record, notes: Notes::default(), is_truncated, bytes: Some(bytes), transaction }
 }
