@@ -90,25 +90,34 @@ pub async fn list_offsets(
     let deadline = Instant::now() + timeout.unwrap_or(DOWNLOAD_TIMEOUT).min(MAX_TIMEOUT);
     let access = AccessCheck::new(broker, context);
     let mut results = Vec::with_capacity(topics.len());
-    let (topics, denied) = authorize_topics(topics, |it| it.partition, |name| access.describes(name));
+    let (topics, denied) = authorize_topics(topics, |wanted| wanted.partition, |name| access.describes(name));
     let mut duplicates = duplicate_partitions(&topics);
+
     for (name, mut partitions) in topics {
         let topic = broker.partitions.topic(&name);
         if let Some(duplicates) = duplicates.get_mut(&name) {
-            partitions.retain(|it| {
-                duplicates.get_mut(&it.partition).is_none_or(|reported| !std::mem::replace(reported, true))
+            // Keep only the first mention of each duplicate.
+            partitions.retain(|wanted| match duplicates.get_mut(&wanted.partition) {
+                Some(is_reported) => !std::mem::replace(is_reported, true),
+                None => true,
             });
         }
-        let (topic, duplicates) = (topic.as_deref(), duplicates.get(&name));
+
+        let topic = topic.as_deref();
+        let duplicates = duplicates.get(&name);
         let lookups = partitions.into_iter().map(|wanted| async move {
-            let result = match duplicates.is_some_and(|it| it.contains_key(&wanted.partition)) {
-                true => Err(ErrorCode::InvalidRequest),
-                false => offset(broker, topic, wanted, isolation, deadline).await,
+            let is_duplicate =
+                duplicates.is_some_and(|duplicates| duplicates.contains_key(&wanted.partition));
+            let result = if is_duplicate {
+                Err(ErrorCode::InvalidRequest)
+            } else {
+                offset(broker, topic, wanted, isolation, deadline).await
             };
             (wanted.partition, result)
         });
         results.push((name, stream::iter(lookups).buffered(MAX_CONCURRENT).collect().await));
     }
+
     results.extend(denied);
     results
 }
@@ -123,18 +132,15 @@ pub fn epoch_end_offsets(
     let access = AccessCheck::new(broker, context);
     let (topics, denied) = authorize_topics(
         topics,
-        |it| it.partition,
+        |wanted| wanted.partition,
         |name| access.require_or_cluster(Describe, (ResourceType::Topic, name), ClusterAction),
     );
+
     let results = topics.into_iter().map(|(name, partitions)| {
         let topic = broker.partitions.topic(&name);
-        (
-            name,
-            partitions
-                .into_iter()
-                .map(|it| (it.partition, end_offset(broker, topic.as_deref(), it)))
-                .collect(),
-        )
+        let look_up =
+            |wanted: PartitionQuery<i32>| (wanted.partition, end_offset(broker, topic.as_deref(), wanted));
+        (name, partitions.into_iter().map(look_up).collect())
     });
     results.chain(denied).collect()
 }
@@ -146,9 +152,14 @@ fn duplicate_partitions(topics: &ByTopic<PartitionQuery<OffsetQuery>>) -> HashMa
     let mut twice: HashMap<Str, HashMap<i32, bool>> = HashMap::new();
     for (name, partitions) in topics {
         let once = once.entry(name).or_default();
-        let again = partitions.iter().map(|it| it.partition);
-        let again: HashMap<i32, bool> =
-            again.filter(|index| !once.insert(*index)).map(|index| (index, false)).collect();
+        let mut again = HashMap::new();
+        for wanted in partitions {
+            let is_first = once.insert(wanted.partition);
+            if !is_first {
+                again.insert(wanted.partition, false);
+            }
+        }
+
         if !again.is_empty() {
             twice.entry(name.clone()).or_default().extend(again);
         }
@@ -170,6 +181,7 @@ async fn offset(
     }
     let offsets = partition.offsets().map_err(|error| error.code())?;
     check_epoch(wanted.current_leader_epoch, offsets.epoch)?;
+
     let at = |offset, leader_epoch| ListedOffset { offset, leader_epoch, ..ListedOffset::NONE };
     match wanted.query {
         OffsetQuery::Latest => Ok(match isolation {
@@ -180,10 +192,10 @@ async fn offset(
         OffsetQuery::EarliestLocal => Ok(at(offsets.local_start, epoch_at(&partition, offsets.local_start))),
         OffsetQuery::Unsupported => Err(ErrorCode::UnsupportedVersion),
         query @ (OffsetQuery::LatestTiered | OffsetQuery::MaxTimestamp | OffsetQuery::Timestamp(_)) => {
-            let found = run_downloading(&partition, deadline - Instant::now(), move |it| {
-                search(it, query, isolation)
+            let found = run_downloading(&partition, deadline - Instant::now(), move |partition| {
+                search(partition, query, isolation)
             });
-            found.await.map_err(|it| it.error)
+            found.await.map_err(|error| error.error)
         }
     }
 }
@@ -217,8 +229,13 @@ fn search(
             let end = partition.offsets()?.visible_to(isolation);
             found.filter(|(offset, ..)| *offset < end)
         }
-        _ => partition.uploaded_end()?.map(|end| (end - 1, -1, epoch_at(partition, end - 1))),
+        // `LatestTiered`
+        _ => partition.uploaded_end()?.map(|end| {
+            let last_offset = end - 1;
+            (last_offset, ListedOffset::NONE.timestamp, epoch_at(partition, last_offset))
+        }),
     };
+
     Ok(found.map_or(ListedOffset::NONE, |(offset, timestamp, leader_epoch)| ListedOffset {
         offset,
         timestamp,
@@ -235,6 +252,10 @@ fn end_offset(
     let partition = broker.partitions.replica(topic, wanted.partition)?;
     let offsets = partition.offsets().map_err(|error| error.code())?;
     check_epoch(wanted.current_leader_epoch, offsets.epoch)?;
+
     let known = epoch_end(&partition, wanted.query)?;
-    Ok(known.filter(|_| wanted.query <= offsets.epoch))
+    if wanted.query > offsets.epoch {
+        return Ok(None);
+    }
+    Ok(known)
 }

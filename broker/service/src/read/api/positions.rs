@@ -28,15 +28,13 @@ pub(super) enum Position {
 
 impl Position {
     pub(super) fn parse(caller: &Caller, topic: &Topic, text: &str) -> Result<Self, ServiceError> {
-        let pair = |pair: &str| {
-            pair.split_once(':').and_then(|(index, offset)| {
-                Some((index.parse().ok()?, offset.parse().ok().filter(|it| *it >= 0)?))
-            })
-        };
-        if let Some(positions) = text.split(',').map(pair).collect::<Option<Positions>>() {
-            positions.keys().try_for_each(|index| topic.check_partition(*index).map(drop))?;
+        if let Some(positions) = text.split(',').map(parse_pair).collect::<Option<Positions>>() {
+            for index in positions.keys() {
+                topic.check_partition(*index)?;
+            }
             return Ok(Self::Exact(positions));
         }
+
         match OffsetSpec::parse(text, caller.broker.clock.now_ms()) {
             Ok((OffsetSpec { from, to: None }, _)) => Ok(Self::Relative(from)),
             _ => Err(ServiceError::invalid(format!(
@@ -44,6 +42,14 @@ impl Position {
             ))),
         }
     }
+}
+
+/// Parses `partition:offset`.
+fn parse_pair(pair: &str) -> Option<(i32, i64)> {
+    let (index, offset) = pair.split_once(':')?;
+    let index = index.parse().ok()?;
+    let offset = offset.parse().ok()?;
+    (offset >= 0).then_some((index, offset))
 }
 
 /// Resolves `text` to offsets, in one partition or in all. `text` is either partition:offset pairs such as `0:12,1:40`,
@@ -76,13 +82,18 @@ pub(super) async fn locate_for(
         Some(index) => vec![topic.check_partition(index)?],
         None => (0..topic.info.partitions.len() as i32).collect(),
     };
+
     let retries = RetryBackoff::new();
     loop {
         let offsets = |at| leader_offsets(caller, &topic.info, all.clone(), at, reads_committed);
-        let (starts, ends) = (offsets(START).await, offsets(END).await);
+        let starts = offsets(START).await;
+        let ends = offsets(END).await;
         let by_time = if let Bound::Time(ms) = from { offsets(ms.max(0)).await } else { Positions::new() };
+
+        // `None` if one of the partition's lookups has failed.
         let position = |index: &i32| {
-            let (start, end) = (*starts.get(index)?, *ends.get(index)?);
+            let start = *starts.get(index)?;
+            let end = *ends.get(index)?;
             let found = if let Bound::Time(_) = from { *by_time.get(index)? } else { -1 };
             Some((*index, from.resolve((start, end), found).min(end).max(start)))
         };

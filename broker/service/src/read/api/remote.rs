@@ -17,21 +17,24 @@ use crate::{
     error::ServiceError,
 };
 
+const FETCH_VERSION: i16 = 13;
+const LIST_OFFSETS_VERSION: i16 = 7;
+
 pub(super) async fn fetch(
     caller: &Caller,
     node: i32,
     request: NodeFetch,
 ) -> Result<Vec<LoadedPartition>, ServiceError> {
-    let wanted = |it: PartitionFetch| FetchPartition {
-        partition: it.partition,
-        fetch_offset: it.offset,
-        partition_max_bytes: it.max_bytes as i32,
-        current_leader_epoch: it.current_leader_epoch,
-        last_fetched_epoch: it.last_fetched_epoch,
+    let encode = |wanted: PartitionFetch| FetchPartition {
+        partition: wanted.partition,
+        fetch_offset: wanted.offset,
+        partition_max_bytes: wanted.max_bytes as i32,
+        current_leader_epoch: wanted.current_leader_epoch,
+        last_fetched_epoch: wanted.last_fetched_epoch,
         ..Default::default()
     };
     let reads_committed = request.reads_committed;
-    let partitions = request.partitions.into_iter().map(wanted).collect();
+    let partitions = request.partitions.into_iter().map(encode).collect();
     let request = FetchRequest {
         max_wait_ms: request.max_wait.as_millis() as i32,
         min_bytes: 1,
@@ -40,15 +43,19 @@ pub(super) async fn fetch(
         topics: vec![FetchTopic { topic_id: request.topic_id, partitions, ..Default::default() }],
         ..Default::default()
     };
-    let response = caller.send(node, &request, 13).await?;
+
+    let response = caller.send(node, &request, FETCH_VERSION).await?;
     ServiceError::check(response.error_code, None)?;
+
     let loaded = only(response.responses)?.partitions.into_iter().map(|result| {
         let aborted = result.aborted_transactions.iter().flatten();
         LoadedPartition {
             partition: result.partition_index,
-            error: ServiceError::check(result.error_code, None).err().map(|it| it.error.into()),
+            error: ServiceError::check(result.error_code, None).err().map(|error| error.error.into()),
             end: if reads_committed { result.last_stable_offset } else { result.high_watermark },
-            aborted_transactions: aborted.map(|it| (it.producer_id, it.first_offset)).collect(),
+            aborted_transactions: aborted
+                .map(|aborted| (aborted.producer_id, aborted.first_offset))
+                .collect(),
             batches: result.records.into_bytes(),
         }
     });
@@ -68,6 +75,9 @@ pub(super) async fn offsets(
     let topics = vec![ListOffsetsTopic { name, partitions: partitions.into_iter().map(wanted).collect() }];
     let request =
         ListOffsetsRequest { topics, isolation_level: reads_committed.into(), ..Default::default() };
-    let results = caller.send(node, &request, 7).await?.topics.into_iter().flat_map(|topic| topic.partitions);
-    Ok(results.filter(|it| it.error_code == 0).map(|it| (it.partition_index, it.offset)).collect())
+
+    let response = caller.send(node, &request, LIST_OFFSETS_VERSION).await?;
+    let results = response.topics.into_iter().flat_map(|topic| topic.partitions);
+    let successful = results.filter(|result| result.error_code == 0);
+    Ok(successful.map(|result| (result.partition_index, result.offset)).collect())
 }

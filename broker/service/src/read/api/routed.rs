@@ -42,11 +42,11 @@ pub(crate) async fn leader_offsets(
     let mut offsets = BTreeMap::new();
     for (node, indexes) in by_leader(&caller.broker, topic, partitions).await {
         let name = Str::from(&*topic.name);
-        let found = match node.filter(|node| !caller.is_local(*node)) {
-            Some(node) => remote::offsets(caller, node, name, indexes, timestamp, reads_committed).await,
-            None => {
-                caller.run(|caller| local_offsets(caller, name, indexes, timestamp, reads_committed)).await
+        let found = match node {
+            Some(node) if !caller.is_local(node) => {
+                remote::offsets(caller, node, name, indexes, timestamp, reads_committed).await
             }
+            _ => caller.run(|caller| local_offsets(caller, name, indexes, timestamp, reads_committed)).await,
         };
         offsets.extend(found.unwrap_or_default());
     }
@@ -69,6 +69,7 @@ async fn local_offsets(
     };
     let wanted = |partition| PartitionQuery { partition, current_leader_epoch: -1, query };
     let topics = vec![(topic, partitions.into_iter().map(wanted).collect())];
+
     let results =
         list_offsets(&caller.broker, &caller.context, topics, isolation(reads_committed), None).await;
     let results = results.into_iter().flat_map(|(_, partitions)| partitions);
@@ -102,14 +103,20 @@ pub(super) async fn fetch(
     request: NodeFetch,
 ) -> Result<Vec<LoadedPartition>, ServiceError> {
     let node = leader.ok_or(ErrorCode::LeaderNotAvailable)?;
-    let offsets = Vec::from_iter(request.partitions.iter().map(|it| it.offset));
-    let mut loaded = match caller.is_local(node) {
-        true => caller.forwarded().run(|caller| local_fetch(caller, request)).await?,
-        false => remote::fetch(caller, node, request).await?,
+    let offsets: Vec<_> = request.partitions.iter().map(|wanted| wanted.offset).collect();
+    let mut loaded = if caller.is_local(node) {
+        caller.forwarded().run(|caller| local_fetch(caller, request)).await?
+    } else {
+        remote::fetch(caller, node, request).await?
     };
-    if caller.broker.node.metadata().archive.is_some() && loaded.iter().all(|it| it.batches.is_empty()) {
-        for (partition, _) in loaded.iter_mut().zip(offsets).filter(|(it, offset)| *offset < it.end) {
-            partition.error.get_or_insert_with(|| ReplicationError::Downloading.into());
+
+    // A partition that returns nothing before its end is waiting for the bucket.
+    let has_bucket = caller.broker.node.metadata().archive.is_some();
+    if has_bucket && loaded.iter().all(|partition| partition.batches.is_empty()) {
+        for (partition, offset) in loaded.iter_mut().zip(offsets) {
+            if offset < partition.end && partition.error.is_none() {
+                partition.error = Some(ReplicationError::Downloading.into());
+            }
         }
     }
     Ok(loaded)
@@ -129,8 +136,10 @@ async fn local_fetch(mut caller: Caller, request: NodeFetch) -> Result<Vec<Loade
     let topic = Arc::new(TopicKey::Id(request.topic_id));
     let target = |wanted| FetchTarget { topic: Arc::clone(&topic), wanted };
     let targets: Vec<_> = request.partitions.into_iter().map(target).collect();
+
     let results = super::fetch(&caller.broker, &caller.context, options, &targets).await;
     let results = results.map_err(|_| ErrorCode::ThrottlingQuotaExceeded)?;
+
     // If the batches cannot be loaded, return the retriable `NotLeader`, as a fetch from another node would.
     let mut batches = load(&caller, &results).await.ok_or(ReplicationError::NotLeader)?;
     let loaded = results.into_iter().map(|result| LoadedPartition {
@@ -149,7 +158,8 @@ async fn load(caller: &Caller, results: &[FetchedPartition]) -> Option<Bytes> {
     if bytes == 0 {
         return Some(Bytes::new());
     }
+
     let memory = caller.broker.budget.reserve(bytes).await.ok()?;
-    let slices: Vec<_> = results.iter().flat_map(|it| &it.records).cloned().collect();
+    let slices: Vec<_> = results.iter().flat_map(|result| &result.records).cloned().collect();
     run_cancellable(move || Some(memory.attach(records::joined(&slices).ok()?))).await?
 }
