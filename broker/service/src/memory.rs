@@ -41,6 +41,31 @@ const LARGE: usize = 1 << 20;
 const LARGE_GROWTH: usize = 512 << 10;
 /// How long an HTTP request waits for memory before it is rejected.
 const MEMORY_WAIT: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How much of the budget may be in use for one kind of allocation to be granted.
+#[derive(Clone, Copy)]
+struct Limit {
+    /// For all users together.
+    all_eighths: usize,
+    /// For the user that asks.
+    user_eighths: usize,
+}
+
+/// A Kafka request below `LARGE`, or an HTTP body below `LARGE_GROWTH`.
+const SMALL_REQUEST_LIMIT: Limit = Limit { all_eighths: 8, user_eighths: 6 };
+/// A Kafka request of `LARGE` or more. Such requests together are also limited to `Budget::largest`.
+const LARGE_REQUEST_LIMIT: Limit = Limit { all_eighths: 8, user_eighths: 4 };
+/// Parsing a request and reading records.
+const PROCESSING_LIMIT: Limit = Limit { all_eighths: 7, user_eighths: 5 };
+/// A response with a single record or batch.
+const SINGLE_RECORD_LIMIT: Limit = Limit { all_eighths: 7, user_eighths: 6 };
+/// Large HTTP bodies, and responses with several records. Once it is reached, the budget is under pressure.
+const PRESSURE_LIMIT: Limit = Limit { all_eighths: 4, user_eighths: 3 };
+/// Replaces `PRESSURE_LIMIT` for a modest user, which is one that holds at most 1/16 of the budget.
+const MODEST_USER_LIMIT: Limit = Limit { all_eighths: 7, user_eighths: 8 };
+/// Replaces `Transfer::limit` for a modest user.
+const MODEST_TRANSFER_LIMIT: Limit = Limit { all_eighths: 6, user_eighths: 8 };
 
 /// Memory that an MQTT client holds for as long as it is slow. Each kind leaves a user room for the next.
 #[derive(Clone, Copy)]
@@ -48,6 +73,16 @@ pub enum Transfer {
     LargePacket,
     Delivery,
     SmallPacket,
+}
+
+impl Transfer {
+    fn limit(self) -> Limit {
+        match self {
+            Self::LargePacket => Limit { all_eighths: 4, user_eighths: 3 },
+            Self::Delivery => Limit { all_eighths: 5, user_eighths: 4 },
+            Self::SmallPacket => Limit { all_eighths: 5, user_eighths: 5 },
+        }
+    }
 }
 
 /// A handle to the memory budget. Clones share the same counters.
@@ -66,14 +101,15 @@ struct Shared {
     /// This mutex is held while a large amount is checked and charged, so that several threads cannot all pass the
     /// same check. For small amounts that does little harm.
     admitting: Mutex<()>,
+    /// Whether a `Budget::take` may be waiting for `returned`.
     waiting: AtomicBool,
     returned: Notify,
     users: Mutex<HashMap<String, Weak<AtomicUsize>>>,
 }
 
 impl Shared {
-    fn admit(&self, bytes: usize) -> Option<MutexGuard<'_, ()>> {
-        (bytes >= LARGE_GROWTH).then(|| lock(&self.admitting))
+    fn lock_if_large(&self, bytes: usize) -> Option<MutexGuard<'_, ()>> {
+        if bytes >= LARGE_GROWTH { Some(lock(&self.admitting)) } else { None }
     }
 }
 
@@ -99,68 +135,82 @@ impl Budget {
 
     pub(crate) fn of_user(&self, name: String) -> Self {
         let mut users = lock(&self.shared.users);
+
+        // Before the map grows, forget the users without a handle. Room for as many again keeps these sweeps rare.
         if users.len() == users.capacity() {
             users.retain(|_, held| held.strong_count() > 0);
             let count = users.len();
             users.reserve(count);
         }
+
         let known = users.entry(name).or_default();
         let held = known.upgrade().unwrap_or_default();
         *known = Arc::downgrade(&held);
         Self { shared: Arc::clone(&self.shared), user: Some(held) }
     }
 
-    /// Returns how many more bytes can be reserved without exceeding either of two limits. `all` is the limit for all
-    /// users together, and `user` is the limit for this user. Both are given in eighths of the total budget.
-    fn left(&self, all: usize, user: usize) -> usize {
+    /// 0 if this handle is not scoped to a user.
+    fn held_by_user(&self) -> usize {
+        self.user.as_ref().map_or(0, |held| held.load(Ordering::SeqCst))
+    }
+
+    /// Returns how many more bytes can be reserved within `limit`. A user that holds nothing is subject only to the
+    /// limit for all users.
+    fn available(&self, limit: Limit) -> usize {
         let eighth = self.shared.total / 8;
-        let held = self.user.as_ref().map(|held| held.load(Ordering::SeqCst)).filter(|held| *held > 0);
-        let of_user = held.map_or(usize::MAX, |held| (eighth * user).saturating_sub(held));
-        (eighth * all).saturating_sub(self.shared.used.load(Ordering::SeqCst)).min(of_user)
+        let held = self.held_by_user();
+        let for_user =
+            if held == 0 { usize::MAX } else { (eighth * limit.user_eighths).saturating_sub(held) };
+        let for_all = (eighth * limit.all_eighths).saturating_sub(self.shared.used.load(Ordering::SeqCst));
+        for_all.min(for_user)
     }
 
     /// Bytes available for large request bodies and responses. A user may hold up to 1/16 of the budget even when other
     /// users already hold a lot.
-    fn left_for_large(&self) -> usize {
-        let held = self.user.as_ref().map_or(0, |held| held.load(Ordering::SeqCst));
-        self.left(4, 3).max((self.shared.total / 16).saturating_sub(held).min(self.left(7, 8)))
+    fn available_for_large(&self) -> usize {
+        let modest_allowance = (self.shared.total / 16).saturating_sub(self.held_by_user());
+        let for_any_user = self.available(PRESSURE_LIMIT);
+        let for_modest_user = modest_allowance.min(self.available(MODEST_USER_LIMIT));
+        for_any_user.max(for_modest_user)
     }
 
     /// Reserves `bytes` for a request frame, or returns `None` if they are not available.
     pub fn try_take(&self, bytes: usize) -> Option<Share> {
-        let _admitting = self.shared.admit(bytes);
-        let (large, of_user) = if bytes >= LARGE { (bytes, 4) } else { (0, 6) };
-        if bytes > self.left(8, of_user)
-            || large > self.largest().saturating_sub(self.shared.large_used.load(Ordering::SeqCst))
-        {
+        let _admitting = self.shared.lock_if_large(bytes);
+        let is_large = bytes >= LARGE;
+
+        let limit = if is_large { LARGE_REQUEST_LIMIT } else { SMALL_REQUEST_LIMIT };
+        if bytes > self.available(limit) {
             return None;
         }
+        if is_large && bytes > self.largest().saturating_sub(self.shared.large_used.load(Ordering::SeqCst)) {
+            return None;
+        }
+
         let mut share = self.charge(bytes);
-        if large > 0 {
-            self.shared.large_used.fetch_add(large, Ordering::SeqCst);
-            share.large = large;
+        if is_large {
+            self.shared.large_used.fetch_add(bytes, Ordering::SeqCst);
+            share.large = bytes;
         }
         Some(share)
     }
 
     /// Whether a transfer may begin. A user that holds little may go on until three quarters of the budget are used.
     pub fn has_room_for(&self, transfer: Transfer) -> bool {
-        let (all, user) = match transfer {
-            Transfer::LargePacket => (4, 3),
-            Transfer::Delivery => (5, 4),
-            Transfer::SmallPacket => (5, 5),
-        };
-        self.left(all, user) > 0 || self.left_for_large() > 0 && self.left(6, 8) > 0
+        self.available(transfer.limit()) > 0
+            || (self.available_for_large() > 0 && self.available(MODEST_TRANSFER_LIMIT) > 0)
     }
 
     /// Reserves `bytes`, waiting for other requests to release memory if necessary. `bytes` must not exceed
     /// `Budget::largest`.
     pub async fn take(&self, bytes: usize) -> Share {
         loop {
+            // Register before the attempt, so that a release right after it is not missed.
             let returned = self.shared.returned.notified();
             tokio::pin!(returned);
             returned.as_mut().enable();
             self.shared.waiting.store(true, Ordering::SeqCst);
+
             if let Some(share) = self.try_take(bytes) {
                 return share;
             }
@@ -170,12 +220,16 @@ impl Budget {
 
     /// Reserves memory for processing a request, capped at a quarter of the budget.
     pub async fn reserve(&self, bytes: usize) -> Result<Share, ServiceError> {
-        let bytes = bytes.min(self.shared.total / 4);
+        let bytes = bytes.min(self.max_reservation());
         let try_reserve = || {
-            let _admitting = self.shared.admit(bytes);
-            (bytes <= self.left(7, 5)).then(|| self.charge(bytes))
+            let _admitting = self.shared.lock_if_large(bytes);
+            if bytes <= self.available(PROCESSING_LIMIT) { Some(self.charge(bytes)) } else { None }
         };
         retry(try_reserve).await
+    }
+
+    fn max_reservation(&self) -> usize {
+        self.shared.total / 4
     }
 
     /// Accounts for memory that is already allocated, without checking the limits.
@@ -188,30 +242,32 @@ impl Budget {
     /// How many bytes of records a response may currently hold. A result of 1 still allows one whole record or batch. A
     /// result of 0 means that the response must be empty.
     pub fn for_records(&self) -> usize {
-        self.left_for_large().max(self.left(7, 6).min(1))
+        self.available_for_large().max(self.available(SINGLE_RECORD_LIMIT).min(1))
     }
 
     /// Whether there is enough memory to start processing a request.
     pub fn has_capacity(&self) -> bool {
-        self.left(7, 5) > 0
+        self.available(PROCESSING_LIMIT) > 0
     }
 
     /// Whether there is memory for a decompressed record of this size. Always true for a small record, which counts as
     /// part of the memory already reserved for the request.
     pub fn has_capacity_for_record(&self, bytes: usize) -> bool {
-        bytes < LARGE || bytes.min(self.shared.total / 4) <= self.left(7, 5)
+        bytes < LARGE || bytes.min(self.max_reservation()) <= self.available(PROCESSING_LIMIT)
     }
 
     /// Whether memory pressure is currently restricting clients.
     pub fn is_under_pressure(&self) -> bool {
-        self.left(4, 3) == 0
+        self.available(PRESSURE_LIMIT) == 0
     }
 
     /// Whether more is charged than request frames alone can reserve. A request can therefore keep its frame while it
     /// waits for this to end.
     pub fn is_overdrawn(&self) -> bool {
-        let held = self.user.as_ref().map_or(0, |held| held.load(Ordering::SeqCst));
-        self.used() / 9 > self.shared.total / 8 || held > self.largest() + self.shared.total / 32
+        let held = self.held_by_user();
+        let exceeds_nine_eighths = self.used() / 9 > self.shared.total / 8;
+        let user_limit = self.largest() + self.shared.total / 32;
+        exceeds_nine_eighths || held > user_limit
     }
 
     /// Bytes currently reserved.
@@ -237,7 +293,7 @@ async fn retry<T>(mut attempt: impl FnMut() -> Option<T>) -> Result<T, ServiceEr
         match attempt() {
             Some(done) => return Ok(done),
             None if Instant::now() >= end => return Err(exhausted()),
-            None => tokio::time::sleep(Duration::from_millis(10)).await,
+            None => tokio::time::sleep(RETRY_INTERVAL).await,
         }
     }
 }
@@ -261,21 +317,23 @@ impl Share {
     /// Adds memory that is already allocated, without checking the limits.
     pub fn charge(&mut self, bytes: usize) {
         self.bytes += bytes;
-        for used in self.budget.user.as_deref().into_iter().chain([&self.budget.shared.used]) {
-            used.fetch_add(bytes, Ordering::SeqCst);
+        if let Some(held) = &self.budget.user {
+            held.fetch_add(bytes, Ordering::SeqCst);
         }
+        self.budget.shared.used.fetch_add(bytes, Ordering::SeqCst);
     }
 
     /// Grows the reservation by `bytes` if the budget allows. Returns whether it did.
     pub fn try_grow(&mut self, bytes: usize) -> bool {
         let shared = Arc::clone(&self.budget.shared);
-        let _admitting = shared.admit(bytes);
-        let left = if self.bytes + bytes < LARGE_GROWTH {
-            self.budget.left(8, 6)
+        let _admitting = shared.lock_if_large(bytes);
+
+        let available = if self.bytes + bytes < LARGE_GROWTH {
+            self.budget.available(SMALL_REQUEST_LIMIT)
         } else {
-            self.budget.left_for_large()
+            self.budget.available_for_large()
         };
-        let fits = bytes <= left;
+        let fits = bytes <= available;
         self.charge(if fits { bytes } else { 0 });
         fits
     }
@@ -303,9 +361,11 @@ impl Drop for Share {
         if self.large > 0 {
             shared.large_used.fetch_sub(self.large, Ordering::SeqCst);
         }
-        for used in user.as_deref().into_iter().chain([&shared.used]) {
-            used.fetch_sub(self.bytes, Ordering::SeqCst);
+        if let Some(held) = user {
+            held.fetch_sub(self.bytes, Ordering::SeqCst);
         }
+        shared.used.fetch_sub(self.bytes, Ordering::SeqCst);
+
         if self.bytes > 0 && shared.waiting.load(Ordering::SeqCst) {
             shared.waiting.store(false, Ordering::SeqCst);
             shared.returned.notify_waiters();

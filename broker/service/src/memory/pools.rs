@@ -69,11 +69,13 @@ impl Pool {
     }
 
     pub(crate) fn name(self) -> &'static str {
-        POOLS[self as usize].1
+        let (_, name, _) = POOLS[self as usize];
+        name
     }
 
     fn share(self) -> usize {
-        POOLS[self as usize].2
+        let (_, _, share) = POOLS[self as usize];
+        share
     }
 
     fn maximum(self, config: &Config, workers: usize) -> Option<usize> {
@@ -97,25 +99,30 @@ impl Pool {
     fn configured(self, config: &Config, limits: &Limits, system: SystemMemory) -> Option<usize> {
         let requests = explicit(config, "queued.max.request.bytes");
         let coordinators =
-            requests.map(|it| it.saturating_mul(16).min(system.process_limit() / 4).max(64 * MIB));
+            requests.map(|bytes| bytes.saturating_mul(16).min(system.process_limit() / 4).max(64 * MIB));
+
         match self {
             Self::Requests | Self::MqttShared => requests,
             Self::Coordinators => coordinators,
-            Self::Producers => coordinators.map(|it| it / 8 * 5),
-            Self::Queues | Self::KeyIndexes => requests.map(|it| it / 2),
+            Self::Producers => coordinators.map(|bytes| bytes / 8 * 5),
+            Self::Queues | Self::KeyIndexes => requests.map(|bytes| bytes / 2),
             Self::MqttSubscriptions | Self::MqttRetained => explicit(config, "mqtt.max.state.bytes"),
             Self::Compaction => explicit(config, "log.cleaner.dedupe.buffer.size"),
             Self::Connections => explicit(config, "max.connections")
-                .map(|it| it.min(limits.connections() as usize).saturating_mul(CONNECTION_BYTES)),
+                .map(|count| count.min(limits.connections() as usize).saturating_mul(CONNECTION_BYTES)),
             Self::RemoteCache if config.has_bucket() => explicit(config, "remote.log.cache.bytes"),
             _ => None,
         }
     }
 }
 
+/// The value of a numeric setting, unless it is the default.
 fn explicit(config: &Config, name: &str) -> Option<usize> {
     let (value, origin) = &config.values[name];
-    value.trim().parse().ok().filter(|_| *origin != Origin::Default)
+    if *origin == Origin::Default {
+        return None;
+    }
+    value.trim().parse().ok()
 }
 
 /// The limits of a node's pools, in bytes.
@@ -131,13 +138,16 @@ impl Pools {
     }
 
     fn within(config: &Config, limits: &Limits, system: SystemMemory) -> Self {
-        let total = explicit(config, "node.memory.bytes").filter(|it| *it > 0).unwrap_or(system.usable());
+        let total =
+            explicit(config, "node.memory.bytes").filter(|bytes| *bytes > 0).unwrap_or(system.usable());
         let workers = config.threads.unwrap_or_else(|| limits.threads());
         let maximum = |pool: Pool| pool.maximum(config, workers);
-        let derived = match config.has_bucket() {
-            true => divide_with_bucket(total.max(MIN_TOTAL), maximum),
-            false => divide(total.max(MIN_TOTAL), maximum),
+        let derived = if config.has_bucket() {
+            divide_with_bucket(total.max(MIN_TOTAL), maximum)
+        } else {
+            divide(total.max(MIN_TOTAL), maximum)
         };
+
         let limit = |pool: Pool| pool.configured(config, limits, system).unwrap_or(derived[pool as usize]);
         Self { total, limits: POOLS.map(|(pool, ..)| limit(pool)) }
     }
@@ -159,6 +169,7 @@ impl Pools {
 fn divide_with_bucket(total: usize, maximum: impl Fn(Pool) -> Option<usize> + Copy) -> [usize; POOLS.len()] {
     let cache = (total / 8).min(256 * MIB);
     let uploads = (total / 16).min(128 * MIB);
+
     let mut limits = divide(total - cache - uploads, maximum);
     limits[Pool::Requests as usize] = divide(total, maximum)[Pool::Requests as usize];
     limits[Pool::RemoteCache as usize] = cache;
@@ -166,11 +177,14 @@ fn divide_with_bucket(total: usize, maximum: impl Fn(Pool) -> Option<usize> + Co
     limits
 }
 
+/// Returns each pool's limit. What the pools with a maximum leave in the end goes to the connections.
 fn divide(total: usize, maximum: impl Fn(Pool) -> Option<usize>) -> [usize; POOLS.len()] {
     let mut limits = POOLS.map(|(.., share)| total / 1024 * share);
-    let mut bounded = Vec::from_iter(Pool::all().filter_map(|pool| Some((pool, maximum(pool)?))));
+
+    let mut bounded: Vec<_> = Pool::all().filter_map(|pool| Some((pool, maximum(pool)?))).collect();
     // The pools that reach their maximum first leave their surplus to the later ones.
     bounded.sort_by_key(|(pool, max)| max / pool.share());
+
     let mut shares: usize = bounded.iter().map(|(pool, _)| pool.share()).sum();
     let mut left = total / 1024 * shares;
     for (pool, max) in bounded {
@@ -178,6 +192,7 @@ fn divide(total: usize, maximum: impl Fn(Pool) -> Option<usize>) -> [usize; POOL
         left -= limits[pool as usize];
         shares -= pool.share();
     }
+
     limits[Pool::Connections as usize] += left;
     limits
 }

@@ -30,19 +30,24 @@ impl StateMemory {
     /// periodically to measure the current total in bytes.
     pub(crate) fn try_add(&self, user: &str, bytes: usize, count: impl FnOnce() -> usize) -> bool {
         let usage = &mut *lock(&self.usage);
-        if usage.counted.is_none_or(|(at, _)| at.elapsed() >= RECOUNT_INTERVAL) {
+        if usage.measured.is_none_or(|last| last.at.elapsed() >= RECOUNT_INTERVAL) {
             usage.recount(count());
         }
-        if usage.bytes + bytes <= self.limit / 4 * 3 {
+
+        let new_total = usage.bytes + bytes;
+        let rationing_threshold = self.limit / 4 * 3;
+        if new_total <= rationing_threshold {
             usage.added.clear();
         } else {
-            let (earlier, recent) = usage.added.get(user).copied().unwrap_or_default();
-            if usage.bytes + bytes > self.limit || earlier + recent + bytes > self.limit / 32 {
+            let ration = self.limit / 32;
+            let added = usage.added.get(user).copied().unwrap_or_default();
+            if new_total > self.limit || added.earlier + added.recent + bytes > ration {
                 return false;
             }
-            usage.added.insert(user.to_owned(), (earlier, recent + bytes));
+            usage.added.insert(user.to_owned(), Added { recent: added.recent + bytes, ..added });
         }
-        usage.bytes += bytes;
+
+        usage.bytes = new_total;
         true
     }
 }
@@ -50,11 +55,23 @@ impl StateMemory {
 #[derive(Default)]
 struct Usage {
     bytes: usize,
-    /// The time and result of the last measurement.
-    counted: Option<(Instant, usize)>,
-    /// The bytes that each user has added since usage passed 3/4 of the limit. The pair is (bytes added before the last
-    /// measurement, bytes added after it).
-    added: HashMap<String, (usize, usize)>,
+    measured: Option<Measurement>,
+    /// What each user has added since usage passed 3/4 of the limit.
+    added: HashMap<String, Added>,
+}
+
+#[derive(Clone, Copy)]
+struct Measurement {
+    at: Instant,
+    bytes: usize,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Added {
+    /// Bytes added before the last measurement.
+    earlier: usize,
+    /// Bytes added after it.
+    recent: usize,
 }
 
 impl Usage {
@@ -62,11 +79,14 @@ impl Usage {
     /// lasting state, so the charges can be too high. Each user's charges since the previous measurement are therefore
     /// capped at the state's actual growth.
     fn recount(&mut self, bytes: usize) {
-        let grown = bytes.saturating_sub(self.counted.map_or(0, |(_, before)| before));
-        for (earlier, recent) in self.added.values_mut() {
-            *earlier += std::mem::take(recent).min(grown);
+        let grown = bytes.saturating_sub(self.measured.map_or(0, |last| last.bytes));
+        for added in self.added.values_mut() {
+            added.earlier += added.recent.min(grown);
+            added.recent = 0;
         }
-        (self.bytes, self.counted) = (bytes, Some((Instant::now(), bytes)));
+
+        self.bytes = bytes;
+        self.measured = Some(Measurement { at: Instant::now(), bytes });
     }
 }
 

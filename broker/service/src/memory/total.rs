@@ -28,7 +28,10 @@ impl SystemMemory {
     }
 
     pub(super) fn usable(self) -> usize {
-        let data = self.data.map(|it| it - UNUSED_ADDRESS_SPACE.min(it / 16 * 7));
+        let data = self.data.map(|limit| {
+            let max_deduction = limit / 16 * 7;
+            limit - UNUSED_ADDRESS_SPACE.min(max_deduction)
+        });
         lowest(&[self.cgroup, data, self.physical])
     }
 
@@ -38,26 +41,32 @@ impl SystemMemory {
 }
 
 fn lowest(limits: &[Option<u64>]) -> usize {
-    limits.iter().flatten().filter_map(|it| usize::try_from(*it).ok()).fold(usize::MAX / 2, usize::min)
+    limits.iter().flatten().filter_map(|limit| usize::try_from(*limit).ok()).fold(usize::MAX / 2, usize::min)
 }
 
 /// The lowest memory limit among this process's cgroups (v1 or v2) and their ancestors. `own` is the contents of
 /// `/proc/self/cgroup`.
 fn cgroup_memory(root: &Path, own: &str) -> Option<u64> {
-    let limit_of = |line: &str| {
-        let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
-        let (root, file) = match controllers {
-            "" => (root.to_owned(), "memory.max"),
-            _ if controllers.split(',').any(|it| it == "memory") => {
-                (root.join("memory"), "memory.limit_in_bytes")
-            }
-            _ => return None,
-        };
-        let read =
-            |group: &Path| fs::read_to_string(root.join(group).join(file)).ok()?.trim().parse::<u64>().ok();
-        Path::new(path).ancestors().filter_map(read).min()
+    own.lines().filter_map(|line| hierarchy_memory(root, line)).min()
+}
+
+/// The lowest limit of one cgroup and its ancestors. `line` has the form `id:controllers:/path`, without controllers in v2.
+fn hierarchy_memory(root: &Path, line: &str) -> Option<u64> {
+    let (_id, rest) = line.split_once(':')?;
+    let (controllers, path) = rest.split_once(":/")?;
+    let (root, file) = if controllers.is_empty() {
+        (root.to_owned(), "memory.max")
+    } else if controllers.split(',').any(|controller| controller == "memory") {
+        (root.join("memory"), "memory.limit_in_bytes")
+    } else {
+        return None;
     };
-    own.lines().filter_map(limit_of).min()
+
+    let read_limit = |group: &Path| {
+        let text = fs::read_to_string(root.join(group).join(file)).ok()?;
+        text.trim().parse::<u64>().ok()
+    };
+    Path::new(path).ancestors().filter_map(read_limit).min()
 }
 
 #[cfg(test)]
