@@ -240,6 +240,7 @@ impl dyn DiskFile {
     pub fn read_all(&self) -> io::Result<Vec<u8>> {
         let len = usize::try_from(self.len()?).map_err(io::Error::other)?;
         let mut bytes = vec![0; len];
+
         let read = self.read_at(&mut bytes, 0)?;
         bytes.truncate(read);
         Ok(bytes)
@@ -259,7 +260,8 @@ pub fn temporary_name(path: &Path) -> PathBuf {
 /// # Errors
 /// After an I/O error, the file has either the old or the new content.
 pub fn write_file_atomically(disk: &dyn Disk, path: &Path, content: &[u8]) -> io::Result<()> {
-    replace_file(disk, path, content, true)?;
+    replace_file(disk, path, content, Durability::Synced)?;
+
     match path.parent() {
         Some(dir) => disk.sync_dir(dir),
         None => Ok(()),
@@ -269,16 +271,24 @@ pub fn write_file_atomically(disk: &dyn Disk, path: &Path, content: &[u8]) -> io
 /// Like `write_file_atomically` but without syncing, for files that can be rebuilt (indexes, derived files). After a
 /// power failure the contents are undefined.
 pub fn write_cache_file(disk: &dyn Disk, path: &Path, content: &[u8]) -> io::Result<()> {
-    replace_file(disk, path, content, false)
+    replace_file(disk, path, content, Durability::Unsynced)
 }
 
-fn replace_file(disk: &dyn Disk, path: &Path, content: &[u8], durable: bool) -> io::Result<()> {
+/// Whether a file's new content is synced before it takes the file's name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Durability {
+    Synced,
+    Unsynced,
+}
+
+fn replace_file(disk: &dyn Disk, path: &Path, content: &[u8], durability: Durability) -> io::Result<()> {
     let temporary = temporary_name(path);
     let file = disk.open(&temporary, Access::Replace)?;
     file.write_all_at(&[IoSlice::new(content)], 0)?;
-    if durable {
+    if durability == Durability::Synced {
         file.sync()?;
     }
+
     disk.rename(&temporary, path)
 }
 
@@ -292,9 +302,15 @@ impl Disk for RealDisk {
         options.read(true);
         match access {
             Access::Read => {}
-            Access::Existing => _ = options.write(true),
-            Access::Write | Access::Direct => _ = options.write(true).create(true).truncate(false),
-            Access::Replace => _ = options.write(true).create(true).truncate(true),
+            Access::Existing => {
+                options.write(true);
+            }
+            Access::Write | Access::Direct => {
+                options.write(true).create(true).truncate(false);
+            }
+            Access::Replace => {
+                options.write(true).create(true).truncate(true);
+            }
         }
 
         let is_direct = access == Access::Direct;
@@ -327,12 +343,12 @@ impl Disk for RealDisk {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
-        let mut entries = fs::read_dir(dir)?
-            .map(|entry| {
-                let entry = entry?;
-                Ok(DirEntry { is_dir: entry.file_type()?.is_dir(), name: entry.file_name() })
-            })
-            .collect::<io::Result<Vec<_>>>()?;
+        let mut entries = Vec::new();
+        for entry in fs::read_dir(dir)? {
+            let entry = entry?;
+            entries.push(DirEntry { is_dir: entry.file_type()?.is_dir(), name: entry.file_name() });
+        }
+
         entries.sort_unstable();
         Ok(entries)
     }
@@ -362,7 +378,10 @@ impl Disk for RealDisk {
     fn used_percent(&self, path: &Path) -> io::Result<u8> {
         let stat = rustix::fs::statvfs(path)?;
         let used = u128::from(stat.f_blocks.saturating_sub(stat.f_bfree));
-        Ok((used * 100).div_ceil((used + u128::from(stat.f_bavail)).max(1)) as u8)
+        // Free blocks that are reserved for root count neither as used nor as available.
+        let usable = used + u128::from(stat.f_bavail);
+
+        Ok((used * 100).div_ceil(usable.max(1)) as u8)
     }
 
     fn lock(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
@@ -375,7 +394,9 @@ impl Disk for RealDisk {
         let Some(boot) = sys::boot_id().and_then(|text| Uuid::try_parse(text.trim()).ok()) else {
             return Uuid::nil();
         };
-        Uuid::from_u128(boot.as_u128() ^ u128::from(sys::mount_id(dir).unwrap_or(0)))
+        let mount = sys::mount_id(dir).unwrap_or(0);
+
+        Uuid::from_u128(boot.as_u128() ^ u128::from(mount))
     }
 }
 
@@ -447,13 +468,16 @@ impl DiskFile for RealFile {
     }
 
     fn preallocate(&self, len: u64, wants_zeros: &dyn Fn() -> bool) -> io::Result<()> {
+        const CHUNK_BYTES: usize = 256 << 10;
+
         // If the file system cannot preallocate, writing the zeros below reserves the space instead.
         let is_reserved = sys::allocate(&self.file, len)?;
-        const CHUNK_BYTES: usize = 256 << 10;
+
         // O_DIRECT needs an aligned buffer, so over-allocate and take an aligned slice.
         let zeros = vec![0_u8; CHUNK_BYTES + DIRECT_ALIGNMENT];
         let start = zeros.as_ptr().align_offset(DIRECT_ALIGNMENT);
         let zeros = &zeros[start..start + CHUNK_BYTES];
+
         let mut position = 0;
         while position < len && (wants_zeros() || !is_reserved) {
             let count = usize::try_from(len - position).map_or(CHUNK_BYTES, |left| left.min(CHUNK_BYTES));
@@ -493,35 +517,35 @@ fn write_all(
     mut position: u64,
     mut write: impl FnMut(&[IoSlice<'_>], u64) -> rustix::io::Result<usize>,
 ) -> io::Result<()> {
-    let mut buffers: Vec<IoSlice<'_>>;
     let mut left = slices;
     loop {
-        left = match left.iter().position(|slice| !slice.is_empty()) {
-            Some(first) => &left[first..],
-            None => return Ok(()),
-        };
-        let taken = match write(&left[..left.len().min(MAX_SLICES)], position) {
+        // Skip empty slices, so that a write of 0 bytes always means a failure.
+        let Some(first) = left.iter().position(|slice| !slice.is_empty()) else { return Ok(()) };
+        left = &left[first..];
+
+        let mut written = match write(&left[..left.len().min(MAX_SLICES)], position) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-            Ok(taken) => taken,
+            Ok(written) => written,
             Err(Errno::INTR) => continue,
             Err(error) => return Err(error.into()),
         };
-        position += taken as u64;
-        let mut taken = taken;
-        let mut whole = 0;
-        while whole < left.len() && taken >= left[whole].len() {
-            taken -= left[whole].len();
-            whole += 1;
+        position += written as u64;
+
+        // Skip the slices that were written completely.
+        while let [slice, rest @ ..] = left
+            && written >= slice.len()
+        {
+            written -= slice.len();
+            left = rest;
         }
-        if taken == 0 {
-            left = &left[whole..];
-            continue;
+
+        // Only a write that ended inside a slice needs a copy of the list, in which that slice can be shortened.
+        if written > 0 {
+            let mut copy = left.to_vec();
+            let mut rest = &mut copy[..];
+            IoSlice::advance_slices(&mut rest, written);
+            return write_rest(rest, position, write);
         }
-        // a short write ended inside a slice: continue with the rest of it, on the slow path
-        buffers = left[whole..].iter().map(|slice| IoSlice::new(slice)).collect();
-        let mut rest = &mut buffers[..];
-        IoSlice::advance_slices(&mut rest, taken);
-        return write_rest(rest, position, write);
     }
 }
 
@@ -532,13 +556,15 @@ fn write_rest(
     mut position: u64,
     mut write: impl FnMut(&[IoSlice<'_>], u64) -> rustix::io::Result<usize>,
 ) -> io::Result<()> {
+    // Advancing by 0 skips leading empty slices.
     IoSlice::advance_slices(&mut slices, 0);
+
     while !slices.is_empty() {
         match write(&slices[..slices.len().min(MAX_SLICES)], position) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-            Ok(taken) => {
-                position += taken as u64;
-                IoSlice::advance_slices(&mut slices, taken);
+            Ok(written) => {
+                position += written as u64;
+                IoSlice::advance_slices(&mut slices, written);
             }
             Err(Errno::INTR) => {}
             Err(error) => return Err(error.into()),
