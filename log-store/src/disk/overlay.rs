@@ -6,17 +6,22 @@
 //!   write, set_len ---------> in-memory pages and length ----sync------> real file
 //!   create, rename, remove -> in-memory directory entries ---sync_dir--> real directory
 //! ```
-//! A real disk may write back at any time and in any order. With a seed, random pages, sectors, lengths and directory entries therefore reach the real files early, so a kill preserves a random subset of the unsynced changes. Directory changes are applied in order, as on a journaling file system; the crash-state tests also cover out-of-order ones. Synced data of a file without a durable directory entry stays in memory, since it would be unreachable on a real disk too. The real files are never synced, because the page cache survives a process kill.
+//! A real disk may write back at any time and in any order. With a seed, random pages, sectors, lengths and directory
+//! entries therefore reach the real files early, so a kill preserves a random subset of the unsynced changes. Directory
+//! changes are applied in order, as on a journaling file system; the crash-state tests also cover out-of-order ones.
+//!
+//! Synced data of a file without a durable directory entry stays in memory, since it would be unreachable on a real
+//! disk too. The real files are never synced, because the page cache survives a process kill.
 
 use std::{
     collections::BTreeMap,
-    ffi::OsString,
+    ffi::{OsStr, OsString},
     fs::{self, File},
     io::{self, IoSlice},
     ops::Range,
     os::{fd::BorrowedFd, unix::fs::FileExt},
     path::{Component, Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     thread,
     time::Duration,
 };
@@ -47,6 +52,8 @@ pub struct OverlayFaults {
 pub const SLOW_SYNC: Duration = Duration::from_secs(2);
 /// Free bytes reported while the `full` fault is active.
 const NEARLY_FULL: u64 = 2 << 20;
+/// How often a sync checks whether the `hung` fault has ended.
+const HUNG_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl OverlayFaults {
     /// Parses `seed=7,fail-sync=40,slow-sync=20,switch=FILE`. All parts are optional.
@@ -62,6 +69,7 @@ impl OverlayFaults {
                 faults.switch = Some(value.into());
                 continue;
             }
+
             let number = value.parse().map_err(|_| format!("'{value}' is not a number"))?;
             match name {
                 "seed" => faults.write_back_seed = number,
@@ -78,8 +86,19 @@ impl OverlayFaults {
     }
 }
 
+/// A file or directory: an index into `State::nodes` and `State::places`.
 type NodeId = usize;
 type Names = BTreeMap<OsString, NodeId>;
+
+/// The directory `/`.
+const ROOT: NodeId = 0;
+
+/// A name in a directory.
+#[derive(Debug, PartialEq, Eq)]
+struct Place {
+    dir: NodeId,
+    name: OsString,
+}
 
 #[derive(Debug)]
 enum Node {
@@ -96,30 +115,93 @@ struct FileNode {
     handles: usize,
     /// The synced bytes of a file that has no durable directory entry.
     unnamed: Vec<u8>,
+    /// The length that the process sees.
     len: u64,
     /// How many bytes at the start of the synced contents are still valid. Any later synced bytes were removed by a
     /// truncation since the last sync, so reads return zeros in their place.
     valid: u64,
-    pages: BTreeMap<u64, Box<[u8]>>,
+    /// The pages with unsynced changes, by page number.
+    dirty_pages: BTreeMap<u64, Box<[u8]>>,
+}
+
+impl FileNode {
+    /// Picks a dirty page, with its number. Finding the Nth dirty page would take linear time, so this takes the first
+    /// one at or after a random position.
+    fn pick_dirty_page(&self, random: u64) -> Option<(u64, &[u8])> {
+        let (first, _) = self.dirty_pages.first_key_value()?;
+        let (last, _) = self.dirty_pages.last_key_value()?;
+        let from = first + random % (last - first + 1);
+
+        let (page, content) = self.dirty_pages.range(from..).next()?;
+        Some((*page, content))
+    }
+
+    /// Applies the unsynced length and pages to the real file.
+    fn flush_to_real(&mut self, real: &File) -> io::Result<()> {
+        let pages = std::mem::take(&mut self.dirty_pages);
+
+        if real.metadata()?.len() != self.len || self.valid < self.len {
+            self.write_len(real)?;
+        }
+
+        for (page, content) in pages {
+            let len = (self.len - page * PAGE).min(PAGE) as usize;
+            real.write_all_at(&content[..len], page * PAGE)?;
+        }
+        Ok(())
+    }
+
+    /// Like `flush_to_real`, for a file that has no durable directory entry.
+    fn flush_to_unnamed(&mut self) {
+        self.unnamed.resize(self.valid as usize, 0);
+        self.unnamed.resize(self.len as usize, 0);
+
+        for (page, content) in std::mem::take(&mut self.dirty_pages) {
+            let from = (page * PAGE) as usize;
+            let len = (self.len as usize - from).min(PAGE as usize);
+            self.unnamed[from..from + len].copy_from_slice(&content[..len]);
+        }
+    }
+
+    /// Gives the real file this file's length.
+    fn write_len(&self, real: &File) -> io::Result<()> {
+        // If the file was truncated and then extended, the old bytes must not reappear.
+        real.set_len(self.valid)?;
+        real.set_len(self.len)
+    }
 }
 
 #[derive(Debug)]
 enum NameChange {
-    Link(NodeId, OsString, NodeId),
-    Unlink(NodeId, OsString, NodeId),
-    /// (source directory, target directory, new name, moved node)
-    Rename(NodeId, NodeId, OsString, NodeId),
+    Link { node: NodeId, place: Place },
+    Unlink { node: NodeId, place: Place },
+    Rename { node: NodeId, from_dir: NodeId, place: Place },
+}
+
+impl NameChange {
+    /// The directory that changes. For a rename, this is the target directory.
+    fn dir(&self) -> NodeId {
+        let (Self::Link { place, .. } | Self::Unlink { place, .. } | Self::Rename { place, .. }) = self;
+        place.dir
+    }
+
+    fn touches(&self, dir: NodeId) -> bool {
+        self.dir() == dir || matches!(self, Self::Rename { from_dir, .. } if *from_dir == dir)
+    }
 }
 
 #[derive(Debug)]
 struct State {
     nodes: Vec<Node>,
     /// Parent directory and name of each file or directory on the real disk; `None` until its entry is durable.
-    places: Vec<Option<(NodeId, OsString)>>,
+    places: Vec<Option<Place>>,
+    /// Unsynced changes to directory entries, oldest first.
     changes: Vec<NameChange>,
     /// Changes to directory entries that were synced, but whose directory does not yet exist durably itself.
     unreachable: Vec<NameChange>,
+    /// The state of a xorshift generator; 0 disables early write-back.
     random: u64,
+    /// The number of file syncs so far.
     syncs: u64,
     faults: OverlayFaults,
     /// Whether syncs do nothing.
@@ -159,56 +241,69 @@ impl OverlayDisk {
 
     fn is_switched_to(&self, fault: &str) -> bool {
         let switch = self.state().faults.switch.clone();
-        switch.is_some_and(|path| fs::read(path).is_ok_and(|it| it == fault.as_bytes()))
+        let Some(path) = switch else { return false };
+
+        fs::read(path).is_ok_and(|content| content == fault.as_bytes())
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl State {
     fn find(&mut self, path: &Path) -> io::Result<NodeId> {
         let absolute = std::path::absolute(path)?;
-        let mut at = 0;
+
+        let mut node = ROOT;
         for part in absolute.components() {
             let Component::Normal(name) = part else { continue };
-            at = self.child(at, name)?.ok_or(io::ErrorKind::NotFound)?;
+            node = self.child(node, name)?.ok_or(io::ErrorKind::NotFound)?;
         }
-        Ok(at)
+        Ok(node)
     }
 
     /// Looks up `name` in `dir`, loading it from the real disk on first access.
-    fn child(&mut self, dir: NodeId, name: &std::ffi::OsStr) -> io::Result<Option<NodeId>> {
-        match &self.nodes[dir] {
-            Node::File(_) => return Err(io::ErrorKind::NotADirectory.into()),
-            Node::Dir(names) => {
-                if let Some(node) = names.get(name) {
-                    return Ok(Some(*node));
-                }
-            }
+    fn child(&mut self, dir: NodeId, name: &OsStr) -> io::Result<Option<NodeId>> {
+        if let Some(node) = self.names(dir)?.get(name) {
+            return Ok(Some(*node));
         }
-        let Some(real) = self.real_path(dir).map(|path| path.join(name)) else { return Ok(None) };
-        if self.is_taken(dir, name) || !real.exists() {
+
+        let Some(real_dir) = self.real_path(dir) else { return Ok(None) };
+        let real = real_dir.join(name);
+        // A node that has this name only on the real disk was removed or renamed, and must not be loaded again.
+        if self.durable_child(dir, name).is_some() || !real.exists() {
             return Ok(None);
         }
+
         let node = if real.is_dir() {
             Node::Dir(Names::new())
         } else {
             let len = fs::metadata(&real)?.len();
             Node::File(FileNode { len, valid: len, ..FileNode::default() })
         };
-        let id = self.add(node, Some((dir, name.to_owned())));
+        let id = self.add(node, Some(Place { dir, name: name.to_owned() }));
         self.names(dir)?.insert(name.to_owned(), id);
         Ok(Some(id))
     }
 
-    /// Whether a removed or renamed directory entry still exists on the real disk.
-    fn is_taken(&self, dir: NodeId, name: &std::ffi::OsStr) -> bool {
-        self.places.iter().flatten().any(|(at, known)| *at == dir && known == name)
+    /// The loaded node that has this name on the real disk.
+    fn durable_child(&self, dir: NodeId, name: &OsStr) -> Option<NodeId> {
+        let has_name = |place: &Place| place.dir == dir && place.name == name;
+        self.places.iter().position(|place| place.as_ref().is_some_and(has_name))
     }
 
-    fn add(&mut self, node: Node, place: Option<(NodeId, OsString)>) -> NodeId {
+    /// Creates a file or directory, whose name is not synced yet.
+    fn create(&mut self, path: &Path, node: Node) -> io::Result<NodeId> {
+        let place = self.place(path)?;
+        let node = self.add(node, None);
+
+        self.names(place.dir)?.insert(place.name.clone(), node);
+        self.change_name(NameChange::Link { node, place })?;
+        Ok(node)
+    }
+
+    fn add(&mut self, node: Node, place: Option<Place>) -> NodeId {
         self.nodes.push(node);
         self.places.push(place);
         self.nodes.len() - 1
@@ -228,46 +323,54 @@ impl State {
         }
     }
 
+    /// The node's path on the real disk; `None` unless its entry and those of its ancestors are durable.
     fn real_path(&self, node: NodeId) -> Option<PathBuf> {
-        if node == 0 {
+        if node == ROOT {
             return Some(PathBuf::from("/"));
         }
-        let (dir, name) = self.places[node].as_ref()?;
-        Some(self.real_path(*dir)?.join(name))
+        let place = self.places[node].as_ref()?;
+        Some(self.real_path(place.dir)?.join(&place.name))
     }
 
-    fn place(&mut self, path: &Path) -> io::Result<(NodeId, OsString)> {
+    /// Splits a path into its directory, which must exist, and its name.
+    fn place(&mut self, path: &Path) -> io::Result<Place> {
         let absolute = std::path::absolute(path)?;
         let dir = self.find(absolute.parent().ok_or(io::ErrorKind::InvalidInput)?)?;
-        Ok((dir, absolute.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_owned()))
+        let name = absolute.file_name().ok_or(io::ErrorKind::InvalidInput)?;
+        Ok(Place { dir, name: name.to_owned() })
     }
 
     /// Opens the file on the real disk that backs `id`; `None` if its directory entry is not durable yet.
-    fn real(&mut self, id: NodeId) -> io::Result<Option<Arc<File>>> {
+    fn open_real(&mut self, id: NodeId) -> io::Result<Option<Arc<File>>> {
         if let Some(real) = &self.file(id)?.real {
             return Ok(Some(Arc::clone(real)));
         }
+
         let Some(path) = self.real_path(id) else { return Ok(None) };
         let real = Arc::new(fs::OpenOptions::new().read(true).write(!self.is_scratch).open(path)?);
+
         let file = self.file(id)?;
-        file.real = (file.handles > 0).then(|| Arc::clone(&real));
+        if file.handles > 0 {
+            file.real = Some(Arc::clone(&real));
+        }
         Ok(Some(real))
     }
 
     /// Reads the durable contents of a page. Bytes that were truncated since the last sync read as zeros.
     fn durable_page(&mut self, id: NodeId, page: u64) -> io::Result<Box<[u8]>> {
         let mut bytes = vec![0; PAGE as usize].into_boxed_slice();
-        let real = self.real(id)?;
+        let real = self.open_real(id)?;
         let file = self.file(id)?;
         let from = page * PAGE;
         let len = file.valid.saturating_sub(from).min(PAGE) as usize;
+
         match real {
             Some(real) => {
-                let mut at = 0;
-                while at < len {
-                    match real.read_at(&mut bytes[at..len], from + at as u64)? {
+                let mut filled = 0;
+                while filled < len {
+                    match real.read_at(&mut bytes[filled..len], from + filled as u64)? {
                         0 => break,
-                        read => at += read,
+                        read => filled += read,
                     }
                 }
             }
@@ -281,31 +384,37 @@ impl State {
     }
 
     fn write(&mut self, id: NodeId, bytes: &[u8], position: u64) -> io::Result<()> {
-        let mut at = 0;
-        while at < bytes.len() {
-            let position = position + at as u64;
-            let (page, offset) = (position / PAGE, (position % PAGE) as usize);
-            let len = (PAGE as usize - offset).min(bytes.len() - at);
-            if !self.file(id)?.pages.contains_key(&page) {
-                let content =
-                    if len == PAGE as usize { vec![0; len].into() } else { self.durable_page(id, page)? };
-                self.file(id)?.pages.insert(page, content);
+        let mut written = 0;
+        while written < bytes.len() {
+            let from = position + written as u64;
+            let page = from / PAGE;
+            let in_page = (from % PAGE) as usize;
+            let len = (PAGE as usize - in_page).min(bytes.len() - written);
+
+            if !self.file(id)?.dirty_pages.contains_key(&page) {
+                let is_whole_page = len == PAGE as usize;
+                let content = if is_whole_page { vec![0; len].into() } else { self.durable_page(id, page)? };
+                self.file(id)?.dirty_pages.insert(page, content);
             }
-            if let Some(content) = self.file(id)?.pages.get_mut(&page) {
-                content[offset..offset + len].copy_from_slice(&bytes[at..at + len]);
+
+            if let Some(content) = self.file(id)?.dirty_pages.get_mut(&page) {
+                content[in_page..in_page + len].copy_from_slice(&bytes[written..written + len]);
             }
-            at += len;
+            written += len;
         }
+
         let file = self.file(id)?;
         file.len = file.len.max(position + bytes.len() as u64);
+
         self.write_back_some(id)
     }
 
     /// The next random number; `None` if early write-back is disabled.
-    fn chance(&mut self) -> Option<u64> {
+    fn next_random(&mut self) -> Option<u64> {
         if self.random == 0 {
             return None;
         }
+
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;
         self.random ^= self.random << 17;
@@ -316,62 +425,74 @@ impl State {
     /// length. A page is written whole or only in some sectors, and may lie past the durable length. Writing the length
     /// extends the file with zeros. The process sees no difference, and the page still counts as unsynced.
     fn write_back_some(&mut self, id: NodeId) -> io::Result<()> {
-        let Some(chance) = self.chance().filter(|chance| chance % 8 < 3) else { return Ok(()) };
+        let Some(random) = self.next_random() else { return Ok(()) };
+        // Of eight changes, one writes the length and two write a page.
+        let writes_len = match random % 8 {
+            0 => true,
+            1 | 2 => false,
+            _ => return Ok(()),
+        };
+
         if self.real_path(id).is_none() {
             return Ok(());
         }
-        let Some(real) = self.real(id)? else { return Ok(()) };
+        let Some(real) = self.open_real(id)? else { return Ok(()) };
         let file = self.file(id)?;
-        if chance % 8 == 0 {
-            // If the file was truncated and then extended, the old bytes must not reappear.
-            real.set_len(file.valid)?;
-            return real.set_len(file.len);
+        if writes_len {
+            return file.write_len(&real);
         }
-        // Choose a random dirty page. Finding the Nth dirty page would take linear time, so take the first one at or
-        // after a random position.
-        let (Some((first, _)), Some((last, _))) = (file.pages.first_key_value(), file.pages.last_key_value())
-        else {
-            return Ok(());
-        };
-        let chosen = first + (chance >> 3) % (last - first + 1);
-        let Some((page, content)) = file.pages.range(chosen..).next() else { return Ok(()) };
-        let sectors = if chance >> 16 & 1 == 0 { u8::MAX } else { (chance >> 17) as u8 };
+
+        let Some((page, content)) = file.pick_dirty_page(random >> 3) else { return Ok(()) };
+        let is_torn = (random >> 16) & 1 == 1;
+        // One bit for each of the page's eight sectors.
+        let sector_mask = if is_torn { (random >> 17) as u8 } else { u8::MAX };
+
         let from = page * PAGE;
         let len = (file.len - from).min(PAGE) as usize;
-        for at in (0..len).step_by(SECTOR).filter(|at| sectors >> (at / SECTOR) & 1 == 1) {
-            real.write_all_at(&content[at..len.min(at + SECTOR)], from + at as u64)?;
+        for (number, sector) in content[..len].chunks(SECTOR).enumerate() {
+            if (sector_mask >> number) & 1 == 1 {
+                real.write_all_at(sector, from + (number * SECTOR) as u64)?;
+            }
         }
         Ok(())
     }
 
-    /// Records a directory change. Sometimes a random prefix of the pending changes, possibly including this one,
-    /// becomes durable without a sync. This imitates a file system's journal.
+    /// Records a directory change. One time in four, a random prefix of the pending changes, possibly including this
+    /// one, becomes durable without a sync. This imitates a file system's journal.
     fn change_name(&mut self, change: NameChange) -> io::Result<()> {
         self.changes.push(change);
-        let Some(chance) = self.chance().filter(|chance| chance % 4 == 0) else { return Ok(()) };
-        let arrived = (chance >> 2) as usize % (self.changes.len() + 1);
-        for change in self.changes.drain(..arrived).collect::<Vec<_>>() {
+
+        let Some(random) = self.next_random() else { return Ok(()) };
+        if !random.is_multiple_of(4) {
+            return Ok(());
+        }
+
+        let count = (random >> 2) as usize % (self.changes.len() + 1);
+        let journaled: Vec<_> = self.changes.drain(..count).collect();
+        for change in journaled {
             self.make_durable(change)?;
         }
         Ok(())
     }
 
     fn set_len(&mut self, id: NodeId, len: u64) -> io::Result<()> {
+        // A page that the truncation divides becomes dirty.
         let cut_page = len / PAGE;
-        if !len.is_multiple_of(PAGE)
-            && len < self.file(id)?.len
-            && !self.file(id)?.pages.contains_key(&cut_page)
-        {
+        let divides_page = !len.is_multiple_of(PAGE) && len < self.file(id)?.len;
+        if divides_page && !self.file(id)?.dirty_pages.contains_key(&cut_page) {
             let content = self.durable_page(id, cut_page)?;
-            self.file(id)?.pages.insert(cut_page, content);
+            self.file(id)?.dirty_pages.insert(cut_page, content);
         }
+
+        // Discard what lies past the new end.
         let file = self.file(id)?;
-        file.pages.split_off(&len.div_ceil(PAGE));
-        if let Some(content) = file.pages.get_mut(&cut_page) {
+        file.dirty_pages.split_off(&len.div_ceil(PAGE));
+        if let Some(content) = file.dirty_pages.get_mut(&cut_page) {
             content[(len % PAGE) as usize..].fill(0);
         }
         file.len = len;
         file.valid = file.valid.min(len);
+
         self.write_back_some(id)
     }
 
@@ -379,121 +500,111 @@ impl State {
         if self.is_scratch {
             return Ok(());
         }
+
         self.syncs += 1;
-        let real = self.real(id)?;
+        let real = self.open_real(id)?;
         if self.faults.fail_sync == Some(self.syncs) {
             // After a failed sync, Linux keeps the pages readable in the page cache but never writes them. This
             // simulation discards them entirely.
-            let file = self.file(id)?;
-            file.pages.clear();
+            self.file(id)?.dirty_pages.clear();
             return Err(io::Error::other("simulated failure of a sync"));
         }
+
         let file = self.file(id)?;
-        let pages = std::mem::take(&mut file.pages);
         match real {
-            Some(real) => {
-                if real.metadata()?.len() != file.len || file.valid < file.len {
-                    real.set_len(file.valid)?;
-                    real.set_len(file.len)?;
-                }
-                for (page, content) in pages {
-                    let len = (file.len - page * PAGE).min(PAGE) as usize;
-                    real.write_all_at(&content[..len], page * PAGE)?;
-                }
-            }
-            None => {
-                file.unnamed.resize(file.valid as usize, 0);
-                file.unnamed.resize(file.len as usize, 0);
-                for (page, content) in pages {
-                    let from = (page * PAGE) as usize;
-                    let len = (file.len as usize - from).min(PAGE as usize);
-                    file.unnamed[from..from + len].copy_from_slice(&content[..len]);
-                }
-            }
+            Some(real) => file.flush_to_real(&real)?,
+            None => file.flush_to_unnamed(),
         }
         file.valid = file.len;
         Ok(())
     }
 
     fn sync_dir(&mut self, dir: NodeId) -> io::Result<()> {
-        let changes = std::mem::take(&mut self.changes);
-        for change in changes {
-            let touches = match &change {
-                NameChange::Link(at, ..) | NameChange::Unlink(at, ..) => *at == dir,
-                NameChange::Rename(from, to, ..) => *from == dir || *to == dir,
-            };
-            if touches {
-                if let NameChange::Rename(from, ..) = change
-                    && from != dir
-                {
-                    // Apply the source directory's earlier changes first, because the old name must exist on disk
-                    // before it can be renamed.
-                    self.sync_dir(from)?;
-                }
-                self.make_durable(change)?;
-            } else {
+        for change in std::mem::take(&mut self.changes) {
+            if !change.touches(dir) {
                 self.changes.push(change);
+                continue;
+            }
+
+            if let NameChange::Rename { from_dir, .. } = change
+                && from_dir != dir
+            {
+                // Apply the source directory's earlier changes first, because the old name must exist on disk before it
+                // can be renamed.
+                self.sync_dir(from_dir)?;
+            }
+            self.make_durable(change)?;
+        }
+        Ok(())
+    }
+
+    /// Applies a change to the real disk, or keeps it until its directory exists there.
+    fn make_durable(&mut self, change: NameChange) -> io::Result<()> {
+        if self.is_scratch {
+            return Ok(());
+        }
+        let Some(real_dir) = self.real_path(change.dir()) else {
+            self.unreachable.push(change);
+            return Ok(());
+        };
+
+        match change {
+            NameChange::Link { node, place } | NameChange::Rename { node, place, .. } => {
+                self.link_real(node, place, &real_dir)
+            }
+            NameChange::Unlink { node, place } => self.unlink_real(node, &place),
+        }
+    }
+
+    /// Creates `node` on the real disk, or moves it if it exists. `real_dir` is the path of `place.dir`.
+    fn link_real(&mut self, node: NodeId, place: Place, real_dir: &Path) -> io::Result<()> {
+        let old_path = self.real_path(node);
+        let new_path = real_dir.join(&place.name);
+
+        let replaced = self.durable_child(place.dir, &place.name);
+        if let Some(replaced) = replaced
+            && let Node::File(file) = &self.nodes[replaced]
+            && file.handles > 0
+        {
+            // Open the real file before replacing it, so that existing handles stay usable.
+            self.open_real(replaced)?;
+        }
+
+        match (&mut self.nodes[node], old_path) {
+            (_, Some(old_path)) => fs::rename(old_path, new_path)?,
+            (Node::Dir(_), None) => fs::create_dir(new_path)?,
+            (Node::File(file), None) => fs::write(new_path, std::mem::take(&mut file.unnamed))?,
+        }
+        if let Some(replaced) = replaced {
+            self.places[replaced] = None;
+        }
+        self.places[node] = Some(place);
+
+        // Synced changes may have been waiting for this directory.
+        if matches!(self.nodes[node], Node::Dir(_)) {
+            for change in std::mem::take(&mut self.unreachable) {
+                self.make_durable(change)?;
             }
         }
         Ok(())
     }
 
-    fn make_durable(&mut self, change: NameChange) -> io::Result<()> {
-        match change {
-            _ if self.is_scratch => {}
-            NameChange::Link(dir, ..) | NameChange::Unlink(dir, ..) | NameChange::Rename(_, dir, ..)
-                if self.real_path(dir).is_none() =>
-            {
-                self.unreachable.push(change);
-            }
-            NameChange::Link(dir, name, node) | NameChange::Rename(_, dir, name, node) => {
-                let Some(target) = self.real_path(dir).map(|path| path.join(&name)) else { return Ok(()) };
-                let is_dir = matches!(self.nodes[node], Node::Dir(_));
-                let before = self.real_path(node);
-                let replaced = self
-                    .places
-                    .iter()
-                    .position(|it| it.as_ref().is_some_and(|(at, known)| *at == dir && *known == name));
-                if let Some(replaced) =
-                    replaced.filter(|it| matches!(&self.nodes[*it], Node::File(file) if file.handles > 0))
-                {
-                    // The file that is about to be replaced still has open handles. Open its real file first, so that
-                    // those handles stay usable.
-                    self.real(replaced)?;
-                }
-                match (&mut self.nodes[node], before) {
-                    (_, Some(before)) => fs::rename(before, target)?,
-                    (Node::Dir(_), None) => fs::create_dir(target)?,
-                    (Node::File(file), None) => {
-                        fs::write(target, std::mem::take(&mut file.unnamed))?;
-                    }
-                }
-                if let Some(replaced) = replaced {
-                    self.places[replaced] = None;
-                }
-                self.places[node] = Some((dir, name));
-                if is_dir {
-                    for change in std::mem::take(&mut self.unreachable) {
-                        self.make_durable(change)?;
-                    }
-                }
-            }
-            NameChange::Unlink(dir, name, node) => {
-                if self.places[node] == Some((dir, name))
-                    && let Some(path) = self.real_path(node)
-                {
-                    match &self.nodes[node] {
-                        Node::Dir(_) => fs::remove_dir(path)?,
-                        Node::File(_) => {
-                            // Open the real file before removing it, so that existing handles stay usable.
-                            self.real(node)?;
-                            fs::remove_file(path)?;
-                        }
-                    }
-                    self.places[node] = None;
-                }
+    /// Removes `node` from the real disk, if it is at `place` there.
+    fn unlink_real(&mut self, node: NodeId, place: &Place) -> io::Result<()> {
+        if self.places[node].as_ref() != Some(place) {
+            return Ok(());
+        }
+        let Some(path) = self.real_path(node) else { return Ok(()) };
+
+        match &self.nodes[node] {
+            Node::Dir(_) => fs::remove_dir(path)?,
+            Node::File(_) => {
+                // Open the real file before removing it, so that existing handles stay usable.
+                self.open_real(node)?;
+                fs::remove_file(path)?;
             }
         }
+        self.places[node] = None;
         Ok(())
     }
 }
@@ -506,21 +617,19 @@ impl Disk for OverlayDisk {
 
     fn open(&self, path: &Path, access: Access) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.state();
-        let node = match (state.find(path), access) {
-            (Ok(node), _) => node,
-            (Err(error), Access::Read | Access::Existing) => return Err(error),
-            (Err(error), _) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            (Err(_), _) => {
-                let (dir, name) = state.place(path)?;
-                let node = state.add(Node::File(FileNode::default()), None);
-                state.names(dir)?.insert(name.clone(), node);
-                state.change_name(NameChange::Link(dir, name, node))?;
-                node
+        let may_create = !matches!(access, Access::Read | Access::Existing);
+        let node = match state.find(path) {
+            Ok(node) => node,
+            Err(error) if may_create && error.kind() == io::ErrorKind::NotFound => {
+                state.create(path, Node::File(FileNode::default()))?
             }
+            Err(error) => return Err(error),
         };
+
         if access == Access::Replace {
             state.set_len(node, 0)?;
         }
+
         state.file(node)?.handles += 1;
         Ok(Arc::new(OverlayFile { disk: self.clone(), node }))
     }
@@ -528,28 +637,32 @@ impl Disk for OverlayDisk {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.state();
         let node = state.find(from)?;
-        let (from_dir, old) = state.place(from)?;
-        let (to_dir, new) = state.place(to)?;
+        let old = state.place(from)?;
+        let new = state.place(to)?;
+
         // The rename may replace a file that exists on the real disk. Load that file first, so that the overlay can
         // track that it was replaced.
-        _ = state.child(to_dir, &new)?;
-        state.names(from_dir)?.remove(&old);
-        state.names(to_dir)?.insert(new.clone(), node);
-        state.change_name(NameChange::Rename(from_dir, to_dir, new, node))
+        state.child(new.dir, &new.name)?;
+
+        state.names(old.dir)?.remove(&old.name);
+        state.names(new.dir)?.insert(new.name.clone(), node);
+        state.change_name(NameChange::Rename { node, from_dir: old.dir, place: new })
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state();
         let node = state.find(path)?;
-        let (dir, name) = state.place(path)?;
-        state.names(dir)?.remove(&name);
-        state.change_name(NameChange::Unlink(dir, name, node))
+        let place = state.place(path)?;
+
+        state.names(place.dir)?.remove(&place.name);
+        state.change_name(NameChange::Unlink { node, place })
     }
 
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
         if !self.list(path)?.is_empty() {
             return Err(io::ErrorKind::DirectoryNotEmpty.into());
         }
+
         // Apply pending unlinks first, so that the real directory is empty too.
         self.sync_dir(path)?;
         self.remove_file(path)
@@ -557,28 +670,26 @@ impl Disk for OverlayDisk {
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state();
-        if state.find(path).is_ok() {
-            return Ok(());
+        if state.find(path).is_err() {
+            state.create(path, Node::Dir(Names::new()))?;
         }
-        let (dir, name) = state.place(path)?;
-        let node = state.add(Node::Dir(Names::new()), None);
-        state.names(dir)?.insert(name.clone(), node);
-        state.change_name(NameChange::Link(dir, name, node))
+        Ok(())
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
         let mut state = self.state();
         let id = state.find(dir)?;
+
+        // Load the real directory's entries that were not accessed yet.
         if let Some(real) = state.real_path(id) {
             for entry in RealDisk.list(&real)? {
                 state.child(id, &entry.name)?;
             }
         }
+
         let names: Vec<_> = state.names(id)?.iter().map(|(name, node)| (name.clone(), *node)).collect();
-        Ok(names
-            .into_iter()
-            .map(|(name, node)| DirEntry { name, is_dir: matches!(state.nodes[node], Node::Dir(_)) })
-            .collect())
+        let is_dir = |node: NodeId| matches!(state.nodes[node], Node::Dir(_));
+        Ok(names.into_iter().map(|(name, node)| DirEntry { name, is_dir: is_dir(node) }).collect())
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
@@ -600,9 +711,10 @@ impl Disk for OverlayDisk {
         for change in std::mem::take(&mut state.changes) {
             state.make_durable(change)?;
         }
+
         for id in 0..state.nodes.len() {
             if let Node::File(file) = &state.nodes[id]
-                && (!file.pages.is_empty() || file.valid != file.len)
+                && (!file.dirty_pages.is_empty() || file.valid != file.len)
             {
                 state.sync(id)?;
             }
@@ -614,6 +726,8 @@ impl Disk for OverlayDisk {
         if self.is_switched_to("full") {
             return Ok(NEARLY_FULL);
         }
+
+        // The path may exist only in the overlay, so ask about its nearest real ancestor.
         let mut existing = std::path::absolute(path)?;
         while !existing.exists() && existing.pop() {}
         RealDisk.free_bytes(&existing)
@@ -622,11 +736,11 @@ impl Disk for OverlayDisk {
     fn lock(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         // Other processes must see the lock file immediately, so create its parent directories on the real disk.
         let absolute = std::path::absolute(path)?;
-        let mut dirs: Vec<_> = absolute.ancestors().skip(1).collect();
-        dirs.reverse();
-        for dir in dirs {
+        let parents: Vec<_> = absolute.ancestors().skip(1).collect();
+        for dir in parents.into_iter().rev() {
             self.sync_dir(dir)?;
         }
+
         RealDisk.lock(&absolute)
     }
 }
@@ -641,7 +755,9 @@ impl Drop for OverlayFile {
     fn drop(&mut self) {
         if let Ok(file) = self.disk.state().file(self.node) {
             file.handles -= 1;
-            file.real.take_if(|_| file.handles == 0);
+            if file.handles == 0 {
+                file.real = None;
+            }
         }
     }
 }
@@ -649,19 +765,22 @@ impl Drop for OverlayFile {
 impl DiskFile for OverlayFile {
     fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
         let mut state = self.disk.state();
-        let len = state.file(self.node)?.len;
-        let wanted = (len.saturating_sub(position)).min(buffer.len() as u64) as usize;
-        let mut at = 0;
-        while at < wanted {
-            let from = position + at as u64;
-            let (page, offset) = (from / PAGE, (from % PAGE) as usize);
-            let len = (PAGE as usize - offset).min(wanted - at);
-            let content = match state.file(self.node)?.pages.get(&page) {
-                Some(content) => &content[offset..offset + len],
-                None => &state.durable_page(self.node, page)?[offset..offset + len],
+        let file_len = state.file(self.node)?.len;
+        let wanted = file_len.saturating_sub(position).min(buffer.len() as u64) as usize;
+
+        let mut filled = 0;
+        while filled < wanted {
+            let from = position + filled as u64;
+            let page = from / PAGE;
+            let in_page = (from % PAGE) as usize;
+            let len = (PAGE as usize - in_page).min(wanted - filled);
+
+            let content = match state.file(self.node)?.dirty_pages.get(&page) {
+                Some(content) => &content[in_page..in_page + len],
+                None => &state.durable_page(self.node, page)?[in_page..in_page + len],
             };
-            buffer[at..at + len].copy_from_slice(content);
-            at += len;
+            buffer[filled..filled + len].copy_from_slice(content);
+            filled += len;
         }
         Ok(wanted)
     }
@@ -670,29 +789,30 @@ impl DiskFile for OverlayFile {
         Ok(self.read_at(buffer, position)? == buffer.len())
     }
 
-    fn write_all_at(&self, slices: &[IoSlice<'_>], position: u64) -> io::Result<()> {
+    fn write_all_at(&self, slices: &[IoSlice<'_>], mut position: u64) -> io::Result<()> {
         let mut state = self.disk.state();
-        let mut at = position;
         for slice in slices {
-            state.write(self.node, slice, at)?;
-            at += slice.len() as u64;
+            state.write(self.node, slice, position)?;
+            position += slice.len() as u64;
         }
         Ok(())
     }
 
     fn sync(&self) -> io::Result<()> {
         while self.disk.is_switched_to("hung") {
-            thread::sleep(Duration::from_millis(50));
+            thread::sleep(HUNG_POLL_INTERVAL);
         }
         if self.disk.is_switched_to("slow") {
             thread::sleep(SLOW_SYNC / 3);
         }
+
         let mut state = self.disk.state();
         state.sync(self.node)?;
-        let slow = state.faults.slow_sync == Some(state.syncs);
+        let is_slow = state.faults.slow_sync == Some(state.syncs);
+
         // Unlock before sleeping, so that other operations continue during a slow sync, as on a real disk.
         drop(state);
-        if slow {
+        if is_slow {
             thread::sleep(SLOW_SYNC);
         }
         Ok(())
