@@ -6,7 +6,8 @@
 //!             -> rebuilds each corrupt log from its intact batches (`salvage`)
 //!             -> writes a checkpoint of the repaired logs
 //! ```
-//! Nothing is deleted: files that the repair changed or could not use are kept in `<data>/damaged`. The checkpoint is written last, so an interrupted repair can be rerun.
+//! Nothing is deleted: files that the repair changed or could not use are kept in `<data>/damaged`. The
+//! checkpoint is written last, so an interrupted repair can be rerun.
 //!
 //! A repair renumbers a replica's Raft entries and makes the replica the only voter of its Raft group. In a multi-node
 //! cluster, a partition is therefore repaired only if it has a single replica. If a corrupt replica has peers, the
@@ -24,7 +25,7 @@ use bytes::Bytes;
 
 use super::{
     inspect::{offset_entries, time_entries},
-    salvage::{Bounds, SegmentScan},
+    salvage::{Bounds, Corruption, SegmentScan, log_name},
 };
 use crate::{
     BatchHeader, GroupState, GroupStates, Log, LogId, LogStoreError, RecordBatch, ReplicaId, SegmentPool,
@@ -34,7 +35,7 @@ use crate::{
         DataDirectory, LOCK, META, Opener, PEER_PROGRESS_FILE, RECOVERING, REJOINING, RESTORING, SUPERSEDED,
         TAKEN_OVER, identity, own_wal_dir,
     },
-    disk::{Access, Disk, write_file_atomically},
+    disk::{Access, Disk, DiskFile, write_file_atomically},
     mutation::Mutation,
     partition_files::{
         is_directory_of, is_missing, is_partition_file, is_partition_name, parse_name, remove_file,
@@ -135,12 +136,16 @@ impl Found {
         if !self.is_in_cluster || self.is_whole() {
             return None;
         }
-        let is_repairable = |it: &PartitionFindings| !it.faults.is_empty() && !it.is_replicated;
-        let is_corrupt_metadata = |it: &PartitionFindings| !it.faults.is_empty() && it.is_metadata;
-        if self.rejected.is_some() || self.partitions.iter().any(is_corrupt_metadata) {
-            return Some(REPLACE_NODE);
+
+        let mut corrupt = self.partitions.iter().filter(|partition| !partition.faults.is_empty());
+        let is_metadata_corrupt = corrupt.clone().any(|partition| partition.is_metadata);
+        if self.rejected.is_some() || is_metadata_corrupt {
+            Some(REPLACE_NODE)
+        } else if corrupt.all(|partition| partition.is_replicated) {
+            Some(START_NODE)
+        } else {
+            None
         }
-        (!self.partitions.iter().any(is_repairable)).then_some(START_NODE)
     }
 }
 
@@ -152,7 +157,9 @@ pub fn examine(target: &RepairTarget<'_>) -> Result<Found, LogStoreError> {
     let disk = &*target.disk;
     let lock = target.data.join(LOCK);
     let had_lock = disk.exists(&lock).map_err(LogStoreError::io("look for", &lock))?;
+
     let found = examine_locked(target);
+
     if !had_lock {
         // The examination must leave no trace, so remove the lock file that it created. Ignore errors: if the directory
         // was rejected before it was locked, there is no lock file.
@@ -162,51 +169,73 @@ pub fn examine(target: &RepairTarget<'_>) -> Result<Found, LogStoreError> {
 }
 
 fn examine_locked(target: &RepairTarget<'_>) -> Result<Found, LogStoreError> {
-    let (disk, data) = (&*target.disk, &*target.data);
-    let mut found = Found::default();
+    let disk = &*target.disk;
     let mut expected = DurableState::default();
+
     // Keep the directory locked, so that the node cannot start during the check.
     let (_directory, rejected) = match target.open() {
         Ok(directory) => {
-            let rejected = expected.read(target).err();
-            let rejected = rejected.or_else(|| expected.compare(target, &directory));
+            let rejected = match expected.read(target) {
+                Ok(()) => expected.dry_run_recovery(target, &directory),
+                Err(error) => Some(error),
+            };
             (Some(directory), rejected)
         }
         Err(error) => {
             let error = target.unless_in_use(error)?;
-            let checkpoint = Checkpoint::load(disk, data).ok().flatten();
-            expected.states = checkpoint.map(|checkpoint| checkpoint.groups).unwrap_or_default();
+            expected.states = target.checkpointed_states();
             (None, Some(error))
         }
     };
-    found.rejected = rejected.map(|error| error.to_string());
-    found.is_in_cluster = target.is_in_cluster(&expected.states)?;
-    for state in std::mem::take(&mut expected.states).iter() {
-        let held = expected.held.get(&state.replica);
-        let mut partition = examine_partition(disk, data, state, held)?;
+    let mut found = Found {
+        rejected: rejected.map(|error| error.to_string()),
+        is_in_cluster: target.is_in_cluster(&expected.states)?,
+        ..Found::default()
+    };
+
+    for state in expected.states.iter() {
+        let first_in_wal = expected.first_in_wal.get(&state.replica).copied();
+        let mut partition = examine_partition(disk, &target.data, state, first_in_wal)?;
         partition.is_replicated = found.is_in_cluster && !target.is_only_replica(state);
         partition.is_metadata = state.topic_id == target.metadata.topic_id;
-        if partition.faults.is_empty() {
-            partition.faults.extend(expected.broken.remove(&state.replica));
+
+        if partition.faults.is_empty()
+            && let Some(reason) = expected.broken.remove(&state.replica)
+        {
+            partition.faults.push(reason);
         }
         found.partitions.push(partition);
     }
-    let known: HashSet<PathBuf> = found.partitions.iter().map(|partition| partition.dir.clone()).collect();
+
+    found.unknown = unknown_files(disk, &target.data, &found)?;
+    Ok(found)
+}
+
+/// Lists what does not belong to Alluvium in the data directory, and in the directories of the `found` partitions.
+fn unknown_files(disk: &dyn Disk, data: &Path, found: &Found) -> Result<Vec<PathBuf>, LogStoreError> {
+    let partition_dirs: HashSet<&PathBuf> = found.partitions.iter().map(|partition| &partition.dir).collect();
+
+    let mut unknown = Vec::new();
     for entry in disk.list(data).map_err(LogStoreError::io("list", data))? {
-        let (path, name) = (data.join(&entry.name), entry.name.to_string_lossy());
-        if known.contains(&path) {
-            let files = disk.list(&path).map_err(LogStoreError::io("list", &path))?;
-            let unexpected =
-                files.iter().filter(|file| file.is_dir || !is_partition_file(&file.name.to_string_lossy()));
-            found.unknown.extend(unexpected.map(|file| path.join(&file.name)));
-        } else if is_ours(&name) || found.rejected.is_some() && is_partition_name(&name) {
-            // If recovery fails, partitions created since the checkpoint are not known, so do not report their
-            // directories as unknown files.
-        } else {
-            found.unknown.push(path);
+        let path = data.join(&entry.name);
+        if partition_dirs.contains(&path) {
+            for file in disk.list(&path).map_err(LogStoreError::io("list", &path))? {
+                if file.is_dir || !is_partition_file(&file.name.to_string_lossy()) {
+                    unknown.push(path.join(&file.name));
+                }
+            }
+            continue;
+        }
+
+        // If recovery fails, partitions created since the checkpoint are not known, so do not report their directories
+        // as unknown files.
+        let name = entry.name.to_string_lossy();
+        let may_be_new_partition = found.rejected.is_some() && is_partition_name(&name);
+        if !is_ours(&name) && !may_be_new_partition {
+            unknown.push(path);
         }
     }
-    Ok(found)
+    Ok(unknown)
 }
 
 /// Whether `name` is a data directory entry that Alluvium creates, other than a partition directory.
@@ -237,62 +266,85 @@ struct DurableState {
     states: GroupStates,
     /// For each replica, the first batch whose data is in the WAL. Recovery writes that batch and all later ones to the
     /// segment files again.
-    held: HashMap<ReplicaId, BatchLocation>,
+    first_in_wal: HashMap<ReplicaId, BatchLocation>,
     /// Why recovery would not serve a replica.
     broken: HashMap<ReplicaId, String>,
 }
 
-/// A batch's segment, byte position and base offset.
-type BatchLocation = (i64, u64, i64);
+/// Where a batch begins. Locations compare in log order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct BatchLocation {
+    /// Base offset of the segment.
+    segment: i64,
+    position: u64,
+    /// Base offset of the batch.
+    offset: i64,
+}
 
 impl DurableState {
+    /// Loads the checkpoint and applies the WAL to it. After an error, `self` has what was read until then.
     fn read(&mut self, target: &RepairTarget<'_>) -> Result<(), LogStoreError> {
-        let Some(checkpoint) = Checkpoint::load(&*target.disk, &target.data)? else {
+        let disk = &*target.disk;
+        let Some(checkpoint) = Checkpoint::load(disk, &target.data)? else {
             let path = target.data.join(CHECKPOINT);
             return Err(LogStoreError::Rejected(format!("{} and its copy are missing", path.display())));
         };
         self.states = checkpoint.groups;
-        let (salt, position) = (checkpoint.salt, checkpoint.position);
-        let mut rounds = WalReader::open(&*target.disk, &target.wal_path(), salt, position, Mutation::None)?;
+        let mut rounds =
+            WalReader::open(disk, &target.wal_path(), checkpoint.salt, checkpoint.position, Mutation::None)?;
+
+        // Batches that recovery has saved in a `.rescued` file count like those in the WAL.
         for state in self.states.iter() {
-            let records = spill::read(&*target.disk, &spill::path(&target.data, state.replica));
-            if let Some(WalRecord::Batch { segment, position, batch, .. }) =
-                records.unwrap_or_default().first()
-            {
-                self.held.insert(state.replica, (*segment, *position, batch.base_offset()));
+            let rescued = spill::read(disk, &spill::path(&target.data, state.replica)).unwrap_or_default();
+            if let Some(WalRecord::Batch { segment, position, batch, .. }) = rescued.first() {
+                let location =
+                    BatchLocation { segment: *segment, position: *position, offset: batch.base_offset() };
+                self.first_in_wal.insert(state.replica, location);
             }
         }
+
         let corrupt: HashSet<_> = checkpoint.corrupt.iter().map(|group| group.replica).collect();
         while let Some(round) = rounds.next_round()? {
             for record in round.records() {
-                let (record, held) = record?;
+                let (record, batch_data) = record?;
                 if corrupt.contains(&record.replica()) {
                     continue;
                 }
-                if let (WalRecord::Placed { replica, segment, position, head, .. }, Some(_)) = (&record, held)
+
+                if let WalRecord::Placed { replica, segment, position, head, .. } = &record
+                    && batch_data.is_some()
                 {
-                    let place = (*segment, *position, BatchHeader::decode(head).base_offset);
-                    self.held.entry(*replica).and_modify(|first| *first = place.min(*first)).or_insert(place);
+                    let offset = BatchHeader::decode(head).base_offset;
+                    let location = BatchLocation { segment: *segment, position: *position, offset };
+                    let first = self.first_in_wal.entry(*replica).or_insert(location);
+                    *first = location.min(*first);
                 }
                 self.states.fold(&record)?;
             }
         }
-        match corrupt.iter().min() {
-            Some(replica) => Err(LogStoreError::Rejected(format!(
+
+        if let Some(replica) = corrupt.iter().min() {
+            return Err(LogStoreError::Rejected(format!(
                 "the checkpoint and its copy are both corrupt in the state of {} partitions (replica {replica})",
                 corrupt.len()
-            ))),
-            None => Ok(()),
+            )));
         }
+        Ok(())
     }
 
-    /// Dry-runs recovery. Returns the error that would prevent startup, if any.
-    fn compare(&mut self, target: &RepairTarget<'_>, directory: &DataDirectory) -> Option<LogStoreError> {
+    /// Notes the replicas that recovery would not serve. Returns the error that would prevent startup, if any.
+    fn dry_run_recovery(
+        &mut self,
+        target: &RepairTarget<'_>,
+        directory: &DataDirectory,
+    ) -> Option<LogStoreError> {
         match recovery::examine(&target.pool(), directory, target.options(&mut |_| {})) {
             Ok(examination) => {
-                let broken = examination.groups.into_iter();
-                self.broken =
-                    broken.filter_map(|(state, reason)| Some((state.replica, reason?.to_string()))).collect();
+                for (state, reason) in examination.groups {
+                    if let Some(reason) = reason {
+                        self.broken.insert(state.replica, reason.to_string());
+                    }
+                }
                 examination.rejected
             }
             Err(error) => Some(error),
@@ -300,13 +352,12 @@ impl DurableState {
     }
 }
 
-/// Checks one partition's files. `held` is the location of the partition's first batch that the WAL still holds. That
-/// batch and later ones need not be intact in the segments.
+/// Checks one partition's files. The batch at `first_in_wal` and later ones need not be intact in the segments.
 fn examine_partition(
     disk: &dyn Disk,
     data: &Path,
     state: &GroupState,
-    held: Option<&BatchLocation>,
+    first_in_wal: Option<BatchLocation>,
 ) -> Result<PartitionFindings, LogStoreError> {
     let dir = data.join(state.directory());
     let mut found = PartitionFindings {
@@ -320,6 +371,7 @@ fn examine_partition(
         is_replicated: false,
         is_metadata: false,
     };
+
     let scan = match SegmentScan::read(disk, &dir) {
         Ok(scan) => scan,
         Err(error) => {
@@ -327,62 +379,79 @@ fn examine_partition(
             return Ok(found);
         }
     };
-    let end = (state.end.segment, state.end.position, state.end.next_offset);
-    let end = held.map_or(end, |held| end.min(*held));
-    let start = state.local_start();
-    found.lost = scan.lost(start, end.2);
-    for corruption in &scan.corruptions {
-        if (corruption.file, corruption.position) < (end.0, end.1) {
-            let (path, position, bytes) = (corruption.path.display(), corruption.position, corruption.bytes);
+
+    let log_end = BatchLocation {
+        segment: state.end.segment,
+        position: state.end.position,
+        offset: state.end.next_offset,
+    };
+    let checked_end = first_in_wal.map_or(log_end, |first| first.min(log_end));
+    found.lost = scan.lost(state.local_start(), checked_end.offset);
+
+    for Corruption { file, path, position, bytes } in &scan.corruptions {
+        if (*file, *position) < (checked_end.segment, checked_end.position) {
             found.faults.push(format!(
-                "{path} is corrupt at byte {position}: {bytes} bytes are not a valid batch for that position"
+                "{} is corrupt at byte {position}: {bytes} bytes are not a valid batch for that position",
+                path.display()
             ));
         }
     }
     if found.faults.is_empty() && !found.lost.is_empty() {
         found.faults.push(format!("{}: segments are missing", dir.display()));
     }
+
     found.indexes = bad_indexes(disk, &dir)?;
     Ok(found)
 }
 
 /// Finds indexes with entries that do not point to a batch. Indexes are only caches and are rebuilt at startup.
 fn bad_indexes(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, LogStoreError> {
-    let mut bad = Vec::new();
     let entries = match disk.list(dir).map_err(LogStoreError::io("list", dir)) {
-        Err(error) if is_missing(&error) => return Ok(bad),
+        Err(error) if is_missing(&error) => return Ok(Vec::new()),
         listed => listed?,
     };
+
+    let mut bad = Vec::new();
     for entry in entries {
         let name = entry.name.to_string_lossy();
         let Some((base, extension @ ("index" | "timeindex"))) = parse_name(&name) else { continue };
+
         let path = dir.join(&entry.name);
-        let log = dir.join(format!("{base:020}.log"));
-        let read = |path: &Path| disk.open(path, Access::Read).and_then(|file| file.read_all());
-        let bytes = read(&path).map_err(LogStoreError::io("read", &path))?;
-        let Ok(log) = disk.open(&log, Access::Read) else { continue };
-        let is_good = match extension {
-            "index" => {
-                let (entries, rest) = offset_entries(&bytes, base);
-                rest == 0
-                    && entries.iter().all(|(offset, position)| {
-                        let mut head = [0; HEADER_BYTES];
-                        log.read_exact_at(&mut head, u64::from(*position)).is_ok()
-                            && BatchHeader::parse(&head).is_ok_and(|header| {
-                                (header.base_offset..=header.last_offset()).contains(offset)
-                            })
-                    })
-            }
-            _ => {
-                let (entries, rest) = time_entries(&bytes, base);
-                rest == 0 && entries.is_sorted() && entries.iter().all(|(_, offset)| *offset >= base)
-            }
+        let index = disk
+            .open(&path, Access::Read)
+            .and_then(|file| file.read_all())
+            .map_err(LogStoreError::io("read", &path))?;
+        let Ok(log) = disk.open(&dir.join(log_name(base)), Access::Read) else { continue };
+
+        let is_valid = match extension {
+            "index" => is_offset_index_valid(&index, base, &*log),
+            _ => is_time_index_valid(&index, base),
         };
-        if !is_good {
+        if !is_valid {
             bad.push(path);
         }
     }
     Ok(bad)
+}
+
+/// Whether each entry points to the batch in `log` that contains the entry's offset.
+fn is_offset_index_valid(index: &[u8], base_offset: i64, log: &dyn DiskFile) -> bool {
+    let points_to_its_batch = |&(offset, position): &(i64, u32)| {
+        let mut head = [0; HEADER_BYTES];
+        if log.read_exact_at(&mut head, u64::from(position)).is_err() {
+            return false;
+        }
+        BatchHeader::parse(&head)
+            .is_ok_and(|header| (header.base_offset..=header.last_offset()).contains(&offset))
+    };
+
+    let (entries, trailing_bytes) = offset_entries(index, base_offset);
+    trailing_bytes == 0 && entries.iter().all(points_to_its_batch)
+}
+
+fn is_time_index_valid(index: &[u8], base_offset: i64) -> bool {
+    let (entries, trailing_bytes) = time_entries(index, base_offset);
+    trailing_bytes == 0 && entries.is_sorted() && entries.iter().all(|(_, offset)| *offset >= base_offset)
 }
 
 /// Repairs the data directory so that a node can start and serve all surviving batches. Files that are changed or
@@ -392,99 +461,140 @@ fn bad_indexes(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, LogStoreErro
 /// [`LogStoreError::Rejected`] if the directory is in use, is not a data directory, or belongs to a cluster node that
 /// cannot start; [`LogStoreError::Io`]. The repair can be run again.
 pub fn repair(target: &RepairTarget<'_>) -> Result<PathBuf, LogStoreError> {
-    let (disk, data) = (&*target.disk, &*target.data);
+    let disk = &*target.disk;
+    let data = &*target.data;
     let identity = target.identity()?;
     own_wal_dir(disk, &target.wal_path(), identity.directory_id)?;
     let mut directory = target.open()?;
     let pool = target.pool();
     let backup_dir = create_backup_dir(disk, data)?;
-    let (states, position, salt) = match recovery::recover(&pool, &mut directory, target.options(&mut |_| {}))
-    {
+
+    let before = try_recovery(target, &pool, &mut directory)?;
+
+    let (groups, position) = if target.is_in_cluster(&before.states)? {
+        let position = before.wal_position.ok_or_else(|| LogStoreError::Rejected(REPLACE_NODE.to_owned()))?;
+        (repair_cluster_node(target, &pool, &backup_dir, &before.states)?, position)
+    } else {
+        let groups = repair_single_node(target, &pool, &backup_dir, &before)?;
+        let position = match before.wal_position {
+            Some(position) => position,
+            None => create_empty_wal(target, &backup_dir)?,
+        };
+        (groups, position)
+    };
+
+    let checkpoint = Checkpoint { salt: before.salt, position, groups, corrupt: Vec::new() };
+    checkpoint.write(disk, data)?;
+    disk.sync_dir(data).map_err(LogStoreError::io("sync", data))?;
+    Ok(backup_dir)
+}
+
+/// What a repair starts from.
+struct StateBeforeRepair {
+    /// The recovered states, or those of the checkpoint if recovery failed.
+    states: GroupStates,
+    /// Where the WAL continues; `None` if recovery failed.
+    wal_position: Option<WalPosition>,
+    salt: u64,
+}
+
+/// Runs recovery as at startup. Only an I/O error ends the repair; other failures fall back to the checkpoint.
+fn try_recovery(
+    target: &RepairTarget<'_>,
+    pool: &Arc<SegmentPool>,
+    directory: &mut DataDirectory,
+) -> Result<StateBeforeRepair, LogStoreError> {
+    match recovery::recover(pool, directory, target.options(&mut |_| {})) {
         Ok(recovered) => {
             for segment in &recovered.dirty {
                 segment.sync()?;
             }
+
             // The rest of `recovered` is dropped here. That closes the logs before the repair changes their files.
-            (recovered.states, Some(recovered.wal.position()), recovered.wal.salt())
+            Ok(StateBeforeRepair {
+                states: recovered.states,
+                wal_position: Some(recovered.wal.position()),
+                salt: recovered.wal.salt(),
+            })
         }
-        Err(error @ LogStoreError::Io { .. }) => return Err(error),
-        Err(_) => {
-            let checkpoint = Checkpoint::load(disk, data).ok().flatten();
-            (checkpoint.map(|checkpoint| checkpoint.groups).unwrap_or_default(), None, target.salt)
-        }
-    };
-    let mut repaired = GroupStates::default();
-    // Find the metadata replica by topic ID rather than by replica ID. If a cluster has shrunk to one node, that node's
-    // metadata replica may have any replica ID.
-    let metadata =
-        states.iter().find(|state| state.topic_id == target.metadata.topic_id).unwrap_or(&target.metadata);
-    let named_in = |metadata: &GroupState, is_in_cluster| {
-        let dir = data.join(metadata.directory());
-        let log = Log::open(&pool, &dir, metadata, None, LogConfig::default(), target.now_ms)?;
-        (target.replicas)(&log, is_in_cluster)
-    };
-    if target.is_in_cluster(&states)? {
-        let position = position.ok_or_else(|| LogStoreError::Rejected(REPLACE_NODE.to_owned()))?;
-        let named = match named_in(metadata, true) {
-            // A node that was catching up has no complete metadata.
-            Err(LogStoreError::Rejected(_)) => Vec::new(),
-            named => named?,
-        };
-        let named: HashMap<_, _> = named.iter().map(|it| (it.state.replica, it)).collect();
-        for state in states.iter() {
-            repaired.insert(if target.is_only_replica(state) {
-                rebuild(target, &backup_dir, state, named.get(&state.replica).copied())?
-            } else {
-                state.clone()
-            });
-        }
-        return finish_repair(
-            target,
-            Checkpoint { salt, position, groups: repaired, corrupt: Vec::new() },
-            backup_dir,
-        );
+        Err(error @ LogStoreError::Io { .. }) => Err(error),
+        Err(_) => Ok(StateBeforeRepair {
+            states: target.checkpointed_states(),
+            wal_position: None,
+            salt: target.salt,
+        }),
     }
-    let metadata_replica = metadata.replica;
-    repaired.insert(rebuild(target, &backup_dir, metadata, None)?);
-    let metadata = repaired.get(metadata_replica).unwrap_or(metadata);
-    let mut named = named_in(metadata, false)?;
-    let orphaned_replicas = orphaned_replicas(target, &states, &named);
-    if !orphaned_replicas.is_empty() {
-        let metadata = metadata.clone();
-        append_topic_records(target, &metadata, &orphaned_replicas)?;
-        repaired.insert(rebuild(target, &backup_dir, &metadata, None)?);
-        named.extend(orphaned_replicas.into_iter().map(|state| NamedReplica { state, keeps_start: false }));
-    }
-    // The checkpoint may be older than the metadata log. It can lack replicas that were created later, and list
-    // replicas that have since been replaced.
-    let still_there: HashMap<_, _> = named.iter().map(|it| (it.state.replica, it)).collect();
-    let unknown = named.iter().filter(|it| states.get(it.state.replica).is_none());
-    let known = states.iter().filter(|state| position.is_some() || still_there.contains_key(&state.replica));
-    for state in known.filter(|state| state.replica != metadata_replica) {
-        let named = still_there.get(&state.replica).copied();
-        repaired.insert(rebuild(target, &backup_dir, state, named)?);
-    }
-    for named in
-        unknown.filter(|it| is_directory_of(disk, &data.join(it.state.directory()), it.state.topic_id))
-    {
-        repaired.insert(rebuild(target, &backup_dir, &named.state, Some(named))?);
-    }
-    let position = match position {
-        Some(position) => position,
-        None => create_empty_wal(target, &backup_dir)?,
-    };
-    finish_repair(target, Checkpoint { salt, position, groups: repaired, corrupt: Vec::new() }, backup_dir)
 }
 
-fn finish_repair(
+/// Repairs the partitions that have no other replica. Returns the states of all replicas.
+fn repair_cluster_node(
     target: &RepairTarget<'_>,
-    checkpoint: Checkpoint,
-    backup_dir: PathBuf,
-) -> Result<PathBuf, LogStoreError> {
-    let (disk, data) = (&*target.disk, &*target.data);
-    checkpoint.write(disk, data)?;
-    disk.sync_dir(data).map_err(LogStoreError::io("sync", data))?;
-    Ok(backup_dir)
+    pool: &Arc<SegmentPool>,
+    backup_dir: &Path,
+    states: &GroupStates,
+) -> Result<GroupStates, LogStoreError> {
+    let named = match target.named_replicas(pool, target.metadata_state(states), true) {
+        // A node that was catching up has no complete metadata.
+        Err(LogStoreError::Rejected(_)) => Vec::new(),
+        named => named?,
+    };
+    let named_by_id = by_replica_id(&named);
+
+    let mut repaired = GroupStates::default();
+    for state in states.iter() {
+        if target.is_only_replica(state) {
+            let named = named_by_id.get(&state.replica).copied();
+            repaired.insert(rebuild(target, backup_dir, state, named)?);
+        } else {
+            repaired.insert(state.clone());
+        }
+    }
+    Ok(repaired)
+}
+
+/// Repairs the metadata log, which lists the other replicas, and then those. Returns the states of all replicas.
+fn repair_single_node(
+    target: &RepairTarget<'_>,
+    pool: &Arc<SegmentPool>,
+    backup_dir: &Path,
+    before: &StateBeforeRepair,
+) -> Result<GroupStates, LogStoreError> {
+    let states = &before.states;
+    let mut repaired = GroupStates::default();
+
+    let metadata = rebuild(target, backup_dir, target.metadata_state(states), None)?;
+    let mut named = target.named_replicas(pool, &metadata, false)?;
+    repaired.insert(metadata.clone());
+
+    let orphans = orphaned_replicas(target, states, &named);
+    if !orphans.is_empty() {
+        append_topic_records(target, &metadata, &orphans)?;
+        repaired.insert(rebuild(target, backup_dir, &metadata, None)?);
+        named.extend(orphans.into_iter().map(|state| NamedReplica { state, keeps_start: false }));
+    }
+
+    // The checkpoint may be older than the metadata log. It can list replicas that have since been replaced.
+    let is_recovered = before.wal_position.is_some();
+    let named_by_id = by_replica_id(&named);
+    for state in states.iter() {
+        let named = named_by_id.get(&state.replica).copied();
+        let is_current = is_recovered || named.is_some();
+        if is_current && state.replica != metadata.replica {
+            repaired.insert(rebuild(target, backup_dir, state, named)?);
+        }
+    }
+
+    // It can also lack replicas that were created later.
+    for replica in &named {
+        if states.get(replica.state.replica).is_none() && target.has_directory_of(&replica.state) {
+            repaired.insert(rebuild(target, backup_dir, &replica.state, Some(replica))?);
+        }
+    }
+    Ok(repaired)
+}
+
+fn by_replica_id(replicas: &[NamedReplica]) -> HashMap<ReplicaId, &NamedReplica> {
+    replicas.iter().map(|named| (named.state.replica, named)).collect()
 }
 
 /// Finds replicas whose topics have lost their records in the metadata log. Those records must be recreated. Otherwise
@@ -494,20 +604,19 @@ fn orphaned_replicas(
     states: &GroupStates,
     named: &[NamedReplica],
 ) -> Vec<GroupState> {
-    let known: HashSet<_> = named.iter().map(|it| it.state.replica).collect();
-    let names: HashSet<_> = named.iter().map(|it| it.state.topic.as_str()).collect();
-    let unknown = || {
-        states.iter().filter(|state| {
-            state.topic_id != target.metadata.topic_id
-                && !known.contains(&state.replica)
-                && !names.contains(state.topic.as_str())
-        })
-    };
-    let exists = |state: &&GroupState| {
-        is_directory_of(&*target.disk, &target.data.join(state.directory()), state.topic_id)
-    };
-    let topics: HashSet<_> = unknown().filter(exists).map(|state| state.topic_id).collect();
-    unknown().filter(|state| topics.contains(&state.topic_id)).cloned().collect()
+    let named_replicas: HashSet<_> = named.iter().map(|named| named.state.replica).collect();
+    let named_topics: HashSet<_> = named.iter().map(|named| named.state.topic.as_str()).collect();
+    let unnamed = states.iter().filter(|state| {
+        state.topic_id != target.metadata.topic_id
+            && !named_replicas.contains(&state.replica)
+            && !named_topics.contains(state.topic.as_str())
+    });
+    let unnamed: Vec<&GroupState> = unnamed.collect();
+
+    // One surviving directory brings back all of its topic's replicas.
+    let surviving_topics: HashSet<_> =
+        unnamed.iter().filter(|state| target.has_directory_of(state)).map(|state| state.topic_id).collect();
+    unnamed.into_iter().filter(|state| surviving_topics.contains(&state.topic_id)).cloned().collect()
 }
 
 /// Appends records for these replicas' topics to the metadata log.
@@ -517,11 +626,13 @@ fn append_topic_records(
     replicas: &[GroupState],
 ) -> Result<(), LogStoreError> {
     let offset = metadata.end.next_offset;
-    let term = metadata.terms.last().map_or(0, |row| row.term);
+    let term = metadata.terms.last().map_or(0, |term_start| term_start.term);
+
     let mut batch = (target.rebuild_topic_records)(replicas);
     batch.set_base_offset(offset);
     batch.set_leader_epoch(i32::try_from(term).unwrap_or(i32::MAX));
-    let path = target.data.join(metadata.directory()).join(format!("{offset:020}.log"));
+
+    let path = target.data.join(metadata.directory()).join(log_name(offset));
     write_file_atomically(&*target.disk, &path, &batch.to_bytes()).map_err(LogStoreError::io("write", &path))
 }
 
@@ -534,20 +645,27 @@ fn rebuild(
 ) -> Result<GroupState, LogStoreError> {
     let disk = &*target.disk;
     restore_rescued(target, backup_dir, state)?;
+
     let dir = target.data.join(state.directory());
     let scan = SegmentScan::read(disk, &dir)?;
     if scan.matches_state(state) {
         return Ok(state.clone());
     }
+
     let backup_dir = backup_dir.join(state.directory());
     disk.create_dir(&backup_dir).map_err(LogStoreError::io("make", &backup_dir))?;
-    let end = state.end.next_offset;
-    let start = named.is_some_and(|it| it.keeps_start).then(|| state.local_start());
-    let epoch = state.end.last.map_or(0, |last| i32::try_from(last.term).unwrap_or(i32::MAX));
-    let repaired = scan.rebuild(disk, &dir, &backup_dir, Bounds { start, end, epoch })?;
-    let named = named.map_or(state, |it| &it.state);
-    let floor = repaired.floor(state);
-    Ok(repaired.state(state, (target.snapshot)(state, named, floor, repaired.start)))
+
+    let keeps_start = named.is_some_and(|named| named.keeps_start);
+    let bounds = Bounds {
+        start: keeps_start.then(|| state.local_start()),
+        end: state.end.next_offset,
+        epoch: state.end.last.map_or(0, |last| i32::try_from(last.term).unwrap_or(i32::MAX)),
+    };
+    let repaired = scan.rebuild(disk, &dir, &backup_dir, bounds)?;
+
+    let named_state = named.map_or(state, |named| &named.state);
+    let snapshot = (target.snapshot)(state, named_state, repaired.floor(state), repaired.start);
+    Ok(repaired.state(state, snapshot))
 }
 
 /// Restores the batches that recovery saved in the replica's `.rescued` file. Each batch is written to its recorded
@@ -563,13 +681,15 @@ fn restore_rescued(
     if !disk.exists(&path).map_err(LogStoreError::io("look for", &path))? {
         return Ok(());
     }
+
     let dir = target.data.join(state.directory());
     disk.create_dir(&dir).map_err(LogStoreError::io("make", &dir))?;
+
     let mut segments = HashMap::new();
     // A corrupt rescue file is ignored but preserved.
     for record in spill::read(disk, &path).unwrap_or_default() {
         let WalRecord::Batch { segment, position, batch, .. } = record else { continue };
-        let log = dir.join(format!("{segment:020}.log"));
+        let log = dir.join(log_name(segment));
         let file = match segments.entry(segment) {
             Entry::Occupied(open) => open.into_mut(),
             Entry::Vacant(closed) => {
@@ -579,24 +699,28 @@ fn restore_rescued(
                 closed.insert(disk.open(&log, Access::Write).map_err(LogStoreError::io("open", &log))?)
             }
         };
+
         let slices = [IoSlice::new(&batch.head), IoSlice::new(&batch.records)];
         file.write_all_at(&slices, position).map_err(LogStoreError::io("write", &log))?;
     }
+
     for segment in segments.values() {
         segment.sync().map_err(LogStoreError::io("sync", &dir))?;
     }
     disk.sync_dir(&dir).map_err(LogStoreError::io("sync", &dir))?;
+
     let kept = backup_dir.join(path.file_name().unwrap_or_default());
     disk.rename(&path, &kept).map_err(LogStoreError::io("rename", &path))
 }
 
 /// Makes a new folder for the files that this repair moves aside.
 fn create_backup_dir(disk: &dyn Disk, data: &Path) -> Result<PathBuf, LogStoreError> {
-    let corrupt = data.join(DAMAGED);
-    disk.create_dir(&corrupt).map_err(LogStoreError::io("make", &corrupt))?;
+    let damaged = data.join(DAMAGED);
+    disk.create_dir(&damaged).map_err(LogStoreError::io("make", &damaged))?;
+
     let mut number = 1;
     loop {
-        let backup_dir = corrupt.join(number.to_string());
+        let backup_dir = damaged.join(number.to_string());
         if !disk.exists(&backup_dir).map_err(LogStoreError::io("look for", &backup_dir))? {
             disk.create_dir(&backup_dir).map_err(LogStoreError::io("make", &backup_dir))?;
             return Ok(backup_dir);
@@ -607,35 +731,78 @@ fn create_backup_dir(disk: &dyn Disk, data: &Path) -> Result<PathBuf, LogStoreEr
 
 /// Creates an empty WAL. The old WAL files are preserved under new names.
 fn create_empty_wal(target: &RepairTarget<'_>, backup_dir: &Path) -> Result<WalPosition, LogStoreError> {
-    let (disk, dir) = (&*target.disk, target.wal_path());
-    let mut next = 0;
+    let disk = &*target.disk;
+    let dir = target.wal_path();
+
+    let mut next_file = 0;
     for entry in disk.list(&dir).map_err(LogStoreError::io("list", &dir))? {
-        let Some(number) = file_number(&entry.name).filter(|_| !entry.is_dir) else { continue };
-        next = next.max(number + 1);
+        if entry.is_dir {
+            continue;
+        }
+        let Some(number) = file_number(&entry.name) else { continue };
+        next_file = next_file.max(number + 1);
+
         // Rename within the WAL directory, because the backup directory may be on another file system.
-        let (from, to) = (dir.join(&entry.name), dir.join(format!("{number}.wal.damaged")));
+        let from = dir.join(&entry.name);
+        let to = dir.join(format!("{number}.wal.damaged"));
         disk.rename(&from, &to).map_err(LogStoreError::io("rename", &from))?;
     }
-    let note = target.data.join(LAST_ROUND);
-    if disk.exists(&note).map_err(LogStoreError::io("look for", &note))? {
-        disk.rename(&note, &backup_dir.join(LAST_ROUND)).map_err(LogStoreError::io("rename", &note))?;
+
+    let last_round = target.data.join(LAST_ROUND);
+    if disk.exists(&last_round).map_err(LogStoreError::io("look for", &last_round))? {
+        disk.rename(&last_round, &backup_dir.join(LAST_ROUND))
+            .map_err(LogStoreError::io("rename", &last_round))?;
     }
+
     let options = WalOptions::new(dir, target.wal_file_bytes()?, 0);
-    NewWalFile::new(&options, next).make(disk, &|| true)?;
-    Ok(WalPosition { round: 0, file: next, position: 0 })
+    NewWalFile::new(&options, next_file).make(disk, &|| true)?;
+    Ok(WalPosition { round: 0, file: next_file, position: 0 })
 }
 
 impl RepairTarget<'_> {
+    /// The replica states in the checkpoint; empty if it is missing or unreadable.
+    fn checkpointed_states(&self) -> GroupStates {
+        match Checkpoint::load(&*self.disk, &self.data) {
+            Ok(Some(checkpoint)) => checkpoint.groups,
+            Ok(None) | Err(_) => GroupStates::default(),
+        }
+    }
+
+    /// The metadata replica among `states`, or else its initial state.
+    fn metadata_state<'a>(&'a self, states: &'a GroupStates) -> &'a GroupState {
+        // Find it by topic ID rather than by replica ID. If a cluster has shrunk to one node, that node's metadata
+        // replica may have any replica ID.
+        states.iter().find(|state| state.topic_id == self.metadata.topic_id).unwrap_or(&self.metadata)
+    }
+
+    /// The replicas that the metadata log assigns to this node.
+    fn named_replicas(
+        &self,
+        pool: &Arc<SegmentPool>,
+        metadata: &GroupState,
+        is_in_cluster: bool,
+    ) -> Result<Vec<NamedReplica>, LogStoreError> {
+        let dir = self.data.join(metadata.directory());
+        let log = Log::open(pool, &dir, metadata, None, LogConfig::default(), self.now_ms)?;
+        (self.replicas)(&log, is_in_cluster)
+    }
+
+    fn has_directory_of(&self, state: &GroupState) -> bool {
+        is_directory_of(&*self.disk, &self.data.join(state.directory()), state.topic_id)
+    }
+
     fn is_only_replica(&self, state: &GroupState) -> bool {
         (self.members)(state) == BTreeSet::from([state.replica])
     }
 
     fn is_in_cluster(&self, states: &GroupStates) -> Result<bool, LogStoreError> {
-        if states.iter().any(|state| !(self.members)(state).is_empty()) {
-            return Ok(states
-                .iter()
-                .any(|state| (self.members)(state).iter().any(|it| *it != state.replica)));
+        let knows_members = |state: &GroupState| !(self.members)(state).is_empty();
+        let has_peer =
+            |state: &GroupState| (self.members)(state).iter().any(|member| *member != state.replica);
+        if states.iter().any(knows_members) {
+            return Ok(states.iter().any(has_peer));
         }
+
         // Without a checkpoint, this file is the only evidence that the node has had peers.
         let peer_progress = self.data.join(PEER_PROGRESS_FILE);
         self.disk.exists(&peer_progress).map_err(LogStoreError::io("look for", &peer_progress))
@@ -679,18 +846,20 @@ impl RepairTarget<'_> {
         }
     }
 
-    /// The size of the write-ahead log's existing files.
+    /// The size of the largest existing WAL file, or the default size if all are missing or empty.
     fn wal_file_bytes(&self) -> Result<u64, LogStoreError> {
         let dir = self.wal_path();
-        let mut sizes = Vec::new();
+
+        let mut largest = 0;
         for entry in self.disk.list(&dir).map_err(LogStoreError::io("list", &dir))? {
             if entry.name.to_string_lossy().contains(".wal") {
                 let path = dir.join(&entry.name);
                 let file = self.disk.open(&path, Access::Read).map_err(LogStoreError::io("open", &path))?;
-                sizes.push(file.len().map_err(LogStoreError::io("measure", &path))?);
+                largest = largest.max(file.len().map_err(LogStoreError::io("measure", &path))?);
             }
         }
-        Ok(sizes.into_iter().max().filter(|bytes| *bytes > 0).unwrap_or(FILE_BYTES))
+
+        Ok(if largest > 0 { largest } else { FILE_BYTES })
     }
 
     fn options<'a>(&self, progress: &'a mut dyn FnMut(recovery::Progress)) -> RecoveryOptions<'a> {

@@ -76,9 +76,11 @@ impl<R: Read> BatchReader<R> {
     }
 
     fn read(&mut self) -> Result<StoredBatch, SegmentFault> {
-        let (position, left) = (self.position, self.size - self.position);
+        let position = self.position;
+        let left = self.size - position;
         let no_batch = |reason| SegmentFault::NoBatch { position, bytes: left, reason };
         let failed = |source| SegmentFault::Io { position, source };
+
         let mut head = [0; HEADER_BYTES];
         let head_bytes = left.min(HEADER_BYTES as u64) as usize;
         self.reader.read_exact(&mut head[..head_bytes]).map_err(failed)?;
@@ -87,10 +89,12 @@ impl<R: Read> BatchReader<R> {
         if size > left {
             return Err(no_batch(BatchError::Truncated { have: left, need: size }));
         }
+
         let mut records = vec![0; header.size() - HEADER_BYTES];
         self.reader.read_exact(&mut records).map_err(failed)?;
         let batch = RecordBatch { head, records: Bytes::from(records) };
         let faults = self.faults(&header, batch.computed_crc());
+
         self.position += size;
         self.next_offset = self.next_offset.max(header.next_offset());
         self.epoch = self.epoch.max(header.partition_leader_epoch);
@@ -98,13 +102,17 @@ impl<R: Read> BatchReader<R> {
     }
 
     fn faults(&self, header: &BatchHeader, computed: u32) -> Vec<BatchFault> {
-        let (stored, found) = (header.crc, header.base_offset);
-        let crc = (stored != computed).then_some(BatchFault::Crc { stored, computed });
-        let offset = (found < self.next_offset || header.last_offset_delta < 0)
-            .then_some(BatchFault::Offset { expected: self.next_offset, found });
-        let epoch = (header.partition_leader_epoch < self.epoch)
-            .then_some(BatchFault::Epoch { before: self.epoch, found: header.partition_leader_epoch });
-        [crc, offset, epoch].into_iter().flatten().collect()
+        let mut faults = Vec::new();
+        if header.crc != computed {
+            faults.push(BatchFault::Crc { stored: header.crc, computed });
+        }
+        if header.base_offset < self.next_offset || header.last_offset_delta < 0 {
+            faults.push(BatchFault::Offset { expected: self.next_offset, found: header.base_offset });
+        }
+        if header.partition_leader_epoch < self.epoch {
+            faults.push(BatchFault::Epoch { before: self.epoch, found: header.partition_leader_epoch });
+        }
+        faults
     }
 }
 
@@ -115,6 +123,7 @@ impl<R: Read> Iterator for BatchReader<R> {
         if self.ended || self.position >= self.size {
             return None;
         }
+
         let result = self.read();
         self.ended = result.is_err();
         Some(result)
@@ -128,7 +137,8 @@ pub fn offset_entries(bytes: &[u8], base_offset: i64) -> (Vec<(i64, u32)>, usize
         .iter()
         .map(|&[a, b, c, d, e, f, g, h]| {
             let relative = i32::from_be_bytes([a, b, c, d]);
-            (base_offset.wrapping_add(i64::from(relative)), u32::from_be_bytes([e, f, g, h]))
+            let position = u32::from_be_bytes([e, f, g, h]);
+            (base_offset.wrapping_add(i64::from(relative)), position)
         })
         .collect();
     (entries, rest.len())
@@ -140,8 +150,9 @@ pub fn time_entries(bytes: &[u8], base_offset: i64) -> (Vec<(i64, i64)>, usize) 
     let entries = entries
         .iter()
         .map(|&[a, b, c, d, e, f, g, h, i, j, k, l]| {
+            let timestamp = i64::from_be_bytes([a, b, c, d, e, f, g, h]);
             let relative = i32::from_be_bytes([i, j, k, l]);
-            (i64::from_be_bytes([a, b, c, d, e, f, g, h]), base_offset.wrapping_add(i64::from(relative)))
+            (timestamp, base_offset.wrapping_add(i64::from(relative)))
         })
         .collect();
     (entries, rest.len())

@@ -6,7 +6,9 @@
 //!   repaired   0.log                500.log       900.log       1100.log       1150.log
 //!              unchanged            no records    truncated     no records     the rest, copied
 //! ```
-//! Every record keeps its offset and lost offsets are not reused, so committed consumer offsets stay valid. Gaps are filled with empty batches, like those left by Kafka's compaction, which clients skip. The repaired log starts at the first intact batch, unless the caller wants a gap there too.
+//! Every record keeps its offset and lost offsets are not reused, so committed consumer offsets stay valid. Gaps are
+//! filled with empty batches, like those left by Kafka's compaction, which clients skip. The repaired log starts at the
+//! first intact batch, unless the caller wants a gap there too.
 //!
 //! # Crashes
 //! Each file is backed up before it is changed, and each run of intact batches is copied to its own file before the
@@ -31,6 +33,10 @@ use crate::{
 
 /// Bytes read or copied at a time.
 const CHUNK_BYTES: usize = 1 << 20;
+/// Position of the magic byte in a batch.
+const MAGIC_AT: usize = 16;
+/// A batch's CRC covers the bytes from this position to its end.
+const CRC_COVERS_FROM: usize = 21;
 
 /// Consecutive intact batches in one file, with contiguous offsets.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,9 +47,33 @@ pub struct Run {
     pub positions: Range<u64>,
     pub offsets: Range<i64>,
     pub batches: u64,
-    /// One entry for each leader epoch in these batches: (epoch, number of batches that precede the epoch, the epoch's
-    /// start offset).
-    epochs: Vec<(i32, u64, i64)>,
+    /// One entry for each leader epoch in these batches.
+    epochs: Vec<EpochStart>,
+}
+
+impl Run {
+    fn bytes(&self) -> u64 {
+        self.positions.end - self.positions.start
+    }
+
+    /// Whether the run is at the start of the file that is named after its first offset.
+    fn is_in_place(&self) -> bool {
+        self.offsets.start == self.file && self.positions.start == 0
+    }
+}
+
+/// Where a leader epoch begins, in a run or in a repaired log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct EpochStart {
+    epoch: i32,
+    batches_before: u64,
+    offset: i64,
+}
+
+impl EpochStart {
+    fn term(&self) -> u64 {
+        self.epoch.unsigned_abs().into()
+    }
 }
 
 /// A corrupt byte range in a segment file.
@@ -89,6 +119,7 @@ impl SegmentScan {
             Err(error) if is_missing(&error) => return Ok(scan),
             listed => listed?,
         };
+
         for entry in entries {
             if let Some((base, "log")) = parse_name(&entry.name.to_string_lossy()) {
                 let path = dir.join(&entry.name);
@@ -96,79 +127,96 @@ impl SegmentScan {
                 scan.files.insert(base, file.len().map_err(LogStoreError::io("measure", &path))?);
             }
         }
+
         let bases: Vec<i64> = scan.files.keys().copied().collect();
         for (number, base) in bases.iter().enumerate() {
-            // a file's batches must end where the next file begins, unless an earlier repair was interrupted
-            let below = bases.get(number + 1).copied().unwrap_or(i64::MAX);
-            scan.read_file(disk, dir, *base, below)?;
+            // A file's batches must end where the next file begins, unless an earlier repair was interrupted.
+            let next_base = bases.get(number + 1).copied().unwrap_or(i64::MAX);
+            scan.read_file(disk, dir, *base..next_base)?;
         }
         Ok(scan)
     }
 
-    fn read_file(&mut self, disk: &dyn Disk, dir: &Path, base: i64, below: i64) -> Result<(), LogStoreError> {
+    /// Scans the segment whose base offset is `offsets.start`. A batch outside of `offsets` counts as corrupt.
+    fn read_file(&mut self, disk: &dyn Disk, dir: &Path, offsets: Range<i64>) -> Result<(), LogStoreError> {
+        let base = offsets.start;
         let path = dir.join(log_name(base));
         let file = disk.open(&path, Access::Read).map_err(LogStoreError::io("open", &path))?;
-        let mut reader = Reader { file, path, len: self.files[&base], buffer: Vec::new(), at: 0 };
+        let mut reader =
+            Reader { file, path, len: self.files[&base], buffer: Vec::new(), buffer_position: 0 };
+
         let mut position = 0;
-        let mut expected = Some(base);
+        // After corrupt bytes, the next batch's offset is unknown.
+        let mut expected_offset = Some(base);
         let mut corrupt_from = None;
         while position < reader.len {
-            let ended = self.runs.last().map_or(i64::MIN, |run| run.offsets.end);
-            let epoch = self.runs.last().and_then(|run| run.epochs.last()).map_or(0, |(epoch, ..)| *epoch);
-            let header = reader.batch_at(position)?.filter(|header| {
-                let follows = expected.is_none_or(|offset| header.base_offset == offset);
-                let in_place = header.base_offset >= ended.max(base) && header.next_offset() <= below;
-                follows && in_place && header.last_offset_delta >= 0 && header.partition_leader_epoch >= epoch
-            });
-            let Some(header) = header else {
-                corrupt_from.get_or_insert(position);
-                expected = None;
-                position = reader.next_candidate(position + 1)?;
-                continue;
+            let header = match reader.batch_at(position)? {
+                Some(header) if self.accepts(&header, &offsets, expected_offset) => header,
+                _ => {
+                    corrupt_from.get_or_insert(position);
+                    expected_offset = None;
+                    position = reader.next_candidate(position + 1)?;
+                    continue;
+                }
             };
+
             if let Some(from) = corrupt_from.take() {
-                self.corruptions.push(Corruption {
-                    file: base,
-                    path: reader.path.clone(),
-                    position: from,
-                    bytes: position - from,
-                });
+                self.add_corruption(base, &reader.path, from..position);
             }
+
             let end = position + header.size() as u64;
-            self.add(base, position..end, &header);
-            (position, expected) = (end, Some(header.next_offset()));
+            self.add_batch(base, position..end, &header);
+            position = end;
+            expected_offset = Some(header.next_offset());
         }
+
         if let Some(from) = corrupt_from {
-            let bytes = reader.len - from;
-            self.corruptions.push(Corruption {
-                file: base,
-                path: reader.path.clone(),
-                position: from,
-                bytes,
-            });
+            self.add_corruption(base, &reader.path, from..reader.len);
         }
         Ok(())
     }
 
-    fn add(&mut self, file: i64, positions: Range<u64>, header: &BatchHeader) {
-        let follows = self.runs.last().is_some_and(|run| {
+    /// Whether a batch can follow those found so far. Its CRC covers neither its base offset nor its leader epoch.
+    fn accepts(&self, header: &BatchHeader, file_offsets: &Range<i64>, expected_offset: Option<i64>) -> bool {
+        let last_run = self.runs.last();
+        let last_end = last_run.map_or(i64::MIN, |run| run.offsets.end);
+        let last_epoch = last_run.and_then(|run| run.epochs.last()).map_or(0, |start| start.epoch);
+
+        let is_expected = expected_offset.is_none_or(|offset| header.base_offset == offset);
+        let is_in_range = header.base_offset >= last_end.max(file_offsets.start)
+            && header.next_offset() <= file_offsets.end;
+        is_expected
+            && is_in_range
+            && header.last_offset_delta >= 0
+            && header.partition_leader_epoch >= last_epoch
+    }
+
+    fn add_corruption(&mut self, file: i64, path: &Path, positions: Range<u64>) {
+        let bytes = positions.end - positions.start;
+        self.corruptions.push(Corruption { file, path: path.to_owned(), position: positions.start, bytes });
+    }
+
+    /// Adds an intact batch to the last run, or begins a new run with it.
+    fn add_batch(&mut self, file: i64, positions: Range<u64>, header: &BatchHeader) {
+        let continues_run = self.runs.last().is_some_and(|run| {
             run.file == file && run.positions.end == positions.start && run.offsets.end == header.base_offset
         });
-        if !follows {
-            let offsets = header.base_offset..header.base_offset;
+        if !continues_run {
             self.runs.push(Run {
                 file,
                 positions: positions.clone(),
-                offsets,
+                offsets: header.base_offset..header.base_offset,
                 batches: 0,
                 epochs: Vec::new(),
             });
         }
         let Some(run) = self.runs.last_mut() else { return };
+
         let epoch = header.partition_leader_epoch;
-        if run.epochs.last().is_none_or(|(last, ..)| *last != epoch) {
-            run.epochs.push((epoch, run.batches, header.base_offset));
+        if run.epochs.last().is_none_or(|last| last.epoch != epoch) {
+            run.epochs.push(EpochStart { epoch, batches_before: run.batches, offset: header.base_offset });
         }
+
         run.positions.end = positions.end;
         run.offsets.end = header.next_offset();
         run.batches += u64::from(header.entries());
@@ -184,6 +232,7 @@ impl SegmentScan {
             }
             next = next.max(run.offsets.end);
         }
+
         if next < end {
             lost.push(next..end);
         }
@@ -196,9 +245,11 @@ impl SegmentScan {
         if state.end.next_offset <= floor {
             return self.runs.iter().all(|run| run.offsets.end <= floor);
         }
+
         let ends_there = self.runs.last().is_some_and(|run| {
-            let place = (run.file, run.positions.end, run.offsets.end);
-            place == (state.end.segment, state.end.position, state.end.next_offset)
+            run.file == state.end.segment
+                && run.positions.end == state.end.position
+                && run.offsets.end == state.end.next_offset
         });
         self.corruptions.is_empty() && ends_there && self.lost(floor, state.end.next_offset).is_empty()
     }
@@ -216,106 +267,93 @@ impl SegmentScan {
         bounds: Bounds,
     ) -> Result<RepairedLog, LogStoreError> {
         disk.create_dir(dir).map_err(LogStoreError::io("make", dir))?;
-        let fits = |base: &i64| {
-            let mut runs = self.runs.iter().filter(|run| run.file == *base);
-            let whole = runs
-                .next()
-                .is_some_and(|run| run.offsets.start == *base && run.positions == (0..self.files[base]));
-            whole && runs.next().is_none()
-        };
-        let changed: Vec<i64> = self.files.keys().copied().filter(|base| !fits(base)).collect();
+
+        let changed: Vec<i64> = self.files.keys().copied().filter(|base| !self.is_intact(*base)).collect();
         for base in &changed {
             set_aside(disk, &dir.join(log_name(*base)), backup_dir)?;
         }
-        // Copy each sequence of intact batches (`run`) to its new file before truncating the source file.
-        let mut kept: BTreeMap<i64, u64> = BTreeMap::new();
-        // A file's first run may be copied to the file's own name, which replaces the file. The file's later runs must
-        // be copied before that happens, so go in reverse order.
-        for run in self.runs.iter().rev() {
-            let bytes = run.positions.end - run.positions.start;
-            kept.insert(run.offsets.start, bytes);
-            if run.offsets.start != run.file || run.positions.start != 0 {
-                copy(
-                    disk,
-                    &dir.join(log_name(run.file)),
-                    &run.positions,
-                    &dir.join(log_name(run.offsets.start)),
-                )?;
-            }
-        }
-        let repaired = self.fill_gaps(disk, dir, bounds, &mut kept)?;
+
+        // Copy each run to its new file before truncating the source file.
+        let mut new_lengths = self.copy_runs(disk, dir)?;
+        let repaired = self.fill_gaps(disk, dir, bounds, &mut new_lengths)?;
+
         for base in changed {
             let path = dir.join(log_name(base));
-            match kept.get(&base) {
-                Some(bytes) => {
+            match new_lengths.get(&base) {
+                Some(len) => {
                     let file = disk.open(&path, Access::Write).map_err(LogStoreError::io("open", &path))?;
-                    file.set_len(*bytes).map_err(LogStoreError::io("cut", &path))?;
+                    file.set_len(*len).map_err(LogStoreError::io("cut", &path))?;
                     file.sync().map_err(LogStoreError::io("sync", &path))?;
                 }
                 None => disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?,
             }
         }
-        // The repair gives new Raft indexes to the entries of unchanged segments too, so delete the index files of all
-        // segments. Opening the log rebuilds the index files.
-        for entry in disk.list(dir).map_err(LogStoreError::io("list", dir))? {
-            let path = dir.join(&entry.name);
-            let name = entry.name.to_string_lossy();
-            if name == SAVED_PRODUCERS
-                || matches!(parse_name(&name), Some((_, "index" | "timeindex" | "raft")))
-            {
-                disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?;
-            }
-        }
+
+        remove_derived_files(disk, dir)?;
         disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))?;
         Ok(repaired)
     }
 
-    /// Fills the lost offset ranges with segments of empty batches, and returns the repaired log.
+    /// Whether a file consists of exactly one run, which begins at the file's base offset.
+    fn is_intact(&self, base: i64) -> bool {
+        let mut runs = self.runs.iter().filter(|run| run.file == base);
+        let Some(first) = runs.next() else { return false };
+
+        first.is_in_place() && first.positions.end == self.files[&base] && runs.next().is_none()
+    }
+
+    /// Makes each run the start of a file of its own. Returns the lengths that these files should have, by base offset.
+    fn copy_runs(&self, disk: &dyn Disk, dir: &Path) -> Result<BTreeMap<i64, u64>, LogStoreError> {
+        let mut lengths = BTreeMap::new();
+
+        // A file's first run may be copied to the file's own name, which replaces the file. The file's later runs must
+        // be copied before that happens, so go in reverse order.
+        for run in self.runs.iter().rev() {
+            lengths.insert(run.offsets.start, run.bytes());
+            if !run.is_in_place() {
+                let from = dir.join(log_name(run.file));
+                let to = dir.join(log_name(run.offsets.start));
+                copy(disk, &from, &run.positions, &to)?;
+            }
+        }
+        Ok(lengths)
+    }
+
+    /// Fills the lost offset ranges with segments of empty batches, and returns the repaired log. Adds the new segments
+    /// to `lengths`.
     fn fill_gaps(
         &self,
         disk: &dyn Disk,
         dir: &Path,
-        Bounds { start, end, epoch }: Bounds,
-        kept: &mut BTreeMap<i64, u64>,
+        bounds: Bounds,
+        lengths: &mut BTreeMap<i64, u64>,
     ) -> Result<RepairedLog, LogStoreError> {
-        let first = self.runs.first().map_or(end, |run| run.offsets.start);
+        let first_run = self.runs.first();
+        let first_intact = first_run.map_or(bounds.end, |run| run.offsets.start);
+        let start = bounds.start.map_or(first_intact, |start| start.min(first_intact));
         let mut repaired = RepairedLog {
-            start: start.map_or(first, |it| it.min(first)),
-            end: LogEnd { segment: 0, position: 0, last: None, next_offset: 0 },
+            start,
+            end: LogEnd { segment: 0, position: 0, last: None, next_offset: start },
             batches: 0,
             epochs: Vec::new(),
         };
-        let mut next = repaired.start;
-        let mut epoch =
-            self.runs.first().and_then(|run| run.epochs.first()).map_or(epoch, |(epoch, ..)| *epoch);
-        repaired.epochs.extend((next < first).then_some((epoch, 0, next)));
-        let behind = self.runs.last().map_or(end, |run| run.offsets.end.max(end));
-        let places = self.runs.iter().map(|run| (run.offsets.start, Some(run))).chain([(behind, None)]);
-        for (start, run) in places {
-            while next < start {
-                let covered = next..start.min(next.saturating_add(i64::from(i32::MAX)));
-                let bytes = Gap::loss(covered.start, covered.end, epoch).into_batch().head;
-                let path = dir.join(log_name(next));
-                write_file_atomically(disk, &path, &bytes).map_err(LogStoreError::io("write", &path))?;
-                kept.insert(next, bytes.len() as u64);
-                repaired.end.segment = next;
-                repaired.end.position = bytes.len() as u64;
-                repaired.batches += 1;
-                next = covered.end;
-            }
-            let Some(run) = run else { break };
-            for (found, number, offset) in &run.epochs {
-                if repaired.epochs.last().is_none_or(|(last, ..)| last != found) {
-                    repaired.epochs.push((*found, repaired.batches + number, *offset));
-                }
-                epoch = *found;
-            }
-            repaired.end.segment = run.offsets.start;
-            repaired.end.position = run.positions.end - run.positions.start;
-            repaired.batches += run.batches;
-            next = run.offsets.end;
+
+        // A gap has the epoch of the batch before it. A gap at the start has that of the batch after it.
+        let mut gap_epoch =
+            first_run.and_then(|run| run.epochs.first()).map_or(bounds.epoch, |first| first.epoch);
+        if start < first_intact {
+            repaired.epochs.push(EpochStart { epoch: gap_epoch, batches_before: 0, offset: start });
         }
-        repaired.end.next_offset = next;
+
+        for run in &self.runs {
+            repaired.write_gap(disk, dir, run.offsets.start, gap_epoch, lengths)?;
+            repaired.add_run(run);
+            if let Some(last) = run.epochs.last() {
+                gap_epoch = last.epoch;
+            }
+        }
+        repaired.write_gap(disk, dir, bounds.end, gap_epoch, lengths)?;
+
         Ok(repaired)
     }
 }
@@ -326,32 +364,87 @@ pub struct RepairedLog {
     pub start: i64,
     end: LogEnd,
     batches: u64,
-    epochs: Vec<(i32, u64, i64)>,
+    epochs: Vec<EpochStart>,
 }
 
 impl RepairedLog {
+    /// If the log ends before `end_offset`, extends it that far with segments of one empty batch each. Adds these
+    /// segments to `lengths`.
+    fn write_gap(
+        &mut self,
+        disk: &dyn Disk,
+        dir: &Path,
+        end_offset: i64,
+        epoch: i32,
+        lengths: &mut BTreeMap<i64, u64>,
+    ) -> Result<(), LogStoreError> {
+        while self.end.next_offset < end_offset {
+            // A batch's last offset delta is an `i32`, so a long gap takes several batches.
+            let base = self.end.next_offset;
+            let next_offset = end_offset.min(base.saturating_add(i64::from(i32::MAX)));
+
+            let batch = Gap::loss(base, next_offset, epoch).into_batch().head;
+            let path = dir.join(log_name(base));
+            write_file_atomically(disk, &path, &batch).map_err(LogStoreError::io("write", &path))?;
+
+            let len = batch.len() as u64;
+            lengths.insert(base, len);
+            self.batches += 1;
+            self.end = LogEnd { segment: base, position: len, last: None, next_offset };
+        }
+        Ok(())
+    }
+
+    /// Extends the log by a run, which is a segment of its own.
+    fn add_run(&mut self, run: &Run) {
+        for start in &run.epochs {
+            if self.epochs.last().is_none_or(|last| last.epoch != start.epoch) {
+                self.epochs
+                    .push(EpochStart { batches_before: self.batches + start.batches_before, ..*start });
+            }
+        }
+
+        self.batches += run.batches;
+        self.end = LogEnd {
+            segment: run.offsets.start,
+            position: run.bytes(),
+            last: None,
+            next_offset: run.offsets.end,
+        };
+    }
+
     /// The log ID just before the repaired log's first entry. The caller creates a Raft snapshot at this ID.
     pub fn floor(&self, before: &GroupState) -> LogId {
-        let last = before.end.last.map_or(0, |last| last.term);
-        LogId { term: self.epochs.first().map_or(last, |(epoch, ..)| epoch.unsigned_abs().into()), index: 1 }
+        let last_term = before.end.last.map_or(0, |last| last.term);
+        LogId { term: self.epochs.first().map_or(last_term, EpochStart::term), index: 1 }
     }
 
     /// The replica's new state: entries are renumbered, and all of them count as committed.
     pub fn state(&self, before: &GroupState, snapshot: bytes::Bytes) -> GroupState {
         let floor = self.floor(before);
-        let term = self.epochs.last().map_or(floor.term, |(epoch, ..)| epoch.unsigned_abs().into());
+        let term = self.epochs.last().map_or(floor.term, EpochStart::term);
         let last = LogId { term, index: floor.index + self.batches };
-        let terms = self.epochs.iter().enumerate().map(|(place, (epoch, number, offset))| TermStart {
-            term: epoch.unsigned_abs().into(),
+
+        let mut terms = Vec::new();
+        for start in &self.epochs {
             // If offsets were lost at the start of the log, a filler batch takes their place. That batch counts as part
             // of the first term.
-            first_index: if place == 0 { floor.index + 1 } else { floor.index + 1 + number },
-            start_offset: if place == 0 { self.start } else { *offset },
-        });
-        let vote = Vote { term, node: before.replica.0, committed: true };
+            let is_first = terms.is_empty();
+            terms.push(TermStart {
+                term: start.term(),
+                first_index: if is_first { floor.index + 1 } else { floor.index + 1 + start.batches_before },
+                start_offset: if is_first { self.start } else { start.offset },
+            });
+        }
+
+        let vote = match before.vote {
+            Some(vote) if vote.term > term => vote,
+            _ => Vote { term, node: before.replica.0, committed: true },
+        };
+
         GroupState {
-            vote: Some(before.vote.filter(|vote| vote.term > term).unwrap_or(vote)),
-            terms: terms.collect(),
+            vote: Some(vote),
+            terms,
             controls: Vec::new(),
             floor: Some((floor, self.start)),
             end: LogEnd { last: Some(last), ..self.end },
@@ -363,8 +456,22 @@ impl RepairedLog {
     }
 }
 
-fn log_name(base: i64) -> String {
+pub(super) fn log_name(base: i64) -> String {
     format!("{base:020}.log")
+}
+
+/// Removes the indexes and the saved producer state. The repair gives new Raft indexes to the entries of unchanged
+/// segments too, so this covers all segments. Opening the log rebuilds the index files.
+fn remove_derived_files(disk: &dyn Disk, dir: &Path) -> Result<(), LogStoreError> {
+    for entry in disk.list(dir).map_err(LogStoreError::io("list", dir))? {
+        let name = entry.name.to_string_lossy();
+        let is_index = matches!(parse_name(&name), Some((_, "index" | "timeindex" | "raft")));
+        if is_index || name == SAVED_PRODUCERS {
+            let path = dir.join(&entry.name);
+            disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?;
+        }
+    }
+    Ok(())
 }
 
 /// Copies a file to the folder `backup_dir` under its own name. An existing copy is kept: it was made earlier, before the file
@@ -374,6 +481,7 @@ fn set_aside(disk: &dyn Disk, path: &Path, backup_dir: &Path) -> Result<(), LogS
     if disk.exists(&copy_path).map_err(LogStoreError::io("look for", &copy_path))? {
         return Ok(());
     }
+
     let file = disk.open(path, Access::Read).map_err(LogStoreError::io("open", path))?;
     let len = file.len().map_err(LogStoreError::io("measure", path))?;
     copy(disk, path, &(0..len), &copy_path)
@@ -384,6 +492,7 @@ fn copy(disk: &dyn Disk, from: &Path, range: &Range<u64>, to: &Path) -> Result<(
     let source = disk.open(from, Access::Read).map_err(LogStoreError::io("open", from))?;
     let temporary = temporary_name(to);
     let target = disk.open(&temporary, Access::Replace).map_err(LogStoreError::io("open", &temporary))?;
+
     let mut buffer = vec![0; CHUNK_BYTES];
     let mut position = range.start;
     while position < range.end {
@@ -394,6 +503,7 @@ fn copy(disk: &dyn Disk, from: &Path, range: &Range<u64>, to: &Path) -> Result<(
             .map_err(LogStoreError::io("write", &temporary))?;
         position += wanted as u64;
     }
+
     target.sync().map_err(LogStoreError::io("sync", &temporary))?;
     disk.rename(&temporary, to).map_err(LogStoreError::io("rename", &temporary))?;
     let dir = to.parent().unwrap_or(Path::new("."));
@@ -407,25 +517,29 @@ struct Reader {
     len: u64,
     buffer: Vec<u8>,
     /// File position of the start of `buffer`.
-    at: u64,
+    buffer_position: u64,
 }
 
 impl Reader {
     /// Up to `len` bytes at `position`; fewer at the end of the file.
     fn bytes(&mut self, position: u64, len: usize) -> Result<&[u8], LogStoreError> {
-        let len = len.min(usize::try_from(self.len - position).unwrap_or(usize::MAX));
-        if position < self.at || position + len as u64 > self.at + self.buffer.len() as u64 {
-            let ahead = CHUNK_BYTES.max(len).min(usize::try_from(self.len - position).unwrap_or(usize::MAX));
-            self.buffer.resize(ahead, 0);
-            self.at = position;
+        let left = usize::try_from(self.len - position).unwrap_or(usize::MAX);
+        let len = len.min(left);
+
+        let buffer_end = self.buffer_position + self.buffer.len() as u64;
+        if position < self.buffer_position || position + len as u64 > buffer_end {
+            self.buffer.resize(CHUNK_BYTES.max(len).min(left), 0);
+            self.buffer_position = position;
             let read = self
                 .file
                 .read_at(&mut self.buffer, position)
                 .map_err(LogStoreError::io("read", &self.path))?;
             self.buffer.truncate(read);
         }
-        let start = (position - self.at) as usize;
-        Ok(&self.buffer[start..(start + len).min(self.buffer.len())])
+
+        let start = (position - self.buffer_position) as usize;
+        let end = (start + len).min(self.buffer.len());
+        Ok(&self.buffer[start..end])
     }
 
     /// The header of the batch at `position`, if it is complete and its CRC matches.
@@ -435,33 +549,42 @@ impl Reader {
         if header.size() as u64 > left {
             return Ok(None);
         }
+
         let batch = self.bytes(position, header.size())?;
-        Ok((batch.len() == header.size() && batch::crc32c(&batch[21..]) == header.crc).then_some(header))
+        let is_intact =
+            batch.len() == header.size() && batch::crc32c(&batch[CRC_COVERS_FROM..]) == header.crc;
+        Ok(is_intact.then_some(header))
     }
 
     /// The next position at or after `position` at which a header may begin; the file's end if there is none.
     fn next_candidate(&mut self, mut position: u64) -> Result<u64, LogStoreError> {
-        while position + (HEADER_BYTES as u64) <= self.len {
-            let left = self.len;
-            let bytes = self.bytes(position, CHUNK_BYTES)?;
-            let starts = bytes.len().saturating_sub(HEADER_BYTES) + 1;
-            let found = (0..starts).find(|start| {
-                let head = &bytes[*start..*start + HEADER_BYTES];
-                // check the magic first: it rules out nearly all positions
-                head[16] == 2
-                    && BatchHeader::parse(head).is_ok_and(|header| {
-                        header.base_offset >= 0
-                            && header.last_offset_delta >= 0
-                            && position + *start as u64 + header.size() as u64 <= left
-                    })
-            });
-            match found {
-                Some(start) => return Ok(position + start as u64),
-                None => position += starts as u64,
+        let file_len = self.len;
+        while position + (HEADER_BYTES as u64) <= file_len {
+            let chunk = self.bytes(position, CHUNK_BYTES)?;
+
+            // A header that crosses the end of this chunk is found in the next one.
+            let starts = chunk.len().saturating_sub(HEADER_BYTES) + 1;
+            for start in 0..starts {
+                let candidate = position + start as u64;
+                if may_be_header(&chunk[start..start + HEADER_BYTES], file_len - candidate) {
+                    return Ok(candidate);
+                }
             }
+            position += starts as u64;
         }
-        Ok(self.len)
+        Ok(file_len)
     }
+}
+
+/// Whether `head` is plausible as the header of a batch of at most `max_bytes`.
+fn may_be_header(head: &[u8], max_bytes: u64) -> bool {
+    // Check the magic first: it rules out nearly all positions.
+    if head[MAGIC_AT].cast_signed() != batch::MAGIC {
+        return false;
+    }
+
+    let Ok(header) = BatchHeader::parse(head) else { return false };
+    header.base_offset >= 0 && header.last_offset_delta >= 0 && header.size() as u64 <= max_bytes
 }
 
 #[cfg(test)]
