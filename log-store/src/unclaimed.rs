@@ -43,7 +43,7 @@ pub fn unclaimed(disk: &dyn Disk, data: &Path) -> Vec<String> {
 }
 
 fn names(disk: &dyn Disk, data: &Path) -> Vec<String> {
-    // a missing folder, or one that cannot be listed, counts as empty
+    // A missing folder, or one that cannot be listed, counts as empty.
     let entries = disk.list(&data.join(UNCLAIMED)).unwrap_or_default();
     entries.iter().map(|entry| entry.name.to_string_lossy().into_owned()).collect()
 }
@@ -66,18 +66,22 @@ impl Replaced {
     }
 
     fn name(self, directory: &str) -> String {
+        const MAX_TOPIC_BYTES: usize = 160;
+
         let topic = directory.rsplit_once('-').map_or(directory, |(topic, _)| topic);
         // Truncate the topic name to fit the 255-byte limit on file names. It is ASCII, so this cannot split a
         // character.
-        let topic = topic.get(..160).unwrap_or(topic);
+        let topic = topic.get(..MAX_TOPIC_BYTES).unwrap_or(topic);
         format!("{topic}-{}.{}.{}{REPLACED}", self.partition, self.topic_id.simple(), self.replica.0)
     }
 
     fn parse(name: &str) -> Option<Self> {
+        // Read from the right, because the topic name may contain both separators.
         let mut fields = name.strip_suffix(REPLACED)?.rsplit(['.', '-']);
         let replica = ReplicaId(fields.next()?.parse().ok()?);
         let topic_id = Uuid::parse_str(fields.next()?).ok()?;
-        Some(Self { topic_id, partition: fields.next()?.parse().ok()?, replica })
+        let partition = fields.next()?.parse().ok()?;
+        Some(Self { topic_id, partition, replica })
     }
 }
 
@@ -88,52 +92,79 @@ pub fn replaced(disk: &dyn Disk, data: &Path) -> Vec<Replaced> {
 
 /// The topic and replica IDs of the quarantined partition directories, as far as their names or files tell.
 pub fn owners(disk: &dyn Disk, data: &Path) -> Vec<(Uuid, ReplicaId)> {
-    let from_files = |name: String| {
-        let dir = data.join(UNCLAIMED).join(name);
-        let paths = disk.list(&dir).ok()?.into_iter().map(|entry| dir.join(entry.name));
-        paths.filter(|path| path.extension().is_some_and(|it| it == "raft")).find_map(|path| {
-            let owner = RaftHead::decode(&disk.open(&path, Access::Read).ok()?.read_all().ok()?).ok()?.owner;
-            Some((owner.topic_id, owner.replica))
-        })
-    };
-    let from_names = replaced(disk, data).into_iter().map(|it| (it.topic_id, it.replica));
-    from_names.chain(unclaimed(disk, data).into_iter().filter_map(from_files)).collect()
+    let mut owners: Vec<_> =
+        replaced(disk, data).into_iter().map(|replaced| (replaced.topic_id, replaced.replica)).collect();
+
+    for name in unclaimed(disk, data) {
+        if let Some(owner) = owner_of(disk, &data.join(UNCLAIMED).join(name)) {
+            owners.push(owner);
+        }
+    }
+    owners
+}
+
+/// The topic and replica ID in the first readable `.raft` file of a partition directory.
+fn owner_of(disk: &dyn Disk, dir: &Path) -> Option<(Uuid, ReplicaId)> {
+    for entry in disk.list(dir).ok()? {
+        let path = dir.join(entry.name);
+        if path.extension().is_some_and(|extension| extension == "raft")
+            && let Ok(bytes) = disk.open(&path, Access::Read).and_then(|file| file.read_all())
+            && let Ok(head) = RaftHead::decode(&bytes)
+        {
+            return Some((head.owner.topic_id, head.owner.replica));
+        }
+    }
+    None
 }
 
 /// Prepares the directories of replaced replicas for deletion. Each directory that `is_obsolete` selects gets a new
 /// name ending in `-delete`. Returns the new paths for the caller to delete.
 pub fn release(disk: &dyn Disk, data: &Path, is_obsolete: impl Fn(Replaced) -> bool) -> Vec<PathBuf> {
-    let release = |name: &str, replaced: Replaced| {
-        let from = data.join(UNCLAIMED).join(name);
-        let to = data.join(format!("replaced-{}.{}-delete", replaced.partition, replaced.replica.0));
-        unprotect(disk, &from)?;
-        disk.rename(&from, &to).map_err(LogStoreError::io("rename", &from))?;
-        Ok::<_, LogStoreError>(to)
-    };
-    let released = names(disk, data).into_iter().filter_map(|name| {
-        let released = release(&name, Replaced::parse(&name).filter(|it| is_obsolete(*it))?);
-        released
-            .inspect_err(|error| tracing::warn!(%error, "failed to delete a replaced replica; will retry"))
-            .ok()
-    });
-    released.collect()
+    let mut released = Vec::new();
+    for name in names(disk, data) {
+        let Some(replaced) = Replaced::parse(&name) else { continue };
+        if !is_obsolete(replaced) {
+            continue;
+        }
+
+        match rename_for_deletion(disk, data, &name, replaced) {
+            Ok(path) => released.push(path),
+            Err(error) => tracing::warn!(%error, "failed to delete a replaced replica; will retry"),
+        }
+    }
+    released
+}
+
+fn rename_for_deletion(
+    disk: &dyn Disk,
+    data: &Path,
+    name: &str,
+    replaced: Replaced,
+) -> Result<PathBuf, LogStoreError> {
+    let from = data.join(UNCLAIMED).join(name);
+    let to = data.join(format!("replaced-{}.{}-delete", replaced.partition, replaced.replica.0));
+
+    unprotect(disk, &from)?;
+    disk.rename(&from, &to).map_err(LogStoreError::io("rename", &from))?;
+    Ok(to)
 }
 
 /// Prepares a partition directory that will be quarantined once its replica is dropped. Adds a marker file, so that
 /// recovery does not delete the directory. The WAL will no longer restore the replica's batches, so this also syncs the
 /// segments, and the `.raft` files that name their owner.
 pub fn protect(disk: &dyn Disk, dir: &Path) -> Result<(), LogStoreError> {
+    let open_and_sync = |path: &Path| disk.open(path, Access::Write)?.sync();
+
     let keep = dir.join(KEEP);
-    disk.open(&keep, Access::Write)
-        .and_then(|file| file.sync())
-        .map_err(LogStoreError::io("write", &keep))?;
+    open_and_sync(&keep).map_err(LogStoreError::io("write", &keep))?;
     disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))?;
+
     for entry in disk.list(dir).map_err(LogStoreError::io("list", dir))? {
         let path = dir.join(&entry.name);
-        if !entry.is_dir && path.extension().is_some_and(|it| it == "log" || it == "raft") {
-            disk.open(&path, Access::Write)
-                .and_then(|file| file.sync())
-                .map_err(LogStoreError::io("sync", &path))?;
+        let is_log_or_raft =
+            path.extension().is_some_and(|extension| extension == "log" || extension == "raft");
+        if !entry.is_dir && is_log_or_raft {
+            open_and_sync(&path).map_err(LogStoreError::io("sync", &path))?;
         }
     }
     Ok(())
@@ -141,10 +172,10 @@ pub fn protect(disk: &dyn Disk, dir: &Path) -> Result<(), LogStoreError> {
 
 /// Undoes [`protect`], so that the directory can be removed.
 pub fn unprotect(disk: &dyn Disk, dir: &Path) -> Result<(), LogStoreError> {
-    match is_protected(disk, dir)? {
-        true => remove_file(disk, &dir.join(KEEP)),
-        false => Ok(()),
+    if is_protected(disk, dir)? {
+        remove_file(disk, &dir.join(KEEP))?;
     }
+    Ok(())
 }
 
 pub(crate) fn is_protected(disk: &dyn Disk, dir: &Path) -> Result<bool, LogStoreError> {
@@ -173,6 +204,7 @@ pub(crate) fn set_segment_aside(disk: &dyn Disk, partition: &Path, name: &str) -
         disk.create_dir(&folder).map_err(LogStoreError::io("make", &folder))?;
         disk.sync_dir(&parent).map_err(LogStoreError::io("sync", &parent))?;
     }
+
     let to = move_to(disk, partition, name, &folder, name)?;
     tracing::warn!(
         from = %partition.join(name).display(),
@@ -182,12 +214,14 @@ pub(crate) fn set_segment_aside(disk: &dyn Disk, partition: &Path, name: &str) -
     Ok(())
 }
 
+/// Durably moves the entry `name` of the data directory to `<data>/unclaimed`.
 fn move_in(disk: &dyn Disk, data: &Path, name: &str, new_name: &str) -> Result<PathBuf, LogStoreError> {
     let folder = data.join(UNCLAIMED);
     disk.create_dir(&folder).map_err(LogStoreError::io("make", &folder))?;
     move_to(disk, data, name, &folder, new_name)
 }
 
+/// Durably moves `dir/name` to `folder/new_name`, and returns the new path. If that name is taken, appends a number.
 fn move_to(
     disk: &dyn Disk,
     dir: &Path,
@@ -201,6 +235,7 @@ fn move_to(
         number += 1;
         to = folder.join(format!("{new_name}.{number}"));
     }
+
     let from = dir.join(name);
     disk.rename(&from, &to).map_err(LogStoreError::io("rename", &from))?;
     for dir in [folder, dir] {
