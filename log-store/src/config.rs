@@ -3,7 +3,9 @@
 //! ```text
 //! topic override > broker default (the first synonym that is set) > built-in default
 //! ```
-//! `TOPIC_SETTINGS` lists every topic setting of Kafka 4.3. Settings that have no effect in Alluvium are still accepted, validated and reported, because tools set them and check the result. Each value is validated independently, except for the two compaction lags.
+//! `TOPIC_SETTINGS` lists every topic setting of Kafka 4.3. Settings that have no effect in Alluvium are still
+//! accepted, validated and reported, because tools set them and check the result. Each value is validated
+//! independently, except for the two compaction lags.
 //!
 //! `table` lists the settings, `setting` validates values, and `suggestions` finds the closest name to a misspelt one.
 
@@ -188,11 +190,13 @@ impl LogConfig {
     ) -> Result<Self, SettingError> {
         let mut config = defaults.clone();
         let settings = normalized(settings)?;
+
         // `internal.segment.bytes` overrides `segment.bytes` but sorts before it, so apply it again at the end.
         let internal = settings.get_key_value("internal.segment.bytes");
         for (name, value) in settings.iter().chain(internal) {
             config.set(TopicSetting::find(name)?, value);
         }
+
         if config.has_jobs {
             config.has_key_index = true;
             config.cleanup_policy.compact = false;
@@ -218,10 +222,13 @@ impl LogConfig {
 
     /// The first setting by which this configuration deletes records that `before` keeps.
     pub fn keeps_less_than(&self, before: &Self) -> Option<&'static str> {
-        let leaves_bucket = self.remote.discards() && before.remote.is_enabled;
-        self.compacts_more_than(before)
-            .or(leaves_bucket.then_some(REMOTE_STORAGE))
-            .or_else(|| self.retains_less_than(before))
+        if let Some(setting) = self.compacts_more_than(before) {
+            Some(setting)
+        } else if self.remote.discards() && before.remote.is_enabled {
+            Some(REMOTE_STORAGE)
+        } else {
+            self.retains_less_than(before)
+        }
     }
 
     /// The first setting by which compaction removes records that it keeps under `before`.
@@ -249,9 +256,10 @@ impl LogConfig {
             Some("retention.ms")
         } else if self.retention_bytes.unwrap_or(u64::MAX) < before.retention_bytes.unwrap_or(u64::MAX) {
             Some("retention.bytes")
+        } else if before.awaited_groups.iter().any(|group| !self.awaited_groups.contains(group)) {
+            Some("retention.wait.for.groups")
         } else {
-            let drops_group = before.awaited_groups.iter().any(|group| !self.awaited_groups.contains(group));
-            drops_group.then_some("retention.wait.for.groups")
+            None
         }
     }
 
@@ -268,6 +276,7 @@ impl LogConfig {
             config.set(setting, &value);
             settings.insert(setting.name.to_owned(), value);
         }
+
         check_compaction_lags(&settings)?;
         Ok(config)
     }
@@ -277,6 +286,7 @@ impl LogConfig {
         fn number<T: std::str::FromStr>(value: &str) -> T {
             value.parse().unwrap_or_else(|_| unreachable!("'{value}' was validated as a number of this type"))
         }
+
         match setting.name {
             "cleanup.policy" => {
                 self.cleanup_policy = CleanupPolicy {
@@ -306,9 +316,7 @@ impl LogConfig {
             "flush.ms" => self.flush_ms = flush_interval(number(value)),
             "jobs.enable" => self.has_jobs = value == "true",
             "key.index.enable" => self.has_key_index = value == "true",
-            "retention.wait.for.groups" => {
-                self.awaited_groups = list(value).filter(|it| !it.is_empty()).map(str::to_owned).collect();
-            }
+            "retention.wait.for.groups" => self.awaited_groups = list(value).map(str::to_owned).collect(),
             "delete.retention.ms" => self.delete_retention_ms = number(value),
             "index.interval.bytes" => self.index_interval_bytes = number(value),
             "internal.segment.bytes" | "segment.bytes" => self.segment_bytes = number(value),
@@ -325,14 +333,18 @@ impl LogConfig {
             "min.cleanable.dirty.ratio" => self.min_cleanable_dirty_ratio = number(value),
             "min.compaction.lag.ms" => self.min_compaction_lag_ms = number(value),
             "min.insync.replicas" => self.min_insync_replicas = number(value),
+            // For both limits, a negative value means unlimited.
             "retention.bytes" => self.retention_bytes = u64::try_from(number::<i64>(value)).ok(),
             "retention.ms" => self.retention_ms = Some(number(value)).filter(|retention| *retention >= 0),
             "segment.index.bytes" => self.segment_index_bytes = number(value),
             "segment.jitter.ms" => self.segment_jitter_ms = number(value),
             "segment.ms" => self.segment_ms = number(value),
-            name if self.schemas.set(name, value) || self.remote.set(name, value) => {}
-            _ => {
-                debug_assert!(!setting.has_effect, "{} is marked has_effect but is not applied", setting.name)
+            name => {
+                let is_applied = self.schemas.set(name, value) || self.remote.set(name, value);
+                debug_assert!(
+                    is_applied || !setting.has_effect,
+                    "{name} is marked has_effect but is not applied"
+                );
             }
         }
     }
@@ -359,11 +371,17 @@ pub fn normalized(settings: &BTreeMap<String, String>) -> Result<BTreeMap<String
     let mut normal = BTreeMap::new();
     for (name, value) in settings {
         match TopicSetting::find(name).and_then(|setting| setting.normalize(value)) {
-            Ok(value) => _ = normal.insert(name.clone(), value),
+            Ok(value) => {
+                normal.insert(name.clone(), value);
+            }
             Err(error) => errors.push(error),
         }
     }
-    errors.extend(check_compaction_lags(&normal).err());
+
+    if let Err(error) = check_compaction_lags(&normal) {
+        errors.push(error);
+    }
+
     match errors.len() {
         0 => Ok(normal),
         1 => Err(errors.remove(0)),
@@ -380,7 +398,9 @@ fn check_compaction_lags(settings: &BTreeMap<String, String>) -> Result<(), Sett
     let lag = |name, default| {
         settings.get(name).and_then(|value| value.trim().parse::<i64>().ok()).unwrap_or(default)
     };
-    let (min_ms, max_ms) = (lag("min.compaction.lag.ms", 0), lag("max.compaction.lag.ms", i64::MAX));
+    let min_ms = lag("min.compaction.lag.ms", 0);
+    let max_ms = lag("max.compaction.lag.ms", i64::MAX);
+
     if min_ms > max_ms { Err(SettingError::CompactionLags { min_ms, max_ms }) } else { Ok(()) }
 }
 

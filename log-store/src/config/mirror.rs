@@ -45,7 +45,7 @@ impl MirrorState {
     }
 
     pub fn parse(name: &str) -> Option<Self> {
-        [Self::Mirroring, Self::Promoting, Self::Stopping].into_iter().find(|it| it.name() == name)
+        [Self::Mirroring, Self::Promoting, Self::Stopping].into_iter().find(|state| state.name() == name)
     }
 
     pub fn is_copying(self) -> bool {

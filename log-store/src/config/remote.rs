@@ -8,6 +8,8 @@ pub const REMOTE_STORAGE: &str = "remote.storage.enable";
 /// Local retention does not make segments younger or smaller than this.
 const MIN_SEGMENT_MS: Threshold<i64> = Threshold::new("tiered segment age", 200..=60_000);
 const MIN_SEGMENT_BYTES: u64 = 16 << 20;
+/// `local.retention.bytes` is divided among this many segments.
+const LOCAL_SEGMENTS: u64 = 4;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RemoteConfig {
@@ -60,9 +62,14 @@ impl LogConfig {
 
     /// Whether a segment of this size and age must roll, because local retention releases only whole segments.
     pub(crate) fn rolls_for_release(&self, bytes: u64, age_ms: i64) -> bool {
-        let RemoteConfig { local_retention_ms, local_retention_bytes, .. } = self.remote;
-        self.releases()
-            && (local_retention_ms.is_some_and(|ms| age_ms > ms.max(MIN_SEGMENT_MS.get()))
-                || local_retention_bytes.is_some_and(|kept| bytes >= (kept / 4).max(MIN_SEGMENT_BYTES)))
+        if !self.releases() {
+            return false;
+        }
+
+        let is_too_old = |retention_ms: i64| age_ms > retention_ms.max(MIN_SEGMENT_MS.get());
+        let is_too_large =
+            |retention_bytes: u64| bytes >= (retention_bytes / LOCAL_SEGMENTS).max(MIN_SEGMENT_BYTES);
+        self.remote.local_retention_ms.is_some_and(is_too_old)
+            || self.remote.local_retention_bytes.is_some_and(is_too_large)
     }
 }

@@ -64,6 +64,10 @@ pub enum SubjectStrategy {
     TopicRecord,
 }
 
+/// Positions in the pairs of [`SchemaRules`].
+const KEYS: usize = 0;
+const VALUES: usize = 1;
+
 /// Each pair is for keys and values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SchemaRules {
@@ -74,27 +78,29 @@ pub struct SchemaRules {
 }
 
 impl SchemaRules {
+    /// Whether keys and values are validated. `schema.validation.payload` on its own validates the values.
     pub fn validates(&self) -> [bool; 2] {
         let [keys, values] = self.validates;
-        [keys, values || self.validates_payload && !keys]
+        [keys, values || (self.validates_payload && !keys)]
     }
 
     pub fn validates_any(&self) -> bool {
         self.validates() != [false; 2]
     }
 
-    /// Returns false for another setting.
+    /// Sets a normalized value. Returns `false` for a setting of another subject.
     pub(super) fn set(&mut self, name: &str, value: &str) -> bool {
         let strategy = || match value.rsplit('.').next() {
             Some("RecordNameStrategy") => SubjectStrategy::Record,
             Some("TopicRecordNameStrategy") => SubjectStrategy::TopicRecord,
             _ => SubjectStrategy::Topic,
         };
+
         match name {
-            "confluent.key.schema.validation" => self.validates[0] = value == "true",
-            "confluent.value.schema.validation" => self.validates[1] = value == "true",
-            "confluent.key.subject.name.strategy" => self.strategies[0] = strategy(),
-            "confluent.value.subject.name.strategy" => self.strategies[1] = strategy(),
+            "confluent.key.schema.validation" => self.validates[KEYS] = value == "true",
+            "confluent.value.schema.validation" => self.validates[VALUES] = value == "true",
+            "confluent.key.subject.name.strategy" => self.strategies[KEYS] = strategy(),
+            "confluent.value.subject.name.strategy" => self.strategies[VALUES] = strategy(),
             "schema.validation.payload" => self.validates_payload = value == "true",
             SCHEMA_OWNER => self.is_owned = value == "true",
             _ => return false,

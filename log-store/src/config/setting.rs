@@ -68,21 +68,21 @@ impl TopicSetting {
         if let Some(setting) = all.find(|setting| setting.name == name) {
             return Ok(setting);
         }
+
         let name = name.to_owned();
         if REMOVED.contains(&name.as_str()) {
             return Err(SettingError::Removed { name });
         }
-        let of_broker = TOPIC_SETTINGS.iter().find_map(|setting| {
-            let synonym = setting.synonyms.iter().find(|(synonym, _)| *synonym == name)?;
-            Some(SettingError::BrokerSetting { name: name.clone(), topic: setting.name, factor: synonym.1 })
-        });
-        Err(of_broker.unwrap_or_else(|| {
-            let suggestion = closest(
-                name.trim_start_matches("log."),
-                TOPIC_SETTINGS.iter().chain(extra_settings()).map(|setting| setting.name),
-            );
-            SettingError::Unknown { name, suggestion }
-        }))
+
+        for setting in TOPIC_SETTINGS {
+            if let Some(&(_, factor)) = setting.synonyms.iter().find(|(synonym, _)| *synonym == name) {
+                return Err(SettingError::BrokerSetting { name, topic: setting.name, factor });
+            }
+        }
+
+        let known_names = TOPIC_SETTINGS.iter().chain(extra_settings()).map(|setting| setting.name);
+        let suggestion = closest(name.trim_start_matches("log."), known_names);
+        Err(SettingError::Unknown { name, suggestion })
     }
 
     /// Normalizes a value as Kafka does: trims whitespace, turns `True` into `true` and `+05` into `5`, and removes
@@ -91,43 +91,54 @@ impl TopicSetting {
     /// # Errors
     /// [`SettingError::Invalid`], which describes the valid values.
     pub fn normalize(&self, value: &str) -> Result<String, SettingError> {
-        let text = value.trim();
-        let whole = |holds: &dyn Fn(i64) -> bool| {
-            text.parse().ok().filter(|number| holds(*number)).map(|number| number.to_string())
-        };
-        let normal = match self.kind {
-            // 0 is inside the bounds of `compression.gzip.level`, but not allowed.
-            SettingKind::Int { min, max } => whole(&|number| {
-                (i64::from(min)..=i64::from(max)).contains(&number)
-                    && !(number == 0 && self.name == "compression.gzip.level")
-            }),
-            SettingKind::Long { min } => whole(&|number| number >= min),
-            SettingKind::Double { min, max } => {
-                text.parse().ok().filter(|number| (min..=max).contains(number)).map(double)
-            }
-            SettingKind::Text => Some(text.to_owned()),
-            SettingKind::Boolean => word(text, &["true", "false"]),
-            SettingKind::OneOf(words) => words.contains(&text).then(|| text.to_owned()),
-            SettingKind::ListOf(words) => {
-                let mut given: Vec<&str> = Vec::new();
-                for word in list(text) {
-                    if !given.contains(&word) {
-                        given.push(word);
-                    }
-                }
-                given.iter().all(|word| words.contains(word)).then(|| given.join(","))
-            }
-            SettingKind::ThrottledReplicas => {
-                let pairs: Vec<&str> = list(text).collect();
-                (matches!(text, "*" | "none") || pairs.iter().all(|pair| is_partition_and_broker(pair)))
-                    .then(|| pairs.join(","))
-            }
-        };
-        normal.ok_or_else(|| SettingError::Invalid {
+        self.normal_form(value.trim()).ok_or_else(|| SettingError::Invalid {
             name: self.name.to_owned(),
             value: value.to_owned(),
             expected: self.expected(),
         })
+    }
+
+    /// The normal form of a trimmed value; `None` if the value is invalid.
+    fn normal_form(&self, text: &str) -> Option<String> {
+        match self.kind {
+            SettingKind::Int { min, max } => {
+                let number: i32 = text.parse().ok()?;
+                // 0 is inside the bounds of `compression.gzip.level`, but not allowed.
+                let is_excluded = number == 0 && self.name == "compression.gzip.level";
+                ((min..=max).contains(&number) && !is_excluded).then(|| number.to_string())
+            }
+            SettingKind::Long { min } => {
+                let number: i64 = text.parse().ok()?;
+                (number >= min).then(|| number.to_string())
+            }
+            SettingKind::Double { min, max } => {
+                let number: f64 = text.parse().ok()?;
+                (min..=max).contains(&number).then(|| java_double(number))
+            }
+            SettingKind::Text => Some(text.to_owned()),
+            SettingKind::Boolean => {
+                ["true", "false"].into_iter().find(|word| text.eq_ignore_ascii_case(word)).map(str::to_owned)
+            }
+            SettingKind::OneOf(words) => words.contains(&text).then(|| text.to_owned()),
+            SettingKind::ListOf(words) => {
+                let mut distinct: Vec<&str> = Vec::new();
+                for word in list(text) {
+                    if !words.contains(&word) {
+                        return None;
+                    }
+                    if !distinct.contains(&word) {
+                        distinct.push(word);
+                    }
+                }
+                Some(distinct.join(","))
+            }
+            SettingKind::ThrottledReplicas => {
+                let pairs: Vec<&str> = list(text).collect();
+                let is_valid =
+                    matches!(text, "*" | "none") || pairs.iter().all(|pair| is_partition_and_broker(pair));
+                is_valid.then(|| pairs.join(","))
+            }
+        }
     }
 
     /// Validates `value`.
@@ -143,8 +154,8 @@ impl TopicSetting {
         if self.name == "compression.gzip.level" {
             return "a whole number from 1 to 9, or -1".to_owned();
         }
+
         match self.kind {
-            SettingKind::Int { min, max: i32::MAX } => format!("a whole number from {min} to {}", i32::MAX),
             SettingKind::Int { min, max } => format!("a whole number from {min} to {max}"),
             SettingKind::Long { min: i64::MIN } => "a whole number".to_owned(),
             SettingKind::Long { min } => format!("a whole number of {min} or more"),
@@ -162,16 +173,24 @@ impl TopicSetting {
 
     /// The broker-level default, as (broker setting name, value converted to this setting's unit).
     pub fn broker_value(&self, lookup: impl Fn(&str) -> Option<String>) -> Option<(&'static str, String)> {
-        self.synonyms.iter().find_map(|(synonym, factor)| {
-            let value = lookup(synonym).filter(|value| !value.is_empty() || self.is_list())?;
-            match value.trim().parse::<i64>() {
-                Ok(number) if *factor != 1 => {
-                    let number = if number < 0 { -1 } else { number.saturating_mul(*factor) };
-                    Some((*synonym, number.to_string()))
-                }
-                _ => Some((*synonym, value)),
+        for &(synonym, factor) in self.synonyms {
+            let Some(value) = lookup(synonym) else { continue };
+            // An empty value means unset, except that a list may be empty.
+            if value.is_empty() && !self.is_list() {
+                continue;
             }
-        })
+
+            let converted = match value.trim().parse::<i64>() {
+                Ok(number) if factor != 1 => {
+                    // A negative value means unlimited, which is -1 in every unit.
+                    let number = if number < 0 { -1 } else { number.saturating_mul(factor) };
+                    number.to_string()
+                }
+                _ => value,
+            };
+            return Some((synonym, converted));
+        }
+        None
     }
 
     fn is_list(&self) -> bool {
@@ -179,16 +198,12 @@ impl TopicSetting {
     }
 }
 
-/// The element of `words` that equals `text`, ignoring case.
-fn word(text: &str, words: &[&str]) -> Option<String> {
-    words.iter().find(|word| text.eq_ignore_ascii_case(word)).map(|word| (*word).to_owned())
-}
-
 /// A number as Java writes it: `0.5`, `1.0`, `1.0E-5`.
-fn double(number: f64) -> String {
+fn java_double(number: f64) -> String {
     if number == 0.0 || (1e-3..1e7).contains(&number.abs()) {
         return format!("{number:?}");
     }
+
     let text = format!("{number:E}");
     match text.split_once('E') {
         Some((digits, exponent)) if !digits.contains('.') => format!("{digits}.0E{exponent}"),

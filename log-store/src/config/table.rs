@@ -2,6 +2,7 @@
 
 use super::setting::{SettingKind, TopicSetting};
 
+/// A setting that the broker acts on.
 const fn setting(
     name: &'static str,
     kind: SettingKind,
@@ -12,6 +13,7 @@ const fn setting(
     TopicSetting { name, kind, default, synonyms, has_effect: true, meaning }
 }
 
+/// A setting that is only validated and reported.
 const fn shown(
     name: &'static str,
     kind: SettingKind,
@@ -30,9 +32,9 @@ const fn long(min: i64) -> SettingKind {
     SettingKind::Long { min }
 }
 
-const HOURS: i64 = 60 * MINUTES;
-
+/// Factors from the units of broker settings to milliseconds.
 const MINUTES: i64 = 60_000;
+const HOURS: i64 = 60 * MINUTES;
 
 /// Every topic setting of Kafka 4.3, sorted by name.
 pub const TOPIC_SETTINGS: &[TopicSetting] = &[
