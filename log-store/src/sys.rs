@@ -33,8 +33,11 @@ pub use self::platform::*;
 /// The machine's memory in bytes, if known.
 pub fn physical_memory() -> Option<u64> {
     // SAFETY: the call takes no pointers.
-    let value = |name| u64::try_from(unsafe { libc::sysconf(name) }).ok().filter(|it| *it > 0);
-    value(libc::_SC_PHYS_PAGES)?.checked_mul(value(libc::_SC_PAGESIZE)?)
+    let positive = |name| u64::try_from(unsafe { libc::sysconf(name) }).ok().filter(|value| *value > 0);
+
+    let pages = positive(libc::_SC_PHYS_PAGES)?;
+    let page_bytes = positive(libc::_SC_PAGESIZE)?;
+    pages.checked_mul(page_bytes)
 }
 
 /// The UUID that the kernel has drawn for this boot.
@@ -67,6 +70,7 @@ pub(crate) fn boot_id() -> Option<String> {
 /// the thread that starts it dies.
 pub fn supervise_child(command: &mut std::process::Command, source: std::os::fd::OwnedFd, number: i32) {
     use std::os::{fd::AsRawFd, unix::process::CommandExt};
+
     let prepare = move || {
         // SAFETY: these calls take no pointers. `dup2` does not clear FD_CLOEXEC if both descriptors are the same.
         let has_failed = unsafe {
@@ -78,6 +82,7 @@ pub fn supervise_child(command: &mut std::process::Command, source: std::os::fd:
             has_failed || unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as libc::c_ulong) } < 0;
         if has_failed { Err(io::Error::last_os_error()) } else { Ok(()) }
     };
+
     // SAFETY: between fork and exec, `prepare` makes only async-signal-safe calls, and does not allocate.
     unsafe { command.pre_exec(prepare) };
 }
@@ -98,6 +103,7 @@ pub(crate) fn map(file: &File, range: Range<u64>) -> io::Result<Bytes> {
     if len == 0 {
         return Ok(Bytes::new());
     }
+
     let mut options = MmapOptions::new();
     options.offset(range.start).len(len);
     // SAFETY: the map is read-only, and so are all references into it. Bytes below the file's committed end are
@@ -107,6 +113,7 @@ pub(crate) fn map(file: &File, range: Range<u64>) -> io::Result<Bytes> {
     // truncates our files is kept away by the lock on the data directory; if one does so anyway, the process is killed
     // by SIGBUS and no wrong byte is served.
     let map = unsafe { options.map(file)? };
+
     // Disable read-ahead, so that a page fault reads one page instead of megabytes.
     map.advise(Advice::Random)?;
     Ok(Bytes::from_owner(MappedRange(map)))
@@ -149,6 +156,7 @@ pub fn host_name() -> Option<String> {
     if unsafe { libc::gethostname(name.as_mut_ptr().cast(), name.len()) } != 0 {
         return None;
     }
+
     let name = CStr::from_bytes_until_nul(&name).ok()?.to_str().ok()?.trim();
     (!name.is_empty()).then(|| name.to_owned())
 }
@@ -170,6 +178,7 @@ pub fn install_sigbus_handler() {
     let mut action: libc::sigaction = unsafe { MaybeUninit::zeroed().assume_init() };
     action.sa_sigaction = on_sigbus as *const () as usize;
     action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK | libc::SA_RESETHAND;
+
     // SAFETY: the action is initialised, and its handler has the signature that SA_SIGINFO asks for. The handler
     // allocates nothing, takes no lock and makes only system calls, so it may run at any instruction; it does not
     // return.
@@ -184,6 +193,7 @@ extern "C" fn on_sigbus(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut libc
     let address = unsafe { (*info).si_addr() } as usize;
     let mut line = [0; 512];
     let len = mapping_of(address, &mut line);
+
     write_stderr(b"SIGBUS: a byte of a mapped file cannot be read (the file was truncated by another process, or the disk is failing): ");
     write_stderr(if len == 0 { b"the file is unknown" } else { &line[..len] });
     write_stderr(b"\naborting; acknowledged records are on disk, except any in the unreadable range\n");

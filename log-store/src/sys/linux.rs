@@ -32,6 +32,7 @@ pub(crate) fn open(mut options: OpenOptions, path: &Path, direct: bool) -> io::R
     // Nobody uses the access time, and updating it would add work for the file system's journal.
     let mut flags = OFlags::NOATIME;
     flags.set(OFlags::DIRECT, direct);
+
     loop {
         let opened = options.custom_flags(flags.bits().cast_signed()).open(path);
         match opened.as_ref().err().and_then(Errno::from_io_error) {
@@ -58,16 +59,21 @@ pub(crate) fn sync_file_system(dir: &Path) -> io::Result<()> {
 pub(crate) fn write_back(file: &File, range: &Range<u64>, waits: bool) -> io::Result<()> {
     let offset = libc::off64_t::try_from(range.start).map_err(io::Error::other)?;
     let len = libc::off64_t::try_from(range.end - range.start).map_err(io::Error::other)?;
-    let waiting = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-    let flags = libc::SYNC_FILE_RANGE_WRITE | if waits { waiting } else { 0 };
+    let mut flags = libc::SYNC_FILE_RANGE_WRITE;
+    if waits {
+        flags |= libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    }
+
     // SAFETY: the call takes no pointers, and the descriptor is open for as long as `file` is borrowed.
     if unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, flags) } == 0 {
         return Ok(());
     }
-    match io::Error::last_os_error() {
+
+    let error = io::Error::last_os_error();
+    match error.raw_os_error() {
         // `sync_file_range` is not supported here; the next sync writes the pages.
-        error if matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::ESPIPE)) => Ok(()),
-        error => Err(error),
+        Some(libc::ENOSYS | libc::ESPIPE) => Ok(()),
+        _ => Err(error),
     }
 }
 
@@ -138,6 +144,7 @@ pub(crate) fn read_resident_at(file: &File, buffer: &mut [u8], position: u64) ->
     let read = retry_on_intr(|| {
         rustix::io::preadv2(file, &mut [IoSliceMut::new(buffer)], position, ReadWriteFlags::NOWAIT)
     });
+
     match read {
         Ok(read) => Ok(read == wanted),
         // Either the data is not in the page cache, or non-blocking reads are unsupported. Report the data as not
@@ -203,9 +210,11 @@ pub fn copy_mapped(from: &[u8], to: &mut Vec<u8>) -> io::Result<()> {
     let destination =
         libc::iovec { iov_base: to.spare_capacity_mut().as_mut_ptr().cast(), iov_len: from.len() };
     let bytes = libc::iovec { iov_base: from.as_ptr().cast_mut().cast(), iov_len: from.len() };
+
     // SAFETY: the kernel reads `from`, which is borrowed, and writes as many bytes into the spare capacity of `to`,
     // which is exclusively borrowed.
     let copied = unsafe { libc::process_vm_readv(libc::getpid(), &destination, 1, &bytes, 1, 0) };
+
     match usize::try_from(copied) {
         Ok(copied) if copied == from.len() => {
             // SAFETY: the kernel has written this many bytes past the old length.
@@ -288,6 +297,7 @@ pub fn has_ipv6() -> bool {
 /// in a signal handler.
 pub(super) fn mapping_of(address: usize, line: &mut [u8; 512]) -> usize {
     let Ok(maps) = rustix::fs::open(c"/proc/self/maps", OFlags::RDONLY, Mode::empty()) else { return 0 };
+
     let mut piece = [0_u8; 1024];
     let mut len = 0;
     loop {
@@ -295,6 +305,7 @@ pub(super) fn mapping_of(address: usize, line: &mut [u8; 512]) -> usize {
             Ok(0) | Err(_) => return 0,
             Ok(read) => read,
         };
+
         for byte in &piece[..read] {
             if *byte == b'\n' {
                 if covers(&line[..len], address) {
@@ -311,16 +322,21 @@ pub(super) fn mapping_of(address: usize, line: &mut [u8; 512]) -> usize {
 
 /// Whether a line of `/proc/self/maps` (`start-end ...`, hexadecimal) covers an address.
 fn covers(line: &[u8], address: usize) -> bool {
-    let mut bounds = [0_usize; 2];
-    let mut at = 0;
+    let mut start = 0_usize;
+    let mut end = 0_usize;
+
+    let mut bound = &mut start;
     for byte in line {
-        match (byte, char::from(*byte).to_digit(16)) {
-            (b'-', _) => at = 1,
-            (_, Some(digit)) => bounds[at] = bounds[at].wrapping_mul(16).wrapping_add(digit as usize),
-            _ => break,
+        if *byte == b'-' {
+            bound = &mut end;
+        } else if let Some(digit) = char::from(*byte).to_digit(16) {
+            *bound = bound.wrapping_mul(16).wrapping_add(digit as usize);
+        } else {
+            break;
         }
     }
-    (bounds[0]..bounds[1]).contains(&address)
+
+    (start..end).contains(&address)
 }
 
 #[cfg(test)]
