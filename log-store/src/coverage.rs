@@ -54,13 +54,25 @@ pub fn marks_in(path: &Path) -> io::Result<Vec<String>> {
         for entry in fs::read_dir(path)? {
             names.extend(marks_in(&entry?.path())?);
         }
-    } else if path.extension().is_some_and(|it| it == "rs") {
-        let source = fs::read_to_string(path)?;
-        // In two parts, so that this line does not count as a mark.
-        let calls =
-            source.split(concat!("coverage::", "mark")).skip(1).filter(|it| it.starts_with(['(', '_']));
-        names.extend(calls.filter_map(|call| call.split('"').nth(1)).map(str::to_owned));
+    } else if path.extension().is_some_and(|extension| extension == "rs") {
+        names = marks_in_source(&fs::read_to_string(path)?);
     }
+
     names.sort();
     Ok(names)
+}
+
+/// The first string literal after each call of [`mark`] or [`mark_if`].
+fn marks_in_source(source: &str) -> Vec<String> {
+    // In two parts, so that this line does not count as a mark.
+    const CALL_PREFIX: &str = concat!("coverage::", "mark");
+
+    let mut names = Vec::new();
+    for after_prefix in source.split(CALL_PREFIX).skip(1) {
+        let is_call = after_prefix.starts_with(['(', '_']);
+        if is_call && let Some(name) = after_prefix.split('"').nth(1) {
+            names.push(name.to_owned());
+        }
+    }
+    names
 }

@@ -75,10 +75,11 @@ impl LogStoreError {
 
     /// Whether the disk, a quota or a file's size limit is exhausted. Nothing is corrupt, and space may become free again.
     pub fn is_out_of_space(&self) -> bool {
-        matches!(self, Self::Io { source, .. } if matches!(
+        let Self::Io { source, .. } = self else { return false };
+        matches!(
             source.kind(),
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge
-        ))
+        )
     }
 }
 

@@ -44,26 +44,40 @@ impl<T: Quantity> Threshold<T> {
     #[inline]
     pub fn get(&self) -> T {
         let Some(seed) = seed() else { return *self.range.end() };
-        T::from_units(draw(seed, self.name, self.range.start().units(), self.range.end().units()))
+
+        let min = self.range.start().units();
+        let max = self.range.end().units();
+        T::from_units(draw(seed, self.name, min, max))
     }
 }
 
 /// A quarter of the seeds get `min`, a quarter `max`, and the others a value whose logarithm tends to the low end.
 fn draw(seed: u64, name: &str, min: u64, max: u64) -> u64 {
-    let mix = |state: u64, byte: u8| {
-        let product = (state ^ u64::from(byte)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        product ^ product >> 29
-    };
-    let random = name.bytes().fold(seed, mix);
-    let fraction = (random >> 32) as f64 / f64::from(u32::MAX);
+    let random = hash(seed, name);
+
     match random % 4 {
         0 => min,
         1 => max,
         _ => {
+            // Interpolate on a logarithmic scale. Squaring the fraction, which is in 0..=1, favours low values.
+            let fraction = (random >> 32) as f64 / f64::from(u32::MAX);
             let low = min.max(1) as f64;
-            ((low * (max as f64 / low).powf(fraction * fraction)) as u64).clamp(min, max)
+            let value = low * (max as f64 / low).powf(fraction * fraction);
+            (value as u64).clamp(min, max)
         }
     }
+}
+
+fn hash(seed: u64, name: &str) -> u64 {
+    /// 2^64 divided by the golden ratio.
+    const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+
+    let mut state = seed;
+    for byte in name.bytes() {
+        let product = (state ^ u64::from(byte)).wrapping_mul(MULTIPLIER);
+        state = product ^ (product >> 29);
+    }
+    state
 }
 
 /// The type of a [`Threshold`].
