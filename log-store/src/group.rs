@@ -5,9 +5,9 @@
 //!                      |  as of round R             |  as of round R + n
 //!                      '--- recovery reads rounds, the running node folds each round once it is durable
 //! ```
-//! [`GroupStates::fold`] is the only code that changes a state ("folding" a record means applying it). Recovery folds the WAL's group commits ("rounds") into the checkpoint's states. The
-//! running node keeps a copy of every group's state as of the last durable round, called the shadow; a checkpoint is this
-//! copy written to disk. Tests compare the two.
+//! [`GroupStates::fold`] is the only code that changes a state ("folding" a record means applying it). Recovery folds
+//! the WAL's group commits ("rounds") into the checkpoint's states. The running node keeps a copy of every group's state
+//! as of the last durable round, called the shadow; a checkpoint is this copy written to disk. Tests compare the two.
 //!
 //! # Invariants
 //! `fold` checks these first. A record that would violate one is rejected and changes nothing.
@@ -58,7 +58,12 @@ pub struct GroupState {
 impl GroupState {
     /// The first offset that the segments must have. The records before it are deleted or released.
     pub fn local_start(&self) -> i64 {
-        self.log_start.max(self.floor.map_or(0, |(_, offset)| offset))
+        self.log_start.max(self.floor_offset())
+    }
+
+    /// The offset after the last purged entry; 0 if nothing was purged.
+    fn floor_offset(&self) -> i64 {
+        self.floor.map_or(0, |(_, offset)| offset)
     }
 
     /// A replica that was just created: an empty log that begins at offset 0.
@@ -92,8 +97,10 @@ impl GroupState {
         {
             return (floor.index == index).then_some(floor.term);
         }
-        let row = self.terms.iter().rev().find(|row| row.first_index <= index)?;
-        (index <= self.end.last?.index).then_some(row.term)
+
+        let term_start = self.terms.iter().rev().find(|start| start.first_index <= index)?;
+        let last = self.end.last?;
+        (index <= last.index).then_some(term_start.term)
     }
 
     /// Stores the running partition's committed entry and log start offset, and clamps both to the log end. openraft
@@ -101,9 +108,8 @@ impl GroupState {
     /// committed entry is.
     pub fn clamp(&mut self, committed: Option<LogId>, log_start: i64) {
         self.committed = match (committed, self.end.last) {
-            (Some(committed), Some(last)) => {
-                Some(if committed.index > last.index { last } else { committed })
-            }
+            (Some(committed), Some(last)) if committed.index > last.index => Some(last),
+            (Some(committed), Some(_)) => Some(committed),
             _ => None,
         };
         self.log_start = log_start.min(self.end.next_offset);
@@ -146,7 +152,9 @@ impl GroupState {
     }
 
     fn fold_vote(&mut self, vote: Vote) -> Result<(), LogStoreError> {
-        if let Some(old) = self.vote.filter(|old| !vote.may_follow(*old)) {
+        if let Some(old) = self.vote
+            && !vote.may_follow(old)
+        {
             return Err(self.invalid(format!("vote {vote:?} after {old:?}")));
         }
         self.vote = Some(vote);
@@ -160,6 +168,7 @@ impl GroupState {
             return Err(self
                 .invalid(format!("control entry {log_id:?} at offset {offset}, the end is {:?}", self.end)));
         }
+
         self.push_entry(log_id)?;
         self.controls.push(ControlEntry { log_id, offset, payload: payload.clone() });
         Ok(())
@@ -173,16 +182,21 @@ impl GroupState {
         position: u64,
     ) -> Result<(), LogStoreError> {
         let end = self.end;
-        let log_id = LogId { term: header.partition_leader_epoch.max(0).cast_unsigned().into(), index };
-        let follows = segment == end.segment && position == end.position;
-        let rolls = segment == end.next_offset && position == 0;
-        let dense = log_id.index == self.next_index() || end.last.is_none();
+        let term = header.partition_leader_epoch.max(0).cast_unsigned().into();
+        let log_id = LogId { term, index };
+
+        let continues_segment = segment == end.segment && position == end.position;
+        let starts_segment = segment == end.next_offset && position == 0;
+        let has_next_position = continues_segment || starts_segment;
+        let has_next_index = log_id.index == self.next_index() || end.last.is_none();
         let offsets = header.base_offset..header.next_offset();
-        if !(follows || rolls) || !dense || offsets.start != end.next_offset || offsets.is_empty() {
+        let has_next_offsets = offsets.start == end.next_offset && !offsets.is_empty();
+        if !(has_next_position && has_next_index && has_next_offsets) {
             return Err(self.invalid(format!(
                 "batch {log_id:?} of offsets {offsets:?} at {segment}:{position}, the end is {end:?}"
             )));
         }
+
         self.push_entry(log_id)?;
         self.end.last = Some(header.last_entry(log_id));
         self.end.segment = segment;
@@ -200,7 +214,9 @@ impl GroupState {
         if log_id.term < last_term {
             return Err(self.invalid(format!("entry {log_id:?} has a lower term than {last_term}")));
         }
-        if self.terms.last().is_none_or(|row| row.term < log_id.term) {
+
+        let starts_term = self.terms.last().is_none_or(|start| start.term < log_id.term);
+        if starts_term {
             self.terms.push(TermStart {
                 term: log_id.term,
                 first_index: log_id.index,
@@ -212,22 +228,21 @@ impl GroupState {
     }
 
     fn fold_cut(&mut self, after: Option<LogId>, end: LogEnd) -> Result<(), LogStoreError> {
-        let held = match after {
-            Some(after) => self.term_at(after.index) == Some(after.term),
+        let is_at_entry = match after {
+            Some(after) => self.holds(after),
             None => self.floor.is_none(),
         };
-        let ordered = end.last == after
-            && end.next_offset <= self.end.next_offset
-            && end.next_offset >= self.floor.map_or(0, |(_, offset)| offset)
+        let is_within_log = (self.floor_offset()..=self.end.next_offset).contains(&end.next_offset)
             && (end.segment, end.position) <= (self.end.segment, self.end.position);
-        if !held || !ordered {
+        if !is_at_entry || end.last != after || !is_within_log {
             return Err(
                 self.invalid(format!("truncation after {after:?} to {end:?}, the end is {:?}", self.end))
             );
         }
-        let above = |index: u64| after.is_none_or(|after| index > after.index);
-        self.terms.retain(|row| !above(row.first_index));
-        self.controls.retain(|control| !above(control.log_id.index));
+
+        let is_kept = |index: u64| after.is_some_and(|after| index <= after.index);
+        self.terms.retain(|start| is_kept(start.first_index));
+        self.controls.retain(|control| is_kept(control.log_id.index));
         self.end = end;
         self.clamp(self.committed, self.log_start);
         Ok(())
@@ -237,20 +252,21 @@ impl GroupState {
         let end = self.end;
         let rises =
             self.floor.is_none_or(|(old, old_offset)| old.index <= floor.index && old_offset <= offset);
-        let beyond = end.last.is_none_or(|last| last.index < floor.index);
-        // Purging past the log end is allowed only if the log holds no record batches, so that none is lost.
-        let fits = if beyond {
-            offset == end.next_offset && self.floor.map_or(0, |(_, old_offset)| old_offset) == offset
+        let is_past_end = end.last.is_none_or(|last| last.index < floor.index);
+        let fits_log = if is_past_end {
+            // Purging past the log end is allowed only if the log holds no record batches, so that none is lost.
+            offset == end.next_offset && self.floor_offset() == offset
         } else {
-            offset <= end.next_offset && self.term_at(floor.index) == Some(floor.term)
+            offset <= end.next_offset && self.holds(floor)
         };
-        if !rises || !fits {
+        if !rises || !fits_log {
             return Err(self.invalid(format!(
                 "purge to {floor:?} (offset {offset}) from {:?}, the end is {end:?}",
                 self.floor
             )));
         }
-        if beyond {
+
+        if is_past_end {
             self.end.last = Some(floor);
         }
         self.raise_floor(floor, offset);
@@ -260,16 +276,15 @@ impl GroupState {
     fn raise_floor(&mut self, floor: LogId, offset: i64) {
         self.floor = Some((floor, offset));
         self.controls.retain(|control| control.log_id.index > floor.index);
-        let last = self.end.last.map_or(0, |last| last.index);
-        let mut ends = self
-            .terms
-            .iter()
-            .skip(1)
-            .map(|row| row.first_index - 1)
-            .chain([last])
-            .collect::<Vec<_>>()
-            .into_iter();
-        self.terms.retain(|_| ends.next().is_some_and(|end| end > floor.index));
+
+        // Keep the terms that have an entry above the floor. A term ends just before the next one starts, and the last
+        // term ends with the log.
+        let last_index = self.end.last.map_or(0, |last| last.index);
+        let earlier_term_ends = self.terms.iter().skip(1).map(|next| next.first_index - 1);
+        let term_ends: Vec<u64> = earlier_term_ends.chain([last_index]).collect();
+
+        let mut term_ends = term_ends.into_iter();
+        self.terms.retain(|_| term_ends.next().is_some_and(|term_end| term_end > floor.index));
     }
 
     fn fold_installed(
@@ -286,6 +301,7 @@ impl GroupState {
                 self.invalid(format!("snapshot {log_id:?} below {:?} or {:?}", self.floor, self.committed))
             );
         }
+
         if self.holds(log_id) {
             // The replica may have acknowledged the entries after the snapshot to a leader, so keep those entries.
             if next_offset > self.end.next_offset {
@@ -298,6 +314,7 @@ impl GroupState {
             self.controls.clear();
             self.end = LogEnd { segment: next_offset, position: 0, last: Some(log_id), next_offset };
         }
+
         self.raise_floor(log_id, next_offset);
         self.log_start = self.log_start.max(next_offset);
         self.committed = Some(log_id);
@@ -330,6 +347,7 @@ impl GroupStates {
     pub fn fold(&mut self, record: &WalRecord) -> Result<(), LogStoreError> {
         let replica = record.replica();
         let invalid = |reason: &str| LogStoreError::Invariant { replica, reason: reason.to_owned() };
+
         match record {
             WalRecord::Created { topic_id, topic, partition, .. } => match self.groups.entry(replica) {
                 btree_map::Entry::Occupied(_) => Err(invalid("the replica exists already")),
