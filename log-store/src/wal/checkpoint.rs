@@ -26,17 +26,14 @@
 //!   WalWriter::release(R)                             only now: files that end at or before R are free
 //! ```
 
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{path::Path, sync::Arc};
 
 use bytes::{Buf, BufMut, Bytes};
 use uuid::Uuid;
 
 use super::{
-    WalPosition, last_round::RecordedRound, put_log_id, put_optional, take, take_log_id, take_optional,
-    take_sized,
+    WalPosition, last_round::RecordedRound, put_log_id, put_optional, record::put_sized, take, take_log_id,
+    take_optional, take_sized,
 };
 use crate::{
     Caching, ControlEntry, GroupState, GroupStates, LogEnd, LogStoreError, ReplicaId, Segment, TermStart,
@@ -119,22 +116,24 @@ impl Checkpoint {
         data: &Path,
         recorded_round: Option<RecordedRound>,
     ) -> Result<Option<Self>, LogStoreError> {
-        let fits = |file: &Parsed| {
-            (
-                recorded_round.is_some_and(|recorded_round| recorded_round.salt == file.salt),
-                file.position.round,
-            )
+        // The file with the recorded salt ranks higher. Between equals, the file with the later round does.
+        let rank = |file: &Parsed| {
+            let has_recorded_salt = recorded_round.is_some_and(|recorded| recorded.salt == file.salt);
+            (has_recorded_salt, file.position.round)
         };
+
         let main = File::load(disk, &data.join(CHECKPOINT))?;
         let copy = File::load(disk, &data.join(CHECKPOINT_COPY))?;
-        let (main, copy) = match (main, copy) {
+        let checkpoint = match (main, copy) {
             (File::Missing, File::Missing) => return Ok(None),
-            (File::Whole(main), File::Whole(copy)) if fits(&copy) > fits(&main) => (copy, Some(main)),
-            (File::Whole(main), File::Whole(copy)) => (main, Some(copy)),
-            (File::Whole(main), _) => (main, None),
+            (File::Whole(main), File::Whole(copy)) if rank(&copy) > rank(&main) => {
+                Self::decode(copy, Some(main))
+            }
+            (File::Whole(main), File::Whole(copy)) => Self::decode(main, Some(copy)),
+            (File::Whole(main), _) => Self::decode(main, None),
             // The main checkpoint file is unusable, so fall back to the copy. WAL files are reused only after both
             // files are durable, so the WAL still has everything after the copy's position.
-            (_, File::Whole(copy)) => (copy, None),
+            (_, File::Whole(copy)) => Self::decode(copy, None),
             _ => {
                 return Err(LogStoreError::Rejected(format!(
                     "{} and its copy are both corrupt. Nothing was changed: restore them from a backup. {}",
@@ -143,26 +142,25 @@ impl Checkpoint {
                 )));
             }
         };
-        // Use the checkpoint's copy to restore a Raft group's state only if both files have the same WAL position. If
-        // the positions differ, the WAL between them may have been overwritten.
-        let copy = copy.filter(|copy| (copy.salt, copy.position) == (main.salt, main.position));
-        let mut loaded = Self {
-            salt: main.salt,
-            position: main.position,
-            groups: GroupStates::default(),
-            corrupt: Vec::new(),
-        };
-        for (row, group) in main.table.iter().zip(main.groups) {
-            let twin =
-                || copy.as_ref()?.groups.get(copy.as_ref()?.table.iter().position(|it| it == row)?).cloned();
-            match row.decode(&group).or_else(|| row.decode(&twin()?)) {
-                Some(state) => loaded.groups.insert(state),
-                None => {
-                    loaded.corrupt.push(CorruptGroup { replica: row.replica, crc: row.crc, bytes: group });
-                }
+        Ok(Some(checkpoint))
+    }
+
+    /// Decodes the Raft groups of `file`. A group that is corrupt there is taken from `fallback`, if possible.
+    fn decode(file: Parsed, fallback: Option<Parsed>) -> Self {
+        // Use the other file to restore a Raft group's state only if both files have the same WAL position. If the
+        // positions differ, the WAL between them may have been overwritten.
+        let fallback = fallback.filter(|other| other.salt == file.salt && other.position == file.position);
+
+        let mut groups = GroupStates::default();
+        let mut corrupt = Vec::new();
+        for (row, bytes) in file.table.iter().zip(file.groups) {
+            let state = row.decode(&bytes).or_else(|| fallback.as_ref()?.decode_row(row));
+            match state {
+                Some(state) => groups.insert(state),
+                None => corrupt.push(CorruptGroup { replica: row.replica, crc: row.crc, bytes }),
             }
         }
-        Ok(Some(loaded))
+        Self { salt: file.salt, position: file.position, groups, corrupt }
     }
 
     /// Whether the checkpoint and its copy are equal. They differ after a crash between the two writes, or if one is
@@ -173,6 +171,7 @@ impl Checkpoint {
             let file = disk.open(&path, Access::Read).map_err(LogStoreError::io("open", &path))?;
             file.read_all().map_err(LogStoreError::io("read", &path))
         };
+
         match (read(CHECKPOINT), read(CHECKPOINT_COPY)) {
             (Ok(main), Ok(copy)) => Ok(main == copy),
             (Err(error), _) | (_, Err(error)) if !is_missing(&error) => Err(error),
@@ -183,21 +182,19 @@ impl Checkpoint {
     fn encode(&self) -> Vec<u8> {
         let mut table = Vec::new();
         let mut groups = Vec::new();
-        let mut add = |replica: ReplicaId, len: usize, crc: u32| {
-            table.put_u64(replica.0);
-            table.put_u32(len as u32);
-            table.put_u32(crc);
-        };
         for state in self.groups.iter() {
             let begin = groups.len();
             encode_group(state, &mut groups);
-            add(state.replica, groups.len() - begin, crc32fast::hash(&groups[begin..]));
+            let encoded = &groups[begin..];
+            Row { replica: state.replica, len: encoded.len(), crc: crc32fast::hash(encoded) }
+                .encode(&mut table);
         }
         for corrupt in &self.corrupt {
             groups.extend_from_slice(&corrupt.bytes);
-            add(corrupt.replica, corrupt.bytes.len(), corrupt.crc);
+            Row { replica: corrupt.replica, len: corrupt.bytes.len(), crc: corrupt.crc }.encode(&mut table);
         }
-        let mut bytes = Vec::with_capacity(HEADER + table.len() + 4 + groups.len());
+
+        let mut bytes = Vec::with_capacity(HEADER + table.len() + size_of::<u32>() + groups.len());
         bytes.put_slice(&MAGIC);
         bytes.put_u16(VERSION);
         bytes.put_u64(self.salt);
@@ -206,6 +203,7 @@ impl Checkpoint {
         bytes.put_u64(self.position.position);
         bytes.put_u32((self.groups.len() + self.corrupt.len()) as u32);
         bytes.put_slice(&table);
+
         let crc = crc32fast::hash(&bytes);
         bytes.put_u32(crc);
         bytes.put_slice(&groups);
@@ -226,18 +224,27 @@ pub fn sync_segments(
     before_sync: impl Fn(&Segment) -> Result<(), LogStoreError>,
 ) -> Result<(), LogStoreError> {
     if dirty.len() > MAX_INDIVIDUAL_SYNCS.get() && !crate::sys::IS_PORTABLE {
-        dirty
-            .iter()
-            .try_for_each(|segment| before_sync(segment).and_then(|()| segment.rewrite_all_recovered()))?;
+        for segment in dirty {
+            before_sync(segment)?;
+            segment.rewrite_all_recovered()?;
+        }
+
         // Sync the whole file system once instead of each segment. Every fsync flushes the disk cache, even for a clean
         // file, and 1,000 fsyncs took five seconds.
-        dirty.iter().for_each(|segment| segment.mark_clean());
+        for segment in dirty {
+            segment.mark_clean();
+        }
         return disk.sync_file_system(data).map_err(LogStoreError::io("sync", data));
     }
-    dirty.iter().try_for_each(|segment| before_sync(segment).and_then(|()| segment.sync()))?;
+
+    for segment in dirty {
+        before_sync(segment)?;
+        segment.sync()?;
+    }
     disk.sync_dir(data).map_err(LogStoreError::io("sync", data))
 }
 
+/// A row of a checkpoint's table of contents: the length and the CRC of one Raft group's encoded state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Row {
     replica: ReplicaId,
@@ -246,6 +253,13 @@ struct Row {
 }
 
 impl Row {
+    fn encode(&self, table: &mut Vec<u8>) {
+        table.put_u64(self.replica.0);
+        table.put_u32(self.len as u32);
+        table.put_u32(self.crc);
+    }
+
+    /// Decodes the state that this row describes; `None` if `bytes` are corrupt.
     fn decode(&self, bytes: &Bytes) -> Option<GroupState> {
         if bytes.len() != self.len || crc32fast::hash(bytes) != self.crc {
             return None;
@@ -260,6 +274,7 @@ struct Parsed {
     salt: u64,
     position: WalPosition,
     table: Vec<Row>,
+    /// The encoded state for each row of `table`.
     groups: Vec<Bytes>,
 }
 
@@ -270,10 +285,11 @@ enum File {
 }
 
 impl File {
-    fn load(disk: &dyn Disk, path: &PathBuf) -> Result<Self, LogStoreError> {
+    fn load(disk: &dyn Disk, path: &Path) -> Result<Self, LogStoreError> {
         if !disk.exists(path).map_err(LogStoreError::io("look for", path))? {
             return Ok(Self::Missing);
         }
+
         let file = disk.open(path, Access::Read).map_err(LogStoreError::io("open", path))?;
         let bytes = Bytes::from(file.read_all().map_err(LogStoreError::io("read", path))?);
         match Parsed::from_bytes(&bytes) {
@@ -288,21 +304,29 @@ impl File {
 }
 
 impl Parsed {
+    /// Decodes the state for a row of the other checkpoint file, if this file has an equal row.
+    fn decode_row(&self, row: &Row) -> Option<GroupState> {
+        let index = self.table.iter().position(|own| own == row)?;
+        row.decode(self.groups.get(index)?)
+    }
+
     /// Returns the format version and the contents. The contents are meaningful only if the version is `VERSION`.
     fn from_bytes(whole: &Bytes) -> Option<(u16, Self)> {
         let mut bytes = whole.clone();
-        let magic = take(&mut bytes, 8)?;
+        let magic = take(&mut bytes, MAGIC.len())?;
         let version = bytes.try_get_u16().ok()?;
         let salt = bytes.try_get_u64().ok()?;
         let round = bytes.try_get_u64().ok()?;
         let file = bytes.try_get_u32().ok()?;
         let position = bytes.try_get_u64().ok()?;
         let count = usize::try_from(bytes.try_get_u32().ok()?).ok()?;
+
         let mut rows = take(&mut bytes, count.checked_mul(TABLE_ROW)?)?;
         let crc = bytes.try_get_u32().ok()?;
         if magic != MAGIC.as_slice() || crc32fast::hash(&whole[..HEADER + count * TABLE_ROW]) != crc {
             return None;
         }
+
         let mut table = Vec::with_capacity(count);
         let mut groups = Vec::with_capacity(count);
         while rows.has_remaining() {
@@ -321,45 +345,47 @@ fn encode_group(state: &GroupState, out: &mut Vec<u8>) {
     out.put_i32(state.partition);
     out.put_u16(state.topic.len() as u16);
     out.put_slice(state.topic.as_bytes());
+
     out.put_u8(state.vote.is_some().into());
     if let Some(vote) = state.vote {
         out.put_u64(vote.term);
         out.put_u64(vote.node);
         out.put_u8(vote.committed.into());
     }
+
     out.put_u32(state.terms.len() as u32);
     for row in &state.terms {
         out.put_u64(row.term);
         out.put_u64(row.first_index);
         out.put_i64(row.start_offset);
     }
+
     out.put_u32(state.controls.len() as u32);
     for control in &state.controls {
         put_log_id(out, control.log_id);
         out.put_i64(control.offset);
         put_sized(out, &control.payload);
     }
+
     out.put_u8(state.floor.is_some().into());
     if let Some((floor, offset)) = state.floor {
         put_log_id(out, floor);
         out.put_i64(offset);
     }
+
     out.put_i64(state.end.segment);
     out.put_u64(state.end.position);
     put_optional(out, state.end.last);
     out.put_i64(state.end.next_offset);
+
     out.put_i64(state.log_start);
     put_optional(out, state.committed);
     put_sized(out, &state.snapshot);
+
     // Versions without write caching must be able to read the checkpoint until a topic uses it.
     if state.caching != Caching::Off {
         state.caching.encode(out);
     }
-}
-
-fn put_sized(out: &mut Vec<u8>, bytes: &Bytes) {
-    out.put_u32(bytes.len() as u32);
-    out.put_slice(bytes);
 }
 
 fn decode_group(replica: ReplicaId, bytes: &mut Bytes) -> Option<GroupState> {
@@ -368,31 +394,45 @@ fn decode_group(replica: ReplicaId, bytes: &mut Bytes) -> Option<GroupState> {
     let len = bytes.try_get_u16().ok()?;
     let topic = String::from_utf8(take(bytes, len.into())?.to_vec()).ok()?;
     let mut state = GroupState::new(replica, topic_id, topic, partition);
-    if bytes.try_get_u8().ok()? == 1 {
+
+    let has_vote = bytes.try_get_u8().ok()? == 1;
+    if has_vote {
         let term = bytes.try_get_u64().ok()?;
         let node = bytes.try_get_u64().ok()?;
         state.vote = Some(Vote { term, node, committed: bytes.try_get_u8().ok()? == 1 });
     }
-    for _ in 0..bytes.try_get_u32().ok()? {
+
+    let term_count = bytes.try_get_u32().ok()?;
+    for _ in 0..term_count {
         let term = bytes.try_get_u64().ok()?;
         let first_index = bytes.try_get_u64().ok()?;
         state.terms.push(TermStart { term, first_index, start_offset: bytes.try_get_i64().ok()? });
     }
-    for _ in 0..bytes.try_get_u32().ok()? {
+
+    let control_count = bytes.try_get_u32().ok()?;
+    for _ in 0..control_count {
         let log_id = take_log_id(bytes)?;
         let offset = bytes.try_get_i64().ok()?;
         state.controls.push(ControlEntry { log_id, offset, payload: take_sized(bytes)? });
     }
-    if bytes.try_get_u8().ok()? == 1 {
-        state.floor = Some((take_log_id(bytes)?, bytes.try_get_i64().ok()?));
+
+    let has_floor = bytes.try_get_u8().ok()? == 1;
+    if has_floor {
+        let floor = take_log_id(bytes)?;
+        let offset = bytes.try_get_i64().ok()?;
+        state.floor = Some((floor, offset));
     }
+
     let segment = bytes.try_get_i64().ok()?;
     let position = bytes.try_get_u64().ok()?;
     let last = take_optional(bytes)?;
     state.end = LogEnd { segment, position, last, next_offset: bytes.try_get_i64().ok()? };
+
     state.log_start = bytes.try_get_i64().ok()?;
     state.committed = take_optional(bytes)?;
     state.snapshot = take_sized(bytes)?;
+
+    // The caching state is omitted if it is off.
     if !bytes.is_empty() {
         state.caching = Caching::decode(bytes)?;
     }

@@ -34,6 +34,7 @@ pub const LAST_ROUND: &str = "last-round";
 const MAGIC: [u8; 8] = *b"ALVMLAST";
 const VERSION: u16 = 1;
 const CHECKSUMMED_BYTES: usize = 42;
+const FILE_BYTES: usize = CHECKSUMMED_BYTES + size_of::<u32>();
 
 /// The last durable group commit, according to the `last-round` file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +55,7 @@ impl RecordedRound {
         if !disk.exists(&path).map_err(LogStoreError::io("look for", &path))? {
             return Ok(None);
         }
+
         let file = disk.open(&path, Access::Read).map_err(LogStoreError::io("open", &path))?;
         let bytes = file.read_all().map_err(LogStoreError::io("read", &path))?;
         match decode(&bytes) {
@@ -95,14 +97,15 @@ impl LastRound {
     }
 }
 
-fn encode(directory_id: Uuid, recorded_round: RecordedRound) -> [u8; CHECKSUMMED_BYTES + 4] {
-    let mut bytes = [0; CHECKSUMMED_BYTES + 4];
+fn encode(directory_id: Uuid, recorded_round: RecordedRound) -> [u8; FILE_BYTES] {
+    let mut bytes = [0; FILE_BYTES];
     let mut fields = &mut bytes[..CHECKSUMMED_BYTES];
     fields.put_slice(&MAGIC);
     fields.put_u16(VERSION);
     fields.put_slice(directory_id.as_bytes());
     fields.put_u64(recorded_round.salt);
     fields.put_u64(recorded_round.round);
+
     let crc = crc32fast::hash(&bytes[..CHECKSUMMED_BYTES]);
     bytes[CHECKSUMMED_BYTES..].copy_from_slice(&crc.to_be_bytes());
     bytes
@@ -110,11 +113,12 @@ fn encode(directory_id: Uuid, recorded_round: RecordedRound) -> [u8; CHECKSUMMED
 
 /// Returns (format version, directory ID, last durable group commit).
 fn decode(bytes: &[u8]) -> Option<(u16, Uuid, RecordedRound)> {
-    let (summed, mut crc) = bytes.get(..CHECKSUMMED_BYTES + 4)?.split_at(CHECKSUMMED_BYTES);
+    let (summed, mut crc) = bytes.get(..FILE_BYTES)?.split_at(CHECKSUMMED_BYTES);
     let mut fields = summed.strip_prefix(&MAGIC)?;
     if crc.get_u32() != crc32fast::hash(summed) {
         return None;
     }
+
     let version = fields.get_u16();
     let directory_id = Uuid::from_u128(fields.get_u128());
     Some((version, directory_id, RecordedRound { salt: fields.get_u64(), round: fields.get_u64() }))

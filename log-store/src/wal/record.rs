@@ -9,6 +9,30 @@ use crate::{
     raft::{LogEnd, LogId, ReplicaId, Vote},
 };
 
+/// The first byte of an encoded record. The documentation of `wal` has the layout of each type.
+mod kind {
+    pub(super) const CREATED: u8 = 1;
+    pub(super) const DROPPED: u8 = 2;
+    pub(super) const VOTE: u8 = 3;
+    pub(super) const CONTROL: u8 = 4;
+    pub(super) const BATCH: u8 = 5;
+    pub(super) const CUT: u8 = 6;
+    pub(super) const PURGE: u8 = 7;
+    pub(super) const INSTALLED: u8 = 8;
+    pub(super) const SNAPSHOT: u8 = 9;
+    pub(super) const PLACED: u8 = 10;
+    pub(super) const CACHING: u8 = 11;
+}
+
+/// The encoded size of a record's type and replica.
+const PREFIX_BYTES: usize = 1 + 8;
+/// The encoded size of a term and an index.
+const LOG_ID_BYTES: usize = 8 + 8;
+/// The encoded size of a batch's Raft index, segment and position.
+const PLACEMENT_BYTES: usize = 8 + 8 + 8;
+/// The encoded size of the length of a payload or a snapshot.
+const LENGTH_BYTES: usize = 4;
+
 /// One change of a replica's durable state.
 #[derive(Clone, Debug)]
 pub enum WalRecord {
@@ -107,20 +131,23 @@ impl WalRecord {
 
     /// Encoded size in bytes, including any batch payload.
     pub fn encoded_len(&self) -> usize {
-        let optional = |log_id: &Option<LogId>| if log_id.is_some() { 17 } else { 1 };
-        9 + match self {
+        let optional = |log_id: &Option<LogId>| if log_id.is_some() { 1 + LOG_ID_BYTES } else { 1 };
+
+        // The terms of each sum are in the order in which `encode_head` writes the fields.
+        let body_bytes = match self {
             Self::Created { topic, .. } => 16 + 4 + 2 + topic.len(),
             Self::Dropped { .. } => 0,
-            Self::Vote { .. } => 17,
-            Self::Control { payload, .. } => 28 + payload.len(),
-            Self::Batch { batch, .. } => 28 + HEADER_BYTES + batch.records.len(),
-            Self::Placed { .. } => 24 + HEADER_BYTES,
-            Self::Cut { after, end, .. } => optional(after) + 16 + optional(&end.last) + 8,
-            Self::Purge { .. } => 24,
-            Self::Installed { snapshot, .. } => 28 + snapshot.len(),
-            Self::Snapshot { snapshot, .. } => 4 + snapshot.len(),
+            Self::Vote { .. } => 8 + 8 + 1,
+            Self::Control { payload, .. } => LOG_ID_BYTES + 8 + LENGTH_BYTES + payload.len(),
+            Self::Batch { batch, .. } => PLACEMENT_BYTES + LENGTH_BYTES + HEADER_BYTES + batch.records.len(),
+            Self::Placed { .. } => PLACEMENT_BYTES + HEADER_BYTES,
+            Self::Cut { after, end, .. } => optional(after) + 8 + 8 + optional(&end.last) + 8,
+            Self::Purge { .. } => LOG_ID_BYTES + 8,
+            Self::Installed { snapshot, .. } => LOG_ID_BYTES + 8 + LENGTH_BYTES + snapshot.len(),
+            Self::Snapshot { snapshot, .. } => LENGTH_BYTES + snapshot.len(),
             Self::Caching { caching, .. } => caching.encoded_len(),
-        }
+        };
+        PREFIX_BYTES + body_bytes
     }
 
     /// Replaces a batch with a pointer to it ([`WalRecord::Placed`]). The batch must be durable in its segment. Other
@@ -149,22 +176,27 @@ impl WalRecord {
         out.put_slice(self.payload());
     }
 
+    fn kind(&self) -> u8 {
+        match self {
+            Self::Created { .. } => kind::CREATED,
+            Self::Dropped { .. } => kind::DROPPED,
+            Self::Vote { .. } => kind::VOTE,
+            Self::Control { .. } => kind::CONTROL,
+            Self::Batch { .. } => kind::BATCH,
+            Self::Cut { .. } => kind::CUT,
+            Self::Purge { .. } => kind::PURGE,
+            Self::Installed { .. } => kind::INSTALLED,
+            Self::Snapshot { .. } => kind::SNAPSHOT,
+            Self::Placed { .. } => kind::PLACED,
+            Self::Caching { .. } => kind::CACHING,
+        }
+    }
+
     /// Appends the record without its payload.
     pub(super) fn encode_head(&self, out: &mut Vec<u8>) {
-        out.put_u8(match self {
-            Self::Created { .. } => 1,
-            Self::Dropped { .. } => 2,
-            Self::Vote { .. } => 3,
-            Self::Control { .. } => 4,
-            Self::Batch { .. } => 5,
-            Self::Cut { .. } => 6,
-            Self::Purge { .. } => 7,
-            Self::Installed { .. } => 8,
-            Self::Snapshot { .. } => 9,
-            Self::Placed { .. } => 10,
-            Self::Caching { .. } => 11,
-        });
+        out.put_u8(self.kind());
         out.put_u64(self.replica().0);
+
         match self {
             Self::Created { topic_id, topic, partition, .. } => {
                 out.put_slice(topic_id.as_bytes());
@@ -179,11 +211,11 @@ impl WalRecord {
                 out.put_u8(vote.committed.into());
             }
             Self::Control { log_id, offset, payload, .. } => {
+                // The index comes first here, unlike in `put_log_id`.
                 out.put_u64(log_id.index);
                 out.put_u64(log_id.term);
                 out.put_i64(*offset);
-                out.put_u32(payload.len() as u32);
-                out.put_slice(payload);
+                put_sized(out, payload);
             }
             Self::Batch { index, segment, position, batch, .. } => {
                 out.put_u64(*index);
@@ -212,13 +244,9 @@ impl WalRecord {
             Self::Installed { log_id, snapshot, next_offset, .. } => {
                 put_log_id(out, *log_id);
                 out.put_i64(*next_offset);
-                out.put_u32(snapshot.len() as u32);
-                out.put_slice(snapshot);
+                put_sized(out, snapshot);
             }
-            Self::Snapshot { snapshot, .. } => {
-                out.put_u32(snapshot.len() as u32);
-                out.put_slice(snapshot);
-            }
+            Self::Snapshot { snapshot, .. } => put_sized(out, snapshot),
             Self::Caching { caching, .. } => caching.encode(out),
         }
     }
@@ -226,31 +254,32 @@ impl WalRecord {
     /// Decodes one record and its inline payload from the front of `bytes`, without copying the payload. Returns `None`
     /// if the record is invalid.
     pub fn decode(bytes: &mut Bytes) -> Option<Self> {
-        Some(match Self::decode_head(bytes)? {
-            (Self::Placed { replica, index, segment, position, head }, Some(length)) => {
-                let records = take(bytes, usize::try_from(length).ok()?)?;
-                Self::Batch { replica, index, segment, position, batch: RecordBatch { head, records } }
+        match Self::decode_head(bytes)? {
+            (Self::Placed { replica, index, segment, position, head }, Some(payload_len)) => {
+                let records = take(bytes, usize::try_from(payload_len).ok()?)?;
+                Some(Self::Batch { replica, index, segment, position, batch: RecordBatch { head, records } })
             }
-            (record, _) => record,
-        })
+            (record, _) => Some(record),
+        }
     }
 
     /// Decodes one record without its payload. Every batch is returned as `WalRecord::Placed`, even if the WAL stores
     /// its payload. The second value is the length of that stored payload, if any.
     pub(super) fn decode_head(bytes: &mut Bytes) -> Option<(Self, Option<u32>)> {
-        let kind = bytes.try_get_u8().ok()?;
+        let record_kind = bytes.try_get_u8().ok()?;
         let replica = ReplicaId(bytes.try_get_u64().ok()?);
-        let mut held = None;
-        let record = match kind {
-            1 => {
+
+        let mut payload_len = None;
+        let record = match record_kind {
+            kind::CREATED => {
                 let topic_id = Uuid::from_slice(&take(bytes, 16)?).ok()?;
                 let partition = bytes.try_get_i32().ok()?;
                 let len = bytes.try_get_u16().ok()?;
                 let topic = String::from_utf8(take(bytes, len.into())?.to_vec()).ok()?;
                 Self::Created { replica, topic_id, topic, partition }
             }
-            2 => Self::Dropped { replica },
-            3 => {
+            kind::DROPPED => Self::Dropped { replica },
+            kind::VOTE => {
                 let term = bytes.try_get_u64().ok()?;
                 let node = bytes.try_get_u64().ok()?;
                 let committed = match bytes.try_get_u8().ok()? {
@@ -260,14 +289,14 @@ impl WalRecord {
                 };
                 Self::Vote { replica, vote: Vote { term, node, committed } }
             }
-            4 => {
+            kind::CONTROL => {
                 let index = bytes.try_get_u64().ok()?;
                 let term = bytes.try_get_u64().ok()?;
                 let offset = bytes.try_get_i64().ok()?;
                 let payload = take_sized(bytes)?;
                 Self::Control { replica, log_id: LogId { term, index }, offset, payload }
             }
-            6 => {
+            kind::CUT => {
                 let after = take_optional(bytes)?;
                 let segment = bytes.try_get_i64().ok()?;
                 let position = bytes.try_get_u64().ok()?;
@@ -275,27 +304,27 @@ impl WalRecord {
                 let next_offset = bytes.try_get_i64().ok()?;
                 Self::Cut { replica, after, end: LogEnd { segment, position, last, next_offset } }
             }
-            7 => {
+            kind::PURGE => {
                 let floor = take_log_id(bytes)?;
                 Self::Purge { replica, floor, offset: bytes.try_get_i64().ok()? }
             }
-            8 => {
+            kind::INSTALLED => {
                 let log_id = take_log_id(bytes)?;
                 let next_offset = bytes.try_get_i64().ok()?;
                 let snapshot = take_sized(bytes)?;
                 Self::Installed { replica, log_id, snapshot, next_offset }
             }
-            9 => {
+            kind::SNAPSHOT => {
                 let snapshot = take_sized(bytes)?;
                 Self::Snapshot { replica, snapshot }
             }
-            11 => Self::Caching { replica, caching: Caching::decode(bytes)? },
-            5 | 10 => {
+            kind::CACHING => Self::Caching { replica, caching: Caching::decode(bytes)? },
+            kind::BATCH | kind::PLACED => {
                 let index = bytes.try_get_u64().ok()?;
                 let segment = bytes.try_get_i64().ok()?;
                 let position = bytes.try_get_u64().ok()?;
-                if kind == 5 {
-                    held = Some(bytes.try_get_u32().ok()?);
+                if record_kind == kind::BATCH {
+                    payload_len = Some(bytes.try_get_u32().ok()?);
                 }
                 let mut head = [0; HEADER_BYTES];
                 bytes.try_copy_to_slice(&mut head).ok()?;
@@ -303,7 +332,7 @@ impl WalRecord {
             }
             _ => return None,
         };
-        Some((record, held))
+        Some((record, payload_len))
     }
 }
 
@@ -319,10 +348,21 @@ pub(crate) fn put_optional(out: &mut impl BufMut, log_id: Option<LogId>) {
     }
 }
 
-pub(crate) fn take(bytes: &mut Bytes, len: usize) -> Option<Bytes> {
-    (len <= bytes.len()).then(|| bytes.split_to(len))
+/// Appends a length of four bytes, and then `bytes`.
+pub(super) fn put_sized(out: &mut impl BufMut, bytes: &[u8]) {
+    out.put_u32(bytes.len() as u32);
+    out.put_slice(bytes);
 }
 
+/// Splits `len` bytes off the front; `None` if there are fewer.
+pub(crate) fn take(bytes: &mut Bytes, len: usize) -> Option<Bytes> {
+    if len > bytes.len() {
+        return None;
+    }
+    Some(bytes.split_to(len))
+}
+
+/// Reads what `put_sized` wrote.
 pub(crate) fn take_sized(bytes: &mut Bytes) -> Option<Bytes> {
     let len = bytes.try_get_u32().ok()?;
     take(bytes, usize::try_from(len).ok()?)
@@ -332,6 +372,7 @@ pub(crate) fn take_log_id(bytes: &mut Bytes) -> Option<LogId> {
     Some(LogId { term: bytes.try_get_u64().ok()?, index: bytes.try_get_u64().ok()? })
 }
 
+/// Reads what `put_optional` wrote. The outer `None` means that the bytes are invalid.
 pub(crate) fn take_optional(bytes: &mut Bytes) -> Option<Option<LogId>> {
     match bytes.try_get_u8().ok()? {
         0 => Some(None),
