@@ -59,7 +59,7 @@ mod record;
 mod tests;
 mod writer;
 
-use std::path::PathBuf;
+use std::{ops::Range, path::PathBuf};
 
 use bytes::Buf;
 
@@ -68,12 +68,16 @@ use crate::disk::DIRECT_ALIGNMENT;
 pub use reader::{Payload, Round, WalReader};
 pub use record::WalRecord;
 pub(crate) use record::{put_log_id, put_optional, take, take_log_id, take_optional, take_sized};
+pub(crate) use writer::UncoveredRound;
 pub use writer::{NewWalFile, RoundBuilder, WalFile, WalWriter};
 
 /// Magic bytes and format version at the start of each group commit in the WAL.
 const MAGIC: [u8; 8] = *b"ALVMWAL\x02";
 /// Header size of a group commit (round) in the WAL.
 const ROUND_HEADER: usize = 40;
+/// Where the salt and the sequence number are in the header.
+const SALT_FIELD: Range<usize> = 8..16;
+const NUMBER_FIELD: Range<usize> = 16..24;
 /// Bytes of the header that its CRC covers.
 const CHECKSUMMED_HEADER: usize = 36;
 /// Alignment of group commits within a WAL file.
@@ -123,9 +127,10 @@ impl WalOptions {
     pub fn new(dir: PathBuf, file_bytes: u64, free_bytes: u64) -> Self {
         let blocks = (file_bytes / BLOCK as u64).max(MIN_BLOCKS);
         let mut options = Self { dir, file_bytes: blocks * BLOCK as u64, files: RING_FILES };
-        let affordable = free_bytes / FREE_SPACE_DIVISOR / options.file_bytes;
-        options.files =
-            usize::try_from(affordable).unwrap_or(usize::MAX).clamp(RING_FILES, options.max_files());
+
+        let affordable_files = free_bytes / FREE_SPACE_DIVISOR / options.file_bytes;
+        let affordable_files = usize::try_from(affordable_files).unwrap_or(usize::MAX);
+        options.files = affordable_files.clamp(RING_FILES, options.max_files());
         options
     }
 
@@ -134,8 +139,9 @@ impl WalOptions {
         if self.file_bytes < FILE_BYTES {
             return RING_FILES;
         }
-        let max = MAX_RING_FILES as u64 * FILE_BYTES / self.file_bytes;
-        usize::try_from(max).unwrap_or(MAX_RING_FILES).max(RING_FILES)
+
+        let max_wal_bytes = MAX_RING_FILES as u64 * FILE_BYTES;
+        usize::try_from(max_wal_bytes / self.file_bytes).unwrap_or(MAX_RING_FILES).max(RING_FILES)
     }
 
     /// Size limit of one group commit, in bytes.
@@ -156,6 +162,7 @@ pub(crate) fn file_name(number: u32) -> String {
 /// Parses the number from a `<n>.wal` file name.
 pub(crate) fn file_number(name: &std::ffi::OsStr) -> Option<u32> {
     let number = name.to_str()?.strip_suffix(".wal")?.parse().ok()?;
+    // `parse` also accepts other spellings of the number, such as "+7" and "07".
     (name == file_name(number).as_str()).then_some(number)
 }
 
@@ -164,7 +171,7 @@ pub(crate) fn file_number(name: &std::ffi::OsStr) -> Option<u32> {
 struct Salt {
     value: u64,
     /// For mutation testing: accept group commits with any salt.
-    any: bool,
+    accepts_any: bool,
 }
 
 /// The header of a WAL round (group commit).
@@ -172,43 +179,53 @@ struct Salt {
 struct RoundHeader {
     salt: u64,
     number: u64,
-    payload: u32,
-    records: u32,
-    before: u32,
+    payload_len: u32,
+    records_len: u32,
+    /// The CRC of the round before this one.
+    previous_crc: u32,
     crc: u32,
 }
 
 impl RoundHeader {
     /// Parses a group commit's header; `None` unless the magic and salt match.
-    fn decode(mut bytes: &[u8], salt: Salt) -> Option<Self> {
-        let magic = bytes.get(..8)? == MAGIC.as_slice();
-        bytes.advance(8);
-        let found = bytes.try_get_u64().ok()?;
-        let salted = found == salt.value || salt.any;
-        let number = bytes.try_get_u64().ok()?;
-        let payload = bytes.try_get_u32().ok()?;
-        let records = bytes.try_get_u32().ok()?;
-        let before = bytes.try_get_u32().ok()?;
-        let crc = bytes.try_get_u32().ok()?;
-        (magic && salted).then_some(Self { salt: found, number, payload, records, before, crc })
+    fn decode(bytes: &[u8], salt: Salt) -> Option<Self> {
+        let mut fields = bytes.strip_prefix(&MAGIC)?;
+        let header = Self {
+            salt: fields.try_get_u64().ok()?,
+            number: fields.try_get_u64().ok()?,
+            payload_len: fields.try_get_u32().ok()?,
+            records_len: fields.try_get_u32().ok()?,
+            previous_crc: fields.try_get_u32().ok()?,
+            crc: fields.try_get_u32().ok()?,
+        };
+        (header.salt == salt.value || salt.accepts_any).then_some(header)
     }
 
     fn padded_len(&self) -> u64 {
-        (ROUND_HEADER as u64 + u64::from(self.payload) + u64::from(self.records))
+        (ROUND_HEADER as u64 + u64::from(self.payload_len) + u64::from(self.records_len))
             .next_multiple_of(BLOCK as u64)
     }
 }
 
 /// Whether `head` is the header of a group commit with a different format version and a sequence number above `after`.
 fn is_of_other_version(mut head: &[u8], salt: u64, after: u64) -> bool {
-    let (version, rest) = (MAGIC.len() - 1, head.len() >= 24);
-    if !rest || head[..version] != MAGIC[..version] || head[version] == MAGIC[version] {
+    const VERSION_BYTE: usize = MAGIC.len() - 1;
+
+    if head.len() < NUMBER_FIELD.end {
         return false;
     }
+    let is_round = head[..VERSION_BYTE] == MAGIC[..VERSION_BYTE];
+    if !is_round || head[VERSION_BYTE] == MAGIC[VERSION_BYTE] {
+        return false;
+    }
+
     head.advance(MAGIC.len());
-    head.get_u64() == salt && head.get_u64() > after
+    let found_salt = head.get_u64();
+    let number = head.get_u64();
+    found_salt == salt && number > after
 }
 
+/// A CRC-32 that is seeded with the salt.
 fn salted(salt: u64) -> crc32fast::Hasher {
     let mut crc = crc32fast::Hasher::new();
     crc.update(&salt.to_be_bytes());

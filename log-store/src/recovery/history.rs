@@ -7,7 +7,7 @@ use super::{Progress, RecoveryOptions};
 use crate::{
     BatchHeader, GroupState, GroupStates, LogEnd, LogStoreError, ReplicaId, WalRecord,
     mutation::{Mutation, planted},
-    wal::{WalReader, checkpoint::Checkpoint},
+    wal::{UncoveredRound, WalReader, checkpoint::Checkpoint},
 };
 
 /// The result of replaying the WAL onto the checkpoint's states.
@@ -17,9 +17,8 @@ pub(super) struct History {
     pub(super) last_round: u64,
     /// Total size of the batches whose data is stored in the WAL.
     pub(super) batch_bytes: u64,
-    /// The (sequence number, size in bytes) of each group commit since the checkpoint. The size includes the batches
-    /// for which the WAL holds only a pointer into a segment.
-    pub(super) uncovered: VecDeque<(u64, u64)>,
+    /// The group commits since the checkpoint, oldest first.
+    pub(super) uncovered: VecDeque<UncoveredRound>,
     /// Whether the WAL contains an empty group commit. Recovery writes one as a marker when it resumes the WAL.
     pub(super) marked: bool,
     /// Replicas with WAL records since the checkpoint.
@@ -98,7 +97,7 @@ impl History {
             }
             history.last_round = round.number;
             history.marked |= round.marks_recovery();
-            history.uncovered.push_back((round.number, uncovered));
+            history.uncovered.push_back(UncoveredRound { number: round.number, bytes: uncovered });
             bytes += round.padded_len;
             (options.progress)(Progress::Reading(bytes));
         }

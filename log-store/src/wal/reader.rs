@@ -1,6 +1,7 @@
 //! Reads the WAL's group commits (rounds) after a checkpoint, up to the last durable one.
 
 use std::{
+    io,
     ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
@@ -9,8 +10,8 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    BLOCK, CHECKSUMMED_HEADER, MAGIC, ROUND_HEADER, RoundHeader, Salt, WalPosition, WalRecord, file_name,
-    file_number, is_of_other_version, salted,
+    BLOCK, CHECKSUMMED_HEADER, MAGIC, ROUND_HEADER, RoundHeader, SALT_FIELD, Salt, WalPosition, WalRecord,
+    file_name, file_number, is_of_other_version, salted,
 };
 use crate::{
     LogStoreError, RecordBatch,
@@ -50,31 +51,45 @@ impl Round {
     pub fn records(
         &self,
     ) -> impl Iterator<Item = Result<(WalRecord, Option<Payload>), LogStoreError>> + use<> {
-        let (number, file) = (self.number, self.file);
-        let mut records = self.records.clone();
-        let mut payload = self.payload.clone();
+        let number = self.number;
+        let mut undecoded = self.records.clone();
+        let mut unassigned = Payload { file: self.file, bytes: self.payload.clone() };
+
         std::iter::from_fn(move || {
-            if records.is_empty() {
+            if undecoded.is_empty() {
                 return None;
             }
-            let record = WalRecord::decode_head(&mut records).and_then(|(record, held)| {
-                let Some(length) = held.map(u64::from) else { return Some((record, None)) };
-                let begin = payload.start;
-                payload.start += length;
-                (payload.start <= payload.end)
-                    .then_some((record, Some(Payload { file, bytes: begin..begin + length })))
-            });
-            if record.is_none() {
-                records.clear();
-            }
-            Some(record.ok_or_else(|| {
-                LogStoreError::Rejected(format!(
+            let Some(record) = take_record(&mut undecoded, &mut unassigned) else {
+                // End the iteration after this error.
+                undecoded.clear();
+                return Some(Err(LogStoreError::Rejected(format!(
                     "round {number} of the write-ahead log is intact but holds a record that this version does not \
                      know: start the version that wrote it"
-                ))
-            }))
+                ))));
+            };
+            Some(Ok(record))
         })
     }
+
+    /// The location just past this group commit.
+    fn end_location(&self) -> Location {
+        Location { file: self.file, position: self.end.position }
+    }
+}
+
+/// Takes one record from the front of `records`, and its payload, if it has one, from the front of `payloads`. Returns
+/// `None` if the record is invalid or its payload does not fit.
+fn take_record(records: &mut Bytes, payloads: &mut Payload) -> Option<(WalRecord, Option<Payload>)> {
+    let (record, payload_len) = WalRecord::decode_head(records)?;
+    let Some(payload_len) = payload_len else { return Some((record, None)) };
+
+    let start = payloads.bytes.start;
+    let end = start + u64::from(payload_len);
+    payloads.bytes.start = end;
+    if end > payloads.bytes.end {
+        return None;
+    }
+    Some((record, Some(Payload { file: payloads.file, bytes: start..end })))
 }
 
 /// The location of a batch's payload in the WAL.
@@ -97,7 +112,24 @@ struct ReadFile {
     file: Arc<dyn DiskFile>,
     len: u64,
     /// The header of the first group commit in the file.
-    first: Bytes,
+    first_header: Bytes,
+}
+
+/// A byte in one of the reader's files.
+#[derive(Clone, Copy, Debug)]
+struct Location {
+    /// Index into the reader's file list; not the number in the file's name.
+    file: usize,
+    position: u64,
+}
+
+/// A WAL file that contains group commits after the checkpoint.
+#[derive(Debug)]
+pub(super) struct WrittenFile {
+    /// The `n` in `<n>.wal`.
+    pub(super) number: u32,
+    /// Sequence number of its last group commit.
+    pub(super) last_round: u64,
 }
 
 /// Bytes that were read ahead.
@@ -122,22 +154,25 @@ pub struct WalReader {
     pub(super) mutation: Mutation,
     files: Vec<ReadFile>,
     window: Option<Window>,
+    /// Sequence number of the next group commit.
     expected: u64,
     /// CRC of the previous group commit. `None` until the reader has read the first group commit after the checkpoint.
-    pub(super) before: Option<u32>,
-    /// (file index, byte position) of the next group commit, unless it starts a new file.
-    at: (usize, u64),
-    /// The initial values of `at` and `expected`, for `WalReader::rewind`.
-    start: ((usize, u64), u64),
+    pub(super) previous_crc: Option<u32>,
+    /// Where the next group commit is, unless it starts a new file.
+    next: Location,
+    /// The initial value of `next`: the checkpoint's position.
+    start: Location,
+    /// The initial value of `expected`.
+    first_round: u64,
     /// The location of each group commit found in the first pass over the WAL. Later passes read only these group
     /// commits.
-    found: Vec<(usize, u64)>,
+    found: Vec<Location>,
     /// Whether the first pass over the WAL has reached its end.
-    is_read: bool,
+    is_first_pass_done: bool,
     /// Padded size of the last group commit.
     last_len: u64,
-    /// One entry for each WAL file that contains group commits: (file number, number of the file's last group commit).
-    pub(super) written: Vec<(u32, u64)>,
+    /// The WAL files that contain group commits, in the order in which they were written.
+    pub(super) written: Vec<WrittenFile>,
 }
 
 impl WalReader {
@@ -156,21 +191,24 @@ impl WalReader {
         let skip_sync = planted!(mutation, UnsyncedLogTrusted);
         let mut files = Vec::new();
         for entry in disk.list(dir).map_err(LogStoreError::io("list", dir))? {
-            let Some(number) = file_number(&entry.name).filter(|_| !entry.is_dir) else { continue };
+            if entry.is_dir {
+                continue;
+            }
+            let Some(number) = file_number(&entry.name) else { continue };
+
             let path = dir.join(&entry.name);
             let file = disk.open(&path, Access::Write).map_err(LogStoreError::io("open", &path))?;
             if !skip_sync {
                 file.sync().map_err(LogStoreError::io("sync", &path))?;
             }
             let len = file.len().map_err(LogStoreError::io("measure", &path))?;
-            let mut first = vec![0; ROUND_HEADER];
-            let read = file.read_at(&mut first, 0).map_err(LogStoreError::io("read", &path))?;
-            first.truncate(read);
-            files.push(ReadFile { number, file, len, first: first.into() });
+            let first_header = read_header(&*file, 0).map_err(LogStoreError::io("read", &path))?;
+            files.push(ReadFile { number, file, len, first_header });
         }
         if !skip_sync {
             disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))?;
         }
+
         let Some(index) = files.iter().position(|file| file.number == after.file) else {
             return Err(LogStoreError::Rejected(format!(
                 "{} of the write-ahead log is not in {}: put back the directory (or the setting wal.dir) that this data \
@@ -179,30 +217,32 @@ impl WalReader {
                 dir.display()
             )));
         };
-        let at = (index, after.position);
-        let mut next = vec![0; ROUND_HEADER];
-        let read =
-            files[index].file.read_at(&mut next, after.position).map_err(LogStoreError::io("read", dir))?;
-        next.truncate(read);
-        let begins = files.iter().map(|file| file.first.as_ref()).chain([next.as_slice()]);
-        if begins.into_iter().any(|head| is_of_other_version(head, salt, after.round)) {
+        let start = Location { file: index, position: after.position };
+
+        // The first group commit after the checkpoint is at `start`, or at the start of a file.
+        let header_at_start =
+            read_header(&*files[index].file, after.position).map_err(LogStoreError::io("read", dir))?;
+        let is_foreign = |header: &[u8]| is_of_other_version(header, salt, after.round);
+        if files.iter().any(|file| is_foreign(&file.first_header)) || is_foreign(&header_at_start) {
             return Err(LogStoreError::Rejected(format!(
                 "another version wrote the write-ahead log in {}: start that version and stop it with SIGTERM, then start this version",
                 dir.display()
             )));
         }
+
         Ok(Self {
             dir: dir.to_owned(),
-            salt: Salt { value: salt, any: planted!(mutation, OldSaltTrusted) },
+            salt: Salt { value: salt, accepts_any: planted!(mutation, OldSaltTrusted) },
             mutation,
             files,
             window: None,
             expected: after.round + 1,
-            before: None,
-            at,
-            start: (at, after.round + 1),
+            previous_crc: None,
+            next: start,
+            start,
+            first_round: after.round + 1,
             found: Vec::new(),
-            is_read: false,
+            is_first_pass_done: false,
             last_len: 0,
             written: Vec::new(),
         })
@@ -210,25 +250,25 @@ impl WalReader {
 
     /// Restarts reading at the checkpoint's position. The end of the WAL is already known from the first pass.
     pub fn rewind(&mut self) {
-        (self.at, self.expected) = self.start;
-        self.before = None;
+        self.next = self.start;
+        self.expected = self.first_round;
+        self.previous_crc = None;
     }
 
     /// The numbers of the WAL files that contain group commits, and of the file that the next one goes to.
     pub(crate) fn used_files(&self) -> impl Iterator<Item = u32> {
-        self.written.iter().map(|(number, _)| *number).chain([self.end().file])
+        self.written.iter().map(|file| file.number).chain([self.end().file])
     }
 
     /// The number of the WAL file that the checkpoint points to.
     pub(super) fn begins_in(&self) -> u32 {
-        let ((file, _), _) = self.start;
-        self.files[file].number
+        self.files[self.start.file].number
     }
 
     /// The end position of the last group commit read.
     pub(crate) fn end(&self) -> WalPosition {
-        let (index, position) = self.at;
-        WalPosition { round: self.expected - 1, file: self.files[index].number, position }
+        let Location { file, position } = self.next;
+        WalPosition { round: self.expected - 1, file: self.files[file].number, position }
     }
 
     /// The next group commit, or `None` after the last one.
@@ -237,35 +277,44 @@ impl WalReader {
     /// [`LogStoreError::Io`]; [`LogStoreError::Rejected`] if a later group commit exists after a corrupt or missing
     /// one.
     pub fn next_round(&mut self) -> Result<Option<Round>, LogStoreError> {
-        if self.is_read {
+        if self.is_first_pass_done {
             return self.reread_next();
         }
-        for at in self.candidate_locations(self.at, self.expected) {
-            if let Some(round) = self.round_at(at)?
+
+        for location in self.candidate_locations(self.next, self.expected) {
+            if let Some(round) = self.round_at(location)?
                 && self.is_durable(&round)?
             {
                 self.advance_past(&round);
-                self.last_len = round.padded_len;
-                self.found.push(at);
-                match self.written.last_mut().filter(|(file, _)| *file == round.end.file) {
-                    Some((_, last)) => *last = round.number,
-                    None => self.written.push((round.end.file, round.number)),
-                }
+                self.remember(&round, location);
                 return Ok(Some(round));
             }
         }
-        self.is_read = true;
+
+        self.is_first_pass_done = true;
         if !planted!(self.mutation, LaterRoundIgnored) {
             self.check_nothing_later()?;
         }
         Ok(None)
     }
 
+    /// Notes a group commit of the first pass, for later passes and for the writer that resumes the WAL.
+    fn remember(&mut self, round: &Round, location: Location) {
+        self.last_len = round.padded_len;
+        self.found.push(location);
+
+        match self.written.last_mut() {
+            Some(file) if file.number == round.end.file => file.last_round = round.number,
+            _ => self.written.push(WrittenFile { number: round.end.file, last_round: round.number }),
+        }
+    }
+
     /// Reads the next group commit after a rewind.
     fn reread_next(&mut self) -> Result<Option<Round>, LogStoreError> {
-        let number = usize::try_from(self.expected - self.start.1).unwrap_or(usize::MAX);
-        let Some(at) = self.found.get(number).copied() else { return Ok(None) };
-        let Some(round) = self.round_at(at)? else {
+        let rounds_read = usize::try_from(self.expected - self.first_round).unwrap_or(usize::MAX);
+        let Some(location) = self.found.get(rounds_read).copied() else { return Ok(None) };
+
+        let Some(round) = self.round_at(location)? else {
             return Err(LogStoreError::Rejected(format!(
                 "round {} of the write-ahead log in {} was intact but is corrupt when read again: the disk is \
                  unreliable. Nothing was discarded: copy the directory to another disk and start from there",
@@ -279,41 +328,47 @@ impl WalReader {
 
     fn advance_past(&mut self, round: &Round) {
         self.expected += 1;
-        self.before = Some(round.crc);
-        self.at = (round.file, round.end.position);
+        self.previous_crc = Some(round.crc);
+        self.next = round.end_location();
     }
 
     /// Candidate locations of group commit `number`: right after the previous one, or at the start of another file.
-    fn candidate_locations(&self, here: (usize, u64), number: u64) -> Vec<(usize, u64)> {
-        let begins = |file: &ReadFile| {
-            RoundHeader::decode(&file.first, self.salt).is_some_and(|header| header.number == number)
-        };
-        let file_starts =
-            self.files.iter().enumerate().filter(|(_, file)| begins(file)).map(|(index, _)| (index, 0));
-        std::iter::once(here).chain(file_starts).collect()
+    fn candidate_locations(&self, after_previous: Location, number: u64) -> Vec<Location> {
+        let mut candidates = vec![after_previous];
+        for (index, file) in self.files.iter().enumerate() {
+            let first_round = RoundHeader::decode(&file.first_header, self.salt);
+            if first_round.is_some_and(|header| header.number == number) {
+                candidates.push(Location { file: index, position: 0 });
+            }
+        }
+        candidates
     }
 
     /// Reads the next expected group commit at this location, if its header and records are intact. The payload is not
     /// verified.
-    fn round_at(&mut self, (file, position): (usize, u64)) -> Result<Option<Round>, LogStoreError> {
+    fn round_at(&mut self, Location { file, position }: Location) -> Result<Option<Round>, LogStoreError> {
         let head = self.read(file, position, ROUND_HEADER)?;
         let Some(header) = RoundHeader::decode(&head, self.salt) else { return Ok(None) };
-        if header.number != self.expected || self.before.is_some_and(|before| before != header.before) {
+        let follows_previous = self.previous_crc.is_none_or(|crc| crc == header.previous_crc);
+        if header.number != self.expected || !follows_previous {
             return Ok(None);
         }
-        let begin = position + ROUND_HEADER as u64;
-        let payload = begin..begin + u64::from(header.payload);
-        let Ok(length) = usize::try_from(header.records) else { return Ok(None) };
-        let records = self.read(file, payload.end, length)?;
-        if records.len() < length {
+
+        let payload_start = position + ROUND_HEADER as u64;
+        let payload = payload_start..payload_start + u64::from(header.payload_len);
+        let Ok(records_len) = usize::try_from(header.records_len) else { return Ok(None) };
+        let records = self.read(file, payload.end, records_len)?;
+        if records.len() < records_len {
             return Ok(None);
         }
+
         let mut crc = salted(header.salt);
         crc.update(&records);
         crc.update(&head[..CHECKSUMMED_HEADER]);
         if crc.finalize() != header.crc {
             return Ok(None);
         }
+
         let padded_len = header.padded_len();
         let end = WalPosition {
             round: header.number,
@@ -326,25 +381,36 @@ impl WalReader {
     /// Whether the group commit `round` was written completely. That is the case if the WAL contains the next group
     /// commit, or if the payload of `round` is intact.
     fn is_durable(&mut self, round: &Round) -> Result<bool, LogStoreError> {
-        for (file, position) in self.candidate_locations((round.file, round.end.position), round.number + 1) {
+        Ok(self.has_successor(round)? || self.is_payload_intact(round)?)
+    }
+
+    /// Whether the WAL contains the header of the group commit after `round`.
+    fn has_successor(&mut self, round: &Round) -> Result<bool, LogStoreError> {
+        let number = round.number + 1;
+        for Location { file, position } in self.candidate_locations(round.end_location(), number) {
             let head = self.read(file, position, ROUND_HEADER)?;
-            let next = RoundHeader::decode(&head, self.salt);
-            if next.is_some_and(|next| next.number == round.number + 1 && next.before == round.crc) {
+            let header = RoundHeader::decode(&head, self.salt);
+            if header.is_some_and(|header| header.number == number && header.previous_crc == round.crc) {
                 return Ok(true);
             }
         }
-        let mut bytes = 0;
+        Ok(false)
+    }
+
+    /// Whether every batch of `round` passes its CRC check, and the batches fill the payload exactly.
+    fn is_payload_intact(&mut self, round: &Round) -> Result<bool, LogStoreError> {
+        let mut verified_bytes = 0;
         for record in round.records() {
             // Ignore a decoding error here. The caller reports the error when it applies the records.
             let Ok((record, payload)) = record else { return Ok(true) };
-            if let Some(payload) = payload {
-                bytes += payload.bytes.end - payload.bytes.start;
-                if self.payload(&record, &payload)?.is_none() {
-                    return Ok(false);
-                }
+            let Some(payload) = payload else { continue };
+
+            verified_bytes += payload.bytes.end - payload.bytes.start;
+            if self.payload(&record, &payload)?.is_none() {
+                return Ok(false);
             }
         }
-        Ok(bytes == round.payload.end - round.payload.start)
+        Ok(verified_bytes == round.payload.end - round.payload.start)
     }
 
     /// Reads a batch from the WAL; `None` if its payload is corrupt.
@@ -358,6 +424,7 @@ impl WalReader {
     ) -> Result<Option<RecordBatch>, LogStoreError> {
         let WalRecord::Placed { head, .. } = record else { return Ok(None) };
         let Ok(len) = usize::try_from(payload.bytes.end - payload.bytes.start) else { return Ok(None) };
+
         let records = self.read(payload.file, payload.bytes.start, len)?;
         let batch = RecordBatch { head: *head, records };
         Ok((batch.records.len() == len && batch.is_crc_valid()).then_some(batch))
@@ -365,11 +432,12 @@ impl WalReader {
 
     /// The start position and raw bytes of the last group commit.
     pub(super) fn last_round(&mut self) -> Result<Option<(u64, Bytes)>, LogStoreError> {
-        let (file, end) = self.at;
+        let Location { file, position: end } = self.next;
         let Ok(len) = usize::try_from(self.last_len) else { return Ok(None) };
         if len == 0 {
             return Ok(None);
         }
+
         let begin = end - self.last_len;
         Ok(Some((begin, self.read(file, begin, len)?)))
     }
@@ -379,23 +447,29 @@ impl WalReader {
         let file = &self.files[index];
         let rest = usize::try_from(file.len.saturating_sub(position)).unwrap_or(usize::MAX);
         let len = len.min(rest);
-        let mut ahead = FIRST_WINDOW;
-        if let Some(window) = self.window.as_ref().filter(|window| window.file == index) {
+
+        let mut read_ahead = FIRST_WINDOW;
+        if let Some(window) = &self.window
+            && window.file == index
+        {
             if window.start <= position && position + len as u64 <= window.end() {
                 let from = (position - window.start) as usize;
                 return Ok(window.bytes.slice(from..from + len));
             }
-            if (window.start..window.end() + MAX_SEQUENTIAL_GAP).contains(&position) {
-                ahead = (2 * window.bytes.len()).clamp(FIRST_WINDOW, WINDOW);
+            let is_sequential = (window.start..window.end() + MAX_SEQUENTIAL_GAP).contains(&position);
+            if is_sequential {
+                read_ahead = (2 * window.bytes.len()).clamp(FIRST_WINDOW, WINDOW);
             }
         }
-        let mut bytes = vec![0; len.max(ahead.min(rest))];
+
+        let mut bytes = vec![0; len.max(read_ahead.min(rest))];
         let read = file.file.read_at(&mut bytes, position).map_err(|source| LogStoreError::Io {
             operation: "read",
             path: self.dir.join(file_name(file.number)),
             source,
         })?;
         bytes.truncate(read);
+
         let bytes = Bytes::from(bytes);
         let part = bytes.slice(..len.min(read));
         self.window = Some(Window { file: index, start: position, bytes });
@@ -408,21 +482,14 @@ impl WalReader {
     /// not know the random salt.
     fn check_nothing_later(&mut self) -> Result<(), LogStoreError> {
         for index in 0..self.files.len() {
-            let mut position = 0;
-            match self.at {
-                (current, at) if current == index => position = at,
-                _ => {
-                    let first = &self.files[index].first;
-                    let unused = first.iter().all(|byte| *byte == 0);
-                    let of_other_salt = first.get(..8) == Some(MAGIC.as_slice())
-                        && first.get(8..16) != Some(&self.salt.value.to_be_bytes());
-                    let earlier =
-                        RoundHeader::decode(first, self.salt).is_some_and(|it| it.number < self.expected);
-                    if unused || of_other_salt || earlier {
-                        continue;
-                    }
-                }
-            }
+            let mut position = if index == self.next.file {
+                self.next.position
+            } else if self.may_hold_later_rounds(&self.files[index]) {
+                0
+            } else {
+                continue;
+            };
+
             while position < self.files[index].len {
                 let head = self.read(index, position, ROUND_HEADER)?;
                 if let Some(header) = RoundHeader::decode(&head, self.salt)
@@ -444,4 +511,24 @@ impl WalReader {
         }
         Ok(())
     }
+
+    /// Whether a file needs to be searched for later group commits. It does not if its first header shows that it is
+    /// unused, belongs to another WAL, or was begun before the expected group commit.
+    fn may_hold_later_rounds(&self, file: &ReadFile) -> bool {
+        let header = &file.first_header;
+        let is_unused = header.iter().all(|byte| *byte == 0);
+        let has_other_salt =
+            header.starts_with(&MAGIC) && header.get(SALT_FIELD) != Some(&self.salt.value.to_be_bytes());
+        let begins_earlier =
+            RoundHeader::decode(header, self.salt).is_some_and(|first| first.number < self.expected);
+        !(is_unused || has_other_salt || begins_earlier)
+    }
+}
+
+/// Reads the bytes of a group commit's header; fewer at the end of the file.
+fn read_header(file: &dyn DiskFile, position: u64) -> io::Result<Bytes> {
+    let mut header = vec![0; ROUND_HEADER];
+    let read = file.read_at(&mut header, position)?;
+    header.truncate(read);
+    Ok(header.into())
 }

@@ -470,7 +470,7 @@ fn a_torn_round_is_ignored_after_its_number_is_reused() {
     let there = |number| WalFile::open(&RealDisk, number, path(number)).unwrap();
     let new = NewWalFile::new(&options(dir.path()), 2).make(&RealDisk, &|| true).unwrap();
     let files = vec![there(0), new, there(1)];
-    let uncovered = VecDeque::from([(1, 65_536)]);
+    let uncovered = VecDeque::from([UncoveredRound { number: 1, bytes: 65_536 }]);
     let mut resumed = WalWriter::resume(options(dir.path()), &mut reader, uncovered, files).unwrap();
     assert_eq!((resumed.position().round, resumed.uncovered_bytes()), (2, 69_632), "with the mark");
     write(&mut resumed, &[control(9000)]);

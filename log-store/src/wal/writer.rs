@@ -75,11 +75,13 @@ impl RoundBuilder {
 
     pub fn push(&mut self, record: &WalRecord) {
         record.encode_head(&mut self.records);
+
         let payload = record.payload();
         let begin = self.len;
         self.len += payload.len();
         self.ensure_space();
         self.buffer[begin..self.len].copy_from_slice(payload);
+
         if let WalRecord::Placed { head, .. } = record {
             self.placed += BatchHeader::decode(head).size() as u64;
         }
@@ -102,6 +104,7 @@ impl RoundBuilder {
         self.records.clear();
         self.records.shrink_to(ROUND_BYTES);
         self.placed = 0;
+
         if self.buffer.len() > 2 * ROUND_BYTES {
             self.buffer = sys::pages(Self::INITIAL);
         }
@@ -109,18 +112,21 @@ impl RoundBuilder {
 
     /// Writes the records, the padding and the header into the buffer; returns the group commit's CRC and the bytes to
     /// write.
-    pub(super) fn seal(&mut self, number: u64, before: u32) -> (u32, &[u8]) {
-        let (len, padded) = (self.len(), self.padded_len());
+    pub(super) fn seal(&mut self, number: u64, previous_crc: u32) -> (u32, &[u8]) {
+        let records_end = self.len();
+        let padded = self.padded_len();
         let round = &mut self.buffer[..padded];
-        round[self.len..len].copy_from_slice(&self.records);
-        round[len..].fill(0);
+        round[self.len..records_end].copy_from_slice(&self.records);
+        round[records_end..].fill(0);
+
         let mut header = &mut round[..CHECKSUMMED_HEADER];
         header.put_slice(&MAGIC);
         header.put_u64(self.salt);
         header.put_u64(number);
         header.put_u32((self.len - ROUND_HEADER) as u32);
         header.put_u32(self.records.len() as u32);
-        header.put_u32(before);
+        header.put_u32(previous_crc);
+
         let mut crc = salted(self.salt);
         crc.update(&self.records);
         crc.update(&round[..CHECKSUMMED_HEADER]);
@@ -159,9 +165,12 @@ impl NewWalFile {
             let _ = disk.remove_file(&temporary);
             return Err(error);
         }
+
         let dir = self.path.parent().unwrap_or(Path::new("."));
         disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))?;
-        WalFile::open(disk, self.number, self.path).map(|file| WalFile { used: 0..0, ..file })
+
+        let file = WalFile::open(disk, self.number, self.path)?;
+        Ok(WalFile { used: 0..0, ..file })
     }
 
     fn create_as(
@@ -170,11 +179,12 @@ impl NewWalFile {
         temporary: &Path,
         wants_zeros: &dyn Fn() -> bool,
     ) -> Result<(), LogStoreError> {
-        let made = disk.open(temporary, Access::Replace).map_err(LogStoreError::io("open", temporary))?;
+        let created = disk.open(temporary, Access::Replace).map_err(LogStoreError::io("open", temporary))?;
         // Use direct I/O: zeros written through the page cache would be flushed all at once and stall a group commit
         // for 30 ms.
         let file = disk.open(temporary, Access::Direct).map_err(LogStoreError::io("open", temporary))?;
-        drop(made);
+        drop(created);
+
         file.preallocate(self.bytes, wants_zeros).map_err(LogStoreError::io("preallocate", temporary))?;
         file.sync().map_err(LogStoreError::io("sync", temporary))?;
         disk.rename(temporary, &self.path).map_err(LogStoreError::io("rename", temporary))
@@ -200,6 +210,33 @@ impl WalFile {
         let file = disk.open(&path, Access::Direct).map_err(LogStoreError::io("open", &path))?;
         Ok(Self { number, path, file, used: 0..u64::MAX })
     }
+
+    /// Writes a group commit that recovery has read to its old position again, and syncs it.
+    fn rewrite(&self, position: u64, round: &[u8]) -> Result<(), LogStoreError> {
+        // Direct I/O needs an aligned buffer.
+        let mut pages = sys::pages(round.len());
+        pages[..round.len()].copy_from_slice(round);
+
+        let slices = [IoSlice::new(&pages[..round.len()])];
+        self.file.write_all_at(&slices, position).map_err(LogStoreError::io("write", &self.path))?;
+        self.file.sync().map_err(LogStoreError::io("sync", &self.path))
+    }
+}
+
+/// A WAL file to which no more group commits are written until a checkpoint releases it.
+#[derive(Debug)]
+struct FullFile {
+    file: WalFile,
+    /// Sequence number of its last group commit.
+    last_round: u64,
+}
+
+/// A group commit that no checkpoint covers yet.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct UncoveredRound {
+    pub(crate) number: u64,
+    /// The bytes that recovery would read: the group commit itself, and the batches in segments that it only points to.
+    pub(crate) bytes: u64,
 }
 
 /// The state of the most recent group commit.
@@ -228,8 +265,8 @@ pub struct WalWriter {
     round: u64,
     crc: u32,
     phase: Phase,
-    /// Full files, each with the number of its last group commit, oldest first.
-    full: VecDeque<(WalFile, u64)>,
+    /// Oldest first.
+    full: VecDeque<FullFile>,
     /// Files that may be overwritten from their start.
     free: VecDeque<WalFile>,
     /// Number of the next WAL file to create.
@@ -242,10 +279,9 @@ pub struct WalWriter {
     /// The WAL file that the latest checkpoint points to. `None` unless that file has been released for reuse. The file
     /// may be overwritten. It must not be deleted, because recovery starts reading there.
     named_by_checkpoint: Option<u32>,
-    /// The sequence number and size of each group commit since the last checkpoint. The size is the number of bytes
-    /// that recovery would read. It includes any batches that are stored in segments, with only a pointer in the group
-    /// commit.
-    uncovered: VecDeque<(u64, u64)>,
+    /// The group commits since the last checkpoint, oldest first.
+    uncovered: VecDeque<UncoveredRound>,
+    /// The sum of the sizes in `uncovered`.
     uncovered_bytes: u64,
     /// Writes the number of each durable group commit to the file `last-round`.
     last_round: Option<LastRound>,
@@ -266,6 +302,7 @@ impl WalWriter {
         let next_number = files.iter().map(|file| file.number + 1).max().unwrap_or(0);
         let mut free = VecDeque::from(files);
         let Some(current) = free.pop_front() else { panic!("a write-ahead log needs a file") };
+
         Self {
             options,
             salt,
@@ -302,44 +339,45 @@ impl WalWriter {
     pub(crate) fn resume(
         options: WalOptions,
         reader: &mut WalReader,
-        uncovered: VecDeque<(u64, u64)>,
+        uncovered: VecDeque<UncoveredRound>,
         files: Vec<WalFile>,
     ) -> Result<Self, LogStoreError> {
-        let (end, salt) = (reader.end(), reader.salt.value);
-        let mut files: Vec<_> = files.into_iter().map(Some).collect();
-        let mut take = |number: u32| {
-            let found = files.iter_mut().find(|file| file.as_ref().is_some_and(|it| it.number == number));
-            found.and_then(Option::take).unwrap_or_else(|| panic!("{} is gone", file_name(number)))
+        let end = reader.end();
+        let mut unused = files;
+        let mut take_file = |number: u32| {
+            let Some(index) = unused.iter().position(|file| file.number == number) else {
+                panic!("{} is gone", file_name(number))
+            };
+            unused.remove(index)
         };
-        let current = take(end.file);
+
+        let current = take_file(end.file);
         if !planted!(reader.mutation, LastRoundNotRewritten)
             && let Some((position, round)) = reader.last_round()?
         {
-            let mut pages = sys::pages(round.len());
-            pages[..round.len()].copy_from_slice(&round);
-            let slices = [IoSlice::new(&pages[..round.len()])];
-            current
-                .file
-                .write_all_at(&slices, position)
-                .map_err(LogStoreError::io("write", &current.path))?;
-            current.file.sync().map_err(LogStoreError::io("sync", &current.path))?;
+            current.rewrite(position, &round)?;
         }
-        let written = reader.written.iter().filter(|(number, _)| *number != end.file);
-        let full = written.map(|(number, last)| (take(*number), *last)).collect();
-        let mut writer = Self::new(
-            options,
-            salt,
-            end.round,
-            std::iter::once(current).chain(files.into_iter().flatten()).collect(),
-        );
-        writer.position = end.position;
-        writer.crc = reader.before.unwrap_or(0);
+
+        let mut full = VecDeque::new();
+        for written in &reader.written {
+            if written.number != end.file {
+                full.push_back(FullFile { file: take_file(written.number), last_round: written.last_round });
+            }
+        }
+
+        // `new` writes to the first file, and takes the others as free.
+        let writable = std::iter::once(current).chain(unused).collect();
+        let mut writer = Self::new(options, reader.salt.value, end.round, writable);
+        for FullFile { file, .. } in &full {
+            writer.next_number = writer.next_number.max(file.number + 1);
+        }
         writer.full = full;
+        writer.position = end.position;
+        writer.crc = reader.previous_crc.unwrap_or(0);
         writer.named_by_checkpoint = Some(reader.begins_in());
-        writer.next_number =
-            writer.full.iter().map(|(file, _)| file.number + 1).fold(writer.next_number, u32::max);
-        writer.uncovered_bytes = uncovered.iter().map(|(_, bytes)| bytes).sum();
+        writer.uncovered_bytes = uncovered.iter().map(|round| round.bytes).sum();
         writer.uncovered = uncovered;
+
         // Mark the restart with an empty group commit, unless the WAL has nothing after the checkpoint.
         if writer.uncovered_bytes > 0 {
             let mut mark = writer.builder();
@@ -392,8 +430,13 @@ impl WalWriter {
     /// count as capacity.
     pub fn checkpoint_due(&self) -> bool {
         let files = if self.growth_failed { self.files() } else { self.files().max(self.baseline_files()) };
-        let used = 1 + self.full.len();
-        3 * self.uncovered_bytes >= 2 * self.options.file_bytes * files as u64 || 3 * used > 2 * files.max(2)
+        let capacity_bytes = self.options.file_bytes * files as u64;
+        if 3 * self.uncovered_bytes >= 2 * capacity_bytes {
+            return true;
+        }
+
+        let files_in_use = 1 + self.full.len();
+        3 * files_in_use > 2 * files.max(2)
     }
 
     /// Number of files that the WAL grows to on demand, not counting extra files for write bursts.
@@ -419,7 +462,9 @@ impl WalWriter {
     /// Sets the WAL's target size. The target is chosen so that a write burst of `bytes` fits before a checkpoint is
     /// due. `WalWriter::is_whole` returns true once the WAL has grown to the target.
     pub fn expect_load(&mut self, bytes: u64) {
-        let files = bytes.saturating_add(bytes / 2).div_ceil(self.options.file_bytes) + 1;
+        // A checkpoint is due at two thirds of the capacity.
+        let capacity_bytes = bytes.saturating_add(bytes / 2);
+        let files = capacity_bytes.div_ceil(self.options.file_bytes) + 1;
         self.wanted = usize::try_from(files).unwrap_or(usize::MAX).min(self.options.files);
     }
 
@@ -454,10 +499,15 @@ impl WalWriter {
     /// files and no file is ready for reuse. If `whole` is set, files are created until the WAL reaches the size that
     /// `expect_load` set.
     pub fn next_file(&mut self, whole: bool) -> Option<NewWalFile> {
-        let files = if whole { self.wanted } else { self.baseline_files() };
-        if self.creating_file || self.files() >= files || !(whole || self.free.is_empty()) {
+        let needs_file = if whole {
+            self.files() < self.wanted
+        } else {
+            self.files() < self.baseline_files() && self.free.is_empty()
+        };
+        if self.creating_file || !needs_file {
             return None;
         }
+
         self.creating_file = true;
         Some(NewWalFile::new(&self.options, self.next_number))
     }
@@ -500,30 +550,41 @@ impl WalWriter {
         assert_eq!(round.salt, self.salt, "the round belongs to another ring");
         let padded = round.padded_len();
         if !self.fits(padded) {
-            let Some(next) = self.free.pop_front() else { return Err(LogStoreError::WalFull) };
-            let full = std::mem::replace(&mut self.current, next);
-            self.full.push_back((full, self.round));
-            (self.position, self.covered) = (0, 0);
-            self.files_begun += 1;
+            self.begin_next_file()?;
         }
+
         let number = self.round + 1;
         let (crc, bytes) = round.seal(number, self.crc);
+        let end = self.position + padded as u64;
         let used = &mut self.current.used;
-        *used = used.start.min(self.position)..used.end.max(self.position + padded as u64);
+        *used = used.start.min(self.position)..used.end.max(end);
         if let Err(source) = self.current.file.write_all_at(&[IoSlice::new(bytes)], self.position) {
             self.phase = Phase::Failed;
             return Err(LogStoreError::io("write", &self.current.path)(source));
         }
-        // Count the bytes that recovery would read: the group commit itself, plus the batches that it only points to in
-        // segment files (`placed`).
-        let uncovered = padded as u64 + round.placed;
+
+        let uncovered = UncoveredRound { number, bytes: padded as u64 + round.placed };
         round.reset();
-        (self.round, self.crc) = (number, crc);
-        self.position += padded as u64;
-        self.uncovered.push_back((number, uncovered));
-        self.uncovered_bytes += uncovered;
+
+        self.round = number;
+        self.crc = crc;
+        self.position = end;
+        self.uncovered.push_back(uncovered);
+        self.uncovered_bytes += uncovered.bytes;
         self.phase = Phase::Written;
         Ok(number)
+    }
+
+    /// Continues at the start of a free file. If there is none, fails and changes nothing.
+    fn begin_next_file(&mut self) -> Result<(), LogStoreError> {
+        let Some(next) = self.free.pop_front() else { return Err(LogStoreError::WalFull) };
+
+        let file = std::mem::replace(&mut self.current, next);
+        self.full.push_back(FullFile { file, last_round: self.round });
+        self.position = 0;
+        self.covered = 0;
+        self.files_begun += 1;
+        Ok(())
     }
 
     /// Makes the group commit just written durable.
@@ -536,6 +597,7 @@ impl WalWriter {
             self.phase = Phase::Failed;
             return Err(LogStoreError::io("sync", &self.current.path)(source));
         }
+
         self.phase = Phase::Durable;
         if let Some(last_round) = &self.last_round {
             last_round.note(self.round);
@@ -554,19 +616,20 @@ impl WalWriter {
     /// of the checkpoint at `round` are durable.
     pub fn release(&mut self, round: u64) {
         self.named_by_checkpoint = None;
-        while let Some((_, last)) = self.full.front()
-            && *last <= round
-            && let Some((file, last)) = self.full.pop_front()
+        while let Some(oldest) = self.full.front()
+            && oldest.last_round <= round
+            && let Some(FullFile { file, last_round }) = self.full.pop_front()
         {
-            if last == round {
+            if last_round == round {
                 self.named_by_checkpoint = Some(file.number);
             }
             self.free.push_back(file);
         }
-        while let Some((number, bytes)) = self.uncovered.front()
-            && *number <= round
+
+        while let Some(oldest) = self.uncovered.front()
+            && oldest.number <= round
         {
-            self.uncovered_bytes -= bytes;
+            self.uncovered_bytes -= oldest.bytes;
             self.uncovered.pop_front();
         }
     }
@@ -575,10 +638,13 @@ impl WalWriter {
     /// paths of the removed files. No checkpoint needs them, so the caller may delete them at any time. If a deleted
     /// file reappears after a power failure, it counts as unused.
     pub fn shrink_to(&mut self, files: usize) -> Vec<PathBuf> {
+        let named_by_checkpoint = self.named_by_checkpoint;
+        let is_removable = |file: &WalFile| Some(file.number) != named_by_checkpoint;
+
         let mut removed = Vec::new();
         while self.files() > files
-            && let Some(at) = self.free.iter().rposition(|file| Some(file.number) != self.named_by_checkpoint)
-            && let Some(file) = self.free.remove(at)
+            && let Some(index) = self.free.iter().rposition(is_removable)
+            && let Some(file) = self.free.remove(index)
         {
             removed.push(file.path);
         }
