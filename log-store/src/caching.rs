@@ -107,7 +107,7 @@ pub(crate) fn end_with_tail(disk: &dyn Disk, dir: &Path, state: &GroupState) -> 
 fn adopt_batches(disk: &dyn Disk, path: &Path, state: &mut GroupState) -> Result<(), LogStoreError> {
     let file = disk.open(path, Access::Existing).map_err(LogStoreError::io("open", path))?;
     let mut position = state.end.position;
-    let mut write = |chunk: &mut Vec<u8>| {
+    let mut write = |chunk: &mut Vec<u8>| -> Result<(), LogStoreError> {
         file.write_all_at(&[IoSlice::new(chunk)], position).map_err(LogStoreError::io("write", path))?;
         position += chunk.len() as u64;
         chunk.clear();
@@ -117,7 +117,10 @@ fn adopt_batches(disk: &dyn Disk, path: &Path, state: &mut GroupState) -> Result
     let mut chunk = Vec::new();
     walk_tail(Arc::clone(&file), path, state, |batch| {
         chunk.extend_from_slice(batch);
-        if chunk.len() >= CHUNK_BYTES.get() { write(&mut chunk) } else { Ok(()) }
+        if chunk.len() >= CHUNK_BYTES.get() {
+            write(&mut chunk)?;
+        }
+        Ok(())
     })?;
     write(&mut chunk)
 }
@@ -150,7 +153,8 @@ fn next_batch<'a>(
     walk: &'a mut HeaderWalk<'_>,
     state: &mut GroupState,
 ) -> Result<Option<&'a [u8]>, LogStoreError> {
-    let (Some(batch), Some(last)) = (walk.next_waiting()?, state.end.last) else { return Ok(None) };
+    let Some(batch) = walk.next_waiting()? else { return Ok(None) };
+    let Some(last) = state.end.last else { return Ok(None) };
     // The CRC does not cover the leader epoch.
     if u64::try_from(batch.header.partition_leader_epoch) != Ok(last.term) {
         return Ok(None);

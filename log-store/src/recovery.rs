@@ -166,88 +166,104 @@ pub fn recover(
     let mutation = options.mutation;
     pool.plant(mutation);
     let data = directory.path().to_owned();
+
+    // Steps 1 and 2. On the first start there is no checkpoint, and no WAL to read.
     let recorded_round = recorded_round(disk, directory)?;
-    let before = load(disk, directory, recorded_round)?;
-    if let (Some(checkpoint), Some(required)) = (&before, &options.required) {
-        check_required_replica(&data, checkpoint, required)?;
-    }
-    let mut rounds = match &before {
-        Some(Checkpoint { salt, position, .. }) => {
-            check_ring(disk, directory, position)?;
-            Some(WalReader::open(disk, directory.wal_dir(), *salt, *position, mutation)?)
+    let mut rounds = None;
+    let mut history = History::default();
+    let mut corrupt = Vec::new();
+    if let Some(checkpoint) = load(disk, directory, recorded_round)? {
+        if let Some(required) = &options.required {
+            check_required_replica(&data, &checkpoint, required)?;
         }
-        None => None,
-    };
-    let history = match (&before, &mut rounds) {
-        (Some(checkpoint), Some(rounds)) => History::read(checkpoint, rounds, &mut options)?,
-        _ => History::default(),
-    };
-    if let Some(recorded_round) = recorded_round {
-        check_no_rounds_missing(directory, history.last_round, recorded_round)?;
+        let mut reader = open_wal(disk, directory, &checkpoint, mutation)?;
+        history = History::read(&checkpoint, &mut reader, &mut options)?;
+        rounds = Some(reader);
+        corrupt = checkpoint.corrupt;
     }
-    let corrupt = before.map(|checkpoint| checkpoint.corrupt).unwrap_or_default();
+    let last_round = history.last_round;
+    if let Some(recorded_round) = recorded_round {
+        check_no_rounds_missing(directory, last_round, recorded_round)?;
+    }
+
+    // Step 3. The directory of a replica whose state is corrupt would look as if it belonged to no replica.
     let mut redo = Redo::new(disk, &data, &history);
     if corrupt.is_empty() && !planted!(mutation, ForeignDirectoriesKept) {
         redo.clear_data_directory()?;
     }
-    let different = match &mut rounds {
+    let rewritten = match &mut rounds {
         Some(rounds) => redo.prepare(rounds, &mut options)?,
         None => BTreeSet::new(),
     };
+
+    // Steps 4 and 5.
     let mut groups = redo.open_logs(pool, &mut options);
     if let Some(rounds) = &mut rounds {
-        redo.rebuild(pool, rounds, &mut groups, different, &mut options)?;
+        redo.rebuild(pool, rounds, &mut groups, rewritten, &mut options)?;
     }
     if let Some(required) = &options.required {
         check_required_log(&data, &groups, required)?;
     }
 
-    let free_bytes = disk
-        .free_bytes(directory.wal_dir())
-        .map_err(LogStoreError::io("get free space of", directory.wal_dir()))?;
-    let mut wal_options = WalOptions::new(directory.wal_dir().to_owned(), options.wal_file_bytes, free_bytes);
+    let mut wal_options = wal_options(disk, directory, options.wal_file_bytes)?;
     let mut states = GroupStates::default();
-    groups.iter().for_each(|group| states.insert(group.state.clone()));
-    let lost = corrupt.iter().map(|it| it.replica).collect();
+    for group in &groups {
+        states.insert(group.state.clone());
+    }
+    let lost = corrupt.iter().map(|group| group.replica).collect();
+
+    // Step 6, in the usual case: resume the WAL.
     if let Some(rounds) = &mut rounds
         && corrupt.is_empty()
-        && !history.marked
+        && !history.was_resumed
         && redo.is_ordinary(&groups)
         && Checkpoint::matches_its_copy(disk, &data)?
     {
         // After kill -9, the rename of the checkpoint file may exist only in the page cache. Sync the directory before
         // overwriting the WAL files that this checkpoint made obsolete.
         disk.sync_dir(&data).map_err(LogStoreError::io("sync", &data))?;
+
         let ring = Ring::prepare(disk, &mut wal_options)?;
         if ring.can_resume(rounds, &wal_options) {
             let dirty = redo.mark_unsynced(&groups, mutation);
             let files = ring.open(disk)?;
             let mut wal = WalWriter::resume(wal_options, rounds, history.uncovered.clone(), files)?;
             record_rounds(disk, directory, &mut wal);
-            let touched =
-                history.replicas.keys().copied().filter(|replica| history.in_wal.contains(replica)).collect();
-            let last_round = history.last_round;
+
+            let touched = history.touched_replicas();
             return Ok(Recovered { groups, lost, states, corrupt, dirty, touched, last_round, wal });
         }
     }
+
+    // Otherwise copy every batch out of the WAL, and start an empty one.
     if let Some(rounds) = &mut rounds {
-        let all = history.states.iter().map(|state| state.replica).collect();
+        let all_replicas = history.states.iter().map(|state| state.replica).collect();
         // The disk may differ from the page cache, so rewrite a batch even if its segment seems to contain it already.
         // A segment may have been deleted, so write only to files that exist.
-        redo.write_batches(&all, Access::Existing, rounds, &mut options)?;
+        redo.write_batches(&all_replicas, Access::Existing, rounds, &mut options)?;
         redo.rescue(rounds, mutation)?;
     }
+
     let checkpoint = Checkpoint {
         salt: options.salt,
-        position: WalPosition { round: history.last_round, file: 0, position: 0 },
+        position: WalPosition { round: last_round, file: 0, position: 0 },
         groups: states,
         corrupt,
     };
-    let mut wal = redo.end(directory, wal_options, checkpoint.clone(), &mut options)?;
+    let mut wal = redo.start_empty_wal(directory, wal_options, checkpoint.clone(), &mut options)?;
     record_rounds(disk, directory, &mut wal);
+
     let Checkpoint { groups: states, corrupt, .. } = checkpoint;
-    let (dirty, touched, last_round) = (Vec::new(), HashSet::new(), history.last_round);
-    Ok(Recovered { groups, lost, states, corrupt, dirty, touched, last_round, wal })
+    Ok(Recovered {
+        groups,
+        lost,
+        states,
+        corrupt,
+        dirty: Vec::new(),
+        touched: HashSet::new(),
+        last_round,
+        wal,
+    })
 }
 
 /// The result of a recovery dry run.
@@ -273,13 +289,13 @@ pub fn examine(
     let disk = &**pool.disk();
     let recorded_round = recorded_round(disk, directory)?;
     let Some(checkpoint) = load(disk, directory, recorded_round)? else { return Ok(Examination::default()) };
-    let (salt, position) = (checkpoint.salt, checkpoint.position);
-    check_ring(disk, directory, &position)?;
-    let mut rounds = WalReader::open(disk, directory.wal_dir(), salt, position, options.mutation)?;
+
+    let mut rounds = open_wal(disk, directory, &checkpoint, options.mutation)?;
     let history = History::read(&checkpoint, &mut rounds, &mut options)?;
     let rejected = recorded_round.and_then(|recorded_round| {
         check_no_rounds_missing(directory, history.last_round, recorded_round).err()
     });
+
     let groups = Redo::new(disk, directory.path(), &history).examine(pool, &mut rounds, &mut options)?;
     let lost = checkpoint.corrupt.iter().map(|group| group.replica).collect();
     Ok(Examination { groups, lost, rejected })
@@ -305,6 +321,7 @@ fn load(
     if directory.is_fresh() {
         return Ok(None);
     }
+
     match Checkpoint::load_matching(disk, directory.path(), recorded_round)? {
         Some(checkpoint) => Ok(Some(checkpoint)),
         None => Err(LogStoreError::Rejected(format!(
@@ -314,6 +331,28 @@ fn load(
             doctor(directory.path())
         ))),
     }
+}
+
+/// Opens the WAL for reading, at the checkpoint's position.
+fn open_wal(
+    disk: &dyn Disk,
+    directory: &DataDirectory,
+    checkpoint: &Checkpoint,
+    mutation: Mutation,
+) -> Result<WalReader, LogStoreError> {
+    check_ring(disk, directory, &checkpoint.position)?;
+    WalReader::open(disk, directory.wal_dir(), checkpoint.salt, checkpoint.position, mutation)
+}
+
+/// Sizes the WAL for the space that is free on its disk.
+fn wal_options(
+    disk: &dyn Disk,
+    directory: &DataDirectory,
+    file_bytes: u64,
+) -> Result<WalOptions, LogStoreError> {
+    let dir = directory.wal_dir();
+    let free_bytes = disk.free_bytes(dir).map_err(LogStoreError::io("get free space of", dir))?;
+    Ok(WalOptions::new(dir.to_owned(), file_bytes, free_bytes))
 }
 
 /// Fails if the WAL file that the checkpoint points to is missing.
@@ -345,6 +384,7 @@ fn check_no_rounds_missing(
     if last_round >= recorded_round.round {
         return Ok(());
     }
+
     let data = directory.path();
     Err(LogStoreError::Rejected(format!(
         "the write-ahead log in {} ends at round {last_round}, but round {} was written ({}): one of its files is \
@@ -374,7 +414,8 @@ fn check_required_replica(
     checkpoint: &Checkpoint,
     (replicas, what): &(Range<u64>, &str),
 ) -> Result<(), LogStoreError> {
-    if checkpoint.corrupt.iter().all(|group| !replicas.contains(&group.replica.0)) {
+    let is_corrupt = checkpoint.corrupt.iter().any(|group| replicas.contains(&group.replica.0));
+    if !is_corrupt {
         return Ok(());
     }
     Err(LogStoreError::Rejected(format!(
@@ -394,7 +435,8 @@ fn check_required_log(
     (replicas, what): &(Range<u64>, &str),
 ) -> Result<(), LogStoreError> {
     let required = groups.iter().find(|group| replicas.contains(&group.state.replica.0));
-    let Some(Err(error)) = required.map(|group| &group.log) else { return Ok(()) };
+    let Some(RecoveredGroup { log: Err(error), .. }) = required else { return Ok(()) };
+
     Err(LogStoreError::Rejected(format!(
         "{what} cannot be read, and without it nothing can be served: {error}. Nothing was removed: restore the file from a \
          backup. {}",

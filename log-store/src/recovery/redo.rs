@@ -41,16 +41,42 @@ const OPEN_FILES: Threshold<usize> = Threshold::new("files open in recovery", 1.
 /// it.
 const MAX_INDIVIDUAL_SYNCS: Threshold<usize> = Threshold::new("syncs in recovery", 1..=256);
 
-/// A segment's base offset, and a position in it.
-type Place = (i64, u64);
-const START: Place = (i64::MIN, 0);
+/// The most buffers in one vectored write. A batch needs two.
+const MAX_SLICES_PER_WRITE: usize = 512;
+
+/// A position in a replica's log. Places are ordered as in the log.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Place {
+    /// Base offset of the segment.
+    segment: i64,
+    position: u64,
+}
+
+/// The place before all batches.
+const START: Place = Place { segment: i64::MIN, position: 0 };
 
 /// A batch whose data is stored in the WAL.
 struct WalBatch {
+    /// Byte position in its segment.
     position: u64,
     head: [u8; HEADER_BYTES],
     record: WalRecord,
     payload: Payload,
+}
+
+/// The batches that one group commit added to one segment.
+struct Run {
+    replica: ReplicaId,
+    /// Base offset of the segment.
+    segment: i64,
+    /// Never empty.
+    batches: Vec<WalBatch>,
+}
+
+impl Run {
+    fn start(&self) -> Place {
+        Place { segment: self.segment, position: self.batches[0].position }
+    }
 }
 
 /// Updates the partition files to match the replayed WAL.
@@ -105,11 +131,15 @@ impl<'a> Redo<'a> {
                 if name.strip_suffix(".tmp").is_some_and(is_data_file) {
                     self.disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?;
                 }
-            } else if owned.contains(&path) || !is_partition_name(&name) {
-                // Keep directories of live replicas and directories that are not partitions.
-            } else if is_protected(self.disk, &path)?
-                || !self.was_dropped(&name) && holds_records(self.disk, &path)?
-            {
+                continue;
+            }
+            if owned.contains(&path) || !is_partition_name(&name) {
+                continue;
+            }
+
+            let must_keep = is_protected(self.disk, &path)?
+                || (!self.was_dropped(&name) && holds_records(self.disk, &path)?);
+            if must_keep {
                 set_aside(self.disk, self.data, &name)?;
             } else if let Err(error) = remove_partition_directory(self.disk, &path) {
                 // A leftover directory is harmless, because the node checks for one before it creates a replica with
@@ -139,16 +169,22 @@ impl<'a> Redo<'a> {
             }
         }
         self.write_rescued(options.mutation)?;
-        let mut different = self.compare(rounds, options)?;
-        different.extend(self.rescued.keys().map(|replica| (*replica, START)));
-        if planted!(options.mutation, HeadsNotCompared) {
-            different.retain(|replica, _| self.rescued.contains_key(replica));
+
+        let mut rewrite_from = self.compare(rounds, options)?;
+        for replica in self.rescued.keys() {
+            rewrite_from.insert(*replica, START);
         }
-        self.write_batches_from(&different, Access::Write, rounds, options)?;
+        if planted!(options.mutation, HeadsNotCompared) {
+            rewrite_from.retain(|replica, _| self.rescued.contains_key(replica));
+        }
+        self.write_batches_from(&rewrite_from, Access::Write, rounds, options)?;
+
         if !planted!(options.mutation, CutTailsKept) {
             self.redo_truncations();
         }
-        Ok(different.into_iter().filter(|(_, from)| *from == START).map(|(replica, _)| replica).collect())
+
+        let completely_rewritten = rewrite_from.into_iter().filter(|(_, from)| *from == START);
+        Ok(completely_rewritten.map(|(replica, _)| replica).collect())
     }
 
     /// Dry run: returns each replica with the error that opening its log would produce.
@@ -159,39 +195,62 @@ impl<'a> Redo<'a> {
         options: &mut RecoveryOptions<'_>,
     ) -> Result<Vec<(GroupState, Option<LogStoreError>)>, LogStoreError> {
         self.compare(rounds, options)?;
-        let rescued = BTreeSet::from_iter(self.compare_rescued());
+        let restorable = self.restorable_replicas();
+
         let mut groups = Vec::with_capacity(self.history.states.len());
         // A log that fails the check may still be recoverable: startup rewrites its batches from the WAL and retries.
         let mut repairable = BTreeSet::new();
         for state in self.history.states.iter() {
-            let corruption = match self.failed.remove(&state.replica) {
-                Some(error) => Some(error),
-                None if rescued.contains(&state.replica) => None,
-                None => {
-                    let unchecked = self.unchecked(state, options.mutation);
-                    let (dir, config) = (&self.dirs[&state.replica], (options.config)(state));
-                    let corruption =
-                        Log::check(pool, dir, state, unchecked.as_ref(), config, options.now_ms).err();
-                    repairable.extend(corruption.is_some().then_some(state.replica));
-                    corruption
+            let mut error = self.failed.remove(&state.replica);
+            if error.is_none() && !restorable.contains(&state.replica) {
+                error = self.check_log(pool, state, options).err();
+                if error.is_some() {
+                    repairable.insert(state.replica);
                 }
-            };
-            groups.push((state.clone(), corruption));
+            }
+            groups.push((state.clone(), error));
         }
-        let held: BTreeSet<_> = self.touched.keys().map(|(replica, _)| *replica).collect();
-        repairable.retain(|replica| held.contains(replica));
-        self.each_run(rounds, options, |_, rounds, _, replica, _, batches| {
-            for batch in &batches {
-                if repairable.contains(&replica) && rounds.payload(&batch.record, &batch.payload)?.is_none() {
-                    repairable.remove(&replica);
+
+        // That works only if the WAL has batches of the log, and all of them are intact.
+        let touched = self.touched_replicas();
+        repairable.retain(|replica| touched.contains(replica));
+        self.each_run(rounds, options, |_, rounds, _, run| {
+            if !repairable.contains(&run.replica) {
+                return Ok(());
+            }
+            for batch in &run.batches {
+                if rounds.payload(&batch.record, &batch.payload)?.is_none() {
+                    repairable.remove(&run.replica);
+                    break;
                 }
             }
             Ok(())
         })?;
-        for (_, corruption) in groups.iter_mut().filter(|(state, _)| repairable.contains(&state.replica)) {
-            *corruption = None;
+
+        for (state, error) in &mut groups {
+            if repairable.contains(&state.replica) {
+                *error = None;
+            }
         }
         Ok(groups)
+    }
+
+    /// Checks a replica's log without changing it.
+    fn check_log(
+        &self,
+        pool: &Arc<SegmentPool>,
+        state: &GroupState,
+        options: &RecoveryOptions<'_>,
+    ) -> Result<(), LogStoreError> {
+        let unchecked = self.unchecked(state, options.mutation);
+        let dir = &self.dirs[&state.replica];
+        let config = (options.config)(state);
+        Log::check(pool, dir, state, unchecked.as_ref(), config, options.now_ms)
+    }
+
+    /// The replicas that have a segment in `touched`.
+    fn touched_replicas(&self) -> BTreeSet<ReplicaId> {
+        self.touched.keys().map(|(replica, _)| *replica).collect()
     }
 
     /// Finds the replicas that have batches in the WAL which are missing from their segments. If a segment also lacks
@@ -203,31 +262,37 @@ impl<'a> Redo<'a> {
         rounds: &mut WalReader,
         options: &mut RecoveryOptions<'_>,
     ) -> Result<BTreeMap<ReplicaId, Place>, LogStoreError> {
-        let mut different = BTreeMap::new();
-        let mut previous = HashMap::new();
-        let mut compared = 0;
-        self.each_run(rounds, options, |redo, _, progress, replica, segment, batches| {
-            let begin = batches[0].position;
-            if !redo.touched.contains_key(&(replica, segment))
-                && let Err(error) = redo.check_reaches(replica, segment, begin)
+        let mut rewrite_from = BTreeMap::new();
+        let mut latest_run_starts = HashMap::new();
+        let mut compared_bytes = 0;
+        self.each_run(rounds, options, |redo, _, progress, run| {
+            let Run { replica, segment, .. } = run;
+            let start = run.start();
+
+            let is_first_run_of_segment = !redo.touched.contains_key(&(replica, segment));
+            if is_first_run_of_segment
+                && let Err(error) = redo.check_reaches(replica, segment, start.position)
             {
                 redo.fail(replica, error);
             }
-            let range = redo.touched.entry((replica, segment)).or_insert(begin..0);
-            range.start = range.start.min(begin);
-            for batch in &batches {
-                let end = batch.position + BatchHeader::decode(&batch.head).size() as u64;
-                range.end = range.end.max(end);
-                compared += end - batch.position;
+
+            let touched = redo.touched.entry((replica, segment)).or_insert(start.position..0);
+            touched.start = touched.start.min(start.position);
+            for batch in &run.batches {
+                let size = BatchHeader::decode(&batch.head).size() as u64;
+                touched.end = touched.end.max(batch.position + size);
+                compared_bytes += size;
             }
-            let from = previous.insert(replica, (segment, begin)).unwrap_or(START);
-            if !different.contains_key(&replica) && !redo.has_heads(replica, segment, &batches) {
-                different.insert(replica, from);
+
+            let previous_run_start = latest_run_starts.insert(replica, start).unwrap_or(START);
+            if !rewrite_from.contains_key(&replica) && !redo.has_heads(&run) {
+                rewrite_from.insert(replica, previous_run_start);
             }
-            progress(Progress::Comparing(compared, redo.history.batch_bytes));
+
+            progress(Progress::Comparing(compared_bytes, redo.history.batch_bytes));
             Ok(())
         })?;
-        Ok(different)
+        Ok(rewrite_from)
     }
 
     /// Checks that a segment file is at least `position` bytes long. The WAL has the segment's batches only from
@@ -237,6 +302,7 @@ impl<'a> Redo<'a> {
         if position == 0 {
             return Ok(());
         }
+
         let path = self.segment_path(replica, segment);
         let file = match self.disk.open(&path, Access::Read) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
@@ -244,59 +310,63 @@ impl<'a> Redo<'a> {
             }
             opened => opened.map_err(LogStoreError::io("open", &path))?,
         };
-        match file.len().map_err(LogStoreError::io("measure", &path))? {
-            len if len < position => Err(LogStoreError::cut_short(&path, len, position)),
-            _ => Ok(()),
+
+        let len = file.len().map_err(LogStoreError::io("measure", &path))?;
+        if len < position {
+            return Err(LogStoreError::cut_short(&path, len, position));
         }
+        Ok(())
     }
 
-    /// Passes the WAL's batches to `take`, except those that a later truncation removed. Each call gets the batches
-    /// that one group commit added to one segment.
+    /// Reads the WAL from the checkpoint on, and passes its batches to `visit`, one run at a time. Leaves out the
+    /// batches that a later record removed.
     fn each_run(
         &mut self,
         rounds: &mut WalReader,
         options: &mut RecoveryOptions<'_>,
-        mut take: impl FnMut(
+        mut visit: impl FnMut(
             &mut Self,
             &mut WalReader,
             &mut dyn FnMut(Progress),
-            ReplicaId,
-            i64,
-            Vec<WalBatch>,
+            Run,
         ) -> Result<(), LogStoreError>,
     ) -> Result<(), LogStoreError> {
         rounds.rewind();
-        let mut number = 0;
+        let mut record_number = 0;
         while let Some(round) = rounds.next_round()? {
             let mut runs: BTreeMap<(ReplicaId, i64), Vec<WalBatch>> = BTreeMap::new();
             for record in round.records() {
-                number += 1;
-                if let (record @ WalRecord::Placed { replica, index, segment, position, head }, Some(payload)) =
-                    record?
-                    && self.dirs.contains_key(&replica)
+                record_number += 1;
+                let (record, Some(payload)) = record? else { continue };
+                let WalRecord::Placed { replica, index, segment, position, head } = record else { continue };
+
+                if self.dirs.contains_key(&replica)
                     && let Some(known) = self.history.replicas.get(&replica)
-                    && known.survives(number, index, options.mutation)
+                    && known.survives(record_number, index, options.mutation)
                     && let Some(state) = self.history.states.get(replica)
                     && known.is_needed(state, segment)
                 {
-                    let held = WalBatch { position, head, record, payload };
-                    runs.entry((replica, segment)).or_default().push(held);
+                    let batch = WalBatch { position, head, record, payload };
+                    runs.entry((replica, segment)).or_default().push(batch);
                 }
             }
+
             for ((replica, segment), batches) in runs {
-                take(self, rounds, options.progress, replica, segment, batches)?;
+                visit(self, rounds, options.progress, Run { replica, segment, batches })?;
             }
         }
         Ok(())
     }
 
-    /// Whether the segment contains these batch headers at the expected positions.
-    fn has_heads(&mut self, replica: ReplicaId, segment: i64, batches: &[WalBatch]) -> bool {
-        let Ok(file) = self.open_segment(replica, segment, Access::Read) else { return false };
+    /// Whether the segment contains the run's batch headers at the expected positions.
+    fn has_heads(&mut self, run: &Run) -> bool {
+        let Ok(file) = self.open_segment(run.replica, run.segment, Access::Read) else { return false };
+        let batches = &run.batches;
         if let (Some(first), Some(last)) = (batches.first(), batches.last()) {
             // Prefetch the range to avoid one disk read per header. A failed hint only costs time.
             let _ = file.advise(first.position..last.position + HEADER_BYTES as u64, Advice::WillNeed);
         }
+
         let mut on_disk = [0; HEADER_BYTES];
         batches.iter().all(|batch| {
             file.read_at(&mut on_disk, batch.position).is_ok_and(|read| read == on_disk.len())
@@ -312,69 +382,82 @@ impl<'a> Redo<'a> {
         rounds: &mut WalReader,
         options: &mut RecoveryOptions<'_>,
     ) -> Result<(), LogStoreError> {
-        self.write_batches_from(&replicas.iter().map(|it| (*it, START)).collect(), access, rounds, options)
+        let rewrite_from = replicas.iter().map(|replica| (*replica, START)).collect();
+        self.write_batches_from(&rewrite_from, access, rounds, options)
     }
 
+    /// Like `write_batches`, but for each replica only from the given place on.
     fn write_batches_from(
         &mut self,
-        replicas: &BTreeMap<ReplicaId, Place>,
+        rewrite_from: &BTreeMap<ReplicaId, Place>,
         access: Access,
         rounds: &mut WalReader,
         options: &mut RecoveryOptions<'_>,
     ) -> Result<(), LogStoreError> {
         self.open.clear();
-        if replicas.is_empty() {
+        if rewrite_from.is_empty() {
             return Ok(());
         }
+
         let mutation = options.mutation;
-        let mut written = 0;
-        self.each_run(rounds, options, |redo, rounds, progress, replica, segment, batches| {
-            if replicas.get(&replica).is_none_or(|from| (segment, batches[0].position) < *from) {
+        let mut written_bytes = 0;
+        self.each_run(rounds, options, |redo, rounds, progress, run| {
+            let is_wanted = rewrite_from.get(&run.replica).is_some_and(|from| run.start() >= *from);
+            if !is_wanted {
                 return Ok(());
             }
-            let mut whole = Vec::with_capacity(batches.len());
-            for held in &batches {
+
+            let mut intact = Vec::with_capacity(run.batches.len());
+            for in_wal in &run.batches {
                 // Skip a batch whose copy in the WAL is corrupt. The copy in the segment may still be intact. Otherwise
                 // the log will fail to open.
-                if let Some(batch) = rounds.payload(&held.record, &held.payload)? {
-                    written += batch.size() as u64;
-                    whole.push((held.position, batch));
+                if let Some(batch) = rounds.payload(&in_wal.record, &in_wal.payload)? {
+                    written_bytes += batch.size() as u64;
+                    intact.push((in_wal.position, batch));
                 }
             }
-            match redo.write_run(replica, segment, &whole, access, mutation) {
+
+            match redo.write_run(run.replica, run.segment, &intact, access, mutation) {
                 Err(error) if access == Access::Existing && is_missing(&error) => {}
-                Err(error) => redo.fail(replica, error),
+                Err(error) => redo.fail(run.replica, error),
                 Ok(()) => {}
             }
-            progress(Progress::Writing(written, redo.history.batch_bytes));
+            progress(Progress::Writing(written_bytes, redo.history.batch_bytes));
             Ok(())
         })?;
         self.open.clear();
         Ok(())
     }
 
-    /// Retries each log that failed to open, after rewriting the log's batches from the WAL.
+    /// Retries each log that failed to open, after rewriting the log's batches from the WAL. `rewritten` are the replicas
+    /// for which `prepare` has already done that. Reports the partitions that stay offline.
     pub(super) fn rebuild(
         &mut self,
         pool: &Arc<SegmentPool>,
         rounds: &mut WalReader,
         groups: &mut [RecoveredGroup],
-        written: BTreeSet<ReplicaId>,
+        rewritten: BTreeSet<ReplicaId>,
         options: &mut RecoveryOptions<'_>,
     ) -> Result<(), LogStoreError> {
-        let held: BTreeSet<_> = self.touched.keys().map(|(replica, _)| *replica).collect();
-        let repairable: BTreeSet<_> = groups
-            .iter()
-            .filter(|group| group.log.is_err())
-            .map(|group| group.state.replica)
-            .filter(|replica| {
-                held.contains(replica) && !written.contains(replica) && !self.unwritable.contains(replica)
-            })
-            .collect();
-        self.write_batches(&repairable, Access::Write, rounds, options)?;
-        for group in groups.iter_mut().filter(|group| repairable.contains(&group.state.replica)) {
-            *group = self.open_group(pool, &group.state, options);
+        let touched = self.touched_replicas();
+        let mut repairable = BTreeSet::new();
+        for group in groups.iter() {
+            let replica = group.state.replica;
+            let rewrite_may_help = touched.contains(&replica)
+                && !rewritten.contains(&replica)
+                && !self.unwritable.contains(&replica);
+            if group.log.is_err() && rewrite_may_help {
+                repairable.insert(replica);
+            }
         }
+
+        self.write_batches(&repairable, Access::Write, rounds, options)?;
+        for group in groups.iter_mut() {
+            if repairable.contains(&group.state.replica) {
+                *group = self.open_group(pool, &group.state, options);
+            }
+        }
+
         for RecoveredGroup { state, log } in groups.iter() {
             if let Err(error) = log {
                 tracing::error!(
@@ -392,31 +475,42 @@ impl<'a> Redo<'a> {
 
     /// Whether all replicas recovered normally, so the node can keep appending to the existing WAL.
     pub(super) fn is_ordinary(&self, groups: &[RecoveredGroup]) -> bool {
+        let had_caching_on =
+            self.history.states.iter().any(|state| matches!(state.caching, Caching::On { .. }));
         self.rescued.is_empty()
             && self.obsolete.is_empty()
             && self.unwritable.is_empty()
-            && !self.history.states.iter().any(|state| matches!(state.caching, Caching::On { .. }))
+            && !had_caching_on
             && groups.iter().all(|group| group.log.is_ok())
     }
 
     /// Marks the segment ranges that hold batches from the WAL as unsynced, so that the next checkpoint syncs those
     /// ranges.
     pub(super) fn mark_unsynced(&self, groups: &[RecoveredGroup], mutation: Mutation) -> Vec<Arc<Segment>> {
-        let logs: HashMap<_, _> =
-            groups.iter().filter_map(|group| Some((group.state.replica, group.log.as_ref().ok()?))).collect();
         if planted!(mutation, MarkedSynced) {
             return Vec::new();
         }
-        self.touched
-            .iter()
-            .filter_map(|((replica, segment), range)| {
-                logs.get(replica)?.mark_unsynced(*segment, range.clone())
-            })
-            .collect()
+
+        let mut logs = HashMap::new();
+        for group in groups {
+            if let Ok(log) = &group.log {
+                logs.insert(group.state.replica, log);
+            }
+        }
+
+        let mut dirty = Vec::new();
+        for ((replica, base_offset), range) in &self.touched {
+            if let Some(log) = logs.get(replica)
+                && let Some(segment) = log.mark_unsynced(*base_offset, range.clone())
+            {
+                dirty.push(segment);
+            }
+        }
+        dirty
     }
 
     /// Syncs everything, writes a checkpoint and starts an empty WAL.
-    pub(super) fn end(
+    pub(super) fn start_empty_wal(
         &self,
         directory: &mut DataDirectory,
         mut wal_options: WalOptions,
@@ -429,11 +523,13 @@ impl<'a> Redo<'a> {
             checkpoint.position.file = ring.first();
             checkpoint.write(self.disk, self.data)?;
         }
+
         (options.progress)(Progress::Syncing);
         self.sync(mutation)?;
         if planted!(mutation, MetaFirst) {
             directory.finish_first_start()?;
         }
+
         let ring = if planted!(mutation, RingNotMadeFirst) {
             checkpoint.write(self.disk, self.data)?;
             directory.finish_first_start()?;
@@ -444,33 +540,37 @@ impl<'a> Redo<'a> {
             checkpoint.write(self.disk, self.data)?;
             ring
         };
+
         self.forget_rescued()?;
         directory.finish_first_start()?;
+
         let files = ring.open(self.disk)?;
         Ok(WalWriter::new(wal_options, options.salt, checkpoint.position.round, files))
     }
 
     /// Checks the `.rescued` files in which an earlier recovery saved batches. Returns the replicas for which the next
     /// startup can write those batches to the segments.
-    fn compare_rescued(&mut self) -> Vec<ReplicaId> {
-        let mut different = Vec::new();
+    fn restorable_replicas(&mut self) -> BTreeSet<ReplicaId> {
+        let mut restorable = BTreeSet::new();
         for state in self.history.states.iter() {
-            let reached = match spill::read(self.disk, &spill::path(self.data, state.replica)) {
+            let replica = state.replica;
+            let records = match spill::read(self.disk, &spill::path(self.data, replica)) {
+                Ok(records) => records,
                 Err(error) if is_missing(&error) => continue,
-                Err(error) => Err(error),
-                Ok(records) => match records.first() {
-                    Some(WalRecord::Batch { segment, position, .. }) => {
-                        self.check_reaches(state.replica, *segment, *position)
-                    }
-                    _ => continue,
-                },
+                Err(error) => {
+                    self.fail(replica, error);
+                    continue;
+                }
             };
-            match reached {
-                Ok(()) => different.push(state.replica),
-                Err(error) => self.fail(state.replica, error),
+
+            let Some(WalRecord::Batch { segment, position, .. }) = records.first() else { continue };
+            if let Err(error) = self.check_reaches(replica, *segment, *position) {
+                self.fail(replica, error);
+                continue;
             }
+            restorable.insert(replica);
         }
-        different
+        restorable
     }
 
     /// Writes the batches that an earlier recovery had saved because it could not write them.
@@ -480,12 +580,14 @@ impl<'a> Redo<'a> {
             let Some(replica) = spill::replica_of(&name) else { continue };
             let path = self.data.join(&entry.name);
             if !self.dirs.contains_key(&replica) {
-                match self.history.dropped.contains_key(&replica) {
-                    true => self.obsolete.push(path),
-                    false => _ = set_aside(self.disk, self.data, &name)?,
+                if self.history.dropped.contains_key(&replica) {
+                    self.obsolete.push(path);
+                } else {
+                    set_aside(self.disk, self.data, &name)?;
                 }
                 continue;
             }
+
             let records = match spill::read(self.disk, &path) {
                 Ok(records) => records,
                 Err(error) => {
@@ -494,15 +596,11 @@ impl<'a> Redo<'a> {
                 }
             };
             for record in &records {
-                if let WalRecord::Batch { segment, position, batch, .. } = record
-                    && let Err(error) = self.check_reaches(replica, *segment, *position).and_then(|()| {
-                        let batch = (*position, batch.clone());
-                        self.write_run(replica, *segment, &[batch], Access::Write, mutation)
-                    })
-                {
+                if let Err(error) = self.write_rescued_batch(replica, record, mutation) {
                     self.fail(replica, error);
                 }
             }
+
             self.rescued.insert(replica, records);
             if !self.unwritable.contains(&replica) {
                 self.obsolete.push(path);
@@ -511,24 +609,38 @@ impl<'a> Redo<'a> {
         Ok(())
     }
 
+    fn write_rescued_batch(
+        &mut self,
+        replica: ReplicaId,
+        record: &WalRecord,
+        mutation: Mutation,
+    ) -> Result<(), LogStoreError> {
+        let WalRecord::Batch { segment, position, batch, .. } = record else { return Ok(()) };
+        self.check_reaches(replica, *segment, *position)?;
+        self.write_run(replica, *segment, &[(*position, batch.clone())], Access::Write, mutation)
+    }
+
     /// For each replica whose files cannot be written, copies its batches from the WAL to a `.rescued` file.
     pub(super) fn rescue(&mut self, rounds: &mut WalReader, mutation: Mutation) -> Result<(), LogStoreError> {
         if self.unwritable.is_empty() || planted!(mutation, NothingRescued) {
             return Ok(());
         }
+
         let mut kept: BTreeMap<ReplicaId, Vec<WalRecord>> = BTreeMap::new();
         for replica in &self.unwritable {
             kept.insert(*replica, self.rescued.remove(replica).unwrap_or_default());
         }
+
         rounds.rewind();
-        let mut number = 0;
+        let mut record_number = 0;
         while let Some(round) = rounds.next_round()? {
             for record in round.records() {
-                number += 1;
-                if let (record @ WalRecord::Placed { replica, index, segment, position, .. }, Some(payload)) =
-                    record?
-                    && let Some(known) = self.history.replicas.get(&replica)
-                    && known.survives(number, index, mutation)
+                record_number += 1;
+                let (record, Some(payload)) = record? else { continue };
+                let WalRecord::Placed { replica, index, segment, position, .. } = record else { continue };
+
+                if let Some(known) = self.history.replicas.get(&replica)
+                    && known.survives(record_number, index, mutation)
                     && let Some(records) = kept.get_mut(&replica)
                     && let Some(batch) = rounds.payload(&record, &payload)?
                 {
@@ -536,8 +648,11 @@ impl<'a> Redo<'a> {
                 }
             }
         }
-        for (replica, records) in kept.into_iter().filter(|(_, records)| !records.is_empty()) {
-            spill::write(self.disk, &spill::path(self.data, replica), &records)?;
+
+        for (replica, records) in kept {
+            if !records.is_empty() {
+                spill::write(self.disk, &spill::path(self.data, replica), &records)?;
+            }
         }
         Ok(())
     }
@@ -545,11 +660,12 @@ impl<'a> Redo<'a> {
     /// Durably deletes the `.rescued` files whose batches have been written to their segments. Otherwise the next
     /// recovery could write those batches again, over newer data.
     fn forget_rescued(&self) -> Result<(), LogStoreError> {
-        for path in &self.obsolete {
-            self.disk.remove_file(path).map_err(LogStoreError::io("remove", path))?;
-        }
         if self.obsolete.is_empty() {
             return Ok(());
+        }
+
+        for path in &self.obsolete {
+            self.disk.remove_file(path).map_err(LogStoreError::io("remove", path))?;
         }
         self.disk.sync_dir(self.data).map_err(LogStoreError::io("sync", self.data))
     }
@@ -558,16 +674,16 @@ impl<'a> Redo<'a> {
     /// durable. Each segment that was closed since the checkpoint is truncated to its final size. Stale segment files
     /// between those segments are deleted. The active segment is truncated later, when its log is opened.
     fn redo_truncations(&mut self) {
-        let mut failed = Vec::new();
-        for state in self.history.states.iter().filter(|state| !self.unwritable.contains(&state.replica)) {
-            if let Some(known) =
-                self.history.replicas.get(&state.replica).filter(|known| !known.cuts.is_empty())
-                && let Err(error) = self.redo_truncations_of(state, known)
-            {
-                failed.push((state.replica, error));
+        for state in self.history.states.iter() {
+            let Some(known) = self.history.replicas.get(&state.replica) else { continue };
+            if known.cuts.is_empty() || self.unwritable.contains(&state.replica) {
+                continue;
+            }
+
+            if let Err(error) = self.redo_truncations_of(state, known) {
+                self.fail(state.replica, error);
             }
         }
-        failed.into_iter().for_each(|(replica, error)| self.fail(replica, error));
     }
 
     fn redo_truncations_of(&self, state: &GroupState, known: &ReplicaHistory) -> Result<(), LogStoreError> {
@@ -581,48 +697,62 @@ impl<'a> Redo<'a> {
             if name.ends_with(".snapshot") && state.floor.is_some_and(|(_, offset)| offset == base) {
                 continue;
             }
+
             let path = dir.join(&entry.name);
             // `unchecked` is the lowest position that the log end has had since the checkpoint. No truncation went
             // below it, so only segments after it can be leftovers of a truncation.
-            let since = known.unchecked.is_none_or(|end| base > end.segment);
-            if since && base != state.end.segment && !known.closed.contains_key(&base) {
+            let may_be_leftover = known.unchecked.is_none_or(|end| base > end.segment);
+            let is_in_log = base == state.end.segment || known.closed.contains_key(&base);
+            if may_be_leftover && !is_in_log {
                 self.disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?;
-            } else if let Some(end) = known.closed.get(&base)
+            } else if let Some(final_size) = known.closed.get(&base)
                 && name.ends_with(".log")
             {
-                let file = self.disk.open(&path, Access::Write).map_err(LogStoreError::io("open", &path))?;
-                if file.len().map_err(LogStoreError::io("measure", &path))? > *end {
-                    file.set_len(*end).map_err(LogStoreError::io("cut", &path))?;
-                }
-                // Sync even if the length is already correct: the truncation may exist only in the page cache.
-                file.sync().map_err(LogStoreError::io("sync", &path))?;
+                self.truncate_durably(&path, *final_size)?;
             }
         }
         self.disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))
     }
 
+    fn truncate_durably(&self, path: &Path, size: u64) -> Result<(), LogStoreError> {
+        let file = self.disk.open(path, Access::Write).map_err(LogStoreError::io("open", path))?;
+        if file.len().map_err(LogStoreError::io("measure", path))? > size {
+            file.set_len(size).map_err(LogStoreError::io("cut", path))?;
+        }
+        // Sync even if the length is already correct: the truncation may exist only in the page cache.
+        file.sync().map_err(LogStoreError::io("sync", path))
+    }
+
+    /// Makes sure that a replica has a directory of its own, with its `partition.metadata`.
     fn make_directory(&self, state: &GroupState, mutation: Mutation) -> Result<(), LogStoreError> {
         let dir = &self.dirs[&state.replica];
         self.disk.create_dir(dir).map_err(LogStoreError::io("make", dir))?;
-        let known = self.history.replicas.get(&state.replica);
-        let placed_is_kept = !planted!(mutation, PlacedDirectoriesEmptied);
-        if known.is_some_and(|known| known.new && !(known.placed && placed_is_kept))
-            && !planted!(mutation, NewDirectoriesKept)
-        {
-            let name = state.directory();
-            match writer_of(self.disk, dir)? {
-                Some(writer) if writer == state.replica => {}
-                // The directory has this topic's ID, and no `.raft` file in it names a replica. An earlier replica of
-                // the topic would have left such a file, so keep the directory.
-                None if is_directory_of(self.disk, dir, state.topic_id) => {}
-                Some(_) if !self.was_dropped(&name) => {
-                    set_aside(self.disk, self.data, &name)?;
-                    self.disk.create_dir(dir).map_err(LogStoreError::io("make", dir))?;
-                }
-                _ => self.empty_directory(dir)?,
+
+        if let Some(known) = self.history.replicas.get(&state.replica) {
+            let is_directory_durable = known.has_placed && !planted!(mutation, PlacedDirectoriesEmptied);
+            if known.is_new && !is_directory_durable && !planted!(mutation, NewDirectoriesKept) {
+                self.claim_directory(state, dir)?;
             }
         }
+
         write_partition_metadata(self.disk, dir, state.topic_id)
+    }
+
+    /// Clears a new replica's directory if it holds the files of an earlier replica with the same directory name.
+    fn claim_directory(&self, state: &GroupState, dir: &Path) -> Result<(), LogStoreError> {
+        let name = state.directory();
+        match writer_of(self.disk, dir)? {
+            Some(writer) if writer == state.replica => Ok(()),
+            // The directory has this topic's ID, and no `.raft` file in it names a replica. An earlier replica of the
+            // topic would have left such a file, so keep the directory.
+            None if is_directory_of(self.disk, dir, state.topic_id) => Ok(()),
+            // No WAL record says that the other replica was dropped, so its files are not deleted.
+            Some(_) if !self.was_dropped(&name) => {
+                set_aside(self.disk, self.data, &name)?;
+                self.disk.create_dir(dir).map_err(LogStoreError::io("make", dir))
+            }
+            _ => self.empty_directory(dir),
+        }
     }
 
     /// Deletes a dropped replica's files from a directory whose name a new replica now uses. Dropping a replica renames
@@ -641,16 +771,19 @@ impl<'a> Redo<'a> {
         if !emptied {
             return Ok(());
         }
+
         // Make these deletions durable now. Once the new checkpoint contains the replica, later recoveries do not empty
         // its directory again, so files that reappeared after a crash would stay.
         self.disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))
     }
 
+    /// Marks a replica as unwritable. Only its first error is kept.
     fn fail(&mut self, replica: ReplicaId, error: LogStoreError) {
         self.unwritable.insert(replica);
         self.failed.entry(replica).or_insert(error);
     }
 
+    /// Writes batches, each given with its byte position, to a segment. Does nothing for an unwritable replica.
     fn write_run(
         &mut self,
         replica: ReplicaId,
@@ -662,17 +795,24 @@ impl<'a> Redo<'a> {
         if self.unwritable.contains(&replica) {
             return Ok(());
         }
+
         let path = self.segment_path(replica, segment);
         let file = self.open_segment(replica, segment, access)?;
-        if let (Some((first, _)), Some((last, batch))) = (batches.first(), batches.last()) {
-            let range = self.touched.entry((replica, segment)).or_insert(*first..0);
-            *range = range.start.min(*first)..range.end.max(last + batch.size() as u64);
+        if let Some((first_position, _)) = batches.first()
+            && let Some((last_position, last_batch)) = batches.last()
+        {
+            let touched = self.touched.entry((replica, segment)).or_insert(*first_position..0);
+            touched.start = touched.start.min(*first_position);
+            touched.end = touched.end.max(last_position + last_batch.size() as u64);
         }
+
+        // Adjacent batches share a write. `slices` holds the bytes from `begin` to `end`.
         let mut slices = Vec::new();
-        let (mut begin, mut end) = (0, 0);
+        let mut begin = 0;
+        let mut end = 0;
         for (position, batch) in batches {
-            if *position != end || slices.len() >= 512 {
-                write(&*file, &path, &slices, begin, mutation)?;
+            if *position != end || slices.len() >= MAX_SLICES_PER_WRITE {
+                write_slices(&*file, &path, &slices, begin, mutation)?;
                 slices.clear();
                 begin = *position;
                 end = begin;
@@ -681,7 +821,7 @@ impl<'a> Redo<'a> {
             slices.push(IoSlice::new(&batch.records));
             end += batch.size() as u64;
         }
-        write(&*file, &path, &slices, begin, mutation)
+        write_slices(&*file, &path, &slices, begin, mutation)
     }
 
     /// Opens a segment file and caches the handle.
@@ -694,6 +834,7 @@ impl<'a> Redo<'a> {
         if let Some(file) = self.open.get(&(replica, segment)) {
             return Ok(Arc::clone(file));
         }
+
         if self.open.len() >= OPEN_FILES.get() {
             self.open.clear();
         }
@@ -749,14 +890,16 @@ impl<'a> Redo<'a> {
         if let Some(ReplicaHistory { broken: Some(error), .. }) = known {
             return Err(LogStoreError::Invariant { replica: state.replica, reason: error.to_string() });
         }
+
         let adopted = adopt_tail(self.disk, &self.segment_path(state.replica, state.end.segment), state)?;
         let unchecked = self.unchecked(state, options.mutation);
         let dir = &self.dirs[&state.replica];
+
         // The new checkpoint does not record that a segment was truncated. The log may also roll without ever writing
         // or syncing that segment again. Recovery must therefore sync the truncated segment itself.
-        let cut = known.is_some_and(|known| !known.cuts.is_empty()) || self.is_longer(state);
+        let is_truncated = known.is_some_and(|known| !known.cuts.is_empty()) || self.is_longer(state);
         let log = Log::open(pool, dir, state, unchecked.as_ref(), (options.config)(state), options.now_ms)?;
-        if cut || !adopted.is_empty() {
+        if is_truncated || !adopted.is_empty() {
             self.touched.entry((state.replica, state.end.segment)).or_default();
         }
         Ok(log)
@@ -770,8 +913,10 @@ impl<'a> Redo<'a> {
         if planted!(mutation, WalkSkipped) {
             return Some(state.end);
         }
+
         let known = self.history.replicas.get(&state.replica)?;
-        known.unchecked.or(Some(LogEnd { segment: 0, position: 0, last: None, next_offset: 0 }))
+        let empty_log = LogEnd { segment: 0, position: 0, last: None, next_offset: 0 };
+        Some(known.unchecked.unwrap_or(empty_log))
     }
 
     /// Whether the active segment file extends past the durable log end.
@@ -785,21 +930,23 @@ impl<'a> Redo<'a> {
         if self.touched.len() > MAX_INDIVIDUAL_SYNCS.get() && !crate::sys::IS_PORTABLE {
             return self.disk.sync_file_system(self.data).map_err(LogStoreError::io("sync", self.data));
         }
-        for (replica, segment) in
-            self.touched.keys().filter(|(replica, _)| !self.unwritable.contains(replica))
-        {
+
+        for (replica, segment) in self.touched.keys() {
+            if self.unwritable.contains(replica) {
+                continue;
+            }
             let path = self.segment_path(*replica, *segment);
-            // a segment that was purged by a later WAL record no longer exists
+            // A segment that was purged by a later WAL record no longer exists.
             if self.disk.exists(&path).map_err(LogStoreError::io("look for", &path))? {
                 let file = self.disk.open(&path, Access::Write).map_err(LogStoreError::io("open", &path))?;
                 file.sync().map_err(LogStoreError::io("sync", &path))?;
             }
         }
+
         if planted!(mutation, DirectoriesNotSynced) {
             return Ok(());
         }
-        let touched: BTreeSet<_> = self.touched.keys().map(|(replica, _)| replica).collect();
-        for replica in touched.into_iter().filter(|replica| !self.unwritable.contains(replica)) {
+        for replica in self.touched_replicas().difference(&self.unwritable) {
             let dir = &self.dirs[replica];
             self.disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))?;
         }
@@ -807,7 +954,7 @@ impl<'a> Redo<'a> {
     }
 }
 
-fn write(
+fn write_slices(
     file: &dyn DiskFile,
     path: &Path,
     slices: &[IoSlice<'_>],
@@ -817,6 +964,7 @@ fn write(
     if slices.is_empty() {
         return Ok(());
     }
+
     if planted!(mutation, EqualBytesSkipped) {
         let bytes: Vec<u8> = slices.iter().flat_map(|slice| slice.iter().copied()).collect();
         let mut on_disk = vec![0; bytes.len()];
@@ -836,14 +984,16 @@ fn is_data_file(name: &str) -> bool {
 /// intact, which can happen after a power cut.
 fn writer_of(disk: &dyn Disk, dir: &Path) -> Result<Option<ReplicaId>, LogStoreError> {
     for entry in disk.list(dir).map_err(LogStoreError::io("list", dir))? {
-        if entry.name.to_string_lossy().ends_with(".raft") {
-            let path = dir.join(&entry.name);
-            let file = disk.open(&path, Access::Read).map_err(LogStoreError::io("open", &path))?;
-            let mut head = [0; RAFT_HEAD_BYTES];
-            let read = file.read_at(&mut head, 0).map_err(LogStoreError::io("read", &path))?;
-            if let Ok(head) = RaftHead::decode(&head[..read]) {
-                return Ok(Some(head.owner.replica));
-            }
+        if !entry.name.to_string_lossy().ends_with(".raft") {
+            continue;
+        }
+
+        let path = dir.join(&entry.name);
+        let file = disk.open(&path, Access::Read).map_err(LogStoreError::io("open", &path))?;
+        let mut head = [0; RAFT_HEAD_BYTES];
+        let read = file.read_at(&mut head, 0).map_err(LogStoreError::io("read", &path))?;
+        if let Ok(head) = RaftHead::decode(&head[..read]) {
+            return Ok(Some(head.owner.replica));
         }
     }
     Ok(None)

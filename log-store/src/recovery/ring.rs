@@ -11,66 +11,85 @@ use crate::{
 /// The WAL files, as found before recovery writes its checkpoint.
 pub(super) struct Ring {
     /// WAL files of the expected size. They can be reused once the next checkpoint is durable.
-    usable: Vec<(u32, PathBuf)>,
+    usable: Vec<UsableFile>,
     /// Files with the wrong size or beyond the maximum file count.
     surplus: Vec<PathBuf>,
+}
+
+struct UsableFile {
+    /// The `n` in `<n>.wal`.
+    number: u32,
+    path: PathBuf,
 }
 
 impl Ring {
     /// Makes sure that at least one WAL file exists durably, before a checkpoint refers to it.
     pub(super) fn prepare(disk: &dyn Disk, options: &mut WalOptions) -> Result<Self, LogStoreError> {
-        let mut ring = Self { usable: Vec::new(), surplus: Vec::new() };
-        let mut next = 0;
+        let mut usable = Vec::new();
+        let mut surplus = Vec::new();
+        let mut next_number = 0;
         for entry in disk.list(&options.dir).map_err(LogStoreError::io("list", &options.dir))? {
             let path = options.dir.join(&entry.name);
             if entry.name.to_string_lossy().ends_with(".wal.tmp") {
                 disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?;
                 continue;
             }
-            let Some(number) = crate::wal::file_number(&entry.name).filter(|_| !entry.is_dir) else {
+            if entry.is_dir {
                 continue;
-            };
-            next = next.max(number + 1);
+            }
+            let Some(number) = crate::wal::file_number(&entry.name) else { continue };
+            next_number = next_number.max(number + 1);
+
             let file = disk.open(&path, Access::Read).map_err(LogStoreError::io("open", &path))?;
-            if file.len().map_err(LogStoreError::io("measure", &path))? == options.file_bytes {
-                ring.usable.push((number, path));
+            let len = file.len().map_err(LogStoreError::io("measure", &path))?;
+            if len == options.file_bytes {
+                usable.push(UsableFile { number, path });
             } else {
-                ring.surplus.push(path);
+                surplus.push(path);
             }
         }
-        ring.usable.sort();
+        usable.sort_by_key(|file| file.number);
+
         // Existing files already have their disk space, so keep them even if free space is low.
-        options.files = options.files.max(ring.usable.len()).min(options.max_files());
-        if ring.usable.len() > options.files {
-            ring.surplus.extend(ring.usable.drain(options.files..).map(|(_, path)| path));
+        options.files = options.files.max(usable.len()).min(options.max_files());
+        if usable.len() > options.files {
+            surplus.extend(usable.drain(options.files..).map(|file| file.path));
         }
-        if ring.usable.is_empty() {
-            let file = NewWalFile::new(options, next);
+
+        if usable.is_empty() {
+            let file = NewWalFile::new(options, next_number);
             let path = file.path().to_owned();
-            file.make(disk, &|| true)?;
-            ring.usable.push((next, path));
+            let wants_zeros = || true;
+            file.make(disk, &wants_zeros)?;
+            usable.push(UsableFile { number: next_number, path });
         }
+
         disk.sync_dir(&options.dir).map_err(LogStoreError::io("sync", &options.dir))?;
-        Ok(ring)
+        Ok(Self { usable, surplus })
     }
 
+    /// The number of the file in which an empty WAL begins.
     pub(super) fn first(&self) -> u32 {
-        self.usable[0].0
+        self.usable[0].number
     }
 
-    /// Whether the node can keep appending to the existing WAL. All of these must hold:
-    /// - There are no surplus files.
-    /// - Every file that has records written since the checkpoint is usable.
-    /// - There is room for another group commit.
-    /// - If there is only one file, it is at most half full. Otherwise the node would soon need a second file, which
-    ///   cannot be created on a full disk.
+    /// Whether the node can keep appending to the existing WAL.
     pub(super) fn can_resume(&self, rounds: &WalReader, options: &WalOptions) -> bool {
-        let used: BTreeSet<u32> = rounds.used_files().collect();
+        if !self.surplus.is_empty() {
+            return false;
+        }
+
+        // With a single file that is more than half full, the node would soon need a second file, which cannot be
+        // created on a full disk.
         let position = rounds.end().position;
-        self.surplus.is_empty()
-            && (self.usable.len() > 1 || 2 * position <= options.file_bytes)
-            && (used.len() < self.usable.len() || position < options.file_bytes)
-            && used.iter().all(|number| self.usable.iter().any(|(usable, _)| usable == number))
+        if self.usable.len() <= 1 && 2 * position > options.file_bytes {
+            return false;
+        }
+
+        let used: BTreeSet<u32> = rounds.used_files().collect();
+        let has_room_for_a_round = used.len() < self.usable.len() || position < options.file_bytes;
+        let is_usable = |number: &u32| self.usable.iter().any(|file| file.number == *number);
+        has_room_for_a_round && used.iter().all(is_usable)
     }
 
     /// Opens the usable files, and removes the surplus ones.
@@ -78,6 +97,6 @@ impl Ring {
         for path in &self.surplus {
             disk.remove_file(path).map_err(LogStoreError::io("remove", path))?;
         }
-        self.usable.into_iter().map(|(number, path)| WalFile::open(disk, number, path)).collect()
+        self.usable.into_iter().map(|file| WalFile::open(disk, file.number, file.path)).collect()
     }
 }

@@ -31,9 +31,12 @@ pub(crate) fn replica_of(name: &str) -> Option<ReplicaId> {
 
 pub(crate) fn write(disk: &dyn Disk, path: &Path, records: &[WalRecord]) -> Result<(), LogStoreError> {
     let mut bytes = Vec::new();
-    records.iter().for_each(|record| record.encode(&mut bytes));
-    let sum = crc32fast::hash(&bytes);
-    bytes.put_u32(sum);
+    for record in records {
+        record.encode(&mut bytes);
+    }
+    let crc = crc32fast::hash(&bytes);
+    bytes.put_u32(crc);
+
     write_file_atomically(disk, path, &bytes).map_err(LogStoreError::io("write", path))
 }
 
@@ -45,15 +48,18 @@ pub(crate) fn read(disk: &dyn Disk, path: &Path) -> Result<Vec<WalRecord>, LogSt
         position: position as u64,
         reason: reason.to_owned(),
     };
-    let mut sum = bytes.split_off(bytes.len().saturating_sub(4));
-    if sum.try_get_u32().ok() != Some(crc32fast::hash(&bytes)) {
+
+    let mut crc = bytes.split_off(bytes.len().saturating_sub(size_of::<u32>()));
+    if crc.try_get_u32().ok() != Some(crc32fast::hash(&bytes)) {
         return Err(corrupt(bytes.len(), "the checksum does not match"));
     }
+
     let len = bytes.len();
     let mut records = Vec::new();
     while !bytes.is_empty() {
         let position = len - bytes.len();
-        records.push(WalRecord::decode(&mut bytes).ok_or_else(|| corrupt(position, "invalid record"))?);
+        let record = WalRecord::decode(&mut bytes).ok_or_else(|| corrupt(position, "invalid record"))?;
+        records.push(record);
     }
     Ok(records)
 }
@@ -83,8 +89,10 @@ pub fn rescue(
 ) -> Result<(), LogStoreError> {
     // Recovery restores these batches only to a file that reaches them.
     sync_segments(writes)?;
-    let batches = writes.iter().filter(|it| it.segment().is_some());
-    write(disk, &path(data, replica), &Vec::from_iter(batches.map(|it| it.wal_record(replica))))
+
+    let batches = writes.iter().filter(|queued| queued.segment().is_some());
+    let records: Vec<_> = batches.map(|queued| queued.wal_record(replica)).collect();
+    write(disk, &path(data, replica), &records)
 }
 
 /// Makes rescued writes durable after they have succeeded, and durably deletes their copy. An error is fatal.
