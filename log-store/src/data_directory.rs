@@ -15,7 +15,8 @@
 //!   <data>/taken-over  exists while the node rejects writes, because a restored cluster has replaced its own
 //!   <data>/unclaimed/  directories that no durable record refers to, see `unclaimed`
 //! ```
-//! The first start writes `meta.toml` last, so a directory without it holds no acknowledged data. An interrupted first start is simply repeated; a directory with other files but no `meta.toml` is rejected.
+//! The first start writes `meta.toml` last, so a directory without it holds no acknowledged data. An interrupted first
+//! start is simply repeated; a directory with other files but no `meta.toml` is rejected.
 
 mod restoring;
 
@@ -91,10 +92,28 @@ pub struct DataDirectory {
     wal_dir: PathBuf,
     meta: Meta,
     fresh: bool,
-    /// What the WAL directory and the data directory contained before they were opened. `None` means that the directory
-    /// did not exist. The list is filled only on the first start, for use by `undo_first_start`.
-    initial_entries: Vec<(PathBuf, Option<Vec<DirEntry>>)>,
+    /// The WAL directory and the data directory before they were opened. The list is filled only on the first start,
+    /// for use by `undo_first_start`.
+    initial_dirs: Vec<InitialDir>,
     _locks: Vec<Arc<dyn DiskFile>>,
+}
+
+/// What a directory contained before it was opened.
+#[derive(Debug)]
+struct InitialDir {
+    path: PathBuf,
+    /// `None` if the directory could not be listed, which is taken to mean that it did not exist.
+    entries: Option<Vec<DirEntry>>,
+}
+
+impl InitialDir {
+    fn list(disk: &dyn Disk, path: &Path) -> Self {
+        Self { path: path.to_owned(), entries: disk.list(path).ok() }
+    }
+
+    fn contains(&self, entry: &DirEntry) -> bool {
+        self.entries.iter().flatten().any(|initial| initial.name == entry.name)
+    }
 }
 
 impl DataDirectory {
@@ -106,26 +125,30 @@ impl DataDirectory {
     /// [`LogStoreError::Io`].
     pub fn open(disk: Arc<dyn Disk>, path: &Path, opener: &Opener) -> Result<Self, LogStoreError> {
         let wal_dir = opener.wal_dir.clone().unwrap_or_else(|| path.join("wal"));
+
         // Check the directory before locking it, so that a rejected directory gets no lock file. Another process may
         // use the directory between this check and the locking, so the check is repeated below.
         check(&*disk, path, &wal_dir, opener)?;
-        let as_found = |dir: &Path| (dir.to_owned(), disk.list(dir).ok());
-        let mut initial_entries = vec![as_found(&wal_dir), as_found(path)];
+        let mut initial_dirs = vec![InitialDir::list(&*disk, &wal_dir), InitialDir::list(&*disk, path)];
+
         make_dirs(&*disk, path)?;
         let mut locks = vec![lock(&*disk, path)?];
         make_dirs(&*disk, &wal_dir)?;
         if opener.wal_dir.is_some() {
             locks.push(lock(&*disk, &wal_dir)?);
         }
+
         let known = check(&*disk, path, &wal_dir, opener)?;
         let fresh = known.is_none();
-        initial_entries.retain(|_| fresh);
+        if !fresh {
+            initial_dirs.clear();
+        }
         let meta = known.unwrap_or_else(|| Meta {
             cluster_id: opener.new_cluster_id.clone(),
             node_id: opener.node_id,
             directory_id: opener.new_directory_id,
         });
-        Ok(Self { disk, path: path.to_owned(), wal_dir, meta, fresh, initial_entries, _locks: locks })
+        Ok(Self { disk, path: path.to_owned(), wal_dir, meta, fresh, initial_dirs, _locks: locks })
     }
 
     pub fn disk(&self) -> &Arc<dyn Disk> {
@@ -157,6 +180,7 @@ impl DataDirectory {
         if !self.fresh {
             return Ok(());
         }
+
         write_owner(&*self.disk, &self.wal_dir, self.meta.directory_id)?;
         self.write_meta(&self.meta)?;
         self.fresh = false;
@@ -168,10 +192,10 @@ impl DataDirectory {
     /// # Errors
     /// [`LogStoreError::Io`].
     pub fn join(&self, cluster_id: &str) -> Result<(), LogStoreError> {
-        match self.meta.cluster_id.is_empty() {
-            true => self.set_cluster(cluster_id),
-            false => Ok(()),
+        if self.meta.cluster_id.is_empty() {
+            self.set_cluster(cluster_id)?;
         }
+        Ok(())
     }
 
     /// Overwrites the cluster ID on disk. `DataDirectory::meta` still returns the ID read at startup.
@@ -188,9 +212,10 @@ impl DataDirectory {
     /// # Errors
     /// [`LogStoreError::Io`].
     pub fn undo_first_start(self) -> Result<(), LogStoreError> {
-        if self.initial_entries.is_empty() {
+        if self.initial_dirs.is_empty() {
             return Ok(());
         }
+
         // The order of these removals matters. After a crash at any step, the data directory is either still valid or
         // treated as new.
         let disk = &*self.disk;
@@ -198,14 +223,17 @@ impl DataDirectory {
             remove_file(disk, &self.path.join(name))?;
             disk.sync_dir(&self.path).map_err(LogStoreError::io("sync", &self.path))?;
         }
-        for (dir, before) in &self.initial_entries {
-            let is_new =
-                |entry: &DirEntry| !entry.is_dir && before.iter().flatten().all(|it| it.name != entry.name);
-            for entry in list_if_exists(disk, dir)?.into_iter().filter(is_new) {
-                remove_file(disk, &dir.join(entry.name))?;
+
+        for before in &self.initial_dirs {
+            let dir = &before.path;
+            for entry in list_if_exists(disk, dir)? {
+                if !entry.is_dir && !before.contains(&entry) {
+                    remove_file(disk, &dir.join(entry.name))?;
+                }
             }
             disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))?;
-            if before.is_none() {
+
+            if before.entries.is_none() {
                 disk.remove_dir(dir).map_err(LogStoreError::io("remove", dir))?;
             }
         }
@@ -230,27 +258,32 @@ fn make_dirs(disk: &dyn Disk, path: &Path) -> Result<(), LogStoreError> {
     let mut dir = path;
     while !disk.exists(dir).map_err(LogStoreError::io("look for", dir))? {
         missing.push(dir);
-        match dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-            Some(parent) => dir = parent,
-            None => break,
-        }
+        let Some(parent) = named_parent(dir) else { break };
+        dir = parent;
     }
+
     for dir in missing.iter().rev() {
         disk.create_dir(dir).map_err(LogStoreError::io("make", *dir))?;
         let parent = parent_of(dir);
         disk.sync_dir(parent).map_err(LogStoreError::io("sync", parent))?;
     }
+
     if missing.is_empty() {
         // An earlier process may have created the directory and then been killed. The directory entry may then exist
         // only in the page cache, so sync the parent. Ignore errors: if the parent is unreadable, that process did not
         // create it.
-        _ = disk.sync_dir(parent_of(path));
+        let _ = disk.sync_dir(parent_of(path));
     }
     Ok(())
 }
 
 fn parent_of(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    named_parent(path).unwrap_or(Path::new("."))
+}
+
+/// Like `Path::parent`, but `None` instead of an empty path if `path` is a single name.
+fn named_parent(path: &Path) -> Option<&Path> {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty())
 }
 
 fn lock(disk: &dyn Disk, dir: &Path) -> Result<Arc<dyn DiskFile>, LogStoreError> {
@@ -300,15 +333,9 @@ fn read_meta(disk: &dyn Disk, dir: &Path) -> Result<Option<Meta>, LogStoreError>
     if !disk.exists(&path).map_err(LogStoreError::io("look for", &path))? {
         return Ok(None);
     }
-    let file = disk.open(&path, Access::Read).map_err(LogStoreError::io("open", &path))?;
-    let text =
-        String::from_utf8(file.read_all().map_err(LogStoreError::io("read", &path))?).unwrap_or_default();
-    let value = |name: &str| {
-        let lines = text.lines().filter_map(|line| line.split_once('='));
-        lines.map(|(key, value)| (key.trim(), value.trim().trim_matches('"'))).find(|(key, _)| *key == name)
-    };
-    let number = |name| value(name).and_then(|(_, value)| value.parse::<i64>().ok());
-    let version = number("format_version");
+    let text = read_text(disk, &path)?.unwrap_or_default();
+
+    let version = meta_number(&text, "format_version");
     if let Some(version) = version
         && version > i64::from(FORMAT_VERSION)
     {
@@ -318,21 +345,41 @@ fn read_meta(disk: &dyn Disk, dir: &Path) -> Result<Option<Meta>, LogStoreError>
             dir.display()
         )));
     }
-    let meta = (|| {
-        version?;
-        Some(Meta {
-            cluster_id: value("cluster_id")?.1.to_owned(),
-            node_id: number("node_id")?.try_into().ok()?,
-            directory_id: value("directory_id")?.1.parse().ok()?,
-        })
-    })();
-    meta.map(Some).ok_or_else(|| {
-        LogStoreError::Rejected(format!(
+
+    match parse_meta(&text) {
+        Some(meta) if version.is_some() => Ok(Some(meta)),
+        _ => Err(LogStoreError::Rejected(format!(
             "{} cannot be read: it needs format_version, cluster_id, node_id and directory_id. Restore it from a copy of \
              the data directory",
             path.display()
-        ))
+        ))),
+    }
+}
+
+fn parse_meta(text: &str) -> Option<Meta> {
+    Some(Meta {
+        cluster_id: meta_value(text, "cluster_id")?.to_owned(),
+        node_id: meta_number(text, "node_id")?.try_into().ok()?,
+        directory_id: meta_value(text, "directory_id")?.parse().ok()?,
     })
+}
+
+/// The value of the first line `name = value` in the text of `meta.toml`, without quotes.
+fn meta_value<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    let mut assignments = text.lines().filter_map(|line| line.split_once('='));
+    let (_, value) = assignments.find(|(key, _)| key.trim() == name)?;
+    Some(value.trim().trim_matches('"'))
+}
+
+fn meta_number(text: &str, name: &str) -> Option<i64> {
+    meta_value(text, name)?.parse().ok()
+}
+
+/// Reads a whole file; `None` if it is not UTF-8.
+fn read_text(disk: &dyn Disk, path: &Path) -> Result<Option<String>, LogStoreError> {
+    let file = disk.open(path, Access::Read).map_err(LogStoreError::io("open", path))?;
+    let bytes = file.read_all().map_err(LogStoreError::io("read", path))?;
+    Ok(String::from_utf8(bytes).ok())
 }
 
 /// Returns the directory's identity, or `None` if it is new. Rejects another node's directory. Read-only.
@@ -357,7 +404,8 @@ fn check(
 }
 
 fn check_meta(dir: &Path, meta: &Meta, opener: &Opener) -> Result<(), LogStoreError> {
-    let (theirs, ours) = (meta.node_id, opener.node_id);
+    let theirs = meta.node_id;
+    let ours = opener.node_id;
     if theirs == ours {
         return Ok(());
     }
@@ -369,10 +417,12 @@ fn check_meta(dir: &Path, meta: &Meta, opener: &Opener) -> Result<(), LogStoreEr
 
 /// A directory without `meta.toml` may contain only the leftovers of an interrupted first start.
 fn check_new(disk: &dyn Disk, dir: &Path) -> Result<(), LogStoreError> {
+    const ALLOWED: [&str; 6] = [LOCK, CHECKPOINT, CHECKPOINT_COPY, RESTORING, "wal", "lost+found"];
+
     for entry in list_if_exists(disk, dir)? {
         let name = entry.name.to_string_lossy();
-        let ours = [LOCK, CHECKPOINT, CHECKPOINT_COPY, RESTORING, "wal", "lost+found"].contains(&&*name);
-        if !ours && !name.ends_with(".tmp") {
+        let is_allowed = ALLOWED.contains(&name.as_ref()) || name.ends_with(".tmp");
+        if !is_allowed {
             return Err(LogStoreError::Rejected(format!(
                 "{} is not a data directory: it has no {META} but holds '{name}'. Choose an empty directory, or \
                  restore {META} if this was one",
@@ -383,15 +433,17 @@ fn check_new(disk: &dyn Disk, dir: &Path) -> Result<(), LogStoreError> {
     Ok(())
 }
 
+/// Checks that the `owner` file of the WAL names this data directory.
 fn check_wal_dir(disk: &dyn Disk, data: &Path, wal_dir: &Path, meta: &Meta) -> Result<(), LogStoreError> {
     let path = wal_dir.join(OWNER);
     let owner = if disk.exists(&path).map_err(LogStoreError::io("look for", &path))? {
-        let file = disk.open(&path, Access::Read).map_err(LogStoreError::io("open", &path))?;
-        String::from_utf8(file.read_all().map_err(LogStoreError::io("read", &path))?).ok()
+        read_text(disk, &path)?
     } else {
         None
     };
-    if owner.as_deref().map(str::trim) != Some(meta.directory_id.to_string().as_str()) {
+
+    let is_ours = owner.is_some_and(|owner| owner.trim() == meta.directory_id.to_string());
+    if !is_ours {
         return Err(LogStoreError::Rejected(format!(
             "{} does not hold the write-ahead log of {} ({} should say {}): set wal.dir to the directory used before, or \
              move its files here. {}",
@@ -412,11 +464,13 @@ fn check_new_wal_dir(disk: &dyn Disk, data: &Path, wal_dir: &Path) -> Result<(),
         if wal::file_number(&entry.name).is_none() {
             continue;
         }
+
         let path = wal_dir.join(&entry.name);
         let file = disk.open(&path, Access::Read).map_err(LogStoreError::io("open", &path))?;
-        let mut first = [0; 32];
-        let read = file.read_at(&mut first, 0).map_err(LogStoreError::io("read", &path))?;
-        if first[..read].iter().any(|byte| *byte != 0) {
+        let mut head = [0; 32];
+        let read = file.read_at(&mut head, 0).map_err(LogStoreError::io("read", &path))?;
+        let was_written = head[..read].iter().any(|byte| *byte != 0);
+        if was_written {
             return Err(LogStoreError::Rejected(format!(
                 "{} holds the write-ahead log of another data directory than {}: choose an empty directory for wal.dir",
                 wal_dir.display(),

@@ -21,32 +21,42 @@ pub const SAVED_PRODUCERS: &str = "producers.raft";
 pub(crate) const EXTENSIONS: [&str; 7] =
     ["log", "index", "timeindex", "txnindex", "snapshot", "raft", "keys"];
 
+/// The base offset in a segment file's name is padded with zeros to this length.
+const BASE_OFFSET_DIGITS: usize = 20;
+
 /// Splits a segment file name into base offset and extension.
 pub(crate) fn parse_name(name: &str) -> Option<(i64, &str)> {
     let (digits, extension) = name.split_once('.')?;
-    let is_ours = digits.len() == 20
-        && digits.bytes().all(|byte| byte.is_ascii_digit())
-        && EXTENSIONS.contains(&extension);
-    Some((digits.parse().ok().filter(|_| is_ours)?, extension))
+    let is_base_offset = digits.len() == BASE_OFFSET_DIGITS && is_number(digits);
+    if !is_base_offset || !EXTENSIONS.contains(&extension) {
+        return None;
+    }
+    Some((digits.parse().ok()?, extension))
+}
+
+/// Whether `text` is one or more decimal digits, without a sign.
+fn is_number(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 /// Whether `name` looks like the name of a partition directory, `<topic>-<n>`. The name of a directory that is being
 /// deleted, which ends in `-delete`, also matches.
 pub(crate) fn is_partition_name(name: &str) -> bool {
     let name = match name.strip_suffix("-delete") {
-        Some(dying) => dying.rsplit_once('.').map_or(dying, |(name, _)| name),
+        Some(renamed) => renamed.rsplit_once('.').map_or(renamed, |(original, _)| original),
         None => name,
     };
-    name.rsplit_once('-').is_some_and(|(topic, partition)| {
-        !topic.is_empty() && !partition.is_empty() && partition.bytes().all(|byte| byte.is_ascii_digit())
-    })
+
+    let Some((topic, partition)) = name.rsplit_once('-') else { return false };
+    !topic.is_empty() && is_number(partition)
 }
 
 /// Whether this is the name of a file that Alluvium may have created in a partition's directory.
 pub(crate) fn is_partition_file(name: &str) -> bool {
     const SUFFIXES: [&str; 9] =
         [".log", ".index", ".timeindex", ".txnindex", ".snapshot", ".raft", ".keys", ".tmp", ".deleted"];
-    ["partition.metadata", "leader-epoch-checkpoint", CLEANED].contains(&name)
+
+    [PARTITION_METADATA, "leader-epoch-checkpoint", CLEANED].contains(&name)
         || SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
 }
 
@@ -56,14 +66,15 @@ pub(crate) fn is_partition_file(name: &str) -> bool {
 /// [`LogStoreError::Io`]; [`LogStoreError::Rejected`] if the directory contains a foreign file.
 pub fn remove_partition_directory(disk: &dyn Disk, dir: &Path) -> Result<(), LogStoreError> {
     let entries = disk.list(dir).map_err(LogStoreError::io("list", dir))?;
-    let ours = |entry: &DirEntry| !entry.is_dir && is_partition_file(&entry.name.to_string_lossy());
-    if let Some(foreign) = entries.iter().find(|entry| !ours(entry)) {
+    let is_ours = |entry: &DirEntry| !entry.is_dir && is_partition_file(&entry.name.to_string_lossy());
+    if let Some(foreign) = entries.iter().find(|entry| !is_ours(entry)) {
         return Err(LogStoreError::Rejected(format!(
             "{} holds '{}', which is not a partition file",
             dir.display(),
             foreign.name.to_string_lossy()
         )));
     }
+
     for entry in entries {
         let path = dir.join(entry.name);
         disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?;
@@ -113,7 +124,10 @@ pub(crate) fn is_directory_of(disk: &dyn Disk, dir: &Path, topic_id: Uuid) -> bo
 pub fn sync_directory(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     disk.open(&dir.join(PARTITION_METADATA), Access::Existing)?.sync()?;
     disk.sync_dir(dir)?;
-    dir.parent().map_or(Ok(()), |parent| disk.sync_dir(parent))
+    if let Some(parent) = dir.parent() {
+        disk.sync_dir(parent)?;
+    }
+    Ok(())
 }
 
 fn partition_metadata(topic_id: Uuid) -> String {
