@@ -56,11 +56,14 @@ pub const DELETE_HORIZON_BIT: i16 = 1 << 6;
 /// The attribute bits that select the compression codec.
 pub(crate) const CODEC_MASK: i16 = 7;
 
+// The position of each field in the header.
+const BASE_OFFSET_AT: usize = 0;
 const LENGTH_AT: usize = 8;
 const EPOCH_AT: usize = 12;
 const MAGIC_AT: usize = 16;
 const CRC_AT: usize = 17;
-const ATTRIBUTES_AT: usize = 21;
+/// The CRC covers everything from here to the end of the batch.
+pub(crate) const ATTRIBUTES_AT: usize = 21;
 const LAST_OFFSET_DELTA_AT: usize = 23;
 const BASE_TIMESTAMP_AT: usize = 27;
 const MAX_TIMESTAMP_AT: usize = 35;
@@ -110,15 +113,15 @@ impl BatchHeader {
     /// # Errors
     /// [`BatchError::Truncated`], [`BatchError::UnsupportedMagic`], [`BatchError::Length`].
     pub fn parse(bytes: &[u8]) -> Result<Self, BatchError> {
-        let have = bytes.len();
         if let Some(&magic) = bytes.get(MAGIC_AT)
             && magic as i8 != MAGIC
         {
             return Err(BatchError::UnsupportedMagic { magic: magic as i8 });
         }
-        let head = bytes
-            .first_chunk()
-            .ok_or(BatchError::Truncated { have: have as u64, need: HEADER_BYTES as u64 })?;
+        let Some(head) = bytes.first_chunk() else {
+            return Err(BatchError::Truncated { have: bytes.len() as u64, need: HEADER_BYTES as u64 });
+        };
+
         let header = Self::decode(head);
         if header.batch_length < (HEADER_BYTES - LENGTH_OVERHEAD) as i32 {
             return Err(BatchError::Length { batch_length: header.batch_length });
@@ -129,7 +132,7 @@ impl BatchHeader {
     /// Decodes the fields without validating them.
     pub fn decode(head: &[u8; HEADER_BYTES]) -> Self {
         Self {
-            base_offset: i64::from_be_bytes(field(head, 0)),
+            base_offset: i64::from_be_bytes(field(head, BASE_OFFSET_AT)),
             batch_length: i32::from_be_bytes(field(head, LENGTH_AT)),
             partition_leader_epoch: i32::from_be_bytes(field(head, EPOCH_AT)),
             crc: u32::from_be_bytes(field(head, CRC_AT)),
@@ -147,7 +150,7 @@ impl BatchHeader {
     /// The header's bytes, with magic 2.
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut head = [0; HEADER_BYTES];
-        head[..8].copy_from_slice(&self.base_offset.to_be_bytes());
+        head[BASE_OFFSET_AT..LENGTH_AT].copy_from_slice(&self.base_offset.to_be_bytes());
         head[LENGTH_AT..EPOCH_AT].copy_from_slice(&self.batch_length.to_be_bytes());
         head[EPOCH_AT..MAGIC_AT].copy_from_slice(&self.partition_leader_epoch.to_be_bytes());
         head[MAGIC_AT] = MAGIC as u8;
@@ -259,9 +262,14 @@ impl RecordBatch {
             Err(BatchError::Truncated { .. }) => return Ok(None),
             Err(error) => return Err(error),
         };
-        Ok((bytes.len() >= size).then(|| Self::split(bytes.split_to(size))))
+        if bytes.len() < size {
+            return Ok(None);
+        }
+
+        Ok(Some(Self::split(bytes.split_to(size))))
     }
 
+    /// Separates the header from the records. `bytes` must be exactly one batch.
     fn split(mut bytes: Bytes) -> Self {
         let mut head = [0; HEADER_BYTES];
         bytes.copy_to_slice(&mut head);
@@ -292,7 +300,7 @@ impl RecordBatch {
 
     /// Offset of the first record.
     pub fn base_offset(&self) -> i64 {
-        i64::from_be_bytes(field(&self.head, 0))
+        i64::from_be_bytes(field(&self.head, BASE_OFFSET_AT))
     }
 
     /// The Raft term in which the leader appended the batch.
@@ -336,7 +344,7 @@ impl RecordBatch {
 
     /// Writes the base offset. The CRC does not cover it.
     pub fn set_base_offset(&mut self, offset: i64) {
-        self.head[..8].copy_from_slice(&offset.to_be_bytes());
+        self.head[BASE_OFFSET_AT..LENGTH_AT].copy_from_slice(&offset.to_be_bytes());
     }
 
     /// Writes the leader epoch. The CRC does not cover it.
@@ -384,10 +392,12 @@ impl RecordBatch {
     /// compaction, although an empty payload is not valid for any codec.
     fn payload_codec(&self) -> Result<Codec, CompressionError> {
         let header = self.header();
+        let codec = header.codec()?;
         let is_emptied = header.record_count == 0 && self.records.is_empty();
-        header.codec().map(|codec| if is_emptied { Codec::None } else { codec })
+        Ok(if is_emptied { Codec::None } else { codec })
     }
 
+    /// Overwrites the header field at position `at`. Does not update the CRC.
     fn put(&mut self, at: usize, bytes: &[u8]) {
         self.head[at..at + bytes.len()].copy_from_slice(bytes);
     }
@@ -481,7 +491,7 @@ impl BatchBuilder {
 
     /// Sets attribute bits such as `TRANSACTIONAL_BIT`. The codec bits in `bits` are ignored.
     pub fn attributes(mut self, bits: i16) -> Self {
-        self.header.attributes |= bits & !7;
+        self.header.attributes |= bits & !CODEC_MASK;
         self
     }
 
@@ -498,9 +508,12 @@ impl BatchBuilder {
             header.max_timestamp = timestamp;
         }
         header.max_timestamp = header.max_timestamp.max(timestamp);
-        let delta = timestamp.wrapping_sub(header.base_timestamp);
-        record::put_record(&mut self.records, header.record_count, delta, key, value, headers);
-        header.last_offset_delta = header.record_count;
+
+        let offset_delta = header.record_count;
+        let timestamp_delta = timestamp.wrapping_sub(header.base_timestamp);
+        record::put_record(&mut self.records, offset_delta, timestamp_delta, key, value, headers);
+
+        header.last_offset_delta = offset_delta;
         header.record_count += 1;
         self
     }
@@ -524,9 +537,11 @@ impl BatchBuilder {
             Codec::None => self.records,
             codec => compression::compress(codec, self.level, &self.records),
         };
+
         let mut header = self.header;
         header.batch_length = i32::try_from(HEADER_BYTES - LENGTH_OVERHEAD + records.len())
             .expect("a batch is far smaller than 2 GiB");
+
         let mut batch = RecordBatch { head: header.encode(), records: Bytes::from(records) };
         batch.refresh_crc();
         batch

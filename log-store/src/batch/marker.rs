@@ -9,6 +9,15 @@
 use super::{BatchBuilder, CONTROL_BIT, TRANSACTIONAL_BIT, compression::RecordDecompressor};
 use crate::RecordBatch;
 
+/// The key and the value both begin with a version.
+const VERSION_BYTES: usize = 2;
+const KEY_BYTES: usize = VERSION_BYTES + size_of::<i16>();
+const VALUE_BYTES: usize = VERSION_BYTES + size_of::<i32>();
+
+// The types of control records.
+const ABORT: i16 = 0;
+const COMMIT: i16 = 1;
+
 /// The contents of a transaction marker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Marker {
@@ -26,10 +35,13 @@ pub struct NoMarker;
 impl Marker {
     /// The batch that ends the transaction of a producer.
     pub fn into_batch(self, producer_id: i64, producer_epoch: i16, now_ms: i64) -> RecordBatch {
-        let mut key = [0; 4];
-        key[2..].copy_from_slice(&i16::from(self.commits).to_be_bytes());
-        let mut value = [0; 6];
-        value[2..].copy_from_slice(&self.coordinator_epoch.to_be_bytes());
+        let control_type = if self.commits { COMMIT } else { ABORT };
+        let mut key = [0; KEY_BYTES];
+        key[VERSION_BYTES..].copy_from_slice(&control_type.to_be_bytes());
+
+        let mut value = [0; VALUE_BYTES];
+        value[VERSION_BYTES..].copy_from_slice(&self.coordinator_epoch.to_be_bytes());
+
         let mut builder = BatchBuilder::default()
             .producer(producer_id, producer_epoch, -1)
             .attributes(TRANSACTIONAL_BIT | CONTROL_BIT);
@@ -42,16 +54,21 @@ impl Marker {
         let mut decompressor = RecordDecompressor::default();
         let mut records = batch.records_in(&mut decompressor).map_err(|_| NoMarker)?;
         let record = records.next().and_then(Result::ok).ok_or(NoMarker)?;
-        let kind = record.key.and_then(|key| key.get(2..4)).ok_or(NoMarker)?;
-        let epoch = record.value.and_then(|value| value.get(2..6)).ok_or(NoMarker)?;
-        let commits = match kind {
-            [0, 0] => false,
-            [0, 1] => true,
+
+        let commits = match i16::from_be_bytes(field_after_version(record.key)?) {
+            ABORT => false,
+            COMMIT => true,
             _ => return Err(NoMarker),
         };
-        let coordinator_epoch = epoch.try_into().map(i32::from_be_bytes).map_err(|_| NoMarker)?;
+        let coordinator_epoch = i32::from_be_bytes(field_after_version(record.value)?);
         Ok(Self { commits, coordinator_epoch })
     }
+}
+
+/// The first field of a marker's key or value. The version and any further bytes are ignored.
+fn field_after_version<const N: usize>(key_or_value: Option<&[u8]>) -> Result<[u8; N], NoMarker> {
+    let fields = key_or_value.and_then(|bytes| bytes.get(VERSION_BYTES..)).ok_or(NoMarker)?;
+    fields.first_chunk().copied().ok_or(NoMarker)
 }
 
 #[cfg(test)]
