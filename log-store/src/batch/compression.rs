@@ -165,16 +165,14 @@ impl RecordDecompressor {
         self.buffer.clear();
         match codec {
             Codec::None => return Ok(input),
-            Codec::Gzip => decompress_gzip(input, limit, &mut self.buffer),
-            Codec::Snappy => decompress_snappy(&mut self.snappy, input, limit, &mut self.buffer),
-            Codec::Lz4 => decompress_lz4(input, limit, &mut self.buffer),
-            Codec::Zstd => decompress_zstd(
-                self.zstd.get_or_insert_with(zstd::zstd_safe::DCtx::create),
-                input,
-                limit,
-                &mut self.buffer,
-            ),
-        }?;
+            Codec::Gzip => decompress_gzip(input, limit, &mut self.buffer)?,
+            Codec::Snappy => decompress_snappy(&mut self.snappy, input, limit, &mut self.buffer)?,
+            Codec::Lz4 => decompress_lz4(input, limit, &mut self.buffer)?,
+            Codec::Zstd => {
+                let context = self.zstd.get_or_insert_with(zstd::zstd_safe::DCtx::create);
+                decompress_zstd(context, input, limit, &mut self.buffer)?;
+            }
+        }
         Ok(&self.buffer)
     }
 
@@ -193,6 +191,7 @@ fn read_bounded(
     limit: usize,
     into: &mut Vec<u8>,
 ) -> Result<(), CompressionError> {
+    // One more byte tells output that is too large from output that exactly reaches the limit.
     reader.take(limit as u64 + 1).read_to_end(into).map_err(|_| CompressionError::Corrupt { codec })?;
     if into.len() > limit {
         return Err(CompressionError::TooLarge { codec, limit });
@@ -213,6 +212,7 @@ pub(crate) fn reader<'a>(codec: Codec, input: &'a [u8]) -> Result<Box<dyn Read +
     /// Allows windows up to 64 MiB, enough for zstd level 21. Level 22 needs more and is supported only when the batch
     /// is decompressed in memory.
     const WINDOW_LOG_MAX: u32 = 26;
+
     let corrupt = |_| CompressionError::Corrupt { codec };
     Ok(match codec {
         Codec::None => Box::new(input),
@@ -240,32 +240,59 @@ fn decompress_lz4(input: &[u8], limit: usize, into: &mut Vec<u8>) -> Result<(), 
 /// Returns `input` if it is exactly one LZ4 frame that the Java client can read. `lz4_flex` is more lenient: it also
 /// accepts a missing end mark, several frames and linked blocks, each of which would make a Java consumer fail.
 fn whole_lz4_frame(input: &[u8]) -> Result<&[u8], CompressionError> {
-    const MAGIC: [u8; 4] = [0x04, 0x22, 0x4d, 0x18];
-    const UNCOMPRESSED_BIT: u32 = 1 << 31;
-    let walk = || {
-        let (head, flags) = (input.strip_prefix(&MAGIC)?, usize::from(*input.get(4)?));
-        // The top three bits of the LZ4 FLG byte must be version 01 followed by the block independence flag.
-        if flags >> 5 != 0b011 {
-            return None;
-        }
-        let bit = |bit: usize| flags >> bit & 1;
-        let (block_checksum, content_size, content_checksum, dictionary) = (bit(4), bit(3), bit(2), bit(0));
-        // Skip the flags, the block size, the optional fields and the header checksum.
-        let mut rest = head.get(3 + 8 * content_size + 4 * dictionary..)?;
-        loop {
-            let ([a, b, c, d], tail) = rest.split_first_chunk()?;
-            let size = u32::from_be_bytes([*d, *c, *b, *a]);
-            if size == 0 {
-                return (tail.len() == 4 * content_checksum).then_some(());
-            }
-            let size = usize::try_from(size & !UNCOMPRESSED_BIT).ok()?;
-            rest = tail.get(size.checked_add(4 * block_checksum)?..)?;
-        }
-    };
-    walk().map(|()| input).ok_or(CompressionError::Corrupt { codec: Codec::Lz4 })
+    match skip_lz4_frame(input) {
+        Some([]) => Ok(input),
+        _ => Err(CompressionError::Corrupt { codec: Codec::Lz4 }),
+    }
 }
 
+/// Returns what follows the LZ4 frame at the start of `input`. `None` if the frame is incomplete, or is not a version 1
+/// frame with independent blocks. Checksums are skipped, not verified.
+fn skip_lz4_frame(input: &[u8]) -> Option<&[u8]> {
+    const MAGIC: [u8; 4] = [0x04, 0x22, 0x4d, 0x18];
+    // The fields of the frame descriptor's first byte, FLG.
+    const VERSION_MASK: u8 = 0b11 << 6;
+    const VERSION_1: u8 = 0b01 << 6;
+    const INDEPENDENT_BLOCKS: u8 = 1 << 5;
+    const BLOCK_CHECKSUM: u8 = 1 << 4;
+    const CONTENT_SIZE: u8 = 1 << 3;
+    const CONTENT_CHECKSUM: u8 = 1 << 2;
+    const DICTIONARY_ID: u8 = 1 << 0;
+    /// The flags, the maximum block size and the header checksum.
+    const MIN_DESCRIPTOR_BYTES: usize = 3;
+    // A block begins with its size, which also encodes these.
+    const END_MARK: u32 = 0;
+    const UNCOMPRESSED_BIT: u32 = 1 << 31;
+
+    let descriptor = input.strip_prefix(&MAGIC)?;
+    let flags = *descriptor.first()?;
+    if flags & VERSION_MASK != VERSION_1 || flags & INDEPENDENT_BLOCKS == 0 {
+        return None;
+    }
+
+    let bytes_if = |flag: u8, bytes: usize| if flags & flag != 0 { bytes } else { 0 };
+    let descriptor_bytes = MIN_DESCRIPTOR_BYTES + bytes_if(CONTENT_SIZE, 8) + bytes_if(DICTIONARY_ID, 4);
+    let block_checksum_bytes = bytes_if(BLOCK_CHECKSUM, 4);
+    let content_checksum_bytes = bytes_if(CONTENT_CHECKSUM, 4);
+
+    let mut rest = descriptor.get(descriptor_bytes..)?;
+    loop {
+        let (size, after_size) = rest.split_first_chunk()?;
+        // LZ4 is little-endian.
+        let size = u32::from_be_bytes(*size).swap_bytes();
+        if size == END_MARK {
+            return after_size.get(content_checksum_bytes..);
+        }
+
+        let block_bytes = usize::try_from(size & !UNCOMPRESSED_BIT).ok()?;
+        rest = after_size.get(block_bytes.checked_add(block_checksum_bytes)?..)?;
+    }
+}
+
+/// The header of a snappy-java (xerial) stream: the magic bytes, then two int32 versions.
 const XERIAL_HEADER: [u8; 16] = *b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
+const XERIAL_MAGIC_BYTES: usize = 8;
+/// Uncompressed size of the blocks that are written.
 const XERIAL_CHUNK: usize = 32 << 10;
 
 fn decompress_snappy(
@@ -274,7 +301,10 @@ fn decompress_snappy(
     limit: usize,
     into: &mut Vec<u8>,
 ) -> Result<(), CompressionError> {
-    SnappyBlocks::new(input)?.try_for_each(|block| decompress_snappy_block(decoder, block?, limit, into))
+    for block in SnappyBlocks::new(input)? {
+        decompress_snappy_block(decoder, block?, limit, into)?;
+    }
+    Ok(())
 }
 
 /// Iterates over the blocks of a snappy-java (xerial) stream. Unframed input is a single raw block.
@@ -285,17 +315,20 @@ struct SnappyBlocks<'a> {
 
 impl<'a> SnappyBlocks<'a> {
     fn new(input: &'a [u8]) -> Result<Self, CompressionError> {
-        let framed = input.starts_with(&XERIAL_HEADER[..8]);
         if input.is_empty() {
             return Err(CompressionError::Corrupt { codec: Codec::Snappy });
         }
+
+        let framed = input.starts_with(&XERIAL_HEADER[..XERIAL_MAGIC_BYTES]);
         Ok(Self { rest: input, framed })
     }
 
-    fn read(&mut self) -> Option<&'a [u8]> {
+    /// Consumes the next block; `None` if it is malformed.
+    fn take_block(&mut self) -> Option<&'a [u8]> {
         if !self.framed {
             return Some(std::mem::take(&mut self.rest));
         }
+
         let (length, tail) = self.rest.split_first_chunk()?;
         let length = usize::try_from(i32::from_be_bytes(*length)).ok()?;
         let (block, tail) = tail.split_at_checked(length)?;
@@ -310,14 +343,18 @@ impl<'a> Iterator for SnappyBlocks<'a> {
     fn next(&mut self) -> Option<Self::Item> {
         // Concatenated streams repeat the header.
         while self.framed
-            && self.rest.starts_with(&XERIAL_HEADER[..8])
+            && self.rest.starts_with(&XERIAL_HEADER[..XERIAL_MAGIC_BYTES])
             && let Some(tail) = self.rest.get(XERIAL_HEADER.len()..)
         {
             self.rest = tail;
         }
+        if self.rest.is_empty() {
+            return None;
+        }
+
         // The loop above skips only complete stream headers. If a header is truncated, its first bytes parse as a
         // negative block length, so the data is reported as corrupt.
-        (!self.rest.is_empty()).then(|| self.read().ok_or(CompressionError::Corrupt { codec: Codec::Snappy }))
+        Some(self.take_block().ok_or(CompressionError::Corrupt { codec: Codec::Snappy }))
     }
 }
 
@@ -333,14 +370,16 @@ struct SnappyReader<'a> {
 impl Read for SnappyReader<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         while self.at == self.block.len() {
-            let Some(block) = self.blocks.next() else { return Ok(0) };
-            let block = block.map_err(io::Error::other)?;
+            let Some(compressed) = self.blocks.next() else { return Ok(0) };
+            let compressed = compressed.map_err(io::Error::other)?;
+
             self.at = 0;
             self.block.clear();
-            let limit = block_limit(block.len());
-            decompress_snappy_block(&mut self.decoder, block, limit, &mut self.block)
+            let limit = block_limit(compressed.len());
+            decompress_snappy_block(&mut self.decoder, compressed, limit, &mut self.block)
                 .map_err(io::Error::other)?;
         }
+
         let read = (&self.block[self.at..]).read(into)?;
         self.at += read;
         Ok(read)
@@ -356,6 +395,7 @@ fn decompress_snappy_block(
     const CORRUPT: CompressionError = CompressionError::Corrupt { codec: Codec::Snappy };
     // Snappy expands 3 bytes to at most 64, so a block that claims more than 22 times its size is corrupt.
     const MAX_EXPANSION: usize = 22;
+
     let claimed = snap::raw::decompress_len(block).map_err(|_| CORRUPT)?;
     if claimed > block.len().saturating_mul(MAX_EXPANSION) {
         return Err(CORRUPT);
@@ -364,6 +404,7 @@ fn decompress_snappy_block(
     if claimed > limit - start {
         return Err(CompressionError::TooLarge { codec: Codec::Snappy, limit });
     }
+
     into.resize(start + claimed, 0);
     let written = decoder.decompress(block, &mut into[start..]).map_err(|_| CORRUPT)?;
     if written == claimed { Ok(()) } else { Err(CORRUPT) }
@@ -377,17 +418,22 @@ fn decompress_zstd(
 ) -> Result<(), CompressionError> {
     /// `ZSTD_error_dstSize_tooSmall` (70). libzstd returns error codes negated, as a `size_t`.
     const OUTPUT_FULL: usize = 70usize.wrapping_neg();
+    const GUESSED_RATIO: usize = 6;
+    const MIN_CAPACITY: usize = 16 << 10;
+    const GROWTH_FACTOR: usize = 4;
+
     // Decompress in one call: zstd then uses the output buffer as its window, so a frame header that requests a 128 MiB
     // window causes no allocation. The output size must be guessed, so retry with a larger buffer if needed.
-    let mut capacity = input.len().saturating_mul(6).max(into.capacity()).max(16 << 10);
+    let mut capacity = input.len().saturating_mul(GUESSED_RATIO).max(into.capacity()).max(MIN_CAPACITY);
     loop {
         capacity = capacity.min(limit);
         into.clear();
         into.reserve_exact(capacity);
+
         match context.decompress(into, input) {
             Ok(_) if into.len() <= limit => return Ok(()),
             Ok(_) => return Err(CompressionError::TooLarge { codec: Codec::Zstd, limit }),
-            Err(OUTPUT_FULL) if capacity < limit => capacity = capacity.saturating_mul(4),
+            Err(OUTPUT_FULL) if capacity < limit => capacity = capacity.saturating_mul(GROWTH_FACTOR),
             Err(OUTPUT_FULL) => return Err(CompressionError::TooLarge { codec: Codec::Zstd, limit }),
             Err(_) => return Err(CompressionError::Corrupt { codec: Codec::Zstd }),
         }
@@ -420,38 +466,56 @@ pub(crate) fn compress_from(
         Codec::None => {
             io::copy(input, &mut into)?;
         }
-        Codec::Gzip => {
-            let level = level.and_then(|level| u32::try_from(level).ok()).unwrap_or(6).min(9);
-            let mut encoder = flate2::write::GzEncoder::new(&mut into, flate2::Compression::new(level));
-            io::copy(input, &mut encoder)?;
-            encoder.finish()?;
-        }
-        Codec::Snappy => {
-            let mut encoder = snap::raw::Encoder::new();
-            into.write_all(&XERIAL_HEADER)?;
-            let mut chunk = Vec::with_capacity(XERIAL_CHUNK);
-            while input.take(XERIAL_CHUNK as u64).read_to_end(&mut chunk)? > 0 {
-                let block = encoder.compress_vec(&chunk)?;
-                into.write_all(&(block.len() as u32).to_be_bytes())?;
-                into.write_all(&block)?;
-                chunk.clear();
-            }
-        }
-        Codec::Lz4 => {
-            let frame = lz4_flex::frame::FrameInfo::new()
-                .block_size(lz4_flex::frame::BlockSize::Max64KB)
-                .block_mode(lz4_flex::frame::BlockMode::Independent);
-            let mut encoder = lz4_flex::frame::FrameEncoder::with_frame_info(frame, &mut into);
-            io::copy(input, &mut encoder)?;
-            encoder.finish()?;
-        }
+        Codec::Gzip => compress_gzip(level, input, &mut into)?,
+        Codec::Snappy => compress_snappy(input, &mut into)?,
+        Codec::Lz4 => compress_lz4(input, &mut into)?,
         Codec::Zstd => zstd::stream::copy_encode(input, &mut into, zstd_level(level))?,
     }
     Ok(into.bytes)
 }
 
+fn compress_gzip(level: Option<i32>, input: &mut dyn Read, into: &mut Limited) -> io::Result<()> {
+    const DEFAULT_LEVEL: u32 = 6;
+    const MAX_LEVEL: u32 = 9;
+
+    // A negative level also selects the default.
+    let level = level.and_then(|level| u32::try_from(level).ok()).unwrap_or(DEFAULT_LEVEL);
+    let compression = flate2::Compression::new(level.min(MAX_LEVEL));
+
+    let mut encoder = flate2::write::GzEncoder::new(into, compression);
+    io::copy(input, &mut encoder)?;
+    encoder.finish()?;
+    Ok(())
+}
+
+fn compress_snappy(input: &mut dyn Read, into: &mut Limited) -> io::Result<()> {
+    let mut encoder = snap::raw::Encoder::new();
+    into.write_all(&XERIAL_HEADER)?;
+
+    let mut chunk = Vec::with_capacity(XERIAL_CHUNK);
+    while input.take(XERIAL_CHUNK as u64).read_to_end(&mut chunk)? > 0 {
+        let block = encoder.compress_vec(&chunk)?;
+        into.write_all(&(block.len() as u32).to_be_bytes())?;
+        into.write_all(&block)?;
+        chunk.clear();
+    }
+    Ok(())
+}
+
+fn compress_lz4(input: &mut dyn Read, into: &mut Limited) -> io::Result<()> {
+    let frame = lz4_flex::frame::FrameInfo::new()
+        .block_size(lz4_flex::frame::BlockSize::Max64KB)
+        .block_mode(lz4_flex::frame::BlockMode::Independent);
+
+    let mut encoder = lz4_flex::frame::FrameEncoder::with_frame_info(frame, into);
+    io::copy(input, &mut encoder)?;
+    encoder.finish()?;
+    Ok(())
+}
+
 fn zstd_level(level: Option<i32>) -> i32 {
-    level.unwrap_or(3)
+    const DEFAULT_LEVEL: i32 = 3;
+    level.unwrap_or(DEFAULT_LEVEL)
 }
 
 /// An in-memory writer that fails beyond `limit` bytes.
