@@ -21,6 +21,13 @@ use std::fmt;
 /// Minimum encoded size of a record: one byte for each of its seven fields.
 pub const MIN_RECORD_BYTES: usize = 7;
 
+pub(super) const MAX_VARINT_BYTES: usize = 5;
+pub(super) const MAX_VARLONG_BYTES: usize = 10;
+/// Size of a record's attributes, the first field after its length.
+pub(super) const ATTRIBUTES_BYTES: usize = 1;
+/// Minimum encoded size of a record header: the lengths of its key and its value.
+pub(super) const MIN_HEADER_BYTES: usize = 2;
+
 /// A field of a record, for error messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordField {
@@ -120,8 +127,10 @@ impl Walk {
     #[inline(always)]
     pub(crate) fn add(&mut self, fields: &BodyFields) {
         if self.count == 0 {
-            (self.min_timestamp_delta, self.max_timestamp_delta) = (i64::MAX, i64::MIN);
+            self.min_timestamp_delta = i64::MAX;
+            self.max_timestamp_delta = i64::MIN;
         }
+
         self.continuous &= fields.offset_delta == self.count;
         self.min_timestamp_delta = self.min_timestamp_delta.min(fields.timestamp_delta);
         self.max_timestamp_delta = self.max_timestamp_delta.max(fields.timestamp_delta);
@@ -175,11 +184,12 @@ impl PlainRecord {
     fn read(records: &[u8], index: usize) -> Option<Self> {
         let window: &[u8; 16] = records.first_chunk()?;
         let (length, start) = encoded_varint(window, 0)?;
-        let (timestamp_delta, at) = encoded_varint(window, start + 1)?;
+        let (timestamp_delta, at) = encoded_varint(window, start + ATTRIBUTES_BYTES)?;
         let (offset_delta, at) = encoded_varint(window, at)?;
         let (key_length, at) = encoded_varint(window, at)?;
 
-        // Halving decodes an even length, and gives 0 for a null field.
+        // The numbers are still zig-zag encoded: n >= 0 as 2n, and a negative number as an odd one. Halving therefore
+        // decodes a valid length, and gives 0 for a null field.
         let (value_length, at) = encoded_varint(records, at + key_length / 2)?;
         let header_count_at = at + value_length / 2;
         let size = start + length / 2;
@@ -193,7 +203,7 @@ impl PlainRecord {
             && *records.get(header_count_at)? == 0;
         is_valid.then_some(Self {
             size,
-            timestamp_delta: zigzag(timestamp_delta as u32),
+            timestamp_delta: decode_zigzag(timestamp_delta as u32),
             null_key: key_length == NULL_LENGTH,
         })
     }
@@ -219,30 +229,35 @@ fn encoded_varint(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
 /// Checks one record, without its length field.
 #[inline(always)]
 pub(crate) fn check_body(body: &[u8]) -> Result<BodyFields, RecordField> {
-    let (timestamp_delta, at) = varlong(body, 1).ok_or(RecordField::TimestampDelta)?;
+    let (timestamp_delta, at) = varlong(body, ATTRIBUTES_BYTES).ok_or(RecordField::TimestampDelta)?;
     let (offset_delta, at) = varint(body, at).ok_or(RecordField::OffsetDelta)?;
-    let (key, at) = skip_nullable(body, at).ok_or(RecordField::Key)?;
+    let (key_length, at) = skip_nullable(body, at).ok_or(RecordField::Key)?;
     let (_, at) = skip_nullable(body, at).ok_or(RecordField::Value)?;
-    let (headers, at) = varint(body, at).ok_or(RecordField::HeaderCount)?;
-    let at = if headers == 0 { at } else { skip_headers(body, at, headers)? };
-    if at != body.len() {
+
+    let (header_count, at) = varint(body, at).ok_or(RecordField::HeaderCount)?;
+    let end = if header_count == 0 { at } else { skip_headers(body, at, header_count)? };
+    if end != body.len() {
         return Err(RecordField::End);
     }
-    Ok(BodyFields { timestamp_delta, offset_delta, null_key: key < 0, has_headers: headers != 0 })
+
+    Ok(BodyFields { timestamp_delta, offset_delta, null_key: key_length < 0, has_headers: header_count != 0 })
 }
 
-fn skip_headers(body: &[u8], mut at: usize, headers: i32) -> Result<usize, RecordField> {
-    let headers = usize::try_from(headers).map_err(|_| RecordField::HeaderCount)?;
-    // Each header takes at least two bytes, so reject an impossible count before looping.
-    if headers > (body.len() - at) / 2 {
+/// Checks the `count` headers that begin at `at`. Returns the position after them.
+fn skip_headers(body: &[u8], mut at: usize, count: i32) -> Result<usize, RecordField> {
+    // Reject an impossible count before looping over it.
+    let count = usize::try_from(count).map_err(|_| RecordField::HeaderCount)?;
+    if count > (body.len() - at) / MIN_HEADER_BYTES {
         return Err(RecordField::HeaderCount);
     }
-    for _ in 0..headers {
-        let (key, after) = skip_nullable(body, at).ok_or(RecordField::HeaderKey)?;
-        if key < 0 {
+
+    for _ in 0..count {
+        let (key_length, after_key) = skip_nullable(body, at).ok_or(RecordField::HeaderKey)?;
+        if key_length < 0 {
             return Err(RecordField::HeaderKey);
         }
-        at = skip_nullable(body, after).ok_or(RecordField::HeaderValue)?.1;
+        let (_, after_value) = skip_nullable(body, after_key).ok_or(RecordField::HeaderValue)?;
+        at = after_value;
     }
     Ok(at)
 }
@@ -255,6 +270,7 @@ fn skip_nullable(bytes: &[u8], at: usize) -> Option<(i32, usize)> {
     (length >= -1 && after <= bytes.len()).then_some((length, after))
 }
 
+/// Reads a nullable length-prefixed field. Returns (its bytes, position after the field); `None` if it is malformed.
 fn read_nullable(bytes: &[u8], at: usize) -> Option<(Option<&[u8]>, usize)> {
     let (length, at) = varint(bytes, at)?;
     match usize::try_from(length) {
@@ -262,7 +278,8 @@ fn read_nullable(bytes: &[u8], at: usize) -> Option<(Option<&[u8]>, usize)> {
             let after = at.checked_add(length)?;
             Some((Some(bytes.get(at..after)?), after))
         }
-        Err(_) => (length == -1).then_some((None, at)),
+        Err(_) if length == -1 => Some((None, at)),
+        Err(_) => None,
     }
 }
 
@@ -271,22 +288,24 @@ fn read_nullable(bytes: &[u8], at: usize) -> Option<(Option<&[u8]>, usize)> {
 pub(crate) fn varint(bytes: &[u8], at: usize) -> Option<(i32, usize)> {
     let first = *bytes.get(at)?;
     if first < 0x80 {
-        return Some((zigzag(u32::from(first)), at + 1));
+        return Some((decode_zigzag(u32::from(first)), at + 1));
     }
+
     let second = *bytes.get(at + 1)?;
     if second < 0x80 {
-        return Some((zigzag(u32::from(first & 0x7f) | u32::from(second) << 7), at + 2));
+        return Some((decode_zigzag(u32::from(first & 0x7f) | u32::from(second) << 7), at + 2));
     }
+
     long_varint(bytes, at)
 }
 
 #[cold]
 fn long_varint(bytes: &[u8], at: usize) -> Option<(i32, usize)> {
     let mut value = 0;
-    for (length, byte) in bytes[at..].iter().take(5).enumerate() {
-        value |= u32::from(byte & 0x7f) << (7 * length);
+    for (index, byte) in bytes[at..].iter().take(MAX_VARINT_BYTES).enumerate() {
+        value |= u32::from(byte & 0x7f) << (7 * index);
         if *byte < 0x80 {
-            return Some((zigzag(value), at + length + 1));
+            return Some((decode_zigzag(value), at + index + 1));
         }
     }
     None
@@ -297,21 +316,33 @@ fn long_varint(bytes: &[u8], at: usize) -> Option<(i32, usize)> {
 pub(crate) fn varlong(bytes: &[u8], at: usize) -> Option<(i64, usize)> {
     let first = *bytes.get(at)?;
     if first < 0x80 {
-        return Some((i64::from(zigzag(u32::from(first))), at + 1));
+        return Some((i64::from(decode_zigzag(u32::from(first))), at + 1));
     }
+
     let mut value = u64::from(first & 0x7f);
-    for (length, byte) in bytes[at..].iter().take(10).enumerate().skip(1) {
-        value |= u64::from(byte & 0x7f) << (7 * length);
+    for (index, byte) in bytes[at..].iter().take(MAX_VARLONG_BYTES).enumerate().skip(1) {
+        value |= u64::from(byte & 0x7f) << (7 * index);
         if *byte < 0x80 {
-            return Some(((value >> 1) as i64 ^ -((value & 1) as i64), at + length + 1));
+            return Some((decode_zigzag_long(value), at + index + 1));
         }
     }
     None
 }
 
+/// Maps 0, 1, 2, 3 and so on to 0, -1, 1, -2.
 #[inline(always)]
-fn zigzag(value: u32) -> i32 {
+fn decode_zigzag(value: u32) -> i32 {
     (value >> 1) as i32 ^ -((value & 1) as i32)
+}
+
+#[inline(always)]
+fn decode_zigzag_long(value: u64) -> i64 {
+    (value >> 1) as i64 ^ -((value & 1) as i64)
+}
+
+#[inline(always)]
+fn encode_zigzag_long(value: i64) -> u64 {
+    ((value << 1) ^ (value >> 63)) as u64
 }
 
 /// Appends a zig-zag varint.
@@ -321,7 +352,7 @@ pub(crate) fn put_varint(into: &mut Vec<u8>, value: i32) {
 
 /// Appends a zig-zag varlong. Varints use the same encoding.
 pub(crate) fn put_varlong(into: &mut Vec<u8>, value: i64) {
-    let mut rest = ((value << 1) ^ (value >> 63)) as u64;
+    let mut rest = encode_zigzag_long(value);
     while rest >= 0x80 {
         into.push(rest as u8 | 0x80);
         rest >>= 7;
@@ -330,7 +361,8 @@ pub(crate) fn put_varlong(into: &mut Vec<u8>, value: i64) {
 }
 
 fn varlong_size(value: i64) -> usize {
-    let bits = 64 - (((value << 1) ^ (value >> 63)) as u64 | 1).leading_zeros() as usize;
+    // Setting the lowest bit makes 0 take one byte.
+    let bits = 64 - (encode_zigzag_long(value) | 1).leading_zeros() as usize;
     bits.div_ceil(7)
 }
 
@@ -371,6 +403,7 @@ impl<'a> Iterator for Headers<'a> {
         if self.count == 0 {
             return None;
         }
+
         let (key, at) = read_nullable(self.bytes, 0)?;
         let (value, at) = read_nullable(self.bytes, at)?;
         self.bytes = &self.bytes[at..];
@@ -411,7 +444,8 @@ impl<'a> Records<'a> {
         if body.is_empty() {
             return Err(RecordField::Attributes);
         }
-        let (timestamp_delta, at) = varlong(body, 1).ok_or(RecordField::TimestampDelta)?;
+
+        let (timestamp_delta, at) = varlong(body, ATTRIBUTES_BYTES).ok_or(RecordField::TimestampDelta)?;
         let (offset_delta, at) = varint(body, at).ok_or(RecordField::OffsetDelta)?;
         let (key, at) = read_nullable(body, at).ok_or(RecordField::Key)?;
         let (value, at) = read_nullable(body, at).ok_or(RecordField::Value)?;
@@ -419,8 +453,10 @@ impl<'a> Records<'a> {
         if skip_headers(body, at, header_count)? != body.len() {
             return Err(RecordField::End);
         }
+
         self.at = end;
         self.index += 1;
+
         Ok(Record {
             offset: self.base_offset.wrapping_add(i64::from(offset_delta)),
             timestamp: self
@@ -440,11 +476,16 @@ impl<'a> Iterator for Records<'a> {
         if self.at >= self.bytes.len() {
             return None;
         }
+
         let index = self.index;
-        Some(self.read().map_err(|field| {
-            self.at = self.bytes.len();
-            MalformedRecord { index, field }
-        }))
+        match self.read() {
+            Ok(record) => Some(Ok(record)),
+            Err(field) => {
+                // End the iteration.
+                self.at = self.bytes.len();
+                Some(Err(MalformedRecord { index, field }))
+            }
+        }
     }
 }
 
@@ -472,21 +513,24 @@ pub(crate) fn put_record_with<'a>(
     value: Option<&[u8]>,
     headers: impl ExactSizeIterator<Item = Header<'a>> + Clone,
 ) {
-    let nullable = |bytes: Option<&[u8]>| varlong_size(nullable_length(bytes)) + bytes.map_or(0, <[u8]>::len);
-    let length = 1
+    let headers_size: usize =
+        headers.clone().map(|(key, value)| nullable_size(Some(key)) + nullable_size(value)).sum();
+    let length = ATTRIBUTES_BYTES
         + varlong_size(timestamp_delta)
         + varlong_size(i64::from(offset_delta))
-        + nullable(key)
-        + nullable(value)
+        + nullable_size(key)
+        + nullable_size(value)
         + varlong_size(headers.len() as i64)
-        + headers.clone().map(|(key, value)| nullable(Some(key)) + nullable(value)).sum::<usize>();
-    into.reserve(length + 5);
+        + headers_size;
+    into.reserve(length + MAX_VARINT_BYTES);
+
     put_varlong(into, length as i64);
-    into.push(0);
+    into.push(0); // attributes
     put_varlong(into, timestamp_delta);
     put_varint(into, offset_delta);
     put_nullable(into, key);
     put_nullable(into, value);
+
     put_varlong(into, headers.len() as i64);
     for (key, value) in headers {
         put_nullable(into, Some(key));
@@ -496,6 +540,12 @@ pub(crate) fn put_record_with<'a>(
 
 fn nullable_length(bytes: Option<&[u8]>) -> i64 {
     bytes.map_or(-1, |bytes| bytes.len() as i64)
+}
+
+/// The number of bytes that `put_nullable` appends.
+#[inline]
+fn nullable_size(bytes: Option<&[u8]>) -> usize {
+    varlong_size(nullable_length(bytes)) + bytes.map_or(0, <[u8]>::len)
 }
 
 fn put_nullable(into: &mut Vec<u8>, bytes: Option<&[u8]>) {

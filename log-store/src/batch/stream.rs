@@ -12,7 +12,10 @@ use std::io::Read;
 use super::{
     BatchError, RecordBatch,
     compression::{self, Codec, CompressionError, MAX_DECOMPRESSED},
-    record::{self, BodyFields, MalformedRecord, Record, RecordField, Records, varint, varlong},
+    record::{
+        self, ATTRIBUTES_BYTES, BodyFields, MAX_VARINT_BYTES, MAX_VARLONG_BYTES, MIN_HEADER_BYTES,
+        MalformedRecord, Record, RecordField, Records, varint, varlong,
+    },
 };
 
 /// Initial buffer size. The buffer grows if the caller requests a larger record.
@@ -29,7 +32,9 @@ pub struct RecordStream<'a> {
     /// The part of the buffer that was read from the source, but not consumed yet: `start..end`.
     start: usize,
     end: usize,
+    /// Total bytes read from the source.
     decompressed: usize,
+    /// Index of the next record in the batch.
     index: i32,
     failed: bool,
     should_continue: Option<&'a mut dyn FnMut() -> bool>,
@@ -41,6 +46,15 @@ pub struct OffsetAndTimestamp {
     pub offset: i64,
     /// Milliseconds since the epoch; -1 = none.
     pub timestamp: i64,
+}
+
+/// The length field at the start of a record.
+#[derive(Clone, Copy)]
+struct RecordLength {
+    /// Size of the field itself.
+    field_bytes: usize,
+    /// The field's value: the size of the rest of the record.
+    body_bytes: usize,
 }
 
 impl<'a> RecordStream<'a> {
@@ -77,24 +91,25 @@ impl<'a> RecordStream<'a> {
 
     /// The next record. It stays in memory until the next call.
     pub fn next_record(&mut self) -> Option<Result<Record<'_>, BatchError>> {
-        match self.load_record() {
-            Ok(Some(length)) => {
-                let bytes = &self.buffer[self.start..][..length];
-                self.start += length;
-                let mut records =
-                    Records::new(bytes, self.base_offset, self.base_timestamp, self.log_append_time);
-                let index = self.index;
-                self.index += 1;
-                let read = records.next()?;
-                self.failed = read.is_err();
-                Some(read.map_err(|error| MalformedRecord { index, ..error }.into()))
-            }
-            Ok(None) => None,
+        let size = match self.load_record() {
+            Ok(Some(size)) => size,
+            Ok(None) => return None,
             Err(error) => {
                 self.failed = true;
-                Some(Err(error))
+                return Some(Err(error));
             }
-        }
+        };
+
+        let bytes = &self.buffer[self.start..][..size];
+        let index = self.index;
+        self.start += size;
+        self.index += 1;
+
+        let record =
+            Records::new(bytes, self.base_offset, self.base_timestamp, self.log_append_time).next()?;
+        self.failed = record.is_err();
+        // `Records` has seen only this record, so its error has index 0.
+        Some(record.map_err(|error| MalformedRecord { index, ..error }.into()))
     }
 
     /// Size in bytes of the next record, if there is one.
@@ -102,19 +117,19 @@ impl<'a> RecordStream<'a> {
     /// # Errors
     /// The length cannot be read.
     pub fn next_length(&mut self) -> Result<Option<usize>, BatchError> {
-        Ok(self.record_length()?.map(|(length, _)| length))
+        Ok(self.record_length()?.map(|length| length.body_bytes))
     }
 
     /// Offset and timestamp of the next record.
     pub fn next_offset_and_timestamp(&mut self) -> Option<Result<OffsetAndTimestamp, BatchError>> {
-        let (base_offset, base_timestamp, append_time) =
-            (self.base_offset, self.base_timestamp, self.log_append_time);
-        self.next_fields().map(|fields| {
-            fields.map(|fields| OffsetAndTimestamp {
-                offset: base_offset.wrapping_add(i64::from(fields.offset_delta)),
-                timestamp: append_time.unwrap_or(base_timestamp.wrapping_add(fields.timestamp_delta)),
-            })
-        })
+        let fields = match self.next_fields()? {
+            Ok(fields) => fields,
+            Err(error) => return Some(Err(error)),
+        };
+
+        let offset = self.base_offset.wrapping_add(i64::from(fields.offset_delta));
+        let create_time = self.base_timestamp.wrapping_add(fields.timestamp_delta);
+        Some(Ok(OffsetAndTimestamp { offset, timestamp: self.log_append_time.unwrap_or(create_time) }))
     }
 
     /// Reads the next record. Returns only the fields that are needed to validate a produced batch.
@@ -126,89 +141,87 @@ impl<'a> RecordStream<'a> {
     }
 
     fn read_fields(&mut self) -> Result<Option<BodyFields>, BatchError> {
-        let Some((length, at)) = self.record_length()? else { return Ok(None) };
-        self.start += at;
-        if length > self.buffer.len() {
-            return self.read_large(length).map(Some);
+        let Some(RecordLength { field_bytes, body_bytes }) = self.record_length()? else { return Ok(None) };
+        self.start += field_bytes;
+
+        if body_bytes > self.buffer.len() {
+            return self.read_large(body_bytes).map(Some);
         }
-        if !self.fill(length)? {
+        if !self.fill(body_bytes)? {
             return Err(self.malformed(RecordField::Length));
         }
-        let body = &self.buffer[self.start..][..length];
+
+        let body = &self.buffer[self.start..][..body_bytes];
         let fields = record::check_body(body).map_err(|field| self.malformed(field))?;
-        self.start += length;
+        self.start += body_bytes;
         Ok(Some(fields))
     }
 
     /// Reads a record that is larger than the buffer, and skips its key, value and headers.
-    fn read_large(&mut self, length: usize) -> Result<BodyFields, BatchError> {
-        let mut body = LargeBody { stream: self, left: length };
-        body.skip(1, RecordField::Attributes)?;
-        let timestamp_delta = body.number(varlong, RecordField::TimestampDelta)?;
-        let offset_delta = body.number(varint, RecordField::OffsetDelta)?;
+    fn read_large(&mut self, body_bytes: usize) -> Result<BodyFields, BatchError> {
+        let mut body = LargeBody { stream: self, remaining: body_bytes };
+        body.skip(ATTRIBUTES_BYTES, RecordField::Attributes)?;
+        let timestamp_delta = body.read_number(varlong, RecordField::TimestampDelta)?;
+        let offset_delta = body.read_number(varint, RecordField::OffsetDelta)?;
         let null_key = body.skip_nullable(RecordField::Key)?;
         body.skip_nullable(RecordField::Value)?;
-        let headers = body.number(varint, RecordField::HeaderCount)?;
-        // Each header takes at least two bytes, so reject a count that cannot fit in the rest of the record.
-        if usize::try_from(headers).map_or(true, |headers| headers > body.left / 2) {
-            return Err(body.stream.malformed(RecordField::HeaderCount));
-        }
-        for _ in 0..headers {
-            if body.skip_nullable(RecordField::HeaderKey)? {
-                return Err(body.stream.malformed(RecordField::HeaderKey));
-            }
-            body.skip_nullable(RecordField::HeaderValue)?;
-        }
-        if body.left > 0 {
+
+        let header_count = body.read_number(varint, RecordField::HeaderCount)?;
+        body.skip_headers(header_count)?;
+        if body.remaining > 0 {
             return Err(body.stream.malformed(RecordField::End));
         }
-        Ok(BodyFields { timestamp_delta, offset_delta, null_key, has_headers: headers != 0 })
+
+        Ok(BodyFields { timestamp_delta, offset_delta, null_key, has_headers: header_count != 0 })
     }
 
     /// Reads the next record into the buffer. Returns its size, including its length field; `None` after the last one.
     fn load_record(&mut self) -> Result<Option<usize>, BatchError> {
-        let Some((length, at)) = self.record_length()? else { return Ok(None) };
-        let whole = at + length;
-        if self.fill(whole)? { Ok(Some(whole)) } else { Err(self.malformed(RecordField::Length)) }
+        let Some(length) = self.record_length()? else { return Ok(None) };
+
+        let size = length.field_bytes + length.body_bytes;
+        if !self.fill(size)? {
+            return Err(self.malformed(RecordField::Length));
+        }
+        Ok(Some(size))
     }
 
-    /// The length of the next record, and the size of the length field itself; `None` after the last record.
-    fn record_length(&mut self) -> Result<Option<(usize, usize)>, BatchError> {
-        const LONGEST_VARINT: usize = 5;
+    /// Reads the length of the next record without consuming it; `None` after the last record.
+    fn record_length(&mut self) -> Result<Option<RecordLength>, BatchError> {
         if self.failed {
             return Ok(None);
         }
-        self.fill(LONGEST_VARINT)?;
+
+        // The input may end sooner, because most varints are shorter.
+        self.fill(MAX_VARINT_BYTES)?;
         if self.start == self.end {
             return Ok(None);
         }
-        varint(&self.buffer[self.start..self.end], 0)
-            .and_then(|(length, at)| Some(Some((usize::try_from(length).ok()?, at))))
-            .ok_or_else(|| self.malformed(RecordField::Length))
+
+        let malformed = || self.malformed(RecordField::Length);
+        let (length, field_bytes) = varint(&self.buffer[self.start..self.end], 0).ok_or_else(malformed)?;
+        let body_bytes = usize::try_from(length).map_err(|_| malformed())?;
+        Ok(Some(RecordLength { field_bytes, body_bytes }))
     }
 
-    /// Reads until at least `bytes` bytes are buffered; returns `false` if the input ends first. The buffer grows only
-    /// as data arrives, because length fields are untrusted.
+    /// Reads until at least `bytes` bytes are buffered; returns `false` if the input ends first.
     fn fill(&mut self, bytes: usize) -> Result<bool, BatchError> {
         while self.end - self.start < bytes {
-            if self.start > 0 && self.start + bytes > self.buffer.len() {
-                self.buffer.copy_within(self.start..self.end, 0);
-                (self.start, self.end) = (0, self.end - self.start);
-            }
-            if self.end == self.buffer.len() {
-                self.buffer.resize(bytes.min(2 * self.end), 0);
-            }
+            self.make_room(bytes);
+
             let codec = self.codec;
-            if self.should_continue.as_mut().is_some_and(|should_continue| !should_continue()) {
+            if let Some(should_continue) = &mut self.should_continue
+                && !should_continue()
+            {
                 return Err(CompressionError::TooSlow { codec }.into());
             }
-            let read = self
-                .source
-                .read(&mut self.buffer[self.end..])
-                .map_err(|_| CompressionError::Corrupt { codec })?;
+
+            let free = &mut self.buffer[self.end..];
+            let read = self.source.read(free).map_err(|_| CompressionError::Corrupt { codec })?;
             if read == 0 {
                 return Ok(false);
             }
+
             self.end += read;
             self.decompressed += read;
             if self.decompressed > MAX_DECOMPRESSED {
@@ -216,6 +229,20 @@ impl<'a> RecordStream<'a> {
             }
         }
         Ok(true)
+    }
+
+    /// Makes room for the next read, on the way to `wanted` buffered bytes.
+    fn make_room(&mut self, wanted: usize) {
+        if self.start > 0 && self.start + wanted > self.buffer.len() {
+            self.buffer.copy_within(self.start..self.end, 0);
+            self.end -= self.start;
+            self.start = 0;
+        }
+
+        // `wanted` may come from an untrusted length field, so the buffer grows only as data arrives.
+        if self.end == self.buffer.len() {
+            self.buffer.resize(wanted.min(2 * self.end), 0);
+        }
     }
 
     fn malformed(&self, field: RecordField) -> BatchError {
@@ -236,49 +263,70 @@ impl std::fmt::Debug for RecordStream<'_> {
 /// The rest of a record that is only partly in memory.
 struct LargeBody<'s, 'a> {
     stream: &'s mut RecordStream<'a>,
-    left: usize,
+    /// Bytes of the record that have not been consumed.
+    remaining: usize,
 }
 
 impl LargeBody<'_, '_> {
-    fn number<T>(
+    /// Reads a number with `decode`, which is `varint` or `varlong`.
+    fn read_number<T>(
         &mut self,
-        read: impl Fn(&[u8], usize) -> Option<(T, usize)>,
+        decode: impl Fn(&[u8], usize) -> Option<(T, usize)>,
         field: RecordField,
     ) -> Result<T, BatchError> {
-        const LONGEST: usize = 10;
-        self.stream.fill(LONGEST.min(self.left))?;
         let stream = &mut *self.stream;
-        let window = &stream.buffer[stream.start..stream.end];
-        let window = &window[..window.len().min(self.left)];
-        let (value, bytes) = read(window, 0).ok_or_else(|| stream.malformed(field))?;
+        stream.fill(MAX_VARLONG_BYTES.min(self.remaining))?;
+
+        let buffered = &stream.buffer[stream.start..stream.end];
+        let within_record = &buffered[..buffered.len().min(self.remaining)];
+        let (value, bytes) = decode(within_record, 0).ok_or_else(|| stream.malformed(field))?;
+
         stream.start += bytes;
-        self.left -= bytes;
+        self.remaining -= bytes;
         Ok(value)
+    }
+
+    fn skip_headers(&mut self, count: i32) -> Result<(), BatchError> {
+        let can_fit = usize::try_from(count).is_ok_and(|count| count <= self.remaining / MIN_HEADER_BYTES);
+        if !can_fit {
+            return Err(self.stream.malformed(RecordField::HeaderCount));
+        }
+
+        for _ in 0..count {
+            let null_key = self.skip_nullable(RecordField::HeaderKey)?;
+            if null_key {
+                return Err(self.stream.malformed(RecordField::HeaderKey));
+            }
+            self.skip_nullable(RecordField::HeaderValue)?;
+        }
+        Ok(())
     }
 
     /// Skips a length-prefixed field. Returns `true` if it was null.
     fn skip_nullable(&mut self, field: RecordField) -> Result<bool, BatchError> {
-        match self.number(varint, field)? {
-            -1 => Ok(true),
-            length => {
-                let length = usize::try_from(length).map_err(|_| self.stream.malformed(field))?;
-                self.skip(length, field).map(|()| false)
-            }
+        let length = self.read_number(varint, field)?;
+        if length == -1 {
+            return Ok(true);
         }
+
+        let length = usize::try_from(length).map_err(|_| self.stream.malformed(field))?;
+        self.skip(length, field)?;
+        Ok(false)
     }
 
     fn skip(&mut self, mut bytes: usize, field: RecordField) -> Result<(), BatchError> {
-        if bytes > self.left {
+        if bytes > self.remaining {
             return Err(self.stream.malformed(field));
         }
-        self.left -= bytes;
+        self.remaining -= bytes;
+
         while bytes > 0 {
             if !self.stream.fill(1)? {
                 return Err(self.stream.malformed(RecordField::Length));
             }
-            let passed = bytes.min(self.stream.end - self.stream.start);
-            self.stream.start += passed;
-            bytes -= passed;
+            let skipped = bytes.min(self.stream.end - self.stream.start);
+            self.stream.start += skipped;
+            bytes -= skipped;
         }
         Ok(())
     }
