@@ -5,8 +5,8 @@ use std::io::{self, Read};
 use bytes::Bytes;
 
 use super::{
-    ATTRIBUTES_AT, BatchError, BatchHeader, HEADER_BYTES, LENGTH_AT, LENGTH_OVERHEAD, LOG_APPEND_TIME_BIT,
-    MAX_TIMESTAMP_AT, RecordBatch, RejectedRecord, RejectionReason,
+    ATTRIBUTES_AT, BatchError, BatchHeader, CODEC_MASK, HEADER_BYTES, LENGTH_AT, LENGTH_OVERHEAD,
+    LOG_APPEND_TIME_BIT, MAX_TIMESTAMP_AT, RecordBatch, RejectedRecord, RejectionReason,
     compression::{self, Codec, CompressionError},
     crc32c,
     record::{self, Records, Walk},
@@ -61,20 +61,35 @@ impl ProduceRules {
 
     /// Checks one record's key and timestamp against the topic's settings.
     pub fn check_record(&self, timestamp: i64, null_key: bool, now_ms: i64) -> Result<(), RejectionReason> {
-        let (earliest, latest) = (earliest_allowed(self, now_ms), latest_allowed(self, now_ms));
         if self.compacted && null_key {
-            Err(RejectionReason::NullKey)
-        } else if self.checks_timestamp(timestamp) && !(earliest..=latest).contains(&timestamp) {
-            Err(RejectionReason::Timestamp { timestamp, earliest, latest })
-        } else {
-            Ok(())
+            return Err(RejectionReason::NullKey);
         }
+
+        let earliest = self.earliest_timestamp(now_ms);
+        let latest = self.latest_timestamp(now_ms);
+        if self.checks_timestamp(timestamp) && !(earliest..=latest).contains(&timestamp) {
+            return Err(RejectionReason::Timestamp { timestamp, earliest, latest });
+        }
+        Ok(())
+    }
+
+    fn earliest_timestamp(&self, now_ms: i64) -> i64 {
+        if self.timestamp_before_max_ms == i64::MAX {
+            return i64::MIN;
+        }
+        now_ms.saturating_sub(self.timestamp_before_max_ms)
+    }
+
+    fn latest_timestamp(&self, now_ms: i64) -> i64 {
+        now_ms.saturating_add(self.timestamp_after_max_ms)
     }
 
     fn checks_timestamp(&self, timestamp: i64) -> bool {
-        self.timestamp_type == TimestampType::CreateTime && timestamp != -1
+        self.timestamp_type == TimestampType::CreateTime && timestamp != NO_TIMESTAMP
     }
 }
+
+const NO_TIMESTAMP: i64 = -1;
 
 /// Maximum number of rejected records to report; a batch can have millions.
 pub(super) const MAX_REJECTED: usize = 1000;
@@ -144,6 +159,7 @@ pub fn validate_short(bytes: Bytes, rules: &ProduceRules, now_ms: i64) -> Result
     if bytes.is_empty() {
         return Err(BatchError::Empty);
     }
+
     let header = BatchHeader::parse(&bytes)?;
     let codec = header.codec()?;
     if codec == Codec::Zstd && !rules.zstd {
@@ -151,6 +167,7 @@ pub fn validate_short(bytes: Bytes, rules: &ProduceRules, now_ms: i64) -> Result
     }
     check_frame(&bytes, &header, rules)?;
     check_header(&header, rules)?;
+
     let mut batch = RecordBatch::split(bytes);
     let target = rules.recompress_from(codec);
     if codec == Codec::None && target.is_none() {
@@ -158,22 +175,26 @@ pub fn validate_short(bytes: Bytes, rules: &ProduceRules, now_ms: i64) -> Result
         finalize_timestamps(&mut batch, &header, &walk, rules, now_ms);
         return Ok(Validated::Whole(batch));
     }
+
     let limit = if target.is_some() { SHORT_RECOMPRESSED } else { SHORT_DECOMPRESSED };
     compression::with_decompressor(|decompressor| {
+        let is_short_input = batch.records.len() <= SHORT_COMPRESSED;
         let decompressed = match decompressor.decompress(codec, &batch.records, limit) {
-            Ok(decompressed) if decompressed.len() <= limit && batch.records.len() <= SHORT_COMPRESSED => {
-                decompressed
-            }
+            // `decompress` does not apply the limit to uncompressed records.
+            Ok(decompressed) if decompressed.len() <= limit && is_short_input => decompressed,
             Ok(_) | Err(CompressionError::TooLarge { .. }) => {
                 return Ok(Validated::Long(LongBatch { batch, rules: *rules, now_ms }));
             }
             Err(error) => return Err(error.into()),
         };
         let walk = check_records(decompressed, &header, rules, now_ms)?;
+
         if let Some((target, level)) = target {
             let records = compression::compress(target, level, decompressed);
             replace_records(&mut batch, target, records, rules)?;
         }
+
+        // Recompression changes the attributes, so read the header again.
         let header = batch.header();
         finalize_timestamps(&mut batch, &header, &walk, rules, now_ms);
         Ok(Validated::Whole(batch))
@@ -189,23 +210,31 @@ impl LongBatch {
         let Self { mut batch, rules, now_ms } = self;
         let header = batch.header();
         let codec = header.codec()?;
+
         let mut walk = Walk::default();
         let mut records = batch.stream()?.while_allowed(should_continue);
         while let Some(fields) = records.next_fields() {
             walk.add(&fields?);
         }
         drop(records);
-        if check_walk(&walk, &header, &rules, now_ms)? {
+
+        let needs_record_checks = check_walk(&walk, &header, &rules, now_ms)?;
+        if needs_record_checks {
             let mut records = batch.stream()?.while_allowed(should_continue);
             let fields = std::iter::from_fn(|| records.next_fields()?.ok());
-            let places = fields
-                .map(|fields| (header.base_timestamp.wrapping_add(fields.timestamp_delta), fields.null_key));
-            reject_records(places, &header, &rules, now_ms)?;
+            let summaries = fields.map(|fields| RecordSummary {
+                timestamp: header.base_timestamp.wrapping_add(fields.timestamp_delta),
+                null_key: fields.null_key,
+            });
+            check_each_record(summaries, &header, &rules, now_ms)?;
         }
+
         if let Some((target, level)) = rules.recompress_from(codec) {
             let records = recompress(&batch, codec, target, level, &rules, should_continue)?;
             replace_records(&mut batch, target, records, &rules)?;
         }
+
+        // Recompression changes the attributes, so read the header again.
         let header = batch.header();
         finalize_timestamps(&mut batch, &header, &walk, &rules, now_ms);
         Ok(batch)
@@ -222,15 +251,10 @@ fn recompress(
     rules: &ProduceRules,
     should_continue: &mut dyn FnMut() -> bool,
 ) -> Result<Vec<u8>, BatchError> {
-    struct Interruptible<'a>(Box<dyn Read + 'a>, &'a mut dyn FnMut() -> bool);
-    impl Read for Interruptible<'_> {
-        fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-            if (self.1)() { self.0.read(into) } else { Err(io::ErrorKind::TimedOut.into()) }
-        }
-    }
     let limit = rules.max_message_bytes.min(rules.segment_bytes);
     let max_bytes = usize::try_from(limit).unwrap_or(usize::MAX).saturating_sub(HEADER_BYTES);
-    let mut source = Interruptible(compression::reader(codec, &batch.records)?, should_continue);
+
+    let mut source = Interruptible { source: compression::reader(codec, &batch.records)?, should_continue };
     compression::compress_from(target, level, &mut source, max_bytes).map_err(|error| match error.kind() {
         io::ErrorKind::FileTooLarge => {
             // Compression stopped at the first byte above the limit, so the batch's full size is unknown. Report the
@@ -242,6 +266,21 @@ fn recompress(
     })
 }
 
+/// A reader that fails with [`io::ErrorKind::TimedOut`] when `should_continue` returns `false`.
+struct Interruptible<'a> {
+    source: Box<dyn Read + 'a>,
+    should_continue: &'a mut dyn FnMut() -> bool,
+}
+
+impl Read for Interruptible<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        if !(self.should_continue)() {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        self.source.read(into)
+    }
+}
+
 /// Replaces the payload with `records`, already compressed with `codec`, and updates the header.
 fn replace_records(
     batch: &mut RecordBatch,
@@ -250,11 +289,14 @@ fn replace_records(
     rules: &ProduceRules,
 ) -> Result<(), BatchError> {
     batch.records = Bytes::from(records);
-    let attributes = batch.attributes() & !7 | codec as i16;
+    let attributes = (batch.attributes() & !CODEC_MASK) | codec as i16;
     batch.put(ATTRIBUTES_AT, &attributes.to_be_bytes());
+
     let size = batch.size();
     check_size(size as u64, rules)?;
-    batch.put(LENGTH_AT, &((size - LENGTH_OVERHEAD) as i32).to_be_bytes());
+    let batch_length = (size - LENGTH_OVERHEAD) as i32;
+    batch.put(LENGTH_AT, &batch_length.to_be_bytes());
+
     batch.refresh_crc();
     Ok(())
 }
@@ -268,10 +310,12 @@ fn check_frame(bytes: &[u8], header: &BatchHeader, rules: &ProduceRules) -> Resu
     if bytes.len() > size {
         return Err(BatchError::TrailingBytes { bytes: (bytes.len() - size) as u64 });
     }
+
     if header.base_offset != 0 {
         return Err(BatchError::BaseOffset { base_offset: header.base_offset });
     }
     check_size(size as u64, rules)?;
+
     let computed = crc32c(&bytes[ATTRIBUTES_AT..]);
     if computed != header.crc {
         return Err(BatchError::Crc { stored: header.crc, computed });
@@ -297,15 +341,17 @@ fn check_header(header: &BatchHeader, rules: &ProduceRules) -> Result<(), BatchE
     if header.is_control() {
         return Err(BatchError::Control);
     }
+
     let BatchHeader { producer_id, producer_epoch, base_sequence, .. } = *header;
-    let consistent = match producer_id {
+    let is_valid_producer = match producer_id {
         -1 => true,
         0.. => producer_epoch >= 0 && base_sequence >= 0,
         _ => false,
     };
-    if !consistent {
+    if !is_valid_producer {
         return Err(BatchError::Producer { producer_id, producer_epoch, base_sequence });
     }
+
     if header.is_transactional() && !(rules.transactional && header.has_producer()) {
         return Err(BatchError::Transactional { has_producer: header.has_producer() });
     }
@@ -320,10 +366,13 @@ fn check_records(
     now_ms: i64,
 ) -> Result<Walk, BatchError> {
     let walk = record::walk(records)?;
-    if check_walk(&walk, header, rules, now_ms)? {
-        let records = Records::new(records, 0, header.base_timestamp, None).map_while(Result::ok);
-        let places = records.map(|record| (record.timestamp, record.key.is_none()));
-        reject_records(places, header, rules, now_ms)?;
+
+    let needs_record_checks = check_walk(&walk, header, rules, now_ms)?;
+    if needs_record_checks {
+        let summaries = Records::new(records, 0, header.base_timestamp, None)
+            .map_while(Result::ok)
+            .map(|record| RecordSummary { timestamp: record.timestamp, null_key: record.key.is_none() });
+        check_each_record(summaries, header, rules, now_ms)?;
     }
     Ok(walk)
 }
@@ -342,48 +391,52 @@ fn check_walk(
     if !walk.continuous {
         return Err(BatchError::OffsetDeltas);
     }
-    let BatchHeader { base_timestamp, .. } = *header;
+
+    let base_timestamp = header.base_timestamp;
     let timestamp = |delta| {
         base_timestamp.checked_add(delta).ok_or(BatchError::TimestampOverflow { base_timestamp, delta })
     };
-    let (smallest, largest) = (timestamp(walk.min_timestamp_delta)?, timestamp(walk.max_timestamp_delta)?);
-    let in_range = rules.timestamp_type == TimestampType::LogAppendTime
-        || (smallest >= earliest_allowed(rules, now_ms) && largest <= latest_allowed(rules, now_ms));
+    let smallest = timestamp(walk.min_timestamp_delta)?;
+    let largest = timestamp(walk.max_timestamp_delta)?;
+
     // The smallest or largest timestamp may be -1 (no timestamp), which is always allowed. So if either is out of
     // range, do not reject the batch yet, but have each record checked.
-    Ok(!in_range || header.is_log_append_time() || (rules.compacted && walk.null_key))
+    let in_range = rules.timestamp_type == TimestampType::LogAppendTime
+        || (smallest >= rules.earliest_timestamp(now_ms) && largest <= rules.latest_timestamp(now_ms));
+    let lacks_required_key = rules.compacted && walk.null_key;
+    Ok(!in_range || header.is_log_append_time() || lacks_required_key)
 }
 
-fn earliest_allowed(rules: &ProduceRules, now_ms: i64) -> i64 {
-    if rules.timestamp_before_max_ms == i64::MAX {
-        return i64::MIN;
-    }
-    now_ms.saturating_sub(rules.timestamp_before_max_ms)
+/// The facts about a record that decide whether the topic accepts it.
+struct RecordSummary {
+    timestamp: i64,
+    null_key: bool,
 }
 
-fn latest_allowed(rules: &ProduceRules, now_ms: i64) -> i64 {
-    now_ms.saturating_add(rules.timestamp_after_max_ms)
-}
-
-/// Finds the records that the topic does not accept. Each record is given as its timestamp and whether its key is null.
+/// Fails with the first `MAX_REJECTED` records that the topic does not accept, if there are any.
 #[cold]
-fn reject_records(
-    records: impl Iterator<Item = (i64, bool)>,
+fn check_each_record(
+    records: impl Iterator<Item = RecordSummary>,
     header: &BatchHeader,
     rules: &ProduceRules,
     now_ms: i64,
 ) -> Result<(), BatchError> {
-    let rejected: Vec<RejectedRecord> = records
-        .zip(0..)
-        .filter_map(|((timestamp, null_key), index)| {
-            let reason = rules.check_record(timestamp, null_key, now_ms).err().or_else(|| {
-                (header.is_log_append_time() && !rules.checks_timestamp(timestamp))
-                    .then_some(RejectionReason::LogAppendTime)
-            })?;
-            Some(RejectedRecord { index, reason })
-        })
-        .take(MAX_REJECTED)
-        .collect();
+    let mut rejected = Vec::new();
+    for (RecordSummary { timestamp, null_key }, index) in records.zip(0..) {
+        let reason = match rules.check_record(timestamp, null_key, now_ms) {
+            Err(reason) => reason,
+            Ok(()) if header.is_log_append_time() && !rules.checks_timestamp(timestamp) => {
+                RejectionReason::LogAppendTime
+            }
+            Ok(()) => continue,
+        };
+
+        rejected.push(RejectedRecord { index, reason });
+        if rejected.len() == MAX_REJECTED {
+            break;
+        }
+    }
+
     if rejected.is_empty() { Ok(()) } else { Err(BatchError::Rejected(rejected)) }
 }
 
@@ -398,14 +451,17 @@ fn finalize_timestamps(
 ) {
     // As in Kafka, rewriting the attributes clears unknown bits.
     const KNOWN_BITS: i16 = 0x7f;
+
     let (type_bit, max_timestamp) = match rules.timestamp_type {
         TimestampType::LogAppendTime => (LOG_APPEND_TIME_BIT, now_ms),
         TimestampType::CreateTime => (0, header.base_timestamp.wrapping_add(walk.max_timestamp_delta)),
     };
-    if header.max_timestamp == max_timestamp && header.attributes & LOG_APPEND_TIME_BIT == type_bit {
+    let has_right_type = header.attributes & LOG_APPEND_TIME_BIT == type_bit;
+    if header.max_timestamp == max_timestamp && has_right_type {
         return;
     }
-    let attributes = header.attributes & KNOWN_BITS & !LOG_APPEND_TIME_BIT | type_bit;
+
+    let attributes = (header.attributes & KNOWN_BITS & !LOG_APPEND_TIME_BIT) | type_bit;
     batch.put(ATTRIBUTES_AT, &attributes.to_be_bytes());
     batch.put(MAX_TIMESTAMP_AT, &max_timestamp.to_be_bytes());
     batch.refresh_crc();
