@@ -37,10 +37,7 @@ use std::{
 
 use bytes::Bytes;
 
-use self::{
-    index::Persisted,
-    raft_file::{RaftHead, SegmentOwner},
-};
+use self::raft_file::{IndexSums, RaftHead, SegmentOwner};
 pub(crate) use self::{
     index::{SegmentIndex, relative},
     mapped::OpenSegment,
@@ -63,6 +60,7 @@ pub struct Segment {
     dir: Arc<Path>,
     owner: SegmentOwner,
     pool: Arc<SegmentPool>,
+    /// Identifies the segment in the pool.
     key: u64,
     /// Keeps the file open, outside the pool, while batches are being appended.
     pinned: Mutex<Option<Arc<OpenSegment>>>,
@@ -87,8 +85,9 @@ pub struct Segment {
     /// The byte range of the batches that recovery found already present in the file. If an earlier write-back failed,
     /// these bytes may be correct in the page cache but not on disk. They are therefore written again before the next
     /// sync. This mutex is held during that write, and while the file is truncated.
-    found: Mutex<Range<u64>>,
-    persisted: Mutex<Persisted>,
+    recovered: Mutex<Range<u64>>,
+    /// The index entries that have been written to the files.
+    persisted: Mutex<IndexSums>,
     eviction: eviction::Eviction,
     /// The end of the disk space that is reserved for delayed writes.
     reserved: AtomicU64,
@@ -130,7 +129,7 @@ impl Segment {
             gone: AtomicBool::new(false),
             rename_pending: AtomicBool::new(false),
             unsynced: Mutex::default(),
-            found: Mutex::default(),
+            recovered: Mutex::default(),
             persisted: Mutex::default(),
             eviction: Default::default(),
             reserved: AtomicU64::new(0),
@@ -176,7 +175,12 @@ impl Segment {
     /// Whether the caller should trigger verification of this segment. Returns `true` only on the first read, and only
     /// if the segment was written before the last restart.
     pub(crate) fn wants_check(&self) -> bool {
-        !self.checked.load(Ordering::Relaxed) && !self.checked.swap(true, Ordering::Relaxed)
+        if self.checked.load(Ordering::Relaxed) {
+            return false;
+        }
+
+        let was_checked = self.checked.swap(true, Ordering::Relaxed);
+        !was_checked
     }
 
     /// Records the positions of the corrupt batches found by a scrub.
@@ -220,11 +224,14 @@ impl Segment {
         if let Some(open) = self.pool.find(self.key) {
             return Ok(open);
         }
-        let path = self.path();
-        let file = self.pool.disk.open(&path, Access::Read).map_err(LogStoreError::io("open", &path))?;
-        let open = OpenSegment::new(file);
+
+        let open = OpenSegment::new(self.open_file(&self.path(), Access::Read)?);
         self.keep(Arc::clone(&open));
         Ok(open)
+    }
+
+    fn open_file(&self, path: &Path, access: Access) -> Result<Arc<dyn DiskFile>, LogStoreError> {
+        self.pool.disk.open(path, access).map_err(LogStoreError::io("open", path))
     }
 
     /// Caches the open file in the pool, unless the segment is being deleted. Keeping a deleted file open would prevent
@@ -251,17 +258,19 @@ impl Segment {
         if let Some(open) = &*pinned {
             return Ok(Arc::clone(open));
         }
-        let path = self.path();
-        let file = self.pool.disk.open(&path, Access::Write).map_err(LogStoreError::io("open", &path))?;
+
+        let file = self.open_file(&self.path(), Access::Write)?;
         if let Some(first) = first {
             self.dir_dirty.store(true, Ordering::SeqCst);
             self.path_unsynced.store(true, Ordering::SeqCst);
             self.checked.store(true, Ordering::Relaxed);
             self.write_head(first)?;
         }
+
         let open = OpenSegment::new(file);
         *pinned = Some(Arc::clone(&open));
         drop(pinned);
+
         self.pool.remove(self.key);
         self.pool.written.add(self);
         Ok(open)
@@ -271,15 +280,25 @@ impl Segment {
     /// closed. A file with unsynced data stays open, because the OS may otherwise forget that writing it back failed.
     fn close_if_synced(&self) -> bool {
         let Ok(mut pinned) = self.pinned.try_lock() else { return false };
-        let is_synced = || !(self.dirty.load(Ordering::SeqCst) && self.changed.load(Ordering::SeqCst));
-        pinned.take_if(|open| Arc::strong_count(open) == 1 && is_synced());
-        pinned.is_none()
+        let Some(open) = &*pinned else { return true };
+
+        let is_in_use = Arc::strong_count(open) > 1;
+        if is_in_use {
+            return false;
+        }
+        let has_unsynced_data = self.dirty.load(Ordering::SeqCst) && self.changed.load(Ordering::SeqCst);
+        if has_unsynced_data {
+            return false;
+        }
+
+        *pinned = None;
+        true
     }
 
     fn write_head(&self, first: LogId) -> Result<(), LogStoreError> {
         let path = self.file("raft");
         let head = RaftHead { owner: self.owner, first, base_offset: self.base_offset };
-        let file = self.pool.disk.open(&path, Access::Replace).map_err(LogStoreError::io("open", &path))?;
+        let file = self.open_file(&path, Access::Replace)?;
         file.write_all_at(&[IoSlice::new(&head.encode())], 0).map_err(LogStoreError::io("write", &path))
     }
 
@@ -291,32 +310,46 @@ impl Segment {
         position: u64,
     ) -> Result<bool, LogStoreError> {
         let open = self.handle_for_writing(first)?;
+
         // Another program may have truncated the file. Check the length, because a write past the end would leave a
         // hole of zeros.
         let len = open.file.len().map_err(|error| LogStoreError::io("measure", self.path())(error))?;
         if len < position {
             return Err(LogStoreError::cut_short(&self.path(), len, position));
         }
+
         if let Err(error) = open.file.write_all_at(pieces, position) {
-            // Undo the partial write. The log will be reopened at its durable end.
-            if let Err(error) = open.file.set_len(position) {
-                tracing::warn!(%error, path = %self.path().display(), "failed to truncate the segment after a failed write");
-            }
-            // That has freed the reserved space, which a retry needs.
-            let reserved = position..self.reserved.load(Ordering::Relaxed);
-            if !reserved.is_empty() {
-                _ = open.file.reserve(reserved);
-            }
+            self.undo_failed_write(&open, position);
             return Err(LogStoreError::io("write", self.path())(error));
         }
-        let end = position + pieces.iter().map(|chunk| chunk.len() as u64).sum::<u64>();
-        let mut unsynced = lock(&self.unsynced);
-        *unsynced = match unsynced.is_empty() {
-            true => position..end,
-            false => unsynced.start.min(position)..unsynced.end.max(end),
-        };
-        drop(unsynced);
+
+        let written: u64 = pieces.iter().map(|piece| piece.len() as u64).sum();
+        self.extend_unsynced(position..position + written);
         Ok(self.make_dirty())
+    }
+
+    /// Removes whatever a failed write at `position` left in the file. The log will be reopened at its durable end.
+    fn undo_failed_write(&self, open: &OpenSegment, position: u64) {
+        if let Err(error) = open.file.set_len(position) {
+            tracing::warn!(%error, path = %self.path().display(), "failed to truncate the segment after a failed write");
+        }
+
+        // Truncation has freed the reserved space, which a retry needs. The caller reports the write's error, even if
+        // this fails too.
+        let reserved = position..self.reserved.load(Ordering::Relaxed);
+        if !reserved.is_empty() {
+            _ = open.file.reserve(reserved);
+        }
+    }
+
+    fn extend_unsynced(&self, written: Range<u64>) {
+        let mut unsynced = lock(&self.unsynced);
+        if unsynced.is_empty() {
+            *unsynced = written;
+        } else {
+            unsynced.start = unsynced.start.min(written.start);
+            unsynced.end = unsynced.end.max(written.end);
+        }
     }
 
     /// Reads bytes that have been written.
@@ -366,13 +399,17 @@ impl Segment {
     /// Truncates the `.log` file, leaving the indexes alone.
     pub(crate) fn shorten(&self, bytes: u64) -> Result<(), LogStoreError> {
         let path = self.path();
-        if self.pool.disk.exists(&path).map_err(LogStoreError::io("look for", &path))? {
-            let mut found = lock(&self.found);
-            let file = self.pool.disk.open(&path, Access::Write).map_err(LogStoreError::io("open", &path))?;
-            file.set_len(bytes).map_err(LogStoreError::io("cut", &path))?;
-            found.end = found.end.min(bytes);
-            self.reserved.store(0, Ordering::Relaxed);
+        let exists = self.pool.disk.exists(&path).map_err(LogStoreError::io("look for", &path))?;
+        if !exists {
+            return Ok(());
         }
+
+        let mut recovered = lock(&self.recovered);
+        let file = self.open_file(&path, Access::Write)?;
+        file.set_len(bytes).map_err(LogStoreError::io("cut", &path))?;
+
+        recovered.end = recovered.end.min(bytes);
+        self.reserved.store(0, Ordering::Relaxed);
         Ok(())
     }
 }

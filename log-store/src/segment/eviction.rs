@@ -15,9 +15,11 @@ const STEP_BYTES: Threshold<u64> = Threshold::new("cached tail", 4096..=4 << 20)
 
 #[derive(Debug, Default)]
 pub(super) struct Eviction {
+    /// Whether this replica is unlikely to be read.
     is_unread: AtomicBool,
     /// The end of the bytes that have been written back. Dirty pages cannot be evicted.
     clean: AtomicU64,
+    /// The end of the bytes that `take_evictable` has returned or passed over.
     evicted: AtomicU64,
 }
 
@@ -32,10 +34,13 @@ impl Segment {
         self.eviction.is_unread.store(is_unread, Relaxed);
     }
 
-    /// The next range to pass to [`Segment::evict`], if there is one.
+    /// The next range to pass to [`Segment::evict`], if there is one. Bytes that become evictable while the
+    /// segment has readers are passed over, and not returned later.
     pub fn take_evictable(&self) -> Option<Range<u64>> {
         let Eviction { is_unread, clean, evicted } = &self.eviction;
-        let end = clean.load(Relaxed).saturating_sub(KEPT_BYTES.get()) / STEP_BYTES.get() * STEP_BYTES.get();
+        let tail_start = clean.load(Relaxed).saturating_sub(KEPT_BYTES.get());
+        let end = tail_start / STEP_BYTES.get() * STEP_BYTES.get();
+
         let start = evicted.fetch_max(end, Relaxed);
         (start < end && is_unread.load(Relaxed)).then_some(start..end)
     }

@@ -22,6 +22,9 @@ use crate::{
     partition_files::remove_file,
 };
 
+/// How many bytes of the `.log` file are read at a time while its indexes are rebuilt.
+const REBUILD_CHUNK_BYTES: usize = 64 << 10;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SegmentIndex {
     pub(crate) offsets: OffsetIndex,
@@ -50,16 +53,16 @@ impl SegmentIndex {
             stats.largest_timestamp = header.max_timestamp;
             stats.largest_timestamp_offset = last_offset;
         }
-        let indexed = self.offsets.last().map_or(0, |entry| u64::from(entry.position));
-        if stats.bytes - indexed > interval
+
+        // The indexes are sparse: a batch gets an entry if it begins over `interval` bytes after the last indexed one.
+        let last_indexed = self.offsets.last().map_or(0, |entry| u64::from(entry.position));
+        if stats.bytes - last_indexed > interval
             && let Ok(position) = u32::try_from(stats.bytes)
         {
             self.offsets.push(OffsetIndexEntry { relative_offset, position, ordinal: stats.batches });
-            self.times.push(TimeIndexEntry {
-                timestamp: stats.largest_timestamp,
-                relative_offset: relative(stats.largest_timestamp_offset, base_offset),
-            });
+            self.index_largest_timestamp(stats, base_offset);
         }
+
         if stats.batches == 0 {
             stats.first_timestamp = header.max_timestamp;
             stats.first_append_ms = append_ms;
@@ -68,6 +71,7 @@ impl SegmentIndex {
         stats.batches += header.entries();
         stats.bytes += header.size() as u64;
         stats.end_offset = last_offset + 1;
+
         let mut crc = crc32fast::Hasher::new_with_initial(stats.headers_crc);
         crc.update(head);
         stats.headers_crc = crc.finalize();
@@ -75,6 +79,10 @@ impl SegmentIndex {
 
     /// Adds the last entry of the time index, which has the segment's largest timestamp.
     pub(crate) fn close(&mut self, stats: &SegmentStats, base_offset: i64) {
+        self.index_largest_timestamp(stats, base_offset);
+    }
+
+    fn index_largest_timestamp(&mut self, stats: &SegmentStats, base_offset: i64) {
         self.times.push(TimeIndexEntry {
             timestamp: stats.largest_timestamp,
             relative_offset: relative(stats.largest_timestamp_offset, base_offset),
@@ -85,12 +93,6 @@ impl SegmentIndex {
 /// An offset relative to its segment's base offset. A segment is closed before this would exceed 2^31 - 1.
 pub(crate) fn relative(offset: i64, base_offset: i64) -> u32 {
     u32::try_from(offset.saturating_sub(base_offset).max(0)).unwrap_or(u32::MAX)
-}
-
-/// Tracks how many index entries have been written to the files.
-#[derive(Debug, Default)]
-pub(super) struct Persisted {
-    sums: IndexSums,
 }
 
 /// The content of a `.raft` file.
@@ -104,7 +106,7 @@ pub(crate) struct RaftFile {
 impl Segment {
     /// Removes the index files.
     pub(crate) fn discard_indexes(&self) -> Result<(), LogStoreError> {
-        *lock(&self.persisted) = Persisted::default();
+        *lock(&self.persisted) = IndexSums::default();
         self.dir_dirty.store(true, Ordering::SeqCst);
         for extension in INDEXES {
             remove_file(&*self.pool.disk, &self.file(extension))?;
@@ -126,47 +128,53 @@ impl Segment {
         if self.is_gone() {
             return Ok(());
         }
-        let before = persisted.sums;
+
         // Reset first, so that after a failure the next call rewrites the files from the start.
-        persisted.sums = IndexSums::default();
-        let (offset_entries, time_entries) = (before.offset_entries as usize, before.time_entries as usize);
+        let before = std::mem::take(&mut *persisted);
+
+        // Encode the entries that the files lack, and find where they belong.
+        let offset_entries = before.offset_entries as usize;
+        let time_entries = before.time_entries as usize;
         let (offsets, ordinals) = index.offsets.encode_from(offset_entries);
         let times = index.times.encode_from(time_entries);
-        let append = |crc: u32, len: usize, bytes: &[u8]| {
-            let mut hasher = crc32fast::Hasher::new_with_initial_len(crc, len as u64);
-            hasher.update(bytes);
-            hasher.finalize()
-        };
-        let count = |entries: usize| u32::try_from(entries).unwrap_or(u32::MAX);
+        let offsets_at = offset_entries * OFFSET_ENTRY_BYTES;
+        let times_at = time_entries * TIME_ENTRY_BYTES;
+        let ordinals_at = offset_entries * ORDINAL_BYTES;
+
         let sums = IndexSums {
-            offset_entries: count(index.offsets.len()),
-            offset_crc: append(before.offset_crc, offset_entries * OFFSET_ENTRY_BYTES, &offsets),
-            time_entries: count(index.times.len()),
-            time_crc: append(before.time_crc, time_entries * TIME_ENTRY_BYTES, &times),
-            ordinal_crc: append(before.ordinal_crc, offset_entries * ORDINAL_BYTES, &ordinals),
+            offset_entries: u32::try_from(index.offsets.len()).unwrap_or(u32::MAX),
+            offset_crc: extend_crc(before.offset_crc, offsets_at, &offsets),
+            time_entries: u32::try_from(index.times.len()).unwrap_or(u32::MAX),
+            time_crc: extend_crc(before.time_crc, times_at, &times),
+            ordinal_crc: extend_crc(before.ordinal_crc, ordinals_at, &ordinals),
         };
-        self.append_to("index", offset_entries * OFFSET_ENTRY_BYTES, &[&offsets])?;
-        self.append_to("timeindex", time_entries * TIME_ENTRY_BYTES, &[&times])?;
+
+        self.replace_tail("index", offsets_at, &offsets)?;
+        self.replace_tail("timeindex", times_at, &times)?;
+        self.replace_tail("raft", RAFT_ORDINALS_AT + ordinals_at, &ordinals)?;
+
         let head = RaftHead { owner: self.owner, first, base_offset: self.base_offset }.encode();
         let summary = RaftSummary { sealed, stats: *stats, sums }.encode();
-        self.append_to("raft", RAFT_ORDINALS_AT + offset_entries * ORDINAL_BYTES, &[&ordinals])?;
         let path = self.file("raft");
-        let file = self.pool.disk.open(&path, Access::Write).map_err(LogStoreError::io("open", &path))?;
+        let file = self.open_file(&path, Access::Write)?;
         file.write_all_at(&[IoSlice::new(&head), IoSlice::new(&summary)], 0)
             .map_err(LogStoreError::io("write", &path))?;
+
         self.dir_dirty.store(true, Ordering::SeqCst);
-        persisted.sums = sums;
+        *persisted = sums;
         Ok(())
     }
 
     /// Writes to an index file at `position` and truncates anything after the written bytes.
-    fn append_to(&self, extension: &str, position: usize, pieces: &[&[u8]]) -> Result<(), LogStoreError> {
+    fn replace_tail(&self, extension: &str, position: usize, bytes: &[u8]) -> Result<(), LogStoreError> {
         let path = self.file(extension);
-        let file = self.pool.disk.open(&path, Access::Write).map_err(LogStoreError::io("open", &path))?;
-        let slices: Vec<IoSlice<'_>> = pieces.iter().map(|chunk| IoSlice::new(chunk)).collect();
-        file.write_all_at(&slices, position as u64).map_err(LogStoreError::io("write", &path))?;
-        let end = (position + pieces.iter().map(|chunk| chunk.len()).sum::<usize>()) as u64;
-        if file.len().map_err(LogStoreError::io("measure", &path))? > end {
+        let file = self.open_file(&path, Access::Write)?;
+        file.write_all_at(&[IoSlice::new(bytes)], position as u64)
+            .map_err(LogStoreError::io("write", &path))?;
+
+        let end = (position + bytes.len()) as u64;
+        let len = file.len().map_err(LogStoreError::io("measure", &path))?;
+        if len > end {
             file.set_len(end).map_err(LogStoreError::io("cut", &path))?;
         }
         Ok(())
@@ -178,10 +186,8 @@ impl Segment {
     /// The file belongs to another replica, or a newer version wrote it.
     pub(crate) fn read_raft_file(&self) -> Result<RaftFile, LogStoreError> {
         let path = self.file("raft");
-        let bytes = match read_file(&*self.pool.disk, &path)? {
-            Some(bytes) => bytes,
-            None => return Ok(RaftFile::default()),
-        };
+        let Some(bytes) = read_file(&*self.pool.disk, &path)? else { return Ok(RaftFile::default()) };
+
         let head = match RaftHead::decode(&bytes) {
             Ok(head) => head,
             Err(RaftFileError::Corrupt) => return Ok(RaftFile::default()),
@@ -199,6 +205,7 @@ impl Segment {
                 reason: format!("it belongs to {:?}, not to {:?}", head.owner, self.owner),
             });
         }
+
         let ordinals = bytes.get(RAFT_ORDINALS_AT..).unwrap_or_default().to_vec();
         Ok(RaftFile { head: Some(head), summary: RaftSummary::decode(&bytes), ordinals })
     }
@@ -207,24 +214,39 @@ impl Segment {
     pub(crate) fn read_index(&self, raft: &RaftFile) -> Result<Option<SegmentIndex>, LogStoreError> {
         let Some(summary) = &raft.summary else { return Ok(None) };
         let sums = summary.sums;
-        let read = |extension: &str, entries: u32, entry_bytes: usize, crc: u32| {
-            let bytes = read_file(&*self.pool.disk, &self.file(extension))?.unwrap_or_default();
-            let crc = (!planted!(self.pool.mutation(), IndexTrusted)).then_some(crc);
-            Ok::<_, LogStoreError>(checked(bytes, entries as usize * entry_bytes, crc, summary.sealed))
-        };
-        let offsets = read("index", sums.offset_entries, OFFSET_ENTRY_BYTES, sums.offset_crc)?;
-        let times = read("timeindex", sums.time_entries, TIME_ENTRY_BYTES, sums.time_crc)?;
+        let offsets_len = sums.offset_entries as usize * OFFSET_ENTRY_BYTES;
+        let times_len = sums.time_entries as usize * TIME_ENTRY_BYTES;
         let ordinals_len = sums.offset_entries as usize * ORDINAL_BYTES;
-        let ordinals = checked(raft.ordinals.clone(), ordinals_len, Some(sums.ordinal_crc), summary.sealed);
+
+        let offsets = self.read_index_file("index", offsets_len, sums.offset_crc, summary.sealed)?;
+        let times = self.read_index_file("timeindex", times_len, sums.time_crc, summary.sealed)?;
+        let ordinals =
+            verified_prefix(raft.ordinals.clone(), ordinals_len, Some(sums.ordinal_crc), summary.sealed);
         let (Some(offsets), Some(times), Some(ordinals)) = (offsets, times, ordinals) else {
             return Ok(None);
         };
-        let index = OffsetIndex::decode(&offsets, &ordinals, summary.stats.bytes)
-            .and_then(|offsets| Ok(SegmentIndex { offsets, times: TimeIndex::decode(&times)? }));
-        if index.is_ok() {
-            lock(&self.persisted).sums = sums;
-        }
-        Ok(index.ok())
+
+        let Ok(offsets) = OffsetIndex::decode(&offsets, &ordinals, summary.stats.bytes) else {
+            return Ok(None);
+        };
+        let Ok(times) = TimeIndex::decode(&times) else { return Ok(None) };
+
+        *lock(&self.persisted) = sums;
+        Ok(Some(SegmentIndex { offsets, times }))
+    }
+
+    /// Reads the first `len` bytes of an index file; `None` if `verified_prefix` rejects it. A missing file counts as
+    /// empty.
+    fn read_index_file(
+        &self,
+        extension: &str,
+        len: usize,
+        crc: u32,
+        sealed: bool,
+    ) -> Result<Option<Vec<u8>>, LogStoreError> {
+        let bytes = read_file(&*self.pool.disk, &self.file(extension))?.unwrap_or_default();
+        let crc = if planted!(self.pool.mutation(), IndexTrusted) { None } else { Some(crc) };
+        Ok(verified_prefix(bytes, len, crc, sealed))
     }
 
     /// The indexes of a sealed segment. They are read from their files, or rebuilt from the `.log` if the files are
@@ -237,33 +259,47 @@ impl Segment {
     ) -> Result<Arc<SegmentIndex>, LogStoreError> {
         let open = self.handle()?;
         let mut in_memory = lock(&open.index);
-        if let Some(index) = in_memory.as_ref().and_then(|cached| cached.of(stats)) {
+        if let Some(index) = in_memory.as_ref().and_then(|cached| cached.matching(stats)) {
             return Ok(index);
         }
+
         let raft = self.read_raft_file()?;
-        let known = match raft.summary {
-            Some(summary) if summary.stats.content() == stats.content() => self.read_index(&raft)?,
-            _ => None,
-        };
-        let index = match known {
+        let files_are_current =
+            raft.summary.is_some_and(|summary| summary.stats.content() == stats.content());
+        let from_files = if files_are_current { self.read_index(&raft)? } else { None };
+        let index = match from_files {
             Some(index) => index,
-            None => {
-                tracing::info!(path = %self.path().display(), "rebuilding indexes");
-                let (walked, index) = self.rebuild(&open, stats.bytes, interval, stats.last_append_ms)?;
-                if let Some(first) = first {
-                    *lock(&self.persisted) = Persisted::default();
-                    let walked = SegmentStats { first_append_ms: stats.first_append_ms, ..walked };
-                    if let Err(error) = self.write_indexes(first, &walked, &index, true) {
-                        tracing::warn!(%error, "failed to write indexes; they will be rebuilt when needed");
-                    }
-                }
-                index
-            }
+            None => self.rebuild_sealed(&open, stats, first, interval)?,
         };
+
         let index = Arc::new(index);
         *in_memory = Some(CachedIndex { content: stats.content(), index: Arc::clone(&index) });
         drop(in_memory);
+
         self.pool.account_index_memory(self.key, &open, index.memory());
+        Ok(index)
+    }
+
+    /// Rebuilds the indexes of a sealed segment. Also rewrites their files if `first`, the log ID of the segment's first
+    /// batch, is known: the `.raft` file needs it.
+    fn rebuild_sealed(
+        &self,
+        open: &OpenSegment,
+        stats: &SegmentStats,
+        first: Option<LogId>,
+        interval: u64,
+    ) -> Result<SegmentIndex, LogStoreError> {
+        tracing::info!(path = %self.path().display(), "rebuilding indexes");
+        let (scanned, index) = self.rebuild(open, stats.bytes, interval, stats.last_append_ms)?;
+
+        if let Some(first) = first {
+            *lock(&self.persisted) = IndexSums::default();
+            // The scan gave every batch the append time of the last one.
+            let scanned = SegmentStats { first_append_ms: stats.first_append_ms, ..scanned };
+            if let Err(error) = self.write_indexes(first, &scanned, &index, true) {
+                tracing::warn!(%error, "failed to write indexes; they will be rebuilt when needed");
+            }
+        }
         Ok(index)
     }
 
@@ -277,26 +313,38 @@ impl Segment {
     ) -> Result<(SegmentStats, SegmentIndex), LogStoreError> {
         let mut stats = SegmentStats::empty(self.base_offset);
         let mut index = SegmentIndex::default();
-        let mut walk =
-            HeaderWalk::new(self.path(), open, 0, 0, bytes).expecting(self.base_offset).reading(64 << 10);
-        while let Some(found) = walk.next_waiting()? {
-            index.add(&mut stats, self.base_offset, &found.head, &found.header, interval, append_ms);
+
+        let mut walk = HeaderWalk::new(self.path(), open, 0, 0, bytes)
+            .expecting(self.base_offset)
+            .reading(REBUILD_CHUNK_BYTES);
+        while let Some(batch) = walk.next_waiting()? {
+            index.add(&mut stats, self.base_offset, &batch.head, &batch.header, interval, append_ms);
         }
+
         index.close(&stats, self.base_offset);
         Ok((stats, index))
     }
+}
+
+/// Extends `crc`, the CRC-32 of `len` bytes, by the `appended` bytes.
+fn extend_crc(crc: u32, len: usize, appended: &[u8]) -> u32 {
+    let mut hasher = crc32fast::Hasher::new_with_initial_len(crc, len as u64);
+    hasher.update(appended);
+    hasher.finalize()
 }
 
 /// Returns the first `len` bytes of an index file, or `None` if the file has the wrong length or those bytes do not
 /// match `crc`. For a sealed segment, the file must be exactly `len` bytes long. For an active segment it may be
 /// longer, because the node may have stopped before updating the summary. Mutation tests pass no `crc`, which skips the
 /// CRC check.
-fn checked(mut bytes: Vec<u8>, len: usize, crc: Option<u32>, sealed: bool) -> Option<Vec<u8>> {
-    if bytes.len() < len || sealed && bytes.len() > len {
+fn verified_prefix(mut bytes: Vec<u8>, len: usize, crc: Option<u32>, sealed: bool) -> Option<Vec<u8>> {
+    if bytes.len() < len || (sealed && bytes.len() > len) {
         return None;
     }
+
     bytes.truncate(len);
-    crc.is_none_or(|crc| crc32fast::hash(&bytes) == crc).then_some(bytes)
+    let is_intact = crc.is_none_or(|crc| crc32fast::hash(&bytes) == crc);
+    is_intact.then_some(bytes)
 }
 
 /// Reads a whole file; `None` if it does not exist.

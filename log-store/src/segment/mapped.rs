@@ -11,7 +11,11 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{index::SegmentIndex, lock, raft_file::SegmentStats};
+use super::{
+    index::SegmentIndex,
+    lock,
+    raft_file::{Fingerprint, SegmentStats},
+};
 use crate::disk::{Advice, DiskFile};
 
 /// How many bytes of a segment are memory-mapped as one window. A read of more bytes gets a larger window.
@@ -27,8 +31,8 @@ struct Window {
 }
 
 impl Window {
-    fn end(&self) -> u64 {
-        self.start + self.bytes.len() as u64
+    fn covers(&self, start: u64, end: u64) -> bool {
+        self.start <= start && end <= self.start + self.bytes.len() as u64
     }
 }
 
@@ -85,7 +89,8 @@ impl OpenSegment {
 
     /// The cached index that matches `stats`, without blocking. `None` if it is absent or another thread is loading it.
     pub(crate) fn index_in_memory(&self, stats: &SegmentStats) -> Option<Arc<SegmentIndex>> {
-        self.index.try_lock().ok()?.as_ref()?.of(stats)
+        let cached = self.index.try_lock().ok()?;
+        cached.as_ref()?.matching(stats)
     }
 
     /// Returns written bytes as a slice of a memory map, or as a copy if the disk does not support mapping.
@@ -95,29 +100,35 @@ impl OpenSegment {
     /// window is unmapped once no reader uses it.
     pub(crate) fn bytes(&self, position: u64, len: usize) -> io::Result<Bytes> {
         let end = position + len as u64;
+
+        // Take the window out of the list, or map a new one. Either way, it becomes the newest below.
         let mut windows = lock(&self.windows);
-        let found = windows.iter().position(|window| window.start <= position && end <= window.end());
-        let window = match found.and_then(|at| windows.remove(at)) {
+        let covering = windows.iter().position(|window| window.covers(position, end));
+        let window = match covering.and_then(|index| windows.remove(index)) {
             Some(window) => window,
             None => {
                 let start = position - position % MAP_WINDOW;
                 let Some(bytes) = self.file.map(start..end.next_multiple_of(MAP_WINDOW))? else {
                     drop(windows);
-                    let mut bytes = vec![0; len];
-                    self.file.read_exact_at(&mut bytes, position)?;
-                    return Ok(bytes.into());
+                    return self.read_copy(position, len);
                 };
+
                 windows.truncate(MAP_WINDOWS - 1);
-                Window {
-                    start,
-                    bytes: Bytes::from_owner(CountedMap { bytes, _count: Arc::clone(&self.maps) }),
-                }
+                let map = CountedMap { bytes, _count: Arc::clone(&self.maps) };
+                Window { start, bytes: Bytes::from_owner(map) }
             }
         };
+
         let start = usize::try_from(position - window.start).map_err(io::Error::other)?;
         let slice = window.bytes.slice(start..start + len);
         windows.push_front(window);
         Ok(slice)
+    }
+
+    fn read_copy(&self, position: u64, len: usize) -> io::Result<Bytes> {
+        let mut bytes = vec![0; len];
+        self.file.read_exact_at(&mut bytes, position)?;
+        Ok(bytes.into())
     }
 
     /// Whether the first and the last byte of a range are in the page cache.
@@ -132,12 +143,13 @@ impl OpenSegment {
 /// A cached index, and a fingerprint of the segment contents that it describes. A segment may be truncated and then
 /// sealed again with different batches. The fingerprint then shows that the index is stale.
 pub(super) struct CachedIndex {
-    pub(super) content: (u64, u32),
+    pub(super) content: Fingerprint,
     pub(super) index: Arc<SegmentIndex>,
 }
 
 impl CachedIndex {
-    pub(super) fn of(&self, stats: &SegmentStats) -> Option<Arc<SegmentIndex>> {
+    /// The index, unless it is stale for a segment with these `stats`.
+    pub(super) fn matching(&self, stats: &SegmentStats) -> Option<Arc<SegmentIndex>> {
         (self.content == stats.content()).then(|| Arc::clone(&self.index))
     }
 }

@@ -37,11 +37,12 @@ impl OffsetIndex {
     /// # Errors
     /// Describes why the data is not a valid index for a segment of `segment_bytes` bytes.
     pub fn decode(index: &[u8], ordinals: &[u8], segment_bytes: u64) -> Result<Self, &'static str> {
-        let (index, rest) = index.as_chunks::<OFFSET_ENTRY_BYTES>();
-        let (ordinals, odd) = ordinals.as_chunks::<ORDINAL_BYTES>();
-        if !rest.is_empty() || !odd.is_empty() || index.len() != ordinals.len() {
+        let (index, partial_entry) = index.as_chunks::<OFFSET_ENTRY_BYTES>();
+        let (ordinals, partial_ordinal) = ordinals.as_chunks::<ORDINAL_BYTES>();
+        if !partial_entry.is_empty() || !partial_ordinal.is_empty() || index.len() != ordinals.len() {
             return Err("its length is not a whole number of entries");
         }
+
         let entries: Vec<_> = index
             .iter()
             .zip(ordinals)
@@ -51,10 +52,11 @@ impl OffsetIndex {
                 ordinal: u32::from_be_bytes(*ordinal),
             })
             .collect();
-        let ascending = entries.is_sorted_by(|one, next| {
-            one.relative_offset < next.relative_offset
-                && one.position < next.position
-                && one.ordinal < next.ordinal
+
+        let ascending = entries.is_sorted_by(|entry, next| {
+            entry.relative_offset < next.relative_offset
+                && entry.position < next.position
+                && entry.ordinal < next.ordinal
         });
         if !ascending {
             return Err("its entries are not in order");
@@ -123,8 +125,10 @@ impl OffsetIndex {
         self.entries.truncate(kept);
     }
 
+    /// Binary search for the last entry for which `is_before` holds.
     fn floor(&self, is_before: impl FnMut(&OffsetIndexEntry) -> bool) -> Option<&OffsetIndexEntry> {
-        self.entries[..self.entries.partition_point(is_before)].last()
+        let before = self.entries.partition_point(is_before);
+        self.entries[..before].last()
     }
 }
 

@@ -103,7 +103,7 @@ impl SegmentPool {
 
     /// The disk space of removed segments that becomes free when the reads in progress end.
     pub fn held_bytes(&self) -> u64 {
-        lock(&self.removed).iter().filter(|it| it.is_held()).map(|it| it.bytes).sum()
+        lock(&self.removed).iter().filter(|file| file.is_held()).map(|file| file.bytes).sum()
     }
 
     pub(super) fn note_removed(&self, open: &OpenSegment, bytes: u64) {
@@ -112,58 +112,64 @@ impl SegmentPool {
         removed.push(Removed { file: Arc::downgrade(&open.file), maps: Arc::downgrade(&open.maps), bytes });
     }
 
+    /// Looks up an open segment, and makes it the most recently used.
     pub(super) fn find(&self, key: u64) -> Option<Arc<OpenSegment>> {
         let mut open = lock(&self.open);
-        open.clock += 1;
-        let now = open.clock;
-        let (segment, age) = open.by_key.get_mut(&key)?;
-        let before = std::mem::replace(age, now);
-        let segment = Arc::clone(segment);
-        open.by_age.remove(&before);
-        open.by_age.insert(now, key);
+        let now = open.tick();
+
+        let pooled = open.by_key.get_mut(&key)?;
+        let previous_use = std::mem::replace(&mut pooled.last_use, now);
+        let segment = Arc::clone(&pooled.segment);
+
+        open.by_last_use.remove(&previous_use);
+        open.by_last_use.insert(now, key);
         Some(segment)
     }
 
+    /// Adds or replaces an open segment, evicting other segments if needed.
     pub(super) fn insert(&self, key: u64, segment: Arc<OpenSegment>) {
         self.remove(key);
+
         let mut open = lock(&self.open);
-        open.clock += 1;
-        let now = open.clock;
+        let now = open.tick();
         open.index_bytes += segment.index_bytes();
-        open.by_key.insert(key, (segment, now));
-        open.by_age.insert(now, key);
+        open.by_key.insert(key, Pooled { segment, last_use: now });
+        open.by_last_use.insert(now, key);
+
         self.shrink(&mut open, key);
     }
 
     pub(super) fn remove(&self, key: u64) {
         let mut open = lock(&self.open);
-        if let Some((segment, age)) = open.by_key.remove(&key) {
-            open.by_age.remove(&age);
-            open.index_bytes = open.index_bytes.saturating_sub(segment.index_bytes());
+        if let Some(pooled) = open.by_key.remove(&key) {
+            open.by_last_use.remove(&pooled.last_use);
+            open.index_bytes = open.index_bytes.saturating_sub(pooled.segment.index_bytes());
         }
     }
 
     /// Accounts for the memory of a newly loaded index, evicting other segments if needed.
     pub(super) fn account_index_memory(&self, key: u64, segment: &OpenSegment, bytes: usize) {
         let mut open = lock(&self.open);
-        let before = segment.index_bytes.swap(bytes, Ordering::Relaxed);
-        if open.by_key.get(&key).is_some_and(|(pooled, _)| std::ptr::eq(&**pooled, segment)) {
-            open.index_bytes = open.index_bytes.saturating_sub(before) + bytes;
+        let previous_bytes = segment.index_bytes.swap(bytes, Ordering::Relaxed);
+
+        let is_pooled = open.by_key.get(&key).is_some_and(|pooled| std::ptr::eq(&*pooled.segment, segment));
+        if is_pooled {
+            open.index_bytes = open.index_bytes.saturating_sub(previous_bytes) + bytes;
             self.shrink(&mut open, key);
         }
     }
 
-    fn shrink(&self, open: &mut OpenSegments, newest: u64) {
+    /// Evicts the least recently used segments until the pool is within its limits, or until `kept` would be next.
+    fn shrink(&self, open: &mut OpenSegments, kept: u64) {
         while open.by_key.len() > self.limits.open_segments || open.index_bytes > self.limits.index_bytes {
-            let Some((age, key)) = open.by_age.first_key_value().map(|(age, key)| (*age, *key)) else {
-                return;
-            };
-            if key == newest {
+            let Some((&last_use, &key)) = open.by_last_use.first_key_value() else { return };
+            if key == kept {
                 return;
             }
-            open.by_age.remove(&age);
-            if let Some((segment, _)) = open.by_key.remove(&key) {
-                open.index_bytes = open.index_bytes.saturating_sub(segment.index_bytes());
+
+            open.by_last_use.remove(&last_use);
+            if let Some(evicted) = open.by_key.remove(&key) {
+                open.index_bytes = open.index_bytes.saturating_sub(evicted.segment.index_bytes());
             }
         }
     }
@@ -171,8 +177,25 @@ impl SegmentPool {
 
 #[derive(Debug, Default)]
 struct OpenSegments {
-    by_key: HashMap<u64, (Arc<OpenSegment>, u64)>,
-    by_age: BTreeMap<u64, u64>,
+    by_key: HashMap<u64, Pooled>,
+    /// The segments' keys, least recently used first.
+    by_last_use: BTreeMap<u64, u64>,
+    /// A logical clock, which advances with each lookup and insertion.
     clock: u64,
     index_bytes: usize,
+}
+
+impl OpenSegments {
+    /// Advances the clock, and returns the new time.
+    fn tick(&mut self) -> u64 {
+        self.clock += 1;
+        self.clock
+    }
+}
+
+#[derive(Debug)]
+struct Pooled {
+    segment: Arc<OpenSegment>,
+    /// A time of `OpenSegments::clock`.
+    last_use: u64,
 }

@@ -46,6 +46,9 @@ pub const RAFT_HEAD_BYTES: usize = 68;
 pub const RAFT_ORDINALS_AT: usize = 160;
 const MAGIC: [u8; 8] = *b"ALVMRAFT";
 const VERSION: u16 = 1;
+const RESERVED: [u8; 2] = [0; 2];
+const SUMMARY_BYTES: usize = RAFT_ORDINALS_AT - RAFT_HEAD_BYTES;
+/// A bit of the summary's flags.
 const SEALED: u32 = 1;
 
 /// The replica that owns a segment.
@@ -90,10 +93,16 @@ pub struct SegmentStats {
     pub last_append_ms: i64,
 }
 
+/// Identifies a segment's contents by their size and the checksum of the batch headers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Fingerprint {
+    bytes: u64,
+    headers_crc: u32,
+}
+
 impl SegmentStats {
-    /// A fingerprint of the segment's contents: its size and the checksum of its batch headers.
-    pub(crate) fn content(&self) -> (u64, u32) {
-        (self.bytes, self.headers_crc)
+    pub(crate) fn content(&self) -> Fingerprint {
+        Fingerprint { bytes: self.bytes, headers_crc: self.headers_crc }
     }
 
     /// Statistics of an empty segment.
@@ -144,14 +153,16 @@ impl RaftHead {
         let mut bytes = Vec::with_capacity(RAFT_HEAD_BYTES);
         bytes.extend_from_slice(&MAGIC);
         bytes.extend_from_slice(&VERSION.to_be_bytes());
-        bytes.extend_from_slice(&[0; 2]);
+        bytes.extend_from_slice(&RESERVED);
+
         bytes.extend_from_slice(&self.owner.partition.to_be_bytes());
         bytes.extend_from_slice(self.owner.topic_id.as_bytes());
         bytes.extend_from_slice(&self.owner.replica.0.to_be_bytes());
+
         bytes.extend_from_slice(&self.first.index.to_be_bytes());
         bytes.extend_from_slice(&self.first.term.to_be_bytes());
         bytes.extend_from_slice(&self.base_offset.to_be_bytes());
-        seal(bytes)
+        with_crc(bytes)
     }
 
     /// Parses the header at the start of a `.raft` file.
@@ -160,22 +171,25 @@ impl RaftHead {
     /// The header is corrupt or has an unsupported version.
     pub fn decode(file: &[u8]) -> Result<Self, RaftFileError> {
         let bytes: &[u8; RAFT_HEAD_BYTES] = file.first_chunk().ok_or(RaftFileError::Corrupt)?;
-        if bytes[..8] != MAGIC {
+        if !bytes.starts_with(&MAGIC) {
             return Err(RaftFileError::Corrupt);
         }
-        check(bytes)?;
-        let mut fields = Fields(&bytes[8..]);
+        check_crc(bytes)?;
+
+        let mut fields = Fields(&bytes[MAGIC.len()..]);
         let version = u16::from_be_bytes(fields.take());
         if version != VERSION {
             return Err(RaftFileError::Version(version));
         }
-        let [_, _] = fields.take();
+        let _reserved: [u8; RESERVED.len()] = fields.take();
+
         let partition = i32::from_be_bytes(fields.take());
         let topic_id = Uuid::from_bytes(fields.take());
         let replica = ReplicaId(u64::from_be_bytes(fields.take()));
         let index = u64::from_be_bytes(fields.take());
         let term = u64::from_be_bytes(fields.take());
         let base_offset = i64::from_be_bytes(fields.take());
+
         let owner = SegmentOwner { topic_id, partition, replica };
         Ok(Self { owner, first: LogId { term, index }, base_offset })
     }
@@ -183,9 +197,11 @@ impl RaftHead {
 
 impl RaftSummary {
     /// Encodes the summary, which follows the header in the `.raft` file.
-    pub fn encode(&self) -> [u8; RAFT_ORDINALS_AT - RAFT_HEAD_BYTES] {
-        let mut bytes = Vec::with_capacity(RAFT_ORDINALS_AT - RAFT_HEAD_BYTES);
-        bytes.extend_from_slice(&(if self.sealed { SEALED } else { 0 }).to_be_bytes());
+    pub fn encode(&self) -> [u8; SUMMARY_BYTES] {
+        let mut bytes = Vec::with_capacity(SUMMARY_BYTES);
+        let flags = if self.sealed { SEALED } else { 0 };
+        bytes.extend_from_slice(&flags.to_be_bytes());
+
         let stats = &self.stats;
         bytes.extend_from_slice(&stats.batches.to_be_bytes());
         bytes.extend_from_slice(&stats.headers_crc.to_be_bytes());
@@ -200,20 +216,22 @@ impl RaftSummary {
         ] {
             bytes.extend_from_slice(&field.to_be_bytes());
         }
+
         let sums = &self.sums;
         for field in
             [sums.offset_entries, sums.offset_crc, sums.time_entries, sums.time_crc, sums.ordinal_crc]
         {
             bytes.extend_from_slice(&field.to_be_bytes());
         }
-        seal(bytes)
+        with_crc(bytes)
     }
 
     /// Parses the summary from a complete `.raft` file. Returns `None` if it is absent or corrupt; the caller then
     /// scans the batch headers.
     pub fn decode(file: &[u8]) -> Option<Self> {
-        let bytes: &[u8; RAFT_ORDINALS_AT - RAFT_HEAD_BYTES] = file.get(RAFT_HEAD_BYTES..)?.first_chunk()?;
-        check(bytes).ok()?;
+        let bytes: &[u8; SUMMARY_BYTES] = file.get(RAFT_HEAD_BYTES..)?.first_chunk()?;
+        check_crc(bytes).ok()?;
+
         let mut fields = Fields(bytes);
         let flags = u32::from_be_bytes(fields.take());
         let stats = SegmentStats {
@@ -250,14 +268,14 @@ pub enum RaftFileError {
 }
 
 /// Appends a CRC-32 to `bytes`. Panics unless the result is `N` bytes long.
-fn seal<const N: usize>(mut bytes: Vec<u8>) -> [u8; N] {
+fn with_crc<const N: usize>(mut bytes: Vec<u8>) -> [u8; N] {
     let crc = crc32fast::hash(&bytes);
     bytes.extend_from_slice(&crc.to_be_bytes());
     bytes.try_into().unwrap_or_else(|bytes: Vec<u8>| panic!("{} bytes instead of {N}", bytes.len()))
 }
 
 /// Compares the CRC-32 in the last four bytes with that of the bytes before.
-fn check(bytes: &[u8]) -> Result<(), RaftFileError> {
+fn check_crc(bytes: &[u8]) -> Result<(), RaftFileError> {
     let (body, crc) = bytes.split_last_chunk().ok_or(RaftFileError::Corrupt)?;
     if crc32fast::hash(body) == u32::from_be_bytes(*crc) { Ok(()) } else { Err(RaftFileError::Corrupt) }
 }

@@ -4,7 +4,7 @@
 //! .timeindex   0 timestamp       int64  largest of the segment up to some batch
 //!              8 relativeOffset  int32  last offset of the batch that holds it, minus the segment's base offset
 //! ```
-//! Timestamps strictly increase and offsets never decrease. An entry (T, o) says: no batch up to o has a timestamp above T. So a
+//! Timestamps and offsets both rise strictly. An entry (T, o) says: no batch up to o has a timestamp above T. So a
 //! search for timestamp t begins after the batch of the last entry with T < t.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,19 +30,21 @@ impl TimeIndex {
     /// # Errors
     /// Describes why the data is not a valid time index.
     pub fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
-        let (chunks, rest) = bytes.as_chunks::<TIME_ENTRY_BYTES>();
-        if !rest.is_empty() {
+        let (chunks, partial_entry) = bytes.as_chunks::<TIME_ENTRY_BYTES>();
+        if !partial_entry.is_empty() {
             return Err("its length is not a whole number of entries");
         }
+
         let entries: Vec<_> = chunks
             .iter()
-            .map(|&[a, b, c, d, e, f, g, h, i, j, k, l]| TimeIndexEntry {
-                timestamp: i64::from_be_bytes([a, b, c, d, e, f, g, h]),
-                relative_offset: u32::from_be_bytes([i, j, k, l]),
+            .map(|&[timestamp @ .., a, b, c, d]| TimeIndexEntry {
+                timestamp: i64::from_be_bytes(timestamp),
+                relative_offset: u32::from_be_bytes([a, b, c, d]),
             })
             .collect();
-        let ascending = entries.is_sorted_by(|one, next| {
-            one.timestamp < next.timestamp && one.relative_offset < next.relative_offset
+
+        let ascending = entries.is_sorted_by(|entry, next| {
+            entry.timestamp < next.timestamp && entry.relative_offset < next.relative_offset
         });
         if !ascending {
             return Err("its entries are not in order");
@@ -64,7 +66,8 @@ impl TimeIndex {
     /// Adds an entry if its timestamp is larger than that of the last one. (An entry without timestamp has -1, and is never
     /// added.)
     pub fn push(&mut self, entry: TimeIndexEntry) {
-        if entry.timestamp > self.entries.last().map_or(-1, |last| last.timestamp) {
+        let largest = self.entries.last().map_or(-1, |last| last.timestamp);
+        if entry.timestamp > largest {
             self.entries.push(entry);
         }
     }
@@ -85,7 +88,8 @@ impl TimeIndex {
     /// The last index entry with a timestamp below `timestamp`. Every batch up to that entry's offset is older than
     /// `timestamp`.
     pub fn last_before(&self, timestamp: i64) -> Option<&TimeIndexEntry> {
-        self.entries[..self.entries.partition_point(|entry| entry.timestamp < timestamp)].last()
+        let older = self.entries.partition_point(|entry| entry.timestamp < timestamp);
+        self.entries[..older].last()
     }
 
     /// Removes the entries of batches at or after a relative offset.

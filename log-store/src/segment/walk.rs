@@ -5,9 +5,12 @@ use std::path::PathBuf;
 use super::mapped::OpenSegment;
 use crate::{
     BatchHeader, LogStoreError,
-    batch::{self, HEADER_BYTES},
+    batch::{self, ATTRIBUTES_AT, HEADER_BYTES},
     disk::Waiting,
 };
+
+/// How many bytes are read at a time, unless `HeaderWalk::reading` sets another size.
+const DEFAULT_CHUNK_BYTES: usize = 4096;
 
 /// A batch yielded by `HeaderWalk`.
 #[derive(Clone, Copy, Debug)]
@@ -42,8 +45,9 @@ pub(crate) struct HeaderWalk<'a> {
     ordinal: u32,
     end: u64,
     expected_offset: Option<i64>,
-    chunk: usize,
+    chunk_bytes: usize,
     buffer: Vec<u8>,
+    /// The position in the file of the first byte of `buffer`.
     buffer_at: u64,
     waiting: Waiting,
 }
@@ -59,7 +63,7 @@ impl<'a> HeaderWalk<'a> {
             ordinal,
             end,
             expected_offset: None,
-            chunk: 4096,
+            chunk_bytes: DEFAULT_CHUNK_BYTES,
             buffer: Vec::new(),
             buffer_at: 0,
             waiting: Waiting::ForDisk,
@@ -73,8 +77,8 @@ impl<'a> HeaderWalk<'a> {
     }
 
     /// Sets the number of bytes to read at a time.
-    pub(crate) fn reading(mut self, chunk: usize) -> Self {
-        self.chunk = chunk;
+    pub(crate) fn reading(mut self, chunk_bytes: usize) -> Self {
+        self.chunk_bytes = chunk_bytes;
         self
     }
 
@@ -95,24 +99,26 @@ impl<'a> HeaderWalk<'a> {
         if self.position + HEADER_BYTES as u64 > self.end {
             return Err(self.corrupt("it ends inside of a header").into());
         }
+
         let mut head = [0; HEADER_BYTES];
         head.copy_from_slice(self.slice(HEADER_BYTES)?);
         let header = BatchHeader::parse(&head).map_err(|error| self.corrupt(&error.to_string()))?;
+
         if let Some(expected) = self.expected_offset
             && header.base_offset != expected
         {
-            return Err(self
-                .corrupt(&format!("a batch begins at offset {}, expected {expected}", header.base_offset))
-                .into());
+            let reason = format!("a batch begins at offset {}, expected {expected}", header.base_offset);
+            return Err(self.corrupt(&reason).into());
         }
         if header.last_offset_delta < 0 || self.position + header.size() as u64 > self.end {
             return Err(self.corrupt("its last batch is incomplete").into());
         }
-        let found = ScannedBatch { position: self.position, ordinal: self.ordinal, head, header };
+
+        let batch = ScannedBatch { position: self.position, ordinal: self.ordinal, head, header };
         self.position += header.size() as u64;
         self.ordinal += header.entries();
         self.expected_offset = Some(header.next_offset());
-        Ok(Some(found))
+        Ok(Some(batch))
     }
 
     /// `HeaderWalk::next` for a scan that may block on disk I/O.
@@ -124,51 +130,67 @@ impl<'a> HeaderWalk<'a> {
     }
 
     /// Reads the batch most recently returned by `next` and verifies its CRC.
-    pub(crate) fn body(&mut self, found: &ScannedBatch) -> Result<&[u8], LogStoreError> {
-        let after = self.position;
-        self.position = found.position;
-        let size = found.header.size();
-        let checked = match self.slice(size) {
-            Ok(bytes) => batch::crc32c(&bytes[21..]) == found.header.crc,
+    pub(crate) fn body(&mut self, scanned: &ScannedBatch) -> Result<&[u8], LogStoreError> {
+        // Step back to the batch: `slice` and `corrupt` both use the current position.
+        let next_position = self.position;
+        self.position = scanned.position;
+
+        let size = scanned.header.size();
+        let is_intact = match self.slice(size) {
+            Ok(bytes) => batch::crc32c(&bytes[ATTRIBUTES_AT..]) == scanned.header.crc,
             Err(WalkError::Failed(error)) => return Err(error),
             Err(WalkError::WouldWait) => false,
         };
-        let error = (!checked).then(|| self.corrupt("the checksum of a batch does not match"));
-        // Restore the position even on error, so the scan can continue with the next batch.
-        self.position = after;
-        if let Some(error) = error {
+        if !is_intact {
+            let error = self.corrupt("the checksum of a batch does not match");
+            // The scan can continue with the next batch.
+            self.position = next_position;
             return Err(error);
         }
-        let start = (found.position - self.buffer_at) as usize;
+
+        self.position = next_position;
+        let start = (scanned.position - self.buffer_at) as usize;
         Ok(&self.buffer[start..start + size])
     }
 
     /// Bytes at the current position, read from the file if they are not in the buffer.
     pub(super) fn slice(&mut self, len: usize) -> Result<&[u8], WalkError> {
-        let (start, end) = (self.position, self.position + len as u64);
-        if start < self.buffer_at || end > self.buffer_at + self.buffer.len() as u64 {
-            let wanted = (self.end - start).min(self.chunk.max(len) as u64) as usize;
-            self.buffer.resize(wanted, 0);
-            self.buffer_at = start;
-            let read = match self.waiting {
-                Waiting::ForDisk => self.open.file.read_at(&mut self.buffer, start),
-                Waiting::Never => match self.open.file.read_resident_at(&mut self.buffer, start) {
-                    Ok(true) => Ok(wanted),
-                    Ok(false) => {
-                        self.buffer.clear();
-                        return Err(WalkError::WouldWait);
-                    }
-                    Err(error) => Err(error),
-                },
-            };
-            let read = read.map_err(LogStoreError::io("read", &self.path))?;
-            self.buffer.truncate(read);
-            if read < len {
-                return Err(self.corrupt("durably written bytes are missing").into());
-            }
+        let end = self.position + len as u64;
+        let is_buffered = self.position >= self.buffer_at && end <= self.buffer_at + self.buffer.len() as u64;
+        if !is_buffered {
+            self.refill(len)?;
         }
-        let at = (start - self.buffer_at) as usize;
-        Ok(&self.buffer[at..at + len])
+
+        let start = (self.position - self.buffer_at) as usize;
+        Ok(&self.buffer[start..start + len])
+    }
+
+    /// Replaces the buffer with a chunk of at least `min_bytes` that begins at the current position.
+    fn refill(&mut self, min_bytes: usize) -> Result<(), WalkError> {
+        let remaining = self.end - self.position;
+        let wanted = remaining.min(self.chunk_bytes.max(min_bytes) as u64) as usize;
+        self.buffer.resize(wanted, 0);
+        self.buffer_at = self.position;
+
+        let file = &self.open.file;
+        let failed = LogStoreError::io("read", &self.path);
+        let read = match self.waiting {
+            Waiting::ForDisk => file.read_at(&mut self.buffer, self.position).map_err(failed)?,
+            Waiting::Never => {
+                let is_resident = file.read_resident_at(&mut self.buffer, self.position).map_err(failed)?;
+                if !is_resident {
+                    self.buffer.clear();
+                    return Err(WalkError::WouldWait);
+                }
+                wanted
+            }
+        };
+
+        self.buffer.truncate(read);
+        if read < min_bytes {
+            return Err(self.corrupt("durably written bytes are missing").into());
+        }
+        Ok(())
     }
 
     pub(crate) fn corrupt(&self, reason: &str) -> LogStoreError {

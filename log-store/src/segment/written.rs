@@ -41,7 +41,13 @@ impl WrittenSegments {
     /// Registers a segment that was just opened, and closes others if there are too many.
     pub(super) fn add(&self, segment: &Arc<Segment>) {
         lock(&self.state).by_key.insert(segment.key, Arc::downgrade(segment));
-        while self.len() > self.limit && self.close_one(segment.key) {}
+
+        while self.len() > self.limit {
+            let closed = self.close_one(segment.key);
+            if !closed {
+                break;
+            }
+        }
     }
 
     pub(super) fn remove(&self, key: u64) {
@@ -50,21 +56,48 @@ impl WrittenSegments {
 
     /// Closes a segment other than `kept`. Returns `false` if all candidates are in use.
     fn close_one(&self, kept: u64) -> bool {
-        let candidates: Vec<_> = {
-            let state = lock(&self.state);
-            let all = state.by_key.range(state.cursor..).chain(state.by_key.range(..state.cursor));
-            all.filter(|(key, _)| **key != kept).take(CANDIDATES).map(|(_, it)| Weak::clone(it)).collect()
-        };
-        let candidates = || candidates.iter().filter_map(Weak::upgrade);
-        // A failed sync is remembered, and is fatal at the next checkpoint.
-        let sync_and_close = |segment: &Arc<Segment>| segment.sync_data().is_ok() && self.close(segment);
-        candidates().any(|it| self.close(&it)) || candidates().any(|it| sync_and_close(&it))
+        let candidates = self.candidates(kept);
+
+        // Prefer a segment that needs no sync.
+        for segment in candidates.iter().filter_map(Weak::upgrade) {
+            if self.try_close(&segment) {
+                return true;
+            }
+        }
+
+        for segment in candidates.iter().filter_map(Weak::upgrade) {
+            // A failed sync is remembered, and is fatal at the next checkpoint.
+            let is_synced = segment.sync_data().is_ok();
+            if is_synced && self.try_close(&segment) {
+                return true;
+            }
+        }
+        false
     }
 
-    fn close(&self, segment: &Segment) -> bool {
+    /// The next segments other than `kept`, in round-robin order from the cursor.
+    fn candidates(&self, kept: u64) -> Vec<Weak<Segment>> {
+        let state = lock(&self.state);
+        let from_cursor = state.by_key.range(state.cursor..);
+        let before_cursor = state.by_key.range(..state.cursor);
+
+        from_cursor
+            .chain(before_cursor)
+            .filter(|(key, _)| **key != kept)
+            .take(CANDIDATES)
+            .map(|(_, segment)| Weak::clone(segment))
+            .collect()
+    }
+
+    /// Closes and unregisters a segment that is unused and synced. Returns whether there is now one fewer registered.
+    fn try_close(&self, segment: &Segment) -> bool {
         // Hold the lock, so that a write cannot reopen and register the segment before it is removed here.
         let mut state = lock(&self.state);
         state.cursor = segment.key + 1;
-        segment.close_if_synced() && state.by_key.remove(&segment.key).is_some()
+
+        if !segment.close_if_synced() {
+            return false;
+        }
+        state.by_key.remove(&segment.key).is_some()
     }
 }
