@@ -48,8 +48,21 @@ pub const SYNCED_EPOCH: i16 = 1;
 impl BatchHeader {
     /// Whether replicas sync this batch before they acknowledge it, even in a topic with `write.caching`.
     pub fn needs_sync(&self) -> bool {
-        self.is_transactional() || self.producer_id >= FIRST_SINGLE_USE && self.producer_epoch == SYNCED_EPOCH
+        let is_single_use = self.producer_id >= FIRST_SINGLE_USE;
+        self.is_transactional() || (is_single_use && self.producer_epoch == SYNCED_EPOCH)
     }
+}
+
+/// Adds to a sequence number. Sequence numbers wrap from `i32::MAX` to 0.
+#[inline]
+fn sequence_add(sequence: i32, delta: i32) -> i32 {
+    sequence.wrapping_add(delta) & i32::MAX
+}
+
+/// Subtracts from a sequence number, wrapping from 0 to `i32::MAX`.
+#[inline]
+fn sequence_sub(sequence: i32, delta: i32) -> i32 {
+    sequence.wrapping_sub(delta) & i32::MAX
 }
 
 /// Metadata of a recently appended batch, for duplicate detection.
@@ -77,11 +90,12 @@ impl RecentBatch {
 
     /// Sequence number of the first record.
     pub fn first_sequence(&self) -> i32 {
-        self.last_sequence.wrapping_sub(self.offset_delta) & i32::MAX
+        sequence_sub(self.last_sequence, self.offset_delta)
     }
 
+    /// Whether the sequence numbers of `next` directly follow those of this batch.
     fn adjoins(&self, next: &Self) -> bool {
-        self.last_sequence.wrapping_add(1) & i32::MAX == next.first_sequence()
+        sequence_add(self.last_sequence, 1) == next.first_sequence()
     }
 
     /// Offset of the first record.
@@ -103,6 +117,7 @@ pub struct Producer {
     batches: [RecentBatch; RECENT_BATCHES],
     /// How many sequence numbers directly before `batches` are known to have been appended.
     older_sequences: i32,
+    /// How many of `batches` are in use.
     count: u8,
     has_written: bool,
 }
@@ -134,10 +149,14 @@ impl Producer {
     /// Finds a recent batch with this epoch and sequence range. A match means the incoming batch is a duplicate and
     /// must not be appended.
     pub fn find(&self, epoch: i16, first_sequence: i32, last_sequence: i32) -> Option<RecentBatch> {
-        let same = |batch: &&RecentBatch| {
-            (batch.first_sequence(), batch.last_sequence) == (first_sequence, last_sequence)
-        };
-        self.batches().iter().find(same).copied().filter(|_| epoch == self.epoch)
+        if epoch != self.epoch {
+            return None;
+        }
+
+        self.batches()
+            .iter()
+            .find(|batch| batch.first_sequence() == first_sequence && batch.last_sequence == last_sequence)
+            .copied()
     }
 
     /// Whether this batch's sequence numbers were all appended before the recent batches, so that it is a duplicate
@@ -150,20 +169,32 @@ impl Producer {
     /// [`ProducerState::note_restart`]).
     pub fn has_older(&self, header: &BatchHeader) -> bool {
         let Some(oldest) = self.batches().first() else { return false };
-        let distance = oldest.first_sequence().wrapping_sub(header.base_sequence) & i32::MAX;
-        header.producer_epoch == self.epoch
+        let can_be_retry = header.producer_epoch == self.epoch
             && header.base_sequence > 0
-            && header.is_transactional() == self.transaction_start.is_some()
-            && header.last_offset_delta < distance
-            && distance <= self.older_sequences
-            && self.batches().is_sorted_by(RecentBatch::adjoins)
+            && header.is_transactional() == self.transaction_start.is_some();
+        if !can_be_retry {
+            return false;
+        }
+
+        let distance = sequence_sub(oldest.first_sequence(), header.base_sequence);
+        let ends_before_recent = header.last_offset_delta < distance;
+        let begins_within_older = distance <= self.older_sequences;
+        ends_before_recent && begins_within_older && self.has_no_sequence_gap()
+    }
+
+    fn has_no_sequence_gap(&self) -> bool {
+        self.batches().is_sorted_by(RecentBatch::adjoins)
     }
 
     /// The older sequence numbers as a row of the `.snapshot` file. `remember` turns the row back into their count.
     fn older_row(&self) -> Option<RecentBatch> {
-        let oldest = self.batches().first().filter(|_| self.older_sequences > 0)?;
+        if self.older_sequences <= 0 {
+            return None;
+        }
+
+        let oldest = self.batches().first()?;
         Some(RecentBatch {
-            last_sequence: oldest.first_sequence().wrapping_sub(1) & i32::MAX,
+            last_sequence: sequence_sub(oldest.first_sequence(), 1),
             last_offset: oldest.base_offset().wrapping_sub(1),
             offset_delta: self.older_sequences - 1,
             timestamp: -1,
@@ -176,20 +207,33 @@ impl Producer {
         !self.has_written
     }
 
+    /// Makes `batch` the newest of the recent batches.
     fn remember(&mut self, batch: RecentBatch) {
         if usize::from(self.count) == RECENT_BATCHES {
-            let [oldest, next, ..] = self.batches;
-            let has_ended = self.transaction_start.is_some_and(|start| oldest.last_offset < start);
-            let older = self.older_sequences.saturating_add(oldest.offset_delta).saturating_add(1);
-            self.older_sequences =
-                if oldest.adjoins(&next) && !has_ended { older.clamp(0, MAX_OLDER_SEQUENCES) } else { 0 };
-            self.batches.rotate_left(1);
-            self.count -= 1;
+            self.evict_oldest_batch();
         }
+
         self.batches[usize::from(self.count)] = batch;
         self.count += 1;
     }
 
+    /// Removes the oldest of the recent batches, and counts its sequence numbers in `older_sequences`. That count starts
+    /// again after a gap in the sequence numbers, and after a batch from before the open transaction.
+    fn evict_oldest_batch(&mut self) {
+        let [oldest, next, ..] = self.batches;
+        let precedes_transaction = self.transaction_start.is_some_and(|start| oldest.last_offset < start);
+        if oldest.adjoins(&next) && !precedes_transaction {
+            let older = self.older_sequences.saturating_add(oldest.offset_delta).saturating_add(1);
+            self.older_sequences = older.clamp(0, MAX_OLDER_SEQUENCES);
+        } else {
+            self.older_sequences = 0;
+        }
+
+        self.batches.rotate_left(1);
+        self.count -= 1;
+    }
+
+    /// Forgets the sequence numbers if the epoch changes.
     fn enter_epoch(&mut self, epoch: i16) {
         if self.epoch != epoch {
             self.epoch = epoch;
@@ -221,7 +265,8 @@ pub fn check_sequence(newest: Option<(i16, i32)>, epoch: i16, first_sequence: i3
     if epoch < current {
         return SequenceCheck::Fenced { current };
     }
-    let expected = if epoch > current { 0 } else { last_sequence.wrapping_add(1) & i32::MAX };
+
+    let expected = if epoch > current { 0 } else { sequence_add(last_sequence, 1) };
     if first_sequence == expected { SequenceCheck::InOrder } else { SequenceCheck::OutOfOrder { expected } }
 }
 
@@ -235,17 +280,24 @@ pub struct EndedTransaction {
     pub last_offset: i64,
 }
 
+/// A producer with an offset at which it wrote. Ordered by offset first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ProducerAt {
+    offset: i64,
+    producer_id: i64,
+}
+
 /// The state of one partition's producers, after applying the partition's log up to some point.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProducerState {
     producers: HashMap<i64, Producer>,
     /// How many of `producers` are not marker-only.
     writers: usize,
-    /// Open transactions as (first offset, producer ID).
-    open: BTreeSet<(i64, i64)>,
-    /// The producers whose ID is used for only one request, as (offset of first write, producer ID). Sorting by offset
+    /// Open transactions, each at its first offset.
+    open: BTreeSet<ProducerAt>,
+    /// The producers whose ID is used for only one request, each at the offset of its first write. Sorting by offset
     /// lets the oldest be evicted first.
-    single_use: BTreeSet<(i64, i64)>,
+    single_use: BTreeSet<ProducerAt>,
     /// Transactions aborted since [`ProducerState::begin_segment`], in the order of their markers.
     aborted: Vec<EndedTransaction>,
 }
@@ -280,20 +332,27 @@ impl ProducerState {
         if !header.has_producer() || header.is_control() {
             return;
         }
+
         let epoch = header.producer_epoch;
         self.track_single_use(header.producer_id, header.last_offset());
         let producer =
             self.producers.entry(header.producer_id).or_insert_with(|| Producer::new(epoch, now_ms));
         producer.enter_epoch(epoch);
         producer.last_write_ms = producer.last_write_ms.max(now_ms);
-        self.writers += usize::from(!std::mem::replace(&mut producer.has_written, true));
+        if !producer.has_written {
+            producer.has_written = true;
+            self.writers += 1;
+        }
+
         // A batch that compaction has emptied belongs to a transaction that has ended. Its marker may be gone from the
         // replica that the rest of the log is copied from.
-        if header.is_transactional() && header.record_count > 0 && producer.transaction_start.is_none() {
+        let is_emptied = header.record_count <= 0;
+        if header.is_transactional() && !is_emptied && producer.transaction_start.is_none() {
             producer.transaction_start = Some(header.base_offset);
             producer.older_sequences = 0;
-            self.open.insert((header.base_offset, header.producer_id));
+            self.open.insert(ProducerAt { offset: header.base_offset, producer_id: header.producer_id });
         }
+
         if header.base_sequence >= 0 {
             producer.remember(RecentBatch::of(header));
         }
@@ -302,7 +361,9 @@ impl ProducerState {
     /// Records that a producer has sent sequence 0. If its epoch is in use, it may have begun to count again, as franz-go
     /// does after purging a topic. Its next batches then hold new records under old sequence numbers.
     pub fn note_restart(&mut self, producer_id: i64, epoch: i16) {
-        if let Some(producer) = self.producers.get_mut(&producer_id).filter(|it| it.epoch == epoch) {
+        if let Some(producer) = self.producers.get_mut(&producer_id)
+            && producer.epoch == epoch
+        {
             producer.older_sequences = 0;
         }
     }
@@ -313,25 +374,37 @@ impl ProducerState {
         if producer_id < FIRST_SINGLE_USE || self.producers.contains_key(&producer_id) {
             return;
         }
-        if self.single_use.len() >= MAX_SINGLE_USE
-            && let Some((_, oldest)) = self.single_use.pop_first()
-            && self.get(oldest).is_some_and(|it| it.transaction_start.is_none())
-            && let Some(evicted) = self.producers.remove(&oldest)
-        {
-            self.writers -= usize::from(evicted.has_written);
+
+        if self.single_use.len() >= MAX_SINGLE_USE {
+            self.evict_oldest_single_use();
         }
-        self.single_use.insert((offset, producer_id));
+        self.single_use.insert(ProducerAt { offset, producer_id });
+    }
+
+    /// Stops tracking the oldest single-use ID, and removes its producer unless that has an open transaction.
+    fn evict_oldest_single_use(&mut self) {
+        let Some(oldest) = self.single_use.pop_first() else { return };
+        let Some(producer) = self.producers.get(&oldest.producer_id) else { return };
+        if producer.transaction_start.is_some() {
+            return;
+        }
+
+        if producer.has_written {
+            self.writers -= 1;
+        }
+        self.producers.remove(&oldest.producer_id);
     }
 
     /// Applies a control batch that ends a transaction. `marker` is the batch's commit or abort marker.
     pub fn end_transaction(&mut self, header: &BatchHeader, marker: Marker, now_ms: i64) {
-        let (producer_id, epoch) = (header.producer_id, header.producer_epoch);
+        let BatchHeader { producer_id, producer_epoch: epoch, .. } = *header;
         let producer = self.producers.entry(producer_id).or_insert_with(|| Producer::new(epoch, now_ms));
         producer.enter_epoch(epoch);
         producer.coordinator_epoch = marker.coordinator_epoch;
         producer.last_write_ms = producer.last_write_ms.max(now_ms);
+
         let Some(first_offset) = producer.transaction_start.take() else { return };
-        self.open.remove(&(first_offset, producer_id));
+        self.open.remove(&ProducerAt { offset: first_offset, producer_id });
         if !marker.commits {
             self.aborted.push(EndedTransaction {
                 producer_id,
@@ -343,14 +416,16 @@ impl ProducerState {
 
     /// First offset of the earliest open transaction; nothing from there on is stable.
     pub fn first_unstable_offset(&self) -> Option<i64> {
-        self.open.first().map(|(offset, _)| *offset)
+        self.open.first().map(|transaction| transaction.offset)
     }
 
     /// Closes the transactions that have ended in `later`, a later state of the same log. Their remaining batches, if
     /// any, open them again.
     pub fn close_ended(&mut self, later: &Self) {
-        for (_, id) in self.open.extract_if(.., |it| !later.open.contains(it)) {
-            self.producers.entry(id).and_modify(|producer| producer.transaction_start = None);
+        for ended in self.open.extract_if(.., |transaction| !later.open.contains(transaction)) {
+            if let Some(producer) = self.producers.get_mut(&ended.producer_id) {
+                producer.transaction_start = None;
+            }
         }
     }
 
@@ -374,9 +449,9 @@ impl ProducerState {
     /// Keeps the producers that have an open transaction, and those for which `keep` returns `true`.
     pub fn retain(&mut self, mut keep: impl FnMut(i64, &Producer) -> bool) {
         self.producers.retain(|id, producer| producer.transaction_start.is_some() || keep(*id, producer));
-        self.writers = self.producers.values().filter(|it| it.has_written).count();
+        self.writers = self.producers.values().filter(|producer| producer.has_written).count();
         self.producers.shrink_to(self.producers.len() * 3 / 2);
-        self.single_use.retain(|(_, id)| self.producers.contains_key(id));
+        self.single_use.retain(|tracked| self.producers.contains_key(&tracked.producer_id));
     }
 
     /// Forgets all producers, also those with an open transaction. Consumers still need the aborted transactions.
@@ -386,38 +461,28 @@ impl ProducerState {
 
     /// Serializes the state as a `.snapshot` file.
     pub fn to_snapshot(&self) -> Vec<u8> {
-        let mut rows: Vec<_> = self.producers.iter().collect();
-        rows.sort_unstable_by_key(|(id, _)| **id);
-        let count: usize = rows.iter().map(|(_, producer)| rows_of(producer).count()).sum();
-        let count = count + self.aborted.len();
-        let mut bytes = Vec::with_capacity(HEAD_BYTES + count * ROW_BYTES);
+        let mut producers: Vec<_> = self.producers.iter().collect();
+        producers.sort_unstable_by_key(|(id, _)| **id);
+        let producer_rows: usize =
+            producers.iter().map(|(id, producer)| rows_of(**id, producer).count()).sum();
+        let row_count = producer_rows + self.aborted.len();
+
+        let mut bytes = Vec::with_capacity(HEAD_BYTES + row_count * ROW_BYTES);
         bytes.extend_from_slice(&SNAPSHOT_VERSION.to_be_bytes());
-        bytes.extend_from_slice(&[0; 4]);
-        bytes.extend_from_slice(&(count as i32).to_be_bytes());
+        bytes.extend_from_slice(&[0; 4]); // the CRC, which is filled in below
+        bytes.extend_from_slice(&(row_count as i32).to_be_bytes());
+
         for aborted in &self.aborted {
-            let row = SnapshotRow {
-                producer_id: aborted.producer_id,
-                epoch: -1,
-                batch: RecentBatch { last_offset: aborted.last_offset, ..NO_BATCH },
-                coordinator_epoch: ABORTED,
-                transaction_start: Some(aborted.first_offset),
-            };
-            row.encode(&mut bytes);
+            SnapshotRow::of_aborted(aborted).encode(&mut bytes);
         }
-        for (id, producer) in rows {
-            for (batch, is_last) in rows_of(producer) {
-                let row = SnapshotRow {
-                    producer_id: *id,
-                    epoch: producer.epoch,
-                    batch,
-                    coordinator_epoch: producer.coordinator_epoch,
-                    transaction_start: producer.transaction_start.filter(|_| is_last),
-                };
+        for (id, producer) in producers {
+            for row in rows_of(*id, producer) {
                 row.encode(&mut bytes);
             }
         }
+
         let crc = crc32c(&bytes[CRC_FROM..]);
-        bytes[2..CRC_FROM].copy_from_slice(&crc.to_be_bytes());
+        bytes[CRC_AT..CRC_FROM].copy_from_slice(&crc.to_be_bytes());
         bytes
     }
 
@@ -430,40 +495,67 @@ impl ProducerState {
     pub fn from_snapshot(bytes: &[u8], now_ms: i64) -> Result<Self, SnapshotError> {
         let mut state = Self::default();
         for row in SnapshotRow::read_all(bytes)? {
-            if let (ABORTED, Some(first_offset)) = (row.coordinator_epoch, row.transaction_start) {
-                let (producer_id, last_offset) = (row.producer_id, row.batch.last_offset);
-                state.aborted.push(EndedTransaction { producer_id, first_offset, last_offset });
-                continue;
-            }
-            state.track_single_use(row.producer_id, row.batch.last_offset);
-            let producer =
-                state.producers.entry(row.producer_id).or_insert_with(|| Producer::new(row.epoch, now_ms));
-            producer.enter_epoch(row.epoch);
-            producer.coordinator_epoch = row.coordinator_epoch;
-            producer.transaction_start = row.transaction_start;
-            if row.batch.last_sequence >= 0 || row.batch.timestamp >= 0 || row.transaction_start.is_some() {
-                state.writers += usize::from(!std::mem::replace(&mut producer.has_written, true));
-            }
-            if row.batch.last_sequence >= 0 {
-                producer.remember(row.batch);
+            match row.aborted_transaction() {
+                Some(aborted) => state.aborted.push(aborted),
+                None => state.load_producer_row(&row, now_ms),
             }
         }
-        let open = state.producers.iter();
-        state.open = open.filter_map(|(id, producer)| Some((producer.transaction_start?, *id))).collect();
+
+        // Only a producer's last row tells whether it has an open transaction.
+        for (&producer_id, producer) in &state.producers {
+            if let Some(offset) = producer.transaction_start {
+                state.open.insert(ProducerAt { offset, producer_id });
+            }
+        }
         Ok(state)
+    }
+
+    fn load_producer_row(&mut self, row: &SnapshotRow, now_ms: i64) {
+        self.track_single_use(row.producer_id, row.batch.last_offset);
+        let producer =
+            self.producers.entry(row.producer_id).or_insert_with(|| Producer::new(row.epoch, now_ms));
+        producer.enter_epoch(row.epoch);
+        producer.coordinator_epoch = row.coordinator_epoch;
+        producer.transaction_start = row.transaction_start;
+
+        // A row without a batch has timestamp 0 if its producer has written, and -1 otherwise.
+        let has_batch = row.batch.last_sequence >= 0;
+        let has_written = has_batch || row.batch.timestamp >= 0 || row.transaction_start.is_some();
+        if has_written && !producer.has_written {
+            producer.has_written = true;
+            self.writers += 1;
+        }
+
+        if has_batch {
+            producer.remember(row.batch);
+        }
     }
 }
 
-/// A producer's batches for the `.snapshot` file, as (batch, is last). A producer with no batch in its current epoch
-/// gets one placeholder with sequence -1.
-fn rows_of(producer: &Producer) -> impl Iterator<Item = (RecentBatch, bool)> {
-    let batches = match (producer.count, producer.has_written) {
-        (0, false) => &[NO_BATCH],
-        (0, true) => &[RecentBatch { timestamp: 0, ..NO_BATCH }],
-        _ => producer.batches(),
+/// A producer's rows in the `.snapshot` file, oldest first. Only the last one has the open transaction. A producer with
+/// no batch in its current epoch gets one placeholder with sequence -1.
+fn rows_of(producer_id: i64, producer: &Producer) -> impl Iterator<Item = SnapshotRow> {
+    let batches = if producer.count > 0 {
+        producer.batches()
+    } else if producer.has_written {
+        &[RecentBatch { timestamp: 0, ..NO_BATCH }]
+    } else {
+        &[NO_BATCH]
     };
-    let older = producer.older_row().map(|row| (row, false));
-    older.into_iter().chain(batches.iter().enumerate().map(|(at, batch)| (*batch, at + 1 == batches.len())))
+
+    let row = move |batch, transaction_start| SnapshotRow {
+        producer_id,
+        epoch: producer.epoch,
+        batch,
+        coordinator_epoch: producer.coordinator_epoch,
+        transaction_start,
+    };
+    let older = producer.older_row().map(|batch| row(batch, None));
+    let recent = batches.iter().enumerate().map(move |(index, batch)| {
+        let is_last = index + 1 == batches.len();
+        row(*batch, if is_last { producer.transaction_start } else { None })
+    });
+    older.into_iter().chain(recent)
 }
 
 /// Placeholder for a snapshot row without a batch.
@@ -472,7 +564,10 @@ const NO_BATCH: RecentBatch =
 /// Sentinel coordinator epoch that marks a row as an aborted transaction.
 const ABORTED: i32 = -2;
 const SNAPSHOT_VERSION: i16 = 1;
-const CRC_FROM: usize = 6;
+const CRC_AT: usize = 2;
+const ROW_COUNT_AT: usize = 6;
+/// The CRC covers everything from here to the end of the file.
+const CRC_FROM: usize = ROW_COUNT_AT;
 const HEAD_BYTES: usize = 10;
 const ROW_BYTES: usize = 46;
 
@@ -514,22 +609,51 @@ impl SnapshotRow {
     /// # Errors
     /// The bytes are not a whole, intact snapshot of a known version.
     pub fn read_all(bytes: &[u8]) -> Result<impl Iterator<Item = Self> + '_, SnapshotError> {
-        let size = |rows| SnapshotError::Size { bytes: bytes.len() as u64, rows };
-        let head: &[u8; HEAD_BYTES] = bytes.first_chunk().ok_or(size(0))?;
+        let wrong_size = |rows| SnapshotError::Size { bytes: bytes.len() as u64, rows };
+        let head: &[u8; HEAD_BYTES] = bytes.first_chunk().ok_or(wrong_size(0))?;
+
         let version = i16::from_be_bytes(field_at(head, 0));
         if version != SNAPSHOT_VERSION {
             return Err(SnapshotError::Version { version });
         }
-        let (stored, computed) = (u32::from_be_bytes(field_at(head, 2)), crc32c(&bytes[CRC_FROM..]));
+
+        let stored = u32::from_be_bytes(field_at(head, CRC_AT));
+        let computed = crc32c(&bytes[CRC_FROM..]);
         if stored != computed {
             return Err(SnapshotError::Crc { stored, computed });
         }
-        let rows = i32::from_be_bytes(field_at(head, CRC_FROM));
+
+        let rows = i32::from_be_bytes(field_at(head, ROW_COUNT_AT));
+        let expected_bytes = usize::try_from(rows).ok().and_then(|rows| rows.checked_mul(ROW_BYTES));
         let body = &bytes[HEAD_BYTES..];
-        if usize::try_from(rows).ok().and_then(|rows| rows.checked_mul(ROW_BYTES)) != Some(body.len()) {
-            return Err(size(rows));
+        if expected_bytes != Some(body.len()) {
+            return Err(wrong_size(rows));
         }
+
         Ok(body.chunks_exact(ROW_BYTES).map(Self::decode))
+    }
+
+    fn of_aborted(aborted: &EndedTransaction) -> Self {
+        Self {
+            producer_id: aborted.producer_id,
+            epoch: -1,
+            batch: RecentBatch { last_offset: aborted.last_offset, ..NO_BATCH },
+            coordinator_epoch: ABORTED,
+            transaction_start: Some(aborted.first_offset),
+        }
+    }
+
+    /// The inverse of `of_aborted`; `None` for a producer's row.
+    fn aborted_transaction(&self) -> Option<EndedTransaction> {
+        if self.coordinator_epoch != ABORTED {
+            return None;
+        }
+
+        Some(EndedTransaction {
+            producer_id: self.producer_id,
+            first_offset: self.transaction_start?,
+            last_offset: self.batch.last_offset,
+        })
     }
 
     fn encode(&self, bytes: &mut Vec<u8>) {
