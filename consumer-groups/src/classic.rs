@@ -65,11 +65,16 @@ pub(crate) struct GroupContext<'a> {
 }
 
 impl GroupContext<'_> {
-    fn joined(&mut self, token: Token, result: Result<JoinedGroup, GroupError>) {
+    /// Sets a deadline to expire `delay_ms` from now, or moves it there.
+    pub(crate) fn set_timeout(&mut self, deadline: Deadline, delay_ms: i64) {
+        self.deadlines.set(deadline, self.now_ms + delay_ms);
+    }
+
+    fn reply_to_join(&mut self, token: Token, result: Result<JoinedGroup, GroupError>) {
         self.outcome.replies.push((token, Response::JoinGroup(result)));
     }
 
-    fn synced(&mut self, token: Token, result: Result<SyncedGroup, GroupError>) {
+    fn reply_to_sync(&mut self, token: Token, result: Result<SyncedGroup, GroupError>) {
         self.outcome.replies.push((token, Response::SyncGroup(result)));
     }
 }
@@ -94,6 +99,7 @@ struct Member {
 }
 
 impl Member {
+    /// The member's metadata for a protocol; empty if the member does not support it.
     fn metadata(&self, protocol: &str) -> Bytes {
         let found = self.protocols.iter().find(|(name, _)| &**name == protocol);
         found.map(|(_, metadata)| metadata.clone()).unwrap_or_default()
@@ -102,15 +108,18 @@ impl Member {
 
 /// Approximate memory used by a member's protocols.
 pub(crate) fn protocol_bytes(protocols: &[(Arc<str>, Bytes)]) -> usize {
-    size_of_val(protocols)
-        + protocols.iter().map(|(name, metadata)| name.len() + metadata.len()).sum::<usize>()
+    let content_bytes: usize = protocols.iter().map(|(name, metadata)| name.len() + metadata.len()).sum();
+    size_of_val(protocols) + content_bytes
 }
 
 /// Tracks `group.initial.rebalance.delay.ms`: the first rebalance of an empty group waits for more members.
 #[derive(Debug)]
 struct InitialDelay {
+    /// Length of the current wait.
     delay_ms: i64,
+    /// How much of the rebalance timeout is left for further waits.
     remaining_ms: i64,
+    /// Whether a member has joined during the current wait, which then is followed by another.
     member_added: bool,
 }
 
@@ -169,12 +178,13 @@ impl ClassicGroup {
 
     /// Approximate size in bytes of the group's in-memory state that might be missing from its stored record.
     pub(crate) fn unstored_bytes(&self) -> usize {
-        let members = self.members.values().map(|it| {
-            it.client_id.len() + it.instance_id.as_deref().map_or(0, str::len) + protocol_bytes(&it.protocols)
-        });
-        members.sum::<usize>()
-            + self.pending_join.len() * crate::ENTRY_BYTES
-            + self.protocol_type.as_deref().map_or(0, str::len)
+        let mut bytes = self.protocol_type.as_deref().map_or(0, str::len);
+        for member in self.members.values() {
+            bytes += member.client_id.len();
+            bytes += member.instance_id.as_deref().map_or(0, str::len);
+            bytes += protocol_bytes(&member.protocols);
+        }
+        bytes + self.pending_join.len() * crate::ENTRY_BYTES
     }
 
     /// Starts a classic group that was downgraded from a consumer group. Triggers a rebalance, so that one member
@@ -190,13 +200,12 @@ impl ClassicGroup {
         self.cancel_deadlines(context.deadlines);
         self.cancel_syncs(&GroupError::RebalanceInProgress, context);
         for token in self.members.values().filter_map(|member| member.awaiting_join) {
-            context.joined(token, Err(GroupError::RebalanceInProgress));
+            context.reply_to_join(token, Err(GroupError::RebalanceInProgress));
         }
+
         if self.stored.is_some() {
-            context
-                .outcome
-                .records
-                .push(Record::new(Key::Group { group_id: self.group_id.clone() }.encode(), None));
+            let key = Key::Group { group_id: self.group_id.clone() }.encode();
+            context.outcome.records.push(Record::new(key, None));
         }
         *self = Self::new(self.group_id.clone(), context.now_ms);
     }
@@ -235,33 +244,31 @@ impl ClassicGroup {
     /// Cancels all of the group's timeouts. Even an empty group may have some.
     pub(crate) fn cancel_deadlines(&self, deadlines: &mut Deadlines) {
         for member_id in self.members.keys().chain(&self.pending_join) {
-            deadlines.cancel(&self.session(member_id));
+            deadlines.cancel(&self.session_deadline(member_id));
         }
-        deadlines.cancel(&Deadline::Join { group_id: self.group_id.clone() });
-        deadlines.cancel(&Deadline::Sync { group_id: self.group_id.clone() });
+        deadlines.cancel(&self.join_deadline());
+        deadlines.cancel(&self.sync_deadline());
     }
 
     /// Builds the group's entry in a DescribeGroups response.
     pub(crate) fn describe(&self) -> GroupDescription {
-        let stable = self.state == State::Stable;
-        let protocol = self.protocol.clone().filter(|_| stable).unwrap_or_default();
+        let is_stable = self.state == State::Stable;
+        let protocol = if is_stable { self.protocol.clone().unwrap_or_default() } else { Arc::default() };
+        let describe_member = |member: &Member| MemberDescription {
+            member_id: member.member_id.clone(),
+            instance_id: member.instance_id.clone(),
+            client_id: member.client_id.clone(),
+            client_host: member.client_host.clone(),
+            metadata: if is_stable { member.metadata(&protocol) } else { Bytes::new() },
+            assignment: member.assignment.clone(),
+        };
+
         GroupDescription {
             group_id: self.group_id.clone(),
             state: self.state,
             generation: self.generation,
             protocol_type: self.protocol_type.clone().unwrap_or_default(),
-            members: self
-                .members
-                .values()
-                .map(|member| MemberDescription {
-                    member_id: member.member_id.clone(),
-                    instance_id: member.instance_id.clone(),
-                    client_id: member.client_id.clone(),
-                    client_host: member.client_host.clone(),
-                    metadata: if stable { member.metadata(&protocol) } else { Bytes::new() },
-                    assignment: member.assignment.clone(),
-                })
-                .collect(),
+            members: self.members.values().map(describe_member).collect(),
             protocol,
         }
     }
@@ -290,6 +297,18 @@ impl ClassicGroup {
         self.protocol_type.as_deref() == Some("consumer")
     }
 
+    fn session_deadline(&self, member_id: &Arc<str>) -> Deadline {
+        Deadline::Session { group_id: self.group_id.clone(), member_id: member_id.clone() }
+    }
+
+    fn join_deadline(&self) -> Deadline {
+        Deadline::Join { group_id: self.group_id.clone() }
+    }
+
+    fn sync_deadline(&self) -> Deadline {
+        Deadline::Sync { group_id: self.group_id.clone() }
+    }
+
     fn transition(&mut self, to: State, context: &GroupContext<'_>) {
         let allowed = match to {
             State::Empty | State::CompletingRebalance => self.state == State::PreparingRebalance,
@@ -298,6 +317,7 @@ impl ClassicGroup {
             State::Dead | State::Assigning | State::Reconciling => false,
         };
         assert!(allowed, "group {} cannot go from {} to {to}", self.group_id, self.state);
+
         self.state = to;
         self.state_timestamp_ms = Some(context.now_ms);
     }
@@ -332,12 +352,12 @@ impl ClassicGroup {
         );
         let has = |deadline: Deadline| deadlines.is_set(&deadline);
         for member_id in &self.pending_join {
-            assert!(has(self.session(member_id)), "a pending member without timeout");
+            assert!(has(self.session_deadline(member_id)), "a pending member without timeout");
         }
         for member in self.members.values() {
             let waits = member.awaiting_join.is_some() || member.awaiting_sync.is_some();
             assert!(
-                has(self.session(&member.member_id)) || (waits && !member.is_new),
+                has(self.session_deadline(&member.member_id)) || (waits && !member.is_new),
                 "a member without timeout"
             );
             assert!(
@@ -351,8 +371,8 @@ impl ClassicGroup {
         }
         match self.state {
             State::Empty => assert!(self.members.is_empty()),
-            State::PreparingRebalance => assert!(has(Deadline::Join { group_id: self.group_id.clone() })),
-            State::CompletingRebalance => assert!(has(Deadline::Sync { group_id: self.group_id.clone() })),
+            State::PreparingRebalance => assert!(has(self.join_deadline())),
+            State::CompletingRebalance => assert!(has(self.sync_deadline())),
             State::Stable => assert!(!self.members.is_empty()),
             State::Dead | State::Assigning | State::Reconciling => panic!("a dead group in memory"),
         }

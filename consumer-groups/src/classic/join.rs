@@ -19,17 +19,25 @@ impl ClassicGroup {
         new_member_id: Arc<str>,
         context: &mut GroupContext<'_>,
     ) {
-        if !self.accepts(&request.member_id, context.config.max_size) {
+        let max_size = context.config.max_size;
+        if !self.has_room_for(&request.member_id, max_size) {
             self.remove(&request.member_id, context);
-            context.joined(token, Err(GroupError::GroupFull { max_size: context.config.max_size }));
+            context.reply_to_join(token, Err(GroupError::GroupFull { max_size }));
             self.complete_join_if_ready(context);
-        } else if let bytes = request.protocols.iter().map(|(_, metadata)| metadata.len()).sum::<usize>()
-            && bytes > context.config.max_record_bytes.saturating_mul(MAX_PROTOCOLS_SIZE_FACTOR)
-        {
-            context.joined(token, Err(GroupError::GroupTooLarge { bytes }));
-        } else if !self.supports(&request.protocol_type, &request.protocols) {
-            context.joined(token, Err(GroupError::InconsistentProtocol));
-        } else if request.member_id.is_empty() {
+            return;
+        }
+
+        let bytes: usize = request.protocols.iter().map(|(_, metadata)| metadata.len()).sum();
+        if bytes > context.config.max_record_bytes.saturating_mul(MAX_PROTOCOLS_SIZE_FACTOR) {
+            context.reply_to_join(token, Err(GroupError::GroupTooLarge { bytes }));
+            return;
+        }
+        if !self.supports(&request.protocol_type, &request.protocols) {
+            context.reply_to_join(token, Err(GroupError::InconsistentProtocol));
+            return;
+        }
+
+        if request.member_id.is_empty() {
             self.join_new(request, token, new_member_id, context);
         } else {
             self.join_known(request, token, context);
@@ -45,15 +53,13 @@ impl ClassicGroup {
     ) {
         if let Some(instance_id) = &request.instance_id {
             match self.static_members.get(instance_id).cloned() {
-                Some(old) => self.replace_static(&old, new_member_id, request, token, context),
+                Some(old_id) => self.replace_static(&old_id, new_member_id, request, token, context),
                 None => self.add_and_rebalance(request, token, new_member_id, context),
             }
         } else if request.requires_known_member_id {
             self.pending_join.insert(new_member_id.clone());
-            context
-                .deadlines
-                .set(self.session(&new_member_id), context.now_ms + i64::from(request.session_timeout_ms));
-            context.joined(token, Err(GroupError::MemberIdRequired { member_id: new_member_id }));
+            context.set_timeout(self.session_deadline(&new_member_id), i64::from(request.session_timeout_ms));
+            context.reply_to_join(token, Err(GroupError::MemberIdRequired { member_id: new_member_id }));
         } else {
             self.add_and_rebalance(request, token, new_member_id, context);
         }
@@ -66,14 +72,16 @@ impl ClassicGroup {
                 None => self.add_and_rebalance(request, token, member_id, context),
                 // Only dynamic members are asked to rejoin with an assigned member ID, so a pending ID cannot belong to
                 // this static member.
-                Some(_) => context.joined(token, Err(GroupError::UnknownMember)),
+                Some(_) => context.reply_to_join(token, Err(GroupError::UnknownMember)),
             }
             return;
         }
+
         if let Err(error) = self.check_member(&member_id, request.instance_id.as_ref()) {
-            context.joined(token, Err(error));
+            context.reply_to_join(token, Err(error));
             return;
         }
+
         let unchanged =
             self.members.get(&member_id).is_some_and(|member| member.protocols == request.protocols);
         let is_leader = self.leader.as_ref() == Some(&member_id);
@@ -81,29 +89,30 @@ impl ClassicGroup {
             State::CompletingRebalance if unchanged => {
                 // The member missed its last JoinGroup response. Nothing has changed since, so send the same response
                 // again.
-                context.joined(token, Ok(self.joined(&member_id)));
+                context.reply_to_join(token, Ok(self.join_response(&member_id)));
             }
             State::Stable if unchanged && !is_leader => {
-                let joined = JoinedGroup { members: Vec::new(), ..self.joined(&member_id) };
-                context.joined(token, Ok(joined));
+                let joined = JoinedGroup { members: Vec::new(), ..self.join_response(&member_id) };
+                context.reply_to_join(token, Ok(joined));
             }
             State::PreparingRebalance | State::CompletingRebalance | State::Stable => {
                 let reason = request.reason.clone();
-                let cause = match (unchanged, is_leader) {
-                    (true, true) => RebalanceCause::LeaderRejoined { member_id: member_id.clone(), reason },
-                    _ => RebalanceCause::MetadataChanged { member_id: member_id.clone(), reason },
+                let cause = if unchanged && is_leader {
+                    RebalanceCause::LeaderRejoined { member_id: member_id.clone(), reason }
+                } else {
+                    RebalanceCause::MetadataChanged { member_id: member_id.clone(), reason }
                 };
                 self.update(&member_id, request, token, context);
                 self.rebalance_or_complete(cause, context);
             }
             State::Empty | State::Dead | State::Assigning | State::Reconciling => {
-                context.joined(token, Err(GroupError::UnknownMember))
+                context.reply_to_join(token, Err(GroupError::UnknownMember))
             }
         }
     }
 
     /// Whether the group size limit allows this member to join.
-    fn accepts(&self, member_id: &Arc<str>, max_size: usize) -> bool {
+    fn has_room_for(&self, member_id: &Arc<str>, max_size: usize) -> bool {
         match self.state {
             State::Empty | State::Dead | State::Assigning | State::Reconciling => true,
             // During a rebalance, only members that have already rejoined count toward the size limit. A group that is
@@ -118,12 +127,16 @@ impl ClassicGroup {
         }
     }
 
+    /// Whether a joining member has the protocol type of the group, and a protocol in common with all of its members.
     fn supports(&self, protocol_type: &Arc<str>, protocols: &[(Arc<str>, Bytes)]) -> bool {
         if self.state == State::Empty {
             return !protocol_type.is_empty() && !protocols.is_empty();
         }
-        let by_all = |name: &Arc<str>| self.supported.get(name).copied().unwrap_or(0) == self.members.len();
-        self.protocol_type.as_ref() == Some(protocol_type) && protocols.iter().any(|(name, _)| by_all(name))
+
+        let all_support =
+            |name: &Arc<str>| self.supported.get(name).copied().unwrap_or(0) == self.members.len();
+        self.protocol_type.as_ref() == Some(protocol_type)
+            && protocols.iter().any(|(name, _)| all_support(name))
     }
 
     fn add_and_rebalance(
@@ -139,6 +152,7 @@ impl ClassicGroup {
         if self.members.is_empty() {
             self.protocol_type = Some(request.protocol_type);
         }
+
         self.add(Member {
             member_id: member_id.clone(),
             instance_id: request.instance_id,
@@ -152,13 +166,10 @@ impl ClassicGroup {
             awaiting_sync: None,
             is_new: true,
         });
-        context
-            .deadlines
-            .set(self.session(&member_id), context.now_ms + context.config.new_member_join_timeout_ms);
-        self.rebalance_or_complete(
-            RebalanceCause::MemberJoined { member_id, reason: request.reason },
-            context,
-        );
+        context.set_timeout(self.session_deadline(&member_id), context.config.new_member_join_timeout_ms);
+
+        let cause = RebalanceCause::MemberJoined { member_id, reason: request.reason };
+        self.rebalance_or_complete(cause, context);
     }
 
     /// Handles a restarted static member, which joins without a member ID and replaces its previous incarnation.
@@ -173,28 +184,33 @@ impl ClassicGroup {
         if self.state == State::Stable {
             let bytes = self.record_bytes(&self.metadata_with(old_id, &new_id, &request).encode());
             if bytes > context.config.max_record_bytes {
-                context.joined(token, Err(GroupError::GroupTooLarge { bytes }));
+                context.reply_to_join(token, Err(GroupError::GroupTooLarge { bytes }));
                 return;
             }
         }
+
         let old_leader = self.leader.clone();
         let supports_skip_assignment = request.supports_skip_assignment;
+        let instance_id = request.instance_id.clone().unwrap_or_default();
+
         self.rename(old_id, &new_id, context);
         if let Some(member) = self.members.get_mut(&new_id) {
             member.client_id = request.client_id.clone();
             member.client_host = request.client_host.clone();
         }
-        let instance_id = request.instance_id.clone().unwrap_or_default();
         self.update(&new_id, request, token, context);
         self.restart_session(&new_id, context);
+
         let cause = RebalanceCause::StaticMemberReplaced { member_id: new_id.clone(), instance_id };
         match self.state {
             State::Stable if self.protocol == self.select_protocol() => {
+                // The assignment is still valid, so the member resumes without a rebalance.
                 self.subscribed = self.subscribed_topics();
                 let stored = self.metadata().encode();
                 self.store(stored, context);
+
                 self.take_awaiting_join(&new_id);
-                let mut joined = self.joined(&new_id);
+                let mut joined = self.join_response(&new_id);
                 if supports_skip_assignment {
                     joined.skip_assignment = self.leader.as_ref() == Some(&new_id);
                 } else {
@@ -204,7 +220,7 @@ impl ClassicGroup {
                     joined.leader = old_leader.unwrap_or_default();
                     joined.members = Vec::new();
                 }
-                context.joined(token, Ok(joined));
+                context.reply_to_join(token, Ok(joined));
             }
             State::Stable => self.rebalance_or_complete(cause, context),
             // The group leader may already be computing an assignment that uses the old member ID. The new member ID
@@ -217,18 +233,20 @@ impl ClassicGroup {
         }
     }
 
-    pub(super) fn joined(&self, member_id: &Arc<str>) -> JoinedGroup {
+    /// The JoinGroup response for a member. Only the leader is told who the members are.
+    pub(super) fn join_response(&self, member_id: &Arc<str>) -> JoinedGroup {
         let protocol = self.protocol.clone().unwrap_or_default();
         let members = if self.leader.as_ref() == Some(member_id) {
-            let seen = |member: &Member| JoinedMember {
+            let joined_member = |member: &Member| JoinedMember {
                 member_id: member.member_id.clone(),
                 instance_id: member.instance_id.clone(),
                 metadata: member.metadata(&protocol),
             };
-            self.members.values().map(seen).collect()
+            self.members.values().map(joined_member).collect()
         } else {
             Vec::new()
         };
+
         JoinedGroup {
             generation: self.generation,
             protocol_type: self.protocol_type.clone(),

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use super::{ClassicGroup, GroupContext, Member};
 use crate::{
     GroupError, State,
-    deadlines::Deadline,
     request::{Heartbeat, JoinGroup, LeaveGroup, LeavingMember, RebalanceCause, Token},
 };
 
@@ -19,6 +18,7 @@ impl ClassicGroup {
     ) -> Result<(), GroupError> {
         self.check_member(&request.member_id, request.instance_id.as_ref())?;
         self.check_generation(request.generation)?;
+
         self.restart_session(&request.member_id, context);
         match self.state {
             State::PreparingRebalance => Err(GroupError::RebalanceInProgress),
@@ -38,15 +38,21 @@ impl ClassicGroup {
         let mut cause = None;
         let mut results = Vec::with_capacity(request.members.len());
         for leaving in &request.members {
-            let members = self.members.len();
-            results.push(self.leave_one(leaving, context).map(|member_id| {
-                // A pending member (given an ID, but not yet joined) is not in the generation, so its departure
-                // triggers no rebalance.
-                if self.members.len() < members {
-                    cause = Some(RebalanceCause::MemberLeft { member_id, reason: leaving.reason.clone() });
+            let members_before = self.members.len();
+            match self.leave_one(leaving, context) {
+                Ok(member_id) => {
+                    // A pending member (given an ID, but not yet joined) is not in the generation, so its departure
+                    // triggers no rebalance.
+                    if self.members.len() < members_before {
+                        cause =
+                            Some(RebalanceCause::MemberLeft { member_id, reason: leaving.reason.clone() });
+                    }
+                    results.push(Ok(()));
                 }
-            }));
+                Err(error) => results.push(Err(error)),
+            }
         }
+
         match cause {
             Some(cause) if self.state != State::Empty => self.rebalance_or_complete(cause, context),
             _ => self.complete_join_if_ready(context),
@@ -54,6 +60,7 @@ impl ClassicGroup {
         results
     }
 
+    /// Removes one member or pending member, and returns its member ID.
     fn leave_one(
         &mut self,
         leaving: &LeavingMember,
@@ -70,6 +77,7 @@ impl ClassicGroup {
             self.check_member(&leaving.member_id, leaving.instance_id.as_ref())?;
             leaving.member_id.clone()
         };
+
         self.remove(&member_id, context);
         Ok(member_id)
     }
@@ -81,6 +89,7 @@ impl ClassicGroup {
             self.complete_join_if_ready(context);
             return;
         }
+
         // A member cannot send heartbeats while it waits for a JoinGroup or SyncGroup response, so a waiting member
         // does not expire. Its session restarts with the response. New members are the exception: their client may be
         // long gone, so they expire even while waiting.
@@ -89,22 +98,14 @@ impl ClassicGroup {
         });
         if expired {
             self.remove(member_id, context);
-            self.rebalance_or_complete(
-                RebalanceCause::SessionExpired { member_id: member_id.clone() },
-                context,
-            );
+            let cause = RebalanceCause::SessionExpired { member_id: member_id.clone() };
+            self.rebalance_or_complete(cause, context);
         }
-    }
-
-    pub(super) fn session(&self, member_id: &Arc<str>) -> Deadline {
-        Deadline::Session { group_id: self.group_id.clone(), member_id: member_id.clone() }
     }
 
     pub(super) fn restart_session(&self, member_id: &Arc<str>, context: &mut GroupContext<'_>) {
         if let Some(member) = self.members.get(member_id) {
-            context
-                .deadlines
-                .set(self.session(member_id), context.now_ms + i64::from(member.session_timeout_ms));
+            context.set_timeout(self.session_deadline(member_id), i64::from(member.session_timeout_ms));
         }
     }
 
@@ -114,9 +115,14 @@ impl ClassicGroup {
             let earlier = self.static_members.insert(instance_id.clone(), member_id.clone());
             assert!(earlier.is_none(), "static member {instance_id} is added twice to {}", self.group_id);
         }
-        self.leader.get_or_insert_with(|| member_id.clone());
-        self.count_protocols(&member.protocols, true);
-        self.awaiting_join += usize::from(member.awaiting_join.is_some());
+        if self.leader.is_none() {
+            self.leader = Some(member_id.clone());
+        }
+        self.add_support(&member.protocols);
+        if member.awaiting_join.is_some() {
+            self.awaiting_join += 1;
+        }
+
         self.pending_join.remove(&member_id);
         let earlier = self.members.insert(member_id, member);
         assert!(earlier.is_none(), "a member is added twice to {}", self.group_id);
@@ -126,29 +132,39 @@ impl ClassicGroup {
     pub(super) fn remove(&mut self, member_id: &Arc<str>, context: &mut GroupContext<'_>) {
         self.pending_join.remove(member_id);
         self.pending_sync.remove(member_id);
-        context.deadlines.cancel(&self.session(member_id));
+        context.deadlines.cancel(&self.session_deadline(member_id));
+
         let Some(member) = self.members.remove(member_id) else { return };
-        self.count_protocols(&member.protocols, false);
+        self.remove_support(&member.protocols);
         if let Some(instance_id) = &member.instance_id {
             self.static_members.remove(instance_id);
         }
+
         if let Some(token) = member.awaiting_join {
             self.awaiting_join -= 1;
-            context.joined(token, Err(GroupError::UnknownMember));
+            context.reply_to_join(token, Err(GroupError::UnknownMember));
         }
         if let Some(token) = member.awaiting_sync {
-            context.synced(token, Err(GroupError::UnknownMember));
+            context.reply_to_sync(token, Err(GroupError::UnknownMember));
         }
+
         if self.leader.as_ref() == Some(member_id) {
             self.leader = self.members.keys().next().cloned();
         }
     }
 
-    fn count_protocols(&mut self, protocols: &[(Arc<str>, Bytes)], more: bool) {
-        let names: BTreeSet<_> = protocols.iter().map(|(name, _)| name).collect();
-        for name in names {
+    /// Counts a member as a supporter of each of these protocols.
+    fn add_support(&mut self, protocols: &[(Arc<str>, Bytes)]) {
+        for name in distinct_names(protocols) {
+            *self.supported.entry(name.clone()).or_default() += 1;
+        }
+    }
+
+    /// Reverses `add_support`.
+    fn remove_support(&mut self, protocols: &[(Arc<str>, Bytes)]) {
+        for name in distinct_names(protocols) {
             let count = self.supported.entry(name.clone()).or_default();
-            *count = if more { *count + 1 } else { *count - 1 };
+            *count -= 1;
             if *count == 0 {
                 self.supported.remove(name);
             }
@@ -164,18 +180,20 @@ impl ClassicGroup {
         context: &mut GroupContext<'_>,
     ) {
         let Some(member) = self.members.get_mut(member_id) else { return };
-        let earlier = std::mem::replace(&mut member.protocols, request.protocols);
-        let protocols = member.protocols.clone();
+        let old_protocols = std::mem::replace(&mut member.protocols, request.protocols);
+        let new_protocols = member.protocols.clone();
         member.rebalance_timeout_ms = request.rebalance_timeout_ms;
         member.session_timeout_ms = request.session_timeout_ms;
+
         match member.awaiting_join.replace(token) {
             // Fail the member's earlier JoinGroup, which is still pending on a connection that the client has
             // abandoned.
-            Some(superseded) => context.joined(superseded, Err(GroupError::RebalanceInProgress)),
+            Some(superseded) => context.reply_to_join(superseded, Err(GroupError::RebalanceInProgress)),
             None => self.awaiting_join += 1,
         }
-        self.count_protocols(&earlier, false);
-        self.count_protocols(&protocols, true);
+
+        self.remove_support(&old_protocols);
+        self.add_support(&new_protocols);
     }
 
     /// Changes a static member's ID. Pending requests under the old ID fail with FENCED_INSTANCE_ID.
@@ -183,12 +201,13 @@ impl ClassicGroup {
         let Some(mut member) = self.members.remove(old_id) else { return };
         if let Some(token) = member.awaiting_join.take() {
             self.awaiting_join -= 1;
-            context.joined(token, Err(GroupError::FencedInstance));
+            context.reply_to_join(token, Err(GroupError::FencedInstance));
         }
         if let Some(token) = member.awaiting_sync.take() {
-            context.synced(token, Err(GroupError::FencedInstance));
+            context.reply_to_sync(token, Err(GroupError::FencedInstance));
         }
-        context.deadlines.cancel(&self.session(old_id));
+        context.deadlines.cancel(&self.session_deadline(old_id));
+
         member.member_id = new_id.clone();
         member.is_new = false;
         if let Some(instance_id) = &member.instance_id {
@@ -208,4 +227,9 @@ impl ClassicGroup {
         self.awaiting_join -= 1;
         Some(token)
     }
+}
+
+/// A member that lists a protocol twice counts once.
+fn distinct_names(protocols: &[(Arc<str>, Bytes)]) -> BTreeSet<&Arc<str>> {
+    protocols.iter().map(|(name, _)| name).collect()
 }

@@ -13,9 +13,11 @@ impl ClassicGroup {
         instance_id: Option<&Arc<str>>,
         generation: i32,
     ) -> Result<(), GroupError> {
-        if generation < 0 && (self.state == State::Empty || member_id.is_empty() && instance_id.is_none()) {
+        let is_anonymous = member_id.is_empty() && instance_id.is_none();
+        if generation < 0 && (self.state == State::Empty || is_anonymous) {
             return Ok(());
         }
+
         self.check_member(member_id, instance_id)?;
         self.check_generation(generation)
     }
@@ -31,11 +33,14 @@ impl ClassicGroup {
         if generation < 0 && self.state == State::Empty {
             return Ok(());
         }
-        if generation < 0 && member_id.is_empty() && instance_id.is_none() {
+        let is_anonymous = member_id.is_empty() && instance_id.is_none();
+        if generation < 0 && is_anonymous {
             return Err(GroupError::UnknownMember);
         }
+
         self.check_member(member_id, instance_id)?;
         self.check_generation(generation)?;
+
         match self.state {
             State::CompletingRebalance => Err(GroupError::RebalanceInProgress),
             State::PreparingRebalance | State::Stable => {
@@ -63,13 +68,16 @@ impl ClassicGroup {
     /// When the retention period starts for an offset committed at `commit_ms`; `None` if the offset cannot currently
     /// expire.
     pub(crate) fn retention_start_ms(&self, commit_ms: i64) -> Option<i64> {
-        match (&self.protocol_type, self.state) {
-            (None, _) => Some(commit_ms),
-            (Some(_), State::Empty) => Some(self.state_timestamp_ms.unwrap_or(commit_ms)),
-            (Some(_), State::Stable) if self.uses_consumer_protocol() && self.subscribed.is_some() => {
-                Some(commit_ms)
-            }
-            (Some(_), _) => None,
+        // A group without a protocol type only stores the offsets of standalone consumers.
+        if self.protocol_type.is_none() {
+            return Some(commit_ms);
+        }
+
+        let knows_subscriptions = self.uses_consumer_protocol() && self.subscribed.is_some();
+        match self.state {
+            State::Empty => Some(self.state_timestamp_ms.unwrap_or(commit_ms)),
+            State::Stable if knows_subscriptions => Some(commit_ms),
+            _ => None,
         }
     }
 
@@ -78,11 +86,11 @@ impl ClassicGroup {
         if !self.uses_consumer_protocol() {
             return None;
         }
-        let protocol = match (&self.protocol, self.members.is_empty()) {
-            (_, true) => return Some(HashSet::new()),
-            (Some(protocol), false) => protocol,
-            (None, false) => return None,
-        };
+        if self.members.is_empty() {
+            return Some(HashSet::new());
+        }
+
+        let protocol = self.protocol.as_ref()?;
         let mut topics = HashSet::new();
         for member in self.members.values() {
             topics.extend(subscribed_topics(&member.metadata(protocol))?);

@@ -11,6 +11,11 @@ use crate::{
     request::{JoinGroup, RebalanceCause},
 };
 
+/// The rebalance timeout of a member whose record has none.
+const NO_REBALANCE_TIMEOUT: i32 = -1;
+/// The state timestamp of a group whose record has none.
+const NO_TIMESTAMP: i64 = -1;
+
 impl ClassicGroup {
     /// Restores a group from its record. A group with members starts as `Stable`, whatever its state was when the
     /// coordinator stopped.
@@ -19,6 +24,7 @@ impl ClassicGroup {
         group.stored = Some(stored);
         group.generation = metadata.generation;
         group.state_timestamp_ms = Some(metadata.state_timestamp_ms).filter(|&time| time >= 0);
+
         let protocol_name = metadata.protocol.clone().unwrap_or_default();
         for member in metadata.members {
             group.add(Member {
@@ -27,7 +33,7 @@ impl ClassicGroup {
                 client_id: member.client_id,
                 client_host: member.client_host,
                 rebalance_timeout_ms: match member.rebalance_timeout_ms {
-                    -1 => member.session_timeout_ms,
+                    NO_REBALANCE_TIMEOUT => member.session_timeout_ms,
                     timeout_ms => timeout_ms,
                 },
                 session_timeout_ms: member.session_timeout_ms,
@@ -41,46 +47,49 @@ impl ClassicGroup {
         if !group.members.is_empty() {
             group.state = State::Stable;
         }
+
         group.protocol_type = Some(metadata.protocol_type).filter(|name| !name.is_empty());
         group.protocol = metadata.protocol;
-        group.leader = metadata.leader.filter(|leader| group.members.contains_key(leader)).or(group.leader);
+        // Without a valid leader in the record, the first member leads, as `add` has arranged.
+        if let Some(leader) = metadata.leader
+            && group.members.contains_key(&leader)
+        {
+            group.leader = Some(leader);
+        }
         group.subscribed = group.subscribed_topics();
         group
     }
 
     /// Starts the timeouts of a group that was just loaded.
     pub(crate) fn loaded(&mut self, context: &mut GroupContext<'_>) {
-        let ids: Vec<_> = self.members.keys().cloned().collect();
-        for member_id in &ids {
+        for member_id in self.members.keys() {
             self.restart_session(member_id, context);
         }
-        if ids.len() > context.config.max_size {
+        if self.members.len() > context.config.max_size {
             self.prepare_rebalance(RebalanceCause::OverCapacity, context);
         }
     }
 
     pub(crate) fn metadata(&self) -> GroupMetadata {
         let protocol = self.protocol.clone().unwrap_or_default();
+        let member_metadata = |member: &Member| MemberMetadata {
+            member_id: member.member_id.clone(),
+            instance_id: member.instance_id.clone(),
+            client_id: member.client_id.clone(),
+            client_host: member.client_host.clone(),
+            rebalance_timeout_ms: member.rebalance_timeout_ms,
+            session_timeout_ms: member.session_timeout_ms,
+            subscription: member.metadata(&protocol),
+            assignment: member.assignment.clone(),
+        };
+
         GroupMetadata {
             protocol_type: self.protocol_type.clone().unwrap_or_default(),
             generation: self.generation,
             protocol: self.protocol.clone(),
             leader: self.leader.clone(),
-            state_timestamp_ms: self.state_timestamp_ms.unwrap_or(-1),
-            members: self
-                .members
-                .values()
-                .map(|member| MemberMetadata {
-                    member_id: member.member_id.clone(),
-                    instance_id: member.instance_id.clone(),
-                    client_id: member.client_id.clone(),
-                    client_host: member.client_host.clone(),
-                    rebalance_timeout_ms: member.rebalance_timeout_ms,
-                    session_timeout_ms: member.session_timeout_ms,
-                    subscription: member.metadata(&protocol),
-                    assignment: member.assignment.clone(),
-                })
-                .collect(),
+            state_timestamp_ms: self.state_timestamp_ms.unwrap_or(NO_TIMESTAMP),
+            members: self.members.values().map(member_metadata).collect(),
         }
     }
 
@@ -104,7 +113,9 @@ impl ClassicGroup {
 
     /// Size of the group's record (key plus `value`).
     pub(crate) fn record_bytes(&self, value: &Bytes) -> usize {
-        4 + self.group_id.len() + value.len()
+        // The key has a version and the group ID with its length.
+        let key_bytes = 2 + 2 + self.group_id.len();
+        key_bytes + value.len()
     }
 
     pub(super) fn store(&mut self, stored: Bytes, context: &mut GroupContext<'_>) {

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use super::{ClassicGroup, GroupContext};
 use crate::{
     GroupError, State,
-    deadlines::Deadline,
     request::{RebalanceCause, SyncGroup, SyncedGroup, Token},
 };
 
@@ -15,20 +14,23 @@ impl ClassicGroup {
     /// Handles SyncGroup.
     pub(crate) fn sync(&mut self, request: SyncGroup, token: Token, context: &mut GroupContext<'_>) {
         if let Err(error) = self.check_sync(&request) {
-            context.synced(token, Err(error));
+            context.reply_to_sync(token, Err(error));
             return;
         }
+
         self.pending_sync.remove(&request.member_id);
         if self.state == State::Stable {
             self.cancel_sync_timeout_if_done(context);
             let assignment = self.members.get(&request.member_id).map(|member| member.assignment.clone());
-            context.synced(token, Ok(self.synced(assignment.unwrap_or_default())));
+            context.reply_to_sync(token, Ok(self.sync_response(assignment.unwrap_or_default())));
             return;
         }
+
+        // Every member waits for the leader's assignment.
         if let Some(member) = self.members.get_mut(&request.member_id)
             && let Some(superseded) = member.awaiting_sync.replace(token)
         {
-            context.synced(superseded, Err(GroupError::RebalanceInProgress));
+            context.reply_to_sync(superseded, Err(GroupError::RebalanceInProgress));
         }
         if self.leader.as_ref() == Some(&request.member_id) {
             self.assign(request.assignments, context);
@@ -36,13 +38,18 @@ impl ClassicGroup {
     }
 
     fn check_sync(&self, request: &SyncGroup) -> Result<(), GroupError> {
-        let differs = |theirs: &Option<Arc<str>>, ours: &Option<Arc<str>>| matches!((theirs, ours), (Some(theirs), Some(ours)) if theirs != ours);
         self.check_member(&request.member_id, request.instance_id.as_ref())?;
         self.check_generation(request.generation)?;
+
+        let differs = |theirs: &Option<Arc<str>>, ours: &Option<Arc<str>>| match (theirs, ours) {
+            (Some(theirs), Some(ours)) => theirs != ours,
+            _ => false,
+        };
         if differs(&request.protocol_type, &self.protocol_type) || differs(&request.protocol, &self.protocol)
         {
             return Err(GroupError::InconsistentProtocol);
         }
+
         match self.state {
             State::PreparingRebalance => Err(GroupError::RebalanceInProgress),
             State::CompletingRebalance | State::Stable => Ok(()),
@@ -58,6 +65,7 @@ impl ClassicGroup {
         for member in self.members.values_mut() {
             member.assignment = assignments.remove(&member.member_id).unwrap_or_default();
         }
+
         let stored = self.metadata().encode();
         let bytes = self.record_bytes(&stored);
         if bytes > context.config.max_record_bytes {
@@ -65,26 +73,33 @@ impl ClassicGroup {
             self.prepare_rebalance(RebalanceCause::AssignmentTooLarge, context);
             return;
         }
+
         self.transition(State::Stable, context);
         self.store(stored, context);
-        let mut synced = Vec::new();
+        self.send_assignments(context);
+        self.cancel_sync_timeout_if_done(context);
+    }
+
+    /// Responds to every pending SyncGroup with its member's assignment.
+    fn send_assignments(&mut self, context: &mut GroupContext<'_>) {
+        let mut waiting = Vec::new();
         for member in self.members.values_mut() {
             if let Some(token) = member.awaiting_sync.take() {
-                synced.push((token, member.member_id.clone(), member.assignment.clone()));
+                waiting.push((token, member.member_id.clone(), member.assignment.clone()));
             }
         }
-        for (token, member_id, assignment) in synced {
-            context.synced(token, Ok(self.synced(assignment)));
+
+        for (token, member_id, assignment) in waiting {
+            context.reply_to_sync(token, Ok(self.sync_response(assignment)));
             // The session timer may have fired while the member was waiting for this response. Such an expiry is
             // ignored but leaves no timer running, so restart the timer.
             self.restart_session(&member_id, context);
         }
-        self.cancel_sync_timeout_if_done(context);
     }
 
     fn cancel_sync_timeout_if_done(&self, context: &mut GroupContext<'_>) {
         if self.pending_sync.is_empty() {
-            context.deadlines.cancel(&Deadline::Sync { group_id: self.group_id.clone() });
+            context.deadlines.cancel(&self.sync_deadline());
         }
     }
 
@@ -93,6 +108,7 @@ impl ClassicGroup {
         if !matches!(self.state, State::CompletingRebalance | State::Stable) || self.pending_sync.is_empty() {
             return;
         }
+
         let member_ids: Vec<_> = self.pending_sync.iter().cloned().collect();
         for member_id in &member_ids {
             self.remove(member_id, context);
@@ -106,16 +122,17 @@ impl ClassicGroup {
         for member in self.members.values_mut() {
             member.assignment = Bytes::new();
             if let Some(token) = member.awaiting_sync.take() {
-                context.synced(token, Err(error.clone()));
+                context.reply_to_sync(token, Err(error.clone()));
                 responded.push(member.member_id.clone());
             }
         }
+
         for member_id in responded {
             self.restart_session(&member_id, context);
         }
     }
 
-    pub(super) fn synced(&self, assignment: Bytes) -> SyncedGroup {
+    fn sync_response(&self, assignment: Bytes) -> SyncedGroup {
         SyncedGroup { protocol_type: self.protocol_type.clone(), protocol: self.protocol.clone(), assignment }
     }
 }
