@@ -23,7 +23,7 @@ use std::{
     sync::Arc,
 };
 
-use self::stored::{Head, Stored};
+use self::stored::{Head, MatchedAt, Stored};
 pub use self::{
     assignors::Assignor,
     stored::{Member, Subscription},
@@ -36,9 +36,11 @@ use crate::{
     GroupError, State,
     classic::GroupContext,
     deadlines::Deadline,
-    request::{OffsetCommit, Rebalance, RebalanceCause},
+    request::{OffsetCommit, PartitionCommit, Rebalance, RebalanceCause},
 };
 
+/// Member epoch in the heartbeat of a member that joins the group.
+pub(crate) const JOIN_GROUP_EPOCH: i32 = 0;
 /// Member epoch in the heartbeat of a member that leaves the group.
 pub const LEAVE_GROUP_EPOCH: i32 = -1;
 /// The member epoch that a static member sends in its heartbeat to leave the group temporarily. The member keeps its
@@ -101,11 +103,15 @@ impl AssignedGroup {
     }
 
     pub(crate) fn state(&self) -> State {
-        let is_settled = |it: &Member| it.epoch == self.head.epoch && it.assigned.keys().eq(&it.target);
+        if self.members.is_empty() {
+            return State::Empty;
+        }
+
+        let has_reached_target =
+            |member: &Member| member.epoch == self.head.epoch && member.assigned.keys().eq(&member.target);
         match self.head.kind {
-            _ if self.members.is_empty() => State::Empty,
             Kind::Consumer if self.head.epoch > self.head.target_epoch => State::Assigning,
-            Kind::Consumer if !self.members.values().all(is_settled) => State::Reconciling,
+            Kind::Consumer if !self.members.values().all(has_reached_target) => State::Reconciling,
             Kind::Consumer | Kind::Share => State::Stable,
         }
     }
@@ -123,7 +129,8 @@ impl AssignedGroup {
     pub(crate) fn is_subscribed_to(&self, topic: &str) -> bool {
         self.members
             .values()
-            .any(|it| it.subscription.names.contains(topic) || it.subscription.matched.contains(topic))
+            .map(|member| &member.subscription)
+            .any(|subscription| subscription.names.contains(topic) || subscription.matched.contains(topic))
     }
 
     /// When the group became empty; `None` if it has members.
@@ -134,9 +141,14 @@ impl AssignedGroup {
     /// Returns the member's subscription regex if it is due to be matched against the topics again.
     pub(crate) fn pattern_to_match(&self, id: &str, version: i64, now_ms: i64) -> Option<String> {
         let member = self.members.get(id)?;
-        let is_due =
-            |(seen, at_ms): (i64, i64)| seen != version && (now_ms - at_ms).abs() >= MATCH_INTERVAL_MS;
-        member.subscription.pattern.clone().filter(|_| member.matched_at.is_none_or(is_due))
+        if let Some(last) = member.matched_at {
+            let is_due =
+                last.catalog_version != version && (now_ms - last.time_ms).abs() >= MATCH_INTERVAL_MS;
+            if !is_due {
+                return None;
+            }
+        }
+        member.subscription.pattern.clone()
     }
 
     pub(crate) fn heartbeat(
@@ -144,39 +156,57 @@ impl AssignedGroup {
         mut heartbeat: MemberHeartbeat,
         context: &mut GroupContext<'_>,
     ) -> Result<MemberHeartbeatResponse, GroupError> {
-        let id = Arc::clone(&heartbeat.member_id);
         if heartbeat.epoch < 0 {
             self.leave(&heartbeat, context)?;
             return Ok(MemberHeartbeatResponse { epoch: heartbeat.epoch, interval_ms: 0, assignment: None });
         }
-        if heartbeat.epoch == 0 {
-            let holder =
-                heartbeat.instance_id.as_deref().and_then(|instance| self.find_static_member(instance));
-            if holder.is_some_and(|(other, it)| {
-                *other != id && it.epoch != STATIC_LEAVE_EPOCH && it.classic.is_none()
-            }) {
-                return Err(GroupError::UnreleasedInstance);
-            }
-            self.admit(&id, heartbeat.instance_id.as_deref(), context)?;
+
+        let id = Arc::clone(&heartbeat.member_id);
+        let instance = heartbeat.instance_id.as_deref();
+        let is_joining = heartbeat.epoch == JOIN_GROUP_EPOCH;
+        if is_joining {
+            self.check_instance_released(&id, instance)?;
+            self.admit(&id, instance, context)?;
             self.edit(&id).classic = None;
         } else {
-            self.member(&id, heartbeat.instance_id.as_deref())?.check_epoch(&heartbeat)?;
+            self.member(&id, instance)?.check_epoch(&heartbeat)?;
         }
-        // A client that lost a response sends all fields in its next heartbeat. The response to such a full heartbeat
-        // must therefore repeat the assignment.
-        let is_full = (heartbeat.names.is_some() || heartbeat.pattern.is_some())
-            && (self.head.kind == Kind::Share
-                || heartbeat.owned.is_some() && heartbeat.rebalance_timeout_ms.is_some());
-        let (epoch, owned) = (heartbeat.epoch, heartbeat.owned.take());
+
+        let is_full = self.is_full_heartbeat(&heartbeat);
+        let owned = heartbeat.owned.take();
         self.update(heartbeat, context);
-        let is_changed = self.advance(&id, owned.as_ref(), context);
+        let is_changed = self.reconcile(&id, owned.as_ref(), context);
+
         let member = &self.members[&id];
+        let sends_assignment = is_full || is_changed || is_joining;
         Ok(MemberHeartbeatResponse {
             epoch: member.epoch,
             interval_ms: self.rules(context).heartbeat_interval_ms,
-            assignment: (is_full || is_changed || epoch == 0)
-                .then(|| member.assigned.keys().copied().collect()),
+            assignment: sends_assignment.then(|| member.assigned.keys().copied().collect()),
         })
+    }
+
+    /// Fails if another member still uses the instance ID. A classic member may be replaced without leaving first.
+    fn check_instance_released(&self, id: &Arc<str>, instance: Option<&str>) -> Result<(), GroupError> {
+        let Some(instance) = instance else { return Ok(()) };
+        let Some((holder_id, holder)) = self.find_static_member(instance) else { return Ok(()) };
+
+        if holder_id != id && holder.epoch != STATIC_LEAVE_EPOCH && !holder.is_classic() {
+            return Err(GroupError::UnreleasedInstance);
+        }
+        Ok(())
+    }
+
+    /// A client that lost a response sends all fields in its next heartbeat. The response to such a full heartbeat
+    /// must therefore repeat the assignment.
+    fn is_full_heartbeat(&self, heartbeat: &MemberHeartbeat) -> bool {
+        let has_subscription = heartbeat.names.is_some() || heartbeat.pattern.is_some();
+        match self.head.kind {
+            Kind::Share => has_subscription,
+            Kind::Consumer => {
+                has_subscription && heartbeat.owned.is_some() && heartbeat.rebalance_timeout_ms.is_some()
+            }
+        }
     }
 
     /// Validates an offset commit. An older member epoch is accepted for partitions that the member has owned since
@@ -185,23 +215,27 @@ impl AssignedGroup {
         if self.head.kind == Kind::Share {
             return Err(GroupError::OtherKind);
         }
+
         let generation = commit.generation;
         let is_anonymous = commit.member_id.is_empty() && commit.instance_id.is_none();
-        if generation < 0 && (self.members.is_empty() || in_transaction && is_anonymous) {
+        let needs_no_member = self.members.is_empty() || (in_transaction && is_anonymous);
+        if generation < 0 && needs_no_member {
             return Ok(());
         }
+
         let member = self.member(&commit.member_id, None)?;
-        let knows_epochs = member.classic.is_none() && !in_transaction;
+        let knows_epochs = !member.is_classic() && !in_transaction;
         if knows_epochs && !commit.supports_group_not_found {
             return Err(GroupError::OldCommit);
         }
-        let owned_since_epoch = |id: PartitionId| {
-            member.assigned.get(&id).or(member.revoking.get(&id)).is_some_and(|since| *since <= generation)
+
+        if generation == member.epoch {
+            return Ok(());
+        }
+        let is_still_owned = |offset: &PartitionCommit| {
+            member.has_owned_since((offset.topic_id, offset.partition), generation)
         };
-        if generation == member.epoch
-            || generation < member.epoch
-                && commit.offsets.iter().all(|it| owned_since_epoch((it.topic_id, it.partition)))
-        {
+        if generation < member.epoch && commit.offsets.iter().all(is_still_owned) {
             return Ok(());
         }
         Err(if knows_epochs { GroupError::StaleEpoch } else { GroupError::IllegalGeneration { generation } })
@@ -220,7 +254,9 @@ impl AssignedGroup {
         context: &mut GroupContext<'_>,
     ) {
         let Some(member) = self.take(id, context) else { return };
-        member.owned().for_each(|partition| _ = self.owned.remove(&partition));
+        for partition in member.owned() {
+            self.owned.remove(&partition);
+        }
         self.bump_epoch(cause, context);
     }
 
@@ -231,16 +267,15 @@ impl AssignedGroup {
     ) -> Result<(), GroupError> {
         let id = &heartbeat.member_id;
         self.member(id, heartbeat.instance_id.as_deref())?;
+
         if heartbeat.epoch == STATIC_LEAVE_EPOCH {
             self.end_revocation(id, context);
             let member = self.edit(id);
-            (member.epoch, member.previous_epoch) = (STATIC_LEAVE_EPOCH, STATIC_LEAVE_EPOCH);
+            member.epoch = STATIC_LEAVE_EPOCH;
+            member.previous_epoch = STATIC_LEAVE_EPOCH;
         } else {
-            self.remove_member(
-                id,
-                RebalanceCause::MemberLeft { member_id: Arc::clone(id), reason: None },
-                context,
-            );
+            let cause = RebalanceCause::MemberLeft { member_id: Arc::clone(id), reason: None };
+            self.remove_member(id, cause, context);
         }
         Ok(())
     }
@@ -253,28 +288,29 @@ impl AssignedGroup {
         instance: Option<&str>,
         context: &mut GroupContext<'_>,
     ) -> Result<(), GroupError> {
-        let holder =
-            instance.and_then(|instance| self.find_static_member(instance)).map(|(id, _)| Arc::clone(id));
+        let holder = instance.and_then(|instance| self.find_static_member(instance));
+        let holder_id = holder.map(|(holder_id, _)| Arc::clone(holder_id));
         if self.members.contains_key(id) {
-            return if holder.is_none_or(|holder| holder == *id) {
-                Ok(())
-            } else {
-                Err(GroupError::FencedInstance)
-            };
-        }
-        let max_size = self.rules(context).max_size;
-        let member = match holder.and_then(|holder| self.take(&holder, context)) {
-            Some(former) => former,
-            None if self.members.len() >= max_size => return Err(GroupError::GroupFull { max_size }),
-            None => {
-                self.bump_epoch(
-                    RebalanceCause::MemberJoined { member_id: Arc::clone(id), reason: None },
-                    context,
-                );
-                Member { instance_id: instance.map(str::to_owned), ..Member::default() }
+            if holder_id.is_some_and(|holder_id| holder_id != *id) {
+                return Err(GroupError::FencedInstance);
             }
-        };
-        *self.edit(id) = member;
+            return Ok(());
+        }
+
+        let max_size = self.rules(context).max_size;
+        if let Some(holder_id) = holder_id
+            && let Some(former) = self.take(&holder_id, context)
+        {
+            *self.edit(id) = former;
+            return Ok(());
+        }
+        if self.members.len() >= max_size {
+            return Err(GroupError::GroupFull { max_size });
+        }
+
+        let cause = RebalanceCause::MemberJoined { member_id: Arc::clone(id), reason: None };
+        self.bump_epoch(cause, context);
+        *self.edit(id) = Member { instance_id: instance.map(str::to_owned), ..Member::default() };
         Ok(())
     }
 
@@ -287,120 +323,169 @@ impl AssignedGroup {
         if !subscribes && rack.is_none() && rebalance_timeout_ms.is_none() {
             return;
         }
+
         let member = self.edit(&member_id);
-        (member.client_id, member.client_host) = (heartbeat.client_id, heartbeat.client_host);
+        member.client_id = heartbeat.client_id;
+        member.client_host = heartbeat.client_host;
         member.rack = rack.or(member.rack.take());
         member.rebalance_timeout_ms = rebalance_timeout_ms.unwrap_or(member.rebalance_timeout_ms);
-        let mut next =
-            if heartbeat.epoch == 0 { Subscription::default() } else { member.subscription.clone() };
-        next.names = names.unwrap_or(next.names);
-        next.pattern = pattern.or(next.pattern).filter(|pattern| !pattern.is_empty());
-        next.assignor = assignor.or(next.assignor);
-        if let Some((version, topics)) = matched {
-            (member.matched_at, next.matched) = (Some((version, context.now_ms)), topics);
+
+        let is_joining = heartbeat.epoch == JOIN_GROUP_EPOCH;
+        let mut subscription = if is_joining { Subscription::default() } else { member.subscription.clone() };
+        subscription.names = names.unwrap_or(subscription.names);
+        subscription.pattern = pattern.or(subscription.pattern).filter(|pattern| !pattern.is_empty());
+        subscription.assignor = assignor.or(subscription.assignor);
+        if let Some((catalog_version, topics)) = matched {
+            member.matched_at = Some(MatchedAt { catalog_version, time_ms: context.now_ms });
+            subscription.matched = topics;
         }
-        let before = std::mem::replace(&mut member.subscription, next);
+        let is_changed = subscription != member.subscription;
+        member.subscription = subscription;
+
         // For a new member (epoch 0), `admit` has already bumped the group epoch.
-        if before != member.subscription && member.epoch != 0 {
+        if is_changed && member.epoch != 0 {
             self.bump_epoch(RebalanceCause::MetadataChanged { member_id, reason: None }, context);
         }
     }
 
-    /// Reconciles a member with its target assignment. The parameter `has` holds the partitions that the member reports
-    /// owning. Returns whether its assignment changed.
-    fn advance(
+    /// Moves a member towards its target assignment. `reported` holds the partitions that the member says it owns, or
+    /// is `None` if it has reported no change. Returns whether its assignment changed.
+    fn reconcile(
         &mut self,
         id: &Arc<str>,
-        has: Option<&BTreeSet<PartitionId>>,
+        reported: Option<&BTreeSet<PartitionId>>,
         context: &mut GroupContext<'_>,
     ) -> bool {
         self.restart_session(id, context);
         self.compute_targets(context);
-        let (is_shared, epoch) = (self.head.kind == Kind::Share, self.head.target_epoch);
-        let still_has = |partition: &PartitionId| !is_shared && has.is_none_or(|has| has.contains(partition));
-        if self.members[id].revoking.keys().any(still_has) {
-            self.start_rebalance_timeout(id, context);
+        let target_epoch = self.head.target_epoch;
+
+        // The member must first give up the partitions that it was told to revoke earlier.
+        if !self.try_end_revocation(id, reported, context) {
             return false;
         }
-        self.end_revocation(id, context);
+
         let member = &self.members[id];
-        let loses = member.assigned.keys().any(|it| !member.target.contains(it));
-        let gains: Vec<_> = self.free_for(member).collect();
-        if !loses && gains.is_empty() && member.epoch == epoch {
+        let loses_partitions = member.assigned.keys().any(|partition| !member.target.contains(partition));
+        let gained: Vec<_> = self.free_for(member).collect();
+        if !loses_partitions && gained.is_empty() && member.epoch == target_epoch {
             return false;
         }
+
+        // It gets neither new partitions nor the target epoch until it has revoked those outside its target.
         let Member { assigned, revoking, target, .. } = self.edit(id);
-        *revoking = assigned.extract_if(.., |it, _| !target.contains(it)).collect();
-        if revoking.keys().any(still_has) {
-            self.start_rebalance_timeout(id, context);
+        *revoking = assigned.extract_if(.., |partition, _| !target.contains(partition)).collect();
+        if !self.try_end_revocation(id, reported, context) {
             return true;
         }
-        self.end_revocation(id, context);
-        self.owned.extend(&gains);
+
+        self.owned.extend(&gained);
         let member = self.edit(id);
-        member.assigned.extend(gains.iter().map(|it| (*it, epoch)));
-        if member.epoch != epoch {
-            member.previous_epoch = std::mem::replace(&mut member.epoch, epoch);
+        member.assigned.extend(gained.iter().map(|&partition| (partition, target_epoch)));
+        if member.epoch != target_epoch {
+            member.previous_epoch = member.epoch;
+            member.epoch = target_epoch;
         }
-        loses || !gains.is_empty()
+        loses_partitions || !gained.is_empty()
+    }
+
+    /// Ends a member's revocation and returns `true`, unless it still owns a partition that it must revoke. In that
+    /// case, its rebalance timeout runs. A share group never waits for a revocation.
+    fn try_end_revocation(
+        &mut self,
+        id: &Arc<str>,
+        reported: Option<&BTreeSet<PartitionId>>,
+        context: &mut GroupContext<'_>,
+    ) -> bool {
+        let still_owns =
+            |partition: &PartitionId| reported.is_none_or(|reported| reported.contains(partition));
+        if self.head.kind == Kind::Consumer && self.members[id].revoking.keys().any(still_owns) {
+            self.start_rebalance_timeout(id, context);
+            return false;
+        }
+
+        self.end_revocation(id, context);
+        true
     }
 
     /// Returns the partitions of the member's target assignment that the member does not have yet. Omits partitions
     /// that another member still owns, except in a share group, where ownership does not matter.
     fn free_for<'a>(&'a self, member: &'a Member) -> impl Iterator<Item = PartitionId> + 'a {
-        let lacking = member.target.iter().copied().filter(|it| !member.assigned.contains_key(it));
-        lacking.filter(|it| self.head.kind == Kind::Share || !self.owned.contains(it))
+        let lacking =
+            member.target.iter().copied().filter(|partition| !member.assigned.contains_key(partition));
+        lacking.filter(|partition| self.head.kind == Kind::Share || !self.owned.contains(partition))
     }
 
+    /// Frees the partitions that a member was revoking.
     fn end_revocation(&mut self, id: &Arc<str>, context: &mut GroupContext<'_>) {
-        context.deadlines.cancel(&self.revocation(id));
-        if !self.members[id].revoking.is_empty() {
-            std::mem::take(&mut self.edit(id).revoking).keys().for_each(|it| _ = self.owned.remove(it));
+        context.deadlines.cancel(&self.revocation_deadline(id));
+        if self.members[id].revoking.is_empty() {
+            return;
+        }
+
+        let revoked = std::mem::take(&mut self.edit(id).revoking);
+        for partition in revoked.keys() {
+            self.owned.remove(partition);
         }
     }
 
     /// Recomputes the target assignment if the group or its topics changed and the assignment interval has elapsed
     /// (KIP-1263).
     fn compute_targets(&mut self, context: &mut GroupContext<'_>) {
-        let (catalog, interval_ms) = (context.catalog, self.rules(context).assignment_interval_ms);
-        let is_outdated = self.head.epoch > self.head.target_epoch;
-        let version = Some(catalog.version());
-        let is_early =
-            self.assigned_ms.is_some_and(|at_ms| (0..interval_ms.into()).contains(&(context.now_ms - at_ms)));
-        if is_early || !is_outdated && self.catalog_version == version {
+        let catalog = context.catalog;
+        let interval_ms = i64::from(self.rules(context).assignment_interval_ms);
+        let catalog_version = Some(catalog.version());
+
+        let is_too_early = self
+            .assigned_ms
+            .is_some_and(|assigned_ms| (0..interval_ms).contains(&(context.now_ms - assigned_ms)));
+        let group_changed = self.head.epoch > self.head.target_epoch;
+        let catalog_changed = self.catalog_version != catalog_version;
+        if is_too_early || !(group_changed || catalog_changed) {
             return;
         }
-        self.catalog_version = version;
-        let topics_of =
-            |it: &Member| it.subscription.topics().filter_map(|name| catalog.topic(name)).collect();
-        // Sort by instance ID, so that a static member keeps its position when it restarts with a new member ID.
-        let mut order: Vec<_> = self.members.iter().collect();
-        order.sort_by_key(|(id, it)| (it.instance_id.is_none(), it.instance_id.as_deref().unwrap_or(id)));
-        let order: Vec<Arc<str>> = order.into_iter().map(|(id, _)| Arc::clone(id)).collect();
-        let subscriptions: Vec<BTreeMap<_, _>> =
-            order.iter().map(|id| &self.members[id]).map(topics_of).collect();
+        self.catalog_version = catalog_version;
+
+        let member_ids = self.ids_in_assignment_order();
+        let subscriptions: Vec<_> =
+            member_ids.iter().map(|id| self.members[id].subscription.resolve(catalog)).collect();
         let topics = subscriptions.iter().flatten().map(|(topic, count)| (*topic, *count)).collect();
-        if !is_outdated {
+        if !group_changed {
+            // The catalog may have changed only in topics that nobody here subscribes to.
             if topics == self.head.topics {
                 return;
             }
             self.bump_epoch(RebalanceCause::TopicsChanged, context);
         }
-        let before: Vec<_> = order.iter().map(|id| &self.members[id].target).collect();
-        let targets = self.assignor().assign(&subscriptions, &before);
-        for (id, target) in order.iter().zip(targets) {
+
+        let old_targets: Vec<_> = member_ids.iter().map(|id| &self.members[id].target).collect();
+        let new_targets = self.assignor().assign(&subscriptions, &old_targets);
+        for (id, target) in member_ids.iter().zip(new_targets) {
             if self.members[id].target != target {
                 self.edit(id).target = target;
             }
         }
-        (self.head.target_epoch, self.head.topics, self.assigned_ms) =
-            (self.head.epoch, topics, Some(context.now_ms));
+
+        self.head.target_epoch = self.head.epoch;
+        self.head.topics = topics;
+        self.assigned_ms = Some(context.now_ms);
+    }
+
+    /// Static members come first, sorted by instance ID, so that one keeps its position when it restarts with a new
+    /// member ID.
+    fn ids_in_assignment_order(&self) -> Vec<Arc<str>> {
+        let mut members: Vec<_> = self.members.iter().collect();
+        members.sort_by_key(|(id, member)| {
+            (member.instance_id.is_none(), member.instance_id.as_deref().unwrap_or(id))
+        });
+        members.into_iter().map(|(id, _)| Arc::clone(id)).collect()
     }
 
     /// The assignor that most members prefer.
     fn assignor(&self) -> Assignor {
-        let votes =
-            |wanted| self.members.values().filter(|it| it.subscription.assignor == Some(wanted)).count();
+        let votes = |wanted| {
+            self.members.values().filter(|member| member.subscription.assignor == Some(wanted)).count()
+        };
         match self.head.kind {
             Kind::Share => Assignor::Simple,
             Kind::Consumer if votes(Assignor::Range) > votes(Assignor::Uniform) => Assignor::Range,
@@ -411,20 +496,22 @@ impl AssignedGroup {
     fn bump_epoch(&mut self, cause: RebalanceCause, context: &GroupContext<'_>) {
         Rebalance { started_ms: context.now_ms, generation: self.head.epoch, cause }
             .append_to(&mut self.rebalances);
-        (self.head.epoch, self.head.changed_ms) = (self.head.epoch + 1, context.now_ms);
+
+        self.head.epoch += 1;
+        self.head.changed_ms = context.now_ms;
         if self.members.is_empty() {
             self.assigned_ms = None;
         }
     }
 
+    /// Looks up a member. If an instance ID is given, it must be that member's.
     fn member(&self, id: &str, instance: Option<&str>) -> Result<&Member, GroupError> {
-        match (self.members.get(id), instance) {
-            (Some(member), _) if instance.is_none() || member.instance_id.as_deref() == instance => {
-                Ok(member)
-            }
-            (_, Some(instance)) if self.find_static_member(instance).is_some() => {
-                Err(GroupError::FencedInstance)
-            }
+        let member = self.members.get(id);
+        let Some(instance) = instance else { return member.ok_or(GroupError::UnknownMember) };
+
+        match member {
+            Some(member) if member.instance_id.as_deref() == Some(instance) => Ok(member),
+            _ if self.find_static_member(instance).is_some() => Err(GroupError::FencedInstance),
             _ => Err(GroupError::UnknownMember),
         }
     }
@@ -441,8 +528,8 @@ impl AssignedGroup {
 
     /// Removes a member and cancels its timeouts.
     fn take(&mut self, id: &Arc<str>, context: &mut GroupContext<'_>) -> Option<Member> {
-        context.deadlines.cancel(&self.session(id));
-        context.deadlines.cancel(&self.revocation(id));
+        context.deadlines.cancel(&self.session_deadline(id));
+        context.deadlines.cancel(&self.revocation_deadline(id));
         self.stored.touch(id);
         self.members.remove(id)
     }
@@ -452,25 +539,24 @@ impl AssignedGroup {
     }
 
     fn restart_session(&self, id: &Arc<str>, context: &mut GroupContext<'_>) {
-        let own = self.members[id].classic.as_ref().map(|classic| classic.session_timeout_ms);
-        let timeout_ms = own.unwrap_or_else(|| self.rules(context).session_timeout_ms);
-        context.deadlines.set(self.session(id), context.now_ms + i64::from(timeout_ms));
+        let classic_timeout_ms = self.members[id].classic.as_ref().map(|classic| classic.session_timeout_ms);
+        let timeout_ms = classic_timeout_ms.unwrap_or_else(|| self.rules(context).session_timeout_ms);
+        context.set_timeout(self.session_deadline(id), i64::from(timeout_ms));
     }
 
     /// Starts a member's rebalance timeout unless it is already running.
     fn start_rebalance_timeout(&self, id: &Arc<str>, context: &mut GroupContext<'_>) {
-        if !context.deadlines.is_set(&self.revocation(id)) {
+        if !context.deadlines.is_set(&self.revocation_deadline(id)) {
             context
-                .deadlines
-                .set(self.revocation(id), context.now_ms + i64::from(self.members[id].rebalance_timeout_ms));
+                .set_timeout(self.revocation_deadline(id), i64::from(self.members[id].rebalance_timeout_ms));
         }
     }
 
-    fn session(&self, id: &Arc<str>) -> Deadline {
+    fn session_deadline(&self, id: &Arc<str>) -> Deadline {
         Deadline::Session { group_id: Arc::clone(&self.id), member_id: Arc::clone(id) }
     }
 
-    fn revocation(&self, id: &Arc<str>) -> Deadline {
+    fn revocation_deadline(&self, id: &Arc<str>) -> Deadline {
         Deadline::Revocation { group_id: Arc::clone(&self.id), member_id: Arc::clone(id) }
     }
 }
@@ -480,20 +566,29 @@ impl Member {
         self.assigned.keys().chain(self.revoking.keys()).copied()
     }
 
+    /// Whether the member owns this partition, and was assigned it at `epoch` or earlier.
+    fn has_owned_since(&self, partition: PartitionId, epoch: i32) -> bool {
+        let assigned_epoch = self.assigned.get(&partition).or(self.revoking.get(&partition));
+        assigned_epoch.is_some_and(|&assigned_epoch| assigned_epoch <= epoch)
+    }
+
     /// Validates a heartbeat's member epoch. The response that carried the new epoch may have been lost, so the
     /// previous epoch is also accepted. In that case, a consumer group member must not own any partition outside its
     /// assignment.
     fn check_epoch(&self, heartbeat: &MemberHeartbeat) -> Result<(), GroupError> {
-        let owns_no_more = || {
-            heartbeat.kind == Kind::Share
-                || heartbeat
-                    .owned
-                    .as_ref()
-                    .is_some_and(|owned| owned.iter().all(|it| self.assigned.contains_key(it)))
-        };
-        match heartbeat.epoch == self.epoch || heartbeat.epoch == self.previous_epoch && owns_no_more() {
-            true => Ok(()),
-            false => Err(GroupError::FencedEpoch),
+        if heartbeat.epoch == self.epoch {
+            return Ok(());
+        }
+        if heartbeat.epoch != self.previous_epoch {
+            return Err(GroupError::FencedEpoch);
+        }
+        if heartbeat.kind == Kind::Share {
+            return Ok(());
+        }
+
+        match &heartbeat.owned {
+            Some(owned) if owned.iter().all(|partition| self.assigned.contains_key(partition)) => Ok(()),
+            _ => Err(GroupError::FencedEpoch),
         }
     }
 }

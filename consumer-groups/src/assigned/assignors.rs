@@ -9,6 +9,8 @@ use super::PartitionId;
 
 /// A member's subscribed topics and their partition counts.
 type SubscribedTopics = BTreeMap<Uuid, i32>;
+/// The subscribers of each (topic ID, partition count), as indexes into the list of members.
+type Subscribers = BTreeMap<(Uuid, i32), Vec<usize>>;
 type Target = BTreeSet<PartitionId>;
 
 /// Minimum number of share group members to assign to each partition. If a partition's only member crashed, the
@@ -40,76 +42,118 @@ impl Assignor {
     /// Computes each member's target assignment from its subscription and previous target. The arguments and the result
     /// list the members in the same order.
     pub(super) fn assign(self, subscriptions: &[SubscribedTopics], before: &[&Target]) -> Vec<Target> {
-        let mut consumers: BTreeMap<(Uuid, i32), Vec<usize>> = BTreeMap::new();
+        let mut subscribers = Subscribers::new();
         for (member, subscribed) in subscriptions.iter().enumerate() {
-            subscribed
-                .iter()
-                .for_each(|(topic, count)| consumers.entry((*topic, *count)).or_default().push(member));
-        }
-        if self == Self::Uniform {
-            return uniform(subscriptions, before, &consumers);
-        }
-        let mut targets = vec![Target::new(); subscriptions.len()];
-        for ((topic, count), consumers) in consumers {
-            let (count, members) = (count as usize, consumers.len());
-            let pairs = if self == Self::Range {
-                count
-            } else {
-                members.max(count * members.min(MIN_MEMBERS_PER_PARTITION))
-            };
-            for pair in 0..pairs {
-                let consumer = if self == Self::Range { pair * members / count } else { pair % members };
-                targets[consumers[consumer]].insert((topic, (pair * count / pairs) as i32));
+            for (&topic, &partition_count) in subscribed {
+                subscribers.entry((topic, partition_count)).or_default().push(member);
             }
         }
-        targets
+
+        match self {
+            Self::Uniform => uniform(subscriptions, before, &subscribers),
+            Self::Range => range(subscriptions.len(), &subscribers),
+            Self::Simple => simple(subscriptions.len(), &subscribers),
+        }
     }
 }
 
-fn uniform(
-    subscriptions: &[SubscribedTopics],
-    before: &[&Target],
-    consumers: &BTreeMap<(Uuid, i32), Vec<usize>>,
-) -> Vec<Target> {
-    let mut taken = HashSet::new();
-    let kept = subscriptions.iter().zip(before).map(|(subscribed, before)| {
-        let wanted = before
-            .iter()
-            .copied()
-            .filter(|(topic, index)| subscribed.get(topic).is_some_and(|count| index < count));
-        wanted.filter(|partition| taken.insert(*partition)).collect()
-    });
-    let mut targets: Vec<Target> = kept.collect();
-    for ((topic, count), consumers) in consumers {
-        let mut by_load: BTreeSet<_> =
-            consumers.iter().map(|member| (targets[*member].len(), *member)).collect();
-        for partition in (0..*count).map(|index| (*topic, index)).filter(|partition| taken.insert(*partition))
-        {
-            let Some((load, member)) = by_load.pop_first() else { break };
-            targets[member].insert(partition);
-            by_load.insert((load + 1, member));
+fn range(member_count: usize, subscribers: &Subscribers) -> Vec<Target> {
+    let mut targets = vec![Target::new(); member_count];
+    for (&(topic, partition_count), members) in subscribers {
+        let partition_count = partition_count as usize;
+        for partition in 0..partition_count {
+            let member = members[partition * members.len() / partition_count];
+            targets[member].insert((topic, partition as i32));
         }
     }
+    targets
+}
+
+/// Divides each topic's partitions into slots, and deals the slots to its subscribers in turn.
+fn simple(member_count: usize, subscribers: &Subscribers) -> Vec<Target> {
+    let mut targets = vec![Target::new(); member_count];
+    for (&(topic, partition_count), members) in subscribers {
+        let partition_count = partition_count as usize;
+        let members_per_partition = members.len().min(MIN_MEMBERS_PER_PARTITION);
+        let slot_count = members.len().max(partition_count * members_per_partition);
+
+        for slot in 0..slot_count {
+            let member = members[slot % members.len()];
+            let partition = slot * partition_count / slot_count;
+            targets[member].insert((topic, partition as i32));
+        }
+    }
+    targets
+}
+
+fn uniform(subscriptions: &[SubscribedTopics], before: &[&Target], subscribers: &Subscribers) -> Vec<Target> {
+    // Each member keeps those of its partitions that still exist and that it still subscribes to.
+    let mut taken = HashSet::new();
+    let mut targets = Vec::with_capacity(subscriptions.len());
+    for (subscribed, old_target) in subscriptions.iter().zip(before) {
+        let mut kept = Vec::new();
+        for &(topic, index) in *old_target {
+            let is_subscribed =
+                subscribed.get(&topic).is_some_and(|&partition_count| index < partition_count);
+            if is_subscribed && taken.insert((topic, index)) {
+                kept.push((topic, index));
+            }
+        }
+        targets.push(kept.into_iter().collect::<Target>());
+    }
+
+    // Each remaining partition goes to the least loaded of its topic's subscribers.
+    for (&(topic, partition_count), members) in subscribers {
+        let mut by_load: BTreeSet<_> =
+            members.iter().map(|&member| Load { partitions: targets[member].len(), member }).collect();
+        for index in 0..partition_count {
+            let was_free = taken.insert((topic, index));
+            if !was_free {
+                continue;
+            }
+            let Some(least) = by_load.pop_first() else { break };
+            targets[least.member].insert((topic, index));
+            by_load.insert(Load { partitions: least.partitions + 1, ..least });
+        }
+    }
+
     while even_out(subscriptions, &mut targets) {}
     targets
+}
+
+/// The size of a member's target assignment. Sorts from the least loaded member to the most loaded.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Load {
+    partitions: usize,
+    member: usize,
 }
 
 /// Moves partitions from the most loaded members to members with at least two fewer partitions. Returns whether any
 /// moved.
 fn even_out(subscriptions: &[SubscribedTopics], targets: &mut [Target]) -> bool {
-    let mut by_load: BTreeSet<(usize, usize)> = targets.iter().map(Target::len).zip(0..).collect();
+    let mut by_load: BTreeSet<_> = targets
+        .iter()
+        .enumerate()
+        .map(|(member, target)| Load { partitions: target.len(), member })
+        .collect();
+
     let mut moved = false;
-    while let Some((max, donor)) = by_load.pop_last() {
-        let found = by_load.iter().take_while(|(load, _)| load + 1 < max).find_map(|&(load, recipient)| {
+    while let Some(donor) = by_load.pop_last() {
+        let mut recipients =
+            by_load.iter().take_while(|recipient| recipient.partitions + 1 < donor.partitions);
+        let transfer = recipients.find_map(|&recipient| {
+            let subscribed = &subscriptions[recipient.member];
             let partition =
-                targets[donor].iter().rfind(|(topic, _)| subscriptions[recipient].contains_key(topic))?;
-            Some((load, recipient, *partition))
+                targets[donor.member].iter().rfind(|(topic, _)| subscribed.contains_key(topic))?;
+            Some((recipient, *partition))
         });
-        let Some((load, recipient, partition)) = found else { continue };
-        targets[donor].remove(&partition);
-        targets[recipient].insert(partition);
-        by_load.remove(&(load, recipient));
-        by_load.extend([(max - 1, donor), (load + 1, recipient)]);
+        let Some((recipient, partition)) = transfer else { continue };
+
+        targets[donor.member].remove(&partition);
+        targets[recipient.member].insert(partition);
+        by_load.remove(&recipient);
+        by_load.insert(Load { partitions: donor.partitions - 1, ..donor });
+        by_load.insert(Load { partitions: recipient.partitions + 1, ..recipient });
         moved = true;
     }
     moved

@@ -4,7 +4,10 @@
 //! request is treated as a heartbeat that reports which partitions the member owns. SyncGroup returns the member's
 //! assignment. When the assignment must change, the Heartbeat response tells the member to rejoin.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 
@@ -30,20 +33,27 @@ impl AssignedGroup {
         if *protocol_type != *CONSUMER || !group.rules(context).upgrades {
             return None;
         }
-        (group.head.epoch, group.head.target_epoch) = (generation.max(1), generation.max(1));
+        group.head.epoch = generation.max(1);
+        group.head.target_epoch = group.head.epoch;
+
         let mut claims = Vec::new();
         for old in members {
             let protocols = classic.protocols_of(&old.member_id);
-            let (names, mut owned) = read_subscription(&protocols.first()?.1, context.catalog)?;
-            claims.push((Arc::clone(&old.member_id), owned.clone()));
-            if !old.assignment.is_empty() {
-                let (assigned, user_data) = decode_assignment(&old.assignment)?;
-                user_data.filter(Bytes::is_empty)?;
-                owned = existing_partitions(assigned, context.catalog);
+            let (_, preferred_metadata) = protocols.first()?;
+            let (names, claimed) = read_subscription(preferred_metadata, context.catalog)?;
+
+            let mut owned = if !old.assignment.is_empty() {
+                read_plain_assignment(&old.assignment, context.catalog)?
             } else if classic.state() == State::Stable {
-                owned.clear();
-            }
-            owned.retain(|partition| group.owned.insert(*partition));
+                BTreeSet::new()
+            } else {
+                // A rebalance may have discarded the assignment, so rely on what the member says it owns.
+                claimed.clone()
+            };
+            owned.retain(|partition| !group.owned.contains(partition));
+            group.owned.extend(&owned);
+            claims.push((Arc::clone(&old.member_id), claimed));
+
             *group.edit(&old.member_id) = Member {
                 instance_id: old.instance_id.as_deref().map(str::to_owned),
                 client_id: old.client_id.to_string(),
@@ -57,11 +67,18 @@ impl AssignedGroup {
                 ..Member::default()
             };
         }
+
         // Between the two rounds of a cooperative rebalance, a member still owns partitions that are assigned to
         // nobody.
         for (id, claimed) in claims {
-            let unassigned = claimed.into_iter().filter(|it| group.owned.insert(*it));
-            group.edit(&id).revoking = unassigned.map(|it| (it, generation)).collect();
+            let mut revoking = BTreeMap::new();
+            for partition in claimed {
+                let was_free = group.owned.insert(partition);
+                if was_free {
+                    revoking.insert(partition, generation);
+                }
+            }
+            group.edit(&id).revoking = revoking;
         }
         Some(group)
     }
@@ -75,17 +92,13 @@ impl AssignedGroup {
         {
             return None;
         }
-        let (protocol, _) = self
-            .members
-            .values()
-            .next()?
-            .classic
-            .as_ref()?
-            .protocols
-            .iter()
-            .find(|(name, _)| self.all_support(name))?;
+
+        let first_member = self.members.values().next()?.classic.as_ref()?;
+        let (protocol, _) = first_member.protocols.iter().find(|(name, _)| self.all_support(name))?;
+
         let members = self.members.iter().map(|(id, member)| {
             let classic = member.classic.as_ref()?;
+            let (_, subscription) = classic.protocols.iter().find(|(name, _)| name == protocol)?;
             Some(MemberMetadata {
                 member_id: Arc::clone(id),
                 instance_id: member.instance_id.as_deref().map(Arc::from),
@@ -93,7 +106,7 @@ impl AssignedGroup {
                 client_host: member.client_host.as_str().into(),
                 rebalance_timeout_ms: member.rebalance_timeout_ms,
                 session_timeout_ms: classic.session_timeout_ms,
-                subscription: classic.protocols.iter().find(|(name, _)| name == protocol)?.1.clone().into(),
+                subscription: subscription.clone().into(),
                 assignment: write_assignment(member, context.catalog),
             })
         });
@@ -105,7 +118,9 @@ impl AssignedGroup {
             state_timestamp_ms: context.now_ms,
             members: members.collect::<Option<_>>()?,
         };
-        (metadata.encode().len() + self.id.len() < context.config.max_record_bytes).then_some(metadata)
+
+        let fits_in_record = metadata.encode().len() + self.id.len() < context.config.max_record_bytes;
+        fits_in_record.then_some(metadata)
     }
 
     pub(crate) fn classic_join(
@@ -114,26 +129,34 @@ impl AssignedGroup {
         new_id: Arc<str>,
         context: &mut GroupContext<'_>,
     ) -> Result<JoinedGroup, GroupError> {
-        let fits = self.head.kind == Kind::Consumer && *join.protocol_type == *CONSUMER;
-        let common = join.protocols.iter().find(|(name, _)| fits && self.all_support(name));
+        if self.head.kind != Kind::Consumer || *join.protocol_type != *CONSUMER {
+            return Err(GroupError::InconsistentProtocol);
+        }
+        let common = join.protocols.iter().find(|(name, _)| self.all_support(name));
         let (protocol, metadata) = common.ok_or(GroupError::InconsistentProtocol)?;
         let (names, owned) =
             read_subscription(metadata, context.catalog).ok_or(GroupError::InconsistentProtocol)?;
+
         let bytes = join.protocols.iter().map(|(name, metadata)| name.len() + metadata.len()).sum();
         if bytes > context.config.max_record_bytes / 2 {
             return Err(GroupError::GroupTooLarge { bytes });
         }
+
         let instance = join.instance_id.as_deref();
         let member_id = match (&*join.member_id, instance) {
             ("", None) if join.requires_known_member_id => {
                 return Err(GroupError::MemberIdRequired { member_id: new_id });
             }
             ("", _) => new_id,
-            (id, Some(_)) => self.member(id, instance).map(|_| id.into())?,
+            (id, Some(_)) => {
+                self.member(id, instance)?;
+                id.into()
+            }
             (id, None) => id.into(),
         };
         self.admit(&member_id, instance, context)?;
         self.edit(&member_id).classic = Some(Classic::new(join.session_timeout_ms, &join.protocols));
+
         let beat = MemberHeartbeat {
             member_id: Arc::clone(&member_id),
             client_id: join.client_id.to_string(),
@@ -143,7 +166,8 @@ impl AssignedGroup {
             ..MemberHeartbeat::default()
         };
         self.update(beat, context);
-        self.advance(&member_id, Some(&owned), context);
+        self.reconcile(&member_id, Some(&owned), context);
+
         Ok(JoinedGroup {
             generation: self.members[&member_id].epoch,
             protocol_type: Some(CONSUMER.into()),
@@ -174,9 +198,13 @@ impl AssignedGroup {
         self.compute_targets(context);
         let member = self.classic_member(&beat.member_id, beat.instance_id.as_deref(), beat.generation)?;
         self.restart_session(&beat.member_id, context);
-        if member.epoch == self.head.target_epoch && self.free_for(member).next().is_none() {
+
+        let is_up_to_date = member.epoch == self.head.target_epoch && self.free_for(member).next().is_none();
+        if is_up_to_date {
             return Ok(());
         }
+
+        // The member can only get a new assignment by rejoining.
         self.start_rebalance_timeout(&beat.member_id, context);
         Err(GroupError::RebalanceInProgress)
     }
@@ -187,18 +215,23 @@ impl AssignedGroup {
         leaving: &LeavingMember,
         context: &mut GroupContext<'_>,
     ) -> Result<(), GroupError> {
+        if self.head.kind == Kind::Share {
+            return Err(GroupError::UnknownMember);
+        }
+
         let id = match (&*leaving.member_id, leaving.instance_id.as_deref()) {
-            _ if self.head.kind == Kind::Share => return Err(GroupError::UnknownMember),
             ("", Some(instance)) => {
-                Arc::clone(self.find_static_member(instance).ok_or(GroupError::UnknownMember)?.0)
+                let (id, _) = self.find_static_member(instance).ok_or(GroupError::UnknownMember)?;
+                Arc::clone(id)
             }
-            (id, instance) => self.member(id, instance).map(|_| id.into())?,
+            (id, instance) => {
+                self.member(id, instance)?;
+                id.into()
+            }
         };
-        self.remove_member(
-            &id,
-            RebalanceCause::MemberLeft { member_id: Arc::clone(&id), reason: leaving.reason.clone() },
-            context,
-        );
+
+        let cause = RebalanceCause::MemberLeft { member_id: Arc::clone(&id), reason: leaving.reason.clone() };
+        self.remove_member(&id, cause, context);
         Ok(())
     }
 
@@ -208,11 +241,14 @@ impl AssignedGroup {
         instance: Option<&str>,
         generation: i32,
     ) -> Result<&Member, GroupError> {
-        match self.member(id, instance)? {
-            member if !member.is_classic() => Err(GroupError::UnknownMember),
-            member if member.epoch != generation => Err(GroupError::IllegalGeneration { generation }),
-            member => Ok(member),
+        let member = self.member(id, instance)?;
+        if !member.is_classic() {
+            return Err(GroupError::UnknownMember);
         }
+        if member.epoch != generation {
+            return Err(GroupError::IllegalGeneration { generation });
+        }
+        Ok(member)
     }
 
     /// Whether all classic members support this protocol.
@@ -236,24 +272,42 @@ fn read_subscription(
     catalog: &dyn Catalog,
 ) -> Option<(BTreeSet<String>, BTreeSet<PartitionId>)> {
     let (names, owned) = decode_subscription(bytes)?;
-    Some((names.iter().map(ToString::to_string).collect(), existing_partitions(owned, catalog)))
+    let names = names.iter().map(ToString::to_string).collect();
+    Some((names, existing_partitions(owned, catalog)))
+}
+
+/// Parses a classic consumer's assignment. Returns `None` if it is malformed or has user data.
+fn read_plain_assignment(bytes: &[u8], catalog: &dyn Catalog) -> Option<BTreeSet<PartitionId>> {
+    let (assigned, user_data) = decode_assignment(bytes)?;
+    if !user_data?.is_empty() {
+        return None;
+    }
+    Some(existing_partitions(assigned, catalog))
 }
 
 fn existing_partitions(topics: TopicPartitions, catalog: &dyn Catalog) -> BTreeSet<PartitionId> {
     let mut existing = BTreeSet::new();
     for (name, partitions) in topics {
-        let Some((id, count)) = catalog.topic(&name) else { continue };
-        existing.extend(
-            partitions.into_iter().filter(|index| (0..count).contains(index)).map(|index| (id, index)),
-        );
+        let Some((topic_id, partition_count)) = catalog.topic(&name) else { continue };
+        for index in partitions {
+            if (0..partition_count).contains(&index) {
+                existing.insert((topic_id, index));
+            }
+        }
     }
     existing
 }
 
+/// Encodes a member's assignment for the classic protocol, without the topics that no longer exist.
 fn write_assignment(member: &Member, catalog: &dyn Catalog) -> Bytes {
-    let all: Vec<_> = member.assigned.keys().collect();
-    let topics = all.chunk_by(|one, next| one.0 == next.0).filter_map(|partitions| {
-        Some((catalog.name(partitions[0].0)?, partitions.iter().map(|(_, index)| *index).collect()))
-    });
-    encode_assignment(&topics.collect(), Some(&[]))
+    let assigned: Vec<_> = member.assigned.keys().collect();
+
+    let mut topics = TopicPartitions::new();
+    for partitions in assigned.chunk_by(|(topic_id, _), (next_topic_id, _)| topic_id == next_topic_id) {
+        let (topic_id, _) = partitions[0];
+        if let Some(name) = catalog.name(*topic_id) {
+            topics.push((name, partitions.iter().map(|(_, index)| *index).collect()));
+        }
+    }
+    encode_assignment(&topics, Some(&[]))
 }

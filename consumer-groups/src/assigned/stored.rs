@@ -13,7 +13,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{AssignedGroup, Assignor, Kind, PartitionId};
+use super::{AssignedGroup, Assignor, Catalog, Kind, PartitionId};
 use crate::{
     Record, RecordError,
     classic::GroupContext,
@@ -47,13 +47,20 @@ pub struct Member {
     pub assigned: BTreeMap<PartitionId, i32>,
     /// The target assignment, which `assigned` converges to.
     pub target: BTreeSet<PartitionId>,
+    /// Partitions that the member must give up but still owns, with the epoch at which each was assigned.
     pub(super) revoking: BTreeMap<PartitionId, i32>,
     pub(super) previous_epoch: i32,
     pub(super) rebalance_timeout_ms: i32,
     pub(super) classic: Option<Classic>,
-    /// Topic metadata version and time at which the subscription regex was last evaluated.
     #[serde(skip)]
-    pub(super) matched_at: Option<(i64, i64)>,
+    pub(super) matched_at: Option<MatchedAt>,
+}
+
+/// When a member's subscription regex was last evaluated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct MatchedAt {
+    pub(super) catalog_version: i64,
+    pub(super) time_ms: i64,
 }
 
 impl Member {
@@ -70,13 +77,15 @@ pub struct Subscription {
     pub names: BTreeSet<String>,
     /// Subscribed topic regex.
     pub pattern: Option<String>,
+    /// The topics that matched `pattern`.
     pub(super) matched: BTreeSet<String>,
     pub(super) assignor: Option<Assignor>,
 }
 
 impl Subscription {
-    pub(super) fn topics(&self) -> impl Iterator<Item = &String> {
-        self.names.union(&self.matched)
+    /// The IDs and partition counts of the subscribed topics that exist.
+    pub(super) fn resolve(&self, catalog: &dyn Catalog) -> BTreeMap<Uuid, i32> {
+        self.names.union(&self.matched).filter_map(|name| catalog.topic(name)).collect()
     }
 }
 
@@ -102,16 +111,23 @@ impl Stored {
         self.touched.insert(Arc::clone(member));
     }
 
-    /// Updates the in-memory copy of the stored records. Returns the record if it must be written to the log, or `None`
-    /// if its value is unchanged.
-    fn put(&mut self, record: Record) -> Option<Record> {
-        let before = match &record.value {
+    /// Updates the in-memory copy of the stored records. Returns whether the record's value has changed.
+    fn put(&mut self, record: &Record) -> bool {
+        let old_value = match &record.value {
             Some(value) => self.records.insert(record.key.clone(), value.clone()),
             None => self.records.remove(&record.key),
         };
+
         let size = |value: &Option<Bytes>| value.as_ref().map_or(0, |value| record.key.len() + value.len());
-        self.bytes = self.bytes + size(&record.value) - size(&before);
-        (before != record.value).then_some(record)
+        self.bytes = self.bytes + size(&record.value) - size(&old_value);
+        old_value != record.value
+    }
+
+    /// Like `put`, and appends the record to `records` if its value has changed.
+    fn write(&mut self, record: Record, records: &mut Vec<Record>) {
+        if self.put(&record) {
+            records.push(record);
+        }
     }
 }
 
@@ -119,21 +135,25 @@ impl AssignedGroup {
     /// Appends a record to `records` for each change since the last call.
     pub(crate) fn store(&mut self, records: &mut Vec<Record>) {
         let touched = std::mem::take(&mut self.stored.touched);
-        let is_changed = self.stored.head.as_ref() != Some(&self.head);
-        if is_changed && !touched.is_empty() {
-            let unfinished =
-                Head { target_epoch: self.head.target_epoch.min(self.head.epoch - 1), ..self.head.clone() };
-            records.extend(self.stored.put(Part::Head.record(&self.id, Some(&unfinished))));
+        let head_changed = self.stored.head.as_ref() != Some(&self.head);
+
+        // Until all members are written, the stored target epoch lags, so that a crash causes a new target assignment.
+        if head_changed && !touched.is_empty() {
+            let target_epoch = self.head.target_epoch.min(self.head.epoch - 1);
+            let unfinished = Head { target_epoch, ..self.head.clone() };
+            self.stored.write(Part::Head.record(&self.id, Some(&unfinished)), records);
         }
-        let (gone, present): (Vec<_>, Vec<_>) =
+
+        // Tombstones come first, because another member may have taken over a removed member's partitions.
+        let (removed, present): (Vec<_>, Vec<_>) =
             touched.into_iter().partition(|id| !self.members.contains_key(id));
-        for id in gone.into_iter().chain(present) {
-            records.extend(
-                self.stored.put(Part::Member(id.to_string()).record(&self.id, self.members.get(&id))),
-            );
+        for id in removed.into_iter().chain(present) {
+            let record = Part::Member(id.to_string()).record(&self.id, self.members.get(&id));
+            self.stored.write(record, records);
         }
-        if is_changed {
-            records.extend(self.stored.put(Part::Head.record(&self.id, Some(&self.head))));
+
+        if head_changed {
+            self.stored.write(Part::Head.record(&self.id, Some(&self.head)), records);
             self.stored.head = Some(self.head.clone());
         }
     }
@@ -143,10 +163,11 @@ impl AssignedGroup {
         while let Some(id) = self.members.keys().next().cloned() {
             self.take(&id, context);
         }
-        context
-            .outcome
-            .records
-            .extend(self.stored.records.into_keys().rev().map(|key| Record::new(key, None)));
+
+        // The head's key sorts first, so its tombstone is written last.
+        for key in self.stored.records.into_keys().rev() {
+            context.outcome.records.push(Record::new(key, None));
+        }
     }
 
     /// Replays a stored group record or member record.
@@ -159,10 +180,13 @@ impl AssignedGroup {
             part.record(&self.id, self.members.get(id.as_str()))
         } else {
             self.stored.head = value_of(value)?;
-            self.head = self.stored.head.clone().unwrap_or_else(|| self.head.clone());
+            if let Some(head) = &self.stored.head {
+                self.head = head.clone();
+            }
             part.record(&self.id, self.stored.head.as_ref())
         };
-        self.stored.put(record);
+
+        self.stored.put(&record);
         Ok(())
     }
 
