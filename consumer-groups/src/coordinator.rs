@@ -24,11 +24,12 @@ use crate::{
     error::{GroupError, RecordError},
     offsets,
     own_record::KEY_VERSION,
-    pending::{OffsetKey, Pending},
+    pending::{OffsetKey, Pending, PendingEntry},
     record::{GroupMetadata, Key, Record},
     request::{
-        CommittedOffset, JoinGroup, ListGroups, ListedGroup, OffsetCommit, OffsetDelete, OffsetFetch,
-        OffsetsByTopic, Rebalance, RebalanceCause, Request, Response, Token,
+        CommittedOffset, GroupDescription, Heartbeat, JoinGroup, LeaveGroup, ListGroups, ListedGroup,
+        OffsetCommit, OffsetDelete, OffsetFetch, OffsetsByTopic, Rebalance, RebalanceCause, Request,
+        Response, SyncGroup, Token,
     },
     share::ledger::Ledger,
     transactions::Partitions,
@@ -116,7 +117,10 @@ impl Request {
 impl OffsetCommit {
     /// Total size of the commit's record keys and metadata strings.
     fn bytes(&self) -> usize {
-        self.offsets.iter().map(|it| offsets::key_bytes(&self.group_id, &it.topic) + it.metadata.len()).sum()
+        self.offsets
+            .iter()
+            .map(|offset| offsets::key_bytes(&self.group_id, &offset.topic) + offset.metadata.len())
+            .sum()
     }
 }
 
@@ -125,10 +129,27 @@ impl JoinGroup {
         if self.group_id.is_empty() || self.group_id.len() > MAX_STRING_BYTES {
             return Err(GroupError::InvalidGroupId);
         }
+
         let timeout_ms = self.session_timeout_ms;
-        let (min_ms, max_ms) = (config.min_session_timeout_ms, config.max_session_timeout_ms);
+        let min_ms = config.min_session_timeout_ms;
+        let max_ms = config.max_session_timeout_ms;
         if !(min_ms..=max_ms).contains(&timeout_ms) {
             return Err(GroupError::InvalidSessionTimeout { timeout_ms, min_ms, max_ms });
+        }
+        Ok(())
+    }
+
+    /// Rejects strings that are too long for the group's record.
+    fn check_lengths(&self) -> Result<(), GroupError> {
+        let too_long = |text: &Arc<str>| text.len() > MAX_STRING_BYTES;
+        if too_long(&self.protocol_type) || self.protocols.iter().any(|(name, _)| too_long(name)) {
+            return Err(GroupError::InconsistentProtocol);
+        }
+        if too_long(&self.member_id)
+            || self.instance_id.as_ref().is_some_and(too_long)
+            || too_long(&self.client_id)
+        {
+            return Err(GroupError::UnknownMember);
         }
         Ok(())
     }
@@ -159,8 +180,10 @@ pub struct StoredOffset<'a> {
     pub committed: &'a CommittedOffset,
 }
 
-fn offset_key(stored: StoredOffset<'_>) -> OffsetKey {
-    (stored.group_id.clone(), stored.topic.clone(), stored.partition)
+impl StoredOffset<'_> {
+    fn key(self) -> OffsetKey {
+        OffsetKey::new(self.group_id, self.topic, self.partition)
+    }
 }
 
 /// The state machine of one partition of `__consumer_offsets`.
@@ -180,6 +203,7 @@ pub struct Coordinator {
     deadlines: Deadlines,
     /// Offsets of open transactions.
     pending: Pending,
+    /// Size of the live records, except for those of `ledger`, which counts its own.
     live_bytes: usize,
     expiry_delay_ms: i64,
     /// The number of offsets of each group that have expired since `take_expired`.
@@ -235,39 +259,43 @@ impl Coordinator {
     /// [`RecordError`] if the record cannot be decoded; the state is then unchanged.
     pub fn replay(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), RecordError> {
         match Key::decode(key)? {
-            Key::Offset { group_id, topic, partition } => match value {
-                Some(value) => {
-                    let committed = CommittedOffset::decode(value)?;
-                    let stored =
-                        self.groups.get(&group_id).and_then(|it| it.offsets.get(&topic)?.get(&partition));
-                    // Compacting this log appends a copy of every live offset. If such a copy were treated as a new
-                    // commit, it would supersede pending transactional offsets. So skip a record that equals the stored
-                    // offset.
-                    if stored != Some(&committed) {
-                        self.put_offset(&group_id, &topic, partition, committed, 0);
-                    }
-                }
-                None => {
-                    self.take_offset(&group_id, &topic, partition);
-                    self.remove_if_unused(&group_id);
-                }
-            },
-            Key::Group { group_id } => match value {
-                Some(value) => {
-                    let metadata = GroupMetadata::decode(value)?;
-                    metadata.check_distinct()?;
-                    let classic =
-                        ClassicGroup::load(group_id.clone(), metadata, Bytes::copy_from_slice(value));
-                    self.replace_group(&group_id, classic);
-                }
-                None => {
-                    self.replace_group(&group_id, ClassicGroup::new(group_id.clone(), 0));
-                    self.remove_if_unused(&group_id);
-                }
-            },
-            Key::Unknown { version: KEY_VERSION } => self.replay_own(key, value)?,
-            Key::Unknown { .. } => {}
+            Key::Offset { group_id, topic, partition } => {
+                self.replay_offset(&OffsetKey { group_id, topic, partition }, value)
+            }
+            Key::Group { group_id } => self.replay_classic_group(&group_id, value),
+            Key::Unknown { version: KEY_VERSION } => self.replay_own(key, value),
+            Key::Unknown { .. } => Ok(()),
         }
+    }
+
+    fn replay_offset(&mut self, key: &OffsetKey, value: Option<&[u8]>) -> Result<(), RecordError> {
+        let Some(value) = value else {
+            self.take_offset(key);
+            self.remove_if_unused(&key.group_id);
+            return Ok(());
+        };
+
+        // Compacting this log appends a copy of every live offset. If such a copy were treated as a new commit, it
+        // would supersede pending transactional offsets. So skip a record that equals the stored offset.
+        let committed = CommittedOffset::decode(value)?;
+        if self.find_offset(&key.group_id, &key.topic, key.partition) != Some(&committed) {
+            self.put_offset(key, committed, 0);
+        }
+        Ok(())
+    }
+
+    fn replay_classic_group(&mut self, group_id: &Arc<str>, value: Option<&[u8]>) -> Result<(), RecordError> {
+        let Some(value) = value else {
+            self.replace_group(group_id, ClassicGroup::new(group_id.clone(), 0));
+            self.remove_if_unused(group_id);
+            return Ok(());
+        };
+
+        let metadata = GroupMetadata::decode(value)?;
+        metadata.check_distinct()?;
+
+        let classic = ClassicGroup::load(group_id.clone(), metadata, Bytes::copy_from_slice(value));
+        self.replace_group(group_id, classic);
         Ok(())
     }
 
@@ -281,13 +309,15 @@ impl Coordinator {
         key: &[u8],
         value: Option<&[u8]>,
     ) -> Result<(), RecordError> {
-        if let (Key::Offset { group_id, topic, partition }, Some(value)) = (Key::decode(key)?, value) {
-            let (offset_key, committed) = ((group_id, topic, partition), CommittedOffset::decode(value)?);
-            // Compaction of this log appends a copy of every pending transactional offset. If the offset is already
-            // pending, skip the copy, so that the offset keeps its original place in the write order.
-            if !self.pending.contains(producer, &offset_key, &committed) {
-                self.put_pending(producer, offset_key, committed);
-            }
+        let Key::Offset { group_id, topic, partition } = Key::decode(key)? else { return Ok(()) };
+        let Some(value) = value else { return Ok(()) };
+        let offset_key = OffsetKey { group_id, topic, partition };
+        let committed = CommittedOffset::decode(value)?;
+
+        // Compaction of this log appends a copy of every pending transactional offset. If the offset is already
+        // pending, skip the copy, so that the offset keeps its original place in the write order.
+        if !self.pending.contains(producer, &offset_key, &committed) {
+            self.put_pending(producer, offset_key, committed);
         }
         Ok(())
     }
@@ -295,18 +325,21 @@ impl Coordinator {
     /// Ends a producer's transaction: applies its pending offsets on commit, or discards them on abort. The caller
     /// writes the transaction marker.
     pub fn end_transaction(&mut self, producer_id: i64, commits: bool, now_ms: i64) {
-        let (offsets, bytes) = self.pending.take(producer_id);
-        self.live_bytes -= bytes;
-        for (offset_key, committed, order) in offsets.into_iter().filter(|_| commits) {
-            self.pending.supersede(&offset_key, Some(order));
-            self.store_offset(&offset_key, committed, now_ms);
+        let ended = self.pending.take(producer_id);
+        self.live_bytes -= ended.freed_bytes;
+
+        if commits {
+            for (offset_key, pending) in ended.offsets {
+                self.pending.supersede(&offset_key, Some(pending.order));
+                self.store_offset(&offset_key, pending.committed, now_ms);
+            }
         }
         self.schedule_expiry(now_ms);
     }
 
     fn put_pending(&mut self, producer: (i64, i16), offset_key: OffsetKey, committed: CommittedOffset) {
-        let (more, less) = self.pending.put(producer, offset_key, committed);
-        self.live_bytes = self.live_bytes + more - less;
+        let change = self.pending.put(producer, offset_key, committed);
+        self.live_bytes = self.live_bytes + change.added_bytes - change.freed_bytes;
     }
 
     /// Starts the timeouts once the whole partition was replayed.
@@ -321,8 +354,11 @@ impl Coordinator {
         };
         for group in self.groups.values_mut() {
             group.classic.loaded(context);
-            group.assigned.iter_mut().for_each(|group| group.loaded(context));
+            if let Some(assigned) = &mut group.assigned {
+                assigned.loaded(context);
+            }
         }
+
         self.schedule_expiry(now_ms);
         outcome
     }
@@ -330,83 +366,61 @@ impl Coordinator {
     /// Handles a request. `entropy` supplies the random part of a new member's ID.
     pub fn handle(&mut self, request: Request, token: Token, entropy: u128, now_ms: i64) -> Outcome {
         let mut outcome = Outcome::default();
-        let rejection = request.rejection(&self.config);
-        if let Some(reply) =
-            rejection.or_else(|| self.handle_classic_member_request(&request, now_ms, &mut outcome))
-        {
-            outcome.replies.push((token, reply));
+        if let Some(rejection) = request.rejection(&self.config) {
+            outcome.replies.push((token, rejection));
             return outcome;
         }
+        if let Some(response) = self.handle_in_assigned_group(&request, now_ms, &mut outcome) {
+            outcome.replies.push((token, response));
+            return outcome;
+        }
+
+        if let Some(response) = self.dispatch(request, token, entropy, now_ms, &mut outcome) {
+            outcome.replies.push((token, response));
+        }
+        self.schedule_expiry(now_ms);
+        outcome
+    }
+
+    /// Returns the response, or `None` for a JoinGroup or SyncGroup that has reached its group. The response to such a
+    /// request is added to this outcome or a later one, under `token`.
+    fn dispatch(
+        &mut self,
+        request: Request,
+        token: Token,
+        entropy: u128,
+        now_ms: i64,
+        outcome: &mut Outcome,
+    ) -> Option<Response> {
         let response = match request {
-            Request::JoinGroup(join) => {
-                if let Err(error) = self.join(join, token, entropy, now_ms, &mut outcome) {
-                    outcome.replies.push((token, Response::JoinGroup(Err(error))));
-                }
-                None
-            }
-            Request::SyncGroup(sync) => match self.member_group(&sync.group_id) {
-                Err(error) => Some(Response::SyncGroup(Err(error))),
-                Ok(_) => {
-                    let group_id = sync.group_id.clone();
-                    self.context(&group_id, now_ms, &mut outcome, |group, context| {
-                        group.sync(sync, token, context)
-                    });
-                    None
-                }
+            Request::JoinGroup(join) => match self.join(join, token, entropy, now_ms, outcome) {
+                Ok(()) => return None,
+                Err(error) => Response::JoinGroup(Err(error)),
+            },
+            Request::SyncGroup(sync) => match self.sync(sync, token, now_ms, outcome) {
+                Ok(()) => return None,
+                Err(error) => Response::SyncGroup(Err(error)),
             },
             Request::Heartbeat(heartbeat) => {
-                let mut result = self.member_group(&heartbeat.group_id).map(|_| ());
-                if result.is_ok() {
-                    self.context(&heartbeat.group_id, now_ms, &mut outcome, |group, context| {
-                        result = group.heartbeat(&heartbeat, context);
-                    });
-                }
-                Some(Response::Heartbeat(result))
+                Response::Heartbeat(self.classic_heartbeat(&heartbeat, now_ms, outcome))
             }
-            Request::LeaveGroup(leave) => {
-                Some(Response::LeaveGroup(match self.member_group(&leave.group_id) {
-                    Err(GroupError::UnknownMember) => {
-                        Ok(vec![Err(GroupError::UnknownMember); leave.members.len()])
-                    }
-                    Err(error) => Err(error),
-                    Ok(_) => {
-                        let mut results = Vec::new();
-                        self.context(&leave.group_id, now_ms, &mut outcome, |group, context| {
-                            results = group.leave(&leave, context);
-                        });
-                        self.remove_if_unused(&leave.group_id);
-                        Ok(results)
-                    }
-                }))
-            }
+            Request::LeaveGroup(leave) => Response::LeaveGroup(Ok(self.leave(&leave, now_ms, outcome))),
             Request::OffsetCommit(commit) => {
-                Some(Response::OffsetCommit(self.commit_offsets(&commit, now_ms, &mut outcome)))
+                Response::OffsetCommit(self.commit_offsets(&commit, now_ms, outcome))
             }
             Request::TransactionalCommit(commit, producer) => {
-                let committed = self.commit_in_transaction(&commit, producer, now_ms, &mut outcome);
-                Some(Response::OffsetCommit(committed))
+                Response::OffsetCommit(self.commit_in_transaction(&commit, producer, now_ms, outcome))
             }
             Request::OffsetFetch(fetch) => {
                 let unstable = if fetch.report_unstable { self.unstable(&fetch) } else { Partitions::new() };
-                Some(Response::OffsetFetch(self.fetch_offsets(&fetch), unstable))
+                Response::OffsetFetch(self.fetch_offsets(&fetch), unstable)
             }
-            Request::DescribeGroup(group_id) => Some(Response::DescribeGroup(
-                self.groups
-                    .get(&group_id)
-                    .filter(|group| group.assigned.is_none())
-                    .map(|group| group.classic.describe()),
-            )),
-            Request::ListGroups(filter) => Some(Response::ListGroups(self.list(&filter))),
-            Request::DeleteGroup(group_id) => {
-                Some(Response::DeleteGroup(self.delete(&group_id, &mut outcome)))
-            }
-            Request::OffsetDelete(delete) => {
-                Some(Response::OffsetDelete(self.delete_offsets(&delete, &mut outcome)))
-            }
+            Request::DescribeGroup(group_id) => Response::DescribeGroup(self.describe_classic(&group_id)),
+            Request::ListGroups(filter) => Response::ListGroups(self.list(&filter)),
+            Request::DeleteGroup(group_id) => Response::DeleteGroup(self.delete(&group_id, outcome)),
+            Request::OffsetDelete(delete) => Response::OffsetDelete(self.delete_offsets(&delete, outcome)),
         };
-        outcome.replies.extend(response.map(|response| (token, response)));
-        self.schedule_expiry(now_ms);
-        outcome
+        Some(response)
     }
 
     /// When `tick` should next be called. Calling any other coordinator method may change the result.
@@ -426,28 +440,26 @@ impl Coordinator {
                     });
                 }
                 Deadline::Session { group_id, member_id } => {
+                    // The deadline does not say which protocol the group uses. Only one of these finds the member.
                     let cause = RebalanceCause::SessionExpired { member_id: member_id.clone() };
                     self.with_assigned_group(&group_id, now_ms, &mut outcome, |group, context| {
                         group.remove_member(&member_id, cause, context)
                     });
-                    self.context(&group_id, now_ms, &mut outcome, |group, context| {
+                    self.with_classic_group(&group_id, now_ms, &mut outcome, |group, context| {
                         group.session_expired(&member_id, context)
                     });
                     self.remove_if_unused(&group_id);
                 }
                 Deadline::Join { group_id } => {
-                    self.context(&group_id, now_ms, &mut outcome, |group, context| {
-                        group.join_expired(context)
-                    });
+                    self.with_classic_group(&group_id, now_ms, &mut outcome, ClassicGroup::join_expired);
                 }
                 Deadline::Sync { group_id } => {
-                    self.context(&group_id, now_ms, &mut outcome, |group, context| {
-                        group.sync_expired(context)
-                    });
+                    self.with_classic_group(&group_id, now_ms, &mut outcome, ClassicGroup::sync_expired);
                 }
                 Deadline::Expiry => self.expire_offsets(now_ms, &mut outcome),
             }
         }
+
         self.schedule_expiry(now_ms);
         outcome
     }
@@ -462,37 +474,50 @@ impl Coordinator {
                 continue;
             };
             let stored = self.stored(group_id, topic, partitions);
-            deleted.extend(stored.filter(|stored| stored.committed.topic_id == id).map(offset_key));
+            deleted.extend(stored.filter(|stored| stored.committed.topic_id == id).map(StoredOffset::key));
         }
-        deleted.extend(self.pending_of(|known| known == id));
-        self.remove_offsets(deleted, |known| known == id)
+        deleted.extend(self.pending_of(|topic_id| topic_id == id));
+
+        self.remove_offsets(deleted, |topic_id| topic_id == id)
     }
 
     /// Removes the offsets of all deleted topics. `is_deleted` is called with the topic ID that was recorded when the
     /// offset was committed. Offsets without a recorded topic ID are kept.
     pub fn remove_topics(&mut self, is_deleted: impl Fn(Uuid) -> bool) -> Outcome {
-        let known = self.offsets().filter(|stored| !stored.committed.topic_id.is_nil());
-        let mut deleted: Vec<OffsetKey> =
-            known.filter(|stored| is_deleted(stored.committed.topic_id)).map(offset_key).collect();
-        deleted.extend(self.pending_of(|id| !id.is_nil() && is_deleted(id)));
+        let is_known_and_deleted = |topic_id: Uuid| !topic_id.is_nil() && is_deleted(topic_id);
+        let mut deleted: Vec<OffsetKey> = self
+            .offsets()
+            .filter(|stored| is_known_and_deleted(stored.committed.topic_id))
+            .map(StoredOffset::key)
+            .collect();
+        deleted.extend(self.pending_of(is_known_and_deleted));
+
         self.remove_offsets(deleted, is_deleted)
     }
 
     /// The IDs of all topics that have offsets or share group state here: the candidates for `remove_topics`.
     pub fn topic_ids(&self) -> BTreeSet<Uuid> {
         let stored = self.offsets().map(|stored| stored.committed.topic_id);
-        let pending = self.pending.all().into_iter().map(|(.., committed)| committed.topic_id);
+        let pending = self.pending.all().into_iter().map(|entry| entry.offset.committed.topic_id);
         stored.chain(pending).chain(self.ledger.topic_ids()).filter(|id| !id.is_nil()).collect()
     }
 
     /// Keys of the pending transactional offsets whose topic ID matches the predicate.
     fn pending_of(&self, is_wanted: impl Fn(Uuid) -> bool) -> Vec<OffsetKey> {
-        let all = self.pending.all().into_iter().filter(|(_, _, committed)| is_wanted(committed.topic_id));
-        all.map(|(_, offset_key, _)| offset_key.clone()).collect()
+        self.pending
+            .all()
+            .into_iter()
+            .filter(|entry| is_wanted(entry.offset.committed.topic_id))
+            .map(|entry| entry.key.clone())
+            .collect()
     }
 
     pub fn committed_offset(&self, group_id: &str, topic: &str, partition: i32) -> Option<i64> {
-        Some(self.groups.get(group_id)?.offsets.get(topic)?.get(&partition)?.offset)
+        self.find_offset(group_id, topic, partition).map(|committed| committed.offset)
+    }
+
+    fn find_offset(&self, group_id: &str, topic: &str, partition: i32) -> Option<&CommittedOffset> {
+        self.groups.get(group_id)?.offset(topic, partition)
     }
 
     pub fn has_expired(&self) -> bool {
@@ -533,8 +558,9 @@ impl Coordinator {
 
     /// Recent rebalances of each group, oldest first.
     pub fn rebalances(&self) -> impl Iterator<Item = (&Arc<str>, &Rebalance)> {
-        let groups = self.groups.iter();
-        groups.flat_map(|(group_id, group)| group.rebalances().map(move |it| (group_id, it)))
+        self.groups
+            .iter()
+            .flat_map(|(group_id, group)| group.rebalances().map(move |rebalance| (group_id, rebalance)))
     }
 
     /// Total size of the keys and values in `snapshot_records`, which is the size of the fully compacted partition.
@@ -546,29 +572,25 @@ impl Coordinator {
     /// gives the same state as replaying the log. A failover can interrupt compaction, leaving the old log followed by
     /// a prefix of these records. Replaying such a log must also give the same state.
     pub fn snapshot_records(&self) -> impl Iterator<Item = Record> {
-        let groups = self.groups.iter().filter_map(|(group_id, group)| {
+        let classic_groups = self.groups.iter().filter_map(|(group_id, group)| {
             let value = group.classic.stored()?.clone();
             Some(Record::new(Key::Group { group_id: group_id.clone() }.encode(), Some(value)))
         });
-        let assigned =
+        let assigned_groups =
             self.groups.values().flat_map(|group| &group.assigned).flat_map(|group| group.records());
-        let stored =
-            groups.chain(assigned).chain(self.ledger.records()).chain(self.offsets().map(|stored| {
-                let (group_id, topic) = (stored.group_id.clone(), stored.topic.clone());
-                let key = Key::Offset { group_id, topic, partition: stored.partition }.encode();
-                Record::new(key, Some(stored.committed.encode()))
-            }));
-        let pending = |is_superseded| {
-            self.pending.superseded(is_superseded).into_iter().map(|(producer, offset_key, committed)| {
-                let (group_id, topic, partition) = offset_key.clone();
-                let key = Key::Offset { group_id, topic, partition }.encode();
-                Record { transaction: Some(producer), ..Record::new(key, Some(committed.encode())) }
-            })
-        };
-        // The order matters, because the last write wins on replay. First come the pending transactional offsets that a
-        // later offset commit has superseded. The committed offsets follow, and then the remaining transactional
-        // offsets.
-        pending(true).chain(stored).chain(pending(false))
+        let share_partitions = self.ledger.records();
+        let committed_offsets = self.offsets().map(|stored| offset_record(stored.key(), stored.committed));
+        let superseded_offsets = self.pending.superseded().into_iter().map(pending_record);
+        let pending_offsets = self.pending.not_superseded().into_iter().map(pending_record);
+
+        // The last write wins on replay. So the transactional offsets that a later commit has superseded must precede
+        // the committed offsets, and the other transactional offsets must follow them.
+        superseded_offsets
+            .chain(classic_groups)
+            .chain(assigned_groups)
+            .chain(share_partitions)
+            .chain(committed_offsets)
+            .chain(pending_offsets)
     }
 
     fn join(
@@ -579,25 +601,20 @@ impl Coordinator {
         now_ms: i64,
         outcome: &mut Outcome,
     ) -> Result<(), GroupError> {
-        let too_long = |text: &Arc<str>| text.len() > MAX_STRING_BYTES;
-        if too_long(&join.protocol_type) || join.protocols.iter().any(|(name, _)| too_long(name)) {
-            return Err(GroupError::InconsistentProtocol);
-        }
-        if too_long(&join.member_id)
-            || join.instance_id.as_ref().is_some_and(too_long)
-            || too_long(&join.client_id)
-        {
-            return Err(GroupError::UnknownMember);
-        }
+        join.check_lengths()?;
+
         if !self.groups.contains_key(&join.group_id) {
             if !join.member_id.is_empty() {
                 return Err(GroupError::UnknownMember);
             }
             self.groups.insert(join.group_id.clone(), Group::new(&join.group_id, now_ms));
         }
+
         let group_id = join.group_id.clone();
         let new_member_id = member_id(join.instance_id.as_ref().unwrap_or(&join.client_id), entropy);
         self.downgrade_if_empty(&group_id, now_ms, outcome);
+
+        // A consumer or share group has no join phase, and responds at once.
         let joined = self.with_assigned_group(&group_id, now_ms, outcome, |group, context| {
             group.classic_join(&join, new_member_id.clone(), context)
         });
@@ -605,11 +622,54 @@ impl Coordinator {
             outcome.replies.push((token, Response::JoinGroup(joined)));
             return Ok(());
         }
-        self.context(&group_id, now_ms, outcome, |group, context| {
+
+        self.with_classic_group(&group_id, now_ms, outcome, |group, context| {
             group.join(join, token, new_member_id, context)
         });
         self.remove_if_unused(&group_id);
         Ok(())
+    }
+
+    fn sync(
+        &mut self,
+        sync: SyncGroup,
+        token: Token,
+        now_ms: i64,
+        outcome: &mut Outcome,
+    ) -> Result<(), GroupError> {
+        let group_id = sync.group_id.clone();
+        self.with_classic_group(&group_id, now_ms, outcome, |group, context| group.sync(sync, token, context))
+            .ok_or(GroupError::UnknownMember)
+    }
+
+    fn classic_heartbeat(
+        &mut self,
+        heartbeat: &Heartbeat,
+        now_ms: i64,
+        outcome: &mut Outcome,
+    ) -> Result<(), GroupError> {
+        self.with_classic_group(&heartbeat.group_id, now_ms, outcome, |group, context| {
+            group.heartbeat(heartbeat, context)
+        })
+        .unwrap_or(Err(GroupError::UnknownMember))
+    }
+
+    /// Returns one result per member in the request.
+    fn leave(
+        &mut self,
+        leave: &LeaveGroup,
+        now_ms: i64,
+        outcome: &mut Outcome,
+    ) -> Vec<Result<(), GroupError>> {
+        let results = self.with_classic_group(&leave.group_id, now_ms, outcome, |group, context| {
+            group.leave(leave, context)
+        });
+        let Some(results) = results else {
+            return vec![Err(GroupError::UnknownMember); leave.members.len()];
+        };
+
+        self.remove_if_unused(&leave.group_id);
+        results
     }
 
     fn commit_offsets(
@@ -618,21 +678,21 @@ impl Coordinator {
         now_ms: i64,
         outcome: &mut Outcome,
     ) -> Result<Vec<Result<(), GroupError>>, GroupError> {
-        if let Some(Group { assigned: Some(group), .. }) = self.groups.get(&commit.group_id) {
-            group.check_commit(commit, false)?;
-        } else if self.groups.contains_key(&commit.group_id) {
-            let (member_id, instance_id) = (&commit.member_id, commit.instance_id.as_ref());
-            let mut allowed = Ok(());
-            self.context(&commit.group_id, now_ms, outcome, |group, context| {
-                allowed = group.check_commit(member_id, instance_id, commit.generation, context);
-            });
-            allowed?;
-        } else if commit.generation >= 0 {
-            return Err(match commit.supports_group_not_found {
-                true => GroupError::GroupNotFound,
-                false => GroupError::IllegalGeneration { generation: commit.generation },
-            });
+        let generation = commit.generation;
+        match self.groups.get(&commit.group_id) {
+            Some(Group { assigned: Some(group), .. }) => group.check_commit(commit, false)?,
+            Some(_) => {
+                let checked = self.with_classic_group(&commit.group_id, now_ms, outcome, |group, context| {
+                    group.check_commit(&commit.member_id, commit.instance_id.as_ref(), generation, context)
+                });
+                checked.unwrap_or(Ok(()))?;
+            }
+            // A client that is not a member commits without a generation. Storing its offsets creates the group.
+            None if generation < 0 => {}
+            None if commit.supports_group_not_found => return Err(GroupError::GroupNotFound),
+            None => return Err(GroupError::IllegalGeneration { generation }),
         }
+
         self.write_offsets(commit, None, now_ms, outcome)
     }
 
@@ -655,6 +715,7 @@ impl Coordinator {
             }
             None => {}
         }
+
         self.write_offsets(commit, Some(producer), now_ms, outcome)
     }
 
@@ -670,6 +731,7 @@ impl Coordinator {
         if bytes > MAX_COMMIT_BYTES {
             return Err(GroupError::CommitTooLarge { bytes, max_bytes: MAX_COMMIT_BYTES });
         }
+
         let max_bytes = self.config.offset_metadata_max_bytes.min(MAX_STRING_BYTES);
         let mut results = Vec::with_capacity(commit.offsets.len());
         for partition in &commit.offsets {
@@ -678,6 +740,7 @@ impl Coordinator {
                 results.push(Err(GroupError::OffsetMetadataTooLarge { bytes, max_bytes }));
                 continue;
             }
+
             let committed = CommittedOffset {
                 offset: partition.offset,
                 leader_epoch: partition.leader_epoch,
@@ -690,13 +753,12 @@ impl Coordinator {
                 is_mirrored: false,
                 caching_epoch: self.caching_epoch(&commit.group_id, partition),
             };
-            let (group_id, topic) = (commit.group_id.clone(), partition.topic.clone());
-            let key = Key::Offset { group_id, topic, partition: partition.partition }.encode();
-            outcome.records.push(Record { transaction, ..Record::new(key, Some(committed.encode())) });
-            let offset_key = (commit.group_id.clone(), partition.topic.clone(), partition.partition);
+            let offset_key = OffsetKey::new(&commit.group_id, &partition.topic, partition.partition);
+            outcome.records.push(Record { transaction, ..offset_record(offset_key.clone(), &committed) });
+
             match transaction {
                 Some(producer) => self.put_pending(producer, offset_key, committed),
-                None => self.put_offset(&offset_key.0, &offset_key.1, offset_key.2, committed, now_ms),
+                None => self.put_offset(&offset_key, committed, now_ms),
             }
             results.push(Ok(()));
         }
@@ -706,19 +768,20 @@ impl Coordinator {
     /// The requested partitions that have pending transactional offsets.
     fn unstable(&self, fetch: &OffsetFetch) -> Partitions {
         let mut unstable = Partitions::new();
-        let mut add =
-            |(_, topic, partition): OffsetKey| _ = unstable.entry(topic).or_default().insert(partition);
-        match &fetch.topics {
-            Some(topics) => {
-                for (topic, partitions) in topics {
-                    let offset_keys =
-                        partitions.iter().map(|index| (fetch.group_id.clone(), topic.clone(), *index));
-                    offset_keys.filter(|offset_key| self.pending.has(offset_key)).for_each(&mut add);
+        if let Some(topics) = &fetch.topics {
+            for (topic, partitions) in topics {
+                for &partition in partitions {
+                    let key = OffsetKey::new(&fetch.group_id, topic, partition);
+                    if self.pending.has(&key) {
+                        unstable.entry(key.topic).or_default().insert(partition);
+                    }
                 }
             }
-            None => {
-                let all = self.pending.all().into_iter().map(|(_, offset_key, _)| offset_key.clone());
-                all.filter(|(group_id, ..)| *group_id == fetch.group_id).for_each(add);
+        } else {
+            for PendingEntry { key, .. } in self.pending.all() {
+                if key.group_id == fetch.group_id {
+                    unstable.entry(key.topic.clone()).or_default().insert(key.partition);
+                }
             }
         }
         unstable
@@ -727,6 +790,7 @@ impl Coordinator {
     fn fetch_offsets(&self, fetch: &OffsetFetch) -> OffsetsByTopic {
         let Some(group) = self.groups.get(&fetch.group_id) else { return OffsetsByTopic::new() };
         let Some(topics) = &fetch.topics else { return group.offsets.clone() };
+
         let mut found = OffsetsByTopic::new();
         for (topic, partitions) in topics {
             let Some(stored) = group.offsets.get(topic) else { continue };
@@ -737,15 +801,29 @@ impl Coordinator {
         found
     }
 
+    /// `None` if no classic group has this ID.
+    fn describe_classic(&self, group_id: &str) -> Option<GroupDescription> {
+        let group = self.groups.get(group_id)?;
+        if group.assigned.is_some() {
+            return None;
+        }
+        Some(group.classic.describe())
+    }
+
     fn list(&self, filter: &ListGroups) -> Vec<ListedGroup> {
-        let passes = |filter: &[Arc<str>], name: &str| {
-            filter.is_empty() || filter.iter().any(|wanted| wanted.eq_ignore_ascii_case(name))
+        let passes = |wanted: &[Arc<str>], actual: &str| {
+            wanted.is_empty() || wanted.iter().any(|name| name.eq_ignore_ascii_case(actual))
         };
-        let listed = self.groups.iter().map(|(id, group)| group.listed(id));
-        let listed = listed.map(|it| ListedGroup { state: self.shown_state(&it.group_id, it.state), ..it });
-        listed
-            .filter(|it| passes(&filter.types, it.kind) && passes(&filter.states, it.state.name()))
-            .collect()
+
+        let mut groups = Vec::new();
+        for (group_id, group) in &self.groups {
+            let mut listed = group.listed(group_id);
+            listed.state = self.shown_state(group_id, listed.state);
+            if passes(&filter.types, listed.kind) && passes(&filter.states, listed.state.name()) {
+                groups.push(listed);
+            }
+        }
+        groups
     }
 
     fn delete(&mut self, group_id: &Arc<str>, outcome: &mut Outcome) -> Result<(), GroupError> {
@@ -753,19 +831,21 @@ impl Coordinator {
         if group.state() != State::Empty {
             return Err(GroupError::NonEmptyGroup);
         }
-        let stored: Vec<_> = group
-            .offsets
-            .iter()
-            .flat_map(|(topic, partitions)| {
-                partitions.keys().map(move |&partition| (topic.clone(), partition))
-            })
-            .collect();
-        let pending = self.pending.all().into_iter().map(|(_, offset_key, _)| offset_key.clone());
-        let pending =
-            pending.filter(|(of, ..)| of == group_id).map(|(_, topic, partition)| (topic, partition));
-        let all: BTreeSet<_> = stored.into_iter().chain(pending).collect();
-        for (topic, partition) in all {
-            self.remove_offset(group_id, &topic, partition, outcome);
+
+        let mut deleted = BTreeSet::new();
+        for (topic, partitions) in &group.offsets {
+            for &partition in partitions.keys() {
+                deleted.insert((topic.clone(), partition));
+            }
+        }
+        for PendingEntry { key, .. } in self.pending.all() {
+            if key.group_id == *group_id {
+                deleted.insert((key.topic.clone(), key.partition));
+            }
+        }
+
+        for (topic, partition) in deleted {
+            self.remove_offset(OffsetKey { group_id: group_id.clone(), topic, partition }, outcome);
         }
         self.remove_group(group_id, outcome);
         Ok(())
@@ -780,36 +860,47 @@ impl Coordinator {
         if !group.classic.allows_offset_deletion() {
             return Err(GroupError::NonEmptyGroup);
         }
+
         let mut results = Vec::with_capacity(delete.offsets.len());
         let mut deleted = BTreeSet::new();
         for (topic, partition) in &delete.offsets {
-            let is_read = group.is_subscribed_to(topic);
-            results.push(if is_read { Err(GroupError::SubscribedToTopic) } else { Ok(()) });
-            if !is_read && group.offsets.get(topic).is_some_and(|stored| stored.contains_key(partition)) {
+            if group.is_subscribed_to(topic) {
+                results.push(Err(GroupError::SubscribedToTopic));
+                continue;
+            }
+            if group.offset(topic, *partition).is_some() {
                 deleted.insert((topic.clone(), *partition));
             }
+            results.push(Ok(()));
         }
+
         for (topic, partition) in deleted {
-            self.remove_offset(&delete.group_id, &topic, partition, outcome);
+            self.remove_offset(OffsetKey { group_id: delete.group_id.clone(), topic, partition }, outcome);
         }
         Ok(results)
     }
 
+    /// Removes the expired offsets, and the empty groups that are left without offsets.
     fn expire_offsets(&mut self, now_ms: i64, outcome: &mut Outcome) {
-        let now_ms = now_ms - self.expiry_delay_ms;
+        let delayed_now_ms = now_ms - self.expiry_delay_ms;
+        let retention_ms = self.config.offsets_retention_ms;
+
         let mut expired = Vec::new();
         let mut unused = Vec::new();
         for (group_id, group) in &self.groups {
-            let gone = offsets::expired(group, &group.offsets, now_ms, self.config.offsets_retention_ms);
-            let stored: usize = group.offsets.values().map(BTreeMap::len).sum();
-            if gone.len() == stored && group.is_removable() {
+            let expired_in_group = offsets::expired(group, &group.offsets, delayed_now_ms, retention_ms);
+            let offset_count: usize = group.offsets.values().map(BTreeMap::len).sum();
+            if expired_in_group.len() == offset_count && group.is_removable() {
                 unused.push(group_id.clone());
             }
-            expired.extend(gone.into_iter().map(|(topic, partition)| (group_id.clone(), topic, partition)));
+            for (topic, partition) in expired_in_group {
+                expired.push(OffsetKey { group_id: group_id.clone(), topic, partition });
+            }
         }
-        for (group_id, topic, partition) in expired {
-            self.remove_offset(&group_id, &topic, partition, outcome);
-            *self.expired.entry(group_id).or_default() += 1;
+
+        for offset_key in expired {
+            *self.expired.entry(offset_key.group_id.clone()).or_default() += 1;
+            self.remove_offset(offset_key, outcome);
         }
         for group_id in unused {
             self.remove_group(&group_id, outcome);
@@ -824,22 +915,16 @@ impl Coordinator {
         }
     }
 
-    /// Looks up the group for a request that only group members send. Fails with UNKNOWN_MEMBER_ID if the group does
-    /// not exist.
-    fn member_group(&self, group_id: &Arc<str>) -> Result<&Group, GroupError> {
-        self.groups.get(group_id).ok_or(GroupError::UnknownMember)
-    }
-
-    /// Runs `act` on a classic group and adjusts `live_bytes` for any change in its record's size.
-    fn context(
+    /// Runs `act` on a group's classic state, and adjusts `live_bytes` for any change in its record's size. Returns
+    /// `None` if the group does not exist.
+    fn with_classic_group<T>(
         &mut self,
         group_id: &Arc<str>,
         now_ms: i64,
         outcome: &mut Outcome,
-        act: impl FnOnce(&mut ClassicGroup, &mut GroupContext<'_>),
-    ) {
-        let Some(group) = self.groups.get_mut(group_id) else { return };
-        let before = stored_bytes(&group.classic);
+        act: impl FnOnce(&mut ClassicGroup, &mut GroupContext<'_>) -> T,
+    ) -> Option<T> {
+        let group = self.groups.get_mut(group_id)?;
         let context = &mut GroupContext {
             now_ms,
             config: &self.config,
@@ -847,8 +932,11 @@ impl Coordinator {
             deadlines: &mut self.deadlines,
             outcome,
         };
-        act(&mut group.classic, context);
-        self.live_bytes = self.live_bytes - before + stored_bytes(&group.classic);
+
+        let bytes_before = stored_bytes(&group.classic);
+        let result = act(&mut group.classic, context);
+        self.live_bytes = self.live_bytes - bytes_before + stored_bytes(&group.classic);
+        Some(result)
     }
 
     /// Replaces a group's classic state with one loaded from a record, keeping its offsets.
@@ -865,43 +953,38 @@ impl Coordinator {
         }
     }
 
-    fn put_offset(
-        &mut self,
-        group_id: &Arc<str>,
-        topic: &Arc<str>,
-        partition: i32,
-        committed: CommittedOffset,
-        now_ms: i64,
-    ) {
-        let offset_key = (group_id.clone(), topic.clone(), partition);
-        self.pending.supersede(&offset_key, None);
-        self.store_offset(&offset_key, committed, now_ms);
+    /// Stores an offset as the latest write, which supersedes all pending transactional offsets of its key.
+    fn put_offset(&mut self, offset_key: &OffsetKey, committed: CommittedOffset, now_ms: i64) {
+        self.pending.supersede(offset_key, None);
+        self.store_offset(offset_key, committed, now_ms);
     }
 
-    fn store_offset(
-        &mut self,
-        (group_id, topic, partition): &OffsetKey,
-        committed: CommittedOffset,
-        now_ms: i64,
-    ) {
+    /// Stores an offset in its group, which is created if necessary.
+    fn store_offset(&mut self, offset_key: &OffsetKey, committed: CommittedOffset, now_ms: i64) {
+        let OffsetKey { group_id, topic, partition } = offset_key;
         let group = self.groups.entry(group_id.clone()).or_insert_with(|| Group::new(group_id, now_ms));
-        let key_bytes = offsets::key_bytes(group_id, topic);
-        self.live_bytes += key_bytes + committed.encoded_len();
         let partitions = group.offsets.entry(topic.clone()).or_default();
         if partitions.is_empty() {
             self.topic_groups.entry(topic.clone()).or_default().insert(group_id.clone());
         }
+
+        let key_bytes = offsets::key_bytes(group_id, topic);
+        self.live_bytes += key_bytes + committed.encoded_len();
         if let Some(earlier) = partitions.insert(*partition, committed) {
             self.live_bytes -= key_bytes + earlier.encoded_len();
         }
     }
 
-    fn take_offset(&mut self, group_id: &Arc<str>, topic: &Arc<str>, partition: i32) {
-        self.live_bytes -= self.pending.forget(&(group_id.clone(), topic.clone(), partition));
+    /// Removes a key's committed and pending offsets from memory.
+    fn take_offset(&mut self, offset_key: &OffsetKey) {
+        self.live_bytes -= self.pending.forget(offset_key);
+
+        let OffsetKey { group_id, topic, partition } = offset_key;
         let Some(group) = self.groups.get_mut(group_id) else { return };
         let Some(partitions) = group.offsets.get_mut(topic) else { return };
-        let Some(committed) = partitions.remove(&partition) else { return };
+        let Some(committed) = partitions.remove(partition) else { return };
         self.live_bytes -= offsets::key_bytes(group_id, topic) + committed.encoded_len();
+
         if partitions.is_empty() {
             group.offsets.remove(topic);
             if let Some(topic_groups) = self.topic_groups.get_mut(topic) {
@@ -917,28 +1000,23 @@ impl Coordinator {
     fn remove_offsets(&mut self, offset_keys: Vec<OffsetKey>, is_deleted: impl Fn(Uuid) -> bool) -> Outcome {
         let mut outcome = Outcome::default();
         self.ledger.forget_topics(is_deleted, &mut outcome.records);
-        for (group_id, topic, partition) in offset_keys {
-            self.remove_offset(&group_id, &topic, partition, &mut outcome);
+        for offset_key in offset_keys {
+            self.remove_offset(offset_key, &mut outcome);
         }
         outcome
     }
 
-    fn remove_offset(
-        &mut self,
-        group_id: &Arc<str>,
-        topic: &Arc<str>,
-        partition: i32,
-        outcome: &mut Outcome,
-    ) {
-        self.take_offset(group_id, topic, partition);
-        let key = Key::Offset { group_id: group_id.clone(), topic: topic.clone(), partition }.encode();
-        outcome.records.push(Record::new(key, None));
+    /// Removes an offset from memory, and writes its tombstone.
+    fn remove_offset(&mut self, offset_key: OffsetKey, outcome: &mut Outcome) {
+        self.take_offset(&offset_key);
+        outcome.records.push(Record::new(offset_key.encode(), None));
     }
 
     fn remove_group(&mut self, group_id: &Arc<str>, outcome: &mut Outcome) {
         self.end_assigned(group_id, outcome);
         let Some(group) = self.groups.remove(group_id) else { return };
         assert!(group.offsets.is_empty(), "group {group_id} is removed before its offsets");
+
         group.classic.cancel_deadlines(&mut self.deadlines);
         self.live_bytes -= stored_bytes(&group.classic);
         if group.classic.stored().is_some() {
@@ -983,6 +1061,14 @@ impl Coordinator {
     }
 }
 
+fn offset_record(offset_key: OffsetKey, committed: &CommittedOffset) -> Record {
+    Record::new(offset_key.encode(), Some(committed.encode()))
+}
+
+fn pending_record(entry: PendingEntry<'_>) -> Record {
+    Record { transaction: Some(entry.producer), ..offset_record(entry.key.clone(), &entry.offset.committed) }
+}
+
 /// Size of the group's metadata record, or 0 if it has none.
 fn stored_bytes(classic: &ClassicGroup) -> usize {
     classic.stored().map_or(0, |stored| classic.record_bytes(stored))
@@ -991,11 +1077,8 @@ fn stored_bytes(classic: &ClassicGroup) -> usize {
 /// Builds a member ID in Kafka's format: the client ID (or instance ID) followed by a random UUID.
 fn member_id(name: &str, entropy: u128) -> Arc<str> {
     let uuid = uuid::Builder::from_random_bytes(entropy.to_be_bytes()).into_uuid();
-    let mut end = name.len().min(MAX_MEMBER_ID_PREFIX_BYTES);
-    while !name.is_char_boundary(end) {
-        end -= 1;
-    }
-    format!("{}-{uuid}", &name[..end]).into()
+    let prefix = &name[..name.floor_char_boundary(MAX_MEMBER_ID_PREFIX_BYTES)];
+    format!("{prefix}-{uuid}").into()
 }
 
 #[cfg(test)]

@@ -8,10 +8,34 @@ use std::{
     sync::Arc,
 };
 
-use crate::{offsets, request::CommittedOffset};
+use bytes::Bytes;
 
-/// Group, topic and partition of an offset.
-pub(crate) type OffsetKey = (Arc<str>, Arc<str>, i32);
+use crate::{offsets, record::Key, request::CommittedOffset};
+
+/// Identifies a committed offset.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(crate) struct OffsetKey {
+    pub(crate) group_id: Arc<str>,
+    pub(crate) topic: Arc<str>,
+    pub(crate) partition: i32,
+}
+
+impl OffsetKey {
+    pub(crate) fn new(group_id: &Arc<str>, topic: &Arc<str>, partition: i32) -> Self {
+        Self { group_id: Arc::clone(group_id), topic: Arc::clone(topic), partition }
+    }
+
+    /// The key of the offset's record.
+    pub(crate) fn encode(self) -> Bytes {
+        let Self { group_id, topic, partition } = self;
+        Key::Offset { group_id, topic, partition }.encode()
+    }
+
+    /// Size of the record (key plus value) that stores `committed` under this key.
+    fn record_bytes(&self, committed: &CommittedOffset) -> usize {
+        offsets::key_bytes(&self.group_id, &self.topic) + committed.encoded_len()
+    }
+}
 
 #[derive(Debug)]
 pub(crate) struct PendingOffset {
@@ -19,54 +43,84 @@ pub(crate) struct PendingOffset {
     /// A newer offset has been committed for the partition.
     is_superseded: bool,
     /// Write sequence number; higher is newer.
-    order: u64,
+    pub(crate) order: u64,
+}
+
+/// A pending offset with its key and its producer.
+pub(crate) struct PendingEntry<'a> {
+    /// Producer ID and epoch.
+    pub(crate) producer: (i64, i16),
+    pub(crate) key: &'a OffsetKey,
+    pub(crate) offset: &'a PendingOffset,
+}
+
+/// How [`Pending::put`] changed the size of the live records.
+pub(crate) struct SizeChange {
+    pub(crate) added_bytes: usize,
+    /// Size of the pending offset that was replaced, or 0.
+    pub(crate) freed_bytes: usize,
+}
+
+/// What [`Pending::take`] removed.
+#[derive(Default)]
+pub(crate) struct EndedTransaction {
+    /// The offsets that no later commit has superseded.
+    pub(crate) offsets: Vec<(OffsetKey, PendingOffset)>,
+    /// Size of all of the transaction's offsets, including the superseded ones.
+    pub(crate) freed_bytes: usize,
+}
+
+#[derive(Debug, Default)]
+struct OpenTransaction {
+    producer_epoch: i16,
+    offsets: BTreeMap<OffsetKey, PendingOffset>,
 }
 
 /// The pending transactional offsets of one `__consumer_offsets` partition.
 #[derive(Debug, Default)]
 pub(crate) struct Pending {
-    /// Maps producer ID to the producer epoch and its pending offsets.
-    transactions: BTreeMap<i64, (i16, BTreeMap<OffsetKey, PendingOffset>)>,
+    /// Keyed by producer ID.
+    transactions: BTreeMap<i64, OpenTransaction>,
     /// Number of open transactions with a pending offset for each key.
     offset_keys: HashMap<OffsetKey, u32>,
-    order: u64,
-}
-
-fn bytes_of((group_id, topic, _): &OffsetKey, committed: &CommittedOffset) -> usize {
-    offsets::key_bytes(group_id, topic) + committed.encoded_len()
+    /// The write sequence number of the newest offset.
+    last_order: u64,
 }
 
 impl Pending {
-    /// Adds a pending offset. Returns its size in bytes and the size of the pending offset that it replaced, or 0.
+    /// Adds a pending offset, replacing any that this producer has for the same key.
     pub(crate) fn put(
         &mut self,
-        (producer_id, epoch): (i64, i16),
+        (producer_id, producer_epoch): (i64, i16),
         offset_key: OffsetKey,
         committed: CommittedOffset,
-    ) -> (usize, usize) {
-        self.order += 1;
-        let (known, offsets) = self.transactions.entry(producer_id).or_default();
-        *known = epoch;
-        let bytes = bytes_of(&offset_key, &committed);
-        let pending = PendingOffset { committed, is_superseded: false, order: self.order };
-        let before = offsets.insert(offset_key.clone(), pending);
-        if before.is_none() {
-            *self.offset_keys.entry(offset_key.clone()).or_default() += 1;
-        }
-        (bytes, before.map_or(0, |before| bytes_of(&offset_key, &before.committed)))
+    ) -> SizeChange {
+        self.last_order += 1;
+        let transaction = self.transactions.entry(producer_id).or_default();
+        transaction.producer_epoch = producer_epoch;
+
+        let added_bytes = offset_key.record_bytes(&committed);
+        let pending = PendingOffset { committed, is_superseded: false, order: self.last_order };
+        let freed_bytes = match transaction.offsets.insert(offset_key.clone(), pending) {
+            Some(replaced) => offset_key.record_bytes(&replaced.committed),
+            None => {
+                *self.offset_keys.entry(offset_key).or_default() += 1;
+                0
+            }
+        };
+        SizeChange { added_bytes, freed_bytes }
     }
 
     /// Whether this producer has exactly this offset pending.
     pub(crate) fn contains(
         &self,
-        (producer_id, epoch): (i64, i16),
+        (producer_id, producer_epoch): (i64, i16),
         offset_key: &OffsetKey,
         committed: &CommittedOffset,
     ) -> bool {
-        let transaction = self.transactions.get(&producer_id).filter(|(known, _)| *known == epoch);
-        transaction
-            .and_then(|(_, offsets)| offsets.get(offset_key))
-            .is_some_and(|it| it.committed == *committed)
+        let Some(transaction) = self.transactions.get(&producer_id) else { return false };
+        transaction.producer_epoch == producer_epoch
+            && transaction.offsets.get(offset_key).is_some_and(|pending| pending.committed == *committed)
     }
 
     /// Whether any open transaction has a pending offset for this key.
@@ -81,8 +135,9 @@ impl Pending {
         if !self.has(offset_key) {
             return;
         }
-        for (_, offsets) in self.transactions.values_mut() {
-            if let Some(pending) = offsets.get_mut(offset_key)
+
+        for transaction in self.transactions.values_mut() {
+            if let Some(pending) = transaction.offsets.get_mut(offset_key)
                 && order.is_none_or(|order| pending.order < order)
             {
                 pending.is_superseded = true;
@@ -95,24 +150,27 @@ impl Pending {
         if self.offset_keys.remove(offset_key).is_none() {
             return 0;
         }
-        let mut bytes = 0;
-        self.transactions.retain(|_, (_, offsets)| {
-            if let Some(pending) = offsets.remove(offset_key) {
-                bytes += bytes_of(offset_key, &pending.committed);
+
+        let mut freed_bytes = 0;
+        self.transactions.retain(|_, transaction| {
+            if let Some(pending) = transaction.offsets.remove(offset_key) {
+                freed_bytes += offset_key.record_bytes(&pending.committed);
             }
-            !offsets.is_empty()
+            !transaction.offsets.is_empty()
         });
-        bytes
+        freed_bytes
     }
 
-    /// Removes the pending offsets of an ended transaction. Returns the offsets that no later offset commit has
-    /// superseded, and the number of bytes freed.
-    pub(crate) fn take(&mut self, producer_id: i64) -> (Vec<(OffsetKey, CommittedOffset, u64)>, usize) {
-        let Some((_, offsets)) = self.transactions.remove(&producer_id) else { return (Vec::new(), 0) };
-        let mut bytes = 0;
-        let mut ended = Vec::with_capacity(offsets.len());
-        for (offset_key, pending) in offsets {
-            bytes += bytes_of(&offset_key, &pending.committed);
+    /// Removes the pending offsets of an ended transaction.
+    pub(crate) fn take(&mut self, producer_id: i64) -> EndedTransaction {
+        let Some(transaction) = self.transactions.remove(&producer_id) else {
+            return EndedTransaction::default();
+        };
+
+        let mut freed_bytes = 0;
+        let mut offsets = Vec::with_capacity(transaction.offsets.len());
+        for (offset_key, pending) in transaction.offsets {
+            freed_bytes += offset_key.record_bytes(&pending.committed);
             if let Some(count) = self.offset_keys.get_mut(&offset_key) {
                 *count -= 1;
                 if *count == 0 {
@@ -120,36 +178,39 @@ impl Pending {
                 }
             }
             if !pending.is_superseded {
-                ended.push((offset_key, pending.committed, pending.order));
+                offsets.push((offset_key, pending));
             }
         }
-        (ended, bytes)
+        EndedTransaction { offsets, freed_bytes }
     }
 
-    /// All offsets in the order in which they were written, each with its producer.
-    pub(crate) fn all(&self) -> Vec<((i64, i16), &OffsetKey, &CommittedOffset)> {
+    /// All offsets, in the order in which they were written.
+    pub(crate) fn all(&self) -> Vec<PendingEntry<'_>> {
         self.select(|_| true)
     }
 
-    /// Like `all`, but returns only the superseded offsets if `is_superseded` is true, and only the other offsets if it
-    /// is false.
-    pub(crate) fn superseded(&self, is_superseded: bool) -> Vec<((i64, i16), &OffsetKey, &CommittedOffset)> {
-        self.select(|pending| pending.is_superseded == is_superseded)
+    /// Like `all`, but only the offsets that a later commit has superseded.
+    pub(crate) fn superseded(&self) -> Vec<PendingEntry<'_>> {
+        self.select(|pending| pending.is_superseded)
     }
 
-    fn select(
-        &self,
-        is_wanted: impl Fn(&PendingOffset) -> bool,
-    ) -> Vec<((i64, i16), &OffsetKey, &CommittedOffset)> {
-        let of_each = self.transactions.iter().flat_map(|(producer_id, (epoch, offsets))| {
-            offsets.iter().map(move |(offset_key, pending)| {
-                (pending.order, (*producer_id, *epoch), offset_key, pending)
-            })
-        });
-        let mut all: Vec<_> = of_each.filter(|(.., pending)| is_wanted(pending)).collect();
-        all.sort_unstable_by_key(|(order, ..)| *order);
-        all.into_iter()
-            .map(|(_, producer, offset_key, pending)| (producer, offset_key, &pending.committed))
-            .collect()
+    /// Like `all`, but only the offsets that take effect if their transaction commits now.
+    pub(crate) fn not_superseded(&self) -> Vec<PendingEntry<'_>> {
+        self.select(|pending| !pending.is_superseded)
+    }
+
+    fn select(&self, is_wanted: impl Fn(&PendingOffset) -> bool) -> Vec<PendingEntry<'_>> {
+        let mut selected = Vec::new();
+        for (&producer_id, transaction) in &self.transactions {
+            let producer = (producer_id, transaction.producer_epoch);
+            for (key, offset) in &transaction.offsets {
+                if is_wanted(offset) {
+                    selected.push(PendingEntry { producer, key, offset });
+                }
+            }
+        }
+
+        selected.sort_unstable_by_key(|entry| entry.offset.order);
+        selected
     }
 }

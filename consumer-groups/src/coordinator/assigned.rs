@@ -5,12 +5,34 @@ use std::sync::Arc;
 use super::{Coordinator, Group, MAX_STRING_BYTES, Outcome};
 use crate::{
     GroupError, Key, Record, RecordError, Request, Response, State,
-    assigned::{AssignedGroup, Description, Kind, MemberHeartbeat, MemberHeartbeatResponse},
+    assigned::{
+        AssignedGroup, Description, JOIN_GROUP_EPOCH, Kind, MemberHeartbeat, MemberHeartbeatResponse,
+    },
     classic::{ClassicGroup, GroupContext},
     own_record::Part,
     record::GroupMetadata,
     share::ledger::Ledger,
 };
+
+impl MemberHeartbeat {
+    /// Rejects strings that are too long for the member's record.
+    fn check_lengths(&self, max_record_bytes: usize) -> Result<(), GroupError> {
+        /// Allowance for the length that precedes each string.
+        const LENGTH_BYTES: usize = 2;
+
+        let texts = self.names.iter().flatten().chain(&self.pattern).chain(&self.rack);
+        let bytes = texts.map(|text| LENGTH_BYTES + text.len()).sum();
+        if bytes > max_record_bytes / 2 {
+            return Err(GroupError::GroupTooLarge { bytes });
+        }
+
+        let instance_id_bytes = self.instance_id.as_ref().map_or(0, String::len);
+        if self.member_id.len() > MAX_STRING_BYTES || instance_id_bytes > MAX_STRING_BYTES {
+            return Err(GroupError::UnknownMember);
+        }
+        Ok(())
+    }
+}
 
 impl Coordinator {
     /// Handles ConsumerGroupHeartbeat (KIP-848) or ShareGroupHeartbeat (KIP-932).
@@ -23,32 +45,23 @@ impl Coordinator {
         now_ms: i64,
         outcome: &mut Outcome,
     ) -> Result<MemberHeartbeatResponse, GroupError> {
+        heartbeat.check_lengths(self.config.max_record_bytes)?;
+
         let id = Arc::clone(&heartbeat.group_id);
-        let texts = heartbeat
-            .names
-            .iter()
-            .flatten()
-            .chain([&heartbeat.pattern, &heartbeat.rack].into_iter().flatten());
-        let bytes = texts.map(|text| text.len() + 2).sum();
-        if bytes > self.config.max_record_bytes / 2 {
-            return Err(GroupError::GroupTooLarge { bytes });
-        }
-        if heartbeat.member_id.len().max(heartbeat.instance_id.as_ref().map_or(0, String::len))
-            > MAX_STRING_BYTES
-        {
-            return Err(GroupError::UnknownMember);
-        }
-        if heartbeat.epoch == 0 {
+        let is_joining = heartbeat.epoch == JOIN_GROUP_EPOCH;
+        if is_joining {
             self.make(&id, heartbeat.kind, now_ms, outcome)?;
         }
-        match self.assigned(&id, heartbeat.kind) {
+
+        let group = self.groups.get(&id).ok_or(GroupError::GroupNotFound)?;
+        match &group.assigned {
             // The group was downgraded to classic after this member was removed. UNKNOWN_MEMBER_ID makes the member
             // rejoin.
-            Err(GroupError::OtherKind) if self.groups[&id].assigned.is_none() => {
-                return Err(GroupError::UnknownMember);
-            }
-            found => found?,
-        };
+            None => return Err(GroupError::UnknownMember),
+            Some(assigned) if assigned.kind() != heartbeat.kind => return Err(GroupError::OtherKind),
+            Some(_) => {}
+        }
+
         let response = self
             .with_assigned_group(&id, now_ms, outcome, |group, context| group.heartbeat(heartbeat, context));
         response.unwrap_or(Err(GroupError::GroupNotFound))
@@ -65,7 +78,8 @@ impl Coordinator {
     /// # Errors
     /// The group is a consumer group, and the member is unknown or its epoch is stale.
     pub fn check_fetch(&self, group: &str, member: &str, epoch: i32) -> Result<(), GroupError> {
-        self.assigned(group, Kind::Consumer).map_or(Ok(()), |group| group.check_fetch(member, epoch))
+        let Ok(consumer_group) = self.assigned(group, Kind::Consumer) else { return Ok(()) };
+        consumer_group.check_fetch(member, epoch)
     }
 
     /// Describes a group.
@@ -99,10 +113,11 @@ impl Coordinator {
     /// # Errors
     /// The share group does not exist, or has members although it must be empty.
     pub fn ledger_for(&mut self, group: &str, require_empty: bool) -> Result<&mut Ledger, GroupError> {
-        match self.assigned(group, Kind::Share)?.members() {
-            1.. if require_empty => Err(GroupError::NonEmptyGroup),
-            _ => Ok(&mut self.ledger),
+        let share_group = self.assigned(group, Kind::Share)?;
+        if require_empty && share_group.members() > 0 {
+            return Err(GroupError::NonEmptyGroup);
         }
+        Ok(&mut self.ledger)
     }
 
     /// Creates a group of this type unless it exists. A classic group is upgraded to a consumer group, keeping its
@@ -120,30 +135,47 @@ impl Coordinator {
         if id.is_empty() || id.len() > MAX_STRING_BYTES {
             return Err(GroupError::InvalidGroupId);
         }
-        let mut made = Some(AssignedGroup::new(Arc::clone(id), kind, now_ms));
-        if let Some(group) = self.groups.get(id) {
-            if group.assigned.is_some() || kind == Kind::Share {
-                return self.assigned(id, kind).map(drop);
+
+        let assigned = match self.groups.get(id) {
+            None => AssignedGroup::new(Arc::clone(id), kind, now_ms),
+            Some(Group { assigned: Some(existing), .. }) if existing.kind() == kind => return Ok(()),
+            Some(Group { assigned: None, .. }) if kind == Kind::Consumer => {
+                self.upgrade_classic(id, now_ms, outcome).ok_or(GroupError::OtherKind)?
             }
-            self.context(id, now_ms, outcome, |classic, context| {
-                if classic.state() != State::Empty {
-                    made = AssignedGroup::upgraded(Arc::clone(id), classic, context);
-                }
-                if made.is_some() {
-                    classic.end(context);
-                }
-            });
-        }
-        let made = Box::new(made.ok_or(GroupError::OtherKind)?);
-        self.groups.entry(Arc::clone(id)).or_insert_with(|| Group::new(id, now_ms)).assigned = Some(made);
+            Some(_) => return Err(GroupError::OtherKind),
+        };
+        let group = self.groups.entry(Arc::clone(id)).or_insert_with(|| Group::new(id, now_ms));
+        group.assigned = Some(Box::new(assigned));
+
+        // This also writes the new group's records.
         self.with_assigned_group(id, now_ms, outcome, AssignedGroup::loaded);
         self.schedule_expiry(now_ms);
         Ok(())
     }
 
+    /// Ends a classic group, and returns the consumer group that replaces it. Returns `None`, and changes nothing, if
+    /// the group cannot be converted.
+    fn upgrade_classic(
+        &mut self,
+        id: &Arc<str>,
+        now_ms: i64,
+        outcome: &mut Outcome,
+    ) -> Option<AssignedGroup> {
+        self.with_classic_group(id, now_ms, outcome, |classic, context| {
+            let upgraded = if classic.state() == State::Empty {
+                AssignedGroup::new(Arc::clone(id), Kind::Consumer, now_ms)
+            } else {
+                AssignedGroup::upgraded(Arc::clone(id), classic, context)?
+            };
+            classic.end(context);
+            Some(upgraded)
+        })
+        .flatten()
+    }
+
     /// Handles SyncGroup, Heartbeat and LeaveGroup for a consumer or share group. Returns `None` for other groups and
     /// requests.
-    pub(super) fn handle_classic_member_request(
+    pub(super) fn handle_in_assigned_group(
         &mut self,
         request: &Request,
         now_ms: i64,
@@ -157,22 +189,24 @@ impl Coordinator {
             }
             Request::LeaveGroup(leave) => {
                 self.with_assigned_group(&leave.group_id, now_ms, outcome, |group, context| {
-                    Response::LeaveGroup(Ok(leave
-                        .members
-                        .iter()
-                        .map(|it| group.classic_leave(it, context))
-                        .collect()))
+                    let mut results = Vec::with_capacity(leave.members.len());
+                    for leaving in &leave.members {
+                        results.push(group.classic_leave(leaving, context));
+                    }
+                    Response::LeaveGroup(Ok(results))
                 })
             }
             Request::Heartbeat(heartbeat) => {
                 let id = &heartbeat.group_id;
-                let (response, classic) =
+                let (response, downgraded) =
                     self.with_assigned_group(id, now_ms, outcome, |group, context| {
-                        (group.classic_heartbeat(heartbeat, context), group.downgraded(context))
+                        let response = group.classic_heartbeat(heartbeat, context);
+                        (response, group.downgraded(context))
                     })?;
-                if let Some(metadata) = classic {
+
+                if let Some(metadata) = downgraded {
                     self.make_classic(id, metadata, outcome);
-                    self.context(id, now_ms, outcome, ClassicGroup::take_over);
+                    self.with_classic_group(id, now_ms, outcome, ClassicGroup::take_over);
                 }
                 Some(Response::Heartbeat(response))
             }
@@ -190,11 +224,12 @@ impl Coordinator {
     ) -> Option<T> {
         let Self { groups, config, catalog, deadlines, .. } = self;
         let group = groups.get_mut(id)?.assigned.as_mut()?;
-        let before = group.stored_bytes();
+
+        let bytes_before = group.stored_bytes();
         let result =
             act(group, &mut GroupContext { now_ms, config, catalog: &**catalog, deadlines, outcome });
         group.store(&mut outcome.records);
-        self.live_bytes = self.live_bytes - before + group.stored_bytes();
+        self.live_bytes = self.live_bytes - bytes_before + group.stored_bytes();
         Some(result)
     }
 
@@ -217,10 +252,10 @@ impl Coordinator {
 
     fn make_classic(&mut self, id: &Arc<str>, metadata: GroupMetadata, outcome: &mut Outcome) {
         self.end_assigned(id, outcome);
+
+        let key = Key::Group { group_id: Arc::clone(id) }.encode();
         let value = metadata.encode();
-        outcome
-            .records
-            .push(Record::new(Key::Group { group_id: Arc::clone(id) }.encode(), Some(value.clone())));
+        outcome.records.push(Record::new(key, Some(value.clone())));
         self.replace_group(id, ClassicGroup::load(Arc::clone(id), metadata, value));
     }
 
@@ -229,11 +264,13 @@ impl Coordinator {
     pub(super) fn end_assigned(&mut self, id: &str, outcome: &mut Outcome) {
         let Self { groups, config, catalog, deadlines, .. } = self;
         let Some(group) = groups.get_mut(id).and_then(|group| group.assigned.take()) else { return };
+
         self.ledger.forget(id, |_| true, &mut outcome.records);
         self.live_bytes -= group.stored_bytes();
         group.end(&mut GroupContext { now_ms: 0, config, catalog: &**catalog, deadlines, outcome });
     }
 
+    /// Replays a record of a consumer group, a share group or a share partition.
     pub(super) fn replay_own(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), RecordError> {
         let (id, part) = Part::of(key)?;
         let id = Arc::from(id);
@@ -242,14 +279,21 @@ impl Coordinator {
             Part::Page(partition, page) => return self.ledger.replay(&id, partition, Some(page), value),
             Part::Head | Part::Member(_) => {}
         }
+
+        // The kind is a placeholder until the group's head is replayed.
         let group = self.groups.entry(Arc::clone(&id)).or_insert_with(|| Group::new(&id, 0));
         let assigned = group
             .assigned
             .get_or_insert_with(|| Box::new(AssignedGroup::new(Arc::clone(&id), Kind::Consumer, 0)));
+
         self.live_bytes -= assigned.stored_bytes();
         let replayed = assigned.replay(&part, value);
         self.live_bytes += assigned.stored_bytes();
-        group.assigned.take_if(|assigned| assigned.stored_bytes() == 0);
+
+        let has_no_records = assigned.stored_bytes() == 0;
+        if has_no_records {
+            group.assigned = None;
+        }
         self.remove_if_unused(&id);
         replayed
     }

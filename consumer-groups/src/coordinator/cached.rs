@@ -11,10 +11,9 @@ use std::{
 
 use uuid::Uuid;
 
-use super::{Coordinator, Outcome};
+use super::{Coordinator, Outcome, offset_record};
 use crate::{
     assigned::{Caching, PartitionId},
-    record::{Key, Record},
     request::{CommittedOffset, PartitionCommit},
 };
 
@@ -59,8 +58,7 @@ impl Coordinator {
             return None;
         };
 
-        let of_last_commit =
-            || self.groups.get(group_id)?.offsets.get(&commit.topic)?.get(&commit.partition)?.caching_epoch;
+        let of_last_commit = || self.find_offset(group_id, &commit.topic, commit.partition)?.caching_epoch;
         let of_client = (commit.leader_epoch >= 0).then_some(commit.leader_epoch);
         let latest = leader_epoch.or_else(of_last_commit);
 
@@ -77,7 +75,8 @@ impl Coordinator {
     pub fn note_start_epochs(&mut self, group_id: &str, topic: Uuid, outcome: &mut Outcome) {
         let stored: Vec<_> = self.ledger.leader_epochs(group_id).collect();
         for (partition, stored_epoch) in stored {
-            if partition.0 == topic
+            let (topic_id, _) = partition;
+            if topic_id == topic
                 && stored_epoch.is_none()
                 && let Caching::On { leader_epoch: Some(epoch) } = self.catalog.caching(partition)
             {
@@ -90,7 +89,9 @@ impl Coordinator {
     pub fn cached_positions(&self) -> BTreeSet<CachedPosition> {
         let mut positions = BTreeSet::new();
         for stored in self.offsets() {
-            positions.extend(self.position_of(stored.topic, stored.partition, stored.committed));
+            if let Some(position) = self.position_of(stored.topic, stored.partition, stored.committed) {
+                positions.insert(position);
+            }
         }
         for group_id in self.ledger.groups() {
             positions.extend(self.positions_of_queue(group_id));
@@ -125,7 +126,7 @@ impl Coordinator {
                 continue;
             };
             // A write would supersede the offset of an open transaction, so wait for that to end.
-            let key = super::offset_key(stored);
+            let key = stored.key();
             if self.pending.has(&key) {
                 continue;
             }
@@ -143,10 +144,9 @@ impl Coordinator {
             fitted.push((key, committed));
         }
 
-        for ((group_id, topic, partition), committed) in fitted {
-            let key = Key::Offset { group_id: Arc::clone(&group_id), topic: Arc::clone(&topic), partition };
-            outcome.records.push(Record::new(key.encode(), Some(committed.encode())));
-            self.put_offset(&group_id, &topic, partition, committed, now_ms);
+        for (key, committed) in fitted {
+            outcome.records.push(offset_record(key.clone(), &committed));
+            self.put_offset(&key, committed, now_ms);
         }
         lowered
     }
@@ -164,9 +164,9 @@ impl Coordinator {
                     continue;
                 };
                 let partition = position.partition;
-                let before =
+                let former_end =
                     self.ledger.set_epoch(&group_id, partition, leader_epoch, to, &mut outcome.records);
-                if let Some(from) = before
+                if let Some(from) = former_end
                     && from > to
                 {
                     lowered.push(Lowered { group_id: Arc::clone(&group_id), partition, from, to });

@@ -6,7 +6,7 @@ use crate::{
     State,
     assigned::{AssignedGroup, Kind},
     classic::ClassicGroup,
-    request::{ListedGroup, OffsetsByTopic, Rebalance},
+    request::{CommittedOffset, ListedGroup, OffsetsByTopic, Rebalance},
 };
 
 #[derive(Debug)]
@@ -27,6 +27,10 @@ impl Group {
         }
     }
 
+    pub(super) fn offset(&self, topic: &str, partition: i32) -> Option<&CommittedOffset> {
+        self.offsets.get(topic)?.get(&partition)
+    }
+
     pub(super) fn state(&self) -> State {
         self.assigned.as_ref().map_or(self.classic.state(), |group| group.state())
     }
@@ -40,34 +44,36 @@ impl Group {
     }
 
     pub(super) fn listed(&self, id: &Arc<str>) -> ListedGroup {
-        let kind = self.assigned.as_ref().map(|group| group.kind().name());
-        ListedGroup {
-            group_id: Arc::clone(id),
-            protocol_type: kind
-                .map(Arc::from)
-                .or_else(|| self.classic.protocol_type().cloned())
-                .unwrap_or_default(),
-            state: self.state(),
-            kind: kind.unwrap_or("classic"),
-        }
+        let (kind, protocol_type) = match &self.assigned {
+            Some(group) => (group.kind().name(), Arc::from(group.kind().name())),
+            None => ("classic", self.classic.protocol_type().cloned().unwrap_or_default()),
+        };
+        ListedGroup { group_id: Arc::clone(id), protocol_type, state: self.state(), kind }
     }
 
     /// Whether the group may be removed once it has no offsets. A share group remains until it is deleted explicitly.
     pub(super) fn is_removable(&self) -> bool {
         self.classic.is_removable()
-            && self.assigned.as_ref().is_none_or(|it| it.kind() == Kind::Consumer && it.members() == 0)
+            && self
+                .assigned
+                .as_ref()
+                .is_none_or(|group| group.kind() == Kind::Consumer && group.members() == 0)
     }
 
     pub(crate) fn is_subscribed_to(&self, topic: &str) -> bool {
-        self.assigned
-            .as_ref()
-            .map_or(self.classic.is_subscribed_to(topic), |group| group.is_subscribed_to(topic))
+        match &self.assigned {
+            Some(group) => group.is_subscribed_to(topic),
+            None => self.classic.is_subscribed_to(topic),
+        }
     }
 
     /// When an offset's retention period starts; `None` if the offset cannot currently expire.
     pub(crate) fn retention_start_ms(&self, commit_ms: i64) -> Option<i64> {
         match &self.assigned {
-            Some(group) => group.empty_since_ms().max(Some(commit_ms)),
+            Some(group) => match group.empty_since_ms() {
+                Some(empty_since_ms) => Some(empty_since_ms.max(commit_ms)),
+                None => Some(commit_ms),
+            },
             None => self.classic.retention_start_ms(commit_ms),
         }
     }

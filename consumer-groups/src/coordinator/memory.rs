@@ -2,7 +2,7 @@
 
 use super::{Coordinator, MAX_COMMIT_BYTES};
 use crate::{
-    assigned::MemberHeartbeat,
+    assigned::{JOIN_GROUP_EPOCH, MemberHeartbeat},
     offsets,
     request::{OffsetCommit, PartitionCommit, Request},
 };
@@ -24,41 +24,46 @@ fn member_growth(is_new: bool, bytes: usize) -> usize {
 impl MemberHeartbeat {
     /// Estimates how much memory this heartbeat may add to the coordinator.
     pub fn growth(&self) -> usize {
-        let texts = self
-            .names
-            .iter()
-            .flatten()
-            .chain([&self.pattern, &self.rack, &self.instance_id].into_iter().flatten());
-        let bytes = texts.chain([&self.client_id]).map(String::len).sum::<usize>()
-            + self.group_id.len()
-            + self.member_id.len();
-        if self.epoch < 0 { 0 } else { member_growth(self.epoch == 0, bytes) }
+        let is_leaving = self.epoch < 0;
+        if is_leaving {
+            return 0;
+        }
+
+        let name_bytes: usize = self.names.iter().flatten().map(String::len).sum();
+        let optional_bytes: usize =
+            [&self.pattern, &self.rack, &self.instance_id].into_iter().flatten().map(String::len).sum();
+        let id_bytes = self.client_id.len() + self.group_id.len() + self.member_id.len();
+
+        let is_new = self.epoch == JOIN_GROUP_EPOCH;
+        member_growth(is_new, name_bytes + optional_bytes + id_bytes)
     }
 }
 
 impl Coordinator {
     /// Estimated memory use of all groups. Takes time linear in the number of members.
     pub fn memory(&self) -> usize {
-        let groups = self
-            .groups
-            .iter()
-            .map(|(id, it)| id.len() + (1 + it.members()) * ENTRY_BYTES + it.classic.unstored_bytes());
-        MEMORY_PER_BYTE * (self.live_bytes() + groups.sum::<usize>())
+        let mut bytes = self.live_bytes();
+        for (group_id, group) in &self.groups {
+            // One entry for the group, and one for each member.
+            let entries = 1 + group.members();
+            bytes += group_id.len() + entries * ENTRY_BYTES + group.classic.unstored_bytes();
+        }
+        MEMORY_PER_BYTE * bytes
     }
 
     /// Estimates how much memory a request may add. Zero for routine requests to an existing group.
     pub fn growth(&self, request: &Request) -> usize {
         match request {
             Request::JoinGroup(join) => {
-                let texts = [&join.group_id, &join.client_id, &join.protocol_type]
-                    .into_iter()
-                    .chain(&join.instance_id);
-                let bytes =
-                    texts.map(|it| it.len()).sum::<usize>() + crate::classic::protocol_bytes(&join.protocols);
+                let bytes = join.group_id.len()
+                    + join.client_id.len()
+                    + join.protocol_type.len()
+                    + join.instance_id.as_deref().map_or(0, str::len)
+                    + crate::classic::protocol_bytes(&join.protocols);
                 member_growth(join.member_id.is_empty(), bytes)
             }
             Request::SyncGroup(sync) => {
-                sync.assignments.iter().map(|(_, it)| member_growth(false, it.len())).sum()
+                sync.assignments.iter().map(|(_, assignment)| member_growth(false, assignment.len())).sum()
             }
             // An oversized commit will be rejected, so it adds nothing.
             Request::OffsetCommit(commit) | Request::TransactionalCommit(commit, _)
@@ -68,8 +73,8 @@ impl Coordinator {
             }
             Request::OffsetCommit(commit) => self.growth_of_offsets(commit),
             Request::TransactionalCommit(commit, _) => {
-                let pending = commit.offsets.iter().map(|it| offset_bytes(commit, it)).sum();
-                self.growth_of_offsets(commit).max(member_growth(false, pending))
+                let pending_bytes = commit.offsets.iter().map(|offset| offset_bytes(commit, offset)).sum();
+                self.growth_of_offsets(commit).max(member_growth(false, pending_bytes))
             }
             _ => 0,
         }
@@ -77,13 +82,17 @@ impl Coordinator {
 
     fn growth_of_offsets(&self, commit: &OffsetCommit) -> usize {
         let group = self.groups.get(&commit.group_id);
-        let added = |new: &PartitionCommit| match group
-            .and_then(|it| it.offsets.get(&new.topic)?.get(&new.partition))
-        {
-            Some(old) => new.metadata.len().saturating_sub(old.metadata.len()),
-            None => offset_bytes(commit, new),
-        };
-        member_growth(group.is_none(), 0) + MEMORY_PER_BYTE * commit.offsets.iter().map(added).sum::<usize>()
+        let group_growth = member_growth(group.is_none(), 0);
+
+        let mut added_bytes = 0;
+        for new in &commit.offsets {
+            let old = group.and_then(|group| group.offset(&new.topic, new.partition));
+            added_bytes += match old {
+                Some(old) => new.metadata.len().saturating_sub(old.metadata.len()),
+                None => offset_bytes(commit, new),
+            };
+        }
+        group_growth + MEMORY_PER_BYTE * added_bytes
     }
 }
 

@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use super::{Coordinator, MAX_STRING_BYTES, Outcome};
+use super::{Coordinator, MAX_STRING_BYTES, Outcome, offset_record};
 use crate::{
     GroupError,
     assigned::{Kind, PartitionId},
-    record::{Key, Record},
+    pending::OffsetKey,
     request::{CommittedOffset, PartitionCommit},
 };
 
@@ -28,25 +28,37 @@ impl Coordinator {
         if group_id.len() > MAX_STRING_BYTES {
             return Err(GroupError::InvalidGroupId);
         }
-        match self.groups.get(group_id) {
-            Some(group) if group.assigned.as_ref().is_some_and(|it| it.kind() == Kind::Share) => {
+        if let Some(group) = self.groups.get(group_id) {
+            if group.assigned.as_ref().is_some_and(|assigned| assigned.kind() == Kind::Share) {
                 return Err(GroupError::OtherKind);
             }
-            Some(group) if group.members() > 0 => return Ok(()),
-            _ => {}
+            if group.members() > 0 {
+                return Ok(());
+            }
         }
+
         let refresh_ms = self.config.offsets_retention_ms / REFRESHES_PER_RETENTION;
         for commit in offsets {
             let PartitionCommit { topic, topic_id, partition, offset, metadata, .. } = commit;
-            let metadata = Arc::from(&metadata[..metadata.floor_char_boundary(MAX_STRING_BYTES)]);
-            let stored = self.groups.get(group_id).and_then(|it| it.offsets.get(topic)?.get(partition));
-            let is_kept = stored.is_some_and(|it| {
-                let is_same = (it.offset, &it.metadata, it.topic_id) == (*offset, &metadata, *topic_id);
-                !it.is_mirrored || is_same && now_ms - it.commit_timestamp_ms < refresh_ms
-            });
-            if is_kept || self.pending.has(&(group_id.clone(), topic.clone(), *partition)) {
+            let metadata: Arc<str> = Arc::from(&metadata[..metadata.floor_char_boundary(MAX_STRING_BYTES)]);
+
+            if let Some(stored) = self.find_offset(group_id, topic, *partition) {
+                if !stored.is_mirrored {
+                    continue;
+                }
+                let is_same =
+                    stored.offset == *offset && stored.metadata == metadata && stored.topic_id == *topic_id;
+                if is_same && now_ms - stored.commit_timestamp_ms < refresh_ms {
+                    continue;
+                }
+            }
+
+            // A write would supersede the offset of an open transaction.
+            let key = OffsetKey::new(group_id, topic, *partition);
+            if self.pending.has(&key) {
                 continue;
             }
+
             let committed = CommittedOffset {
                 offset: *offset,
                 // The source's epochs mean nothing here. With a higher one, Java's consumer would read nothing.
@@ -58,10 +70,10 @@ impl Coordinator {
                 is_mirrored: true,
                 caching_epoch: self.caching_epoch(group_id, commit),
             };
-            let key = Key::Offset { group_id: group_id.clone(), topic: topic.clone(), partition: *partition };
-            outcome.records.push(Record::new(key.encode(), Some(committed.encode())));
-            self.put_offset(group_id, topic, *partition, committed, now_ms);
+            outcome.records.push(offset_record(key.clone(), &committed));
+            self.put_offset(&key, committed, now_ms);
         }
+
         self.schedule_expiry(now_ms);
         Ok(())
     }
@@ -79,18 +91,21 @@ impl Coordinator {
         outcome: &mut Outcome,
     ) -> Result<bool, GroupError> {
         self.make(group_id, Kind::Share, now_ms, outcome)?;
-        if self.groups.get(group_id).is_some_and(|it| it.members() > 0) || self.ledger.is_active(group_id) {
+        let has_members = self.groups.get(group_id).is_some_and(|group| group.members() > 0);
+        if has_members || self.ledger.is_active(group_id) {
             return Ok(false);
         }
+
         let progress = self.ledger.progress_by_partition(group_id);
         let mut moved: BTreeMap<_, BTreeMap<i32, i64>> = BTreeMap::new();
         for offset in offsets {
             let partition: PartitionId = (offset.topic_id, offset.partition);
-            if progress.get(&partition).is_none_or(|it| it.start < offset.offset) {
+            if progress.get(&partition).is_none_or(|current| current.start < offset.offset) {
                 self.ledger.reset(group_id, partition, offset.offset, &mut outcome.records);
                 moved.entry(offset.topic_id).or_default().insert(offset.partition, offset.offset);
             }
         }
+
         // Once a topic has begun, a partition without an offset starts at its first record instead of at `latest`.
         for (topic, starts) in &moved {
             self.ledger.begin(group_id, *topic, starts, &mut outcome.records);

@@ -4,12 +4,8 @@ use std::collections::HashMap;
 
 use uuid::Uuid;
 
-use super::{Coordinator, StoredOffset};
-use crate::{
-    assigned::PartitionId,
-    record::{Key, Record},
-    request::CommittedOffset,
-};
+use super::{Coordinator, offset_record};
+use crate::{assigned::PartitionId, record::Record, request::CommittedOffset};
 
 impl Coordinator {
     /// The records that make a queue deliver these offsets again, if it has finished them. `offsets` must be sorted.
@@ -23,15 +19,18 @@ impl Coordinator {
         topic_ids: &HashMap<&str, Uuid>,
         ends: &HashMap<PartitionId, i64>,
     ) -> Vec<Record> {
-        let lowered = self.offsets().filter_map(|StoredOffset { group_id, topic, partition, committed }| {
-            let end =
-                *ends.get(&(*topic_ids.get(&**topic)?, partition)).filter(|it| **it < committed.offset)?;
-            let key = Key::Offset { group_id: group_id.clone(), topic: topic.clone(), partition };
-            // The committed epoch is that of a lost record.
-            let value = CommittedOffset { offset: end, leader_epoch: -1, ..committed.clone() };
-            Some(Record::new(key.encode(), Some(value.encode())))
-        });
-        let mut records = Vec::from_iter(lowered);
+        let mut records = Vec::new();
+        for stored in self.offsets() {
+            let Some(&topic_id) = topic_ids.get(&**stored.topic) else { continue };
+            let Some(&end_offset) = ends.get(&(topic_id, stored.partition)) else { continue };
+            if stored.committed.offset > end_offset {
+                // The committed epoch is that of a lost record.
+                let lowered =
+                    CommittedOffset { offset: end_offset, leader_epoch: -1, ..stored.committed.clone() };
+                records.push(offset_record(stored.key(), &lowered));
+            }
+        }
+
         self.ledger.restore(ends, &mut records);
         records
     }
