@@ -68,7 +68,9 @@ impl<D: Clone + Hash + Ord> Deadlines<D> {
 
     /// Shifts all deadlines by `by_ms` after a wall-clock jump.
     pub(crate) fn shift(&mut self, by_ms: i64) {
-        self.due.values_mut().for_each(|due_ms| *due_ms = due_ms.saturating_add(by_ms));
+        for due_ms in self.due.values_mut() {
+            *due_ms = due_ms.saturating_add(by_ms);
+        }
         self.order = self.due.iter().map(|(deadline, due_ms)| (*due_ms, deadline.clone())).collect();
     }
 

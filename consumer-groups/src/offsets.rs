@@ -22,41 +22,64 @@ pub(crate) fn expired(
     retention_ms: i64,
 ) -> Vec<(Arc<str>, i32)> {
     let has_expired = |committed: &CommittedOffset| {
-        group.retention_start_ms(committed.commit_timestamp_ms).is_some_and(|start_ms| {
-            match committed.expire_timestamp_ms {
-                Some(expire_ms) => now_ms >= expire_ms,
-                None => now_ms.saturating_sub(start_ms) >= retention_ms,
-            }
-        })
+        let Some(start_ms) = group.retention_start_ms(committed.commit_timestamp_ms) else { return false };
+        match committed.expire_timestamp_ms {
+            Some(expire_ms) => now_ms >= expire_ms,
+            None => now_ms.saturating_sub(start_ms) >= retention_ms,
+        }
     };
-    let mut gone = Vec::new();
-    for (topic, partitions) in offsets.iter().filter(|(topic, _)| !group.is_subscribed_to(topic)) {
-        let expired = partitions.iter().filter(|(_, committed)| has_expired(committed));
-        gone.extend(expired.map(|(&partition, _)| (topic.clone(), partition)));
+
+    let mut expired = Vec::new();
+    for (topic, partitions) in offsets {
+        if group.is_subscribed_to(topic) {
+            continue;
+        }
+        for (&partition, committed) in partitions {
+            if has_expired(committed) {
+                expired.push((topic.clone(), partition));
+            }
+        }
     }
-    gone
+    expired
 }
 
 /// Encoded size of an offset record's key.
 pub(crate) fn key_bytes(group_id: &str, topic: &str) -> usize {
-    2 + 2 + group_id.len() + 2 + topic.len() + 4
+    // Version, group ID, topic and partition.
+    2 + (2 + group_id.len()) + (2 + topic.len()) + 4
 }
 
 impl CommittedOffset {
     /// Length of the output of `encode`.
     pub fn encoded_len(&self) -> usize {
-        let text = self.metadata.len();
-        if self.expire_timestamp_ms.is_some() {
-            return 2 + 8 + 2 + text + 8 + 8 + 4 * usize::from(self.caching_epoch.is_some());
-        }
-        let length = match text + 1 {
+        if self.expire_timestamp_ms.is_some() { self.version_1_len() } else { self.version_4_len() }
+    }
+
+    fn version_1_len(&self) -> usize {
+        let metadata = 2 + self.metadata.len();
+        let caching_epoch = if self.caching_epoch.is_some() { 4 } else { 0 };
+
+        // Version, offset, metadata, commit time, expiry time and caching epoch.
+        2 + 8 + metadata + 8 + 8 + caching_epoch
+    }
+
+    fn version_4_len(&self) -> usize {
+        // A compact string begins with its length plus one, as a varint.
+        let length_prefix = match self.metadata.len() + 1 {
             0..0x80 => 1,
             0x80..0x4000 => 2,
             _ => 3,
         };
-        let tags = if self.topic_id.is_nil() { 1 } else { 1 + 2 + 16 };
-        let own_tags = 3 * usize::from(self.is_mirrored) + 7 * usize::from(self.caching_epoch.is_some());
-        2 + 8 + 4 + length + text + 8 + tags + own_tags
+        let metadata = length_prefix + self.metadata.len();
+
+        // One byte counts the tagged fields. Each has a tag (two bytes for Alluvium's own), a size and a value.
+        let topic_id = if self.topic_id.is_nil() { 0 } else { 1 + 1 + 16 };
+        let mirrored = if self.is_mirrored { 2 + 1 } else { 0 };
+        let caching_epoch = if self.caching_epoch.is_some() { 2 + 1 + 4 } else { 0 };
+        let tagged_fields = 1 + topic_id + mirrored + caching_epoch;
+
+        // Version, offset, leader epoch, metadata, commit time and tagged fields.
+        2 + 8 + 4 + metadata + 8 + tagged_fields
     }
 }
 
