@@ -39,8 +39,8 @@ mod write;
 use std::{
     collections::VecDeque,
     ops::Range,
-    path::Path,
-    sync::{Arc, Mutex, MutexGuard, atomic::AtomicBool},
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicBool},
 };
 
 use bytes::Bytes;
@@ -56,8 +56,9 @@ pub use self::{
 pub use crate::disk::Waiting;
 use crate::{
     BatchHeader, ControlEntry, GroupState, LogEnd, LogId, LogStoreError, TermStart, Threshold,
-    config::LogConfig,
-    disk::DiskFile,
+    batch::HEADER_BYTES,
+    config::{INDEXED_SEGMENT_OFFSETS, LogConfig},
+    disk::{Disk, DiskFile},
     partition_files::write_partition_metadata,
     segment::{
         Segment, SegmentIndex, SegmentPool, SegmentSummary,
@@ -108,6 +109,9 @@ pub struct LogRead {
 /// little gain: each search would read only a few batch headers less.
 const MIN_INDEX_INTERVAL: Threshold<u64> = Threshold::new("index interval", 1..=32 << 10);
 
+/// How many end positions of reads a log caches.
+const HINTS: usize = 4;
+
 /// The log of one partition. All methods may be called from any thread.
 #[derive(Debug)]
 pub struct Log {
@@ -134,10 +138,11 @@ struct State {
     terms: Vec<TermStart>,
     controls: VecDeque<ControlEntry>,
     tail: VecDeque<TailBatch>,
+    /// The last purged entry, and the offset after it.
     floor: Option<(LogId, i64)>,
     last: Option<LogId>,
-    /// The segment and position where the last batch ended.
-    place: (i64, u64),
+    /// Where the last batch ended.
+    place: Place,
     next_offset: i64,
     log_start: i64,
     /// Entries below this Raft index have been written to their segments.
@@ -146,7 +151,7 @@ struct State {
     durable_offset: i64,
     applied: Option<LogId>,
     /// End positions of recent reads, cached because most reads continue a previous one.
-    hints: [Hint; 4],
+    hints: [Hint; HINTS],
     next_hint: usize,
     /// Segments that were truncated away, and whose files have to be removed.
     pending_deletion: Vec<Arc<Segment>>,
@@ -169,16 +174,39 @@ struct Slot {
     stats: SegmentStats,
     /// Log ID of the segment's first batch, if known.
     first: Option<LogId>,
-    /// The starting point for mapping batches to Raft indexes: (number of purged batches in the segment, Raft index).
-    /// The first unpurged batch normally has this Raft index. If non-batch entries start at this index, the batch comes
-    /// directly after those entries.
-    anchor: (u32, u64),
+    anchor: Anchor,
     /// The segment's offset and time indexes, held in memory until a background worker has written the index files.
     index: Option<Arc<SegmentIndex>>,
     /// The bytes at the start of the file that take no disk space; see `clean::hollow`.
     hole: u64,
-    /// Samples of (position, latest timestamp or append time before it), taken since the log was opened.
-    ages: Vec<(u64, i64)>,
+    /// Samples taken since the log was opened, in the order of their positions.
+    ages: Vec<AgeSample>,
+}
+
+/// The starting point for mapping a segment's batches to Raft indexes.
+#[derive(Clone, Copy, Debug, Default)]
+struct Anchor {
+    /// The number of purged batches in the segment, which is the ordinal of the first unpurged one.
+    ordinal: u32,
+    /// The first unpurged batch normally has this Raft index. If non-batch entries start at this index, the batch comes
+    /// directly after those entries.
+    index: u64,
+}
+
+/// How recent the batches before a position in a segment are.
+#[derive(Clone, Copy, Debug)]
+struct AgeSample {
+    position: u64,
+    /// The latest timestamp or append time before `position`.
+    latest_ms: i64,
+}
+
+/// A byte of the log. Places compare in log order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Place {
+    /// Base offset of the segment.
+    segment: i64,
+    position: u64,
 }
 
 /// A batch in the in-memory tail, where it stays until it is written, durable and applied.
@@ -187,7 +215,7 @@ struct TailBatch {
     log_id: LogId,
     segment: i64,
     position: u64,
-    head: [u8; 61],
+    head: [u8; HEADER_BYTES],
     /// `None` once the records are written to the segment.
     records: Option<Bytes>,
     size: u64,
@@ -200,6 +228,10 @@ impl TailBatch {
     fn base_offset(&self) -> i64 {
         BatchHeader::decode(&self.head).base_offset
     }
+
+    fn place(&self) -> Place {
+        Place { segment: self.segment, position: self.position }
+    }
 }
 
 /// The cached file position of a batch boundary.
@@ -208,6 +240,11 @@ struct Hint {
     offset: i64,
     segment: i64,
     position: u64,
+}
+
+impl Hint {
+    /// Matches no offset.
+    const UNUSED: Self = Self { offset: -1, segment: 0, position: 0 };
 }
 
 impl Slot {
@@ -222,7 +259,7 @@ impl Slot {
         first: Option<LogId>,
         index: Option<Arc<SegmentIndex>>,
     ) -> Self {
-        Self { segment, stats, first, anchor: (0, 0), index, hole: 0, ages: Vec::new() }
+        Self { segment, stats, first, anchor: Anchor::default(), index, hole: 0, ages: Vec::new() }
     }
 
     /// The bytes that the segment takes on disk.
@@ -237,6 +274,40 @@ impl Slot {
     fn is_empty(&self) -> bool {
         self.stats.batches == 0
     }
+
+    /// The later of the largest record timestamp and the last append time.
+    fn latest_ms(&self) -> i64 {
+        self.stats.largest_timestamp.max(self.stats.last_append_ms)
+    }
+
+    /// Whether the offset index or the time index has reached `segment.index.bytes`.
+    fn has_full_index(&self, config: &LogConfig) -> bool {
+        let Some(index) = &self.index else { return false };
+        let max_bytes = config.segment_index_bytes as usize;
+        index.offsets.len() >= max_bytes / OFFSET_ENTRY_BYTES
+            || index.times.len() + 1 >= max_bytes / TIME_ENTRY_BYTES
+    }
+
+    /// The age above which the segment rolls.
+    fn max_age_ms(&self, config: &LogConfig) -> i64 {
+        /// Spreads base offsets over the range of the jitter, as this crate has no randomness.
+        const HASH_MULTIPLIER: i64 = 0x9E37_79B9;
+
+        // The active segment cannot be compacted, so it must roll within the maximum compaction lag.
+        let longest_ms = if config.cleanup_policy.compact {
+            config.segment_ms.min(config.max_compaction_lag_ms)
+        } else {
+            config.segment_ms
+        };
+
+        let max_jitter_ms = config.segment_jitter_ms.min(config.segment_ms);
+        let jitter_ms = if max_jitter_ms > 0 {
+            self.base_offset().wrapping_mul(HASH_MULTIPLIER).rem_euclid(max_jitter_ms)
+        } else {
+            0
+        };
+        longest_ms.saturating_sub(jitter_ms)
+    }
 }
 
 impl State {
@@ -249,16 +320,32 @@ impl State {
         self.segments.partition_point(|slot| slot.base_offset() <= offset).saturating_sub(1)
     }
 
-    /// Counts the non-batch Raft entries with an index in `from..to`.
-    fn controls_between(&self, from: u64, to: u64) -> u64 {
-        let at = |index| self.controls.partition_point(|control| control.log_id.index < index);
-        at(to).saturating_sub(at(from)) as u64
+    /// All segments but the active one.
+    fn closed_segments(&self) -> impl Iterator<Item = &Slot> {
+        self.segments.iter().take(self.segments.len() - 1)
     }
 
+    /// Counts the non-batch Raft entries with an index below `index`.
+    fn controls_below(&self, index: u64) -> usize {
+        self.controls.partition_point(|control| control.log_id.index < index)
+    }
+
+    /// Counts the batches in the tail with a Raft index below `index`.
+    fn tail_batches_below(&self, index: u64) -> usize {
+        self.tail.partition_point(|batch| batch.log_id.index < index)
+    }
+
+    /// Counts the non-batch Raft entries with an index in `from..to`.
+    fn controls_between(&self, from: u64, to: u64) -> u64 {
+        self.controls_below(to).saturating_sub(self.controls_below(from)) as u64
+    }
+
+    /// The number of log bytes between offset index entries.
     fn interval(&self) -> u64 {
         u64::from(self.config.index_interval_bytes).max(MIN_INDEX_INTERVAL.get())
     }
 
+    /// Adds a row to the term table if `log_id` is the first entry of its term.
     fn begin_term(&mut self, log_id: LogId) {
         if self.terms.last().is_none_or(|row| row.term < log_id.term) {
             let start_offset = self.next_offset;
@@ -268,46 +355,45 @@ impl State {
 
     /// Whether the active segment must roll before this batch is appended.
     fn should_roll(&self, header: &BatchHeader, now_ms: i64) -> bool {
-        let Some(slot) = self.segments.back().filter(|slot| !slot.is_empty()) else { return false };
-        let (config, stats) = (&self.config, &slot.stats);
+        let Some(slot) = self.segments.back() else { return false };
+        if slot.is_empty() {
+            return false;
+        }
+        let config = &self.config;
+        let stats = &slot.stats;
+
+        let is_too_large = stats.bytes + header.size() as u64 > self.max_segment_bytes();
+
         let last_offset = self.next_offset + i64::from(header.last_offset_delta);
-        let index_bytes = config.segment_index_bytes as usize;
-        let full = slot.index.as_ref().is_some_and(|index| {
-            index.offsets.len() >= index_bytes / OFFSET_ENTRY_BYTES
-                || index.times.len() + 1 >= index_bytes / TIME_ENTRY_BYTES
-        });
+        let relative_offset = last_offset - slot.base_offset();
+        let has_too_many_offsets = relative_offset > i64::from(i32::MAX)
+            || (config.has_key_index && relative_offset >= INDEXED_SEGMENT_OFFSETS);
+
         // If the segment's records have timestamps, its age is measured by those and not by the clock. A batch with old
         // timestamps therefore never causes a time-based roll.
-        let age = match stats.first_timestamp {
-            first if first >= 0 => header.max_timestamp.saturating_sub(first),
-            _ => now_ms.saturating_sub(stats.first_append_ms),
+        let since_first_append_ms = now_ms.saturating_sub(stats.first_append_ms);
+        let age_ms = if stats.first_timestamp >= 0 {
+            header.max_timestamp.saturating_sub(stats.first_timestamp)
+        } else {
+            since_first_append_ms
         };
-        // The active segment cannot be compacted, so it must roll within the maximum compaction lag.
-        let longest_ms = match config.cleanup_policy.compact {
-            true => config.segment_ms.min(config.max_compaction_lag_ms),
-            false => config.segment_ms,
-        };
-        let jitter = match config.segment_jitter_ms {
-            jitter if jitter > 0 && config.segment_ms > 0 => {
-                slot.base_offset().wrapping_mul(0x9E37_79B9).rem_euclid(jitter.min(config.segment_ms))
-            }
-            _ => 0,
-        };
-        let limit = config.segment_bytes.min(i32::MAX as u64);
-        stats.bytes + header.size() as u64 > limit
-            || last_offset - slot.base_offset() > i64::from(i32::MAX)
-            || config.has_key_index
-                && last_offset - slot.base_offset() >= crate::config::INDEXED_SEGMENT_OFFSETS
-            || full
-            || config.rolls_for_release(stats.bytes, now_ms.saturating_sub(stats.first_append_ms))
-            || age > longest_ms.saturating_sub(jitter)
+
+        is_too_large
+            || has_too_many_offsets
+            || slot.has_full_index(config)
+            || config.rolls_for_release(stats.bytes, since_first_append_ms)
+            || age_ms > slot.max_age_ms(config)
+    }
+
+    fn max_segment_bytes(&self) -> u64 {
+        self.config.segment_bytes.min(i32::MAX as u64)
     }
 
     /// Evicts batch headers that are no longer needed from the in-memory tail.
     fn shorten_tail(&mut self) {
         let (Some(durable), Some(applied)) = (self.durable, self.applied) else { return };
-        let done = self.written.min(durable.index + 1).min(applied.index + 1);
-        while self.tail.front().is_some_and(|batch| batch.log_id.index < done) {
+        let first_needed = self.written.min(durable.index + 1).min(applied.index + 1);
+        while self.tail.front().is_some_and(|batch| batch.log_id.index < first_needed) {
             self.tail.pop_front();
         }
     }
@@ -319,6 +405,7 @@ impl State {
         {
             return (floor.index == index).then_some(floor.term);
         }
+
         let row = self.terms.iter().rev().find(|row| row.first_index <= index)?;
         (index <= self.last?.index).then_some(row.term)
     }
@@ -327,12 +414,20 @@ impl State {
     /// that have no entry after `floor`.
     fn raise_floor(&mut self, floor: LogId, offset: i64) {
         self.floor = Some((floor, offset));
-        let kept = self.controls.partition_point(|control| control.log_id.index <= floor.index);
-        self.controls.drain(..kept);
-        let last = self.last.map_or(0, |last| last.index);
-        let ends: Vec<u64> = self.terms.iter().skip(1).map(|row| row.first_index - 1).chain([last]).collect();
-        let mut ends = ends.into_iter();
-        self.terms.retain(|_| ends.next().is_some_and(|end| end > floor.index));
+
+        let purged_controls = self.controls.partition_point(|control| control.log_id.index <= floor.index);
+        self.controls.drain(..purged_controls);
+
+        // A term ends before the next one begins, and the latest term with the log.
+        let log_end = self.last.map_or(0, |last| last.index);
+        let last_indexes = self.terms.iter().skip(1).map(|next| next.first_index - 1).chain([log_end]);
+        self.terms = self
+            .terms
+            .iter()
+            .zip(last_indexes)
+            .filter(|(_, last_index)| *last_index > floor.index)
+            .map(|(row, _)| *row)
+            .collect();
     }
 }
 
@@ -348,6 +443,7 @@ impl Log {
     ) -> Result<Arc<Self>, LogStoreError> {
         pool.disk().create_dir(dir).map_err(LogStoreError::io("create", dir))?;
         write_partition_metadata(&**pool.disk(), dir, state.topic_id)?;
+
         let log = Self::unopened(pool, dir, state, config);
         log.state().segments.push_back(Slot::new(log.segment(state.end.next_offset)));
         Ok(Arc::new(log))
@@ -372,14 +468,14 @@ impl Log {
                 tail: VecDeque::new(),
                 floor: state.floor,
                 last: end.last,
-                place: (end.segment, end.position),
+                place: Place { segment: end.segment, position: end.position },
                 next_offset: end.next_offset,
                 log_start: state.log_start,
                 written: end.last.map_or(0, |last| last.index + 1),
                 durable: end.last,
                 durable_offset: end.next_offset,
                 applied: state.floor.map(|(floor, _)| floor),
-                hints: [Hint { offset: -1, segment: 0, position: 0 }; 4],
+                hints: [Hint::UNUSED; HINTS],
                 next_hint: 0,
                 pending_deletion: Vec::new(),
                 shortened: false,
@@ -397,7 +493,7 @@ impl Log {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn segment(&self, base_offset: i64) -> Arc<Segment> {
@@ -422,7 +518,7 @@ impl Log {
     /// The log end, in the form that a WAL truncation record (`Cut`) stores.
     pub fn end(&self) -> LogEnd {
         let state = self.state();
-        let (segment, position) = state.place;
+        let Place { segment, position } = state.place;
         LogEnd { segment, position, last: state.last, next_offset: state.next_offset }
     }
 
@@ -454,8 +550,7 @@ impl Log {
     /// Last append time of the segment that contains `offset`, in Unix milliseconds.
     pub fn appended_ms(&self, offset: i64) -> i64 {
         let state = self.state();
-        let behind = state.segments.partition_point(|slot| slot.base_offset() <= offset);
-        state.segments.get(behind.saturating_sub(1)).map_or(0, |slot| slot.stats.last_append_ms)
+        state.segments.get(state.slot_of(offset)).map_or(0, |slot| slot.stats.last_append_ms)
     }
 
     /// Total size of all segments in bytes.
@@ -480,7 +575,7 @@ impl Log {
         let summary = |(number, slot): (usize, &Slot)| SegmentSummary {
             base_offset: slot.base_offset(),
             end_offset: slot.stats.end_offset,
-            first_index: (!slot.is_empty()).then_some(slot.anchor.1),
+            first_index: (!slot.is_empty()).then_some(slot.anchor.index),
             size: slot.size(),
             largest_timestamp: slot.stats.largest_timestamp,
             last_append_ms: slot.stats.last_append_ms,
@@ -491,11 +586,11 @@ impl Log {
 
     /// The path of the `.keys` file of the segment at `base_offset`. The broker writes and validates that file, and
     /// the log deletes it together with the segment.
-    pub fn key_file(&self, base_offset: i64) -> std::path::PathBuf {
+    pub fn key_file(&self, base_offset: i64) -> PathBuf {
         self.dir.join(format!("{base_offset:020}.keys"))
     }
 
-    pub fn disk(&self) -> &dyn crate::disk::Disk {
+    pub fn disk(&self) -> &dyn Disk {
         &**self.pool.disk()
     }
 
@@ -510,7 +605,7 @@ impl Log {
     }
 
     fn lock_files(&self) -> MutexGuard<'_, ()> {
-        self.files.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        self.files.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether compaction or a key index reads this log.
@@ -535,5 +630,6 @@ struct Boundary {
     offset: i64,
     segment: i64,
     position: u64,
+    /// The number of Raft entries that the segment stores before this boundary.
     ordinal: u32,
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Log, State, TailBatch, entry::Entry, write::QueuedWrite};
+use super::{Anchor, Log, Place, State, TailBatch, entry::Entry, write::QueuedWrite};
 use crate::{ControlEntry, LogId, RecordBatch};
 
 /// A batch of this size is a fair share of its receive buffer, and copying it would cost more than it saves.
@@ -27,7 +27,8 @@ impl Log {
     ) {
         // The iterator may take locks that other threads hold while they read the log. To avoid a deadlock, collect the
         // entries before locking the log.
-        let entries = Vec::from_iter(entries);
+        let entries: Vec<Entry> = entries.into_iter().collect();
+
         let mut state = self.state();
         for entry in entries {
             let log_id = entry.log_id();
@@ -41,23 +42,24 @@ impl Log {
                 assert!(is_next && log_id.term >= last.term, "entry {log_id:?} was appended after {last:?}");
             }
             state.begin_term(log_id);
-            match entry {
+
+            let write = match entry {
                 Entry::Control { log_id, payload } => {
                     let offset = state.next_offset;
                     state.controls.push_back(ControlEntry { log_id, offset, payload: payload.clone() });
-                    queue.push(QueuedWrite::Control { log_id, offset, payload });
+                    QueuedWrite::Control { log_id, offset, payload }
                 }
-                Entry::Batch { log_id, batch } => {
-                    queue.push(self.append_batch(&mut state, log_id, batch, now_ms))
-                }
+                Entry::Batch { log_id, batch } => self.append_batch(&mut state, log_id, batch, now_ms),
                 Entry::Copy { log_id, batch, appended_ms } => {
-                    queue.push(self.append_batch(&mut state, log_id, batch, appended_ms))
+                    self.append_batch(&mut state, log_id, batch, appended_ms)
                 }
-            }
-            state.last = queue.last().map(QueuedWrite::last_entry);
+            };
+            state.last = Some(write.last_entry());
+            queue.push(write);
         }
     }
 
+    /// Gives a batch its offsets and its place in the active segment, and adds it to the indexes and the tail.
     pub(super) fn append_batch(
         &self,
         state: &mut State,
@@ -70,46 +72,53 @@ impl Log {
         batch.set_leader_epoch(epoch);
         let header = batch.header();
         assert!(header.last_offset_delta >= 0, "a batch without offsets was appended: {header:?}");
+
         if state.should_roll(&header, now_ms) {
             self.roll_active(state);
         }
+
         let interval = state.interval();
         let next_offset = header.next_offset();
         state.late_appends.note(header.base_offset..next_offset, header.max_timestamp, now_ms);
-        let slot = state.segments.back_mut().expect("a log has an active segment");
+
+        let slot = state.active();
         if slot.is_empty() {
             slot.first = Some(log_id);
-            slot.anchor = (0, log_id.index);
+            slot.anchor = Anchor { ordinal: 0, index: log_id.index };
         }
         slot.sample_age();
         let before = slot.stats;
         let index = Arc::make_mut(slot.index.get_or_insert_with(Arc::default));
         index.add(&mut slot.stats, slot.segment.base_offset(), &batch.head, &header, interval, now_ms);
-        let (segment, position) = (Arc::clone(&slot.segment), before.bytes);
+
+        let segment = Arc::clone(&slot.segment);
+        let position = before.bytes;
+        let size = header.size() as u64;
         state.tail.push_back(TailBatch {
             log_id,
             segment: segment.base_offset(),
             position,
             head: batch.head,
             records: Some(batch.records.clone()),
-            size: header.size() as u64,
+            size,
             next_offset,
             before,
         });
-        state.place = (segment.base_offset(), position + header.size() as u64);
+        state.place = Place { segment: segment.base_offset(), position: position + size };
         state.next_offset = next_offset;
         QueuedWrite::Batch { log_id, segment, position, batch }
     }
 
     /// Reserves disk space for writes that are made later, possibly by recovery. Returns whether that succeeded.
     pub fn reserve(&self, writes: &[QueuedWrite]) -> bool {
-        writes.iter().all(|write| match write {
-            QueuedWrite::Control { .. } => true,
-            QueuedWrite::Batch { segment, position, batch, .. } => segment
-                .reserve_ahead(*position..position + batch.size() as u64, || {
-                    self.state().config.segment_bytes
-                }),
-        })
+        for write in writes {
+            let QueuedWrite::Batch { segment, position, batch, .. } = write else { continue };
+            let range = *position..position + batch.size() as u64;
+            if !segment.reserve_ahead(range, || self.state().config.segment_bytes) {
+                return false;
+            }
+        }
+        true
     }
 
     /// Gives small batches that will stay in memory an allocation of their own. As slices of a receive buffer, they
@@ -121,9 +130,12 @@ impl Log {
                 continue;
             }
             batch.records = Bytes::copy_from_slice(&batch.records);
-            let tail = &mut self.state().tail;
-            let at = tail.partition_point(|it| it.log_id.index < log_id.index);
-            if let Some(held) = tail.get_mut(at).filter(|it| it.log_id == *log_id) {
+
+            let mut state = self.state();
+            let at = state.tail_batches_below(log_id.index);
+            if let Some(held) = state.tail.get_mut(at)
+                && held.log_id == *log_id
+            {
                 held.records = Some(batch.records.clone());
             }
         }
@@ -133,13 +145,15 @@ impl Log {
     pub fn written(&self, index: u64) {
         let mut state = self.state();
         let Some(last) = state.last else { return };
-        let (from, to) = (state.written, index.min(last.index) + 1);
+        let from = state.written;
+        let to = index.min(last.index) + 1;
         if to <= from {
             return;
         }
         state.written = to;
-        let begin = state.tail.partition_point(|batch| batch.log_id.index < from);
-        let end = state.tail.partition_point(|batch| batch.log_id.index < to);
+
+        let begin = state.tail_batches_below(from);
+        let end = state.tail_batches_below(to);
         for batch in state.tail.range_mut(begin..end) {
             batch.records = None;
         }
@@ -149,18 +163,18 @@ impl Log {
     /// Marks entries up to `log_id` as durable.
     pub fn durable(&self, log_id: LogId) {
         let mut state = self.state();
+        let Some(last) = state.last else { return };
+
         // The log may have been truncated below `log_id` in the meantime. The remaining entries are still durable, so
         // use the last of them.
-        let Some(log_id) = state.last.map(|last| if last.index < log_id.index { last } else { log_id })
-        else {
-            return;
-        };
+        let log_id = if last.index < log_id.index { last } else { log_id };
         if state.durable.is_some_and(|durable| durable.index >= log_id.index) {
             return;
         }
         state.durable = Some(log_id);
-        let behind = state.tail.partition_point(|batch| batch.log_id.index <= log_id.index);
-        if let Some(batch) = behind.checked_sub(1).and_then(|at| state.tail.get(at)) {
+
+        let durable_batches = state.tail.partition_point(|batch| batch.log_id.index <= log_id.index);
+        if let Some(batch) = durable_batches.checked_sub(1).and_then(|at| state.tail.get(at)) {
             state.durable_offset = state.durable_offset.max(batch.next_offset);
         }
         state.shorten_tail();

@@ -6,11 +6,16 @@
 //!   after the summary, before the checkpoint's end                             headers are read
 //!   from the checkpoint's end on                                               headers and CRC of every batch are checked
 //! ```
-//! A summary that covers bytes written since the checkpoint is not trusted, because these bytes may have been truncated and rewritten. It is removed, so that a later startup cannot mistake it for a valid one.
+//! A summary that covers bytes written since the checkpoint is not trusted, because these bytes may have been
+//! truncated and rewritten. It is removed, so that a later startup cannot mistake it for a valid one.
 
-use std::{io, path::Path, sync::Arc};
+use std::{
+    cmp, io,
+    path::Path,
+    sync::{Arc, atomic::Ordering},
+};
 
-use super::{Log, Slot, late_appends::LateAppends};
+use super::{Anchor, Log, Place, Slot, late_appends::LateAppends};
 use crate::{
     GroupState, LogEnd, LogId, LogStoreError, Threshold,
     batch::HEADER_BYTES,
@@ -19,7 +24,7 @@ use crate::{
     leader_epochs,
     mutation::planted,
     partition_files::{is_partition_file, parse_name, remove_file},
-    segment::{HeaderWalk, OpenSegment, Segment, SegmentIndex, SegmentPool, raft_file::SegmentStats},
+    segment::{HeaderWalk, OpenSegment, SegmentIndex, SegmentPool, raft_file::SegmentStats},
     unclaimed::set_segment_aside,
 };
 
@@ -27,6 +32,9 @@ use crate::{
 const VERIFY_CHUNK_BYTES: Threshold<usize> = Threshold::new("verification read", 128..=1 << 20);
 /// Read size when scanning only headers.
 const HEADER_SCAN_CHUNK_BYTES: Threshold<usize> = Threshold::new("header scan", 128..=64 << 10);
+
+/// A segment file that begins with this many zeros is taken to hold no records.
+const ZERO_CHECK_BYTES: usize = 64;
 
 /// Error reason for a segment file that may have been replaced by another of the same name.
 const BATCH_MISMATCH: &str =
@@ -41,6 +49,21 @@ struct Target {
     bytes: Option<u64>,
     /// The file position from which batch CRCs must be verified.
     unchecked: u64,
+}
+
+impl Target {
+    /// Whether another segment of the log follows this one.
+    fn is_closed(&self) -> bool {
+        self.bytes.is_none()
+    }
+
+    /// Whether `stats` describe only bytes that a file of length `len` has, that need no check, and that belong to the
+    /// log.
+    fn can_trust(&self, stats: &SegmentStats, len: u64) -> bool {
+        stats.bytes <= self.unchecked.min(len)
+            && self.bytes.is_none_or(|bytes| stats.bytes <= bytes)
+            && stats.end_offset <= self.end_offset
+    }
 }
 
 /// A segment that has been verified against the partition's saved state (`GroupState`).
@@ -79,25 +102,27 @@ impl Log {
         now_ms: i64,
     ) -> Result<Arc<Self>, LogStoreError> {
         let VerifiedLog { log, names, kept, opened } =
-            Self::find(pool, dir, state, unchecked, config, now_ms)?;
-        log.clean(&names, &kept, &opened)?;
-        {
-            let mut inner = log.state();
-            inner.segments = opened.into_iter().map(|opened| opened.slot).collect();
-            if kept.last() != Some(&state.end.segment) || inner.segments.is_empty() {
-                let next_offset = inner.next_offset;
-                inner.segments.push_back(Slot::new(log.segment(next_offset)));
-            }
-            let last_append_ms = inner.segments.iter().map(|slot| slot.stats.last_append_ms).max();
-            inner.late_appends = LateAppends::opened(inner.next_offset, last_append_ms.unwrap_or(now_ms));
+            Self::verify(pool, dir, state, unchecked, config, now_ms)?;
+        log.tidy_directory(&names, &kept, &opened)?;
 
-            let first = inner.segments[0].base_offset();
-            inner.log_start = inner.log_start.max(first);
-            let closed = inner.segments.len() - 1;
-            if inner.segments.iter().take(closed).any(|slot| slot.index.is_some()) {
-                log.rolled.store(true, std::sync::atomic::Ordering::SeqCst);
-            }
+        let mut inner = log.state();
+        inner.segments = opened.into_iter().map(|opened| opened.slot).collect();
+        let has_active_segment = kept.last() == Some(&state.end.segment);
+        if !has_active_segment || inner.segments.is_empty() {
+            let next_offset = inner.next_offset;
+            inner.segments.push_back(Slot::new(log.segment(next_offset)));
         }
+
+        let last_append_ms = inner.segments.iter().map(|slot| slot.stats.last_append_ms).max();
+        inner.late_appends = LateAppends::opened(inner.next_offset, last_append_ms.unwrap_or(now_ms));
+        inner.log_start = inner.log_start.max(inner.segments[0].base_offset());
+
+        // A closed segment whose index is in memory still needs its index files.
+        if inner.closed_segments().any(|slot| slot.index.is_some()) {
+            log.rolled.store(true, Ordering::SeqCst);
+        }
+        drop(inner);
+
         Ok(Arc::new(log))
     }
 
@@ -113,11 +138,11 @@ impl Log {
         config: LogConfig,
         now_ms: i64,
     ) -> Result<(), LogStoreError> {
-        Self::find(pool, dir, state, unchecked, config, now_ms).map(|_| ())
+        Self::verify(pool, dir, state, unchecked, config, now_ms).map(|_| ())
     }
 
     /// Locates and verifies the segments that `state` refers to.
-    fn find(
+    fn verify(
         pool: &Arc<SegmentPool>,
         dir: &Path,
         state: &GroupState,
@@ -131,6 +156,7 @@ impl Log {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(error) => return Err(LogStoreError::io("list", dir)(error)),
         };
+
         let mut bases: Vec<i64> = names
             .iter()
             .filter_map(|name| parse_name(name))
@@ -138,22 +164,27 @@ impl Log {
             .collect();
         bases.sort_unstable();
         let kept = log.required_segments(state, &bases)?;
-        let unchecked = unchecked.map_or((state.end.segment, 0), |end| (end.segment, end.position));
+
+        let unchecked = match unchecked {
+            Some(end) => Place { segment: end.segment, position: end.position },
+            None => Place { segment: state.end.segment, position: 0 },
+        };
         let mut opened = Vec::with_capacity(kept.len());
         for (number, base) in kept.iter().enumerate() {
-            let next = kept.get(number + 1);
+            let next_base = kept.get(number + 1);
             let target = Target {
-                end_offset: *next.unwrap_or(&state.end.next_offset),
-                bytes: next.is_none().then_some(state.end.position),
-                unchecked: match unchecked.0.cmp(base) {
-                    std::cmp::Ordering::Greater => u64::MAX,
-                    std::cmp::Ordering::Equal => unchecked.1,
-                    std::cmp::Ordering::Less => 0,
+                end_offset: *next_base.unwrap_or(&state.end.next_offset),
+                bytes: next_base.is_none().then_some(state.end.position),
+                unchecked: match base.cmp(&unchecked.segment) {
+                    cmp::Ordering::Less => u64::MAX,
+                    cmp::Ordering::Equal => unchecked.position,
+                    cmp::Ordering::Greater => 0,
                 },
             };
             opened.push(log.open_segment(state, *base, target, now_ms)?);
         }
-        log.number(state, &mut opened)?;
+
+        log.assign_raft_indexes(state, &mut opened)?;
         Ok(VerifiedLog { log, names, kept, opened })
     }
 
@@ -163,15 +194,18 @@ impl Log {
         if state.end.next_offset <= floor {
             return Ok(Vec::new());
         }
+
+        // They reach from the segment that contains the purge point to the one that contains the log end.
         let missing = |base: i64| LogStoreError::lost(&self.segment(base).path());
         let last = state.end.segment;
-        let first =
-            bases.partition_point(|base| *base <= floor).checked_sub(1).ok_or_else(|| missing(floor))?;
-        let behind = bases.partition_point(|base| *base <= last);
-        if bases.get(behind.wrapping_sub(1)) != Some(&last) || behind <= first {
+        let Some(first) = bases.partition_point(|base| *base <= floor).checked_sub(1) else {
+            return Err(missing(floor));
+        };
+        let end = bases.partition_point(|base| *base <= last);
+        if end <= first || bases[end - 1] != last {
             return Err(missing(last));
         }
-        Ok(bases[first..behind].to_vec())
+        Ok(bases[first..end].to_vec())
     }
 
     /// Loads and verifies a segment up to its expected end.
@@ -186,25 +220,24 @@ impl Log {
         let open = segment.handle()?;
         let path = segment.path();
         let len = open.file.len().map_err(LogStoreError::io("measure", &path))?;
-        if let Some(required) = target.bytes.filter(|required| len < *required) {
+        if let Some(required) = target.bytes
+            && len < required
+        {
             return Err(LogStoreError::cut_short(&path, len, required));
         }
+
+        // Start from the summary in the `.raft` file, if it can be trusted.
         let raft = segment.read_raft_file()?;
         let interval = self.state().interval();
-        let fits = |stats: &SegmentStats| {
-            stats.bytes <= target.unchecked.min(len)
-                && target.bytes.is_none_or(|bytes| stats.bytes <= bytes)
-                && stats.end_offset <= target.end_offset
-        };
-        let trusted = planted!(self.pool.mutation(), SummaryTrusted);
-        let summary = raft.summary.filter(|summary| trusted || fits(&summary.stats));
+        let always_trusted = planted!(self.pool.mutation(), SummaryTrusted);
+        let summary = raft.summary.filter(|summary| always_trusted || target.can_trust(&summary.stats, len));
         let mut stale_indexes = raft.summary.is_some() && summary.is_none();
         let mut stats = SegmentStats::empty(base_offset);
         let mut index = SegmentIndex::default();
         if let Some(summary) = summary {
             // If a closed segment's size and end offset match its `.raft` file, defer further checks until the segment
             // is read.
-            if target.bytes.is_none()
+            if target.is_closed()
                 && summary.sealed
                 && summary.stats.end_offset == target.end_offset
                 && summary.stats.bytes == len
@@ -214,22 +247,25 @@ impl Log {
                 return Ok(Opened { slot, len, stale_indexes: false });
             }
             match segment.read_index(&raft)? {
-                Some(known) => (stats, index) = (summary.stats, known),
+                Some(stored_index) => {
+                    stats = summary.stats;
+                    index = stored_index;
+                }
                 None => stale_indexes = true,
             }
         }
         if stats.batches > 0 {
             check_last_batches(&path, &open, &stats, &index, base_offset)?;
         }
+
+        // Scan the rest: only headers before `target.unchecked`, and whole batches from there on.
         let end = target.bytes.unwrap_or(len);
-        let below = target.unchecked.max(stats.bytes).min(end);
+        let begins_with_headers = stats.bytes < target.unchecked.min(end);
+        let chunk_bytes =
+            if begins_with_headers { HEADER_SCAN_CHUNK_BYTES.get() } else { VERIFY_CHUNK_BYTES.get() };
         let mut walk = HeaderWalk::new(path.clone(), &open, stats.bytes, stats.batches, end)
             .expecting(stats.end_offset)
-            .reading(if stats.bytes < below {
-                HEADER_SCAN_CHUNK_BYTES.get()
-            } else {
-                VERIFY_CHUNK_BYTES.get()
-            });
+            .reading(chunk_bytes);
         while stats.end_offset < target.end_offset {
             let Some(found) = walk.next_waiting()? else { break };
             if found.position >= target.unchecked {
@@ -237,29 +273,27 @@ impl Log {
             } else if found.position + found.header.size() as u64 >= target.unchecked {
                 walk = walk.reading(VERIFY_CHUNK_BYTES.get());
             }
+
+            let epoch = found.header.partition_leader_epoch;
             let expected = leader_epochs::epoch_of(&state.terms, found.header.base_offset);
-            if expected.is_some_and(|epoch| epoch != found.header.partition_leader_epoch) {
-                return Err(LogStoreError::Corrupt {
-                    path,
-                    position: found.position,
-                    reason: format!(
-                        "a batch of epoch {}, expected {expected:?}",
-                        found.header.partition_leader_epoch
-                    ),
-                });
+            if expected.is_some_and(|expected| expected != epoch) {
+                let reason = format!("a batch of epoch {epoch}, expected {expected:?}");
+                return Err(LogStoreError::Corrupt { path, position: found.position, reason });
             }
             index.add(&mut stats, base_offset, &found.head, &found.header, interval, now_ms);
         }
+
         // Check the scan's result against the statistics recorded when the segment was closed. Skip that check if the
         // segment has been rewritten since.
         let sealed = raft.summary.filter(|summary| {
-            summary.sealed && target.bytes.is_none() && summary.stats.bytes <= target.unchecked
+            summary.sealed && target.is_closed() && summary.stats.bytes <= target.unchecked
         });
         self.check_end(&path, len, &stats, target, sealed.map(|summary| summary.stats))?;
-        if target.bytes.is_none() {
+
+        if target.is_closed() {
             index.close(&stats, base_offset);
         }
-        let first = raft.head.map(|head| head.first).filter(|_| !stale_indexes);
+        let first = if stale_indexes { None } else { raft.head.map(|head| head.first) };
         let slot = Slot::with(segment, stats, first, Some(Arc::new(index)));
         Ok(Opened { slot, len, stale_indexes })
     }
@@ -276,10 +310,13 @@ impl Log {
     ) -> Result<(), LogStoreError> {
         let corrupt =
             |reason| LogStoreError::Corrupt { path: path.to_owned(), position: found.bytes, reason };
-        if let Some(sealed) = sealed.filter(|sealed| sealed.bytes > len) {
+
+        if let Some(sealed) = sealed
+            && sealed.bytes > len
+        {
             return Err(LogStoreError::cut_short(path, len, sealed.bytes));
         }
-        if target.bytes.is_none() && found.bytes == len && found.end_offset < target.end_offset {
+        if target.is_closed() && found.bytes == len && found.end_offset < target.end_offset {
             // This segment is complete, but the next segment does not start where it ends. A segment between the two is
             // missing.
             return Err(LogStoreError::lost(&self.segment(found.end_offset).path()));
@@ -291,50 +328,56 @@ impl Log {
                 found.end_offset, target.end_offset
             )));
         }
-        match sealed {
-            Some(sealed) if sealed.content() != found.content() => Err(corrupt(BATCH_MISMATCH.to_owned())),
-            _ => Ok(()),
+        if sealed.is_some_and(|sealed| sealed.content() != found.content()) {
+            return Err(corrupt(BATCH_MISMATCH.to_owned()));
         }
+        Ok(())
     }
 
     /// Computes the Raft index of each segment's first batch, counting from the last purged entry. Batches and
     /// non-batch entries together must account for every index from there to the end of the log.
-    fn number(&self, state: &GroupState, opened: &mut [Opened]) -> Result<(), LogStoreError> {
-        let Some(last) = state.end.last.filter(|_| !opened.is_empty()) else { return Ok(()) };
-        let (first_index, floor_offset) = match state.floor {
-            Some((floor, offset)) => (floor.index + 1, offset),
-            None => (state.terms.first().map_or(0, |row| row.first_index), 0),
+    fn assign_raft_indexes(&self, state: &GroupState, opened: &mut [Opened]) -> Result<(), LogStoreError> {
+        let Some(last) = state.end.last else { return Ok(()) };
+        if opened.is_empty() {
+            return Ok(());
+        }
+        let first_index = match state.floor {
+            Some((floor, _)) => floor.index + 1,
+            None => state.terms.first().map_or(0, |row| row.first_index),
         };
+        let floor_offset = state.floor.map_or(0, |(_, offset)| offset);
+
         let mut controls = state.controls.iter().map(|control| control.log_id.index).peekable();
-        let mut next = first_index;
-        let mut skip_controls = |next: &mut u64| {
-            while controls.next_if(|index| *index <= *next).is_some() {
-                *next += 1;
+        let mut skip_controls = |mut index: u64| {
+            while controls.next_if(|control_index| *control_index <= index).is_some() {
+                index += 1;
             }
+            index
         };
-        let control_entries = state.controls.len() as u64;
+
+        let mut next_index = first_index;
         let mut batches = 0;
-        for opened in opened.iter_mut() {
-            let slot = &mut opened.slot;
-            let below = self.batches_below(slot, floor_offset)?;
-            skip_controls(&mut next);
-            slot.anchor = (below, next);
-            let mine = u64::from(slot.stats.batches - below);
-            batches += mine;
-            for _ in 0..mine {
-                skip_controls(&mut next);
-                next += 1;
+        for Opened { slot, .. } in opened.iter_mut() {
+            let purged = self.batches_below(slot, floor_offset)?;
+            next_index = skip_controls(next_index);
+            slot.anchor = Anchor { ordinal: purged, index: next_index };
+
+            let unpurged = u64::from(slot.stats.batches - purged);
+            batches += unpurged;
+            for _ in 0..unpurged {
+                next_index = skip_controls(next_index) + 1;
             }
-            if below == 0 && mine > 0 {
-                let term = self.term_of(state, slot.anchor.1);
-                slot.first = Some(LogId { term, index: slot.anchor.1 });
+
+            if purged == 0 && unpurged > 0 {
+                slot.first = Some(log_id_at(state, slot.anchor.index));
             } else if slot.first.is_none() {
                 // The `.raft` file is lost, and the first entry is purged. Without an ID, the segment would never get
                 // index files again. An estimate will do, because entries are numbered from the anchor.
-                let index = slot.anchor.1.saturating_sub(below.into());
-                slot.first = Some(LogId { term: self.term_of(state, index), index });
+                slot.first = Some(log_id_at(state, slot.anchor.index.saturating_sub(purged.into())));
             }
         }
+
+        let control_entries = state.controls.len() as u64;
         let required = last.index + 1 - first_index;
         if batches + control_entries != required {
             let slot = &opened[0].slot;
@@ -349,27 +392,25 @@ impl Log {
         Ok(())
     }
 
-    fn term_of(&self, state: &GroupState, index: u64) -> u64 {
-        let row = state.terms.iter().rev().find(|row| row.first_index <= index);
-        row.map_or(0, |row| row.term)
-    }
-
     /// Counts a segment's purged batches: those below `floor_offset`. Also measures the hole among them.
     fn batches_below(&self, slot: &mut Slot, floor_offset: i64) -> Result<u32, LogStoreError> {
         if floor_offset <= slot.base_offset() {
             return Ok(0);
         }
+
         let open = slot.segment.handle()?;
         let mut walk = HeaderWalk::new(slot.segment.path(), &open, 0, 0, slot.stats.bytes)
             .reading(HEADER_SCAN_CHUNK_BYTES.get());
         while let Some(found) = walk.next_waiting()? {
             if found.header.last_offset() >= floor_offset {
                 // A batch merged by compaction stands for several Raft entries, one per offset; see
-                // `BatchHeader::entry`.
+                // `BatchHeader::part`.
                 let within = u32::try_from(floor_offset - found.header.base_offset).unwrap_or(0);
                 return Ok(found.ordinal + within.min(found.header.entries() - 1));
             }
-            if found.header.record_count == 0 && found.header.size() > HEADER_BYTES {
+
+            let is_hollowed = found.header.record_count == 0 && found.header.size() > HEADER_BYTES;
+            if is_hollowed {
                 slot.hole = walk.position();
             }
         }
@@ -385,23 +426,27 @@ impl Log {
         let segment = self.segment(base);
         let is_purged = self.purged().is_some_and(|(_, offset)| base < offset);
         match segment.read_raft_file() {
-            Ok(raft) if base > end || base == end && raft.summary.is_some() => {}
+            Ok(raft) if base > end || (base == end && raft.summary.is_some()) => {}
             Ok(raft) if is_purged || raft.head.is_some() => return Ok(false),
             Ok(_) | Err(LogStoreError::Corrupt { .. } | LogStoreError::Rejected(_)) => {}
             Err(error) => return Err(error),
         }
+
         // After a power failure, an unsynced segment may contain only zeros. Such a file holds no records to preserve.
-        let (path, mut head) = (segment.path(), [0; 64]);
+        let path = segment.path();
+        let mut head = [0; ZERO_CHECK_BYTES];
         let file = self.pool.disk().open(&path, Access::Read).map_err(LogStoreError::io("open", &path))?;
         file.read_at(&mut head, 0).map_err(LogStoreError::io("read", &path))?;
         Ok(head.iter().any(|byte| *byte != 0))
     }
 
-    /// Deletes files that are not part of the durable log, and moves unknown segments aside.
-    fn clean(&self, names: &[String], kept: &[i64], opened: &[Opened]) -> Result<(), LogStoreError> {
+    /// Deletes files that are not part of the durable log, and moves unknown segments aside. Cuts the log's
+    /// segments to their verified size.
+    fn tidy_directory(&self, names: &[String], kept: &[i64], opened: &[Opened]) -> Result<(), LogStoreError> {
         let disk = &**self.pool.disk();
         let purged = self.purged().map(|(_, offset)| offset);
         let end = self.next_offset();
+
         // Move unknown segments aside first, because `is_unknown` reads `.raft` files that the next loop may delete.
         for name in names {
             if let Some((base, "log")) = parse_name(name)
@@ -411,16 +456,14 @@ impl Log {
                 set_segment_aside(disk, &self.dir, name)?;
             }
         }
+
+        let first_segment_offsets = purged.unwrap_or(0)..*kept.get(1).unwrap_or(&end);
         for name in names {
             let obsolete = match parse_name(name) {
                 // Keep this snapshot, because it is the only source of producer state for the purged batches.
                 Some((base, "snapshot")) if Some(base) == purged => false,
                 // A purge up to a Raft snapshot within the first segment may still be to come.
-                Some((base, "snapshot"))
-                    if (purged.unwrap_or(0)..*kept.get(1).unwrap_or(&end)).contains(&base) =>
-                {
-                    false
-                }
+                Some((base, "snapshot")) if first_segment_offsets.contains(&base) => false,
                 Some((base, _)) => kept.binary_search(&base).is_err(),
                 None => name.strip_suffix(".tmp").is_some_and(is_partition_file),
             };
@@ -428,17 +471,23 @@ impl Log {
                 remove_file(disk, &self.dir.join(name))?;
             }
         }
-        for opened in opened {
-            let segment: &Segment = &opened.slot.segment;
-            if opened.stale_indexes {
-                segment.discard_indexes()?;
+
+        for Opened { slot, len, stale_indexes } in opened {
+            if *stale_indexes {
+                slot.segment.discard_indexes()?;
             }
-            if opened.len > opened.slot.stats.bytes {
-                segment.shorten(opened.slot.stats.bytes)?;
+            if *len > slot.stats.bytes {
+                slot.segment.shorten(slot.stats.bytes)?;
             }
         }
         Ok(())
     }
+}
+
+/// The ID of the entry at `index`, with term 0 if that precedes the term table.
+fn log_id_at(state: &GroupState, index: u64) -> LogId {
+    let row = state.terms.iter().rev().find(|row| row.first_index <= index);
+    LogId { term: row.map_or(0, |row| row.term), index }
 }
 
 /// Checks that the `.log` file has the batches that its `.raft` file describes. This detects a `.log` file that was
@@ -451,23 +500,22 @@ fn check_last_batches(
     index: &SegmentIndex,
     base_offset: i64,
 ) -> Result<(), LogStoreError> {
-    let (position, ordinal) = index.offsets.last().map_or((0, 0), |it| (u64::from(it.position), it.ordinal));
+    let last_indexed = index.offsets.last();
+    let position = last_indexed.map_or(0, |entry| u64::from(entry.position));
+    let ordinal = last_indexed.map_or(0, |entry| entry.ordinal);
     let mut walk = HeaderWalk::new(path.to_owned(), open, position, ordinal, stats.bytes)
         .reading(HEADER_SCAN_CHUNK_BYTES.get());
     if position == 0 {
         walk = walk.expecting(base_offset);
     }
+
     let mut last = None;
     while let Some(found) = walk.next_waiting()? {
         last = Some(found);
     }
-    match last {
-        Some(last)
-            if last.header.next_offset() == stats.end_offset
-                && last.ordinal + last.header.entries() == stats.batches =>
-        {
-            Ok(())
-        }
-        _ => Err(walk.corrupt(BATCH_MISMATCH)),
-    }
+
+    let ends_as_described = last.is_some_and(|last| {
+        last.header.next_offset() == stats.end_offset && last.ordinal + last.header.entries() == stats.batches
+    });
+    if ends_as_described { Ok(()) } else { Err(walk.corrupt(BATCH_MISMATCH)) }
 }

@@ -4,18 +4,19 @@
 use std::sync::Arc;
 
 use super::{
-    Log, Slot,
+    AgeSample, Log, Place, Slot,
     read::{SeekTarget, retry_if_deleted},
 };
-use crate::{LogStoreError, Segment, Threshold, config::LogConfig};
+use crate::{LogStoreError, Segment, Threshold, config::LogConfig, segment::raft_file::SegmentStats};
 
 /// A segment is copied only to free at least this many bytes, and one part in `MIN_SHARE` of its size.
 const MIN_BYTES: Threshold<u64> = Threshold::new("hollowed bytes", 128..=1 << 20);
 const MIN_SHARE: u64 = 5;
 /// The number of portions of a large segment. It is below `MIN_SHARE`, so that deleting one frees its space.
 const PORTIONS: u64 = 4;
-/// A segment's age is sampled whenever it has grown by this much, and by a sixteenth.
+/// A segment's age is sampled whenever it has grown by this much, and by one part in `AGE_SAMPLE_SHARE`.
 const AGE_SAMPLE_BYTES: u64 = 256 << 10;
+const AGE_SAMPLE_SHARE: u64 = 16;
 
 /// The batches of the first segment that lie below the log start offset.
 #[derive(Debug)]
@@ -32,9 +33,8 @@ pub struct TrimmedPrefix {
 /// A segment, or a part of one, whose space can be freed once all earlier portions are deleted.
 #[derive(Clone, Copy, Debug)]
 pub struct Portion {
-    /// The base offset of the segment, and the position in it at which the portion ends.
-    end: (i64, u64),
-    /// The offset there, if that is the end of the segment.
+    end: Place,
+    /// The offset at `end`, if that is the end of the segment.
     end_offset: Option<i64>,
     pub bytes: u64,
     /// The time of the last append. It is interpolated within a segment.
@@ -45,6 +45,14 @@ pub struct Portion {
     pub is_trimmed: bool,
 }
 
+/// What [`Log::portions`] needs of a segment, copied so that the log's lock can be released.
+struct SegmentOutline {
+    base_offset: i64,
+    stats: SegmentStats,
+    hole: u64,
+    ages: Vec<AgeSample>,
+}
+
 /// Compaction removes trimmed records itself. A key index describes whole segments, which it keeps small.
 fn allows_holes(config: &LogConfig) -> bool {
     !config.cleanup_policy.compact && !config.has_key_index
@@ -53,9 +61,9 @@ fn allows_holes(config: &LogConfig) -> bool {
 impl Slot {
     /// Called before each append.
     pub(super) fn sample_age(&mut self) {
-        let last = self.ages.last().map_or(0, |(position, _)| *position);
-        if self.stats.bytes >= last + AGE_SAMPLE_BYTES.max(last / 16) {
-            self.ages.push((self.stats.bytes, self.stats.largest_timestamp.max(self.stats.last_append_ms)));
+        let last_position = self.ages.last().map_or(0, |sample| sample.position);
+        if self.stats.bytes >= last_position + AGE_SAMPLE_BYTES.max(last_position / AGE_SAMPLE_SHARE) {
+            self.ages.push(AgeSample { position: self.stats.bytes, latest_ms: self.latest_ms() });
         }
     }
 
@@ -80,20 +88,28 @@ impl Log {
     /// The trimmed part of the first segment, if it is worth freeing and the rest fits in `room` bytes. A part that
     /// is purged already comes first, so that frequent trims do not postpone it for ever.
     pub fn trimmed_prefix(&self, room: u64) -> Result<Option<TrimmedPrefix>, LogStoreError> {
-        for offset in self.purged().map(|(_, offset)| offset).into_iter().chain([self.log_start()]) {
-            if let Some(prefix) = self.prefix_below(offset)?.filter(|it| it.kept_bytes <= room) {
+        let purge_point = self.purged().map(|(_, offset)| offset);
+        let log_start = self.log_start();
+        for offset in purge_point.into_iter().chain([log_start]) {
+            if let Some(prefix) = self.prefix_below(offset)?
+                && prefix.kept_bytes <= room
+            {
                 return Ok(Some(prefix));
             }
         }
         Ok(None)
     }
 
+    /// The batches of the first segment that lie below offset `start`, if they are worth freeing.
     fn prefix_below(&self, start: i64) -> Result<Option<TrimmedPrefix>, LogStoreError> {
         retry_if_deleted(|| {
             let state = self.state();
             let view = state.view(&state.segments[0]);
             drop(state);
+
             let Some(kept) = view.batch_at(SeekTarget::Offset(start))? else { return Ok(None) };
+
+            // The first segment may have been replaced while the lock was released.
             let state = self.state();
             let slot = &state.segments[0];
             let is_due = allows_holes(&state.config)
@@ -121,13 +137,21 @@ impl Log {
         let at = state.slot_of(start);
         let slot = &state.segments[at];
         let size: u64 = state.segments.range(at..).map(Slot::size).sum();
+
+        // The positions below which each limit is exceeded.
         let by_size = config.retention_bytes.map(|retained| slot.hole + size.saturating_sub(retained));
-        let is_expired = |ms: i64| config.retention_ms.is_some_and(|it| now_ms.saturating_sub(ms) > it);
-        let by_time = slot.ages.iter().take_while(|(_, ms)| is_expired(*ms)).last().map(|(at, _)| *at);
+        let is_expired = |sample: &AgeSample| {
+            config
+                .retention_ms
+                .is_some_and(|retention_ms| now_ms.saturating_sub(sample.latest_ms) > retention_ms)
+        };
+        let by_time =
+            slot.ages.iter().take_while(|sample| is_expired(sample)).last().map(|sample| sample.position);
         let position = by_size.max(by_time).unwrap_or(0);
         if !config.cleanup_policy.delete || !allows_holes(config) || !slot.is_worth_hollowing(position) {
             return Ok(None);
         }
+
         let view = state.view(slot);
         drop(state);
         if position >= view.stats.bytes {
@@ -142,40 +166,56 @@ impl Log {
         let start = state.log_start;
         let first = state.view(&state.segments[state.slot_of(start)]);
         let is_divisible = allows_holes(&state.config);
-        let filled = state.segments.iter().filter(|slot| !slot.is_empty());
-        let segments =
-            Vec::from_iter(filled.map(|slot| (slot.base_offset(), slot.stats, slot.hole, slot.ages.clone())));
+        let segments: Vec<SegmentOutline> = state
+            .segments
+            .iter()
+            .filter(|slot| !slot.is_empty())
+            .map(|slot| SegmentOutline {
+                base_offset: slot.base_offset(),
+                stats: slot.stats,
+                hole: slot.hole,
+                ages: slot.ages.clone(),
+            })
+            .collect();
         drop(state);
-        let mut trimmed = (first.segment.base_offset(), 0);
-        if start > trimmed.0 {
-            trimmed.1 = first.batch_at(SeekTarget::Offset(start))?.map_or(first.written, |it| it.position);
+
+        let mut trimmed_end = Place { segment: first.segment.base_offset(), position: 0 };
+        if start > trimmed_end.segment {
+            let first_kept = first.batch_at(SeekTarget::Offset(start))?;
+            trimmed_end.position = first_kept.map_or(first.written, |batch| batch.position);
         }
+
         let mut portions = Vec::new();
         let mut appended_ms = i64::MIN;
-        for (base_offset, stats, hole, ages) in segments {
+        for SegmentOutline { base_offset, stats, hole, ages } in segments {
             let size = stats.bytes - hole;
             let divides = is_divisible && size >= PORTIONS * MIN_BYTES.get() && size > max_bytes;
             let count = if divides { PORTIONS } else { 1 };
             let span_ms = stats.last_append_ms.saturating_sub(stats.first_append_ms) as f64;
+
             let mut begin = hole;
             for number in 1..=count {
-                let end = (base_offset, hole + size * number / count);
-                if stats.bytes - end.1 > room {
+                let end = Place { segment: base_offset, position: hole + size * number / count };
+                let rest_bytes = stats.bytes - end.position;
+                if rest_bytes > room {
+                    // The rest could not be copied, so these bytes become part of the next portion.
                     continue;
                 }
-                let earlier_ms = span_ms * (stats.bytes - end.1) as f64 / stats.bytes as f64;
-                appended_ms = appended_ms.max(stats.last_append_ms - earlier_ms as i64);
-                let end_offset = (number == count).then_some(stats.end_offset);
-                let next_sample = ages.iter().find(|(position, _)| *position >= end.1);
-                let sampled_ms = next_sample.map_or(i64::MAX, |(_, ms)| *ms);
+
+                let rest_ms = span_ms * rest_bytes as f64 / stats.bytes as f64;
+                appended_ms = appended_ms.max(stats.last_append_ms - rest_ms as i64);
+                let next_sample = ages.iter().find(|sample| sample.position >= end.position);
+                let sampled_ms = next_sample.map_or(i64::MAX, |sample| sample.latest_ms);
+
                 portions.push(Portion {
                     end,
-                    end_offset,
-                    bytes: end.1 - std::mem::replace(&mut begin, end.1),
+                    end_offset: (number == count).then_some(stats.end_offset),
+                    bytes: end.position - begin,
                     appended_ms,
                     appended_by_ms: sampled_ms.min(stats.last_append_ms),
-                    is_trimmed: end <= trimmed,
+                    is_trimmed: end <= trimmed_end,
                 });
+                begin = end.position;
             }
         }
         Ok(portions)
@@ -186,7 +226,8 @@ impl Log {
         if portion.end_offset.is_some() {
             return Ok(portion.end_offset);
         }
-        let (base_offset, position) = portion.end;
+
+        let Place { segment: base_offset, position } = portion.end;
         let state = self.state();
         let view = state.view(&state.segments[state.slot_of(base_offset)]);
         drop(state);

@@ -7,11 +7,11 @@
 
 mod by_index;
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
 
-use super::{Boundary, Hint, Log, LogRead, LogSlice, Slot, State};
+use super::{Anchor, Boundary, Hint, Log, LogRead, LogSlice, Place, Slot, State, TailBatch};
 use crate::{
     BatchHeader, ControlEntry, LogId, LogStoreError, RecordBatch, Threshold,
     batch::HEADER_BYTES,
@@ -29,6 +29,9 @@ use crate::{
 /// just read from disk. In a test that read 64 partitions of 11 MB, a value of 16 MiB took 50% more CPU per byte. This
 /// held with both a cold and a warm cache.
 const TAIL_BYTES: Threshold<u64> = Threshold::new("tail read", 0..=1 << 20);
+
+/// Read size when scrubbing a segment.
+const SCRUB_CHUNK_BYTES: usize = 1 << 20;
 
 /// Retention may remove a segment while it is being read. The read is then repeated once with the segments that are left.
 pub(super) fn retry_if_deleted<T>(read: impl Fn() -> Result<T, LogStoreError>) -> Result<T, LogStoreError> {
@@ -93,11 +96,14 @@ impl View {
             SeekTarget::Ordinal(ordinal) => offsets.floor_by_ordinal(ordinal),
             SeekTarget::Position(position) => offsets.floor_by_position(position),
         };
-        // index entries for bytes that are not yet in the file cannot be used
+
+        // Index entries for bytes that are not yet in the file cannot be used.
         if from.is_some_and(|entry| u64::from(entry.position) >= self.written) {
             from = offsets.floor_by_position(self.written.saturating_sub(1));
         }
-        let (position, ordinal) = from.map_or((0, 0), |entry| (u64::from(entry.position), entry.ordinal));
+
+        let position = from.map_or(0, |entry| u64::from(entry.position));
+        let ordinal = from.map_or(0, |entry| entry.ordinal);
         let walk =
             HeaderWalk::new(self.segment.path(), open, position, ordinal, self.written).waiting(waiting);
         if position == 0 { walk.expecting(base_offset) } else { walk }
@@ -108,7 +114,9 @@ impl View {
         if self.written == 0 {
             return Ok(None);
         }
-        match self.seek(&*self.segment.handle()?, goal, Waiting::ForDisk) {
+
+        let open = self.segment.handle()?;
+        match self.seek(&open, goal, Waiting::ForDisk) {
             Ok(result) => Ok(result.found),
             Err(WalkError::Failed(error)) => Err(error),
             Err(WalkError::WouldWait) => Ok(None),
@@ -119,21 +127,22 @@ impl View {
     fn seek(&self, open: &OpenSegment, goal: SeekTarget, waiting: Waiting) -> Result<SeekResult, WalkError> {
         let index = self.index_for(open, waiting)?;
         let mut walk = self.walk(&index, open, goal, waiting);
+
         let mut next_offset = None;
         loop {
-            let at = (walk.position(), next_offset);
+            let position = walk.position();
             let Some(found) = walk.next()? else {
-                let (position, next_offset) = at;
                 return Ok(SeekResult { position, offset: next_offset, found: None });
             };
+
             let reached = match goal {
                 SeekTarget::Offset(offset) => found.header.last_offset() >= offset,
                 SeekTarget::Ordinal(ordinal) => found.ordinal + (found.header.entries() - 1) >= ordinal,
                 SeekTarget::Position(position) => found.position + found.header.size() as u64 > position,
             };
             if reached {
-                let (position, offset) = (found.position, Some(found.header.base_offset));
-                return Ok(SeekResult { position, offset, found: Some(found) });
+                let offset = Some(found.header.base_offset);
+                return Ok(SeekResult { position: found.position, offset, found: Some(found) });
             }
             next_offset = Some(found.header.next_offset());
         }
@@ -147,20 +156,41 @@ struct SeekResult {
     found: Option<ScannedBatch>,
 }
 
-impl State {
-    /// Locates the first appended byte that has not been written to a segment file yet. Returns (segment base offset,
-    /// position in the segment).
-    pub(super) fn unwritten_from(&self) -> Option<(i64, u64)> {
-        self.first_unwritten().map(|batch| (batch.segment, batch.position))
+/// The batch boundary at which a read of a segment stops.
+#[derive(Clone, Copy)]
+struct Stop {
+    position: u64,
+    /// The offset at `position`, if it is known.
+    offset: Option<i64>,
+}
+
+impl Stop {
+    fn at(position: u64) -> Self {
+        Self { position, offset: None }
     }
 
-    pub(super) fn first_unwritten(&self) -> Option<&super::TailBatch> {
-        self.tail.get(self.tail.partition_point(|batch| batch.log_id.index < self.written))
+    fn after(batch: &TailBatch) -> Self {
+        Self { position: batch.position + batch.size, offset: Some(batch.next_offset) }
+    }
+}
+
+/// The largest timestamp among some batches of a segment.
+#[derive(Clone, Copy)]
+struct LargestTimestamp {
+    timestamp: i64,
+    /// An offset in the batch that has it.
+    offset: i64,
+}
+
+impl State {
+    /// The first batch that has not been written to a segment file yet.
+    pub(super) fn first_unwritten(&self) -> Option<&TailBatch> {
+        self.tail.get(self.tail_batches_below(self.written))
     }
 
     /// The batches of a segment that are in the in-memory tail, from `position` on.
-    fn tail_from(&self, segment: i64, position: u64) -> impl Iterator<Item = &super::TailBatch> {
-        let first = self.tail.partition_point(|batch| (batch.segment, batch.position) < (segment, position));
+    fn tail_from(&self, segment: i64, position: u64) -> impl Iterator<Item = &TailBatch> {
+        let first = self.tail.partition_point(|batch| batch.place() < Place { segment, position });
         self.tail.range(first..).take_while(move |batch| batch.segment == segment)
     }
 
@@ -169,10 +199,11 @@ impl State {
         self.written_of(view.segment.base_offset(), view.stats.bytes).min(view.stats.bytes)
     }
 
+    /// How much of the segment at `base_offset`, whose size is `bytes`, is in its file.
     fn written_of(&self, base_offset: i64, bytes: u64) -> u64 {
-        match self.unwritten_from() {
-            Some((segment, position)) if segment == base_offset => position,
-            Some((segment, _)) if segment < base_offset => 0,
+        match self.first_unwritten() {
+            Some(unwritten) if unwritten.segment == base_offset => unwritten.position,
+            Some(unwritten) if unwritten.segment < base_offset => 0,
             _ => bytes,
         }
     }
@@ -197,6 +228,8 @@ impl State {
         if offset <= slot.base_offset() {
             return Some(0);
         }
+
+        // The tail is contiguous, so only its first batch can begin above `offset`.
         let at = self.tail.partition_point(|batch| batch.next_offset <= offset);
         if let Some(batch) = self.tail.get(at)
             && batch.segment == slot.base_offset()
@@ -204,10 +237,13 @@ impl State {
         {
             return Some(batch.position);
         }
-        let known = |hint: &&Hint| hint.offset == offset && hint.segment == slot.base_offset();
-        self.hints.iter().find(known).map(|hint| hint.position)
+
+        let hint =
+            self.hints.iter().find(|hint| hint.offset == offset && hint.segment == slot.base_offset())?;
+        Some(hint.position)
     }
 
+    /// Caches a new hint in place of the oldest one.
     fn remember(&mut self, hint: Hint) {
         if !self.hints.iter().any(|known| known.offset == hint.offset && known.segment == hint.segment) {
             let next = self.next_hint;
@@ -218,10 +254,11 @@ impl State {
 
     /// The Raft index of a batch, given its zero-based number within the segment (`ordinal`).
     pub(super) fn index_of(&self, slot: &Slot, ordinal: u32) -> u64 {
-        let (first_ordinal, first_index) = slot.anchor;
-        let mut index = first_index + u64::from(ordinal.saturating_sub(first_ordinal));
-        let from = self.controls.partition_point(|control| control.log_id.index < first_index);
-        for control in self.controls.range(from..) {
+        let anchor = slot.anchor;
+        let mut index = anchor.index + u64::from(ordinal.saturating_sub(anchor.ordinal));
+
+        // Each control entry between the anchor and the batch takes up an index too.
+        for control in self.controls.range(self.controls_below(anchor.index)..) {
             if control.log_id.index > index {
                 break;
             }
@@ -233,19 +270,19 @@ impl State {
     /// Finds the first batch at or after Raft index `index`. Returns its segment and its zero-based number within that
     /// segment.
     fn slot_from(&self, index: u64) -> Option<(&Slot, u32)> {
-        let filled = self.segments.iter().filter(|slot| slot.anchor.0 < slot.stats.batches);
+        let filled = self.segments.iter().filter(|slot| slot.anchor.ordinal < slot.stats.batches);
         let mut found = None;
         for slot in filled {
-            let (first_ordinal, first_index) = slot.anchor;
+            let Anchor { ordinal: first_ordinal, index: first_index } = slot.anchor;
             if first_index >= index {
                 return found.or(Some((slot, first_ordinal)));
             }
-            let before = index - first_index - self.controls_between(first_index, index);
-            let ordinal = u64::from(first_ordinal) + before;
-            found = u32::try_from(ordinal)
-                .ok()
-                .filter(|ordinal| *ordinal < slot.stats.batches)
-                .map(|ordinal| (slot, ordinal));
+
+            let batches_before = index - first_index - self.controls_between(first_index, index);
+            found = match u32::try_from(u64::from(first_ordinal) + batches_before) {
+                Ok(ordinal) if ordinal < slot.stats.batches => Some((slot, ordinal)),
+                _ => None,
+            };
         }
         found
     }
@@ -258,10 +295,13 @@ impl Log {
         state: &State,
         index: u64,
     ) -> Result<Option<Boundary>, LogStoreError> {
-        let at = state.tail.partition_point(|batch| batch.log_id.index < index);
-        if at > 0 && at == state.tail.len() {
+        // If the tail begins below `index`, the batch is either in the tail or does not exist.
+        let at = state.tail_batches_below(index);
+        let tail_covers_index = at > 0;
+        if tail_covers_index && at == state.tail.len() {
             return Ok(None);
         }
+
         let Some((slot, ordinal)) = state.slot_from(index) else { return Ok(None) };
         let segment = slot.base_offset();
         let boundary = |position, ordinal, offset| Boundary {
@@ -271,19 +311,21 @@ impl Log {
             position,
             ordinal,
         };
+
         if let Some(batch) = state.tail.get(at)
-            && (at > 0 || batch.segment == segment && batch.before.batches == ordinal)
+            && (tail_covers_index || (batch.segment == segment && batch.before.batches == ordinal))
         {
-            let batch = (batch.position, batch.before.batches, batch.base_offset());
-            return Ok(Some(boundary(batch.0, batch.1, batch.2)));
+            return Ok(Some(boundary(batch.position, batch.before.batches, batch.base_offset())));
         }
         if ordinal == 0 {
             return Ok(Some(boundary(0, 0, segment)));
         }
+
         let view = state.view(slot);
         let open = view.segment.handle()?;
         match view.seek(&open, SeekTarget::Ordinal(ordinal), Waiting::ForDisk) {
             Ok(SeekResult { found: Some(found), .. }) => {
+                // In a merged batch, each entry before the last has one offset; see `BatchHeader::part`.
                 let within = i64::from(ordinal.saturating_sub(found.ordinal));
                 Ok(Some(boundary(found.position, ordinal, found.header.base_offset + within)))
             }
@@ -310,16 +352,18 @@ impl Log {
     pub fn bytes_after(&self, index: u64) -> u64 {
         let state = self.state();
         let Some((slot, ordinal)) = state.slot_from(index + 1) else { return 0 };
+
         let later = state.segments.iter().rev().take_while(|later| later.base_offset() > slot.base_offset());
-        let later: u64 = later.map(|later| later.stats.bytes).sum();
+        let later_bytes: u64 = later.map(|later| later.stats.bytes).sum();
+
         let in_memory = state.tail.get(state.tail.partition_point(|batch| batch.log_id.index <= index));
-        let before = match in_memory {
+        let position = match in_memory {
             Some(batch) if batch.segment == slot.base_offset() && batch.before.batches == ordinal => {
                 batch.position
             }
             _ => slot.stats.bytes * u64::from(ordinal) / u64::from(slot.stats.batches).max(1),
         };
-        later + slot.stats.bytes - before
+        later_bytes + slot.stats.bytes - position
     }
 
     /// Reads whole batches, beginning with the batch that contains `offset`. If `offset` falls in a gap, begins with
@@ -340,9 +384,9 @@ impl Log {
             let mut read = LogRead::default();
             let mut offset = offset;
             loop {
-                let left = max_bytes.saturating_sub(read.bytes) as u64;
-                let first = at_least_one && read.bytes == 0;
-                match self.read_segment(offset, left, first, upper_bound, waiting, &mut read) {
+                let bytes_left = max_bytes.saturating_sub(read.bytes) as u64;
+                let needs_a_batch = at_least_one && read.bytes == 0;
+                match self.read_segment(offset, bytes_left, needs_a_batch, upper_bound, waiting, &mut read) {
                     Ok(Some(next)) => offset = next,
                     Ok(None) => return Ok(read),
                     Err(WalkError::WouldWait) => {
@@ -374,14 +418,16 @@ impl Log {
         read: &mut LogRead,
     ) -> Result<Option<i64>, WalkError> {
         let state = self.state();
-        let (start, end) = (state.log_start, state.next_offset);
-        if offset < start || offset > end {
-            return Err(LogStoreError::OffsetOutOfRange { offset, start, end }.into());
+        if offset < state.log_start || offset > state.next_offset {
+            let error =
+                LogStoreError::OffsetOutOfRange { offset, start: state.log_start, end: state.next_offset };
+            return Err(error.into());
         }
-        let upper_bound = upper_bound.min(end);
+        let upper_bound = upper_bound.min(state.next_offset);
         if offset >= upper_bound {
             return Ok(None);
         }
+
         let slot = &state.segments[state.slot_of(offset)];
         let base_offset = slot.base_offset();
         let known_start = state.known_position(offset, slot);
@@ -389,11 +435,14 @@ impl Log {
         let mut view = state.view(slot);
         // While a view shares the active segment's index, an append has to copy that index. Most reads at the end of
         // the log do not need it.
-        if known_start.zip(known_end).is_some_and(|(start, end)| end.saturating_sub(start) <= max_bytes) {
+        if let (Some(start), Some(end)) = (known_start, known_end)
+            && end.saturating_sub(start) <= max_bytes
+        {
             view.index = None;
         }
         drop(state);
 
+        // Find the bytes between the two offsets. The file is opened only if it is needed.
         let mut open = None;
         let start = match known_start {
             Some(position) => position,
@@ -407,37 +456,48 @@ impl Log {
         if end <= start {
             return Ok(None);
         }
-        let whole = end - start <= max_bytes;
-        read.is_cut_short |= !whole;
-        let (stop, stop_offset) = if whole {
-            let offset = upper_bound.min(view.stats.end_offset);
-            (end, known_end.map(|_| offset))
+
+        // Shorten them to `max_bytes`, and to the first batch that is known to be corrupt.
+        let segment_end = view.stats.end_offset;
+        let end_offset = upper_bound.min(segment_end);
+        let fits = end - start <= max_bytes;
+        let mut stop = if fits {
+            Stop { position: end, offset: known_end.is_some().then_some(end_offset) }
         } else {
+            read.is_cut_short = true;
             self.boundary_below(&mut view, &mut open, start, start + max_bytes, at_least_one, waiting)?
         };
-        if stop <= start {
+        if stop.position <= start {
             return Ok(None);
         }
-        let (stop, stop_offset) = match view.segment.corrupt_from(start) {
-            Some(position) if position == start => return Err(corrupt(&view, position).into()),
-            Some(position) if position < stop => {
-                read.is_cut_short = true;
-                (position, None)
+        if let Some(position) = view.segment.corrupt_from(start) {
+            if position == start {
+                return Err(corrupt(&view, position).into());
             }
-            _ => (stop, stop_offset),
-        };
-        self.slices(&view, &mut open, start, stop, waiting, read)?;
-        read.below = stop_offset.unwrap_or_else(|| upper_bound.min(view.stats.end_offset));
-        let offsets = (read.below - offset).max(0).unsigned_abs();
-        read.records += match stop_offset {
-            Some(_) => offsets,
-            None => offsets.saturating_mul(stop - start) / (end - start),
-        };
-        if let Some(offset) = stop_offset {
-            self.state().remember(Hint { offset, segment: base_offset, position: stop });
+            if position < stop.position {
+                read.is_cut_short = true;
+                stop = Stop::at(position);
+            }
         }
-        let segment_end = view.stats.end_offset;
-        Ok((whole && stop == view.stats.bytes && segment_end < upper_bound).then_some(segment_end))
+
+        self.add_slices(&view, &mut open, start..stop.position, waiting, read)?;
+
+        read.below = stop.offset.unwrap_or(end_offset);
+        let offsets = (read.below - offset).max(0).unsigned_abs();
+        if let Some(stop_offset) = stop.offset {
+            read.records += offsets;
+            self.state().remember(Hint {
+                offset: stop_offset,
+                segment: base_offset,
+                position: stop.position,
+            });
+        } else {
+            // Estimate the number from the share of the bytes that was read.
+            read.records += offsets.saturating_mul(stop.position - start) / (end - start);
+        }
+
+        let reached_segment_end = fits && stop.position == view.stats.bytes;
+        Ok((reached_segment_end && segment_end < upper_bound).then_some(segment_end))
     }
 
     /// Returns the last batch boundary at or below position `limit`. If no batch fits and `at_least_one` is set,
@@ -450,31 +510,31 @@ impl Log {
         limit: u64,
         at_least_one: bool,
         waiting: Waiting,
-    ) -> Result<(u64, Option<i64>), WalkError> {
+    ) -> Result<Stop, WalkError> {
         let base_offset = view.segment.base_offset();
-        {
-            let state = self.state();
-            let fitting = state.tail_from(base_offset, start).take_while(|it| it.position + it.size <= limit);
-            if let Some(batch) = fitting.last() {
-                return Ok((batch.position + batch.size, Some(batch.next_offset)));
-            }
-            // No in-memory batch ends within the limit. So if the batch at `start` is in memory, that single batch is
-            // already larger than the limit allows.
-            let first = state.tail_from(base_offset, start).next();
-            if let Some(batch) = first
-                && batch.position == start
-            {
-                return Ok(if at_least_one {
-                    (batch.position + batch.size, Some(batch.next_offset))
-                } else {
-                    (start, None)
-                });
-            }
-            view.written = state.written_bytes(view);
+        let state = self.state();
+        let fitting =
+            state.tail_from(base_offset, start).take_while(|batch| batch.position + batch.size <= limit);
+        if let Some(batch) = fitting.last() {
+            return Ok(Stop::after(batch));
         }
+
+        // No in-memory batch ends within the limit. So if the batch at `start` is in memory, that single batch is
+        // already larger than the limit allows.
+        let first = state.tail_from(base_offset, start).next();
+        if let Some(batch) = first
+            && batch.position == start
+        {
+            return Ok(if at_least_one { Stop::after(batch) } else { Stop::at(start) });
+        }
+        view.written = state.written_bytes(view);
+        drop(state);
+
         let handle = handle(view, open)?;
         match view.seek(handle, SeekTarget::Position(limit), waiting) {
-            Ok(SeekResult { position, offset, .. }) if position > start => return Ok((position, offset)),
+            Ok(SeekResult { position, offset, .. }) if position > start => {
+                return Ok(Stop { position, offset });
+            }
             Ok(_) => {}
             // Scanning headers would block. Use an offset index entry instead, which gives a batch boundary without
             // disk I/O.
@@ -483,76 +543,63 @@ impl Log {
                 if let Some(entry) = index.offsets.floor_by_position(limit)
                     && u64::from(entry.position) > start
                 {
-                    return Ok((u64::from(entry.position), None));
+                    return Ok(Stop::at(u64::from(entry.position)));
                 }
                 return Err(WalkError::WouldWait);
             }
             Err(error) => return Err(error),
         }
+
+        // Not even the first batch fits.
         if !at_least_one {
-            return Ok((start, None));
+            return Ok(Stop::at(start));
         }
         let mut walk = HeaderWalk::new(view.segment.path(), handle, start, 0, view.written).waiting(waiting);
         match walk.next()? {
-            Some(found) => Ok((walk.position(), Some(found.header.next_offset()))),
+            Some(found) => Ok(Stop { position: walk.position(), offset: Some(found.header.next_offset()) }),
             None => Err(missing(view, start).into()),
         }
     }
 
     /// Adds a byte range of a segment to `read`: the written part from the file, the rest from the in-memory tail.
-    fn slices(
+    fn add_slices(
         &self,
         view: &View,
         open: &mut Option<Arc<OpenSegment>>,
-        start: u64,
-        stop: u64,
+        range: Range<u64>,
         waiting: Waiting,
         read: &mut LogRead,
     ) -> Result<(), LogStoreError> {
         let base_offset = view.segment.base_offset();
         let mut from_memory = Vec::new();
         let mut heads = BytesMut::new();
-        let mut in_file = stop;
-        if stop > view.written {
+        let mut in_file = range.clone();
+        if range.end > view.written {
             let state = self.state();
-            let unwritten = state.tail_from(base_offset, start).take_while(|batch| batch.position < stop);
+            let unwritten =
+                state.tail_from(base_offset, range.start).take_while(|batch| batch.position < range.end);
             for batch in unwritten {
                 // A batch that was written in the meantime is read from the file instead.
                 let Some(records) = &batch.records else { continue };
-                in_file = in_file.min(batch.position);
+                in_file.end = in_file.end.min(batch.position);
                 heads.extend_from_slice(&batch.head);
                 from_memory.push((heads.split().freeze(), records.clone()));
             }
         }
-        if in_file > start {
+
+        if !in_file.is_empty() {
             if view.segment.wants_check() {
                 read.unchecked.push(base_offset);
             }
-            let failed = |operation| move |error| LogStoreError::io(operation, view.segment.path())(error);
-            let handle = handle(view, open)?;
-            let len = (in_file - start) as usize;
-            // Use the memory map only for recently written bytes, which are in the page cache. `is_resident` is not
-            // enough for older bytes: header reads or read-ahead may have cached just the two ends of the range, and
-            // this thread would block on the pages in between.
-            let resident = waiting == Waiting::Never
-                && view.written.saturating_sub(start) <= TAIL_BYTES.get()
-                && handle.is_resident(start, len).map_err(failed("read"))?;
-            if resident || handle.file.descriptor().is_none() {
-                let bytes = handle.bytes(start, len).map_err(failed("map"))?;
-                read.slices.push(LogSlice::Mapped(bytes));
-            } else {
-                // Check the length now: an error cannot be reported once the response is being sent.
-                if handle.file.len().map_err(failed("measure"))? < in_file {
-                    return Err(missing(view, start));
-                }
-                read.slices.push(LogSlice::File { file: Arc::clone(&handle.file), position: start, len });
-            }
+            let slice = file_slice(view, handle(view, open)?, in_file, waiting)?;
+            read.slices.push(slice);
         }
+
         for (head, records) in from_memory {
             read.slices.push(LogSlice::Bytes(head));
             read.slices.push(LogSlice::Bytes(records));
         }
-        read.bytes += (stop - start) as usize;
+        read.bytes += (range.end - range.start) as usize;
         Ok(())
     }
 
@@ -576,11 +623,12 @@ impl Log {
             let base_offset = view.segment.base_offset();
             let older = index.times.last_before(timestamp);
             let from = older.map_or(base_offset, |entry| base_offset + i64::from(entry.relative_offset) + 1);
-            let found = self.find_batch(view, from.max(log_start), upper_bound, |header, batch| {
+
+            let found = self.find_batch(view, from.max(log_start), upper_bound, |header, read_batch| {
                 if header.max_timestamp < timestamp {
                     return Ok(None);
                 }
-                first_record(view, &batch()?, log_start, upper_bound, |at| at >= timestamp)
+                first_record(view, &read_batch()?, log_start, upper_bound, |record_ms| record_ms >= timestamp)
             })?;
             if found.is_some() {
                 return Ok(found);
@@ -602,31 +650,47 @@ impl Log {
 
     fn find_max_timestamp(&self, upper_bound: i64) -> Result<Option<(i64, i64, i32)>, LogStoreError> {
         let (views, log_start) = self.views();
-        let mut largest: Option<(i64, i64, &View)> = None;
+        let mut largest: Option<(LargestTimestamp, &View)> = None;
         for view in &views {
-            let known =
-                view.stats.end_offset <= upper_bound && view.stats.largest_timestamp_offset >= log_start;
-            let found = if known {
-                (view.stats.largest_timestamp, view.stats.largest_timestamp_offset)
-            } else {
-                let mut found = (-1, -1);
-                let from = view.segment.base_offset().max(log_start);
-                self.find_batch(view, from, upper_bound, |header, _| {
-                    if header.max_timestamp > found.0 && header.next_offset() <= upper_bound {
-                        found = (header.max_timestamp, header.last_offset());
-                    }
-                    Ok(None::<()>)
-                })?;
-                found
-            };
-            if found.0 > largest.map_or(-1, |(timestamp, ..)| timestamp) {
-                largest = Some((found.0, found.1, view));
+            let candidate = self.largest_timestamp_in(view, log_start, upper_bound)?;
+            if candidate.timestamp > largest.map_or(-1, |(so_far, _)| so_far.timestamp) {
+                largest = Some((candidate, view));
             }
         }
-        let Some((timestamp, offset, view)) = largest else { return Ok(None) };
-        self.find_batch(view, offset, upper_bound, |_, batch| {
-            first_record(view, &batch()?, log_start, upper_bound, |at| at == timestamp)
+
+        let Some((largest, view)) = largest else { return Ok(None) };
+        self.find_batch(view, largest.offset, upper_bound, |_, read_batch| {
+            first_record(view, &read_batch()?, log_start, upper_bound, |timestamp| {
+                timestamp == largest.timestamp
+            })
         })
+    }
+
+    /// The largest timestamp of a segment's batches in `log_start..upper_bound`, or -1 if they have none.
+    fn largest_timestamp_in(
+        &self,
+        view: &View,
+        log_start: i64,
+        upper_bound: i64,
+    ) -> Result<LargestTimestamp, LogStoreError> {
+        let stats = &view.stats;
+        if stats.end_offset <= upper_bound && stats.largest_timestamp_offset >= log_start {
+            return Ok(LargestTimestamp {
+                timestamp: stats.largest_timestamp,
+                offset: stats.largest_timestamp_offset,
+            });
+        }
+
+        // The statistics may describe a batch outside the range, so scan the headers.
+        let mut largest = LargestTimestamp { timestamp: -1, offset: -1 };
+        let from = view.segment.base_offset().max(log_start);
+        self.find_batch(view, from, upper_bound, |header, _| {
+            if header.max_timestamp > largest.timestamp && header.next_offset() <= upper_bound {
+                largest = LargestTimestamp { timestamp: header.max_timestamp, offset: header.last_offset() };
+            }
+            Ok(None::<()>)
+        })?;
+        Ok(largest)
     }
 
     /// Verifies a whole closed segment. Checks each batch's CRC and that the offsets are contiguous. To detect stale or
@@ -649,40 +713,45 @@ impl Log {
             Err(error) if is_missing(&error) => return Ok(()),
             open => open?,
         };
+
         let mut walk = HeaderWalk::new(view.segment.path(), &open, 0, 0, view.written)
             .expecting(base_offset)
-            .reading(1 << 20);
+            .reading(SCRUB_CHUNK_BYTES);
         let mut headers = crc32fast::Hasher::new();
-        let (mut corrupt, mut first) = (Vec::new(), None);
-        let mut keep_going = true;
-        while keep_going {
+        let mut corrupt_positions = Vec::new();
+        let mut first_error = None;
+        // Any error other than corruption is passed on.
+        let mut note_corruption = |position, error| match error {
+            LogStoreError::Corrupt { .. } => {
+                corrupt_positions.push(position);
+                first_error.get_or_insert(error);
+                Ok(())
+            }
+            _ => Err(error),
+        };
+        loop {
             let position = walk.position();
-            let checked = match walk.next_waiting() {
+            let found = match walk.next_waiting() {
+                Ok(Some(found)) => found,
                 Ok(None) => break,
-                Ok(Some(found)) => {
-                    headers.update(&found.head);
-                    if !should_continue(found.header.size()) {
-                        return Ok(());
-                    }
-                    walk.body(&found).map(drop)
-                }
                 // Stop at an unreadable header, because the position of the next batch is unknown.
                 Err(error) => {
-                    keep_going = false;
-                    Err(error)
+                    note_corruption(position, error)?;
+                    break;
                 }
             };
-            match checked {
-                Ok(()) => {}
-                Err(error @ LogStoreError::Corrupt { .. }) => {
-                    corrupt.push(position);
-                    first.get_or_insert(error);
-                }
-                Err(error) => return Err(error),
+
+            headers.update(&found.head);
+            if !should_continue(found.header.size()) {
+                return Ok(());
+            }
+            if let Err(error) = walk.body(&found) {
+                note_corruption(position, error)?;
             }
         }
-        view.segment.set_corrupt(corrupt);
-        if let Some(error) = first {
+
+        view.segment.set_corrupt(corrupt_positions);
+        if let Some(error) = first_error {
             return Err(error);
         }
         if view.written == view.stats.bytes && headers.finalize() != view.stats.headers_crc {
@@ -694,10 +763,13 @@ impl Log {
     /// Checks batch CRCs, starting at `offset` and stopping after `bytes` bytes. Returns the base offset of the first
     /// segment that fails the check. The caller can pass that offset to `Log::scrub`.
     pub fn find_corrupt_segment(&self, offset: i64, mut bytes: usize) -> Option<i64> {
-        for view in self.views().0.iter().filter(|view| view.stats.end_offset > offset) {
-            let checked = self.find_batch(view, offset, i64::MAX, |header, batch| {
+        let (views, _) = self.views();
+        for view in views.iter().filter(|view| view.stats.end_offset > offset) {
+            let checked = self.find_batch(view, offset, i64::MAX, |header, read_batch| {
                 bytes = bytes.saturating_sub(header.size());
-                batch().map(|_| (bytes == 0).then_some(()))
+                // Reading a batch from the file checks its CRC.
+                read_batch()?;
+                Ok((bytes == 0).then_some(()))
             });
             match checked {
                 Ok(None) => {}
@@ -708,6 +780,7 @@ impl Log {
         None
     }
 
+    /// The segments that are not empty, and the log start offset.
     fn views(&self) -> (Vec<View>, i64) {
         let state = self.state();
         let filled = state.segments.iter().filter(|slot| !slot.is_empty());
@@ -715,7 +788,8 @@ impl Log {
     }
 
     /// Calls `visit` on a segment's batches in order, starting with the batch that contains offset `from`. Stops at
-    /// offset `upper_bound`, or as soon as `visit` returns `Some`.
+    /// offset `upper_bound`, or as soon as `visit` returns `Some`. `visit` gets the header, and a function that reads
+    /// the whole batch.
     fn find_batch<T>(
         &self,
         view: &View,
@@ -735,6 +809,7 @@ impl Log {
             .filter_map(|batch| Some(RecordBatch { head: batch.head, records: batch.records.clone()? }))
             .collect();
         drop(state);
+
         if view.written > 0 {
             let open = view.segment.handle()?;
             let index = view.index()?;
@@ -746,27 +821,62 @@ impl Log {
                 if found.header.last_offset() < from {
                     continue;
                 }
-                let mut batch = || {
-                    let body = walk.body(&found)?;
-                    let records = Bytes::copy_from_slice(&body[HEADER_BYTES..]);
-                    Ok(RecordBatch { head: found.head, records })
-                };
-                if let Some(found) = visit(&found.header, &mut batch)? {
-                    return Ok(Some(found));
+                if let Some(result) = visit(&found.header, &mut || copy_batch(&mut walk, &found))? {
+                    return Ok(Some(result));
                 }
             }
         }
+
         for batch in unwritten {
             let header = batch.header();
-            if header.base_offset < upper_bound
-                && header.last_offset() >= from
-                && let Some(found) = visit(&header, &mut || Ok(batch.clone()))?
-            {
-                return Ok(Some(found));
+            if header.base_offset >= upper_bound || header.last_offset() < from {
+                continue;
+            }
+            if let Some(result) = visit(&header, &mut || Ok(batch.clone()))? {
+                return Ok(Some(result));
             }
         }
         Ok(None)
     }
+}
+
+/// Reads the batch whose header `walk` has just found, checks its CRC, and copies it to the heap.
+pub(super) fn copy_batch(
+    walk: &mut HeaderWalk<'_>,
+    found: &ScannedBatch,
+) -> Result<RecordBatch, LogStoreError> {
+    let body = walk.body(found)?;
+    let records = Bytes::copy_from_slice(&body[HEADER_BYTES..]);
+    Ok(RecordBatch { head: found.head, records })
+}
+
+/// A written range of a segment, either from its memory map or as a file range.
+fn file_slice(
+    view: &View,
+    open: &OpenSegment,
+    range: Range<u64>,
+    waiting: Waiting,
+) -> Result<LogSlice, LogStoreError> {
+    let failed = |operation| move |error| LogStoreError::io(operation, view.segment.path())(error);
+    let position = range.start;
+    let len = (range.end - position) as usize;
+
+    // Use the memory map only for recently written bytes, which are in the page cache. `is_resident` is not enough for
+    // older bytes: header reads or read-ahead may have cached just the two ends of the range, and this thread would
+    // block on the pages in between.
+    let is_resident = waiting == Waiting::Never
+        && view.written.saturating_sub(position) <= TAIL_BYTES.get()
+        && open.is_resident(position, len).map_err(failed("read"))?;
+    if is_resident || open.file.descriptor().is_none() {
+        let bytes = open.bytes(position, len).map_err(failed("map"))?;
+        return Ok(LogSlice::Mapped(bytes));
+    }
+
+    // Check the length now: an error cannot be reported once the response is being sent.
+    if open.file.len().map_err(failed("measure"))? < range.end {
+        return Err(missing(view, position));
+    }
+    Ok(LogSlice::File { file: Arc::clone(&open.file), position, len })
 }
 
 /// Finds the batch's first record that has an offset in `log_start..upper_bound` and a timestamp that satisfies
@@ -783,6 +893,7 @@ fn first_record(
         position: 0,
         reason: format!("the batch at offset {}: {reason}", batch.base_offset()),
     };
+
     let mut records = batch.stream().map_err(|error| corrupt(error.to_string()))?;
     while let Some(record) = records.next_offset_and_timestamp() {
         let record = record.map_err(|error| corrupt(error.to_string()))?;
@@ -796,6 +907,7 @@ fn first_record(
     Ok(None)
 }
 
+/// The view's open segment, which is opened on first use and kept in `open`.
 fn handle<'a>(view: &View, open: &'a mut Option<Arc<OpenSegment>>) -> Result<&'a OpenSegment, LogStoreError> {
     if open.is_none() {
         *open = Some(view.segment.handle()?);

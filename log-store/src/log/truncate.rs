@@ -1,9 +1,13 @@
 //! Removes entries: truncates the end of a log, purges its start, or resets it to a snapshot.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{mem, path::PathBuf, sync::Arc};
 
-use super::{Boundary, Hint, Log, Slot, State};
-use crate::{LogEnd, LogId, LogStoreError, coverage, partition_files::remove_file, segment::Segment};
+use super::{Anchor, Boundary, HINTS, Hint, Log, Place, Slot, State};
+use crate::{
+    LogEnd, LogId, LogStoreError, coverage,
+    partition_files::remove_file,
+    segment::{Segment, relative},
+};
 
 impl Log {
     /// Removes every entry after `last` (all of them for `None`) from memory. The caller writes the returned log end
@@ -23,24 +27,29 @@ impl Log {
         if let Some(applied) = state.applied {
             assert!(applied.index < from, "cannot truncate entries from {from} on: {applied:?} is applied");
         }
+
         if state.last.is_some_and(|end| end.index >= from) {
             if let Some(first_removed) = self.first_batch_from(state, from)? {
                 self.truncate_batches(state, from, &first_removed)?;
             }
             let slot = state.active();
-            if slot.anchor.0 == slot.stats.batches {
-                slot.anchor.1 = slot.anchor.1.min(from);
+            let has_no_unpurged_batch = slot.anchor.ordinal == slot.stats.batches;
+            if has_no_unpurged_batch {
+                slot.anchor.index = slot.anchor.index.min(from);
             }
-            let kept = state.controls.partition_point(|control| control.log_id.index < from);
+
+            let kept = state.controls_below(from);
             state.controls.truncate(kept);
             state.terms.retain(|row| row.first_index < from);
+
             state.last = last;
             state.written = state.written.min(from);
             state.durable = state.durable.min(last);
             state.durable_offset = state.durable_offset.min(state.next_offset);
-            state.hints = [Hint { offset: -1, segment: 0, position: 0 }; 4];
+            state.hints = [Hint::UNUSED; HINTS];
         }
         drop(guard);
+
         Ok(self.end())
     }
 
@@ -56,30 +65,33 @@ impl Log {
             let gone = state.segments.pop_back().expect("a batch lies in an older segment");
             state.pending_deletion.push(gone.segment);
         }
-        let in_memory = state.tail.partition_point(|batch| batch.log_id.index < from);
-        let first_in_memory = state.tail.get(in_memory).filter(|batch| {
-            (batch.segment, batch.position) == (first_removed.segment, first_removed.position)
-        });
-        let before = first_in_memory.map(|batch| batch.before);
-        state.tail.truncate(in_memory);
+
+        let cut = Place { segment: first_removed.segment, position: first_removed.position };
+        let kept_in_tail = state.tail_batches_below(from);
+        let stats_at_cut =
+            state.tail.get(kept_in_tail).filter(|batch| batch.place() == cut).map(|batch| batch.before);
+        state.tail.truncate(kept_in_tail);
+
         let interval = state.interval();
         let slot = state.active();
+        let base_offset = slot.base_offset();
         if first_removed.position == 0 {
             // The whole segment is truncated; replace it with an empty one at the same base offset.
-            let base_offset = slot.base_offset();
-            let gone = std::mem::replace(slot, Slot::new(self.segment(base_offset)));
+            let gone = mem::replace(slot, Slot::new(self.segment(base_offset)));
             state.pending_deletion.push(gone.segment);
+
             let previous = state.segments.len().checked_sub(2).and_then(|at| state.segments.get(at));
-            state.place =
-                previous.map_or((base_offset, 0), |previous| (previous.base_offset(), previous.stats.bytes));
+            state.place = match previous {
+                Some(previous) => Place { segment: previous.base_offset(), position: previous.stats.bytes },
+                None => Place { segment: base_offset, position: 0 },
+            };
         } else {
-            let base_offset = slot.base_offset();
-            match (before, &mut slot.index) {
-                (Some(before), Some(index)) => {
+            match (stats_at_cut, &mut slot.index) {
+                (Some(stats), Some(index)) => {
                     let index = Arc::make_mut(index);
                     index.offsets.truncate(first_removed.position);
-                    index.times.truncate(crate::segment::relative(first_removed.offset, base_offset));
-                    slot.stats = before;
+                    index.times.truncate(relative(first_removed.offset, base_offset));
+                    slot.stats = stats;
                 }
                 // Either the first removed batch has left the in-memory tail, or the segment's index is no longer in
                 // memory. Rebuild the statistics and the index from the file.
@@ -93,8 +105,9 @@ impl Log {
                     slot.index = Some(Arc::new(index));
                 }
             }
-            slot.ages.retain(|(position, _)| *position <= first_removed.position);
-            state.place = (base_offset, first_removed.position);
+
+            slot.ages.retain(|sample| sample.position <= first_removed.position);
+            state.place = Place { segment: base_offset, position: first_removed.position };
             state.shortened = true;
         }
         state.next_offset = first_removed.offset;
@@ -105,29 +118,34 @@ impl Log {
     /// to `dirty`.
     pub fn truncate_files(&self, dirty: &mut Vec<Arc<Segment>>) -> Result<(), LogStoreError> {
         let _files = self.lock_files();
-        let (pending_deletion, shortened) = {
-            let mut state = self.state();
-            let shortened = std::mem::take(&mut state.shortened);
-            let slot = state.active();
-            let shortened = shortened.then(|| (Arc::clone(&slot.segment), slot.stats.bytes));
-            (std::mem::take(&mut state.pending_deletion), shortened)
-        };
+
+        let mut state = self.state();
+        let was_shortened = mem::take(&mut state.shortened);
+        let active = state.active();
+        let shortened = was_shortened.then(|| (Arc::clone(&active.segment), active.stats.bytes));
+        let pending_deletion = mem::take(&mut state.pending_deletion);
+        drop(state);
+
         for segment in pending_deletion {
             segment.forget();
             segment.cancel_rewrite();
+
             // Keep the producer snapshot: it covers the committed batches before this segment and may be the only copy
             // of that state.
-            let files = segment.files();
-            for path in files.filter(|path| path.extension().is_none_or(|extension| extension != "snapshot"))
-            {
-                remove_file(&**self.pool.disk(), &path)?;
+            for path in segment.files() {
+                let is_snapshot = path.extension().is_some_and(|extension| extension == "snapshot");
+                if !is_snapshot {
+                    remove_file(self.disk(), &path)?;
+                }
             }
+
             // Mark the deleted segment as dirty, so that it gets synced. Syncing a segment also syncs its directory,
             // which makes the deletion durable.
             if segment.discard_indexes().is_ok() && segment.make_dirty() {
                 dirty.push(segment);
             }
         }
+
         if let Some((segment, bytes)) = shortened {
             segment.cut(bytes)?;
             if segment.make_dirty() {
@@ -151,39 +169,54 @@ impl Log {
         {
             return Ok((offset, Vec::new()));
         }
+
         let first_kept = match state.last {
             Some(last) if last.index > upto.index => self.first_batch_from(state, upto.index + 1)?,
             _ => None,
         };
         let offset = first_kept.as_ref().map_or(state.next_offset, |kept| kept.offset);
-        let kept_index = first_kept.as_ref().map_or(0, |kept| kept.index);
         if state.last.is_none_or(|last| last.index < upto.index) {
-            (state.last, state.durable) = (Some(upto), Some(upto));
+            state.last = Some(upto);
+            state.durable = Some(upto);
             state.written = state.written.max(upto.index + 1);
         }
+
         // The producer snapshot of a purge point within a segment is not among any segment's files.
         let passed = state.segments[0].base_offset() + 1..offset;
-        let snapshot = state.floor.filter(|(_, at)| passed.contains(at));
-        let snapshot = snapshot.map(|(_, at)| self.dir.join(format!("{at:020}.snapshot")));
+        let obsolete_snapshot = match state.floor {
+            Some((_, old_offset)) if passed.contains(&old_offset) => {
+                Some(self.dir.join(format!("{old_offset:020}.snapshot")))
+            }
+            _ => None,
+        };
         state.raise_floor(upto, offset);
+
         let mut obsolete = Vec::new();
         while state.segments.len() > 1 && state.segments[1].base_offset() <= offset {
-            obsolete.extend(state.segments.pop_front());
+            let oldest = state.segments.pop_front().expect("the log has two segments or more");
+            obsolete.push(oldest);
         }
+
         let next_offset = state.next_offset;
         let slot = state.segments.front_mut().expect("a log has an active segment");
         coverage::mark_if("a purge leaves no batch", || first_kept.is_none());
-        if first_kept.is_none() && !slot.is_empty() {
-            obsolete.push(std::mem::replace(slot, Slot::new(self.segment(next_offset))));
-        } else if let Some(kept) = first_kept {
-            slot.anchor = (kept.ordinal, kept_index);
+        if let Some(kept) = first_kept {
+            slot.anchor = Anchor { ordinal: kept.ordinal, index: kept.index };
+        } else if !slot.is_empty() {
+            obsolete.push(mem::replace(slot, Slot::new(self.segment(next_offset))));
         }
+
         state.log_start = state.log_start.max(slot.base_offset());
         if state.applied.is_none_or(|applied| applied.index < upto.index) {
             state.applied = Some(upto);
         }
         state.shorten_tail();
-        Ok((offset, files_of(&obsolete).into_iter().chain(snapshot).collect()))
+
+        let mut files = retire(&obsolete);
+        if let Some(snapshot) = obsolete_snapshot {
+            files.push(snapshot);
+        }
+        Ok((offset, files))
     }
 
     /// Replaces the log with a snapshot whose last entry is `last`. If the log already contains that entry, later
@@ -201,21 +234,28 @@ impl Log {
             self.set_log_start(next_offset);
             return Ok(files);
         }
+
         let mut obsolete: Vec<Slot> = state.segments.drain(..).collect();
         state.segments.push_back(Slot::new(self.segment(next_offset)));
         state.terms.clear();
         state.controls.clear();
         state.tail.clear();
+
         state.floor = Some((last, next_offset));
-        (state.last, state.durable, state.applied) = (Some(last), Some(last), Some(last));
+        state.last = Some(last);
+        state.durable = Some(last);
+        state.applied = Some(last);
         state.written = last.index + 1;
-        state.place = (next_offset, 0);
-        (state.next_offset, state.durable_offset) = (next_offset, next_offset);
+
+        state.place = Place { segment: next_offset, position: 0 };
+        state.next_offset = next_offset;
+        state.durable_offset = next_offset;
         state.log_start = state.log_start.max(next_offset);
-        state.hints = [Hint { offset: -1, segment: 0, position: 0 }; 4];
+        state.hints = [Hint::UNUSED; HINTS];
+
         obsolete.extend(state.pending_deletion.drain(..).map(Slot::new));
         state.shortened = false;
-        Ok(files_of(&obsolete))
+        Ok(retire(&obsolete))
     }
 
     /// Advances the log start offset; it never decreases.
@@ -226,12 +266,11 @@ impl Log {
 }
 
 /// Closes segments that are about to be removed, and returns the paths of their files.
-fn files_of(slots: &[Slot]) -> Vec<PathBuf> {
-    slots
-        .iter()
-        .flat_map(|slot| {
-            slot.segment.retire(slot.size());
-            slot.segment.files()
-        })
-        .collect()
+fn retire(slots: &[Slot]) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for slot in slots {
+        slot.segment.retire(slot.size());
+        files.extend(slot.segment.files());
+    }
+    files
 }
