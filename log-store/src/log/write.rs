@@ -80,10 +80,11 @@ pub fn write_to_segments(writes: &[QueuedWrite], dirty: &mut Vec<Arc<Segment>>) 
     let mut run = Run::default();
     for write in writes {
         let QueuedWrite::Batch { log_id, segment, position, batch } = write else { continue };
-        if !run.takes(segment, *position) {
+        if !run.ends_at(segment, *position) {
             run.write(dirty)?;
             run.begin(segment, *position, *log_id);
         }
+
         run.slices.push(IoSlice::new(&batch.head));
         run.slices.push(IoSlice::new(&batch.records));
         run.end += batch.size() as u64;
@@ -95,6 +96,7 @@ pub fn write_to_segments(writes: &[QueuedWrite], dirty: &mut Vec<Arc<Segment>>) 
 #[derive(Default)]
 struct Run<'a> {
     segment: Option<&'a Arc<Segment>>,
+    /// The segment's first entry, if the run begins with it.
     first: Option<LogId>,
     start: u64,
     end: u64,
@@ -102,21 +104,25 @@ struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    fn takes(&self, segment: &Arc<Segment>, position: u64) -> bool {
+    fn ends_at(&self, segment: &Arc<Segment>, position: u64) -> bool {
         position == self.end && self.segment.is_some_and(|mine| Arc::ptr_eq(mine, segment))
     }
 
     fn begin(&mut self, segment: &'a Arc<Segment>, position: u64, first: LogId) {
         self.segment = Some(segment);
         self.first = (position == 0).then_some(first);
-        (self.start, self.end) = (position, position);
+        self.start = position;
+        self.end = position;
     }
 
     fn write(&mut self, dirty: &mut Vec<Arc<Segment>>) -> Result<(), LogStoreError> {
-        if let Some(segment) = self.segment
-            && !self.slices.is_empty()
-            && segment.write(self.first, &self.slices, self.start)?
-        {
+        let Some(segment) = self.segment else { return Ok(()) };
+        if self.slices.is_empty() {
+            return Ok(());
+        }
+
+        let became_dirty = segment.write(self.first, &self.slices, self.start)?;
+        if became_dirty {
             dirty.push(Arc::clone(segment));
         }
         self.slices.clear();
