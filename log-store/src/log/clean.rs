@@ -3,8 +3,12 @@
 //! ```text
 //!  group adjacent segments that fit in one -> write a new file -> swap it into the log -> delete the old files
 //! ```
-//! A crash leaves either the old files, or the new file and possibly some of the old ones. Surviving old files take precedence, and the new file is truncated where the first of them starts.
-//! A segment must not be compacted while any of its batches is in the WAL, because recovery would rewrite the batch at its old position. The caller uses the last checkpoint to select safe segments. Compaction writes no WAL record, since Raft indexes and offsets do not change.
+//! A crash leaves either the old files, or the new file and possibly some of the old ones. Surviving old files
+//! take precedence, and the new file is truncated where the first of them starts.
+//!
+//! A segment must not be compacted while any of its batches is in the WAL, because recovery would rewrite the batch at
+//! its old position. The caller uses the last checkpoint to select safe segments. Compaction writes no WAL record,
+//! since Raft indexes and offsets do not change.
 
 pub(super) mod hollow;
 
@@ -15,10 +19,13 @@ use std::{
     sync::{Arc, Mutex, PoisonError, atomic::Ordering},
 };
 
-use super::{Log, Slot, read::View};
+use super::{
+    Log, Slot,
+    read::{View, copy_batch},
+};
 use crate::{
     BatchHeader, LogStoreError, RecordBatch, Threshold,
-    batch::{BatchError, HEADER_BYTES},
+    batch::BatchError,
     compaction::{Filter, Gap, OffsetMap, Retained, Rules},
     coverage,
     disk::{Access, DiskFile, temporary_name, write_cache_file},
@@ -113,11 +120,13 @@ impl Log {
         if let Some(known) = self.state().cleaned {
             return known;
         }
+
         // `cleaner-offset-checkpoint` is only a cache: if it is unreadable, the next compaction just reads more than
         // necessary.
         let read = || {
             let file = self.pool.disk().open(&self.dir.join(CLEANED), Access::Read).ok()?;
-            String::from_utf8(file.read_all().ok()?).ok()?.strip_suffix(CLEANED_VERSION)?.parse().ok()
+            let text = String::from_utf8(file.read_all().ok()?).ok()?;
+            text.strip_suffix(CLEANED_VERSION)?.parse().ok()
         };
         let known = read().unwrap_or(0);
         *self.state().cleaned.get_or_insert(known)
@@ -132,12 +141,17 @@ impl Log {
         let first = state.segments.front()?.base_offset();
         let mut dirty_range =
             DirtyRange { from: from.max(first), upto: first, clean: 0, dirty: 0, since_ms: i64::MAX };
-        let closed = state.segments.iter().take(state.segments.len() - 1);
-        for slot in closed.take_while(|slot| slot.index.is_none() && slot.stats.end_offset <= limit) {
-            let youngest = slot.stats.largest_timestamp.max(slot.stats.last_append_ms);
+
+        for slot in state.closed_segments() {
+            let has_index_files = slot.index.is_none();
+            if !has_index_files || slot.stats.end_offset > limit {
+                break;
+            }
+
+            let age_ms = now_ms.saturating_sub(slot.latest_ms()).max(0);
             if slot.stats.end_offset <= from {
                 dirty_range.clean += slot.stats.bytes;
-            } else if now_ms.saturating_sub(youngest).max(0) < state.config.min_compaction_lag_ms {
+            } else if age_ms < state.config.min_compaction_lag_ms {
                 break;
             } else {
                 dirty_range.dirty += slot.stats.bytes;
@@ -152,45 +166,35 @@ impl Log {
     ///
     /// # Errors
     /// I/O errors, or `LogStoreError::Corrupt` for a corrupt batch; compaction stops at that point.
-    pub fn compact(
-        &self,
-        cleaning: &mut CompactionJob<'_>,
-    ) -> Result<Option<CompactionResult>, LogStoreError> {
-        let CompactionJob { dirty_range, rules, memory, owns_directory, should_continue } = cleaning;
+    pub fn compact(&self, job: &mut CompactionJob<'_>) -> Result<Option<CompactionResult>, LogStoreError> {
+        let CompactionJob { dirty_range, rules, memory, owns_directory, should_continue } = job;
         let rewriting = lock(&self.rewriting);
-        let purge_points = Vec::from_iter(rewriting.iter().copied().chain(self.purged().map(|(_, at)| at)));
+        let mut purge_points = rewriting.clone();
+        if let Some((_, offset)) = self.purged() {
+            purge_points.push(offset);
+        }
+
         let should_continue =
             &mut |bytes| !self.is_superseded.load(Ordering::SeqCst) && should_continue(bytes);
         if self.is_superseded.load(Ordering::SeqCst) {
             return Ok(None);
         }
+
+        // First pass: find the latest offset of each key.
         let views = self.closed_views(dirty_range.upto);
         let mut keys = OffsetMap::with_key_capacity(dirty_range.records(), *memory);
-        let mut upto = dirty_range.upto;
-        for view in views.iter().filter(|view| view.stats.end_offset > dirty_range.from) {
-            let completed = each_batch(view, should_continue, |batch, header| {
-                let has_keys = header.record_count > 0
-                    && !header.is_control()
-                    && header.last_offset() >= dirty_range.from
-                    && !(header.is_transactional() && (rules.is_aborted)(header));
-                if has_keys && !keys.insert_batch(batch, dirty_range.from)? {
-                    coverage::mark("the offset map fills up");
-                    upto = header.base_offset;
-                    return Ok(false);
-                }
-                Ok(true)
-            })?;
-            match completed {
-                Some(true) => {}
-                Some(false) => break,
-                None => return Ok(None),
-            }
-        }
+        let Some(upto) = map_keys(&views, dirty_range, rules, &mut keys, should_continue)? else {
+            return Ok(None);
+        };
         if upto <= dirty_range.from {
-            let (path, position) = (self.dir.to_path_buf(), 0);
-            let reason = "a batch has more keys than fit in the compaction offset map".to_owned();
-            return Err(LogStoreError::Corrupt { path, position, reason });
+            return Err(LogStoreError::Corrupt {
+                path: self.dir.to_path_buf(),
+                position: 0,
+                reason: "a batch has more keys than fit in the compaction offset map".to_owned(),
+            });
         }
+
+        // Second pass: rewrite the segments with the records that are retained.
         let log_start = self.log_start();
         let mut filter = Filter {
             keys: &keys,
@@ -202,19 +206,18 @@ impl Log {
         };
         let mut cleaned = CompactionResult { upto, before: 0, after: 0 };
         for group in self.groups(&views, upto) {
-            let Some(after) =
-                self.clean_group(group, &mut filter, &purge_points, should_continue, owns_directory)?
-            else {
-                return Ok(None);
-            };
+            let after =
+                self.clean_group(group, &mut filter, &purge_points, should_continue, owns_directory)?;
+            let Some(after) = after else { return Ok(None) };
             cleaned.before += group.iter().map(|view| view.stats.bytes).sum::<u64>();
             cleaned.after += after;
         }
-        {
-            let mut state = self.state();
-            state.cleaned = Some(upto);
-            state.saved += cleaned.before.saturating_sub(cleaned.after);
-        }
+
+        let mut state = self.state();
+        state.cleaned = Some(upto);
+        state.saved += cleaned.before.saturating_sub(cleaned.after);
+        drop(state);
+
         let path = self.dir.join(CLEANED);
         if *lock(owns_directory) {
             write_cache_file(&**self.pool.disk(), &path, format!("{upto}{CLEANED_VERSION}").as_bytes())
@@ -233,26 +236,24 @@ impl Log {
     /// The closed segments that end at or below an offset.
     fn closed_views(&self, upto: i64) -> Vec<View> {
         let state = self.state();
-        let closed = state.segments.iter().take(state.segments.len() - 1);
-        closed.take_while(|slot| slot.stats.end_offset <= upto).map(|slot| state.view(slot)).collect()
+        state
+            .closed_segments()
+            .take_while(|slot| slot.stats.end_offset <= upto)
+            .map(|slot| state.view(slot))
+            .collect()
     }
 
     /// Groups adjacent segments that together fit in one segment.
     fn groups<'a>(&self, views: &'a [View], upto: i64) -> Vec<&'a [View]> {
-        let largest = self.state().config.segment_bytes.min(i32::MAX as u64);
+        let max_bytes = self.state().max_segment_bytes();
         let mut groups = Vec::new();
         let mut rest = &views[..views.partition_point(|view| view.segment.base_offset() < upto)];
         while let Some(first) = rest.first() {
-            let (mut bytes, mut entries) = (0_u64, 0_u32);
-            let fits = rest.iter().take_while(|view| {
-                bytes += view.stats.bytes;
-                let counted = entries.checked_add(view.stats.batches);
-                entries = counted.unwrap_or(u32::MAX);
-                let span = view.stats.end_offset - first.segment.base_offset();
-                counted.is_some() && bytes <= largest && span <= i64::from(i32::MAX)
-            });
+            // A segment below the log start offset stays on its own, because `replace` refuses to merge it.
             let is_deleted = first.stats.end_offset <= self.log_start();
-            let (group, others) = rest.split_at(if is_deleted { 1 } else { fits.count().max(1) });
+            let count = if is_deleted { 1 } else { count_fitting(rest, max_bytes).max(1) };
+
+            let (group, others) = rest.split_at(count);
             groups.push(group);
             rest = others;
         }
@@ -270,20 +271,22 @@ impl Log {
     ) -> Result<Option<u64>, LogStoreError> {
         let before: u64 = group.iter().map(|view| view.stats.bytes).sum();
         let mut output = Output::new(self, &group[0], temporary_name(&group[0].segment.path()))?;
-        match output.fill(group, filter, purge_points, should_continue) {
-            Ok(true) => {}
-            other => {
-                output.discard();
-                return other.map(|_| None);
-            }
+        let filled = output.fill(group, filter, purge_points, should_continue);
+        if !matches!(filled, Ok(true)) {
+            output.discard();
+            return filled.map(|_| None);
         }
-        if group.len() == 1 && output.stats.content() == group[0].stats.content() {
+
+        let is_unchanged = group.len() == 1 && output.stats.content() == group[0].stats.content();
+        if is_unchanged {
             output.discard();
             return Ok(Some(before));
         }
+
         output.stats.first_append_ms = group[0].stats.first_append_ms;
         let after = output.stats.bytes;
-        Ok(self.replace(group, output, owns_directory)?.then_some(after))
+        let is_replaced = self.replace(group, output, owns_directory)?;
+        Ok(is_replaced.then_some(after))
     }
 
     /// Replaces the `old` segments with the compacted file. Returns `false` if they are no longer in the log.
@@ -293,48 +296,54 @@ impl Log {
         mut output: Output<'_>,
         owns_directory: &Mutex<bool>,
     ) -> Result<bool, LogStoreError> {
-        let synced = output.write().and_then(|()| {
-            let file = &output.file;
-            file.sync().map_err(LogStoreError::io("sync", &output.path))
-        });
+        let synced = output.write_and_sync();
         let owns_directory = lock(owns_directory);
         if synced.is_err() || !*owns_directory {
             output.discard();
             return synced.map(|()| false);
         }
+
         let Output { file, path, stats, mut index, base_offset, hole, .. } = output;
         index.close(&stats, base_offset);
         let index = Arc::new(index);
         // The segment holds the new file open, so reads can use the file even before it is renamed.
         let segment = Segment::from_compaction(&self.pool, &self.dir, self.owner, base_offset, file);
-        let first = {
-            let mut guard = self.state();
-            let state = &mut *guard;
-            let at = state.segments.partition_point(|slot| slot.base_offset() < base_offset);
-            let exists = at + old.len() < state.segments.len()
-                && old.iter().zip(state.segments.range(at..)).all(|(view, slot)| {
-                    Arc::ptr_eq(&view.segment, &slot.segment) && view.stats == slot.stats
-                });
-            // The log is about to be purged up to a boundary below its start, and needs the producer snapshot there.
-            let merges_across_start = old.len() > 1 && old[0].stats.end_offset <= state.log_start;
-            if !exists || merges_across_start {
-                drop(guard);
-                remove_file(&**self.pool.disk(), &path)?;
-                return Ok(false);
-            }
-            let (first, anchor) = (state.segments[at].first, state.segments[at].anchor);
-            // Only hollowing keeps the positions of batches.
-            let ages = if hole > 0 { std::mem::take(&mut state.segments[at].ages) } else { Vec::new() };
-            for slot in state.segments.drain(at..at + old.len()) {
-                slot.segment.retire(slot.size());
-            }
-            let index = Some(Arc::clone(&index));
-            state
-                .segments
-                .insert(at, Slot { segment: Arc::clone(&segment), stats, first, anchor, index, hole, ages });
-            state.hints = Default::default();
-            first
+
+        let mut state = self.state();
+        let at = state.segments.partition_point(|slot| slot.base_offset() < base_offset);
+        let is_unchanged = |(view, slot): (&View, &Slot)| {
+            Arc::ptr_eq(&view.segment, &slot.segment) && view.stats == slot.stats
         };
+        let are_still_in_log = at + old.len() < state.segments.len()
+            && old.iter().zip(state.segments.range(at..)).all(is_unchanged);
+        // The log is about to be purged up to a boundary below its start, and needs the producer snapshot there.
+        let merges_across_start = old.len() > 1 && old[0].stats.end_offset <= state.log_start;
+        if !are_still_in_log || merges_across_start {
+            drop(state);
+            remove_file(&**self.pool.disk(), &path)?;
+            return Ok(false);
+        }
+
+        // Swap the segments in memory, and then on disk.
+        let Slot { first, anchor, .. } = state.segments[at];
+        // Only hollowing keeps the positions of batches.
+        let ages = if hole > 0 { std::mem::take(&mut state.segments[at].ages) } else { Vec::new() };
+        for slot in state.segments.drain(at..at + old.len()) {
+            slot.segment.retire(slot.size());
+        }
+        let slot = Slot {
+            segment: Arc::clone(&segment),
+            stats,
+            first,
+            anchor,
+            index: Some(Arc::clone(&index)),
+            hole,
+            ages,
+        };
+        state.segments.insert(at, slot);
+        state.hints = Default::default();
+        drop(state);
+
         coverage::mark_if("compaction merges segments", || old.len() > 1);
         self.replace_files(old, &segment, &path)?;
         if segment.is_gone() {
@@ -345,6 +354,7 @@ impl Log {
             }
             return Ok(true);
         }
+
         if let Some(first) = first {
             segment.write_indexes(first, &stats, &index, true)?;
             let mut state = self.state();
@@ -362,19 +372,75 @@ impl Log {
     fn replace_files(&self, old: &[View], segment: &Segment, new: &Path) -> Result<(), LogStoreError> {
         let disk = &**self.pool.disk();
         let sync = || disk.sync_dir(&self.dir).map_err(LogStoreError::io("sync", &*self.dir));
+
         segment.discard_indexes()?;
         sync()?;
+
         disk.rename(new, &segment.path()).map_err(LogStoreError::io("rename", new))?;
         sync()?;
+
         for path in old[1..].iter().flat_map(|view| view.segment.files()) {
             remove_file(disk, &path)?;
         }
         if old.len() > 1 {
             sync()?;
         }
+
         segment.mark_renamed();
         Ok(())
     }
+}
+
+/// Inserts the keys of the dirty range into `keys`. Returns the offset below which all of them were inserted, which is
+/// the end of the range unless the map fills up. Returns `None` if aborted.
+fn map_keys(
+    views: &[View],
+    dirty_range: &DirtyRange,
+    rules: &Rules<'_>,
+    keys: &mut OffsetMap,
+    should_continue: &mut dyn FnMut(usize) -> bool,
+) -> Result<Option<i64>, LogStoreError> {
+    let mut upto = dirty_range.upto;
+    for view in views.iter().filter(|view| view.stats.end_offset > dirty_range.from) {
+        let end = each_batch(view, should_continue, |batch, header| {
+            let has_keys = header.record_count > 0
+                && !header.is_control()
+                && header.last_offset() >= dirty_range.from
+                && !(header.is_transactional() && (rules.is_aborted)(header));
+            if !has_keys {
+                return Ok(true);
+            }
+
+            let fits = keys.insert_batch(batch, dirty_range.from)?;
+            if !fits {
+                coverage::mark("the offset map fills up");
+                upto = header.base_offset;
+            }
+            Ok(fits)
+        })?;
+
+        match end {
+            ScanEnd::Completed => {}
+            ScanEnd::Stopped => break,
+            ScanEnd::Aborted => return Ok(None),
+        }
+    }
+    Ok(Some(upto))
+}
+
+/// Counts the segments at the start of `views` whose bytes, entries and offsets together fit in one segment.
+fn count_fitting(views: &[View], max_bytes: u64) -> usize {
+    let mut bytes = 0_u64;
+    let mut entries = 0_u32;
+    for (count, view) in views.iter().enumerate() {
+        bytes += view.stats.bytes;
+        let offsets = view.stats.end_offset - views[0].segment.base_offset();
+        match entries.checked_add(view.stats.batches) {
+            Some(sum) if bytes <= max_bytes && offsets <= i64::from(i32::MAX) => entries = sum,
+            _ => return count,
+        }
+    }
+    views.len()
 }
 
 /// Why a batch could not be handled.
@@ -395,31 +461,40 @@ impl From<LogStoreError> for BatchFailure {
     }
 }
 
-/// Calls `take` on each batch of a segment. Returns `Some(false)` if `take` stopped early, or `None` if `should_continue`
-/// aborted.
+/// How [`each_batch`] ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ScanEnd {
+    Completed,
+    /// `take` returned `false`.
+    Stopped,
+    /// `should_continue` returned `false`.
+    Aborted,
+}
+
+/// Calls `take` on each batch of a segment.
 fn each_batch(
     view: &View,
     should_continue: &mut dyn FnMut(usize) -> bool,
     mut take: impl FnMut(&RecordBatch, &BatchHeader) -> Result<bool, BatchFailure>,
-) -> Result<Option<bool>, LogStoreError> {
+) -> Result<ScanEnd, LogStoreError> {
     let open = view.segment.handle()?;
     let mut walk = HeaderWalk::new(view.segment.path(), &open, 0, 0, view.stats.bytes)
         .expecting(view.segment.base_offset())
         .reading(READ_CHUNK_BYTES.get());
+
     while let Some(found) = walk.next_waiting()? {
         if !should_continue(found.header.size()) {
-            return Ok(None);
+            return Ok(ScanEnd::Aborted);
         }
-        let body = walk.body(&found)?;
-        let records = bytes::Bytes::copy_from_slice(&body[HEADER_BYTES..]);
-        match take(&RecordBatch { head: found.head, records }, &found.header) {
+        let batch = copy_batch(&mut walk, &found)?;
+        match take(&batch, &found.header) {
             Ok(true) => {}
-            Ok(false) => return Ok(Some(false)),
+            Ok(false) => return Ok(ScanEnd::Stopped),
             Err(BatchFailure::Batch(error)) => return Err(walk.corrupt(&error.to_string())),
             Err(BatchFailure::Store(error)) => return Err(error),
         }
     }
-    Ok(Some(true))
+    Ok(ScanEnd::Completed)
 }
 
 /// Writer for the compacted segment file.
@@ -431,6 +506,7 @@ struct Output<'a> {
     interval: u64,
     stats: SegmentStats,
     index: SegmentIndex,
+    /// The emptied batches since the last one that was added.
     gap: Option<Gap>,
     /// See `Slot::hole`.
     hole: u64,
@@ -466,29 +542,32 @@ impl<'a> Output<'a> {
     ) -> Result<bool, LogStoreError> {
         for view in group {
             let appended_ms = view.stats.last_append_ms;
-            let completed = each_batch(view, should_continue, |batch, header| {
+            let end = each_batch(view, should_continue, |batch, header| {
                 // Opening the log counts the entries below the purge point, which a merged batch would not tell.
-                if purge_points.iter().any(|at| (header.base_offset..header.next_offset()).contains(at)) {
+                let offsets = header.base_offset..header.next_offset();
+                if purge_points.iter().any(|point| offsets.contains(point)) {
                     self.end_gap(appended_ms)?;
                 }
+
                 match filter.apply(batch)? {
-                    Retained::All => self.put(batch, appended_ms)?,
-                    Retained::Some(left) => self.put(&left, appended_ms)?,
+                    Retained::All => self.add_after_gap(batch, appended_ms)?,
+                    Retained::Some(left) => self.add_after_gap(&left, appended_ms)?,
                     Retained::Nothing => self.add_to_gap(header, appended_ms)?,
                 }
                 Ok(true)
             })?;
+
             // An old segment ends here, so stop merging emptied batches. If the next old segment survives a crash,
             // recovery truncates the new file at this offset. The new file therefore needs a batch boundary here.
             self.end_gap(appended_ms)?;
-            if completed.is_none() {
+            if end == ScanEnd::Aborted {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    fn put(&mut self, batch: &RecordBatch, appended_ms: i64) -> Result<(), LogStoreError> {
+    fn add_after_gap(&mut self, batch: &RecordBatch, appended_ms: i64) -> Result<(), LogStoreError> {
         self.end_gap(appended_ms)?;
         self.add(batch, appended_ms)
     }
@@ -496,17 +575,15 @@ impl<'a> Output<'a> {
     /// Merges a batch whose records were all removed into the pending range of emptied batches (`gap`).
     fn add_to_gap(&mut self, header: &BatchHeader, appended_ms: i64) -> Result<(), LogStoreError> {
         let gap = Gap::of(header);
-        let both = match self.gap {
-            Some(before) => before.and(gap),
-            None => Some(gap),
-        };
-        if both.is_none() {
+        let merged = self.gap.and_then(|pending| pending.and(gap));
+        if merged.is_none() {
             self.end_gap(appended_ms)?;
         }
-        self.gap = both.or(Some(gap));
+        self.gap = Some(merged.unwrap_or(gap));
         Ok(())
     }
 
+    /// Adds one empty batch for the pending emptied batches, if there are any.
     fn end_gap(&mut self, appended_ms: i64) -> Result<(), LogStoreError> {
         match self.gap.take() {
             Some(gap) => self.add(&gap.into_batch(), appended_ms),
@@ -516,11 +593,14 @@ impl<'a> Output<'a> {
 
     fn add(&mut self, batch: &RecordBatch, appended_ms: i64) -> Result<(), LogStoreError> {
         let header = batch.header();
-        let Self { stats, index, .. } = self;
-        index.add(stats, self.base_offset, &batch.head, &header, self.interval, appended_ms);
+        self.index.add(&mut self.stats, self.base_offset, &batch.head, &header, self.interval, appended_ms);
+
         self.buffer.extend_from_slice(&batch.head);
         self.buffer.extend_from_slice(&batch.records);
-        if self.buffer.len() >= WRITE_CHUNK_BYTES.get() { self.write() } else { Ok(()) }
+        if self.buffer.len() >= WRITE_CHUNK_BYTES.get() {
+            self.write()?;
+        }
+        Ok(())
     }
 
     /// Writes the buffer and forces write-back, so the final sync has little to do.
@@ -533,6 +613,11 @@ impl<'a> Output<'a> {
         write().map_err(LogStoreError::io("write", &self.path))?;
         self.buffer.clear();
         Ok(())
+    }
+
+    fn write_and_sync(&mut self) -> Result<(), LogStoreError> {
+        self.write()?;
+        self.file.sync().map_err(LogStoreError::io("sync", &self.path))
     }
 
     /// Deletes the temporary file. If that fails, the next startup deletes it.

@@ -12,14 +12,19 @@
 //! A checkpoint must have recorded the purge, so that recovery needs no purged batch. It must also cover the whole
 //! segment as committed, so that no replay or truncation writes to it.
 
-use std::sync::{Mutex, atomic::Ordering};
+use std::{
+    io::IoSlice,
+    sync::{Arc, Mutex, atomic::Ordering},
+};
 
 use super::{Output, READ_CHUNK_BYTES, lock};
 use crate::{
-    Log, LogId, LogStoreError, RecordBatch, Threshold,
-    batch::HEADER_BYTES,
+    Log, LogId, LogStoreError, Threshold,
     compaction::Gap,
-    log::{TrimmedPrefix, read::View},
+    log::{
+        TrimmedPrefix,
+        read::{View, copy_batch},
+    },
     segment::HeaderWalk,
 };
 
@@ -45,15 +50,21 @@ impl Log {
     pub fn prepare_hollowing(&self, prefix: &TrimmedPrefix) -> Option<LogId> {
         let mut purge_points = self.rewriting.try_lock().ok()?;
         let mut state = self.state();
-        let slot =
-            state.segments.front().filter(|slot| std::sync::Arc::ptr_eq(&slot.segment, &prefix.segment))?;
+        let slot = state.segments.front()?;
+        if !Arc::ptr_eq(&slot.segment, &prefix.segment) {
+            return None;
+        }
+
+        // The entry just before the first batch that is kept.
         let index = state.index_of(slot, prefix.entries).checked_sub(1)?;
         let term = state.term_at(index)?;
+
         if state.segments.len() == 1 {
             self.roll_active(&mut state);
         }
-        purge_points
-            .retain(|at| *at != prefix.end_offset && state.floor.is_none_or(|(_, floor)| *at > floor));
+
+        let is_unpurged = |offset: i64| state.floor.is_none_or(|(_, floor)| offset > floor);
+        purge_points.retain(|offset| *offset != prefix.end_offset && is_unpurged(*offset));
         purge_points.push(prefix.end_offset);
         Some(LogId { term, index })
     }
@@ -71,6 +82,7 @@ impl Log {
     ) -> Result<Option<u64>, LogStoreError> {
         let Ok(_rewriting) = self.rewriting.try_lock() else { return Ok(None) };
         let should_continue = || !self.is_superseded.load(Ordering::SeqCst) && should_continue();
+
         let state = self.state();
         let Checkpointed { purged, committed } = state.checkpointed;
         let view = state.view(&state.segments[0]);
@@ -85,17 +97,24 @@ impl Log {
         if !is_ready || !should_continue() {
             return Ok(None);
         }
-        let mut output = match *lock(owns_directory) {
-            true => Output::new(self, &view, view.segment.path().with_extension("sparse.log.tmp"))?,
-            false => return Ok(None),
-        };
+
+        // The file is created with the lock held, so that the directory cannot change hands meanwhile.
+        let is_owned = lock(owns_directory);
+        if !*is_owned {
+            return Ok(None);
+        }
+        let mut output = Output::new(self, &view, view.segment.path().with_extension("sparse.log.tmp"))?;
+        drop(is_owned);
+
         let copied = output.copy_sparsely(&view, purged, &should_continue);
         if !matches!(copied, Ok(true)) {
             output.discard();
             return copied.map(|_| None);
         }
+
         let freed = output.hole.saturating_sub(old_hole);
-        Ok(self.replace(&[view], output, owns_directory)?.then_some(freed))
+        let is_replaced = self.replace(&[view], output, owns_directory)?;
+        Ok(is_replaced.then_some(freed))
     }
 }
 
@@ -109,6 +128,7 @@ impl Output<'_> {
     ) -> Result<bool, LogStoreError> {
         // Some file systems allocate the space that a write beyond the end of the file skips.
         self.file.set_len(view.stats.bytes).map_err(LogStoreError::io("extend", &self.path))?;
+
         let appended_ms = view.stats.last_append_ms;
         let open = view.segment.handle()?;
         let mut walk = HeaderWalk::new(view.segment.path(), &open, 0, 0, view.stats.bytes)
@@ -120,21 +140,24 @@ impl Output<'_> {
                 return Ok(false);
             }
             headers.update(&found.head);
+
             if found.header.next_offset() > purged {
                 self.end_hole(found.position, appended_ms)?;
-                let records = bytes::Bytes::copy_from_slice(&walk.body(&found)?[HEADER_BYTES..]);
-                self.add(&RecordBatch { head: found.head, records }, appended_ms)?;
+                self.add(&copy_batch(&mut walk, &found)?, appended_ms)?;
                 continue;
             }
+
+            // The batch is purged. It extends the pending hole, or begins the next one.
             let gap = Gap::of(&found.header);
             let fits = walk.position() - self.stats.bytes <= HOLE_BYTES.get() as u64;
-            let merged = self.gap.filter(|_| fits).and_then(|before| before.and(gap));
+            let merged = if fits { self.gap.and_then(|pending| pending.and(gap)) } else { None };
             if merged.is_none() {
                 self.end_hole(found.position, appended_ms)?;
             }
-            self.gap = merged.or(Some(gap));
+            self.gap = Some(merged.unwrap_or(gap));
         }
         self.end_hole(view.stats.bytes, appended_ms)?;
+
         // The copy gets a new checksum, which must not hide corruption.
         if headers.finalize() != view.stats.headers_crc {
             return Err(walk.corrupt("its batches are not those that were written"));
@@ -147,16 +170,11 @@ impl Output<'_> {
     fn end_hole(&mut self, position: u64, appended_ms: i64) -> Result<(), LogStoreError> {
         let Some(gap) = self.gap.take() else { return Ok(()) };
         let batch = gap.padded_to((position - self.stats.bytes) as usize);
-        let written = self.file.write_all_at(&[std::io::IoSlice::new(&batch.head)], self.stats.bytes);
+        let written = self.file.write_all_at(&[IoSlice::new(&batch.head)], self.stats.bytes);
         written.map_err(LogStoreError::io("write", &self.path))?;
-        self.index.add(
-            &mut self.stats,
-            self.base_offset,
-            &batch.head,
-            &batch.header(),
-            self.interval,
-            appended_ms,
-        );
+
+        let header = batch.header();
+        self.index.add(&mut self.stats, self.base_offset, &batch.head, &header, self.interval, appended_ms);
         self.hole = position;
         Ok(())
     }
