@@ -26,30 +26,36 @@ pub fn end_offset_for(terms: &[TermStart], end_offset: i64, epoch: i32) -> Optio
     if requested >= latest.term {
         return (requested == latest.term).then_some((epoch, end_offset));
     }
-    let behind = terms.partition_point(|row| row.term <= requested);
-    let end = terms[behind].start_offset;
-    let with_records = terms[..behind].iter().rev().find(|row| row.start_offset < end);
-    let known = with_records.map_or(Some(epoch), |row| i32::try_from(row.term).ok())?;
-    Some((known, end))
+
+    let (up_to_requested, later) = terms.split_at(terms.partition_point(|row| row.term <= requested));
+    let end = later[0].start_offset;
+    match up_to_requested.iter().rev().find(|row| row.start_offset < end) {
+        Some(with_records) => Some((i32::try_from(with_records.term).ok()?, end)),
+        None => Some((epoch, end)),
+    }
 }
 
 /// The leader epoch of the record at `offset`; `None` if the offset precedes all of `terms`.
 pub fn epoch_of(terms: &[TermStart], offset: i64) -> Option<i32> {
-    let behind = terms.partition_point(|row| row.start_offset <= offset);
-    i32::try_from(terms[..behind].last()?.term).ok()
+    let begun = &terms[..terms.partition_point(|row| row.start_offset <= offset)];
+    i32::try_from(begun.last()?.term).ok()
 }
 
 /// Returns (epoch, start offset) for each term that has records at or after `log_start`. The first start offset is
 /// clamped to `log_start`.
 pub fn rows(terms: &[TermStart], log_start: i64, end_offset: i64) -> Vec<(i32, i64)> {
     let ends = terms.iter().skip(1).map(|row| row.start_offset).chain([end_offset]);
-    terms
-        .iter()
-        .zip(ends)
-        .map(|(row, end)| (row.term, row.start_offset.max(log_start), end))
-        .filter(|(_, start, end)| start < end)
-        .filter_map(|(term, start, _)| Some((i32::try_from(term).ok()?, start)))
-        .collect()
+
+    let mut rows = Vec::new();
+    for (row, end) in terms.iter().zip(ends) {
+        let start = row.start_offset.max(log_start);
+        if start < end
+            && let Ok(epoch) = i32::try_from(row.term)
+        {
+            rows.push((epoch, start));
+        }
+    }
+    rows
 }
 
 /// The text of `leader-epoch-checkpoint`.
@@ -75,22 +81,33 @@ pub struct MalformedCheckpoint {
 /// Fails if the version is unknown, if a row is malformed or out of order, or if the number of rows differs from the
 /// count in the header.
 pub fn from_checkpoint(text: &str) -> Result<Vec<(i32, i64)>, MalformedCheckpoint> {
+    const VERSION_LINE: usize = 1;
+    const COUNT_LINE: usize = 2;
     let malformed = |line| MalformedCheckpoint { line };
+
     let mut lines = text.lines();
     if lines.next() != Some("0") {
-        return Err(malformed(1));
+        return Err(malformed(VERSION_LINE));
     }
-    let count: usize = lines.next().and_then(|line| line.parse().ok()).ok_or(malformed(2))?;
-    let mut rows: Vec<(i32, i64)> = Vec::new();
-    for (line, number) in lines.zip(3..) {
-        let (epoch, offset) = line.split_once(' ').ok_or(malformed(number))?;
-        let row: (i32, i64) = epoch.parse().ok().zip(offset.parse().ok()).ok_or(malformed(number))?;
-        if rows.last().is_some_and(|(epoch, offset)| row.0 <= *epoch || row.1 < *offset) {
+    let count: usize = lines.next().and_then(|line| line.parse().ok()).ok_or(malformed(COUNT_LINE))?;
+
+    let mut rows = Vec::new();
+    for (line, number) in lines.zip(COUNT_LINE + 1..) {
+        let (epoch, offset) = parse_row(line).ok_or(malformed(number))?;
+        if let Some(&(previous_epoch, previous_offset)) = rows.last()
+            && (epoch <= previous_epoch || offset < previous_offset)
+        {
             return Err(malformed(number));
         }
-        rows.push(row);
+        rows.push((epoch, offset));
     }
-    if rows.len() == count { Ok(rows) } else { Err(malformed(2)) }
+
+    if rows.len() == count { Ok(rows) } else { Err(malformed(COUNT_LINE)) }
+}
+
+fn parse_row(line: &str) -> Option<(i32, i64)> {
+    let (epoch, offset) = line.split_once(' ')?;
+    Some((epoch.parse().ok()?, offset.parse().ok()?))
 }
 
 #[cfg(test)]

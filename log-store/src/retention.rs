@@ -24,31 +24,31 @@ pub fn retention_start(
     if !config.cleanup_policy.delete {
         return None;
     }
-    let mut remaining: u64 = segments.iter().map(|segment| segment.size).sum();
-    segments
-        .iter()
-        .take_while(|segment| {
-            let is_surplus = !segment.active
-                && config
-                    .retention_bytes
-                    .is_some_and(|retained| remaining.saturating_sub(segment.size) >= retained);
-            let is_deduplicating = config.has_key_index
-                && now_ms.saturating_sub(segment.last_append_ms) <= config.dedupe_window_ms;
-            let is_deletable = segment.first_index.is_some()
-                && !is_deduplicating
-                && segment.end_offset <= high_watermark
-                && (is_surplus || is_expired(segment, config, now_ms));
-            remaining = remaining.saturating_sub(segment.size);
-            is_deletable
-        })
-        .last()
-        .map(|segment| segment.end_offset)
+
+    let mut start = None;
+    let mut remaining_bytes: u64 = segments.iter().map(|segment| segment.size).sum();
+    for segment in segments {
+        let is_empty = segment.first_index.is_none();
+        let is_deduplicating =
+            config.has_key_index && now_ms.saturating_sub(segment.last_append_ms) <= config.dedupe_window_ms;
+        if is_empty || is_deduplicating || segment.end_offset > high_watermark {
+            break;
+        }
+
+        remaining_bytes = remaining_bytes.saturating_sub(segment.size);
+        let is_surplus =
+            !segment.active && config.retention_bytes.is_some_and(|retained| remaining_bytes >= retained);
+        if !is_surplus && !is_expired(segment, config, now_ms) {
+            break;
+        }
+        start = Some(segment.end_offset);
+    }
+    start
 }
 
 fn is_expired(segment: &SegmentSummary, config: &LogConfig, now_ms: i64) -> bool {
-    config.retention_ms.is_some_and(|retention_ms| {
-        now_ms.saturating_sub(segment.largest_timestamp.max(segment.last_append_ms)) > retention_ms
-    })
+    let latest_ms = segment.largest_timestamp.max(segment.last_append_ms);
+    config.retention_ms.is_some_and(|retention_ms| now_ms.saturating_sub(latest_ms) > retention_ms)
 }
 
 #[cfg(test)]
