@@ -8,7 +8,11 @@
 //!         records of aborted transactions               expired tombstones
 //!  3  consecutive emptied batches merge into one empty batch (`BatchHeader::entries`)
 //! ```
-//! Retained records keep their offsets and timestamps. A tombstone is retained for `delete.retention.ms` after the first compaction that sees it, so a consumer that reads the whole log within that time sees every tombstone. The delete horizon is stored in the batch, as in Kafka (KIP-534). A tombstone is also retained until every other replica has compacted past it. Otherwise a replica that missed it, or a new replica that got the older record from another leader, would keep that record forever.
+//! Retained records keep their offsets and timestamps. A tombstone is retained for `delete.retention.ms` after the
+//! first compaction that sees it, so a consumer that reads the whole log within that time sees every tombstone. The
+//! delete horizon is stored in the batch, as in Kafka (KIP-534). A tombstone is also retained until every other replica
+//! has compacted past it. Otherwise a replica that missed it, or a new replica that got the older record from another
+//! leader, would keep that record forever.
 //!
 //! Once a transaction's records are gone from every replica, its commit marker expires after `delete.retention.ms`,
 //! like a tombstone. Abort markers are kept, because consumers need them to find the end of an aborted transaction. A
@@ -38,54 +42,85 @@ use crate::{
 /// collisions.
 #[derive(Debug)]
 pub(crate) struct OffsetMap {
-    /// (first hash, second hash, offset); an offset of -1 marks a free slot.
-    slots: Vec<(u64, u64, i64)>,
+    /// A hash table with linear probing. It is never filled completely, so a search always ends.
+    slots: Vec<KeySlot>,
     used: usize,
     hashers: [RandomState; 2],
 }
 
-impl OffsetMap {
-    const SLOT_BYTES: usize = size_of::<(u64, u64, i64)>();
+type KeyHash = [u64; 2];
 
+#[derive(Clone, Copy, Debug)]
+struct KeySlot {
+    hash: KeyHash,
+    offset: i64,
+}
+
+impl KeySlot {
+    const FREE: Self = Self { hash: [0, 0], offset: -1 };
+
+    fn is_free(&self) -> bool {
+        self.offset < 0
+    }
+}
+
+impl OffsetMap {
+    const SLOT_BYTES: usize = size_of::<KeySlot>();
+    const MIN_SLOTS: usize = 64;
+
+    /// The size of a map with three slots for every two keys, within `max_bytes` and at least `MIN_SLOTS`.
     pub(crate) fn bytes_for(keys: u64, max_bytes: usize) -> usize {
         let slots = usize::try_from(keys.saturating_mul(3) / 2).unwrap_or(usize::MAX);
-        slots.min(max_bytes / Self::SLOT_BYTES).max(64) * Self::SLOT_BYTES
+        slots.min(max_bytes / Self::SLOT_BYTES).max(Self::MIN_SLOTS) * Self::SLOT_BYTES
     }
 
     /// Sizes the map for `keys` keys, using at most `max_bytes`.
     pub(crate) fn with_key_capacity(keys: u64, max_bytes: usize) -> Self {
         let slots = Self::bytes_for(keys, max_bytes) / Self::SLOT_BYTES;
-        Self { slots: vec![(0, 0, -1); slots], used: 0, hashers: [RandomState::new(), RandomState::new()] }
+        Self { slots: vec![KeySlot::FREE; slots], used: 0, hashers: [RandomState::new(), RandomState::new()] }
     }
 
-    fn find_slot(&self, key: &[u8]) -> (usize, (u64, u64)) {
-        let hash = (self.hashers[0].hash_one(key), self.hashers[1].hash_one(key));
-        let mut at = ((u128::from(hash.0) * self.slots.len() as u128) >> 64) as usize;
+    fn hash(&self, key: &[u8]) -> KeyHash {
+        [self.hashers[0].hash_one(key), self.hashers[1].hash_one(key)]
+    }
+
+    /// The slot that holds `hash`, or the free slot in which it belongs.
+    fn find_slot(&self, hash: KeyHash) -> usize {
+        // Scales the first half of the hash to `0..slots.len()`.
+        let mut at = ((u128::from(hash[0]) * self.slots.len() as u128) >> 64) as usize;
         loop {
-            let (first, second, offset) = self.slots[at];
-            if offset < 0 || (first, second) == hash {
-                return (at, hash);
+            let slot = &self.slots[at];
+            if slot.is_free() || slot.hash == hash {
+                return at;
             }
             at = (at + 1) % self.slots.len();
         }
     }
 
+    /// Whether four fifths of the slots are used.
+    fn is_full(&self) -> bool {
+        self.used >= self.slots.len() / 5 * 4
+    }
+
     /// Records the offset of `key`. Offsets must be inserted in increasing order. Returns `false` if the map is full.
     fn insert(&mut self, key: &[u8], offset: i64) -> bool {
-        let (at, hash) = self.find_slot(key);
-        if self.slots[at].2 < 0 {
-            if self.used >= self.slots.len() / 5 * 4 {
+        let hash = self.hash(key);
+        let at = self.find_slot(hash);
+        if self.slots[at].is_free() {
+            if self.is_full() {
                 return false;
             }
             self.used += 1;
         }
-        self.slots[at] = (hash.0, hash.1, offset);
+
+        self.slots[at] = KeySlot { hash, offset };
         true
     }
 
+    /// The latest offset of `key`.
     fn last(&self, key: &[u8]) -> Option<i64> {
-        let (at, _) = self.find_slot(key);
-        Some(self.slots[at].2).filter(|offset| *offset >= 0)
+        let slot = &self.slots[self.find_slot(self.hash(key))];
+        if slot.is_free() { None } else { Some(slot.offset) }
     }
 
     /// Inserts the batch's records at or after offset `from`. Returns `false` if the map fills up.
@@ -93,10 +128,11 @@ impl OffsetMap {
         let mut records = batch.stream()?;
         while let Some(record) = records.next_record() {
             let Record { offset, key, .. } = record?;
-            if offset >= from
-                && let Some(key) = key
-                && !self.insert(key, offset)
-            {
+            let Some(key) = key else { continue };
+            if offset < from {
+                continue;
+            }
+            if !self.insert(key, offset) {
                 return Ok(false);
             }
         }
@@ -152,53 +188,80 @@ impl Filter<'_> {
         if header.base_offset >= self.upto {
             return Ok(Retained::All);
         }
-        let open = self.rules.open_in_snapshots;
-        let here = open[open.partition_point(|(offset, _)| *offset < header.base_offset)..].iter();
-        self.in_transactions
-            .extend(here.take_while(|(offset, _)| *offset <= header.last_offset()).map(|(_, id)| id));
+
+        self.note_open_transactions(&header);
         if header.is_control() {
             return self.apply_to_marker(batch, &header);
         }
+
         let is_last_of_active_producer =
             header.has_producer() && (self.rules.is_last_of_active_producer)(&header);
         if header.is_transactional() && (header.record_count > 0 || is_last_of_active_producer) {
             self.in_transactions.insert(header.producer_id);
         }
-        if header.record_count == 0 {
-            return Ok(match is_last_of_active_producer {
-                // Older Alluvium versions left the codec bits set in batches that compaction emptied. Rewriting clears
-                // the bits.
-                true if header.codec()? != Codec::None => {
-                    Retained::Some(rewrite(batch, header.base_offset, None, |_| false)?)
-                }
-                true => Retained::All,
-                false => Retained::Nothing,
-            });
+
+        if header.record_count != 0 {
+            return self.apply_to_records(batch, &header, is_last_of_active_producer);
         }
-        let (mut retained, mut has_tombstones) = (0, false);
-        if !header.is_transactional() || !(self.rules.is_aborted)(&header) {
+        if !is_last_of_active_producer {
+            return Ok(Retained::Nothing);
+        }
+        // Older Alluvium versions left the codec bits set in batches that compaction emptied. Rewriting clears the
+        // bits.
+        if header.codec()? != Codec::None {
+            return Ok(Retained::Some(without_records(batch)?));
+        }
+        Ok(Retained::All)
+    }
+
+    /// Adds the transactions that are open in a producer snapshot at one of the batch's offsets to `in_transactions`.
+    fn note_open_transactions(&mut self, header: &BatchHeader) {
+        let open = self.rules.open_in_snapshots;
+        let first = open.partition_point(|(offset, _)| *offset < header.base_offset);
+        for &(offset, producer_id) in &open[first..] {
+            if offset > header.last_offset() {
+                break;
+            }
+            self.in_transactions.insert(producer_id);
+        }
+    }
+
+    fn apply_to_records(
+        &self,
+        batch: &RecordBatch,
+        header: &BatchHeader,
+        is_last_of_active_producer: bool,
+    ) -> Result<Retained, BatchError> {
+        let mut retained = 0;
+        let mut has_tombstones = false;
+        let is_aborted = header.is_transactional() && (self.rules.is_aborted)(header);
+        if !is_aborted {
             let mut records = batch.stream()?;
             while let Some(record) = records.next_record() {
                 let record = record?;
-                if self.should_retain(&header, &record) {
+                if self.should_retain(header, &record) {
                     retained += 1;
                     has_tombstones |= record.value.is_none();
                 }
             }
         }
-        let deadline = self.deadline(&header).filter(|_| has_tombstones);
-        coverage::mark_if("compaction removes a tombstone", || self.is_past_delete_horizon(&header));
-        Ok(match retained {
-            0 if is_last_of_active_producer => {
-                coverage::mark("compaction empties the last batch of a producer");
-                Retained::Some(rewrite(batch, header.base_offset, None, |_| false)?)
+        coverage::mark_if("compaction removes a tombstone", || self.is_past_delete_horizon(header));
+
+        if retained == 0 {
+            if !is_last_of_active_producer {
+                return Ok(Retained::Nothing);
             }
-            0 => Retained::Nothing,
-            retained if retained == header.record_count && deadline.is_none() => Retained::All,
-            _ => Retained::Some(rewrite(batch, header.base_offset, deadline, |it| {
-                self.should_retain(&header, it)
-            })?),
-        })
+            coverage::mark("compaction empties the last batch of a producer");
+            return Ok(Retained::Some(without_records(batch)?));
+        }
+
+        let new_horizon = if has_tombstones { self.new_delete_horizon(header) } else { None };
+        if retained == header.record_count && new_horizon.is_none() {
+            return Ok(Retained::All);
+        }
+        let rewritten =
+            rewrite(batch, header.base_offset, new_horizon, |record| self.should_retain(header, record))?;
+        Ok(Retained::Some(rewritten))
     }
 
     fn should_retain(&self, header: &BatchHeader, record: &Record<'_>) -> bool {
@@ -209,9 +272,9 @@ impl Filter<'_> {
     }
 
     /// The delete horizon to assign to the batch; `None` if it already has one.
-    fn deadline(&self, header: &BatchHeader) -> Option<i64> {
-        let deadline = self.rules.now_ms.saturating_add(self.rules.delete_retention_ms);
-        (header.attributes & DELETE_HORIZON_BIT == 0).then_some(deadline)
+    fn new_delete_horizon(&self, header: &BatchHeader) -> Option<i64> {
+        let horizon = self.rules.now_ms.saturating_add(self.rules.delete_retention_ms);
+        (header.attributes & DELETE_HORIZON_BIT == 0).then_some(horizon)
     }
 
     /// Whether the batch's delete horizon has passed and all replicas have compacted the batch.
@@ -222,55 +285,67 @@ impl Filter<'_> {
     }
 
     fn apply_to_marker(&mut self, batch: &RecordBatch, header: &BatchHeader) -> Result<Retained, BatchError> {
-        let is_needed = self.in_transactions.remove(&header.producer_id)
+        let ends_retained_transaction = self.in_transactions.remove(&header.producer_id);
+        let is_needed = ends_retained_transaction
             || !Marker::read(batch).is_ok_and(|marker| marker.commits)
             || (self.rules.is_last_of_active_producer)(header);
+        if is_needed {
+            return Ok(Retained::All);
+        }
+
+        if let Some(horizon) = self.new_delete_horizon(header) {
+            return Ok(Retained::Some(rewrite(batch, header.base_offset, Some(horizon), |_| true)?));
+        }
+
         // Compaction has removed the transaction's records from this log, but another replica may still have them. A
         // new replica could copy those records from there and, after a leader change, copy the rest from this log. The
         // new replica would then need the marker. So keep the marker until all replicas have compacted as far as this
         // one.
         let is_gone_everywhere = header.last_offset() < self.compacted_before
             && self.compacted_before <= self.rules.peers_compacted_upto;
-        Ok(match self.deadline(header) {
-            _ if is_needed => Retained::All,
-            Some(deadline) => Retained::Some(rewrite(batch, header.base_offset, Some(deadline), |_| true)?),
-            None if self.is_past_delete_horizon(header) && is_gone_everywhere => {
-                coverage::mark("compaction removes a commit marker");
-                Retained::Nothing
-            }
-            None => Retained::All,
-        })
+        if self.is_past_delete_horizon(header) && is_gone_everywhere {
+            coverage::mark("compaction removes a commit marker");
+            return Ok(Retained::Nothing);
+        }
+        Ok(Retained::All)
     }
 }
 
-/// Rebuilds a batch with the records selected by `should_retain` and a new base offset. If `deadline` is given, it becomes the
-/// delete horizon.
+/// An empty batch with the offsets and sequence numbers of `batch`.
+fn without_records(batch: &RecordBatch) -> Result<RecordBatch, BatchError> {
+    rewrite(batch, batch.base_offset(), None, |_| false)
+}
+
+/// Rebuilds a batch with the records selected by `should_retain` and a new base offset. Sets `delete_horizon`, if it is
+/// given.
 pub(crate) fn rewrite(
     batch: &RecordBatch,
     base_offset: i64,
-    deadline: Option<i64>,
+    delete_horizon: Option<i64>,
     should_retain: impl Fn(&Record<'_>) -> bool,
 ) -> Result<RecordBatch, BatchError> {
     let mut header = batch.header();
     let codec = header.codec()?;
-    let last = header.next_offset() - 1;
-    let earlier = (header.base_offset - base_offset) as i32;
+
+    let last_offset = header.next_offset() - 1;
+    let lowered_by = (header.base_offset - base_offset) as i32;
     header.base_offset = base_offset;
     let too_far = BatchError::OffsetRange {
         last_offset_delta: header.last_offset_delta,
         record_count: header.record_count,
     };
-    header.last_offset_delta = i32::try_from(last - base_offset).map_err(|_| too_far)?;
+    header.last_offset_delta = i32::try_from(last_offset - base_offset).map_err(|_| too_far)?;
     if header.base_sequence >= 0 {
-        // The base offset was lowered by `earlier`. Lower the base sequence by the same amount, so that the batch's
-        // last sequence number stays the same.
-        header.base_sequence = header.base_sequence.wrapping_sub(earlier) & i32::MAX;
+        // Lower the base sequence as far as the base offset, so that the batch's last sequence number stays the same.
+        header.base_sequence = header.base_sequence.wrapping_sub(lowered_by) & i32::MAX;
     }
-    if let Some(deadline) = deadline {
-        header.base_timestamp = deadline;
+    if let Some(horizon) = delete_horizon {
+        header.base_timestamp = horizon;
         header.attributes |= DELETE_HORIZON_BIT;
     }
-    let (mut bytes, mut largest) = (Vec::new(), -1);
+
+    let mut bytes = Vec::new();
+    let mut largest_timestamp = -1;
     header.record_count = 0;
     let mut records = batch.stream()?;
     while let Some(record) = records.next_record() {
@@ -278,24 +353,27 @@ pub(crate) fn rewrite(
         if !should_retain(&record) {
             continue;
         }
-        let timestamp_delta = match header.is_log_append_time() {
-            true => 0,
-            false => record.timestamp.wrapping_sub(header.base_timestamp),
+
+        let timestamp_delta = if header.is_log_append_time() {
+            0
+        } else {
+            record.timestamp.wrapping_sub(header.base_timestamp)
         };
         let offset_delta = (record.offset - base_offset) as i32;
         put_record_with(&mut bytes, offset_delta, timestamp_delta, record.key, record.value, record.headers);
         header.record_count += 1;
-        largest = largest.max(record.timestamp);
+        largest_timestamp = largest_timestamp.max(record.timestamp);
     }
     if !header.is_log_append_time() && header.record_count > 0 {
-        header.max_timestamp = largest;
+        header.max_timestamp = largest_timestamp;
+    }
+
+    if header.record_count == 0 {
+        // Clear the codec: some clients fail when they try to decompress an empty payload.
+        header.attributes &= !CODEC_MASK;
+        return Ok(finish(header, Vec::new()));
     }
     let records = match codec {
-        _ if header.record_count == 0 => {
-            // Clear the codec: some clients fail when they try to decompress an empty payload.
-            header.attributes &= !CODEC_MASK;
-            Vec::new()
-        }
         Codec::None => bytes,
         codec => compression::compress(codec, None, &bytes),
     };
@@ -372,6 +450,7 @@ impl Gap {
             max_timestamp: -1,
             producer_id: -1,
             producer_epoch: -1,
+            // See `BatchHeader::entries`.
             base_sequence: -(self.entries as i32),
             record_count: 0,
         };
@@ -395,16 +474,18 @@ pub fn follow(batch: RecordBatch, next_offset: i64) -> Result<RecordBatch, Batch
         return Ok(batch);
     }
     coverage::mark("a follower copies logs that were compacted differently");
+
     if header.record_count == 0 && !header.has_producer() {
         let gap = Gap::of(&header);
         let end = gap.next_offset.max(next_offset + i64::from(gap.entries));
         return Ok(Gap { base_offset: next_offset, next_offset: end, ..gap }.into_batch());
     }
-    match header.base_offset > next_offset {
-        true => rewrite(&batch, next_offset, None, |_| true),
+
+    if header.base_offset < next_offset {
         // The batch overlaps earlier offsets. Return it unchanged, and the caller will detect the offset mismatch.
-        false => Ok(batch),
+        return Ok(batch);
     }
+    rewrite(&batch, next_offset, None, |_| true)
 }
 
 impl BatchHeader {
@@ -417,10 +498,8 @@ impl BatchHeader {
     /// with one empty batch. It stores the number of replaced batches, negated, as the empty batch's base sequence. In
     /// a batch without a producer ID, the base sequence is normally -1 and clients ignore it.
     pub fn entries(&self) -> u32 {
-        match self.record_count == 0 && self.producer_id < 0 && self.base_sequence < -1 {
-            true => self.base_sequence.unsigned_abs(),
-            false => 1,
-        }
+        let is_merged = self.record_count == 0 && self.producer_id < 0 && self.base_sequence < -1;
+        if is_merged { self.base_sequence.unsigned_abs() } else { 1 }
     }
 
     /// Builds an empty batch for `count` of the emptied Raft entries that compaction merged into this batch, beginning
