@@ -44,18 +44,7 @@ impl Continuation {
     /// The part of a Fetch response's `records` that follows a log which ends at `next_offset`.
     pub fn of(mut records: Bytes, next_offset: i64, max_batch_bytes: usize) -> Self {
         let mut copy = Self { next_offset, ..Self::default() };
-        copy.error = loop {
-            let offset = copy.next_offset;
-            let pushed = match RecordBatch::take_first(&mut records) {
-                Ok(None) => break None,
-                Ok(Some(batch)) => copy.push(batch, max_batch_bytes),
-                Err(source) => Err(CopyError::Batch { offset, source }),
-            };
-            match pushed {
-                Ok(true) => {}
-                stopped => break stopped.err(),
-            }
-        };
+        copy.error = copy.push_all(&mut records, max_batch_bytes).err();
         copy
     }
 
@@ -66,40 +55,48 @@ impl Continuation {
         copy
     }
 
+    /// Takes batches from `records` until none is left, or one lies too far ahead for this step.
+    fn push_all(&mut self, records: &mut Bytes, limit: usize) -> Result<(), CopyError> {
+        loop {
+            let batch = match RecordBatch::take_first(records) {
+                Ok(Some(batch)) => batch,
+                Ok(None) => return Ok(()),
+                Err(source) => return Err(CopyError::Batch { offset: self.next_offset, source }),
+            };
+
+            let is_reached = self.push(batch, limit)?;
+            if !is_reached {
+                return Ok(());
+            }
+        }
+    }
+
     /// Returns whether the batch was reached, so that the next one may follow.
-    fn push(&mut self, batch: RecordBatch, limit: usize) -> Result<bool, CopyError> {
+    fn push(&mut self, mut batch: RecordBatch, limit: usize) -> Result<bool, CopyError> {
         let header = batch.header();
         let offset = header.base_offset;
-        let invalid = |source| CopyError::Batch { offset, source };
-        if !batch.is_crc_valid() {
-            return Err(invalid(BatchError::Crc { stored: header.crc, computed: batch.computed_crc() }));
-        }
-        let span = i64::from(header.last_offset_delta) + 1;
-        if offset < 0 || span < 1 || !(0..=span).contains(&header.record_count.into()) {
-            let BatchHeader { last_offset_delta, record_count, .. } = header;
-            return Err(invalid(BatchError::OffsetRange { last_offset_delta, record_count }));
-        }
-        if offset > MAX_OFFSET - span {
-            return Err(CopyError::OffsetTooHigh { offset });
-        }
+        validate(&batch, &header)?;
+
+        // Leave out what the log has already.
         if header.next_offset() <= self.next_offset {
             return Ok(true);
         }
-        let batch = match offset < self.next_offset && header.record_count > 0 {
-            true => {
-                coverage::mark("a mirror cuts a batch that begins below its log end");
-                let from = self.next_offset;
-                rewrite(&batch, from, None, |record| record.offset >= from).map_err(invalid)?
-            }
-            false => batch,
-        };
+        if offset < self.next_offset && header.record_count > 0 {
+            coverage::mark("a mirror cuts a batch that begins below its log end");
+            let from = self.next_offset;
+            batch = rewrite(&batch, from, None, |record| record.offset >= from)
+                .map_err(|source| CopyError::Batch { offset, source })?;
+        }
+
         if batch.record_count() == 0 {
             return self.fill(batch.next_offset());
         }
         if batch.size() > limit {
             return Err(CopyError::TooLarge { offset, bytes: batch.size(), limit });
         }
-        if !self.fill(batch.base_offset())? {
+
+        let is_reached = self.fill(batch.base_offset())?;
+        if !is_reached {
             return Ok(false);
         }
         self.has_holes |= batch.record_count() <= batch.last_offset_delta();
@@ -108,11 +105,12 @@ impl Continuation {
         Ok(true)
     }
 
-    /// Returns whether `target` was reached.
+    /// Adds empty batches up to `target`. Returns whether it was reached.
     fn fill(&mut self, target: i64) -> Result<bool, CopyError> {
         if target > MAX_OFFSET {
             return Err(CopyError::OffsetTooHigh { offset: target });
         }
+
         for _ in 0..GAPS_AT_A_TIME {
             if self.next_offset >= target {
                 break;
@@ -124,6 +122,24 @@ impl Continuation {
         }
         Ok(self.next_offset >= target)
     }
+}
+
+/// Checks a fetched batch's CRC and offsets.
+fn validate(batch: &RecordBatch, header: &BatchHeader) -> Result<(), CopyError> {
+    let BatchHeader { base_offset: offset, last_offset_delta, record_count, .. } = *header;
+    let invalid = |source| CopyError::Batch { offset, source };
+    if !batch.is_crc_valid() {
+        return Err(invalid(BatchError::Crc { stored: header.crc, computed: batch.computed_crc() }));
+    }
+
+    let span = i64::from(last_offset_delta) + 1;
+    if offset < 0 || span < 1 || !(0..=span).contains(&record_count.into()) {
+        return Err(invalid(BatchError::OffsetRange { last_offset_delta, record_count }));
+    }
+    if offset > MAX_OFFSET - span {
+        return Err(CopyError::OffsetTooHigh { offset });
+    }
+    Ok(())
 }
 
 #[cfg(test)]
