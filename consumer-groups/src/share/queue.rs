@@ -28,7 +28,6 @@ mod throttle;
 pub mod traces;
 
 use std::{
-    cmp::Reverse,
     collections::{BTreeMap, BTreeSet, VecDeque},
     ops::{Range, RangeInclusive},
     sync::Arc,
@@ -37,8 +36,15 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use self::{
-    backlog::Backlog, in_flight::InFlightBatches, jobs::HeldJobs, locks::LockTerms, order::KeyOrder,
-    pages::Pages, ready::Ready, throttle::Throttle, traces::Ending,
+    backlog::Backlog,
+    in_flight::InFlightBatches,
+    jobs::HeldJobs,
+    locks::LockTerms,
+    order::KeyOrder,
+    pages::Pages,
+    ready::{Key, Ready},
+    throttle::Throttle,
+    traces::Ending,
 };
 use super::{Cause, FailedDeliveries, PAGE, Progress};
 use crate::GroupError;
@@ -87,7 +93,8 @@ pub struct Policy {
 impl Policy {
     /// The redelivery backoff after `count` failed attempts.
     pub fn backoff_after(&self, count: i16) -> i64 {
-        self.backoff_ms.saturating_mul(1 << (count - 1).clamp(0, 40)).min(self.max_backoff_ms)
+        let doublings = (count - 1).clamp(0, 40);
+        self.backoff_ms.saturating_mul(1 << doublings).min(self.max_backoff_ms)
     }
 
     /// Whether a record that has failed `count` times may not be delivered again.
@@ -163,9 +170,20 @@ pub struct FetchLimit {
     pub is_empty: bool,
 }
 
-/// The notes of a lock that an earlier leader granted. It may have had some.
+impl FetchLimit {
+    /// Counts one more record in the response. `bytes` is what it adds to the response's size.
+    fn charge(&mut self, bytes: usize) {
+        self.records = self.records.saturating_sub(1);
+        self.bytes = self.bytes.saturating_sub(bytes);
+        self.is_empty = false;
+    }
+}
+
+/// The `notes` of a lock whose history is unknown, such as one that an earlier leader granted. It is not 0, because the
+/// lock may have had notes.
 const UNKNOWN_NOTES: u32 = 1;
 
+/// An acquisition lock on one record.
 #[derive(Debug)]
 struct Lock {
     record: RecordMeta,
@@ -178,6 +196,17 @@ struct Lock {
     is_restored: bool,
     /// See `Queue::count_notes`. It is not stored.
     notes: u32,
+}
+
+impl Lock {
+    /// A lock that has not started yet: `Queue::lock` sets its expiry time.
+    fn new(record: RecordMeta, owner: Arc<str>, terms: LockTerms) -> Self {
+        Self { record, owner, until_ms: 0, terms, is_stale: false, is_restored: false, notes: 0 }
+    }
+
+    fn is_held_by(&self, owner: &str) -> bool {
+        *self.owner == *owner
+    }
 }
 
 /// The in-memory delivery state of one share partition. See the module documentation.
@@ -197,8 +226,10 @@ pub struct Queue {
     /// Set if the queue orders by key.
     order: Option<KeyOrder>,
     held_jobs: HeldJobs,
+    /// The unfinished records whose delivery has failed, by offset.
     tried: BTreeMap<i64, FailedDeliveries>,
     in_flight_batches: InFlightBatches,
+    /// The offsets of the records that are waiting to be dead-lettered.
     dead: BTreeSet<i64>,
     dead_lettered: u64,
     /// The records that failed permanently in a queue without dead letters, since the last `take_dropped`.
@@ -221,8 +252,13 @@ impl Queue {
         let Progress { end, delay_ms, pages, dead_lettered } = progress;
         let tried: BTreeMap<_, _> =
             pages.values().flatten().flat_map(|page| page.tried.iter().copied()).collect();
+        let dead =
+            tried.iter().filter(|(_, failed)| failed.cause.is_some()).map(|(offset, _)| *offset).collect();
         let locks = locks::stored_in(&pages);
+
         let mut queue = Self {
+            // This describes the stored state, which has due times for `delay_ms` and no keys. `configure` below
+            // compares it with `policy`, and has the log read again if they differ.
             policy: Policy { delay_ms, orders_by_key: false, ..policy },
             end,
             pages: Pages::load(pages),
@@ -233,11 +269,7 @@ impl Queue {
             ttl_check_ms: i64::MAX,
             order: None,
             held_jobs: HeldJobs::default(),
-            dead: tried
-                .iter()
-                .filter(|(_, tried)| tried.cause.is_some())
-                .map(|(offset, _)| *offset)
-                .collect(),
+            dead,
             tried,
             in_flight_batches: InFlightBatches::default(),
             dead_lettered,
@@ -248,29 +280,45 @@ impl Queue {
             accepted_order: VecDeque::new(),
             endings: Vec::new(),
         };
+
         // A partly persisted update may leave delivery state beyond the end offset. Drop that state; those records will
         // be re-read as new.
-        queue.pages.open_in(end..i64::MAX).for_each(|offset| queue.finish(offset));
+        queue.finish_from(end);
+
         queue.restore_locks(locks);
         queue.configure(policy);
         queue
     }
 
+    /// Applies a new policy. If it changes when records are due, all unfinished records are read from the log again.
     pub fn configure(&mut self, policy: Policy) {
         let before = std::mem::replace(&mut self.policy, policy);
+
         let is_other_isolation = before.reads_committed != policy.reads_committed;
         if is_other_isolation {
             // Records that were read ahead but never delivered are re-read under the new isolation level.
-            self.pages.open_in(self.undelivered..i64::MAX).for_each(|offset| self.finish(offset));
+            self.finish_from(self.undelivered);
             self.end = self.undelivered;
         }
-        let schedule = |it: Policy| (it.delay_ms, it.ttl_ms, it.orders_by_key);
-        if is_other_isolation || schedule(before) != schedule(policy) {
+
+        let is_other_schedule = before.delay_ms != policy.delay_ms
+            || before.ttl_ms != policy.ttl_ms
+            || before.orders_by_key != policy.orders_by_key;
+        if is_other_isolation || is_other_schedule {
             self.order = policy.orders_by_key.then(|| KeyOrder::new(self.pages.bases()));
-            self.locked.values_mut().for_each(|lock| lock.is_stale = true);
+            for lock in self.locked.values_mut() {
+                lock.is_stale = true;
+            }
             self.pages.clear_due_times();
             self.ready = Ready::default();
             self.backlog = Backlog::default();
+        }
+    }
+
+    /// Finishes all records from offset `start` on.
+    fn finish_from(&mut self, start: i64) {
+        for offset in self.pages.open_in(start..i64::MAX) {
+            self.finish(offset);
         }
     }
 
@@ -288,8 +336,10 @@ impl Queue {
             self.fail_all(|lock| lock.until_ms <= now_ms, Cause::Expired, now_ms);
             self.expiry_ms = self.locked.values().map(|lock| lock.until_ms).min().unwrap_or(i64::MAX);
         }
+
         self.expire_records(now_ms);
         self.unblock_after_reads();
+
         while self.room() > 0
             && let Some(record) = self.pages.take_due(now_ms)
         {
@@ -300,17 +350,20 @@ impl Queue {
 
     /// How many more records the read-ahead window takes.
     fn room(&self) -> usize {
-        self.policy.lookahead.saturating_sub(if self.policy.reads_backlog { 0 } else { self.ready.len() })
+        // A queue that reads its whole backlog makes room by evicting records; see `priority`.
+        let occupied = if self.policy.reads_backlog { 0 } else { self.ready.len() };
+        self.policy.lookahead.saturating_sub(occupied)
     }
 
     /// The earliest time at which a lock may expire or a record may become ready.
     pub fn next_deadline(&self) -> i64 {
-        let expiry_ms = if self.locked.is_empty() { i64::MAX } else { self.expiry_ms };
-        let expiry_ms = expiry_ms.min(self.ttl_check_ms);
-        self.pages
-            .next_due()
-            .filter(|_| self.ready.is_empty())
-            .map_or(expiry_ms, |(due_ms, _)| due_ms.min(expiry_ms))
+        let lock_expiry_ms = if self.locked.is_empty() { i64::MAX } else { self.expiry_ms };
+        let expiry_ms = lock_expiry_ms.min(self.ttl_check_ms);
+
+        match self.pages.next_due() {
+            Some(timer) if self.ready.is_empty() => timer.due_ms.min(expiry_ms),
+            _ => expiry_ms,
+        }
     }
 
     /// The offset range that the caller should read from the log next. Call `tick` before this method. The caller's
@@ -319,13 +372,29 @@ impl Queue {
         if let Some(page) = self.wanted_again() {
             return Some(page);
         }
-        match self.pages.next_due() {
-            _ if self.held_jobs.len() >= self.room() => None,
-            Some((due_ms, base)) if due_ms <= now_ms => Some(base..self.end.min(base + PAGE)),
-            _ if self.pages.len() >= MAX_PAGES || self.tried.len() >= MAX_FAILED_RECORDS => None,
-            _ if self.order.as_ref().is_some_and(|it| it.is_full(self.room())) => None,
-            _ => (self.end < log_end).then_some(self.end..log_end),
+        if self.held_jobs.len() >= self.room() {
+            return None;
         }
+
+        // Records that are due but not cached come before new ones.
+        if let Some(timer) = self.pages.next_due()
+            && timer.due_ms <= now_ms
+        {
+            return Some(self.known_part_of_page(timer.base));
+        }
+
+        let is_at_limit = self.pages.len() >= MAX_PAGES
+            || self.tried.len() >= MAX_FAILED_RECORDS
+            || self.order.as_ref().is_some_and(|order| order.is_full(self.room()));
+        if is_at_limit {
+            return None;
+        }
+        (self.end < log_end).then_some(self.end..log_end)
+    }
+
+    /// The offsets of the page at `base` that the queue has read before.
+    fn known_part_of_page(&self, base: i64) -> Range<i64> {
+        base..self.end.min(base + PAGE)
     }
 
     /// Whether the queue has yet to read this offset.
@@ -356,51 +425,77 @@ impl Queue {
     /// offset that is missing from `records` has nothing to deliver. A re-read may stop at an open transaction, so
     /// `range` may be shorter than requested.
     pub fn seen(&mut self, range: Range<i64>, records: &[RecordMeta], now_ms: i64) {
-        if range.start >= self.end {
-            self.end = range.end;
-            self.backlog.forget_below(range.end);
-            self.pages.touch(range.start);
-            for record in records {
-                self.pages.open(record.offset);
-                self.order.iter_mut().for_each(|order| order.add(record));
-                self.offer(*record, now_ms);
-            }
-            return self.evict_excess();
+        if self.is_new(range.start) {
+            self.add_new_records(range, records, now_ms);
+        } else {
+            self.reload_page(range, records, now_ms);
         }
+        self.evict_excess();
+    }
+
+    /// Takes the records of a range that was read for the first time.
+    fn add_new_records(&mut self, range: Range<i64>, records: &[RecordMeta], now_ms: i64) {
+        self.end = range.end;
+        self.backlog.forget_below(range.end);
+        self.pages.touch(range.start);
+
+        for record in records {
+            self.pages.open(record.offset);
+            if let Some(order) = &mut self.order {
+                order.add(record);
+            }
+            self.offer(*record, now_ms);
+        }
+    }
+
+    /// Schedules the unfinished records of a page anew after it was read again.
+    fn reload_page(&mut self, range: Range<i64>, records: &[RecordMeta], now_ms: i64) {
         self.learn_keys(&range, records);
+
         for offset in self.pages.reset_page(range.start) {
-            let found = records.binary_search_by_key(&offset, |record| record.offset);
+            let index = records.binary_search_by_key(&offset, |record| record.offset);
+            let found = index.ok().map(|index| &records[index]);
+
             if let Some(lock) = self.locked.get_mut(&offset) {
                 // If it had to be read again after its release, later records would overtake it meanwhile.
-                if let Ok(at) = found
-                    && std::mem::take(&mut lock.is_stale)
+                if let Some(record) = found
+                    && lock.is_stale
                 {
+                    lock.is_stale = false;
                     lock.record =
-                        RecordMeta { is_started: false, is_traced: lock.record.is_traced, ..records[at] };
+                        RecordMeta { is_started: false, is_traced: lock.record.is_traced, ..*record };
                 }
                 continue;
             }
-            match found {
-                _ if self.dead.contains(&offset) => {}
-                _ if offset >= range.end => self.pages.read_again(offset, now_ms + UNSTABLE_MS),
-                Ok(at) => self.offer(records[at], now_ms),
-                Err(_) => self.finish(offset),
+            if self.dead.contains(&offset) {
+                continue;
+            }
+
+            if offset >= range.end {
+                // The read stopped at an open transaction.
+                self.pages.read_again(offset, now_ms + UNSTABLE_MS);
+            } else if let Some(record) = found {
+                self.offer(*record, now_ms);
+            } else {
+                self.finish(offset);
             }
         }
-        self.evict_excess();
     }
 
     /// Drops the queue's records in `range`, which has been removed from the log. Keeps records that are locked or
     /// waiting to be dead-lettered. Returns the number of offsets that the group lost.
     pub fn discard(&mut self, range: Range<i64>) -> u64 {
-        let mut lost = u64::try_from(range.end - range.start.max(self.end)).unwrap_or(0);
+        let unread = range.end - range.start.max(self.end);
+        let mut lost = u64::try_from(unread).unwrap_or(0);
+
         for offset in self.pages.open_in(range.clone()) {
             if !self.locked.contains_key(&offset) && !self.dead.contains(&offset) {
                 self.finish(offset);
                 lost += 1;
             }
         }
-        self.ready.remove_if(|it| range.contains(&it.offset));
+
+        self.ready.remove_if(|record| range.contains(&record.offset));
         lost
     }
 
@@ -420,24 +515,38 @@ impl Queue {
         if !self.has_ready() {
             return 0;
         }
-        let (mut bytes, mut batch) = (0, None);
-        let is_enough = self.ready.len() >= self.policy.lookahead
-            || self.ready.values().any(|record| {
-                bytes += if batch.replace(record.batch) == batch { 0 } else { record.batch_bytes as usize };
-                bytes >= enough
-            });
-        if is_enough { enough } else { bytes }
+        if self.ready.len() >= self.policy.lookahead {
+            return enough;
+        }
+
+        let mut bytes = 0;
+        let mut last_batch = None;
+        for record in self.ready.values() {
+            if last_batch != Some(record.batch) {
+                last_batch = Some(record.batch);
+                bytes += record.batch_bytes as usize;
+            }
+            if bytes >= enough {
+                return enough;
+            }
+        }
+        bytes
     }
 
     /// Counts the records by state, given the log's offset range.
     pub fn counts(&self, log: Range<i64>, now_ms: i64) -> Counts {
-        let (open, delayed) = self.pages.count(now_ms);
-        let delayed = delayed + self.delayed_in_unread_pages(now_ms);
-        let (unread, unread_delayed) = self.backlog.count(log.start.max(self.end)..log.end, now_ms);
-        let (in_flight, dead) = (self.locked.len() as u64, self.dead.len() as u64);
-        let ready = open.saturating_sub(in_flight + delayed + dead) + unread;
+        // The records below the queue's end offset.
+        let open = self.pages.count(now_ms);
+        let delayed = open.delayed + self.delayed_in_unread_pages(now_ms);
+        let in_flight = self.locked.len() as u64;
+        let dead = self.dead.len() as u64;
+        let ready = open.total.saturating_sub(in_flight + delayed + dead);
+
+        let unread = log.start.max(self.end)..log.end;
+        let (unread_ready, unread_delayed) = self.backlog.count(unread, now_ms);
+
         Counts {
-            ready,
+            ready: ready + unread_ready,
             in_flight,
             delayed: delayed + unread_delayed,
             dead_lettered: self.dead_lettered + dead,
@@ -469,6 +578,7 @@ impl Queue {
         let mut throttle = Throttle::new(terms);
         // The records that are ready only for this response, because it has the earlier records of their key.
         let mut followers = Vec::new();
+
         while self.locked.len() < max_locks
             && let Some((&ready_key, &record)) = self.first_ready()
         {
@@ -481,46 +591,43 @@ impl Queue {
                 self.expire(record, now_ms);
                 continue;
             }
-            let count = self.tried.get(&record.offset).map_or(0, |tried| tried.count);
-            let last = taken.last().map(|(last, _)| last);
-            let bytes = if last.is_some_and(|last| last.batch == record.batch) {
-                0
-            } else {
-                record.batch_bytes as usize
-            };
-            // Clients process the records of a response in offset order, not by priority. All records in one response
-            // must therefore have the same priority.
-            let fits = bytes <= fetch_limit.bytes && last.is_none_or(|last| last.priority == record.priority);
+
+            let failures = self.failure_count(record.offset);
+            let previous = taken.last().map(|(previous, _)| previous);
+            let is_same_batch = previous.is_some_and(|previous| previous.batch == record.batch);
+            let added_bytes = if is_same_batch { 0 } else { record.batch_bytes as usize };
+
             let completes_batch =
-                fetch_limit.whole_batches && (bytes == 0 || throttle.is_in_batch(record.offset));
-            if fetch_limit.records == 0 && !completes_batch
-                || !fits && !fetch_limit.is_empty
-                || !throttle.admit(self, (record.offset, count), &taken, fetch_limit.is_empty, now_ms)
-            {
+                fetch_limit.whole_batches && (added_bytes == 0 || throttle.is_in_batch(record.offset));
+            if fetch_limit.records == 0 && !completes_batch {
                 break;
             }
+
+            // Clients process the records of a response in offset order, not by priority. All records in one response
+            // must therefore have the same priority.
+            let is_same_priority = previous.is_none_or(|previous| previous.priority == record.priority);
+            let fits = added_bytes <= fetch_limit.bytes && is_same_priority;
+            if !fits && !fetch_limit.is_empty {
+                break;
+            }
+            if !throttle.admit(self, record.offset, failures, &taken, fetch_limit.is_empty, now_ms) {
+                break;
+            }
+
             self.ready.remove(&ready_key);
-            self.lock(
-                Lock {
-                    record,
-                    owner: Arc::clone(owner),
-                    until_ms: 0,
-                    terms,
-                    is_stale: false,
-                    is_restored: false,
-                    notes: 0,
-                },
-                now_ms,
-            );
-            taken.push((record, count.saturating_add(1)));
-            followers.extend(self.offer_follower(&record));
-            (fetch_limit.records, fetch_limit.bytes, fetch_limit.is_empty) =
-                (fetch_limit.records.saturating_sub(1), fetch_limit.bytes.saturating_sub(bytes), false);
+            self.lock(Lock::new(record, Arc::clone(owner), terms), now_ms);
+            taken.push((record, failures.saturating_add(1)));
+            if let Some(follower) = self.offer_follower(&record) {
+                followers.push(follower);
+            }
+            fetch_limit.charge(added_bytes);
         }
+
         self.withdraw_followers(followers);
         if throttle.is_by_batch() {
             self.begin_in_flight_batch(&taken);
         }
+
         if throttle.ends_response() {
             fetch_limit.records = 0;
         } else if fetch_limit.records > 0 {
@@ -529,10 +636,15 @@ impl Queue {
         taken
     }
 
+    /// How many deliveries of the record at `offset` have failed.
+    fn failure_count(&self, offset: i64) -> i16 {
+        self.tried.get(&offset).map_or(0, |failed| failed.count)
+    }
+
     /// Undoes [`Queue::acquire`] for records that were not sent.
     pub fn give_back(&mut self, owner: &str, offsets: impl Iterator<Item = i64>, now_ms: i64) {
         for offset in offsets {
-            if self.locked.get(&offset).is_some_and(|lock| *lock.owner == *owner)
+            if self.is_locked_by(offset, owner)
                 && let Some(lock) = self.locked.remove(&offset)
             {
                 if lock.terms.is_stored {
@@ -556,18 +668,21 @@ impl Queue {
         now_ms: i64,
     ) -> Result<(), GroupError> {
         let start = self.start();
-        let each = || {
+        let acks_by_offset = || {
             acks.iter().flat_map(|(range, ack_type)| {
-                (start.max(*range.start())..=*range.end()).map(|offset| (offset, *ack_type))
+                let offsets = start.max(*range.start())..=*range.end();
+                offsets.map(|offset| (offset, *ack_type))
             })
         };
+
         if acks.iter().any(|(range, _)| *range.end() >= self.end) {
             return Err(GroupError::NotDelivered);
         }
-        if !each().all(|(offset, _)| self.locked.get(&offset).is_some_and(|lock| *lock.owner == *owner)) {
+        if !acks_by_offset().all(|(offset, _)| self.is_locked_by(offset, owner)) {
             return Err(GroupError::NotLocked);
         }
-        for (offset, ack_type) in each() {
+
+        for (offset, ack_type) in acks_by_offset() {
             self.apply(offset, ack_type, None, now_ms);
         }
         Ok(())
@@ -593,12 +708,14 @@ impl Queue {
 
     /// Releases the records of a consumer whose session has ended.
     pub fn abandon(&mut self, owner: &str, now_ms: i64) {
-        self.fail_all(|lock| *lock.owner == *owner, Cause::Abandoned, now_ms);
+        self.fail_all(|lock| lock.is_held_by(owner), Cause::Abandoned, now_ms);
     }
 
     /// Shifts lock expiry times after a wall-clock jump, so that locks keep their duration.
     pub fn on_clock_jump(&mut self, by_ms: i64) {
-        self.locked.values_mut().for_each(|lock| lock.until_ms = lock.until_ms.saturating_add(by_ms));
+        for lock in self.locked.values_mut() {
+            lock.until_ms = lock.until_ms.saturating_add(by_ms);
+        }
         self.expiry_ms = self.expiry_ms.saturating_add(by_ms);
     }
 
@@ -617,8 +734,11 @@ impl Queue {
             self.dead.remove(&offset);
             self.reasons.remove(&offset);
         }
-        if let Some(next) = self.order.as_mut().and_then(|order| order.remove(offset)) {
-            self.make_ready(next);
+
+        if let Some(order) = &mut self.order
+            && let Some(next_of_key) = order.remove(offset)
+        {
+            self.make_ready(next_of_key);
         }
     }
 
@@ -633,7 +753,10 @@ impl Queue {
     /// Makes a record that was waiting to be dead-lettered deliverable again, at `due_ms`.
     pub fn revive(&mut self, offset: i64, due_ms: i64) {
         if self.dead.remove(&offset) {
-            self.tried.entry(offset).and_modify(|it| (it.due_ms, it.cause) = (due_ms, None));
+            if let Some(failed) = self.tried.get_mut(&offset) {
+                failed.due_ms = due_ms;
+                failed.cause = None;
+            }
             self.reasons.remove(&offset);
             self.pages.touch(offset);
             self.pages.read_again(offset, 0);
@@ -654,21 +777,31 @@ impl Queue {
     pub fn take_change(&mut self) -> Progress {
         let mut pages = self.pages.take_changed(&self.tried);
         for (base, page) in &mut pages {
-            page.iter_mut().for_each(|page| page.locks = self.stored_locks(*base));
+            if let Some(page) = page {
+                page.locks = self.stored_locks(*base);
+            }
         }
+
         Progress { end: self.end, delay_ms: self.policy.delay_ms, pages, dead_lettered: self.dead_lettered }
     }
 
     /// Marks the offset ranges in `change` as dirty again, because persisting them may have failed.
     pub fn keep_change(&mut self, change: &Progress) {
-        change.pages.keys().for_each(|base| self.pages.touch(*base));
+        for base in change.pages.keys() {
+            self.pages.touch(*base);
+        }
     }
 
     /// Makes a record available for delivery if it is due, or schedules it for later.
     fn offer(&mut self, mut record: RecordMeta, now_ms: i64) {
-        record.due_ms = self.tried.get(&record.offset).map_or(record.due_ms, |tried| tried.due_ms);
-        let ready_key = (Reverse(record.priority), record.offset);
-        if std::mem::take(&mut record.is_started) {
+        if let Some(failed) = self.tried.get(&record.offset) {
+            record.due_ms = failed.due_ms;
+        }
+
+        // A record whose page was read again may be in the ready set already.
+        let ready_key = Key::of(&record);
+        if record.is_started {
+            record.is_started = false;
             self.ready.remove(&ready_key);
             self.hold(record, now_ms).started.push(record);
         } else if record.has_expired(now_ms) {
@@ -691,47 +824,63 @@ impl Queue {
         }
     }
 
+    /// Offers the record of a lock that has ended.
     fn offer_again(&mut self, lock: &Lock, now_ms: i64) {
-        match lock.is_stale {
-            true => self.pages.read_again(lock.record.offset, 0),
-            false => self.offer(lock.record, now_ms),
+        if lock.is_stale {
+            self.pages.read_again(lock.record.offset, 0);
+        } else {
+            self.offer(lock.record, now_ms);
         }
     }
 
+    /// Ends the selected locks as failed deliveries.
     fn fail_all(&mut self, is_selected: impl Fn(&Lock) -> bool, cause: Cause, now_ms: i64) {
-        for (_, lock) in self.locked.extract_if(.., |_, lock| is_selected(lock)).collect::<Vec<_>>() {
+        let ended: Vec<_> = self.locked.extract_if(.., |_, lock| is_selected(lock)).collect();
+        for (_, lock) in ended {
             self.fail(&lock, cause, None, now_ms);
         }
     }
 
+    /// Counts a failed delivery, and schedules the next one if there is any. The caller has removed `lock` from `locked`.
+    /// `pause_ms` overrides the redelivery backoff.
     fn fail(&mut self, lock: &Lock, cause: Cause, pause_ms: Option<i64>, now_ms: i64) {
-        let record = lock.record;
+        let offset = lock.record.offset;
         self.note_ending(lock, Ending::Failed(cause));
-        let count = self.tried.get(&record.offset).map_or(1, |tried| tried.count.saturating_add(1));
+
+        let count = self.failure_count(offset).saturating_add(1);
         let is_last = cause == Cause::Rejected || self.policy.is_exhausted(count);
         let pause_ms = pause_ms.unwrap_or(self.policy.backoff_after(count));
         let due_ms = if pause_ms > 0 { now_ms.saturating_add(pause_ms) } else { 0 };
-        self.tried.insert(record.offset, FailedDeliveries { count, due_ms, cause: is_last.then_some(cause) });
-        self.pages.touch(record.offset);
-        if is_last { self.give_up(record.offset) } else { self.offer_again(lock, now_ms) }
+        self.tried.insert(offset, FailedDeliveries { count, due_ms, cause: is_last.then_some(cause) });
+        self.pages.touch(offset);
+
+        if is_last {
+            self.give_up(offset);
+        } else {
+            self.offer_again(lock, now_ms);
+        }
     }
 
     /// Dead-letters or drops a record whose final failure is in `tried`.
     fn give_up(&mut self, offset: i64) {
         if self.policy.has_dead_letters {
             self.dead.insert(offset);
-        } else {
-            // A failed job stays in its topic, with its error.
-            let cause = self
-                .tried
-                .get(&offset)
-                .and_then(FailedDeliveries::final_cause)
-                .filter(|_| !self.policy.runs_jobs);
-            match self.dropped.iter_mut().find(|it| Some(it.0) == cause) {
-                Some((_, count)) => *count += 1,
-                None => self.dropped.extend(cause.map(|it| (it, 1))),
-            }
-            self.finish(offset);
+            return;
+        }
+
+        // A failed job does not count as dropped: it stays in its topic, with its error.
+        if !self.policy.runs_jobs
+            && let Some(cause) = self.tried.get(&offset).and_then(FailedDeliveries::final_cause)
+        {
+            self.count_dropped(cause);
+        }
+        self.finish(offset);
+    }
+
+    fn count_dropped(&mut self, cause: Cause) {
+        match self.dropped.iter_mut().find(|(counted, _)| *counted == cause) {
+            Some((_, count)) => *count += 1,
+            None => self.dropped.push((cause, 1)),
         }
     }
 }

@@ -13,9 +13,14 @@ const MAX_RUNS: usize = 100_000;
 /// merged into one offset range.
 const PRECISION_MS: i64 = 1000;
 
-/// A range of offsets and their latest due time. `None` means nothing to deliver: transaction markers, aborted records,
-/// or records meant for other groups.
-type Run = (Range<i64>, Option<i64>);
+/// Consecutive offsets that were not ready when they were scanned.
+#[derive(Debug)]
+struct Run {
+    offsets: Range<i64>,
+    /// The latest of their due times. `None` means nothing to deliver: transaction markers, aborted records, or records
+    /// meant for other groups.
+    due_ms: Option<i64>,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
@@ -30,7 +35,7 @@ impl Backlog {
     }
 
     pub(super) fn forget_below(&mut self, offset: i64) {
-        while self.runs.pop_front_if(|(run, _)| run.end <= offset).is_some() {}
+        while self.runs.pop_front_if(|run| run.offsets.end <= offset).is_some() {}
         if self.runs.is_empty() {
             self.runs.shrink_to_fit();
         }
@@ -38,24 +43,50 @@ impl Backlog {
 
     /// Returns the (ready, delayed) record counts in this range. Offsets not yet scanned count as ready.
     pub(super) fn count(&self, offsets: Range<i64>, now_ms: i64) -> (u64, u64) {
-        let overlap = |it: &Range<i64>| {
-            u64::try_from(it.end.min(offsets.end) - it.start.max(offsets.start)).unwrap_or(0)
+        let overlap = |range: &Range<i64>| {
+            let start = range.start.max(offsets.start);
+            let end = range.end.min(offsets.end);
+            u64::try_from(end - start).unwrap_or(0)
         };
-        self.runs.iter().fold((overlap(&offsets), 0), |(ready, delayed), (run, due_ms)| match due_ms {
-            None => (ready - overlap(run), delayed),
-            Some(due_ms) if *due_ms > now_ms => (ready - overlap(run), delayed + overlap(run)),
-            Some(_) => (ready, delayed),
-        })
+
+        let mut ready = overlap(&offsets);
+        let mut delayed = 0;
+        for run in &self.runs {
+            match run.due_ms {
+                None => ready -= overlap(&run.offsets),
+                Some(due_ms) if due_ms > now_ms => {
+                    let not_due = overlap(&run.offsets);
+                    ready -= not_due;
+                    delayed += not_due;
+                }
+                Some(_) => {}
+            }
+        }
+        (ready, delayed)
     }
 
-    fn push(&mut self, run: Range<i64>, due_ms: Option<i64>) {
+    /// The due time of `offset`, if the scan found a delayed record there.
+    fn due_ms(&self, offset: i64) -> Option<i64> {
+        let index = self.runs.partition_point(|run| run.offsets.end <= offset);
+        let run = self.runs.get(index)?;
+        if run.offsets.contains(&offset) { run.due_ms } else { None }
+    }
+
+    /// Appends a run, or extends the last one if it is adjacent and due in the same interval.
+    fn push(&mut self, offsets: Range<i64>, due_ms: Option<i64>) {
+        if offsets.is_empty() {
+            return;
+        }
+
         let interval = |due_ms: Option<i64>| due_ms.map(|ms| ms / PRECISION_MS);
-        match self.runs.back_mut() {
-            _ if run.is_empty() => {}
-            Some((last, last_ms)) if last.end == run.start && interval(*last_ms) == interval(due_ms) => {
-                (last.end, *last_ms) = (run.end, due_ms.max(*last_ms));
-            }
-            _ => self.runs.push_back((run, due_ms)),
+        if let Some(last) = self.runs.back_mut()
+            && last.offsets.end == offsets.start
+            && interval(last.due_ms) == interval(due_ms)
+        {
+            last.offsets.end = offsets.end;
+            last.due_ms = due_ms.max(last.due_ms);
+        } else {
+            self.runs.push_back(Run { offsets, due_ms });
         }
     }
 }
@@ -64,23 +95,27 @@ impl Queue {
     /// Returns the next offset range that must be scanned for `counts` to be accurate. `log` is the offset range of the
     /// whole log.
     pub fn uncounted(&self, log: Range<i64>, now_ms: i64) -> Option<Range<i64>> {
-        let unread = self.pages.unknown(self.end, now_ms).next().unwrap_or(self.end).max(log.start);
-        let range = self.backlog.end.max(unread)..log.end.min(unread + MAX_OFFSETS);
+        let first_unknown = self.pages.unknown(self.end, now_ms).next().unwrap_or(self.end);
+        let scan_start = first_unknown.max(log.start);
+        let scan_end = log.end.min(scan_start + MAX_OFFSETS);
+
+        let range = self.backlog.end.max(scan_start)..scan_end;
         (!range.is_empty() && self.backlog.runs.len() < MAX_RUNS).then_some(range)
     }
 
     /// Number of delayed records in offset ranges that have yet to be re-read from the log, for example after a leader
     /// change.
     pub(super) fn delayed_in_unread_pages(&self, now_ms: i64) -> u64 {
-        let Backlog { end, runs } = &self.backlog;
-        let scanned = |offset: &i64| {
-            runs.get(runs.partition_point(|(run, _)| run.end <= *offset))
-                .filter(|(run, _)| run.contains(offset))?
-                .1
+        let is_delayed = |offset: &i64| {
+            let due_ms = match self.tried.get(offset) {
+                Some(failed) => Some(failed.due_ms),
+                None => self.backlog.due_ms(*offset),
+            };
+            due_ms.is_some_and(|due_ms| due_ms > now_ms) && !self.dead.contains(offset)
         };
-        let due_ms = |offset: &i64| self.tried.get(offset).map(|it| it.due_ms).or_else(|| scanned(offset));
-        let unknown = self.pages.unknown(*end, now_ms).take(MAX_OFFSETS as usize);
-        unknown.filter(|it| due_ms(it) > Some(now_ms) && !self.dead.contains(it)).count() as u64
+
+        let unknown = self.pages.unknown(self.backlog.end, now_ms).take(MAX_OFFSETS as usize);
+        unknown.filter(is_delayed).count() as u64
     }
 
     /// Adds the `records` found by scanning `range` to the backlog counts, and changes nothing else. `range` is a
@@ -89,6 +124,8 @@ impl Queue {
         if range.start < self.backlog.end {
             return;
         }
+
+        // The gaps between the records have nothing to deliver. A record that is due needs no run.
         let mut next = range.start;
         for record in records {
             self.backlog.push(next..record.offset, None);
@@ -98,6 +135,7 @@ impl Queue {
             }
         }
         self.backlog.push(next..range.end, None);
+
         self.backlog.end = range.end;
     }
 }

@@ -19,16 +19,22 @@ impl RecordMeta {
 }
 
 impl Queue {
+    /// Expires the ready and the blocked records whose TTL has ended, and schedules the next check.
     pub(super) fn expire_records(&mut self, now_ms: i64) {
         if now_ms < self.ttl_check_ms {
             return;
         }
-        let mut expired = self.ready.remove_if(|it| it.has_expired(now_ms));
-        for order in &mut self.order.iter_mut() {
-            expired.extend(order.blocked.extract_if(.., |_, it| it.has_expired(now_ms)).map(|(_, it)| it));
+
+        let mut expired = self.ready.remove_if(|record| record.has_expired(now_ms));
+        if let Some(order) = &mut self.order {
+            let blocked = order.blocked.extract_if(.., |_, record| record.has_expired(now_ms));
+            expired.extend(blocked.map(|(_, record)| record));
         }
         expired.retain(|record| self.pages.is_open(record.offset));
-        expired.into_iter().for_each(|record| self.expire(record, now_ms));
+        for record in expired {
+            self.expire(record, now_ms);
+        }
+
         let blocked = self.order.iter().flat_map(|order| order.blocked.values());
         let next_ms = self.ready.values().chain(blocked).filter_map(RecordMeta::expiry).min();
         self.ttl_check_ms = next_ms.map_or(i64::MAX, |at_ms| at_ms.max(now_ms + TTL_CHECK_INTERVAL_MS));
@@ -36,16 +42,21 @@ impl Queue {
 
     /// Ends the delivery of a record that is neither ready nor locked.
     pub(super) fn expire(&mut self, record: RecordMeta, now_ms: i64) {
-        self.order.iter_mut().for_each(|order| _ = order.blocked.remove(&record.offset));
-        if self.policy.runs_jobs {
-            return self.hold(record, now_ms).expired.push(record);
+        if let Some(order) = &mut self.order {
+            order.blocked.remove(&record.offset);
         }
-        self.fail_undelivered(record.offset, TIME_TO_LIVE);
+
+        if self.policy.runs_jobs {
+            self.hold(record, now_ms).expired.push(record);
+        } else {
+            self.fail_undelivered(record.offset, TIME_TO_LIVE);
+        }
     }
 
-    /// `mark` is the due time that stands for the cause.
+    /// Dead-letters or drops a record without counting a delivery. `mark` is the due time that stands for the cause:
+    /// `TIME_TO_LIVE` or `OVERFLOW`.
     pub(super) fn fail_undelivered(&mut self, offset: i64, mark: i64) {
-        let count = self.tried.get(&offset).map_or(0, |tried| tried.count);
+        let count = self.failure_count(offset);
         self.tried.insert(offset, FailedDeliveries { count, due_ms: mark, cause: Some(Cause::Expired) });
         self.pages.touch(offset);
         self.give_up(offset);
@@ -53,15 +64,19 @@ impl Queue {
 
     /// The number of unfinished records, counting every offset of `log` that has not been read yet.
     pub fn length(&self, log: Range<i64>) -> u64 {
-        self.pages.open_count() + u64::try_from(log.end - self.end.max(log.start)).unwrap_or(0)
+        let unread = log.end - self.end.max(log.start);
+        self.pages.open_count() + u64::try_from(unread).unwrap_or(0)
     }
 
     /// Finishes all records in `log` that are neither locked nor waiting to be dead-lettered. Returns their number.
     pub fn purge(&mut self, log: Range<i64>) -> u64 {
         self.discard(0..log.start);
         let purged = self.discard(log.clone());
+
+        // Skip the records that have not been read.
         self.pages.touch(self.end);
-        (self.end, self.undelivered) = (self.end.max(log.end), self.undelivered.max(log.end));
+        self.end = self.end.max(log.end);
+        self.undelivered = self.undelivered.max(log.end);
         self.backlog = Backlog::default();
         purged
     }

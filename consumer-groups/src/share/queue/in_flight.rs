@@ -27,12 +27,17 @@ impl InFlightBatches {
 impl Queue {
     /// Makes an in-flight batch of the new records in `taken`, and the rest of their last record batch.
     pub(super) fn begin_in_flight_batch(&mut self, taken: &[(RecordMeta, i16)]) {
-        let covered = self.in_flight_batches.ends.last_key_value().map_or(0, |(_, end)| *end);
-        let first = taken.iter().find(|(it, _)| it.offset >= covered);
-        let Some(((first, _), (last, _))) = first.zip(taken.last()) else { return };
-        let rest = self.ready.values().take_while(|it| it.batch == last.batch).map(|it| it.offset);
-        let end = rest.fold(last.offset.max(first.offset), i64::max) + 1;
-        self.add_in_flight_batch(first.offset..end);
+        let covered_end = self.in_flight_batches.ends.last_key_value().map_or(0, |(_, end)| *end);
+        let Some((first_new, _)) = taken.iter().find(|(record, _)| record.offset >= covered_end) else {
+            return;
+        };
+        let Some((last, _)) = taken.last() else { return };
+
+        let mut last_offset = last.offset.max(first_new.offset);
+        for record in self.ready.values().take_while(|record| record.batch == last.batch) {
+            last_offset = last_offset.max(record.offset);
+        }
+        self.add_in_flight_batch(first_new.offset..last_offset + 1);
     }
 
     /// The in-flight batch of a record. A failed record that has none, as after a leader change, forms one with the
@@ -42,7 +47,8 @@ impl Queue {
         if let Some(batch) = batches.containing(offset) {
             return Some(batch);
         }
-        let joins = |it: &i64| self.tried.contains_key(it) && !batches.ends.contains_key(it);
+
+        let joins = |next: &i64| self.tried.contains_key(next) && !batches.ends.contains_key(next);
         let end = (offset..offset + PAGE).take_while(joins).last()? + 1;
         self.add_in_flight_batch(offset..end);
         Some(offset..end)
@@ -52,11 +58,12 @@ impl Queue {
         let InFlightBatches { ends, pruned_len } = &mut self.in_flight_batches;
         if ends.len() > 2 * *pruned_len {
             ends.retain(|start, end| {
-                self.locked.range(*start..*end).next().is_some()
-                    || self.tried.range(*start..*end).next().is_some()
+                let has_locked = self.locked.range(*start..*end).next().is_some();
+                has_locked || self.tried.range(*start..*end).next().is_some()
             });
             *pruned_len = ends.len();
         }
+
         ends.insert(batch.start, batch.end);
     }
 }

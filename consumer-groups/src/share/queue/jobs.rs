@@ -1,10 +1,8 @@
 //! A queue of jobs only schedules them. The state of a job is in its last event in the log, so the caller first commits an
 //! event, and then tells the queue the outcome. Until then, the record stays locked: these locks do not expire.
 
-use std::cmp::Reverse;
-
-use super::{Lock, Queue, RecordMeta, UNKNOWN_NOTES, locks::LockTerms};
-use crate::share::{Cause, FailedDeliveries};
+use super::{Lock, Queue, RecordMeta, UNKNOWN_NOTES, locks::LockTerms, ready::Key};
+use crate::share::{Cause, FailedDeliveries, TIME_TO_LIVE};
 
 /// What a job's last event says about its delivery.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,11 +54,12 @@ impl Queue {
             }
             (Some(_), Outcome::Failed { attempts: count, cause, reason }) => {
                 let failed = match cause {
-                    Cause::TimeToLive => (crate::share::TIME_TO_LIVE, Cause::Expired),
-                    cause => (0, cause),
+                    Cause::TimeToLive => {
+                        FailedDeliveries { count, due_ms: TIME_TO_LIVE, cause: Some(Cause::Expired) }
+                    }
+                    cause => FailedDeliveries { count, due_ms: 0, cause: Some(cause) },
                 };
-                self.tried
-                    .insert(offset, FailedDeliveries { count, due_ms: failed.0, cause: Some(failed.1) });
+                self.tried.insert(offset, failed);
                 self.pages.touch(offset);
                 self.give_up(offset);
                 self.keep_reason(offset, reason.map(Into::into));
@@ -71,27 +70,21 @@ impl Queue {
 
     /// Frees the job's place in the read-ahead window. Its priority is unknown, so this tries each one that is in use.
     fn remove_ready(&mut self, offset: i64) {
-        let mut next = self.ready.keys().next().map(|(Reverse(priority), _)| *priority);
-        while let Some(priority) = next.filter(|it| self.ready.remove(&(Reverse(*it), offset)).is_none()) {
-            next = self.ready.range((Reverse(priority), i64::MAX)..).next().map(|(_, it)| it.priority);
+        let mut next_priority = self.ready.keys().next().map(Key::priority);
+        while let Some(priority) = next_priority {
+            if self.ready.remove(&Key::new(priority, offset)).is_some() {
+                return;
+            }
+
+            let mut lower_priorities = self.ready.range(Key::new(priority, i64::MAX)..);
+            next_priority = lower_priorities.next().map(|(_, record)| record.priority);
         }
     }
 
     /// Locks a job for the consumer with the empty name. The caller adds it to one of the lists.
     pub(super) fn hold(&mut self, record: RecordMeta, now_ms: i64) -> &mut HeldJobs {
-        let (owner, terms) = ("".into(), LockTerms::default());
-        self.lock(
-            Lock {
-                record,
-                owner,
-                until_ms: 0,
-                terms,
-                is_stale: false,
-                is_restored: false,
-                notes: UNKNOWN_NOTES,
-            },
-            now_ms,
-        );
+        let lock = Lock { notes: UNKNOWN_NOTES, ..Lock::new(record, "".into(), LockTerms::default()) };
+        self.lock(lock, now_ms);
         &mut self.held_jobs
     }
 

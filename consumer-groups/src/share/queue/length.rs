@@ -29,14 +29,17 @@ impl Queue {
     /// The length of what is ready in `log`. Records that have not been read count as ready, with the mean size of the
     /// others, and together with at most `log_bytes(offset)`, an upper bound for the log from that offset on.
     pub fn ready_length(&self, log: Range<i64>, log_bytes: impl Fn(i64) -> u64, now_ms: i64) -> Length {
-        let (records, known) = (self.counts(log, now_ms).ready, self.known_length());
-        let estimate = match (known.bytes / known.records.max(1))
-            .saturating_mul(records.saturating_sub(known.records))
-        {
-            0 => 0,
-            bytes => bytes.min(log_bytes(self.end)),
-        };
-        Length { records, bytes: known.bytes + estimate }
+        let records = self.counts(log, now_ms).ready;
+        let known = self.known_length();
+
+        let mean_bytes = known.bytes / known.records.max(1);
+        let unread_records = records.saturating_sub(known.records);
+        let mut unread_bytes = mean_bytes.saturating_mul(unread_records);
+        if unread_bytes > 0 {
+            unread_bytes = unread_bytes.min(log_bytes(self.end));
+        }
+
+        Length { records, bytes: known.bytes + unread_bytes }
     }
 
     /// Dead-letters or drops the records that would be delivered next, until `length` does not exceed `max`.

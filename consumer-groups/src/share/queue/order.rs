@@ -7,12 +7,11 @@
 //! delivered until none of the run is locked.
 
 use std::{
-    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     ops::Range,
 };
 
-use super::{Queue, RecordMeta, pages::base_of};
+use super::{Queue, RecordMeta, pages::base_of, ready::Key};
 use crate::share::PAGE;
 
 /// At this number of unfinished records with a key, the queue stops reading new records from the log.
@@ -24,6 +23,7 @@ const MAX_RUN: usize = 10;
 pub(super) struct KeyOrder {
     /// (key hash, offset) of each unfinished record with a key.
     by_key: BTreeSet<(u64, i64)>,
+    /// The key hash of the same records, by offset.
     key_of: BTreeMap<i64, u64>,
     /// The records that are due, but must wait for an earlier record.
     pub(super) blocked: BTreeMap<i64, RecordMeta>,
@@ -59,21 +59,27 @@ impl KeyOrder {
         self.blocked.remove(&offset);
         let key = self.key_of.remove(&offset)?;
         self.by_key.remove(&(key, offset));
-        self.blocked.remove(&self.first_of(key)?)
+
+        let next = self.first_of(key)?;
+        self.blocked.remove(&next)
     }
 
-    /// Keeps a due record if it must wait, and returns whether it must.
-    fn blocks(&mut self, record: RecordMeta) -> bool {
+    /// Returns a due record if it may be delivered. Otherwise keeps it in `blocked`.
+    fn pass_or_block(&mut self, record: RecordMeta) -> Option<RecordMeta> {
         let is_blocked = record.key_hash != 0
             && (self.follows_unread(record.offset)
                 || self.first_of(record.key_hash).is_some_and(|first| first < record.offset));
-        match is_blocked {
-            true => self.blocked.insert(record.offset, record),
-            false => self.blocked.remove(&record.offset),
-        };
-        is_blocked
+
+        if is_blocked {
+            self.blocked.insert(record.offset, record);
+            None
+        } else {
+            self.blocked.remove(&record.offset);
+            Some(record)
+        }
     }
 
+    /// Whether the keys of an earlier page than that of `offset` are unknown.
     fn follows_unread(&self, offset: i64) -> bool {
         self.unread.first().is_some_and(|base| *base < base_of(offset))
     }
@@ -93,13 +99,17 @@ impl Queue {
     pub(super) fn apply_order(&mut self, record: RecordMeta) -> Option<RecordMeta> {
         let Some(order) = &mut self.order else { return Some(record) };
         if !self.policy.batches_keys || record.key_hash == 0 {
-            return (!order.blocks(record)).then_some(record);
+            return order.pass_or_block(record);
         }
+
+        // Only the first record of the key can become ready, and it need not be this one.
         order.blocked.insert(record.offset, record);
         let first = order.first_of(record.key_hash)?;
+
         // A restored lock in a page that has not been read yet may belong to any key.
+        let page_has_lock = |&base: &i64| self.locked.range(base..base + PAGE).next().is_some();
         let is_in_flight = order.run_of(record.key_hash).any(|offset| self.locked.contains_key(&offset))
-            || order.unread.iter().any(|base| self.locked.range(base..&(base + PAGE)).next().is_some());
+            || order.unread.iter().any(page_has_lock);
         if is_in_flight || order.follows_unread(first) {
             return None;
         }
@@ -108,16 +118,29 @@ impl Queue {
 
     /// Whether the dead letter of a record would come before that of an earlier record in its run.
     pub(super) fn would_overtake(&self, offset: i64) -> bool {
-        let Some(order) = self.order.as_ref().filter(|_| self.policy.batches_keys) else { return false };
-        let run = order.key_of.get(&offset).into_iter().flat_map(|key| order.run_of(*key));
-        run.take_while(|it| *it < offset).any(|it| !self.dead.contains(&it))
+        if !self.policy.batches_keys {
+            return false;
+        }
+        let Some(order) = &self.order else { return false };
+        let Some(&key) = order.key_of.get(&offset) else { return false };
+
+        let mut earlier = order.run_of(key).take_while(|other| *other < offset);
+        earlier.any(|other| !self.dead.contains(&other))
     }
 
     /// Makes the record ready that follows a just acquired one in its key's run.
     pub(super) fn offer_follower(&mut self, acquired: &RecordMeta) -> Option<RecordMeta> {
-        let order = self.order.as_mut().filter(|_| self.policy.batches_keys)?;
+        if !self.policy.batches_keys {
+            return None;
+        }
+        let order = self.order.as_mut()?;
+
         let next = order.run_of(acquired.key_hash).find(|offset| *offset > acquired.offset)?;
-        let follower = if order.follows_unread(next) { None } else { order.blocked.remove(&next) }?;
+        if order.follows_unread(next) {
+            return None;
+        }
+
+        let follower = order.blocked.remove(&next)?;
         self.ready.insert(follower);
         Some(follower)
     }
@@ -125,17 +148,26 @@ impl Queue {
     /// Blocks the followers again that the response had no room for.
     pub(super) fn withdraw_followers(&mut self, followers: Vec<RecordMeta>) {
         let Some(order) = &mut self.order else { return };
-        let left =
-            followers.into_iter().filter_map(|it| self.ready.remove(&(Reverse(it.priority), it.offset)));
-        order.blocked.extend(left.map(|it| (it.offset, it)));
+        for follower in followers {
+            if let Some(record) = self.ready.remove(&Key::of(&follower)) {
+                order.blocked.insert(record.offset, record);
+            }
+        }
     }
 
     /// Notes the keys in a page that was read again.
     pub(super) fn learn_keys(&mut self, range: &Range<i64>, records: &[RecordMeta]) {
         let Some(order) = &mut self.order else { return };
-        records.iter().filter(|it| self.pages.is_open(it.offset)).for_each(|record| order.add(record));
+        for record in records {
+            if self.pages.is_open(record.offset) {
+                order.add(record);
+            }
+        }
+
         let page_end = range.start + PAGE;
-        if range.end >= page_end || self.pages.open_in(range.end..page_end).next().is_none() {
+        let knows_all_keys =
+            range.end >= page_end || self.pages.open_in(range.end..page_end).next().is_none();
+        if knows_all_keys {
             order.has_read |= order.unread.remove(&range.start);
         }
     }
@@ -147,8 +179,12 @@ impl Queue {
             order.unread.pop_first();
             order.has_read = true;
         }
-        if std::mem::take(&mut order.has_read) {
-            std::mem::take(&mut order.blocked).into_values().for_each(|record| self.make_ready(record));
+
+        if order.has_read {
+            order.has_read = false;
+            for record in std::mem::take(&mut order.blocked).into_values() {
+                self.make_ready(record);
+            }
         }
     }
 }

@@ -12,10 +12,12 @@ use crate::share::{Bits, FailedDeliveries, PAGE, Page};
 /// Number of delayed records cached per range of 1,024 offsets (page). Trades memory against re-reads of the log.
 const CACHED_RECORDS_PER_PAGE: usize = 32;
 
+/// The in-memory state of one page.
 #[derive(Debug)]
 struct Entry {
+    /// The records whose delivery is not complete.
     open: Bits,
-    /// The records that are waiting for their due time. A subset of `open`, the records whose delivery is not complete.
+    /// The records that are waiting for their due time. A subset of `open`.
     waiting: Bits,
     /// Cache of the waiting records that are due soonest, sorted by descending due time.
     next: Vec<RecordMeta>,
@@ -26,22 +28,58 @@ struct Entry {
 }
 
 impl Entry {
+    /// The earliest due time of the waiting records, cached or not.
     fn due_ms(&self) -> i64 {
         self.next.last().map_or(self.uncached_due_ms, |record| record.due_ms.min(self.uncached_due_ms))
     }
+
+    /// The number of waiting records that are known not to be due yet.
+    fn delayed_count(&self, now_ms: i64) -> u64 {
+        let cached_due = self.next.iter().filter(|record| record.due_ms <= now_ms).count();
+        let delayed = if self.uncached_due_ms > now_ms {
+            self.waiting.count() - cached_due as i64
+        } else {
+            // Any of the uncached records may be due.
+            (self.next.len() - cached_due) as i64
+        };
+        delayed.max(0).unsigned_abs()
+    }
+
+    /// Has the page read again by `until_ms`. That read also finds the records that are due later, so they leave the cache.
+    fn read_again_by(&mut self, until_ms: i64) {
+        self.uncached_due_ms = self.uncached_due_ms.min(until_ms);
+        self.next.retain(|record| record.due_ms < until_ms);
+    }
+}
+
+/// The earliest due time in the page at `base`. Timers are ordered by due time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Timer {
+    pub(super) due_ms: i64,
+    pub(super) base: i64,
+}
+
+/// The number of records whose delivery is not complete.
+#[derive(Default)]
+pub(super) struct OpenCounts {
+    pub(super) total: u64,
+    /// How many of them are known not to be due yet.
+    pub(super) delayed: u64,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Pages {
     /// One entry per range of 1,024 offsets, keyed by base offset.
     entries: BTreeMap<i64, Entry>,
-    /// (earliest due time, base offset) of each offset range that has delayed records.
-    timers: BTreeSet<(i64, i64)>,
+    /// A timer for each page that has delayed records.
+    timers: BTreeSet<Timer>,
     /// Each page's `evicted`.
     evicted: BTreeSet<Key>,
+    /// The base offsets of the pages that have changed since the last `take_changed`.
     changed: BTreeSet<i64>,
 }
 
+/// The base offset of the page that contains `offset`.
 pub(super) fn base_of(offset: i64) -> i64 {
     offset - offset.rem_euclid(PAGE)
 }
@@ -55,7 +93,7 @@ impl Pages {
                 base,
                 Entry { open, waiting: open, next: Vec::new(), uncached_due_ms: due_ms, evicted: None },
             );
-            pages.timers.insert((due_ms, base));
+            pages.timers.insert(Timer { due_ms, base });
         }
         pages
     }
@@ -88,21 +126,16 @@ impl Pages {
     /// The first record at or after `offset` whose delivery is not complete.
     pub(super) fn next_open(&self, offset: i64) -> Option<i64> {
         let pages = self.entries.range(base_of(offset)..);
-        pages.flat_map(|(base, entry)| entry.open.offsets(*base)).find(|it| *it >= offset)
+        pages.flat_map(|(base, entry)| entry.open.offsets(*base)).find(|open| *open >= offset)
     }
 
-    /// Returns the number of records whose delivery is not complete, and how many of those are known not to be due yet.
-    pub(super) fn count(&self, now_ms: i64) -> (u64, u64) {
-        let delayed = |entry: &Entry| {
-            let due = entry.next.iter().filter(|it| it.due_ms <= now_ms).count();
-            if entry.uncached_due_ms > now_ms {
-                entry.waiting.count() - due as i64
-            } else {
-                (entry.next.len() - due) as i64
-            }
-        };
-        let counts = self.entries.values().map(|entry| (entry.open.count(), delayed(entry).max(0)));
-        counts.fold((0, 0), |sum, it| (sum.0 + it.0.unsigned_abs(), sum.1 + it.1.unsigned_abs()))
+    pub(super) fn count(&self, now_ms: i64) -> OpenCounts {
+        let mut counts = OpenCounts::default();
+        for entry in self.entries.values() {
+            counts.total += entry.open.count().unsigned_abs();
+            counts.delayed += entry.delayed_count(now_ms);
+        }
+        counts
     }
 
     /// The offsets below `end` of waiting records whose due time is unknown. Finding their due time requires reading
@@ -110,12 +143,15 @@ impl Pages {
     pub(super) fn unknown(&self, end: i64, now_ms: i64) -> impl Iterator<Item = i64> {
         let overdue = self.entries.range(..end).filter(move |(_, entry)| entry.uncached_due_ms <= now_ms);
         overdue.flat_map(|(base, entry)| {
-            let mut rest = entry.waiting;
-            entry.next.iter().for_each(|record| rest.set(record.offset, false));
-            rest.offsets(*base)
+            let mut uncached = entry.waiting;
+            for record in &entry.next {
+                uncached.set(record.offset, false);
+            }
+            uncached.offsets(*base)
         })
     }
 
+    /// The unfinished records in `range`. The iterator works on a copy, so the caller may change the pages meanwhile.
     pub(super) fn open_in(&self, range: Range<i64>) -> impl Iterator<Item = i64> + use<> {
         let pages: Vec<_> = self
             .entries
@@ -128,18 +164,22 @@ impl Pages {
             .filter(move |offset| range.contains(offset))
     }
 
+    /// Starts tracking a record.
     pub(super) fn open(&mut self, offset: i64) {
-        let new = || Entry {
+        let empty = || Entry {
             open: Bits::default(),
             waiting: Bits::default(),
             next: Vec::new(),
             uncached_due_ms: i64::MAX,
             evicted: None,
         };
-        self.entries.entry(base_of(offset)).or_insert_with(new).open.set(offset, true);
+        let entry = self.entries.entry(base_of(offset)).or_insert_with(empty);
+
+        entry.open.set(offset, true);
         self.touch(offset);
     }
 
+    /// Stops tracking a record, because its delivery is complete.
     pub(super) fn close(&mut self, offset: i64) {
         self.touch(offset);
         self.edit(offset, |entry| {
@@ -149,36 +189,55 @@ impl Pages {
         });
     }
 
+    /// Makes a record wait for its due time. It is cached if it is among the soonest of its page.
     pub(super) fn wait(&mut self, record: RecordMeta) {
         self.edit(record.offset, |Entry { waiting, next, uncached_due_ms, .. }| {
             waiting.set(record.offset, true);
+
+            // If the cache is full, either its latest record or the new one stays out, whichever is due later.
             if record.due_ms < *uncached_due_ms && next.len() == CACHED_RECORDS_PER_PAGE {
-                *uncached_due_ms =
-                    if record.due_ms < next[0].due_ms { next.remove(0).due_ms } else { record.due_ms };
+                if record.due_ms < next[0].due_ms {
+                    let latest = next.remove(0);
+                    *uncached_due_ms = latest.due_ms;
+                } else {
+                    *uncached_due_ms = record.due_ms;
+                }
             }
+
             if record.due_ms < *uncached_due_ms {
-                next.insert(next.partition_point(|later| later.due_ms > record.due_ms), record);
+                let index = next.partition_point(|later| later.due_ms > record.due_ms);
+                next.insert(index, record);
             }
         });
     }
 
-    /// The earliest due time of any waiting record, and the base offset of the range that contains that record.
-    pub(super) fn next_due(&self) -> Option<(i64, i64)> {
+    /// The timer of the page whose waiting records are due first.
+    pub(super) fn next_due(&self) -> Option<Timer> {
         self.timers.first().copied()
     }
 
     /// Pops the next due record. Returns `None` if none is due, or if the record is not cached and must be re-read from
     /// the log.
     pub(super) fn take_due(&mut self, now_ms: i64) -> Option<RecordMeta> {
-        let (_, base) = self.next_due().filter(|(due_ms, _)| *due_ms <= now_ms)?;
-        self.edit(base, |entry| entry.next.pop().inspect(|record| entry.waiting.set(record.offset, false)))?
+        let timer = self.next_due()?;
+        if timer.due_ms > now_ms {
+            return None;
+        }
+
+        self.edit(timer.base, |entry| {
+            let record = entry.next.pop()?;
+            entry.waiting.set(record.offset, false);
+            Some(record)
+        })?
     }
 
     /// Clears the due times of the offset range at `base`, which was just re-read from the log. Returns the offsets in
     /// that range whose delivery is not complete.
     pub(super) fn reset_page(&mut self, base: i64) -> impl Iterator<Item = i64> + use<> {
         let open = self.edit(base, |entry| {
-            (entry.waiting, entry.next, entry.uncached_due_ms) = (Bits::default(), Vec::new(), i64::MAX);
+            entry.waiting = Bits::default();
+            entry.next = Vec::new();
+            entry.uncached_due_ms = i64::MAX;
             entry.evicted = None;
             entry.open
         });
@@ -187,15 +246,17 @@ impl Pages {
     }
 
     pub(super) fn postpone(&mut self, base: i64, until_ms: i64) {
-        self.edit(base, |entry| (entry.uncached_due_ms, entry.evicted) = (until_ms, None));
+        self.edit(base, |entry| {
+            entry.uncached_due_ms = until_ms;
+            entry.evicted = None;
+        });
     }
 
-    /// The page is read again by `until_ms`.
+    /// Notes that a ready record was evicted from memory. Its page is read again by `until_ms`.
     pub(super) fn evict(&mut self, key: Key, until_ms: i64) {
-        self.edit(key.1, |entry| {
-            entry.evicted = Some(entry.evicted.map_or(key, |it| it.min(key)));
-            entry.uncached_due_ms = entry.uncached_due_ms.min(until_ms);
-            entry.next.retain(|record| record.due_ms < until_ms);
+        self.edit(key.offset, |entry| {
+            entry.evicted = Some(entry.evicted.map_or(key, |first| first.min(key)));
+            entry.read_again_by(until_ms);
         });
     }
 
@@ -207,18 +268,22 @@ impl Pages {
     pub(super) fn read_again(&mut self, offset: i64, until_ms: i64) {
         self.edit(offset, |entry| {
             entry.waiting.set(offset, true);
-            entry.uncached_due_ms = entry.uncached_due_ms.min(until_ms);
-            entry.next.retain(|record| record.due_ms < until_ms);
+            entry.read_again_by(until_ms);
         });
     }
 
     /// Clears all due times, which forces every tracked offset range to be re-read from the log.
     pub(super) fn clear_due_times(&mut self) {
-        self.entries.values_mut().for_each(|entry| (entry.next, entry.uncached_due_ms) = (Vec::new(), 0));
-        self.timers = self.entries.keys().map(|base| (0, *base)).collect();
+        for entry in self.entries.values_mut() {
+            entry.next = Vec::new();
+            entry.uncached_due_ms = 0;
+        }
+
+        self.timers = self.entries.keys().map(|&base| Timer { due_ms: 0, base }).collect();
         self.changed.extend(self.entries.keys());
     }
 
+    /// Marks the page that contains `offset` as changed, so that it is persisted.
     pub(super) fn touch(&mut self, offset: i64) {
         self.changed.insert(base_of(offset));
     }
@@ -227,38 +292,50 @@ impl Pages {
         !self.changed.is_empty()
     }
 
+    /// The stored form of the changed pages, without their locks. `None` is a page whose records are all finished.
     pub(super) fn take_changed(
         &mut self,
         tried: &BTreeMap<i64, FailedDeliveries>,
     ) -> BTreeMap<i64, Option<Page>> {
-        let page = |base: i64, entry: &Entry| Page {
+        let stored_page = |base: i64, entry: &Entry| Page {
             open: entry.open,
+            // If any record is not waiting, a new leader must read the page at once.
             due_ms: if entry.waiting == entry.open { entry.due_ms() } else { 0 },
             tried: tried.range(base..base + PAGE).map(|(offset, tried)| (*offset, *tried)).collect(),
             locks: Vec::new(),
         };
+
         let changed = std::mem::take(&mut self.changed).into_iter();
-        changed.map(|base| (base, self.entries.get(&base).map(|entry| page(base, entry)))).collect()
+        changed.map(|base| (base, self.entries.get(&base).map(|entry| stored_page(base, entry)))).collect()
     }
 
-    /// Modifies the entry whose range contains `offset`, and updates that entry's timer.
+    /// Modifies the entry whose range contains `offset`, and updates `evicted` and `timers` to match. Removes the entry if
+    /// it has no unfinished record left.
     fn edit<T>(&mut self, offset: i64, edit: impl FnOnce(&mut Entry) -> T) -> Option<T> {
         let base = base_of(offset);
         let entry = self.entries.get_mut(&base)?;
-        let before = entry.due_ms();
-        let was_evicted = entry.evicted;
+        let old_timer = Timer { due_ms: entry.due_ms(), base };
+        let old_evicted = entry.evicted;
+
         let result = edit(entry);
-        let evicted = entry.evicted.filter(|_| entry.open != Bits::default());
-        if evicted != was_evicted {
-            was_evicted.inspect(|it| _ = self.evicted.remove(it));
-            self.evicted.extend(evicted);
+        let is_finished = entry.open == Bits::default();
+
+        let new_evicted = if is_finished { None } else { entry.evicted };
+        if new_evicted != old_evicted {
+            if let Some(key) = old_evicted {
+                self.evicted.remove(&key);
+            }
+            if let Some(key) = new_evicted {
+                self.evicted.insert(key);
+            }
         }
-        if entry.open == Bits::default() {
+
+        if is_finished {
             self.entries.remove(&base);
-            self.timers.remove(&(before, base));
-        } else if entry.due_ms() != before {
-            self.timers.remove(&(before, base));
-            self.timers.insert((entry.due_ms(), base));
+            self.timers.remove(&old_timer);
+        } else if entry.due_ms() != old_timer.due_ms {
+            self.timers.remove(&old_timer);
+            self.timers.insert(Timer { due_ms: entry.due_ms(), base });
         }
         Some(result)
     }

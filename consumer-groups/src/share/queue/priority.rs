@@ -18,29 +18,36 @@ const EXPIRY_SLACK_MS: i64 = 1000;
 impl Queue {
     /// The next record to deliver, unless it has to be read again.
     pub(super) fn first_ready(&self) -> Option<(&Key, &RecordMeta)> {
-        self.ready
-            .first_key_value()
-            .filter(|(key, _)| self.pages.first_evicted().is_none_or(|it| **key <= it))
+        let (key, record) = self.ready.first_key_value()?;
+        let follows_evicted = self.pages.first_evicted().is_some_and(|evicted| evicted < *key);
+        if follows_evicted { None } else { Some((key, record)) }
     }
 
     /// The page whose evicted records are needed soon.
     pub(super) fn wanted_again(&self) -> Option<Range<i64>> {
-        let first = self.pages.first_evicted()?;
-        let are_all_ahead = self.ready.last_key_value().is_none_or(|(last, _)| *last < first);
-        let ahead =
-            if are_all_ahead { self.ready.len() } else { self.ready.range(..first).take(MIN_AHEAD).count() };
-        let base = base_of(first.1);
-        (ahead < MIN_AHEAD).then(|| base..self.end.min(base + PAGE))
+        let evicted = self.pages.first_evicted()?;
+
+        let are_all_ahead = self.ready.last_key_value().is_none_or(|(last, _)| *last < evicted);
+        let ahead = if are_all_ahead {
+            self.ready.len()
+        } else {
+            self.ready.range(..evicted).take(MIN_AHEAD).count()
+        };
+
+        (ahead < MIN_AHEAD).then(|| self.known_part_of_page(base_of(evicted.offset)))
     }
 
+    /// Evicts the ready records that come last, until the others fit in the window.
     pub(super) fn evict_excess(&mut self) {
-        // A page that is read again fits.
+        // The window leaves room for a page that is read again.
         let window = self.policy.lookahead + MIN_AHEAD + PAGE as usize;
-        while self.policy.reads_backlog
-            && self.ready.len() > window
-            && let Some((&key, last)) = self.ready.last_key_value()
-            && (last.priority == 0 || self.ready.len() > MAX_PRIORITIZED)
-        {
+
+        while self.policy.reads_backlog && self.ready.len() > window {
+            let Some((&key, last)) = self.ready.last_key_value() else { break };
+            if last.priority > 0 && self.ready.len() <= MAX_PRIORITIZED {
+                break;
+            }
+
             let expiry_ms = last.expiry().map_or(i64::MAX, |ms| ms.saturating_add(EXPIRY_SLACK_MS));
             self.ready.remove(&key);
             self.pages.evict(key, expiry_ms);

@@ -4,8 +4,26 @@ use std::{cmp::Reverse, collections::BTreeMap, ops::Deref};
 
 use super::RecordMeta;
 
-/// A priority and an offset.
-pub(super) type Key = (Reverse<u8>, i64);
+/// A record's place in the order of delivery: highest priority first, then lowest offset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Key {
+    priority: Reverse<u8>,
+    pub(super) offset: i64,
+}
+
+impl Key {
+    pub(super) fn new(priority: u8, offset: i64) -> Self {
+        Self { priority: Reverse(priority), offset }
+    }
+
+    pub(super) fn of(record: &RecordMeta) -> Self {
+        Self::new(record.priority, record.offset)
+    }
+
+    pub(super) fn priority(&self) -> u8 {
+        self.priority.0
+    }
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Ready {
@@ -29,27 +47,28 @@ impl Ready {
 
     pub(super) fn insert(&mut self, record: RecordMeta) {
         self.value_bytes += u64::from(record.value_bytes);
-        let replaced = self.records.insert((Reverse(record.priority), record.offset), record);
-        self.subtract(replaced);
+        let replaced = self.records.insert(Key::of(&record), record);
+        if let Some(replaced) = replaced {
+            self.value_bytes -= u64::from(replaced.value_bytes);
+        }
     }
 
     pub(super) fn remove(&mut self, key: &Key) -> Option<RecordMeta> {
-        let removed = self.records.remove(key);
-        self.subtract(removed)
+        let record = self.records.remove(key)?;
+        self.value_bytes -= u64::from(record.value_bytes);
+        Some(record)
     }
 
     pub(super) fn pop_first(&mut self) -> Option<RecordMeta> {
-        let first = self.records.pop_first().map(|(_, record)| record);
-        self.subtract(first)
+        let (_, record) = self.records.pop_first()?;
+        self.value_bytes -= u64::from(record.value_bytes);
+        Some(record)
     }
 
     pub(super) fn remove_if(&mut self, is_selected: impl Fn(&RecordMeta) -> bool) -> Vec<RecordMeta> {
-        let removed = Vec::from_iter(self.records.extract_if(.., |_, it| is_selected(it)).map(|(_, it)| it));
-        self.value_bytes -= removed.iter().map(|it| u64::from(it.value_bytes)).sum::<u64>();
+        let selected = self.records.extract_if(.., |_, record| is_selected(record));
+        let removed: Vec<_> = selected.map(|(_, record)| record).collect();
+        self.value_bytes -= removed.iter().map(|record| u64::from(record.value_bytes)).sum::<u64>();
         removed
-    }
-
-    fn subtract(&mut self, removed: Option<RecordMeta>) -> Option<RecordMeta> {
-        removed.inspect(|it| self.value_bytes -= u64::from(it.value_bytes))
     }
 }

@@ -29,39 +29,52 @@ impl Queue {
     pub fn settle(&mut self, owner: &str, offsets: &[i64], settlement: &Settlement, now_ms: i64) -> Vec<i64> {
         let reason: Option<Arc<str>> = settlement.reason.as_deref().map(Arc::from);
         let accepts = settlement.ack_type == Some(AckType::Accept);
-        let mut ended = Vec::new();
+
+        let mut lost_locks = Vec::new();
         for &offset in offsets {
-            let Some(lock) = self.locked.get(&offset).filter(|lock| *lock.owner == *owner) else {
-                let is_repeated = accepts && self.accepted.get(&offset).is_some_and(|it| **it == *owner);
-                ended.extend((!is_repeated).then_some(offset));
+            let Some(lock) = self.locked.get(&offset).filter(|lock| lock.is_held_by(owner)) else {
+                let is_retry =
+                    accepts && self.accepted.get(&offset).is_some_and(|acceptor| **acceptor == *owner);
+                if !is_retry {
+                    lost_locks.push(offset);
+                }
                 continue;
             };
-            if accepts && self.accepted.insert(offset, Arc::clone(&lock.owner)).is_none() {
-                self.accepted_order.push_back(offset);
+
+            if accepts {
+                let earlier = self.accepted.insert(offset, Arc::clone(&lock.owner));
+                if earlier.is_none() {
+                    self.accepted_order.push_back(offset);
+                }
             }
+
             match settlement.ack_type {
                 Some(ack_type) => self.apply(offset, ack_type, settlement.delay_ms, now_ms),
                 None => self.give_back(owner, [offset].into_iter(), now_ms),
             }
             self.keep_reason(offset, reason.clone());
         }
-        for oldest in
-            self.accepted_order.drain(..self.accepted_order.len().saturating_sub(MAX_ACCEPTED_RECEIPTS))
-        {
+
+        let excess = self.accepted_order.len().saturating_sub(MAX_ACCEPTED_RECEIPTS);
+        for oldest in self.accepted_order.drain(..excess) {
             self.accepted.remove(&oldest);
         }
-        ended
+        lost_locks
     }
 
     /// Counts how often streams that have resumed a record have noted that they hold it, including this call if it
     /// `is_note`. The result is 0 only if none has.
     pub fn count_notes(&mut self, owner: &str, offset: i64, is_note: bool) -> u32 {
         // The lock of a job that was running at a failover has no owner, or is not restored yet.
-        let lock = self.locked.get_mut(&offset).filter(|it| *it.owner == *owner || it.owner.is_empty());
-        lock.map_or(UNKNOWN_NOTES, |lock| {
-            lock.notes = lock.notes.saturating_add(is_note.into());
-            lock.notes
-        })
+        let Some(lock) = self.locked.get_mut(&offset) else { return UNKNOWN_NOTES };
+        if !lock.is_held_by(owner) && !lock.owner.is_empty() {
+            return UNKNOWN_NOTES;
+        }
+
+        if is_note {
+            lock.notes = lock.notes.saturating_add(1);
+        }
+        lock.notes
     }
 
     /// Accepts records even if `owner`'s locks have ended. In a queue that orders by key, a record that another consumer
@@ -70,7 +83,7 @@ impl Queue {
         let mut kept = Vec::new();
         for &offset in offsets {
             match self.locked.get(&offset) {
-                Some(lock) if self.policy.orders_by_key && *lock.owner != *owner => kept.push(offset),
+                Some(lock) if self.policy.orders_by_key && !lock.is_held_by(owner) => kept.push(offset),
                 Some(_) => self.apply(offset, AckType::Accept, None, now_ms),
                 None if offset < self.undelivered => self.resolve(offset, Outcome::Finished, now_ms),
                 None => {}
@@ -81,16 +94,25 @@ impl Queue {
 
     /// Finishes the records below `end` that `purge` spares.
     pub fn purge_locked(&mut self, end: i64) {
-        Vec::from_iter(self.dead.range(..end).copied()).into_iter().for_each(|offset| self.finish(offset));
-        for (offset, lock) in Vec::from_iter(self.locked.extract_if(..end, |_, _| true)) {
+        let dead: Vec<_> = self.dead.range(..end).copied().collect();
+        for offset in dead {
+            self.finish(offset);
+        }
+
+        let locked: Vec<_> = self.locked.extract_if(..end, |_, _| true).collect();
+        for (offset, lock) in locked {
             self.note_ending(&lock, Ending::Removed);
             self.finish(offset);
         }
     }
 
+    /// Remembers the failure reason if the record is waiting to be dead-lettered.
     pub(super) fn keep_reason(&mut self, offset: i64, reason: Option<Arc<str>>) {
-        if self.dead.contains(&offset) && self.reasons.len() < MAX_REASONS {
-            self.reasons.extend(reason.map(|reason| (offset, reason)));
+        if let Some(reason) = reason
+            && self.dead.contains(&offset)
+            && self.reasons.len() < MAX_REASONS
+        {
+            self.reasons.insert(offset, reason);
         }
     }
 

@@ -26,6 +26,6 @@ impl Queue {
     }
 
     pub fn is_locked_by(&self, offset: i64, owner: &str) -> bool {
-        self.locked.get(&offset).is_some_and(|lock| *lock.owner == *owner)
+        self.locked.get(&offset).is_some_and(|lock| lock.is_held_by(owner))
     }
 }
