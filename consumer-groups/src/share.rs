@@ -27,13 +27,24 @@ const PAGE: i64 = 1024;
 struct Bits([u64; PAGE as usize / 64]);
 
 impl Bits {
+    /// The index of the word that holds the bit of `offset`.
+    fn word_index(offset: i64) -> usize {
+        offset.rem_euclid(PAGE) as usize / 64
+    }
+
     fn has(&self, offset: i64) -> bool {
-        self.0[offset.rem_euclid(PAGE) as usize / 64] >> (offset & 63) & 1 == 1
+        let mask = 1 << (offset & 63);
+        self.0[Self::word_index(offset)] & mask != 0
     }
 
     fn set(&mut self, offset: i64, is_set: bool) {
-        let word = &mut self.0[offset.rem_euclid(PAGE) as usize / 64];
-        *word = *word & !(1 << (offset & 63)) | u64::from(is_set) << (offset & 63);
+        let word = &mut self.0[Self::word_index(offset)];
+        let mask = 1 << (offset & 63);
+        if is_set {
+            *word |= mask;
+        } else {
+            *word &= !mask;
+        }
     }
 
     fn count(&self) -> i64 {
@@ -71,13 +82,7 @@ struct StoredLocks {
     offsets: Vec<u16>,
 }
 
-impl Progress {
-    pub fn has_locks(&self) -> bool {
-        self.pages.values().flatten().any(|page| !page.locks.is_empty())
-    }
-}
-
-/// The serialized form of a [`Progress`] that includes its locks.
+/// The serialized form of a [`Progress`] that includes its locks: one list for each page that is not `None`, in order.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ProgressWithLocks(Progress, Vec<Vec<StoredLocks>>);
 
@@ -91,7 +96,9 @@ impl From<Progress> for ProgressWithLocks {
 
 impl From<ProgressWithLocks> for Progress {
     fn from(ProgressWithLocks(mut progress, locks): ProgressWithLocks) -> Self {
-        progress.pages.values_mut().flatten().zip(locks).for_each(|(page, locks)| page.locks = locks);
+        for (page, page_locks) in progress.pages.values_mut().flatten().zip(locks) {
+            page.locks = page_locks;
+        }
         progress
     }
 }
@@ -134,6 +141,7 @@ pub enum Cause {
     Overflow,
 }
 
+/// The values of `FailedDeliveries::due_ms` that stand for [`Cause::TimeToLive`] and [`Cause::Overflow`].
 const TIME_TO_LIVE: i64 = -1;
 const OVERFLOW: i64 = -2;
 
@@ -150,6 +158,12 @@ pub struct Progress {
     /// Number of records written to the dead-letter topic.
     #[serde(deserialize_with = "or_default")]
     dead_lettered: u64,
+}
+
+impl Progress {
+    pub fn has_locks(&self) -> bool {
+        self.pages.values().flatten().any(|page| !page.locks.is_empty())
+    }
 }
 
 /// Deserializes a trailing field that older broker versions do not write, using the default if it is absent. Those

@@ -46,6 +46,7 @@ pub struct ShareProgressSummary {
     pub dead_lettered: u64,
 }
 
+/// The stored state of a share partition, apart from its pages.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct Head {
     lease: Lease,
@@ -92,19 +93,40 @@ const ACTIVE_MS: i64 = 30_000;
 struct StoredPage(Page, #[serde(deserialize_with = "or_default")] Vec<StoredLocks>);
 
 fn page_record(group: &str, partition: PartitionId, base: i64, page: Option<&Page>) -> Record {
-    Part::Page(partition, base).record(group, page.map(|page| (page, &page.locks)).as_ref())
+    // The value has the layout of `StoredPage`.
+    let value = page.map(|page| (page, &page.locks));
+    Part::Page(partition, base).record(group, value.as_ref())
 }
 
+fn head_record(group: &str, partition: PartitionId, head: Option<&Head>) -> Record {
+    Part::Queue(partition).record(group, head)
+}
+
+/// The stored state of one share partition.
 #[derive(Debug, Default)]
 struct Entry {
     head: Option<Head>,
     pages: BTreeMap<i64, Page>,
 }
 
+impl Entry {
+    fn summary(&self) -> Option<ShareProgressSummary> {
+        let Head { lease, end, dead_lettered, .. } = self.head?;
+
+        let first_open = self.pages.iter().find_map(|(base, page)| page.open.offsets(*base).next());
+        let start = first_open.unwrap_or(end).min(end);
+        let open: i64 = self.pages.values().map(|page| page.open.count()).sum();
+        let finished = (end - start - open).max(0);
+
+        Some(ShareProgressSummary { start, finished, leader_epoch: lease.leader_epoch, dead_lettered })
+    }
+}
+
 /// The persisted state of all share partitions of one coordinator.
 #[derive(Debug, Default)]
 pub struct Ledger {
     groups: BTreeMap<Arc<str>, BTreeMap<PartitionId, Entry>>,
+    /// The total size of the records that store `groups`.
     bytes: usize,
     /// For each group, the time until which it counts as active because of consumers that are not members, such as HTTP
     /// workers. Not persisted.
@@ -114,9 +136,9 @@ pub struct Ledger {
 impl Ledger {
     /// Whether the group's start offsets for this topic are initialized.
     pub fn has_begun(&self, group: &str, topic: Uuid) -> bool {
-        let entries =
-            self.groups.get(group).into_iter().flat_map(|it| it.range((topic, 0)..=(topic, i32::MAX)));
-        entries.filter_map(|(_, entry)| entry.head).any(|head| head.has_begun())
+        let Some(entries) = self.groups.get(group) else { return false };
+        let of_topic = entries.range((topic, 0)..=(topic, i32::MAX));
+        of_topic.filter_map(|(_, entry)| entry.head).any(|head| head.has_begun())
     }
 
     /// Initializes the group's start offsets for a topic, unless already done. Offsets set by an administrator are
@@ -131,9 +153,11 @@ impl Ledger {
         if self.has_begun(group, topic) {
             return;
         }
+
         for (index, start) in starts {
-            let head = self.head(group, (topic, *index)).unwrap_or(Head { end: *start, ..Head::default() });
-            records.push(self.put_head(group, (topic, *index), Some(Head { has_begun: true, ..head })));
+            let partition = (topic, *index);
+            let head = self.head(group, partition).unwrap_or(Head { end: *start, ..Head::default() });
+            records.push(self.put_head(group, partition, Some(Head { has_begun: true, ..head })));
         }
     }
 
@@ -169,15 +193,13 @@ impl Ledger {
         if head.lease.leader_epoch > lease.leader_epoch {
             return Err(GroupError::FencedLeader);
         }
-        records.push(self.put_head(group, partition, Some(Head { lease, caching_epoch: None, ..head })));
-        let pages =
-            self.groups[group][&partition].pages.iter().map(|(base, page)| (*base, Some(page.clone())));
-        Ok(Progress {
-            end: head.end,
-            delay_ms: head.delay_ms,
-            pages: pages.collect(),
-            dead_lettered: head.dead_lettered,
-        })
+
+        let leased = Head { lease, caching_epoch: None, ..head };
+        records.push(self.put_head(group, partition, Some(leased)));
+
+        let entry = &self.groups[group][&partition];
+        let pages = entry.pages.iter().map(|(base, page)| (*base, Some(page.clone()))).collect();
+        Ok(Progress { end: head.end, delay_ms: head.delay_ms, pages, dead_lettered: head.dead_lettered })
     }
 
     /// Persists an update of the delivery state. A crash may keep only a prefix of the records written, so their order
@@ -194,18 +216,25 @@ impl Ledger {
         change: Progress,
         records: &mut Vec<Record>,
     ) -> Result<(), GroupError> {
-        let is_next = |head: &Head| head.lease.id == lease.id && head.lease.sequence < lease.sequence;
-        let head = self.head(group, partition).filter(is_next).ok_or(GroupError::FencedProgress)?;
+        let head = self.head(group, partition).ok_or(GroupError::FencedProgress)?;
+        if head.lease.id != lease.id || head.lease.sequence >= lease.sequence {
+            return Err(GroupError::FencedProgress);
+        }
+
         let Progress { end, delay_ms, pages, dead_lettered } = change;
-        if !pages.is_empty() || (end, delay_ms) != (head.end, head.delay_ms) {
-            let next =
-                Head { lease, end, delay_ms, dead_lettered: dead_lettered.max(head.dead_lettered), ..head };
-            if end < head.end {
-                records.push(self.put_head(group, partition, Some(next)));
-            }
-            records.extend(pages.into_iter().map(|(base, page)| self.put_page(group, partition, base, page)));
+        if pages.is_empty() && end == head.end && delay_ms == head.delay_ms {
+            return Ok(());
+        }
+
+        let next =
+            Head { lease, end, delay_ms, dead_lettered: dead_lettered.max(head.dead_lettered), ..head };
+        if end < head.end {
             records.push(self.put_head(group, partition, Some(next)));
         }
+        for (base, page) in pages {
+            records.push(self.put_page(group, partition, base, page));
+        }
+        records.push(self.put_head(group, partition, Some(next)));
         Ok(())
     }
 
@@ -249,10 +278,11 @@ impl Ledger {
         end: i64,
         records: &mut Vec<Record>,
     ) -> bool {
-        let is_current = self.leader_epoch(group, partition) == epoch;
-        let Some(head) = self.head(group, partition).filter(|head| is_current && head.end > end) else {
+        let Some(head) = self.head(group, partition) else { return false };
+        if head.leader_epoch() != epoch || head.end <= end {
             return false;
-        };
+        }
+
         records.push(self.put_head(group, partition, Some(head.revoked_at(end))));
         true
     }
@@ -260,13 +290,15 @@ impl Ledger {
     /// Like `truncate`, for all queues of a restored cluster. It also forgets their leader epochs, which the bucket may
     /// not have seen, and which would then fence the restored leaders.
     pub(crate) fn restore(&mut self, ends: &HashMap<PartitionId, i64>, records: &mut Vec<Record>) {
-        for group in self.groups().cloned().collect::<Vec<_>>() {
-            for partition in Vec::from_iter(self.groups[&group].keys().copied()) {
-                let Some((head, end)) = self.head(&group, partition).zip(ends.get(&partition)) else {
-                    continue;
-                };
-                let head = Head { lease: Lease::default(), ..head.revoked_at(head.end.min(*end)) };
-                records.push(self.put_head(&group, partition, Some(head)));
+        let groups: Vec<_> = self.groups().cloned().collect();
+        for group in groups {
+            let partitions: Vec<_> = self.groups[&group].keys().copied().collect();
+            for partition in partitions {
+                let Some(head) = self.head(&group, partition) else { continue };
+                let Some(&log_end) = ends.get(&partition) else { continue };
+
+                let restored = Head { lease: Lease::default(), ..head.revoked_at(head.end.min(log_end)) };
+                records.push(self.put_head(&group, partition, Some(restored)));
             }
         }
     }
@@ -274,15 +306,24 @@ impl Ledger {
     /// Returns the finished records among the sorted `offsets` to the queue, also those that await their dead letter.
     pub(crate) fn reopen(&mut self, group: &str, partition: PartitionId, offsets: &[i64]) -> Vec<Record> {
         let Some(head) = self.head(group, partition) else { return Vec::new() };
-        let read = &offsets[..offsets.partition_point(|it| *it < head.end)];
+        // The queue will read the offsets from its end offset on anyway.
+        let already_read = &offsets[..offsets.partition_point(|offset| *offset < head.end)];
+
         let mut records = Vec::new();
-        for offsets in read.chunk_by(|one, next| one / PAGE == next / PAGE) {
-            let base = offsets[0] / PAGE * PAGE;
+        for in_page in already_read.chunk_by(|one, next| one / PAGE == next / PAGE) {
+            let base = in_page[0] / PAGE * PAGE;
             let empty = || Page { open: Bits::default(), due_ms: 0, tried: Vec::new(), locks: Vec::new() };
             let before = self.groups[group][&partition].pages.get(&base).cloned().unwrap_or_else(empty);
+
             let mut page = before.clone();
-            offsets.iter().for_each(|it| page.open.set(*it, true));
-            page.tried.retain(|(offset, it)| it.cause.is_none() || offsets.binary_search(offset).is_err());
+            for offset in in_page {
+                page.open.set(*offset, true);
+            }
+            page.tried.retain(|(offset, failed)| {
+                let is_dead_and_reopened = failed.cause.is_some() && in_page.binary_search(offset).is_ok();
+                !is_dead_and_reopened
+            });
+
             if page != before {
                 records.push(self.put_page(group, partition, base, Some(Page { due_ms: 0, ..page })));
             }
@@ -306,7 +347,10 @@ impl Ledger {
     ) -> bool {
         let all = self.groups.get(group).into_iter().flat_map(BTreeMap::keys);
         let selected: Vec<_> = all.copied().filter(|(topic, _)| is_selected(*topic)).collect();
-        selected.iter().for_each(|partition| self.replace(group, *partition, None, records));
+
+        for partition in &selected {
+            self.replace(group, *partition, None, records);
+        }
         !selected.is_empty()
     }
 
@@ -317,26 +361,8 @@ impl Ledger {
 
     /// Summarizes the group's progress in each partition.
     pub fn progress_by_partition(&self, group: &str) -> BTreeMap<PartitionId, ShareProgressSummary> {
-        let progress_by_partition =
-            self.groups.get(group).into_iter().flatten().filter_map(|(partition, Entry { head, pages })| {
-                let Head { lease, end, dead_lettered, .. } = (*head)?;
-                let start = pages
-                    .iter()
-                    .find_map(|(base, page)| page.open.offsets(*base).next())
-                    .unwrap_or(end)
-                    .min(end);
-                let open: i64 = pages.values().map(|page| page.open.count()).sum();
-                Some((
-                    *partition,
-                    ShareProgressSummary {
-                        start,
-                        finished: (end - start - open).max(0),
-                        leader_epoch: lease.leader_epoch,
-                        dead_lettered,
-                    },
-                ))
-            });
-        progress_by_partition.collect()
+        let entries = self.groups.get(group).into_iter().flatten();
+        entries.filter_map(|(partition, entry)| Some((*partition, entry.summary()?))).collect()
     }
 
     pub(crate) fn topic_ids(&self) -> impl Iterator<Item = Uuid> {
@@ -344,11 +370,13 @@ impl Ledger {
     }
 
     pub(crate) fn forget_topics(&mut self, is_deleted: impl Fn(Uuid) -> bool, records: &mut Vec<Record>) {
-        for group in self.groups().cloned().collect::<Vec<_>>() {
+        let groups: Vec<_> = self.groups().cloned().collect();
+        for group in groups {
             self.forget(&group, &is_deleted, records);
         }
     }
 
+    /// Replays the record of the page at the base offset `page`, or that of the head if `page` is `None`.
     pub(crate) fn replay(
         &mut self,
         group: &str,
@@ -359,10 +387,12 @@ impl Ledger {
         match page {
             Some(base) => {
                 let page = value_of(value)?.map(|StoredPage(page, locks)| Page { locks, ..page });
-                self.put_page(group, partition, base, page)
+                self.put_page(group, partition, base, page);
             }
-            None => self.put_head(group, partition, value_of(value)?),
-        };
+            None => {
+                self.put_head(group, partition, value_of(value)?);
+            }
+        }
         Ok(())
     }
 
@@ -370,12 +400,13 @@ impl Ledger {
         self.bytes
     }
 
+    /// Records that restore the whole ledger when replayed.
     pub(crate) fn records(&self) -> impl Iterator<Item = Record> {
         self.groups.iter().flat_map(|(group, entries)| {
             entries.iter().flat_map(|(partition, Entry { head, pages })| {
                 let pages =
                     pages.iter().map(|(base, page)| page_record(group, *partition, *base, Some(page)));
-                pages.chain(head.map(|head| Part::Queue(*partition).record(group, Some(&head))))
+                pages.chain(head.map(|head| head_record(group, *partition, Some(&head))))
             })
         })
     }
@@ -384,6 +415,7 @@ impl Ledger {
         self.groups.get(group)?.get(&partition)?.head
     }
 
+    /// Replaces the head of a share partition, and deletes its pages.
     fn replace(
         &mut self,
         group: &str,
@@ -392,34 +424,48 @@ impl Ledger {
         records: &mut Vec<Record>,
     ) {
         records.push(self.put_head(group, partition, head));
-        let pages: Vec<_> = self.edit(group, partition, |entry| entry.pages.keys().copied().collect());
-        records.extend(pages.into_iter().map(|base| self.put_page(group, partition, base, None)));
+
+        let bases: Vec<_> = self.edit(group, partition, |entry| entry.pages.keys().copied().collect());
+        for base in bases {
+            records.push(self.put_page(group, partition, base, None));
+        }
     }
 
+    /// Sets or deletes the head in memory, and returns the record that stores the change.
     fn put_head(&mut self, group: &str, partition: PartitionId, head: Option<Head>) -> Record {
         let before = self.edit(group, partition, |entry| std::mem::replace(&mut entry.head, head));
-        self.count([before, head].map(|head| Part::Queue(partition).record(group, head.as_ref())))
+
+        let replaced = head_record(group, partition, before.as_ref());
+        let record = head_record(group, partition, head.as_ref());
+        self.update_bytes(&replaced, &record);
+        record
     }
 
+    /// Sets or deletes a page in memory, and returns the record that stores the change.
     fn put_page(&mut self, group: &str, partition: PartitionId, base: i64, page: Option<Page>) -> Record {
         let before = self.edit(group, partition, |entry| match page.clone() {
             Some(page) => entry.pages.insert(base, page),
             None => entry.pages.remove(&base),
         });
-        self.count([before, page].map(|page| page_record(group, partition, base, page.as_ref())))
-    }
 
-    /// Updates the live byte count as `record` replaces `before`, and returns `record`.
-    fn count(&mut self, [before, record]: [Record; 2]) -> Record {
-        let live = |record: &Record| if record.value.is_some() { record.size() } else { 0 };
-        self.bytes = self.bytes + live(&record) - live(&before);
+        let replaced = page_record(group, partition, base, before.as_ref());
+        let record = page_record(group, partition, base, page.as_ref());
+        self.update_bytes(&replaced, &record);
         record
     }
 
+    /// Updates the live byte count as `record` supersedes `replaced`. Tombstones do not count.
+    fn update_bytes(&mut self, replaced: &Record, record: &Record) {
+        let live_bytes = |record: &Record| if record.value.is_some() { record.size() } else { 0 };
+        self.bytes = self.bytes + live_bytes(record) - live_bytes(replaced);
+    }
+
+    /// Modifies the entry of a share partition, creating it if needed. An entry or a group that is left empty is removed.
     fn edit<T>(&mut self, group: &str, partition: PartitionId, edit: impl FnOnce(&mut Entry) -> T) -> T {
         let entries = self.groups.entry(group.into()).or_default();
         let entry = entries.entry(partition).or_default();
         let result = edit(entry);
+
         if entry.head.is_none() && entry.pages.is_empty() {
             entries.remove(&partition);
         }
