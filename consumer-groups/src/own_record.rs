@@ -15,20 +15,25 @@ use crate::{Record, RecordError, assigned::PartitionId};
 
 /// The key version that marks an Alluvium-specific record.
 pub(crate) const KEY_VERSION: i16 = 1000;
+const VALUE_VERSION: i16 = 0;
 
 /// Which part of a group's state a record holds.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Part {
     Head,
     Member(String),
+    /// The state of a share partition, apart from its pages.
     Queue(PartitionId),
+    /// The page of a share partition at this base offset.
     Page(PartitionId, i64),
 }
 
 impl Part {
     /// Builds the record that stores `value`, or a tombstone for `None`.
     pub(crate) fn record(&self, group: &str, value: Option<&impl Serialize>) -> Record {
-        Record::new(encode(KEY_VERSION, &(group, self)), value.map(|value| encode(0, value)))
+        let key = encode(KEY_VERSION, &(group, self));
+        let value = value.map(|value| encode(VALUE_VERSION, value));
+        Record::new(key, value)
     }
 
     /// Decodes a record key into its group ID and part.
@@ -37,20 +42,25 @@ impl Part {
     }
 }
 
+/// Decodes the value of a record. `None` is a tombstone.
 pub(crate) fn value_of<T: DeserializeOwned>(value: Option<&[u8]>) -> Result<Option<T>, RecordError> {
-    value.map(|bytes| decode(0, bytes)).transpose()
+    value.map(|bytes| decode(VALUE_VERSION, bytes)).transpose()
 }
 
 fn encode(version: i16, value: &impl Serialize) -> Bytes {
-    postcard::to_extend(value, version.to_be_bytes().to_vec()).expect("these types can be encoded").into()
+    let prefix = version.to_be_bytes().to_vec();
+    postcard::to_extend(value, prefix).expect("these types can be encoded").into()
 }
 
-fn decode<T: DeserializeOwned>(known: i16, bytes: &[u8]) -> Result<T, RecordError> {
+fn decode<T: DeserializeOwned>(expected_version: i16, bytes: &[u8]) -> Result<T, RecordError> {
     let what = "a record of a consumer or share group";
-    let cut_off = || RecordError::Truncated { what, position: bytes.len() };
-    let (version, body) = bytes.split_first_chunk().ok_or_else(cut_off)?;
-    match i16::from_be_bytes(*version) {
-        version if version == known => postcard::from_bytes(body).map_err(|_| cut_off()),
-        version => Err(RecordError::UnknownVersion { what, version }),
+    let truncated = || RecordError::Truncated { what, position: bytes.len() };
+
+    let (prefix, body) = bytes.split_first_chunk().ok_or_else(truncated)?;
+    let version = i16::from_be_bytes(*prefix);
+    if version != expected_version {
+        return Err(RecordError::UnknownVersion { what, version });
     }
+
+    postcard::from_bytes(body).map_err(|_| truncated())
 }

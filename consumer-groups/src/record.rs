@@ -101,6 +101,8 @@ impl Key {
     }
 }
 
+/// Kafka's tagged field for the topic ID.
+const TOPIC_ID_TAG: u32 = 0;
 /// An empty tagged field, far above those that Kafka assigns.
 const MIRRORED_TAG: u32 = 10_000;
 /// The tagged field for `caching_epoch`, an int32. Version 1 has no tagged fields, so the number follows its last field.
@@ -110,39 +112,45 @@ impl CommittedOffset {
     /// Encodes the value of an offset commit record.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(48 + self.metadata.len());
-        if let Some(expire_timestamp_ms) = self.expire_timestamp_ms {
-            out.put_i16(1);
-            out.put_i64(self.offset);
-            put_string(&mut out, &self.metadata);
-            out.put_i64(self.commit_timestamp_ms);
-            out.put_i64(expire_timestamp_ms);
-            if let Some(epoch) = self.caching_epoch {
-                out.put_i32(epoch);
-            }
-        } else {
-            out.put_i16(4);
-            out.put_i64(self.offset);
-            out.put_i32(self.leader_epoch);
-            put_varint(&mut out, self.metadata.len() as u32 + 1);
-            out.put_slice(self.metadata.as_bytes());
-            out.put_i64(self.commit_timestamp_ms);
-            let tags = [!self.topic_id.is_nil(), self.is_mirrored, self.caching_epoch.is_some()];
-            out.put_u8(tags.into_iter().map(u8::from).sum());
-            if !self.topic_id.is_nil() {
-                out.put_slice(&[0, 16]); // tag 0, 16 bytes
-                out.put_slice(self.topic_id.as_bytes());
-            }
-            if self.is_mirrored {
-                put_varint(&mut out, MIRRORED_TAG);
-                out.put_u8(0);
-            }
-            if let Some(epoch) = self.caching_epoch {
-                put_varint(&mut out, CACHING_EPOCH_TAG);
-                out.put_u8(4);
-                out.put_i32(epoch);
-            }
+        match self.expire_timestamp_ms {
+            Some(expire_timestamp_ms) => self.put_version_1(&mut out, expire_timestamp_ms),
+            None => self.put_version_4(&mut out),
         }
         out.freeze()
+    }
+
+    /// Version 1 is the only one with an expiry time.
+    fn put_version_1(&self, out: &mut BytesMut, expire_timestamp_ms: i64) {
+        out.put_i16(1);
+        out.put_i64(self.offset);
+        put_string(out, &self.metadata);
+        out.put_i64(self.commit_timestamp_ms);
+        out.put_i64(expire_timestamp_ms);
+        if let Some(epoch) = self.caching_epoch {
+            out.put_i32(epoch);
+        }
+    }
+
+    fn put_version_4(&self, out: &mut BytesMut) {
+        out.put_i16(4);
+        out.put_i64(self.offset);
+        out.put_i32(self.leader_epoch);
+        put_compact_string(out, &self.metadata);
+        out.put_i64(self.commit_timestamp_ms);
+
+        let has_topic_id = !self.topic_id.is_nil();
+        let field_count =
+            u8::from(has_topic_id) + u8::from(self.is_mirrored) + u8::from(self.caching_epoch.is_some());
+        out.put_u8(field_count);
+        if has_topic_id {
+            put_tagged_field(out, TOPIC_ID_TAG, self.topic_id.as_bytes());
+        }
+        if self.is_mirrored {
+            put_tagged_field(out, MIRRORED_TAG, &[]);
+        }
+        if let Some(epoch) = self.caching_epoch {
+            put_tagged_field(out, CACHING_EPOCH_TAG, &epoch.to_be_bytes());
+        }
     }
 
     /// Decodes the value of a [`Key::Offset`].
@@ -157,26 +165,39 @@ impl CommittedOffset {
             return Err(RecordError::UnknownVersion { what: WHAT, version });
         }
         reader.flexible = version >= 4;
+
         let offset = reader.int64()?;
         let leader_epoch = if version >= 3 { reader.int32()? } else { -1 };
         let metadata = reader.string()?;
         let commit_timestamp_ms = reader.int64()?;
-        let expire_timestamp_ms =
-            if version == 1 { Some(reader.int64()?).filter(|&time| time != -1) } else { None };
+
+        let mut expire_timestamp_ms = None;
+        let mut caching_epoch = None;
+        if version == 1 {
+            let timestamp_ms = reader.int64()?;
+            expire_timestamp_ms = (timestamp_ms != -1).then_some(timestamp_ms);
+            // The record may end before this field; see `CACHING_EPOCH_TAG`.
+            caching_epoch = reader.int32().ok();
+        }
+
         let mut topic_id = Uuid::nil();
         let mut is_mirrored = false;
-        let mut caching_epoch = if version == 1 { reader.int32().ok() } else { None };
         if version >= 4 {
             reader.tagged_fields(|tag, field| {
-                if let (0, Ok(id)) = (tag, <[u8; 16]>::try_from(field)) {
+                if tag == TOPIC_ID_TAG
+                    && let Ok(id) = field.try_into()
+                {
                     topic_id = Uuid::from_bytes(id);
-                }
-                is_mirrored |= tag == MIRRORED_TAG;
-                if let (CACHING_EPOCH_TAG, Ok(epoch)) = (tag, <[u8; 4]>::try_from(field)) {
+                } else if tag == MIRRORED_TAG {
+                    is_mirrored = true;
+                } else if tag == CACHING_EPOCH_TAG
+                    && let Ok(epoch) = field.try_into()
+                {
                     caching_epoch = Some(i32::from_be_bytes(epoch));
                 }
             })?;
         }
+
         Ok(Self {
             offset,
             leader_epoch,
@@ -223,15 +244,17 @@ pub struct MemberMetadata {
 impl GroupMetadata {
     /// Encodes the value of a group metadata record, in schema version 3.
     pub fn encode(&self) -> Bytes {
-        let members =
+        let member_sizes =
             self.members.iter().map(|member| 128 + member.subscription.len() + member.assignment.len());
-        let mut out = BytesMut::with_capacity(128 + members.sum::<usize>());
+        let mut out = BytesMut::with_capacity(128 + member_sizes.sum::<usize>());
+
         out.put_i16(3);
         put_string(&mut out, &self.protocol_type);
         out.put_i32(self.generation);
         put_nullable_string(&mut out, self.protocol.as_deref());
         put_nullable_string(&mut out, self.leader.as_deref());
         out.put_i64(self.state_timestamp_ms);
+
         out.put_i32(self.members.len() as i32);
         for member in &self.members {
             put_string(&mut out, &member.member_id);
@@ -258,11 +281,13 @@ impl GroupMetadata {
             return Err(RecordError::UnknownVersion { what: WHAT, version });
         }
         reader.flexible = version >= 4;
+
         let protocol_type = reader.string()?;
         let generation = reader.int32()?;
         let protocol = reader.nullable_string()?;
         let leader = reader.nullable_string()?;
         let state_timestamp_ms = if version >= 2 { reader.int64()? } else { -1 };
+
         let count = reader.array()?;
         let mut members = Vec::with_capacity(count.min(256));
         for _ in 0..count {
@@ -276,13 +301,10 @@ impl GroupMetadata {
                 subscription: reader.bytes()?,
                 assignment: reader.bytes()?,
             });
-            if reader.flexible {
-                reader.tagged_fields(|_, _| ())?;
-            }
+            reader.skip_tagged_fields()?;
         }
-        if reader.flexible {
-            reader.tagged_fields(|_, _| ())?;
-        }
+        reader.skip_tagged_fields()?;
+
         Ok(Self { protocol_type, generation, protocol, leader, state_timestamp_ms, members })
     }
 
@@ -291,16 +313,18 @@ impl GroupMetadata {
     /// # Errors
     /// [`RecordError::Duplicate`].
     pub(crate) fn check_distinct(&self) -> Result<(), RecordError> {
-        let (mut members, mut instances) = (BTreeSet::new(), BTreeSet::new());
+        let duplicate = |id: &Arc<str>| RecordError::Duplicate { what: "a group", id: id.clone() };
+
+        let mut member_ids = BTreeSet::new();
+        let mut instance_ids = BTreeSet::new();
         for member in &self.members {
-            let twice = |id: &Arc<str>| RecordError::Duplicate { what: "a group", id: id.clone() };
-            if !members.insert(&member.member_id) {
-                return Err(twice(&member.member_id));
+            if !member_ids.insert(&member.member_id) {
+                return Err(duplicate(&member.member_id));
             }
             if let Some(id) = &member.instance_id
-                && !instances.insert(id)
+                && !instance_ids.insert(id)
             {
-                return Err(twice(id));
+                return Err(duplicate(id));
             }
         }
         Ok(())
@@ -331,6 +355,22 @@ fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
     out.put_slice(bytes);
 }
 
+/// Writes the length of a string or an array in a flexible version. It is stored plus one, because 0 means null.
+pub(crate) fn put_compact_length(out: &mut BytesMut, length: usize) {
+    put_varint(out, length as u32 + 1);
+}
+
+pub(crate) fn put_compact_string(out: &mut BytesMut, text: &str) {
+    put_compact_length(out, text.len());
+    out.put_slice(text.as_bytes());
+}
+
+pub(crate) fn put_tagged_field(out: &mut BytesMut, tag: u32, field: &[u8]) {
+    put_varint(out, tag);
+    put_varint(out, field.len() as u32);
+    out.put_slice(field);
+}
+
 pub(crate) fn put_varint(out: &mut BytesMut, mut value: u32) {
     while value >= 0x80 {
         out.put_u8(value as u8 | 0x80);
@@ -339,11 +379,19 @@ pub(crate) fn put_varint(out: &mut BytesMut, mut value: u32) {
     out.put_u8(value as u8);
 }
 
+/// The type of a length prefix in versions that are not flexible.
+#[derive(Clone, Copy)]
+enum LengthPrefix {
+    Int16,
+    Int32,
+}
+
 /// Reads fields in order; every length is checked against what remains.
 pub(crate) struct Reader<'a> {
     what: &'static str,
     bytes: &'a [u8],
     position: usize,
+    /// Whether the version is flexible (KIP-482): lengths are varints, and each struct ends with tagged fields.
     pub(crate) flexible: bool,
 }
 
@@ -359,6 +407,7 @@ impl<'a> Reader<'a> {
     fn take(&mut self, count: usize) -> Result<&'a [u8], RecordError> {
         let end = self.position.checked_add(count).filter(|&end| end <= self.bytes.len());
         let end = end.ok_or_else(|| self.truncated())?;
+
         let taken = &self.bytes[self.position..end];
         self.position = end;
         Ok(taken)
@@ -393,13 +442,16 @@ impl<'a> Reader<'a> {
         Err(self.truncated())
     }
 
-    /// Reads a length prefix: a varint in flexible versions, otherwise an int32 if `wide`, or an int16. `None` means
-    /// null.
-    fn length(&mut self, wide: bool) -> Result<Option<usize>, RecordError> {
+    /// Reads a length prefix: a varint in flexible versions, otherwise a `prefix`. `None` means null.
+    fn length(&mut self, prefix: LengthPrefix) -> Result<Option<usize>, RecordError> {
         if self.flexible {
             return Ok((self.varint()? as usize).checked_sub(1));
         }
-        let length = if wide { self.int32()? } else { i32::from(self.int16()?) };
+
+        let length = match prefix {
+            LengthPrefix::Int16 => i32::from(self.int16()?),
+            LengthPrefix::Int32 => self.int32()?,
+        };
         if length < -1 {
             return Err(self.truncated());
         }
@@ -407,33 +459,46 @@ impl<'a> Reader<'a> {
     }
 
     fn nullable_string(&mut self) -> Result<Option<Arc<str>>, RecordError> {
-        let Some(length) = self.length(false)? else { return Ok(None) };
-        let (what, position) = (self.what, self.position);
-        let text = std::str::from_utf8(self.take(length)?);
-        Ok(Some(text.map_err(|_| RecordError::InvalidString { what, position })?.into()))
+        let Some(length) = self.length(LengthPrefix::Int16)? else { return Ok(None) };
+
+        let position = self.position;
+        let bytes = self.take(length)?;
+        let text = std::str::from_utf8(bytes)
+            .map_err(|_| RecordError::InvalidString { what: self.what, position })?;
+        Ok(Some(text.into()))
     }
 
     pub(crate) fn string(&mut self) -> Result<Arc<str>, RecordError> {
-        let (what, position) = (self.what, self.position);
-        self.nullable_string()?.ok_or(RecordError::InvalidString { what, position })
+        let position = self.position;
+        self.nullable_string()?.ok_or(RecordError::InvalidString { what: self.what, position })
     }
 
     pub(crate) fn bytes(&mut self) -> Result<Bytes, RecordError> {
-        let length = self.length(true)?.unwrap_or(0);
+        let length = self.length(LengthPrefix::Int32)?.unwrap_or(0);
         Ok(Bytes::copy_from_slice(self.take(length)?))
     }
 
     /// Reads an array length. Each element takes at least one byte, so a count above the remaining bytes is an error.
     pub(crate) fn array(&mut self) -> Result<usize, RecordError> {
-        let count = self.length(true)?.unwrap_or(0);
+        let count = self.length(LengthPrefix::Int32)?.unwrap_or(0);
         if count > self.bytes.len() - self.position { Err(self.truncated()) } else { Ok(count) }
     }
 
-    pub(crate) fn tagged_fields(&mut self, mut field: impl FnMut(u32, &[u8])) -> Result<(), RecordError> {
-        for _ in 0..self.varint()? {
+    /// Skips the tagged fields at the end of a struct. Only flexible versions have them.
+    pub(crate) fn skip_tagged_fields(&mut self) -> Result<(), RecordError> {
+        if self.flexible {
+            self.tagged_fields(|_, _| ())?;
+        }
+        Ok(())
+    }
+
+    /// Reads the tagged fields at the end of a struct, and calls `visit` with the tag and the bytes of each.
+    pub(crate) fn tagged_fields(&mut self, mut visit: impl FnMut(u32, &[u8])) -> Result<(), RecordError> {
+        let count = self.varint()?;
+        for _ in 0..count {
             let tag = self.varint()?;
             let size = self.varint()? as usize;
-            field(tag, self.take(size)?);
+            visit(tag, self.take(size)?);
         }
         Ok(())
     }
