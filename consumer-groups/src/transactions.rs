@@ -41,6 +41,10 @@ pub type Partitions = BTreeMap<Arc<str>, BTreeSet<i32>>;
 /// The highest epoch that a producer is given. A producer that exhausts its epochs gets a new producer ID. `i16::MAX`
 /// is reserved for fencing.
 const LAST_EPOCH: i16 = i16::MAX - 1;
+const NO_PRODUCER_ID: i64 = -1;
+const NO_EPOCH: i16 = -1;
+/// `Transaction::started_ms` before the first transaction of an epoch that InitProducerId has granted.
+const NOT_STARTED: i64 = -1;
 /// How often a delayed expiration is checked again.
 const EXPIRY_RECHECK_MS: i64 = 600_000;
 
@@ -231,6 +235,7 @@ pub struct Transactions {
     inherited: BTreeSet<Arc<str>>,
     /// The transactional IDs whose producer ID was loaded from the log.
     loaded: BTreeSet<Arc<str>>,
+    /// When each ongoing transaction times out, and when each idle transactional ID expires.
     deadlines: Deadlines<Arc<str>>,
     live_bytes: usize,
     expiry_delay_ms: i64,
@@ -240,11 +245,10 @@ pub struct Transactions {
 impl Transactions {
     /// Creates an empty coordinator, to be filled by `replay`.
     pub fn new(config: TransactionConfig) -> Self {
-        let (ids, ending) = (BTreeMap::new(), BTreeSet::new());
         Self {
             config,
-            ids,
-            ending,
+            ids: BTreeMap::new(),
+            ending: BTreeSet::new(),
             inherited: BTreeSet::new(),
             loaded: BTreeSet::new(),
             deadlines: Deadlines::default(),
@@ -274,14 +278,18 @@ impl Transactions {
     /// [`RecordError`] if the record cannot be decoded; the state is then unchanged.
     pub fn replay(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), RecordError> {
         let Some(id) = stored::decode_key(key)? else { return Ok(()) };
-        self.put(&id, value.map(Transaction::decode).transpose()?);
+        let transaction = value.map(Transaction::decode).transpose()?;
+        self.put(&id, transaction);
         Ok(())
     }
 
     /// Starts the timeouts once the whole partition was replayed.
     pub fn loaded(&mut self) {
         let ids: Vec<_> = self.ids.keys().cloned().collect();
-        ids.iter().for_each(|id| self.schedule(id));
+        for id in &ids {
+            self.schedule(id);
+        }
+
         self.inherited = self.ending.clone();
         self.loaded = ids.into_iter().collect();
     }
@@ -325,20 +333,23 @@ impl Transactions {
         let mut outcome = Outcome::default();
         while let Some(id) = self.deadlines.pop(now_ms) {
             let Some(transaction) = self.ids.get(&id).cloned() else { continue };
+
+            if transaction.state == TransactionState::Ongoing {
+                let may_resume = true;
+                self.store(&id, transaction.fenced(may_resume, now_ms), &mut outcome);
+                self.timed_out.push(id);
+                continue;
+            }
+
             // The deadline does not prove the ID's age, because clock jumps shift it.
             let expires_ms = transaction.updated_ms.saturating_add(self.config.id_expiration_ms);
             let left_ms = expires_ms.saturating_add(self.expiry_delay_ms).saturating_sub(now_ms);
-            match transaction.state {
-                TransactionState::Ongoing => {
-                    self.store(&id, transaction.fenced(true, now_ms), &mut outcome);
-                    self.timed_out.push(id);
-                }
-                _ if left_ms > 0 => self.deadlines.set(id, now_ms + left_ms.min(EXPIRY_RECHECK_MS)),
-                _ => {
-                    self.put(&id, None);
-                    self.loaded.remove(&id);
-                    outcome.records.push(Record::new(stored::encode_key(&id), None));
-                }
+            if left_ms > 0 {
+                self.deadlines.set(id, now_ms + left_ms.min(EXPIRY_RECHECK_MS));
+            } else {
+                self.put(&id, None);
+                self.loaded.remove(&id);
+                outcome.records.push(Record::new(stored::encode_key(&id), None));
             }
         }
         outcome
@@ -355,9 +366,10 @@ impl Transactions {
             Request::Add { id, producer, partitions, bumps } => {
                 Response::Add(self.add(&id, producer, partitions, bumps, now_ms, &mut outcome))
             }
-            Request::Find { id, producer, partitions } => Response::Find(
-                self.of(&id, producer).map(|transaction| transaction.missing_partitions(partitions)),
-            ),
+            Request::Find { id, producer, partitions } => {
+                let transaction = self.transaction_of(&id, producer);
+                Response::Find(transaction.map(|transaction| transaction.missing_partitions(partitions)))
+            }
             Request::End { id, producer, commits, bumps, new_id } => {
                 let end_request = End { producer, commits, bumps, new_id };
                 Response::End(self.end(&id, &end_request, now_ms, &mut outcome))
@@ -376,9 +388,11 @@ impl Transactions {
             }
             Request::Describe(id) => Response::Describe(self.ids.get(&id).cloned()),
             Request::List => {
-                Response::List(self.ids.iter().map(|(id, it)| (Arc::clone(id), it.clone())).collect())
+                let all = self.ids.iter().map(|(id, transaction)| (Arc::clone(id), transaction.clone()));
+                Response::List(all.collect())
             }
         };
+
         outcome.replies.push((token, response));
         outcome
     }
@@ -408,8 +422,13 @@ impl Transactions {
 
     /// Looks up a producer's transaction. Fails if the producer no longer owns the transactional ID, or a commit or
     /// abort is in progress.
-    fn of(&self, id: &str, (producer_id, epoch): Producer) -> Result<&Transaction, TransactionError> {
+    fn transaction_of(
+        &self,
+        id: &str,
+        (producer_id, epoch): Producer,
+    ) -> Result<&Transaction, TransactionError> {
         let transaction = self.ids.get(id).ok_or(TransactionError::OtherProducer)?;
+
         if transaction.is_next_id(producer_id) {
             return Err(TransactionError::Ending);
         }
@@ -419,9 +438,13 @@ impl Transactions {
         if transaction.epoch != epoch {
             return Err(TransactionError::Fenced);
         }
-        if transaction.state.is_preparing() { Err(TransactionError::Ending) } else { Ok(transaction) }
+        if transaction.state.is_preparing() {
+            return Err(TransactionError::Ending);
+        }
+        Ok(transaction)
     }
 
+    /// Handles InitProducerId; see [`Request::Begin`].
     fn begin(
         &mut self,
         id: &Arc<str>,
@@ -435,49 +458,55 @@ impl Transactions {
         if !(1..=max_ms).contains(&timeout_ms) {
             return Err(TransactionError::InvalidTimeout { max_ms });
         }
+
         let Some(known) = self.ids.get(id) else {
             let begun = Transaction::new((new_id, 0), timeout_ms, now_ms);
             self.store(id, begun, outcome);
             return Ok((new_id, 0));
         };
-        // A producer may have missed the response with its new producer ID, so accept its previous ID too.
-        let is_retry =
-            known.state == TransactionState::Empty && producer == Some((known.last_id, known.last_epoch));
-        let had = |(id, epoch): Producer| is_retry || id == known.previous_id && epoch >= LAST_EPOCH;
-        let has = |id: i64| id == known.producer_id || known.is_next_id(id);
-        if producer.is_some_and(|producer| !has(producer.0) && !had(producer)) {
+
+        if producer.is_some_and(|producer| !known.recognizes(producer)) {
             return Err(TransactionError::Fenced);
         }
-        match known.state {
-            TransactionState::PrepareCommit | TransactionState::PrepareAbort => Err(TransactionError::Ending),
-            TransactionState::Ongoing => {
-                self.store(id, known.clone().fenced(producer.is_some(), now_ms), outcome);
-                // The producer retries until the abort markers are written.
-                Err(TransactionError::Ending)
-            }
-            _ => {
-                let mut begun = known.clone();
-                match producer {
-                    // The epoch was already bumped, but the producer has not learned that yet.
-                    Some((_, epoch)) if epoch == known.last_epoch && epoch != known.epoch => {}
-                    Some((_, epoch)) if epoch != known.epoch => return Err(TransactionError::Fenced),
-                    _ if known.epoch >= LAST_EPOCH => begun.renew(new_id),
-                    _ => begun.epoch += 1,
-                }
-                if self.loaded.remove(id) && begun.producer_id != new_id {
-                    begun.previous_id = std::mem::replace(&mut begun.producer_id, new_id);
-                }
-                (begun.last_id, begun.last_epoch) = producer.unwrap_or((-1, -1));
-                begun.state = TransactionState::Empty;
-                begun.timeout_ms = timeout_ms;
-                (begun.started_ms, begun.updated_ms) = (-1, now_ms);
-                let producer = (begun.producer_id, begun.epoch);
-                self.store(id, begun, outcome);
-                Ok(producer)
-            }
+        if known.state.is_preparing() {
+            return Err(TransactionError::Ending);
         }
+        if known.state == TransactionState::Ongoing {
+            let may_resume = producer.is_some();
+            self.store(id, known.clone().fenced(may_resume, now_ms), outcome);
+            // The producer retries until the abort markers are written.
+            return Err(TransactionError::Ending);
+        }
+
+        // A producer at `last_epoch` has not learned yet that its epoch was bumped, so it gets no further bump.
+        let other_epoch = producer.map(|(_, epoch)| epoch).filter(|epoch| *epoch != known.epoch);
+        let mut begun = known.clone();
+        match other_epoch {
+            Some(epoch) if epoch == known.last_epoch => {}
+            Some(_) => return Err(TransactionError::Fenced),
+            None if known.epoch >= LAST_EPOCH => begun.renew(new_id),
+            None => begun.epoch += 1,
+        }
+
+        // The log may lack epochs of a loaded producer ID; see the module documentation.
+        let was_loaded = self.loaded.remove(id);
+        if was_loaded && begun.producer_id != new_id {
+            begun.previous_id = begun.producer_id;
+            begun.producer_id = new_id;
+        }
+
+        (begun.last_id, begun.last_epoch) = producer.unwrap_or((NO_PRODUCER_ID, NO_EPOCH));
+        begun.state = TransactionState::Empty;
+        begun.timeout_ms = timeout_ms;
+        begun.started_ms = NOT_STARTED;
+        begun.updated_ms = now_ms;
+
+        let granted = (begun.producer_id, begun.epoch);
+        self.store(id, begun, outcome);
+        Ok(granted)
     }
 
+    /// Handles [`Request::Add`].
     fn add(
         &mut self,
         id: &Arc<str>,
@@ -487,11 +516,12 @@ impl Transactions {
         now_ms: i64,
         outcome: &mut Outcome<Response>,
     ) -> Result<(), TransactionError> {
-        let known = self.of(id, producer)?;
+        let known = self.transaction_of(id, producer)?;
         let is_ongoing = known.state == TransactionState::Ongoing;
         if is_ongoing && known.missing_partitions(partitions.clone()).is_empty() {
             return Ok(());
         }
+
         let mut larger = known.clone();
         for (topic, indexes) in partitions {
             larger.partitions.entry(topic).or_default().extend(indexes);
@@ -502,10 +532,12 @@ impl Transactions {
         if !is_ongoing {
             larger.started_ms = now_ms;
         }
+
         self.store(id, larger, outcome);
         Ok(())
     }
 
+    /// Handles EndTxn; see [`Request::End`].
     fn end(
         &mut self,
         id: &Arc<str>,
@@ -514,7 +546,8 @@ impl Transactions {
         outcome: &mut Outcome<Response>,
     ) -> Result<(Producer, Option<Decision>), TransactionError> {
         let known = self.ids.get(id).ok_or(TransactionError::OtherProducer)?;
-        if !end_request.check(known)? {
+
+        if end_request.check(known)? == EndAction::AlreadyEnded {
             let mut known = known.clone();
             // The transaction timed out, and aborting it raised the epoch to `i16::MAX`. Switch to a new producer ID,
             // because ending the next transaction needs another epoch bump.
@@ -524,47 +557,52 @@ impl Transactions {
             }
             return Ok(((known.producer_id, known.epoch), None));
         }
+
         let mut decided = known.clone().decided(end_request, now_ms);
         let producer = match decided.next_id {
-            -1 => (decided.producer_id, decided.epoch),
+            NO_PRODUCER_ID => (decided.producer_id, decided.epoch),
             next_id => (next_id, 0),
         };
+
+        // A transaction without partitions needs no markers, so it completes at once.
         let decision = decided.decision(id).filter(|decision| !decision.partitions.is_empty());
         if decision.is_none() {
             decided = decided.completed(now_ms);
         }
+
         self.store(id, decided, outcome);
         Ok((producer, decision))
     }
 
+    /// Applies a change in memory, and adds its record to `outcome`.
     fn store(&mut self, id: &Arc<str>, transaction: Transaction, outcome: &mut Outcome<Response>) {
         outcome.records.push(Record::new(stored::encode_key(id), Some(transaction.encode())));
         self.put(id, Some(transaction));
         self.schedule(id);
     }
 
+    /// Sets or removes a transactional ID in memory, and keeps `ending` and `live_bytes` in step.
     fn put(&mut self, id: &Arc<str>, transaction: Option<Transaction>) {
-        let bytes = |transaction: &Transaction| stored::encode_key(id).len() + transaction.encode().len();
-        self.live_bytes += transaction.as_ref().map_or(0, bytes);
-        match transaction.as_ref().is_some_and(|transaction| transaction.state.is_preparing()) {
-            true => self.ending.insert(Arc::clone(id)),
-            false => self.ending.remove(id),
-        };
-        let before = match transaction {
+        let record_bytes =
+            |transaction: &Transaction| stored::encode_key(id).len() + transaction.encode().len();
+        self.live_bytes += transaction.as_ref().map_or(0, record_bytes);
+
+        if transaction.as_ref().is_some_and(|transaction| transaction.state.is_preparing()) {
+            self.ending.insert(Arc::clone(id));
+        } else {
+            self.ending.remove(id);
+        }
+
+        let replaced = match transaction {
             Some(transaction) => self.ids.insert(Arc::clone(id), transaction),
             None => self.ids.remove(id),
         };
-        self.live_bytes -= before.as_ref().map_or(0, bytes);
+        self.live_bytes -= replaced.as_ref().map_or(0, record_bytes);
     }
 
+    /// Sets or cancels the deadline of a transactional ID, according to its state.
     fn schedule(&mut self, id: &Arc<str>) {
-        let due_ms = self.ids.get(id).and_then(|transaction| match transaction.state {
-            TransactionState::Ongoing => {
-                Some(transaction.started_ms.saturating_add(transaction.timeout_ms.into()))
-            }
-            state if state.is_preparing() => None,
-            _ => Some(transaction.updated_ms.saturating_add(self.config.id_expiration_ms)),
-        });
+        let due_ms = self.ids.get(id).and_then(|transaction| transaction.deadline(&self.config));
         match due_ms {
             Some(due_ms) => self.deadlines.set(Arc::clone(id), due_ms),
             None => self.deadlines.cancel(id),
@@ -580,49 +618,89 @@ struct End {
     new_id: i64,
 }
 
+/// What a valid EndTxn request amounts to.
+#[derive(PartialEq, Eq)]
+enum EndAction {
+    EndNow,
+    /// The request is a retry, and the transaction is complete.
+    AlreadyEnded,
+}
+
 impl End {
-    /// Validates the request. Returns `true` if the transaction should end now, or `false` for a retry of an EndTxn
-    /// that already completed.
-    fn check(&self, known: &Transaction) -> Result<bool, TransactionError> {
+    /// Validates the request against the state of its transactional ID.
+    fn check(&self, known: &Transaction) -> Result<EndAction, TransactionError> {
         let (producer_id, epoch) = self.producer;
         let is_current = self.producer == (known.producer_id, known.epoch);
+        let is_preparing = known.state.is_preparing();
+
         // The producer is already in its next transaction, but the previous one's markers are still being written.
-        if known.is_next_id(producer_id) || self.bumps && is_current && known.state.is_preparing() {
+        if known.is_next_id(producer_id) || (self.bumps && is_current && is_preparing) {
             return Err(TransactionError::Ending);
         }
-        let is_repeated = self.bumps
-            && (producer_id == known.producer_id && epoch == known.epoch - 1
-                || producer_id == known.previous_id && epoch == LAST_EPOCH && known.epoch == 0);
-        if producer_id != known.producer_id && !is_repeated {
+
+        // If EndTxn bumps the epoch, its retry names the producer as it was before the bump.
+        let is_retry = self.bumps && known.was_bumped_from(self.producer);
+        if producer_id != known.producer_id && !is_retry {
             return Err(known.error_for(epoch));
         }
-        let is_same = known.state.commits().map(|commits| commits == self.commits);
-        match (known.state, self.bumps) {
-            _ if !is_current && !is_repeated => Err(TransactionError::Fenced),
-            (TransactionState::Ongoing, _) if is_current => Ok(true),
-            (state, false) if state.is_preparing() && is_same == Some(true) => Err(TransactionError::Ending),
-            (TransactionState::CompleteCommit | TransactionState::CompleteAbort, false)
-                if is_same == Some(true) =>
-            {
-                Ok(false)
-            }
-            (_, false) => Err(TransactionError::InvalidState),
-            (state, true) if state.is_preparing() && is_repeated && is_same == Some(true) => {
-                Err(TransactionError::Ending)
-            }
-            (TransactionState::Ongoing | TransactionState::Empty, true) if is_repeated => {
-                Err(TransactionError::Fenced)
-            }
-            (_, true) if is_repeated && is_same == Some(true) => Ok(false),
-            // After any failure, the Java client sends an abort even if no transaction is ongoing. It relies on that
-            // abort to bump the producer epoch, so accept the abort.
-            (_, true) if is_current && !self.commits => Ok(true),
-            (_, true) => Err(TransactionError::InvalidState),
+        if !is_current && !is_retry {
+            return Err(TransactionError::Fenced);
         }
+
+        if is_current && known.state == TransactionState::Ongoing {
+            return Ok(EndAction::EndNow);
+        }
+
+        // Without bumps, a retry has the current epoch, and shows only in asking for the same decision again.
+        let is_same_decision = known.state.commits() == Some(self.commits);
+        if is_same_decision && (is_retry || !self.bumps) {
+            return if is_preparing { Err(TransactionError::Ending) } else { Ok(EndAction::AlreadyEnded) };
+        }
+        if is_retry && matches!(known.state, TransactionState::Ongoing | TransactionState::Empty) {
+            return Err(TransactionError::Fenced);
+        }
+
+        // After any failure, the Java client sends an abort even if no transaction is ongoing. It relies on that
+        // abort to bump the producer epoch, so accept the abort.
+        if self.bumps && is_current && !self.commits {
+            return Ok(EndAction::EndNow);
+        }
+        Err(TransactionError::InvalidState)
     }
 }
 
 impl Transaction {
+    /// Whether an InitProducerId request that names this producer may come from the owner of the transactional ID.
+    fn recognizes(&self, (producer_id, epoch): Producer) -> bool {
+        if producer_id == self.producer_id || self.is_next_id(producer_id) {
+            return true;
+        }
+
+        // A producer may have missed the response with its new producer ID, so accept its previous ID too.
+        let is_retry =
+            self.state == TransactionState::Empty && producer_id == self.last_id && epoch == self.last_epoch;
+        let ran_out_of_epochs = producer_id == self.previous_id && epoch >= LAST_EPOCH;
+        is_retry || ran_out_of_epochs
+    }
+
+    /// Whether one epoch bump leads from this producer to the current one. A bump from `LAST_EPOCH` changes the ID.
+    fn was_bumped_from(&self, (producer_id, epoch): Producer) -> bool {
+        let has_previous_epoch = producer_id == self.producer_id && epoch == self.epoch - 1;
+        let has_previous_id = producer_id == self.previous_id && epoch == LAST_EPOCH && self.epoch == 0;
+        has_previous_epoch || has_previous_id
+    }
+
+    /// When the ongoing transaction times out, or the idle transactional ID expires. `None` while markers are written.
+    fn deadline(&self, config: &TransactionConfig) -> Option<i64> {
+        match self.state {
+            TransactionState::Ongoing => Some(self.started_ms.saturating_add(self.timeout_ms.into())),
+            TransactionState::PrepareCommit | TransactionState::PrepareAbort => None,
+            TransactionState::Empty | TransactionState::CompleteCommit | TransactionState::CompleteAbort => {
+                Some(self.updated_ms.saturating_add(config.id_expiration_ms))
+            }
+        }
+    }
+
     /// Returns the given partitions that are not in the transaction.
     fn missing_partitions(&self, mut partitions: Partitions) -> Partitions {
         partitions.retain(|topic, indexes| {
@@ -637,40 +715,44 @@ impl Transaction {
     /// Whether `producer_id` is the new ID that EndTxn returned. The new ID takes effect only after the transaction
     /// markers are written.
     fn is_next_id(&self, producer_id: i64) -> bool {
-        self.next_id != -1 && self.next_id == producer_id
+        self.next_id != NO_PRODUCER_ID && self.next_id == producer_id
     }
 
     /// The error for a request with another producer ID. If the ID has ever changed, the request is from an earlier instance
     /// of the producer, unless that ran out of epochs.
     fn error_for(&self, epoch: i16) -> TransactionError {
-        match self.previous_id != -1 && epoch < LAST_EPOCH {
-            true => TransactionError::Fenced,
-            false => TransactionError::OtherProducer,
+        if self.previous_id != NO_PRODUCER_ID && epoch < LAST_EPOCH {
+            TransactionError::Fenced
+        } else {
+            TransactionError::OtherProducer
         }
     }
 
     /// Switches to a new producer ID because the epoch is exhausted.
     fn renew(&mut self, new_id: i64) {
         self.previous_id = self.producer_id;
-        (self.producer_id, self.epoch) = (new_id, 0);
+        self.producer_id = new_id;
+        self.epoch = 0;
     }
 
     /// Starts aborting the transaction because of a timeout or an InitProducerId request. The epoch is bumped to fence
     /// the current producer. `may_resume` means that no new producer took over. The fenced producer can then obtain the
     /// new epoch with InitProducerId (KIP-360).
     fn fenced(mut self, may_resume: bool, now_ms: i64) -> Self {
-        self.last_epoch = if may_resume && self.epoch < LAST_EPOCH { self.epoch } else { -1 };
+        self.last_epoch = if may_resume && self.epoch < LAST_EPOCH { self.epoch } else { NO_EPOCH };
         self.epoch = self.epoch.saturating_add(1);
         self.state = TransactionState::PrepareAbort;
         self.updated_ms = now_ms;
         self
     }
 
+    /// Moves to PrepareCommit or PrepareAbort, as EndTxn asks.
     fn decided(mut self, end_request: &End, now_ms: i64) -> Self {
         if self.state != TransactionState::Ongoing {
             // An empty transaction has no start time yet, so use the time of the abort.
             self.started_ms = now_ms;
         }
+
         self.state = if end_request.commits {
             TransactionState::PrepareCommit
         } else {
@@ -678,6 +760,7 @@ impl Transaction {
         };
         self.bumps = end_request.bumps;
         self.updated_ms = now_ms;
+
         if end_request.bumps {
             self.last_epoch = self.epoch;
             self.epoch = self.epoch.saturating_add(1);
@@ -688,6 +771,7 @@ impl Transaction {
         self
     }
 
+    /// Moves to CompleteCommit or CompleteAbort, once no marker is left to write.
     fn completed(mut self, now_ms: i64) -> Self {
         self.state = match self.state.commits() {
             Some(true) => TransactionState::CompleteCommit,
@@ -695,19 +779,24 @@ impl Transaction {
         };
         self.partitions.clear();
         self.updated_ms = now_ms;
-        if self.next_id != -1 {
-            let next_id = std::mem::replace(&mut self.next_id, -1);
+
+        if self.next_id != NO_PRODUCER_ID {
+            let next_id = std::mem::replace(&mut self.next_id, NO_PRODUCER_ID);
             self.renew(next_id);
         }
         self
     }
 
+    /// The markers to write, if the transaction is in PrepareCommit or PrepareAbort.
     fn decision(&self, id: &Arc<str>) -> Option<Decision> {
-        let commits = self.state.commits().filter(|_| self.state.is_preparing())?;
+        if !self.state.is_preparing() {
+            return None;
+        }
+
         Some(Decision {
             id: Arc::clone(id),
             producer: (self.producer_id, self.epoch),
-            commits,
+            commits: self.state == TransactionState::PrepareCommit,
             bumps: self.bumps,
             partitions: self.partitions.clone(),
             decided_ms: self.updated_ms,

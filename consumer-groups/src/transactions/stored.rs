@@ -13,14 +13,22 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{Partitions, Producer, TransactionState};
+use super::{NO_EPOCH, NO_PRODUCER_ID, NOT_STARTED, Partitions, Producer, TransactionState};
 use crate::{
     RecordError,
-    record::{Reader, put_string, put_varint},
+    record::{Reader, put_compact_length, put_compact_string, put_string, put_tagged_field, put_varint},
 };
 
 /// The first `transaction.version` that bumps the producer epoch at the end of each transaction (KIP-890).
 const EPOCH_BUMP_VERSION: i16 = 2;
+
+const KEY_VERSION: i16 = 0;
+/// The version of the values that this crate writes.
+const VALUE_VERSION: i16 = 1;
+
+const PREVIOUS_ID_TAG: u32 = 0;
+const NEXT_ID_TAG: u32 = 1;
+const TRANSACTION_VERSION_TAG: u32 = 2;
 
 /// The coordinator's metadata for one transactional ID.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,49 +61,63 @@ impl Transaction {
     pub(super) fn new((producer_id, epoch): Producer, timeout_ms: i32, now_ms: i64) -> Self {
         Self {
             producer_id,
-            previous_id: -1,
-            next_id: -1,
+            previous_id: NO_PRODUCER_ID,
+            next_id: NO_PRODUCER_ID,
             epoch,
-            last_epoch: -1,
-            last_id: -1,
+            last_epoch: NO_EPOCH,
+            last_id: NO_PRODUCER_ID,
             timeout_ms,
             state: TransactionState::Empty,
             partitions: Partitions::new(),
             updated_ms: now_ms,
-            started_ms: -1,
+            started_ms: NOT_STARTED,
             bumps: false,
         }
     }
 
     pub(super) fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(64);
-        out.put_i16(1);
+        out.put_i16(VALUE_VERSION);
         out.put_i64(self.producer_id);
         out.put_i16(self.epoch);
         out.put_i32(self.timeout_ms);
         out.put_i8(self.state as i8);
-        let is_null = self.state == TransactionState::Empty;
-        put_varint(&mut out, if is_null { 0 } else { self.partitions.len() as u32 + 1 });
-        for (topic, indexes) in &self.partitions {
-            put_varint(&mut out, topic.len() as u32 + 1);
-            out.put_slice(topic.as_bytes());
-            put_varint(&mut out, indexes.len() as u32 + 1);
-            indexes.iter().for_each(|index| out.put_i32(*index));
-            out.put_u8(0);
+
+        if self.state == TransactionState::Empty {
+            put_varint(&mut out, 0); // a null array
+        } else {
+            put_compact_length(&mut out, self.partitions.len());
         }
+        for (topic, indexes) in &self.partitions {
+            put_compact_string(&mut out, topic);
+            put_compact_length(&mut out, indexes.len());
+            for index in indexes {
+                out.put_i32(*index);
+            }
+            out.put_u8(0); // no tagged fields
+        }
+
         out.put_i64(self.updated_ms);
         out.put_i64(self.started_ms);
-        let ids = [(0, self.previous_id), (1, self.next_id)].into_iter().filter(|(_, id)| *id != -1);
-        out.put_u8(ids.clone().count() as u8 + u8::from(self.bumps));
-        for (tag, id) in ids {
-            out.put_slice(&[tag, 8]);
-            out.put_i64(id);
+        self.put_tagged_fields(&mut out);
+        out.freeze()
+    }
+
+    fn put_tagged_fields(&self, out: &mut BytesMut) {
+        let has_previous_id = self.previous_id != NO_PRODUCER_ID;
+        let has_next_id = self.next_id != NO_PRODUCER_ID;
+        let field_count = u8::from(has_previous_id) + u8::from(has_next_id) + u8::from(self.bumps);
+
+        out.put_u8(field_count);
+        if has_previous_id {
+            put_tagged_field(out, PREVIOUS_ID_TAG, &self.previous_id.to_be_bytes());
+        }
+        if has_next_id {
+            put_tagged_field(out, NEXT_ID_TAG, &self.next_id.to_be_bytes());
         }
         if self.bumps {
-            out.put_slice(&[2, 2]);
-            out.put_i16(EPOCH_BUMP_VERSION);
+            put_tagged_field(out, TRANSACTION_VERSION_TAG, &EPOCH_BUMP_VERSION.to_be_bytes());
         }
-        out.freeze()
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
@@ -106,37 +128,64 @@ impl Transaction {
             return Err(RecordError::UnknownVersion { what: WHAT, version });
         }
         reader.flexible = version >= 1;
-        let producer = (reader.int64()?, reader.int16()?);
+
+        let producer_id = reader.int64()?;
+        let epoch = reader.int16()?;
         let timeout_ms = reader.int32()?;
-        let [number] = reader.array_of()?;
-        let state = TransactionState::ALL.into_iter().find(|state| *state as u8 == number);
-        let mut read = Self::new(producer, timeout_ms, 0);
-        read.state = state
-            .ok_or(RecordError::UnknownVersion { what: "the transaction state", version: number.into() })?;
-        for _ in 0..reader.array()? {
-            let topic = reader.string()?;
-            let indexes: Result<BTreeSet<i32>, _> = (0..reader.array()?).map(|_| reader.int32()).collect();
-            read.partitions.insert(topic, indexes?);
-            if reader.flexible {
-                reader.tagged_fields(|_, _| ())?;
-            }
-        }
-        (read.updated_ms, read.started_ms) = (reader.int64()?, reader.int64()?);
+        let state = read_state(&mut reader)?;
+        let partitions = read_partitions(&mut reader)?;
+        let updated_ms = reader.int64()?;
+        let started_ms = reader.int64()?;
+
+        let mut transaction =
+            Self { state, partitions, started_ms, ..Self::new((producer_id, epoch), timeout_ms, updated_ms) };
         if reader.flexible {
-            reader.tagged_fields(|tag, field| match (tag, field.try_into(), field.try_into()) {
-                (0, Ok(id), _) => read.previous_id = i64::from_be_bytes(id),
-                (1, Ok(id), _) => read.next_id = i64::from_be_bytes(id),
-                (2, _, Ok(version)) => read.bumps = i16::from_be_bytes(version) >= EPOCH_BUMP_VERSION,
-                _ => {}
-            })?;
+            reader.tagged_fields(|tag, field| transaction.apply_tagged_field(tag, field))?;
         }
-        Ok(read)
+        Ok(transaction)
     }
+
+    /// Ignores a field with an unknown tag or an unexpected size.
+    fn apply_tagged_field(&mut self, tag: u32, field: &[u8]) {
+        if tag == PREVIOUS_ID_TAG
+            && let Ok(id) = field.try_into()
+        {
+            self.previous_id = i64::from_be_bytes(id);
+        } else if tag == NEXT_ID_TAG
+            && let Ok(id) = field.try_into()
+        {
+            self.next_id = i64::from_be_bytes(id);
+        } else if tag == TRANSACTION_VERSION_TAG
+            && let Ok(version) = field.try_into()
+        {
+            self.bumps = i16::from_be_bytes(version) >= EPOCH_BUMP_VERSION;
+        }
+    }
+}
+
+fn read_state(reader: &mut Reader<'_>) -> Result<TransactionState, RecordError> {
+    let [number] = reader.array_of()?;
+    let state = TransactionState::ALL.into_iter().find(|state| *state as u8 == number);
+    state.ok_or(RecordError::UnknownVersion { what: "the transaction state", version: number.into() })
+}
+
+fn read_partitions(reader: &mut Reader<'_>) -> Result<Partitions, RecordError> {
+    let mut partitions = Partitions::new();
+    let topic_count = reader.array()?;
+    for _ in 0..topic_count {
+        let topic = reader.string()?;
+        let index_count = reader.array()?;
+        let indexes: BTreeSet<i32> = (0..index_count).map(|_| reader.int32()).collect::<Result<_, _>>()?;
+        reader.skip_tagged_fields()?;
+
+        partitions.insert(topic, indexes);
+    }
+    Ok(partitions)
 }
 
 pub(super) fn encode_key(id: &str) -> Bytes {
     let mut out = BytesMut::with_capacity(4 + id.len());
-    out.put_i16(0);
+    out.put_i16(KEY_VERSION);
     put_string(&mut out, id);
     out.freeze()
 }
@@ -144,7 +193,7 @@ pub(super) fn encode_key(id: &str) -> Bytes {
 /// Decodes the transactional ID from a record key. Returns `None` for a newer key version, which the caller skips.
 pub(super) fn decode_key(bytes: &[u8]) -> Result<Option<Arc<str>>, RecordError> {
     let mut reader = Reader::new("a key", bytes);
-    if reader.int16()? != 0 {
+    if reader.int16()? != KEY_VERSION {
         return Ok(None);
     }
     reader.string().map(Some)
