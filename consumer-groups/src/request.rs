@@ -337,11 +337,11 @@ const REBALANCES_KEPT: usize = 50;
 
 impl Rebalance {
     /// Appends this rebalance to a group's history. If the history is full, evicts the oldest entry.
-    pub(crate) fn append_to(self, last: &mut VecDeque<Self>) {
-        if last.len() == REBALANCES_KEPT {
-            last.pop_front();
+    pub(crate) fn append_to(self, history: &mut VecDeque<Self>) {
+        if history.len() == REBALANCES_KEPT {
+            history.pop_front();
         }
-        last.push_back(self);
+        history.push_back(self);
     }
 }
 
