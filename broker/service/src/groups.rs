@@ -52,6 +52,8 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(2);
 const RECORD_OVERHEAD: usize = 80;
 /// Maximum overhead of storing one batch in a write-ahead log file.
 const WAL_BATCH_OVERHEAD: u64 = 8 << 10;
+/// How often to ask the controller about topics that have offsets but are missing from the local metadata.
+const UNKNOWN_TOPICS_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) fn register(broker: &mut Broker) {
     broker.set_state(Groups::new(&broker.config, &broker.node));
@@ -64,7 +66,7 @@ pub(crate) fn register(broker: &mut Broker) {
 }
 
 pub(crate) fn has_other_consumers(broker: &Broker, group: &str) -> bool {
-    broker.extensions::<dyn GroupUser>().iter().any(|it| it.has_consumers(broker, group))
+    broker.extensions::<dyn GroupUser>().iter().any(|user| user.has_consumers(broker, group))
 }
 
 /// A module that keeps state of its own for groups.
@@ -101,26 +103,28 @@ pub(crate) struct Groups {
 impl Groups {
     pub(crate) fn new(config: &Config, node: &Arc<Node>) -> Self {
         let max_batch_bytes = config.wal_file_bytes.saturating_sub(WAL_BATCH_OVERHEAD);
-        let (node_id, log_defaults) = (config.node_id, config.log_defaults.clone());
+        let node_id = config.node_id;
+        let log_defaults = config.log_defaults.clone();
         let catalog = Arc::new(NodeCatalog { node: Arc::downgrade(node), config: config.clone() });
+
         let config = group_config(config);
         let coordinator_config = config.clone();
         let node = Arc::downgrade(node);
-        let empty = move || PartitionGroups {
+        let new_state = move || PartitionGroups {
             coordinator: Coordinator::with_catalog(coordinator_config.clone(), catalog.clone()),
-
             node: Weak::clone(&node),
             node_id,
             log_defaults: log_defaults.clone(),
             max_batch_bytes: usize::try_from(max_batch_bytes).unwrap_or(usize::MAX),
             unknown_topics: BTreeSet::new(),
         };
+
         Self {
             config,
             load_timeout: LOAD_TIMEOUT,
             started: Instant::now(),
             creation_failed: AtomicBool::new(false),
-            coordinators: Coordinators::new(CONSUMER_OFFSETS, empty),
+            coordinators: Coordinators::new(CONSUMER_OFFSETS, new_state),
             ends: EndOffsetHistory::default(),
         }
     }
@@ -138,6 +142,7 @@ impl Groups {
         if let Some(rejection) = request.rejection(&self.config) {
             return Ok(rejection);
         }
+
         let host = self.coordinators.of(broker, group_id)?;
         host.wait_until_loaded(self.load_timeout).await;
         if matches!(request, Request::OffsetFetch(_)) {
@@ -145,6 +150,7 @@ impl Groups {
             // consumer read records twice.
             host.confirm().await?;
         }
+
         let response = host.submit(request)?;
         // The channel closes without a response if the coordinator discards its in-memory state, for example after
         // losing leadership.
@@ -160,7 +166,7 @@ impl Groups {
         group_id: &str,
         request: Request,
     ) -> Result<Response, GroupError> {
-        self.coordinators.admit(broker, context, group_id, |it| it.coordinator.growth(&request))?;
+        self.coordinators.admit(broker, context, group_id, |groups| groups.coordinator.growth(&request))?;
         self.submit(broker, group_id, request).await
     }
 
@@ -173,9 +179,8 @@ impl Groups {
         group_id: &str,
         partitions: usize,
     ) -> Result<(), GroupError> {
-        let bytes = consumer_groups::MEMORY_PER_BYTE
-            * (consumer_groups::ENTRY_BYTES + group_id.len())
-            * partitions.max(1);
+        let entry_bytes = consumer_groups::ENTRY_BYTES + group_id.len();
+        let bytes = consumer_groups::MEMORY_PER_BYTE * entry_bytes * partitions.max(1);
         Ok(self.coordinators.admit(broker, context, group_id, |_| bytes)?)
     }
 
@@ -188,7 +193,9 @@ impl Groups {
     ) -> Result<(), GroupError> {
         let group_id = Arc::clone(&commit.group_id);
         let request = Request::OffsetCommit(commit);
-        Ok(self.coordinators.admit(broker, context, &group_id, |it| it.coordinator.growth(&request))?)
+        Ok(self
+            .coordinators
+            .admit(broker, context, &group_id, |groups| groups.coordinator.growth(&request))?)
     }
 
     /// Calls `act` with the group's coordinator and the current time. Returns the result once the changes are
@@ -218,28 +225,32 @@ impl Groups {
         producer: (i64, i16),
         join: impl AsyncFnOnce(i32) -> Result<(), ErrorCode>,
     ) -> Result<Vec<Result<(), GroupError>>, ErrorCode> {
-        let code = |error: GroupError| error.code();
+        let code = |rejection: Rejection| GroupError::from(rejection).code();
         let group_id = Arc::clone(&commit.group_id);
         let request = Request::TransactionalCommit(commit, producer);
         if let Some(Response::OffsetCommit(Err(error))) = request.rejection(&self.config) {
-            return Err(code(error));
+            return Err(error.code());
         }
-        let host = self.coordinators.of(broker, &group_id).map_err(|error| code(error.into()))?;
+
+        let host = self.coordinators.of(broker, &group_id).map_err(code)?;
         host.wait_until_loaded(self.load_timeout).await;
-        let admitted =
-            self.coordinators.admit(broker, context, &group_id, |it| it.coordinator.growth(&request));
-        admitted.map_err(|error| code(error.into()))?;
-        if !crate::admission::producer_memory::admits(broker, context, &host.partition, producer.0) {
+
+        self.coordinators
+            .admit(broker, context, &group_id, |groups| groups.coordinator.growth(&request))
+            .map_err(code)?;
+        let (producer_id, _) = producer;
+        if !crate::admission::producer_memory::admits(broker, context, &host.partition, producer_id) {
             return Err(ErrorCode::CoordinatorNotAvailable);
         }
+
         let verification = host.start_verification(producer);
         if verification.is_some() {
             join(host.index()).await?;
         }
-        let response =
-            host.submit_in_transaction(request, verification).map_err(|error| code(error.into()))?;
+
+        let response = host.submit_in_transaction(request, verification).map_err(code)?;
         match response.await.map_err(|_| ErrorCode::NotCoordinator)? {
-            Response::OffsetCommit(results) => results.map_err(code),
+            Response::OffsetCommit(results) => results.map_err(|error| error.code()),
             other => unreachable!("unexpected response to TransactionalCommit: {other:?}"),
         }
     }
@@ -273,6 +284,7 @@ impl Groups {
                 pending.push(response);
             }
         }
+
         let mut responses = Vec::new();
         for response in pending {
             responses.push(match response {
@@ -311,7 +323,8 @@ impl Groups {
 
     /// The committed offsets of all groups and queues. The lag fields are left at zero.
     pub(crate) fn commits(&self, broker: &Broker) -> Vec<GroupLag> {
-        let (mut commits, image) = (Vec::new(), broker.node.metadata());
+        let image = broker.node.metadata();
+        let mut commits = Vec::new();
         for host in self.coordinators.all(broker) {
             host.read(|groups| {
                 commits.extend(groups.coordinator.offsets().map(|stored| GroupLag {
@@ -323,20 +336,21 @@ impl Groups {
                     lag: 0,
                     behind_ms: 0,
                 }));
+
                 let ledger = groups.coordinator.ledger();
                 for group in ledger.groups() {
-                    let progress = ledger.progress_by_partition(group).into_iter();
-                    commits.extend(progress.filter_map(|((topic, partition), it)| {
-                        Some(GroupLag {
+                    for ((topic_id, partition), progress) in ledger.progress_by_partition(group) {
+                        let Some(topic) = image.topics_by_id.get(&topic_id) else { continue };
+                        commits.push(GroupLag {
                             group: Arc::clone(group),
-                            topic: Arc::clone(&image.topics_by_id.get(&topic)?.name),
+                            topic: Arc::clone(&topic.name),
                             partition,
                             is_queue: true,
-                            committed: it.start + it.finished,
+                            committed: progress.start + progress.finished,
                             lag: 0,
                             behind_ms: 0,
-                        })
-                    }));
+                        });
+                    }
                 }
             });
         }
@@ -361,8 +375,10 @@ impl Groups {
         let mut rebalances = Vec::new();
         for host in self.coordinators.all(broker) {
             host.read(|groups| {
-                let by_group =
-                    groups.coordinator.rebalances().filter(|(_, it)| times_ms.contains(&it.started_ms));
+                let by_group = groups
+                    .coordinator
+                    .rebalances()
+                    .filter(|(_, rebalance)| times_ms.contains(&rebalance.started_ms));
                 rebalances.extend(by_group.map(|(group, rebalance)| (Arc::clone(group), rebalance.clone())));
             });
         }
@@ -386,7 +402,7 @@ struct GroupCoordinators;
 
 impl CoordinatorKind for GroupCoordinators {
     fn memory(&self, broker: &Broker) -> usize {
-        broker.state::<Groups>().coordinators.sum(|it| it.coordinator.memory())
+        broker.state::<Groups>().coordinators.sum(|groups| groups.coordinator.memory())
     }
 
     fn load(&self, broker: &Broker) {
@@ -412,24 +428,27 @@ impl CoordinatorKind for GroupCoordinators {
 /// local metadata. Those offsets are removed only after the controller confirms that the topics were deleted.
 pub(crate) async fn forget_deleted_topics(broker: Weak<Broker>) {
     loop {
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        tokio::time::sleep(UNKNOWN_TOPICS_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
+
         let mut pending = Vec::new();
         for host in broker.state::<Groups>().coordinators.all(&broker) {
             let mut unknown = BTreeSet::new();
             host.read(|groups| unknown.clone_from(&groups.unknown_topics));
-            pending.extend((!unknown.is_empty()).then_some((host, unknown)));
+            if !unknown.is_empty() {
+                pending.push((host, unknown));
+            }
         }
         if pending.is_empty() {
             continue;
         }
+
         let Ok(image) = broker.node.confirmed_metadata().await else { continue };
         for (host, unknown) in pending {
             host.change(|groups, _| {
                 groups.unknown_topics.retain(|id| !unknown.contains(id));
-                groups
-                    .coordinator
-                    .remove_topics(|id| unknown.contains(&id) && !image.topics_by_id.contains_key(&id))
+                let is_deleted = |id: Uuid| unknown.contains(&id) && !image.topics_by_id.contains_key(&id);
+                groups.coordinator.remove_topics(is_deleted)
             });
         }
     }
@@ -463,7 +482,6 @@ impl From<Rejection> for GroupError {
 /// The state machine of one partition of `__consumer_offsets`, with access to the broker's topics.
 pub(crate) struct PartitionGroups {
     coordinator: Coordinator,
-
     /// Weak, so that a coordinator does not keep a stopped node alive.
     node: Weak<Node>,
     node_id: i32,
@@ -484,6 +502,7 @@ impl PartitionGroups {
         if let Some(image) = node.complete_metadata() {
             return self.coordinator.remove_topics(|id| !image.topics_by_id.contains_key(&id));
         }
+
         let image = node.metadata();
         self.unknown_topics = self.coordinator.topic_ids();
         self.unknown_topics.retain(|id| !image.topics_by_id.contains_key(id));
@@ -497,18 +516,19 @@ impl PartitionGroups {
         let image = self.node.upgrade().map(|node| node.metadata()).unwrap_or_default();
         let defaults = image.log_defaults(self.node_id, &self.log_defaults);
         let topic = image.topics.get(CONSUMER_OFFSETS);
-        let own = topic.and_then(|topic| LogConfig::from_settings(&topic.configs, &defaults).ok());
-        let max_message_bytes = own.unwrap_or(defaults).max_message_bytes as usize;
+        let topic_config = topic.and_then(|topic| LogConfig::from_settings(&topic.configs, &defaults).ok());
+
+        let max_message_bytes = topic_config.unwrap_or(defaults).max_message_bytes as usize;
         max_message_bytes.min(self.max_batch_bytes).saturating_sub(RECORD_OVERHEAD)
     }
 
     /// Whether the request commits offsets for a topic that was deleted while the request was in flight.
     fn commits_deleted_topic(&self, request: &Request) -> bool {
-        let (Request::OffsetCommit(commit) | Request::TransactionalCommit(commit, _), Some(node)) =
-            (request, self.node.upgrade())
-        else {
+        let (Request::OffsetCommit(commit) | Request::TransactionalCommit(commit, _)) = request else {
             return false;
         };
+        let Some(node) = self.node.upgrade() else { return false };
+
         let image = node.metadata();
         commit.offsets.iter().any(|offset| !image.topics_by_id.contains_key(&offset.topic_id))
     }
@@ -550,12 +570,14 @@ impl StateMachine for PartitionGroups {
             let rejection = Response::OffsetCommit(Err(GroupError::Loading));
             return Outcome { replies: vec![(token, rejection)], ..Outcome::default() };
         }
+
         if matches!(request, Request::JoinGroup(_) | Request::SyncGroup(_)) {
             self.coordinator.limit_records(self.max_record_bytes());
         }
         if matches!(request, Request::ListGroups(_)) {
             self.coordinator.expire_consumers(now_ms);
         }
+
         let entropy = u128::from(entropy()) << 64 | u128::from(entropy());
         self.coordinator.handle(request, token, entropy, now_ms)
     }
@@ -589,6 +611,7 @@ pub(crate) async fn create_offsets_topic(broker: &Broker) -> Result<(), (ErrorCo
     if broker.partitions.topic(CONSUMER_OFFSETS).is_some() {
         return Ok(());
     }
+
     match crate::topics::create_with_defaults(broker, CONSUMER_OFFSETS).await {
         Ok(_) => {
             broker.state::<Groups>().load(broker);

@@ -33,35 +33,47 @@ pub(crate) struct EndOffsetHistory(Mutex<HashMap<PartitionKey, Samples>>);
 /// (topic name, partition index).
 type PartitionKey = (Arc<str>, i32);
 
-/// (time in milliseconds, end offset) samples, oldest first.
-type Samples = Vec<(i64, i64)>;
+/// A partition's end offset, and when it was first seen.
+#[derive(Debug)]
+struct Sample {
+    time_ms: i64,
+    end_offset: i64,
+}
+
+/// Oldest first.
+type Samples = Vec<Sample>;
 
 /// Maximum number of samples kept per partition.
 const MAX_SAMPLES: usize = 64;
+/// Scales the ratio of gap to age, so that integer division keeps its precision.
+const RATIO_SCALE: i64 = 1_000_000;
 
 /// Adds an end offset sample, and drops one if there are more than `MAX_SAMPLES`. Dropping a sample leaves a time gap
 /// between its neighbours. The sample with the smallest ratio of gap to age is dropped. Older samples thus become
 /// sparser, and the error in a record's estimated age is proportional to that age.
-fn add_sample(samples: &mut Samples, now_ms: i64, end: i64) {
-    if samples.last().is_none_or(|last| last.1 != end) {
-        samples.push((now_ms, end));
+fn add_sample(samples: &mut Samples, now_ms: i64, end_offset: i64) {
+    if samples.last().is_none_or(|last| last.end_offset != end_offset) {
+        samples.push(Sample { time_ms: now_ms, end_offset });
     }
+
     if samples.len() > MAX_SAMPLES {
-        let missed = |at: &usize| {
-            let (before, after) = (samples[at - 1].0, samples[at + 1].0);
-            (after - before).saturating_mul(1_000_000) / (now_ms - before).max(1)
+        let gap_to_age = |index: &usize| {
+            let previous_ms = samples[index - 1].time_ms;
+            let gap_ms = samples[index + 1].time_ms - previous_ms;
+            let age_ms = (now_ms - previous_ms).max(1);
+            gap_ms.saturating_mul(RATIO_SCALE) / age_ms
         };
-        if let Some(min) = (1..samples.len() - 1).min_by_key(missed) {
-            samples.remove(min);
+        if let Some(index) = (1..samples.len() - 1).min_by_key(gap_to_age) {
+            samples.remove(index);
         }
     }
 }
 
 /// Returns the time at which the record at `offset` was first known to exist. This is the time of the first sample
 /// whose end offset is past `offset`.
-fn since(samples: &[(i64, i64)], offset: i64) -> Option<i64> {
-    let behind = samples.partition_point(|(_, end)| *end <= offset);
-    samples.get(behind).map(|(time, _)| *time)
+fn since(samples: &[Sample], offset: i64) -> Option<i64> {
+    let first_past = samples.partition_point(|sample| sample.end_offset <= offset);
+    samples.get(first_past).map(|sample| sample.time_ms)
 }
 
 pub(crate) struct Lags {
@@ -70,30 +82,36 @@ pub(crate) struct Lags {
     pub(crate) unknown: Vec<GroupLag>,
 }
 
-/// The lag of every group and queue on every partition with a committed offset. Coordinators are locked only while their offsets
-/// are copied.
+/// The lag of every group and queue on every partition with a committed offset. Coordinators are locked only while
+/// their offsets are copied.
 pub(crate) async fn lags(broker: &Broker) -> Lags {
     let mut lags = broker.state::<Groups>().commits(broker);
     // Read the committed offsets first and the end offsets second, so that an end offset is never staler than the
     // committed offset.
-    let ends =
-        ends_of(broker, lags.iter().map(|lag| (Arc::clone(&lag.topic), lag.partition)).collect()).await;
+    let partitions = lags.iter().map(|lag| (Arc::clone(&lag.topic), lag.partition)).collect();
+    let ends = ends_of(broker, partitions).await;
     let now_ms = broker.clock.now_ms();
+
+    // The history is rebuilt, which samples each partition once and drops those that no longer appear.
     let mut history = broker.state::<Groups>().ends.0.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut before = std::mem::take(&mut *history);
+    let mut old_history = std::mem::take(&mut *history);
     let mut unknown = Vec::new();
     lags.retain_mut(|lag| {
         let key = (Arc::clone(&lag.topic), lag.partition);
-        let Some((offsets, replica)) = ends.get(&key) else {
+        let Some(End { offsets, replica }) = ends.get(&key) else {
             let topic = broker.partitions.topic(&lag.topic);
-            unknown.extend(topic.filter(|it| it.check_partition(lag.partition).is_ok()).map(|_| lag.clone()));
+            if topic.is_some_and(|topic| topic.check_partition(lag.partition).is_ok()) {
+                unknown.push(lag.clone());
+            }
             return false;
         };
+
         let samples = history.entry(key).or_insert_with_key(|key| {
-            let mut samples = before.remove(key).unwrap_or_default();
+            let mut samples = old_history.remove(key).unwrap_or_default();
             add_sample(&mut samples, now_ms, offsets.end);
             samples
         });
+
         // A client may commit any offset, but deleted records below the log start offset do not count as lag.
         let committed = lag.committed.max(offsets.start);
         lag.lag = (offsets.end - committed).max(0);
@@ -102,33 +120,40 @@ pub(crate) async fn lags(broker: &Broker) -> Lags {
             // segment, but that bound is loose for the active segment. So also use the time of the first sample whose
             // end offset was past the record.
             let appended_ms = replica.as_ref().map_or(now_ms, |replica| replica.appended_ms(committed));
-            let since = since(samples, committed).unwrap_or(now_ms).min(appended_ms);
-            lag.behind_ms = (now_ms - since).max(0);
+            let since_ms = since(samples, committed).unwrap_or(now_ms).min(appended_ms);
+            lag.behind_ms = (now_ms - since_ms).max(0);
         }
         true
     });
     Lags { known: lags, unknown }
 }
 
-/// A partition's `log_start..high_watermark` range and its local replica. The replica is included only if it still has
-/// the records from `log_start` on.
-type End = (Range<i64>, Option<Arc<Partition>>);
+struct End {
+    /// The partition's `log_start..high_watermark`.
+    offsets: Range<i64>,
+    /// The local replica, if it still has the records from `log_start` on.
+    replica: Option<Arc<Partition>>,
+}
 
 /// Fetches the partitions' offset ranges from their leaders. If a leader does not respond, falls back to the local
 /// replica, or omits the partition if there is none.
 async fn ends_of(broker: &Broker, keys: BTreeSet<PartitionKey>) -> HashMap<PartitionKey, End> {
-    let known: Vec<_> =
-        keys.into_iter().filter_map(|it| Some((broker.partitions.topic(&it.0)?, it))).collect();
+    let known: Vec<_> = keys
+        .into_iter()
+        .filter_map(|(name, index)| Some((broker.partitions.topic(&name)?, (name, index))))
+        .collect();
     let requested: Vec<_> = known.iter().map(|(topic, (_, index))| (&*topic.info, *index)).collect();
     let responses = broker.node.offsets_at_leaders(&requested).await;
-    let ends = known.into_iter().zip(responses).filter_map(|((topic, key), response)| {
-        let Lookup::Here(replica) = broker.partitions.partition(&topic, key.1) else {
-            return Some((key, (response?, None)));
+
+    let ends = known.into_iter().zip(responses).filter_map(|((topic, (name, index)), at_leader)| {
+        let Lookup::Here(replica) = broker.partitions.partition(&topic, index) else {
+            return Some(((name, index), End { offsets: at_leader?, replica: None }));
         };
-        let here = replica.offsets().or_else(|_| replica.follower_offsets()).ok();
-        let offsets = response.or(here.map(|it| it.log_start..it.high_watermark))?;
-        let is_whole = here.is_some_and(|it| it.log_start <= offsets.start);
-        Some((key, (offsets, is_whole.then_some(replica))))
+
+        let local = replica.offsets().or_else(|_| replica.follower_offsets()).ok();
+        let offsets = at_leader.or(local.map(|local| local.log_start..local.high_watermark))?;
+        let is_whole = local.is_some_and(|local| local.log_start <= offsets.start);
+        Some(((name, index), End { offsets, replica: is_whole.then_some(replica) }))
     });
     ends.collect()
 }

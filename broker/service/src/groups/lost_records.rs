@@ -83,7 +83,9 @@ async fn find_losses(broker: &Arc<Broker>, positions: BTreeSet<CachedPosition>) 
                 by_leader.entry(node).or_default().push(position);
             }
             Some(_) => {}
-            None => _ = findings.unknown.insert(position),
+            None => {
+                findings.unknown.insert(position);
+            }
         }
     }
 

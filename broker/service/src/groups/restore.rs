@@ -25,13 +25,21 @@ pub fn lower_offsets(
         replay(&mut coordinator, batch, &mut decompressor, now_ms)
             .map_err(|reason| format!("the group offsets at offset {}: {reason}", batch.base_offset()))?;
     }
+
     let mut records = Vec::new();
-    for it in ends {
-        records.extend(coordinator.reopen(&it.topic, (it.topic_id, it.partition), &it.unfinished_jobs));
+    for restored in ends {
+        let partition_id = (restored.topic_id, restored.partition);
+        records.extend(coordinator.reopen(&restored.topic, partition_id, &restored.unfinished_jobs));
     }
-    let ids = HashMap::from_iter(ends.iter().map(|it| (&*it.topic, it.topic_id)));
-    let ends = HashMap::from_iter(ends.iter().map(|it| ((it.topic_id, it.partition), it.offsets.end)));
-    records.extend(coordinator.lower_offsets(&ids, &ends));
+
+    let mut topic_ids = HashMap::new();
+    let mut end_offsets = HashMap::new();
+    for restored in ends {
+        topic_ids.insert(&*restored.topic, restored.topic_id);
+        end_offsets.insert((restored.topic_id, restored.partition), restored.offsets.end);
+    }
+    records.extend(coordinator.lower_offsets(&topic_ids, &end_offsets));
+
     Ok(coordinators::batches(&records, now_ms))
 }
 
@@ -48,14 +56,16 @@ fn replay(
         }
         return Ok(());
     }
+
     let producer = (header.producer_id, header.producer_epoch);
-    for record in batch.records_in(decompressor).map_err(|it| it.to_string())? {
-        let record = record.map_err(|it| it.to_string())?;
+    for record in batch.records_in(decompressor).map_err(|error| error.to_string())? {
+        let record = record.map_err(|error| error.to_string())?;
         let key = record.key.unwrap_or_default();
-        // The broker skips and logs the same records when it loads the partition.
-        let _ = match header.is_transactional() {
-            true => coordinator.replay_in_transaction(producer, key, record.value),
-            false => coordinator.replay(key, record.value),
+        // A record that cannot be replayed is skipped. The broker skips and logs it too, when it loads the partition.
+        let _ = if header.is_transactional() {
+            coordinator.replay_in_transaction(producer, key, record.value)
+        } else {
+            coordinator.replay(key, record.value)
         };
     }
     Ok(())
