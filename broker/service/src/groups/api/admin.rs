@@ -58,9 +58,12 @@ pub async fn list(
     context: &Context,
     mut filter: ListGroups,
 ) -> (Vec<ListedGroup>, ErrorCode) {
+    // The states are filtered here, because `shown_state` may differ from what the coordinator knows.
     let states = std::mem::take(&mut filter.states);
     let access = AccessCheck::new(broker, context);
-    let (mut groups, mut code) = (Vec::new(), ErrorCode::None);
+
+    let mut groups = Vec::new();
+    let mut code = ErrorCode::None;
     for response in broker.state::<Groups>().submit_to_all(broker, Request::ListGroups(filter)).await {
         match response {
             Ok(Response::ListGroups(listed)) => groups.extend(listed),
@@ -68,12 +71,13 @@ pub async fn list(
             Err(error) => code = error.code(),
         }
     }
-    groups.retain_mut(|it| {
-        it.state = shown_state(broker, &it.group_id, it.state);
-        states.is_empty() || states.iter().any(|wanted| wanted.eq_ignore_ascii_case(it.state.name()))
+
+    groups.retain_mut(|group| {
+        group.state = shown_state(broker, &group.group_id, group.state);
+        states.is_empty() || states.iter().any(|wanted| wanted.eq_ignore_ascii_case(group.state.name()))
     });
     if !access.is_allowed(Describe, CLUSTER) {
-        groups.retain(|it| access.is_allowed(Describe, (Group, &it.group_id)));
+        groups.retain(|group| access.is_allowed(Describe, (Group, &group.group_id)));
     }
     (groups, code)
 }
@@ -87,6 +91,7 @@ pub async fn describe_classic(
 ) -> Vec<Described<Option<GroupDescription>>> {
     let access = AccessCheck::new(broker, context);
     let (group_ids, denied) = authorize_describe(&access, group_ids);
+
     let mut groups = Vec::new();
     for group_id in group_ids {
         let request = Request::DescribeGroup(Arc::from(&*group_id));
@@ -114,7 +119,9 @@ pub async fn describe_assigned(
 ) -> Vec<Described<AssignedGroup>> {
     let access = AccessCheck::new(broker, context);
     let (group_ids, denied) = authorize_describe(&access, group_ids);
-    let (mut groups, image) = (Vec::new(), broker.node.metadata());
+
+    let image = broker.node.metadata();
+    let mut groups = Vec::new();
     for group_id in group_ids {
         let description = broker.state::<Groups>().execute(broker, &group_id, |groups, now_ms, _| {
             groups.expire_consumers(now_ms);
@@ -144,20 +151,20 @@ pub async fn delete(broker: &Arc<Broker>, context: &Context, group_ids: Vec<Str>
         queue_policy::require_not_denied(&access, Read, (Topic, id))
             .or(Err(ErrorCode::GroupAuthorizationFailed))
     });
+
     let mut results = Vec::with_capacity(group_ids.len());
     for group_id in group_ids {
-        let is_needed = || broker.extensions::<dyn GroupUser>().iter().any(|it| it.needs(broker, &group_id));
-        let code = match !context.is_broker_request && is_needed() {
-            true => ErrorCode::NonEmptyGroup,
-            false => code_of(&delete_group(broker, &group_id).await),
+        let is_protected = !context.is_broker_request
+            && broker.extensions::<dyn GroupUser>().iter().any(|user| user.needs(broker, &group_id));
+        let code = if is_protected {
+            ErrorCode::NonEmptyGroup
+        } else {
+            code_of(&delete_group(broker, &group_id).await)
         };
         if code == ErrorCode::None {
             let what = format!("deleted group '{group_id}' with its offsets");
-            trail::record(
-                broker,
-                Actor::Client(context),
-                Change::new("group_deleted", (Group, &group_id), what),
-            );
+            let change = Change::new("group_deleted", (Group, &group_id), what);
+            trail::record(broker, Actor::Client(context), change);
         }
         results.push((group_id, code));
     }
@@ -169,11 +176,13 @@ async fn delete_group(broker: &Arc<Broker>, group_id: &str) -> Result<(), GroupE
     if !has_offsets_topic(broker) {
         return Err(GroupError::GroupNotFound);
     }
-    match broker.state::<Groups>().submit(broker, group_id, Request::DeleteGroup(Arc::from(group_id))).await?
-    {
+
+    let request = Request::DeleteGroup(Arc::from(group_id));
+    match broker.state::<Groups>().submit(broker, group_id, request).await? {
         Response::DeleteGroup(result) => result?,
         other => unreachable!("unexpected response to DeleteGroup: {other:?}"),
     }
+
     for user in broker.extensions::<dyn GroupUser>() {
         user.deleted(broker, group_id).await;
     }
@@ -188,6 +197,7 @@ fn authorize_describe<T>(access: &AccessCheck<'_>, group_ids: Vec<Str>) -> (Vec<
     let (mut allowed, denied) = authorize_each(group_ids, |id| access.require(Describe, (Group, id)));
     let mut seen = HashSet::new();
     allowed.retain(|id| seen.insert(id.clone()));
+
     let denied = denied.into_iter().map(|(group_id, code)| Described {
         group_id,
         result: Err(ServiceError::code_only(code)),
@@ -203,12 +213,17 @@ fn authorize_assignments(
     mut description: Description,
 ) -> Result<AssignedGroup, ServiceError> {
     if kind == Kind::Share {
-        description.members.values_mut().for_each(|member| member.target.clear());
+        for member in description.members.values_mut() {
+            member.target.clear();
+        }
     }
-    let partitions = description.members.values().flat_map(|it| it.assigned.keys().chain(&it.target));
+
+    let partitions =
+        description.members.values().flat_map(|member| member.assigned.keys().chain(&member.target));
     let topic_ids: BTreeSet<_> = partitions.map(|(topic_id, _)| topic_id).collect();
     let topics = topic_ids.into_iter().filter_map(|id| image.topics_by_id.get(id));
-    let topic_names: HashMap<_, _> = topics.map(|it| (it.id, Str::from(&*it.name))).collect();
+    let topic_names: HashMap<_, _> = topics.map(|topic| (topic.id, Str::from(&*topic.name))).collect();
+
     if !topic_names.values().all(|name| access.may_describe_topic(name)) {
         return Err(ServiceError::code_only(ErrorCode::TopicAuthorizationFailed));
     }
@@ -221,6 +236,7 @@ fn authorized_operations(access: &AccessCheck<'_>, group_id: &str) -> i32 {
     operations
 }
 
+/// An empty group is shown as stable while it has consumers that its coordinator does not know.
 fn shown_state(broker: &Broker, group: &str, state: State) -> State {
     if state == State::Empty && has_other_consumers(broker, group) { State::Stable } else { state }
 }

@@ -16,6 +16,9 @@ use crate::{
     error::ServiceError, feature_levels, groups::Groups, partitions::Topic, tasks::blocking::Workers,
 };
 
+/// The member epoch of a heartbeat that joins a group.
+const JOIN_EPOCH: i32 = 0;
+
 /// A member's heartbeat before validation. A field that is `None` has not changed since the member's last heartbeat.
 #[derive(Clone, Default)]
 pub struct MemberUpdate {
@@ -57,12 +60,10 @@ pub async fn member_heartbeat(
 ) -> Result<MemberHeartbeatResponse, ServiceError> {
     let access = AccessCheck::new(broker, context);
     access.require_group_read(&update.group_id).map_err(ServiceError::code_only)?;
-    update
-        .topics
-        .iter()
-        .flatten()
-        .try_for_each(|name| access.describes(name))
-        .map_err(ServiceError::code_only)?;
+    for name in update.topics.iter().flatten() {
+        access.describes(name).map_err(ServiceError::code_only)?;
+    }
+
     apply(broker, context, kind, update).await
 }
 
@@ -74,32 +75,30 @@ async fn apply(
 ) -> Result<MemberHeartbeatResponse, ServiceError> {
     validate(kind, &update)?;
     let assignor = update.assignor.as_deref().map(assignor).transpose()?;
-    let (group, member) = (&*update.group_id, &*update.member_id);
+    let group = &*update.group_id;
+    let member = &*update.member_id;
     let text = |text: &Option<Str>| text.as_deref().map(str::to_owned);
+
     let pattern = text(&update.pattern);
-    let to_match =
-        match &pattern {
-            None if kind == Kind::Consumer && update.epoch > 0 => {
-                broker
-                    .state::<Groups>()
-                    .execute(broker, group, |groups, now_ms, _| {
-                        Ok(groups.pattern_to_match(group, member, now_ms))
-                    })
-                    .await?
-            }
-            given => given.clone(),
-        };
+    let to_match = if pattern.is_none() && kind == Kind::Consumer && update.epoch > 0 {
+        // The pattern is unchanged, so the coordinator says whether there is one to match again.
+        let groups = broker.state::<Groups>();
+        groups
+            .execute(broker, group, |coordinator, now_ms, _| {
+                Ok(coordinator.pattern_to_match(group, member, now_ms))
+            })
+            .await?
+    } else {
+        pattern.clone()
+    };
     let matched = match to_match {
-        Some(pattern) => {
-            let (broker, context) = (Arc::clone(broker), context.clone());
-            static WORKERS: Workers = Workers::new(2);
-            let matched = WORKERS.run(move || matching(&broker, &context, &pattern)).await;
-            Some(matched.ok_or(ErrorCode::NotCoordinator)??)
-        }
+        Some(pattern) => Some(matching_on_worker(broker, context, pattern).await?),
         None => None,
     };
-    feature_levels::raise_for(broker, context, (if kind == Kind::Share { QUEUES } else { GROUPS }, 1))
-        .await?;
+
+    let feature = if kind == Kind::Share { QUEUES } else { GROUPS };
+    feature_levels::raise_for(broker, context, (feature, 1)).await?;
+
     let heartbeat = MemberHeartbeat {
         kind,
         group_id: group.into(),
@@ -118,6 +117,7 @@ async fn apply(
             topics.iter().flat_map(|(id, indexes)| indexes.iter().map(|index| (*id, *index))).collect()
         }),
     };
+
     memory::admit(broker, context, heartbeat.growth()).map_err(consumer_groups::GroupError::from)?;
     let response = broker
         .state::<Groups>()
@@ -134,23 +134,26 @@ pub fn check_share_member_id(id: &str) -> Result<(), ServiceError> {
 }
 
 fn validate(kind: Kind, update: &MemberUpdate) -> Result<(), ServiceError> {
-    let names = &update.topics;
     let ids = [Some(&update.group_id), Some(&update.member_id), update.instance_id.as_ref()];
+    if ids.into_iter().flatten().any(|id| id.trim().is_empty()) {
+        return Err(ServiceError::invalid("the group ID, member ID and instance ID must not be empty"));
+    }
+
+    let names = &update.topics;
     let message = match (kind, update.epoch) {
-        _ if ids.into_iter().flatten().any(|id| id.trim().is_empty()) => {
-            "the group ID, member ID and instance ID must not be empty"
-        }
         (Kind::Consumer, STATIC_LEAVE_EPOCH) if update.instance_id.is_some() => return Ok(()),
         (_, ..=STATIC_LEAVE_EPOCH) => "invalid member epoch: use -1 to leave; only static members may use -2",
-        (Kind::Share, 0) if names.as_ref().is_none_or(Vec::is_empty) => {
+        (Kind::Share, JOIN_EPOCH) if names.as_ref().is_none_or(Vec::is_empty) => {
             "a joining member must list its subscribed topics"
         }
         (Kind::Share, _) => return check_share_member_id(&update.member_id),
-        (_, 0) if update.rebalance_timeout_ms < 0 => "a joining member must set its rebalance timeout",
-        (_, 0) if !update.owned.as_ref().is_some_and(Vec::is_empty) => {
+        (_, JOIN_EPOCH) if update.rebalance_timeout_ms < 0 => {
+            "a joining member must set its rebalance timeout"
+        }
+        (_, JOIN_EPOCH) if !update.owned.as_ref().is_some_and(Vec::is_empty) => {
             "a joining member must send an empty list of partitions"
         }
-        (_, 0) if names.is_none() && update.pattern.is_none() => {
+        (_, JOIN_EPOCH) if names.is_none() && update.pattern.is_none() => {
             "a joining member must subscribe to topics or a pattern"
         }
         _ => return Ok(()),
@@ -159,7 +162,7 @@ fn validate(kind: Kind, update: &MemberUpdate) -> Result<(), ServiceError> {
 }
 
 fn assignor(name: &str) -> Result<Assignor, ServiceError> {
-    let known = [Assignor::Uniform, Assignor::Range].into_iter().find(|it| it.name() == name);
+    let known = [Assignor::Uniform, Assignor::Range].into_iter().find(|assignor| assignor.name() == name);
     known.ok_or_else(|| {
         ServiceError::new(
             ErrorCode::UnsupportedAssignor,
@@ -178,6 +181,20 @@ pub fn compile_anchored_regex(pattern: &str) -> Result<Regex, ServiceError> {
     })
 }
 
+/// Runs [`matching`] on a blocking worker.
+async fn matching_on_worker(
+    broker: &Arc<Broker>,
+    context: &Context,
+    pattern: String,
+) -> Result<(i64, BTreeSet<String>), ServiceError> {
+    static WORKERS: Workers = Workers::new(2);
+
+    let broker = Arc::clone(broker);
+    let context = context.clone();
+    let matched = WORKERS.run(move || matching(&broker, &context, &pattern)).await;
+    matched.ok_or(ErrorCode::NotCoordinator)?
+}
+
 /// Finds the topics that match `pattern` and that the client may describe. Returns the metadata log offset of the image
 /// that was searched, and the topic names.
 fn matching(
@@ -186,7 +203,8 @@ fn matching(
     pattern: &str,
 ) -> Result<(i64, BTreeSet<String>), ServiceError> {
     let regex = compile_anchored_regex(pattern)?;
-    let (image, access) = (broker.node.metadata(), AccessCheck::new(broker, context));
+    let image = broker.node.metadata();
+    let access = AccessCheck::new(broker, context);
     let names = image.topics.keys().filter(|name| regex.is_match(name) && access.may_describe_topic(name));
     Ok((image.next_offset, names.map(|name| name.to_string()).collect()))
 }

@@ -22,14 +22,13 @@ pub async fn join(
 ) -> Result<JoinedGroup, OperationError> {
     let group_id = Arc::clone(&join.group_id);
     AccessCheck::new(broker, context).require_group_read(&group_id).map_err(Denied)?;
+
     join.client_id = Arc::from(&*context.client_id);
     join.client_host = client_host(context).into();
     join.reason = join.reason.as_deref().map(truncate_reason);
-    match broker
-        .state::<Groups>()
-        .admit_and_submit(broker, context, &group_id, Request::JoinGroup(join))
-        .await
-    {
+
+    let request = Request::JoinGroup(join);
+    match broker.state::<Groups>().admit_and_submit(broker, context, &group_id, request).await {
         Ok(Response::JoinGroup(Ok(joined))) => Ok(joined),
         Ok(Response::JoinGroup(Err(error))) | Err(error) => Err(Failed(error)),
         Ok(other) => unreachable!("unexpected response to JoinGroup: {other:?}"),
@@ -40,11 +39,9 @@ pub async fn join(
 pub async fn sync(broker: &Broker, context: &Context, sync: SyncGroup) -> Result<SyncedGroup, ErrorCode> {
     let group_id = Arc::clone(&sync.group_id);
     AccessCheck::new(broker, context).require_group_read(&group_id)?;
-    match broker
-        .state::<Groups>()
-        .admit_and_submit(broker, context, &group_id, Request::SyncGroup(sync))
-        .await
-    {
+
+    let request = Request::SyncGroup(sync);
+    match broker.state::<Groups>().admit_and_submit(broker, context, &group_id, request).await {
         Ok(Response::SyncGroup(Ok(synced))) => Ok(synced),
         Ok(Response::SyncGroup(Err(error))) | Err(error) => Err(error.code()),
         Ok(other) => unreachable!("unexpected response to SyncGroup: {other:?}"),
@@ -55,6 +52,7 @@ pub async fn sync(broker: &Broker, context: &Context, sync: SyncGroup) -> Result
 pub async fn heartbeat(broker: &Broker, context: &Context, heartbeat: Heartbeat) -> Result<(), ErrorCode> {
     let group_id = Arc::clone(&heartbeat.group_id);
     AccessCheck::new(broker, context).require_group_read(&group_id)?;
+
     match broker.state::<Groups>().submit(broker, &group_id, Request::Heartbeat(heartbeat)).await {
         Ok(Response::Heartbeat(Ok(()))) | Err(GroupError::Loading) => Ok(()),
         Ok(Response::Heartbeat(Err(error))) | Err(error) => Err(error.code()),
@@ -70,9 +68,11 @@ pub async fn leave(
 ) -> Result<Vec<ErrorCode>, ErrorCode> {
     let group_id = Arc::clone(&leave.group_id);
     AccessCheck::new(broker, context).require_group_read(&group_id)?;
+
     for member in &mut leave.members {
         member.reason = member.reason.as_deref().map(truncate_reason);
     }
+
     match broker.state::<Groups>().submit(broker, &group_id, Request::LeaveGroup(leave)).await {
         Ok(Response::LeaveGroup(Ok(results))) => Ok(results.iter().map(code_of).collect()),
         Ok(Response::LeaveGroup(Err(error))) | Err(error) => Err(error.code()),

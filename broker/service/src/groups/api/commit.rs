@@ -73,16 +73,18 @@ pub(super) async fn commit_as_of(
     image: Option<&MetadataImage>,
 ) -> PartitionErrors {
     let access = AccessCheck::new(broker, context);
-    let index: fn(&PartitionOffset) -> i32 = |it| it.partition;
+    let index: fn(&PartitionOffset) -> i32 = |offset| offset.partition;
     if let Err(code) = access.require_group_read(&commit.group_id) {
         return commit.topics.into_iter().map(|topic| reject(topic, index, code)).collect();
     }
+
     let (mut errors, mut offsets) = resolve_commits(&access, commit.topics);
     for offset in &mut offsets {
-        if let Some(topic) = image.and_then(|it| it.topics.get(&*offset.topic)) {
+        if let Some(topic) = image.and_then(|image| image.topics.get(&*offset.topic)) {
             offset.topic_id = topic.id;
         }
     }
+
     let request = OffsetCommit {
         group_id: Arc::from(&*commit.group_id),
         member_id: Arc::from(&*commit.member_id),
@@ -93,6 +95,7 @@ pub(super) async fn commit_as_of(
         offsets,
     };
     let reset = PossibleReset::of(broker, context, &request).await;
+
     let request = Request::OffsetCommit(request);
     match broker.state::<Groups>().admit_and_submit(broker, context, &commit.group_id, request).await {
         Ok(Response::OffsetCommit(Ok(results))) => {
@@ -120,6 +123,7 @@ pub async fn delete_offsets(
     access.require(Delete, (Group, group_id)).map_err(Denied)?;
     let (mut errors, offsets) =
         resolve(&access, topics, |index| *index, |topic, index| (Arc::clone(&topic.name), index));
+
     let request = Request::OffsetDelete(OffsetDelete { group_id: Arc::from(group_id), offsets });
     match broker.state::<Groups>().submit(broker, group_id, request).await {
         Ok(Response::OffsetDelete(Ok(results))) => {
@@ -156,19 +160,15 @@ pub(crate) fn resolve_commits(
     access: &AccessCheck<'_>,
     topics: ByTopic<PartitionOffset>,
 ) -> (PartitionErrors, Vec<PartitionCommit>) {
-    resolve(
-        access,
-        topics,
-        |it| it.partition,
-        |topic, it| PartitionCommit {
-            topic: Arc::clone(&topic.name),
-            topic_id: topic.id,
-            partition: it.partition,
-            offset: it.offset,
-            leader_epoch: it.leader_epoch,
-            metadata: Arc::from(&*it.metadata),
-        },
-    )
+    let to_commit = |topic: &TopicInfo, requested: PartitionOffset| PartitionCommit {
+        topic: Arc::clone(&topic.name),
+        topic_id: topic.id,
+        partition: requested.partition,
+        offset: requested.offset,
+        leader_epoch: requested.leader_epoch,
+        metadata: Arc::from(&*requested.metadata),
+    };
+    resolve(access, topics, |requested| requested.partition, to_commit)
 }
 
 /// Checks each requested partition. A partition gets an error if it is unknown or if the client may not read its topic.
@@ -180,18 +180,27 @@ fn resolve<P, T>(
     convert: fn(&TopicInfo, P) -> T,
 ) -> (PartitionErrors, Vec<T>) {
     let (topics, denied) = authorize_each(topics, |(name, _)| access.require(Read, (Topic, name)));
-    let (table, mut errors, mut accepted) = (&access.broker.partitions, Vec::new(), Vec::new());
+
+    let table = &access.broker.partitions;
+    let mut errors = Vec::new();
+    let mut accepted = Vec::new();
     for (name, partitions) in topics {
         let topic = table.topic(&name);
-        let codes = partitions.into_iter().map(|partition| match (&topic, index(&partition)) {
-            (Some(topic), index) if !matches!(table.partition(topic, index), Lookup::Unknown) => {
+        let mut codes = Vec::with_capacity(partitions.len());
+        for partition in partitions {
+            let index = index(&partition);
+            if let Some(topic) = &topic
+                && !matches!(table.partition(topic, index), Lookup::Unknown)
+            {
                 accepted.push(convert(&topic.info, partition));
-                (index, ErrorCode::None)
+                codes.push((index, ErrorCode::None));
+            } else {
+                codes.push((index, ErrorCode::UnknownTopicOrPartition));
             }
-            (_, index) => (index, ErrorCode::UnknownTopicOrPartition),
-        });
-        errors.push((name, codes.collect()));
+        }
+        errors.push((name, codes));
     }
+
     errors.extend(denied.into_iter().map(|(topic, code)| reject(topic, index, code)));
     (errors, accepted)
 }
@@ -201,13 +210,14 @@ pub(super) fn reject<Name, P>(
     index: fn(&P) -> i32,
     code: ErrorCode,
 ) -> (Name, Vec<(i32, ErrorCode)>) {
-    (name, partitions.iter().map(|it| (index(it), code)).collect())
+    (name, partitions.iter().map(|partition| (index(partition), code)).collect())
 }
 
 /// Assigns the coordinator's results, in order, to the partitions that `resolve` accepted.
 pub(crate) fn complete(errors: &mut PartitionErrors, results: impl Iterator<Item = ErrorCode>) {
     let codes = errors.iter_mut().flat_map(|(_, partitions)| partitions).map(|(_, code)| code);
-    for (code, result) in codes.filter(|code| **code == ErrorCode::None).zip(results) {
+    let accepted = codes.filter(|code| **code == ErrorCode::None);
+    for (code, result) in accepted.zip(results) {
         *code = result;
     }
 }

@@ -55,8 +55,11 @@ pub async fn fetch_offsets(
     options: FetchOptions,
 ) -> Vec<GroupOffsets> {
     let access = AccessCheck::new(broker, context);
-    let (queries, denied) = authorize_each(queries, |it| access.require(Describe, (Group, &it.group_id)));
-    let (mut groups, mut seen) = (Vec::with_capacity(queries.len()), HashMap::<Str, Seen>::new());
+    let (queries, denied) =
+        authorize_each(queries, |query| access.require(Describe, (Group, &query.group_id)));
+
+    let mut groups = Vec::with_capacity(queries.len());
+    let mut seen = HashMap::<Str, Seen>::new();
     for query in queries {
         // As in Kafka, a group may be listed more than once with different topics.
         let is_first = !seen.contains_key(&query.group_id);
@@ -67,33 +70,37 @@ pub async fn fetch_offsets(
         };
         groups.push(fetch_group(broker, OffsetQuery { topics, ..query }, options).await);
     }
+
     for group in &mut groups {
         if seen[&group.group_id].all {
             group.topics.retain(|(name, _)| access.may_describe_topic(name));
         }
         for (name, partitions) in &mut group.topics {
             if let Err(code) = access.describes(name) {
-                partitions.iter_mut().for_each(|it| *it = (offset(it.0.partition, None), code));
+                for result in partitions {
+                    let (fetched, _) = result;
+                    *result = failed_offset(fetched.partition, code);
+                }
             }
         }
     }
-    groups.extend(denied.into_iter().map(|(it, error)| GroupOffsets {
-        group_id: it.group_id,
-        error,
-        topics: Vec::new(),
-    }));
+
+    for (query, error) in denied {
+        groups.push(GroupOffsets { group_id: query.group_id, error, topics: Vec::new() });
+    }
     groups
 }
 
 async fn fetch_group(broker: &Arc<Broker>, query: OffsetQuery, options: FetchOptions) -> GroupOffsets {
     let (error, topics) = match read(broker, &query, options.require_stable).await {
         Ok(topics) => (ErrorCode::None, topics),
-        Err(error) => {
-            let failed = |index| (offset(index, None), error.code());
-            let topics = query.topics.filter(|_| options.errors_on_partitions).into_iter().flatten();
-            let topics = topics.map(|(name, indexes)| (name, indexes.into_iter().map(failed).collect()));
+        Err(error) if options.errors_on_partitions => {
+            let failed = |index| failed_offset(index, error.code());
+            let requested = query.topics.into_iter().flatten();
+            let topics = requested.map(|(name, indexes)| (name, indexes.into_iter().map(failed).collect()));
             (error.code(), topics.collect())
         }
+        Err(error) => (error.code(), Vec::new()),
     };
     GroupOffsets { group_id: query.group_id, error, topics }
 }
@@ -114,25 +121,34 @@ async fn read(
         Response::OffsetFetch(stored, unstable) => (stored, unstable),
         other => unreachable!("unexpected response to OffsetFetch: {other:?}"),
     };
+
     drop_offsets_of_recreated_topics(broker, &mut stored);
     lost_records::lower_fetched(broker, &mut stored).await?;
+
     if let Some((member, epoch)) = &query.member {
         broker
             .state::<Groups>()
             .execute(broker, group_id, |groups, _, _| groups.check_fetch(group_id, member, *epoch))
             .await?;
     }
-    let topic = |name: &str, indexes: &mut dyn Iterator<Item = &i32>| {
-        let (stored, unstable) = (stored.get(name), unstable.get(name));
-        let partitions = indexes.map(|index| match unstable.is_some_and(|it| it.contains(index)) {
-            true => (offset(*index, None), ErrorCode::UnstableOffsetCommit),
-            false => (offset(*index, stored.and_then(|it| it.get(index))), ErrorCode::None),
+
+    let topic_offsets = |name: &str, indexes: &mut dyn Iterator<Item = &i32>| {
+        let stored = stored.get(name);
+        let unstable = unstable.get(name);
+        let partitions = indexes.map(|index| {
+            if unstable.is_some_and(|unstable| unstable.contains(index)) {
+                return failed_offset(*index, ErrorCode::UnstableOffsetCommit);
+            }
+            let committed = stored.and_then(|offsets| offsets.get(index));
+            (offset(*index, committed), ErrorCode::None)
         });
         (Str::from(name), partitions.collect())
     };
     Ok(match &query.topics {
-        Some(topics) => topics.iter().map(|(name, indexes)| topic(name, &mut indexes.iter())).collect(),
-        None => stored.iter().map(|(name, offsets)| topic(name, &mut offsets.keys())).collect(),
+        Some(topics) => {
+            topics.iter().map(|(name, indexes)| topic_offsets(name, &mut indexes.iter())).collect()
+        }
+        None => stored.iter().map(|(name, offsets)| topic_offsets(name, &mut offsets.keys())).collect(),
     })
 }
 
@@ -146,7 +162,7 @@ fn drop_offsets_of_recreated_topics(broker: &Broker, stored: &mut OffsetsByTopic
     });
 }
 
-pub(super) fn offset(partition: i32, stored: Option<&CommittedOffset>) -> PartitionOffset {
+fn offset(partition: i32, stored: Option<&CommittedOffset>) -> PartitionOffset {
     PartitionOffset {
         partition,
         offset: stored.map_or(-1, |stored| stored.offset),
@@ -155,12 +171,17 @@ pub(super) fn offset(partition: i32, stored: Option<&CommittedOffset>) -> Partit
     }
 }
 
+pub(super) fn failed_offset(partition: i32, code: ErrorCode) -> (PartitionOffset, ErrorCode) {
+    (offset(partition, None), code)
+}
+
 /// The requested topics and their partitions. `None` means all.
 type RequestedTopics = Option<ByTopic<i32>>;
 
 /// The partitions of one group seen so far in a request, for deduplication.
 #[derive(Default)]
 struct Seen {
+    /// Whether a query has asked for all offsets.
     all: bool,
     partitions: HashMap<Str, HashSet<i32>>,
 }
@@ -169,8 +190,13 @@ impl Seen {
     /// Returns the partitions in `requested` that have not been seen yet, or `None` if there are none.
     fn remaining(&mut self, requested: RequestedTopics) -> Option<RequestedTopics> {
         let Some(mut topics) = requested else {
-            return (!std::mem::replace(&mut self.all, true)).then_some(None);
+            if self.all {
+                return None;
+            }
+            self.all = true;
+            return Some(None);
         };
+
         topics.retain_mut(|(name, partitions)| {
             let was_empty = partitions.is_empty();
             let seen = self.partitions.entry(name.clone()).or_default();

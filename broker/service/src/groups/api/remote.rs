@@ -26,9 +26,11 @@ use crate::{
 pub(super) async fn list(caller: &Caller, node: i32) -> Result<Vec<(String, GroupListing)>, ServiceError> {
     let response = caller.send(node, &ListGroupsRequest::default(), 5).await?;
     ServiceError::check(response.error_code, None)?;
-    let groups = response.groups.into_iter().map(|it| {
-        let listing = GroupListing { kind: it.group_type.to_string(), state: it.group_state.to_string() };
-        (it.group_id.to_string(), listing)
+
+    let groups = response.groups.into_iter().map(|group| {
+        let listing =
+            GroupListing { kind: group.group_type.to_string(), state: group.group_state.to_string() };
+        (group.group_id.to_string(), listing)
     });
     Ok(groups.collect())
 }
@@ -39,37 +41,44 @@ pub(super) async fn describe(
     group: &str,
     kind: Option<Kind>,
 ) -> Result<GroupSummary, ServiceError> {
+    // The three APIs have distinct types with nearly the same fields.
     macro_rules! send {
         ($request:ident.$ids:ident, $version:literal, $assignment:expr) => {{
             let request = $request { $ids: vec![group.into()], include_authorized_operations: false };
             let group = only(caller.send(node, &request, $version).await?.groups)?;
             ServiceError::check(group.error_code, None)?;
-            let members = group
-                .members
-                .iter()
-                .map(|it| MemberSummary::new(&it.member_id, &it.client_id, &it.client_host, $assignment(it)));
+            let members = group.members.iter().map(|member| {
+                let assignment = $assignment(member);
+                MemberSummary::new(&member.member_id, &member.client_id, &member.client_host, assignment)
+            });
             Ok(GroupSummary { kind, state: group.group_state.to_string(), members: members.collect() })
         }};
     }
-    let named = |it: &Assignment| {
-        it.topic_partitions.iter().map(|it| (it.topic_name.as_str().into(), it.partitions.clone())).collect()
+
+    let named = |assignment: &Assignment| {
+        let topics = assignment.topic_partitions.iter();
+        topics.map(|topic| (topic.topic_name.as_str().into(), topic.partitions.clone())).collect()
     };
     match kind {
-        None => send!(DescribeGroupsRequest.groups, 6, |it: &DescribedGroupMember| classic_assignment(
-            &it.member_assignment
-        )),
+        None => {
+            let assignment = |member: &DescribedGroupMember| classic_assignment(&member.member_assignment);
+            send!(DescribeGroupsRequest.groups, 6, assignment)
+        }
         Some(Kind::Consumer) => {
-            send!(ConsumerGroupDescribeRequest.group_ids, 1, |it: &Member| named(&it.assignment))
+            let assignment = |member: &Member| named(&member.assignment);
+            send!(ConsumerGroupDescribeRequest.group_ids, 1, assignment)
         }
         Some(Kind::Share) => {
-            send!(ShareGroupDescribeRequest.group_ids, 1, |it: &ShareMember| named(&it.assignment))
+            let assignment = |member: &ShareMember| named(&member.assignment);
+            send!(ShareGroupDescribeRequest.group_ids, 1, assignment)
         }
     }
 }
 
 pub(super) async fn delete(caller: &Caller, node: i32, group: &str) -> Result<(), ServiceError> {
     let request = DeleteGroupsRequest { groups_names: vec![group.into()] };
-    ServiceError::check(only(caller.send(node, &request, 2).await?.results)?.error_code, None)
+    let result = only(caller.send(node, &request, 2).await?.results)?;
+    ServiceError::check(result.error_code, None)
 }
 
 pub(super) async fn consumer_heartbeat(
@@ -91,10 +100,12 @@ pub(super) async fn consumer_heartbeat(
         server_assignor: update.assignor,
         topic_partitions: update.owned.map(|owned| owned.into_iter().map(topic).collect()),
     };
+
     let response = caller.send(node, &request, 1).await?;
     ServiceError::check(response.error_code, response.error_message.as_deref())?;
-    let assignment =
-        response.assignment.map(|it| it.topic_partitions.iter().flat_map(TopicPartitions::each).collect());
+    let assignment = response
+        .assignment
+        .map(|assigned| assigned.topic_partitions.iter().flat_map(TopicPartitions::each).collect());
     Ok(MemberHeartbeatResponse {
         epoch: response.member_epoch,
         interval_ms: response.heartbeat_interval_ms,
@@ -113,11 +124,12 @@ pub(super) async fn committed(
     };
     let group = only(caller.send(node, &request, 9).await?.groups)?;
     ServiceError::check(group.error_code, None)?;
+
     let topics = group.topics.into_iter().map(|topic| {
-        let commits = topic
-            .partitions
-            .into_iter()
-            .map(|it| (it.partition_index, (it.committed_offset, it.metadata.unwrap_or_default())));
+        let commits = topic.partitions.into_iter().map(|partition| {
+            let metadata = partition.metadata.unwrap_or_default();
+            (partition.partition_index, (partition.committed_offset, metadata))
+        });
         (topic.name.to_string(), commits.collect())
     });
     Ok(topics.collect())
@@ -126,11 +138,11 @@ pub(super) async fn committed(
 pub(super) async fn commit(caller: &Caller, node: i32, commit: &Commit) -> Result<(), ServiceError> {
     let commit = commit.clone();
     let topics = commit.topics.into_iter().map(|(name, partitions)| {
-        let partitions = partitions.into_iter().map(|it| OffsetCommitRequestPartition {
-            partition_index: it.partition,
-            committed_offset: it.offset,
-            committed_leader_epoch: it.leader_epoch,
-            committed_metadata: Some(it.metadata),
+        let partitions = partitions.into_iter().map(|offset| OffsetCommitRequestPartition {
+            partition_index: offset.partition,
+            committed_offset: offset.offset,
+            committed_leader_epoch: offset.leader_epoch,
+            committed_metadata: Some(offset.metadata),
         });
         OffsetCommitRequestTopic { name, partitions: partitions.collect(), ..Default::default() }
     });
@@ -142,6 +154,7 @@ pub(super) async fn commit(caller: &Caller, node: i32, commit: &Commit) -> Resul
         topics: topics.collect(),
         ..Default::default()
     };
+
     let topic = only(caller.send(node, &request, 9).await?.topics)?;
-    topic.partitions.iter().try_for_each(|it| ServiceError::check(it.error_code, None))
+    topic.partitions.iter().try_for_each(|partition| ServiceError::check(partition.error_code, None))
 }

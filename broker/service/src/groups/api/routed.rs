@@ -1,13 +1,14 @@
 //! Group operations that find the coordinator themselves, and retry during a failover.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use alluvium_protocol::{ErrorCode, Str};
 use consumer_groups::{
-    assigned::{Kind, MemberHeartbeatResponse},
+    assigned::{Kind, MemberHeartbeatResponse, PartitionId},
     consumer_protocol::{TopicPartitions, decode_assignment},
     request::ListGroups,
 };
+use uuid::Uuid;
 
 use super::{AssignedGroup, Commit, FetchOptions, MemberUpdate, OffsetQuery, PartitionOffset, remote};
 use crate::{
@@ -73,12 +74,15 @@ pub async fn list(caller: &Caller) -> Result<BTreeMap<String, GroupListing>, Ser
     let local = |Caller { broker, context }| async move {
         let (groups, code) = super::list(&broker, &context, ListGroups::default()).await;
         check(code)?;
-        let groups = groups.into_iter().map(|it| {
-            (it.group_id.to_string(), GroupListing { kind: it.kind.into(), state: it.state.name().into() })
+        let groups = groups.into_iter().map(|group| {
+            let listing = GroupListing { kind: group.kind.into(), state: group.state.name().into() };
+            (group.group_id.to_string(), listing)
         });
         Ok(groups.collect())
     };
-    let (mut groups, retries) = (BTreeMap::new(), RetryBackoff::new());
+
+    let mut groups = BTreeMap::new();
+    let retries = RetryBackoff::new();
     for &node in caller.broker.node.metadata().brokers.keys() {
         while caller.broker.node.is_alive(node) {
             match on_node(caller, node, "ListGroups", local, remote::list(caller, node)).await {
@@ -122,52 +126,60 @@ async fn summarize(caller: Caller, group_id: Str, kind: Option<Kind>) -> Result<
     let Caller { broker, context } = &caller;
     let (state, members) = if let Some(kind) = kind {
         let described = only(super::describe_assigned(broker, context, kind, vec![group_id], false).await)?;
-        let AssignedGroup { description: group, topic_names } = described.result.map_err(|it| it.error)?;
-        let members = group.members.iter().map(|(id, it)| {
-            let assigned = Vec::from_iter(it.assigned.keys());
-            let topics = assigned.chunk_by(|a, b| a.0 == b.0).filter_map(|of_topic| {
-                Some((
-                    topic_names.get(&of_topic[0].0)?.as_str().into(),
-                    of_topic.iter().map(|it| it.1).collect(),
-                ))
-            });
-            MemberSummary::new(id, &it.client_id, &it.client_host, topics.collect())
+        let AssignedGroup { description: group, topic_names } =
+            described.result.map_err(|failure| failure.error)?;
+        let members = group.members.iter().map(|(id, member)| {
+            let assignment = named_assignment(member.assigned.keys(), &topic_names);
+            MemberSummary::new(id, &member.client_id, &member.client_host, assignment)
         });
         (group.state, members.collect())
     } else {
         let described = only(super::describe_classic(broker, context, vec![group_id], false).await)?;
-        let group = described.result.map_err(|it| it.error)?.ok_or(ErrorCode::GroupIdNotFound)?;
-        let members = group.members.iter().map(|it| {
-            MemberSummary::new(
-                &it.member_id,
-                &it.client_id,
-                &it.client_host,
-                classic_assignment(&it.assignment),
-            )
+        let group = described.result.map_err(|failure| failure.error)?.ok_or(ErrorCode::GroupIdNotFound)?;
+        let members = group.members.iter().map(|member| {
+            let assignment = classic_assignment(&member.assignment);
+            MemberSummary::new(&member.member_id, &member.client_id, &member.client_host, assignment)
         });
         (group.state, members.collect())
     };
     Ok(GroupSummary { kind, state: state.name().into(), members })
 }
 
+/// Groups sorted partitions by topic name. Omits the topics that are not in `topic_names`.
+fn named_assignment<'a>(
+    partitions: impl Iterator<Item = &'a PartitionId>,
+    topic_names: &HashMap<Uuid, Str>,
+) -> TopicPartitions {
+    let partitions: Vec<_> = partitions.collect();
+    let mut assignment = TopicPartitions::new();
+    for of_topic in partitions.chunk_by(|(topic_id, _), (next_topic_id, _)| topic_id == next_topic_id) {
+        let (topic_id, _) = of_topic[0];
+        if let Some(name) = topic_names.get(topic_id) {
+            let indexes = of_topic.iter().map(|(_, index)| *index).collect();
+            assignment.push((name.as_str().into(), indexes));
+        }
+    }
+    assignment
+}
+
 pub async fn delete(caller: &Caller, group: &str) -> Result<(), ServiceError> {
     let group_id = truncated(group);
     let local = move |Caller { broker, context }| async move {
-        check(only(super::delete(&broker, &context, vec![group_id]).await)?.1)
+        let (_, code) = only(super::delete(&broker, &context, vec![group_id]).await)?;
+        check(code)
     };
-    on_coordinator(caller, group, "DeleteGroups", local, |node| remote::delete(caller, node, group))
-        .await
-        .map_err(|error| {
-            let is_needed =
-                caller.broker.extensions::<dyn GroupUser>().iter().any(|it| it.needs(&caller.broker, group));
-            match error.error == ErrorCode::NonEmptyGroup && is_needed {
-                true => ServiceError::new(
-                    error.error,
-                    format!("group '{group}' belongs to a queue: delete the queue instead"),
-                ),
-                false => error,
-            }
-        })
+    let remote = |node| remote::delete(caller, node, group);
+    let Err(failure) = on_coordinator(caller, group, "DeleteGroups", local, remote).await else {
+        return Ok(());
+    };
+
+    let broker = &caller.broker;
+    let is_needed = broker.extensions::<dyn GroupUser>().iter().any(|user| user.needs(broker, group));
+    if failure.error == ErrorCode::NonEmptyGroup && is_needed {
+        let reason = format!("group '{group}' belongs to a queue: delete the queue instead");
+        return Err(ServiceError::new(failure.error, reason));
+    }
+    Err(failure)
 }
 
 /// Sends the heartbeat of a member of a KIP-848 consumer group.
@@ -176,19 +188,26 @@ pub async fn consumer_heartbeat(
     update: &MemberUpdate,
 ) -> Result<MemberHeartbeatResponse, ServiceError> {
     check_subscription(update.topics.as_ref().map_or(0, Vec::len))?;
-    let mut copy = update.clone();
-    let optional = [&mut copy.instance_id, &mut copy.rack, &mut copy.pattern].into_iter().flatten();
-    let required = [&mut copy.group_id, &mut copy.member_id];
-    for text in copy.topics.iter_mut().flatten().chain(required).chain(optional) {
-        if text.len() > MAX_STRING_BYTES {
-            *text = truncated(text);
-        }
-    }
+
+    let copy = with_truncated_strings(update);
     let local = move |Caller { broker, context }| async move {
         super::member_heartbeat(&broker, &context, Kind::Consumer, copy).await
     };
     let remote = |node| remote::consumer_heartbeat(caller, node, update);
     on_coordinator(caller, &update.group_id, "ConsumerGroupHeartbeat", local, remote).await
+}
+
+fn with_truncated_strings(update: &MemberUpdate) -> MemberUpdate {
+    let mut copy = update.clone();
+    let topics = copy.topics.iter_mut().flatten();
+    let required = [&mut copy.group_id, &mut copy.member_id];
+    let optional = [&mut copy.instance_id, &mut copy.rack, &mut copy.pattern].into_iter().flatten();
+    for text in topics.chain(required).chain(optional) {
+        if text.len() > MAX_STRING_BYTES {
+            *text = truncated(text);
+        }
+    }
+    copy
 }
 
 /// Returns a group's committed offsets in the topics that the caller may describe.
@@ -198,15 +217,21 @@ pub async fn committed(caller: &Caller, group: &str) -> Result<BTreeMap<String, 
         let queries = vec![OffsetQuery { group_id, member: None, topics: None }];
         let group = only(super::fetch_offsets(&broker, &context, queries, FetchOptions::default()).await)?;
         check(group.error)?;
+
         let topics = group.topics.into_iter().map(|(name, partitions)| {
-            let commits = partitions.into_iter().map(|(it, _)| (it.partition, (it.offset, it.metadata)));
+            let commits = partitions
+                .into_iter()
+                .map(|(stored, _)| (stored.partition, (stored.offset, stored.metadata)));
             (name.to_string(), commits.collect())
         });
         Ok(topics.collect())
     };
     let remote = |node| remote::committed(caller, node, group);
     let mut topics = on_coordinator(caller, group, "OffsetFetch", local, remote).await?;
-    topics.values_mut().for_each(|commits| commits.retain(|_, (offset, _)| *offset >= 0));
+
+    for commits in topics.values_mut() {
+        commits.retain(|_, (offset, _)| *offset >= 0);
+    }
     Ok(topics)
 }
 
@@ -248,6 +273,7 @@ pub async fn commit(
         retention_ms: None,
         topics: vec![(topic.into(), partitions.collect())],
     };
+
     let copy = commit.clone();
     let local = move |Caller { broker, context }| async move {
         let (_, partitions) = only(super::commit_offsets(&broker, &context, copy).await)?;

@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::{
     ByTopic, Commit, FetchOptions, GroupOffsets, OffsetQuery, PartitionOffset,
     commit::{commit_as_of, reject},
-    fetch::offset,
+    fetch::failed_offset,
     fetch_offsets,
 };
 use crate::{access::AccessCheck, broker::Broker, context::Context};
@@ -22,14 +22,16 @@ pub async fn commit_offsets_by_id(
     commit: Commit,
     topics: ByTopic<PartitionOffset, Uuid>,
 ) -> ByTopic<(i32, ErrorCode), Uuid> {
-    let index: fn(&PartitionOffset) -> i32 = |it| it.partition;
+    let index: fn(&PartitionOffset) -> i32 = |offset| offset.partition;
     if let Err(code) = AccessCheck::new(broker, context).require_group_read(&commit.group_id) {
         return topics.into_iter().map(|topic| reject(topic, index, code)).collect();
     }
+
     let image = broker.node.metadata();
     let mut unknown = Vec::new();
     let topics = to_names(&image, topics, &mut unknown);
     let results = commit_as_of(broker, context, Commit { topics, ..commit }, Some(&image)).await;
+
     let unknown = unknown.into_iter().map(|topic| reject(topic, index, ErrorCode::UnknownTopicId));
     to_ids(&image, results).chain(unknown).collect()
 }
@@ -45,17 +47,26 @@ pub async fn fetch_offsets_by_id(
     let mut unknown = HashMap::<Str, Vec<_>>::new();
     let mut named = Vec::new();
     for OffsetQuery { group_id, member, topics } in queries {
-        let topics = topics.map(|it| to_names(&image, it, unknown.entry(group_id.clone()).or_default()));
+        let topics =
+            topics.map(|by_id| to_names(&image, by_id, unknown.entry(group_id.clone()).or_default()));
         named.push(OffsetQuery { group_id, member, topics });
     }
+
     let groups = fetch_offsets(broker, context, named, options).await;
-    let failed = |index| (offset(index, None), ErrorCode::UnknownTopicId);
-    let groups = groups.into_iter().map(|GroupOffsets { group_id, error, topics }| {
-        let unknown = unknown.remove(&group_id).filter(|_| error == ErrorCode::None).into_iter().flatten();
-        let unknown = unknown.map(|(id, indexes)| (id, indexes.into_iter().map(failed).collect()));
-        GroupOffsets { group_id, error, topics: to_ids(&image, topics).chain(unknown).collect() }
-    });
-    groups.collect()
+
+    let mut results = Vec::with_capacity(groups.len());
+    for GroupOffsets { group_id, error, topics } in groups {
+        let mut topics: Vec<_> = to_ids(&image, topics).collect();
+        let unknown_topics = unknown.remove(&group_id).unwrap_or_default();
+        if error == ErrorCode::None {
+            let failed = |index| failed_offset(index, ErrorCode::UnknownTopicId);
+            for (id, indexes) in unknown_topics {
+                topics.push((id, indexes.into_iter().map(failed).collect()));
+            }
+        }
+        results.push(GroupOffsets { group_id, error, topics });
+    }
+    results
 }
 
 /// Moves the topics that `image` lacks to `unknown`.
