@@ -117,21 +117,12 @@ impl Transactions {
         if id.is_empty() {
             return Err(TransactionError::EmptyId);
         }
+
         let host = self.coordinators.of(broker, id)?;
         host.wait_until_loaded(LOAD_TIMEOUT).await;
+
         // Confirm leadership before responding. A deposed coordinator does not know of newer transactions. It would
         // mistake the commit of a newer transaction for a retried commit of the last one it knows.
-        let is_retriable = |response: &Response| {
-            use TransactionError::Ending;
-            matches!(
-                response,
-                Response::Begin(Err(Ending))
-                    | Response::Add(Err(Ending))
-                    | Response::Find(Err(Ending))
-                    | Response::End(Err(Ending))
-                    | Response::Decided(_)
-            )
-        };
         Ok(host.submit_linearizable(request, is_retriable).await?)
     }
 
@@ -147,7 +138,7 @@ impl Transactions {
 
     /// Checks the coordinator memory limit before initializing a producer with this transactional ID.
     pub(crate) fn admit(&self, broker: &Broker, context: &Context, id: &str) -> Result<(), TransactionError> {
-        Ok(self.coordinators.admit(broker, context, id, |it| it.growth(id))?)
+        Ok(self.coordinators.admit(broker, context, id, |machine| machine.growth(id))?)
     }
 
     /// Submits a request to every coordinator on this node. Partitions that are still loading yield an error.
@@ -181,34 +172,51 @@ impl Transactions {
     /// Writes the markers for a commit or abort decision in the background.
     pub(crate) fn spawn_marker_writes(&self, broker: &Arc<Broker>, decision: Decision) {
         let id = Arc::clone(&decision.id);
-        {
-            let mut busy = lock(&self.busy);
-            if let Some(again) = busy.get_mut(&id) {
-                *again = true;
-                return;
-            }
-            busy.insert(Arc::clone(&id), false);
+        if !self.claim(&id) {
+            return;
         }
+
         let broker = Arc::clone(broker);
         tasks::spawn_on(&broker.worker().clone(), async move {
-            let this = broker.state::<Transactions>();
+            let transactions = broker.state::<Transactions>();
             let mut next = Some(decision);
             loop {
                 if let Some(decision) = next
-                    && let Ok(host) = this.coordinators.of(&broker, &id)
+                    && let Ok(host) = transactions.coordinators.of(&broker, &id)
                 {
                     end(&broker, &host, decision).await;
                 }
-                {
-                    let mut busy = lock(&this.busy);
-                    if busy.insert(Arc::clone(&id), false) != Some(true) {
-                        busy.remove(&id);
-                        return;
-                    }
+
+                if transactions.try_release(&id) {
+                    return;
                 }
-                next = this.decisions(&broker, &id).await.into_iter().find(|it| it.id == id);
+                next =
+                    transactions.decisions(&broker, &id).await.into_iter().find(|decision| decision.id == id);
             }
         });
+    }
+
+    /// Makes the caller the one that writes the markers of `id`. If another task already is, tells that task to check
+    /// for a newer decision, and returns false.
+    fn claim(&self, id: &Arc<str>) -> bool {
+        let mut busy = lock(&self.busy);
+        if let Some(check_again) = busy.get_mut(id) {
+            *check_again = true;
+            return false;
+        }
+        busy.insert(Arc::clone(id), false);
+        true
+    }
+
+    /// Gives up the claim on `id`. If a newer decision may have been made meanwhile, keeps the claim and returns false.
+    fn try_release(&self, id: &Arc<str>) -> bool {
+        let mut busy = lock(&self.busy);
+        let check_again = busy.insert(Arc::clone(id), false) == Some(true);
+        if check_again {
+            return false;
+        }
+        busy.remove(id);
+        true
     }
 
     /// Asks the coordinator of the transactional ID `id` for all its commit and abort decisions whose markers still
@@ -239,14 +247,18 @@ impl Transactions {
         if broker.partitions.topic(TRANSACTION_STATE).is_some() {
             return Ok(());
         }
+
         let begun = match feature_levels::raise_for(broker, context, FEATURE).await {
-            Ok(()) => {
-                topics::create_with_defaults(broker, TRANSACTION_STATE).await.map_err(|it| it.to_string())
-            }
+            Ok(()) => topics::create_with_defaults(broker, TRANSACTION_STATE)
+                .await
+                .map_err(|error| error.to_string()),
             // Unlike an upgrade, a hold does not end by itself, so the client should not wait.
-            Err(it) if broker.node.metadata().holds_feature_levels() => return Err((it.error, it.reason)),
-            Err(it) => Err(it.reason),
+            Err(failure) if broker.node.metadata().holds_feature_levels() => {
+                return Err((failure.error, failure.reason));
+            }
+            Err(failure) => Err(failure.reason),
         };
+
         match begun {
             Ok(_) => {
                 self.load(broker);
@@ -264,17 +276,39 @@ impl Transactions {
     }
 }
 
+/// Whether the response may be returned without confirming leadership.
+fn is_retriable(response: &Response) -> bool {
+    use TransactionError::Ending;
+    matches!(
+        response,
+        Response::Begin(Err(Ending))
+            | Response::Add(Err(Ending))
+            | Response::Find(Err(Ending))
+            | Response::End(Err(Ending))
+            | Response::Decided(_)
+    )
+}
+
 /// Writes a transaction's markers, then records it as complete.
 async fn end(broker: &Arc<Broker>, host: &Arc<Host<Machine>>, decision: Decision) {
     let Some(epoch) = host.epoch() else { return };
+
     // The transaction may have been completed already.
-    let (mut is_decided, mut is_inherited) = (false, true);
-    host.read(|it| (is_decided, is_inherited) = (it.is_decided(&decision), it.is_inherited(&decision.id)));
-    if !is_decided
-        || !markers::write_all(broker, &decision, epoch, is_inherited, || host.epoch() == Some(epoch)).await
-    {
+    let mut is_decided = false;
+    let mut is_inherited = true;
+    host.read(|machine| {
+        is_decided = machine.is_decided(&decision);
+        is_inherited = machine.is_inherited(&decision.id);
+    });
+    if !is_decided {
         return;
     }
+
+    let still_coordinates = || host.epoch() == Some(epoch);
+    if !markers::write_all(broker, &decision, epoch, is_inherited, still_coordinates).await {
+        return;
+    }
+
     if let Ok(completed) = host.submit(Request::Complete(decision)) {
         // If the completion record is lost, the next coordinator writes the markers again.
         let _ = completed.await;
@@ -289,24 +323,30 @@ pub(crate) async fn watch(broker: Weak<Broker>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
+
         waiting.retain(|(_, task)| !task.is_finished());
         for host in broker.state::<Transactions>().coordinators.all(&broker) {
             record_timeouts(&broker, &host);
 
             let mut has_decided = false;
             host.read(|machine| has_decided = machine.has_decided());
-            if !has_decided || waiting.iter().any(|(queried, _)| queried.as_ptr() == Arc::as_ptr(&host)) {
+            if !has_decided {
                 continue;
             }
+            let is_waiting = waiting.iter().any(|(queried, _)| queried.as_ptr() == Arc::as_ptr(&host));
+            if is_waiting {
+                continue;
+            }
+
             // The coordinator responds only after its decisions to commit or abort are committed to its log. Await the
             // response in a separate task, so that this loop can go on to the other coordinators.
             let Ok(response) = host.submit(Request::Decided) else { continue };
             let broker = Arc::clone(&broker);
             let task = tasks::spawn(async move {
                 if let Ok(Response::Decided(decided)) = response.await {
-                    decided.into_iter().for_each(|decision| {
-                        broker.state::<Transactions>().spawn_marker_writes(&broker, decision)
-                    });
+                    for decision in decided {
+                        broker.state::<Transactions>().spawn_marker_writes(&broker, decision);
+                    }
                 }
             });
             waiting.push((Arc::downgrade(&host), task));

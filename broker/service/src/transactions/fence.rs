@@ -31,22 +31,30 @@ use crate::error::HasErrorCode;
 /// stops retransmitting a closed connection's data much sooner.
 const RETENTION: Duration = Duration::from_secs(3600);
 
-/// The sort key of a commit or abort decision: (coordinator epoch, sequence number).
-type Order = (i32, i64);
+/// The sort key of a commit or abort decision. The fields are compared in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Order {
+    coordinator_epoch: i32,
+    number: i64,
+}
+
+/// A partition and a producer ID.
+type Key = (PartitionId, i64);
 
 #[derive(Debug, Default)]
 pub(super) struct Fence {
     decisions: AtomicI64,
     /// For each partition and producer ID: the `Order` of the last transaction marker committed to the log, and when
     /// that marker was committed.
-    committed: Mutex<HashMap<(PartitionId, i64), (Order, Instant)>>,
+    committed: Mutex<HashMap<Key, (Order, Instant)>>,
 }
 
-/// Returns (key, order) for a transaction marker. The key is for lookups in `Fence::committed`. Returns `None` if the
-/// marker has no sequence number.
-fn entry(partition: &Partition, end: End) -> Option<((PartitionId, i64), Order)> {
-    let key = ((partition.topic_id(), partition.index()), end.producer.0);
-    (end.number > 0).then_some((key, (end.marker.coordinator_epoch, end.number)))
+/// Returns a marker's key in `Fence::committed` and its order, or `None` if the marker has no sequence number.
+fn entry(partition: &Partition, end: End) -> Option<(Key, Order)> {
+    let (producer_id, _) = end.producer;
+    let key = ((partition.topic_id(), partition.index()), producer_id);
+    let order = Order { coordinator_epoch: end.marker.coordinator_epoch, number: end.number };
+    (end.number > 0).then_some((key, order))
 }
 
 impl Fence {
@@ -59,7 +67,8 @@ impl Fence {
     /// noted as committed between the check and the append.
     pub(super) fn unless_stale<T>(
         &self,
-        (partition, leader_epoch): (&Partition, i32),
+        partition: &Partition,
+        leader_epoch: i32,
         end: End,
         append: impl FnOnce(Option<i32>) -> Result<T, ReplicationError>,
     ) -> Result<T, ErrorCode> {
@@ -69,6 +78,7 @@ impl Fence {
         if !partition.offsets().is_ok_and(|offsets| offsets.epoch == leader_epoch) {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
+
         let committed = lock(&self.committed);
         match committed.get(&key) {
             // This error tells the coordinator to stop retrying the marker.
@@ -79,13 +89,20 @@ impl Fence {
 
     /// Records a committed marker. Call this before responding to the coordinator.
     pub(super) fn note_committed(&self, partition: &Partition, end: End) {
-        let Some((key, order)) = entry(partition, end).filter(|_| !end.is_first_attempt) else { return };
-        let (mut committed, now) = (lock(&self.committed), (order, Instant::now()));
+        if end.is_first_attempt {
+            return;
+        }
+        let Some((key, order)) = entry(partition, end) else { return };
+
+        let mut committed = lock(&self.committed);
+        let noted = (order, Instant::now());
+        // Expire entries only when the map is full, and then leave room for as many again, so that scans are rare.
         if committed.len() == committed.capacity() {
-            committed.retain(|_, (_, at)| at.elapsed() < RETENTION);
+            committed.retain(|_, (_, committed_at)| committed_at.elapsed() < RETENTION);
             let count = committed.len();
             committed.reserve(count);
         }
-        committed.entry(key).and_modify(|last| *last = now.max(*last)).or_insert(now);
+
+        committed.entry(key).and_modify(|last| *last = noted.max(*last)).or_insert(noted);
     }
 }

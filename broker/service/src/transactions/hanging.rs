@@ -27,8 +27,14 @@ use crate::{broker::Broker, error::HasErrorCode, rpc::kafka::forward_to_node};
 const TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Partitions of `__transaction_state`, with their leader epochs.
-type Led = Vec<(i32, i32)>;
+/// A partition of `__transaction_state`.
+struct LedPartition {
+    index: i32,
+    leader_epoch: i32,
+}
+
+/// The partitions that one node leads.
+type Led = Vec<LedPartition>;
 
 /// Returns the producer's position before the check. The marker may be appended only if that has not changed.
 ///
@@ -40,10 +46,12 @@ pub(super) async fn check(
     end: End,
 ) -> Result<ProducerPosition, ErrorCode> {
     partition.offsets().map_err(|error| error.code())?;
-    let position = partition.producer_position(end.producer.0);
+    let (producer_id, _) = end.producer;
+    let position = partition.producer_position(producer_id);
+
     let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
-        match is_live(broker, partition, end.producer.0).await {
+        match is_live(broker, partition, producer_id).await {
             Some(true) => return Err(ErrorCode::InvalidTxnState),
             Some(false) => return Ok(position),
             None => tokio::time::sleep(RETRY_BACKOFF).await,
@@ -56,16 +64,19 @@ pub(super) async fn check(
 async fn is_live(broker: &Broker, partition: &Partition, producer_id: i64) -> Option<bool> {
     let image = broker.node.confirmed_metadata().await.ok()?;
     let Some(topic) = image.topics.get(TRANSACTION_STATE) else { return Some(false) };
+
     let mut by_node: BTreeMap<i32, Led> = BTreeMap::new();
     for index in (0..).take(topic.partitions.len()) {
         let leader = broker.node.leader(topic, index)?;
-        by_node.entry(leader.node).or_default().push((index, leader.epoch));
+        by_node.entry(leader.node).or_default().push(LedPartition { index, leader_epoch: leader.epoch });
     }
+
     let mut is_live = false;
     for (node, led) in by_node {
-        is_live |= match node == broker.config.node_id {
-            true => is_live_here(broker, led, partition, producer_id).await?,
-            false => is_live_at(broker, node, led, partition, producer_id).await?,
+        is_live |= if node == broker.config.node_id {
+            is_live_here(broker, led, partition, producer_id).await?
+        } else {
+            is_live_at(broker, node, led, partition, producer_id).await?
         };
     }
     Some(is_live)
@@ -73,14 +84,17 @@ async fn is_live(broker: &Broker, partition: &Partition, producer_id: i64) -> Op
 
 async fn is_live_here(broker: &Broker, led: Led, partition: &Partition, producer_id: i64) -> Option<bool> {
     let mut is_live = false;
-    for (index, _) in led {
+    for LedPartition { index, .. } in led {
         let host = broker.state::<Transactions>().coordinators.at(broker, index).ok()?;
         let Response::List(listed) = host.submit_linearizable(Request::List, |_| false).await.ok()? else {
             return None;
         };
-        let mut own = listed.iter().map(|(_, it)| it).filter(|it| it.producer_id == producer_id);
-        is_live |= own
-            .any(|it| it.partitions.get(partition.topic()).is_some_and(|it| it.contains(&partition.index())));
+
+        is_live |= listed.iter().any(|(_, transaction)| {
+            let indexes = transaction.partitions.get(partition.topic());
+            transaction.producer_id == producer_id
+                && indexes.is_some_and(|indexes| indexes.contains(&partition.index()))
+        });
     }
     Some(is_live)
 }
@@ -93,29 +107,41 @@ async fn is_live_at(
     producer_id: i64,
 ) -> Option<bool> {
     let list = ListTransactionsRequest { producer_id_filters: vec![producer_id], ..Default::default() };
-    let listed =
-        forward_to_node(broker, node, &list, 0, TIMEOUT).await.ok().filter(|it| it.error_code == 0)?;
+    let listed = forward_to_node(broker, node, &list, 0, TIMEOUT).await.ok()?;
+    if listed.error_code != 0 {
+        return None;
+    }
     // A node leaves out the partitions that it no longer leads, without an error.
     confirm_epochs(broker, node, led).await?;
-    let transactional_ids = listed.transaction_states.into_iter().map(|it| it.transactional_id).collect();
+
+    let transactional_ids =
+        listed.transaction_states.into_iter().map(|state| state.transactional_id).collect();
     let describe = DescribeTransactionsRequest { transactional_ids };
     let described = forward_to_node(broker, node, &describe, 0, TIMEOUT).await.ok()?.transaction_states;
-    let mut topics = described.iter().flat_map(|it| &it.topics);
-    let is_live =
-        topics.any(|it| *it.topic == **partition.topic() && it.partitions.contains(&partition.index()));
-    described.iter().all(|it| it.error_code == 0).then_some(is_live)
+    if described.iter().any(|state| state.error_code != 0) {
+        return None;
+    }
+
+    let mut topics = described.iter().flat_map(|state| &state.topics);
+    Some(
+        topics.any(|topic| {
+            *topic.topic == **partition.topic() && topic.partitions.contains(&partition.index())
+        }),
+    )
 }
 
 /// Succeeds if the node still leads these partitions in these epochs.
 async fn confirm_epochs(broker: &Broker, node: i32, led: Led) -> Option<()> {
-    let partitions = led.into_iter().map(|(partition, epoch)| OffsetForLeaderPartition {
-        partition,
-        current_leader_epoch: epoch,
-        leader_epoch: epoch,
+    let partitions = led.into_iter().map(|LedPartition { index, leader_epoch }| OffsetForLeaderPartition {
+        partition: index,
+        current_leader_epoch: leader_epoch,
+        leader_epoch,
     });
     let topic =
         OffsetForLeaderTopic { topic: Str::from_static(TRANSACTION_STATE), partitions: partitions.collect() };
     let request = OffsetForLeaderEpochRequest { replica_id: -1, topics: vec![topic] };
     let response = forward_to_node(broker, node, &request, 4, TIMEOUT).await.ok()?;
-    response.topics.iter().flat_map(|it| &it.partitions).all(|it| it.error_code == 0).then_some(())
+
+    let mut results = response.topics.iter().flat_map(|topic| &topic.partitions);
+    results.all(|result| result.error_code == 0).then_some(())
 }

@@ -18,8 +18,9 @@ use crate::{
     broker::Broker, error::HasErrorCode, groups::Groups, partitions::Lookup, rpc::kafka::forward_to_node,
 };
 
-/// The initial and maximum backoff between attempts to write markers.
-const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
+/// The backoff between attempts to write markers doubles from this value up to `MAX_BACKOFF`.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(10);
+const MAX_BACKOFF: Duration = Duration::from_millis(250);
 /// Timeout for a WriteTxnMarkers request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The `transaction_version` sent in WriteTxnMarkers when the marker has a bumped producer epoch.
@@ -62,8 +63,9 @@ pub(crate) async fn write_all(
         number,
         is_first_attempt: !is_inherited,
     };
+
     let mut left = decision.partitions.clone();
-    let mut wait = RETRY_BACKOFF.0;
+    let mut backoff = INITIAL_BACKOFF;
     loop {
         let by_leader = leaders(broker, &left);
         let writes = by_leader.into_iter().map(|(node, partitions)| write_at(broker, node, end, partitions));
@@ -83,13 +85,15 @@ pub(crate) async fn write_all(
             }
         }
         end.is_first_attempt = false;
+
         forget_deleted(broker, &mut left).await;
         left.retain(|_, indexes| !indexes.is_empty());
         if left.is_empty() {
             return true;
         }
-        tokio::time::sleep(wait).await;
-        wait = (wait * 2).min(RETRY_BACKOFF.1);
+
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(MAX_BACKOFF);
         if !coordinates() {
             return false;
         }
@@ -105,10 +109,12 @@ async fn forget_deleted(broker: &Broker, left: &mut Partitions) {
         let count = image.topics.get(name).map_or(0, |topic| topic.partitions.len());
         usize::try_from(index).is_ok_and(|index| index < count)
     };
+
     let image = broker.node.metadata();
     if left.iter().all(|(name, indexes)| indexes.iter().all(|index| exists(&image, name, *index))) {
         return;
     }
+
     let Ok(image) = broker.node.confirmed_metadata().await else { return };
     for (name, indexes) in left {
         indexes.retain(|index| exists(&image, name, *index));
@@ -123,12 +129,8 @@ fn leaders(broker: &Broker, left: &Partitions) -> BTreeMap<i32, Targets> {
         let Some(topic) = image.topics.get(name) else { continue };
         for index in indexes {
             if let Some(leader) = broker.node.leader(topic, *index) {
-                by_leader
-                    .entry(leader.node)
-                    .or_default()
-                    .entry(name.clone())
-                    .or_default()
-                    .insert(*index, leader.epoch);
+                let targets = by_leader.entry(leader.node).or_default();
+                targets.entry(name.clone()).or_default().insert(*index, leader.epoch);
             }
         }
     }
@@ -144,14 +146,16 @@ async fn write_at(
     if node == broker.config.node_id {
         return write_locally(broker, Sender::Coordinator, end, partitions).await;
     }
+
     let topics = partitions.iter().map(|(name, indexes)| WritableTxnMarkerTopic {
         name: Str::from(&**name),
         partition_indexes: indexes.keys().copied().collect(),
         leader_epochs: indexes.values().copied().collect(),
     });
+    let (producer_id, producer_epoch) = end.producer;
     let marker = WritableTxnMarker {
-        producer_id: end.producer.0,
-        producer_epoch: end.producer.1,
+        producer_id,
+        producer_epoch,
         transaction_result: end.marker.commits,
         topics: topics.collect(),
         coordinator_epoch: end.marker.coordinator_epoch,
@@ -159,17 +163,21 @@ async fn write_at(
         decision_number: end.number,
         is_first_attempt: end.is_first_attempt,
     };
+
     let request = WriteTxnMarkersRequest { markers: vec![marker] };
     let Ok(response) = forward_to_node(broker, node, &request, 2, REQUEST_TIMEOUT).await else {
         return Vec::new();
     };
-    let topics = response.markers.into_iter().flat_map(|marker| marker.topics);
-    let written = topics.flat_map(|topic| {
+
+    let mut written = Vec::new();
+    for topic in response.markers.into_iter().flat_map(|marker| marker.topics) {
         let name: Arc<str> = Arc::from(&*topic.name);
-        topic.partitions.into_iter().map(move |it| (Arc::clone(&name), it.partition_index, it.error_code))
-    });
-    let code = |number| ErrorCode::from_number(number).unwrap_or(ErrorCode::UnknownServerError);
-    written.map(|(name, index, number)| (name, index, code(number))).collect()
+        for partition in topic.partitions {
+            let code = ErrorCode::from_number(partition.error_code).unwrap_or(ErrorCode::UnknownServerError);
+            written.push((Arc::clone(&name), partition.partition_index, code));
+        }
+    }
+    written
 }
 
 /// Who asks for a marker.
@@ -212,33 +220,29 @@ async fn write(
         Lookup::Remote => return Err(ErrorCode::NotLeaderOrFollower),
         Lookup::Unknown => return Err(ErrorCode::UnknownTopicOrPartition),
     };
+
     let position = match sender {
         Sender::Coordinator => None,
         Sender::Operator => Some(hanging::check(broker, &partition, end).await?),
     };
     let position = position.as_ref();
+
     let fence = &broker.state::<Transactions>().fence;
-    let led = (&*partition, leader_epoch);
     if name == CONSUMER_OFFSETS {
         let host = broker.state::<Groups>().loaded_host(broker, index).await?;
-        let ended = fence.unless_stale(led, end, |_| {
+        let ended = fence.unless_stale(&partition, leader_epoch, end, |_| {
             host.end_transaction(end.producer, end.marker, end.bumped, position)
         })?;
         ended.await.map_err(|_| ErrorCode::NotLeaderOrFollower)?;
     } else {
         let (sender, written) = oneshot::channel();
-        fence.unless_stale(led, end, |epoch| {
-            partition.end_transaction(
-                end.producer,
-                end.marker,
-                end.bumped,
-                epoch,
-                position,
-                Completion::Once(sender),
-            )
+        fence.unless_stale(&partition, leader_epoch, end, |epoch| {
+            let completion = Completion::Once(sender);
+            partition.end_transaction(end.producer, end.marker, end.bumped, epoch, position, completion)
         })?;
         written.await.map_err(|_| ErrorCode::NotLeaderOrFollower)?.map_err(|error| error.code())?;
     }
+
     fence.note_committed(&partition, end);
     Ok(())
 }

@@ -66,32 +66,51 @@ async fn join_once(
     partitions: &Partitions,
     mode: VerificationMode,
 ) -> Result<(), ErrorCode> {
-    let unknown = ErrorCode::CoordinatorNotAvailable;
     let image = broker.node.metadata();
-    let topic = image.topics.get(TRANSACTION_STATE).ok_or(unknown)?;
+    let topic = image.topics.get(TRANSACTION_STATE).ok_or(ErrorCode::CoordinatorNotAvailable)?;
     let count = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
-    let leader = broker.node.leader(topic, partition_for(id, count)).ok_or(unknown)?;
+    let leader =
+        broker.node.leader(topic, partition_for(id, count)).ok_or(ErrorCode::CoordinatorNotAvailable)?;
+
     if leader.node == broker.config.node_id {
         let missing = verify_or_add_locally(broker, id, producer, partitions.clone(), mode).await;
         let missing = missing.map_err(|error| error.code())?;
         return if missing.is_empty() { Ok(()) } else { Err(ErrorCode::TransactionAbortable) };
     }
+
+    join_at(broker, leader.node, id, producer, partitions, mode).await
+}
+
+/// Sends AddPartitionsToTxn to the coordinator on another node, and returns the first error in its response.
+async fn join_at(
+    broker: &Broker,
+    node: i32,
+    id: &str,
+    producer: Producer,
+    partitions: &Partitions,
+    mode: VerificationMode,
+) -> Result<(), ErrorCode> {
+    let (producer_id, producer_epoch) = producer;
     let topics = partitions.iter().map(|(name, indexes)| AddPartitionsToTxnTopic {
         name: Str::from(&**name),
         partitions: indexes.iter().copied().collect(),
     });
     let transaction = AddPartitionsToTxnTransaction {
         transactional_id: Str::from(id),
-        producer_id: producer.0,
-        producer_epoch: producer.1,
+        producer_id,
+        producer_epoch,
         verify_only: mode == VerificationMode::VerifyOnly,
         topics: topics.collect(),
     };
     let request = AddPartitionsToTxnRequest { transactions: vec![transaction], ..Default::default() };
-    let response =
-        forward_to_node(broker, leader.node, &request, 5, REQUEST_TIMEOUT).await.map_err(|_| unknown)?;
-    let results = response.results_by_transaction.iter().flat_map(|it| &it.topic_results);
-    let codes = results.flat_map(|topic| &topic.results_by_partition).map(|it| it.partition_error_code);
+
+    let Ok(response) = forward_to_node(broker, node, &request, 5, REQUEST_TIMEOUT).await else {
+        return Err(ErrorCode::CoordinatorNotAvailable);
+    };
+
+    let results = response.results_by_transaction.iter().flat_map(|transaction| &transaction.topic_results);
+    let codes =
+        results.flat_map(|topic| &topic.results_by_partition).map(|result| result.partition_error_code);
     match codes.chain([response.error_code]).find(|code| *code != 0) {
         Some(code) => Err(ErrorCode::from_number(code).unwrap_or(ErrorCode::UnknownServerError)),
         None => Ok(()),
