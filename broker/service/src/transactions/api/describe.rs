@@ -34,13 +34,11 @@ pub async fn describe(
     let (mut ids, denied) = authorize_each(ids, |id| access.require(Describe, (TransactionalId, id)));
     let mut seen = HashSet::new();
     ids.retain(|id| seen.insert(id.clone()));
+
     let mut results = Vec::with_capacity(ids.len() + denied.len());
     for id in ids {
-        let mut described = match broker
-            .state::<Transactions>()
-            .submit(broker, &id, Request::Describe(Arc::from(&*id)))
-            .await
-        {
+        let request = Request::Describe(Arc::from(&*id));
+        let mut described = match broker.state::<Transactions>().submit(broker, &id, request).await {
             Ok(Response::Describe(transaction)) => transaction.ok_or(ErrorCode::TransactionalIdNotFound),
             Ok(other) => unreachable!("unexpected response to Describe: {other:?}"),
             Err(error) => Err(error.code()),
@@ -63,6 +61,17 @@ pub struct ListFilter<'a> {
     pub id_pattern: Option<Str>,
 }
 
+impl ListFilter<'_> {
+    /// Whether the transaction passes every filter except the ID pattern.
+    fn passes(&self, transaction: &Transaction, now_ms: i64) -> bool {
+        let &Transaction { producer_id, started_ms, .. } = transaction;
+        let has_run_longer = |limit_ms: i64| started_ms >= 0 && now_ms - started_ms > limit_ms;
+        self.states.as_ref().is_none_or(|states| states.contains(&transaction.state))
+            && self.producer_ids.is_none_or(|ids| ids.contains(&producer_id))
+            && self.running_longer_than_ms.is_none_or(has_run_longer)
+    }
+}
+
 pub struct Listing {
     pub transactional_id: Arc<str>,
     pub producer_id: i64,
@@ -81,6 +90,7 @@ pub async fn list(
     /// Lets only one request with a transactional ID pattern run at a time. Otherwise each request would hold its own
     /// list of all transactions while waiting for the regex worker.
     static PATTERN_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
     let access = AccessCheck::new(broker, context);
     let mut listings = match filter.id_pattern.clone() {
         None => candidates(broker, &filter).await?,
@@ -90,40 +100,42 @@ pub async fn list(
             let matched = WORKERS.run(move || {
                 // An invalid pattern takes precedence over a coordinator error.
                 let pattern = patterns::whole(&pattern).map_err(|_| ErrorCode::InvalidRegularExpression)?;
-                Ok(listings?.into_iter().filter(|it| pattern.is_match(&it.transactional_id)).collect())
+                Ok(listings?
+                    .into_iter()
+                    .filter(|listing| pattern.is_match(&listing.transactional_id))
+                    .collect())
             });
             matched.await.unwrap_or(Err(ErrorCode::CoordinatorNotAvailable))?
         }
     };
+
     if context.is_broker_request {
         // A partition leader takes a transaction that is not listed for a hanging one.
         broker.state::<Transactions>().confirm_all(broker).await.map_err(|error| error.code())?;
     }
-    listings.retain(|it| access.is_allowed(Describe, (TransactionalId, &it.transactional_id)));
+
+    listings.retain(|listing| access.is_allowed(Describe, (TransactionalId, &listing.transactional_id)));
     Ok(listings)
 }
 
 /// Lists the transactions that pass every filter except the ID pattern.
 async fn candidates(broker: &Broker, filter: &ListFilter<'_>) -> Result<Vec<Listing>, ErrorCode> {
     let now_ms = broker.clock.now_ms();
-    let passes = |it: &Transaction| {
-        filter.states.as_ref().is_none_or(|states| states.contains(&it.state))
-            && filter.producer_ids.is_none_or(|ids| ids.contains(&it.producer_id))
-            && filter
-                .running_longer_than_ms
-                .is_none_or(|ms| it.started_ms >= 0 && now_ms - it.started_ms > ms)
-    };
     let mut listings = Vec::new();
     for response in broker.state::<Transactions>().submit_to_all(broker, Request::List).await {
-        let passing = match response.map_err(|error| error.code())? {
-            Response::List(listed) => listed.into_iter().filter(|(_, transaction)| passes(transaction)),
+        let listed = match response.map_err(|error| error.code())? {
+            Response::List(listed) => listed,
             other => unreachable!("unexpected response to List: {other:?}"),
         };
-        listings.extend(passing.map(|(transactional_id, it)| Listing {
-            transactional_id,
-            producer_id: it.producer_id,
-            state: it.state,
-        }));
+        for (transactional_id, transaction) in listed {
+            if filter.passes(&transaction, now_ms) {
+                listings.push(Listing {
+                    transactional_id,
+                    producer_id: transaction.producer_id,
+                    state: transaction.state,
+                });
+            }
+        }
     }
     Ok(listings)
 }
@@ -139,7 +151,9 @@ pub fn describe_producers<T>(
     let access = AccessCheck::new(broker, context);
     let may_read = |name: &str| access.require(Read, (ResourceType::Topic, name));
     let (topics, denied) = authorize_topics(topics, |index| *index, may_read);
-    let (mut results, mut seen) = (Vec::new(), HashSet::new());
+
+    let mut results = Vec::new();
+    let mut seen = HashSet::new();
     for (name, mut indexes) in topics {
         let topic = broker.partitions.topic(&name);
         indexes.retain(|index| seen.insert((name.clone(), *index)));
@@ -164,6 +178,7 @@ fn producers(
     }
     let topic = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
     let partition = broker.partitions.replica(topic, index)?;
+
     // Followers serve this request too.
     partition.offsets().or_else(|_| partition.follower_offsets()).map_err(|error| error.code())?;
     Ok(partition.producers())

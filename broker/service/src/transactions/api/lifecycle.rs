@@ -41,12 +41,16 @@ pub async fn init_producer(
         None if access.may_write_any_topic() => {}
         None => access.require(IdempotentWrite, CLUSTER)?,
     }
-    if current.is_some_and(|(id, epoch)| id < 0 || epoch < 0) || transactional_id == Some("") {
+
+    let is_invalid_producer = current.is_some_and(|(id, epoch)| id < 0 || epoch < 0);
+    if is_invalid_producer || transactional_id == Some("") {
         return Err(ErrorCode::InvalidRequest);
     }
+
     let Some(id) = transactional_id else { return Ok((next_producer_id(broker).await?, 0)) };
     broker.state::<Transactions>().admit(broker, context, id).map_err(|error| error.code())?;
     let new_id = next_producer_id(broker).await?;
+
     // A producer that bumps its own epoch gives up its own transaction.
     let fences = current.is_none() && broker.state::<Transactions>().is_ongoing(broker, id).await;
     let begin = Request::Begin { id: Arc::from(id), timeout_ms, producer: current, new_id };
@@ -55,6 +59,7 @@ pub async fn init_producer(
         Ok(other) => unreachable!("unexpected response to Begin: {other:?}"),
         Err(error) => Err(error),
     };
+
     if begun == Err(TransactionError::Ending) {
         if fences {
             let what = format!("aborted the transaction of '{id}' by fencing its producer");
@@ -84,8 +89,12 @@ pub async fn end(
     options: EndOptions,
 ) -> Result<Producer, ErrorCode> {
     AccessCheck::new(broker, context).require(Write, (TransactionalId, id))?;
+
     let EndOptions { commits, bumps_epoch: bumps } = options;
-    let new_id = if bumps && producer.1 >= i16::MAX - 1 { next_producer_id(broker).await? } else { -1 };
+    let (_, producer_epoch) = producer;
+    let exhausts_epochs = bumps && producer_epoch >= i16::MAX - 1;
+    let new_id = if exhausts_epochs { next_producer_id(broker).await? } else { -1 };
+
     let end = Request::End { id: Arc::from(id), producer, commits, bumps, new_id };
     let ended = match broker.state::<Transactions>().submit(broker, id, end).await {
         Ok(Response::End(ended)) => ended,
@@ -93,6 +102,7 @@ pub async fn end(
         Err(error) => Err(error),
     };
     let (producer, decision) = ended.map_err(|error| error.code())?;
+
     if let Some(decision) = decision {
         broker.state::<Transactions>().spawn_marker_writes(broker, decision);
     }
@@ -108,15 +118,15 @@ pub async fn write_markers(
 ) -> Result<Vec<Vec<(Arc<str>, i32, ErrorCode)>>, ErrorCode> {
     AccessCheck::new(broker, context).require_or_cluster(Alter, CLUSTER, ClusterAction)?;
     let sender = if context.is_broker_request { Sender::Coordinator } else { Sender::Operator };
+
     let mut results = Vec::new();
     for (end, partitions) in markers {
         let written = write_locally(broker, sender, end, partitions).await;
         for (topic, index, code) in &written {
-            if *code == ErrorCode::None && !context.is_broker_request {
-                let what = format!(
-                    "ended the hanging transaction of producer {} in {topic}-{index}",
-                    end.producer.0
-                );
+            if *code == ErrorCode::None && sender == Sender::Operator {
+                let (producer_id, _) = end.producer;
+                let what =
+                    format!("ended the hanging transaction of producer {producer_id} in {topic}-{index}");
                 let change = Change::new("hanging_transaction_ended", (Topic, topic), what);
                 trail::record(broker, Actor::Client(context), change);
             }

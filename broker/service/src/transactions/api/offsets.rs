@@ -39,10 +39,12 @@ pub async fn add_offsets(
     let access = AccessCheck::new(broker, context);
     access.require(Write, (TransactionalId, id))?;
     access.require_group_read(group)?;
+
     create_offsets_topic(broker).await.map_err(|(code, _)| code)?;
     let count = broker.node.metadata().topics.get(CONSUMER_OFFSETS).map(|topic| topic.partitions.len());
     let count = count.and_then(|count| i32::try_from(count).ok()).filter(|count| *count > 0);
     let index = partition_for(group, count.ok_or(ErrorCode::CoordinatorNotAvailable)?);
+
     add(broker, id, producer, offsets_partition(index)).await
 }
 
@@ -69,13 +71,20 @@ pub async fn commit_offsets(
     let access = AccessCheck::new(broker, context);
     access.require(Write, (TransactionalId, commit.transactional_id))?;
     access.require_group_read(commit.group_id)?;
+
     let (mut errors, offsets) = resolve_commits(&access, std::mem::take(&mut commit.topics));
-    if !offsets.is_empty() {
-        let stored = store(broker, context, &commit, offsets).await;
-        let codes =
-            stored.iter().flatten().map(|it| it.as_ref().err().map_or(ErrorCode::None, GroupError::code));
-        let otherwise = stored.as_ref().err().copied().unwrap_or(ErrorCode::UnknownServerError);
-        complete(&mut errors, codes.chain(std::iter::repeat(otherwise)));
+    if offsets.is_empty() {
+        return Ok(errors);
+    }
+
+    match store(broker, context, &commit, offsets).await {
+        Ok(results) => {
+            let codes =
+                results.iter().map(|result| result.as_ref().err().map_or(ErrorCode::None, GroupError::code));
+            // An offset for which the coordinator has no result must not count as stored.
+            complete(&mut errors, codes.chain(std::iter::repeat(ErrorCode::UnknownServerError)));
+        }
+        Err(code) => complete(&mut errors, std::iter::repeat(code)),
     }
     Ok(errors)
 }
@@ -96,17 +105,13 @@ async fn store(
         retention_ms: None,
         offsets,
     };
-    let join = async |index: i32| match verify_or_add(
-        broker,
-        transactional_id,
-        producer,
-        &offsets_partition(index),
-        mode,
-    )
-    .await
-    {
-        Err(ErrorCode::ProducerFenced) => Err(ErrorCode::InvalidProducerEpoch),
-        joined => joined,
+
+    let join = async |index: i32| {
+        let partitions = offsets_partition(index);
+        match verify_or_add(broker, transactional_id, producer, &partitions, mode).await {
+            Err(ErrorCode::ProducerFenced) => Err(ErrorCode::InvalidProducerEpoch),
+            joined => joined,
+        }
     };
     match broker.state::<Groups>().commit_in_transaction(broker, context, request, producer, join).await {
         // The client sent this request to a group coordinator. So if this broker does not lead the `__consumer_offsets`

@@ -39,22 +39,32 @@ pub async fn add_partitions(
     let access = AccessCheck::new(broker, context);
     let denied: BTreeSet<&Str> =
         topics.iter().map(|(name, _)| *name).filter(|name| access.writes(name).is_err()).collect();
-    let check = |name: &Str, index: i32| match broker.partitions.topic(name) {
-        _ if topic_names::is_internal(name) || denied.contains(name) => {
-            Err(ErrorCode::TopicAuthorizationFailed)
+
+    let check = |name: &Str, index: i32| {
+        let topic = broker.partitions.topic(name);
+        if topic_names::is_internal(name) || denied.contains(name) {
+            return Err(ErrorCode::TopicAuthorizationFailed);
         }
-        Some(known) if known.config.has_key_index => Err(ErrorCode::InvalidTopicException),
-        Some(known) if !matches!(broker.partitions.partition(&known, index), Lookup::Unknown) => Ok(()),
-        _ => Err(ErrorCode::UnknownTopicOrPartition),
+        match topic {
+            Some(topic) if topic.config.has_key_index => Err(ErrorCode::InvalidTopicException),
+            Some(topic) if !matches!(broker.partitions.partition(&topic, index), Lookup::Unknown) => Ok(()),
+            _ => Err(ErrorCode::UnknownTopicOrPartition),
+        }
     };
-    if !topics.iter().all(|(name, indexes)| indexes.iter().all(|index| check(name, *index).is_ok())) {
+    let all_pass =
+        topics.iter().all(|(name, indexes)| indexes.iter().all(|index| check(name, *index).is_ok()));
+    if !all_pass {
         return Ok(results(topics, |name, index| {
-            check(name, index).and(Err(ErrorCode::OperationNotAttempted))
+            check(name, index)?;
+            Err(ErrorCode::OperationNotAttempted)
         }));
     }
-    let added = match has_memory(broker, context, topics, producer.0) {
-        true => add(broker, id, producer, partitions(topics)).await,
-        false => Err(ErrorCode::CoordinatorNotAvailable),
+
+    let (producer_id, _) = producer;
+    let added = if has_memory(broker, context, topics, producer_id) {
+        add(broker, id, producer, partitions(topics)).await
+    } else {
+        Err(ErrorCode::CoordinatorNotAvailable)
     };
     Ok(results(topics, |_, _| added))
 }
@@ -76,13 +86,14 @@ pub async fn add_or_verify_partitions(
     checks: Vec<LeaderCheck<'_>>,
 ) -> Result<Vec<TopicResults>, ErrorCode> {
     AccessCheck::new(broker, context).require(ClusterAction, CLUSTER)?;
+
     let mut all = Vec::with_capacity(checks.len());
     for LeaderCheck { transactional_id, producer, topics, mode } in checks {
         let joined =
             verify_or_add_locally(broker, transactional_id, producer, partitions(&topics), mode).await;
         all.push(results(&topics, |name, index| match &joined {
             Err(error) => Err(error.code()),
-            Ok(missing) if missing.get(name.as_str()).is_some_and(|it| it.contains(&index)) => {
+            Ok(missing) if missing.get(name.as_str()).is_some_and(|indexes| indexes.contains(&index)) => {
                 Err(ErrorCode::TransactionAbortable)
             }
             Ok(_) => Ok(()),
@@ -93,21 +104,24 @@ pub async fn add_or_verify_partitions(
 
 /// Whether the memory limits allow a client to add these partitions. Each partition will get a transaction marker,
 /// which creates producer state there even if the producer writes no records.
-fn has_memory(broker: &Broker, context: &Context, topics: &[(&Str, &[i32])], producer: i64) -> bool {
+fn has_memory(broker: &Broker, context: &Context, topics: &[(&Str, &[i32])], producer_id: i64) -> bool {
     let bytes =
         topics.iter().map(|(name, indexes)| TOPIC_BYTES + name.len() + PARTITION_BYTES * indexes.len());
-    memory::admit(broker, context, bytes.sum()).is_ok()
-        && topics.iter().all(|(name, indexes)| {
-            let topic = broker.partitions.topic(name);
-            indexes.iter().all(|index| {
-                match topic.as_ref().map(|it| broker.partitions.partition(it, *index)) {
-                    Some(Lookup::Here(partition)) => {
-                        producer_memory::admits(broker, context, &partition, producer)
-                    }
-                    _ => true,
-                }
-            })
-        })
+    if memory::admit(broker, context, bytes.sum()).is_err() {
+        return false;
+    }
+
+    for &(name, indexes) in topics {
+        let Some(topic) = broker.partitions.topic(name) else { continue };
+        for &index in indexes {
+            if let Lookup::Here(partition) = broker.partitions.partition(&topic, index)
+                && !producer_memory::admits(broker, context, &partition, producer_id)
+            {
+                return false;
+            }
+        }
+    }
+    true
 }
 
 fn partitions(topics: &[(&Str, &[i32])]) -> Partitions {
