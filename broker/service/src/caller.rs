@@ -46,6 +46,7 @@ impl Caller {
         if self.broker.has_deleted(&self.context) {
             return Err(ErrorCode::ClusterAuthorizationFailed.into());
         }
+
         tasks::run_on(self.broker.worker(), operation(self.clone()))
             .await
             .ok_or(replication::ReplicationError::NotLeader)?

@@ -33,7 +33,7 @@ impl<T: 'static> Future for Pending<'_, T> {
     type Output = Result<T, ServiceError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        self.0.as_mut().poll(context).map_ok(|it| *it.downcast().expect(MISMATCH))
+        self.0.as_mut().poll(context).map_ok(|response| *response.downcast().expect(MISMATCH))
     }
 }
 
@@ -63,7 +63,9 @@ impl Descriptor {
                     let (call, rest) = postcard::take_from_bytes::<C>(bytes).ok()?;
                     Some((Box::new(call), rest))
                 },
-                append_response: |frame, it| append(frame, it.downcast_ref::<C::Response>().expect(MISMATCH)),
+                append_response: |frame, response| {
+                    append(frame, response.downcast_ref::<C::Response>().expect(MISMATCH))
+                },
                 decode_response: |bytes| Some(Box::new(postcard::from_bytes::<C::Response>(bytes).ok()?)),
             }
         }

@@ -31,6 +31,7 @@ pub fn serve_peers<F: Future<Output = Bytes> + Send>(
     if broker.config.peers.is_none() {
         return;
     }
+
     let weak = Arc::downgrade(broker);
     broker.node.set_client_handler(Arc::new(move |frame, cancellation| {
         let broker = weak.upgrade();
@@ -40,17 +41,21 @@ pub fn serve_peers<F: Future<Output = Bytes> + Send>(
             if wire::is_call(&frame) {
                 return Some(respond(broker, &frame, cancellation).await);
             }
+
             let header = RequestHeader::decode(frame.clone(), i16::MAX).ok();
             let Some(context) = header.and_then(|(header, _)| context_of(&header.client_id)) else {
                 return Some(Bytes::new());
             };
+
             let key = key_and_version(&frame).map(|(key, _)| key);
             // ElectLeaders is forwarded only for unclean elections, which need the controller.
             let needs_controller = |key| is_controller_api(key) || key == ElectLeadersRequest::KEY;
-            let _guard = match key.is_some_and(needs_controller) {
-                true => Some(broker.node.controller_guard().await?),
-                false => None,
+            let _guard = if key.is_some_and(needs_controller) {
+                Some(broker.node.controller_guard().await?)
+            } else {
+                None
             };
+
             let cancellation = (key == Some(FetchRequest::KEY)).then_some(cancellation);
             Some(unless_cancelled(cancellation, Box::pin(handler(context, frame)?)).await)
         })
@@ -63,13 +68,14 @@ pub(super) fn accept(broker: &mut Broker, call: &'static Descriptor) {
 }
 
 pub(super) fn accepts(broker: &Broker, id: CallId) -> bool {
-    broker.extensions::<Descriptor>().iter().any(|it| it.id == id)
+    broker.extensions::<Descriptor>().iter().any(|call| call.id == id)
 }
 
 async fn respond(broker: Arc<Broker>, frame: &[u8], cancellation: Cancellation) -> Bytes {
     let Some((call, user)) = wire::decode_call(broker.extensions(), frame) else { return Bytes::new() };
     let descriptor = call.descriptor();
     let cancellation = call.is_cancellable().then_some(cancellation);
+
     let response = async {
         let result = call.run(broker, user).await;
         let encode = || wire::encode_result(descriptor, result);

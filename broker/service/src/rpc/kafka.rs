@@ -5,6 +5,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use alluvium_protocol::{Request, Str, apis::APIS, decode_response, encode_request};
 use alluvium_security::{Principal, StoredUser};
+use bytes::Bytes;
 use replication::ReplicationError;
 
 use super::routing::REQUEST_TIMEOUT;
@@ -14,6 +15,8 @@ use crate::{broker::Broker, context::Context};
 const BROKER: &str = "broker";
 /// The client ID prefix of a request forwarded on behalf of a client: `for ADDRESS USER-ID USER`.
 const FORWARDED_PREFIX: &str = "for ";
+/// The length that precedes a Kafka request or response.
+const SIZE_PREFIX_BYTES: usize = 4;
 
 /// Rebuilds a forwarded request's context from its client ID. Returns `None` for any ID that `client_id_for` does not
 /// produce, in this version or an earlier one, so that a request whose identity was left out is rejected.
@@ -36,7 +39,7 @@ pub(crate) async fn forward_to_controller<R: Request>(
     request: &R,
     timeout: Duration,
 ) -> Result<R::Response, ReplicationError> {
-    let frame = encode_request(request, context.version, 0, &client_id_for(context)?).slice(4..);
+    let frame = encode(request, context.version, &client_id_for(context)?);
     decode::<R>(broker.node.forward_to_controller(frame, timeout).await?, context.version)
 }
 
@@ -45,9 +48,11 @@ pub(crate) fn client_id_for(context: &Context) -> Result<Str, ReplicationError> 
     if context.is_broker_request {
         return Ok(Str::from_static(BROKER));
     }
+
     let id = context.stored_user.as_ref().map(|user| user.id.to_string()).unwrap_or_default();
     let client_id =
         Str::from(format!("{FORWARDED_PREFIX}{} {id} {}", context.peer, context.principal.name()));
+
     // The request header stores the client ID's length as an i16.
     i16::try_from(client_id.len()).map_err(|_| ReplicationError::NotLeader)?;
     Ok(client_id)
@@ -63,7 +68,7 @@ pub(crate) async fn send_to_controller<R: Request>(
     version: i16,
     timeout: Duration,
 ) -> Result<R::Response, ReplicationError> {
-    let frame = encode_request(request, version, 0, &Str::from_static(BROKER)).slice(4..);
+    let frame = encode(request, version, &Str::from_static(BROKER));
     decode::<R>(broker.node.forward_to_controller(frame, timeout).await?, version)
 }
 
@@ -78,7 +83,7 @@ pub(crate) async fn forward_to_node<R: Request>(
     version: i16,
     timeout: Duration,
 ) -> Result<R::Response, ReplicationError> {
-    let frame = encode_request(request, version, 0, &Str::from_static(BROKER)).slice(4..);
+    let frame = encode(request, version, &Str::from_static(BROKER));
     decode::<R>(broker.node.forward_to_node(node, frame, timeout).await?, version)
 }
 
@@ -90,14 +95,22 @@ pub(crate) async fn forward_as<R: Request>(
     request: &R,
     version: i16,
 ) -> Result<R::Response, ReplicationError> {
-    let frame = encode_request(request, version, 0, &client_id_for(context)?).slice(4..);
+    let frame = encode(request, version, &client_id_for(context)?);
     decode::<R>(broker.node.forward_to_node(node, frame, REQUEST_TIMEOUT).await?, version)
 }
 
-fn decode<R: Request>(response: bytes::Bytes, version: i16) -> Result<R::Response, ReplicationError> {
-    let body = response.get(4..).map(|body| response.slice_ref(body)).ok_or(ReplicationError::NotLeader)?;
-    let decoded = decode_response::<R>(body, version).map_err(|_| ReplicationError::NotLeader)?;
-    Ok(decoded.1)
+/// Encodes a request without its size prefix.
+fn encode<R: Request>(request: &R, version: i16, client_id: &Str) -> Bytes {
+    let correlation_id = 0;
+    encode_request(request, version, correlation_id, client_id).slice(SIZE_PREFIX_BYTES..)
+}
+
+/// Decodes a response that still has its size prefix.
+fn decode<R: Request>(frame: Bytes, version: i16) -> Result<R::Response, ReplicationError> {
+    let body = frame.get(SIZE_PREFIX_BYTES..).ok_or(ReplicationError::NotLeader)?;
+    let (_correlation_id, response) =
+        decode_response::<R>(frame.slice_ref(body), version).map_err(|_| ReplicationError::NotLeader)?;
+    Ok(response)
 }
 
 /// How long a broker keeps trying to forward a request to the controller.
@@ -115,13 +128,16 @@ pub(crate) async fn on_controller<R: Request, T>(
 ) -> T {
     // For a forwarded request, `serve_peers` has already acquired the `controller_guard`.
     let guard = if context.is_forwarded { None } else { broker.node.controller_guard().await };
-    if !context.is_forwarded && guard.is_none() {
+    let must_forward = !context.is_forwarded && guard.is_none();
+
+    if must_forward {
         let latest = APIS.iter().find(|api| api.key == R::KEY).map_or(0, |api| api.max);
         let context = Context { version: context.version.min(latest), ..context.clone() };
         if let Ok(response) = forward_to_controller(broker, &context, &request(), CONTROLLER_TIMEOUT).await {
             return read(response);
         }
     }
+
     local.await
 }
 

@@ -73,14 +73,15 @@ impl LeaderLog {
     pub(crate) async fn open(broker: &Broker, from: ReadFrom) -> Result<Self, ServiceError> {
         let topic = broker.partitions.topic_by_id(from.topic).ok_or(ErrorCode::UnknownTopicId)?;
         let partition = broker.partitions.replica(&topic, 0)?;
-        let known = partition.offsets()?;
+
         // A former leader's log may merely be behind.
-        if from.confirms
-            || from.offset > known.high_watermark
-            || from.offset > 0 && from.epoch > Some(known.epoch)
-        {
+        let known = partition.offsets()?;
+        let has_seen_later_epoch = from.offset > 0 && from.epoch > Some(known.epoch);
+        let is_reader_ahead = from.offset > known.high_watermark || has_seen_later_epoch;
+        if from.confirms || is_reader_ahead {
             partition.confirm_leadership().await?;
         }
+
         if from.waits {
             let waiter = Arc::<FetchWaiter>::default();
             partition.wait(&waiter);
@@ -88,13 +89,18 @@ impl LeaderLog {
                 let _ = timeout(MAX_WAIT, waiter.wake.notified()).await;
             }
         }
+
         let offsets = partition.offsets()?;
-        let epoch_end = from.epoch.map(|it| partition.end_offset_for_epoch(it)).transpose()?.flatten();
+        let epoch_end = match from.epoch {
+            Some(epoch) => partition.end_offset_for_epoch(epoch)?,
+            None => None,
+        };
         let is_truncated =
             from.offset > offsets.log_end || epoch_end.is_some_and(|(_, end)| end < from.offset);
         if !is_truncated && from.offset > offsets.high_watermark {
             return Err(ErrorCode::LeaderNotAvailable.into());
         }
+
         let next = from.offset.max(offsets.log_start).min(offsets.high_watermark);
         Ok(Self { partition, offsets, next, is_truncated })
     }
@@ -105,14 +111,15 @@ impl LeaderLog {
         if unread.is_empty() {
             return Ok(Bytes::new());
         }
+
         let is_released = unread.start < self.offsets.local_start;
-        run_downloading(&self.partition, DOWNLOAD_TIMEOUT, move |it| {
-            let slices = match is_released {
-                true => {
-                    it.read(unread.start, max_bytes, true, Isolation::ReadUncommitted, Waiting::ForDisk)?
-                        .slices
-                }
-                false => it.read_applied(unread.start, max_bytes, unread.end)?,
+        run_downloading(&self.partition, DOWNLOAD_TIMEOUT, move |partition| {
+            let slices = if is_released {
+                partition
+                    .read(unread.start, max_bytes, true, Isolation::ReadUncommitted, Waiting::ForDisk)?
+                    .slices
+            } else {
+                partition.read_applied(unread.start, max_bytes, unread.end)?
             };
             records::joined(&slices).map_err(corrupt)
         })
@@ -129,7 +136,7 @@ impl LeaderLog {
         if unread.is_empty() || limits.returned_bytes == 0 {
             return Ok((Vec::new(), self.next));
         }
-        run_blocking(&self.partition, move |it| scan(it, unread, limits, is_wanted)).await
+        run_blocking(&self.partition, move |partition| scan(partition, unread, limits, is_wanted)).await
     }
 }
 
@@ -141,16 +148,16 @@ fn scan(
 ) -> Result<(Vec<WireRecord>, i64), ServiceError> {
     let mut found = Vec::new();
     while !unread.is_empty() && left.scanned_bytes > 0 {
-        let (batches, next) = local_log::read(
-            partition,
-            unread.start,
-            READ_BYTES.min(left.scanned_bytes),
-            Isolation::ReadUncommitted,
-        )?;
+        let read_bytes = READ_BYTES.min(left.scanned_bytes);
+        let (batches, next) =
+            local_log::read(partition, unread.start, read_bytes, Isolation::ReadUncommitted)?;
+
         for batch in &batches {
             left.scanned_bytes = left.scanned_bytes.saturating_sub(batch.size());
             let visited = bounded::for_each(batch, |record| {
-                if let Some(record) = record.ok().filter(|it| it.offset >= unread.start && is_wanted(it.key))
+                if let Ok(record) = record
+                    && record.offset >= unread.start
+                    && is_wanted(record.key)
                 {
                     let record = WireRecord::from(record);
                     left.returned_bytes = left.returned_bytes.saturating_sub(record.memory());
@@ -160,6 +167,7 @@ fn scan(
                 if left.returned_bytes == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             });
             visited.map_err(corrupt)?;
+
             if left.returned_bytes == 0 {
                 return Ok((found, unread.start));
             }

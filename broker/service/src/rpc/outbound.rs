@@ -48,6 +48,7 @@ async fn attempt(
 ) -> AnyResult {
     let descriptor = call.descriptor();
     debug_assert!(super::inbound::accepts(broker, descriptor.id), "{:?} is not registered", descriptor.id);
+
     let node = match target {
         RouteTarget::Controller if broker.node.handles_metadata_changes() => broker.config.node_id,
         RouteTarget::Controller => {
@@ -60,8 +61,10 @@ async fn attempt(
     if node == broker.config.node_id {
         return run_locally(broker, call, user).await;
     }
+
     let response =
         broker.node.forward_to_node(node, wire::encode_call(&*call, &user), REQUEST_TIMEOUT).await?;
+    // A node sends an empty response to a call that it does not know.
     if response.is_empty() {
         return Err(ServiceError::new(
             ErrorCode::UnsupportedVersion,
@@ -76,7 +79,10 @@ async fn run_locally(broker: &Arc<Broker>, call: Box<dyn AnyCall>, user: Princip
     let replica = call.affinity(broker).and_then(|(topic, index)| {
         broker.partitions.replica(&*broker.partitions.topic_by_id(topic)?, index).ok()
     });
-    let worker = replica.as_ref().map_or_else(|| broker.worker(), |it| it.runtime());
+    let worker = replica.as_ref().map_or_else(|| broker.worker(), |replica| replica.runtime());
+
     let result = tasks::run_on(worker, call.run(Arc::clone(broker), user)).await;
-    result.ok_or(ErrorCode::NetworkException)?.map_err(|it| ServiceError::new(it.error, it.reason))
+    result
+        .ok_or(ErrorCode::NetworkException)?
+        .map_err(|failure| ServiceError::new(failure.error, failure.reason))
 }

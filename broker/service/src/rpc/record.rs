@@ -29,7 +29,8 @@ impl WireRecord {
     /// What counts against a quota.
     pub(crate) fn size(&self) -> usize {
         let headers = self.headers.iter().flat_map(|(name, value)| [name].into_iter().chain(value));
-        size_of::<Self>() + headers.chain(&self.key).chain(&self.value).map(Bytes::len).sum::<usize>()
+        let parts = headers.chain(&self.key).chain(&self.value);
+        size_of::<Self>() + parts.map(Bytes::len).sum::<usize>()
     }
 }
 

@@ -13,26 +13,30 @@ use crate::{broker::Broker, clock::entropy, error::ServiceError};
 /// Timeout for a request to another node. Long polls wait for at most half of this.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
+const RETRY_PERIOD: Duration = Duration::from_secs(15);
+const MIN_BACKOFF_MS: u64 = 25;
+/// Spreads the retries of the requests that one failover has interrupted.
+const BACKOFF_JITTER_MS: u64 = 50;
+
 /// Retries after retriable errors, until a deadline long enough to outlast a failover.
-pub(crate) struct RetryBackoff(Instant);
+pub(crate) struct RetryBackoff {
+    deadline: Instant,
+}
 
 impl RetryBackoff {
     pub(crate) fn new() -> Self {
-        Self(Instant::now() + Duration::from_secs(15))
+        Self { deadline: Instant::now() + RETRY_PERIOD }
     }
 
     /// Sleeps before the next attempt. Returns the error instead if it is not retriable or the deadline has passed.
     pub(crate) async fn back_off(&self, rejected: ServiceError) -> Result<(), ServiceError> {
         // A full queue or a superseded cluster may stay so for a long time, and the producer should know.
-        if !rejected.error.is_retriable()
-            || rejected.error == ErrorCode::ThrottlingQuotaExceeded
-            || rejected.reason == SUPERSEDED
-            || Instant::now() > self.0
-        {
+        let may_last = rejected.error == ErrorCode::ThrottlingQuotaExceeded || rejected.reason == SUPERSEDED;
+        if !rejected.error.is_retriable() || may_last || Instant::now() > self.deadline {
             return Err(rejected);
         }
-        // The jitter spreads the requests that one failover has interrupted.
-        tokio::time::sleep(Duration::from_millis(25 + entropy() % 50)).await;
+
+        tokio::time::sleep(Duration::from_millis(MIN_BACKOFF_MS + entropy() % BACKOFF_JITTER_MS)).await;
         Ok(())
     }
 
@@ -85,23 +89,28 @@ impl RouteTarget<'_> {
             }
             Self::Leader(topic, index) => Some((topic.id, index)),
             Self::Coordinator { topic, key, create_topic } => match partition_of(broker, topic, key) {
-                None => create_topic(broker).await.map(|()| partition_of(broker, topic, key))?,
+                None => {
+                    create_topic(broker).await?;
+                    partition_of(broker, topic, key)
+                }
                 found => found,
             },
         };
+
         let leader = partition.and_then(|(topic, index)| {
             broker.partitions.leader(&*broker.partitions.topic_by_id(topic)?, index)
         });
-        Ok(leader
-            .map(|(node, _)| node)
-            .filter(|node| broker.node.is_alive(*node))
-            .ok_or(ErrorCode::LeaderNotAvailable)?)
+        match leader {
+            Some((node, _epoch)) if broker.node.is_alive(node) => Ok(node),
+            _ => Err(ErrorCode::LeaderNotAvailable.into()),
+        }
     }
 }
 
 /// The partition of an internal topic that holds the state of a group or a transactional ID.
 pub(crate) fn partition_of(broker: &Broker, topic: &str, key: &str) -> Option<PartitionId> {
-    broker.partitions.topic(topic).map(|it| (it.id(), partition_for(key, it.partition_count() as i32)))
+    let topic = broker.partitions.topic(topic)?;
+    Some((topic.id(), partition_for(key, topic.partition_count() as i32)))
 }
 
 /// Groups partitions by leader node ID. Leaderless partitions are grouped under `None`.
@@ -112,7 +121,8 @@ pub(crate) async fn by_leader(
 ) -> BTreeMap<Option<i32>, Vec<i32>> {
     let mut nodes: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for index in partitions {
-        nodes.entry(RouteTarget::Leader(topic, index).node(broker).await.ok()).or_default().push(index);
+        let leader = RouteTarget::Leader(topic, index).node(broker).await.ok();
+        nodes.entry(leader).or_default().push(index);
     }
     nodes
 }

@@ -61,8 +61,10 @@ impl CallId {
     }
 }
 
+/// The encoded length of the `PartitionId` with which `fields` begins.
 fn partition_bytes(fields: &[u8]) -> Option<usize> {
-    Some(fields.len() - postcard::take_from_bytes::<PartitionId>(fields).ok()?.1.len())
+    let (_partition, rest) = postcard::take_from_bytes::<PartitionId>(fields).ok()?;
+    Some(fields.len() - rest.len())
 }
 
 pub(super) fn append(frame: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
@@ -76,11 +78,14 @@ pub(super) fn encode_call(call: &dyn AnyCall, user: &Principal) -> Bytes {
     if let CallId::Nested(_, second) | CallId::AroundPartition(_, second) = id {
         frame.push(second);
     }
+
     frame = call.append_to(frame);
     if let CallId::AroundPartition(..) = id {
+        // Move the ID's second number from before the partition to after it.
         let length = partition_bytes(&frame[HEAD + 1..]).expect("the call begins with a partition");
         frame[HEAD..=HEAD + length].rotate_left(1);
     }
+
     append(frame, &user.name()).into()
 }
 
@@ -91,9 +96,11 @@ pub(super) fn is_call(frame: &[u8]) -> bool {
 
 /// Returns `None` if the call is unknown or malformed.
 pub(super) fn decode_call(known: &[&Descriptor], frame: &[u8]) -> Option<(Box<dyn AnyCall>, Principal)> {
-    let (descriptor, fields) = known.iter().find_map(|it| Some((it, it.id.strip(frame)?)))?;
+    let (descriptor, fields) =
+        known.iter().find_map(|descriptor| Some((descriptor, descriptor.id.strip(frame)?)))?;
     let (call, rest) = (descriptor.decode)(&fields)?;
-    Some((call, postcard::from_bytes(rest).map_or_else(|_| Principal::anonymous(), Principal::user)))
+    let user = postcard::from_bytes(rest).map_or_else(|_| Principal::anonymous(), Principal::user);
+    Some((call, user))
 }
 
 pub(super) fn encode_result(call: &Descriptor, result: AnyResult) -> Bytes {
@@ -101,7 +108,7 @@ pub(super) fn encode_result(call: &Descriptor, result: AnyResult) -> Bytes {
         (CallId::Bare(_), Ok(response)) => (call.append_response)(Vec::new(), response),
         (CallId::Bare(_), Err(_)) => Vec::new(),
         (_, Ok(response)) => (call.append_response)(vec![SUCCESS], response),
-        (_, Err(it)) => append(vec![FAILURE], &(it.error.number(), it.reason)),
+        (_, Err(failure)) => append(vec![FAILURE], &(failure.error.number(), failure.reason)),
     })
 }
 
@@ -110,17 +117,16 @@ pub(super) fn decode_result(call: &Descriptor, frame: &[u8]) -> AnyResult {
         (CallId::Bare(_), response) | (_, [SUCCESS, response @ ..]) => {
             (call.decode_response)(response).map(Ok)
         }
-        (_, [FAILURE, error @ ..]) => {
-            postcard::from_bytes::<(i16, &str)>(error).ok().map(|(code, reason)| {
-                Err(ServiceError::new(
-                    ErrorCode::from_number(code).unwrap_or(ErrorCode::UnknownServerError),
-                    reason,
-                ))
-            })
-        }
+        (_, [FAILURE, error @ ..]) => decode_error(error).map(Err),
         _ => None,
     };
     result.ok_or(ErrorCode::NetworkException)?
+}
+
+fn decode_error(fields: &[u8]) -> Option<ServiceError> {
+    let (number, reason) = postcard::from_bytes::<(i16, &str)>(fields).ok()?;
+    let code = ErrorCode::from_number(number).unwrap_or(ErrorCode::UnknownServerError);
+    Some(ServiceError::new(code, reason))
 }
 
 #[cfg(test)]
