@@ -29,13 +29,17 @@ impl<T: 'static> GroupCommit<T> {
 
     /// The task for the broker's state of this type.
     pub(crate) async fn run(broker: Weak<Broker>, commit: fn(Arc<Broker>, Vec<T>) -> BoxFuture<'static, ()>) {
-        let Some(receiver) = broker.upgrade().map(|it| Arc::clone(&it.state::<Self>().receiver)) else {
+        // Only the receiver is kept, so that an idle task does not keep the broker alive.
+        let Some(receiver) = broker.upgrade().map(|broker| Arc::clone(&broker.state::<Self>().receiver))
+        else {
             return;
         };
         let mut receiver = receiver.lock().await;
+
         loop {
             let mut batch = Vec::new();
             receiver.recv_many(&mut batch, MAX_BATCH).await;
+
             let Some(broker) = broker.upgrade() else { return };
             commit(broker, batch).await;
         }

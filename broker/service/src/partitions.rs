@@ -13,6 +13,7 @@ use std::{
         Arc, Mutex, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use alluvium_config::topic_names::{self, MAX_NAME};
@@ -27,6 +28,8 @@ use replication::{
 use uuid::Uuid;
 
 use crate::error::ServiceError;
+
+const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How a request identifies a topic.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -104,26 +107,31 @@ impl Topic {
 
     /// Fails while a mirror writes the topic.
     pub(crate) fn require_unmirrored(&self) -> Result<(), ServiceError> {
-        self.config.mirror.map_or(Ok(()), |state| Err(ReplicationError::Mirrored(state).into()))
+        match self.config.mirror {
+            Some(state) => Err(ReplicationError::Mirrored(state).into()),
+            None => Ok(()),
+        }
     }
 
     pub(crate) fn required_in_sync(&self, index: i32) -> RequiredInSync {
         let assigned = self.info.partitions.get(index as usize).map_or(1, Vec::len);
-        let replicas = assigned - self.info.moving(index).0.len();
+        let (adding, _removing) = self.info.moving(index);
+        let replicas = assigned - adding.len();
         let factor = replicas.max(self.info.former_factor(index));
-        let needed = (self.config.min_insync_replicas as usize).min(factor).max(replicas / 2 + 1);
+
+        let majority = replicas / 2 + 1;
+        let needed = (self.config.min_insync_replicas as usize).min(factor).max(majority);
         RequiredInSync { needed, replicas, factor }
     }
 
     /// Returns `index` if the topic has that partition.
     pub fn check_partition(&self, index: i32) -> Result<i32, ServiceError> {
-        match self.info.partitions.len() as i32 {
-            count if (0..count).contains(&index) => Ok(index),
-            count => Err(ServiceError::new(
-                ErrorCode::UnknownTopicOrPartition,
-                format!("topic '{}' has partitions 0 to {}, not {index}", self.info.name, count - 1),
-            )),
+        let count = self.info.partitions.len() as i32;
+        if !(0..count).contains(&index) {
+            let reason = format!("topic '{}' has partitions 0 to {}, not {index}", self.info.name, count - 1);
+            return Err(ServiceError::new(ErrorCode::UnknownTopicOrPartition, reason));
         }
+        Ok(index)
     }
 }
 
@@ -188,7 +196,7 @@ impl Partitions {
     /// Waits until this node knows that a topic is deleted. An append would go on looking for its leader.
     pub(crate) async fn deleted(&self, id: Uuid) {
         while self.topic_by_id(id).is_some() {
-            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+            tokio::time::sleep(DELETION_POLL_INTERVAL).await;
         }
     }
 
@@ -206,7 +214,8 @@ impl Partitions {
             }
             TopicKey::Id(id) => {
                 let topic = self.topic_by_id(*id).ok_or(ErrorCode::UnknownTopicId)?;
-                authorize(&topic.info.name).map(|()| topic)
+                authorize(&topic.info.name)?;
+                Ok(topic)
             }
         }
     }
@@ -228,6 +237,7 @@ impl Partitions {
         if let Some(partition) = slot.get() {
             return Lookup::Here(Arc::clone(partition));
         }
+
         match self.node.assigned_partition(&topic.info, index) {
             Some(partition) => Lookup::Here(Arc::clone(slot.get_or_init(|| partition))),
             None => Lookup::Remote,
@@ -244,13 +254,17 @@ impl Partitions {
         self.current().by_name.values().cloned().collect()
     }
 
+    /// The table of the node's current metadata image. The first caller to see a new image builds it.
     fn current(&self) -> arc_swap::Guard<Arc<Table>> {
         let table = self.table.load();
         if Arc::ptr_eq(&table.image, &self.node.metadata()) {
             return table;
         }
+
+        // Another thread may have replaced the table while this one waited for the lock.
         let _updating = crate::lock(&self.updating);
-        let (image, table) = (self.node.metadata(), self.table.load());
+        let image = self.node.metadata();
+        let table = self.table.load();
         if !Arc::ptr_eq(&table.image, &image) {
             let defaults = image.log_defaults(self.node_id, &self.defaults);
             self.table.store(Arc::new(table.next(image, defaults)));
@@ -269,6 +283,7 @@ impl Table {
             }
             return Self { image, ..next };
         }
+
         let mut next = self.clone();
         for difference in self.image.topics.diff(&image.topics) {
             match difference {

@@ -27,17 +27,22 @@ impl DownloadWait {
     pub(crate) async fn next(&mut self, partitions: &[Arc<Partition>]) -> bool {
         let Some((waiter, begun)) = &self.waiter else {
             let (waiter, _) = self.waiter.insert((Arc::default(), Instant::now()));
-            partitions.iter().for_each(|it| it.wait(waiter));
+            for partition in partitions {
+                partition.wait(waiter);
+            }
             // The download may have ended before the registration.
             return !self.limit.is_zero();
         };
+
         let deadline = *begun + self.limit;
         if Instant::now() >= deadline {
             return false;
         }
-        // Each append wakes the waiter too.
+
+        // Each append wakes the waiter too, so pause first, and for longer as the wait goes on.
         sleep((begun.elapsed() / 16).min(POLL_INTERVAL)).await;
-        let _ = timeout_at(deadline.min(Instant::now() + POLL_INTERVAL), waiter.wake.notified()).await;
+        let next_poll = deadline.min(Instant::now() + POLL_INTERVAL);
+        let _ = timeout_at(next_poll, waiter.wake.notified()).await;
         true
     }
 }

@@ -55,11 +55,11 @@ pub(crate) async fn run<T: Send + 'static>(
     read: impl Fn(&Arc<Partition>, Waiting) -> Result<T, ServiceError> + Send + 'static,
 ) -> Result<T, ServiceError> {
     let log_end = partition.offsets()?.log_end;
-    if offset.is_some_and(|it| log_end - it <= RECENT_OFFSETS)
-        && let Ok(found) = read(partition, Waiting::Never)
-    {
+    let is_recent = offset.is_some_and(|offset| log_end - offset <= RECENT_OFFSETS);
+    if is_recent && let Ok(found) = read(partition, Waiting::Never) {
         return Ok(found);
     }
+
     run_blocking(partition, move |partition| read(partition, Waiting::ForDisk)).await
 }
 
@@ -92,11 +92,13 @@ pub(crate) fn read_as(
         }
         read => read?,
     };
+
     let is_in_memory = !read.would_wait
-        && read.slices.iter().all(|it| matches!(it, LogSlice::Bytes(_) | LogSlice::Mapped(_)));
+        && read.slices.iter().all(|slice| matches!(slice, LogSlice::Bytes(_) | LogSlice::Mapped(_)));
     if waiting == Waiting::Never && (!is_in_memory || read.bytes > MAX_INLINE_BYTES) {
         return Err(would_block());
     }
+
     let corrupt = |reason: String| {
         if partition.offsets().unwrap_or(read.offsets).local_start <= offset {
             partition.check_read(offset, read.bytes);
@@ -105,9 +107,13 @@ pub(crate) fn read_as(
     };
     let joined = records::joined(&read.slices).map_err(|error| corrupt(error.to_string()))?;
     let batches = records::batches(joined, read.aborted.unwrap_or_default()).map_err(corrupt)?;
-    let next = batches.last().map(|(batch, _)| batch.next_offset()).filter(|next| *next > offset);
-    let next = next.ok_or_else(|| corrupt(format!("nothing can be read at offset {offset}")))?;
-    Ok((batches.into_iter().filter_map(|(batch, is_seen)| is_seen.then_some(batch)).collect(), next))
+
+    let next = match batches.last() {
+        Some((last, _)) if last.next_offset() > offset => last.next_offset(),
+        _ => return Err(corrupt(format!("nothing can be read at offset {offset}"))),
+    };
+    let visible = batches.into_iter().filter_map(|(batch, is_seen)| is_seen.then_some(batch));
+    Ok((visible.collect(), next))
 }
 
 pub(crate) fn would_block() -> ServiceError {
