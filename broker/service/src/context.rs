@@ -49,21 +49,21 @@ pub struct Context {
 impl Context {
     /// The key for per-user limits: the principal, or the IP address of an anonymous client.
     pub fn user_or_address(&self) -> String {
-        match self.principal.is_anonymous() {
-            true => self.peer.ip().to_string(),
-            false => self.principal.as_str().to_owned(),
+        if self.principal.is_anonymous() {
+            self.peer.ip().to_string()
+        } else {
+            self.principal.as_str().to_owned()
         }
     }
 
     /// The context of a connection that has sent nothing yet.
     pub fn new(peer: SocketAddr, listener: usize) -> Self {
-        let (client_id, software) = (Str::default(), Str::default());
         Self {
             principal: Principal::anonymous(),
             api: "",
             version: i16::MAX,
-            client_id,
-            software,
+            client_id: Str::default(),
+            software: Str::default(),
             listener,
             peer,
             connection: Default::default(),

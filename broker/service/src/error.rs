@@ -38,7 +38,8 @@ impl ServiceError {
 
     /// Converts the `error_code` and `error_message` fields of a response to a `Result`.
     pub fn check(code: i16, message: Option<&str>) -> Result<(), Self> {
-        match (ErrorCode::from_number(code).unwrap_or(ErrorCode::UnknownServerError), message) {
+        let error = ErrorCode::from_number(code).unwrap_or(ErrorCode::UnknownServerError);
+        match (error, message) {
             (ErrorCode::None, _) => Ok(()),
             (error, None | Some("")) => Err(Self::code_only(error)),
             (error, Some(reason)) => Err(Self::new(error, reason)),

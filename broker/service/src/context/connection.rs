@@ -63,7 +63,13 @@ impl Connection {
 
     /// Shows the client as a consumer of the queue until the guard is dropped.
     pub fn consume_queue(&self, queue: &str) -> Consuming {
-        let state = self.0.clone().filter(|it| lock(&it.details).sources.hold(queue));
+        let mut state = None;
+        if let Some(connection) = &self.0 {
+            let is_held = lock(&connection.details).sources.hold(queue);
+            if is_held {
+                state = Some(Arc::clone(connection));
+            }
+        }
         Consuming { state, queue: short(queue).into() }
     }
 
@@ -87,13 +93,15 @@ impl Connection {
 
     /// Whether an operator has closed the connection.
     pub fn is_closed(&self) -> bool {
-        self.0.as_ref().is_some_and(|it| it.is_closed())
+        self.0.as_ref().is_some_and(|state| state.is_closed())
     }
 
     /// Waits until an operator closes the connection. Cancel-safe.
     pub async fn closed(&self) {
         match &self.0 {
-            Some(state) => _ = state.closed.wait().await,
+            Some(state) => {
+                state.closed.wait().await;
+            }
             None => std::future::pending().await,
         }
     }
@@ -130,9 +138,17 @@ pub(crate) struct State {
     sent: AtomicU64,
     has_described_groups: AtomicBool,
     /// The byte counts at the last two ticks, the older first.
-    samples: Mutex<[(Instant, [u64; 2]); 2]>,
+    samples: Mutex<[Sample; 2]>,
     closed: SetOnce<()>,
     waker: OnceLock<Arc<AtomicWaker>>,
+}
+
+/// A connection's byte counts at one moment.
+#[derive(Clone, Copy)]
+struct Sample {
+    taken: Instant,
+    received: u64,
+    sent: u64,
 }
 
 #[derive(Default)]
@@ -155,30 +171,34 @@ impl State {
             received: AtomicU64::new(0),
             sent: AtomicU64::new(0),
             has_described_groups: AtomicBool::new(false),
-            samples: Mutex::new([(Instant::now(), [0; 2]); 2]),
+            samples: Mutex::new([Sample { taken: Instant::now(), received: 0, sent: 0 }; 2]),
             closed: SetOnce::new(),
             waker: OnceLock::new(),
         }
     }
 
-    fn bytes(&self) -> [u64; 2] {
-        [self.received.load(Relaxed), self.sent.load(Relaxed)]
-    }
-
     /// Called once per `TICK`, so that requests need not read the clock.
     pub(crate) fn tick(&self) {
         lock(&self.details).sources.tick();
+
         let mut samples = lock(&self.samples);
-        *samples = [samples[1], (Instant::now(), self.bytes())];
+        let latest = Sample {
+            taken: Instant::now(),
+            received: self.received.load(Relaxed),
+            sent: self.sent.load(Relaxed),
+        };
+        *samples = [samples[1], latest];
     }
 
     /// The bytes received and sent per second, since the tick before the last.
     pub(crate) fn rates(&self) -> [u64; 2] {
-        let (since, before) = lock(&self.samples)[0];
+        let older = lock(&self.samples)[0];
         // The handshake of a new connection must not look like a flood.
-        let seconds = since.elapsed().as_secs_f64().max(1.0);
-        let bytes = self.bytes();
-        [0_usize, 1].map(|at| (bytes[at].saturating_sub(before[at]) as f64 / seconds).ceil() as u64)
+        let seconds = older.taken.elapsed().as_secs_f64().max(1.0);
+
+        let received = self.received.load(Relaxed).saturating_sub(older.received);
+        let sent = self.sent.load(Relaxed).saturating_sub(older.sent);
+        [received, sent].map(|bytes| (bytes as f64 / seconds).ceil() as u64)
     }
 
     pub(crate) fn is_closed(&self) -> bool {

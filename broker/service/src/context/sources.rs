@@ -48,7 +48,7 @@ pub(crate) struct Sources(Vec<Entry>);
 
 impl Sources {
     pub(crate) fn iter(&self) -> impl Iterator<Item = (SourceKind, &str)> {
-        self.0.iter().map(|it| (it.kind, &*it.name))
+        self.0.iter().map(|entry| (entry.kind, &*entry.name))
     }
 
     pub(super) fn poll(&mut self, kind: SourceKind, name: &str) {
@@ -82,27 +82,26 @@ impl Sources {
     }
 
     pub(super) fn tick(&mut self) {
-        self.0.retain_mut(|it| {
-            it.ticks_left = it.ticks_left.saturating_sub(1);
-            it.ticks_left > 0 || it.subscriptions > 0
+        self.0.retain_mut(|entry| {
+            entry.ticks_left = entry.ticks_left.saturating_sub(1);
+            entry.ticks_left > 0 || entry.subscriptions > 0
         });
     }
 
     fn position(&self, kind: SourceKind, name: &str) -> Result<usize, usize> {
         let wanted = (kind as u8, short(name));
-        self.0.binary_search_by(|it| (it.kind as u8, &*it.name).cmp(&wanted))
+        self.0.binary_search_by(|entry| (entry.kind as u8, &*entry.name).cmp(&wanted))
     }
 
+    /// Finds or inserts an entry. Returns `None` if there is no room for it.
     fn entry(&mut self, kind: SourceKind, name: &str) -> Option<&mut Entry> {
         let at = match self.position(kind, name) {
             Ok(at) => at,
-            Err(_)
-                if self.0.len()
-                    >= if matches!(kind, SourceKind::Queue) { MAX_WITH_QUEUES } else { MAX_SOURCES } =>
-            {
-                return None;
-            }
             Err(at) => {
+                let limit = if matches!(kind, SourceKind::Queue) { MAX_WITH_QUEUES } else { MAX_SOURCES };
+                if self.0.len() >= limit {
+                    return None;
+                }
                 self.0.insert(at, Entry { kind, name: short(name).into(), subscriptions: 0, ticks_left: 0 });
                 at
             }

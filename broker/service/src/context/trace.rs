@@ -11,7 +11,7 @@ const MAX_HEADER_BYTES: usize = 8192;
 
 /// The memory of the result of `RequestTrace::applied_to`, which shares the bytes of the original records.
 pub(crate) fn inherited_memory(copies: &[ProducedRecord]) -> usize {
-    copies.iter().map(|it| RECORD_MEMORY + HEADER_MEMORY * it.headers.len()).sum()
+    copies.iter().map(|copy| RECORD_MEMORY + HEADER_MEMORY * copy.headers.len()).sum()
 }
 
 /// The trace headers of an HTTP request or a gRPC call.
@@ -22,8 +22,9 @@ impl RequestTrace {
     /// `values` returns the values of a header. Returns `None` if there is no `traceparent`.
     pub fn of<'a, I: Iterator<Item = &'a [u8]>>(values: impl Fn(&'static str) -> I) -> Option<Self> {
         values(TRACEPARENT).next()?;
+
         let header = |name: &'static str| {
-            let value = Vec::from_iter(values(name)).join(&b',');
+            let value = values(name).collect::<Vec<_>>().join(&b',');
             (1..=MAX_HEADER_BYTES).contains(&value.len()).then(|| (name.into(), Some(value.into())))
         };
         Some(Self(CONTEXT_HEADERS.into_iter().filter_map(header).collect()))
@@ -37,22 +38,30 @@ impl RequestTrace {
         max_record_bytes: usize,
         max_bytes: usize,
     ) -> Option<Vec<ProducedRecord>> {
-        let mut bytes = 0;
-        let mut apply = |record: &ProducedRecord| {
-            let (mut copy, lacks) =
-                (record.clone(), |wanted: &[u8]| record.headers.iter().all(|(name, _)| name != wanted));
-            if lacks(TRACEPARENT.as_bytes()) {
-                copy.headers.reserve_exact(self.0.len());
-                copy.headers.extend(self.0.iter().filter(|(name, _)| lacks(name)).cloned());
-            }
-            bytes += copy.batch_bytes();
-            (copy.batch_bytes() <= max_record_bytes && bytes <= max_bytes).then_some(copy)
-        };
         let mut copies = Vec::with_capacity(records.len());
+        let mut total_bytes = 0;
         for record in records {
-            copies.push(apply(record)?);
+            let copy = self.traced_copy(record);
+            let bytes = copy.batch_bytes();
+            total_bytes += bytes;
+            if bytes > max_record_bytes || total_bytes > max_bytes {
+                return None;
+            }
+            copies.push(copy);
         }
         Some(copies)
+    }
+
+    /// A record without a `traceparent` gets those of the trace headers that it lacks.
+    fn traced_copy(&self, record: &ProducedRecord) -> ProducedRecord {
+        let lacks = |wanted: &[u8]| record.headers.iter().all(|(name, _)| name != wanted);
+
+        let mut copy = record.clone();
+        if lacks(TRACEPARENT.as_bytes()) {
+            copy.headers.reserve_exact(self.0.len());
+            copy.headers.extend(self.0.iter().filter(|(name, _)| lacks(name)).cloned());
+        }
+        copy
     }
 }
 

@@ -31,8 +31,9 @@ impl AppendError {
 impl From<BatchError> for AppendError {
     fn from(error: BatchError) -> Self {
         let BatchError::Rejected(records) = &error else { return Self::new(error.code(), error.to_string()) };
+
         let records: Vec<_> =
-            records.iter().map(|it| (it.index, Str::from(format_reason(it.reason)))).collect();
+            records.iter().map(|record| (record.index, Str::from(format_reason(record.reason)))).collect();
         let (index, reason) = &records[0];
         let message = format!("{} record(s) rejected; first: record {index}, {reason}", records.len());
         Self { records, ..Self::new(error.code(), message) }
