@@ -52,7 +52,7 @@ pub struct Broker {
     next_worker: AtomicUsize,
     registry: Registry,
     /// Set with `otlp.endpoint`.
-    pub(crate) exporter: Option<alluvium_tracing::Exporter>,
+    pub(crate) exporter: Option<Exporter>,
 }
 
 impl Broker {
@@ -87,11 +87,10 @@ impl Broker {
 
     /// Whether the client's user or access key has been deleted since it authenticated.
     pub fn has_deleted(&self, client: &Context) -> bool {
-        client.stored_user.as_ref().is_some_and(|user| {
-            let access = &self.node.metadata().access;
-            user.is_deleted(access)
-                || client.access_key.as_ref().is_some_and(|id| !access.keys.contains_key(id))
-        })
+        let Some(user) = &client.stored_user else { return false };
+
+        let access = &self.node.metadata().access;
+        user.is_deleted(access) || client.access_key.as_ref().is_some_and(|id| !access.keys.contains_key(id))
     }
 
     /// The lowest of the limits on client connections.
@@ -102,7 +101,9 @@ impl Broker {
 
     /// Sends the spans that are still buffered, and blocks for at most half a second.
     pub fn stop_tracing(&self) {
-        self.exporter.iter().for_each(Exporter::stop);
+        if let Some(exporter) = &self.exporter {
+            exporter.stop();
+        }
     }
 
     /// A runtime for an operation that did not arrive on a Kafka connection. The workers take turns.
@@ -115,10 +116,13 @@ impl Broker {
     /// On another broker, the listener with the same name is used. Returns `None` if `broker` has no such listener.
     pub(crate) fn address_of(&self, broker: &BrokerInfo, listener: usize) -> Option<BrokerAddress> {
         let own = &self.endpoints[listener];
-        let (host, port) = match broker.id == self.config.node_id {
-            true => (&own.host, own.port),
-            false => broker.endpoints.iter().find(|it| it.0 == own.listener).map(|it| (&it.1, it.2))?,
+        let (host, port) = if broker.id == self.config.node_id {
+            (&own.host, own.port)
+        } else {
+            let (_, host, port) = broker.endpoints.iter().find(|(name, ..)| *name == own.listener)?;
+            (host, *port)
         };
+
         let rack = broker.rack.as_deref().map(Str::from);
         Some(BrokerAddress { node_id: broker.id, host: host.as_str().into(), port: port.into(), rack })
     }

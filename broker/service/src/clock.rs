@@ -61,7 +61,9 @@ impl Trusted {
     fn observe(&mut self, system_ms: i64, now: Instant) {
         let expected_ms = self.now_ms(now);
         let step_ms = system_ms.saturating_sub(expected_ms);
-        if step_ms < LARGE_STEP_MS || self.untrusted_since.is_some_and(|since| now - since >= TRUST_DELAY) {
+        let has_persisted = self.untrusted_since.is_some_and(|since| now - since >= TRUST_DELAY);
+
+        if step_ms < LARGE_STEP_MS || has_persisted {
             *self = Self { at: now, ms: system_ms, untrusted_since: None };
         } else if self.untrusted_since.is_none() {
             self.untrusted_since = Some(now);
@@ -170,22 +172,27 @@ impl Clock {
             median.start().saturating_sub(CLOCK_TOLERANCE_MS),
             median.end().saturating_add(CLOCK_TOLERANCE_MS),
         );
+
         let is_wrong = (own_ms - agreed_ms).abs() > CLOCK_TOLERANCE_MS;
-        if !is_outvoted.swap(is_wrong, Ordering::Relaxed) && is_wrong {
+        let was_wrong = is_outvoted.swap(is_wrong, Ordering::Relaxed);
+        if is_wrong && !was_wrong {
             tracing::warn!(
                 seconds = (own_ms - median.start()) / 1000,
                 "the system clock differs from the other nodes' clocks; using their time"
             );
         }
+
         let was_misled = (is_wrong || is_confirmed) && self.now_ms() - agreed_ms > MIN_STEP_BACK_MS;
         if was_misled || lead_ms.load(Ordering::Relaxed) == UNCHECKED {
             correction_ms.fetch_add(agreed_ms - self.now_ms(), Ordering::Relaxed);
             *trusted.lock().unwrap_or_else(PoisonError::into_inner) =
                 Trusted { at: Instant::now(), ms: agreed_ms, untrusted_since: None };
         }
+
         let lead =
             agreed_ms.max(self.now_ms()).saturating_sub(*median.start()).saturating_sub(CLOCK_TOLERANCE_MS);
         lead_ms.store(lead.max(0), Ordering::Relaxed);
+
         self.correct_to(agreed_ms);
     }
 
@@ -195,6 +202,7 @@ impl Clock {
         // increases.
         let step = behind.max(-1);
         self.shared.correction_ms.fetch_add(step, Ordering::Relaxed);
+
         let mut trusted = self.shared.trusted.lock().unwrap_or_else(PoisonError::into_inner);
         trusted.observe(system_ms, Instant::now());
     }

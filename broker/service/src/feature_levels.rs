@@ -15,6 +15,7 @@ use replication::metadata::{
 use crate::{broker::Broker, context::Context, error::ServiceError, rpc::kafka::send_to_controller};
 
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(10);
+const UPDATE_FEATURES_VERSION: i16 = 2;
 
 /// Ensures that a cluster feature's level is at least `level`. Fails with UNSUPPORTED_VERSION if a node must be
 /// upgraded first, or the levels are held. Any other failure is reported as the retriable COORDINATOR_NOT_AVAILABLE.
@@ -22,12 +23,14 @@ pub(crate) async fn raise(broker: &Broker, (name, level): (&'static str, i16)) -
     if broker.node.metadata().features.level(name) >= level {
         return Ok(());
     }
+
     request_level(broker, name, level).boxed().await.map_err(|ServiceError { error, reason, .. }| {
         // A controller running an older release also returns INVALID_UPDATE_VERSION when it merely could not reach a
         // node. That case is retriable, and can only be recognized by the message text.
         let is_final = error == ErrorCode::InvalidUpdateVersion
             && !reason.ends_with(replication::metadata::features::SILENT);
         let code = if is_final { ErrorCode::UnsupportedVersion } else { ErrorCode::CoordinatorNotAvailable };
+
         let mut error = ServiceError::new(code, reason);
         name_older_controller(broker, &mut error);
         error
@@ -57,7 +60,8 @@ pub(crate) fn audit_first_use(context: &Context, feature: &str, level: i16) {
 pub(crate) fn name_older_controller(broker: &Broker, error: &mut ServiceError) {
     use ErrorCode::{InvalidConfig, InvalidRequest, InvalidUpdateVersion, UnsupportedVersion};
     if matches!(error.error, InvalidConfig | InvalidRequest | InvalidUpdateVersion | UnsupportedVersion)
-        && let Some(node) = broker.node.controller().filter(|node| broker.node.runs_older_version(*node))
+        && let Some(node) = broker.node.controller()
+        && broker.node.runs_older_version(node)
     {
         error.reason +=
             &format!(" (the controller runs an older version: for new features, upgrade node {node})");
@@ -73,13 +77,14 @@ async fn request_level(broker: &Broker, name: &'static str, level: i16) -> Resul
             .await
             .map_err(error_for_broker);
     }
+
     let update = FeatureUpdate {
         feature: Str::from_static(name),
         max_version_level: level,
         ..FeatureUpdate::default()
     };
     let request = UpdateFeaturesRequest { feature_updates: vec![update], ..UpdateFeaturesRequest::default() };
-    let response = send_to_controller(broker, &request, 2, CONTROLLER_TIMEOUT).await?;
+    let response = send_to_controller(broker, &request, UPDATE_FEATURES_VERSION, CONTROLLER_TIMEOUT).await?;
     ServiceError::check(response.error_code, response.error_message.as_deref())
 }
 

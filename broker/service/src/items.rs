@@ -21,7 +21,8 @@ pub(crate) fn split_denied<I, K, T>(
     check: impl Fn(&I) -> Result<(), ErrorCode>,
 ) -> (Vec<I>, Results<K, T>) {
     let (allowed, denied) = authorize_each(items, check);
-    (allowed, denied.iter().map(|(item, code)| (key(item), Err(ServiceError::code_only(*code)))).collect())
+    let results = denied.iter().map(|(item, code)| (key(item), Err(ServiceError::code_only(*code))));
+    (allowed, results.collect())
 }
 
 pub(crate) fn occurrences<K: Eq + Hash>(keys: impl Iterator<Item = K>) -> HashMap<K, usize> {
@@ -38,14 +39,16 @@ pub(super) fn deadline_after(timeout_ms: i32) -> Instant {
 
 /// The result of a single-item operation.
 pub(crate) fn single<K, T>(results: Results<K, T>) -> Result<T, ServiceError> {
-    only(results)?.1
+    let (_key, result) = only(results)?;
+    result
 }
 
 /// Returns a copy of `caller` with the given API name and version. The name appears in the audit log. The version is
 /// used if the request is forwarded to the controller.
 pub(crate) fn with_api(caller: &Caller, api: &'static str, version: i16) -> Caller {
     let mut caller = caller.clone();
-    (caller.context.api, caller.context.version) = (api, version);
+    caller.context.api = api;
+    caller.context.version = version;
     caller
 }
 

@@ -10,6 +10,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 const RESERVED_DESCRIPTORS: std::ops::RangeInclusive<u64> = 96..=512;
 /// Memory mappings reserved for uses other than segments.
 const RESERVED_MAPS: u64 = 4_096;
+/// Linux's default for `vm.max_map_count`, which is assumed if the limit cannot be read.
+const DEFAULT_MAPS: u64 = 65_530;
 /// Cap on the number of inactive segments kept open for reading, however high the descriptor limit is.
 const OPEN_SEGMENTS: u64 = 4_096;
 /// A node may have this many times as many partitions as it can keep files open for. The files of idle partitions are
@@ -39,7 +41,8 @@ impl Limits {
             Ok(()) => raised.current,
             Err(_) => limit.current,
         };
-        let maps = sys::max_map_count().unwrap_or(65_530);
+
+        let maps = sys::max_map_count().unwrap_or(DEFAULT_MAPS);
         Self { descriptors: current.unwrap_or(u64::from(u32::MAX)), maps }
     }
 
@@ -92,7 +95,8 @@ impl Limits {
     /// The default number of worker threads: the cores that the process may use, within its cgroup.
     pub fn threads(&self) -> usize {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        cores.min(usize::try_from(self.descriptors / DESCRIPTORS_PER_THREAD).unwrap_or(usize::MAX)).max(1)
+        let by_descriptors = usize::try_from(self.descriptors / DESCRIPTORS_PER_THREAD).unwrap_or(usize::MAX);
+        cores.min(by_descriptors).max(1)
     }
 }
 

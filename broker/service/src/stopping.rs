@@ -26,6 +26,7 @@ impl Stopping {
     pub fn set(&self) {
         self.set.store(true, Ordering::Release);
         self.notify.notify_waiters();
+
         let connections =
             std::mem::take(&mut *self.connections.lock().unwrap_or_else(PoisonError::into_inner));
         for waker in connections.iter().filter_map(Weak::upgrade) {
@@ -47,6 +48,8 @@ impl Stopping {
     pub fn register(&self) -> Arc<AtomicWaker> {
         let waker = Arc::new(AtomicWaker::new());
         let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
+
+        // Closed connections are removed only when the vector would have to grow.
         if connections.len() == connections.capacity() {
             connections.retain(|connection| connection.strong_count() > 0);
         }

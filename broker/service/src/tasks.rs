@@ -30,13 +30,19 @@ pub(crate) fn run_on<T: Send + 'static>(
     task: impl Future<Output = T> + Send + 'static,
 ) -> Cancellable<T> {
     let (sender, result) = oneshot::channel();
-    Cancellable { task: spawn_on(runtime, task.map(|it| _ = sender.send(it))), result }
+    let task = task.map(|output| {
+        // Sending fails only if the caller no longer waits.
+        let _ = sender.send(output);
+    });
+    Cancellable { task: spawn_on(runtime, task), result }
 }
 
 /// Like `run_on`, on a blocking thread. Work that has started cannot be cancelled.
 pub(crate) fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Cancellable<T> {
     let (sender, result) = oneshot::channel();
-    let work: Box<dyn FnOnce() + Send> = Box::new(|| _ = sender.send(work()));
+    let work: Box<dyn FnOnce() + Send> = Box::new(|| {
+        let _ = sender.send(work());
+    });
     Cancellable { task: tokio::task::spawn_blocking(work), result }
 }
 

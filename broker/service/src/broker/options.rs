@@ -29,12 +29,15 @@ pub fn node_options(
 ) -> NodeOptions {
     let clock = clock.clone();
     let monotonic = {
-        let (clock, begun) = (clock.clone(), clock.instant());
+        let clock = clock.clone();
+        let begun = clock.instant();
         Arc::new(move || clock.instant() - begun)
     };
+
     let pools = Pools::new(config, limits);
     let mut settings = config.node_settings();
     settings.insert("log.cleaner.dedupe.buffer.size".to_owned(), pools.limit(Pool::Compaction).to_string());
+
     NodeOptions {
         data_dir: config.data_dir.clone(),
         wal_dir: config.wal_dir.clone(),
@@ -85,6 +88,7 @@ pub(crate) fn exporter(config: &Config, metrics: &Metrics) -> Option<Exporter> {
         ("service.version", env!("CARGO_PKG_VERSION").into()),
     ];
     let rate = text("otlp.max.spans.per.second").parse().ok()?;
+
     Exporter::start(collector, alluvium_security::tls::web_client, resource, rate, metrics.spans.clone())
         .inspect_err(|error| tracing::warn!("failed to start the export of spans: {error}"))
         .ok()

@@ -30,7 +30,9 @@ impl Registry {
     }
 
     fn get<T: Any>(&self) -> Option<&T> {
-        self.values[self.position(TypeId::of::<T>()).ok()?].1.downcast_ref()
+        let at = self.position(TypeId::of::<T>()).ok()?;
+        let (_, value) = &self.values[at];
+        value.downcast_ref()
     }
 }
 
@@ -80,7 +82,7 @@ impl Broker {
 
     #[cfg(test)]
     pub(crate) fn keep_only_task(&mut self, name: &str) {
-        self.registry.tasks.retain(|it| it.0 == name);
+        self.registry.tasks.retain(|(task_name, _)| *task_name == name);
     }
 
     pub(crate) fn spawn_tasks(self: &Arc<Self>) {

@@ -35,12 +35,10 @@ impl Ephemeral {
             std::fs::create_dir_all(&directory)?;
             let path = directory.join("lock");
             let lock = File::create(&path)?;
+
             // Another process's cleanup may have locked the file or removed the directory first.
-            let ours = flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok()
-                && std::fs::metadata(&path).is_ok_and(|named| {
-                    lock.metadata().is_ok_and(|held| (held.dev(), held.ino()) == (named.dev(), named.ino()))
-                });
-            if ours {
+            let is_locked = flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok();
+            if is_locked && is_file_at(&lock, &path) {
                 std::fs::create_dir(directory.join("data"))?;
                 return Ok(Self { directory, _lock: lock });
             }
@@ -60,6 +58,13 @@ impl Drop for Ephemeral {
     }
 }
 
+/// Whether `path` still names the open `file`.
+fn is_file_at(file: &File, path: &Path) -> bool {
+    let Ok(named) = std::fs::metadata(path) else { return false };
+    let Ok(held) = file.metadata() else { return false };
+    held.dev() == named.dev() && held.ino() == named.ino()
+}
+
 /// Removes the directories that killed servers left behind. Skips a directory that is in use or cannot be removed, and
 /// leaves it for the next startup.
 fn remove_leftovers(parent: &Path) {
@@ -72,6 +77,7 @@ fn remove_leftovers(parent: &Path) {
         if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
             continue;
         }
+
         // Removing `data` can fail if the brokers of a killed `alluvium demo` are still writing to it. Keep the lock
         // file in that case, because later cleanups skip a directory without a lock file.
         let data = entry.path().join("data");

@@ -43,6 +43,7 @@ impl Sockets {
         let mut control = SendAncillaryBuffer::new(&mut space);
         let fits = control.push(SendAncillaryMessage::ScmRights(&descriptors));
         assert!(fits, "the control buffer is sized for six descriptors");
+
         // To send a control message over a stream socket, at least one byte of data must be sent with it.
         sendmsg(channel, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())?;
         Ok(())
@@ -53,12 +54,14 @@ impl Sockets {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(6))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         recvmsg(channel, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::empty())?;
+
         let mut listeners = Vec::new();
         for message in control.drain() {
             if let RecvAncillaryMessage::ScmRights(descriptors) = message {
                 listeners.extend(descriptors.map(TcpListener::from));
             }
         }
+
         let [kafka, http, amqp, mqtt, admin, peer] =
             <[_; 6]>::try_from(listeners).map_err(|_| io::Error::other("expected six sockets"))?;
         Ok(Self { kafka, http, amqp, mqtt, admin, peer })

@@ -28,7 +28,12 @@ impl Workers {
     ) -> Option<T> {
         let permit = self.0.acquire().await.ok()?;
         // Move the permit into the blocking task, which keeps running even if the client disconnects.
-        run_cancellable(move || (work(), permit).0).await
+        run_cancellable(move || {
+            let output = work();
+            drop(permit);
+            output
+        })
+        .await
     }
 }
 
