@@ -58,54 +58,68 @@ pub(crate) const FAULTS_CHECK: &str = "brokers without faults";
 
 /// Builds all checks. Counts include every partition, but only partitions of `visible` topics are listed by name.
 pub(crate) fn checks(assessment: &Assessment, visible: impl Fn(&str) -> bool) -> [Check; 6] {
-    let partitions = |lists: &[&Vec<PartitionName>]| {
-        let all = || lists.iter().copied().flatten();
-        let shown = all().filter(|(topic, _)| visible(topic)).take(MAX_LISTED);
-        (all().count(), shown.map(|(topic, index)| format!("{topic}-{index}")).collect())
-    };
-    let all = |names: Vec<String>| (names.len(), names.into_iter().take(MAX_LISTED).collect());
-    let voter =
-        |node: &Option<i32>| node.map_or("one that is not registered".to_owned(), |it| it.to_string());
+    let down_nodes = assessment.down_nodes.iter().map(i32::to_string);
+    let down_voters = assessment.down_voters.iter().map(|voter| match voter {
+        Some(node) => node.to_string(),
+        None => "one that is not registered".to_owned(),
+    });
     let pending_voters = assessment.pending_voters.iter().map(|node| format!("{node} (not a voter yet)"));
+    let faults = assessment.faults.iter().map(|(node, fault)| format!("{node} ({fault})"));
+
+    let check = |name, label, problem, Failures { count, first }| Check {
+        name,
+        label,
+        problem,
+        failures: count,
+        first,
+    };
     [
-        (
-            "brokers that answer",
-            "brokers_down",
-            "brokers down",
-            all(assessment.down_nodes.iter().map(i32::to_string).collect()),
-        ),
-        (
+        check("brokers that answer", "brokers_down", "brokers down", Failures::named(down_nodes.collect())),
+        check(
             "partitions with a leader",
             "offline_partitions",
             "offline partitions",
-            partitions(&[&assessment.offline]),
+            Failures::of_partitions(&[&assessment.offline], &visible),
         ),
-        (
+        check(
             IN_SYNC_CHECK,
             "under_replicated_partitions",
             "under-replicated partitions",
-            partitions(&[&assessment.offline, &assessment.under_replicated]),
+            Failures::of_partitions(&[&assessment.offline, &assessment.under_replicated], &visible),
         ),
-        (
+        check(
             CONTROLLER_CHECK,
             "no_controller",
             "no active controller",
-            (assessment.controller.is_none().into(), Vec::new()),
+            Failures { count: assessment.controller.is_none().into(), first: Vec::new() },
         ),
-        (
+        check(
             "metadata voters that are up",
             "voters_down",
             "metadata voters down",
-            all(assessment.down_voters.iter().map(voter).chain(pending_voters).collect()),
+            Failures::named(down_voters.chain(pending_voters).collect()),
         ),
-        (
-            FAULTS_CHECK,
-            "broker_faults",
-            "faults",
-            all(assessment.faults.iter().map(|(node, fault)| format!("{node} ({fault})")).collect()),
-        ),
+        check(FAULTS_CHECK, "broker_faults", "faults", Failures::named(faults.collect())),
     ]
-    .map(|(name, label, problem, (failures, first))| Check { name, label, problem, failures, first })
+}
+
+/// What fails one check.
+struct Failures {
+    count: usize,
+    /// At most `MAX_LISTED` names.
+    first: Vec<String>,
+}
+
+impl Failures {
+    fn named(names: Vec<String>) -> Self {
+        Self { count: names.len(), first: names.into_iter().take(MAX_LISTED).collect() }
+    }
+
+    fn of_partitions(lists: &[&Vec<PartitionName>], visible: impl Fn(&str) -> bool) -> Self {
+        let all = || lists.iter().copied().flatten();
+        let shown = all().filter(|(topic, _)| visible(topic)).take(MAX_LISTED);
+        Self { count: all().count(), first: shown.map(|(topic, index)| format!("{topic}-{index}")).collect() }
+    }
 }
 
 /// Counts all `partitions`, and names the first of those whose topics are `visible`: "7 partitions: a-0, a-1 and 5 more".
