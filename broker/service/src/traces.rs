@@ -10,7 +10,7 @@ use crate::{broker::Broker, clock::entropy, error::ServiceError};
 
 /// Spans are compared with those of other machines, so they use the system's clock.
 pub(crate) fn now_ns() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |it| it.as_nanos() as u64)
+    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_nanos() as u64)
 }
 
 /// A span with the attributes that OpenTelemetry's messaging conventions define for a record.
@@ -40,7 +40,7 @@ pub(crate) struct Appending {
 impl Appending {
     /// Returns `None` if the broker exports no spans.
     pub(crate) fn begin(broker: &Broker, protocol: &'static str) -> Option<Self> {
-        broker.exporter.as_ref().map(|_| Self { start_ns: now_ns(), protocol })
+        broker.exporter.is_some().then(|| Self { start_ns: now_ns(), protocol })
     }
 
     /// Records a span for each sampled record, which comes with its partition and its offset or error.
@@ -50,10 +50,16 @@ impl Appending {
         topic: &str,
         records: impl Iterator<Item = (&'a ProducedRecord, i32, Result<i64, &'a ServiceError>)>,
     ) {
-        let (Some(exporter), end_ns) = (&broker.exporter, now_ns()) else { return };
+        let Some(exporter) = &broker.exporter else { return };
+        let end_ns = now_ns();
+
         for (record, partition, result) in records {
             let headers = record.headers.iter().map(|(name, value)| (&name[..], value.as_deref()));
-            let Some(parent) = Parent::of(headers).filter(|_| exporter.admit()) else { continue };
+            let Some(parent) = Parent::of(headers) else { continue };
+            if !exporter.admit() {
+                continue;
+            }
+
             let mut span =
                 span(parent, ("append", Kind::Server), (topic, partition), (self.start_ns, end_ns));
             span.set("alluvium.protocol", self.protocol);

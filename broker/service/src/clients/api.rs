@@ -65,10 +65,14 @@ pub struct Listing {
 /// Requires DESCRIBE on the cluster.
 pub async fn list(caller: &Caller, filter: Filter) -> Result<Listing, ServiceError> {
     AccessCheck::new(&caller.broker, &caller.context).require(Operation::Describe, CLUSTER)?;
-    if let Some(name) = filter.protocol.as_deref().filter(|it| !PROTOCOLS.contains(it)) {
+
+    if let Some(name) = filter.protocol.as_deref()
+        && !PROTOCOLS.contains(&name)
+    {
         let known = PROTOCOLS.join(", ");
         return Err(ServiceError::invalid(format!("the protocol '{name:.100}' is not one of {known}")));
     }
+
     Ok(ListClients { filter, only_queues: false }.send_to_all(&caller.broker).await)
 }
 
@@ -76,9 +80,14 @@ pub async fn list(caller: &Caller, filter: Filter) -> Result<Listing, ServiceErr
 pub async fn close(caller: &Caller, id: &str) -> Result<(), ServiceError> {
     let Caller { broker, context } = caller;
     AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
+
     let unknown =
         || ServiceError::new(ErrorCode::ResourceNotFound, format!("there is no connection '{id:.100}'"));
-    let (node, number) = parse_id(id).filter(|it| nodes(broker).contains(&it.0)).ok_or_else(unknown)?;
+    let (node, number) = parse_id(id).ok_or_else(unknown)?;
+    if !nodes(broker).contains(&node) {
+        return Err(unknown());
+    }
+
     audit::change_requested(context, "close a connection", format_id(node, number));
     let closed = CloseClient { number }.send_as(broker, RouteTarget::Node(node), &context.principal).await;
     match closed {

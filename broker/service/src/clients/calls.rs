@@ -21,6 +21,9 @@ use crate::{
 
 /// Limits one node's response, and also the whole listing.
 const MAX_BYTES: usize = 2 << 20;
+/// What a client and each of its sources count toward `MAX_BYTES`, besides their names.
+const CLIENT_BYTES: usize = 256;
+const SOURCE_BYTES: usize = 64;
 
 pub(super) fn format_id(node: i32, number: u64) -> String {
     format!("{node}-{number:010x}")
@@ -37,8 +40,9 @@ pub(super) fn nodes(broker: &Broker) -> BTreeSet<i32> {
 
 /// Adds the client, unless that takes `bytes` beyond `MAX_BYTES`.
 fn add(clients: &mut Vec<Client>, bytes: &mut usize, client: Client) -> bool {
-    *bytes += 256 + client.user.len() + client.client_id.len() + client.software.len();
-    *bytes += client.consumes.iter().map(|it| 64 + it.name.len()).sum::<usize>();
+    *bytes += CLIENT_BYTES + client.user.len() + client.client_id.len() + client.software.len();
+    *bytes += client.consumes.iter().map(|source| SOURCE_BYTES + source.name.len()).sum::<usize>();
+
     let fits = *bytes <= MAX_BYTES;
     if fits {
         clients.push(client);
@@ -62,8 +66,9 @@ impl Call for ListClients {
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
         let mut clients = Vec::new();
         let mut bytes = 0;
-        let visit = |state: &State| {
-            self.select(broker.config.node_id, state).is_none_or(|it| add(&mut clients, &mut bytes, it))
+        let visit = |state: &State| match self.select(broker.config.node_id, state) {
+            Some(client) => add(&mut clients, &mut bytes, client),
+            None => true,
         };
         let is_complete = broker.state::<Registry>().all(visit).await;
         Ok((clients, is_complete))
@@ -74,15 +79,18 @@ impl ListClients {
     pub(super) async fn send_to_all(self, broker: &Arc<Broker>) -> Listing {
         let (asked, silent_nodes): (Vec<i32>, Vec<i32>) = nodes(broker)
             .into_iter()
-            .partition(|it| *it == broker.config.node_id || broker.node.is_alive(*it));
-        let calls = Vec::from_iter(asked.iter().map(|it| self.clone().send(broker, RouteTarget::Node(*it))));
+            .partition(|node| *node == broker.config.node_id || broker.node.is_alive(*node));
+        let calls: Vec<_> =
+            asked.iter().map(|node| self.clone().send(broker, RouteTarget::Node(*node))).collect();
         let responses = join_all(calls).await;
+
         let mut listing = Listing { clients: Vec::new(), silent_nodes, is_truncated: false };
         let mut bytes = 0;
         for (node, response) in asked.into_iter().zip(responses) {
             match response {
                 Ok((clients, is_complete)) => {
-                    let fits = clients.into_iter().all(|it| add(&mut listing.clients, &mut bytes, it));
+                    let fits =
+                        clients.into_iter().all(|client| add(&mut listing.clients, &mut bytes, client));
                     listing.is_truncated |= !(fits && is_complete);
                 }
                 Err(_) => listing.silent_nodes.push(node),
@@ -97,8 +105,9 @@ impl ListClients {
         let counts = |kind: SourceKind| !self.only_queues || matches!(kind, SourceKind::Queue);
         let has =
             |wanted: &str| details.sources.iter().any(|(kind, name)| counts(kind) && name == short(wanted));
-        protocol.as_deref().is_none_or(|it| it == details.protocol)
-            && user.as_deref().is_none_or(|it| short(it) == details.user)
+
+        protocol.as_deref().is_none_or(|protocol| protocol == details.protocol)
+            && user.as_deref().is_none_or(|user| short(user) == details.user)
             && consumes.as_deref().is_none_or(has)
     }
 
@@ -107,6 +116,7 @@ impl ListClients {
         if details.protocol.is_empty() || state.is_closed() || !self.matches(&details) {
             return None;
         }
+
         let [bytes_in_rate, bytes_out_rate] = state.rates();
         let sources = details.sources.iter();
         let consumes =
@@ -139,9 +149,12 @@ impl Call for CloseClient {
     const TIMEOUT: Option<Duration> = Some(Duration::from_secs(3));
 
     async fn handle(self, broker: &Arc<Broker>, user: &Principal) -> Result<bool, ServiceError> {
-        let Some(state) = broker.state::<Registry>().find(self.number).filter(|it| it.close()) else {
+        let Some(state) = broker.state::<Registry>().find(self.number) else { return Ok(false) };
+        let was_listed = state.close();
+        if !was_listed {
             return Ok(false);
-        };
+        }
+
         let principal = user.as_str();
         let subject = format_id(broker.config.node_id, self.number);
         let client_user = lock(&state.details).user.clone();
