@@ -56,13 +56,13 @@ pub(crate) struct AccessCheck<'a> {
 
 impl<'a> AccessCheck<'a> {
     pub(crate) fn new(broker: &'a Broker, context: &'a Context) -> Self {
-        let authorizer = broker.config.security.authorizer.as_ref().filter(|_| !context.is_broker_request);
-        Self {
-            broker,
-            context,
-            logged: AtomicU64::new(0),
-            rules: authorizer.map(|it| (it, Arc::clone(&broker.node.metadata().access))),
-        }
+        let rules = match &broker.config.security.authorizer {
+            Some(authorizer) if !context.is_broker_request => {
+                Some((authorizer, Arc::clone(&broker.node.metadata().access)))
+            }
+            _ => None,
+        };
+        Self { broker, context, rules, logged: AtomicU64::new(0) }
     }
 
     /// Whether ACLs apply to this client.
@@ -110,8 +110,9 @@ impl<'a> AccessCheck<'a> {
         operation: Operation,
         resource: Resource<'_>,
     ) -> Result<(), ErrorCode> {
-        let denial =
-            self.decide(operation, resource).filter(|it| !it.allows() && *it != Decision::NotAllowed);
+        let denial = self
+            .decide(operation, resource)
+            .filter(|decision| !decision.allows() && *decision != Decision::NotAllowed);
         self.audit_and_enforce(operation, resource, denial)
     }
 
@@ -119,7 +120,7 @@ impl<'a> AccessCheck<'a> {
     pub(crate) fn may_read_any_topic(&self, prefix: &str) -> bool {
         let Some((_, access)) = &self.rules else { return true };
         let may_read = |name: &str| self.is_allowed(Operation::Read, (ResourceType::Topic, name));
-        let named = access.acls.iter().map(|it| &*it.name).filter(|it| it.starts_with(prefix));
+        let named = access.acls.iter().map(|acl| &*acl.name).filter(|name| name.starts_with(prefix));
         // The second name stands for the longer ones that no ACL mentions.
         [prefix].into_iter().chain(named).any(|name| may_read(name) || may_read(&format!("{name}\0")))
     }
@@ -143,15 +144,12 @@ impl<'a> AccessCheck<'a> {
         decision: Option<Decision<'_>>,
     ) -> Result<(), ErrorCode> {
         let Some(decision) = decision else { return Ok(()) };
-        audit::decided(
-            self.broker,
-            self.context,
-            operation,
-            resource,
-            decision,
-            self.logged.fetch_add(1, Ordering::Relaxed),
-        );
-        if decision.allows() { Ok(()) } else { Err(resource.0.code()) }
+
+        let earlier_decisions = self.logged.fetch_add(1, Ordering::Relaxed);
+        audit::decided(self.broker, self.context, operation, resource, decision, earlier_decisions);
+
+        let (resource_type, _) = resource;
+        if decision.allows() { Ok(()) } else { Err(resource_type.code()) }
     }
 
     /// Clears the denied operations in an `authorized_operations` bit set (KIP-430).
@@ -179,7 +177,8 @@ pub(crate) fn authorize_each<T>(
     items: impl IntoIterator<Item = T>,
     check: impl Fn(&T) -> Result<(), ErrorCode>,
 ) -> (Vec<T>, Vec<(T, ErrorCode)>) {
-    let (mut allowed, mut denied) = (Vec::new(), Vec::new());
+    let mut allowed = Vec::new();
+    let mut denied = Vec::new();
     for item in items {
         match check(&item) {
             Ok(()) => allowed.push(item),
@@ -200,7 +199,7 @@ pub(crate) fn authorize_topics<P, T>(
 ) -> (Vec<(Str, Vec<P>)>, PartitionResults<T>) {
     let (allowed, denied) = authorize_each(topics, |(name, _)| check(name));
     let denied = denied.into_iter().map(|((name, partitions), code)| {
-        (name, partitions.iter().map(|it| (index(it), Err(code))).collect())
+        (name, partitions.iter().map(|partition| (index(partition), Err(code))).collect())
     });
     (allowed, denied.collect())
 }

@@ -26,7 +26,8 @@ pub fn authenticated(broker: &Broker, context: &Context, mechanism: &str) {
     static LIMIT: LineLimit = LineLimit::new(LINES);
     broker.metrics.authentications.with_label_values(&[mechanism, "ok"]).inc();
     if let Some(suppressed) = LIMIT.allow(broker.clock.now_ms()) {
-        let (principal, peer) = (short(context.principal.as_str()), context.peer);
+        let principal = short(context.principal.as_str());
+        let peer = context.peer;
         tracing::info!(target: "audit", principal, %peer, mechanism, suppressed, "signed in");
     }
 }
@@ -36,7 +37,8 @@ pub fn rejected(broker: &Broker, context: &Context, mechanism: &str, reason: &st
     static LIMIT: LineLimit = LineLimit::new(LINES);
     broker.metrics.authentications.with_label_values(&[mechanism, "failed"]).inc();
     if let Some(suppressed) = LIMIT.allow(broker.clock.now_ms()) {
-        let (reason, peer) = (short(reason), context.peer);
+        let reason = short(reason);
+        let peer = context.peer;
         tracing::info!(target: "audit", %peer, mechanism, reason, suppressed, "sign-in failed");
     }
 }
@@ -53,17 +55,19 @@ pub fn decided(
 ) {
     use Operation::{Alter, AlterConfigs, Create, Delete};
     static LIMIT: LineLimit = LineLimit::new(LINES);
-    let (outcome, suppressed) = match decision.allows() {
-        true if context.is_forwarded || !matches!(operation, Create | Delete | Alter | AlterConfigs) => {
-            return;
-        }
-        true if before < LINES => ("allowed", Some(0)),
-        true => ("allowed", LIMIT.allow(broker.clock.now_ms())),
-        false => {
-            broker.metrics.denied.with_label_values(&[resource_type.name()]).inc();
-            ("denied", LIMIT.allow(broker.clock.now_ms()))
-        }
-    };
+
+    let is_allowed = decision.allows();
+    let is_change = matches!(operation, Create | Delete | Alter | AlterConfigs);
+    if is_allowed && (context.is_forwarded || !is_change) {
+        return;
+    }
+    if !is_allowed {
+        broker.metrics.denied.with_label_values(&[resource_type.name()]).inc();
+    }
+
+    let outcome = if is_allowed { "allowed" } else { "denied" };
+    let is_rate_limited = !is_allowed || before >= LINES;
+    let suppressed = if is_rate_limited { LIMIT.allow(broker.clock.now_ms()) } else { Some(0) };
     if let Some(suppressed) = suppressed {
         tracing::info!(
             target: "audit",
@@ -83,7 +87,9 @@ pub fn decided(
 /// change proceeds even if the client disconnects.
 pub fn change_requested(context: &Context, change: &str, subject: impl Display) {
     if !context.is_forwarded {
-        let (principal, peer, subject) = (context.principal.as_str(), context.peer, subject.to_string());
+        let principal = context.principal.as_str();
+        let peer = context.peer;
+        let subject = subject.to_string();
         tracing::info!(target: "audit", principal, %peer, subject, "asks to {change}");
     }
 }

@@ -66,7 +66,8 @@ impl Author {
 
     /// `None` if ACLs do not apply to the client.
     pub(crate) fn of(broker: &Broker, context: &Context) -> Option<Self> {
-        let login = Login { user_id: context.stored_user.as_ref().map(|it| it.id), host: context.peer.ip() };
+        let login =
+            Login { user_id: context.stored_user.as_ref().map(|user| user.id), host: context.peer.ip() };
         AccessCheck::new(broker, context).is_checked().then(|| Self::new(context.principal.name(), login))
     }
 
@@ -84,7 +85,7 @@ impl Author {
 
     /// The form in a group's settings: `HOST USER-ID IS-EXEMPT NAME`.
     pub(crate) fn to_text(&self) -> String {
-        let id = self.login.user_id.map(|it| it.to_string()).unwrap_or_default();
+        let id = self.login.user_id.map(|id| id.to_string()).unwrap_or_default();
         format!("{} {id} {} {}", self.login.host, self.is_exempt, self.name)
     }
 
@@ -98,7 +99,7 @@ impl Author {
 
     pub(crate) fn is_deleted(&self, broker: &Broker) -> bool {
         let user = self.login.user_id.map(|id| StoredUser { name: self.name.as_str().into(), id });
-        user.is_some_and(|it| it.is_deleted(&broker.node.metadata().access))
+        user.is_some_and(|user| user.is_deleted(&broker.node.metadata().access))
     }
 
     pub(crate) fn may_read_any_topic(&self, broker: &Broker) -> bool {
@@ -106,7 +107,9 @@ impl Author {
         let principal = Principal::user(&self.name);
         let requester = Requester { principal: principal.as_str(), host: Some(self.login.host) };
         let authorizer = broker.config.security.authorizer.as_ref();
-        authorizer.is_none_or(|it| it.allows_on_any_topic(&image.access.acls, requester, Operation::Read))
+        authorizer.is_none_or(|authorizer| {
+            authorizer.allows_on_any_topic(&image.access.acls, requester, Operation::Read)
+        })
     }
 
     /// Why the broker may not act for this user now.
@@ -115,33 +118,39 @@ impl Author {
         if self.is_deleted(broker) {
             return Some(format!("the user '{:.200}' was deleted", self.name));
         }
+
         let image = broker.node.metadata();
         let principal = Principal::user(&self.name);
         let requester = Requester { principal: principal.as_str(), host: Some(self.login.host) };
-        needs.iter().find_map(|Need { operation, kind, name, is_waivable }| {
+        for Need { operation, kind, name, is_waivable } in needs {
             let decision = authorizer.decide(&image.access.acls, requester, *operation, (*kind, name));
             let is_waived = *is_waivable && self.is_exempt && decision == Decision::NotAllowed;
-            (!decision.allows() && !is_waived).then(|| {
-                format!(
+            if !decision.allows() && !is_waived {
+                return Some(format!(
                     "the user '{:.200}' may not {} {}:{name:.300} ({decision})",
                     self.name,
                     operation.name(),
                     kind.name()
-                )
-            })
-        })
+                ));
+            }
+        }
+        None
     }
 }
 
 /// Why a route is suspended. It works while one of its authors has all that it needs, or if it has no author.
 pub(crate) fn suspension(broker: &Broker, authors: &[Author], needs: &[Need]) -> Option<String> {
-    let denials: Option<Vec<_>> = authors.iter().map(|it| it.denial(broker, needs)).collect();
-    denials.filter(|it| !it.is_empty()).map(|it| it.join("; "))
+    let denials: Option<Vec<_>> = authors.iter().map(|author| author.denial(broker, needs)).collect();
+    let denials = denials?;
+    if denials.is_empty() { None } else { Some(denials.join("; ")) }
 }
 
 impl AccessCheck<'_> {
     pub(crate) fn require_all(&self, needs: &[Need]) -> Result<(), ErrorCode> {
-        needs.iter().try_for_each(|it| self.require(it.operation, (it.kind, &it.name)))
+        for need in needs {
+            self.require(need.operation, (need.kind, &need.name))?;
+        }
+        Ok(())
     }
 }
 

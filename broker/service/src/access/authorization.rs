@@ -27,28 +27,20 @@ impl ConnectionUser {
         caller: &mut Caller,
         authorization: &str,
     ) -> Result<Option<i64>, ServiceError> {
-        let Some((authenticator, sasl)) = authenticator.and_then(|it| Some((it, it.sasl.as_ref()?))) else {
-            return self.acquire_slot(caller).map(|_| None);
+        let Some((authenticator, sasl)) =
+            authenticator.and_then(|authenticator| Some((authenticator, authenticator.sasl.as_ref()?)))
+        else {
+            self.acquire_slot(caller)?;
+            return Ok(None);
         };
-        let has_passwords = sasl.settings.mechanisms.iter().any(|it| *it != Mechanism::OauthBearer);
-        let (mechanism, message) = match authorization.split_once(' ') {
-            Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
-                (Mechanism::OauthBearer, format!("n,,\x01auth=Bearer {token}\x01\x01"))
-            }
-            Some((scheme, pair)) if scheme.eq_ignore_ascii_case("basic") && has_passwords => {
-                let pair =
-                    String::from_utf8(decode_base64(pair.trim()).unwrap_or_default()).unwrap_or_default();
-                (Mechanism::Plain, format!("\0{}", pair.replacen(':', "\0", 1)))
-            }
-            _ => {
-                return Err(ServiceError::new(
-                    ErrorCode::SaslAuthenticationFailed,
-                    "authenticate with the header Authorization: Basic or Bearer",
-                ));
-            }
-        };
+
+        let has_passwords =
+            sasl.settings.mechanisms.iter().any(|mechanism| *mechanism != Mechanism::OauthBearer);
+        let (mechanism, message) = sasl_message(authorization, has_passwords)?;
         let expires_ms = authenticator.authenticate(caller, mechanism, message.into()).await?;
-        if self.acquire_slot(caller)? {
+
+        let is_new_user = self.acquire_slot(caller)?;
+        if is_new_user {
             audit::authenticated(&caller.broker, &caller.context, mechanism.name());
         }
         Ok(expires_ms)
@@ -57,14 +49,33 @@ impl ConnectionUser {
     /// Returns true on the connection's first request, or if the user has changed since the previous one.
     pub(super) fn acquire_slot(&self, Caller { broker, context }: &Caller) -> Result<bool, ServiceError> {
         let mut slot = lock(&self.0);
-        if slot.as_ref().is_some_and(|it| it.user == context.principal.as_str()) {
+        if slot.as_ref().is_some_and(|slot| slot.user == context.principal.as_str()) {
             return Ok(false);
         }
+
         *slot = UserConnectionSlot::take(broker, &context.principal)
             .map_err(|limit| ServiceError::new(ErrorCode::ThrottlingQuotaExceeded, limit))?;
         if slot.is_some() {
             context.connection.set_user(&context.principal);
         }
         Ok(true)
+    }
+}
+
+/// Converts the value of an `Authorization` header to the first message of a SASL exchange.
+fn sasl_message(authorization: &str, has_passwords: bool) -> Result<(Mechanism, String), ServiceError> {
+    match authorization.split_once(' ') {
+        Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
+            Ok((Mechanism::OauthBearer, format!("n,,\x01auth=Bearer {token}\x01\x01")))
+        }
+        Some((scheme, pair)) if scheme.eq_ignore_ascii_case("basic") && has_passwords => {
+            let decoded = decode_base64(pair.trim()).unwrap_or_default();
+            let pair = String::from_utf8(decoded).unwrap_or_default();
+            Ok((Mechanism::Plain, format!("\0{}", pair.replacen(':', "\0", 1))))
+        }
+        _ => Err(ServiceError::new(
+            ErrorCode::SaslAuthenticationFailed,
+            "authenticate with the header Authorization: Basic or Bearer",
+        )),
     }
 }

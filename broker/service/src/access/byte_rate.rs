@@ -9,7 +9,8 @@ use crate::{access::quotas::TokenBucket, caller::Caller};
 
 /// Charges `bytes` to the caller's quota and returns the throttle time.
 pub(crate) fn charge(caller: &Caller, quota: Quota, bytes: usize) -> Duration {
-    TokenBucket::of(&caller.broker, &caller.context, quota).map_or(Duration::ZERO, |it| it.take(bytes as f64))
+    TokenBucket::of(&caller.broker, &caller.context, quota)
+        .map_or(Duration::ZERO, |bucket| bucket.take(bytes as f64))
 }
 
 /// Sleeps until the caller is back within its quota, if earlier requests exceeded it.

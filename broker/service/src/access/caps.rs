@@ -29,12 +29,14 @@ impl CachedStanding {
     pub(crate) fn of(&self, caller: &Caller) -> Standing {
         let check = AccessCheck::new(&caller.broker, &caller.context);
         let Some((authorizer, access)) = &check.rules else { return Standing::Uncapped };
+
         let mut cached = lock(&self.0);
         if let Some((known, standing)) = &*cached
             && known.as_ptr() == Arc::as_ptr(access)
         {
             return *standing;
         }
+
         let may = |operation| authorizer.allows_on_any_topic(&access.acls, check.requester(), operation);
         let standing = if check.is_allowed(Operation::Create, CLUSTER) {
             Standing::Uncapped

@@ -31,8 +31,12 @@ pub struct Admission {
 
 impl Admission {
     pub fn new(broker: &Arc<Broker>, by_address: ByAddress) -> Self {
-        let (broker, begun) = (Arc::clone(broker), broker.clock.instant());
-        Self { broker, by_address, begun, rejections: WarningLimiter::default() }
+        Self {
+            broker: Arc::clone(broker),
+            by_address,
+            begun: broker.clock.instant(),
+            rejections: WarningLimiter::default(),
+        }
     }
 
     /// Counts an accepted connection and returns the client's canonical address. Returns `None` if a limit is reached;
@@ -42,13 +46,17 @@ impl Admission {
         // A socket bound to `::` reports IPv4 clients as mapped addresses, such as ::ffff:127.0.0.1.
         let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
         broker.metrics.connections_accepted.inc();
-        let slot = ConnectionSlot::take(broker, &self.by_address, peer.ip()).inspect_err(|limit| {
-            broker.metrics.connections_closed.with_label_values(&["limit"]).inc();
-            if let Some(more) = self.rejections.try_log(broker.clock.instant() - self.begun) {
-                tracing::warn!(%peer, more, "connection rejected: {limit}");
+
+        match ConnectionSlot::take(broker, &self.by_address, peer.ip()) {
+            Ok(slot) => Some((peer, slot)),
+            Err(limit) => {
+                broker.metrics.connections_closed.with_label_values(&["limit"]).inc();
+                if let Some(more) = self.rejections.try_log(broker.clock.instant() - self.begun) {
+                    tracing::warn!(%peer, more, "connection rejected: {limit}");
+                }
+                None
             }
-        });
-        Some((peer, slot.ok()?))
+        }
     }
 }
 
@@ -154,10 +162,9 @@ impl UserConnectionSlot {
 impl Drop for UserConnectionSlot {
     fn drop(&mut self) {
         let mut counts = lock(&self.broker.state::<ByUser>().0);
-        if counts.get_mut(&self.user).is_some_and(|count| {
-            *count -= 1;
-            *count == 0
-        }) {
+        let Some(count) = counts.get_mut(&self.user) else { return };
+        *count -= 1;
+        if *count == 0 {
             counts.remove(&self.user);
         }
     }

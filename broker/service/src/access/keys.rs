@@ -62,16 +62,8 @@ pub async fn set(
     secret: Option<String>,
 ) -> Result<(), ServiceError> {
     AccessCheck::new(&caller.broker, &caller.context).require(Operation::Alter, CLUSTER)?;
-    if !(3..=128).contains(&id.len())
-        || !id.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it))
-    {
-        return Err(ServiceError::invalid(
-            "an access key ID has 3 to 128 letters, digits, hyphens and underscores",
-        ));
-    }
-    if secret.as_ref().is_some_and(|it| !(16..=256).contains(&it.len())) {
-        return Err(ServiceError::invalid("the secret of an access key has 16 to 256 bytes"));
-    }
+    validate(&id, secret.as_deref())?;
+
     let change = if secret.is_some() { "create an access key" } else { "delete an access key" };
     audit::change_requested(&caller.context, change, format_args!("{id} of {user}"));
     if secret.is_some() {
@@ -91,6 +83,19 @@ pub async fn set(
     SetAccessKey { user, id, secret }.send_with_retries(&caller.broker, RouteTarget::Controller).await?;
     if let Some(change) = deletion {
         trail::record(&caller.broker, Actor::Client(&caller.context), change);
+    }
+    Ok(())
+}
+
+fn validate(id: &str, secret: Option<&str>) -> Result<(), ServiceError> {
+    let is_id_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    if !(3..=128).contains(&id.len()) || !id.bytes().all(is_id_byte) {
+        return Err(ServiceError::invalid(
+            "an access key ID has 3 to 128 letters, digits, hyphens and underscores",
+        ));
+    }
+    if secret.is_some_and(|secret| !(16..=256).contains(&secret.len())) {
+        return Err(ServiceError::invalid("the secret of an access key has 16 to 256 bytes"));
     }
     Ok(())
 }
@@ -120,13 +125,17 @@ async fn commit(
     secret: Option<String>,
 ) -> Result<(), ServiceError> {
     let _guard = broker.node.controller_guard().await.ok_or(ErrorCode::NotController)?;
-    let (user, id, created_ms) = (Arc::<str>::from(user), Arc::<str>::from(id), broker.clock.now_ms());
+    let user = Arc::<str>::from(user);
+    let id = Arc::<str>::from(id);
+    let created_ms = broker.clock.now_ms();
+
     let committed = broker.node.change_access(move |access| {
         let fails = |code, reason| (Vec::new(), Err(ServiceError::new(code, reason)));
         let Some(stored) = StoredUser::find(access, &user) else {
             return fails(ErrorCode::ResourceNotFound, format!("there is no user '{user}'"));
         };
-        let key = match (access.keys.get(&id), secret.map(|it| Secret(it.into()))) {
+
+        let key = match (access.keys.get(&id), secret.map(|secret| Secret(secret.into()))) {
             (Some(key), Some(secret)) if key.user == user && key.secret == secret => {
                 return (Vec::new(), Ok(()));
             }
@@ -135,7 +144,7 @@ async fn commit(
             }
             (Some(key), None) if key.user == user => None,
             (_, None) => return (Vec::new(), Ok(())),
-            _ if access.keys.values().filter(|it| it.user == user).count() >= MAX_KEYS_PER_USER => {
+            _ if access.keys.values().filter(|key| key.user == user).count() >= MAX_KEYS_PER_USER => {
                 return fails(
                     ErrorCode::InvalidRequest,
                     format!("a user has at most {MAX_KEYS_PER_USER} access keys"),
@@ -158,10 +167,14 @@ pub struct Claim<'a> {
 impl Authenticator {
     /// Fails with SASL_AUTHENTICATION_FAILED if the key is unknown, or the listener takes no passwords.
     pub async fn find_key(&self, caller: &Caller, id: &str) -> Result<Claim<'_>, ServiceError> {
-        let find = || caller.broker.node.metadata().access.keys.get(id).cloned();
-        if !self.sasl.iter().flat_map(|it| &it.settings.mechanisms).any(|it| *it != Mechanism::OauthBearer) {
+        let has_passwords = self.sasl.as_ref().is_some_and(|sasl| {
+            sasl.settings.mechanisms.iter().any(|mechanism| *mechanism != Mechanism::OauthBearer)
+        });
+        if !has_passwords {
             return Err(self.reject(caller, "this listener accepts only OAuth tokens").await);
         }
+
+        let find = || caller.broker.node.metadata().access.keys.get(id).cloned();
         if find().is_none() {
             // The key may have been created a moment ago, through another node.
             let _ = timeout(REQUEST_TIMEOUT / 10, caller.broker.node.confirmed_metadata()).await;
@@ -175,7 +188,7 @@ impl Authenticator {
     /// Writes the audit log, and waits for the configured delay.
     pub async fn reject(&self, Caller { broker, context }: &Caller, reason: &str) -> ServiceError {
         audit::rejected(broker, context, MECHANISM, reason);
-        sleep(self.sasl.as_ref().map(|it| it.settings.failure_delay).unwrap_or_default()).await;
+        sleep(self.sasl.as_ref().map(|sasl| sasl.settings.failure_delay).unwrap_or_default()).await;
         ServiceError::new(ErrorCode::SaslAuthenticationFailed, reason)
     }
 }
@@ -190,23 +203,24 @@ impl Claim<'_> {
         signature: &[u8],
     ) -> Result<(), ServiceError> {
         let AccessKey { user, user_id, secret, .. } = self.key;
-        let first = hmac::Key::new(HMAC_SHA256, &[b"AWS4", &secret.0[..]].concat());
-        let key = scope
-            .split('/')
-            .fold(first, |key, part| hmac::Key::new(HMAC_SHA256, hmac::sign(&key, part.as_bytes()).as_ref()));
-        let stored = StoredUser { name: user, id: user_id };
-        if hmac::verify(&key, signed.as_bytes(), signature).is_err()
-            || stored.is_deleted(&caller.broker.node.metadata().access)
-        {
-            return Err(self
-                .authenticator
-                .reject(caller, "the signature does not match: check the secret access key")
-                .await);
+        let mut key = hmac::Key::new(HMAC_SHA256, &[b"AWS4", &secret.0[..]].concat());
+        for part in scope.split('/') {
+            key = hmac::Key::new(HMAC_SHA256, hmac::sign(&key, part.as_bytes()).as_ref());
         }
-        (caller.context.principal, caller.context.stored_user) =
-            (Principal::user(&stored.name), Some(stored));
+
+        let stored = StoredUser { name: user, id: user_id };
+        let is_signed = hmac::verify(&key, signed.as_bytes(), signature).is_ok();
+        if !is_signed || stored.is_deleted(&caller.broker.node.metadata().access) {
+            let reason = "the signature does not match: check the secret access key";
+            return Err(self.authenticator.reject(caller, reason).await);
+        }
+
+        caller.context.principal = Principal::user(&stored.name);
+        caller.context.stored_user = Some(stored);
         caller.context.access_key = Some(self.id);
-        if connection.acquire_slot(caller)? {
+
+        let is_new_user = connection.acquire_slot(caller)?;
+        if is_new_user {
             audit::authenticated(&caller.broker, &caller.context, MECHANISM);
         }
         Ok(())

@@ -55,6 +55,7 @@ impl Authenticator {
             audit::rejected(broker, context, "SSL", &reason);
             HandshakeError::Rejected(reason)
         };
+
         let (stream, received) = BufferedStream::counted(stream);
         let mut accept = Box::pin(tls.accept_for(protocols, stream));
         let mut memory = LoginMemory::default();
@@ -69,6 +70,7 @@ impl Authenticator {
             }
             polled
         });
+
         let accepted = timeout(HANDSHAKE_TIME, charged).await;
         let stream = match accepted {
             Ok(Ok(stream)) => stream,
@@ -79,6 +81,7 @@ impl Authenticator {
             Ok(Err(error)) => return Err(rejected(tls::reason(&error))),
             Err(_) => return Err(rejected(format!("it took longer than {} s", HANDSHAKE_TIME.as_secs()))),
         };
+
         if let (None, Some([certificate, ..])) = (&self.sasl, stream.get_ref().1.peer_certificates()) {
             let rules = &broker.config.listeners[context.listener].security.principals;
             context.principal = Principal::user(&rules.user(certificate).map_err(rejected)?);
@@ -98,20 +101,25 @@ impl Authenticator {
         let settings = &self.sasl.as_ref().ok_or(ErrorCode::UnsupportedSaslMechanism)?.settings;
         let mut memory = LoginMemory::default();
         memory.add(broker, context, message.len())?;
-        let (credentials, arrived) = (Credentials::of(broker), Instant::now());
-        let (own, users, address) = (Arc::clone(self), credentials.clone(), context.peer.ip());
-        let step = async move {
-            Some(users.step(own.sasl.as_ref()?, address, Expected::First(mechanism), &message).await)
+
+        let credentials = Credentials::of(broker);
+        let arrived = Instant::now();
+        let step = {
+            let authenticator = Arc::clone(self);
+            let credentials = credentials.clone();
+            let address = context.peer.ip();
+            async move {
+                let sasl = authenticator.sasl.as_ref()?;
+                Some(credentials.step(sasl, address, Expected::First(mechanism), &message).await)
+            }
         };
-        match tasks::run_on(&replication::Worker::on(&self.runtime), step)
-            .await
-            .flatten()
-            .ok_or(ErrorCode::BrokerNotAvailable)?
-        {
+        let outcome = tasks::run_on(&replication::Worker::on(&self.runtime), step).await.flatten();
+
+        match outcome.ok_or(ErrorCode::BrokerNotAvailable)? {
             // Users defined in `sasl.jaas.config` are accepted only if PLAIN is enabled.
             Ok((_, Next::Done(known))) if known.is_stored || settings.mechanisms.contains(&mechanism) => {
                 context.principal = Principal::user(&known.user);
-                context.stored_user = credentials.user(&known.user).filter(|_| known.is_stored);
+                context.stored_user = if known.is_stored { credentials.user(&known.user) } else { None };
                 Ok(known.expires_ms)
             }
             failed => {

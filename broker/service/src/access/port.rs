@@ -58,10 +58,12 @@ impl Port {
         if address.is_empty() {
             return Ok(None);
         }
+
         let socket = alluvium_security::socket::listen(given, address)?;
         socket.set_nonblocking(true)?;
-        let (address, listener) =
-            (socket.local_addr()?, config.listener_for(&format!("{}.listener.name", protocol.id)));
+        let address = socket.local_addr()?;
+
+        let listener = config.listener_for(&format!("{}.listener.name", protocol.id));
         if authenticators[listener].is_none() && !address.ip().is_loopback() {
             tracing::warn!(
                 "{}.listen has no TLS and no authentication: keep it on a private network",
@@ -78,7 +80,7 @@ impl Port {
     }
 
     pub fn url(&self) -> String {
-        let has_tls = self.authenticator.as_ref().is_some_and(|it| it.tls.is_some());
+        let has_tls = self.authenticator.as_ref().is_some_and(|authenticator| authenticator.tls.is_some());
         format!("{}{}://{}", self.protocol.id, if has_tls { "s" } else { "" }, self.address)
     }
 
@@ -90,7 +92,9 @@ impl Port {
         spawn: impl Fn(BoxFuture<'static, ()>),
     ) {
         let Ok(socket) = TcpListener::from_std(self.socket) else { return };
-        let (admission, Protocol { id, name, serve }) = (Admission::new(&broker, by_address), self.protocol);
+        let admission = Admission::new(&broker, by_address);
+        let Protocol { id, name, serve } = self.protocol;
+
         loop {
             let Ok((stream, peer)) = socket.accept().await else {
                 // The process is out of descriptors or memory. The Kafka listener reports that.
@@ -98,10 +102,13 @@ impl Port {
                 continue;
             };
             let Some((peer, slot)) = admission.admit(peer) else { continue };
+
             let mut context = Context::new(peer, self.listener);
-            (context.client_id, context.api) = (id.into(), name);
-            let (mut caller, authenticator) =
-                (Caller { broker: Arc::clone(&broker), context }, self.authenticator.clone());
+            context.client_id = id.into();
+            context.api = name;
+            let mut caller = Caller { broker: Arc::clone(&broker), context };
+            let authenticator = self.authenticator.clone();
+
             // Register the socket with the runtime of the chosen thread.
             let stream = stream.set_nodelay(true).and_then(|()| stream.into_std());
             spawn(Box::pin(async move {
@@ -124,6 +131,7 @@ async fn open(
     if !quotas::admit(broker, context.peer.ip()).await {
         return None;
     }
+
     let Some(secure @ Authenticator { tls: Some(tls), .. }) = authenticator else {
         return Some(Box::new(stream));
     };

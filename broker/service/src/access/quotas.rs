@@ -59,14 +59,18 @@ impl Quotas {
         let entity = |user: &Part, client: &Part| {
             (Entity { user: user.clone(), client: client.clone(), ip: Part::Absent }, quota)
         };
-        users.iter().flat_map(|user| clients.iter().map(move |client| (user, client))).find_map(
-            |(user, client)| {
-                let rate = access.quotas.get(&entity(user, client))?.value();
+
+        for user in &users {
+            for client in &clients {
+                let Some(rate) = access.quotas.get(&entity(user, client)) else { continue };
+
+                // Under a default quota, each name has a bucket of its own.
                 let user = if *user == Part::Default { &users[0] } else { user };
                 let client = if *client == Part::Default { &clients[0] } else { client };
-                Some(TokenBucket { quotas: self, key: entity(user, client), rate })
-            },
-        )
+                return Some(TokenBucket { quotas: self, key: entity(user, client), rate: rate.value() });
+            }
+        }
+        None
     }
 }
 
@@ -117,13 +121,16 @@ impl<'a> TokenBucket<'a> {
             buckets.full_at.retain(|_, (full_at, _)| *full_at > now);
             buckets.sweep_at = 2 * buckets.full_at.len() + 64;
         }
+
         let (full_at, rate) = buckets.full_at.entry(self.key.clone()).or_insert((now, self.rate));
         let time_for =
             |amount: f64| Duration::from_secs_f64((amount / self.rate).min(MAX_THROTTLE.as_secs_f64()));
         let used = (*full_at - now).as_secs_f64() * *rate;
         let debt = time_for(used + amount).saturating_sub(self.quotas.burst);
         let is_taken = debt <= timeout || used == 0.0;
-        (*full_at, *rate) = (now + time_for(if is_taken { used + amount } else { used }), self.rate);
+
+        *full_at = now + time_for(if is_taken { used + amount } else { used });
+        *rate = self.rate;
         if is_taken { Ok(debt) } else { Err(debt.min(time_for(used))) }
     }
 }
@@ -134,7 +141,7 @@ impl<'a> TokenBucket<'a> {
 pub fn charge_time(broker: &Broker, context: &mut Context) {
     let bucket = TokenBucket::of(broker, context, Quota::Request);
     let percent = 100.0 * context.worked.unwrap_or_default().as_secs_f64();
-    context.worked = bucket.as_ref().map(|_| Duration::ZERO);
+    context.worked = bucket.is_some().then_some(Duration::ZERO);
     context.delay = bucket
         .map_or(Duration::ZERO, |bucket| bucket.take_within(percent, SECOND).unwrap_or(SECOND).min(SECOND));
 }

@@ -55,7 +55,7 @@ impl Registry {
     }
 
     fn page(&self, from: u64) -> Vec<Arc<State>> {
-        lock(&self.open).range(from..).take(PAGE).map(|(_, it)| Arc::clone(it)).collect()
+        lock(&self.open).range(from..).take(PAGE).map(|(_, state)| Arc::clone(state)).collect()
     }
 }
 
@@ -71,6 +71,7 @@ impl Registration {
         let registry = broker.state::<Registry>();
         let number = registry.next_number.fetch_add(1, Ordering::Relaxed);
         let state = Arc::new(State::new(number, context.peer, broker.clock.now_ms()));
+
         lock(&registry.open).insert(number, Arc::clone(&state));
         context.connection = Connection(Some(state));
         context.connection.set_user(&context.principal);

@@ -48,7 +48,7 @@ impl AccessCheck<'_> {
     /// The client's current throttle time under the mutation quota, in milliseconds.
     pub(crate) fn mutation_throttle_ms(&self) -> i32 {
         TokenBucket::of(self.broker, self.context, Quota::Mutation)
-            .map_or(0, |it| throttle_time_ms(it.take(0.0)))
+            .map_or(0, |bucket| throttle_time_ms(bucket.take(0.0)))
     }
 
     /// Requires READ on the group.
@@ -65,9 +65,10 @@ impl AccessCheck<'_> {
     /// Authorizes an ACL request. Without an authorizer it fails with SECURITY_DISABLED, so that clients do not assume
     /// that ACLs are enforced.
     pub(crate) fn manages_acls(&self, operation: Operation) -> Result<(), ErrorCode> {
-        match self.is_checked() || self.context.is_forwarded {
-            true => self.require(operation, CLUSTER),
-            false => Err(ErrorCode::SecurityDisabled),
+        if self.is_checked() || self.context.is_forwarded {
+            self.require(operation, CLUSTER)
+        } else {
+            Err(ErrorCode::SecurityDisabled)
         }
     }
 }

@@ -89,6 +89,7 @@ impl Meters {
         if let Some(reservation) = meter.try_reserve(bytes as u64, UNMEASURED_BYTES) {
             return Ok(Some(reservation));
         }
+
         let configured = caller.broker.config.security.max_stored_bytes;
         let (cap, origin) = match standing.of(caller) {
             Standing::Uncapped => return Ok(None),
@@ -97,6 +98,7 @@ impl Meters {
             }
             _ => (configured, "max.stored.bytes.per.user"),
         };
+
         meter.reserve(bytes as u64, cap, &measure).await.map(Some).ok_or_else(|| {
             let reason = format!("{owner:?} would store more than {cap} bytes ({origin})");
             ServiceError::new(ErrorCode::ThrottlingQuotaExceeded, reason)
@@ -108,8 +110,11 @@ impl Meters {
         if let Some(meter) = all.get(user) {
             return Arc::clone(meter);
         }
+
         if all.len() >= *sweep_at {
-            all.retain(|_, it| Arc::strong_count(it) > 1 || it.usage().total() > UNMEASURED_BYTES / 8);
+            all.retain(|_, meter| {
+                Arc::strong_count(meter) > 1 || meter.usage().total() > UNMEASURED_BYTES / 8
+            });
             *sweep_at = 2 * all.len() + MIN_METERS;
         }
         Arc::clone(all.entry(user.to_owned()).or_default())
@@ -123,10 +128,12 @@ impl Meter {
 
     fn try_reserve(self: &Arc<Self>, bytes: u64, cap: u64) -> Option<Reservation> {
         let mut usage = lock(&self.usage);
-        (usage.total() + bytes <= cap).then(|| {
-            usage.reserved += bytes;
-            Reservation { meter: Arc::clone(self), bytes }
-        })
+        if usage.total() + bytes > cap {
+            return None;
+        }
+
+        usage.reserved += bytes;
+        Some(Reservation { meter: Arc::clone(self), bytes })
     }
 
     async fn reserve(
@@ -137,15 +144,15 @@ impl Meter {
     ) -> Option<Reservation> {
         let step = cap / MEASUREMENTS_PER_CAP;
         let usage = self.usage();
-        if let Some(reservation) = self.try_reserve(bytes, if usage.attempted.is_some() { cap } else { step })
-        {
-            if (usage.attempted.is_none() || usage.since_attempt >= step)
-                && let Ok(turn) = Arc::clone(&self.measuring).try_lock_owned()
-            {
+        let limit = if usage.attempted.is_some() { cap } else { step };
+        if let Some(reservation) = self.try_reserve(bytes, limit) {
+            let is_measurement_due = usage.attempted.is_none() || usage.since_attempt >= step;
+            if is_measurement_due && let Ok(turn) = Arc::clone(&self.measuring).try_lock_owned() {
                 self.start(turn, measure(cap));
             }
             return Some(reservation);
         }
+
         let turn = Arc::clone(&self.measuring).lock_owned().await;
         let usage = self.usage();
         let is_outdated = |at: Instant| usage.since_attempt > 0 || at.elapsed() >= VALIDITY;
@@ -161,6 +168,7 @@ impl Meter {
         let included = usage.added;
         usage.since_attempt = 0;
         drop(usage);
+
         tasks::spawn(async move {
             let _turn = turn;
             let measured = measurement.await;

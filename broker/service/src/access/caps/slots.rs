@@ -32,7 +32,9 @@ impl Drop for Slot {
         let mut counts = lock(&self.slots.0);
         match counts.get_mut(&self.user) {
             Some(count) if *count > 1 => *count -= 1,
-            _ => _ = counts.remove(&self.user),
+            _ => {
+                counts.remove(&self.user);
+            }
         }
     }
 }

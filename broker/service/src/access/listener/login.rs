@@ -27,6 +27,7 @@ impl LoginMemory {
         if self.received <= EXEMPT_BYTES {
             return Ok(());
         }
+
         self.share = None;
         // Not the user's, whose own traffic would prevent its re-authentication.
         let budget = broker.budget.of_user(context.peer.ip().to_string());
