@@ -243,8 +243,14 @@ impl State {
         Some(hint.position)
     }
 
-    /// Caches a new hint in place of the oldest one.
-    fn remember(&mut self, hint: Hint) {
+    /// Caches a new hint in place of the oldest one. `read_from` is the segment in which its position was found, without
+    /// the lock. If compaction has replaced that segment since, the position belongs to another file.
+    pub(super) fn remember(&mut self, hint: Hint, read_from: &Arc<Segment>) {
+        let current = &self.segments[self.slot_of(hint.segment)].segment;
+        if !Arc::ptr_eq(current, read_from) {
+            return;
+        }
+
         if !self.hints.iter().any(|known| known.offset == hint.offset && known.segment == hint.segment) {
             let next = self.next_hint;
             self.hints[next] = hint;
@@ -486,11 +492,8 @@ impl Log {
         let offsets = (read.below - offset).max(0).unsigned_abs();
         if let Some(stop_offset) = stop.offset {
             read.records += offsets;
-            self.state().remember(Hint {
-                offset: stop_offset,
-                segment: base_offset,
-                position: stop.position,
-            });
+            let hint = Hint { offset: stop_offset, segment: base_offset, position: stop.position };
+            self.state().remember(hint, &view.segment);
         } else {
             // Estimate the number from the share of the bytes that was read.
             read.records += offsets.saturating_mul(stop.position - start) / (end - start);

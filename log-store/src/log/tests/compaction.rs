@@ -14,7 +14,10 @@ use super::*;
 use crate::{
     compaction::Rules,
     disk::{Access, DirEntry, DiskFile},
-    log::clean::{CompactionJob, CompactionResult},
+    log::{
+        Hint,
+        clean::{CompactionJob, CompactionResult},
+    },
 };
 
 /// A disk that simulates a crash by failing after a given number of directory operations.
@@ -273,6 +276,37 @@ proptest! {
     fn the_newest_record_of_each_key_survives(steps in proptest::collection::vec(step(), 1..60)) {
         run(steps);
     }
+}
+
+/// A read finds where its last batch ends, a compaction replaces the segment, and the read then caches the position.
+#[test]
+fn a_position_from_before_a_compaction_is_not_used_after_it() {
+    const NEXT_READ: i64 = 7;
+
+    let dir = memory_dir();
+    let mut node = Node::new(dir.path(), LogConfig { segment_bytes: 2000, ..LogConfig::default() });
+    for number in 0..60_u8 {
+        // The first records are overwritten, so the later ones move forward in the file.
+        let key = key(if number < 6 { 0 } else { number });
+        let mut builder = BatchBuilder::new(Codec::None);
+        builder.append(number.into(), Some(&key), Some(b"value"), &[]);
+        node.append_batch(&[number.into()], builder.build());
+    }
+    node.flush(usize::MAX, false);
+    node.apply(255);
+    node.checkpoint();
+    node.reopen();
+    node.apply(255);
+
+    let first_read = node.log.read(0, usize::MAX, true, NEXT_READ, Waiting::ForDisk).unwrap();
+    let hint = Hint { offset: NEXT_READ, segment: 0, position: node.bytes(&first_read).len() as u64 };
+    let old_segment = Arc::clone(&node.log.state().segments[0].segment);
+    compact(&node, 10_000_000, 1 << 20).unwrap().unwrap();
+    node.log.state().remember(hint, &old_segment);
+
+    let next_read = node.log.read(NEXT_READ, usize::MAX, true, i64::MAX, Waiting::ForDisk).unwrap();
+    let first_batch = RecordBatch::take_first(&mut Bytes::from(node.bytes(&next_read))).unwrap().unwrap();
+    assert_eq!(first_batch.base_offset(), NEXT_READ);
 }
 
 /// A replica fetches the log in chunks from two other replicas that compact at different times.
