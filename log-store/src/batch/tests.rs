@@ -708,6 +708,35 @@ fn long_batch_validation_can_be_interrupted() {
     assert_eq!((rejected, pieces), (Err(BatchError::Compression(too_slow)), 11));
 }
 
+#[test]
+fn an_interrupted_validation_accepts_no_invalid_record() {
+    let rules = ProduceRules { max_message_bytes: 16 << 20, compacted: true, ..rules() };
+    let mut builder = BatchBuilder::new(Codec::Zstd);
+    for _ in 0..9_000 {
+        builder.append(NOW, Some(b"key"), Some(&[0; 1_000]), &[]);
+    }
+    builder.append(NOW, None, Some(b"without a key"), &[]);
+    let bytes = builder.build().to_bytes();
+
+    // Each round stops later, until one runs to its end.
+    for allowed_chunks in (0..).step_by(7) {
+        let Ok(Validated::Long(batch)) = validate_short(bytes.clone(), &rules, NOW) else {
+            panic!("it is long")
+        };
+        let mut chunks = 0;
+        let result = batch.validate(&mut || {
+            chunks += 1;
+            chunks <= allowed_chunks
+        });
+
+        match result {
+            Err(BatchError::Rejected(_)) => break,
+            Err(BatchError::Compression(CompressionError::TooSlow { .. })) => {}
+            other => panic!("after {allowed_chunks} chunks: {:?}", other.map(|batch| batch.size())),
+        }
+    }
+}
+
 /// In-memory and streaming validation give the same results.
 #[test]
 fn long_batches_are_treated_as_short_ones() {

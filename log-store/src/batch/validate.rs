@@ -221,12 +221,23 @@ impl LongBatch {
         let needs_record_checks = check_walk(&walk, &header, &rules, now_ms)?;
         if needs_record_checks {
             let mut records = batch.stream()?.while_allowed(should_continue);
-            let fields = std::iter::from_fn(|| records.next_fields()?.ok());
+            // The first pass has found the records well-formed, but this one can still run out of time.
+            let mut failure = None;
+            let fields = std::iter::from_fn(|| match records.next_fields()? {
+                Ok(fields) => Some(fields),
+                Err(error) => {
+                    failure = Some(error);
+                    None
+                }
+            });
             let summaries = fields.map(|fields| RecordSummary {
                 timestamp: header.base_timestamp.wrapping_add(fields.timestamp_delta),
                 null_key: fields.null_key,
             });
             check_each_record(summaries, &header, &rules, now_ms)?;
+            if let Some(error) = failure {
+                return Err(error);
+            }
         }
 
         if let Some((target, level)) = rules.recompress_from(codec) {
