@@ -119,7 +119,7 @@ struct InitialDelay {
     delay_ms: i64,
     /// How much of the rebalance timeout is left for further waits.
     remaining_ms: i64,
-    /// Whether a member has joined during the current wait, which then is followed by another.
+    /// Whether a member has joined during the current wait. If so, another wait follows while `remaining_ms` lasts.
     member_added: bool,
 }
 

@@ -52,9 +52,9 @@ struct Limit {
     user_eighths: usize,
 }
 
-/// A Kafka request below `LARGE`, or an HTTP body below `LARGE_GROWTH`.
+/// A request or message below `LARGE`, or a reservation that grows to less than `LARGE_GROWTH`.
 const SMALL_REQUEST_LIMIT: Limit = Limit { all_eighths: 8, user_eighths: 6 };
-/// A Kafka request of `LARGE` or more. Such requests together are also limited to `Budget::largest`.
+/// A request or message of `LARGE` or more. Such requests together are also limited to `Budget::largest`.
 const LARGE_REQUEST_LIMIT: Limit = Limit { all_eighths: 8, user_eighths: 4 };
 /// Parsing a request and reading records.
 const PROCESSING_LIMIT: Limit = Limit { all_eighths: 7, user_eighths: 5 };

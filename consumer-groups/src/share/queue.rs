@@ -290,7 +290,8 @@ impl Queue {
         queue
     }
 
-    /// Applies a new policy. If it changes when records are due, all unfinished records are read from the log again.
+    /// Applies a new policy. If the delay, the time to live, the order or the isolation level changes, all unfinished
+    /// records are read from the log again.
     pub fn configure(&mut self, policy: Policy) {
         let before = std::mem::replace(&mut self.policy, policy);
 

@@ -35,7 +35,7 @@ impl Segment {
     }
 
     /// The next range to pass to [`Segment::evict`], if there is one. Bytes that become evictable while the
-    /// segment has readers are passed over, and not returned later.
+    /// segment is not marked as unread are passed over, and not returned later.
     pub fn take_evictable(&self) -> Option<Range<u64>> {
         let Eviction { is_unread, clean, evicted } = &self.eviction;
         let tail_start = clean.load(Relaxed).saturating_sub(KEPT_BYTES.get());
