@@ -61,7 +61,7 @@ fn replay(
     for record in batch.records_in(decompressor).map_err(|error| error.to_string())? {
         let record = record.map_err(|error| error.to_string())?;
         let key = record.key.unwrap_or_default();
-        // A record that cannot be replayed is skipped. The broker skips and logs it too, when it loads the partition.
+        // A record that cannot be replayed is skipped. The broker skips it too, and logs it, when it loads the partition.
         let _ = if header.is_transactional() {
             coordinator.replay_in_transaction(producer, key, record.value)
         } else {

@@ -64,7 +64,7 @@ async fn attempt(
 
     let response =
         broker.node.forward_to_node(node, wire::encode_call(&*call, &user), REQUEST_TIMEOUT).await?;
-    // A node sends an empty response to a call that it does not know.
+    // A node sends an empty response to a call that it does not know, among other failures.
     if response.is_empty() {
         return Err(ServiceError::new(
             ErrorCode::UnsupportedVersion,
