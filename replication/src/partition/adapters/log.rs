@@ -11,7 +11,13 @@
 //! openraft terminates the Raft task on any `Err`, so these methods return an error only if it is fatal (durability
 //! rule 6).
 
-use std::{fmt::Debug, io, ops::RangeBounds, sync::Arc, time::Duration};
+use std::{
+    fmt::Debug,
+    io,
+    ops::{Bound, Range, RangeBounds, RangeInclusive},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::stream::{self, Stream};
 use log_store::{
@@ -31,6 +37,7 @@ use tokio::sync::oneshot;
 use crate::tests::planted::{self, Bug};
 use crate::{
     Partition,
+    appends::completion::Ticket,
     partition::storage::flusher::{AfterDurable, Append, Work},
     raft::{
         entry::{Payload, RaftEntry, TypeConfig, from_raft, to_raft, vote_from_raft, vote_to_raft},
@@ -89,22 +96,24 @@ impl RaftLog {
     async fn write(&self, record: WalRecord) -> io::Result<()> {
         let (sender, receiver) = oneshot::channel();
         self.push(Work::record(record, AfterDurable::Signal(sender)));
-        // a flusher that stops drops the sender
-        receiver.await.map_err(|_| io::Error::other("the flusher stopped"))
+        receiver.await.map_err(flusher_stopped)
     }
 
-    fn broken(&self, violation: Violation) -> io::Error {
+    /// Takes the replica offline as diverged. The returned error terminates the Raft task.
+    fn diverged(&self, violation: Violation) -> io::Error {
         self.partition.diverge(&violation);
         io::Error::other(violation)
     }
 
-    fn stored(&self, entry: RaftEntry) -> (Entry, Option<crate::appends::completion::Ticket>) {
+    /// Converts an entry to the log's format. Also returns its completion handle, if it has one.
+    fn to_stored(&self, entry: RaftEntry) -> (Entry, Option<Ticket>) {
         let log_id = from_raft(&entry.log_id);
         test_hook! {
             if self.blank_as_batch && matches!(entry.payload, Payload::Blank) {
                 return (Entry::Batch { log_id, batch: crate::tests::one_record_batch() }, None);
             }
         }
+
         match entry.payload {
             Payload::Batch { batch, ticket } => (Entry::Batch { log_id, batch }, ticket),
             Payload::Copy { batch, appended_ms } => (Entry::Copy { log_id, batch, appended_ms }, None),
@@ -121,9 +130,7 @@ impl RaftLog {
     }
 
     /// The part of a range that is in the log.
-    fn held(&self, range: impl RangeBounds<u64>) -> std::ops::Range<u64> {
-        use std::ops::Bound;
-        let log = self.partition.log();
+    fn clamp_to_log(&self, range: impl RangeBounds<u64>) -> Range<u64> {
         let start = match range.start_bound() {
             Bound::Included(start) => *start,
             Bound::Excluded(start) => start + 1,
@@ -134,10 +141,13 @@ impl RaftLog {
             Bound::Excluded(end) => *end,
             Bound::Unbounded => u64::MAX,
         };
-        let first = log.floor().map_or(0, |floor| floor.index + 1);
-        let behind = log.last_log_id().map_or(0, |last| last.index + 1);
-        let start = start.max(first);
-        start..end.min(behind).max(start)
+
+        let log = self.partition.log();
+        let log_start = log.floor().map_or(0, |floor| floor.index + 1);
+        let log_end = log.last_log_id().map_or(0, |last| last.index + 1);
+
+        let start = start.max(log_start);
+        start..end.min(log_end).max(start)
     }
 
     /// Reads entries for a follower. Waiting for the disk on the runtime's thread would stall clients, and could make
@@ -146,37 +156,49 @@ impl RaftLog {
     /// With `may_merge`, entries that compaction has emptied stay merged. All returned entries are then committed.
     async fn read(
         &self,
-        range: std::ops::Range<u64>,
+        range: Range<u64>,
         max_bytes: u64,
         may_merge: bool,
     ) -> Result<Vec<Entry>, LogStoreError> {
         let log = self.partition.log();
         let read_committed = if may_merge { Log::merged_entries } else { Log::entries };
+
+        let committed_end = self.partition.committed().map_or(0, |last| last.index + 1);
+        let committed = range.start..range.end.min(committed_end);
+        if committed.is_empty() {
+            return log.entries(range, max_bytes);
+        }
+
         // Uncommitted entries could be truncated while the blocking thread reads them, so that thread reads only
         // committed entries.
-        let end = range.end.min(self.partition.committed().map_or(0, |last| last.index + 1));
-        if range.start < end && log.bytes_after(range.start) > OLD_BYTES.get() {
-            let read = tasks::spawn_blocking(move || read_committed(&log, range.start..end, max_bytes));
+        if log.bytes_after(committed.start) > OLD_BYTES.get() {
+            let read = tasks::spawn_blocking(move || read_committed(&log, committed, max_bytes));
             // A join error means that the runtime is shutting down.
             return read.await.unwrap_or(Ok(Vec::new()));
         }
-        if range.start < end {
-            return read_committed(&log, range.start..end, max_bytes);
-        }
-        log.entries(range, max_bytes)
+        read_committed(&log, committed, max_bytes)
     }
 
-    /// The last entry that a follower of this leader probably has: all that is committed, and all that the previous
+    /// Guesses the last entry that a follower of this leader has: all that is committed, and all that the previous
     /// leader sent. If the guess is right, it saves openraft a binary search with a round trip and a read per step.
-    fn guess(&self, range: &std::ops::Range<u64>) -> Option<[RaftEntry; 2]> {
-        let before_term = self.partition.log().terms().last()?.first_index.saturating_sub(1);
-        let index = before_term.max(self.partition.committed().map_or(0, |last| last.index));
+    ///
+    /// Returns placeholders for the start of `range` and for that entry, or `None` if the guess is of no use in `range`.
+    fn guess_follower_end(&self, range: &Range<u64>) -> Option<[RaftEntry; 2]> {
+        let last_before_term = self.partition.log().terms().last()?.first_index.saturating_sub(1);
+        let last_committed = self.partition.committed().map_or(0, |last| last.index);
+        let guess = last_before_term.max(last_committed);
+
+        let is_useful = self.partition.is_elected() && range.start < guess && guess < range.end;
+        if !is_useful {
+            return None;
+        }
+
         let placeholder = |index| Some(skipped(LogId { term: self.partition.term_at(index)?, index }));
-        let is_useful = self.partition.is_elected() && range.start < index && index < range.end;
-        is_useful.then(|| Some([placeholder(range.start)?, placeholder(index)?]))?
+        Some([placeholder(range.start)?, placeholder(guess)?])
     }
 
-    fn heads(&self, range: std::ops::Range<u64>) -> io::Result<Vec<RaftEntry>> {
+    /// Reads entries to apply: control entries, and the headers of batches.
+    fn heads(&self, range: Range<u64>) -> io::Result<Vec<RaftEntry>> {
         if range.is_empty() {
             return Ok(Vec::new());
         }
@@ -189,6 +211,33 @@ impl RaftLog {
         self.partition.fail(&error.to_string());
         io::Error::other(error)
     }
+}
+
+/// A flusher that stops drops the senders of its unfinished work.
+fn flusher_stopped(_: oneshot::error::RecvError) -> io::Error {
+    io::Error::other("the flusher stopped")
+}
+
+/// Converts stored entries for a follower. A merged batch is followed by a placeholder for the last entry that it stands for.
+fn to_replicated(log: &Log, stored: Vec<Entry>) -> io::Result<Vec<RaftEntry>> {
+    let mut entries = Vec::with_capacity(stored.len());
+    for entry in stored {
+        let (log_id, payload) = match entry {
+            Entry::Control { log_id, payload } => (log_id, Payload::decode_control(&payload)?),
+            Entry::Batch { log_id, batch } | Entry::Copy { log_id, batch, .. } => {
+                let appended_ms = log.appended_ms(batch.base_offset());
+                (log_id, Payload::Copy { batch, appended_ms })
+            }
+        };
+
+        let entry = RaftEntry { log_id: to_raft(log_id), payload };
+        let last = last_of(&entry);
+        entries.push(entry);
+        if last != log_id {
+            entries.push(skipped(last));
+        }
+    }
+    Ok(entries)
 }
 
 /// Converts a stored header into an entry for the state machine.
@@ -210,7 +259,7 @@ impl RaftLogReader<TypeConfig> for RaftLog {
         &mut self,
         range: RB,
     ) -> Result<Vec<RaftEntry>, io::Error> {
-        self.heads(self.held(range))
+        self.heads(self.clamp_to_log(range))
     }
 
     async fn read_vote(&mut self) -> Result<Option<VoteOf<TypeConfig>>, io::Error> {
@@ -223,27 +272,32 @@ impl RaftLogReader<TypeConfig> for RaftLog {
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<RaftEntry>, io::Error> {
         let log = self.partition.log();
         let is_purged = || log.floor().is_some_and(|floor| start <= floor.index);
-        let range = self.held(start..end);
+        let range = self.clamp_to_log(start..end);
         if range.is_empty() || is_purged() {
             return Ok(Vec::new());
         }
-        if self.read_upto.is_none()
-            && let Some(guess) = self.guess(&range)
-        {
-            self.read_upto = Some(guess[1].log_id.index + 1);
-            return Ok(guess.into());
+
+        let is_first_read = self.read_upto.is_none();
+        if is_first_read && let Some([first, guessed]) = self.guess_follower_end(&range) {
+            self.read_upto = Some(guessed.log_id.index + 1);
+            return Ok(vec![first, guessed]);
         }
+
         let is_sequential = self.read_upto.unwrap_or(0) == start;
         let max_bytes = if is_sequential { REPLICATION_BYTES.get() } else { PROBE_BYTES.get() };
-        let unsent = self.partition.take_unsent(range.clone(), max_bytes);
-        let entries = match unsent.is_empty() {
-            true => Box::pin(self.read(range, max_bytes, is_sequential)).await,
-            false => Ok(unsent.into_iter().map(|(log_id, batch)| Entry::Batch { log_id, batch }).collect()),
+        let cached = self.partition.take_unsent(range.clone(), max_bytes);
+        let read = if cached.is_empty() {
+            Box::pin(self.read(range, max_bytes, is_sequential)).await
+        } else {
+            Ok(cached.into_iter().map(|(log_id, batch)| Entry::Batch { log_id, batch }).collect())
         };
-        let entries = match entries {
-            // the files were removed while they were read
-            _ if is_purged() => return Ok(Vec::new()),
-            Ok(entries) => entries,
+
+        // The files may have been removed while they were read.
+        if is_purged() {
+            return Ok(Vec::new());
+        }
+        let stored = match read {
+            Ok(stored) => stored,
             // Not fatal: the replica still votes and appends. The repair loop transfers leadership to a replica that
             // can read these entries.
             Err(error) => {
@@ -252,22 +306,10 @@ impl RaftLogReader<TypeConfig> for RaftLog {
                 return Ok(Vec::new());
             }
         };
-        let mut read = Vec::with_capacity(entries.len());
-        for entry in entries {
-            let (log_id, payload) = match entry {
-                Entry::Control { log_id, payload } => (log_id, Payload::decode_control(&payload)?),
-                Entry::Batch { log_id, batch } | Entry::Copy { log_id, batch, .. } => {
-                    let appended_ms = log.appended_ms(batch.base_offset());
-                    (log_id, Payload::Copy { batch, appended_ms })
-                }
-            };
-            let entry = RaftEntry { log_id: to_raft(log_id), payload };
-            let last = last_of(&entry);
-            read.push(entry);
-            read.extend((last != log_id).then(|| skipped(last)));
-        }
-        self.read_upto = Some(read.last().map_or(start, |last| last.log_id.index + 1));
-        Ok(read)
+
+        let entries = to_replicated(&log, stored)?;
+        self.read_upto = Some(entries.last().map_or(start, |last| last.log_id.index + 1));
+        Ok(entries)
     }
 
     /// Streams headers to the state machine, in bounded chunks.
@@ -279,47 +321,53 @@ impl RaftLogReader<TypeConfig> for RaftLog {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let log = self.clone();
-        let range = self.held(range);
-        stream::iter(Heads { log, next: range.start, end: range.end, read: Vec::new().into_iter() })
+        let range = self.clamp_to_log(range);
+        stream::iter(Heads { log, next: range.start, end: range.end, chunk: Vec::new().into_iter() })
     }
 
     /// The last log ID of each term in the range.
     async fn get_key_log_ids(
         &mut self,
-        range: std::ops::RangeInclusive<LogIdOf<TypeConfig>>,
+        range: RangeInclusive<LogIdOf<TypeConfig>>,
     ) -> Result<Vec<LogIdOf<TypeConfig>>, io::Error> {
-        let (first, last) = (from_raft(range.start()), from_raft(range.end()));
+        let first = from_raft(range.start()).index;
+        let last = from_raft(range.end()).index;
+
+        // A term ends where the next one begins. The current term has no end yet.
         let terms = self.partition.log().terms();
-        let ends = terms.iter().skip(1).map(|next| next.first_index - 1).chain([u64::MAX]);
-        let mut ids: Vec<LogIdOf<TypeConfig>> = terms
-            .iter()
-            .zip(ends)
-            .filter(|(row, end)| *end >= first.index && row.first_index <= last.index)
-            .map(|(row, end)| to_raft(LogId { term: row.term, index: end.min(last.index) }))
-            .collect();
-        ids.dedup();
-        Ok(ids)
+        let last_indexes = terms.iter().skip(1).map(|next| next.first_index - 1).chain([u64::MAX]);
+
+        let mut log_ids = Vec::new();
+        for (row, last_of_term) in terms.iter().zip(last_indexes) {
+            if last_of_term >= first && row.first_index <= last {
+                log_ids.push(to_raft(LogId { term: row.term, index: last_of_term.min(last) }));
+            }
+        }
+        log_ids.dedup();
+        Ok(log_ids)
     }
 }
 
 /// Iterates over the entries to apply, reading them in chunks.
 struct Heads {
     log: RaftLog,
+    /// The index at which the next chunk begins.
     next: u64,
     end: u64,
-    read: std::vec::IntoIter<RaftEntry>,
+    chunk: std::vec::IntoIter<RaftEntry>,
 }
 
 impl Iterator for Heads {
     type Item = io::Result<RaftEntry>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if let Some(entry) = self.read.next() {
+        if let Some(entry) = self.chunk.next() {
             return Some(Ok(entry));
         }
         if self.next >= self.end {
             return None;
         }
+
         let until = self.end.min(self.next + APPLY_HEADS.get());
         match self.log.heads(self.next..until) {
             Ok(entries) if entries.is_empty() => {
@@ -329,8 +377,8 @@ impl Iterator for Heads {
             }
             Ok(entries) => {
                 self.next += entries.len() as u64;
-                self.read = entries.into_iter();
-                self.read.next().map(Ok)
+                self.chunk = entries.into_iter();
+                self.chunk.next().map(Ok)
             }
             Err(error) => {
                 self.next = self.end;
@@ -360,7 +408,8 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         if i32::try_from(vote.term).is_err() {
             return Err(io::Error::other(format!("term {} does not fit a leader epoch", vote.term)));
         }
-        self.partition.before_save_vote(vote).map_err(|violation| self.broken(violation))?;
+
+        self.partition.before_save_vote(vote).map_err(|violation| self.diverged(violation))?;
         self.write(WalRecord::Vote { replica: self.partition.replica(), vote }).await?;
         self.partition.vote_saved(vote);
         Ok(())
@@ -368,7 +417,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
 
     async fn save_committed(&mut self, committed: Option<LogIdOf<TypeConfig>>) -> Result<(), io::Error> {
         let committed = committed.as_ref().map(from_raft);
-        self.partition.commit(committed).map_err(|violation| self.broken(violation))
+        self.partition.commit(committed).map_err(|violation| self.diverged(violation))
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogIdOf<TypeConfig>>, io::Error> {
@@ -390,9 +439,12 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
     async fn truncate_after(&mut self, last_log_id: Option<LogIdOf<TypeConfig>>) -> Result<(), io::Error> {
         let after = last_log_id.as_ref().map(from_raft);
         let log = self.partition.log();
-        if after.is_some_and(|after| log.last_log_id().is_none_or(|last| last.index <= after.index)) {
+        let removes_nothing =
+            after.is_some_and(|after| log.last_log_id().is_none_or(|last| last.index <= after.index));
+        if removes_nothing {
             return Ok(());
         }
+
         self.partition.end_caching().await?;
         let end = log.truncate_after(after).map_err(|error| self.failed(error))?;
         test_hook! {
@@ -401,12 +453,14 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
                 return Ok(());
             }
         }
+
         let (sender, receiver) = oneshot::channel();
         self.push(Work::record(
             WalRecord::Cut { replica: self.partition.replica(), after: end.last, end },
             AfterDurable::CutFiles(Arc::clone(&self.partition), sender),
         ));
-        receiver.await.map_err(|_| io::Error::other("the flusher stopped"))?;
+        receiver.await.map_err(flusher_stopped)?;
+
         self.partition.cut(end.last, end.next_offset);
         Ok(())
     }
@@ -417,9 +471,10 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         if log.floor().is_some_and(|floor| upto.index <= floor.index) {
             return Ok(());
         }
-        let beyond = log.last_log_id().is_none_or(|last| upto.index > last.index);
+
+        let is_beyond_end = log.last_log_id().is_none_or(|last| upto.index > last.index);
         test_hook! {
-            if beyond && self.blank_as_batch {
+            if is_beyond_end && self.blank_as_batch {
                 // openraft's test suite purges beyond the log end. That is allowed only if a snapshot covers the purged
                 // entries, so install an empty snapshot instead.
                 let next_offset = log.next_offset();
@@ -433,14 +488,16 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
             }
         }
         test_hook! {
-            let beyond = beyond && !self.purges_beyond_end;
+            let is_beyond_end = is_beyond_end && !self.purges_beyond_end;
         }
-        if beyond && log.size() > 0 && !self.may_purge_beyond_end(upto) {
+        if is_beyond_end && log.size() > 0 && !self.may_purge_beyond_end(upto) {
             self.partition.fail("openraft tried to purge a log beyond its end");
             return Err(io::Error::other(format!("purge to {upto:?} above the end {:?}", log.last_log_id())));
         }
+
         self.partition.end_caching().await?;
         let (offset, files) = log.purge(upto).map_err(|error| self.failed(error))?;
+
         let replica = self.partition.replica();
         if let Some(snapshot) = self.partition.snapshot() {
             self.push(Work::record(
@@ -471,68 +528,105 @@ impl RaftLog {
         entries: impl IntoIterator<Item = RaftEntry>,
         callback: Option<IOFlushed<TypeConfig>>,
     ) -> io::Result<Option<Append>> {
+        let log = self.partition.log();
+        let mut end = LogEnd { last: log.last_log_id(), next_offset: log.next_offset() };
         // The completion handles of `acks=0` and `acks=1` batches, each with the position of its batch in `entries`.
         let mut tickets = Vec::new();
-        let log = self.partition.log();
-        let mut end = (log.last_log_id(), log.next_offset());
-        let mut continues = Ok(());
-        let stored = entries.into_iter().enumerate().map_while(|(place, entry)| {
-            let log_id = from_raft(&entry.log_id);
-            let mut entry = entry;
+        let mut continuity = Ok(());
+
+        // `Log::append` collects this iterator, which saves a second vector. It ends before an entry that does not
+        // continue the log.
+        let stored = entries.into_iter().enumerate().map_while(|(place, mut entry)| {
             if let Payload::Mirrored(write) = entry.payload {
-                entry.payload = write.resolve(end.1);
+                entry.payload = write.resolve(end.next_offset);
             }
-            if let Payload::Batch { batch, .. } = &entry.payload {
-                end.1 += i64::from(batch.last_offset_delta()) + 1;
-            }
-            if let Payload::Copy { batch, .. } = &mut entry.payload {
-                if batch.base_offset() != end.1
-                    && let Ok(follows) = follow(batch.clone(), end.1)
-                {
-                    *batch = follows;
-                }
-                let header = batch.header();
-                continues = Invariants::copied(log_id, &header, end.0, end.1);
-                end.1 = header.next_offset();
-            }
+            continuity = end.advance(&mut entry);
             if let Payload::Membership(membership) = &entry.payload {
                 self.partition.before_append_membership(membership);
             }
-            end.0 = Some(last_of(&entry));
-            let (entry, ticket) = self.stored(entry);
-            tickets.extend(ticket.map(|ticket| (place, ticket)));
-            continues.is_ok().then_some(entry)
+
+            let (entry, ticket) = self.to_stored(entry);
+            if let Some(ticket) = ticket {
+                tickets.push((place, ticket));
+            }
+            continuity.is_ok().then_some(entry)
         });
         let mut writes = Vec::with_capacity(1);
         log.append(stored, self.partition.now_ms(), &mut writes);
-        continues.map_err(|violation| self.broken(violation))?;
-        let mut tickets = tickets.into_iter().peekable();
-        for (place, write) in writes.iter().enumerate() {
-            let ticket = tickets.next_if(|(of, _)| *of == place).map(|(_, ticket)| ticket);
-            match write {
-                QueuedWrite::Control { log_id, payload, .. } => {
-                    self.partition
-                        .appended_control(*log_id, payload)
-                        .map_err(|violation| self.broken(violation))?;
-                }
-                QueuedWrite::Batch { log_id, batch, position, .. } => {
-                    self.partition
-                        .appended(*log_id, batch, *position == 0, ticket)
-                        .map_err(|violation| self.broken(violation))?;
-                }
-            }
-        }
+        continuity.map_err(|violation| self.diverged(violation))?;
+
+        self.report_appended(&writes, tickets)?;
+
         let Some(last) = writes.last().map(QueuedWrite::last_entry) else {
-            callback.into_iter().for_each(|callback| callback.io_completed(Ok(())));
+            if let Some(callback) = callback {
+                callback.io_completed(Ok(()));
+            }
             return Ok(None);
         };
         let next_offset = log.next_offset();
         Ok(Some(Append { partition: Arc::clone(&self.partition), writes, last, next_offset, callback }))
     }
 
+    /// Tells the partition about each appended entry. Each ticket comes with the position of its batch in `writes`.
+    fn report_appended(&self, writes: &[QueuedWrite], tickets: Vec<(usize, Ticket)>) -> io::Result<()> {
+        let mut tickets = tickets.into_iter().peekable();
+        for (place, write) in writes.iter().enumerate() {
+            let ticket =
+                tickets.next_if(|(ticket_place, _)| *ticket_place == place).map(|(_, ticket)| ticket);
+            match write {
+                QueuedWrite::Control { log_id, payload, .. } => {
+                    self.partition
+                        .appended_control(*log_id, payload)
+                        .map_err(|violation| self.diverged(violation))?;
+                }
+                QueuedWrite::Batch { log_id, batch, position, .. } => {
+                    let begins_segment = *position == 0;
+                    self.partition
+                        .appended(*log_id, batch, begins_segment, ticket)
+                        .map_err(|violation| self.diverged(violation))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Whether the log may be purged up to `upto`, which is beyond the log's end. Such a purge removes all entries, so
     /// a snapshot must cover everything up to `upto` (durability rule 4).
     fn may_purge_beyond_end(&self, upto: LogId) -> bool {
         self.partition.snapshot().is_some_and(|snapshot| snapshot.log_id >= Some(upto))
+    }
+}
+
+/// Where the log will end once the entries seen so far are appended.
+struct LogEnd {
+    last: Option<LogId>,
+    next_offset: i64,
+}
+
+impl LogEnd {
+    /// Fits `entry` to the end of the log, and moves the end past it.
+    ///
+    /// # Errors
+    /// The entry is a copied batch that does not continue the log.
+    fn advance(&mut self, entry: &mut RaftEntry) -> Result<(), Violation> {
+        let mut continuity = Ok(());
+        match &mut entry.payload {
+            Payload::Batch { batch, .. } => self.next_offset += i64::from(batch.last_offset_delta()) + 1,
+            Payload::Copy { batch, .. } => {
+                if batch.base_offset() != self.next_offset
+                    && let Ok(fitted) = follow(batch.clone(), self.next_offset)
+                {
+                    *batch = fitted;
+                }
+                let header = batch.header();
+                continuity =
+                    Invariants::copied(from_raft(&entry.log_id), &header, self.last, self.next_offset);
+                self.next_offset = header.next_offset();
+            }
+            _ => {}
+        }
+
+        self.last = Some(last_of(entry));
+        continuity
     }
 }

@@ -32,6 +32,13 @@ use crate::{
     },
 };
 
+/// How long to wait for an unreachable node before reporting an error to openraft. The wait is limited because openraft
+/// cannot purge entries that are waiting to be sent.
+const UNREACHABLE_WAIT: Duration = Duration::from_secs(5);
+
+/// The responses to a stream of AppendEntries requests.
+type AppendResponses<'a> = BoxStream<'a, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+
 /// openraft's network factory for one partition.
 #[derive(Clone, Debug)]
 pub(crate) struct Peers {
@@ -47,10 +54,12 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
     type Network = Peer;
 
     async fn new_client(&mut self, target: u64, _node: &EmptyNode) -> Peer {
-        let Self { transport, throttle, own, topic, partition } = self;
-        let target = Target { topic: *topic, partition: *partition, replica: ReplicaId(target) };
-        let (transport, throttle) = (Arc::clone(transport), Arc::clone(throttle));
-        Peer { transport, throttle, own: Weak::clone(own), target }
+        Peer {
+            transport: Arc::clone(&self.transport),
+            throttle: Arc::clone(&self.throttle),
+            own: Weak::clone(&self.own),
+            target: Target { topic: self.topic, partition: self.partition, replica: ReplicaId(target) },
+        }
     }
 }
 
@@ -66,10 +75,16 @@ pub(crate) struct Peer {
 impl Peer {
     /// If reassignments are paused and the peer is a learner, returns a future that completes when they resume.
     pub(super) fn pause(&self) -> Option<BoxFuture<'static, ()>> {
-        let is_held = *self.throttle.paused.borrow()
-            && self.target.topic != METADATA_TOPIC_ID
-            && !self.own.upgrade()?.voters().contains(&self.target.replica.0);
-        let mut paused = is_held.then(|| self.throttle.paused.subscribe())?;
+        let is_paused = *self.throttle.paused.borrow();
+        if !is_paused || self.target.topic == METADATA_TOPIC_ID {
+            return None;
+        }
+        let is_voter = self.own.upgrade()?.voters().contains(&self.target.replica.0);
+        if is_voter {
+            return None;
+        }
+
+        let mut paused = self.throttle.paused.subscribe();
         Some(async move { _ = paused.wait_for(|paused| !paused).await }.boxed())
     }
 }
@@ -79,15 +94,21 @@ impl RaftNetworkV2<TypeConfig> for Peer {
 
     /// Does not poll `input` while the peer is unreachable. Polling reads entries from the log, so thousands of Raft
     /// groups would otherwise each hold a MiB of entries that they cannot send.
-    fn stream_append<'s, S>(&'s mut self, input: S, _option: RPCOption) -> BoxFuture<'s, Streamed<'s>>
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        _option: RPCOption,
+    ) -> BoxFuture<'s, Result<AppendResponses<'s>, RPCError<TypeConfig>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        let Some(absence) = self.transport.absence(self.target).or_else(|| self.pause()) else {
+        let Some(peer_returns) = self.transport.absence(self.target).or_else(|| self.pause()) else {
             return async move { Ok(Pipeline::new(self, input).boxed()) }.boxed();
         };
+
+        // The stream fails even if the peer returns in time. openraft then starts a new one.
         async {
-            let _ = timeout(UNREACHABLE_WAIT, absence).await;
+            let _ = timeout(UNREACHABLE_WAIT, peer_returns).await;
             let error =
                 AnyError::error(format!("the node of replica {} is unreachable", self.target.replica));
             Err(RPCError::Unreachable(Unreachable::new(&error)))
@@ -139,9 +160,3 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         self.transport.snapshot(self.target, vote, snapshot).await.map_err(StreamingError::Unreachable)
     }
 }
-
-/// How long to wait for an unreachable node before reporting an error to openraft. The wait is limited because openraft
-/// cannot purge entries that are waiting to be sent.
-const UNREACHABLE_WAIT: Duration = Duration::from_secs(5);
-type Streamed<'a> =
-    Result<BoxStream<'a, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>;

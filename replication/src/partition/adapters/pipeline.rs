@@ -26,7 +26,7 @@ use openraft::{
 };
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::{network::Peer, throttle::Backlog};
+use super::{network::Peer, throttle::CatchUpMeter};
 use crate::{
     Partition,
     metadata::METADATA_TOPIC_ID,
@@ -62,8 +62,10 @@ struct Next {
     is_exclusive: bool,
 }
 
+/// A request that has been sent, and whose response has not been reported to openraft yet.
 struct InFlight<'a> {
     reply: RpcFuture<'a, AppendReply>,
+    /// The output of `reply`. It waits here until all earlier responses have been reported.
     result: Option<Result<AppendReply, Unreachable<TypeConfig>>>,
     prev: Option<LogIdOf<TypeConfig>>,
     /// The last entry that was sent.
@@ -77,14 +79,16 @@ struct InFlight<'a> {
 
 pub(crate) struct Pipeline<'a, S> {
     peer: &'a Peer,
+    /// openraft's requests. `None` once the stream is ending.
     input: Option<S>,
     next: Option<Next>,
     in_flight: VecDeque<InFlight<'a>>,
     /// Whether nothing has been sent yet. openraft starts a new stream for each heartbeat, and for each probe of the
     /// follower's log end.
     is_first: bool,
+    /// Whether consumers read from the follower, according to its last response.
     has_readers: bool,
-    backlog: Backlog,
+    catch_up: CatchUpMeter,
     /// Fires when `next` must be sent although it has no entries.
     commit_timer: Option<Pin<Box<Sleep>>>,
     /// Held until a delayed commit index update has been delivered.
@@ -104,7 +108,7 @@ impl<'a, S: Stream<Item = Request> + Unpin> Pipeline<'a, S> {
             in_flight: VecDeque::new(),
             is_first: true,
             has_readers: false,
-            backlog: Backlog::default(),
+            catch_up: CatchUpMeter::default(),
             commit_timer: None,
             awake: None,
         }
@@ -112,39 +116,49 @@ impl<'a, S: Stream<Item = Request> + Unpin> Pipeline<'a, S> {
 
     /// Ends the stream. openraft then starts a new one after the last acknowledged entry.
     fn end(&mut self) {
-        (self.input, self.next) = (None, None);
+        self.input = None;
+        self.next = None;
         self.in_flight.clear();
     }
 
     /// Whether another request may be taken from openraft.
     fn has_room(&self, own: &Partition, context: &Context<'_>) -> bool {
-        self.in_flight.back().is_none_or(|last| {
-            self.in_flight.len() < MAX_IN_FLIGHT.get()
-                && !last.is_exclusive
-                && own.has_entries_after(last.last.map(|it| it.index), context.waker())
-                && own.lane().window().has_room()
-        })
+        let Some(newest) = self.in_flight.back() else { return true };
+
+        self.in_flight.len() < MAX_IN_FLIGHT.get()
+            && !newest.is_exclusive
+            && own.has_entries_after(newest.last.map(|last| last.index), context.waker())
+            && own.lane().window().has_room()
     }
 
     /// Takes requests from openraft until one has entries.
     fn poll_input(&mut self, own: &Arc<Partition>, context: &mut Context<'_>) {
         while self.next.as_ref().is_none_or(|next| next.request.entries.is_empty())
             && self.has_room(own, context)
-            && let Some(input) = &mut self.input
-            && let Poll::Ready(request) = input.poll_next_unpin(context)
         {
-            let Some(request) = request else {
-                self.input = None;
-                return;
+            let Some(input) = &mut self.input else { return };
+            let request = match input.poll_next_unpin(context) {
+                Poll::Ready(Some(request)) => request,
+                Poll::Ready(None) => {
+                    self.input = None;
+                    return;
+                }
+                Poll::Pending => return,
             };
-            if request.entries.is_empty() && !self.in_flight.is_empty() {
-                // The new entries could not be read. See the module's comment for why no response may be used now.
-                return self.end();
+
+            if request.entries.is_empty() {
+                if !self.in_flight.is_empty() {
+                    // The new entries could not be read. See the module's comment for why no response may be used now.
+                    self.end();
+                    return;
+                }
+                // An update of the commit index that replaces a waiting one keeps its deadline.
+                if self.next.is_none() && !self.is_first {
+                    self.awake.get_or_insert_with(|| own.stay_awake());
+                    self.start_commit_timer();
+                }
             }
-            if request.entries.is_empty() && self.next.is_none() && !self.is_first {
-                self.awake.get_or_insert_with(|| own.stay_awake());
-                self.start_commit_timer();
-            }
+
             self.next = Some(self.prepare(own, request));
             if self.is_first {
                 return;
@@ -161,67 +175,60 @@ impl<'a, S: Stream<Item = Request> + Unpin> Pipeline<'a, S> {
         }
     }
 
+    /// Puts a request into the form that the follower accepts, and decides how it is to be sent.
     fn prepare(&mut self, own: &Partition, mut request: Request) -> Next {
         remove_skipped(&mut request);
-        let (last, is_merged) = (last_entry(&request), has_merged(&request));
+        let last = last_entry(&request);
+        let is_merged = has_merged(&request);
         if is_merged && !self.peer.transport.accepts_merged(self.peer.target) {
             expand(&mut request);
         }
+
         let bytes = request.entries.iter().map(|entry| entry.payload.size() as u64).sum();
         // A new leader cannot serve until it has found the follower's log end, so probes bypass the throttle.
-        let throttled = match bytes > 0 && !self.is_first {
-            true => self.backlog.charge(own, request.prev_log_id.map_or(0, |it| it.index), bytes),
-            false => None,
+        let throttled = if bytes > 0 && !self.is_first {
+            let follower_end = request.prev_log_id.map_or(0, |prev| prev.index);
+            self.catch_up.charge(own, follower_end, bytes)
+        } else {
+            None
         };
-        Next {
-            request,
-            last,
-            bytes,
-            throttled,
-            is_exclusive: self.is_first || is_merged || throttled.is_some(),
-        }
+
+        let is_exclusive = self.is_first || is_merged || throttled.is_some();
+        Next { request, last, bytes, throttled, is_exclusive }
     }
 
     /// Takes the next request, if it should be sent now.
     fn take_due(&mut self, context: &mut Context<'_>) -> Option<Next> {
-        let next = self.next.as_ref().filter(|next| !next.is_exclusive || self.in_flight.is_empty())?;
+        let next = self.next.as_ref()?;
+        if next.is_exclusive && !self.in_flight.is_empty() {
+            return None;
+        }
+
         // Nodes serve clients from their local metadata replica, so metadata commits are sent without delay.
-        let is_delayed = next.request.entries.is_empty()
+        let may_wait = next.request.entries.is_empty()
             && !self.is_first
             && self.input.is_some()
-            && self.peer.target.topic != METADATA_TOPIC_ID
-            && self.commit_timer.as_mut().is_some_and(|timer| timer.poll_unpin(context).is_pending());
-        self.next.take_if(|_| !is_delayed)
+            && self.peer.target.topic != METADATA_TOPIC_ID;
+        if may_wait && let Some(timer) = &mut self.commit_timer {
+            let deadline = timer.poll_unpin(context);
+            if deadline.is_pending() {
+                return None;
+            }
+        }
+
+        self.next.take()
     }
 
     fn send(&mut self, own: &Arc<Partition>, next: Next) {
-        let Next { request, last: expected, bytes, throttled, is_exclusive } = next;
-        let (peer, is_first) = (self.peer, std::mem::take(&mut self.is_first));
-        let (prev, last) = (request.prev_log_id, last_entry(&request));
-        let channel = match is_first && request.entries.is_empty() {
-            true => Channel::Priority,
-            false => own.lane().channel(),
-        };
-        // Never fail a stream's first request because of the purge. After errors, openraft waits up to a second between
-        // attempts, until a request succeeds. Retention may run twice during one wait and leave the follower behind the
-        // retained log again. The follower would then get one snapshot after another, and never any entries.
-        let reply = if peer.pause().is_some() {
-            std::future::ready(Err(unreachable("moves are paused".to_owned()))).boxed()
-        } else if !is_first && own.is_purge_blocked_by(prev.map_or(0, |it| it.index)) {
-            let error = unreachable(format!("replica {} is behind the retained log", peer.target.replica));
-            std::future::ready(Err(error)).boxed()
-        } else if let Some(throttled) = throttled {
-            async move {
-                let is_urgent = || peer.own.upgrade().is_none_or(|own| own.waits_for(peer.target.replica));
-                peer.throttle.take(throttled, is_urgent).await;
-                peer.transport.append(peer.target, request, channel).await
-            }
-            .boxed()
-        } else {
-            peer.transport.append(peer.target, request, channel)
-        };
-        let pipelined = (!self.in_flight.is_empty()).then(|| own.lane().window().take(bytes));
-        let is_shortened = last != expected;
+        let Next { request, last: expected_last, bytes, throttled, is_exclusive } = next;
+        let prev = request.prev_log_id;
+        let last = last_entry(&request);
+
+        let reply = self.start_rpc(own, request, throttled);
+        self.is_first = false;
+
+        let pipelined = if self.in_flight.is_empty() { None } else { Some(own.lane().window().take(bytes)) };
+        let is_shortened = last != expected_last;
         self.in_flight.push_back(InFlight {
             reply,
             result: None,
@@ -233,29 +240,75 @@ impl<'a, S: Stream<Item = Request> + Unpin> Pipeline<'a, S> {
         });
     }
 
+    /// Passes a request to the transport, once the throttle admits `throttled` bytes. The reply is an error at once if
+    /// the follower must not be sent entries now.
+    fn start_rpc(
+        &self,
+        own: &Partition,
+        request: Request,
+        throttled: Option<u64>,
+    ) -> RpcFuture<'a, AppendReply> {
+        let peer = self.peer;
+        let is_heartbeat = self.is_first && request.entries.is_empty();
+        let channel = if is_heartbeat { Channel::Priority } else { own.lane().channel() };
+
+        if peer.pause().is_some() {
+            return std::future::ready(Err(unreachable("moves are paused".to_owned()))).boxed();
+        }
+
+        // Never fail a stream's first request because of the purge. After errors, openraft waits up to a second between
+        // attempts, until a request succeeds. Retention may run twice during one wait and leave the follower behind the
+        // retained log again. The follower would then get one snapshot after another, and never any entries.
+        let follower_end = request.prev_log_id.map_or(0, |prev| prev.index);
+        if !self.is_first && own.is_purge_blocked_by(follower_end) {
+            let error = unreachable(format!("replica {} is behind the retained log", peer.target.replica));
+            return std::future::ready(Err(error)).boxed();
+        }
+
+        let Some(throttled) = throttled else { return peer.transport.append(peer.target, request, channel) };
+        async move {
+            let is_urgent = || peer.own.upgrade().is_none_or(|own| own.waits_for(peer.target.replica));
+            peer.throttle.take(throttled, is_urgent).await;
+            peer.transport.append(peer.target, request, channel).await
+        }
+        .boxed()
+    }
+
+    /// Polls the requests in flight, except the `skip` oldest, and stores the responses that have arrived.
+    fn poll_replies(&mut self, skip: usize, context: &mut Context<'_>) {
+        for request in self.in_flight.range_mut(skip..) {
+            if request.result.is_none()
+                && let Poll::Ready(result) = request.reply.poll_unpin(context)
+            {
+                request.result = Some(result);
+            }
+        }
+    }
+
     /// Handles the oldest request's response, if it has arrived. Returns what to report to openraft.
     fn take_response(&mut self, own: &Partition) -> Option<Item> {
         let result = self.in_flight.front_mut()?.result.take()?;
         let InFlight { prev, last, is_shortened, pipelined, .. } = self.in_flight.pop_front()?;
-        let response = result.map(|reply| {
+        if let Ok(reply) = &result {
             self.has_readers = reply.has_readers;
-            reply.response
-        });
-        let is_conflict = matches!(response, Ok(AppendEntriesResponse::Conflict));
+        }
+
+        let response = result.map(|reply| reply.response);
         if is_shortened || !matches!(response, Ok(AppendEntriesResponse::Success)) {
             self.end();
         }
-        let item =
-            response.map(|it| it.into_stream_result(prev, last.map(to_raft))).map_err(RPCError::Unreachable);
-        if !is_conflict {
-            return Some(item);
+        if matches!(response, Ok(AppendEntriesResponse::Conflict)) {
+            // A pipelined request may have overtaken the previous one, so its conflict proves nothing. It is sent again.
+            if pipelined.is_some() {
+                return None;
+            }
+            own.forget_followers();
         }
-        // A pipelined request may have overtaken the previous one, so its conflict proves nothing. It is sent again.
-        if pipelined.is_some() {
-            return None;
-        }
-        own.forget_followers();
-        Some(item)
+
+        Some(match response {
+            Ok(response) => Ok(response.into_stream_result(prev, last.map(to_raft))),
+            Err(error) => Err(RPCError::Unreachable(error)),
+        })
     }
 }
 
@@ -265,19 +318,21 @@ impl<S: Stream<Item = Request> + Unpin> Stream for Pipeline<'_, S> {
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Item>> {
         let this = self.get_mut();
         let Some(own) = this.peer.own.upgrade() else { return Poll::Ready(None) };
+
+        // How many of the requests in flight this call has polled. Each later pass polls only the one just sent.
         let mut polled = 0;
         loop {
-            for request in this.in_flight.range_mut(polled..).filter(|it| it.result.is_none()) {
-                if let Poll::Ready(result) = request.reply.poll_unpin(context) {
-                    request.result = Some(result);
-                }
-            }
+            this.poll_replies(polled, context);
             if let Some(item) = this.take_response(&own) {
                 return Poll::Ready(Some(item));
             }
+
             this.poll_input(&own, context);
             polled = this.in_flight.len();
-            this.awake.take_if(|_| polled == 0 && this.next.is_none());
+            if this.in_flight.is_empty() && this.next.is_none() {
+                this.awake = None;
+            }
+
             match this.take_due(context) {
                 Some(next) => this.send(&own, next),
                 None if this.input.is_none() && this.in_flight.is_empty() => return Poll::Ready(None),

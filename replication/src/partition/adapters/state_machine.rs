@@ -17,7 +17,7 @@ use openraft::{
 use crate::{
     Partition,
     raft::{
-        entry::{Applied, Payload, TypeConfig, from_raft},
+        entry::{Applied, Payload, TypeConfig, from_raft, to_raft},
         snapshot::{Meta, SnapshotContents},
     },
 };
@@ -37,6 +37,24 @@ impl StateMachine {
     pub(crate) fn new(partition: Arc<Partition>) -> Self {
         Self { partition, entries: Vec::new(), responders: Vec::new(), results: Vec::new() }
     }
+
+    /// Applies the buffered entries, and answers those who proposed them.
+    fn apply_buffered(&mut self) -> io::Result<()> {
+        if let Err(violation) = self.partition.apply(&mut self.entries, &mut self.results) {
+            self.partition.fail(&violation.to_string());
+            return Err(io::Error::other(violation));
+        }
+        if self.results.iter().any(Applied::is_trim) {
+            self.partition.trimmed();
+        }
+
+        for (responder, result) in self.responders.drain(..).zip(self.results.drain(..)) {
+            if let Some(responder) = responder {
+                responder.send(result);
+            }
+        }
+        Ok(())
+    }
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
@@ -47,46 +65,25 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         &mut self,
     ) -> Result<(Option<LogIdOf<TypeConfig>>, StoredMembershipOf<TypeConfig>), io::Error> {
         let (applied, membership) = self.partition.applied();
-        Ok((applied.map(crate::raft::entry::to_raft), membership))
+        Ok((applied.map(to_raft), membership))
     }
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let Self { partition, entries: batch, responders, results } = self;
-        loop {
-            let next = entries.try_next().await?;
-            let ended = next.is_none();
-            if let Some((entry, responder)) = next {
-                batch.push((from_raft(&entry.log_id), entry.payload));
-                responders.push(responder);
-            }
-            if ended || batch.len() == APPLY_BATCH.get() {
-                if let Err(violation) = partition.apply(batch, results) {
-                    partition.fail(&violation.to_string());
-                    return Err(io::Error::other(violation));
-                }
-                if results.iter().any(Applied::is_trim) {
-                    partition.trimmed();
-                }
-                for (responder, result) in responders.drain(..).zip(results.drain(..)) {
-                    if let Some(responder) = responder {
-                        responder.send(result);
-                    }
-                }
-            }
-            if ended {
-                return Ok(());
+        while let Some((entry, responder)) = entries.try_next().await? {
+            self.entries.push((from_raft(&entry.log_id), entry.payload));
+            self.responders.push(responder);
+            if self.entries.len() == APPLY_BATCH.get() {
+                self.apply_buffered()?;
             }
         }
+        self.apply_buffered()
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotContents> {
-        match force {
-            true => Some(self.partition.take_snapshot_now()),
-            false => self.partition.take_snapshot(),
-        }
+        if force { Some(self.partition.take_snapshot_now()) } else { self.partition.take_snapshot() }
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotContents {

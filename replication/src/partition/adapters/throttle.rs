@@ -36,14 +36,14 @@ pub(crate) struct Throttle {
 #[derive(Debug)]
 struct Debt {
     bytes: f64,
-    at: Instant,
+    updated_at: Instant,
     /// Bytes per second.
     rate: f64,
 }
 
 impl Default for Throttle {
     fn default() -> Self {
-        let debt = Debt { bytes: 0.0, at: Instant::now(), rate: u64::MAX as f64 };
+        let debt = Debt { bytes: 0.0, updated_at: Instant::now(), rate: u64::MAX as f64 };
         Self { debt: Mutex::new(debt), turn: Default::default(), paused: watch::Sender::default() }
     }
 }
@@ -58,8 +58,9 @@ impl Throttle {
     fn debt(&self) -> MutexGuard<'_, Debt> {
         let mut debt = lock(&self.debt);
         let now = Instant::now();
-        debt.bytes = (debt.bytes - debt.rate * (now - debt.at).as_secs_f64()).max(0.0);
-        debt.at = now;
+        let paid_off = debt.rate * (now - debt.updated_at).as_secs_f64();
+        debt.bytes = (debt.bytes - paid_off).max(0.0);
+        debt.updated_at = now;
         debt
     }
 
@@ -73,6 +74,7 @@ impl Throttle {
         if bytes == 0 || is_urgent() {
             return;
         }
+
         let admitted = async {
             let _turn = self.turn.lock().await;
             while let Err(wait) = self.try_take(bytes) {
@@ -80,7 +82,13 @@ impl Throttle {
             }
         };
         let mut admitted = pin!(admitted);
-        while timeout(CHECK_INTERVAL, &mut admitted).await.is_err() && !is_urgent() {}
+
+        loop {
+            let is_admitted = timeout(CHECK_INTERVAL, &mut admitted).await.is_ok();
+            if is_admitted || is_urgent() {
+                return;
+            }
+        }
     }
 
     /// Adds `bytes` to the debt if that is nearly paid off. Otherwise returns how long to wait.
@@ -90,6 +98,7 @@ impl Throttle {
         if wait > TIMER_SLACK {
             return Err(wait - TIMER_SLACK);
         }
+
         debt.bytes += bytes as f64;
         Ok(())
     }
@@ -98,32 +107,35 @@ impl Throttle {
 /// The most that a follower may be sent at once on account of the partition's new writes, in bytes.
 const MAX_CREDIT: i64 = 64 << 20;
 
-/// Decides how much of one follower's traffic counts against the throttle. Only its backlog does: the follower gets the
+/// Decides how much of one follower's traffic counts against the throttle. Only the old entries do: the follower gets the
 /// partition's new writes on top, so that it catches up even if those exceed the throttle.
 #[derive(Debug, Default)]
-pub(super) struct Backlog {
+pub(super) struct CatchUpMeter {
     /// The bytes that the follower lacked after the previous request, if it was far behind.
     missing: Option<u64>,
     /// The bytes that were written to the partition meanwhile, and have not been sent for free yet.
     credit: i64,
 }
 
-impl Backlog {
+impl CatchUpMeter {
     /// For a request of `bytes` to a follower whose log ends at index `last`: the bytes to throttle, or `None` if the
     /// follower is not [`FAR_BEHIND`].
     pub(super) fn charge(&mut self, leader: &Partition, last: u64, bytes: u64) -> Option<u64> {
         let log = leader.log();
         let missing = log.bytes_after(last);
-        let uncommitted = || log.bytes_after(leader.committed().map_or(0, |it| it.index));
+        let uncommitted = || log.bytes_after(leader.committed().map_or(0, |committed| committed.index));
         if missing <= FAR_BEHIND.get() || missing.saturating_sub(uncommitted()) <= FAR_BEHIND.get() {
             *self = Self::default();
             return None;
         }
         coverage::mark("a follower is far behind");
-        // `missing` is an estimate, so the difference can be negative.
+
+        // What the follower newly lacks was written since the previous request. `missing` is an estimate, so
+        // the difference can be negative.
         let written = self.missing.map_or(0, |before| missing.cast_signed() - before.cast_signed());
         self.missing = Some(missing.saturating_sub(bytes));
         self.credit = (self.credit + written).clamp(-FAR_BEHIND.get().cast_signed(), MAX_CREDIT);
+
         let free = self.credit.clamp(0, bytes.cast_signed());
         self.credit -= free;
         Some(bytes - free.cast_unsigned())
