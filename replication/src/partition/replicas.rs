@@ -40,8 +40,8 @@ pub(crate) use self::{
     removal::{Confirmation, FileDisposition, Removal},
 };
 use self::{
-    raft_task::{Timers, begin, of_metadata, settled, unwatched, watched},
-    removal::Leaving,
+    raft_task::{Timers, initialize_in_turn, wait_until_ready},
+    removal::Removals,
 };
 use super::{
     Host, PartitionKey, PartitionSetup,
@@ -66,6 +66,9 @@ use crate::{
 /// The counter of leadership changes must never repeat a value, even across restarts. Its initial value is therefore
 /// the node's startup time, in milliseconds, multiplied by this factor.
 pub(crate) const CHANGES_PER_START_MS: u64 = 1 << 20;
+
+/// How many replicas are hibernated at a time. Clients are served in between.
+const HIBERNATIONS_PER_TURN: usize = 32;
 
 pub(crate) struct Replicas {
     /// `None` without tiered storage.
@@ -96,13 +99,14 @@ pub(crate) struct Replicas {
     /// still assigned to this node.
     found: Mutex<Found>,
     partitions: RwLock<crate::SeedlessMap<PartitionKey, Arc<Partition>>>,
-    leaving: Arc<Leaving>,
+    removals: Arc<Removals>,
     progress: NodeProgress,
     /// For each replica, the last entry that was known to be committed before the node restarted. This entry is usually
     /// more recent than the one in the checkpoint.
     committed_before: HashMap<ReplicaId, LogId>,
 }
 
+/// The replicas that recovery found on disk.
 #[derive(Default)]
 struct Found {
     open: HashMap<ReplicaId, Arc<Partition>>,
@@ -123,7 +127,7 @@ pub(crate) struct Opening {
 
 impl Opening {
     /// Runs `open` on the partition's runtime.
-    fn of<F>(partition: Arc<Partition>, open: impl FnOnce(Arc<Partition>) -> F) -> Self
+    fn spawn<F>(partition: Arc<Partition>, open: impl FnOnce(Arc<Partition>) -> F) -> Self
     where
         F: Future<Output = Result<(), ReplicationError>> + Send + 'static,
     {
@@ -142,22 +146,25 @@ impl Opening {
     }
 }
 
+/// The outcome of [`Replicas::reconcile`].
 #[derive(Default)]
 pub(crate) struct Reconciled {
     /// The replicas that were created.
-    made: Vec<Opening>,
+    created: Vec<Opening>,
     /// The first error of a replica that could not be created.
     failed: Option<ReplicationError>,
 }
 
 impl Reconciled {
-    /// Waits until every created replica is ready.
+    /// Waits until every created replica is ready or has failed. Returns the first error.
     pub(crate) async fn serve(self) -> Result<(), ReplicationError> {
-        let mut failed = self.failed;
-        for opening in self.made {
-            failed = failed.or(opening.serves().await.err());
+        let mut first_error = self.failed;
+        for opening in self.created {
+            if let Err(error) = opening.serves().await {
+                first_error.get_or_insert(error);
+            }
         }
-        failed.map_or(Ok(()), Err)
+        first_error.map_or(Ok(()), Err)
     }
 }
 
@@ -186,25 +193,28 @@ impl Replicas {
         restart_requests: mpsc::UnboundedSender<ReplicaId>,
         committed_before: LastCommits,
     ) -> Result<Arc<Self>, ReplicationError> {
+        if options.runtimes.is_empty() {
+            return Err(ReplicationError::Storage("a node needs a runtime".to_owned()));
+        }
+
         let unsent_bytes = options.tuning.caches.replication / workers.len().max(1);
-        let start = |runtime: &Worker| {
+        let start_lane = |runtime: &Worker| {
             flusher.add_lane(|number| {
                 Lane::start(number, runtime.clone(), Arc::clone(flusher.queue()), unsent_bytes)
             })
         };
-        if options.runtimes.is_empty() {
-            return Err(ReplicationError::Storage("a node needs a runtime".to_owned()));
-        }
-        let lanes =
-            workers.iter().chain([&Worker::on(&tokio::runtime::Handle::current())]).map(start).collect();
+        let control_worker = Worker::on(&tokio::runtime::Handle::current());
+        let lanes = workers.iter().chain([&control_worker]).map(start_lane).collect();
+
         let (timers, metadata_timers) = match &options.cluster {
-            Some(_) => (watched()?, of_metadata()?),
-            None => (unwatched()?, unwatched()?),
+            Some(_) => (Timers::for_data()?, Timers::for_metadata()?),
+            None => (Timers::standalone()?, Timers::standalone()?),
         };
+
         let now_ms = (options.now)();
         Ok(Arc::new(Self {
             store: options.tier.as_ref().map(|tier| Store::new(tier, &options.entropy)),
-            leaving: Leaving::new(options.clone(), Arc::clone(&flusher)),
+            removals: Removals::new(options.clone(), Arc::clone(&flusher)),
             options,
             pool,
             flusher,
@@ -240,7 +250,7 @@ impl Replicas {
     pub(crate) async fn check_space(&self) -> std::io::Result<()> {
         let space = Arc::clone(&self.space);
         // A node that is stopping has nothing to report.
-        self.leaving.on_worker(move |_| space.state().map(drop)).await.unwrap_or(Ok(()))
+        self.removals.on_worker(move |_| space.state().map(drop)).await.unwrap_or(Ok(()))
     }
 
     pub(crate) fn progress(&self) -> &NodeProgress {
@@ -317,24 +327,40 @@ impl Replicas {
 
     /// Whether any replica's commit index has advanced since the last call.
     pub(crate) fn take_has_committed(&self) -> bool {
-        self.lanes.iter().filter(|lane| lane.take_has_committed()).count() > 0
+        // Every lane's flag must be reset, so do not stop at the first.
+        let mut has_committed = false;
+        for lane in &self.lanes {
+            has_committed |= lane.take_has_committed();
+        }
+        has_committed
     }
 
     /// Whether any leader has woken from hibernation since the last call.
     pub(crate) fn take_has_woken(&self) -> bool {
-        self.lanes.iter().filter(|lane| lane.take_has_woken()).count() > 0
+        // Every lane's flag must be reset, so do not stop at the first.
+        let mut has_woken = false;
+        for lane in &self.lanes {
+            has_woken |= lane.take_has_woken();
+        }
+        has_woken
     }
 
     /// The last committed entry of each replica (see `Replicas::last_commit`). Omits any replica that is the only voter
     /// of its Raft group.
     pub(crate) fn last_commits(&self) -> LastCommits {
         let mut commits = Vec::new();
-        for partition in self.flusher.partitions().into_iter().filter(|partition| !partition.is_alone()) {
+        for partition in self.flusher.partitions() {
+            if partition.is_alone() {
+                continue;
+            }
+
             // A committed entry that is only cached may be lost on all replicas, and then proves no divergence.
             let known =
                 if partition.uses_caching() { partition.synced_commit() } else { partition.committed() };
             let before = self.committed_before.get(&partition.replica()).copied();
-            commits.extend(known.max(before).map(|last| (partition.replica(), last)));
+            if let Some(last) = known.max(before) {
+                commits.push((partition.replica(), last));
+            }
         }
         commits
     }
@@ -351,50 +377,44 @@ impl Replicas {
         &self,
         groups: Vec<RecoveredGroup>,
         lost: Vec<ReplicaId>,
-        own: ReplicaId,
+        metadata_replica: ReplicaId,
         initial_voters: Option<&[ReplicaId]>,
     ) -> Result<(Arc<Partition>, Vec<Opening>), ReplicationError> {
         let mut openings = Vec::new();
         let mut found = lock(&self.found);
         found.lost.extend(lost);
-        found.may_be_newer = !groups.iter().any(|it| it.state.replica == own && it.state.end.last.is_some());
+        let has_metadata = groups
+            .iter()
+            .any(|group| group.state.replica == metadata_replica && group.state.end.last.is_some());
+        found.may_be_newer = !has_metadata;
+
         for RecoveredGroup { state, log, .. } in groups {
             let log = match log {
                 Ok(log) => log,
                 Err(error) => {
-                    // recovery has logged the error
+                    // Recovery has logged the error.
                     let offline = Partition::offline(self.setup(&state), &error.to_string());
                     found.open.insert(state.replica, offline);
                     continue;
                 }
             };
+
             let partition = match self.open(&state, log, initial_voters) {
                 Ok(opening) => {
                     let partition = Arc::clone(&opening.partition);
                     openings.push(opening);
                     partition
                 }
-                Err(error) => {
-                    tracing::error!(
-                        topic = state.topic, partition = state.partition, %error,
-                        "partition is offline: acknowledged data is corrupt; nothing was removed: restore its \
-                         directory from a backup or delete the topic"
-                    );
-                    // Requests to the offline partition will fail with `Storage(reason)`. If `error` is already a
-                    // storage error, unwrap it so that it is not wrapped twice.
-                    let reason = match error {
-                        ReplicationError::Storage(reason) => reason,
-                        other => other.to_string(),
-                    };
-                    Partition::offline(self.setup(&state), &reason)
-                }
+                Err(error) => self.offline_after(&state, error),
             };
             found.open.insert(state.replica, partition);
         }
-        if let Some(metadata) = found.open.remove(&own) {
+
+        if let Some(metadata) = found.open.remove(&metadata_replica) {
             return Ok((metadata, openings));
         }
-        let state = GroupState::new(own, METADATA_TOPIC_ID, METADATA_TOPIC.to_owned(), 0);
+
+        let state = GroupState::new(metadata_replica, METADATA_TOPIC_ID, METADATA_TOPIC.to_owned(), 0);
         let config = LogConfig { retention_ms: None, ..LogConfig::default() };
         let opening = self.create(&state, config, initial_voters.map(<[_]>::to_vec))?;
         let metadata = Arc::clone(&opening.partition);
@@ -402,10 +422,31 @@ impl Replicas {
         Ok((metadata, openings))
     }
 
+    /// Logs why a recovered replica could not be opened, and returns an offline partition in its place.
+    fn offline_after(&self, state: &GroupState, error: ReplicationError) -> Arc<Partition> {
+        tracing::error!(
+            topic = state.topic, partition = state.partition, %error,
+            "partition is offline: acknowledged data is corrupt; nothing was removed: restore its \
+             directory from a backup or delete the topic"
+        );
+
+        // Requests to the offline partition will fail with `Storage(reason)`. If `error` is already a storage error,
+        // unwrap it so that it is not wrapped twice.
+        let reason = match error {
+            ReplicationError::Storage(reason) => reason,
+            other => other.to_string(),
+        };
+        Partition::offline(self.setup(state), &reason)
+    }
+
     /// Wraps a recovered replica without starting a Raft task, so it handles no requests.
     pub(crate) fn unopened(&self, RecoveredGroup { state, log, .. }: &RecoveredGroup) -> Arc<Partition> {
-        let whole = log.as_ref().ok().and_then(|log| Partition::new(self.setup(state), Arc::clone(log)).ok());
-        whole.unwrap_or_else(|| Partition::offline(self.setup(state), "it is corrupt"))
+        if let Ok(log) = log
+            && let Ok(partition) = Partition::new(self.setup(state), Arc::clone(log))
+        {
+            return partition;
+        }
+        Partition::offline(self.setup(state), "it is corrupt")
     }
 
     /// Creates a replica. With `voters` it initializes a new Raft group; otherwise it joins an existing one.
@@ -416,6 +457,7 @@ impl Replicas {
         voters: Option<Vec<ReplicaId>>,
     ) -> Result<Opening, ReplicationError> {
         let log = Log::create(&self.pool, &self.options.data_dir.join(state.directory()), state, config)?;
+
         // This must be the replica's first WAL record.
         let record = WalRecord::Created {
             replica: state.replica,
@@ -424,9 +466,11 @@ impl Replicas {
             partition: state.partition,
         };
         self.lane(state).push(Work::record(record, AfterDurable::Nothing));
+
         self.start(state, log, voters)
     }
 
+    /// Starts a recovered replica.
     fn open(
         &self,
         state: &GroupState,
@@ -436,7 +480,7 @@ impl Replicas {
         // Only the metadata group is initialized here. Other groups get their voters from the metadata image later.
         let is_metadata = METADATA_REPLICAS.contains(&state.replica.0);
         let is_blank = state.end.last.is_none();
-        let voters = initial_voters.filter(|_| is_metadata && is_blank).map(<[_]>::to_vec);
+        let voters = if is_metadata && is_blank { initial_voters.map(<[_]>::to_vec) } else { None };
         self.start(state, log, voters)
     }
 
@@ -449,25 +493,26 @@ impl Replicas {
     ) -> Result<Opening, ReplicationError> {
         let partition = Partition::new(self.setup(state), log)?;
         self.flusher.add_partition(&partition);
+
         let started = self.start_raft_task(Arc::clone(&partition));
         let timers = self.timers_of(&partition);
         let initial = voters.map(|voters| (voters, self.raft_setup(&partition)));
-        Ok(Opening::of(partition, async move |partition| {
+        Ok(Opening::spawn(partition, async move |partition| {
             started.await?;
             if let Some((voters, setup)) = initial {
-                begin(&partition, voters, setup).await?;
+                initialize_in_turn(&partition, voters, setup).await?;
             }
-            settled(&partition, &timers).await
+            wait_until_ready(&partition, &timers).await
         }))
     }
 
     /// Initializes the Raft group of an open replica with an empty log.
-    fn begin(&self, partition: Arc<Partition>, voters: Vec<ReplicaId>) -> Opening {
+    fn initialize_group(&self, partition: Arc<Partition>, voters: Vec<ReplicaId>) -> Opening {
         let timers = self.timers_of(&partition);
         let setup = self.raft_setup(&partition);
-        Opening::of(partition, async move |partition| {
-            begin(&partition, voters, setup).await?;
-            settled(&partition, &timers).await
+        Opening::spawn(partition, async move |partition| {
+            initialize_in_turn(&partition, voters, setup).await?;
+            wait_until_ready(&partition, &timers).await
         })
     }
 
@@ -499,9 +544,13 @@ impl Replicas {
     }
 
     fn raft_setup(&self, partition: &Arc<Partition>) -> RaftSetup {
-        let (transport, topic) = (Arc::clone(&self.transport), partition.topic_id());
-        let (throttle, own) = (Arc::clone(&self.throttle), Arc::downgrade(partition));
-        let peers = Peers { transport, throttle, own, topic, partition: partition.index() };
+        let peers = Peers {
+            transport: Arc::clone(&self.transport),
+            throttle: Arc::clone(&self.throttle),
+            own: Arc::downgrade(partition),
+            topic: partition.topic_id(),
+            partition: partition.index(),
+        };
         RaftSetup { timers: self.timers_of(partition), peers }
     }
 
@@ -509,15 +558,18 @@ impl Replicas {
     pub(crate) async fn hibernate_idle(&self, awake: Vec<Arc<Partition>>) -> usize {
         let mut idle = awake;
         // A group that relies on openraft's timers must keep running.
-        idle.retain(|it| it.was_idle() && (self.is_watched(it.replica()) || it.is_alone()));
+        idle.retain(|partition| {
+            partition.was_idle() && (self.is_watched(partition.replica()) || partition.is_alone())
+        });
+
         let mut count = 0;
-        // Hibernate a few partitions at a time, so that clients are served in between.
-        for some in idle.chunks(32) {
-            let stopping = some.iter().map(|it| {
-                it.lane().runtime().spawn(tasks::boxed(Arc::clone(it).hibernate(self.raft_setup(it))))
+        for turn in idle.chunks(HIBERNATIONS_PER_TURN) {
+            let hibernating = turn.iter().map(|partition| {
+                let hibernate = Arc::clone(partition).hibernate(self.raft_setup(partition));
+                partition.lane().runtime().spawn(tasks::boxed(hibernate))
             });
-            count +=
-                join_all(stopping).await.into_iter().filter(|stopped| matches!(stopped, Ok(true))).count();
+            let results = join_all(hibernating).await;
+            count += results.iter().filter(|result| matches!(result, Ok(true))).count();
         }
         count
     }
@@ -528,16 +580,15 @@ impl Replicas {
     }
 
     fn timers_of(&self, partition: &Partition) -> Timers {
-        match METADATA_REPLICAS.contains(&partition.replica().0) {
-            true => self.metadata_timers.clone(),
-            false => self.timers.clone(),
-        }
+        let is_metadata = METADATA_REPLICAS.contains(&partition.replica().0);
+        if is_metadata { self.metadata_timers.clone() } else { self.timers.clone() }
     }
 
     /// Restarts a replica from its durable log end, after a failed write or a crash of its Raft task.
     pub(crate) async fn restart_replica(&self, partition: Arc<Partition>, image: &MetadataImage) {
         if partition.restart_begins() {
-            partition.restart_ended(self.reopen(Arc::clone(&partition), image).await);
+            let result = self.reopen(Arc::clone(&partition), image).await;
+            partition.restart_ended(result);
         }
     }
 
@@ -552,17 +603,22 @@ impl Replicas {
                 "its last batches cannot be written to their segment".to_owned(),
             ));
         }
+
         let Some(mut state) = self.flusher.durable_state(partition.replica()) else { return Ok(()) };
         let (committed, log_start) = partition.checkpoint_marks();
         state.clamp(committed, log_start);
+
         let defaults = self.log_defaults(image);
         let config = match image.topics_by_id.get(&partition.topic_id()) {
             Some(topic) => log_config(topic, &defaults),
             None => defaults,
         };
+
         coverage::mark("a replica restarts on a running node");
         let dir = self.options.data_dir.join(state.directory());
-        let (pool, now_ms, reopened) = (Arc::clone(&self.pool), (self.options.now)(), Arc::clone(&partition));
+        let pool = Arc::clone(&self.pool);
+        let now_ms = (self.options.now)();
+        let reopened = Arc::clone(&partition);
         // Use a blocking thread, because this reads and verifies a whole segment.
         let reopening = tasks::spawn_blocking(move || {
             reopened.log().supersede();
@@ -570,37 +626,37 @@ impl Replicas {
             reopened.reopen(&state, log)
         });
         reopening.await.unwrap_or_else(|panic| Err(ReplicationError::Storage(panic.to_string())))?;
+
         let started = self.start_raft_task(Arc::clone(&partition));
         let timers = self.timers_of(&partition);
-        Opening::of(Arc::clone(&partition), async move |partition| {
+        let opening = Opening::spawn(Arc::clone(&partition), async move |partition| {
             started.await?;
-            settled(&partition, &timers).await
-        })
-        .serves()
-        .await
+            wait_until_ready(&partition, &timers).await
+        });
+        opening.serves().await
     }
 
     /// Removes a replica: requests now fail with `TopicDeleted`. Its files are deleted or moved aside in the
     /// background, even if the returned future is dropped.
     pub(crate) fn remove_replica(&self, partition: Arc<Partition>, disposition: FileDisposition) -> Removal {
-        self.leaving.remove_replica(partition, disposition)
+        self.removals.remove_replica(partition, disposition)
     }
 
     /// Whether the files of any replaced replica are still kept.
     pub(crate) async fn has_replaced(&self) -> bool {
-        self.leaving.has_replaced().await
+        self.removals.has_replaced().await
     }
 
     /// When a replica is replaced, its old files are kept. This deletes those files in two cases: the metadata in
     /// `image` shows that they are no longer needed, or `dispensable` lists their partition.
     pub(crate) async fn delete_replaced(&self, image: Arc<MetadataImage>, dispensable: HashSet<(Uuid, i32)>) {
-        self.leaving.delete_replaced(image, dispensable).await;
+        self.removals.delete_replaced(image, dispensable).await;
     }
 
     /// Whether the `unclaimed/` directory has any files that need an operator's attention. That directory keeps the
     /// files of removed replicas.
     pub(crate) async fn has_unclaimed(&self) -> bool {
-        self.leaving.has_unclaimed().await
+        self.removals.has_unclaimed().await
     }
 
     /// Waits until the directories of a deleted topic were renamed.
@@ -609,19 +665,22 @@ impl Replicas {
         topic: &TopicInfo,
     ) -> impl Future<Output = Result<(), ReplicationError>> + Send + use<> {
         let placed = topic.placed_on(self.options.broker.id);
-        let ends = self.leaving.of(placed.map(|(partition, _)| format!("{}-{partition}", topic.name)));
-        async move { join_all(ends).await.into_iter().collect() }
+        let directories = placed.map(|(partition, _)| format!("{}-{partition}", topic.name));
+        let removals = self.removals.unfinished_in(directories);
+        async move { join_all(removals).await.into_iter().collect() }
     }
 
     /// Stops all replicas, and waits until the files of deleted ones are removed.
     pub(crate) async fn stop(&self, metadata: &Arc<Partition>) {
-        self.leaving.finish().await;
+        self.removals.finish().await;
+
         let mut partitions = self.partitions();
         partitions.push(Arc::clone(metadata));
         for partition in &partitions {
             partition.stop();
         }
         stop_raft_tasks(&partitions).await;
+
         for lane in &self.lanes {
             lane.drain().await;
         }
@@ -636,8 +695,11 @@ impl Replicas {
 
     fn lane(&self, state: &GroupState) -> &Arc<Lane> {
         let workers = self.options.runtimes.len();
-        let is_metadata = state.topic_id == METADATA_TOPIC_ID;
-        &self.lanes[if is_metadata { workers } else { worker_of(state.topic_id, state.partition, workers) }]
+        if state.topic_id == METADATA_TOPIC_ID {
+            // The control runtime's lane follows those of the workers.
+            return &self.lanes[workers];
+        }
+        &self.lanes[worker_of(state.topic_id, state.partition, workers)]
     }
 }
 
@@ -648,6 +710,8 @@ fn worker_of(topic: Uuid, partition: i32, workers: usize) -> usize {
     const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
     let (high, low) = topic.as_u64_pair();
     let position = (high ^ low).wrapping_add(partition.unsigned_abs().into()).wrapping_mul(GOLDEN_RATIO);
+
+    // Scale the position from the range of `u64` to `0..workers`.
     ((u128::from(position) * workers as u128) >> 64) as usize
 }
 
@@ -671,7 +735,9 @@ mod tests {
     fn the_partitions_that_a_node_leads_use_all_workers() {
         for (workers, nodes) in [(2, 1), (3, 3), (4, 4), (6, 3), (8, 1), (8, 4), (12, 6)] {
             let mut counts = vec![0; workers];
-            (0..240).for_each(|at| counts[worker_of(Uuid::from_u128(77), at * nodes, workers)] += 1);
+            for at in 0..240 {
+                counts[worker_of(Uuid::from_u128(77), at * nodes, workers)] += 1;
+            }
             let even = 240 / workers;
             assert!(
                 counts.iter().all(|count| even.abs_diff(*count) <= even / 5),

@@ -1,6 +1,6 @@
 //! Configures, starts and stops a replica's Raft task (openraft's `RaftCore`).
 
-use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, ops::Range, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::{
     FutureExt,
@@ -36,7 +36,7 @@ pub(super) struct Timers {
     /// The same settings for a leader that wakes from hibernation.
     resuming: Arc<Config>,
     /// Whether openraft's timers are enabled. If not, elections are driven by node heartbeats.
-    run: bool,
+    uses_ticks: bool,
 }
 
 /// Everything needed to start a Raft task.
@@ -54,18 +54,20 @@ impl RaftSetup {
         partition: &Arc<Partition>,
         resumes: bool,
     ) -> Result<(), ReplicationError> {
-        let Self { timers: Timers { config, resuming, run }, peers } = self;
-        let config = if resumes { resuming } else { config };
-        let replica = partition.replica().0;
+        let Self { timers, peers } = self;
         let failed = |what: &str, error: String| ReplicationError::Storage(format!("{what}: {error}"));
-        let (log, machine) = (RaftLog::new(Arc::clone(partition)), StateMachine::new(Arc::clone(partition)));
-        let raft_handle = Raft::new(replica, config, peers, log, machine)
+
+        let config = if resumes { timers.resuming } else { timers.config };
+        let log = RaftLog::new(Arc::clone(partition));
+        let state_machine = StateMachine::new(Arc::clone(partition));
+        let raft_handle = Raft::new(partition.replica().0, config, peers, log, state_machine)
             .await
             .map_err(|error| failed("opening the Raft group", error.to_string()))?;
         partition.attach(raft_handle.clone());
         if resumes {
             return Ok(());
         }
+
         if partition.is_alone() {
             if !partition.may_campaign()
                 && let Some(last) = partition.log().last_log_id()
@@ -78,7 +80,7 @@ impl RaftSetup {
                 .elect(false)
                 .await
                 .map_err(|error| failed("electing", error.to_string()))?;
-        } else if run {
+        } else if timers.uses_ticks {
             raft_handle.runtime_config().tick(true);
         }
         Ok(())
@@ -88,33 +90,35 @@ impl RaftSetup {
 /// Initializes a Raft group by writing its first entry, the membership. Every voter would write the same entry, so
 /// concurrent initialization is harmless. The first voter writes the entry immediately. The other voters write it only
 /// if they receive no entries from a leader in time.
-pub(super) async fn begin(
+pub(super) async fn initialize_in_turn(
     partition: &Arc<Partition>,
     voters: Vec<ReplicaId>,
     setup: RaftSetup,
 ) -> Result<(), ReplicationError> {
-    if setup.timers.run
+    if setup.timers.uses_ticks
         && let Some(raft_handle) = partition.raft_handle()
     {
         // A single voter needs no timers, and running them for thousands of partitions is expensive.
         raft_handle.runtime_config().tick(voters.len() > 1);
     }
-    let place = voters.iter().position(|voter| *voter == partition.replica());
-    match u32::try_from(place.unwrap_or(0)).unwrap_or(0) {
-        0 => initialize(partition, &voters, setup).await,
-        place => {
-            let partition = Arc::clone(partition);
-            tasks::spawn(async move {
-                tokio::time::sleep(INITIALIZE_STAGGER * place).await;
-                if partition.is_blank()
-                    && let Err(error) = initialize(&partition, &voters, setup).await
-                {
-                    tracing::warn!(%error, ?partition, "failed to initialize the partition's Raft group");
-                }
-            });
-            Ok(())
-        }
+
+    let position = voters.iter().position(|voter| *voter == partition.replica()).unwrap_or(0);
+    let turn = u32::try_from(position).unwrap_or(0);
+    if turn == 0 {
+        return initialize(partition, &voters, setup).await;
     }
+
+    let partition = Arc::clone(partition);
+    tasks::spawn(async move {
+        tokio::time::sleep(INITIALIZE_STAGGER * turn).await;
+        if !partition.is_blank() {
+            return;
+        }
+        if let Err(error) = initialize(&partition, &voters, setup).await {
+            tracing::warn!(%error, ?partition, "failed to initialize the partition's Raft group");
+        }
+    });
+    Ok(())
 }
 
 async fn initialize(
@@ -125,6 +129,7 @@ async fn initialize(
     let Some(raft_handle) = partition.raft_handle() else { return Ok(()) };
     let members = voters.iter().map(|ReplicaId(voter)| (*voter, EmptyNode {})).collect::<BTreeMap<_, _>>();
     partition.starts_with(voters);
+
     match raft_handle.initialize(members.clone()).await {
         Ok(()) => Ok(()),
         // Another voter has already initialized the group, but it may have failed before it sent the entry.
@@ -139,17 +144,19 @@ async fn initialize(
 ///
 /// Even the only voter can lose an election: its learners may have a membership that makes them voters, and that a
 /// crash has cut from its own log. No control loop would start another election before the node has started.
-pub(super) async fn settled(partition: &Partition, timers: &Timers) -> Result<(), ReplicationError> {
+pub(super) async fn wait_until_ready(partition: &Partition, timers: &Timers) -> Result<(), ReplicationError> {
     let Some(raft_handle) = partition.raft_handle() else { return partition.serving().await };
     if !partition.is_alone() {
         return Ok(());
     }
+
     let result = loop {
         match tokio::time::timeout(ELECTION_RETRY, serving(partition, &raft_handle)).await {
             Ok(result) => break result,
             Err(_) if !partition.is_alone() => break Ok(()),
             Err(_) => {}
         }
+
         let is_deposed = raft_handle.metrics().borrow_watched().state.is_follower();
         if is_deposed {
             tracing::info!(?partition, "the only voter has lost its election, and starts another");
@@ -157,13 +164,15 @@ pub(super) async fn settled(partition: &Partition, timers: &Timers) -> Result<()
             let _ = raft_handle.trigger().elect(false).await;
         }
     };
+
     // A learner with a later term can still depose this replica, and only the timers would then elect a leader.
-    if timers.run && partition.members().len() > 1 {
+    if timers.uses_ticks && partition.members().len() > 1 {
         raft_handle.runtime_config().tick(true);
     }
     result
 }
 
+/// Waits until the replica serves. Fails if its Raft task exits first.
 async fn serving(partition: &Partition, raft_handle: &RaftHandle) -> Result<(), ReplicationError> {
     match select(pin!(partition.serving()), pin!(ended(raft_handle))).await {
         Either::Left((serving, _)) => serving,
@@ -184,31 +193,52 @@ pub(crate) async fn stop_raft_tasks(partitions: &[Arc<Partition>]) {
 /// their vote requests, so the lease never delays an election.
 const FOR_EVER_MS: u64 = 100 * 365 * 24 * 3_600_000;
 
-/// Raft timers for data partitions in a cluster. Elections for these partitions are driven by node heartbeats, not by
-/// openraft's timers.
-pub(super) fn watched() -> Result<Timers, ReplicationError> {
-    timers(1000, FOR_EVER_MS, FOR_EVER_MS + 1, false)
+impl Timers {
+    /// For data partitions in a cluster. Their elections are driven by node heartbeats, not by openraft's timers.
+    pub(super) fn for_data() -> Result<Self, ReplicationError> {
+        Self::new(Timing {
+            heartbeat_ms: 1000,
+            election_timeout_ms: FOR_EVER_MS..FOR_EVER_MS + 1,
+            uses_ticks: false,
+        })
+    }
+
+    /// For the metadata Raft group, which must elect a leader before node heartbeats start. The timeouts are long
+    /// enough to tolerate Raft heartbeats that a busy disk has delayed.
+    pub(super) fn for_metadata() -> Result<Self, ReplicationError> {
+        Self::new(Timing { heartbeat_ms: 300, election_timeout_ms: 1000..1500, uses_ticks: true })
+    }
+
+    /// For a node without cluster options, where openraft drives all elections.
+    pub(super) fn standalone() -> Result<Self, ReplicationError> {
+        Self::new(Timing { heartbeat_ms: 300, election_timeout_ms: 400..500, uses_ticks: true })
+    }
+
+    fn new(timing: Timing) -> Result<Self, ReplicationError> {
+        let config = raft_config(&timing)
+            .validate()
+            .map_err(|error| ReplicationError::Storage(format!("invalid Raft settings: {error}")))?;
+
+        let resuming = Arc::new(Config { enable_leader_restore: Some(true), ..config.clone() });
+        Ok(Self { config: Arc::new(config), resuming, uses_ticks: timing.uses_ticks })
+    }
 }
 
-/// Timers for the metadata Raft group, which must elect a leader before node heartbeats start. The timeouts are long
-/// enough to tolerate Raft heartbeats that a busy disk has delayed.
-pub(super) fn of_metadata() -> Result<Timers, ReplicationError> {
-    timers(300, 1000, 1500, true)
-}
-
-/// Timers for a node without cluster options, where openraft drives all elections.
-pub(super) fn unwatched() -> Result<Timers, ReplicationError> {
-    timers(300, 400, 500, true)
+/// The settings in which the kinds of Raft groups differ.
+struct Timing {
+    heartbeat_ms: u64,
+    election_timeout_ms: Range<u64>,
+    uses_ticks: bool,
 }
 
 /// Builds the openraft config. Timer ticks start disabled, since a single voter does not need them. Raft groups that
 /// need ticks enable them later.
-fn timers(heartbeat: u64, timeout_min: u64, timeout_max: u64, run: bool) -> Result<Timers, ReplicationError> {
-    let config = Config {
+fn raft_config(timing: &Timing) -> Config {
+    Config {
         cluster_name: "alluvium".to_owned(),
-        heartbeat_interval: heartbeat,
-        election_timeout_min: timeout_min,
-        election_timeout_max: timeout_max,
+        heartbeat_interval: timing.heartbeat_ms,
+        election_timeout_min: timing.election_timeout_ms.start,
+        election_timeout_max: timing.election_timeout_ms.end,
         install_snapshot_timeout: 10_000,
         enable_tick: false,
         enable_pre_vote: Some(true),
@@ -228,10 +258,5 @@ fn timers(heartbeat: u64, timeout_min: u64, timeout_max: u64, run: bool) -> Resu
         // The memory budget of the clients limits the proposals, and the queue allocates only what it holds.
         api_channel_size: Some(1 << 28),
         ..Config::default()
-    };
-    let config = config
-        .validate()
-        .map_err(|error| ReplicationError::Storage(format!("invalid Raft settings: {error}")))?;
-    let resuming = Arc::new(Config { enable_leader_restore: Some(true), ..config.clone() });
-    Ok(Timers { config: Arc::new(config), resuming, run })
+    }
 }

@@ -1,14 +1,17 @@
 //! Makes the local replicas match a metadata image.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering},
+};
 
 use imbl::ordmap::DiffItem;
 use log_store::{GroupState, ReplicaId, Threshold, config::LogConfig, coverage};
 use uuid::Uuid;
 
-use super::{Confirmation, FileDisposition, Reconciled, Replicas, log_config};
+use super::{Confirmation, FileDisposition, Opening, Reconciled, Replicas, log_config};
 use crate::{
-    Partition, lock,
+    Partition, ReplicationError, lock,
     metadata::{MetadataImage, TopicInfo},
     write,
 };
@@ -16,21 +19,38 @@ use crate::{
 /// After creating this many replicas, `Replicas::reconcile` lets other tasks run.
 const CREATIONS_PER_TURN: Threshold<usize> = Threshold::new("creations per turn", 1..=32);
 
+/// A replica that the metadata assigns to this node.
+#[derive(Clone, Copy)]
+struct Assigned<'a> {
+    topic: &'a TopicInfo,
+    partition: i32,
+    replica: ReplicaId,
+}
+
+impl Assigned<'_> {
+    fn empty_state(self) -> GroupState {
+        GroupState::new(self.replica, self.topic.id, self.topic.name.to_string(), self.partition)
+    }
+}
+
 impl Replicas {
     /// The local replicas that `image` no longer assigns to this node, as (topic ID, partition, replica ID).
     pub(crate) fn unassigned_in(&self, image: &MetadataImage) -> Vec<(Uuid, i32, ReplicaId)> {
         let before = Arc::clone(&lock(&self.image));
         let node = self.options.broker.id;
+
         let mut unassigned = Vec::new();
         for difference in before.topics.diff(&image.topics) {
             let (DiffItem::Update { old: (_, former), .. } | DiffItem::Remove(_, former)) = difference else {
                 continue;
             };
             let topic = image.topics_by_id.get(&former.id);
-            let gone = former
-                .placed_on(node)
-                .filter(|(index, replica)| topic.and_then(|it| it.replica(*index, node)) != Some(*replica));
-            unassigned.extend(gone.map(|(index, replica)| (former.id, index, replica)));
+            for (partition, replica) in former.placed_on(node) {
+                let assigned_now = topic.and_then(|topic| topic.replica(partition, node));
+                if assigned_now != Some(replica) {
+                    unassigned.push((former.id, partition, replica));
+                }
+            }
         }
         unassigned
     }
@@ -41,81 +61,101 @@ impl Replicas {
         image: &Arc<MetadataImage>,
         confirmation: Confirmation,
     ) -> Reconciled {
-        self.transport.learn(image);
-        self.store.iter().for_each(|store| store.learn(image));
-        self.throttle.set(image.move_rate(self.options.broker.id));
-        self.throttle.pause(image.moves_are_paused());
-        self.remove_unassigned(image, confirmation);
-        let before = std::mem::replace(&mut *lock(&self.image), Arc::clone(image));
         let node = self.options.broker.id;
-        let mut topics = Vec::new();
-        for difference in before.topics.diff(&image.topics) {
-            if let DiffItem::Add(_, topic) | DiffItem::Update { new: (_, topic), .. } = difference {
-                topics.push(Arc::clone(topic));
-            }
+        self.transport.learn(image);
+        if let Some(store) = &self.store {
+            store.learn(image);
         }
-        let failed = std::mem::take(&mut *lock(&self.failed_topics));
-        for &id in &failed {
-            let topic = image.topics_by_id.get(&id).filter(|_| topics.iter().all(|topic| topic.id != id));
-            topics.extend(topic.cloned());
-        }
+        self.throttle.set(image.move_rate(node));
+        self.throttle.pause(image.moves_are_paused());
+
+        self.remove_unassigned(image, confirmation);
+
+        let before = std::mem::replace(&mut *lock(&self.image), Arc::clone(image));
+        let failed_topics = std::mem::take(&mut *lock(&self.failed_topics));
         let defaults = self.log_defaults(image);
-        if self.log_defaults(&before) != defaults {
-            // existing partitions get the new defaults, too
-            topics = image.topics.values().cloned().collect();
-        }
+        let topics = if self.log_defaults(&before) == defaults {
+            changed_or_failed_topics(&before, image, &failed_topics)
+        } else {
+            // Existing partitions get the new defaults, too.
+            image.topics.values().cloned().collect()
+        };
+
+        // Configure the replicas that exist, and list the others.
         let mut missing = Vec::new();
         let mut reconciled = Reconciled::default();
         for topic in &topics {
             for (partition, replica) in topic.placed_on(node) {
+                let assigned = Assigned { topic, partition, replica };
                 if let Some(existing) = self.partition(topic.id, partition) {
                     existing.reconfigure(log_config(topic, &defaults));
-                } else if let Some(found) = self.take_found(topic, partition, replica) {
+                } else if let Some(found) = self.take_found(assigned) {
                     found.configure(log_config(topic, &defaults));
                     if found.is_blank() && topic.begins(replica) {
                         // The node stopped after creating the replica but before initializing its Raft group.
                         coverage::mark("a replica is recovered before its group began");
-                        reconciled.made.push(self.begin(found, topic.initial_voters(partition)));
+                        reconciled
+                            .created
+                            .push(self.initialize_group(found, topic.initial_voters(partition)));
                     }
                 } else {
-                    missing.push((topic, partition, replica));
+                    missing.push(assigned);
                 }
             }
         }
+
+        // This comes first, because a missing replica may need the directory name of a recovered one.
         self.remove_unassigned_recovered(image, confirmation);
-        for (count, (topic, partition, replica)) in (1_usize..).zip(missing) {
+
+        for (count, assigned) in (1_usize..).zip(missing) {
             if count.is_multiple_of(CREATIONS_PER_TURN.get()) {
                 tokio::task::yield_now().await;
             }
-            let state = GroupState::new(replica, topic.id, topic.name.to_string(), partition);
-            let made = self.leaving.free_directory_name(&state.directory()).await;
-            let was_created =
-                replica.0 < self.confirmed_replica_ids.load(Ordering::Relaxed) && !failed.contains(&topic.id);
-            if was_created || self.leaving.was_set_aside(topic.id, replica) {
-                // An empty replica would vote and count as in sync, without what it has acknowledged under this ID.
-                let reason =
-                    "this node has removed the replica before; any files that are left are in unclaimed/";
-                self.insert(self.lost(topic, partition, replica, reason));
-                continue;
-            }
-            // A replica added to an existing Raft group does not initialize it, but waits for the leader's entries.
-            let voters = topic.begins(replica).then(|| topic.initial_voters(partition));
-            match made.and_then(|()| self.create(&state, log_config(topic, &defaults), voters)) {
-                Ok(opening) => {
-                    self.insert(Arc::clone(&opening.partition));
-                    reconciled.made.push(opening);
-                }
+            let is_retry = failed_topics.contains(&assigned.topic.id);
+            match self.create_missing(assigned, &defaults, is_retry).await {
+                Ok(Some(opening)) => reconciled.created.push(opening),
+                Ok(None) => {}
                 Err(error) => {
-                    lock(&self.failed_topics).insert(topic.id);
-                    _ = reconciled.failed.get_or_insert(error);
+                    lock(&self.failed_topics).insert(assigned.topic.id);
+                    reconciled.failed.get_or_insert(error);
                 }
             }
         }
+
         self.reconciled_replica_ids.store(image.next_replica(), Ordering::Release);
         if confirmation == Confirmation::Confirmed {
             self.confirmed_replica_ids.fetch_max(image.next_replica(), Ordering::Relaxed);
         }
         reconciled
+    }
+
+    /// Creates a replica that this node lacks. If the node has held it before, adds it as offline and returns `None`.
+    /// `is_retry` says that the previous attempt to create the topic's replicas failed.
+    async fn create_missing(
+        &self,
+        assigned: Assigned<'_>,
+        defaults: &LogConfig,
+        is_retry: bool,
+    ) -> Result<Option<Opening>, ReplicationError> {
+        let Assigned { topic, partition, replica } = assigned;
+        let state = assigned.empty_state();
+        let name_freed = self.removals.free_directory_name(&state.directory()).await;
+
+        let was_created = replica.0 < self.confirmed_replica_ids.load(Ordering::Relaxed) && !is_retry;
+        if was_created || self.removals.was_set_aside(topic.id, replica) {
+            // An empty replica would vote and count as in sync, without what it has acknowledged under this ID.
+            let reason =
+                "this node has removed the replica before; any files that are left are in unclaimed/";
+            self.insert(self.lost(assigned, reason));
+            return Ok(None);
+        }
+        name_freed?;
+
+        // A replica added to an existing Raft group does not initialize it, but waits for the leader's entries.
+        let voters = topic.begins(replica).then(|| topic.initial_voters(partition));
+        let opening = self.create(&state, log_config(topic, defaults), voters)?;
+        self.insert(Arc::clone(&opening.partition));
+        Ok(Some(opening))
     }
 
     /// Whether creating a replica failed. `Replicas::reconcile` will retry.
@@ -139,28 +179,30 @@ impl Replicas {
     }
 
     /// Starts serving a replica that recovery found.
-    fn take_found(&self, topic: &TopicInfo, partition: i32, replica: ReplicaId) -> Option<Arc<Partition>> {
+    fn take_found(&self, assigned: Assigned<'_>) -> Option<Arc<Partition>> {
         let mut found = lock(&self.found);
-        let existing = match found.open.remove(&replica) {
-            Some(existing) => existing,
-            None if found.lost.remove(&replica) => {
-                let reason = "this partition's state is corrupt in both the checkpoint and its copy";
-                self.lost(topic, partition, replica, reason)
+        let existing = if let Some(open) = found.open.remove(&assigned.replica) {
+            open
+        } else {
+            let replica_was_lost = found.lost.remove(&assigned.replica);
+            if !replica_was_lost {
+                return None;
             }
-            None => return None,
+            self.lost(assigned, "this partition's state is corrupt in both the checkpoint and its copy")
         };
+
         self.insert(Arc::clone(&existing));
         Some(existing)
     }
 
     /// Creates an offline partition for a replica whose state is lost. None of its files may be changed.
-    fn lost(&self, topic: &TopicInfo, partition: i32, replica: ReplicaId, reason: &str) -> Arc<Partition> {
+    fn lost(&self, assigned: Assigned<'_>, reason: &str) -> Arc<Partition> {
+        let Assigned { topic, partition, .. } = assigned;
         tracing::error!(
             topic = %topic.name, partition, reason,
             "partition is offline: nothing was removed: restore the data directory from a backup or delete the topic"
         );
-        let state = GroupState::new(replica, topic.id, topic.name.to_string(), partition);
-        Partition::offline(self.setup(&state), reason)
+        Partition::offline(self.setup(&assigned.empty_state()), reason)
     }
 
     /// Removes the recovered replicas that the image does not assign to this node.
@@ -173,6 +215,7 @@ impl Replicas {
             } else {
                 FileDisposition::of(image, confirmation, &partition)
             };
+
             match disposition {
                 FileDisposition::Removed => tracing::info!(
                     ?partition,
@@ -189,6 +232,7 @@ impl Replicas {
             }
             drop(self.remove_replica(partition, disposition));
         }
+
         for replica in found.lost {
             // If the metadata has allocated this replica ID, the replica must have been deleted since, so forget it.
             // Otherwise the metadata does not know the replica. Keep such a replica in the checkpoints, so that its
@@ -198,4 +242,27 @@ impl Replicas {
             }
         }
     }
+}
+
+/// The topics of `image` that are new or differ from `before`, and then the remaining ones in `failed`.
+fn changed_or_failed_topics(
+    before: &MetadataImage,
+    image: &MetadataImage,
+    failed: &BTreeSet<Uuid>,
+) -> Vec<Arc<TopicInfo>> {
+    let mut topics = Vec::new();
+    for difference in before.topics.diff(&image.topics) {
+        if let DiffItem::Add(_, topic) | DiffItem::Update { new: (_, topic), .. } = difference {
+            topics.push(Arc::clone(topic));
+        }
+    }
+
+    for id in failed {
+        if let Some(topic) = image.topics_by_id.get(id)
+            && topics.iter().all(|listed| listed.id != *id)
+        {
+            topics.push(Arc::clone(topic));
+        }
+    }
+    topics
 }

@@ -68,19 +68,25 @@ pub(crate) enum Confirmation {
 impl FileDisposition {
     /// Decides what to do with the files of a replica that `image` does not assign to this node.
     pub(crate) fn of(image: &MetadataImage, confirmation: Confirmation, partition: &Partition) -> Self {
-        let topic = image.topics_by_id.get(&partition.topic_id());
-        let is_abandoned = topic.is_some_and(|it| it.moves.abandoned.contains(&partition.replica()));
-        let is_removed = image.has_removed(partition.topic_id(), partition.index(), partition.replica());
+        let topic_id = partition.topic_id();
+        let replica = partition.replica();
+
+        let is_removed = image.has_removed(topic_id, partition.index(), replica);
         if !is_removed {
             tracing::warn!(
                 ?partition,
                 "the metadata lacks this replica, but has no record that deleted it, so its files are kept"
             );
+            return Self::Kept;
         }
-        if is_abandoned || partition.has_diverged() || !is_removed {
-            Self::Kept
-        } else if confirmation == Confirmation::Confirmed
-            && is_obsolete(image, partition.topic_id(), partition.index(), partition.replica())
+
+        let topic = image.topics_by_id.get(&topic_id);
+        let is_abandoned = topic.is_some_and(|topic| topic.moves.abandoned.contains(&replica));
+        if is_abandoned || partition.has_diverged() {
+            return Self::Kept;
+        }
+
+        if confirmation == Confirmation::Confirmed && is_obsolete(image, topic_id, partition.index(), replica)
         {
             Self::Removed
         } else {
@@ -93,26 +99,33 @@ impl FileDisposition {
 /// after the new replicas have caught up and become voters.
 fn is_obsolete(image: &MetadataImage, topic: Uuid, partition: i32, replica: ReplicaId) -> bool {
     image.has_removed(topic, partition, replica)
-        && image.topics_by_id.get(&topic).is_none_or(|it| !it.is_moving(partition))
+        && image.topics_by_id.get(&topic).is_none_or(|topic| !topic.is_moving(partition))
+}
+
+/// A removal that has not renamed its directory: it is still running, or has failed.
+#[derive(Clone)]
+struct Unfinished {
+    removal: Removal,
+    disposition: FileDisposition,
 }
 
 /// Replica removals in progress.
-pub(super) struct Leaving {
+pub(super) struct Removals {
     options: NodeOptions,
     flusher: Arc<Flusher>,
-    /// Pending and failed removals, by directory name.
-    ends: Mutex<HashMap<String, (Removal, FileDisposition)>>,
+    /// By the [`key`] of the directory name.
+    unfinished: Mutex<HashMap<String, Unfinished>>,
     /// The topic and replica IDs of the replicas that were set aside rather than deleted.
     set_aside: Mutex<HashSet<(Uuid, ReplicaId)>>,
     trash: Arc<Trash>,
 }
 
-impl Leaving {
+impl Removals {
     pub(super) fn new(options: NodeOptions, flusher: Arc<Flusher>) -> Arc<Self> {
         let trash = Arc::new(Trash { disk: Arc::clone(&options.disk), state: Mutex::default() });
         let set_aside =
             Mutex::new(unclaimed::owners(&*options.disk, &options.data_dir).into_iter().collect());
-        Arc::new(Self { options, flusher, ends: Mutex::default(), set_aside, trash })
+        Arc::new(Self { options, flusher, unfinished: Mutex::default(), set_aside, trash })
     }
 
     pub(super) fn was_set_aside(&self, topic: Uuid, replica: ReplicaId) -> bool {
@@ -129,28 +142,33 @@ impl Leaving {
         if disposition != FileDisposition::Removed {
             lock(&self.set_aside).insert((partition.topic_id(), partition.replica()));
         }
+
         let runtime = partition.lane().runtime().clone();
-        let name = format!("{}-{}", partition.topic(), partition.index());
-        let (leaving, directory) = (Arc::downgrade(self), name.clone());
-        let end = async move {
-            let Some(leaving) = leaving.upgrade() else { return Err(ReplicationError::Stopping) };
+        let directory = partition.directory();
+        let directory_key = key(&directory);
+        let this = Arc::downgrade(self);
+        let removal = async move {
+            let Some(this) = this.upgrade() else { return Err(ReplicationError::Stopping) };
+
             // Stop the Raft task first: nothing may follow the `Dropped` record in the WAL.
             stop_raft_tasks(std::slice::from_ref(&partition)).await;
             // If this fails, nothing is cached, or the node is stopping.
             let _ = partition.end_caching().await;
-            let renamed = leaving.drop_replica(partition, &directory, disposition).await;
+
+            let renamed = this.drop_replica(partition, &directory, disposition).await;
             match &renamed {
-                Ok(()) => _ = lock(&leaving.ends).remove(&key(&directory)),
+                Ok(()) => _ = lock(&this.unfinished).remove(&key(&directory)),
                 Err(error) => {
                     tracing::warn!(%error, "failed to remove the files of a deleted partition; they stay until the next start")
                 }
             }
             renamed
         };
-        let end = end.boxed().shared();
-        lock(&self.ends).insert(key(&name), (end.clone(), disposition));
-        runtime.spawn(tasks::boxed(end.clone()));
-        end
+
+        let removal = removal.boxed().shared();
+        lock(&self.unfinished).insert(directory_key, Unfinished { removal: removal.clone(), disposition });
+        runtime.spawn(tasks::boxed(removal.clone()));
+        removal
     }
 
     /// Makes a replica's removal durable, then renames its directory.
@@ -167,29 +185,36 @@ impl Leaving {
         if disposition != FileDisposition::Removed {
             self.protect(&partition, directory, disposition).await?;
         }
-        let (topic_id, index) = (partition.topic_id(), partition.index());
+
         let replaced = (disposition == FileDisposition::Replaced).then_some(Replaced {
-            topic_id,
-            partition: index,
+            topic_id: partition.topic_id(),
+            partition: partition.index(),
             replica,
         });
-        let aside = self.aside(directory);
-        let (data_dir, name, to) = (self.options.data_dir.clone(), directory.to_owned(), aside.clone());
+        let trash_path = self.trash_path(directory);
+        let data_dir = self.options.data_dir.clone();
+        let name = directory.to_owned();
+        let to = trash_path.clone();
         let (sender, renamed) = oneshot::channel();
         let rename: DiskWork = Box::new(move |disk: &dyn Disk| {
             partition.leave_directory();
             forget_rescued(disk, &data_dir, replica);
+            let moved = move_away(disk, &data_dir, &name, &to, disposition, replaced);
             // The receiver may have been dropped.
-            let _ = sender.send(clear(disk, &data_dir, &name, &to, disposition, replaced));
+            let _ = sender.send(moved);
         });
-        if self.flusher.files().forget_corrupt(replica) || is_placeholder {
+
+        let was_corrupt = self.flusher.files().forget_corrupt(replica);
+        if was_corrupt || is_placeholder {
             // Skip the `Dropped` record: the WAL has no records for a replica whose state is unreadable or gone.
             self.flusher.files().add(Job::Run(rename));
         } else {
             lane.push(Work::record(WalRecord::Dropped { replica }, AfterDurable::Then(rename)));
         }
-        if renamed.await.map_err(|_| ReplicationError::Stopping)?? {
-            self.trash.add(aside);
+
+        let moved = renamed.await.map_err(|_| ReplicationError::Stopping)??;
+        if moved == Moved::ToTrash {
+            self.trash.add(trash_path);
         }
         Ok(())
     }
@@ -205,11 +230,19 @@ impl Leaving {
         if !partition.flushed().await {
             return Err(ReplicationError::Stopping);
         }
+
         let data_dir = self.options.data_dir.clone();
         let dir = data_dir.join(directory);
-        let kept = (disposition == FileDisposition::Kept).then_some(partition.replica());
+        let replica = partition.replica();
         let work = move |disk: &dyn Disk| {
-            protect(disk, &dir).and(kept.map_or(Ok(()), |it| keep_rescued(disk, &data_dir, it)))
+            // The second step runs even if the first has failed.
+            let protected = protect(disk, &dir);
+            let kept = if disposition == FileDisposition::Kept {
+                keep_rescued(disk, &data_dir, replica)
+            } else {
+                Ok(())
+            };
+            protected.and(kept)
         };
         if let Err(error) = self.on_worker(work).await? {
             tracing::warn!(%error, "failed to sync a replica's files; setting them aside anyway");
@@ -228,12 +261,13 @@ impl Leaving {
     pub(super) async fn delete_replaced(&self, image: Arc<MetadataImage>, dispensable: HashSet<(Uuid, i32)>) {
         let data_dir = self.options.data_dir.clone();
         let released = self.on_worker(move |disk| {
-            unclaimed::release(disk, &data_dir, |it| {
-                it.topic_id == METADATA_TOPIC_ID
-                    || dispensable.contains(&(it.topic_id, it.partition))
-                    || is_obsolete(&image, it.topic_id, it.partition, it.replica)
+            unclaimed::release(disk, &data_dir, |old| {
+                old.topic_id == METADATA_TOPIC_ID
+                    || dispensable.contains(&(old.topic_id, old.partition))
+                    || is_obsolete(&image, old.topic_id, old.partition, old.replica)
             })
         });
+
         for directory in released.await.unwrap_or_default() {
             self.trash.add(directory);
         }
@@ -246,6 +280,7 @@ impl Leaving {
         self.on_worker(move |disk| !unclaimed::unclaimed(disk, &data_dir).is_empty()).await.unwrap_or(false)
     }
 
+    /// Runs `work` on a background thread that may wait for the disk.
     pub(super) async fn on_worker<T: Send + 'static>(
         &self,
         work: impl FnOnce(&dyn Disk) -> T + Send + 'static,
@@ -256,32 +291,47 @@ impl Leaving {
     }
 
     /// The unfinished removals for these directories.
-    pub(super) fn of(&self, directories: impl Iterator<Item = String>) -> Vec<Removal> {
-        let ends = lock(&self.ends);
-        directories.filter_map(|directory| Some(ends.get(&key(&directory))?.0.clone())).collect()
+    pub(super) fn unfinished_in(&self, directories: impl Iterator<Item = String>) -> Vec<Removal> {
+        let unfinished = lock(&self.unfinished);
+        directories
+            .filter_map(|directory| unfinished.get(&key(&directory)))
+            .map(|found| found.removal.clone())
+            .collect()
     }
 
     /// Frees a directory name, so that a new replica does not use another replica's files. First waits for any pending
     /// removal to rename the previous replica's directory. Then moves aside any directory that still has the name.
     pub(super) async fn free_directory_name(&self, directory: &str) -> Result<(), ReplicationError> {
-        let before = lock(&self.ends).get(&key(directory)).cloned();
-        let disposition = before.as_ref().map_or(FileDisposition::Kept, |(_, disposition)| *disposition);
-        if let Some((end, _)) = before
-            && end.await.is_ok()
-        {
-            return Ok(());
+        let previous = lock(&self.unfinished).get(&key(directory)).cloned();
+        // Nothing is known about a directory without a removal, so its files are kept.
+        let mut disposition = FileDisposition::Kept;
+        if let Some(previous) = previous {
+            disposition = previous.disposition;
+            if previous.removal.await.is_ok() {
+                return Ok(());
+            }
         }
-        let aside = self.aside(directory);
-        if clear(&*self.options.disk, &self.options.data_dir, directory, &aside, disposition, None)? {
-            self.trash.add(aside);
+
+        let trash_path = self.trash_path(directory);
+        let moved = move_away(
+            &*self.options.disk,
+            &self.options.data_dir,
+            directory,
+            &trash_path,
+            disposition,
+            None,
+        )?;
+        if moved == Moved::ToTrash {
+            self.trash.add(trash_path);
         }
-        lock(&self.ends).remove(&key(directory));
+
+        lock(&self.unfinished).remove(&key(directory));
         Ok(())
     }
 
     /// The new name for a directory that will be removed: `<topic>-<n>.<unique>-delete`, as in Kafka. The topic is
     /// shortened if the name would be too long.
-    fn aside(&self, directory: &str) -> PathBuf {
+    fn trash_path(&self, directory: &str) -> PathBuf {
         let (topic, partition) = directory.rsplit_once('-').unwrap_or((directory, "0"));
         let unique = Uuid::from_u64_pair((self.options.entropy)(), (self.options.entropy)()).simple();
         let rest = format!("-{partition}.{unique}-delete");
@@ -292,47 +342,60 @@ impl Leaving {
 
     /// Waits for all removals to finish, including file deletion.
     pub(super) async fn finish(&self) {
-        let ends: Vec<_> = lock(&self.ends).values().map(|(end, _)| end.clone()).collect();
-        join_all(ends).await;
+        let removals: Vec<_> =
+            lock(&self.unfinished).values().map(|unfinished| unfinished.removal.clone()).collect();
+        join_all(removals).await;
+
         let removing = lock(&self.trash.state).removing.take();
         if let Some(removing) = removing {
-            // a panic was logged where it happened
+            // A panic was logged where it happened.
             let _ = removing.await;
         }
     }
 }
 
-/// A directory's key in `Leaving::ends`. On a case-insensitive file system, `orders-0` cannot be created until an old
+/// A directory's key in `Removals::unfinished`. On a case-insensitive file system, `orders-0` cannot be created until an old
 /// `Orders-0` has been renamed. So where the file system may ignore case, both names get the same key.
 fn key(directory: &str) -> String {
     if log_store::sys::MAY_IGNORE_CASE { directory.to_ascii_lowercase() } else { directory.to_owned() }
 }
 
+/// Where [`move_away`] has moved a directory.
+#[derive(PartialEq, Eq)]
+enum Moved {
+    /// The directory did not exist.
+    Nowhere,
+    ToUnclaimed,
+    /// The caller should delete it.
+    ToTrash,
+}
+
 /// Moves a directory, if it exists, so that its name can be reused. A directory with records that must be kept is moved
-/// to `<data>/unclaimed`. Any other directory is renamed to `aside`. In that case the function returns `true`, and the
-/// caller should delete `aside`.
-fn clear(
+/// to `<data>/unclaimed`. Any other directory is renamed to `trash_path`.
+fn move_away(
     disk: &dyn Disk,
     data_dir: &Path,
     directory: &str,
-    aside: &Path,
+    trash_path: &Path,
     disposition: FileDisposition,
     replaced: Option<Replaced>,
-) -> Result<bool, LogStoreError> {
+) -> Result<Moved, LogStoreError> {
     let dir = data_dir.join(directory);
     if !disk.exists(&dir).map_err(LogStoreError::io("look for", &dir))? {
-        return Ok(false);
+        return Ok(Moved::Nowhere);
     }
+
     if disposition != FileDisposition::Removed && holds_records(disk, &dir)? {
         match replaced {
             Some(replaced) => replaced.set_aside(disk, data_dir, directory)?,
             None => set_aside(disk, data_dir, directory)?,
         };
-        return Ok(false);
+        return Ok(Moved::ToUnclaimed);
     }
+
     unprotect(disk, &dir)?;
-    disk.rename(&dir, aside).map_err(LogStoreError::io("rename", &dir))?;
-    Ok(true)
+    disk.rename(&dir, trash_path).map_err(LogStoreError::io("rename", &dir))?;
+    Ok(Moved::ToTrash)
 }
 
 /// The directories of deleted partitions that are waiting to be removed. A separate thread removes them one at a time,
@@ -353,7 +416,9 @@ impl Trash {
     fn add(self: &Arc<Self>, directory: PathBuf) {
         let mut state = lock(&self.state);
         state.directories.push_back(directory);
-        if !std::mem::replace(&mut state.is_removing, true) {
+
+        if !state.is_removing {
+            state.is_removing = true;
             let trash = Arc::clone(self);
             state.removing = Some(tasks::spawn_blocking(move || trash.remove_all()));
         }
@@ -363,7 +428,7 @@ impl Trash {
         while let Some(directory) = self.next() {
             match remove_partition_directory(&*self.disk, &directory) {
                 Ok(()) => {}
-                // the directory did not exist
+                // The directory did not exist.
                 Err(LogStoreError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {}
                 Err(error) => {
                     tracing::warn!(%error, "failed to remove the files of a deleted partition; they stay until the next start")

@@ -28,6 +28,10 @@ use crate::{
     },
 };
 
+/// How many times, and at what interval, a request looks for a replica that may be about to be created.
+const CREATION_CHECKS: u32 = 180;
+const CREATION_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+
 /// A response to a peer. Any error is reported as the replica being temporarily unreachable.
 type Reply<T> = Result<T, Unreachable<TypeConfig>>;
 
@@ -40,13 +44,15 @@ impl Replicas {
         request: AppendEntriesRequest<TypeConfig>,
         is_needed: impl FnOnce(&Partition) -> bool,
     ) -> Reply<AppendEntriesResponse<TypeConfig>> {
-        self.wait_for(replica).await;
+        self.wait_until_created(replica).await;
         let partition = self.target_replica(replica, &request.vote)?;
-        let named = request.prev_log_id.iter().chain(request.entries.iter().map(|entry| &entry.log_id));
-        self.check_leader(&partition, &request.vote, named.map(from_raft))?;
+
+        let log_ids = request.prev_log_id.iter().chain(request.entries.iter().map(|entry| &entry.log_id));
+        self.check_leader(&partition, &request.vote, log_ids.map(from_raft))?;
         partition.election().observe(&request);
+
         if self.progress.has_withdrawn() && !request.entries.is_empty() {
-            return Err(rejected("the disk or a thread is stalled".to_owned()));
+            return Err(rejected("the disk or a thread is stalled"));
         }
         if !partition.is_internal()
             && let Err(full) = self.space.admit()
@@ -56,8 +62,9 @@ impl Replicas {
             // the `Trim` entry that would free space. In that case, use the reserved disk space.
             let admitted =
                 if is_needed(&partition) { self.space.admit_from_reserve(bytes) } else { Err(full) };
-            admitted.map_err(ended)?;
+            admitted.map_err(rejected)?;
         }
+
         if has_merged(&request) {
             return Box::pin(self.append_merged(&partition, request)).await;
         }
@@ -71,7 +78,10 @@ impl Replicas {
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Reply<AppendEntriesResponse<TypeConfig>> {
         let appended = partition.append_compacted(request, self.raft_setup(partition)).await;
-        let Some(mut request) = appended.map_err(ended)? else { return Ok(AppendEntriesResponse::Success) };
+        let Some(mut request) = appended.map_err(rejected)? else {
+            return Ok(AppendEntriesResponse::Success);
+        };
+
         coverage::mark("a follower expands compacted entries");
         expand(&mut request);
         let last = last_entry(&request).map(to_raft);
@@ -88,32 +98,48 @@ impl Replicas {
         request: VoteRequest<TypeConfig>,
         is_pre_vote: bool,
     ) -> Reply<VoteResponse<TypeConfig>> {
-        self.wait_for(replica).await;
+        self.wait_until_created(replica).await;
         let partition = self.target_replica(replica, &request.vote)?;
         let raft_handle = raft_handle(&partition).await?;
-        if self.is_watched(replica) {
-            let last = partition.log().last_log_id().map(to_raft);
-            let may_lead = request.last_log_id >= last
-                && partition.covers_lost_tail(request.last_log_id.as_ref().map(from_raft));
-            if is_pre_vote {
-                // Handle the pre-vote without openraft's lease check: the candidate has already found that there is no
-                // leader.
-                let own = partition.vote().map_or(request.vote, vote_to_raft);
-                // a stalled disk could not store the vote
-                let grants = partition.grants_pre_vote(request.last_log_id.as_ref().map(from_raft))
-                    && !self.progress().is_disk_stalled();
-                return Ok(VoteResponse::new(own, last, grants));
-            }
-            if !may_lead && let Some(vote) = partition.vote() {
-                // Reject a candidate with an outdated log without passing its request to openraft. Otherwise openraft
-                // would adopt the candidate's term, which deposes the current leader. That would happen even if the
-                // candidate had been removed from the Raft group.
-                return Ok(VoteResponse::new(vote_to_raft(vote), last, false));
-            }
+
+        if self.is_watched(replica)
+            && let Some(response) = self.answer_without_raft(&partition, &request, is_pre_vote)
+        {
+            return Ok(response);
         }
-        let vote =
+
+        let response =
             if is_pre_vote { raft_handle.pre_vote(request).await } else { raft_handle.vote(request).await };
-        vote.inspect_err(|_| partition.check(&raft_handle)).map_err(ended)
+        response.inspect_err(|_| partition.check(&raft_handle)).map_err(rejected)
+    }
+
+    /// For a group whose elections are driven by node heartbeats: answers the vote requests that openraft must not see.
+    fn answer_without_raft(
+        &self,
+        partition: &Partition,
+        request: &VoteRequest<TypeConfig>,
+        is_pre_vote: bool,
+    ) -> Option<VoteResponse<TypeConfig>> {
+        let own_last = partition.log().last_log_id().map(to_raft);
+        let candidate_last = request.last_log_id.as_ref().map(from_raft);
+
+        if is_pre_vote {
+            // Handle the pre-vote without openraft's lease check: the candidate has already found that there is no
+            // leader.
+            let own_vote = partition.vote().map_or(request.vote, vote_to_raft);
+            // A stalled disk could not store the vote.
+            let is_granted = partition.grants_pre_vote(candidate_last) && !self.progress().is_disk_stalled();
+            return Some(VoteResponse::new(own_vote, own_last, is_granted));
+        }
+
+        let is_up_to_date = request.last_log_id >= own_last && partition.covers_lost_tail(candidate_last);
+        if !is_up_to_date && let Some(own_vote) = partition.vote() {
+            // Reject a candidate with an outdated log without passing its request to openraft. Otherwise openraft would
+            // adopt the candidate's term, which deposes the current leader. That would happen even if the candidate had
+            // been removed from the Raft group.
+            return Some(VoteResponse::new(vote_to_raft(own_vote), own_last, false));
+        }
+        None
     }
 
     /// Installs a leader's snapshot.
@@ -125,7 +151,7 @@ impl Replicas {
     ) -> Reply<SnapshotResponse<TypeConfig>> {
         let partition = self.target_replica(replica, &vote)?;
         self.check_leader(&partition, &vote, snapshot.meta.last_log_id.iter().map(from_raft))?;
-        raft_handle(&partition).await?.install_full_snapshot(vote, snapshot).await.map_err(ended)
+        raft_handle(&partition).await?.install_full_snapshot(vote, snapshot).await.map_err(rejected)
     }
 
     /// Takes a replica offline if entries that it has committed conflict with the log IDs in the leader's request.
@@ -133,11 +159,11 @@ impl Replicas {
         &self,
         partition: &Partition,
         vote: &VoteOf<TypeConfig>,
-        named: impl Iterator<Item = LogId>,
+        log_ids: impl Iterator<Item = LogId>,
     ) -> Reply<()> {
         let Some(committed) = self.last_commit(partition) else { return Ok(()) };
-        let checked = partition.check_leader(vote_from_raft(vote), committed, named);
-        checked.inspect_err(|violation| partition.diverge(violation)).map_err(ended)
+        let checked = partition.check_leader(vote_from_raft(vote), committed, log_ids);
+        checked.inspect_err(|violation| partition.diverge(violation)).map_err(rejected)
     }
 
     /// Handles a leadership transfer request, whose target may be this replica or another.
@@ -147,21 +173,23 @@ impl Replicas {
         request: TransferLeaderRequest<TypeConfig>,
     ) -> Reply<()> {
         let partition = self.target_replica(replica, request.from_leader())?;
-        match raft_handle(&partition).await?.handle_transfer_leader(request).await.map_err(ended)? {
-            Ok(()) => Ok(()),
-            Err(error) => Err(rejected(error.to_string())),
-        }
+        let raft_handle = raft_handle(&partition).await?;
+
+        let outcome = raft_handle.handle_transfer_leader(request).await.map_err(rejected)?;
+        outcome.map_err(rejected)
     }
 
     /// Waits briefly for a replica to be created on this node. For a new topic, the first leader's requests may arrive
     /// before the local replica exists.
-    async fn wait_for(&self, replica: ReplicaId) {
+    async fn wait_until_created(&self, replica: ReplicaId) {
         let is_reconciled = || replica.0 < self.reconciled_replica_ids.load(Ordering::Acquire);
-        for _ in 0..180 {
-            if is_reconciled() || self.by_replica(replica).is_some_and(|it| it.raft_handle().is_some()) {
+        for _ in 0..CREATION_CHECKS {
+            if is_reconciled()
+                || self.by_replica(replica).is_some_and(|partition| partition.raft_handle().is_some())
+            {
                 return;
             }
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            tokio::time::sleep(CREATION_CHECK_INTERVAL).await;
         }
     }
 
@@ -173,6 +201,7 @@ impl Replicas {
         if i32::try_from(term).is_err() {
             return Err(rejected(format!("term {term} is not a valid leader epoch")));
         }
+
         self.by_replica(replica).filter(|partition| partition.is_online()).ok_or_else(|| not_open(replica))
     }
 }
@@ -180,12 +209,18 @@ impl Replicas {
 /// The number of batch bytes that a request would add to the log. A new leader's probes for the match index count as
 /// zero, because their batches either are already in the log or would leave a gap.
 fn new_bytes(partition: &Partition, request: &AppendEntriesRequest<TypeConfig>) -> u64 {
-    let end = partition.log().last_log_id().map(|last| last.index);
-    if request.prev_log_id.map(|previous| previous.index) > end {
+    let last_index = partition.log().last_log_id().map(|last| last.index);
+    let leaves_gap = request.prev_log_id.map(|previous| previous.index) > last_index;
+    if leaves_gap {
         return 0;
     }
-    let new = request.entries.iter().filter(|it| it.payload.is_batch() && Some(it.log_id.index) > end);
-    new.map(|entry| entry.payload.size() as u64).sum()
+
+    request
+        .entries
+        .iter()
+        .filter(|entry| entry.payload.is_batch() && Some(entry.log_id.index) > last_index)
+        .map(|entry| entry.payload.size() as u64)
+        .sum()
 }
 
 async fn append_entries(
@@ -193,7 +228,7 @@ async fn append_entries(
     request: AppendEntriesRequest<TypeConfig>,
 ) -> Reply<AppendEntriesResponse<TypeConfig>> {
     let raft_handle = raft_handle(partition).await?;
-    raft_handle.append_entries(request).await.inspect_err(|_| partition.check(&raft_handle)).map_err(ended)
+    raft_handle.append_entries(request).await.inspect_err(|_| partition.check(&raft_handle)).map_err(rejected)
 }
 
 async fn raft_handle(partition: &Arc<Partition>) -> Reply<Awake<'_>> {
@@ -204,10 +239,6 @@ fn not_open(replica: ReplicaId) -> Unreachable<TypeConfig> {
     rejected(format!("replica {replica} is not open here"))
 }
 
-fn rejected(reason: String) -> Unreachable<TypeConfig> {
-    Unreachable::new(&AnyError::error(reason))
-}
-
-fn ended(error: impl Display) -> Unreachable<TypeConfig> {
-    rejected(error.to_string())
+fn rejected(reason: impl Display) -> Unreachable<TypeConfig> {
+    Unreachable::new(&AnyError::error(reason.to_string()))
 }
