@@ -39,33 +39,51 @@ impl Partition {
         request: AppendEntriesRequest<TypeConfig>,
         setup: RaftSetup,
     ) -> Result<Option<AppendEntriesRequest<TypeConfig>>, ReplicationError> {
-        for _ in 0..SETTLE_CHECKS {
-            if !self.is_continued_by(&request) || self.is_settled() && self.hibernation.is_unused() {
-                break;
-            }
-            tokio::time::sleep(SETTLE_INTERVAL).await;
-        }
-        let mut next = self.hibernation.next.lock().await;
+        self.wait_until_idle(&request).await;
+
+        // Stop the Raft task, unless it is stopped already. `next_task` is set for as long as it is stopped.
+        let mut next_task = self.hibernation.next.lock().await;
         let is_ready = || self.is_continued_by(&request) && self.is_settled();
-        if next.is_none()
-            && is_ready()
-            && let Some(raft_handle) = self.detach_if(|| self.hibernation.is_unused())
-        {
-            *next = self.shut_down(raft_handle).await.then_some(setup);
+        if next_task.is_none() && is_ready() {
+            let detached = self.detach_if(|| self.hibernation.is_unused());
+            if let Some(raft_handle) = detached {
+                let has_stopped = self.shut_down(raft_handle).await;
+                *next_task = has_stopped.then_some(setup);
+            }
         }
+
         // Check again, because the Raft task may have voted before it stopped.
-        let (true, Some(last)) = (next.is_some() && is_ready(), last_entry(&request)) else {
+        if next_task.is_none() || !is_ready() {
             return Ok(Some(request));
-        };
-        let storage = |error: std::io::Error| ReplicationError::Storage(error.to_string());
-        RaftLog::new(Arc::clone(self)).append_entries(request.entries).map_err(storage)?;
+        }
+        let Some(last) = last_entry(&request) else { return Ok(Some(request)) };
+
+        RaftLog::new(Arc::clone(self))
+            .append_entries(request.entries)
+            .map_err(|error| storage_error(&error))?;
         if !self.flushed().await || self.is_flushing() {
             return Err(self.rejection());
         }
         coverage::mark("a follower appends compacted entries without its Raft task");
-        let applied = self.apply_committed(last);
-        applied.inspect_err(|error| self.fail(&error.to_string()))?;
+
+        if let Err(error) = self.apply_committed(last) {
+            self.fail(&error.to_string());
+            return Err(error);
+        }
         Ok(None)
+    }
+
+    /// Waits briefly for the Raft task to finish the previous requests. Does not wait if `request` needs the task anyway.
+    async fn wait_until_idle(&self, request: &AppendEntriesRequest<TypeConfig>) {
+        for _ in 0..SETTLE_CHECKS {
+            if !self.is_continued_by(request) {
+                return;
+            }
+            if self.is_settled() && self.hibernation.is_unused() {
+                return;
+            }
+            tokio::time::sleep(SETTLE_INTERVAL).await;
+        }
     }
 
     /// Whether the request comes from the known leader, and begins at the end of the log.
@@ -84,8 +102,8 @@ impl Partition {
 
     /// Does the work of the stopped Raft task's state machine, for the entries up to `last`.
     pub(crate) fn apply_committed(self: &Arc<Self>, last: LogId) -> Result<(), ReplicationError> {
-        let storage = |error: &dyn std::error::Error| ReplicationError::Storage(error.to_string());
-        self.commit(Some(last)).map_err(|violation| storage(&violation))?;
+        self.commit(Some(last)).map_err(|violation| storage_error(&violation))?;
+
         let mut results = Vec::new();
         loop {
             let next = lock(&self.marks).applied.map_or(0, |applied| applied.index + 1);
@@ -93,15 +111,22 @@ impl Partition {
             if heads.is_empty() {
                 break;
             }
-            let entries = heads
-                .into_iter()
-                .map(|head| applied_entry(head).map(|it| (from_raft(&it.log_id), it.payload)));
-            let mut entries = entries.collect::<Result<_, _>>().map_err(|error| storage(&error))?;
-            self.apply(&mut entries, &mut results).map_err(|violation| storage(&violation))?;
+
+            let mut entries = Vec::with_capacity(heads.len());
+            for head in heads {
+                let entry = applied_entry(head).map_err(|error| storage_error(&error))?;
+                entries.push((from_raft(&entry.log_id), entry.payload));
+            }
+            self.apply(&mut entries, &mut results).map_err(|violation| storage_error(&violation))?;
         }
+
         if results.iter().any(|result| result.is_trim()) {
             self.trimmed();
         }
         Ok(())
     }
+}
+
+fn storage_error(error: &dyn std::error::Error) -> ReplicationError {
+    ReplicationError::Storage(error.to_string())
 }

@@ -50,24 +50,41 @@ pub(super) struct Damage {
 
 impl Damage {
     pub(super) fn has_lost_data(&self) -> bool {
-        lock(&self.unreadable).values().any(|it| it.is_lost)
+        lock(&self.unreadable).values().any(|file| file.is_lost)
     }
 }
 
-/// Detects repeated fetches of the same offset. Holds the lowest offset that was fetched recently, and the time since
-/// which that offset has been tracked.
+/// Detects repeated fetches of the same offset.
 #[derive(Default)]
-struct RepeatedReads(Option<(i64, Instant)>);
+struct RepeatedReads {
+    /// The lowest offset that was fetched recently. A stuck consumer soon has the lowest one.
+    tracked: Option<Tracked>,
+}
+
+#[derive(Clone, Copy)]
+struct Tracked {
+    offset: i64,
+    since: Instant,
+}
 
 impl RepeatedReads {
     /// Records a fetch at `offset`. Returns `true` if that offset keeps being fetched, in which case the CRCs of the
     /// fetched batches should be verified.
     fn note(&mut self, offset: i64, now: Instant) -> bool {
-        match self.0 {
-            Some((watched, since)) if offset == watched && now - since < REPEATED_AFTER => false,
-            Some((watched, since)) if offset > watched && now - since < TRACKING_WINDOW => false,
-            _ => self.0.replace((offset, now)).is_some_and(|(watched, _)| watched == offset),
+        let mut is_repeated = false;
+        if let Some(tracked) = self.tracked {
+            let age = now - tracked.since;
+            is_repeated = offset == tracked.offset;
+            if is_repeated && age < REPEATED_AFTER {
+                return false;
+            }
+            if offset > tracked.offset && age < TRACKING_WINDOW {
+                return false;
+            }
         }
+
+        self.tracked = Some(Tracked { offset, since: now });
+        is_repeated
     }
 }
 
@@ -79,7 +96,12 @@ impl Partition {
     }
 
     pub(super) fn check_if_repeated(self: &Arc<Self>, offset: i64, bytes: usize) {
-        if bytes > 0 && lock(&self.damage.repeated_reads).note(offset, Instant::now()) {
+        if bytes == 0 {
+            return;
+        }
+
+        let is_repeated = lock(&self.damage.repeated_reads).note(offset, Instant::now());
+        if is_repeated {
             self.check_read(offset, bytes);
         }
     }
@@ -87,8 +109,12 @@ impl Partition {
     /// Describes the read errors and corruption found since startup, if any.
     pub fn corruption(&self) -> Option<String> {
         let unreadable = lock(&self.damage.unreadable);
-        (!unreadable.is_empty())
-            .then(|| unreadable.values().map(|it| it.reason.as_str()).collect::<Vec<_>>().join("; "))
+        if unreadable.is_empty() {
+            return None;
+        }
+
+        let reasons: Vec<&str> = unreadable.values().map(|file| file.reason.as_str()).collect();
+        Some(reasons.join("; "))
     }
 
     /// Verifies the batch CRCs of a segment; later reads of a corrupt batch fail. The callback receives each batch's
@@ -100,27 +126,30 @@ impl Partition {
         }
     }
 
-    /// Converts the error of a read that found a corrupt or unreadable file. Logs it once for each file.
+    /// Converts the error of a read, and records the file if it is corrupt or unreadable. Logs a file's first error, and
+    /// logs again if its data then turns out to be lost.
     pub(crate) fn read_failed(&self, error: LogStoreError) -> ReplicationError {
-        if let LogStoreError::Corrupt { path, .. } | LogStoreError::Io { path, .. } = &error {
-            let reason = error.to_string();
-            let is_lost = match &error {
-                LogStoreError::Io { source, .. } => {
-                    source.kind() == std::io::ErrorKind::NotFound || source.raw_os_error() == Some(EIO)
-                }
-                _ => true,
-            };
-            let unreadable = Unreadable { reason: reason.clone(), is_lost };
-            let before = lock(&self.damage.unreadable).insert(path.clone(), unreadable);
-            if before.is_none_or(|before| is_lost && !before.is_lost) {
-                self.note_change();
-                self.host.files.corruption.notify_one();
-                tracing::error!(
-                    partition = ?self,
-                    reason,
-                    "records cannot be read: fetches of these records will fail; other records are still served"
-                );
+        let (path, is_lost) = match &error {
+            LogStoreError::Corrupt { path, .. } => (path, true),
+            LogStoreError::Io { path, source, .. } => {
+                (path, source.kind() == std::io::ErrorKind::NotFound || source.raw_os_error() == Some(EIO))
             }
+            _ => return error.into(),
+        };
+
+        let reason = error.to_string();
+        let unreadable = Unreadable { reason: reason.clone(), is_lost };
+        let before = lock(&self.damage.unreadable).insert(path.clone(), unreadable);
+
+        let is_news = before.is_none_or(|before| is_lost && !before.is_lost);
+        if is_news {
+            self.note_change();
+            self.host.files.corruption.notify_one();
+            tracing::error!(
+                partition = ?self,
+                reason,
+                "records cannot be read: fetches of these records will fail; other records are still served"
+            );
         }
         error.into()
     }

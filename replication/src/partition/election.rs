@@ -25,9 +25,14 @@ use crate::{
 /// missed. Clients remember the epochs of those elections, so the new epoch must jump past them.
 pub const UNCLEAN_EPOCH_STEP: u64 = 1 << 16;
 
-/// A new leader's progress as this follower sees it: (term, index). The index is the highest log index that the leader
-/// has probed on this follower. It becomes `u64::MAX` once the leader has committed an entry in its term.
-pub(crate) type Step = (u64, u64);
+/// A new leader's progress as this follower sees it. A later step compares as greater, so `term` must stay first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Step {
+    term: u64,
+    /// The highest log index that the leader has probed on this follower. It becomes `u64::MAX` once the leader has
+    /// committed an entry in its term.
+    index: u64,
+}
 
 #[derive(Default)]
 pub(crate) struct Election {
@@ -46,12 +51,15 @@ impl Election {
         self.is_campaigning.store(false, Ordering::Relaxed);
     }
 
+    /// Records how far the leader that sent `request` has come.
     pub(crate) fn observe(&self, request: &AppendEntriesRequest<TypeConfig>) {
         let term = request.vote.leader_id.term;
-        let has_committed = request.leader_commit.as_ref().is_some_and(|it| from_raft(it).term == term);
-        let index = if has_committed { u64::MAX } else { request.prev_log_id.map_or(0, |it| it.index) };
+        let has_committed =
+            request.leader_commit.as_ref().is_some_and(|commit| from_raft(commit).term == term);
+        let index = if has_committed { u64::MAX } else { request.prev_log_id.map_or(0, |prev| prev.index) };
+
         let mut step = lock(&self.step);
-        *step = (term, index).max(*step);
+        *step = Step { term, index }.max(*step);
     }
 
     pub(crate) fn step(&self) -> Step {
@@ -71,9 +79,13 @@ impl Partition {
         if !self.covers_lost_tail(last) {
             return false;
         }
-        let last = last.map(to_raft);
-        let own = self.log().last_log_id().map(to_raft);
-        last > own || last == own && !self.election.is_campaigning.load(Ordering::Relaxed)
+
+        let candidate_last = last.map(to_raft);
+        let own_last = self.log().last_log_id().map(to_raft);
+        if candidate_last == own_last {
+            return !self.election.is_campaigning.load(Ordering::Relaxed);
+        }
+        candidate_last > own_last
     }
 
     /// A candidate votes for itself, so its own log must be one that it would vote for.
@@ -84,11 +96,13 @@ impl Partition {
     /// Advances to `term`, if it is higher, by voting for a nonexistent replica.
     pub(crate) async fn enter_term(self: &Arc<Self>, term: u64) {
         let Some(raft_handle) = self.awake().await else { return };
+
         // The vote request must pass Raft's up-to-date check, so pretend that the candidate's last log entry is from
         // the new term.
         let vote = Vote { term, node: NO_REPLICA.0, committed: false };
         let mut request = VoteRequest::new(vote_to_raft(vote), Some(to_raft(LogId { term, index: 0 })));
         request.leadership_transfer = true;
+
         // Ignore the error: a stopped Raft task cannot vote.
         let _ = raft_handle.vote(request).await;
     }

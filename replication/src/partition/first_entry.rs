@@ -30,24 +30,30 @@ impl Partition {
         setup: RaftSetup,
     ) -> Result<(), ReplicationError> {
         let is_needed = || self.is_online() && self.is_blank() && self.log().floor().is_none();
-        let (_next, raft_handle) = loop {
-            let next = self.hibernation.next.lock().await;
+
+        // Take the Raft task once no request uses it. The lock is held to the end, so that nothing else starts a task.
+        let (_next_task, raft_handle) = loop {
+            let next_task = self.hibernation.next.lock().await;
             if !is_needed() {
                 return Ok(());
             }
             if let Some(raft_handle) = self.detach_if(|| self.hibernation.is_unused()) {
-                break (next, raft_handle);
+                break (next_task, raft_handle);
             }
-            drop(next);
+
+            drop(next_task);
             tokio::time::sleep(IDLE_CHECK_INTERVAL).await;
         };
+
+        let has_stopped = self.shut_down(raft_handle).await;
         // Check again, because the Raft task may have appended entries before it stopped.
-        if self.shut_down(raft_handle).await && is_needed() {
+        if has_stopped && is_needed() {
             let log_id = to_raft(LogId { term: 0, index: 0 });
             let entry = RaftEntry { log_id, payload: Payload::Membership(membership) };
             let appended = RaftLog::new(Arc::clone(self)).append_entries([entry]);
             appended.map_err(|error| ReplicationError::Storage(error.to_string()))?;
         }
+
         // The new task assumes that the whole log is durable.
         if !self.flushed().await || self.is_flushing() || !self.is_online() {
             return Err(self.rejection());

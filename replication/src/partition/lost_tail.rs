@@ -17,40 +17,46 @@ use crate::tests::planted::{self, Bug};
 
 #[derive(Clone, Copy)]
 struct Lost {
+    /// The replica votes as if its log ended here.
     bound: LogId,
     /// If records may be lost for good: the term that this replica has entered because of that.
     new_term: Option<u64>,
+    /// Whether [`Partition::take_unreported_loss`] has returned `true`.
     is_reported: bool,
 }
 
 #[derive(Default)]
-pub(super) struct LostTail(Mutex<Option<Lost>>);
+pub(super) struct LostTail {
+    /// `None` for an ordinary replica.
+    state: Mutex<Option<Lost>>,
+}
 
 impl LostTail {
     pub(super) fn of(state: &GroupState) -> Self {
         if state.caching != Caching::Lost {
             return Self::default();
         }
+
         let term = state.end.last.map_or(0, |last| last.term);
         let bound = LogId { term: term + 1, index: 0 };
-        Self(Mutex::new(Some(Lost { bound, new_term: None, is_reported: false })))
+        Self { state: Mutex::new(Some(Lost { bound, new_term: None, is_reported: false })) }
     }
 }
 
 impl Partition {
     pub(crate) fn has_lost_tail(&self) -> bool {
-        lock(&self.lost_tail.0).is_some()
+        lock(&self.lost_tail.state).is_some()
     }
 
     /// Whether a log that ends at `last` has every committed entry that this replica may have lost.
     pub(crate) fn covers_lost_tail(&self, last: Option<LogId>) -> bool {
         test_hook! { if planted::has(Bug::VoteWithLostTail) { return true; } }
-        lock(&self.lost_tail.0).is_none_or(|lost| last >= Some(lost.bound))
+        lock(&self.lost_tail.state).is_none_or(|lost| last >= Some(lost.bound))
     }
 
     /// Notes that no entry after `last` is both committed and still to be found.
     pub(crate) fn limit_lost_tail(&self, last: LogId) {
-        if let Some(lost) = &mut *lock(&self.lost_tail.0) {
+        if let Some(lost) = &mut *lock(&self.lost_tail.state) {
             lost.bound = lost.bound.min(last);
         }
     }
@@ -70,7 +76,7 @@ impl Partition {
             return;
         }
 
-        if let Some(lost) = &mut *lock(&self.lost_tail.0) {
+        if let Some(lost) = &mut *lock(&self.lost_tail.state) {
             lost.bound = lost.bound.min(longest);
             lost.new_term.get_or_insert(term);
         }
@@ -78,22 +84,31 @@ impl Partition {
 
     /// Returns `true` once, after this replica has accepted a loss.
     pub(crate) fn take_unreported_loss(&self) -> bool {
-        let mut lost = lock(&self.lost_tail.0);
-        let Some(lost) = lost.as_mut().filter(|lost| lost.new_term.is_some()) else { return false };
-        !std::mem::replace(&mut lost.is_reported, true)
+        let mut state = lock(&self.lost_tail.state);
+        let Some(lost) = state.as_mut() else { return false };
+        if lost.new_term.is_none() || lost.is_reported {
+            return false;
+        }
+
+        lost.is_reported = true;
+        true
     }
 
     /// Makes this an ordinary replica again, if it has caught up. After a loss, that needs a leader of the new epoch:
     /// until then the other replicas must be able to see that a majority is affected.
     pub(crate) async fn forget_lost_tail_if_whole(self: &Arc<Self>) {
-        let Some(Lost { bound, new_term, is_reported }) = *lock(&self.lost_tail.0) else { return };
+        let Some(Lost { bound, new_term, is_reported }) = *lock(&self.lost_tail.state) else { return };
         let synced = lock(&self.marks).synced;
         let is_in_new_epoch =
             new_term.is_none_or(|term| is_reported && synced.is_some_and(|last| last.term >= term));
+        if synced < Some(bound) || !is_in_new_epoch {
+            return;
+        }
 
-        if synced >= Some(bound) && is_in_new_epoch && self.end_lost_state().await {
+        let is_durable = self.end_lost_state().await;
+        if is_durable {
             coverage::mark("a replica with a lost tail catches up");
-            *lock(&self.lost_tail.0) = None;
+            *lock(&self.lost_tail.state) = None;
         }
     }
 }

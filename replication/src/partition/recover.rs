@@ -15,7 +15,7 @@ use super::{
     lost_tail::LostTail,
     marks::{Boundary, Marks, Role},
     mirroring::Mirroring,
-    saved_producers,
+    saved_producers::{self, Saved},
     storage::background::Files,
 };
 use crate::{
@@ -99,12 +99,16 @@ impl Partition {
     /// As [`Partition::new`], or the replica has been stopped for good meanwhile.
     pub(crate) fn reopen(&self, state: &GroupState, log: Arc<Log>) -> Result<(), ReplicationError> {
         let (marks, producers) = recovered(state, &log, &self.host.files, self.now_ms())?;
+
         let mut current = lock(&self.marks);
-        if let Some(error) = current.role.error().filter(|_| current.role.is_final()) {
+        if current.role.is_final()
+            && let Some(error) = current.role.error()
+        {
             return Err(error);
         }
         *current = marks;
         drop(current);
+
         *lock(&self.producers) = producers;
         self.segment_ends.restart_at(i64::MAX);
         self.log.store(Some(log));
@@ -125,10 +129,12 @@ fn recovered(
     let floor = state.floor.map(|(floor, _)| floor);
     // A snapshot covers only applied entries, so every entry that it covers is committed.
     let covered = snapshot.as_ref().and_then(|snapshot| snapshot.log_id);
+
     // The last applied entry must not be beyond the log end, or openraft would purge the log (durability rule 4). So
     // clamp it to the log end.
     let applied = state.committed.max(covered).min(state.end.last).max(floor);
     let mut marks = Marks::new(state, applied);
+
     if let Some(snapshot) = &snapshot {
         marks.membership = snapshot.membership.clone();
         // Installing a snapshot raises the stored log start offset to the purge point, although nothing is deleted.
@@ -137,8 +143,45 @@ fn recovered(
         }
         marks.follow_snapshot(snapshot);
     }
-    // A Raft membership takes effect as soon as it is in the log, committed or not.
-    let mut voters: BTreeSet<u64> = marks.membership.voter_ids().collect();
+
+    let voters = replay_controls(state, applied, &mut marks)?;
+    marks.alone = voters == BTreeSet::from([state.replica.0]);
+    marks.snapshot = snapshot;
+
+    marks.high_watermark = match applied {
+        Some(applied) => offset_after(applied, state, log)?,
+        None => 0,
+    };
+    marks.local_start = marks.trimmed_to.min(marks.high_watermark);
+    log.set_log_start(marks.local_start);
+
+    let producers = match applied {
+        Some(applied) => {
+            let at = Boundary { log_id: applied, next_offset: marks.high_watermark };
+            match usable_saved_producers(state, log, files, floor.max(covered), at, now_ms) {
+                Some(Saved { at: saved_at, producers }) => {
+                    coverage::mark("recovery uses the producer state of a checkpoint");
+                    marks.producers_saved = saved_at.log_id.index;
+                    replayed(producers, log, saved_at.log_id.index + 1, applied, now_ms)?
+                }
+                None => producers_at(at, &state.directory(), log, files, now_ms)?,
+            }
+        }
+        None => ProducerState::default(),
+    };
+    marks.unstable = producers.first_unstable_offset();
+
+    Ok((marks, Producers::from_committed(producers)))
+}
+
+/// Applies the control entries up to `applied` to `marks`. Returns the voters of the last membership in the log: a Raft
+/// membership takes effect as soon as it is in the log, committed or not.
+fn replay_controls(
+    state: &GroupState,
+    applied: Option<LogId>,
+    marks: &mut Marks,
+) -> Result<BTreeSet<u64>, ReplicationError> {
+    let mut voters = marks.membership.voter_ids().collect();
     for control in &state.controls {
         let is_applied = Some(control.log_id) <= applied;
         match Payload::decode_control(&control.payload).map_err(corrupt)? {
@@ -154,36 +197,37 @@ fn recovered(
             _ => {}
         }
     }
-    marks.high_watermark = match (applied, state.floor) {
-        (Some(applied), _) if Some(applied) == state.end.last => state.end.next_offset,
-        (Some(applied), Some((floor, offset))) if applied == floor => offset,
-        (Some(applied), _) => boundary_at(log, applied.index)?.next_offset,
-        (None, _) => 0,
-    };
-    marks.local_start = marks.trimmed_to.min(marks.high_watermark);
-    marks.snapshot = snapshot;
-    marks.alone = voters == BTreeSet::from([state.replica.0]);
-    log.set_log_start(marks.local_start);
-    let producers = match applied {
-        Some(applied) => {
-            let at = Boundary { log_id: applied, next_offset: marks.high_watermark };
-            // Use the checkpointed producer state only if it is newer than the producer snapshot at the last segment's
-            // base offset.
-            let begun = log.segments().iter().map(|it| it.base_offset).rfind(|base| *base <= at.next_offset);
-            let saved = saved_producers::read(state, log, files, (floor.max(covered), applied), now_ms);
-            match saved.filter(|(saved, _)| Some(saved.next_offset) > begun) {
-                Some((saved, producers)) => {
-                    coverage::mark("recovery uses the producer state of a checkpoint");
-                    marks.producers_saved = saved.log_id.index;
-                    replayed(producers, log, saved.log_id.index + 1, applied, now_ms)?
-                }
-                None => producers_at(at, &state.directory(), log, files, now_ms)?,
-            }
-        }
-        None => ProducerState::default(),
-    };
-    marks.unstable = producers.first_unstable_offset();
-    Ok((marks, Producers::from_committed(producers)))
+    Ok(voters)
+}
+
+/// The Kafka offset that follows the entry `applied`. Reads the log only if the recovered state does not have the answer.
+fn offset_after(applied: LogId, state: &GroupState, log: &Log) -> Result<i64, ReplicationError> {
+    if state.end.last == Some(applied) {
+        return Ok(state.end.next_offset);
+    }
+    if let Some((floor, offset)) = state.floor
+        && floor == applied
+    {
+        return Ok(offset);
+    }
+    Ok(boundary_at(log, applied.index)?.next_offset)
+}
+
+/// The producer state that was saved with a checkpoint, if it is newer than the producer snapshot at the base offset of
+/// the segment in which `applied` ends.
+fn usable_saved_producers(
+    state: &GroupState,
+    log: &Log,
+    files: &Files,
+    purged: Option<LogId>,
+    applied: Boundary,
+    now_ms: i64,
+) -> Option<Saved> {
+    let segment_base =
+        log.segments().iter().map(|segment| segment.base_offset).rfind(|base| *base <= applied.next_offset);
+
+    let saved = saved_producers::read(state, log, files, purged, applied.log_id, now_ms)?;
+    segment_base.is_none_or(|base| saved.at.next_offset > base).then_some(saved)
 }
 
 /// The log ID of the Raft entry at `index`, and the Kafka offset that follows the entry.
@@ -227,31 +271,41 @@ fn rebuild_producers(
     now_ms: i64,
 ) -> Result<ProducerState, ReplicationError> {
     let applied = at.log_id;
-    let (mut next, purged) = log.purged().map_or((0, 0), |(floor, offset)| (floor.index + 1, offset));
-    let mut producers = ProducerState::default();
-    // Skip segments that start before the purge point. Using a segment's producer snapshot requires replaying all later
-    // batches, and some of those have been purged.
+    let (first_unpurged, purge_offset) =
+        log.purged().map_or((0, 0), |(floor, offset)| (floor.index + 1, offset));
+
+    // The offsets that may have a snapshot, newest first, each with the index of the first entry after it. Skip segments
+    // that start before the purge point. Using a segment's producer snapshot requires replaying all later batches, and
+    // some of those have been purged.
     let segments = log.segments();
-    let places = segments.iter().filter(|segment| segment.base_offset > purged).rev();
-    let places =
-        places.map(|segment| (segment.base_offset, segment.first_index.unwrap_or(applied.index + 1)));
-    for (offset, first_index) in places.chain([(purged, next)]) {
+    let candidates = segments
+        .iter()
+        .rev()
+        .filter(|segment| segment.base_offset > purge_offset)
+        .map(|segment| (segment.base_offset, segment.first_index.unwrap_or(applied.index + 1)))
+        .chain([(purge_offset, first_unpurged)]);
+
+    for (offset, first_index) in candidates {
         if offset > at.next_offset || offset == 0 {
             continue;
         }
+
         // Producer snapshots are only caches. If a crash left the newest one missing or corrupt, use an earlier one.
         let bytes = files.producer_snapshot(directory, offset);
-        if let Some(known) = bytes.and_then(|bytes| ProducerState::from_snapshot(&bytes, now_ms).ok()) {
-            (producers, next) = (known, first_index);
-            if offset < at.next_offset {
-                // Drop the previous segment's aborted transactions, which are not needed past this offset.
-                producers.begin_segment();
-            }
-            break;
+        let Some(mut producers) = bytes.and_then(|bytes| ProducerState::from_snapshot(&bytes, now_ms).ok())
+        else {
+            coverage::mark("a producer snapshot is missing");
+            continue;
+        };
+
+        if offset < at.next_offset {
+            // Drop the previous segment's aborted transactions, which are not needed past this offset.
+            producers.begin_segment();
         }
-        coverage::mark("a producer snapshot is missing");
+        return replayed(producers, log, first_index, applied, now_ms);
     }
-    replayed(producers, log, next, applied, now_ms)
+
+    replayed(ProducerState::default(), log, first_unpurged, applied, now_ms)
 }
 
 /// Replays the entries from `next` through `applied` into the producer state.
@@ -266,6 +320,7 @@ pub(super) fn replayed(
         let heads = log.merged_heads(next..applied.index + 1, HEADS_AT_A_TIME.get())?;
         let Some(last) = heads.last() else { break };
         next = last.last_entry().index + 1;
+
         for head in heads {
             let (log_id, header) = match head {
                 EntryHead::Batch { log_id, header } => (log_id, header),
@@ -277,6 +332,7 @@ pub(super) fn replayed(
                     continue;
                 }
             };
+
             if !header.is_control() {
                 producers.apply(&header, now_ms);
             } else if let Some(marker) = marker_at(log, log_id)? {

@@ -30,6 +30,7 @@ pub(super) struct Restart {
     is_scheduled: Arc<AtomicBool>,
     /// Failed attempts since the last successful one.
     failures: AtomicU32,
+    /// When the Raft task recently crashed.
     crashes: Mutex<Vec<Instant>>,
 }
 
@@ -37,12 +38,21 @@ impl Restart {
     pub(super) fn resume_writing(&self) {
         self.is_broken.store(false, Ordering::Release);
     }
+
+    /// Records a crash of the Raft task. Returns the number of crashes within [`CRASH_WINDOW`].
+    fn count_crash(&self) -> usize {
+        let mut crashes = lock(&self.crashes);
+        crashes.retain(|at| at.elapsed() < CRASH_WINDOW);
+        crashes.push(Instant::now());
+        crashes.len()
+    }
 }
 
 impl Partition {
     /// Stops the partition after a write into a segment failed. It restarts once there is space.
     pub(crate) fn stop_after_write_error(&self, reason: &str) {
-        if self.stop_writing(Role::Broken(reason.to_owned())) {
+        let is_first_error = self.stop_writing(Role::Broken(reason.to_owned()));
+        if is_first_error {
             tracing::error!(partition = ?self, reason, "a write failed: the partition is stopped and will restart automatically");
             self.schedule_restart();
         }
@@ -51,26 +61,27 @@ impl Partition {
     /// Restarts the partition if its Raft task has panicked or exited with an error.
     pub(crate) fn check(&self, raft_handle: &RaftHandle) {
         let has_ended = |raft_handle: &RaftHandle| ended(raft_handle).now_or_never().is_some();
-        // The caller's handle may be that of an earlier Raft task. Several threads may also notice the same crash, and
-        // only the first one counts it.
-        if !has_ended(raft_handle)
-            || !self.raft_handle().is_some_and(|current| has_ended(&current))
-            || !self.is_online()
-            || !self.stop_writing(Role::Broken("its Raft task crashed".to_owned()))
-        {
+        // The caller's handle may be that of an earlier Raft task, so look at the current one too.
+        let has_crashed =
+            has_ended(raft_handle) && self.raft_handle().is_some_and(|current| has_ended(&current));
+        if !has_crashed || !self.is_online() {
             return;
         }
+
+        // Several threads may notice the same crash. Only the first one counts it.
+        let is_first = self.stop_writing(Role::Broken("its Raft task crashed".to_owned()));
+        if !is_first {
+            return;
+        }
+
         let cause =
             raft_handle.metrics().borrow_watched().running_state.as_ref().err().map(ToString::to_string);
-        let crashes = {
-            let mut crashes = lock(&self.restart.crashes);
-            crashes.retain(|at| at.elapsed() < CRASH_WINDOW);
-            crashes.push(Instant::now());
-            crashes.len()
-        };
-        if crashes > MAX_CRASHES {
-            return self.fail("its Raft task crashes repeatedly; earlier log lines have the cause");
+        let recent_crashes = self.restart.count_crash();
+        if recent_crashes > MAX_CRASHES {
+            self.fail("its Raft task crashes repeatedly; earlier log lines have the cause");
+            return;
         }
+
         tracing::error!(partition = ?self, cause, "the partition's Raft task crashed and is restarted");
         self.schedule_restart();
     }
@@ -90,9 +101,12 @@ impl Partition {
     /// Returns the error with which to reject an append. If the partition is broken, also requests that it be restarted
     /// immediately.
     pub(crate) fn reject(&self) -> ReplicationError {
-        if self.is_broken() && !self.restart.is_requested.swap(true, Ordering::AcqRel) {
-            // The send fails only during shutdown.
-            let _ = self.host.restart_requests.send(self.id.replica);
+        if self.is_broken() {
+            let was_requested = self.restart.is_requested.swap(true, Ordering::AcqRel);
+            if !was_requested {
+                // The send fails only during shutdown.
+                let _ = self.host.restart_requests.send(self.id.replica);
+            }
         }
         self.rejection()
     }
@@ -130,18 +144,23 @@ impl Partition {
         self.restart.failures.load(Ordering::Relaxed)
     }
 
+    /// Requests a restart in the background, once the disk has space.
     fn schedule_restart(&self) {
-        if self.restart.is_scheduled.swap(true, Ordering::AcqRel) {
+        let was_scheduled = self.restart.is_scheduled.swap(true, Ordering::AcqRel);
+        if was_scheduled {
             return;
         }
-        let (space, restart_requests, replica) =
-            (Arc::clone(&self.host.space), self.host.restart_requests.clone(), self.id.replica);
+
+        let space = Arc::clone(&self.host.space);
+        let restart_requests = self.host.restart_requests.clone();
+        let replica = self.id.replica;
         let is_scheduled = Arc::clone(&self.restart.is_scheduled);
         self.host.lane.runtime().spawn(tasks::boxed(async move {
             tokio::select! {
                 () = space.freed() => {
                     is_scheduled.store(false, Ordering::Release);
-                    restart_requests.send(replica).unwrap_or_default();
+                    // The send fails only during shutdown.
+                    let _ = restart_requests.send(replica);
                 }
                 () = restart_requests.closed() => {}
             }
@@ -151,9 +170,11 @@ impl Partition {
     /// Stops the Raft task and makes the flusher drop this replica's queued appends and completions. Returns `false` if
     /// already stopped.
     pub(super) fn stop_writing(&self, role: Role) -> bool {
-        if self.restart.is_broken.swap(true, Ordering::AcqRel) {
+        let was_broken = self.restart.is_broken.swap(true, Ordering::AcqRel);
+        if was_broken {
             return false;
         }
+
         self.leave(role);
         if let Some(raft_handle) = self.raft_handle() {
             // Shutting down unblocks callers that are waiting on the Raft task.

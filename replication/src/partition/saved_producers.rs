@@ -24,6 +24,13 @@ use super::{
 use crate::tests::planted::{self, Bug};
 use crate::{Tuning, lock};
 
+/// The contents of the file.
+pub(super) struct Saved {
+    /// The last entry that `producers` reflects.
+    pub(super) at: Boundary,
+    pub(super) producers: ProducerState,
+}
+
 impl Partition {
     /// Returns a job that saves the current producer state, or `None` if no save is due. `end` is the log end recorded
     /// in the checkpoint that is being written. The caller must run the job after that checkpoint is complete.
@@ -33,30 +40,39 @@ impl Partition {
                 return None;
             }
         }
+
         let mut marks = lock(&self.marks);
         let applied = marks.applied.filter(|applied| Some(*applied) <= end)?;
+
         // After a failure, some entries may be marked as applied without being reflected in the producer state. Do not
         // save such a state.
         let is_whole =
             matches!(marks.role, Role::Serving | Role::Waiting | Role::Stopping) && !self.is_broken();
-        let saved = marks.producers_saved;
-        if !is_whole
-            || applied.index < saved + tuning.producer_snapshot_entries
-            || self.log().bytes_after(saved) < tuning.producer_snapshot_bytes
-        {
+        if !is_whole {
+            return None;
+        }
+
+        let last_saved = marks.producers_saved;
+        let is_due = applied.index >= last_saved + tuning.producer_snapshot_entries
+            && self.log().bytes_after(last_saved) >= tuning.producer_snapshot_bytes;
+        if !is_due {
             return None;
         }
         marks.producers_saved = applied.index;
+
         let mut bytes = Vec::new();
-        [self.id.replica.0, applied.term, applied.index].into_iter().for_each(|number| bytes.put_u64(number));
+        bytes.put_u64(self.id.replica.0);
+        bytes.put_u64(applied.term);
+        bytes.put_u64(applied.index);
         bytes.put_i64(marks.high_watermark);
         bytes.extend(lock(&self.producers).to_snapshot());
+
         let this = Arc::clone(self);
         Some(Job::Run(Box::new(move |_| {
             bytes.put_u32(crc32c(&bytes));
-            if let Some(Err(error)) =
-                this.in_directory(|_| this.host.files.replace(&this.directory(), SAVED_PRODUCERS, &bytes))
-            {
+            let written =
+                this.in_directory(|_| this.host.files.replace(&this.directory(), SAVED_PRODUCERS, &bytes));
+            if let Some(Err(error)) = written {
                 tracing::debug!(%error, partition = ?this, "failed to save the producer state; it will be rebuilt from batch headers");
             }
         })))
@@ -69,21 +85,29 @@ pub(super) fn read(
     state: &GroupState,
     log: &Log,
     files: &Files,
-    (purged, applied): (Option<LogId>, LogId),
+    purged: Option<LogId>,
+    applied: LogId,
     now_ms: i64,
-) -> Option<(Boundary, ProducerState)> {
+) -> Option<Saved> {
     let bytes = files.read(&state.directory(), SAVED_PRODUCERS)?;
     let (mut bytes, crc) = bytes.split_last_chunk()?;
-    if crc32c(bytes) != u32::from_be_bytes(*crc) || bytes.try_get_u64() != Ok(state.replica.0) {
+    if crc32c(bytes) != u32::from_be_bytes(*crc) {
         return None;
     }
-    let log_id = LogId { term: bytes.try_get_u64().ok()?, index: bytes.try_get_u64().ok()? };
-    let at = Boundary { log_id, next_offset: bytes.try_get_i64().ok()? };
-    let fits = purged.is_none_or(|purged| purged.index < log_id.index) && log_id.index <= applied.index;
-    if !fits || boundary_at(log, log_id.index).ok()? != at {
+
+    let replica = bytes.try_get_u64().ok()?;
+    let term = bytes.try_get_u64().ok()?;
+    let index = bytes.try_get_u64().ok()?;
+    let next_offset = bytes.try_get_i64().ok()?;
+    let at = Boundary { log_id: LogId { term, index }, next_offset };
+
+    let is_in_range = purged.is_none_or(|purged| purged.index < index) && index <= applied.index;
+    if replica != state.replica.0 || !is_in_range || boundary_at(log, index).ok()? != at {
         return None;
     }
-    Some((at, ProducerState::from_snapshot(bytes, now_ms).ok()?))
+
+    let producers = ProducerState::from_snapshot(bytes, now_ms).ok()?;
+    Some(Saved { at, producers })
 }
 
 #[cfg(test)]
