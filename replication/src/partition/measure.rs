@@ -50,15 +50,13 @@ impl Partition {
         let offsets = self.offsets()?;
         let scope = self.retention_scope(config, offsets, unfinished, now_ms);
         let start = self.retained_start(config, &scope, true).await;
+
         if config.follows_source_start() {
             return Ok(start..start);
         }
         if start < offsets.local_start {
-            return Ok(start
-                ..self
-                    .surplus_end(&scope.segments, start, offsets.local_start, config)
-                    .min(scope.end)
-                    .max(start));
+            let surplus_end = self.surplus_end(&scope.segments, start, offsets.local_start, config);
+            return Ok(start..surplus_end.min(scope.end).max(start));
         }
 
         let config = config.clone();
@@ -75,13 +73,15 @@ impl Partition {
         config: &LogConfig,
     ) -> i64 {
         let object = segments.iter().find(|segment| segment.end_offset > start);
-        let (Some(object), Some(retained)) = (object, config.retention_bytes) else { return start };
+        let Some(object) = object else { return start };
+        let Some(retention_bytes) = config.retention_bytes else { return start };
 
         // Retention gives no size to an object that reaches into the local segments, but will once those are released.
         let size = self.remote_bytes_in(&(start..local_start)) + self.size();
         let object_size = self.remote_bytes_in(&(start..object.end_offset));
-        let surplus = size.saturating_sub(retained).min(object_size);
+        let surplus = size.saturating_sub(retention_bytes).min(object_size);
 
+        // Assume that the object's records are of equal size.
         let records = object.end_offset.abs_diff(start);
         let surplus_records = u128::from(records) * u128::from(surplus) / u128::from(object_size.max(1));
         start + surplus_records as i64

@@ -33,9 +33,11 @@ const MIN_SHARE: u64 = 16;
 pub(crate) struct Backlog {
     /// The replicas whose log may start within a segment.
     replicas: Mutex<BTreeSet<ReplicaId>>,
+    /// Notified when a replica is added.
     pub(crate) added: Arc<Notify>,
     /// The topics whose retention was lowered.
     lowered: Mutex<HashSet<Uuid>>,
+    /// The bytes that the running copy of a segment needs, or 0.
     copying: AtomicU64,
 }
 
@@ -73,15 +75,23 @@ pub(crate) enum Awaited {
 impl Partition {
     /// Takes the next step. Returns `None` if there is nothing more to do until the next trim or retention check.
     pub(crate) async fn reclaim(self: &Arc<Self>) -> Option<Awaited> {
-        let log = self.open_log().filter(|_| self.is_online() && self.health() != Health::Corrupt)?;
-        if log.segments().get(1).is_some_and(|second| second.base_offset <= log.log_start()) {
+        let log = self.open_log()?;
+        if !self.is_online() || self.health() == Health::Corrupt {
+            return None;
+        }
+
+        let is_first_segment_trimmed =
+            log.segments().get(1).is_some_and(|second| second.base_offset <= log.log_start());
+        if is_first_segment_trimmed {
             return Some(Awaited::Purge);
         }
+
         let prefix = self.reclaimable().await?;
         let Some(log_id) = log.prepare_hollowing(&prefix) else { return Some(Awaited::Purge) };
-        if log.purged().is_some_and(|(_, offset)| offset >= prefix.end_offset) {
+        if is_purged(&log, &prefix) {
             return self.hollow(log, prefix).await;
         }
+
         self.purge_within(Boundary { log_id, next_offset: prefix.end_offset }).await;
         Some(Awaited::Purge)
     }
@@ -89,13 +99,15 @@ impl Partition {
     /// The trimmed records within the first segment, if their space should and can be freed.
     async fn reclaimable(&self) -> Option<TrimmedPrefix> {
         let space = Arc::clone(&self.host.space);
-        let prefix = self.read_log(move |log| {
-            let prefix = log.trimmed_prefix(space.room_for_copy())?;
-            let is_begun =
-                |it: &TrimmedPrefix| log.purged().is_some_and(|(_, offset)| offset >= it.end_offset);
-            Ok(prefix.filter(|it| is_begun(it) || space.is_short() || it.bytes >= log.size() / MIN_SHARE))
-        });
-        prefix.await?
+        let find = move |log: &Log| {
+            let Some(prefix) = log.trimmed_prefix(space.room_for_copy())? else { return Ok(None) };
+
+            // If the prefix has been purged, the work has begun, and is finished whatever it frees.
+            let should_free =
+                is_purged(log, &prefix) || space.is_short() || prefix.bytes >= log.size() / MIN_SHARE;
+            Ok(should_free.then_some(prefix))
+        };
+        self.read_log(find).await.flatten()
     }
 
     /// Whether the log starts within a large segment. Freeing that space needs `features::RETENTION`.
@@ -103,44 +115,57 @@ impl Partition {
         !self.is_internal() && self.open_log().is_some_and(|log| log.starts_within_segment())
     }
 
-    async fn purge_within(self: &Arc<Self>, boundary: Boundary) -> Option<()> {
+    /// Asks for a purge up to `boundary`, which lies within a segment. If a step fails, a later call tries again.
+    async fn purge_within(self: &Arc<Self>, boundary: Boundary) {
+        let index = boundary.log_id.index;
         let members = {
             let marks = lock(&self.marks);
-            marks.applied.filter(|applied| applied.index >= boundary.log_id.index)?;
-            self.members_at(&marks, boundary.log_id.index)?
+            if marks.applied.is_none_or(|applied| applied.index < index) {
+                return;
+            }
+            self.members_at(&marks, index)
         };
-        let raft_handle = self.awake().await?;
-        self.persist_producers(boundary, None).await.ok()?;
-        self.purge_to(&raft_handle, boundary, members).await;
-        Some(())
+        let Some(members) = members else { return };
+
+        let Some(raft_handle) = self.awake().await else { return };
+        let persisted = self.persist_producers(boundary, None).await;
+        if persisted.is_ok() {
+            self.purge_to(&raft_handle, boundary, members).await;
+        }
     }
 
+    /// Replaces the first segment by a copy without `prefix`. Returns what [`Partition::reclaim`] does.
     async fn hollow(self: &Arc<Self>, log: Arc<Log>, prefix: TrimmedPrefix) -> Option<Awaited> {
         let this = Arc::clone(self);
-        let copying = &self.host.space.backlog.copying;
-        copying.store(prefix.kept_bytes, Ordering::SeqCst);
         let hollow = move || {
             let space = &this.host.space;
             let should_continue =
                 || this.is_online() && (space.is_ample() || space.admit_from_reserve(0).is_ok());
             log.hollow(this.directory_owner(), &should_continue)
         };
+
+        let copying = &self.host.space.backlog.copying;
+        copying.store(prefix.kept_bytes, Ordering::SeqCst);
         let hollowed = tasks::spawn_blocking(hollow).await;
         copying.store(0, Ordering::SeqCst);
+
         match hollowed.ok()? {
-            Ok(None) => return Some(Awaited::Checkpoint),
+            Ok(None) => Some(Awaited::Checkpoint),
             Ok(Some(bytes)) => {
                 coverage::mark("a segment is hollowed");
                 tracing::info!(partition = ?self, bytes, "freed the space of deleted records within a segment");
                 // The log start may have moved on.
-                return (bytes > 0).then_some(Awaited::Purge);
+                (bytes > 0).then_some(Awaited::Purge)
             }
-            Err(error @ LogStoreError::Corrupt { .. }) => drop(self.read_failed(error)),
+            Err(error @ LogStoreError::Corrupt { .. }) => {
+                self.read_failed(error);
+                None
+            }
             Err(error) => {
                 tracing::warn!(partition = ?self, %error, "failed to free the space of deleted records; will retry");
+                None
             }
         }
-        None
     }
 
     /// What a checkpoint of `state` that begins now allows [`Log::hollow`], if the log has been purged.
@@ -169,10 +194,19 @@ impl Partition {
         &self,
         read: impl FnOnce(&Log) -> Result<T, LogStoreError> + Send + 'static,
     ) -> Option<T> {
-        let log = self.open_log().filter(|_| self.is_online())?;
+        let log = self.open_log()?;
+        if !self.is_online() {
+            return None;
+        }
+
         let result = tasks::spawn_blocking(move || read(&log)).await.ok()?;
         result
             .inspect_err(|error| tracing::debug!(%error, partition = ?self, "failed to search a segment"))
             .ok()
     }
+}
+
+/// Whether the Raft log has been purged up to the end of `prefix`.
+fn is_purged(log: &Log, prefix: &TrimmedPrefix) -> bool {
+    log.purged().is_some_and(|(_, offset)| offset >= prefix.end_offset)
 }

@@ -23,6 +23,9 @@ use crate::{
 /// See [`Partition::close_below`].
 const TRIMS_PER_SEGMENT: Threshold<usize> = Threshold::new("trims per segment", 2..=32);
 
+/// In a DeleteRecords request, the offset that stands for the high watermark.
+const HIGH_WATERMARK: i64 = -1;
+
 /// What a retention check looks at.
 pub(super) struct RetentionScope {
     offsets: Offsets,
@@ -56,7 +59,7 @@ impl Partition {
     ) -> BoxFuture<'_, Result<i64, ReplicationError>> {
         Box::pin(async move {
             let Offsets { log_start, high_watermark, .. } = self.offsets()?;
-            let offset = if offset == -1 { high_watermark } else { offset };
+            let offset = if offset == HIGH_WATERMARK { high_watermark } else { offset };
             if offset < 0 || offset > high_watermark {
                 return Err(ReplicationError::OffsetOutOfRange {
                     offset,
@@ -64,6 +67,7 @@ impl Partition {
                     end: high_watermark,
                 });
             }
+
             if offset <= log_start {
                 return Ok(log_start);
             }
@@ -81,6 +85,8 @@ impl Partition {
         self.commit_start(Proposal::Release { local_start }, local_start, Some(epoch)).await.map(drop)
     }
 
+    /// Commits `proposal`, which moves a start offset to `offset`, and then purges the segments below it. With `epoch`,
+    /// fails unless this replica still leads in that epoch.
     async fn commit_start(
         self: &Arc<Self>,
         proposal: Proposal,
@@ -91,6 +97,7 @@ impl Partition {
         if epoch.is_some() && epoch != Some(self.offsets()?.epoch) {
             return Err(ReplicationError::NotLeader);
         }
+
         self.close_below(offset);
         let written = raft_handle.client_write(proposal).await;
         let log_start = match written.map(|response| response.data) {
@@ -103,6 +110,7 @@ impl Partition {
                 return Err(self.rejection());
             }
         };
+
         self.release().await;
         Ok(log_start)
     }
@@ -131,11 +139,9 @@ impl Partition {
             }
             offsets => offsets?,
         };
+
         let unfinished = self.readers.take_unfinished();
         let scope = self.retention_scope(config, offsets, unfinished, now_ms);
-        let follows_source = config.follows_source_start();
-        let start = |config: &LogConfig| self.start_by_segments(config, &scope);
-
         let log_start = self.retained_start(config, &scope, is_urgent).await;
         if log_start <= offsets.log_start {
             // Retry removing any segments that are already below the log start offset.
@@ -143,26 +149,41 @@ impl Partition {
             return Ok(None);
         }
 
-        let by_time = start(&LogConfig { retention_bytes: None, ..config.clone() }) == Some(log_start);
-        let gone = scope.segments.iter().filter(|segment| segment.end_offset <= log_start);
+        let deleted = scope.segments.iter().filter(|segment| segment.end_offset <= log_start);
         let expired = Expired {
-            segments: gone.clone().count(),
-            bytes: gone.map(|segment| segment.size).sum(),
+            segments: deleted.clone().count(),
+            bytes: deleted.map(|segment| segment.size).sum(),
             log_start,
-            reason: match (config.retention_ms, config.retention_bytes) {
-                _ if follows_source => "below the log start offset of the mirror's source".to_owned(),
-                _ if start(config) != Some(log_start) => {
-                    "part of a segment exceeds the retention limits".to_owned()
-                }
-                (Some(ms), _) if by_time => format!("older than retention.ms={ms}"),
-                (_, Some(bytes)) => format!("more than retention.bytes={bytes}"),
-                _ => "expired".to_owned(),
-            },
+            reason: self.retention_reason(config, &scope, log_start),
         };
+
         self.trim_unguarded(log_start).await?;
         Ok(Some(expired))
     }
 
+    /// Tells the operator why retention moves the log start offset to `log_start`.
+    fn retention_reason(&self, config: &LogConfig, scope: &RetentionScope, log_start: i64) -> String {
+        if config.follows_source_start() {
+            return "below the log start offset of the mirror's source".to_owned();
+        }
+        if self.start_by_segments(config, scope) != Some(log_start) {
+            return "part of a segment exceeds the retention limits".to_owned();
+        }
+
+        let time_only = LogConfig { retention_bytes: None, ..config.clone() };
+        if let Some(ms) = config.retention_ms
+            && self.start_by_segments(&time_only, scope) == Some(log_start)
+        {
+            return format!("older than retention.ms={ms}");
+        }
+
+        match config.retention_bytes {
+            Some(bytes) => format!("more than retention.bytes={bytes}"),
+            None => "expired".to_owned(),
+        }
+    }
+
+    /// `unfinished` is the first offset that an awaited group has not finished.
     pub(super) fn retention_scope(
         &self,
         config: &LogConfig,
@@ -178,7 +199,11 @@ impl Partition {
             now_ms = now_ms.saturating_sub(config.timestamp_after_max_ms);
         }
 
-        let end = offsets.high_watermark.min(if config.waits_for_groups() { unfinished } else { i64::MAX });
+        let end = if config.waits_for_groups() {
+            offsets.high_watermark.min(unfinished)
+        } else {
+            offsets.high_watermark
+        };
         RetentionScope { offsets, segments, end, now_ms }
     }
 
@@ -204,6 +229,7 @@ impl Partition {
         if !may_divide || !self.log().is_divisible() {
             return start;
         }
+
         let config = config.clone();
         let within = self.read_log(move |log| log.retention_within(start, &config, now_ms)).await.flatten();
         within.map_or(start, |offset| offset.min(end).max(start))
@@ -239,6 +265,7 @@ impl Partition {
         if self.starts_within_segment() {
             self.host.space.backlog.add(self.replica());
         }
+
         let Some((boundary, members)) = self.releasable(&lock(&self.marks)) else { return };
         let Some(raft_handle) = self.awake().await else { return };
         if let Err(error) = self.persist_producers(boundary, None).await {
@@ -257,10 +284,13 @@ impl Partition {
             if marks.boundary.as_ref().is_none_or(|(pending, _)| pending.log_id <= boundary.log_id) {
                 marks.boundary = Some((boundary, members));
             }
+
+            // If the previous purge has still not happened, a follower is blocking it.
             marks.blocked_purge_target = if floor < marks.purge_target { marks.purge_target } else { 0 };
             marks.purge_target = boundary.log_id.index;
             coverage::mark_if("a follower blocks a purge", || marks.blocked_purge_target > 0);
         }
+
         // When a replica loses leadership, openraft forgets a purge that was waiting for a follower. So request the
         // purge again. The new request takes effect once the idle Raft task has been stopped and restarted. If the task
         // is not restarted, the next purge frees the segments.
@@ -289,22 +319,26 @@ impl Partition {
         // then wrongly lie after that batch.
         let applied = marks.applied?;
         let segments = self.log().segments();
-        let kept =
+        let first_kept =
             segments.iter().position(|segment| segment.active || segment.end_offset > marks.local_start)?;
+
         // Retention goes on trimming a log that is wholly released, and each checkpoint stores those entries.
         let has_only_trims = || {
             marks.has_released()
                 && segments[0].first_index.is_none()
                 && self.log().control_count() >= TRIMS_PER_SEGMENT.get()
         };
-        if kept == 0 && !has_only_trims() {
+        if first_kept == 0 && !has_only_trims() {
             return None;
         }
-        let next_offset = segments[kept].base_offset;
-        let index = segments[kept].first_index.map_or(applied.index, |first| (first - 1).min(applied.index));
+
+        let kept = &segments[first_kept];
+        let next_offset = kept.base_offset;
+        let index = kept.first_index.map_or(applied.index, |first| (first - 1).min(applied.index));
         if self.log().floor().is_some_and(|floor| index <= floor.index) {
             return None;
         }
+
         let members = self.members_at(marks, index)?;
         let term = self.log().terms().iter().rev().find(|row| row.first_index <= index)?.term;
         Some((Boundary { log_id: LogId { term, index }, next_offset }, members))
@@ -313,17 +347,18 @@ impl Partition {
     /// The Raft membership that was in effect at log index `index`. The entry at `index` must be applied and not yet
     /// purged.
     pub(super) fn members_at(&self, marks: &Marks, index: u64) -> Option<Members> {
-        let is_old = |members: &Members| members.log_id().is_some_and(|set_by| set_by.index <= index);
-        if is_old(&marks.membership) {
+        let is_set_by_then = |members: &Members| members.log_id().is_some_and(|set_by| set_by.index <= index);
+        if is_set_by_then(&marks.membership) {
             return Some(marks.membership.clone());
         }
+
         let changes = self.log().controls_upto(index).into_iter().rev();
         let mut changes = changes.filter_map(|control| match Payload::decode_control(&control.payload) {
             Ok(Payload::Membership(members)) => Some(Members::new(Some(to_raft(control.log_id)), members)),
             _ => None,
         });
         // If the membership entry was purged, the last snapshot has it.
-        let before = || marks.snapshot.as_ref().map(|snapshot| snapshot.membership.clone());
-        changes.next().or_else(before).filter(is_old)
+        let in_snapshot = || marks.snapshot.as_ref().map(|snapshot| snapshot.membership.clone());
+        changes.next().or_else(in_snapshot).filter(is_set_by_then)
     }
 }
