@@ -41,7 +41,7 @@ impl Closed {
 #[derive(Default)]
 pub(super) struct SegmentEnds {
     pending: Mutex<VecDeque<i64>>,
-    /// A cache for `read_committed` fetches.
+    /// A cache for `read_committed` fetches, by the segment's end offset.
     closed: Mutex<BTreeMap<i64, Closed>>,
 }
 
@@ -80,7 +80,7 @@ impl Partition {
         waiting: Waiting,
     ) -> Result<Option<Vec<(i64, i64)>>, ReplicationError> {
         let Some(ended) = self.ended_in(range, waiting)? else { return Ok(None) };
-        Ok(Some(ended.into_iter().map(|it| (it.producer_id, it.first_offset)).collect()))
+        Ok(Some(ended.into_iter().map(|aborted| (aborted.producer_id, aborted.first_offset)).collect()))
     }
 
     /// Like `Partition::aborted_in`, but includes each abort marker's offset.
@@ -90,23 +90,33 @@ impl Partition {
         waiting: Waiting,
     ) -> Result<Option<Vec<EndedTransaction>>, ReplicationError> {
         let mut found = Vec::new();
-        let mut add = |ended: &[EndedTransaction]| {
-            let here = ended.iter().filter(|it| it.last_offset >= range.start && it.first_offset < range.end);
-            found.extend(here.copied());
+        let mut add_overlapping = |transactions: &[EndedTransaction]| {
+            for transaction in transactions {
+                if transaction.last_offset >= range.start && transaction.first_offset < range.end {
+                    found.push(*transaction);
+                }
+            }
         };
+
         // Read the active segment's aborted transactions first and the high watermark second. If the segment rolls
         // between the two reads, its transactions are found twice. In the opposite order, they would be missed.
-        add(lock(&self.producers).aborted());
-        let applied = lock(&self.marks).high_watermark;
+        add_overlapping(lock(&self.producers).aborted());
+        let high_watermark = lock(&self.marks).high_watermark;
+
+        // Each segment's base offset is the end of the segment before it.
         let ends = self.log().segments().into_iter().map(|segment| segment.base_offset);
-        for end in ends.filter(|end| (range.start + 1..applied).contains(end)) {
+        for end in ends.filter(|end| range.start < *end && *end < high_watermark) {
             let Some(closed) = self.closed_at(end, waiting)? else { return Ok(None) };
-            add(&closed.aborted);
+            add_overlapping(&closed.aborted);
+
+            // Later segments matter only while a transaction that began before the end of `range` is open.
             if end >= range.end && closed.first_unstable.is_none_or(|offset| offset >= range.end) {
                 break;
             }
         }
-        found.sort_unstable_by_key(|it| (it.first_offset, it.producer_id, it.last_offset));
+
+        found
+            .sort_unstable_by_key(|aborted| (aborted.first_offset, aborted.producer_id, aborted.last_offset));
         found.dedup();
         Ok(Some(found))
     }
@@ -115,21 +125,26 @@ impl Partition {
     pub(crate) fn open_in_snapshots(&self, end: i64) -> Vec<(i64, i64)> {
         test_hook! { if planted::has(Bug::SnapshotsIgnored) { return Vec::new(); } }
         let log = self.log();
-        let offsets =
-            log.segments().into_iter().map(|it| it.base_offset).chain(log.purged().map(|(_, offset)| offset));
+        let base_offsets = log.segments().into_iter().map(|segment| segment.base_offset);
+        let purge_offset = log.purged().map(|(_, offset)| offset);
+
         let mut open = Vec::new();
-        for offset in offsets.filter(|offset| *offset < end) {
+        for offset in base_offsets.chain(purge_offset).filter(|offset| *offset < end) {
             let bytes = self.host.files.producer_snapshot(&self.directory(), offset).unwrap_or_default();
             // No state is rebuilt from a snapshot that is missing or corrupt.
             let state = ProducerState::from_snapshot(&bytes, 0).unwrap_or_default();
-            open.extend(
-                state.iter().filter(|(_, it)| it.transaction_start.is_some()).map(|(id, _)| (offset, id)),
-            );
+            for (producer_id, producer) in state.iter() {
+                if producer.transaction_start.is_some() {
+                    open.push((offset, producer_id));
+                }
+            }
         }
+
         open.sort_unstable();
         open
     }
 
+    /// The state of the segment that ends at offset `end`. `None` if it is not cached and `waiting` allows no disk read.
     fn closed_at(&self, end: i64, waiting: Waiting) -> Result<Option<Closed>, ReplicationError> {
         if let Some(known) = lock(&self.segment_ends.closed).get(&end) {
             return Ok(Some(known.clone()));
@@ -137,21 +152,25 @@ impl Partition {
         if waiting == Waiting::Never {
             return Ok(None);
         }
+
         let log = self.log();
-        let first = log.segments().into_iter().find(|segment| segment.base_offset == end);
-        let Some(first) = first.and_then(|segment| segment.first_index) else {
+        let next_segment = log.segments().into_iter().find(|segment| segment.base_offset == end);
+        let Some(first_index) = next_segment.and_then(|segment| segment.first_index) else {
             return Err(ReplicationError::Storage(format!("no segment begins at offset {end} any more")));
         };
         // `producers_at` ignores the Raft term, so 0 is a placeholder.
-        let at = Boundary { log_id: LogId { term: 0, index: first - 1 }, next_offset: end };
+        let at = Boundary { log_id: LogId { term: 0, index: first_index - 1 }, next_offset: end };
         let mut state = producers_at(at, &self.directory(), &log, &self.host.files, self.now_ms())?;
-        let read = Closed::take(&mut state);
-        coverage::mark_if("aborted transactions are loaded from a snapshot", || !read.aborted.is_empty());
-        let mut closed = lock(&self.segment_ends.closed);
-        let gone = closed.keys().take_while(|end| **end <= log.log_start()).count();
-        (0..gone).for_each(|_| _ = closed.pop_first());
-        closed.insert(end, read.clone());
-        Ok(Some(read))
+        let loaded = Closed::take(&mut state);
+        coverage::mark_if("aborted transactions are loaded from a snapshot", || !loaded.aborted.is_empty());
+
+        // Evict the segments that retention has deleted, so that the cache does not grow for ever.
+        let mut cache = lock(&self.segment_ends.closed);
+        while cache.first_key_value().is_some_and(|(oldest_end, _)| *oldest_end <= log.log_start()) {
+            cache.pop_first();
+        }
+        cache.insert(end, loaded.clone());
+        Ok(Some(loaded))
     }
 }
 

@@ -28,7 +28,8 @@ use crate::{lock, tasks};
 const DEFAULT_INTERVAL: Duration = Duration::from_millis(100);
 /// A longer `flush.ms` has the effect of this one.
 const MAX_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-/// After a batch that must be synced, all are for this long. Switching for each transaction would cost more than it saves.
+/// After a batch that must be synced, every batch is synced for this long. Switching for each transaction would cost
+/// more than it saves.
 const SYNCED_PERIOD: Threshold<Duration> =
     Threshold::new("synced period", Duration::ZERO..=Duration::from_secs(1));
 /// How often a caller that waits for a sync looks again.
@@ -84,7 +85,7 @@ impl Partition {
 
         let before = std::mem::replace(&mut *lock(&self.cache.policy), policy);
         if before.is_some() && before != policy {
-            // What is cached must not wait for the old interval. With caching off, no power cut must count as a loss.
+            // What is cached must not wait for the old interval. With caching off, a power cut must not count as a loss.
             let this = Arc::clone(self);
             self.runtime().spawn(tasks::boxed(async move { _ = this.end_caching().await }));
         }
@@ -156,15 +157,18 @@ impl Partition {
                 *synced_until = Some(Instant::now() + SYNCED_PERIOD.get());
                 return None;
             }
-            if *position == 0 || log_id.term != term {
+
+            let begins_segment = *position == 0;
+            if begins_segment || log_id.term != term {
                 return None;
             }
         }
 
-        synced_until.take_if(|until| *until <= Instant::now());
-        if synced_until.is_some() {
+        if synced_until.is_some_and(|until| Instant::now() < until) {
             return None;
         }
+        *synced_until = None;
+
         writes.first()?.segment().cloned()
     }
 
@@ -186,7 +190,7 @@ impl Partition {
         Ok(())
     }
 
-    /// Waits until `caching` is durable, and all earlier writes.
+    /// Writes `caching` to the WAL. Waits until that record and all earlier writes are durable.
     async fn switch_caching(
         self: &Arc<Self>,
         caching: Caching,

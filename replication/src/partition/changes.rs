@@ -69,10 +69,12 @@ impl ChangeLog {
     /// The current version, and the replicas that have changed since `version`. `None` if those are not known.
     pub(crate) fn since(&self, version: u64) -> (u64, Option<BTreeSet<Changed>>) {
         let recent = lock(&self.recent);
-        let now = self.version();
-        let first =
-            usize::try_from(now.wrapping_sub(version)).ok().and_then(|count| recent.len().checked_sub(count));
-        (now, first.map(|first| recent.range(first..).copied().collect()))
+        let current = self.version();
+
+        // The count exceeds `recent` if `version` is too old, or comes from before a restart of this node.
+        let count = usize::try_from(current.wrapping_sub(version)).unwrap_or(usize::MAX);
+        let Some(first) = recent.len().checked_sub(count) else { return (current, None) };
+        (current, Some(recent.range(first..).copied().collect()))
     }
 }
 
@@ -84,12 +86,16 @@ mod tests {
     fn changes_are_known_only_for_recent_versions() {
         let changed = |replica| Changed { replica: ReplicaId(replica), topic: Uuid::nil(), partition: 0 };
         let log = ChangeLog::starting_at(100);
-        [1, 2, 1].map(changed).into_iter().for_each(|it| log.note(it));
+        for replica in [1, 2, 1] {
+            log.note(changed(replica));
+        }
         assert_eq!(log.since(100), (103, Some([1, 2].map(changed).into())));
         assert_eq!(log.since(102).1, Some([changed(1)].into()));
         assert_eq!(log.since(103).1, Some([].into()));
         assert_eq!((log.since(99).1, log.since(104).1), (None, None), "versions of another process");
-        (0..KEPT_CHANGES.get()).for_each(|_| log.note(changed(3)));
+        for _ in 0..KEPT_CHANGES.get() {
+            log.note(changed(3));
+        }
         assert_eq!((log.since(102).1, log.since(103).1), (None, Some([changed(3)].into())));
         let before = log.version();
         log.note_all();

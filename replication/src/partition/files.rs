@@ -16,6 +16,7 @@ pub(super) struct FileState {
     /// Whether the directory still belongs to this replica. The mutex must be held while writing index files, for two
     /// reasons. Two threads write these files, and a later replica of the same partition reuses their paths.
     owns_directory: Mutex<bool>,
+    /// See [`Partition::covered_upto`].
     covered: AtomicI64,
 }
 
@@ -33,8 +34,8 @@ impl Partition {
     /// Calls `write` only if the partition directory still belongs to this replica. `write` writes files that are
     /// derived from the log.
     pub(crate) fn in_directory<T>(&self, write: impl FnOnce(&Log) -> T) -> Option<T> {
-        let owns = lock(&self.files.owns_directory);
-        owns.then(|| write(&self.log()))
+        let owns_directory = lock(&self.files.owns_directory);
+        if *owns_directory { Some(write(&self.log())) } else { None }
     }
 
     /// Called when the replica's files are about to be removed. From now on nothing is written to the directory, and the

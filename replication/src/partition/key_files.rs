@@ -3,7 +3,10 @@
 
 use std::{io, sync::Arc};
 
-use log_store::disk::{Access, DiskFile, write_cache_file};
+use log_store::{
+    disk::{Access, DiskFile, write_cache_file},
+    segment::SegmentSummary,
+};
 
 use super::Partition;
 use crate::{ReplicationError, lock};
@@ -26,18 +29,28 @@ impl Partition {
     /// The replica has failed, stopped or been deleted.
     pub fn sealed_segments(&self) -> Result<(i64, Vec<SealedSegment>), ReplicationError> {
         let applied = self.applied_offsets()?.ok_or(ReplicationError::NotLeader)?;
-        let (segments, terms) = (self.log().segments(), self.log().terms());
-        let sealed = segments.iter().take_while(|it| !it.active && it.end_offset <= applied.end);
-        let sealed = sealed.filter(|it| it.end_offset > applied.start.max(it.base_offset)).map(|it| {
-            let epoch = terms.iter().rfind(|row| row.start_offset < it.end_offset).map_or(0, |row| row.term);
-            SealedSegment { base_offset: it.base_offset, end_offset: it.end_offset, size: it.size, epoch }
-        });
-        Ok((applied.start, sealed.collect()))
+        let segments = self.log().segments();
+        let terms = self.log().terms();
+
+        let mut sealed = Vec::new();
+        for &SegmentSummary { base_offset, end_offset, size, active, .. } in &segments {
+            if active || end_offset > applied.end {
+                break;
+            }
+            let has_records = end_offset > applied.start.max(base_offset);
+            if has_records {
+                let epoch = terms.iter().rfind(|row| row.start_offset < end_offset).map_or(0, |row| row.term);
+                sealed.push(SealedSegment { base_offset, end_offset, size, epoch });
+            }
+        }
+        Ok((applied.start, sealed))
     }
 
     /// Rolls the active segment, unless it is empty.
     pub fn roll(&self) {
-        self.open_log().inspect(|log| log.roll());
+        if let Some(log) = self.open_log() {
+            log.roll();
+        }
     }
 
     pub fn has_disk_space(&self) -> bool {
@@ -55,11 +68,16 @@ impl Partition {
     /// The segment no longer exists, or the file cannot be written.
     pub fn write_key_file(&self, segment: &SealedSegment, content: &[u8]) -> io::Result<()> {
         let owns_directory = lock(self.directory_owner());
-        let log = self.open_log().filter(|_| *owns_directory).ok_or(io::ErrorKind::NotFound)?;
+        if !*owns_directory {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        let log = self.open_log().ok_or(io::ErrorKind::NotFound)?;
         self.host.space.admit().map_err(io::Error::other)?;
+
         let path = log.key_file(segment.base_offset);
         write_cache_file(log.disk(), &path, content)?;
-        if log.segments().iter().all(|it| it.base_offset != segment.base_offset) {
+
+        if log.segments().iter().all(|existing| existing.base_offset != segment.base_offset) {
             // Retention or compaction has removed the segment's other files in the meantime.
             log.disk().remove_file(&path)?;
             return Err(io::ErrorKind::NotFound.into());

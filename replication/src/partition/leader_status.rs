@@ -17,22 +17,26 @@ pub(crate) enum Commits {
     Stuck,
 }
 
+/// The ISR bitmask that includes every replica.
+const ALL_IN_SYNC: u32 = u32::MAX;
+
 pub(super) struct LeaderStatus {
     /// The ISR as a bitmask, in replica assignment order.
     in_sync: AtomicU32,
+    /// A [`Commits`].
     commits: AtomicU8,
 }
 
 impl Default for LeaderStatus {
     fn default() -> Self {
-        Self { in_sync: AtomicU32::new(u32::MAX), commits: AtomicU8::new(Commits::Timely as u8) }
+        Self { in_sync: AtomicU32::new(ALL_IN_SYNC), commits: AtomicU8::new(Commits::Timely as u8) }
     }
 }
 
 impl LeaderStatus {
     /// A new leader starts with all replicas in sync.
     pub(super) fn begin_term(&self) {
-        self.in_sync.store(u32::MAX, Ordering::Relaxed);
+        self.in_sync.store(ALL_IN_SYNC, Ordering::Relaxed);
     }
 }
 
@@ -44,14 +48,19 @@ impl Partition {
 
     /// Updates the ISR bitmask.
     pub(crate) fn set_in_sync(&self, replicas: u32) {
-        if self.leader_status.in_sync.swap(replicas, Ordering::Relaxed) != replicas {
+        let before = self.leader_status.in_sync.swap(replicas, Ordering::Relaxed);
+        if before != replicas {
             self.note_change();
         }
     }
 
     pub(crate) fn set_commits(&self, commits: Commits) {
         let before = self.leader_status.commits.swap(commits as u8, Ordering::Relaxed);
-        if (before == Commits::Stuck as u8) != (commits == Commits::Stuck) {
+
+        // Peers are told only whether the leader is stuck.
+        let was_stuck = before == Commits::Stuck as u8;
+        let is_stuck = commits == Commits::Stuck;
+        if was_stuck != is_stuck {
             self.note_change();
         }
     }

@@ -10,29 +10,41 @@ use crate::{
     lock,
 };
 
-/// In the order of their log indexes. Each gets exactly one result.
+/// Each append gets exactly one result.
 #[derive(Default)]
-pub(super) struct LocalAcks(Mutex<VecDeque<(u64, Appended, Ticket)>>);
+pub(super) struct LocalAcks {
+    /// In the order of their log indexes.
+    pending: Mutex<VecDeque<PendingAck>>,
+}
+
+struct PendingAck {
+    index: u64,
+    appended: Appended,
+    ticket: Ticket,
+}
 
 impl LocalAcks {
     pub(super) fn add(&self, index: u64, appended: Appended, ticket: Ticket) {
-        lock(&self.0).push_back((index, appended, ticket));
+        lock(&self.pending).push_back(PendingAck { index, appended, ticket });
     }
 
+    /// Acknowledges the appends up to and including log index `durable`.
     pub(super) fn succeed_through(&self, durable: u64) {
-        let mut waiting = lock(&self.0);
-        while let Some((_, appended, ticket)) = waiting.pop_front_if(|(index, ..)| *index <= durable) {
-            ticket.succeed(appended);
+        let mut pending = lock(&self.pending);
+        while let Some(ack) = pending.pop_front_if(|ack| ack.index <= durable) {
+            ack.ticket.succeed(ack.appended);
         }
     }
 
-    /// The appends after `last` fail with `NotLeader`.
+    /// Drops the tickets of the appends after `last`, which fails them with `NotLeader`.
     pub(super) fn truncate(&self, last: Option<LogId>) {
-        lock(&self.0).retain(|(index, ..)| last.is_some_and(|last| *index <= last.index));
+        lock(&self.pending).retain(|ack| last.is_some_and(|last| ack.index <= last.index));
     }
 
     pub(super) fn fail_all(&self, error: &ReplicationError) {
-        let waiting = std::mem::take(&mut *lock(&self.0));
-        waiting.into_iter().for_each(|(.., ticket)| ticket.fail(error));
+        let pending = std::mem::take(&mut *lock(&self.pending));
+        for ack in pending {
+            ack.ticket.fail(error);
+        }
     }
 }

@@ -22,7 +22,7 @@ pub struct FetchWaiter {
 #[derive(Default)]
 pub(super) struct Readers {
     waiters: Mutex<Vec<Weak<FetchWaiter>>>,
-    /// When a consumer last read from this replica as a follower, in milliseconds since the epoch.
+    /// When a consumer last read from this replica as a follower, in milliseconds since the epoch. 0 if none has.
     follower_read_ms: AtomicI64,
     /// The first offset that a group has not finished. It holds for one retention check, because a group can be rewound.
     unfinished_from: AtomicI64,
@@ -31,13 +31,14 @@ pub(super) struct Readers {
 impl Readers {
     pub(super) fn add(&self, waiter: &Arc<FetchWaiter>) {
         let mut waiters = lock(&self.waiters);
+        // Drop the fetches that have ended before the vector grows. An idle partition never calls `wake`.
         if waiters.len() == waiters.capacity() {
             waiters.retain(|waiter| waiter.strong_count() > 0);
         }
         waiters.push(Arc::downgrade(waiter));
     }
 
-    /// Wakes the waiting fetches.
+    /// Wakes the waiting fetches, and forgets those that have ended.
     pub(super) fn wake(&self) {
         lock(&self.waiters).retain(|waiter| match waiter.upgrade() {
             Some(waiter) => {

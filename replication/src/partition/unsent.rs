@@ -18,13 +18,13 @@ const MIN_BYTES: Threshold<usize> = Threshold::new("unsent batch", 1..=16 << 10)
 /// The batches of one partition, in the order of the log.
 #[derive(Debug, Default)]
 pub(crate) struct Unsent {
-    batches: VecDeque<Kept>,
+    batches: VecDeque<CachedBatch>,
     /// The replication streams that wait for the next batch.
     streams: Vec<Waker>,
 }
 
 #[derive(Debug)]
-struct Kept {
+struct CachedBatch {
     log_id: LogId,
     batch: RecordBatch,
     /// The number of followers that still need the batch.
@@ -42,18 +42,30 @@ impl Unsent {
         followers: usize,
         budget: &Arc<Semaphore>,
     ) {
-        self.streams.drain(..).for_each(Waker::wake);
+        for stream in self.streams.drain(..) {
+            stream.wake();
+        }
+
         // Entries from this leader's earlier terms may have been overwritten in the meantime, so clear the cache when
         // the term changes.
         if self.batches.back().is_some_and(|last| last.log_id.term != log_id.term) {
             self.batches.clear();
         }
+
         let bytes = u32::try_from(batch.size().max(MIN_BYTES.get())).unwrap_or(u32::MAX);
         loop {
-            if let Ok(_permit) = Arc::clone(budget).try_acquire_many_owned(bytes) {
-                return self.batches.push_back(Kept { log_id, batch: batch.clone(), followers, _permit });
+            if let Ok(permit) = Arc::clone(budget).try_acquire_many_owned(bytes) {
+                self.batches.push_back(CachedBatch {
+                    log_id,
+                    batch: batch.clone(),
+                    followers,
+                    _permit: permit,
+                });
+                return;
             }
-            if self.batches.pop_front().is_none() {
+            // Evicting a batch returns its permit to the budget.
+            let evicted = self.batches.pop_front();
+            if evicted.is_none() {
                 return;
             }
         }
@@ -74,17 +86,22 @@ impl Unsent {
         indexes: Range<u64>,
         max_bytes: u64,
     ) -> Vec<(LogId, RecordBatch)> {
-        let first = self.batches.partition_point(|kept| kept.log_id.index < indexes.start);
-        let (mut taken, mut bytes) = (Vec::new(), 0);
-        for (kept, index) in self.batches.range_mut(first..).zip(indexes) {
-            bytes += kept.batch.size() as u64;
-            if kept.log_id != (LogId { term, index }) || bytes > max_bytes && !taken.is_empty() {
+        let first = self.batches.partition_point(|cached| cached.log_id.index < indexes.start);
+        let mut taken = Vec::new();
+        let mut bytes = 0;
+        for (cached, index) in self.batches.range_mut(first..).zip(indexes) {
+            bytes += cached.batch.size() as u64;
+            let is_next = cached.log_id == LogId { term, index };
+            let fits = bytes <= max_bytes || taken.is_empty();
+            if !is_next || !fits {
                 break;
             }
-            kept.followers = kept.followers.saturating_sub(1);
-            taken.push((kept.log_id, kept.batch.clone()));
+
+            cached.followers = cached.followers.saturating_sub(1);
+            taken.push((cached.log_id, cached.batch.clone()));
         }
-        while self.batches.pop_front_if(|kept| kept.followers == 0).is_some() {}
+
+        self.evict_while(|cached| cached.followers == 0);
         taken
     }
 
@@ -95,9 +112,16 @@ impl Unsent {
 
     /// Evicts batches up to an index, even if a follower still needs them.
     pub(crate) fn forget(&mut self, upto: u64) {
-        while self.batches.pop_front_if(|kept| kept.log_id.index <= upto).is_some() {}
+        self.evict_while(|cached| cached.log_id.index <= upto);
         if self.batches.is_empty() {
             self.batches.shrink_to_fit();
+        }
+    }
+
+    /// Evicts the oldest batches, up to the first that is still needed.
+    fn evict_while(&mut self, is_unneeded: impl Fn(&CachedBatch) -> bool) {
+        while self.batches.front().is_some_and(&is_unneeded) {
+            self.batches.pop_front();
         }
     }
 }
