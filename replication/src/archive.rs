@@ -54,6 +54,7 @@ impl Prefix {
 pub(crate) struct Corrupt(pub(crate) &'static str);
 
 impl Corrupt {
+    /// The error for the object with this key.
     pub(crate) fn of(self, key: &str) -> ReplicationError {
         ReplicationError::Bucket(format!("the object {key} is corrupt: {}", self.0))
     }
@@ -78,6 +79,7 @@ pub(crate) fn seal(key: &str, mut bytes: Vec<u8>) -> Bytes {
     bytes.into()
 }
 
+/// Checks and removes the CRC-32C that [`seal`] has appended.
 fn unseal(key: &str, bytes: &Bytes) -> Result<Bytes, Corrupt> {
     match bytes.split_last_chunk() {
         Some((body, crc)) if checksum(key, body) == u32::from_be_bytes(*crc) => Ok(bytes.slice_ref(body)),

@@ -1,14 +1,15 @@
 //! Tells a missing or corrupt object from a request that has failed.
 
-use std::{ops::Range, time::Duration};
+use std::ops::Range;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use log_store::RecordBatch;
 
 use super::{
-    Prefix,
+    Corrupt, Prefix,
     object::{Block, Index, Row, batches_in, headers, intact_batches},
+    retry::backoff,
     store::Archive,
     unseal,
 };
@@ -17,6 +18,8 @@ use crate::{ReplicationError, tasks};
 pub(crate) const BLOCKS_PER_REQUEST: usize = 8;
 /// For each part of an object. A check of many objects would never end if one bad response failed it.
 const READINGS: u32 = 4;
+/// After this many failed checks of an object, the failure counts as its fault.
+const FAILED_CHECKS: u32 = 2;
 
 /// The outer error is a failed request, and the inner one a fault of the object.
 type Reading<T> = Result<Result<T, ReplicationError>, ReplicationError>;
@@ -32,7 +35,10 @@ pub(crate) enum Depth {
 impl Depth {
     /// How many objects of a partition are checked at once.
     pub(crate) fn concurrency(self) -> usize {
-        if self == Self::AllBlocks { 1 } else { 8 }
+        match self {
+            Self::LastBlock => 8,
+            Self::AllBlocks => 1,
+        }
     }
 }
 
@@ -49,9 +55,14 @@ impl Archive {
             Ok(index) => index,
             Err(fault) => return Ok(Some(fault)),
         };
-        let from = if depth == Depth::AllBlocks { row.base } else { row.end - 1 };
+
+        let from = match depth {
+            Depth::LastBlock => row.end - 1,
+            Depth::AllBlocks => row.base,
+        };
         for blocks in index.blocks_in(&(from..row.end)).chunks(BLOCKS_PER_REQUEST) {
-            if let Err(fault) = self.confirmed(&|| Box::pin(self.read_blocks(&key, blocks.to_vec()))).await? {
+            let reading = self.confirmed(&|| Box::pin(self.read_blocks(&key, blocks.to_vec()))).await?;
+            if let Err(fault) = reading {
                 return Ok(Some(fault));
             }
         }
@@ -67,7 +78,7 @@ impl Archive {
         depth: Depth,
     ) -> Result<Option<ReplicationError>, ReplicationError> {
         let mut failure = None;
-        for _ in 0..2 {
+        for _ in 0..FAILED_CHECKS {
             match self.fault(prefix, row, depth).await {
                 Err(error @ ReplicationError::Bucket(_)) => failure = Some(error),
                 result => return result,
@@ -107,8 +118,8 @@ impl Archive {
         start: i64,
     ) -> Result<Vec<RecordBatch>, ReplicationError> {
         let _memory = self.store.admit_check(block.bytes).await;
-        let range = block.position..block.position + block.bytes as u64;
-        Ok(intact_batches(&self.get_range(&prefix.object(row.name), range).await?, &(start..block.end)))
+        let bytes = self.get_range(&prefix.object(row.name), block.byte_range()).await?;
+        Ok(intact_batches(&bytes, &(start..block.end)))
     }
 
     pub(crate) async fn has_object(&self, prefix: Prefix, row: &Row) -> Result<bool, ReplicationError> {
@@ -125,9 +136,10 @@ impl Archive {
         let Some(index) = self.intact_index(prefix, row).await? else {
             return self.has_object(prefix, row).await;
         };
+
         for block in index.blocks_in(&range) {
             let bytes = self.intact_block(prefix, row, block).await?.unwrap_or_default();
-            if headers(&batches_in(&bytes, &range)).any(|it| it.record_count > 0) {
+            if headers(&batches_in(&bytes, &range)).any(|header| header.record_count > 0) {
                 return Ok(true);
             }
         }
@@ -147,9 +159,11 @@ impl Archive {
         depth: Depth,
     ) -> Result<(), ReplicationError> {
         for rows in rows.chunks(depth.concurrency()) {
-            for fault in join_all(Vec::from_iter(rows.iter().map(|row| self.fault(prefix, row, depth)))).await
-            {
-                fault?.map_or(Ok(()), Err)?;
+            let checks: Vec<_> = rows.iter().map(|row| self.fault(prefix, row, depth)).collect();
+            for result in join_all(checks).await {
+                if let Some(fault) = result? {
+                    return Err(fault);
+                }
             }
         }
         Ok(())
@@ -158,42 +172,54 @@ impl Archive {
     /// A fault counts only if all readings find one, and the archive responds before the last.
     async fn confirmed<'a, T>(&self, read: &(dyn Fn() -> BoxFuture<'a, Reading<T>> + Sync)) -> Reading<T> {
         let mut failure = None;
-        for failures in 1..READINGS {
+        for attempt in 1..READINGS {
             match read().await {
+                Ok(Ok(intact)) => return Ok(Ok(intact)),
+                Ok(Err(_fault)) => {}
                 Err(error @ ReplicationError::Bucket(_)) => {
                     failure = Some(error);
-                    tokio::time::sleep(Duration::from_millis(25 << failures)).await;
+                    tokio::time::sleep(backoff(attempt)).await;
                 }
-                Ok(Err(_)) => {}
-                reading => return reading,
+                Err(error) => return Err(error),
             }
         }
+
         self.marker().await?;
-        match (read().await?, failure) {
-            (Err(_), Some(failure)) => Err(failure),
-            (reading, _) => Ok(reading),
+        let last_reading = read().await?;
+        match failure {
+            // Not all readings have found the fault.
+            Some(failure) if last_reading.is_err() => Err(failure),
+            _ => Ok(last_reading),
         }
     }
 
     async fn read_index(&self, key: &str, row: &Row) -> Reading<Index> {
-        Ok(match self.get_range_if_exists(key, row.index_range()).await? {
-            Some(bytes) => unseal(key, &bytes).and_then(Index::decode).map_err(|it| it.of(key)),
-            None => Err(ReplicationError::Bucket(format!("the object {key} does not exist"))),
-        })
+        let Some(bytes) = self.get_range_if_exists(key, row.index_range()).await? else {
+            let fault = ReplicationError::Bucket(format!("the object {key} does not exist"));
+            return Ok(Err(fault));
+        };
+        Ok(unseal(key, &bytes).and_then(Index::decode).map_err(|corrupt| corrupt.of(key)))
     }
 
     async fn read_block(&self, key: &str, block: &Block) -> Reading<Bytes> {
         let _memory = self.store.admit_check(block.bytes).await;
-        let mut bytes = self.get_range(key, block.position..block.position + block.bytes as u64).await?;
-        Ok(block.take(&mut bytes).map_err(|it| it.of(key)))
+        let mut bytes = self.get_range(key, block.byte_range()).await?;
+        Ok(block.take(&mut bytes).map_err(|corrupt| corrupt.of(key)))
     }
 
     async fn read_blocks(&self, key: &str, blocks: Vec<Block>) -> Reading<()> {
-        let size: usize = blocks.iter().map(|it| it.bytes).sum();
+        let size: usize = blocks.iter().map(|block| block.bytes).sum();
         let _memory = self.store.admit_check(size).await;
-        let mut bytes = self.get_range(key, blocks[0].position..blocks[0].position + size as u64).await?;
-        let checked =
-            tasks::spawn_blocking(move || blocks.iter().try_for_each(|it| it.take(&mut bytes).map(drop)));
-        Ok(checked.await.map_err(|_| ReplicationError::Stopping)?.map_err(|it| it.of(key)))
+        let start = blocks[0].position;
+        let mut bytes = self.get_range(key, start..start + size as u64).await?;
+
+        let checked = tasks::spawn_blocking(move || -> Result<(), Corrupt> {
+            for block in &blocks {
+                block.take(&mut bytes)?;
+            }
+            Ok(())
+        });
+        let checked = checked.await.map_err(|_| ReplicationError::Stopping)?;
+        Ok(checked.map_err(|corrupt| corrupt.of(key)))
     }
 }

@@ -11,6 +11,10 @@ use super::{Corrupt, seal, unseal};
 
 const VERSION: u16 = 1;
 
+/// The size of the fields around the body.
+const ENVELOPE_BYTES: usize = 38;
+
+/// Who has written a document.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Writer {
     /// See `ArchiveInfo::generation`.
@@ -30,12 +34,15 @@ impl Writer {
         if other.generation != self.generation {
             return (other.generation > self.generation).then(|| TAKEN_OVER.to_owned());
         }
-        (other.epoch > self.epoch || other.epoch == self.epoch && other.token != self.token).then(|| {
-            format!(
-                "another leader wrote it in epoch {}, and this one has epoch {}, as after the start of an old backup",
-                other.epoch, self.epoch
-            )
-        })
+
+        let is_fenced = other.epoch > self.epoch || (other.epoch == self.epoch && other.token != self.token);
+        if !is_fenced {
+            return None;
+        }
+        Some(format!(
+            "another leader wrote it in epoch {}, and this one has epoch {}, as after the start of an old backup",
+            other.epoch, self.epoch
+        ))
     }
 }
 
@@ -50,7 +57,7 @@ pub(crate) struct Document {
 
 impl Document {
     pub(super) fn encode(&self, key: &str, random: u64) -> Bytes {
-        let mut out = Vec::with_capacity(self.body.len() + 40);
+        let mut out = Vec::with_capacity(self.body.len() + ENVELOPE_BYTES);
         out.put_u16(VERSION);
         out.put_u32(self.writer.generation);
         out.put_i32(self.writer.epoch);
@@ -66,13 +73,14 @@ impl Document {
         if bytes.try_get_u16()? != VERSION {
             return Err(Corrupt("a newer release wrote it"));
         }
+
         let writer = Writer {
             generation: bytes.try_get_u32()?,
             epoch: bytes.try_get_i32()?,
             token: bytes.try_get_u64()?,
         };
         let written_ms = bytes.try_get_i64()?;
-        bytes.try_get_u64()?;
+        let _random = bytes.try_get_u64()?;
         Ok(Self { writer, written_ms, body: bytes })
     }
 }

@@ -40,6 +40,7 @@ pub(crate) struct Manifest {
     pub(crate) may_be_released: bool,
 }
 
+/// A transaction that is open at the manifest's end. Its outcome is known, because only stable records are uploaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CutTransaction {
     pub(crate) producer_epoch: i16,
@@ -67,7 +68,9 @@ impl Manifest {
 
     /// Whether a replica that continues from the bucket needs the records on its disk.
     pub(crate) fn is_downloaded(&self, config: &LogConfig) -> bool {
-        config.cleanup_policy.compact || config.has_key_index || config.stays_local() && !self.may_be_released
+        config.cleanup_policy.compact
+            || config.has_key_index
+            || (config.stays_local() && !self.may_be_released)
     }
 
     /// Whether this is the backup of a compacted log that has lost the segments before `local_start`. The objects do not
@@ -81,15 +84,17 @@ impl Manifest {
     }
 
     pub(crate) fn epoch_at(&self, offset: i64) -> Option<i32> {
-        self.epochs[..self.epochs.partition_point(|(_, start)| *start <= offset)]
-            .last()
-            .map(|(epoch, _)| *epoch)
+        let begun = self.epochs.partition_point(|(_, start)| *start <= offset);
+        self.epochs[..begun].last().map(|(epoch, _)| *epoch)
     }
 
     /// The rows that overlap `range`.
     pub(crate) fn rows_in(&self, range: Range<i64>) -> &[Row] {
-        let rows = &self.rows[self.rows.partition_point(|row| row.end <= range.start)..];
-        &rows[..rows.partition_point(|row| row.base.max(range.start) < range.end)]
+        let first = self.rows.partition_point(|row| row.end <= range.start);
+        let rows = &self.rows[first..];
+        // With `max`, an empty range overlaps nothing.
+        let count = rows.partition_point(|row| row.base.max(range.start) < range.end);
+        &rows[..count]
     }
 
     /// Drops the objects below a committed log start offset.
@@ -98,10 +103,18 @@ impl Manifest {
             *self = Self::empty_at(log_start);
             return;
         }
+
         self.log_start = self.log_start.max(log_start);
-        let dropped = self.rows.drain(..self.rows.partition_point(|row| row.end <= log_start)).count();
-        let since_ms = self.trimmed_ms.filter(|_| dropped == 0).unwrap_or(now_ms);
-        self.trimmed_ms = self.rows.first().filter(|row| row.base < self.log_start).map(|_| since_ms);
+        let dropped = self.rows.partition_point(|row| row.end <= log_start);
+        self.rows.drain(..dropped);
+
+        // The time of an earlier trim stays as long as the same object is the first.
+        let has_deleted_records = self.rows.first().is_some_and(|row| row.base < self.log_start);
+        if !has_deleted_records {
+            self.trimmed_ms = None;
+        } else if dropped > 0 || self.trimmed_ms.is_none() {
+            self.trimmed_ms = Some(now_ms);
+        }
     }
 
     /// The objects in `range` as retention sees them. The segments from `range.end` on are local, so an object that
@@ -127,19 +140,25 @@ impl Manifest {
         out.put_i64(self.trimmed_ms.unwrap_or(-1));
         out.put_i64(self.refreshed_ms);
         out.put_i64(self.compacted_upto);
+
         out.put_u32(self.rows.len() as u32);
-        self.rows.iter().for_each(|row| row.put(&mut out));
+        for row in &self.rows {
+            row.put(&mut out);
+        }
+
         out.put_u32(self.epochs.len() as u32);
         for (epoch, offset) in &self.epochs {
             out.put_i32(*epoch);
             out.put_i64(*offset);
         }
+
         out.put_u32(self.cut.len() as u32);
         for (producer, transaction) in &self.cut {
             out.put_i64(*producer);
             out.put_i16(transaction.producer_epoch);
             out.put_u8(transaction.commits.into());
         }
+
         out.put_u8(self.may_be_released.into());
         out.into()
     }
@@ -153,7 +172,7 @@ impl Manifest {
             refreshed_ms: bytes.try_get_i64()?,
             compacted_upto: bytes.try_get_i64()?,
             rows: get_list(&mut bytes, Row::get)?,
-            epochs: get_list(&mut bytes, |it| Ok((it.try_get_i32()?, it.try_get_i64()?)))?,
+            epochs: get_list(&mut bytes, |entry| Ok((entry.try_get_i32()?, entry.try_get_i64()?)))?,
             ..Self::default()
         };
         for _ in 0..bytes.try_get_u32()? {
@@ -163,6 +182,7 @@ impl Manifest {
             manifest.cut.insert(producer, transaction);
         }
         manifest.may_be_released = bytes.try_get_u8()? != 0;
+
         if manifest.is_contiguous() { Ok(manifest) } else { Err(Corrupt("its objects are not contiguous")) }
     }
 

@@ -20,6 +20,9 @@ use super::{Corrupt, Prefix, get_list, seal, unseal};
 
 const VERSION: u16 = 1;
 pub(super) const HEADER_BYTES: u64 = 74;
+const CRC_BYTES: u64 = 4;
+/// The size of an aborted transaction in the index.
+const ABORTED_BYTES: usize = 24;
 
 /// The last part of a data object's key. It is never used twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,6 +40,8 @@ impl Name {
             epoch: parts.next()?.parse().ok()?,
             random: u128::from_str_radix(parts.next()?, 16).ok()?,
         };
+
+        // Any other spelling, such as one with a suffix, is not a key of ours.
         (name.to_string() == text).then_some(name)
     }
 }
@@ -94,6 +99,7 @@ impl Row {
             largest_timestamp: bytes.try_get_i64()?,
             last_append_ms: bytes.try_get_i64()?,
         };
+
         let is_valid = (0..row.end).contains(&row.base) && row.bytes <= u32::MAX.into();
         if is_valid { Ok(row) } else { Err(Corrupt("it describes an impossible object")) }
     }
@@ -108,8 +114,10 @@ impl Row {
     }
 }
 
+/// A block's entry in the index.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Block {
+    /// The offset after its last batch.
     pub(crate) end: i64,
     pub(crate) largest_timestamp: i64,
     pub(crate) bytes: usize,
@@ -119,6 +127,11 @@ pub(crate) struct Block {
 }
 
 impl Block {
+    /// Its bytes within the object.
+    pub(super) fn byte_range(&self) -> Range<u64> {
+        self.position..self.position + self.bytes as u64
+    }
+
     /// Takes this block from the front of downloaded bytes.
     pub(crate) fn take(&self, bytes: &mut Bytes) -> Result<Bytes, Corrupt> {
         let taken = bytes.split_to(self.bytes.min(bytes.len()));
@@ -139,54 +152,86 @@ pub(crate) fn headers(mut block: &[u8]) -> impl Iterator<Item = BatchHeader> {
 /// The batches of a corrupt block with these offsets, as far as their own checksums match. Those do not cover the base
 /// offset, so a neighbour must confirm it.
 pub(crate) fn intact_batches(block: &Bytes, offsets: &Range<i64>) -> Vec<RecordBatch> {
+    let batches = find_batches(block);
+    // A corrupt base offset can overflow.
+    let next_offset = |batch: &RecordBatch| {
+        batch.base_offset().checked_add(i64::from(batch.header().last_offset_delta) + 1)
+    };
+
+    let mut intact = Vec::new();
+    for (index, batch) in batches.iter().enumerate() {
+        let previous_end = batches[..index].last().map_or(Some(offsets.start), next_offset);
+        let following_start = batches.get(index + 1).map_or(offsets.end, RecordBatch::base_offset);
+        let is_confirmed =
+            previous_end == Some(batch.base_offset()) || next_offset(batch) == Some(following_start);
+        if is_confirmed && batch.is_crc_valid() {
+            intact.push(batch.clone());
+        }
+    }
+    intact
+}
+
+/// Splits a corrupt block into batches by their lengths. If those do not lead to the block's end, continues at the first
+/// later position from which they do.
+fn find_batches(block: &Bytes) -> Vec<RecordBatch> {
     let parse_from = |position: usize| {
         let mut rest = block.slice(position..);
-        let batches = Vec::from_iter(std::iter::from_fn(|| RecordBatch::take_first(&mut rest).ok()?));
+        let mut batches = Vec::new();
+        while let Ok(Some(batch)) = RecordBatch::take_first(&mut rest) {
+            batches.push(batch);
+        }
         (batches, rest.is_empty())
     };
-    let (mut batches, is_whole) = parse_from(0);
-    if !is_whole {
-        // The last length that was followed may be the corrupt one. A record's value never reaches the block's end.
-        let last_start: usize = batches.iter().rev().skip(1).map(RecordBatch::size).sum();
-        let mut ends = (last_start + 1..block.len()).map(parse_from);
-        batches.extend(ends.find_map(|(batches, is_whole)| is_whole.then_some(batches)).unwrap_or_default());
+
+    let (mut batches, reaches_end) = parse_from(0);
+    if reaches_end {
+        return batches;
     }
-    let next_offset =
-        |it: &RecordBatch| it.base_offset().checked_add(i64::from(it.header().last_offset_delta) + 1);
-    let is_intact = |(at, batch): &(usize, &RecordBatch)| {
-        let start = batches[..*at].last().map_or(Some(offsets.start), next_offset);
-        let end = batches.get(at + 1).map_or(offsets.end, RecordBatch::base_offset);
-        (start == Some(batch.base_offset()) || next_offset(batch) == Some(end)) && batch.is_crc_valid()
-    };
-    batches.iter().enumerate().filter(is_intact).map(|(_, batch)| batch.clone()).collect()
+
+    // The last length that was followed may be the corrupt one. A record's value never reaches the block's end.
+    let last_start: usize = batches.iter().rev().skip(1).map(RecordBatch::size).sum();
+    for position in last_start + 1..block.len() {
+        let (tail, reaches_end) = parse_from(position);
+        if reaches_end {
+            batches.extend(tail);
+            break;
+        }
+    }
+    batches
 }
 
 /// The batches of a checked block that overlap `range`.
 pub(crate) fn batches_in(block: &Bytes, range: &Range<i64>) -> Bytes {
-    let start: usize =
-        headers(block).take_while(|it| it.next_offset() <= range.start).map(|it| it.size()).sum();
-    let end: usize = headers(block).take_while(|it| it.base_offset < range.end).map(|it| it.size()).sum();
+    let before_start = headers(block).take_while(|header| header.next_offset() <= range.start);
+    let start: usize = before_start.map(|header| header.size()).sum();
+
+    let before_end = headers(block).take_while(|header| header.base_offset < range.end);
+    let end: usize = before_end.map(|header| header.size()).sum();
+
     block.slice(start..end)
 }
 
 pub(crate) struct Index {
     pub(crate) blocks: Vec<Block>,
+    /// Still encoded; see `aborted_in`.
     aborted: Bytes,
 }
 
 impl Index {
     /// Parses an index whose checksum has been checked and removed.
     pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, Corrupt> {
-        let mut position = HEADER_BYTES + bytes.len() as u64 + 4;
-        let mut blocks = get_list(&mut bytes, |it| {
+        let mut position = HEADER_BYTES + bytes.len() as u64 + CRC_BYTES;
+        let mut blocks = get_list(&mut bytes, |entry| {
             Ok(Block {
-                end: it.try_get_i64()?,
-                largest_timestamp: it.try_get_i64()?,
-                bytes: it.try_get_u32()? as usize,
-                crc: it.try_get_u32()?,
+                end: entry.try_get_i64()?,
+                largest_timestamp: entry.try_get_i64()?,
+                bytes: entry.try_get_u32()? as usize,
+                crc: entry.try_get_u32()?,
                 position: 0,
             })
         })?;
+
+        // The blocks follow the index, without gaps.
         for block in &mut blocks {
             block.position = position;
             position += block.bytes as u64;
@@ -196,18 +241,21 @@ impl Index {
 
     /// The blocks that overlap a range that is not empty.
     pub(crate) fn blocks_in(&self, range: &Range<i64>) -> &[Block] {
-        let blocks = &self.blocks[self.blocks.partition_point(|it| it.end <= range.start)..];
-        &blocks[..blocks.len().min(blocks.partition_point(|it| it.end < range.end) + 1)]
+        let first = self.blocks.partition_point(|block| block.end <= range.start);
+        let blocks = &self.blocks[first..];
+        let last = blocks.partition_point(|block| block.end < range.end);
+        &blocks[..blocks.len().min(last + 1)]
     }
 
     /// The aborted transactions that overlap `range`, by their first offset.
     pub(crate) fn aborted_in(&self, range: Range<i64>) -> impl Iterator<Item = EndedTransaction> {
-        let all = self.aborted.chunks_exact(24).map(|mut it| EndedTransaction {
-            producer_id: it.get_i64(),
-            first_offset: it.get_i64(),
-            last_offset: it.get_i64(),
+        let all = self.aborted.chunks_exact(ABORTED_BYTES).map(|mut entry| EndedTransaction {
+            producer_id: entry.get_i64(),
+            first_offset: entry.get_i64(),
+            last_offset: entry.get_i64(),
         });
-        all.take_while(move |it| it.first_offset < range.end).filter(move |it| it.last_offset >= range.start)
+        all.take_while(move |aborted| aborted.first_offset < range.end)
+            .filter(move |aborted| aborted.last_offset >= range.start)
     }
 }
 
@@ -238,7 +286,7 @@ impl Draft {
     pub(crate) fn append(&mut self, next: Self) {
         self.blocks.extend(next.blocks);
         self.aborted.extend(next.aborted);
-        self.aborted.sort_unstable_by_key(|it| it.first_offset);
+        self.aborted.sort_unstable_by_key(|aborted| aborted.first_offset);
         self.aborted.dedup();
     }
 
@@ -246,8 +294,32 @@ impl Draft {
         self.blocks.iter().map(|(block, _)| block.bytes).sum()
     }
 
+    /// Returns the object's row, and its bytes in parts: the header, the index, and each block.
     pub(crate) fn finish(self, prefix: Prefix, name: Name) -> (Row, Vec<Bytes>) {
         let key = prefix.object(name);
+        let index = seal(&key, self.encode_index());
+        let largest_timestamp = self.blocks.iter().map(|(block, _)| block.largest_timestamp).max();
+        let row = Row {
+            name,
+            base: self.offsets.start,
+            end: self.offsets.end,
+            bytes: self.bytes() as u64,
+            index_bytes: index.len() as u32,
+            largest_timestamp: largest_timestamp.unwrap_or(-1),
+            last_append_ms: self.last_append_ms,
+        };
+
+        let mut header = VERSION.to_be_bytes().to_vec();
+        row.put(&mut header);
+        let header = seal(&key, header);
+        assert_eq!(header.len() as u64, HEADER_BYTES, "the size of an object's header has changed");
+
+        let mut parts = vec![header, index];
+        parts.extend(self.blocks.into_iter().map(|(_, batches)| batches));
+        (row, parts)
+    }
+
+    fn encode_index(&self) -> Vec<u8> {
         let mut index = Vec::new();
         index.put_u32(self.blocks.len() as u32);
         for (block, _) in &self.blocks {
@@ -256,32 +328,13 @@ impl Draft {
             index.put_u32(block.bytes as u32);
             index.put_u32(block.crc);
         }
+
         for transaction in &self.aborted {
             index.put_i64(transaction.producer_id);
             index.put_i64(transaction.first_offset);
             index.put_i64(transaction.last_offset);
         }
-        let index = seal(&key, index);
-        let row = Row {
-            name,
-            base: self.offsets.start,
-            end: self.offsets.end,
-            bytes: self.bytes() as u64,
-            index_bytes: index.len() as u32,
-            largest_timestamp: self
-                .blocks
-                .iter()
-                .map(|(block, _)| block.largest_timestamp)
-                .max()
-                .unwrap_or(-1),
-            last_append_ms: self.last_append_ms,
-        };
-        let mut header = VERSION.to_be_bytes().to_vec();
-        row.put(&mut header);
-        let mut parts = vec![seal(&key, header), index];
-        assert_eq!(parts[0].len() as u64, HEADER_BYTES, "the size of an object's header has changed");
-        parts.extend(self.blocks.into_iter().map(|(_, batches)| batches));
-        (row, parts)
+        index
     }
 }
 

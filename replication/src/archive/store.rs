@@ -27,6 +27,8 @@ use crate::{
 
 /// For reads and for other requests, each. A request's deadline should not run while it waits for its turn.
 const CONCURRENT_REQUESTS: usize = 32;
+/// Deletes leave most of the turns to uploads.
+const CONCURRENT_DELETES: usize = CONCURRENT_REQUESTS / 4;
 
 /// A node's requests since it started, without the client's own retries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,9 +42,11 @@ pub struct Traffic {
     pub downloaded_bytes: u64,
 }
 
+/// A node's access to the bucket, which all its archives share.
 pub(crate) struct Store {
     pub(crate) options: TierOptions,
     entropy: Arc<dyn Fn() -> u64 + Send + Sync>,
+    /// The cluster's archive, as of the last `learn`.
     info: Mutex<Option<ArchiveInfo>>,
     traffic: Mutex<Traffic>,
     reads: Semaphore,
@@ -73,6 +77,7 @@ impl Store {
         })
     }
 
+    /// Waits for the memory in which a check holds this many downloaded bytes.
     pub(super) async fn admit_check(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
         self.checks.acquire_many(bytes.min(self.check_bytes) as u32).await.ok()
     }
@@ -91,12 +96,13 @@ impl Store {
 
     /// The archives in the bucket, of any cluster.
     pub(crate) async fn archives(self: &Arc<Self>) -> Result<Vec<Archive>, ReplicationError> {
-        let listing =
-            self.options.bucket.list("").await.map_err(|it| self.failed("list", &self.options.url, &it))?;
+        let listing = self.options.bucket.list("").await;
+        let listing = listing.map_err(|error| self.failed("list", &self.options.url, &error))?;
         let ids = listing.directories.iter().filter_map(|name| name.parse().ok());
         Ok(ids.map(|id| Archive { store: Arc::clone(self), id }).collect())
     }
 
+    /// Counts a failed request, and returns its error.
     fn failed(&self, action: &str, key: &str, error: &BucketError) -> ReplicationError {
         lock(&self.traffic).failures += 1;
         ReplicationError::Bucket(format!("cannot {action} {key}: {error}"))
@@ -132,13 +138,11 @@ impl Stored {
                 is_rebuilt: false,
             });
         };
-        let Document { writer, body, .. } = Document::decode(key, &bytes).map_err(|it| it.of(key))?;
-        Ok(Self {
-            manifest: Arc::new(Manifest::decode(body).map_err(|it| it.of(key))?),
-            writer,
-            condition,
-            is_rebuilt: false,
-        })
+
+        let Document { writer, body, .. } =
+            Document::decode(key, &bytes).map_err(|corrupt| corrupt.of(key))?;
+        let manifest = Manifest::decode(body).map_err(|corrupt| corrupt.of(key))?;
+        Ok(Self { manifest: Arc::new(manifest), writer, condition, is_rebuilt: false })
     }
 }
 
@@ -156,9 +160,11 @@ impl Archive {
         let store = store.ok_or_else(|| unusable("this node has no remote.log.storage.url"))?;
         let info = lock(&store.info);
         let info = info.as_ref().ok_or_else(|| unusable("the controller has not created the archive yet"))?;
-        let url = &store.options.url;
+
         // A directory can be mounted or moved anywhere. The marker tells whether it is the right one.
-        if info.url != *url && !(info.url.starts_with("file:") && url.starts_with("file:")) {
+        let url = &store.options.url;
+        let are_directories = info.url.starts_with("file:") && url.starts_with("file:");
+        if info.url != *url && !are_directories {
             return Err(unusable(&format!(
                 "remote.log.storage.url is {url}, but the cluster's archive is in {}, and cannot be moved",
                 info.url
@@ -182,13 +188,11 @@ impl Archive {
         let _turn = store.others.acquire().await;
         let bytes: usize = parts.iter().map(Bytes::len).sum();
         lock(&store.traffic).puts += 1;
+
         let path = self.path(key);
-        let version = store
-            .options
-            .bucket
-            .put(&path, parts, condition)
-            .await
-            .map_err(|it| store.failed("write", &path, &it))?;
+        let written = store.options.bucket.put(&path, parts, condition).await;
+        let version = written.map_err(|error| store.failed("write", &path, &error))?;
+
         lock(&store.traffic).uploaded_bytes += bytes as u64;
         Ok(Condition::Matches(version))
     }
@@ -199,6 +203,7 @@ impl Archive {
         // The check that finds an outage must not queue behind the requests that hang.
         let _turn = if key == MARKER { None } else { Some(store.reads.acquire().await) };
         lock(&store.traffic).gets += 1;
+
         let path = self.path(key);
         match store.options.bucket.get(&path).await {
             Ok((bytes, version)) => {
@@ -223,6 +228,7 @@ impl Archive {
         let store = &self.store;
         let _turn = store.reads.acquire().await;
         lock(&store.traffic).gets += 1;
+
         let path = self.path(key);
         match store.options.bucket.get_range(&path, range).await {
             Ok(bytes) => {
@@ -238,19 +244,22 @@ impl Archive {
         let store = &self.store;
         let _turn = store.others.acquire().await;
         lock(&store.traffic).lists += 1;
+
         let path = self.path(directory);
-        store.options.bucket.list(&path).await.map_err(|it| store.failed("list", &path, &it))
+        store.options.bucket.list(&path).await.map_err(|error| store.failed("list", &path, &error))
     }
 
     pub(crate) async fn delete(&self, keys: &[String]) -> Result<(), ReplicationError> {
         let store = &self.store;
-        for keys in keys.chunks(CONCURRENT_REQUESTS / 4) {
+        for keys in keys.chunks(CONCURRENT_DELETES) {
             let _turn = store.others.acquire_many(keys.len() as u32).await;
             lock(&store.traffic).deletes += keys.len() as u64;
-            let requests =
-                Vec::from_iter(keys.iter().map(|key| store.options.bucket.delete(&self.path(key))));
-            for (result, key) in futures_util::future::join_all(requests).await.into_iter().zip(keys) {
-                result.map_err(|it| store.failed("delete", &self.path(key), &it))?;
+
+            let requests: Vec<_> =
+                keys.iter().map(|key| store.options.bucket.delete(&self.path(key))).collect();
+            let results = futures_util::future::join_all(requests).await;
+            for (key, result) in keys.iter().zip(results) {
+                result.map_err(|error| store.failed("delete", &self.path(key), &error))?;
             }
         }
         Ok(())
@@ -261,8 +270,9 @@ impl Archive {
         key: &str,
     ) -> Result<(Option<Document>, Condition), ReplicationError> {
         let (bytes, condition) = self.get(key).await?;
-        let document = bytes.map(|bytes| Document::decode(key, &bytes)).transpose();
-        Ok((document.map_err(|it| it.of(key))?, condition))
+        let Some(bytes) = bytes else { return Ok((None, condition)) };
+        let document = Document::decode(key, &bytes).map_err(|corrupt| corrupt.of(key))?;
+        Ok((Some(document), condition))
     }
 
     pub(crate) async fn put_document(
@@ -277,7 +287,7 @@ impl Archive {
     /// The generation in the archive's marker. Without the marker, a missing object proves nothing.
     pub(crate) async fn marker(&self) -> Result<u32, ReplicationError> {
         let (marker, _) = self.document(MARKER).await?;
-        marker.map(|it| it.writer.generation).ok_or_else(|| {
+        marker.map(|marker| marker.writer.generation).ok_or_else(|| {
             ReplicationError::Bucket(format!(
                 "{} lacks {}: the archive was deleted, or the nodes do not share this bucket",
                 self.store.options.url,
@@ -299,27 +309,37 @@ impl Archive {
     ) -> Result<(Stored, Option<String>), ReplicationError> {
         let key = prefix.manifest();
         let (bytes, condition) = self.get(&key).await?;
-        match Stored::decode(&key, bytes.clone(), condition.clone()) {
-            Ok(stored) => Ok((stored, None)),
-            // The bytes were changed on their way.
-            Err(error) if self.get(&key).await?.0 != bytes => Err(error),
-            Err(_) => Ok((Stored::decode(&key, None, condition)?, Some(format!("{key} is corrupt")))),
+        let error = match Stored::decode(&key, bytes.clone(), condition.clone()) {
+            Ok(stored) => return Ok((stored, None)),
+            Err(error) => error,
+        };
+
+        // If a second download differs, the bytes were changed on their way, and the manifest may be intact.
+        let (again, _) = self.get(&key).await?;
+        if again != bytes {
+            return Err(error);
         }
+
+        let empty = Stored::decode(&key, None, condition)?;
+        Ok((empty, Some(format!("{key} is corrupt"))))
     }
 
     /// A partition's data objects, whether or not the manifest lists them.
     pub(crate) async fn objects(&self, prefix: Prefix) -> Result<Vec<Name>, ReplicationError> {
-        Ok(self.list(&prefix.directory()).await?.objects.iter().filter_map(|it| Name::parse(it)).collect())
+        let listing = self.list(&prefix.directory()).await?;
+        Ok(listing.objects.iter().filter_map(|name| Name::parse(name)).collect())
     }
 
     /// The checked bytes for [`Index::decode`].
     pub(crate) async fn index_bytes(&self, prefix: Prefix, row: &Row) -> Result<Bytes, ReplicationError> {
         let key = prefix.object(row.name);
-        unseal(&key, &self.get_range(&key, row.index_range()).await?).map_err(|it| it.of(&key))
+        let sealed = self.get_range(&key, row.index_range()).await?;
+        unseal(&key, &sealed).map_err(|corrupt| corrupt.of(&key))
     }
 
     pub(crate) async fn index(&self, prefix: Prefix, row: &Row) -> Result<Index, ReplicationError> {
-        Index::decode(self.index_bytes(prefix, row).await?).map_err(|it| it.of(&prefix.object(row.name)))
+        let bytes = self.index_bytes(prefix, row).await?;
+        Index::decode(bytes).map_err(|corrupt| corrupt.of(&prefix.object(row.name)))
     }
 
     /// Downloads consecutive blocks with one request, and checks each. They get allocations of their own, so that they
@@ -330,16 +350,21 @@ impl Archive {
         blocks: Vec<Block>,
     ) -> Vec<Result<Bytes, ReplicationError>> {
         let count = blocks.len();
-        let Some((first, last)) = blocks.first().zip(blocks.last()) else { return Vec::new() };
-        let mut bytes = match self.get_range(&key, first.position..last.position + last.bytes as u64).await {
+        let (Some(first), Some(last)) = (blocks.first(), blocks.last()) else { return Vec::new() };
+        let mut bytes = match self.get_range(&key, first.position..last.byte_range().end).await {
             Ok(bytes) => bytes,
             Err(error) => return vec![Err(error); count],
         };
+
         let checked = tasks::spawn_blocking(move || {
-            let take = |block: &Block| {
-                Ok(Bytes::copy_from_slice(&block.take(&mut bytes).map_err(|it| it.of(&key))?))
-            };
-            blocks.iter().map(take).collect()
+            let mut results = Vec::with_capacity(count);
+            for block in &blocks {
+                results.push(match block.take(&mut bytes) {
+                    Ok(taken) => Ok(Bytes::copy_from_slice(&taken)),
+                    Err(corrupt) => Err(corrupt.of(&key)),
+                });
+            }
+            results
         });
         checked.await.unwrap_or_else(|_| vec![Err(ReplicationError::Stopping); count])
     }
