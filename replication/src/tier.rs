@@ -1,5 +1,13 @@
 //! Tiered storage: leaders upload committed records, and replicas release their copies.
 //!
+//! | name | meaning | code |
+//! | --- | --- | --- |
+//! | tier | The feature, and a node's work for it: what to upload, release and delete, and when. | this module |
+//! | bucket | The object store, S3 or a directory. It knows only keys and bytes. | `crate::bucket` |
+//! | archive | One cluster's objects in a bucket: record batches, manifests and the metadata. | `crate::archive` |
+//! | remote | Of a record: in the bucket, whether or not it is also local. Kafka's word, as in the settings. | `Partition::remote`, `log_store::config::RemoteConfig` |
+//! | released | Of a remote record: deleted from the replicas' disks, and so read from the bucket. | `crate::partition::released` |
+//!
 //! ```text
 //!  log start        local start        uploaded end      last stable offset
 //!      ├─ only in the bucket ─┼─ in both ─┼─ only on the replicas ─┤
@@ -39,7 +47,7 @@ use self::{
     pressure::Pressure,
     resources::Resources,
     succession::Succession,
-    uploader::{Handle, Round},
+    uploader::{Circumstances, Handle},
 };
 use crate::{
     NodeFault, Partition, ReplicationError,
@@ -54,6 +62,9 @@ pub use crate::{archive::store::Traffic, context::release_pauses::ReleasePause};
 
 /// How often the uploaders look for work, unless the upload interval is shorter.
 const TICK: Duration = Duration::from_secs(1);
+
+/// How often a node without tiered storage looks whether the cluster has enabled it.
+const IDLE_TICK: Duration = Duration::from_secs(5);
 
 type Pending<T> = BoxFuture<'static, Result<T, ReplicationError>>;
 
@@ -71,15 +82,22 @@ pub struct Tier {
 /// Runs until the node is dropped.
 pub(crate) async fn run_uploads(tier: Weak<Tier>) {
     let mut pressure = Pressure::default();
-    while let Some(tier) = tier.upgrade().filter(|it| !*it.stopped.borrow()) {
+    while let Some(tier) = tier.upgrade() {
+        if *tier.stopped.borrow() {
+            return;
+        }
+
         let context = &tier.resources.context;
-        let mut pause = 5 * TICK;
-        if context.options.tier.is_some() || context.metadata().archive.is_some() {
+        let is_enabled = context.options.tier.is_some() || context.metadata().archive.is_some();
+        let pause = if is_enabled {
             tier.succession.update(|| tier.forget_writers()).await;
             pressure.update(context, &tier.membership).await;
             tier.tick(&pressure);
-            pause = TICK.min(tier.resources.interval());
-        }
+            TICK.min(tier.resources.interval())
+        } else {
+            IDLE_TICK
+        };
+
         drop(tier);
         tokio::time::sleep(pause).await;
     }
@@ -111,16 +129,17 @@ impl Tier {
         let context = &self.resources.context;
         let Some(options) = &context.options.tier else {
             // While the setting is added node by node, those without it may still start.
-            let archive = context
-                .metadata()
-                .archive
-                .clone()
-                .filter(|_| context.replicas.partitions().iter().any(|it| it.has_released()));
-            let reason = archive.map(|it| {
-                format!("this node has released records to a bucket: set remote.log.storage.url={}", it.url)
-            });
-            return reason.map(ReplicationError::Rejected).map_or(Ok(()), Err);
+            if let Some(archive) = &context.metadata().archive
+                && context.replicas.partitions().iter().any(|partition| partition.has_released())
+            {
+                return Err(ReplicationError::Rejected(format!(
+                    "this node has released records to a bucket: set remote.log.storage.url={}",
+                    archive.url
+                )));
+            }
+            return Ok(());
         };
+
         match &context.metadata().archive {
             Some(archive) if archive.url == options.url => Ok(()),
             Some(_) => context.archive()?.marker().await.map(drop),
@@ -144,18 +163,22 @@ impl Tier {
         let mut status = TierStatus {
             archive: image.archive.clone(),
             is_read_only: image.archive.is_some() && !image.owns_archive(),
-            traffic: context.replicas.store.as_ref().map(|it| it.traffic()).unwrap_or_default(),
+            traffic: context.replicas.store.as_ref().map(|store| store.traffic()).unwrap_or_default(),
             ..self.keeper.status()
         };
+
         if image.archive.is_some() || context.options.tier.is_some() {
-            status.partitions.extend(self.led().iter().filter_map(|it| it.status(status.is_read_only)));
+            for handle in self.current_uploaders() {
+                status.partitions.extend(handle.status(status.is_read_only));
+            }
         }
         status
     }
 
     /// The memory that downloads use.
     pub fn cache_bytes(&self) -> usize {
-        self.resources.context.replicas.store.as_ref().map_or(0, |it| it.blocks.used() + it.indexes.used())
+        let store = self.resources.context.replicas.store.as_ref();
+        store.map_or(0, |store| store.blocks.used() + store.indexes.used())
     }
 
     /// The memory that uploads use.
@@ -241,49 +264,60 @@ impl Tier {
         lock(&self.uploaders).clear();
     }
 
+    /// Starts the work that is due, and reports whether a problem has outlasted its grace period.
     fn tick(&self, pressure: &Pressure) {
         let context = &self.resources.context;
         if let Some(store) = &context.replicas.store {
             store.blocks.drop_idle();
             store.indexes.drop_idle();
         }
-        self.keeper.due_work().into_iter().for_each(|work| drop(self.spawn(work)));
+
+        for work in self.keeper.due_work() {
+            drop(self.spawn(work));
+        }
+
         let image = context.metadata();
         let is_usable = self.keeper.is_usable();
-        let round = Round::new(&self.resources);
+        let circumstances = Circumstances::new(&self.resources);
+        let grace = circumstances.grace();
         let mut failing_for = self.keeper.failing_for();
-        for handle in self.led() {
-            let round = Round { is_pressed: pressure.affects(&image, &handle.partition), ..round };
-            if let Some(work) = handle.due_work(round, is_usable) {
+        for handle in self.current_uploaders() {
+            let is_pressed = pressure.affects(&image, &handle.partition);
+            if let Some(work) = handle.due_work(Circumstances { is_pressed, ..circumstances }, is_usable) {
                 drop(self.spawn(work));
             }
-            failing_for = failing_for.max(handle.failing_for(round.grace()));
+            failing_for = failing_for.max(handle.failing_for(grace));
         }
-        let has_fault = failing_for >= round.grace() || context.is_superseded();
+
+        let has_fault = failing_for >= grace || context.is_superseded();
         context.has_bucket_fault.store(has_fault, Ordering::Relaxed);
         self.membership.report_fault(NodeFault::Bucket, has_fault);
     }
 
-    /// The uploaders of the partitions that this node leads.
-    fn led(&self) -> Vec<Arc<Handle>> {
+    /// The uploaders of the partitions that this node leads. Creates the missing ones, and drops those of past epochs.
+    fn current_uploaders(&self) -> Vec<Arc<Handle>> {
         lock(&self.uploaders).retain(|_, handle| {
             if handle.partition.offsets().is_err() {
                 handle.partition.remote.forget();
             }
             handle.is_current()
         });
+
         let mut partitions = self.resources.context.replicas.partitions();
-        partitions.retain(|it| it.offsets().is_ok() && self.resources.concerns(it));
-        partitions.iter().filter_map(|it| self.uploader(it).ok()).collect()
+        partitions.retain(|partition| partition.offsets().is_ok() && self.resources.concerns(partition));
+        partitions.iter().filter_map(|partition| self.uploader(partition).ok()).collect()
     }
 
     /// A leader epoch has only one uploader, whose lock orders the writes.
     fn uploader(&self, partition: &Arc<Partition>) -> Result<Arc<Handle>, ReplicationError> {
         let mut uploaders = lock(&self.uploaders);
         let epoch = partition.offsets()?.epoch;
-        if let Some(handle) = uploaders.get(&partition.replica()).filter(|it| it.epoch == epoch) {
+        if let Some(handle) = uploaders.get(&partition.replica())
+            && handle.epoch == epoch
+        {
             return Ok(Arc::clone(handle));
         }
+
         let handle = Handle::new(&self.resources, partition, epoch);
         uploaders.insert(partition.replica(), Arc::clone(&handle));
         Ok(handle)
@@ -304,7 +338,7 @@ impl Tier {
         self.resources.context.replicas.control_runtime().spawn(tasks::boxed(async move {
             tokio::select! {
                 biased;
-                _ = stopped.wait_for(|it| *it) => {}
+                _ = stopped.wait_for(|is_stopped| *is_stopped) => {}
                 () = work => {}
             }
         }));

@@ -14,21 +14,30 @@ use crate::metadata::{Configs, MetadataRecord};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClusterBackup {
     pub(crate) next_offset: i64,
-    /// The deleted topics that still have objects, each with the time at which it was first listed here.
-    pub(crate) deleted: Vec<(Uuid, i64)>,
+    pub(crate) deleted: Vec<DeletedTopic>,
     /// The only settings of a single broker are the controller's `retention_defaults`.
     pub(crate) records: Vec<MetadataRecord>,
+}
+
+/// A deleted topic that still has objects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DeletedTopic {
+    pub(crate) id: Uuid,
+    /// When it was first listed in a backup.
+    pub(crate) since_ms: i64,
 }
 
 impl ClusterBackup {
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         out.put_i64(self.next_offset);
+
         out.put_u32(self.deleted.len() as u32);
-        for (topic, since_ms) in &self.deleted {
-            out.put_u128(topic.as_u128());
-            out.put_i64(*since_ms);
+        for topic in &self.deleted {
+            out.put_u128(topic.id.as_u128());
+            out.put_i64(topic.since_ms);
         }
+
         out.put_u32(self.records.len() as u32);
         for record in &self.records {
             let record = record.encode();
@@ -39,14 +48,15 @@ impl ClusterBackup {
     }
 
     pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, Corrupt> {
-        Ok(Self {
-            next_offset: bytes.try_get_i64()?,
-            deleted: get_list(&mut bytes, |it| Ok((Uuid::from_u128(it.try_get_u128()?), it.try_get_i64()?)))?,
-            records: get_list(&mut bytes, |it| {
-                let len = (it.try_get_u32()? as usize).min(it.len());
-                MetadataRecord::decode(&it.split_to(len)).map_err(|_| Corrupt("a newer release wrote it"))
-            })?,
-        })
+        let next_offset = bytes.try_get_i64()?;
+        let deleted = get_list(&mut bytes, |bytes| {
+            Ok(DeletedTopic { id: Uuid::from_u128(bytes.try_get_u128()?), since_ms: bytes.try_get_i64()? })
+        })?;
+        let records = get_list(&mut bytes, |bytes| {
+            let len = (bytes.try_get_u32()? as usize).min(bytes.len());
+            MetadataRecord::decode(&bytes.split_to(len)).map_err(|_| Corrupt("a newer release wrote it"))
+        })?;
+        Ok(Self { next_offset, deleted, records })
     }
 }
 
@@ -60,6 +70,7 @@ pub(crate) fn retention_defaults(defaults: &LogConfig) -> Configs {
         (false, false) => "",
     };
     let bytes = defaults.retention_bytes.map_or(-1, u64::cast_signed);
+
     let mut settings = Configs::new();
     settings.insert("log.cleanup.policy".to_owned(), policy.to_owned());
     settings.insert("log.retention.bytes".to_owned(), bytes.to_string());

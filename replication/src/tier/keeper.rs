@@ -2,10 +2,12 @@
 //! the metadata, and deletes the objects of deleted topics.
 
 use std::{
+    collections::HashMap,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
+use bytes::Bytes;
 use log_store::coverage;
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -19,11 +21,12 @@ use crate::{
     ReplicationError, UNCLEAN_EPOCH_STEP,
     archive::{
         CLUSTER, MARKER,
-        cluster::{ClusterBackup, retention_defaults},
+        cluster::{ClusterBackup, DeletedTopic, retention_defaults},
         document::{Document, TAKEN_OVER, Writer},
         store::Archive,
     },
     bucket::Condition,
+    context::NodeContext,
     controller::Controller,
     lock,
     metadata::{ArchiveInfo, MetadataImage, MetadataRecord, access::AccessChange, features},
@@ -34,37 +37,53 @@ use crate::{
 const MAX_PERIOD: Duration = Duration::from_secs(60);
 /// The topics' directories are listed after each change of the metadata, and otherwise this often.
 const LIST_INTERVAL: Duration = Duration::from_secs(3600);
+/// The controller creates the archive soon after the nodes have started. For this long, its absence is no problem.
+const CREATION_GRACE: Duration = Duration::from_secs(5);
 
 pub(super) struct Keeper {
     resources: Arc<Resources>,
     controller: Arc<Controller>,
     succession: Arc<Succession>,
     view: Mutex<View>,
-    /// Locked by each round of work.
+    /// Locked by each run.
     written: Arc<tokio::sync::Mutex<Option<Written>>>,
+    /// Locked while the objects of deleted topics are removed.
     deleting: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Default)]
 struct View {
-    last_round: Option<Instant>,
-    /// When the last check ended, and whether it found the marker of this cluster's generation.
-    last_check: Option<(Instant, Result<(), ReplicationError>)>,
+    last_run: Option<Instant>,
+    last_check: Option<Check>,
     problem: Option<Problem>,
     deletion_problem: Option<Problem>,
     uploaded_ms: Option<i64>,
-    /// When the directories were listed, and the metadata offset then.
-    listed: Option<(Instant, i64)>,
+    listed: Option<Listed>,
     unknown_directories: Vec<String>,
     /// The deleted topics whose delay had passed at the last upload of the metadata.
     expired: Vec<Uuid>,
+}
+
+#[derive(Clone)]
+struct Check {
+    ended: Instant,
+    /// `Ok` if it found the marker of this cluster's generation.
+    result: Result<(), ReplicationError>,
+}
+
+/// A listing of the topics' directories.
+#[derive(Clone, Copy)]
+struct Listed {
+    at: Instant,
+    metadata_offset: i64,
 }
 
 /// The metadata in the bucket, as this controller last saw it.
 struct Written {
     epoch: i32,
     condition: Condition,
-    deleted: Vec<(Uuid, i64)>,
+    deleted: Vec<DeletedTopic>,
+    /// Why it must not be replaced.
     conflict: Option<String>,
 }
 
@@ -85,7 +104,8 @@ impl Keeper {
     }
 
     pub(super) fn is_usable(&self) -> bool {
-        !self.resources.context.is_superseded() && matches!(lock(&self.view).last_check, Some((_, Ok(()))))
+        !self.resources.context.is_superseded()
+            && lock(&self.view).last_check.as_ref().is_some_and(|check| check.result.is_ok())
     }
 
     /// Makes a new check due.
@@ -94,7 +114,7 @@ impl Keeper {
     }
 
     pub(super) fn failing_for(&self) -> Duration {
-        self.problem().map_or(Duration::ZERO, |it| it.since.elapsed())
+        self.problem().map_or(Duration::ZERO, |problem| problem.since.elapsed())
     }
 
     fn problem(&self) -> Option<Problem> {
@@ -121,22 +141,25 @@ impl Keeper {
         let period = self.resources.interval().min(MAX_PERIOD);
         let mut work: Vec<Pending<()>> = Vec::new();
         let mut view = lock(&self.view);
+
         let is_due = match &view.problem {
             Some(problem) => problem.is_retry_due(period),
-            None => view.last_round.is_none_or(|at| at.elapsed() >= period),
+            None => view.last_run.is_none_or(|at| at.elapsed() >= period),
         };
         if is_due && let Ok(mut written) = Arc::clone(&self.written).try_lock_owned() {
             let this = Arc::clone(self);
             work.push(Box::pin(async move { this.run(&mut written).await }));
         }
+
         let expired = std::mem::take(&mut view.expired);
         if !expired.is_empty()
             && let Ok(turn) = Arc::clone(&self.deleting).try_lock_owned()
         {
             let this = Arc::clone(self);
             work.push(Box::pin(async move {
-                let failure = this.delete_topics(&expired).await.err().map(|it| it.to_string());
+                let failure = this.delete_topics(&expired).await.err().map(|error| error.to_string());
                 drop(turn);
+
                 let mut view = lock(&this.view);
                 view.listed = None;
                 Problem::note(&mut view.deletion_problem, "deleted topics", failure);
@@ -150,13 +173,16 @@ impl Keeper {
         if !self.is_usable() {
             let begun = Instant::now();
             let _turn = self.written.lock().await;
+
             // Many partitions are flushed at once. One check serves them all, even if it has hung until its deadline.
-            let last = lock(&self.view).last_check.clone().filter(|(at, _)| *at > begun);
-            match last {
-                Some((_, result)) => result?,
-                None => drop(self.check().await?),
+            let last_check = lock(&self.view).last_check.clone();
+            match last_check {
+                Some(check) if check.ended > begun => check.result?,
+                _ => drop(self.check().await?),
             }
         }
+
+        // Only a clone has no writer, whatever the epoch.
         self.resources.writer(0).map(drop)
     }
 
@@ -164,7 +190,9 @@ impl Keeper {
         self.require_writable().await?;
         let mut written = self.written.lock().await;
         self.run(&mut written).await?;
-        written.as_ref().map(drop).ok_or(ReplicationError::NotLeader)
+
+        // A run uploads the metadata only on the controller.
+        if written.is_some() { Ok(()) } else { Err(ReplicationError::NotLeader) }
     }
 
     pub(super) async fn reset(&self, preview: bool) -> Result<Option<String>, ReplicationError> {
@@ -172,15 +200,20 @@ impl Keeper {
         let mut written = self.written.lock().await;
         let archive = context.archive()?;
         let writer = self.resources.writer(context.metadata.offsets()?.epoch)?;
+
         let (marker, condition) = archive.get(MARKER).await?;
         let marker = marker.and_then(|bytes| Document::decode(MARKER, &bytes).ok());
         let mut found = self.load(&archive, writer).await?;
         let conflict = found.conflict.take();
-        if marker.as_ref().is_some_and(|it| it.writer.generation > writer.generation) {
+        if marker.as_ref().is_some_and(|marker| marker.writer.generation > writer.generation) {
             return Err(ReplicationError::Bucket(TAKEN_OVER.to_owned()));
         }
-        let reason =
-            marker.is_none().then(|| "the archive's marker is missing or corrupt".to_owned()).or(conflict);
+
+        let reason = if marker.is_none() {
+            Some("the archive's marker is missing or corrupt".to_owned())
+        } else {
+            conflict
+        };
         if reason.is_some() && !preview {
             context.metadata.confirm_leadership().await?;
             if marker.is_none() {
@@ -192,38 +225,41 @@ impl Keeper {
         Ok(reason)
     }
 
+    /// Does the periodic work, and records whether it has failed.
     async fn run(&self, written: &mut Option<Written>) -> Result<(), ReplicationError> {
         let context = &self.resources.context;
-        let result = async {
-            let before = written.take();
-            let archive = self.check().await?;
-            match context.metadata.offsets() {
-                Ok(offsets) if context.metadata().owns_archive() => {
-                    *written = Some(self.upload(&archive, offsets.epoch, before).await?);
-                }
-                _ => {
-                    let mut view = lock(&self.view);
-                    *view = View {
-                        last_check: view.last_check.take(),
-                        problem: view.problem.take(),
-                        ..View::default()
-                    };
-                }
-            }
-            Ok::<_, ReplicationError>(())
-        };
-        let result = result.await;
+        let result = self.check_and_upload(written).await;
+
         let mut view = lock(&self.view);
-        // The controller creates the archive soon after the nodes have started, which is no reason for a warning.
-        let is_awaited =
-            context.metadata().archive.is_none() && (context.options.monotonic)() < MAX_PERIOD / 12;
-        if !is_awaited {
-            view.last_round = Some(Instant::now());
+        let awaits_creation =
+            context.metadata().archive.is_none() && (context.options.monotonic)() < CREATION_GRACE;
+        if !awaits_creation {
+            view.last_run = Some(Instant::now());
             Problem::note(&mut view.problem, "archive", result.as_ref().err().map(ToString::to_string));
         }
         result
     }
 
+    /// Leaves `written` empty unless this node has uploaded the metadata, because a failed write may still take effect.
+    async fn check_and_upload(&self, written: &mut Option<Written>) -> Result<(), ReplicationError> {
+        let context = &self.resources.context;
+        let before = written.take();
+        let archive = self.check().await?;
+
+        if let Ok(offsets) = context.metadata.offsets()
+            && context.metadata().owns_archive()
+        {
+            *written = Some(self.upload(&archive, offsets.epoch, before).await?);
+        } else {
+            // Forget what only the controller reports.
+            let mut view = lock(&self.view);
+            *view =
+                View { last_check: view.last_check.take(), problem: view.problem.take(), ..View::default() };
+        }
+        Ok(())
+    }
+
+    /// Reads the archive's marker, and records the result. The controller first creates the archive if there is none.
     async fn check(&self) -> Result<Archive, ReplicationError> {
         let context = &self.resources.context;
         let checked = async {
@@ -231,10 +267,13 @@ impl Keeper {
                 self.create().await?;
             }
             let archive = context.archive()?;
-            self.succession.check(&archive).await.map(|()| archive)
-        };
-        let checked = checked.await;
-        lock(&self.view).last_check = Some((Instant::now(), checked.clone().map(drop)));
+            self.succession.check(&archive).await?;
+            Ok::<_, ReplicationError>(archive)
+        }
+        .await;
+
+        lock(&self.view).last_check =
+            Some(Check { ended: Instant::now(), result: checked.clone().map(drop) });
         checked
     }
 
@@ -242,55 +281,65 @@ impl Keeper {
     async fn create(&self) -> Result<(), ReplicationError> {
         let context = &self.resources.context;
         let Some(store) = context.replicas.store.clone() else { return Ok(()) };
-        // A follower's segments may end elsewhere than its leader's, so it frees parts of segments.
-        let raise = || {
+
+        // `RETENTION` too: a follower's segments may end elsewhere than its leader's, so it frees parts of segments.
+        let feature_records = || {
             let image = context.metadata();
             let raised = self.controller.first_use_of(&image, [features::TIER, features::RETENTION]);
             raised.map_err(|error| ReplicationError::Bucket(error.to_string()))
         };
-        raise()?;
+        // Write no marker if the cluster cannot use these features yet.
+        feature_records()?;
+
         let url = store.options.url.clone();
         let archive = Archive { id: Uuid::from_u128(store.random()), store };
         archive.put_document(MARKER, &Document::default(), Condition::Absent).await?;
+
         let change_lock = self.controller.change_lock().await?;
         let image = context.metadata();
         if image.archive.is_none() {
             let info = ArchiveInfo { id: archive.id, url, owner: image.cluster_id.clone(), generation: 0 };
-            let records = Vec::from_iter(raise()?.into_iter().chain([MetadataRecord::Archive(info)]));
+            let records: Vec<_> =
+                feature_records()?.into_iter().chain([MetadataRecord::Archive(info)]).collect();
             self.controller.commit_and_reconcile(&change_lock, &records).await?;
             tracing::info!(archive = %archive.id, "tiered storage is enabled");
         }
         Ok(())
     }
 
+    /// Reads the metadata in the bucket, and finds out whether `writer` may replace it.
     async fn load(&self, archive: &Archive, writer: Writer) -> Result<Written, ReplicationError> {
         let (bytes, condition) = archive.get(CLUSTER).await?;
         let mut found = Written { epoch: writer.epoch, condition, deleted: Vec::new(), conflict: None };
         let Some(bytes) = bytes else { return Ok(found) };
-        match Document::decode(CLUSTER, &bytes)
-            .and_then(|it| Ok((it.writer, ClusterBackup::decode(it.body)?)))
-        {
-            Err(corrupt) => found.conflict = Some(format!("it is corrupt: {}", corrupt.0)),
+
+        let decoded = Document::decode(CLUSTER, &bytes)
+            .and_then(|document| Ok((document.writer, ClusterBackup::decode(document.body)?)));
+        let conflict = match decoded {
+            Err(corrupt) => Some(format!("it is corrupt: {}", corrupt.0)),
             Ok((other, _)) if other.generation > writer.generation => {
                 return Err(ReplicationError::Bucket(TAKEN_OVER.to_owned()));
             }
             Ok((other, backup)) => {
-                // A recovery or a take-over has accepted the loss of the latest changes.
+                // Offsets do not compare across a recovery or a take-over, which has accepted the loss of the latest changes.
                 let is_same_log = other.generation == writer.generation
                     && other.epoch != Writer::RESTORE_EPOCH
                     && u64::from(writer.epoch.abs_diff(other.epoch)) < UNCLEAN_EPOCH_STEP / 2;
                 let is_newer =
                     is_same_log && backup.next_offset > self.resources.context.store.advance()?.next_offset;
-                let reason = "it is newer than the cluster's, as after the start of an old backup";
-                found.conflict = writer.fenced_by(other).or_else(|| is_newer.then(|| reason.to_owned()));
+
                 found.deleted = backup.deleted;
+                let reason = "it is newer than the cluster's, as after the start of an old backup";
+                writer.fenced_by(other).or_else(|| is_newer.then(|| reason.to_owned()))
             }
-        }
+        };
+
         found.conflict =
-            found.conflict.map(|it| format!("the metadata in the bucket is not replaced, because {it}"));
+            conflict.map(|reason| format!("the metadata in the bucket is not replaced, because {reason}"));
         Ok(found)
     }
 
+    /// Replaces the metadata in the bucket. `before` is the result of the last upload.
     async fn upload(
         &self,
         archive: &Archive,
@@ -299,7 +348,7 @@ impl Keeper {
     ) -> Result<Written, ReplicationError> {
         let context = &self.resources.context;
         let writer = self.resources.writer(epoch)?;
-        let mut written = match before.filter(|it| it.epoch == epoch) {
+        let mut written = match before.filter(|before| before.epoch == epoch) {
             Some(written) => written,
             None => {
                 lock(&self.view).listed = None;
@@ -309,37 +358,35 @@ impl Keeper {
         if let Some(reason) = written.conflict {
             return Err(ReplicationError::Bucket(format!("{reason}. See 'alluvium tier reset'")));
         }
+
         let image = context.store.advance()?;
         let written_ms = (context.options.now)();
         self.find_deleted(archive, &image, &mut written.deleted, written_ms).await?;
-        let mut backup = ClusterBackup {
-            next_offset: image.next_offset,
-            deleted: written.deleted.clone(),
-            records: Vec::new(),
-        };
-        let configs = retention_defaults(&context.replicas.log_defaults(&image));
-        let defaults = MetadataRecord::BrokerConfigs { broker: Some(context.node_id()), configs };
+
+        let deleted = written.deleted.clone();
+        let defaults = defaults_record(context, &image);
         let expired_ms =
             self.resources.expiry_ms().saturating_sub(image.remote_delete_delay_ms(context.node_id()));
         let redact = archive.store.options.redact_mirror;
-        let body = tasks::spawn_blocking(move || {
-            backup.records.extend(image.to_records().into_iter().filter_map(|record| match record {
-                MetadataRecord::Access(AccessChange::Key(..))
-                | MetadataRecord::BrokerConfigs { broker: Some(_), .. } => None,
-                MetadataRecord::MirrorEntry { key, value } => {
-                    Some(MetadataRecord::MirrorEntry { value: Some(redact(&key, &value?)?), key })
-                }
-                other => Some(other),
-            }));
-            backup.records.push(defaults);
-            backup.encode()
+        let encoded = tasks::spawn_blocking(move || {
+            let mut records: Vec<_> =
+                image.to_records().into_iter().filter_map(|record| archived_form(record, redact)).collect();
+            records.push(defaults);
+            ClusterBackup { next_offset: image.next_offset, deleted, records }.encode()
         });
-        let document =
-            Document { writer, written_ms, body: body.await.map_err(|_| ReplicationError::Stopping)? };
+        let body = encoded.await.map_err(|_| ReplicationError::Stopping)?;
+
+        let document = Document { writer, written_ms, body };
         written.condition = archive.put_document(CLUSTER, &document, written.condition).await?;
+
         let mut view = lock(&self.view);
         view.uploaded_ms = Some(written_ms);
-        view.expired = written.deleted.iter().filter(|it| it.1 <= expired_ms).map(|it| it.0).collect();
+        view.expired = written
+            .deleted
+            .iter()
+            .filter(|topic| topic.since_ms <= expired_ms)
+            .map(|topic| topic.id)
+            .collect();
         if view.expired.is_empty() {
             view.deletion_problem = None;
         }
@@ -351,32 +398,37 @@ impl Keeper {
         &self,
         archive: &Archive,
         image: &MetadataImage,
-        deleted: &mut Vec<(Uuid, i64)>,
+        deleted: &mut Vec<DeletedTopic>,
         now_ms: i64,
     ) -> Result<(), ReplicationError> {
-        if lock(&self.view)
-            .listed
-            .is_some_and(|(at, offset)| offset == image.next_offset && at.elapsed() < LIST_INTERVAL)
-        {
+        let is_current = |listed: Listed| {
+            listed.metadata_offset == image.next_offset && listed.at.elapsed() < LIST_INTERVAL
+        };
+        if lock(&self.view).listed.is_some_and(is_current) {
             return Ok(());
         }
+
         let directories = archive.list("").await?.directories;
-        let known: std::collections::HashMap<_, _> = deleted.drain(..).collect();
+        let known_since_ms: HashMap<Uuid, i64> =
+            deleted.drain(..).map(|topic| (topic.id, topic.since_ms)).collect();
         let mut unknown = Vec::new();
         for name in directories {
             match name.parse() {
                 Ok(id) if image.topics_by_id.contains_key(&id) => {}
-                Ok(id) if known.contains_key(&id) || image.has_deleted(id) => {
-                    deleted.push((id, known.get(&id).copied().unwrap_or(now_ms)))
+                Ok(id) if known_since_ms.contains_key(&id) || image.has_deleted(id) => {
+                    let since_ms = known_since_ms.get(&id).copied().unwrap_or(now_ms);
+                    deleted.push(DeletedTopic { id, since_ms });
                 }
                 _ => unknown.push(name),
             }
         }
+
         // A topic may have been created during the listing.
         let current = self.resources.context.metadata();
-        unknown.retain(|name| !name.parse().is_ok_and(|id| current.topics_by_id.contains_key::<Uuid>(&id)));
+        unknown.retain(|name| !name.parse::<Uuid>().is_ok_and(|id| current.topics_by_id.contains_key(&id)));
+
         let mut view = lock(&self.view);
-        view.listed = Some((Instant::now(), image.next_offset));
+        view.listed = Some(Listed { at: Instant::now(), metadata_offset: image.next_offset });
         view.unknown_directories = unknown;
         Ok(())
     }
@@ -386,15 +438,38 @@ impl Keeper {
         for topic in topics {
             for partition in archive.list(&topic.to_string()).await?.directories {
                 let directory = format!("{topic}/{partition}");
+                // The manifest goes first, so that it never lists a missing object.
                 archive.delete(&[format!("{directory}/manifest")]).await?;
+
                 let names = archive.list(&directory).await?.objects;
-                archive
-                    .delete(&Vec::from_iter(names.iter().map(|name| format!("{directory}/{name}"))))
-                    .await?;
+                let keys: Vec<_> = names.iter().map(|name| format!("{directory}/{name}")).collect();
+                archive.delete(&keys).await?;
             }
             coverage::mark("a deleted topic leaves the bucket");
             tracing::info!(%topic, "removed a deleted topic from the bucket");
         }
         Ok(())
+    }
+}
+
+/// This node's [`retention_defaults`], as its broker settings.
+fn defaults_record(context: &NodeContext, image: &MetadataImage) -> MetadataRecord {
+    let configs = retention_defaults(&context.replicas.log_defaults(image));
+    MetadataRecord::BrokerConfigs { broker: Some(context.node_id()), configs }
+}
+
+/// What the bucket gets of a record: no keys, no secrets of mirrors, and no settings of single brokers.
+fn archived_form(
+    record: MetadataRecord,
+    redact: fn(&str, &Bytes) -> Option<Bytes>,
+) -> Option<MetadataRecord> {
+    match record {
+        MetadataRecord::Access(AccessChange::Key(..))
+        | MetadataRecord::BrokerConfigs { broker: Some(_), .. } => None,
+        MetadataRecord::MirrorEntry { key, value } => {
+            let redacted = redact(&key, &value?)?;
+            Some(MetadataRecord::MirrorEntry { key, value: Some(redacted) })
+        }
+        other => Some(other),
     }
 }

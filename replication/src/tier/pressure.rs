@@ -22,25 +22,32 @@ impl Pressure {
         if self.measured.is_some_and(|at| at.elapsed() < INTERVAL) || membership.disk_stall().is_some() {
             return;
         }
+
         self.measured = Some(Instant::now());
         let image = context.metadata();
-        let survey = membership.survey(image.brokers.keys().map(|node| (*node, Vec::new())).collect()).await;
-        for (node, used) in survey.used_percent {
-            let is_short = match node == context.node_id() {
-                true => context.space.is_short(),
-                false => membership.faults_of(node).contains(&NodeFault::FullDisk),
+        let without_replicas = image.brokers.keys().map(|node| (*node, Vec::new())).collect();
+        let survey = membership.survey(without_replicas).await;
+
+        for (node, used_percent) in survey.used_percent {
+            let is_short = if node == context.node_id() {
+                context.space.is_short()
+            } else {
+                membership.faults_of(node).contains(&NodeFault::FullDisk)
             };
             if is_short
-                || image.is_too_full(node, used)
-                || image.disk_target(node).is_some_and(|it| it < used.into())
+                || image.is_too_full(node, used_percent)
+                || image.disk_target(node).is_some_and(|target| target < used_percent.into())
             {
                 self.nodes.insert(node);
             }
         }
     }
 
+    /// Whether one of the partition's replicas is on a node that is short of space.
     pub(super) fn affects(&self, image: &MetadataImage, partition: &Partition) -> bool {
-        let topic = || image.topics_by_id.get(&partition.topic_id());
-        self.nodes.iter().any(|node| topic().is_some_and(|it| it.replica(partition.index(), *node).is_some()))
+        self.nodes.iter().any(|node| {
+            let topic = image.topics_by_id.get(&partition.topic_id());
+            topic.is_some_and(|topic| topic.replica(partition.index(), *node).is_some())
+        })
     }
 }

@@ -20,29 +20,38 @@ const OBJECT_BYTES: Threshold<usize> = Threshold::new("object", 1000..=64 << 20)
 /// Large uploads at once. More would only wait in the bucket's client, and run into their deadlines.
 const LARGE_UPLOADS: usize = 4;
 const SMALL_UPLOAD_BYTES: usize = 1 << 20;
+/// Memory is counted in a semaphore's permits, which are acquired as a `u32`.
+const MAX_MEMORY_BYTES: usize = 1 << 30;
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(15);
 
 pub(super) struct Resources {
     pub(super) context: Arc<NodeContext>,
     pub(super) controller_client: Arc<ControllerClient>,
+    /// See `Writer::token`.
     token: u64,
     memory_bytes: usize,
     memory: Semaphore,
-    /// The bytes by which the uploads were ahead of their rate at that time.
-    excess: Mutex<(f64, Instant)>,
+    last_admitted: Mutex<Admitted>,
+}
+
+/// An object that has passed the throttle. The next one waits until the upload rate has covered its size.
+struct Admitted {
+    bytes: f64,
+    at: Instant,
 }
 
 impl Resources {
     pub(super) fn new(context: &Arc<NodeContext>, controller_client: &Arc<ControllerClient>) -> Arc<Self> {
         let options = &context.options;
-        let memory_bytes = options.tier.as_ref().map_or(0, |it| it.upload_bytes).clamp(1, 1 << 30);
+        let memory_bytes =
+            options.tier.as_ref().map_or(0, |tier| tier.upload_bytes).clamp(1, MAX_MEMORY_BYTES);
         Arc::new(Self {
             context: Arc::clone(context),
             controller_client: Arc::clone(controller_client),
-            token: options.tier.as_ref().map_or(0, |_| (options.entropy)()),
+            token: if options.tier.is_some() { (options.entropy)() } else { 0 },
             memory_bytes,
             memory: Semaphore::new(memory_bytes),
-            excess: Mutex::new((0.0, Instant::now())),
+            last_admitted: Mutex::new(Admitted { bytes: 0.0, at: Instant::now() }),
         })
     }
 
@@ -57,18 +66,22 @@ impl Resources {
 
     pub(super) fn writer(&self, epoch: i32) -> Result<Writer, ReplicationError> {
         let image = self.context.metadata();
-        let archive = image.archive.as_ref().filter(|_| image.owns_archive());
-        let reason = "this cluster is a clone, and only reads the archive";
-        let archive = archive.ok_or_else(|| ReplicationError::Bucket(reason.to_owned()))?;
-        Ok(Writer { generation: archive.generation, epoch, token: self.token })
+        match &image.archive {
+            Some(archive) if image.owns_archive() => {
+                Ok(Writer { generation: archive.generation, epoch, token: self.token })
+            }
+            _ => Err(ReplicationError::Bucket(
+                "this cluster is a clone, and only reads the archive".to_owned(),
+            )),
+        }
     }
 
     /// Whether a leader has anything to do with the bucket.
     pub(super) fn concerns(&self, partition: &Partition) -> bool {
-        let group_topic = self.context.options.tier.as_ref().map(|it| it.group_topic);
+        let group_topic = self.context.options.tier.as_ref().map(|tier| tier.group_topic);
         let remote = partition.log().config().remote;
-        (!partition.is_internal() || Some(&**partition.topic()) == group_topic)
-            && (remote.is_enabled || remote.discards() || partition.has_released())
+        let is_eligible = !partition.is_internal() || Some(&**partition.topic()) == group_topic;
+        is_eligible && (remote.is_enabled || remote.discards() || partition.has_released())
     }
 
     pub(super) fn object_bytes(&self) -> usize {
@@ -81,23 +94,26 @@ impl Resources {
 
     /// Waits for the memory and the bandwidth of an object.
     pub(super) async fn admit(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
-        let share = if bytes > SMALL_UPLOAD_BYTES { self.memory_bytes / LARGE_UPLOADS } else { 0 };
-        let memory = self.memory.acquire_many(bytes.clamp(share, self.memory_bytes) as u32).await.ok();
+        let min_bytes = if bytes > SMALL_UPLOAD_BYTES { self.memory_bytes / LARGE_UPLOADS } else { 0 };
+        let reserved = bytes.clamp(min_bytes, self.memory_bytes);
+        let memory = self.memory.acquire_many(reserved as u32).await.ok();
+
         while let Some(pause) = self.throttle(bytes) {
             sleep(pause).await;
         }
         memory
     }
 
-    /// The pause is at most a second, because the rate can be changed.
+    /// Admits an object, or returns how long to wait first. The pause is at most a second, because the rate can be changed.
     fn throttle(&self, bytes: usize) -> Option<Duration> {
         let rate = self.context.metadata().upload_rate(self.context.node_id());
-        let mut excess = lock(&self.excess);
-        let left = excess.0 - rate * excess.1.elapsed().as_secs_f64();
-        if left > 0.0 {
-            return Some(Duration::from_secs_f64((left / rate).clamp(0.001, 1.0)));
+        let mut last = lock(&self.last_admitted);
+        let excess_bytes = last.bytes - rate * last.at.elapsed().as_secs_f64();
+        if excess_bytes > 0.0 {
+            return Some(Duration::from_secs_f64((excess_bytes / rate).clamp(0.001, 1.0)));
         }
-        *excess = (bytes as f64, Instant::now());
+
+        *last = Admitted { bytes: bytes as f64, at: Instant::now() };
         None
     }
 }
@@ -107,7 +123,7 @@ impl Resources {
 pub(super) struct Problem {
     pub(super) reason: String,
     pub(super) since: Instant,
-    last: Instant,
+    last_attempt: Instant,
 }
 
 impl Problem {
@@ -118,14 +134,16 @@ impl Problem {
             (Some(_), None) => tracing::info!(subject, "tiered storage works again"),
             _ => {}
         }
-        let last = Instant::now();
-        let since = problem.as_ref().map_or(last, |it| it.since);
-        *problem = failure.map(|reason| Self { reason, since, last });
+
+        let now = Instant::now();
+        let since = problem.as_ref().map_or(now, |ongoing| ongoing.since);
+        *problem = failure.map(|reason| Self { reason, since, last_attempt: now });
     }
 
     /// The pause between attempts grows with the age of the problem.
     pub(super) fn is_retry_due(&self, interval: Duration) -> bool {
-        self.last.elapsed()
-            >= ((self.last - self.since) / 2).min(MAX_RETRY_DELAY).min(interval.saturating_mul(5))
+        let age = self.last_attempt - self.since;
+        let delay = (age / 2).min(MAX_RETRY_DELAY).min(interval.saturating_mul(5));
+        self.last_attempt.elapsed() >= delay
     }
 }

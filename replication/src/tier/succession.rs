@@ -62,8 +62,9 @@ impl Succession {
         if !self.knows_take_over() {
             let generation = archive.marker().await?;
             let image = self.context.metadata();
-            if !image.owns_archive() || image.archive.as_ref().is_none_or(|own| generation <= own.generation)
-            {
+            let is_taken_over =
+                image.owns_archive() && image.archive.as_ref().is_some_and(|own| generation > own.generation);
+            if !is_taken_over {
                 return Ok(());
             }
             self.note_take_over().await;
@@ -126,8 +127,8 @@ impl Succession {
         }
 
         let entropy = &self.context.options.entropy;
-        let id =
-            cluster_id::following(&image.cluster_id, u128::from(entropy()) << 64 | u128::from(entropy()));
+        let random = u128::from(entropy()) << 64 | u128::from(entropy());
+        let id = cluster_id::following(&image.cluster_id, random);
         let record = MetadataRecord::Cluster { id: id.clone() };
         self.controller.commit_and_reconcile(&change_lock, &[record]).await?;
         tracing::warn!(
@@ -146,6 +147,7 @@ impl Succession {
         image.brokers.keys().copied().filter(|node| *node != self.context.node_id())
     }
 
+    /// Makes this node superseded, in memory and then on disk. The next call retries a failed write.
     async fn note_take_over(&self) {
         let is_news = !self.context.knows_take_over.swap(true, Ordering::Relaxed);
         if is_news {
@@ -183,6 +185,7 @@ impl Succession {
         Ok(())
     }
 
+    /// Runs `work` on a thread that may block.
     async fn on_disk(
         &self,
         work: impl FnOnce(&NodeContext) -> Result<(), LogStoreError> + Send + 'static,

@@ -25,7 +25,7 @@ use std::{
 
 use tokio::{sync::MutexGuard, time::Instant};
 
-pub(super) use self::schedule::Round;
+pub(super) use self::schedule::Circumstances;
 use self::session::Session;
 use super::{
     PartitionStatus, Pending, TierState,
@@ -33,11 +33,17 @@ use super::{
 };
 use crate::{Offsets, Partition, ReplicationError, archive::manifest::LOST_START, lock};
 
+/// How often a command that waits for the session checks that this node still leads.
+const LEADERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The pause before work is repeated that a trim has overtaken.
+const OVERTAKEN_PAUSE: Duration = Duration::from_millis(100);
+
+/// The uploader of one partition in one leader epoch.
 pub(super) struct Handle {
     resources: Arc<Resources>,
     pub(super) partition: Arc<Partition>,
     pub(super) epoch: i32,
-    /// Locked by each round of work. `None` until the manifest is loaded, and after a failure.
+    /// Locked by each run. `None` until the manifest is loaded, and after a failure.
     session: Arc<tokio::sync::Mutex<Option<Session>>>,
     /// Held from before a release asks for the topic's settings until it has ended.
     releasing: tokio::sync::Mutex<()>,
@@ -77,6 +83,7 @@ impl Handle {
         self.offsets().is_ok()
     }
 
+    /// Fails once this leader epoch is over, so it also serves as a check of the leadership.
     fn offsets(&self) -> Result<Offsets, ReplicationError> {
         let offsets = self.partition.offsets()?;
         if offsets.epoch != self.epoch {
@@ -86,36 +93,57 @@ impl Handle {
         Ok(Offsets { last_stable: self.partition.synced_stable(offsets), ..offsets })
     }
 
-    pub(super) fn due_work(self: &Arc<Self>, mut round: Round, is_usable: bool) -> Option<Pending<()>> {
+    pub(super) fn due_work(
+        self: &Arc<Self>,
+        mut circumstances: Circumstances,
+        is_usable: bool,
+    ) -> Option<Pending<()>> {
         let offsets = self.offsets().ok()?;
         let manifest = self.partition.remote.manifest(self.epoch);
-        let is_behind = manifest
-            .as_ref()
-            .is_none_or(|it| it.end < offsets.high_watermark || it.log_start < offsets.log_start);
+        let is_behind = manifest.as_ref().is_none_or(|manifest| {
+            manifest.end < offsets.high_watermark || manifest.log_start < offsets.log_start
+        });
+
         let mut view = lock(&self.view);
-        view.behind_since = is_behind.then(|| view.behind_since.unwrap_or_else(Instant::now));
-        view.is_pressed |= round.is_pressed;
-        if !is_usable || view.problem.as_ref().is_some_and(|it| !it.is_retry_due(round.interval)) {
+        if is_behind {
+            view.behind_since.get_or_insert_with(Instant::now);
+        } else {
+            view.behind_since = None;
+        }
+        view.is_pressed |= circumstances.is_pressed;
+        if !is_usable
+            || view.problem.as_ref().is_some_and(|problem| !problem.is_retry_due(circumstances.interval))
+        {
             return None;
         }
-        let mut session = Arc::clone(&self.session).try_lock_owned().ok()?;
-        round.is_pressed = std::mem::take(&mut view.is_pressed);
+
+        // If a run is under way, the pressure stays in the view for the next one.
+        let mut slot = Arc::clone(&self.session).try_lock_owned().ok()?;
+        circumstances.is_pressed = std::mem::take(&mut view.is_pressed);
         drop(view);
-        session.take_if(|it| it.is_outdated(round));
-        if session.as_ref().is_some_and(|it| !self.plan(it, round).is_ok_and(|plan| plan.has_work())) {
-            return None;
+
+        // Without a session, there is always work: to load one.
+        slot.take_if(|session| session.is_outdated(circumstances));
+        if let Some(session) = &*slot {
+            let plan = self.plan(session, circumstances).ok()?;
+            if !plan.has_work() {
+                return None;
+            }
         }
+
         let this = Arc::clone(self);
-        Some(Box::pin(async move { this.run(&mut session, round).await.map(drop) }))
+        Some(Box::pin(async move { this.run(&mut slot, circumstances).await.map(drop) }))
     }
 
     pub(super) async fn flush(&self, upto: i64) -> Result<i64, ReplicationError> {
         if !self.resources.concerns(&self.partition) {
             return Err(ReplicationError::Bucket(format!("{:?} is not uploaded", self.partition)));
         }
+
         self.partition.sync_cached(upto).await;
-        let mut session = self.lock_session().await?;
-        self.run(&mut session, Round { flushed_upto: Some(upto), ..Round::new(&self.resources) }).await
+        let mut slot = self.lock_session().await?;
+        let circumstances = Circumstances { flushed_upto: Some(upto), ..Circumstances::new(&self.resources) };
+        self.run(&mut slot, circumstances).await
     }
 
     pub(super) async fn may_have_released(&self) -> Result<bool, ReplicationError> {
@@ -129,39 +157,66 @@ impl Handle {
     async fn lock_session(&self) -> Result<MutexGuard<'_, Option<Session>>, ReplicationError> {
         let mut locked = std::pin::pin!(self.session.lock());
         loop {
-            match tokio::time::timeout(5 * super::TICK, &mut locked).await {
+            match tokio::time::timeout(LEADERSHIP_CHECK_INTERVAL, &mut locked).await {
                 Ok(session) => return Ok(session),
                 Err(_) => self.partition.confirm_leadership().await?,
             }
         }
     }
 
-    /// Does what is due. Returns the uploaded end.
-    async fn run(&self, slot: &mut Option<Session>, round: Round) -> Result<i64, ReplicationError> {
-        let result = async {
-            let mut session = match slot.take() {
-                Some(session) => session,
-                None => self.load().await?,
-            };
-            let mut result = self.work(&mut session, round).await;
-            // A trim has overtaken a read of the log.
-            while matches!(result, Err(ReplicationError::OffsetOutOfRange { offset, start, .. }) if offset < start)
-            {
-                tokio::time::sleep(super::TICK / 10).await;
-                result = self.work(&mut session, round).await;
-            }
-            result.map(|()| slot.insert(session).stored.manifest.end)
-        };
-        let result = result.await;
+    /// Does what is due, and records whether it has failed. Returns the uploaded end.
+    async fn run(
+        &self,
+        slot: &mut Option<Session>,
+        circumstances: Circumstances,
+    ) -> Result<i64, ReplicationError> {
+        let result = self.work_in_session(slot, circumstances).await;
+
+        // The failure of a deposed leader is no problem of the bucket.
         self.offsets()?;
         let failure = result.as_ref().err().map(ToString::to_string);
         Problem::note(&mut lock(&self.view).problem, &format!("{:?}", self.partition), failure);
         result
     }
 
+    /// Loads a session if `slot` has none, and puts it back only after a success.
+    async fn work_in_session(
+        &self,
+        slot: &mut Option<Session>,
+        circumstances: Circumstances,
+    ) -> Result<i64, ReplicationError> {
+        let mut session = match slot.take() {
+            Some(session) => session,
+            None => self.load().await?,
+        };
+
+        loop {
+            match self.work(&mut session, circumstances).await {
+                Ok(()) => break,
+                // A trim has overtaken a read of the log.
+                Err(ReplicationError::OffsetOutOfRange { offset, start, .. }) if offset < start => {}
+                Err(error) => return Err(error),
+            }
+            tokio::time::sleep(OVERTAKEN_PAUSE).await;
+        }
+
+        let uploaded_end = session.stored.manifest.end;
+        *slot = Some(session);
+        Ok(uploaded_end)
+    }
+
+    /// Why a compacted topic is not compacted, if it has released records.
+    ///
     /// The controller rejects such settings, but cannot know whether a disabled topic has dropped its released records yet.
     fn blocked_compaction(&self) -> Option<String> {
-        let config = self.partition.has_released().then(|| self.partition.log().config())?;
+        if !self.partition.has_released() {
+            return None;
+        }
+        let config = self.partition.log().config();
+        if !config.cleanup_policy.compact || config.remote.discards() {
+            return None;
+        }
+
         let reason = match self.partition.remote.manifest(self.epoch) {
             Some(manifest) if self.partition.has_lost_start(&manifest) => LOST_START,
             _ => {
@@ -169,24 +224,29 @@ impl Handle {
                  retention.ms=-1. To delete them, with the keys that only they have, use compact,delete instead, and trim the topic to its local start"
             }
         };
-        (config.cleanup_policy.compact && !config.remote.discards()).then(|| reason.to_owned())
+        Some(reason.to_owned())
     }
 
+    /// For how long uploads or downloads have failed. A blocked compaction gets no grace period.
     pub(super) fn failing_for(&self, grace: Duration) -> Duration {
         if self.blocked_compaction().is_some() {
             return grace;
         }
-        let reads = self.partition.remote.failure(read_failure_window(grace)).map(|(_, lasted)| lasted);
-        lock(&self.view).problem.as_ref().map(|it| it.since.elapsed()).max(reads).unwrap_or_default()
+
+        let downloads = self.partition.remote.failure(read_failure_window(grace)).map(|(_, lasted)| lasted);
+        let uploads = lock(&self.view).problem.as_ref().map(|problem| problem.since.elapsed());
+        uploads.max(downloads).unwrap_or_default()
     }
 
     /// The size of the local records from `end` on, where the manifest ends.
     fn pending_bytes(&self, end: i64) -> u64 {
         let segments = self.partition.log().segments();
-        let pending = &segments[segments.partition_point(|it| it.end_offset <= end)..];
-        let is_begun = pending.first().is_some_and(|it| it.base_offset < end);
-        let uploaded = if is_begun { lock(&self.view).uploaded_in_segment } else { 0 };
-        pending.iter().map(|it| it.size).sum::<u64>().saturating_sub(uploaded)
+        let pending = &segments[segments.partition_point(|segment| segment.end_offset <= end)..];
+        let total: u64 = pending.iter().map(|segment| segment.size).sum();
+
+        let is_first_begun = pending.first().is_some_and(|segment| segment.base_offset < end);
+        let uploaded = if is_first_begun { lock(&self.view).uploaded_in_segment } else { 0 };
+        total.saturating_sub(uploaded)
     }
 
     pub(super) fn status(&self, is_clone: bool) -> Option<PartitionStatus> {
@@ -195,44 +255,48 @@ impl Handle {
         let config = partition.log().config();
         let uploads = config.remote.uploads() && !is_clone;
         let manifest = partition.remote.manifest(self.epoch);
-        let objects = manifest.as_ref().map_or(0, |it| it.rows.len() as u64);
+        let objects = manifest.as_ref().map_or(0, |manifest| manifest.rows.len() as u64);
         if !config.remote.is_enabled && log_start == local_start && objects == 0 {
             return None;
         }
-        let uploaded_end = manifest.as_ref().map(|it| it.end);
+
+        let uploaded_end = manifest.as_ref().map(|manifest| manifest.end);
         let is_pending = uploads && uploaded_end.unwrap_or(0).max(log_start) < high_watermark;
-        let pending_bytes = uploaded_end.filter(|_| is_pending).map_or(0, |end| self.pending_bytes(end));
+        let pending_bytes = match uploaded_end {
+            Some(end) if is_pending => self.pending_bytes(end),
+            _ => 0,
+        };
+
         let read_failure = partition.remote.failure(Duration::MAX).map(|(reason, _)| reason);
         let view = lock(&self.view);
-        let problem = view
-            .problem
-            .as_ref()
-            .map(|it| it.reason.clone())
-            .or(read_failure)
-            .or_else(|| self.blocked_compaction());
+        let upload_failure = view.problem.as_ref().map(|problem| problem.reason.clone());
+        let problem = upload_failure.or(read_failure).or_else(|| self.blocked_compaction());
+        let state = match problem {
+            Some(_) if view.is_conflict => TierState::Conflict,
+            Some(_) => TierState::Failing,
+            None if !uploads => TierState::ReadOnly,
+            None if config.stays_local() || partition.is_internal() => TierState::Backup,
+            None => TierState::Tiered,
+        };
+        let pending_ms = match view.behind_since {
+            Some(since) if is_pending => since.elapsed().as_millis() as i64,
+            _ => 0,
+        };
+
         Some(PartitionStatus {
             topic: Arc::clone(partition.topic()),
             partition: partition.index(),
-            state: match problem {
-                Some(_) if view.is_conflict => TierState::Conflict,
-                Some(_) => TierState::Failing,
-                None if !uploads => TierState::ReadOnly,
-                None if config.stays_local() || partition.is_internal() => TierState::Backup,
-                None => TierState::Tiered,
-            },
+            state,
             problem,
             log_start,
             local_start,
             uploaded_end,
             high_watermark,
             objects,
-            remote_bytes: manifest.map_or(0, |it| it.bytes()),
+            remote_bytes: manifest.map_or(0, |manifest| manifest.bytes()),
             local_bytes: partition.size(),
             pending_bytes,
-            pending_ms: view
-                .behind_since
-                .filter(|_| is_pending)
-                .map_or(0, |it| it.elapsed().as_millis() as i64),
+            pending_ms,
         })
     }
 }

@@ -35,6 +35,7 @@ impl Handle {
         Ok(())
     }
 
+    /// Describes the conflict if an object still has records of these lost offsets.
     pub(super) async fn conflict_of_loss(
         &self,
         session: &Session,
@@ -71,6 +72,7 @@ impl Handle {
         if !self.exceeds_log(row).await? {
             return Ok(false);
         }
+
         let _memory = self.resources.admit(row.bytes as usize).await;
         while from < row.end {
             let packed = self.pack(from..row.end, row.end, Default::default()).await?;
@@ -91,6 +93,7 @@ impl Handle {
         {
             end = loss.base_offset;
         }
+
         let uploaded_epoch = manifest.epoch_at(end - 1);
         let has_no_common_record = end <= offsets.log_start.max(manifest.log_start);
         Ok(end < manifest.end && (has_no_common_record || uploaded_epoch == self.partition.epoch_at(end - 1)))
@@ -98,7 +101,8 @@ impl Handle {
 
     /// The empty batch that covers this offset and the one before it. No read of the log can end there.
     pub(super) async fn gap_across(&self, offset: i64) -> Result<Option<BatchHeader>, ReplicationError> {
-        Ok(self.header_at(offset - 1).await?.filter(|it| it.record_count == 0 && it.next_offset() > offset))
+        let header = self.header_at(offset - 1).await?;
+        Ok(header.filter(|header| header.record_count == 0 && header.next_offset() > offset))
     }
 
     /// A log that starts before its manifest has lost a trim, and replaces all objects. If that could lose records, the
@@ -106,7 +110,8 @@ impl Handle {
     pub(super) async fn repeat_lost_trim(&self, manifest: &Manifest) -> Result<bool, ReplicationError> {
         for row in &manifest.rows {
             if self.may_be_only_copy(row, row.base.max(manifest.log_start)).await? {
-                return self.partition.trim_unguarded(manifest.log_start).await.map(|_| true);
+                self.partition.trim_unguarded(manifest.log_start).await?;
+                return Ok(true);
             }
         }
         Ok(false)
@@ -123,6 +128,7 @@ impl Handle {
         Ok(start.min(manifest.log_start))
     }
 
+    /// Whether the object is larger than its part of the log.
     /// This is also true if the object begins before the local start offset, or if the read is cut short.
     async fn exceeds_log(&self, row: &Row) -> Result<bool, ReplicationError> {
         let local = row.base.max(self.offsets()?.local_start)..row.end;

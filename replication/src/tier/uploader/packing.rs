@@ -67,6 +67,7 @@ impl Handle {
         let packed = tasks::spawn_blocking(move || {
             let mut packed = Packed { cut, ..Packed::default() };
             let result = packed.fill(&partition, range.clone(), known_end, max_bytes);
+
             // If segments were removed meanwhile, their aborted transactions are missing.
             let start = partition.log().log_start();
             if range.start < start {
@@ -98,50 +99,79 @@ impl Packed {
             if read.bytes > left && next > range.start {
                 break;
             }
-            let bytes = read.bytes;
-            let corrupt = |offset: i64| {
-                partition.check_read(offset, bytes);
-                ReplicationError::Storage(format!(
-                    "the local batch at offset {offset} is corrupt, and is not uploaded"
-                ))
-            };
-            let mut block = load(read).map_err(|_| corrupt(next))?;
-            let mut rest = block.clone();
-            loop {
-                // Fetches do not check batches, so this may be the first look at them since they were written.
-                let batch =
-                    RecordBatch::take_first(&mut rest).ok().flatten().filter(RecordBatch::is_crc_valid);
-                let header = batch.ok_or_else(|| corrupt(next))?.header();
-                let is_next = header.base_offset == next
-                    || next == range.start && (header.base_offset..header.next_offset()).contains(&next);
-                if !is_next {
-                    return Err(corrupt(next));
-                }
-                if header.base_offset < next && header.record_count == 0 && !header.has_producer() {
-                    // The bucket may have records for the gap's first offsets.
-                    block = [clip_gap(header, next..header.next_offset()), rest.clone()].concat().into();
-                }
-                self.losses.extend(header.is_loss().then(|| next..header.next_offset()));
-                next = header.next_offset();
-                self.note(&header, known_end);
-                if rest.is_empty() {
-                    break;
-                }
-            }
-            left = left.saturating_sub(bytes);
-            self.draft.push(block);
+
+            left = left.saturating_sub(read.bytes);
+            next = self.add_block(partition, read, range.start, next, known_end)?;
             std::thread::yield_now();
         }
+
         self.draft.offsets = range.start..next;
         self.draft.last_append_ms = partition.log().appended_ms(next - 1);
         self.draft.aborted = partition.ended_in(range.start..next, Waiting::ForDisk)?.unwrap_or_default();
+
         // Below the last stable offset, a transaction that is not aborted is committed.
-        for aborted in self.draft.aborted.iter().filter(|it| it.last_offset >= next.max(known_end)) {
-            self.cut.entry(aborted.producer_id).and_modify(|it| it.commits = false);
+        for aborted in &self.draft.aborted {
+            if aborted.last_offset >= next.max(known_end)
+                && let Some(open) = self.cut.get_mut(&aborted.producer_id)
+            {
+                open.commits = false;
+            }
         }
         Ok(())
     }
 
+    /// Checks the batches that were read from offset `next` on, and adds them as a block. Returns the offset after them.
+    fn add_block(
+        &mut self,
+        partition: &Arc<Partition>,
+        read: LogRead,
+        object_start: i64,
+        mut next: i64,
+        known_end: i64,
+    ) -> Result<i64, ReplicationError> {
+        let bytes = read.bytes;
+        let report_corrupt = |offset: i64| {
+            partition.check_read(offset, bytes);
+            ReplicationError::Storage(format!(
+                "the local batch at offset {offset} is corrupt, and is not uploaded"
+            ))
+        };
+        let mut block = load(read).map_err(|_| report_corrupt(next))?;
+
+        let mut rest = block.clone();
+        loop {
+            // Fetches do not check batches, so this may be the first look at them since they were written.
+            let header = match RecordBatch::take_first(&mut rest) {
+                Ok(Some(batch)) if batch.is_crc_valid() => batch.header(),
+                _ => return Err(report_corrupt(next)),
+            };
+            // Only an object's first batch may begin before the expected offset.
+            let spans_start =
+                next == object_start && (header.base_offset..header.next_offset()).contains(&next);
+            if header.base_offset != next && !spans_start {
+                return Err(report_corrupt(next));
+            }
+
+            if header.base_offset < next && header.record_count == 0 && !header.has_producer() {
+                // The bucket may have records for the gap's first offsets.
+                block = [clip_gap(header, next..header.next_offset()), rest.clone()].concat().into();
+            }
+            if header.is_loss() {
+                self.losses.push(next..header.next_offset());
+            }
+
+            next = header.next_offset();
+            self.note(&header, known_end);
+            if rest.is_empty() {
+                break;
+            }
+        }
+
+        self.draft.push(block);
+        Ok(next)
+    }
+
+    /// Updates what the manifest needs to know of the batches. `cut` already reflects those below `known_end`.
     fn note(&mut self, header: &BatchHeader, known_end: i64) {
         self.has_holes |= has_holes(header);
         self.last_crc = comparable_crc(header);
@@ -174,25 +204,29 @@ fn read(
     // The files of a deleted topic are gone, which is no corruption.
     let read = read
         .map_err(|error| partition.applied_offsets().err().unwrap_or_else(|| partition.read_failed(error)))?;
-    read.unchecked.iter().for_each(|segment| partition.schedule_segment_check(*segment));
+
+    for segment in &read.unchecked {
+        partition.schedule_segment_check(*segment);
+    }
     Ok(read)
 }
 
+/// Copies the slices of a read into one buffer.
 fn load(read: LogRead) -> Result<Bytes, ReplicationError> {
     let mut bytes = vec![0; read.bytes];
-    let mut at = 0;
+    let mut filled = 0;
     for slice in read.slices {
-        at += match slice {
+        match slice {
             LogSlice::Bytes(part) | LogSlice::Mapped(part) => {
-                bytes[at..at + part.len()].copy_from_slice(&part);
-                part.len()
+                bytes[filled..filled + part.len()].copy_from_slice(&part);
+                filled += part.len();
             }
             LogSlice::File { file, position, len } => {
-                file.read_exact_at(&mut bytes[at..at + len], position)
-                    .map_err(|it| ReplicationError::Storage(it.to_string()))?;
-                len
+                file.read_exact_at(&mut bytes[filled..filled + len], position)
+                    .map_err(|error| ReplicationError::Storage(error.to_string()))?;
+                filled += len;
             }
-        };
+        }
     }
     Ok(bytes.into())
 }

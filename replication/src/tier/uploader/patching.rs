@@ -25,6 +25,7 @@ impl Handle {
         let mut draft = Draft::default();
         draft.offsets = from..row.end;
         draft.last_append_ms = row.last_append_ms;
+
         let Some(index) = archive.intact_index(prefix, row).await? else {
             let losses = self.add_local(&mut draft, from..row.end).await?;
             if !losses.is_empty() && archive.has_object(prefix, row).await? {
@@ -34,6 +35,7 @@ impl Handle {
             self.report_losses(row, &losses);
             return Ok(draft);
         };
+
         let mut next = from;
         for block in index.blocks_in(&(from..row.end)) {
             let part = next..block.end.min(row.end);
@@ -42,10 +44,12 @@ impl Handle {
                 Some(bytes) => draft.push(batches_in(&bytes, &part)),
                 None => {
                     let intact = archive.intact_batches(prefix, row, block, part.start).await?;
-                    self.report_losses(row, &self.add_merged(&mut draft, part, intact).await?);
+                    let losses = self.add_merged(&mut draft, part, intact).await?;
+                    self.report_losses(row, &losses);
                 }
             }
         }
+
         // The log may have lost a transaction's marker too.
         draft.aborted = index.aborted_in(from..row.end).collect();
         Ok(draft)
@@ -58,28 +62,43 @@ impl Handle {
         range: Range<i64>,
         uploaded: Vec<RecordBatch>,
     ) -> Result<Vec<Range<i64>>, ReplicationError> {
+        let kept = self.lost_from_log(&range, uploaded).await?;
+
+        // Each run of consecutive batches becomes a block, and the log fills the offsets between them.
+        let mut next = range.start;
+        let mut losses = Vec::new();
+        for run in kept.chunk_by(|batch, following| batch.next_offset() == following.base_offset()) {
+            losses.extend(self.add_local(draft, next..run[0].base_offset()).await?);
+            let batches: Vec<_> = run.iter().map(RecordBatch::to_bytes).collect();
+            draft.push(batches.concat().into());
+            next = run[run.len() - 1].next_offset();
+        }
+        losses.extend(self.add_local(draft, next..range.end).await?);
+        Ok(losses)
+    }
+
+    /// The uploaded batches in `range` whose records the log has lost, in order and without overlaps.
+    async fn lost_from_log(
+        &self,
+        range: &Range<i64>,
+        uploaded: Vec<RecordBatch>,
+    ) -> Result<Vec<RecordBatch>, ReplicationError> {
         let mut kept: Vec<RecordBatch> = Vec::new();
         for mut batch in uploaded {
             let start = kept.last().map_or(range.start, RecordBatch::next_offset);
-            if (start..range.end).contains(&batch.base_offset())
-                && batch.next_offset() <= range.end
-                && batch.record_count() > 0
-                && self.header_at(batch.base_offset()).await?.is_some_and(|it| it.is_loss())
-            {
+            let fits = (start..range.end).contains(&batch.base_offset()) && batch.next_offset() <= range.end;
+            if !fits || batch.record_count() <= 0 {
+                continue;
+            }
+
+            let local = self.header_at(batch.base_offset()).await?;
+            if local.is_some_and(|header| header.is_loss()) {
                 // A batch's checksum does not cover its leader epoch.
                 batch.set_leader_epoch(batch.leader_epoch().min(self.epoch).max(0));
                 kept.push(batch);
             }
         }
-        let mut next = range.start;
-        let mut losses = Vec::new();
-        for run in kept.chunk_by(|one, other| one.next_offset() == other.base_offset()) {
-            losses.extend(self.add_local(draft, next..run[0].base_offset()).await?);
-            draft.push(Vec::from_iter(run.iter().map(RecordBatch::to_bytes)).concat().into());
-            next = run[run.len() - 1].next_offset();
-        }
-        losses.extend(self.add_local(draft, next..range.end).await?);
-        Ok(losses)
+        Ok(kept)
     }
 
     fn report_losses(&self, row: &Row, losses: &[Range<i64>]) {
@@ -88,7 +107,7 @@ impl Handle {
         }
     }
 
-    /// Returns the offsets in `range` whose records a repair has lost.
+    /// Adds the log's batches in `range`. Returns the offsets whose records a repair has lost.
     async fn add_local(
         &self,
         draft: &mut Draft,
@@ -97,8 +116,10 @@ impl Handle {
         if range.is_empty() {
             return Ok(Vec::new());
         }
+
+        // A read cannot end inside a gap, so a last one that reaches beyond `range` is added separately.
         let last_gap = self.gap_across(range.end).await?;
-        let end = last_gap.map_or(range.end, |it| it.base_offset);
+        let end = last_gap.map_or(range.end, |gap| gap.base_offset);
         let mut next = range.start;
         let mut losses = Vec::new();
         while next < end {
@@ -107,9 +128,12 @@ impl Handle {
             losses.extend(packed.losses);
             draft.append(packed.draft);
         }
+
         if let Some(gap) = last_gap {
             draft.push(clip_gap(gap, next..range.end));
-            losses.extend(gap.is_loss().then_some(next..range.end));
+            if gap.is_loss() {
+                losses.push(next..range.end);
+            }
         }
         Ok(losses)
     }

@@ -16,6 +16,7 @@ use crate::{
 const VERIFY_TIME: Duration = Duration::from_secs(2);
 
 impl Handle {
+    /// Checks the objects from offset `from` on for about `VERIFY_TIME`, and uploads bad ones again if it can.
     pub(in crate::tier) async fn verify(
         &self,
         from: i64,
@@ -26,37 +27,47 @@ impl Handle {
         let (mut session, conflict) = self.inspect().await?;
         let may_write = session.writer.is_some() && conflict.is_none();
         let depth = if reads_records { Depth::AllBlocks } else { Depth::LastBlock };
-        let mut found = Verification {
-            problems: Vec::from_iter(conflict.filter(|_| from == 0)),
-            ..Verification::default()
-        };
+
+        // The conflict is reported once, and not by each continuation.
+        let mut found = Verification::default();
+        if from == 0 {
+            found.problems.extend(conflict);
+        }
+
+        // A clone needs only the objects of its released records.
         let offsets = self.offsets()?;
         let end = if session.writer.is_some() { i64::MAX } else { offsets.local_start };
         let manifest = Arc::clone(&session.stored.manifest);
-        let rows = manifest.rows_in(from.max(offsets.log_start)..end);
-        for rows in rows.chunks(depth.concurrency()) {
+        let prefix = self.partition.prefix();
+        for rows in manifest.rows_in(from.max(offsets.log_start)..end).chunks(depth.concurrency()) {
             if found.objects > 0 && begun.elapsed() > VERIFY_TIME {
                 found.next_offset = Some(rows[0].base);
                 break;
             }
-            let checks = Vec::from_iter(
-                rows.iter().map(|row| session.archive.fault_or_failure(self.partition.prefix(), row, depth)),
-            );
+
+            let checks: Vec<_> =
+                rows.iter().map(|row| session.archive.fault_or_failure(prefix, row, depth)).collect();
             let results = join_all(checks).await;
             for (row, result) in rows.iter().zip(results) {
                 found.objects += 1;
                 found.bytes += row.bytes;
+                let Some(error) = result? else { continue };
                 // The repair of a compacted log replaces all objects.
-                let Some(error) = result?.filter(|_| session.stored.manifest.rows.contains(row)) else {
+                if !session.stored.manifest.rows.contains(row) {
                     continue;
-                };
+                }
+
+                // The repair makes the uploader's own session stale.
                 *slot = None;
                 let is_repaired = may_write && self.upload_again(&mut session, row).await?;
                 let remedy = if is_repaired { "; the local records were uploaded again" } else { "" };
                 found.problems.push(format!("offsets {}..{}: {error}{remedy}", row.base, row.end));
             }
         }
-        slot.take_if(|_| !found.problems.is_empty());
+
+        if !found.problems.is_empty() {
+            *slot = None;
+        }
         Ok(found)
     }
 
@@ -65,44 +76,34 @@ impl Handle {
         let writer = self.resources.writer(self.epoch)?;
         let mut slot = self.lock_session().await?;
         let (mut session, Some(reason)) = self.inspect().await? else { return Ok(None) };
+
         let prefix = self.partition.prefix();
         let names = session.archive.objects(prefix).await?;
-        if names
-            .iter()
-            .map(|it| it.generation)
-            .chain([session.stored.writer.generation])
-            .any(|it| it > writer.generation)
-        {
+        let is_taken_over = session.stored.writer.generation > writer.generation
+            || names.iter().any(|name| name.generation > writer.generation);
+        if is_taken_over {
             return Err(ReplicationError::Bucket(TAKEN_OVER.to_owned()));
         }
         // To a deposed leader, all that its successor writes looks like a conflict.
         self.partition.confirm_leadership().await?;
+
         let offsets = self.offsets()?;
         let listed = &session.stored.manifest;
-        let mut rows = match session.stored.exists() && listed.end >= offsets.local_start {
-            true => listed.rows.clone(),
-            false => session.archive.headers(prefix, &names).await?,
+        let lists_released = session.stored.exists() && listed.end >= offsets.local_start;
+        let mut rows = if lists_released {
+            listed.rows.clone()
+        } else {
+            session.archive.headers(prefix, &names).await?
         };
         let mut manifest = Manifest::chained(rows.clone(), offsets.local_start);
-        manifest.trim_to(
-            offsets.log_start.max(listed.log_start).min(offsets.local_start),
-            self.partition.now_ms(),
-        );
+        let log_start = offsets.log_start.max(listed.log_start).min(offsets.local_start);
+        manifest.trim_to(log_start, self.partition.now_ms());
+
         // The objects with the tombstones would be discarded, and those with their keys kept.
         if !listed.may_be_released && self.partition.has_lost_start(&manifest) {
-            // Only the manifest proves that they were not released.
-            let advice = match listed.end {
-                0 => {
-                    "If it became compacted after releasing them, set cleanup.policy=delete and retention.ms=-1 first. If they were lost, copy"
-                }
-                _ => "Copy",
-            };
-            return Err(ReplicationError::Bucket(format!(
-                "a reset could bring back deleted keys, because the topic is compacted and its first records are not local. {advice} what you \
-                 need, and delete them with a trim to offset {}: see manual/operate/repair-with-a-bucket.md",
-                offsets.local_start
-            )));
+            return Err(would_revive_keys(listed, offsets.local_start));
         }
+
         let kept: HashSet<u128> = manifest.rows.iter().map(|row| row.name.random).collect();
         let end = rows.iter().map(|row| row.end).fold(offsets.local_start, i64::max);
         rows.retain(|row| !kept.contains(&row.name.random));
@@ -113,6 +114,7 @@ impl Handle {
             discarded: offsets.local_start..end,
             lost: offsets.log_start..manifest.log_start,
         };
+
         if !preview {
             *slot = None;
             self.partition.trim_unguarded(manifest.log_start).await?;
@@ -134,16 +136,35 @@ impl Handle {
         let prefix = self.partition.prefix();
         let depth = session.archive.release_depth();
         let part = |row: &Row| Row { base: row.base.max(range.start), end: row.end.min(range.end), ..*row };
+
         let mut intact = HashSet::new();
         for row in manifest.rows_in(range.clone()) {
-            match session.archive.fault_or_failure(prefix, &part(row), depth).await? {
-                Some(_) => _ = self.upload_again(session, row).await?,
-                None => _ = intact.insert(row.name.random),
+            let fault = session.archive.fault_or_failure(prefix, &part(row), depth).await?;
+            if fault.is_some() {
+                self.upload_again(session, row).await?;
+            } else {
+                intact.insert(row.name.random);
             }
         }
-        // The repair of a compacted log replaces the intact objects too.
-        let rows = session.stored.manifest.rows_in(range.clone()).iter();
-        let unchecked = Vec::from_iter(rows.filter(|row| !intact.contains(&row.name.random)).map(part));
+
+        // Check the replacements. The repair of a compacted log replaces the intact objects too.
+        let rows = session.stored.manifest.rows_in(range.clone());
+        let unchecked: Vec<_> =
+            rows.iter().filter(|row| !intact.contains(&row.name.random)).map(part).collect();
         session.archive.require_intact(prefix, &unchecked, depth).await
     }
+}
+
+/// Rejects the reset of a compacted log whose first records are not local.
+fn would_revive_keys(listed: &Manifest, local_start: i64) -> ReplicationError {
+    // Only the manifest proves that they were not released.
+    let advice = if listed.end == 0 {
+        "If it became compacted after releasing them, set cleanup.policy=delete and retention.ms=-1 first. If they were lost, copy"
+    } else {
+        "Copy"
+    };
+    ReplicationError::Bucket(format!(
+        "a reset could bring back deleted keys, because the topic is compacted and its first records are not local. {advice} what you \
+         need, and delete them with a trim to offset {local_start}: see manual/operate/repair-with-a-bucket.md"
+    ))
 }

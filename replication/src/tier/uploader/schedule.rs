@@ -16,10 +16,14 @@ use crate::{
 const MIN_PRESSED_SHARE: u64 = 64;
 /// See `Handle::releasable_end`.
 const OBJECTS_PER_HOUR_OF_DELAY: Threshold<usize> = Threshold::new("objects before a delay", 20..=1000);
+const MAX_DELAY_HOURS: usize = 24;
+const HOUR_MS: i64 = 3_600_000;
 
-/// The circumstances of one round of work.
+/// What decides the work that is due, besides the log and the manifest: the time, the node's settings, full disks, and
+/// an operator's flush.
 #[derive(Clone, Copy)]
-pub(crate) struct Round {
+pub(crate) struct Circumstances {
+    /// The upload interval.
     pub(crate) interval: Duration,
     pub(crate) now_ms: i64,
     /// `remote.log.delete.delay.ms`.
@@ -30,7 +34,7 @@ pub(crate) struct Round {
     pub(crate) flushed_upto: Option<i64>,
 }
 
-impl Round {
+impl Circumstances {
     pub(in crate::tier) fn new(resources: &Resources) -> Self {
         let context = &resources.context;
         Self {
@@ -61,6 +65,7 @@ pub(super) struct Plan {
     /// Record the log start offset.
     trims: bool,
     upload: Option<Upload>,
+    /// Release the records below this offset.
     release: Option<i64>,
     /// Remove the deleted records from the first object.
     cuts: bool,
@@ -84,17 +89,22 @@ impl Plan {
 }
 
 impl Handle {
-    pub(super) fn plan(&self, session: &Session, round: Round) -> Result<Plan, ReplicationError> {
+    pub(super) fn plan(
+        &self,
+        session: &Session,
+        circumstances: Circumstances,
+    ) -> Result<Plan, ReplicationError> {
         let offsets = self.offsets()?;
         let Offsets { log_start, last_stable: stable, .. } = offsets;
-        let log = self.partition.log();
-        let config = log.config();
+        let config = self.partition.log().config();
         let manifest = &*session.stored.manifest;
+
         // A coordinator's log begins with a copy of its state, which must be stable before it replaces the older one.
         let is_partial = self.partition.is_internal() && self.partition.rewrite_end(log_start) > Some(stable);
         if session.writer.is_none() || is_partial {
             return Ok(Plan::default());
         }
+
         // A repair that loses the start of a compacted log must not take it for released.
         let has_become_backup =
             manifest.may_be_released && config.cleanup_policy.compact && log_start == offsets.local_start;
@@ -103,52 +113,87 @@ impl Handle {
             plan.discards = !manifest.rows.is_empty();
             return Ok(plan);
         }
-        // Leaders may change more often than the interval, so what an earlier one has left is overdue.
-        let is_inherited =
-            || manifest.end < stable && self.partition.epoch_at(manifest.end) != Some(self.epoch);
-        let has_waited = lock(&self.view).behind_since.is_some_and(|it| it.elapsed() >= round.interval);
-        let is_overdue = has_waited && session.caught_up.is_none_or(|it| it.elapsed() >= round.interval)
-            || session.caught_up.is_none() && is_inherited();
-        plan.trims = manifest.log_start < log_start && (is_overdue || round.flushed_upto.is_some());
-        plan.cuts = manifest.trimmed_ms.is_some_and(|it| round.has_delay_passed(it));
+
+        let is_overdue = self.is_overdue(session, stable, circumstances.interval);
+        plan.trims = manifest.log_start < log_start && (is_overdue || circumstances.flushed_upto.is_some());
+        plan.cuts = manifest.trimmed_ms.is_some_and(|trimmed_ms| circumstances.has_delay_passed(trimmed_ms));
         if !config.remote.uploads() {
             return Ok(plan);
         }
-        let pressed_end = round.is_pressed.then(|| self.pressed_end(&config, offsets)).flatten();
-        let due =
-            if is_overdue { stable } else { round.flushed_upto.max(pressed_end).unwrap_or(0).min(stable) };
-        // A topic that is no longer compacted may release its records, and must not get the removed ones back.
-        let is_compacted = || {
-            (!config.cleanup_policy.compact || round.has_delay_passed(manifest.refreshed_ms))
-                && log.cleaned_upto().min(manifest.end) > manifest.compacted_upto.max(log_start)
+
+        let pressed_end = if circumstances.is_pressed { self.pressed_end(&config, offsets) } else { None };
+        let due = if is_overdue || plan.trims {
+            stable
+        } else {
+            circumstances.flushed_upto.max(pressed_end).unwrap_or(0).min(stable)
         };
-        let is_afresh = log_start == offsets.local_start
-            && stable >= manifest.end
-            && (log_start < manifest.log_start || is_compacted());
+        let is_afresh = self.replaces_all_objects(manifest, &config, offsets, circumstances);
         let end = manifest.end.max(log_start);
-        let is_full = || end < stable && self.pending_bytes(end) >= self.resources.object_bytes() as u64;
-        if is_afresh || end < due || is_full() || plan.trims && end < stable {
-            let due = if plan.trims { stable } else { due };
+        let fills_object = || end < stable && self.pending_bytes(end) >= self.resources.object_bytes() as u64;
+        if is_afresh || end < due || fills_object() {
             plan.upload = Some(Upload { log_start, stable, due, is_afresh });
         }
-        let uploaded = self.releasable_end(manifest, round.now_ms)?;
+
+        let uploaded = self.releasable_end(manifest, circumstances.now_ms)?;
         test_hook! {
             let uploaded = if planted::has(Bug::ReleaseBeforeUpload) { stable } else { uploaded };
         }
-        let released = self.expired_end(&config, offsets, uploaded, round.now_ms).max(pressed_end);
-        plan.release = released.filter(|it| *it > offsets.local_start);
+        let release_end = self.expired_end(&config, offsets, uploaded, circumstances.now_ms).max(pressed_end);
+        plan.release = release_end.filter(|end| *end > offsets.local_start);
         Ok(plan)
+    }
+
+    /// Whether the manifest has lacked records or a trim for a whole upload interval.
+    fn is_overdue(&self, session: &Session, stable: i64, interval: Duration) -> bool {
+        let has_waited = lock(&self.view).behind_since.is_some_and(|since| since.elapsed() >= interval);
+        if let Some(caught_up) = session.caught_up {
+            return has_waited && caught_up.elapsed() >= interval;
+        }
+
+        // Leaders may change more often than the interval, so what an earlier one has left is overdue.
+        let end = session.stored.manifest.end;
+        has_waited || (end < stable && self.partition.epoch_at(end) != Some(self.epoch))
+    }
+
+    /// Whether the log is uploaded afresh: it starts before the manifest, or has been compacted since its upload.
+    fn replaces_all_objects(
+        &self,
+        manifest: &Manifest,
+        config: &LogConfig,
+        offsets: Offsets,
+        circumstances: Circumstances,
+    ) -> bool {
+        let is_all_local = offsets.log_start == offsets.local_start && offsets.last_stable >= manifest.end;
+        if !is_all_local {
+            return false;
+        }
+        if offsets.log_start < manifest.log_start {
+            return true;
+        }
+
+        // A topic that is no longer compacted does not wait: it may release its records, and must not get the removed
+        // ones back.
+        if config.cleanup_policy.compact && !circumstances.has_delay_passed(manifest.refreshed_ms) {
+            return false;
+        }
+        let cleaned_upto = self.partition.log().cleaned_upto().min(manifest.end);
+        cleaned_upto > manifest.compacted_upto.max(offsets.log_start)
     }
 
     /// Released objects cannot be merged. The more a partition has, the longer its last small ones therefore stay local.
     /// A quiet partition with a short local retention would otherwise reach the limit of objects within a year.
     fn releasable_end(&self, manifest: &Manifest, now_ms: i64) -> Result<i64, ReplicationError> {
-        let delay_ms = (manifest.rows.len() / OBJECTS_PER_HOUR_OF_DELAY.get()).min(24) as i64 * 3_600_000;
-        if delay_ms == 0 {
+        let delay_hours = (manifest.rows.len() / OBJECTS_PER_HOUR_OF_DELAY.get()).min(MAX_DELAY_HOURS);
+        if delay_hours == 0 {
             return Ok(manifest.end);
         }
-        let last_final = manifest.rows.iter().nth_back(self.small_objects(manifest)?.len());
-        Ok(last_final.filter(|it| now_ms - it.last_append_ms < delay_ms).map_or(manifest.end, |it| it.end))
+
+        let delay_ms = delay_hours as i64 * HOUR_MS;
+        let last_before_small = manifest.rows.iter().nth_back(self.small_objects(manifest)?.len());
+        match last_before_small {
+            Some(row) if now_ms - row.last_append_ms < delay_ms => Ok(row.end),
+            _ => Ok(manifest.end),
+        }
     }
 
     /// The end of the uploaded segments that are past `local.retention.*`.
@@ -156,9 +201,13 @@ impl Handle {
         if !config.releases() || self.partition.is_internal() || uploaded <= offsets.local_start {
             return None;
         }
-        let mut segments = self.partition.log().segments();
+
         // Nothing is deleted, so a timestamp in the future is no reason to wait.
-        segments.iter_mut().for_each(|it| it.largest_timestamp = -1);
+        let mut segments = self.partition.log().segments();
+        for segment in &mut segments {
+            segment.largest_timestamp = -1;
+        }
+
         let local = LogConfig {
             retention_ms: config.remote.local_retention_ms,
             retention_bytes: config.remote.local_retention_bytes,
@@ -172,17 +221,28 @@ impl Handle {
         if !config.releases() || self.partition.is_internal() {
             return None;
         }
-        let mut segments = self.partition.log().segments();
-        let active = segments.pop()?;
-        segments.retain(|it| (offsets.local_start + 1..=offsets.last_stable).contains(&it.end_offset));
+
+        let mut closed = self.partition.log().segments();
+        let active = closed.pop()?;
+        closed.retain(|segment| {
+            offsets.local_start < segment.end_offset && segment.end_offset <= offsets.last_stable
+        });
+        if let Some(middle) = closed.get(closed.len().saturating_sub(1) / 2) {
+            return Some(middle.end_offset);
+        }
+
         let is_large = active.size >= self.resources.object_bytes() as u64 / MIN_PRESSED_SHARE;
-        let closed = segments.get(segments.len().saturating_sub(1) / 2).map(|it| it.end_offset);
-        closed.or(is_large.then_some(offsets.last_stable))
+        is_large.then_some(offsets.last_stable)
     }
 
-    pub(super) async fn work(&self, session: &mut Session, round: Round) -> Result<(), ReplicationError> {
+    pub(super) async fn work(
+        &self,
+        session: &mut Session,
+        circumstances: Circumstances,
+    ) -> Result<(), ReplicationError> {
         let log_start = self.offsets()?.log_start;
-        let plan = self.plan(session, round)?;
+        let plan = self.plan(session, circumstances)?;
+
         if plan.sweeps {
             self.commit(session, Manifest::clone(&session.stored.manifest)).await?;
         }
@@ -191,24 +251,31 @@ impl Handle {
             let log_start = self.partition.trim_unguarded(self.offsets()?.local_start).await?;
             self.commit(session, Manifest::empty_at(log_start)).await?;
         }
+
         if let Some(upload) = plan.upload {
-            self.upload(session, upload, round.flushed_upto.is_some()).await?;
+            self.upload(session, upload, circumstances.flushed_upto.is_some()).await?;
         } else if plan.trims {
             let mut manifest = Manifest::clone(&session.stored.manifest);
             manifest.trim_to(log_start, self.partition.now_ms());
             self.commit(session, manifest).await?;
             session.caught_up = Some(tokio::time::Instant::now());
         }
+
         if let Some(local_start) = plan.release {
-            coverage::mark_if("a full disk releases records", || round.is_pressed);
+            coverage::mark_if("a full disk releases records", || circumstances.is_pressed);
             self.release(session, local_start).await?;
         }
         if plan.cuts {
             self.cut_first_object(session).await?;
         }
-        session.failed_delete.take().map_or(Ok(()), Err)
+
+        match session.failed_delete.take() {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
+    /// Releases the uploaded records below `local_start`, if the controller permits it and their objects are intact.
     async fn release(&self, session: &mut Session, local_start: i64) -> Result<(), ReplicationError> {
         let _releasing = self.releasing.lock().await;
         let permitted = self.resources.controller_client.metadata_for_release().await;
@@ -219,9 +286,12 @@ impl Handle {
 
         self.merge_below(session, local_start).await?;
         self.check_before_release(session, self.offsets()?.local_start..local_start).await?;
+
+        // A release needs a manifest that this leader has written, and that announces it.
         if !session.has_written || !session.stored.manifest.may_be_released {
             self.commit(session, Manifest::clone(&session.stored.manifest)).await?;
         }
+
         let manifest = &session.stored.manifest;
         let end = manifest.end.min(local_start);
         test_hook! {

@@ -5,11 +5,11 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use log_store::{Threshold, coverage};
 use tokio::time::Instant;
 
-use super::{Handle, Round};
+use super::{Circumstances, Handle};
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
-    ReplicationError,
+    Offsets, ReplicationError,
     archive::{
         document::{Document, Writer},
         manifest::{Manifest, comparable_crc},
@@ -33,7 +33,7 @@ pub(super) struct Session {
     pub(super) has_written: bool,
     /// The objects to delete after the next write of the manifest, unless that lists them.
     pub(super) unlisted: BTreeSet<Name>,
-    /// Reported at the end of a round, so that a bucket which rejects deletes still takes uploads.
+    /// Reported at the end of a run, so that a bucket which rejects deletes still takes uploads.
     pub(super) failed_delete: Option<ReplicationError>,
     /// When the manifest last got all that was stable.
     pub(super) caught_up: Option<Instant>,
@@ -55,8 +55,9 @@ impl Session {
     }
 
     /// A clone has to notice what the archive's owner deletes.
-    pub(super) fn is_outdated(&self, round: Round) -> bool {
-        self.loaded.elapsed() >= if self.writer.is_some() { MAX_AGE.get() } else { round.interval }
+    pub(super) fn is_outdated(&self, circumstances: Circumstances) -> bool {
+        let max_age = if self.writer.is_some() { MAX_AGE.get() } else { circumstances.interval };
+        self.loaded.elapsed() >= max_age
     }
 
     pub(super) fn writer(&self) -> Writer {
@@ -65,6 +66,7 @@ impl Session {
 }
 
 impl Handle {
+    /// Begins a session. Fails if the manifest conflicts with the log.
     pub(super) async fn load(&self) -> Result<Session, ReplicationError> {
         let (mut session, conflict) = self.inspect().await?;
         // If the manifest is lost, the objects can still be read with the one in memory.
@@ -72,25 +74,43 @@ impl Handle {
             self.publish(&session.stored.manifest).await?;
         }
         self.set_conflict(conflict)?;
+
         // A clone, a repaired log or the winner of an unclean election has not seen the trim that deleted these records.
         let deleted_to = self.deleted_end(&session.stored.manifest).await?;
         if deleted_to > self.offsets()?.log_start {
             self.partition.trim_unguarded(deleted_to).await?;
         }
-        if let Some(own) = session.writer.filter(|_| session.stored.exists()) {
-            session.unlisted.extend(session.archive.objects(self.partition.prefix()).await?);
-            let mut missing = session.stored.manifest.rows.clone();
-            missing.retain(|row| !session.unlisted.remove(&row.name));
-            session.unlisted.retain(|it| (it.generation, it.epoch) <= (own.generation, own.epoch));
-            coverage::mark_if("an object was uploaded but not listed", || !session.unlisted.is_empty());
-            for row in missing {
-                self.upload_again(&mut session, &row).await?;
-            }
+
+        if let Some(own) = session.writer
+            && session.stored.exists()
+        {
+            self.compare_with_listing(&mut session, own).await?;
         }
         Ok(session)
     }
 
-    /// Fails if there is a reason.
+    /// Uploads the missing objects again, and notes for deletion those that the manifest does not list.
+    async fn compare_with_listing(&self, session: &mut Session, own: Writer) -> Result<(), ReplicationError> {
+        session.unlisted.extend(session.archive.objects(self.partition.prefix()).await?);
+        let mut missing = Vec::new();
+        for row in &session.stored.manifest.rows {
+            let exists = session.unlisted.remove(&row.name);
+            if !exists {
+                missing.push(*row);
+            }
+        }
+
+        // A later leader may be about to list its objects.
+        session.unlisted.retain(|name| (name.generation, name.epoch) <= (own.generation, own.epoch));
+        coverage::mark_if("an object was uploaded but not listed", || !session.unlisted.is_empty());
+
+        for row in missing {
+            self.upload_again(session, &row).await?;
+        }
+        Ok(())
+    }
+
+    /// Records whether there is a conflict, and fails if there is.
     pub(super) fn set_conflict(&self, reason: Option<String>) -> Result<(), ReplicationError> {
         let mut view = lock(&self.view);
         view.is_conflict = reason.is_some();
@@ -106,27 +126,34 @@ impl Handle {
     pub(super) async fn inspect(&self) -> Result<(Session, Option<String>), ReplicationError> {
         let archive = self.partition.archive()?;
         let writer = self.resources.writer(self.epoch).ok();
-        let (stored, fault) = match writer {
-            Some(_) => archive.manifest_or_fault(self.partition.prefix()).await?,
+        let prefix = self.partition.prefix();
+        let (stored, fault) = if writer.is_some() {
+            archive.manifest_or_fault(prefix).await?
+        } else if self.partition.has_released() {
             // A clone cannot be reset, so it rebuilds a lost manifest in memory.
-            None if self.partition.has_released() => {
-                (archive.manifest_or_rebuilt(self.partition.prefix()).await?.0, None)
-            }
-            None => (archive.manifest_or_fault(self.partition.prefix()).await?.0, None),
+            let (stored, _loss) = archive.manifest_or_rebuilt(prefix).await?;
+            (stored, None)
+        } else {
+            let (stored, _fault) = archive.manifest_or_fault(prefix).await?;
+            (stored, None)
         };
+
         let session = Session::new(archive, writer, stored);
         let conflict = if fault.is_some() { fault } else { self.conflict(&session).await? };
         Ok((session, conflict))
     }
 
+    /// Why the manifest does not fit the log, or must not be replaced by this leader.
     async fn conflict(&self, session: &Session) -> Result<Option<String>, ReplicationError> {
         let Stored { manifest, writer, .. } = &session.stored;
         let offsets = self.offsets()?;
+
         let released = manifest.end.max(offsets.log_start)..offsets.local_start;
         if !released.is_empty() {
             let fault = if session.stored.exists() { "lacks" } else { "is missing, with" };
             return Ok(Some(format!("the manifest {fault} the released offsets {released:?}")));
         }
+
         // Only a stored manifest proves that records were deleted. Missing objects may be brought back.
         let missing = offsets.log_start..manifest.log_start.min(offsets.local_start);
         if session.stored.is_rebuilt && !missing.is_empty() {
@@ -134,6 +161,8 @@ impl Handle {
                 "the manifest is lost, and no objects are found for the offsets {missing:?}"
             )));
         }
+
+        // The other conflicts concern only a cluster that writes.
         let Some(own) = session.writer else { return Ok(None) };
         if !session.stored.exists() {
             let count = session.archive.objects(self.partition.prefix()).await?.len();
@@ -150,23 +179,40 @@ impl Handle {
         if let Some(reason) = own.fenced_by(*writer) {
             return Ok(Some(format!("the manifest is not replaced, because {reason}")));
         }
-        let last = manifest.end - 1;
-        let mut differs = last >= offsets.log_start
-            && manifest
-                .last_epoch()
-                .zip(self.partition.epoch_at(last))
-                .is_some_and(|(theirs, own)| theirs != own);
-        if let Some(crc) = manifest.last_crc.filter(|_| last >= offsets.local_start) {
-            let header = self.header_at(last).await?;
-            differs |= header.is_some_and(|it| {
-                comparable_crc(&it).is_some_and(|own| own != crc || it.last_offset() != last)
-            });
-        }
-        if differs && !self.fits_before_loss(manifest).await? {
+
+        if self.last_record_differs(manifest, offsets).await? && !self.fits_before_loss(manifest).await? {
+            let last = manifest.end - 1;
             return Ok(Some(format!("the bucket and the log have different records at offset {last}")));
         }
+
         let Some(loss) = lock(&self.view).loss.clone() else { return Ok(None) };
         self.conflict_of_loss(session, &loss).await
+    }
+
+    /// Compares the manifest's last record with the log's: by its leader epoch, and by its batch's CRC if that is local.
+    async fn last_record_differs(
+        &self,
+        manifest: &Manifest,
+        offsets: Offsets,
+    ) -> Result<bool, ReplicationError> {
+        let last = manifest.end - 1;
+        let mut differs = false;
+
+        if last >= offsets.log_start
+            && let Some(uploaded_epoch) = manifest.last_epoch()
+            && let Some(local_epoch) = self.partition.epoch_at(last)
+        {
+            differs = uploaded_epoch != local_epoch;
+        }
+
+        if last >= offsets.local_start
+            && let Some(uploaded_crc) = manifest.last_crc
+            && let Some(header) = self.header_at(last).await?
+            && let Some(local_crc) = comparable_crc(&header)
+        {
+            differs |= local_crc != uploaded_crc || header.last_offset() != last;
+        }
+        Ok(differs)
     }
 
     /// Replaces the manifest, and then deletes the objects that it does not list.
@@ -176,20 +222,24 @@ impl Handle {
         mut manifest: Manifest,
     ) -> Result<(), ReplicationError> {
         manifest.may_be_released = self.partition.log().config().releases()
-            || self.partition.has_released() && !self.partition.has_lost_start(&session.stored.manifest);
+            || (self.partition.has_released() && !self.partition.has_lost_start(&session.stored.manifest));
         manifest.epochs = self.partition.epochs_in(manifest.log_start..manifest.end);
         let offsets = self.offsets()?;
+
         // The log forgets the leader epochs of deleted records, so a restore must not bring those back.
-        let lacks_epochs = manifest.epochs.first().map_or(manifest.end, |it| it.1) > manifest.log_start;
+        let epochs_start = manifest.epochs.first().map_or(manifest.end, |(_, start)| *start);
+        let lacks_epochs = epochs_start > manifest.log_start;
         if lacks_epochs && manifest.may_be_released && !self.partition.is_internal() {
             manifest.trim_to(offsets.log_start, self.partition.now_ms());
         }
-        let has_released = manifest.log_start <= offsets.log_start && offsets.local_start <= manifest.end;
+
+        let lists_released = manifest.log_start <= offsets.log_start && offsets.local_start <= manifest.end;
         assert!(
-            manifest.is_contiguous() && (has_released || offsets.log_start == offsets.local_start),
+            manifest.is_contiguous() && (lists_released || offsets.log_start == offsets.local_start),
             "{:?} with {offsets:?} was about to get {manifest:?}",
             self.partition
         );
+
         let prefix = self.partition.prefix();
         let writer = session.writer();
         let document = Document { writer, written_ms: self.partition.now_ms(), body: manifest.encode() };
@@ -198,24 +248,32 @@ impl Handle {
             let condition = if planted::has(Bug::ManifestWithoutCondition) { crate::bucket::Condition::None } else { condition };
         }
         let condition = session.archive.put_document(&prefix.manifest(), &document, condition).await?;
+
         let before = &session.stored.manifest.rows;
         let kept = before.iter().zip(&manifest.rows).take_while(|(old, new)| old.name == new.name).count();
         session.unlisted.extend(before[kept..].iter().map(|row| row.name));
-        manifest.rows.iter().for_each(|row| _ = session.unlisted.remove(&row.name));
+        for row in &manifest.rows {
+            session.unlisted.remove(&row.name);
+        }
         session.stored = Stored { manifest: Arc::new(manifest), writer, condition, is_rebuilt: false };
         session.has_written = true;
         self.publish(&session.stored.manifest).await?;
-        let keys =
-            Vec::from_iter(std::mem::take(&mut session.unlisted).into_iter().map(|it| prefix.object(it)));
-        session.failed_delete = session.archive.delete(&keys).await.err().or(session.failed_delete.take());
+
+        let unlisted = std::mem::take(&mut session.unlisted);
+        let keys: Vec<_> = unlisted.into_iter().map(|name| prefix.object(name)).collect();
+        if let Err(error) = session.archive.delete(&keys).await {
+            session.failed_delete = Some(error);
+        }
         Ok(())
     }
 
+    /// Gives the manifest to the partition's readers, and measures how much of its last segment is uploaded.
     async fn publish(&self, manifest: &Arc<Manifest>) -> Result<(), ReplicationError> {
         self.offsets()?;
         self.partition.remote.publish(self.epoch, manifest);
+
         let segments = self.partition.log().segments();
-        if let Some(segment) = segments.iter().rfind(|it| it.base_offset < manifest.end) {
+        if let Some(segment) = segments.iter().rfind(|segment| segment.base_offset < manifest.end) {
             let rest = self.measure(manifest.end..segment.end_offset, usize::MAX).await;
             lock(&self.view).uploaded_in_segment =
                 rest.map_or(0, |rest| segment.size.saturating_sub(rest as u64));

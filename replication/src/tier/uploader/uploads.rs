@@ -52,6 +52,7 @@ enum Outcome {
 }
 
 impl Handle {
+    /// Uploads objects until nothing is due. Stops after a `TURN`, unless an operator waits or all objects are replaced.
     pub(super) async fn upload(
         &self,
         session: &mut Session,
@@ -65,46 +66,63 @@ impl Handle {
             // A compaction has ended meanwhile. Its holes stand for records up to there.
             upload.stable = self.offsets()?.last_stable;
         }
+
         let Upload { log_start, stable, due, mut is_afresh } = upload;
         let has_lost_trim = is_afresh && log_start < session.stored.manifest.log_start;
         if has_lost_trim && !self.partition.is_internal() && !self.may_be_compacted(log_start) {
             is_afresh = !self.repeat_lost_trim(&session.stored.manifest).await?;
         }
+
         while is_awaited || is_afresh || begun.elapsed() < TURN {
-            let mut manifest = match is_afresh {
-                true => Manifest::empty_at(log_start),
-                false => Manifest::clone(&session.stored.manifest),
+            let mut manifest = if is_afresh {
+                Manifest::empty_at(log_start)
+            } else {
+                Manifest::clone(&session.stored.manifest)
             };
             manifest.trim_to(log_start, self.partition.now_ms());
+
             let end = manifest.end;
-            if end >= stable || !is_afresh && end >= due && !self.fills_object(end, stable).await? {
+            let has_work = end < stable && (is_afresh || end < due || self.fills_object(end, stable).await?);
+            if !has_work {
                 break;
             }
+
             let has_lost_start = self.partition.has_lost_start(&manifest);
             let small = if has_lost_start { &[] } else { self.small_objects(&manifest)? };
-            let start = small.first().map_or(end, |row| row.base);
-            let merges = small.len() >= MAX_SMALL_OBJECTS.get()
-                || start < end && self.fills_object(start, stable).await?;
-            coverage::mark_if("small objects are merged", || merges);
+            let from = self.upload_start(small, end, stable).await?;
             if manifest.rows.is_empty() {
                 manifest.refreshed_ms = self.partition.now_ms();
                 manifest.compacted_upto = log.cleaned_upto();
             }
+
             // A part of a compacted log, or of a coordinator's, is no state that the partition has ever had.
             let reach = if is_afresh || self.partition.is_internal() { stable } else { end + 1 };
-            let extent = Extent { from: if merges { start } else { end }, reach, limit: stable };
-            let rejects_holes = has_lost_start || !is_afresh && self.may_be_compacted(extent.from);
-            is_afresh = self.rewrite(session, manifest, extent, rejects_holes).await? == Outcome::Holes;
+            let extent = Extent { from, reach, limit: stable };
+            let rejects_holes = has_lost_start || (!is_afresh && self.may_be_compacted(from));
+            let outcome = self.rewrite(session, manifest, extent, rejects_holes).await?;
+
+            // A hole may have been the tombstone of an uploaded record, so the next attempt replaces all objects.
+            is_afresh = outcome == Outcome::Holes;
             if is_afresh && has_lost_start {
                 return Err(ReplicationError::Bucket(UNKNOWN_TOMBSTONES.to_owned()));
             }
             coverage::mark_if("a compaction overtakes the uploads", || is_afresh);
         }
+
         if session.stored.manifest.end >= stable {
             session.caught_up = Some(begun);
             lock(&self.view).behind_since = Some(begun);
         }
         Ok(())
+    }
+
+    /// Where the next object begins: at the first of the `small` objects if it is time to merge them, or else at `end`.
+    async fn upload_start(&self, small: &[Row], end: i64, stable: i64) -> Result<i64, ReplicationError> {
+        let start = small.first().map_or(end, |row| row.base);
+        let merges = small.len() >= MAX_SMALL_OBJECTS.get()
+            || (start < end && self.fills_object(start, stable).await?);
+        coverage::mark_if("small objects are merged", || merges);
+        Ok(if merges { start } else { end })
     }
 
     /// Merges the small objects before the first of their records are released, which is the last chance.
@@ -119,9 +137,9 @@ impl Handle {
         {
             let extent = Extent { from: first.base, reach: manifest.end, limit: manifest.end };
             let rejects_holes = self.may_be_compacted(extent.from);
-            if self.rewrite(session, Manifest::clone(&manifest), extent, rejects_holes).await?
-                != Outcome::NotMerged
-            {
+            let outcome = self.rewrite(session, Manifest::clone(&manifest), extent, rejects_holes).await?;
+            // After `NotMerged`, fewer objects count as small, and those may still be merged.
+            if outcome != Outcome::NotMerged {
                 break;
             }
         }
@@ -136,20 +154,32 @@ impl Handle {
     ) -> Result<bool, ReplicationError> {
         let offsets = self.offsets()?;
         let mut from = row.base.max(offsets.local_start);
-        let listed = session.stored.manifest.rows.iter().position(|it| it == row);
-        let Some(at) = listed.filter(|_| from < row.end) else { return Ok(false) };
+        let position = session.stored.manifest.rows.iter().position(|listed| listed == row);
+        let Some(position) = position else { return Ok(false) };
+        if from >= row.end {
+            return Ok(false);
+        }
+
         coverage::mark("a bad object is uploaded again");
         tracing::warn!(partition = ?self.partition, object = %row.name, "an object is missing or corrupt, and is uploaded again if the log has its records");
+
+        // A compacted log can only replace all its objects.
         let no_compaction = self.partition.remote.cleaning.lock().await;
         if self.may_be_compacted(from) && !self.partition.is_internal() {
             drop(no_compaction);
             let stable = offsets.last_stable;
             let afresh = Upload { log_start: offsets.log_start, stable, due: stable, is_afresh: true };
-            return self.upload(session, afresh, true).await.map(|()| true);
+            self.upload(session, afresh, true).await?;
+            return Ok(true);
         }
+
         let mut manifest = Manifest::clone(&session.stored.manifest);
-        let mut rows =
-            Vec::from_iter((from > row.base.max(manifest.log_start)).then_some(Row { end: from, ..*row }));
+        let mut rows = Vec::new();
+        if from > row.base.max(manifest.log_start) {
+            // The bad object stays listed for its released records.
+            rows.push(Row { end: from, ..*row });
+        }
+
         let is_patched = self.may_be_only_copy(row, from).await?;
         while from < row.end {
             let _memory = self.resources.admit(row.bytes as usize).await;
@@ -168,18 +198,25 @@ impl Handle {
             if has_holes && self.partition.has_lost_start(&manifest) {
                 return Err(ReplicationError::Bucket(UNKNOWN_TOMBSTONES.to_owned()));
             }
+
             from = draft.offsets.end;
             rows.push(self.put(session, draft, 1).await?);
         }
-        manifest.rows.splice(at..=at, rows);
-        self.commit(session, manifest).await.map(|()| true)
+
+        manifest.rows.splice(position..=position, rows);
+        self.commit(session, manifest).await?;
+        Ok(true)
     }
 
     /// Replaces the first object by one without the batches below the log start offset.
     pub(super) async fn cut_first_object(&self, session: &mut Session) -> Result<(), ReplicationError> {
         let mut manifest = Manifest::clone(&session.stored.manifest);
-        let Some(row) = manifest.trimmed_ms.take().and(manifest.rows.first().copied()) else { return Ok(()) };
+        if manifest.trimmed_ms.is_none() {
+            return Ok(());
+        }
+        let Some(&row) = manifest.rows.first() else { return Ok(()) };
         coverage::mark("deleted records are cut from an object");
+
         let prefix = self.partition.prefix();
         let kept = manifest.log_start..row.end;
         let memory = self.resources.admit(row.bytes as usize).await;
@@ -194,6 +231,8 @@ impl Handle {
         draft.aborted.extend(index.aborted_in(kept.clone()));
         draft.offsets = kept;
         draft.last_append_ms = row.last_append_ms;
+
+        manifest.trimmed_ms = None;
         manifest.rows[0] = self.put(session, draft, 1).await?;
         drop(memory);
         self.commit(session, manifest).await
@@ -204,7 +243,8 @@ impl Handle {
         let merge_start = lock(&self.view).merge_start;
         let start = self.offsets()?.local_start.max(self.partition.log().cleaned_upto()).max(merge_start);
         let is_final = |row: &Row| row.base < start || row.bytes >= self.full_bytes() as u64;
-        Ok(&manifest.rows[manifest.rows.iter().rposition(is_final).map_or(0, |last| last + 1)..])
+        let first_small = manifest.rows.iter().rposition(is_final).map_or(0, |last_final| last_final + 1);
+        Ok(&manifest.rows[first_small..])
     }
 
     /// An object of this size is not merged.
@@ -225,10 +265,13 @@ impl Handle {
                 return false;
             }
         }
+        if self.partition.has_released() {
+            return false;
+        }
+
         let log = self.partition.log();
-        !self.partition.has_released()
-            && (offset < log.cleaned_upto()
-                || log.config().cleanup_policy.compact && self.partition.epoch_at(offset) != Some(self.epoch))
+        offset < log.cleaned_upto()
+            || (log.config().cleanup_policy.compact && self.partition.epoch_at(offset) != Some(self.epoch))
     }
 
     /// Uploads an extent, and commits the manifest.
@@ -243,9 +286,12 @@ impl Handle {
             // Objects without a manifest must mean that it was lost, and not that the first upload is unfinished.
             self.commit(session, Manifest::default()).await?;
         }
+
         let known_end = manifest.end;
-        let merged = manifest.rows.split_off(manifest.rows.partition_point(|row| row.base < extent.from));
+        let first_merged = manifest.rows.partition_point(|row| row.base < extent.from);
+        let merged = manifest.rows.split_off(first_merged);
         manifest.end = extent.from;
+
         while manifest.end < extent.reach {
             if manifest.rows.len() >= MAX_OBJECTS {
                 let reason = format!(
@@ -253,6 +299,7 @@ impl Handle {
                 );
                 return Err(ReplicationError::Bucket(reason));
             }
+
             let range = manifest.end..extent.limit;
             let bytes = self.measure(range.clone(), self.resources.object_bytes()).await?;
             let _memory = self.resources.admit(bytes).await;
@@ -267,18 +314,21 @@ impl Handle {
                 }
                 self.check_losses(session, &packed.losses).await?;
             }
-            let row = self
-                .put(session, packed.draft, if manifest.end > extent.from { ATTEMPTS } else { 1 })
-                .await?;
+
+            let is_first = manifest.end == extent.from;
+            let attempts = if is_first { 1 } else { ATTEMPTS };
+            let row = self.put(session, packed.draft, attempts).await?;
             manifest.cut = packed.cut;
             manifest.last_crc = packed.last_crc;
             manifest.end = row.end;
             manifest.rows.push(row);
         }
+
         self.commit(session, manifest).await?;
         Ok(Outcome::Committed)
     }
 
+    /// Uploads an object under a new name. The next commit deletes it, unless that manifest lists it.
     async fn put(&self, session: &mut Session, draft: Draft, attempts: u32) -> Result<Row, ReplicationError> {
         let prefix = self.partition.prefix();
         let name = Name {
@@ -288,6 +338,7 @@ impl Handle {
         };
         let (row, parts) = draft.finish(prefix, name);
         session.unlisted.insert(name);
+
         let mut attempt = 1;
         loop {
             self.offsets()?;
