@@ -25,7 +25,9 @@ use log_store::{
     LogId, LogStoreError, ReplicaId,
     data_directory::{PEER_PROGRESS_FILE, RECOVERING, REJOINING, SUPERSEDED, kafka_uuid},
     disk::{Access, Disk, write_file_atomically},
+    recovery::RecoveredGroup,
 };
+use tokio::sync::Semaphore;
 use uuid::Uuid;
 
 use self::uploaded::{Uploaded, replace_if_behind};
@@ -39,7 +41,7 @@ use crate::{
     },
     node::{
         Unopened,
-        markers::{is_interrupted, is_superseded, remove},
+        markers::{self, is_interrupted, is_superseded},
     },
     partition::replicas::Confirmation::Confirmed,
     peers::{
@@ -142,49 +144,60 @@ impl Report {
         encryption: Option<Arc<dyn PeerEncryption>>,
     ) -> Result<Vec<String>, ReplicationError> {
         let image = &self.before;
-        let others =
-            image.brokers.keys().filter(|node| **node != self.node).filter_map(|node| image.peer(*node));
-        let probes =
-            others.map(|peer| probe(&peer.address, encryption.clone()).map(move |hello| (peer, hello)));
+        let other_nodes = image.brokers.keys().filter(|node| **node != self.node);
+        let probes = other_nodes
+            .filter_map(|node| image.peer(*node))
+            .map(|peer| probe(&peer.address, encryption.clone()).map(move |hello| (peer, hello)));
+
         // Maps each running node to whether it can vote; a node that is waiting to rejoin cannot.
-        let (mut running, mut warnings) = (BTreeMap::new(), Vec::new());
+        let mut running = BTreeMap::new();
+        let mut warnings = Vec::new();
         for (peer, hello) in join_all(probes).await {
             match hello {
-                Ok(hello) => {
-                    let member = hello.filter(|it| it.cluster == image.cluster_id);
-                    running.extend(member.map(|it| (it.node, it.is_suspect != Some(true))));
+                Ok(Some(hello)) if hello.cluster == image.cluster_id => {
+                    running.insert(hello.node, hello.is_suspect != Some(true));
                 }
-                Err(error) if responds_to_tls(&peer.address).await => {
-                    return Err(ReplicationError::Rejected(format!(
-                        "a server that uses TLS responds at {}, and may be a running node ({error}): pass this node's \
-                         certificates with --certs DIR or -c FILE, or stop that server",
-                        peer.address
-                    )));
+                Ok(_) => {}
+                Err(error) => {
+                    let address = &peer.address;
+                    if responds_to_tls(address).await {
+                        return Err(ReplicationError::Rejected(format!(
+                            "a server that uses TLS responds at {address}, and may be a running node ({error}): pass this node's \
+                             certificates with --certs DIR or -c FILE, or stop that server"
+                        )));
+                    }
+                    warnings
+                        .push(format!("{address} accepts connections but did not identify itself ({error})"));
                 }
-                Err(error) => warnings.push(format!(
-                    "{} accepts connections but did not identify itself ({error})",
-                    peer.address
-                )),
             }
         }
-        if running.is_empty() {
-            return Ok(warnings);
-        }
-        let votes = |node: &&i32| {
-            running.get(*node).copied().unwrap_or(**node == self.node && self.known_loss.is_none())
+
+        if running.is_empty() { Ok(warnings) } else { Err(self.reject_for_running(&running)) }
+    }
+
+    /// The error that names the running nodes, and says what to do. `running` has whether each can vote.
+    fn reject_for_running(&self, running: &BTreeMap<i32, bool>) -> ReplicationError {
+        let can_vote = |node: i32| match running.get(&node) {
+            Some(can_vote) => *can_vote,
+            None => node == self.node && self.known_loss.is_none(),
         };
-        let votes = self.voters.iter().flatten().filter(votes).count();
-        let advice = match 2 * votes > self.voters.len() {
-            true => {
-                "with this node they are a majority, so start it as usual. To serve a backup separately, add --new-cluster"
-            }
-            false => "stop them, and name every node that stays with --survivors",
+        let votes = self.voters.iter().flatten().filter(|node| can_vote(**node)).count();
+        let advice = if 2 * votes > self.voters.len() {
+            "with this node they are a majority, so start it as usual. To serve a backup separately, add --new-cluster"
+        } else {
+            "stop them, and name every node that stays with --survivors"
         };
-        Err(ReplicationError::Rejected(format!(
+
+        let nodes: Vec<_> = running.keys().map(i32::to_string).collect();
+        ReplicationError::Rejected(format!(
             "other nodes of cluster {} respond ({}): {advice}",
-            image.cluster_id,
-            running.keys().map(i32::to_string).collect::<Vec<_>>().join(", ")
-        )))
+            self.before.cluster_id,
+            nodes.join(", ")
+        ))
+    }
+
+    fn is_only_voter(&self) -> bool {
+        self.voters == [Some(self.node)]
     }
 }
 
@@ -198,83 +211,50 @@ pub fn recover(options: NodeOptions, recovery: &Recovery) -> BoxFuture<'_, Resul
 }
 
 async fn recover_directory(options: NodeOptions, recovery: &Recovery) -> Result<Report, ReplicationError> {
-    let (own, was_interrupted) = (options.broker.id, is_interrupted(&options));
+    let own = options.broker.id;
+    let was_interrupted = is_interrupted(&options);
     let unopened = Unopened::offline(options.clone())?;
-    let held = unopened.groups.iter().find(|it| METADATA_REPLICAS.contains(&it.state.replica.0));
-    let image = Arc::clone(&unopened.known);
-    let node_of = |replica: ReplicaId| match held.is_some_and(|it| it.state.replica == replica) {
-        true => Some(own),
-        false => image
-            .brokers
-            .keys()
-            .copied()
-            .find(|it| image.peer(*it).is_some_and(|peer| peer.replica == replica)),
-    };
-    let voters = held.map(|it| crate::doctor::voters_of(&it.state)).unwrap_or_default();
     let survivors = if recovery.survivors.is_empty() { vec![own] } else { recovery.survivors.clone() };
-    let known_loss = held.and_then(|it| known_loss::read(&options, it.state.replica).transpose());
-    let old_id = &unopened.directory.meta().cluster_id;
-    let mut report = Report {
-        voters: voters.into_iter().map(node_of).collect(),
-        node: own,
-        metadata_end: held.and_then(|it| it.state.end.last),
-        known_loss: known_loss.transpose()?,
-        cluster_id: recovery.new_cluster.as_ref().unwrap_or(old_id).clone(),
-        is_new_cluster: recovery.new_cluster.as_ref().is_some_and(|id| {
-            id != old_id || was_interrupted || is_superseded(&options) && *id != image.cluster_id
-        }),
-        lost: image.brokers.keys().copied().filter(|it| !survivors.contains(it)).collect(),
-        before: Arc::clone(&image),
-        ..Report::default()
-    };
-    let (is_first, has_metadata) = (survivors[0] == own, held.is_some());
-    let is_done = match is_first {
-        true => report.lost.is_empty() && report.voters == [Some(own)] && !is_superseded(&options),
-        false => !has_metadata || is_superseded(&options),
-    };
-    let unknown = survivors.iter().find(|it| !image.brokers.contains_key(it)).filter(|_| has_metadata);
-    let rejection = if !survivors.contains(&own) {
-        Some(format!("this is node {own}, which is not among the survivors"))
-    } else if is_first && !image.brokers.contains_key(&own) {
-        Some(format!("node {own} has no complete metadata: name another survivor first"))
-    } else if !is_first && report.voters == [Some(own)] && !is_superseded(&options) {
-        // An earlier `alluvium recover` seems to have named this node first among the survivors. The node's replicas
-        // therefore have terms high enough to override any other replica.
-        Some(format!(
-            "node {own} is the metadata's only voter, as after a recovery with it first, which cannot be undone: name it first, or keep it off \
-             and recover the others without it"
-        ))
+    let mut report = initial_report(&options, &unopened, recovery, &survivors, was_interrupted)?;
+
+    let is_first = survivors[0] == own;
+    let has_metadata = metadata_replica(&unopened).is_some();
+    let is_recovered = if is_first {
+        report.lost.is_empty() && report.is_only_voter() && !is_superseded(&options)
     } else {
-        unknown.map(|node| {
-            format!("this node's metadata has no node {node}. If an earlier recovery removed it, keep it off, or recover it \
-             separately with --new-cluster")
-        })
+        !has_metadata || is_superseded(&options)
     };
-    let asks_bucket = is_first && rejection.is_none() && !recovery.ignores_bucket && !report.is_new_cluster;
-    let uploaded = if asks_bucket {
-        Uploaded::load(&unopened, survivors.clone(), recovery.is_preview).await
-    } else {
-        Ok(Uploaded::default())
+
+    let asks_bucket = is_first && !recovery.ignores_bucket && !report.is_new_cluster;
+    let checked = match check_survivors(&options, &report, &survivors, has_metadata) {
+        Err(reason) => Err(reason),
+        Ok(()) if asks_bucket => {
+            let loaded = Uploaded::load(&unopened, survivors.clone(), recovery.is_preview).await;
+            loaded.map_err(|error| error.to_string())
+        }
+        Ok(()) => Ok(Uploaded::default()),
     };
-    let rejection = rejection.or_else(|| uploaded.as_ref().err().map(ToString::to_string));
-    let uploaded = uploaded.unwrap_or_default();
-    let is_done = is_done && !uploaded.is_ahead;
-    if rejection.is_some() || is_done && !was_interrupted && !report.is_new_cluster {
+    let uploaded = match checked {
+        Ok(uploaded) => uploaded,
+        Err(reason) => {
+            unopened.close().await;
+            return Err(ReplicationError::Rejected(reason));
+        }
+    };
+    if is_recovered && !uploaded.is_ahead && !was_interrupted && !report.is_new_cluster {
         unopened.close().await;
-        return rejection.map_or(Ok(report), |reason| Err(ReplicationError::Rejected(reason)));
+        return Ok(report);
     }
-    let mark = |name: &str| {
-        let path = options.data_dir.join(name);
-        write_file_atomically(&*options.disk, &path, b"").map_err(LogStoreError::io("write", &path))
-    };
+
     if !was_interrupted {
-        mark(RECOVERING)?;
+        markers::write(&options, RECOVERING, "")?;
     }
     if report.is_new_cluster {
         unopened.directory.set_cluster(&report.cluster_id)?;
     }
+
     if is_first {
-        remove(&options, SUPERSEDED)?;
+        markers::remove(&options, SUPERSEDED)?;
         let (node, _) = unopened.open().await?;
         let recovered =
             take_over_cluster(&node.context, &survivors, &report.cluster_id, &uploaded, recovery.is_preview)
@@ -282,16 +262,99 @@ async fn recover_directory(options: NodeOptions, recovery: &Recovery) -> Result<
         node.shutdown().await;
         report.partitions = recovered?;
     } else {
-        let marked = mark(SUPERSEDED);
+        let marked = markers::write(&options, SUPERSEDED, "");
         unopened.close().await;
         marked?;
     }
+
     // A surviving node may have been restored from a backup, and so may lack writes that its peers saw it acknowledge.
     // Reset the detection of lost writes to allow this.
-    remove(&options, PEER_PROGRESS_FILE)?;
-    remove(&options, REJOINING)?;
-    remove(&options, RECOVERING)?;
+    markers::remove(&options, PEER_PROGRESS_FILE)?;
+    markers::remove(&options, REJOINING)?;
+    markers::remove(&options, RECOVERING)?;
     Ok(Report { has_changed: true, ..report })
+}
+
+fn metadata_replica(unopened: &Unopened) -> Option<&RecoveredGroup> {
+    unopened.groups.iter().find(|group| METADATA_REPLICAS.contains(&group.state.replica.0))
+}
+
+/// The report of a recovery that has not changed anything yet.
+fn initial_report(
+    options: &NodeOptions,
+    unopened: &Unopened,
+    recovery: &Recovery,
+    survivors: &[i32],
+    was_interrupted: bool,
+) -> Result<Report, ReplicationError> {
+    let own = options.broker.id;
+    let image = &unopened.known;
+    let mut report = Report {
+        before: Arc::clone(image),
+        node: own,
+        lost: image.brokers.keys().copied().filter(|node| !survivors.contains(node)).collect(),
+        ..Report::default()
+    };
+
+    if let Some(RecoveredGroup { state, .. }) = metadata_replica(unopened) {
+        let node_of = |replica: ReplicaId| {
+            if replica == state.replica {
+                return Some(own);
+            }
+            image
+                .brokers
+                .keys()
+                .copied()
+                .find(|node| image.peer(*node).is_some_and(|peer| peer.replica == replica))
+        };
+        report.voters = crate::doctor::voters_of(state).into_iter().map(node_of).collect();
+        report.metadata_end = state.end.last;
+        report.known_loss = known_loss::read(options, state.replica)?;
+    }
+
+    let stored_id = &unopened.directory.meta().cluster_id;
+    report.cluster_id = recovery.new_cluster.as_ref().unwrap_or(stored_id).clone();
+    // An earlier run may have stored the new ID in the directory, while the metadata still has the old one.
+    report.is_new_cluster = recovery.new_cluster.as_ref().is_some_and(|id| {
+        id != stored_id || was_interrupted || (is_superseded(options) && *id != image.cluster_id)
+    });
+    Ok(report)
+}
+
+/// Fails with the reason if the list of survivors does not fit this node's metadata.
+fn check_survivors(
+    options: &NodeOptions,
+    report: &Report,
+    survivors: &[i32],
+    has_metadata: bool,
+) -> Result<(), String> {
+    let own = report.node;
+    let brokers = &report.before.brokers;
+    let is_first = survivors[0] == own;
+
+    if !survivors.contains(&own) {
+        return Err(format!("this is node {own}, which is not among the survivors"));
+    }
+    if is_first && !brokers.contains_key(&own) {
+        return Err(format!("node {own} has no complete metadata: name another survivor first"));
+    }
+
+    // An earlier `alluvium recover` seems to have named this node first among the survivors. The node's replicas
+    // therefore have terms high enough to override any other replica.
+    if !is_first && report.is_only_voter() && !is_superseded(options) {
+        return Err(format!(
+            "node {own} is the metadata's only voter, as after a recovery with it first, which cannot be undone: name it first, or keep it off \
+             and recover the others without it"
+        ));
+    }
+
+    if has_metadata && let Some(node) = survivors.iter().find(|node| !brokers.contains_key(node)) {
+        return Err(format!(
+            "this node's metadata has no node {node}. If an earlier recovery removed it, keep it off, or recover it \
+             separately with --new-cluster"
+        ));
+    }
+    Ok(())
 }
 
 /// Drops the replicas that a topic had on lost nodes. If a partition has no replica left, it gets a new replica on node
@@ -299,40 +362,51 @@ async fn recover_directory(options: NodeOptions, recovery: &Recovery) -> Result<
 fn drop_lost(topic: &mut TopicInfo, survivors: &[i32], own: i32, next_replica: &mut u64) -> Vec<Outcome> {
     let before = topic.clone();
     let factor = before.indexes().map(|index| before.wanted(index).count()).max();
-    let outcomes = before.indexes().zip(topic.partitions.iter_mut().zip(&mut topic.replicas)).map(
-        |(index, (nodes, replicas))| {
-            let count = nodes.len();
-            (*nodes, *replicas) =
-                nodes.iter().zip(&*replicas).filter(|(node, _)| survivors.contains(node)).unzip();
-            // An earlier recovery may already have dropped voters, so count at least the former replication factor.
-            let voters = before.counted_nodes(index).count().max(before.former_factor(index));
-            let left = before.counted_nodes(index).filter(|node| survivors.contains(node)).count();
-            if nodes.len() < count {
-                topic.moves.pinned.remove(&index);
-                topic.moves.former_factor = topic.moves.former_factor.max(factor);
-            }
-            match nodes[..] {
-                [] => {
-                    (*nodes, *replicas) = (vec![own], vec![ReplicaId(*next_replica)]);
-                    *next_replica += 1;
-                    Outcome::Empty
-                }
-                [only] if only == own && left == 1 && voters <= 2 => Outcome::Complete,
-                [only] if only == own => Outcome::Served,
-                _ if 2 * left > voters => Outcome::KeepsMajority,
-                _ => Outcome::NeedsElection,
-            }
-        },
-    );
-    let outcomes = outcomes.collect();
-    let kept: BTreeSet<ReplicaId> = topic.replicas.iter().flatten().copied().collect();
+
+    let mut outcomes = Vec::new();
+    let assignments = topic.partitions.iter_mut().zip(&mut topic.replicas);
+    for (index, (nodes, replicas)) in before.indexes().zip(assignments) {
+        let former_count = nodes.len();
+        (*nodes, *replicas) =
+            nodes.iter().zip(&*replicas).filter(|(node, _)| survivors.contains(node)).unzip();
+        if nodes.len() < former_count {
+            topic.moves.pinned.remove(&index);
+            topic.moves.former_factor = topic.moves.former_factor.max(factor);
+        }
+
+        // An earlier recovery may already have dropped voters, so count at least the former replication factor.
+        let voters = before.counted_nodes(index).count().max(before.former_factor(index));
+        let surviving_voters = before.counted_nodes(index).filter(|node| survivors.contains(node)).count();
+        let outcome = match nodes[..] {
+            [] => Outcome::Empty,
+            [only] if only == own && surviving_voters == 1 && voters <= 2 => Outcome::Complete,
+            [only] if only == own => Outcome::Served,
+            _ if 2 * surviving_voters > voters => Outcome::KeepsMajority,
+            _ => Outcome::NeedsElection,
+        };
+        outcomes.push(outcome);
+
+        if outcome == Outcome::Empty {
+            nodes.push(own);
+            replicas.push(ReplicaId(*next_replica));
+            *next_replica += 1;
+        }
+    }
+
     // List every replica in `added`, so that none of them initializes a Raft group. Each group either exists already or
     // will be started by an unclean election.
-    topic.moves.added = kept;
+    topic.moves.added = topic.replicas.iter().flatten().copied().collect();
     topic.moves.joining.clear();
     topic.moves.replacements.clear();
     topic.moves.leaving.clear();
     outcomes
+}
+
+/// A partition, and the outcome that it has unless its replica turns out to be corrupt.
+struct Planned<'a> {
+    topic: &'a TopicInfo,
+    index: i32,
+    outcome: Outcome,
 }
 
 /// Writes the list of partitions that start empty to the recovery marker file. An earlier, interrupted recovery may
@@ -340,16 +414,18 @@ fn drop_lost(topic: &mut TopicInfo, survivors: &[i32], own: i32, next_replica: &
 fn remember_empty(
     disk: &dyn Disk,
     data_dir: &Path,
-    partitions: &mut [(&Arc<TopicInfo>, i32, Outcome)],
+    partitions: &mut [Planned<'_>],
 ) -> Result<(), LogStoreError> {
     let path = data_dir.join(RECOVERING);
     let listed = disk.open(&path, Access::Read).and_then(|file| file.read_all());
     let listed = listed.map_err(LogStoreError::io("read", &path))?;
     let listed: BTreeSet<&[u8]> = listed.split_inclusive(|byte| *byte == b'\n').collect();
+
     let mut list = String::new();
-    for (topic, index, outcome) in partitions {
+    for Planned { topic, index, outcome } in partitions {
         let line = format!("{}-{index}\n", topic.name);
-        if *outcome == Outcome::Empty || *outcome != Outcome::FromBucket && listed.contains(line.as_bytes()) {
+        let started_empty = *outcome != Outcome::FromBucket && listed.contains(line.as_bytes());
+        if *outcome == Outcome::Empty || started_empty {
             *outcome = Outcome::Empty;
             list.push_str(&line);
         }
@@ -372,67 +448,102 @@ async fn take_over_cluster(
         return Err(ReplicationError::Rejected(reason.to_owned()));
     }
     lead_alone(&context.metadata).await?;
-    let own = context.node_id();
+
     let mut image = context.store.advance()?;
-    uploaded.records.iter().for_each(|record| Arc::make_mut(&mut image).apply(record.clone()));
-    let new_id = Some(cluster_id.to_owned()).filter(|id| !id.is_empty() && *id != image.cluster_id);
-    let mut records = Vec::from_iter(new_id.clone().map(|id| MetadataRecord::Cluster { id }));
-    records.extend(uploaded.records.iter().filter(|it| !matches!(it, MetadataRecord::Topic(_))).cloned());
-    records.extend(fence_others(context, &image, survivors, new_id.is_some()));
-    let (mut next_replica, mut partitions) = (image.next_replica() + u64::from(SKIPPED_IDS), Vec::new());
+    for record in &uploaded.records {
+        Arc::make_mut(&mut image).apply(record.clone());
+    }
+
+    let mut records = Vec::new();
+    let has_new_id = !cluster_id.is_empty() && cluster_id != image.cluster_id;
+    if has_new_id {
+        records.push(MetadataRecord::Cluster { id: cluster_id.to_owned() });
+    }
+    // The topics follow below, without their lost replicas.
+    records.extend(
+        uploaded.records.iter().filter(|record| !matches!(record, MetadataRecord::Topic(_))).cloned(),
+    );
+    records.extend(fence_others(context, &image, survivors, has_new_id));
+
+    let mut next_replica = image.next_replica() + u64::from(SKIPPED_IDS);
+    let mut partitions = Vec::new();
     for topic in image.topics.values() {
-        let mut kept = (**topic).clone();
-        let mut outcomes = drop_lost(&mut kept, survivors, own, &mut next_replica);
-        for (index, outcome) in (0..).zip(&mut outcomes) {
-            if replace_if_behind(context, &mut kept, index, uploaded, &mut next_replica) {
-                *outcome = Outcome::FromBucket;
+        let mut kept = TopicInfo::clone(topic);
+        let outcomes = drop_lost(&mut kept, survivors, context.node_id(), &mut next_replica);
+        for (index, mut outcome) in (0..).zip(outcomes) {
+            let is_replaced = replace_if_behind(context, &mut kept, index, uploaded, &mut next_replica);
+            if is_replaced {
+                outcome = Outcome::FromBucket;
             }
-            // With write caching, a power cut may have taken acknowledged records from this node too.
-            let held = topic.replica(index, own).and_then(|replica| context.replicas.by_replica(replica));
-            if held.is_some_and(|replica| replica.has_lost_tail()) {
-                *outcome = match *outcome {
-                    Outcome::Complete => Outcome::Served,
-                    Outcome::KeepsMajority => Outcome::NeedsElection,
-                    other => other,
-                };
-            }
+            let outcome = allow_for_lost_tail(context, topic, index, outcome);
+            partitions.push(Planned { topic, index, outcome });
         }
-        partitions.extend((0..).zip(outcomes).map(|(index, outcome)| (topic, index, outcome)));
         records.push(MetadataRecord::Topic(kept));
     }
-    remember_empty(&*context.options.disk, &context.options.data_dir, &mut partitions)?;
     records.push(MetadataRecord::Replicas { next: next_replica });
     records.push(MetadataRecord::ProducerIds { next: image.next_producer_id + i64::from(SKIPPED_IDS) });
+    remember_empty(&*context.options.disk, &context.options.data_dir, &mut partitions)?;
+
     let change_lock = context.store.change_lock().await;
-    for records in MetadataRecord::chunks(&records) {
-        context.store.commit(&change_lock, records).await?;
+    for chunk in MetadataRecord::chunks(&records) {
+        context.store.commit(&change_lock, chunk).await?;
     }
     context.replicas.reconcile(&context.metadata(), Confirmed).await.serve().await?;
     drop(change_lock);
-    let fills = tokio::sync::Semaphore::new(CONCURRENT_FILLS);
-    let recovered = partitions.into_iter().map(async |(topic, partition, mut outcome)| {
-        let here = context.partition(topic.id, partition);
-        let mut end_offset = here.as_ref().and_then(|it| it.open_log()).map(|log| log.next_offset());
-        if let Some(here) = here.as_ref().filter(|_| outcome == Outcome::FromBucket) {
-            end_offset = Some(uploaded.manifests[&here.key()].manifest.end);
-            if !is_preview {
-                let _turn = fills.acquire().await;
-                here.fill_from_own_archive().await.map_err(|error| {
-                    ReplicationError::Rejected(format!(
-                        "{here:?}: {error}. Run the command again; its former replica is in unclaimed/"
-                    ))
-                })?;
-            }
+
+    let fills = Semaphore::new(CONCURRENT_FILLS);
+    let mut recoveries = Vec::new();
+    for planned in partitions {
+        recoveries.push(recover_partition(context, planned, uploaded, &fills, is_preview));
+    }
+    join_all(recoveries).await.into_iter().collect()
+}
+
+/// With write caching, a power cut may have taken acknowledged records from this node too.
+fn allow_for_lost_tail(context: &NodeContext, topic: &TopicInfo, index: i32, outcome: Outcome) -> Outcome {
+    let local =
+        topic.replica(index, context.node_id()).and_then(|replica| context.replicas.by_replica(replica));
+    let has_lost_tail = local.is_some_and(|replica| replica.has_lost_tail());
+    match outcome {
+        Outcome::Complete if has_lost_tail => Outcome::Served,
+        Outcome::KeepsMajority if has_lost_tail => Outcome::NeedsElection,
+        other => other,
+    }
+}
+
+/// Fills the local replica from the bucket if that is planned, and lets it lead unless other survivors have replicas.
+async fn recover_partition(
+    context: &NodeContext,
+    planned: Planned<'_>,
+    uploaded: &Uploaded,
+    fills: &Semaphore,
+    is_preview: bool,
+) -> Result<PartitionReport, ReplicationError> {
+    let Planned { topic, index, mut outcome } = planned;
+    let local = context.partition(topic.id, index);
+    let mut end_offset = local.as_ref().and_then(|replica| replica.open_log()).map(|log| log.next_offset());
+
+    if outcome == Outcome::FromBucket
+        && let Some(replica) = &local
+    {
+        end_offset = Some(uploaded.manifests[&replica.key()].manifest.end);
+        if !is_preview {
+            let _turn = fills.acquire().await;
+            replica.fill_from_own_archive().await.map_err(|error| {
+                ReplicationError::Rejected(format!(
+                    "{replica:?}: {error}. Run the command again; its former replica is in unclaimed/"
+                ))
+            })?;
         }
-        if !matches!(outcome, Outcome::KeepsMajority | Outcome::NeedsElection) {
-            match here.filter(|it| it.is_online()) {
-                Some(here) => lead_alone(&here).await?,
-                None => outcome = Outcome::Corrupt,
-            }
+    }
+
+    if !matches!(outcome, Outcome::KeepsMajority | Outcome::NeedsElection) {
+        match &local {
+            Some(replica) if replica.is_online() => lead_alone(replica).await?,
+            _ => outcome = Outcome::Corrupt,
         }
-        Ok(PartitionReport { topic: Arc::clone(&topic.name), partition, end_offset, outcome })
-    });
-    join_all(recovered).await.into_iter().collect()
+    }
+    Ok(PartitionReport { topic: Arc::clone(&topic.name), partition: index, end_offset, outcome })
 }
 
 /// Builds the metadata records that remove the lost nodes from the cluster. The records also assign a new metadata
@@ -446,22 +557,26 @@ fn fence_others(
     let fence = ReplicaId(context.next_metadata_replica(image, "").0 + SKIPPED_METADATA_REPLICAS);
     let gone = Gone { node: -1, replica: fence };
     let mut records = vec![MetadataRecord::BrokerGone { directory: UNKNOWN_DIRECTORIES, gone }];
-    let mut next = ReplicaId(fence.0 + 1);
+
     // This data directory may be a copy, and the original node may still be running at the old address. So clear this
     // node's old address. If there are several survivors, startup blocks all old addresses instead.
-    if let Some(own) =
-        image.brokers.get(&context.node_id()).filter(|_| forgets_addresses && survivors.len() < 2)
+    if forgets_addresses
+        && survivors.len() < 2
+        && let Some(own) = image.brokers.get(&context.node_id())
     {
-        let peer = own.peer.clone().map(|it| PeerInfo { address: String::new(), ..it });
+        let peer = own.peer.clone().map(|peer| PeerInfo { address: String::new(), ..peer });
         records.push(MetadataRecord::Broker(BrokerInfo { peer, ..own.clone() }));
     }
-    for broker in image.brokers.values().filter(|it| it.id != context.node_id()) {
+
+    let mut next = ReplicaId(fence.0 + 1);
+    for broker in image.brokers.values().filter(|broker| broker.id != context.node_id()) {
         let Some(PeerInfo { address, replica, directory }) = broker.peer.clone() else { continue };
         let gone = Gone { node: broker.id, replica };
         if !survivors.contains(&broker.id) {
             records.push(MetadataRecord::BrokerGone { directory, gone });
             continue;
         }
+
         let peer = Some(PeerInfo {
             address: if forgets_addresses { String::new() } else { address },
             replica: next,
@@ -471,6 +586,7 @@ fn fence_others(
         records.push(MetadataRecord::Broker(BrokerInfo { peer, ..broker.clone() }));
         next.0 += 1;
     }
+
     // Clear any maintenance or decommissioning state on the survivors.
     for node in survivors {
         let mut configs = image.broker_configs(Some(*node)).clone();
@@ -500,9 +616,12 @@ mod tests {
             moves: Default::default(),
         });
         let run = |outcomes: [Outcome; 2]| {
-            let mut partitions = [(&topic, 1, outcomes[0]), (&topic, 11, outcomes[1])];
+            let mut partitions = [
+                Planned { topic: &topic, index: 1, outcome: outcomes[0] },
+                Planned { topic: &topic, index: 11, outcome: outcomes[1] },
+            ];
             remember_empty(&RealDisk, data.path(), &mut partitions).unwrap();
-            partitions.map(|it| it.2)
+            partitions.map(|planned| planned.outcome)
         };
         assert_eq!(run([Outcome::Served, Outcome::Empty]), [Outcome::Served, Outcome::Empty]);
         for _ in 0..2 {

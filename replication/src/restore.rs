@@ -27,8 +27,8 @@ use crate::{
     cluster::elections::{unclean::lead_alone, uploaded::CONCURRENT_FILLS},
     context::NodeContext,
     metadata::{
-        ArchiveInfo, Gone, MetadataImage, MetadataRecord, Moves, TopicInfo, record::UNKNOWN_DIRECTORIES,
-        slice_bytes,
+        ArchiveInfo, Configs, Gone, MetadataImage, MetadataRecord, Moves, TopicInfo,
+        record::UNKNOWN_DIRECTORIES, slice_bytes,
     },
     node::{Unopened, markers},
     partition::replicas::{Confirmation::Confirmed, log_config},
@@ -100,63 +100,90 @@ pub fn restore(options: NodeOptions, request: &Restore) -> BoxFuture<'_, Result<
 async fn restore_directory(options: NodeOptions, request: &Restore) -> Result<Restored, ReplicationError> {
     let wal_dir = options.wal_dir.clone().unwrap_or_else(|| options.data_dir.join("wal"));
     check_restorable(&*options.disk, &options.data_dir, &wal_dir)?;
+
     let mut source = Source::find(&options, request.archive.as_deref()).await?;
     let claim = Claim::of(&options, request.is_forced)?;
     if request.takes_over && !request.is_forced {
         source.require_unclaimed(claim).await?;
         source.require_stopped((options.now)())?;
     }
+
     // A take-over that would be refused must not have fenced anything.
-    let (mut manifests, mut losses) = checked_manifests(&source, request, false).await?;
+    let mut checked = checked_manifests(&source, request, false).await?;
     if !request.is_dry_run {
         begin_restore(&*options.disk, &options.data_dir, &wal_dir)?;
         claim.store(&options)?;
+        if request.takes_over {
+            source.fence(claim).await?;
+            checked = checked_manifests(&source, request, true).await?;
+        }
     }
-    if request.takes_over && !request.is_dry_run {
-        source.fence(claim).await?;
-        (manifests, losses) = checked_manifests(&source, request, true).await?;
-    }
+    let CheckedManifests { manifests, losses } = checked;
+
     let cluster_id =
         if request.takes_over { source.image.cluster_id.clone() } else { new_cluster_id(&*options.entropy) };
     let image = new_image(&source, &options, &cluster_id);
-
-    let mut users = Vec::from_iter(image.access.users.keys().map(|(user, _)| user));
-    users.dedup();
     let mut restored = Restored {
         losses,
         archive: source.archive.id,
         cluster_id: cluster_id.clone(),
         source_cluster_id: source.image.cluster_id.clone(),
         metadata_uploaded_ms: source.document.written_ms,
-        users: users.len(),
+        users: count_users(&image),
         partitions: describe(&image, &options, &manifests),
     };
-    if !request.is_dry_run {
-        let (node, _) = Unopened::offline(NodeOptions { cluster_id: Some(cluster_id), ..options.clone() })?
-            .open()
-            .await?;
-        let built = build(&node.context, &image, &manifests, &mut restored, request).await;
-        node.shutdown().await;
-        built?;
-        markers::remove(&options, RESTORING)?;
+    if request.is_dry_run {
+        return Ok(restored);
     }
+
+    let unopened = Unopened::offline(NodeOptions { cluster_id: Some(cluster_id), ..options.clone() })?;
+    let (node, _) = unopened.open().await?;
+    let built = build(&node.context, &image, &manifests, &mut restored, request).await;
+    node.shutdown().await;
+    built?;
+
+    markers::remove(&options, RESTORING)?;
     Ok(restored)
 }
 
+struct CheckedManifests {
+    /// In the order of the topics' names.
+    manifests: Vec<Stored>,
+    losses: Vec<String>,
+}
+
+/// Loads all manifests. Fails if one has lost records, unless the request accepts that.
 async fn checked_manifests(
     source: &Source,
     request: &Restore,
     fences: bool,
-) -> Result<(Vec<Stored>, Vec<String>), ReplicationError> {
-    let (manifests, losses): (Vec<_>, Vec<_>) = source.manifests(fences).await?.into_iter().unzip();
-    let names = source.image.topics.values().flat_map(|it| it.indexes().map(|index| (&it.name, index)));
-    let losses = Vec::from_iter(
-        names.zip(losses).filter_map(|((topic, index), loss)| Some(format!("{topic}-{index}: {}", loss?))),
-    );
-    match losses.first().filter(|_| !request.accepts_loss) {
-        Some(loss) => Err(ReplicationError::Rejected(format!("{loss}. {ACCEPT_LOSS}"))),
-        None => Ok((manifests, losses)),
+) -> Result<CheckedManifests, ReplicationError> {
+    let loaded = source.manifests(fences).await?;
+    let names =
+        source.image.topics.values().flat_map(|topic| topic.indexes().map(|index| (&topic.name, index)));
+
+    let mut manifests = Vec::new();
+    let mut losses = Vec::new();
+    for ((topic, index), loaded) in names.zip(loaded) {
+        manifests.push(loaded.stored);
+        if let Some(loss) = loaded.loss {
+            losses.push(format!("{topic}-{index}: {loss}"));
+        }
     }
+
+    if !request.accepts_loss
+        && let Some(loss) = losses.first()
+    {
+        return Err(ReplicationError::Rejected(format!("{loss}. {ACCEPT_LOSS}")));
+    }
+    Ok(CheckedManifests { manifests, losses })
+}
+
+/// A user has one entry for each SCRAM mechanism.
+fn count_users(image: &MetadataImage) -> usize {
+    let mut users: Vec<_> = image.access.users.keys().map(|(user, _)| user).collect();
+    users.dedup();
+    users.len()
 }
 
 /// The archived metadata, for a cluster in which this node has all replicas.
@@ -176,38 +203,58 @@ fn new_image(source: &Source, options: &NodeOptions, cluster_id: &str) -> Metada
         owner: old.cluster_id.clone(),
         generation: source.document.writer.generation,
     });
+
     // An old node that returns must not join. Metadata replica IDs start over, so theirs are not the ones to block.
-    let directories = old
-        .brokers
-        .values()
-        .filter_map(|it| Some(it.peer.as_ref()?.directory))
-        .chain(old.gone.keys().copied());
-    for directory in directories.filter(|it| *it != UNKNOWN_DIRECTORIES) {
-        image.gone.insert(directory, Gone { node: -1, replica: ReplicaId(SKIPPED_METADATA_REPLICAS) });
-    }
-    image.apply(MetadataRecord::Broker(options.broker.clone()));
-    let mut configs = old.broker_configs(None).clone();
-    let usual = [&LogConfig::default(), &options.log_defaults].map(retention_defaults);
-    for (name, value) in old.broker_configs.iter().filter(|(node, _)| node.is_some()).flat_map(|(_, it)| it) {
-        if usual.iter().any(|it| it.get(name) != Some(value)) {
-            configs.insert(name.clone(), value.clone());
+    let registered = old.brokers.values().filter_map(|broker| Some(broker.peer.as_ref()?.directory));
+    for directory in registered.chain(old.gone.keys().copied()) {
+        if directory != UNKNOWN_DIRECTORIES {
+            image.gone.insert(directory, Gone { node: -1, replica: ReplicaId(SKIPPED_METADATA_REPLICAS) });
         }
     }
-    image.apply(MetadataRecord::BrokerConfigs { broker: None, configs });
+
+    image.apply(MetadataRecord::Broker(options.broker.clone()));
+    image.apply(MetadataRecord::BrokerConfigs { broker: None, configs: cluster_configs(old, options) });
     image.apply(MetadataRecord::Replicas { next: old.next_replica() + u64::from(SKIPPED_IDS) });
     for topic in old.topics.values() {
-        let partitions = vec![vec![options.broker.id]; topic.partitions.len()];
-        let replicas = image.number(&partitions);
-        let factor = topic.indexes().map(|index| topic.wanted(index).count()).max();
-        let mut moves = Moves {
-            fixed: topic.moves.fixed,
-            former_factor: topic.moves.former_factor.max(factor),
-            ..Moves::default()
-        };
-        moves.added.extend(replicas.iter().flatten());
-        image.apply(MetadataRecord::Topic(TopicInfo { partitions, replicas, moves, ..(**topic).clone() }));
+        move_to_node(&mut image, topic, options.broker.id);
     }
     image
+}
+
+/// The old cluster-wide settings, and the old controller's retention defaults unless both the built-in ones and this
+/// node's agree with them.
+fn cluster_configs(old: &MetadataImage, options: &NodeOptions) -> Configs {
+    let built_in = retention_defaults(&LogConfig::default());
+    let own = retention_defaults(&options.log_defaults);
+
+    let mut configs = old.broker_configs(None).clone();
+    for (node, settings) in old.broker_configs.iter() {
+        if node.is_none() {
+            continue;
+        }
+        for (name, value) in settings {
+            if built_in.get(name) != Some(value) || own.get(name) != Some(value) {
+                configs.insert(name.clone(), value.clone());
+            }
+        }
+    }
+    configs
+}
+
+/// Gives each of the topic's partitions one new replica on `node`, and remembers the former replication factor.
+fn move_to_node(image: &mut MetadataImage, topic: &TopicInfo, node: i32) {
+    let partitions = vec![vec![node]; topic.partitions.len()];
+    let replicas = image.number(&partitions);
+
+    let factor = topic.indexes().map(|index| topic.wanted(index).count()).max();
+    let mut moves = Moves {
+        fixed: topic.moves.fixed,
+        former_factor: topic.moves.former_factor.max(factor),
+        ..Moves::default()
+    };
+    moves.added.extend(replicas.iter().flatten());
+
+    image.apply(MetadataRecord::Topic(TopicInfo { partitions, replicas, moves, ..topic.clone() }));
 }
 
 /// `manifests` is in the order of the topics' names.
@@ -218,20 +265,24 @@ fn describe(image: &MetadataImage, options: &NodeOptions, manifests: &[Stored]) 
     for topic in image.topics.values() {
         let config = log_config(topic, &defaults);
         let is_internal = options.internal_topics.contains(&&*topic.name);
-        partitions.extend(topic.indexes().zip(&mut manifests).map(|(partition, stored)| RestoredPartition {
-            topic: Arc::clone(&topic.name),
-            topic_id: topic.id,
-            partition,
-            offsets: stored.manifest.log_start..stored.manifest.end,
-            bytes: stored.manifest.bytes(),
-            is_downloaded: is_internal || stored.manifest.is_downloaded(&config),
-            has_manifest: stored.manifest.end > 0,
-            unfinished_jobs: Vec::new(),
-        }));
+        for (partition, stored) in topic.indexes().zip(&mut manifests) {
+            let manifest = &stored.manifest;
+            partitions.push(RestoredPartition {
+                topic: Arc::clone(&topic.name),
+                topic_id: topic.id,
+                partition,
+                offsets: manifest.log_start..manifest.end,
+                bytes: manifest.bytes(),
+                is_downloaded: is_internal || manifest.is_downloaded(&config),
+                has_manifest: manifest.end > 0,
+                unfinished_jobs: Vec::new(),
+            });
+        }
     }
     partitions
 }
 
+/// Fills the new, empty node, and updates `restored` with what it has got.
 async fn build(
     context: &NodeContext,
     image: &MetadataImage,
@@ -239,6 +290,14 @@ async fn build(
     restored: &mut Restored,
     request: &Restore,
 ) -> Result<(), ReplicationError> {
+    commit_metadata(context, image).await?;
+    fill_all(context, manifests, restored, request.accepts_loss).await?;
+    find_unfinished_jobs(context, restored, request.unfinished_jobs);
+    lower_group_offsets(context, &restored.partitions, request.lower_offsets).await
+}
+
+/// Commits the image, and creates its replicas.
+async fn commit_metadata(context: &NodeContext, image: &MetadataImage) -> Result<(), ReplicationError> {
     let change_lock = context.store.change_lock().await;
     let mut records = image.to_records();
     for record in &mut records {
@@ -247,55 +306,97 @@ async fn build(
             features.epoch = 0;
         }
     }
-    for records in MetadataRecord::chunks(&records) {
-        context.store.commit(&change_lock, records).await?;
+
+    for chunk in MetadataRecord::chunks(&records) {
+        context.store.commit(&change_lock, chunk).await?;
     }
     context.replicas.reconcile(&context.metadata(), Confirmed).await.serve().await?;
-    drop(change_lock);
+    Ok(())
+}
+
+async fn fill_all(
+    context: &NodeContext,
+    manifests: &[Stored],
+    restored: &mut Restored,
+    accepts_loss: bool,
+) -> Result<(), ReplicationError> {
     let partitions = &restored.partitions;
-    let fills = stream::iter(0..partitions.len()).map(|at| async move {
-        let name = format!("{}-{}", partitions[at].topic, partitions[at].partition);
-        match fill(context, &partitions[at], manifests[at].clone(), request.accepts_loss).await {
-            Ok((offsets, losses)) => {
-                Ok((at, offsets, Vec::from_iter(losses.iter().map(|it| format!("{name}: {it}")))))
+    let fills = stream::iter(0..partitions.len()).map(|position| async move {
+        let partition = &partitions[position];
+        match fill(context, partition, manifests[position].clone(), accepts_loss).await {
+            Ok(filled) => Ok((position, filled)),
+            Err(ReplicationError::Bucket(reason)) => {
+                Err(format!("{}: {reason}. {ACCEPT_LOSS}", name_of(partition)))
             }
-            Err(ReplicationError::Bucket(reason)) => Err(format!("{name}: {reason}. {ACCEPT_LOSS}")),
-            Err(error) => Err(format!("{name}: {error}")),
+            Err(error) => Err(format!("{}: {error}", name_of(partition))),
         }
     });
-    let filled: Vec<_> =
+    let results: Vec<_> =
         fills.buffer_unordered(CONCURRENT_FILLS).try_collect().await.map_err(ReplicationError::Rejected)?;
-    for (at, offsets, losses) in filled {
-        restored.partitions[at].offsets = offsets;
-        restored.losses.extend(losses);
-    }
-    for it in &mut restored.partitions {
-        let replica = context.partition(it.topic_id, it.partition);
-        let Some(replica) = replica.filter(|it| it.log().config().has_jobs) else { continue };
-        match (request.unfinished_jobs)(&replica, it.offsets.clone()) {
-            Ok(offsets) => it.unfinished_jobs = offsets,
-            Err(reason) => restored
-                .losses
-                .push(format!("{}-{}: its jobs cannot be read: {reason}", it.topic, it.partition)),
+
+    for (position, filled) in results {
+        let partition = &mut restored.partitions[position];
+        partition.offsets = filled.offsets;
+        for loss in filled.losses {
+            restored.losses.push(format!("{}: {loss}", name_of(partition)));
         }
     }
+    Ok(())
+}
+
+fn find_unfinished_jobs(context: &NodeContext, restored: &mut Restored, unfinished_jobs: UnfinishedJobs) {
+    for partition in &mut restored.partitions {
+        let Some(replica) = context.partition(partition.topic_id, partition.partition) else { continue };
+        if !replica.log().config().has_jobs {
+            continue;
+        }
+
+        match unfinished_jobs(&replica, partition.offsets.clone()) {
+            Ok(offsets) => partition.unfinished_jobs = offsets,
+            Err(reason) => {
+                restored.losses.push(format!("{}: its jobs cannot be read: {reason}", name_of(partition)));
+            }
+        }
+    }
+}
+
+/// A group's committed offset may have been uploaded before the records below it were.
+async fn lower_group_offsets(
+    context: &NodeContext,
+    partitions: &[RestoredPartition],
+    lower_offsets: LowerOffsets,
+) -> Result<(), ReplicationError> {
     let group_topic = context.archive()?.store.options.group_topic;
-    for replica in context.replicas.partitions().iter().filter(|it| **it.topic() == *group_topic) {
-        let batches = (request.lower_offsets)(&all_batches(replica)?, &restored.partitions, replica.now_ms());
-        for batch in batches.map_err(ReplicationError::Storage)? {
+    for replica in context.replicas.partitions().iter() {
+        if **replica.topic() != *group_topic {
+            continue;
+        }
+
+        let lowering = lower_offsets(&all_batches(replica)?, partitions, replica.now_ms());
+        for batch in lowering.map_err(ReplicationError::Storage)? {
             replica.append_committed(batch).await?;
         }
     }
     Ok(())
 }
 
-/// Makes one partition lead. Returns its offsets, and what was left out.
+fn name_of(partition: &RestoredPartition) -> String {
+    format!("{}-{}", partition.topic, partition.partition)
+}
+
+struct Filled {
+    offsets: Range<i64>,
+    /// What was left out.
+    losses: Vec<String>,
+}
+
+/// Fills one partition from the bucket, and makes it lead.
 async fn fill(
     context: &NodeContext,
     partition: &RestoredPartition,
     mut stored: Stored,
     accepts_loss: bool,
-) -> Result<(Range<i64>, Vec<String>), ReplicationError> {
+) -> Result<Filled, ReplicationError> {
     let archive = context.archive()?;
     let mut restarts = 0;
     loop {
@@ -308,24 +409,36 @@ async fn fill(
             Err(error) => return Err(error),
             Ok(losses) => {
                 lead_alone(&replica).await?;
-                return Ok((stored.manifest.log_start..stored.manifest.end, losses));
+                return Ok(Filled { offsets: stored.manifest.log_start..stored.manifest.end, losses });
             }
         }
-        let change_lock = context.store.change_lock().await;
-        let image = context.metadata();
-        let mut topic = TopicInfo::clone(&image.topics_by_id[&partition.topic_id]);
-        topic.replace_replica(partition.partition, replica.replica(), ReplicaId(image.next_replica()), false);
-        let image = context.store.commit(&change_lock, &[MetadataRecord::Topic(topic)]).await?;
-        context.replicas.reconcile(&image, Confirmed).await.serve().await?;
-        drop(change_lock);
+
+        replace_with_empty(context, partition, replica.replica()).await?;
         stored = archive.whole_manifest(replica.prefix()).await?;
     }
+}
+
+/// Replaces a partly filled replica by a new one.
+async fn replace_with_empty(
+    context: &NodeContext,
+    partition: &RestoredPartition,
+    replica: ReplicaId,
+) -> Result<(), ReplicationError> {
+    let change_lock = context.store.change_lock().await;
+    let image = context.metadata();
+    let mut topic = TopicInfo::clone(&image.topics_by_id[&partition.topic_id]);
+    topic.replace_replica(partition.partition, replica, ReplicaId(image.next_replica()), false);
+
+    let image = context.store.commit(&change_lock, &[MetadataRecord::Topic(topic)]).await?;
+    context.replicas.reconcile(&image, Confirmed).await.serve().await?;
+    Ok(())
 }
 
 fn all_batches(partition: &Partition) -> Result<Vec<RecordBatch>, ReplicationError> {
     let offsets = partition.offsets()?;
     let slices = partition.read_applied(offsets.log_start, usize::MAX, offsets.high_watermark)?;
     let mut bytes = slices.into_iter().map(slice_bytes).collect::<Result<Vec<_>, _>>()?.concat().into();
+
     let batches = std::iter::from_fn(|| RecordBatch::take_first(&mut bytes).transpose());
     batches.collect::<Result<_, _>>().map_err(|error| ReplicationError::Storage(error.to_string()))
 }

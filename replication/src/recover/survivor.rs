@@ -30,16 +30,17 @@ impl Survivor {
             log_start: released_start.unwrap_or(state.log_start),
             local_offsets: state.local_start()..state.end.next_offset,
             has_released: released_start.is_some(),
-            last_batch: released_start.and_then(|_| last_batch(group)),
+            last_batch: if released_start.is_some() { last_batch(group) } else { None },
         }
     }
 
     /// Whether this replica has lost its first segments, and the bucket has the same log as a whole.
     pub(super) fn is_completed_by(&self, manifest: &Manifest, config: &LogConfig) -> bool {
         let is_uploaded = |last: &BatchHeader| {
-            manifest.last_epoch().is_none_or(|it| it == last.partition_leader_epoch)
-                && comparable_crc(last).is_none_or(|it| manifest.last_crc == Some(it))
+            manifest.last_epoch().is_none_or(|epoch| epoch == last.partition_leader_epoch)
+                && comparable_crc(last).is_none_or(|crc| manifest.last_crc == Some(crc))
         };
+
         self.has_released
             && manifest.has_lost_start(config, self.local_offsets.start)
             && self.log_start <= manifest.log_start

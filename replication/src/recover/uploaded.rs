@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use log_store::ReplicaId;
+use log_store::{ReplicaId, config::LogConfig};
 use uuid::Uuid;
 
 use super::survivor::Survivor;
@@ -43,88 +43,125 @@ impl Uploaded {
         survivors: Vec<i32>,
         is_preview: bool,
     ) -> BoxFuture<'static, Result<Self, ReplicationError>> {
-        let own = survivors[0];
         let mut image = Arc::clone(&unopened.known);
-        let archive = Archive::current(unopened.replicas.store.as_ref().inspect(|it| it.learn(&image)));
+        let store = unopened.replicas.store.as_ref();
+        if let Some(store) = store {
+            store.learn(&image);
+        }
+        let archive = Archive::current(store);
         let defaults = unopened.replicas.log_defaults(&image);
-        let mut replicas: HashMap<_, _> = unopened
+        let replicas = unopened
             .groups
             .iter()
-            .map(|it| ((it.state.topic_id, it.state.partition), Survivor::of(it)))
+            .map(|group| ((group.state.topic_id, group.state.partition), Survivor::of(group)))
             .collect();
+
         Box::pin(async move {
             if !image.owns_archive() {
                 return Ok(Self::default());
             }
             let archive = archive.map_err(unknown_bucket)?;
-            let newer = newer_metadata(&archive, &image).await.map_err(unknown_bucket)?;
-            newer.iter().try_for_each(|record| reject_recreated(&image, record))?;
-            let records = Vec::from_iter(newer.into_iter().filter_map(|record| missed(&image, record, own)));
-            records.iter().for_each(|record| Arc::make_mut(&mut image).apply(record.clone()));
-            let all =
-                Vec::from_iter(image.topics.values().flat_map(|it| it.indexes().map(|index| (it.id, index))));
-            let manifests = manifests(&image, Ok(archive.clone()), &all).await?;
-            let mut behind = Vec::new();
-            let mut incomplete = HashSet::new();
-            for key in &all {
-                let survivor = replicas.remove(key).unwrap_or_default();
-                let topic = &image.topics_by_id[&key.0];
-                // With a replica on another survivor, a later election decides.
-                let is_shared =
-                    survivors.iter().any(|node| *node != own && topic.replica(key.1, *node).is_some());
-                let is_incomplete =
-                    survivor.is_completed_by(&manifests[key].manifest, &log_config(topic, &defaults));
-                let Survivor { last, log_start, local_offsets, .. } = survivor;
-                if !is_shared && (is_incomplete || is_bucket_ahead(&manifests[key], last, local_offsets.end))
-                {
-                    incomplete.extend(is_incomplete.then_some(*key));
-                    behind.push(Behind {
-                        topic: Arc::clone(topic),
-                        partition: key.1,
-                        log_start,
-                        local_offsets,
-                    });
-                }
+
+            let records = missed_records(&archive, &image, survivors[0]).await?;
+            for record in &records {
+                Arc::make_mut(&mut image).apply(record.clone());
             }
+
+            let partitions: Vec<_> = image
+                .topics
+                .values()
+                .flat_map(|topic| topic.indexes().map(|index| (topic.id, index)))
+                .collect();
+            let manifests = manifests(&image, Ok(archive.clone()), &partitions).await?;
+            let mut uploaded = Self { records, manifests, ..Self::default() };
+
+            let behind = uploaded.find_behind(&image, &partitions, replicas, &survivors, &defaults);
             for checked in check_all(&behind, &archive, &defaults, is_preview).await {
                 checked?;
             }
-            let is_ahead = !records.is_empty() || !behind.is_empty();
-            Ok(Self { records, manifests, incomplete, is_ahead })
+            uploaded.is_ahead = !uploaded.records.is_empty() || !behind.is_empty();
+            Ok(uploaded)
         })
     }
+
+    /// Returns the partitions that are to continue from the bucket, and notes which of them are `incomplete`.
+    fn find_behind(
+        &mut self,
+        image: &MetadataImage,
+        partitions: &[(Uuid, i32)],
+        mut replicas: HashMap<(Uuid, i32), Survivor>,
+        survivors: &[i32],
+        defaults: &LogConfig,
+    ) -> Vec<Behind> {
+        let own = survivors[0];
+        let mut behind = Vec::new();
+        for &key in partitions {
+            let (topic_id, partition) = key;
+            let topic = &image.topics_by_id[&topic_id];
+            // With a replica on another survivor, a later election decides.
+            if survivors.iter().any(|node| *node != own && topic.replica(partition, *node).is_some()) {
+                continue;
+            }
+
+            let survivor = replicas.remove(&key).unwrap_or_default();
+            let stored = &self.manifests[&key];
+            let is_incomplete = survivor.is_completed_by(&stored.manifest, &log_config(topic, defaults));
+            if is_incomplete {
+                self.incomplete.insert(key);
+            }
+
+            let Survivor { last, log_start, local_offsets, .. } = survivor;
+            if is_incomplete || is_bucket_ahead(stored, last, local_offsets.end) {
+                behind.push(Behind { topic: Arc::clone(topic), partition, log_start, local_offsets });
+            }
+        }
+        behind
+    }
+}
+
+/// The changes that the bucket's metadata has, and `image` needs.
+async fn missed_records(
+    archive: &Archive,
+    image: &MetadataImage,
+    own: i32,
+) -> Result<Vec<MetadataRecord>, ReplicationError> {
+    let newer = newer_metadata(archive, image).await.map_err(unknown_bucket)?;
+    for record in &newer {
+        reject_recreated(image, record)?;
+    }
+    Ok(newer.into_iter().filter_map(|record| missed(image, record, own)).collect())
 }
 
 /// A recovery would bring the deleted topic back, and no restore would find the new one afterwards.
 fn reject_recreated(image: &MetadataImage, record: &MetadataRecord) -> Result<(), ReplicationError> {
-    match record {
-        MetadataRecord::Topic(newer) if image.topics.get(&newer.name).is_some_and(|it| it.id != newer.id) => {
-            Err(ReplicationError::Rejected(format!(
-                "topic '{}' was deleted and created again, and this node has the old one. Use 'alluvium restore' to keep \
-                 the new one, or pass --ignore-bucket",
-                newer.name
-            )))
-        }
-        _ => Ok(()),
+    if let MetadataRecord::Topic(newer) = record
+        && image.topics.get(&newer.name).is_some_and(|known| known.id != newer.id)
+    {
+        return Err(ReplicationError::Rejected(format!(
+            "topic '{}' was deleted and created again, and this node has the old one. Use 'alluvium restore' to keep \
+             the new one, or pass --ignore-bucket",
+            newer.name
+        )));
     }
+    Ok(())
 }
 
+/// All records of the bucket's metadata if that is newer than `image`, and otherwise none.
 async fn newer_metadata(
     archive: &Archive,
     image: &MetadataImage,
 ) -> Result<Vec<MetadataRecord>, ReplicationError> {
     let (Some(document), _) = archive.document(CLUSTER).await? else { return Ok(Vec::new()) };
-    if image.archive.as_ref().is_some_and(|it| it.generation < document.writer.generation) {
+    if image.archive.as_ref().is_some_and(|own| own.generation < document.writer.generation) {
         return Err(ReplicationError::Bucket(TAKEN_OVER.to_owned()));
     }
-    let backup = ClusterBackup::decode(document.body).map_err(|it| it.of(CLUSTER))?;
+    let backup = ClusterBackup::decode(document.body).map_err(|corrupt| corrupt.of(CLUSTER))?;
+
     // The bucket has the metadata of the cluster before a take-over, until the first upload after it.
-    let is_own = image.archive.as_ref().is_some_and(|own| {
-        backup
-            .records
-            .iter()
-            .any(|it| matches!(it, MetadataRecord::Archive(it) if it.generation == own.generation))
-    });
+    let own_generation = image.archive.as_ref().map(|own| own.generation);
+    let is_own = backup.records.iter().any(
+        |record| matches!(record, MetadataRecord::Archive(info) if Some(info.generation) == own_generation),
+    );
     Ok(if is_own && backup.next_offset > image.next_offset { backup.records } else { Vec::new() })
 }
 
@@ -143,11 +180,13 @@ fn missed(image: &MetadataImage, record: MetadataRecord, own: i32) -> Option<Met
     is_missed.then_some(record)
 }
 
+/// The known topic with the newer settings and the added partitions. `None` if that changes nothing.
 fn missed_topic(image: &MetadataImage, newer: &TopicInfo, own: i32) -> Option<TopicInfo> {
-    let known = image.topics.get(&newer.name);
     if image.has_deleted(newer.id) {
         return None;
     }
+
+    let known = image.topics.get(&newer.name);
     let mut topic = match known {
         Some(known) => TopicInfo { configs: newer.configs.clone(), ..(**known).clone() },
         None => TopicInfo { partitions: Vec::new(), replicas: Vec::new(), ..newer.clone() },
@@ -157,10 +196,13 @@ fn missed_topic(image: &MetadataImage, newer: &TopicInfo, own: i32) -> Option<To
         topic.partitions.push(nodes.iter().map(|node| if *node == own { -1 } else { *node }).collect());
         topic.replicas.push(replicas.clone());
     }
-    known.is_none_or(|it| **it != topic).then_some(topic)
+
+    let has_changed = known.is_none_or(|known| **known != topic);
+    has_changed.then_some(topic)
 }
 
-/// If this node has a partition's only replica, and the bucket is ahead of that, gives the node a new one.
+/// If this node has a partition's only replica, and the bucket is ahead of that, gives the node a new one. Returns
+/// whether it has.
 pub(super) fn replace_if_behind(
     context: &NodeContext,
     topic: &mut TopicInfo,
@@ -170,20 +212,23 @@ pub(super) fn replace_if_behind(
 ) -> bool {
     let key = (topic.id, index);
     let Some(stored) = uploaded.manifests.get(&key) else { return false };
-    let Some(own) = topic.replica(index, context.node_id()).filter(|_| topic.replicas_of(index).len() == 1)
-    else {
-        return false;
-    };
-    let here = context.replicas.by_replica(own);
-    // `doctor` may save more of a corrupt replica than the bucket has.
-    if here.as_ref().is_some_and(|it| !it.is_online()) {
+    let Some(own) = topic.replica(index, context.node_id()) else { return false };
+    if topic.replicas_of(index).len() != 1 {
         return false;
     }
+
+    // `doctor` may save more of a corrupt replica than the bucket has.
+    let local = context.replicas.by_replica(own);
+    if local.as_ref().is_some_and(|replica| !replica.is_online()) {
+        return false;
+    }
+
     // A replica without voters was being filled from the bucket when a recovery was interrupted.
-    let end = here.filter(|it| !it.voters().is_empty()).map(|it| it.log().end());
-    let end_offset = end.map_or(0, |it| it.next_offset);
-    let is_behind =
-        uploaded.incomplete.contains(&key) || is_bucket_ahead(stored, end.and_then(|it| it.last), end_offset);
+    let end = local.filter(|replica| !replica.voters().is_empty()).map(|replica| replica.log().end());
+    let end_offset = end.map_or(0, |end| end.next_offset);
+    let last = end.and_then(|end| end.last);
+
+    let is_behind = uploaded.incomplete.contains(&key) || is_bucket_ahead(stored, last, end_offset);
     if is_behind {
         topic.replace_replica(index, own, ReplicaId(*next_replica), end_offset > 0);
         *next_replica += 1;

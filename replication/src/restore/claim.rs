@@ -18,9 +18,10 @@ pub(super) struct Claim {
 impl Claim {
     pub(super) fn of(options: &NodeOptions, is_forced: bool) -> Result<Self, LogStoreError> {
         let text = markers::read(options, RESTORING)?;
-        let earlier = text.as_ref().and_then(|text| text.parse().ok());
+        let earlier_token = text.as_ref().and_then(|text| text.parse().ok());
         Ok(Self {
-            token: earlier.unwrap_or_else(|| (options.entropy)().max(1)),
+            // 0 stands for a version without tokens.
+            token: earlier_token.unwrap_or_else(|| (options.entropy)().max(1)),
             continues_older_version: text.is_some_and(|text| text.is_empty()),
             is_forced,
         })
@@ -34,8 +35,9 @@ impl Claim {
     pub(super) fn require_first(self, marker: Writer, metadata: Writer) -> Result<(), ReplicationError> {
         let last = if marker.generation >= metadata.generation { marker } else { metadata };
         // A restore writes in epoch 0, and a controller in a later one.
-        let has_run = last.generation == 0 || metadata.generation == last.generation && metadata.epoch > 0;
-        let is_own = last.token == self.token || last.token == 0 && self.continues_older_version;
+        let has_run = last.generation == 0
+            || (metadata.generation == last.generation && metadata.epoch > Writer::RESTORE_EPOCH);
+        let is_own = last.token == self.token || (last.token == 0 && self.continues_older_version);
         if self.is_forced || has_run || is_own {
             return Ok(());
         }

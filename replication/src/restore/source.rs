@@ -20,6 +20,7 @@ use crate::{
 /// A running cluster uploads its metadata five times as often.
 const SILENCE_MS: i64 = 300_000;
 
+/// An archive, with the metadata that was read from it.
 pub(super) struct Source {
     pub(super) archive: Archive,
     pub(super) document: Document,
@@ -27,46 +28,72 @@ pub(super) struct Source {
     pub(super) image: MetadataImage,
 }
 
+/// A partition's manifest, which may have been rebuilt from its objects.
+pub(super) struct Loaded {
+    pub(super) stored: Stored,
+    /// What a rebuilt manifest lacks.
+    pub(super) loss: Option<String>,
+}
+
 impl Source {
+    /// Finds the archive whose ID or cluster ID is `wanted`, or else the only one in the bucket.
     pub(super) async fn find(options: &NodeOptions, wanted: Option<&str>) -> Result<Self, ReplicationError> {
-        let tier = options
-            .tier
-            .as_ref()
-            .ok_or_else(|| ReplicationError::Rejected("a restore needs a bucket".to_owned()))?;
+        let Some(tier) = &options.tier else {
+            return Err(ReplicationError::Rejected("a restore needs a bucket".to_owned()));
+        };
+
+        // With an archive's ID, no other archive is read.
         let mut archives = Store::new(tier, &options.entropy).archives().await?;
-        let named = archives.iter().find(|it| Some(&*it.id.to_string()) == wanted).cloned();
-        let wanted_cluster = wanted.filter(|_| named.is_none());
-        archives = named.map_or(archives, |it| vec![it]);
+        let mut wanted_cluster = wanted;
+        if let Some(named) = archives.iter().find(|archive| Some(&*archive.id.to_string()) == wanted) {
+            archives = vec![named.clone()];
+            wanted_cluster = None;
+        }
+
         let mut found = Vec::new();
         for archive in &archives {
             found.extend(retried(&|| Box::pin(Self::read(archive))).await?);
         }
-        let all = Vec::from_iter(found.iter().map(|it| {
-            let minutes = ((options.now)() - it.document.written_ms) / 60_000;
-            format!(
-                "{} (cluster {}, {} topics, written {minutes} minutes ago)",
-                it.archive.id,
-                it.image.cluster_id,
-                it.image.topics.len()
-            )
-        }));
-        found.retain(|it| wanted_cluster.is_none_or(|id| it.image.cluster_id == id));
-        let reason = match (found.pop(), wanted) {
-            (Some(only), _) if found.is_empty() => return Ok(only),
-            (Some(_), _) => format!("has several archives, so choose one with --archive: {}", all.join(", ")),
-            (None, Some(id)) if !all.is_empty() => format!("has no archive {id}, only {}", all.join(", ")),
-            (None, _) => {
-                "has no archive: it must be the remote.log.storage.url of the lost cluster".to_owned()
-            }
+        let all: Vec<_> = found.iter().map(|source| source.describe((options.now)())).collect();
+        if let Some(id) = wanted_cluster {
+            found.retain(|source| source.image.cluster_id == id);
+        }
+        if found.len() == 1 {
+            return Ok(found.remove(0));
+        }
+
+        let reason = if !found.is_empty() {
+            format!("has several archives, so choose one with --archive: {}", all.join(", "))
+        } else if let Some(id) = wanted
+            && !all.is_empty()
+        {
+            format!("has no archive {id}, only {}", all.join(", "))
+        } else {
+            "has no archive: it must be the remote.log.storage.url of the lost cluster".to_owned()
         };
         Err(ReplicationError::Rejected(format!("{} {reason}", tier.url)))
     }
 
+    fn describe(&self, now_ms: i64) -> String {
+        let minutes = (now_ms - self.document.written_ms) / 60_000;
+        format!(
+            "{} (cluster {}, {} topics, written {minutes} minutes ago)",
+            self.archive.id,
+            self.image.cluster_id,
+            self.image.topics.len()
+        )
+    }
+
+    /// `None` if no metadata has been uploaded to the archive.
     async fn read(archive: &Archive) -> Result<Option<Self>, ReplicationError> {
         let (Some(document), condition) = archive.document(CLUSTER).await? else { return Ok(None) };
-        let backup = ClusterBackup::decode(document.body.clone()).map_err(|it| it.of(CLUSTER))?;
+        let backup = ClusterBackup::decode(document.body.clone()).map_err(|corrupt| corrupt.of(CLUSTER))?;
+
         let mut image = MetadataImage::default();
-        backup.records.into_iter().for_each(|record| image.apply(record));
+        for record in backup.records {
+            image.apply(record);
+        }
+
         if let Some((name, level)) = image.features.unknown_to(&crate::metadata::features::known()) {
             return Err(ReplicationError::Rejected(format!(
                 "the archive {} needs a newer release, with level {level} of {name}",
@@ -96,62 +123,67 @@ impl Source {
 
     /// Rewrites the marker and the metadata in a new generation. Their time stays, so that the restore can be repeated.
     pub(super) async fn fence(&mut self, claim: Claim) -> Result<(), ReplicationError> {
-        let archive = &self.archive.clone();
-        let known = self.document.writer;
-        *self = retried(&|| {
-            Box::pin(async move {
-                // The write's condition lets only one of several simultaneous restores pass this check.
-                let (marker, condition) = read_marker(archive).await?;
-                claim.require_first(marker.writer, known)?;
-                let generation = known.generation.max(marker.writer.generation) + 1;
-                let writer = Writer { generation, epoch: Writer::RESTORE_EPOCH, token: claim.token };
-                archive.put_document(MARKER, &Document { writer, ..marker }, condition).await?;
-                let source =
-                    Self::read(archive).await?.filter(|it| it.document.writer.generation < writer.generation);
-                let mut source = source.ok_or_else(overtaken)?;
-                source.document.writer = writer;
-                archive.put_document(CLUSTER, &source.document, source.condition.clone()).await?;
-                Ok(source)
-            })
-        })
-        .await?;
+        let fenced = retried(&|| Box::pin(self.try_fence(claim))).await?;
+        *self = fenced;
         Ok(())
+    }
+
+    /// Returns the metadata that it has rewritten, which may be newer than `self`.
+    async fn try_fence(&self, claim: Claim) -> Result<Self, ReplicationError> {
+        let archive = &self.archive;
+        let known = self.document.writer;
+
+        // The write's condition lets only one of several simultaneous restores pass this check.
+        let (marker, condition) = read_marker(archive).await?;
+        claim.require_first(marker.writer, known)?;
+        let generation = known.generation.max(marker.writer.generation) + 1;
+        let writer = Writer { generation, epoch: Writer::RESTORE_EPOCH, token: claim.token };
+        archive.put_document(MARKER, &Document { writer, ..marker }, condition).await?;
+
+        let mut source = Self::read(archive).await?.ok_or_else(overtaken)?;
+        if source.document.writer.generation >= generation {
+            return Err(overtaken());
+        }
+        source.document.writer = writer;
+        archive.put_document(CLUSTER, &source.document, source.condition.clone()).await?;
+        Ok(source)
     }
 
     /// The manifests of all partitions, in the order of the topics' names, each with what it has lost. With `fences`, no
     /// old leader can change them afterwards.
-    pub(super) async fn manifests(
-        &self,
-        fences: bool,
-    ) -> Result<Vec<(Stored, Option<String>)>, ReplicationError> {
+    pub(super) async fn manifests(&self, fences: bool) -> Result<Vec<Loaded>, ReplicationError> {
         let mut prefixes = Vec::new();
         for topic in self.image.topics.values() {
             prefixes.extend(topic.indexes().map(|partition| Prefix { topic: topic.id, partition }));
         }
+
         let loads = stream::iter(prefixes)
             .map(|prefix| async move { retried(&|| Box::pin(self.manifest(prefix, fences))).await });
         loads.buffered(CONCURRENT_FILLS).try_collect().await
     }
 
-    async fn manifest(
-        &self,
-        prefix: Prefix,
-        fences: bool,
-    ) -> Result<(Stored, Option<String>), ReplicationError> {
+    async fn manifest(&self, prefix: Prefix, fences: bool) -> Result<Loaded, ReplicationError> {
         let (stored, loss) = self.archive.manifest_or_rebuilt(prefix).await?;
-        let generation = self.document.writer.generation;
         if fences {
-            if stored.writer.generation > generation {
-                return Err(overtaken());
-            }
-            // A partition without records starts over with its epochs.
-            let epoch = if stored.manifest.end > 0 { stored.writer.epoch } else { 0 };
-            let writer = Writer { generation, epoch, token: 0 };
-            let document =
-                Document { writer, written_ms: self.document.written_ms, body: stored.manifest.encode() };
-            self.archive.put_document(&prefix.manifest(), &document, stored.condition.clone()).await?;
+            self.fence_manifest(prefix, &stored).await?;
         }
-        Ok((stored, loss))
+        Ok(Loaded { stored, loss })
+    }
+
+    /// Rewrites a manifest in this restore's generation.
+    async fn fence_manifest(&self, prefix: Prefix, stored: &Stored) -> Result<(), ReplicationError> {
+        let generation = self.document.writer.generation;
+        if stored.writer.generation > generation {
+            return Err(overtaken());
+        }
+
+        // A partition without records starts over with its epochs.
+        let epoch = if stored.manifest.end > 0 { stored.writer.epoch } else { 0 };
+        let writer = Writer { generation, epoch, token: 0 };
+        let document =
+            Document { writer, written_ms: self.document.written_ms, body: stored.manifest.encode() };
+        self.archive.put_document(&prefix.manifest(), &document, stored.condition.clone()).await?;
+        Ok(())
     }
 }
 
