@@ -54,7 +54,7 @@ struct Limits {
     /// Size of the key-to-offset map, in bytes.
     memory: usize,
     /// Maximum read rate, in bytes per second.
-    pace: u64,
+    rate: u64,
 }
 
 /// The ratio of a compaction's sleep time to its work time. The sleeps leave the disk free most of the time. When other
@@ -64,6 +64,8 @@ const SLEEP_RATIO: u32 = 3;
 const LOGGED_BYTES: u64 = 16 << 20;
 /// How long a compaction works between sleeps.
 const WORK_SLICE: Duration = Duration::from_millis(4);
+/// A compaction may be ahead of its rate by this much before it sleeps for that.
+const MAX_LEAD: Duration = Duration::from_millis(20);
 
 /// Maximum delay before a reduced `log.cleaner.backoff.ms` takes effect.
 const CONFIG_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -88,6 +90,7 @@ impl Throttler {
         Self { begun: now, bytes: 0, rate, works_since: now }
     }
 
+    /// Counts bytes that were processed, and sleeps if a slice of work is over.
     fn passed(&mut self, bytes: usize) {
         self.bytes += bytes as u64;
         let worked = self.works_since.elapsed();
@@ -95,10 +98,11 @@ impl Throttler {
             return;
         }
         thread::sleep(worked * SLEEP_RATIO);
-        let due = Duration::from_secs_f64(self.bytes as f64 / self.rate as f64);
-        let early = due.saturating_sub(self.begun.elapsed());
-        if early > Duration::from_millis(20) {
-            thread::sleep(early);
+
+        let time_at_rate = Duration::from_secs_f64(self.bytes as f64 / self.rate as f64);
+        let lead = time_at_rate.saturating_sub(self.begun.elapsed());
+        if lead > MAX_LEAD {
+            thread::sleep(lead);
         }
         self.works_since = Instant::now();
     }
@@ -106,36 +110,34 @@ impl Throttler {
 
 /// Runs the log cleaner until the node is dropped.
 pub(crate) async fn compact_logs(cleaner: Weak<Cleaner>) {
+    // The cleaner is upgraded only for short steps, so that neither a sleep nor a compaction keeps the node alive.
     let mut idle_since = tokio::time::Instant::now();
     loop {
-        let Some(every) = cleaner
-            .upgrade()
-            .map(|cleaner| cleaner.context.metadata().cleaner_backoff(cleaner.context.node_id()))
-        else {
-            return;
-        };
-        if idle_since.elapsed() < every {
-            tokio::time::sleep(every.saturating_sub(idle_since.elapsed()).min(CONFIG_POLL_INTERVAL)).await;
+        let Some(backoff) = cleaner.upgrade().map(|cleaner| cleaner.backoff()) else { return };
+        if idle_since.elapsed() < backoff {
+            let remaining = backoff.saturating_sub(idle_since.elapsed());
+            tokio::time::sleep(remaining.min(CONFIG_POLL_INTERVAL)).await;
             continue;
         }
-        while let Some((partition, dirty_range)) = next_log(&cleaner).await {
+
+        while let Some(Candidate { partition, dirty_range }) = next_log(&cleaner).await {
             let Ok(_no_upload) = partition.remote.cleaning.try_lock() else { break };
-            let compact = {
+            let job = {
                 let Some(cleaner) = cleaner.upgrade() else { return };
-                let (image, id) = (cleaner.context.metadata(), cleaner.context.node_id());
-                let memory = Threshold::new("offset map", 2048..=image.cleaner_memory(id)).get();
-                let limits = Limits { memory, pace: image.cleaner_rate(id) };
-                let everywhere = cleaner.compacted_by_others(&partition).await;
+                let limits = cleaner.limits();
+                let peers_compacted_upto = cleaner.compacted_by_others(&partition).await;
                 let expiry_ms = (cleaner.context.options.expiry_now)();
                 let partition = Arc::clone(&partition);
-                *lock(&cleaner.map_bytes) = dirty_range.map_bytes(memory);
-                move || compact(&partition, dirty_range, limits, everywhere, expiry_ms)
+                *lock(&cleaner.map_bytes) = dirty_range.map_bytes(limits.memory);
+                move || compact(&partition, dirty_range, limits, peers_compacted_upto, expiry_ms)
             };
-            let compacted = tasks::spawn_blocking(compact).await;
+            let joined = tasks::spawn_blocking(job).await;
+            let result = joined.unwrap_or_else(|panic| Err(ReplicationError::Storage(panic.to_string())));
+
             let Some(cleaner) = cleaner.upgrade() else { return };
             *lock(&cleaner.map_bytes) = 0;
-            match compacted.unwrap_or_else(|panic| Err(ReplicationError::Storage(panic.to_string()))) {
-                Ok(Some(cleaned)) => cleaner.compacted(&partition, cleaned),
+            match result {
+                Ok(Some(cleaned)) => cleaner.record_success(&partition, cleaned),
                 // The node is shutting down or the partition was deleted.
                 Ok(None) => break,
                 Err(error) => {
@@ -151,15 +153,30 @@ pub(crate) async fn compact_logs(cleaner: Weak<Cleaner>) {
 /// Picks the next log to compact. A log that is due for compaction may first need a checkpoint to cover its segments.
 /// If no other log is ready, waits briefly for that checkpoint, so that compaction is not delayed by a whole backoff
 /// interval.
-async fn next_log(cleaner: &Weak<Cleaner>) -> Option<(Arc<Partition>, DirtyRange)> {
+async fn next_log(cleaner: &Weak<Cleaner>) -> Option<Candidate> {
     for _ in 0..MAX_CHECKPOINT_POLLS {
-        let (dirtiest, lacks_checkpoint) = cleaner.upgrade()?.dirtiest();
-        if dirtiest.is_some() || !lacks_checkpoint {
-            return dirtiest;
+        let choice = cleaner.upgrade()?.dirtiest();
+        match choice {
+            Choice::Ready(candidate) => return Some(candidate),
+            Choice::NothingDue => return None,
+            Choice::AwaitsCheckpoint => {}
         }
         tokio::time::sleep(CHECKPOINT_POLL_INTERVAL).await;
     }
     None
+}
+
+/// A log that is due for compaction, with the part of it that a checkpoint covers.
+struct Candidate {
+    partition: Arc<Partition>,
+    dirty_range: DirtyRange,
+}
+
+enum Choice {
+    Ready(Candidate),
+    /// A log is due, but no checkpoint covers enough of it. One has been requested.
+    AwaitsCheckpoint,
+    NothingDue,
 }
 
 /// The log cleaner. Its counters reset when the node restarts.
@@ -197,40 +214,72 @@ impl Cleaner {
         *lock(&self.map_bytes)
     }
 
-    /// Returns the log with the highest dirty ratio among those due for compaction, and whether any due log is waiting
-    /// for a checkpoint.
-    fn dirtiest(&self) -> (Option<(Arc<Partition>, DirtyRange)>, bool) {
+    fn backoff(&self) -> Duration {
+        self.context.metadata().cleaner_backoff(self.context.node_id())
+    }
+
+    fn limits(&self) -> Limits {
+        let image = self.context.metadata();
+        let node = self.context.node_id();
+        let memory = Threshold::new("offset map", 2048..=image.cleaner_memory(node)).get();
+        Limits { memory, rate: image.cleaner_rate(node) }
+    }
+
+    /// Chooses the log with the highest dirty ratio among those due for compaction.
+    fn dirtiest(&self) -> Choice {
         let now_ms = (self.context.options.expiry_now)();
+        let mut candidates = Vec::new();
         let mut lacks_checkpoint = false;
-        let (mut failed, now) = (lock(&self.failed), (self.context.options.monotonic)());
-        failed.retain(|replica, _| self.context.replicas.by_replica(*replica).is_some());
-        let mut partitions = lock(&self.compacted).members(&self.context);
-        partitions.retain(|it| failed.get(&it.replica()).is_none_or(|at| now >= *at + FAILURE_BACKOFF));
-        drop(failed);
-        // Compaction would remove the tombstones of released records.
-        partitions.retain(|it| !it.has_released() && it.remote.cleaning.try_lock().is_ok());
-        let dirty = partitions.into_iter().filter_map(|partition| {
-            let log = partition.open_log().filter(|_| !partition.is_internal())?;
+        for partition in self.eligible_partitions() {
+            let Some(log) = partition.open_log() else { continue };
             let config = log.config();
-            let stable = stable_upto(&partition).filter(|_| config.cleanup_policy.compact)?;
+            if partition.is_internal() || !config.cleanup_policy.compact {
+                continue;
+            }
+            let Some(stable) = stable_upto(&partition) else { continue };
+
             let is_due = |dirty_range: &DirtyRange| {
-                let part = dirty_range.dirty as f64 / (dirty_range.clean + dirty_range.dirty) as f64;
-                part > config.min_cleanable_dirty_ratio
+                dirty_ratio(dirty_range) > config.min_cleanable_dirty_ratio
                     || now_ms.saturating_sub(dirty_range.since_ms) > config.max_compaction_lag_ms
             };
-            let all = log.dirty_range(stable, now_ms).filter(is_due)?;
+            let Some(all) = log.dirty_range(stable, now_ms).filter(is_due) else { continue };
             let covered = log.dirty_range(stable.min(partition.covered_upto()), now_ms).filter(is_due);
             lacks_checkpoint |= covered.is_none_or(|covered| covered.upto < all.upto);
-            covered.map(|dirty_range| (partition, dirty_range))
-        });
-        let part = |dirty_range: &DirtyRange| {
-            dirty_range.dirty as f64 / (dirty_range.clean + dirty_range.dirty) as f64
-        };
-        let dirtiest = dirty.max_by(|(_, a), (_, b)| part(a).total_cmp(&part(b)));
-        if lacks_checkpoint && dirtiest.is_none() {
-            self.context.flusher.cover();
+            if let Some(dirty_range) = covered {
+                candidates.push(Candidate { partition, dirty_range });
+            }
         }
-        (dirtiest, lacks_checkpoint)
+
+        let dirtiest = candidates
+            .into_iter()
+            .max_by(|one, other| dirty_ratio(&one.dirty_range).total_cmp(&dirty_ratio(&other.dirty_range)));
+        match dirtiest {
+            Some(candidate) => Choice::Ready(candidate),
+            None if lacks_checkpoint => {
+                self.context.flusher.cover();
+                Choice::AwaitsCheckpoint
+            }
+            None => Choice::NothingDue,
+        }
+    }
+
+    /// The replicas of compacted topics, except those that have failed recently, have released records, or are being
+    /// uploaded.
+    fn eligible_partitions(&self) -> Vec<Arc<Partition>> {
+        let mut failed = lock(&self.failed);
+        let now = (self.context.options.monotonic)();
+        failed.retain(|replica, _| self.context.replicas.by_replica(*replica).is_some());
+
+        let mut partitions = lock(&self.compacted).members(&self.context);
+        partitions.retain(|partition| {
+            failed.get(&partition.replica()).is_none_or(|failed_at| now >= *failed_at + FAILURE_BACKOFF)
+        });
+        drop(failed);
+
+        // Compaction would remove the tombstones of released records.
+        partitions
+            .retain(|partition| !partition.has_released() && partition.remote.cleaning.try_lock().is_ok());
+        partitions
     }
 
     /// The offset up to which all other replicas of a partition have compacted their logs; 0 if one of them does not
@@ -239,19 +288,25 @@ impl Cleaner {
         let Some(topic) = self.context.metadata().topics_by_id.get(&partition.topic_id()).cloned() else {
             return 0;
         };
-        let others = || topic.replicas_of(partition.index()).iter().filter(|it| **it != partition.replica());
-        let requested = others().filter_map(|it| Some((topic.node_of(partition.index(), *it)?, vec![*it])));
+        let index = partition.index();
+        let others = || topic.replicas_of(index).iter().filter(|replica| **replica != partition.replica());
+
+        let requested =
+            others().filter_map(|replica| Some((topic.node_of(index, *replica)?, vec![*replica])));
         let survey = self.membership.survey(requested.collect()).await;
-        others().map(|it| survey.replicas.get(it).map_or(0, |it| it.compacted_upto)).min().unwrap_or(i64::MAX)
+
+        let compacted_upto = |replica| survey.replicas.get(replica).map_or(0, |state| state.compacted_upto);
+        others().map(compacted_upto).min().unwrap_or(i64::MAX)
     }
 
-    fn compacted(&self, partition: &Partition, cleaned: CompactionResult) {
+    fn record_success(&self, partition: &Partition, cleaned: CompactionResult) {
         let CompactionResult { upto, before, after } = cleaned;
         // A topic with small segments is compacted every few seconds, so log small runs at debug level. The metrics
         // count every run.
-        match before >= LOGGED_BYTES {
-            true => tracing::info!(?partition, upto, before, after, "compacted"),
-            false => tracing::debug!(?partition, upto, before, after, "compacted"),
+        if before >= LOGGED_BYTES {
+            tracing::info!(?partition, upto, before, after, "compacted");
+        } else {
+            tracing::debug!(?partition, upto, before, after, "compacted");
         }
 
         lock(&self.failed).remove(&partition.replica());
@@ -262,16 +317,33 @@ impl Cleaner {
 
     /// Compaction statistics since startup.
     pub(crate) fn compaction_stats(&self) -> CompactionStats {
-        let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let Self { runs, read, removed, failed, .. } = self;
-        let failing_logs = lock(failed).len() as u64;
-        CompactionStats { runs: of(runs), read_bytes: of(read), removed_bytes: of(removed), failing_logs }
+        let failing_logs = lock(&self.failed).len() as u64;
+        CompactionStats {
+            runs: self.runs.load(Ordering::Relaxed),
+            read_bytes: self.read.load(Ordering::Relaxed),
+            removed_bytes: self.removed.load(Ordering::Relaxed),
+            failing_logs,
+        }
     }
 }
 
-/// The aborted transactions of each producer.
+fn dirty_ratio(range: &DirtyRange) -> f64 {
+    range.dirty as f64 / (range.clean + range.dirty) as f64
+}
+
+/// The offsets of each producer's aborted transactions.
 type Aborted = HashMap<i64, Vec<Range<i64>>>;
 
+fn load_aborted(partition: &Partition, offsets: Range<i64>) -> Result<Aborted, ReplicationError> {
+    let ended = partition.ended_in(offsets, Waiting::ForDisk)?.unwrap_or_default();
+    let mut aborted = Aborted::new();
+    for EndedTransaction { producer_id, first_offset, last_offset } in ended {
+        aborted.entry(producer_id).or_default().push(first_offset..last_offset);
+    }
+    Ok(aborted)
+}
+
+/// Compacts one log, blocking the thread. Returns `None` if the compaction was aborted.
 fn compact(
     partition: &Partition,
     dirty_range: DirtyRange,
@@ -280,55 +352,51 @@ fn compact(
     expiry_ms: i64,
 ) -> Result<Option<CompactionResult>, ReplicationError> {
     let log = partition.log();
+
     // Most logs have no transactions, so load the list of aborted transactions only when the first transactional
     // batch is found.
     let aborted: OnceLock<Result<Aborted, ReplicationError>> = OnceLock::new();
-    let load_aborted = || {
-        let ended =
-            partition.ended_in(dirty_range.from..dirty_range.upto, Waiting::ForDisk)?.unwrap_or_default();
-        let mut aborted = Aborted::new();
-        for EndedTransaction { producer_id, first_offset, last_offset } in ended {
-            aborted.entry(producer_id).or_default().push(first_offset..last_offset);
-        }
-        Ok(aborted)
-    };
     let is_aborted = |header: &BatchHeader| {
-        let aborted = aborted.get_or_init(load_aborted).as_ref();
-        let of_producer = aborted.ok().and_then(|aborted| aborted.get(&header.producer_id));
-        of_producer.is_some_and(|aborted| aborted.iter().any(|it| it.contains(&header.base_offset)))
+        let loaded = aborted.get_or_init(|| load_aborted(partition, dirty_range.from..dirty_range.upto));
+        // After a failure the answer does not matter, because `should_continue` stops the compaction.
+        let Ok(by_producer) = loaded else { return false };
+        let Some(transactions) = by_producer.get(&header.producer_id) else { return false };
+        transactions.iter().any(|offsets| offsets.contains(&header.base_offset))
     };
-    let last: HashMap<i64, i64> = partition
+
+    let last_offsets: HashMap<i64, i64> = partition
         .producers()
         .iter()
         .map(|(id, producer)| (*id, producer.batches().last().map_or(-1, |batch| batch.last_offset)))
         .collect();
-    let is_last_of_active_producer = |header: &BatchHeader| match last.get(&header.producer_id) {
-        Some(last) if header.is_control() => *last < header.base_offset,
-        Some(last) => *last == header.last_offset(),
+    let is_last_of_active_producer = |header: &BatchHeader| match last_offsets.get(&header.producer_id) {
+        Some(last_offset) if header.is_control() => *last_offset < header.base_offset,
+        Some(last_offset) => *last_offset == header.last_offset(),
         None => false,
     };
-    let mut pace = Throttler::new(limits.pace);
+
+    let mut throttler = Throttler::new(limits.rate);
     let mut should_continue = |bytes| {
-        pace.passed(bytes);
+        throttler.passed(bytes);
         partition.health() != Health::Inactive && aborted.get().is_none_or(Result::is_ok)
     };
-    // New delete horizons count from the later of the two times.
-    let doubt_ms = (partition.now_ms() - expiry_ms).max(0);
+
+    // New delete horizons count from the later of the clock and the time of expiry.
+    let expiry_lag_ms = (partition.now_ms() - expiry_ms).max(0);
     let rules = Rules {
         now_ms: expiry_ms,
-        delete_retention_ms: log.config().delete_retention_ms.saturating_add(doubt_ms),
+        delete_retention_ms: log.config().delete_retention_ms.saturating_add(expiry_lag_ms),
         open_in_snapshots: &partition.open_in_snapshots(dirty_range.upto),
         peers_compacted_upto,
         is_aborted: &is_aborted,
         is_last_of_active_producer: &is_last_of_active_producer,
     };
-    let memory = limits.memory;
-    let owns_directory = partition.directory_owner();
+
     let cleaned = log.compact(&mut CompactionJob {
         dirty_range,
         rules,
-        memory,
-        owns_directory,
+        memory: limits.memory,
+        owns_directory: partition.directory_owner(),
         should_continue: &mut should_continue,
     });
     // Other errors may concern the new segment, and so say nothing about the replica's data.
@@ -358,10 +426,10 @@ mod tests {
     #[test]
     fn throttler_limits_rate_and_duty_cycle() {
         let mut pace = Throttler::new(10_000);
-        (0..10).for_each(|_| {
+        for _ in 0..10 {
             thread::sleep(WORK_SLICE);
             pace.passed(100);
-        });
+        }
         let took = pace.begun.elapsed();
         assert!(took >= WORK_SLICE * 10 * (1 + SLEEP_RATIO), "{took:?}");
         pace.passed(1000);

@@ -32,16 +32,21 @@ const TRIM_TIMEOUT: Duration = Duration::from_secs(1);
 /// retention check.
 const RECLAIM_INTERVAL: Duration = Duration::from_millis(250);
 const RECLAIM_STEPS: u32 = 240;
+/// A replica that awaits a checkpoint asks for one in each of this many first steps, and then once in as many.
+const CHECKPOINT_STEPS: u32 = 8;
 
 /// The replicas that are still advancing their log start offset. Later retention passes skip them.
 type Trimming = Arc<Mutex<HashSet<ReplicaId>>>;
 
 /// A guard that removes a replica from `Trimming` when dropped.
-struct Claim(Trimming, ReplicaId);
+struct Claim {
+    trimming: Trimming,
+    replica: ReplicaId,
+}
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        lock(&self.0).remove(&self.1);
+        lock(&self.trimming).remove(&self.replica);
     }
 }
 
@@ -73,18 +78,21 @@ impl Retention {
     /// Asks the leaders of this node's followers for their log start offsets; see [`Partition::follow_log_start`].
     pub(crate) async fn follow_log_starts(&self) {
         let mut followers = self.context.partitions();
-        followers.retain(|(_, _, it)| !it.is_internal() && it.is_waiting() && it.size() > 0);
-        let partitions = Vec::from_iter(followers.iter().map(|(topic, index, _)| (&**topic, *index)));
+        followers
+            .retain(|(_, _, replica)| !replica.is_internal() && replica.is_waiting() && replica.size() > 0);
+        let partitions: Vec<_> = followers.iter().map(|(topic, index, _)| (&**topic, *index)).collect();
+
         // In this order, a trim between the two requests cannot look like a release.
-        let local = match self.context.metadata().archive {
+        let local_offsets = match self.context.metadata().archive {
             Some(_) => self.membership.local_offsets_at_leaders(&partitions).await,
             None => vec![None; partitions.len()],
         };
         let offsets = self.membership.offsets_at_leaders(&partitions).await;
-        for (((_, _, follower), offsets), local) in followers.iter().zip(offsets).zip(local) {
-            if let Some(offsets) = offsets {
-                follower.follow_log_start(offsets.start, local.map_or(0, |it| it.start));
-            }
+
+        for (((_, _, follower), offsets), local) in followers.iter().zip(offsets).zip(local_offsets) {
+            let Some(offsets) = offsets else { continue };
+            let local_start = local.map_or(0, |local| local.start);
+            follower.follow_log_start(offsets.start, local_start);
         }
     }
 
@@ -98,13 +106,15 @@ impl Retention {
             );
             return;
         }
+
         let defaults = self.context.replicas.log_defaults(&self.context.metadata());
         let trims = FuturesUnordered::new();
         for (topic, _, partition) in self.context.partitions() {
-            if !visit(&partition) || !lock(&self.trimming).insert(partition.replica()) {
+            if !visit(&partition) {
                 continue;
             }
-            let claim = Claim(Arc::clone(&self.trimming), partition.replica());
+            let Some(claim) = self.claim(partition.replica()) else { continue };
+
             let config = log_config(&topic, &defaults);
             trims.push(async move {
                 let expired = partition.retain(&config, now_ms, is_urgent).await;
@@ -112,18 +122,28 @@ impl Retention {
                 (partition, expired)
             });
         }
-        let run = tasks::spawn(log_results(trims));
-        // a panic was logged where it happened
-        match self.context.peer_transport {
-            Some(_) => drop(tokio::time::timeout(TRIM_TIMEOUT, run).await),
-            None => drop(run.await),
+
+        // The results are dropped: a panic was logged where it happened.
+        let pass = tasks::spawn(log_results(trims));
+        if self.context.peer_transport.is_some() {
+            let _ = tokio::time::timeout(TRIM_TIMEOUT, pass).await;
+        } else {
+            let _ = pass.await;
         }
+    }
+
+    /// `None` if an earlier pass is still trimming the replica.
+    fn claim(&self, replica: ReplicaId) -> Option<Claim> {
+        let is_free = lock(&self.trimming).insert(replica);
+        is_free.then(|| Claim { trimming: Arc::clone(&self.trimming), replica })
     }
 }
 
 /// Frees the space of trimmed records within segments, until the node is dropped. It copies one segment at a time.
 pub(crate) async fn reclaim_space(context: Weak<NodeContext>) {
-    let Some(added) = context.upgrade().map(|it| Arc::clone(&it.space.backlog.added)) else { return };
+    let Some(added) = context.upgrade().map(|context| Arc::clone(&context.space.backlog.added)) else {
+        return;
+    };
     let mut steps_left = BTreeMap::new();
     loop {
         if steps_left.is_empty() {
@@ -131,60 +151,75 @@ pub(crate) async fn reclaim_space(context: Weak<NodeContext>) {
             let _ = tokio::time::timeout(RECLAIM_INTERVAL * RECLAIM_STEPS, added.notified()).await;
         }
         tokio::time::sleep(RECLAIM_INTERVAL).await;
-        let Some(new) = context.upgrade().map(|it| it.space.backlog.take()) else { return };
-        steps_left.extend(new.into_iter().map(|replica| (replica, RECLAIM_STEPS)));
-        let is_enabled = context.upgrade().is_some_and(|it| it.metadata().features.level(RETENTION) > 0);
-        let mut lacks_checkpoint = false;
+
+        let Some(backlog) = context.upgrade().map(|context| context.space.backlog.take()) else { return };
+        steps_left.extend(backlog.into_iter().map(|replica| (replica, RECLAIM_STEPS)));
+
+        let is_enabled =
+            context.upgrade().is_some_and(|context| context.metadata().features.level(RETENTION) > 0);
+        let mut needs_checkpoint = false;
         for (replica, left) in std::mem::take(&mut steps_left) {
-            let Some(partition) = context.upgrade().and_then(|it| it.replicas.by_replica(replica)) else {
+            let Some(partition) = context.upgrade().and_then(|context| context.replicas.by_replica(replica))
+            else {
                 continue;
             };
             // The level is raised just after the first trim that needs it.
             let awaited = if is_enabled { partition.reclaim().await } else { Some(Awaited::Purge) };
             let Some(awaited) = awaited else { continue };
+
             // Checkpoints are expensive, and do not help while the end of the segment is uncommitted.
-            lacks_checkpoint |=
-                awaited == Awaited::Checkpoint && (RECLAIM_STEPS - left < 8 || left.is_multiple_of(8));
-            steps_left.extend((left > 0).then(|| (replica, left - 1)));
+            let may_ask = RECLAIM_STEPS - left < CHECKPOINT_STEPS || left.is_multiple_of(CHECKPOINT_STEPS);
+            if awaited == Awaited::Checkpoint && may_ask {
+                needs_checkpoint = true;
+            }
+            if left > 0 {
+                steps_left.insert(replica, left - 1);
+            }
         }
-        if lacks_checkpoint && let Some(flusher) = context.upgrade().map(|it| Arc::clone(&it.flusher)) {
+
+        if needs_checkpoint
+            && let Some(flusher) = context.upgrade().map(|context| Arc::clone(&context.flusher))
+        {
             // A panic was logged where it happened.
             let _ = tasks::spawn_blocking(move || flusher.cover()).await;
         }
     }
 }
 
+/// Drives the trims to their end, and logs what they have removed.
 async fn log_results(
     mut trims: FuturesUnordered<
         impl Future<Output = (Arc<Partition>, Result<Option<Expired>, ReplicationError>)>,
     >,
 ) {
-    let (mut partitions, mut segments, mut bytes) = (0, 0, 0);
-    while let Some((partition, expired)) = trims.next().await {
-        match expired {
-            Ok(None) => {}
-            Ok(Some(expired)) if partitions < LOGGED_PARTITIONS => {
-                partitions += 1;
-                let Expired { segments, bytes, log_start, reason } = expired;
-                tracing::info!(
-                    ?partition,
-                    segments,
-                    bytes,
-                    log_start,
-                    reason,
-                    "retention removed old records"
-                );
+    let mut trimmed_partitions = 0;
+    let mut unlogged_segments = 0;
+    let mut unlogged_bytes = 0;
+    while let Some((partition, result)) = trims.next().await {
+        let Expired { segments, bytes, log_start, reason } = match result {
+            Ok(Some(expired)) => expired,
+            Ok(None) => continue,
+            Err(error) => {
+                tracing::debug!(%error, ?partition, "retention failed; will retry");
+                continue;
             }
-            Ok(Some(expired)) => {
-                partitions += 1;
-                segments += expired.segments;
-                bytes += expired.bytes;
-            }
-            Err(error) => tracing::debug!(%error, ?partition, "retention failed; will retry"),
+        };
+
+        trimmed_partitions += 1;
+        if trimmed_partitions <= LOGGED_PARTITIONS {
+            tracing::info!(?partition, segments, bytes, log_start, reason, "retention removed old records");
+        } else {
+            unlogged_segments += segments;
+            unlogged_bytes += bytes;
         }
     }
-    if partitions > LOGGED_PARTITIONS {
-        let partitions = partitions - LOGGED_PARTITIONS;
-        tracing::info!(partitions, segments, bytes, "retention removed old records of more partitions");
+
+    if trimmed_partitions > LOGGED_PARTITIONS {
+        tracing::info!(
+            partitions = trimmed_partitions - LOGGED_PARTITIONS,
+            segments = unlogged_segments,
+            bytes = unlogged_bytes,
+            "retention removed old records of more partitions"
+        );
     }
 }
