@@ -93,12 +93,14 @@ impl Elections {
         if self.context.peer_transport.is_none() {
             return;
         }
+
         self.membership.begin_leaving();
         let moves = self.shutdown_moves();
         if moves.is_empty() {
             return;
         }
         self.context.note("transferring leadership: this node is shutting down", names(&moves));
+
         let limit = SHUTDOWN_TRANSFER_TIMEOUT + SHUTDOWN_TIME_PER_LEADER * moves.len() as u32;
         let moved = async {
             self.transfer_all(moves).await;
@@ -111,7 +113,7 @@ impl Elections {
 
     /// The Raft groups whose leadership can be transferred. Those in use come first, in case the time runs out.
     fn shutdown_moves(&self) -> Vec<Arc<Partition>> {
-        let shared = self.context.replicas.partitions().into_iter().filter(|it| !it.is_alone());
+        let shared = self.context.replicas.partitions().into_iter().filter(|partition| !partition.is_alone());
         let mut moves: Vec<_> = std::iter::once(Arc::clone(&self.context.metadata))
             .chain(shared)
             .filter(|partition| self.shutdown_successor(partition).is_some())
@@ -129,6 +131,7 @@ impl Elections {
             }
         };
         stream::iter(moves.clone()).for_each_concurrent(MAX_SHUTDOWN_TRANSFERS, transfer).await;
+
         let elected = async {
             for partition in &moves {
                 while partition.leader().is_none() {
@@ -144,7 +147,11 @@ impl Elections {
         if partition.replica() == self.context.metadata.replica() {
             return self.metadata_successor();
         }
-        partition.offsets().ok()?;
+        let is_leader = partition.offsets().is_ok();
+        if !is_leader {
+            return None;
+        }
+
         let image = self.context.metadata();
         let topic = image.topics_by_id.get(&partition.topic_id())?;
         // Prefer a successor that is known to be able to reach this node. Right after startup, no heartbeat has
@@ -189,39 +196,47 @@ impl Elections {
         partition: &Partition,
         topic: &'a TopicInfo,
     ) -> impl Iterator<Item = (i32, ReplicaId)> + 'a {
-        let (in_sync, own) = (partition.in_sync(), self.context.node_id());
-        let (image, voters) = (self.context.metadata(), partition.voters());
-        let replicas = topic.replicas_of(partition.index()).iter().copied();
-        let nodes = usize::try_from(partition.index()).ok().and_then(|at| topic.partitions.get(at));
-        let placed = nodes.into_iter().flatten().copied().zip(replicas).enumerate();
-        placed
-            .filter(move |(place, (node, replica))| {
-                in_sync >> place & 1 == 1
+        let in_sync = partition.in_sync();
+        let own = self.context.node_id();
+        let image = self.context.metadata();
+        let voters = partition.voters();
+
+        assignment(topic, partition.index())
+            .enumerate()
+            .filter(move |(position, (node, replica))| {
+                in_sync & (1 << position) != 0
                     && *node != own
                     && voters.contains(&replica.0)
                     && !topic.moves.joining.contains(replica)
                     && image.node_state(*node) == NodeState::Serves
             })
-            .map(|(_, placed)| placed)
+            .map(|(_, voter)| voter)
     }
 
     /// Chooses the next controller, as (node, replica): the most up-to-date of the other live metadata voters. Prefers
     /// nodes that are not about to stop. Returns `None` if this node is not the controller.
     fn metadata_successor(&self) -> Option<(i32, ReplicaId)> {
-        let (progress, _) = self.context.metadata.progress().filter(|_| self.context.is_metadata_leader())?;
-        let (image, voters) = (self.context.metadata(), self.context.metadata.voters());
-        let others = progress
+        let metadata = &self.context.metadata;
+        let (progress, _) = metadata.progress()?;
+        if !self.context.is_metadata_leader() {
+            return None;
+        }
+
+        let image = self.context.metadata();
+        let voters = metadata.voters();
+        let other_voters = progress
             .into_iter()
-            .filter(|(it, _)| *it != self.context.metadata.replica() && voters.contains(&it.0));
-        let live = others.filter_map(|(replica, index)| {
+            .filter(|(replica, _)| *replica != metadata.replica() && voters.contains(&replica.0));
+        let ranked = other_voters.filter_map(|(replica, matched)| {
             let node = self
                 .context
-                .node_of_replica(&self.context.metadata, replica)
+                .node_of_replica(metadata, replica)
                 .filter(|node| self.membership.is_alive(*node))?;
             let serves = image.node_state(node) == NodeState::Serves;
-            Some((serves, self.membership.accepts_leadership(node), index, (node, replica)))
+            let preference = (serves, self.membership.accepts_leadership(node), matched);
+            Some((preference, (node, replica)))
         });
-        live.max().map(|(.., to)| to)
+        ranked.max().map(|(_, successor)| successor)
     }
 
     /// Transfers a partition's leadership to another replica. Writes are rejected during the transfer, and clients
@@ -233,24 +248,22 @@ impl Elections {
     ) {
         // If the controller role is being transferred, first let the metadata changes in progress finish. New changes
         // wait during the transfer, and are then forwarded to the new controller.
-        let _no_decisions = match partition.replica() == self.context.metadata.replica() {
-            true => tokio::time::timeout(TRANSFER_TIMEOUT, self.controller.pause_requests()).await.ok(),
-            false => None,
+        let _paused_requests = if partition.replica() == self.context.metadata.replica() {
+            tokio::time::timeout(TRANSFER_TIMEOUT, self.controller.pause_requests()).await.ok()
+        } else {
+            None
         };
+
         let peer_transport = self.context.peer_transport.clone();
-        let (runtime, is_unreachable) =
-            (partition.lane().runtime().clone(), self.membership.is_unreachable());
-        let moves = async move {
+        let runtime = partition.lane().runtime().clone();
+        let is_unreachable = self.membership.is_unreachable();
+        let transfer = async move {
             let Some(raft_handle) = partition.awake().await else { return };
             let _ = raft_handle.trigger().transfer_leader(replica.0).await;
-            let led_here = async || {
-                while partition.offsets().is_ok() {
-                    tokio::time::sleep(Duration::from_millis(2)).await;
-                }
-            };
-            if tokio::time::timeout(TRANSFER_TIMEOUT, led_here()).await.is_ok() {
+            if wait_until_deposed(&partition).await {
                 return;
             }
+
             if let Some(peer_transport) = peer_transport
                 && let Some(address) = peer_transport.registry.address_of_node(node)
             {
@@ -259,24 +272,28 @@ impl Elections {
                     node,
                     "a leader transfer timed out; asking its target to start an election"
                 );
-                let replica = replica.0.to_be_bytes().to_vec().into();
+                let body = replica.0.to_be_bytes().to_vec().into();
                 let _ = peer_transport
-                    .send_request(&address, NodeRequest::TakeOver, replica, TRANSFER_TIMEOUT)
+                    .send_request(&address, NodeRequest::TakeOver, body, TRANSFER_TIMEOUT)
                     .await;
             }
-            if tokio::time::timeout(TRANSFER_TIMEOUT, led_here()).await.is_err() {
-                // After a transfer attempt, openraft rejects writes until the next election.
-                match is_unreachable {
-                    // The transfer target is unreachable, so it may have won the election without this node knowing. Do
-                    // not campaign against it.
-                    true => candidate::step_down(&partition).await,
-                    false => candidate::step_down_and_campaign(&partition).await,
-                }
+            if wait_until_deposed(&partition).await {
+                return;
+            }
+
+            // After a transfer attempt, openraft rejects writes until the next election.
+            if is_unreachable {
+                // No peer can reach this node, so the target may have won the election without this node knowing. Do
+                // not campaign against it.
+                candidate::step_down(&partition).await;
+            } else {
+                candidate::step_down_and_campaign(&partition).await;
             }
         };
+
         // Spawn, so that the transfer completes even if the caller is cancelled. A join error is expected during
         // shutdown.
-        let _ = runtime.spawn(tasks::boxed(moves)).await;
+        let _ = runtime.spawn(tasks::boxed(transfer)).await;
     }
 
     /// Transfers a partition's leadership to node `to`, forwarding the request to the current leader if needed.
@@ -293,19 +310,22 @@ impl Elections {
         if leader.node == to {
             return Err(NotMoved::AlreadyLeader);
         }
+
         if leader.node == self.context.node_id() {
-            let here = self.context.replicas.partition(topic.id, partition).ok_or(NotMoved::CannotLead)?;
+            let local = self.context.replicas.partition(topic.id, partition).ok_or(NotMoved::CannotLead)?;
             let successor =
-                self.successors(&here, topic).find(|(node, _)| *node == to).ok_or(NotMoved::CannotLead)?;
-            self.transfer_leadership(here, successor).await;
+                self.successors(&local, topic).find(|(node, _)| *node == to).ok_or(NotMoved::CannotLead)?;
+            self.transfer_leadership(local, successor).await;
             return Ok(());
         }
+
         let peer_transport = self.context.peer_transport.as_ref().ok_or(NotMoved::CannotLead)?;
         let address = peer_transport.registry.address_of_node(leader.node).ok_or(NotMoved::CannotLead)?;
         let mut body = BytesMut::with_capacity(24);
         body.put_slice(topic.id.as_bytes());
         body.put_i32(partition);
         body.put_i32(to);
+
         let moved = peer_transport
             .send_request(&address, NodeRequest::MoveLeader, body.freeze(), SHUTDOWN_TRANSFER_TIMEOUT)
             .await;
@@ -318,6 +338,22 @@ impl Elections {
             candidate::start_election(&partition).await;
         }
     }
+}
+
+/// A partition's replicas as (node, replica), in assignment order.
+fn assignment(topic: &TopicInfo, partition: i32) -> impl Iterator<Item = (i32, ReplicaId)> {
+    let nodes = usize::try_from(partition).ok().and_then(|index| topic.partitions.get(index));
+    nodes.into_iter().flatten().copied().zip(topic.replicas_of(partition).iter().copied())
+}
+
+/// Waits until the local replica no longer leads. Returns `false` if it still does after `TRANSFER_TIMEOUT`.
+async fn wait_until_deposed(partition: &Partition) -> bool {
+    let deposed = async {
+        while partition.offsets().is_ok() {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    };
+    tokio::time::timeout(TRANSFER_TIMEOUT, deposed).await.is_ok()
 }
 
 fn names<'a>(partitions: impl IntoIterator<Item = &'a Arc<Partition>>) -> Vec<String> {

@@ -36,23 +36,22 @@ impl Elections {
             requested.entry(*node).or_default().push(*replica);
         }
         let survey = self.membership.survey(requested).await;
+
+        let is_disk_full = self.context.space.admit().is_err();
+        let limit = if is_disk_full { MAX_CONCURRENT_ELECTIONS.get() } else { MAX_CONCURRENT_TRANSFERS };
         let moves = candidates.into_iter().filter_map(|(partition, successors)| {
-            Some((partition, successors.into_iter().find(|(_, replica)| survey.is_intact(*replica))?))
+            let successor = successors.into_iter().find(|(_, replica)| survey.is_intact(*replica))?;
+            Some((partition, successor))
         });
-        let moves: Vec<_> = moves
-            .take(if self.context.space.admit().is_err() {
-                MAX_CONCURRENT_ELECTIONS.get()
-            } else {
-                MAX_CONCURRENT_TRANSFERS
-            })
-            .collect();
+        let moves: Vec<_> = moves.take(limit).collect();
         if !moves.is_empty() {
-            self.context.note(
-                &format!("transferring leadership: {reason}"),
-                names(moves.iter().map(|(partition, _)| partition)),
-            );
+            let names = names(moves.iter().map(|(partition, _)| partition));
+            self.context.note(&format!("transferring leadership: {reason}"), names);
         }
-        join_all(moves.into_iter().map(|(partition, to)| self.transfer_leadership(partition, to))).await.len()
+
+        let transfers =
+            moves.into_iter().map(|(partition, successor)| self.transfer_leadership(partition, successor));
+        join_all(transfers).await.len()
     }
 
     /// Transfers leadership away when no peer can reach this node. The leaders on this node can still replicate, but
@@ -63,7 +62,11 @@ impl Elections {
         let image = self.context.metadata();
         let candidates = self.context.replicas.partitions().into_iter().filter_map(|partition| {
             let topic = image.topics_by_id.get(&partition.topic_id())?;
-            partition.offsets().ok().filter(|_| !self.membership.may_be_replaced(&partition))?;
+            let is_leader = partition.offsets().is_ok();
+            if !is_leader || self.membership.may_be_replaced(&partition) {
+                return None;
+            }
+
             let nodes: Vec<_> = topic.counted_nodes(partition.index()).collect();
             let successors = self.willing_successors(&partition, topic);
             let successors: Vec<_> =
@@ -80,20 +83,67 @@ impl Elections {
         let image = self.context.metadata();
         let candidates = self.context.replicas.partitions().into_iter().filter_map(|partition| {
             let topic = image.topics_by_id.get(&partition.topic_id())?;
-            partition.offsets().ok().filter(|_| {
-                !self.membership.may_be_replaced(&partition) && partition.awaits_commit_after().is_none()
-            })?;
+            let is_leader = partition.offsets().is_ok();
+            if !is_leader
+                || self.membership.may_be_replaced(&partition)
+                || partition.awaits_commit_after().is_some()
+            {
+                return None;
+            }
+
             let successors: Vec<_> = self.successors(&partition, topic).collect();
             (!successors.is_empty()).then_some((partition, successors))
         });
         self.transfer_leaders(candidates.collect(), "another leader on this node could not commit").await
+    }
+
+    /// Transfers all leaderships if this node is being drained, and those of user topics if its disk is full. Otherwise
+    /// transfers those that the preferred replica can take. Returns the number of leaderships transferred.
+    async fn rebalance(&self, not_preferred: &mut Subset, is_disk_full: bool) -> usize {
+        let image = self.context.metadata();
+        let is_draining =
+            image.node_state(self.context.node_id()) != NodeState::Serves || self.membership.is_leaving();
+        let partitions = if is_draining || is_disk_full {
+            self.context.replicas.partitions()
+        } else {
+            not_preferred.members(&self.context)
+        };
+
+        let candidates = partitions.into_iter().filter_map(|partition| {
+            let topic = image.topics_by_id.get(&partition.topic_id())?;
+            let preferred = *topic.replicas_of(partition.index()).first()?;
+            let is_leader = partition.offsets().is_ok();
+            if !is_leader {
+                return None;
+            }
+
+            let must_leave = is_draining || (is_disk_full && !partition.is_internal());
+            let successors: Vec<_> = if must_leave {
+                self.any_successors(&partition, topic).collect()
+            } else {
+                self.successors(&partition, topic)
+                    .filter(|(_, replica)| *replica == preferred && partition.is_followed_by(preferred))
+                    .collect()
+            };
+            (!successors.is_empty()).then_some((partition, successors))
+        });
+
+        let reason = if is_draining {
+            "this node is being drained"
+        } else if is_disk_full {
+            "this node's disk is full"
+        } else {
+            "preferred leader election"
+        };
+        self.transfer_leaders(candidates.collect(), reason).await
     }
 }
 
 /// Moves leadership to preferred replicas once they are in sync. Also moves leadership away from this node while the
 /// node has a full disk, is unreachable or is in maintenance. Runs until the node is dropped.
 pub(crate) async fn balance_leaders(elections: Weak<Elections>) {
-    let (mut due, mut is_urgent) = (Instant::now() + INTERVAL, false);
+    let mut due = Instant::now() + INTERVAL;
+    let mut is_urgent = false;
     let mut not_preferred = Subset::new(|image, partition| {
         let preferred = |topic: &Arc<TopicInfo>| topic.replicas_of(partition.index()).first().copied();
         partition.offsets().is_ok()
@@ -102,51 +152,33 @@ pub(crate) async fn balance_leaders(elections: Weak<Elections>) {
     loop {
         tokio::time::sleep(if is_urgent { URGENT_INTERVAL } else { BUSY_INTERVAL }).await;
         let Some(elections) = elections.upgrade() else { return };
-        if elections.context.replicas.progress().stays_unreachable() {
+
+        let progress = elections.context.replicas.progress();
+        if progress.stays_unreachable() {
             elections.leave_unreachable().await;
             is_urgent = false;
             continue;
         }
-        let progress = elections.context.replicas.progress();
+
         if progress.take_was_replaced() {
-            while elections.leave_after_replacement().await >= MAX_CONCURRENT_TRANSFERS
-                && progress.is_on_probation()
-            {}
+            loop {
+                let moved = elections.leave_after_replacement().await;
+                if moved < MAX_CONCURRENT_TRANSFERS || !progress.is_on_probation() {
+                    break;
+                }
+            }
         }
+
         // While the disk is full, every leader on this node rejects writes, including newly elected leaders. So look
         // for leaderships to transfer on every iteration.
-        let is_full = elections.context.space.admit().is_err();
-        if !is_full && !is_urgent && Instant::now() < due {
+        let is_disk_full = elections.context.space.admit().is_err();
+        if !is_disk_full && !is_urgent && Instant::now() < due {
             continue;
         }
-        let image = elections.context.metadata();
-        let serves = image.node_state(elections.context.node_id()) == NodeState::Serves
-            && !elections.membership.is_leaving();
-        let partitions = match serves && !is_full {
-            true => not_preferred.members(&elections.context),
-            false => elections.context.replicas.partitions(),
-        };
-        let candidates = partitions.into_iter().filter_map(|partition| {
-            let topic = image.topics_by_id.get(&partition.topic_id())?;
-            let first = *topic.replicas_of(partition.index()).first()?;
-            partition.offsets().ok()?;
-            let leaves = !serves || is_full && !partition.is_internal();
-            let successors: Vec<_> = match leaves {
-                true => elections.any_successors(&partition, topic).collect(),
-                false => elections
-                    .successors(&partition, topic)
-                    .filter(|(_, replica)| *replica == first && partition.is_followed_by(first))
-                    .collect(),
-            };
-            (!successors.is_empty()).then_some((partition, successors))
-        });
-        let reason = match (serves, is_full) {
-            (false, _) => "this node is being drained",
-            (true, true) => "this node's disk is full",
-            (true, false) => "preferred leader election",
-        };
-        let moved = elections.transfer_leaders(candidates.collect(), reason).await;
-        is_urgent = is_full && moved >= MAX_CONCURRENT_TRANSFERS;
-        due = Instant::now() + if moved >= MAX_CONCURRENT_TRANSFERS { BUSY_INTERVAL } else { INTERVAL };
+
+        let moved = elections.rebalance(&mut not_preferred, is_disk_full).await;
+        let has_backlog = moved >= MAX_CONCURRENT_TRANSFERS;
+        is_urgent = is_disk_full && has_backlog;
+        due = Instant::now() + if has_backlog { BUSY_INTERVAL } else { INTERVAL };
     }
 }

@@ -65,16 +65,20 @@ async fn elect_and_wait(partition: &Arc<Partition>, later_term: Option<u64>) -> 
             return false;
         }
     }
-    let (before, begun) = (partition.vote(), Instant::now());
+
+    let before = partition.vote();
+    let begun = Instant::now();
     start_election(partition).await;
+
     let wait = async {
         // Campaigning again before the vote is persisted would only waste terms.
         while partition.vote() == before && begun.elapsed() < VOTE_PERSIST_TIMEOUT {
             tokio::time::sleep(ELECTION_CHECK_INTERVAL).await;
         }
+
         // The other syncs of the election may be as slow as that one. Keep denying pre-votes meanwhile.
         let expected = (begun.elapsed() * SYNCS_PER_ELECTION).min(VOTE_PERSIST_TIMEOUT);
-        let is_candidate = || partition.vote().is_some_and(|it| it.node == partition.replica().0);
+        let is_candidate = || partition.vote().is_some_and(|vote| vote.node == partition.replica().0);
         tokio::time::sleep_until(begun + LEADERLESS_TIMEOUT).await;
         while is_candidate() && begun.elapsed() < expected {
             tokio::time::sleep(ELECTION_CHECK_INTERVAL).await;
@@ -95,49 +99,67 @@ pub(crate) async fn step_down_and_campaign(partition: &Arc<Partition>) {
     start_election(partition).await;
 }
 
+/// Enters the next term, which ends the replica's leadership.
 pub(super) async fn step_down(partition: &Arc<Partition>) {
     if let Some(vote) = partition.vote() {
         partition.enter_term(vote.term + 1).await;
     }
 }
 
-/// Runs a pre-vote, which changes no state. Returns `None` if no quorum grants the pre-vote, and `Some(None)` if
-/// this replica can campaign right away. `Some(Some(term))` means that the replica must first advance to `term`.
-pub(super) async fn pre_vote(partition: &Partition, transport: &dyn Transport) -> Option<Option<u64>> {
-    let Some(vote) = partition.vote().filter(|_| partition.is_online()) else { return Some(None) };
-    let voter_sets = partition.voter_sets();
-    let wins = |granted: &BTreeSet<u64>| {
-        voter_sets.iter().all(|voters| 2 * voters.intersection(granted).count() > voters.len())
+/// The result of a pre-vote.
+pub(super) enum PreVote {
+    /// The replica may campaign. It must first advance to `later_term`, if a voter is in one.
+    Granted {
+        later_term: Option<u64>,
+    },
+    Denied,
+}
+
+/// Asks the voters whether they would elect this replica. That changes no state.
+pub(super) async fn pre_vote(partition: &Partition, transport: &dyn Transport) -> PreVote {
+    let vote = match partition.vote() {
+        Some(vote) if partition.is_online() => vote,
+        _ => return PreVote::Granted { later_term: None },
     };
+
+    let voter_sets = partition.voter_sets();
     let last = partition.log().last_log_id().map(to_raft);
     let own = partition.replica().0;
-    let others: BTreeSet<u64> = voter_sets.iter().flatten().copied().filter(|it| *it != own).collect();
-    let mut requested: FuturesUnordered<_> = others
+    let others: BTreeSet<u64> = voter_sets.iter().flatten().copied().filter(|voter| *voter != own).collect();
+    // Each request yields the voter and its term if the pre-vote is granted.
+    let mut requests: FuturesUnordered<_> = others
         .into_iter()
-        .map(async |replica| {
+        .map(async |voter| {
             let target = Target {
                 topic: partition.topic_id(),
                 partition: partition.index(),
-                replica: ReplicaId(replica),
+                replica: ReplicaId(voter),
             };
-            let response = transport.vote(target, VoteRequest::new(vote_to_raft(vote), last), true).await;
-            response.ok().filter(|it| it.vote_granted).map(|it| (replica, it.vote.leader_id.term))
+            let response =
+                transport.vote(target, VoteRequest::new(vote_to_raft(vote), last), true).await.ok()?;
+            response.vote_granted.then_some((voter, response.vote.leader_id.term))
         })
         .collect();
+
+    let is_quorum = |granted: &BTreeSet<u64>| {
+        voter_sets.iter().all(|voters| 2 * voters.intersection(granted).count() > voters.len())
+    };
     let mut terms = BTreeMap::from([(own, vote.term)]);
-    while !wins(&terms.keys().copied().collect()) {
-        terms.extend(requested.next().await?);
+    while !is_quorum(&terms.keys().copied().collect()) {
+        let Some(granted) = requests.next().await else { return PreVote::Denied };
+        terms.extend(granted);
     }
     if vote.committed {
-        return Some(None);
+        return PreVote::Granted { later_term: None };
     }
-    // A rival candidate from the last election may not have responded yet. Wait briefly for the remaining responses
-    // to learn its term.
-    let rest = async {
-        while let Some(granted) = requested.next().await {
+
+    // The last election had no winner, and a rival candidate may not have responded yet. Wait briefly for the remaining
+    // responses to learn its term.
+    let remaining = async {
+        while let Some(granted) = requests.next().await {
             terms.extend(granted);
         }
     };
-    let _ = tokio::time::timeout(ELECTION_CHECK_INTERVAL, rest).await;
-    Some(terms.into_values().max().filter(|term| *term > vote.term))
+    let _ = tokio::time::timeout(ELECTION_CHECK_INTERVAL, remaining).await;
+    PreVote::Granted { later_term: terms.into_values().max().filter(|term| *term > vote.term) }
 }

@@ -46,22 +46,29 @@ impl Scan {
         elections: &Elections,
         pending: impl Iterator<Item = PartitionKey>,
     ) -> Vec<Arc<Partition>> {
-        let (context, membership) = (&*elections.context, &elections.membership);
-        let local = self.local.changed(context);
-        let (version, reported) = membership.reported_since(self.reported);
+        let context = &*elections.context;
+        let changed_locally = self.local.changed(context);
+        let (version, reported) = elections.membership.reported_since(self.reported);
         self.reported = version;
-        let before = std::mem::replace(&mut self.views, membership.views());
-        let is_due = self.full_scan_at.is_some_and(|at| at <= Instant::now());
-        let (false, Some(mut keys), Some(reported)) = (is_due, local, reported) else {
-            self.full_scan_at = None;
-            return context.replicas.partitions();
+        let views_before = std::mem::replace(&mut self.views, elections.membership.views());
+
+        // A full scan is also needed if either list of changes is unknown.
+        let is_full_scan_due = self.full_scan_at.is_some_and(|at| at <= Instant::now());
+        let (mut keys, reported) = match (changed_locally, reported) {
+            (Some(keys), Some(reported)) if !is_full_scan_due => (keys, reported),
+            _ => {
+                self.full_scan_at = None;
+                return context.replicas.partitions();
+            }
         };
-        keys.extend(reported.iter().map(|it| (it.topic, it.partition)));
-        keys.extend(self.shared.with(context, &changed_nodes(&before, &self.views, context.node_id())));
-        if !keys.is_empty() || before != self.views {
+
+        keys.extend(reported.iter().map(|report| (report.topic, report.partition)));
+        keys.extend(self.shared.with(context, &changed_nodes(&views_before, &self.views, context.node_id())));
+        if !keys.is_empty() || views_before != self.views {
             let delay = FULL_SCAN_DELAY.max(FULL_SCAN_DELAY_PER_REPLICA * context.replicas.count() as u32);
             self.full_scan_at.get_or_insert_with(|| Instant::now() + delay);
         }
+
         keys.extend(pending);
         context.replicas.select(keys)
     }
@@ -76,6 +83,8 @@ fn changed_nodes(before: &Views, now: &Views, own: i32) -> BTreeSet<i32> {
             changed.insert(*peer);
             continue;
         };
+
+        // Negative numbers are flags.
         let nodes = before.iter().chain(now).filter(|node| **node >= 0);
         let flipped = nodes.filter(|node| before.contains(node) != now.contains(node));
         changed.extend(flipped.map(|node| if *node == own { *peer } else { *node }));

@@ -58,7 +58,10 @@ use crate::{
 
 /// Timeout for the winner to become leader.
 const LEAD_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A bit of a replica ID in `LeadAlone`: the replica must first be filled from the bucket.
 const FROM_BUCKET: u64 = 1 << 63;
+/// Bits of a replica ID in `LogEnds`, which ask for another offset than the end offset.
 const LOCAL_START: u64 = 1 << 63;
 const LOG_START: u64 = 1 << 62;
 
@@ -70,8 +73,13 @@ const LEADER: u8 = 4;
 /// Each partition's manifest, or why the bucket cannot be a candidate.
 type Uploaded = HashMap<(Uuid, i32), Result<Stored, ReplicationError>>;
 
-/// The result of each election, and the replicas that the bucket replaces.
-type Elected = (Vec<Result<UncleanElection, NotElected>>, Vec<Behind>);
+/// The outcome of `UncleanElections::elect`.
+struct Elected {
+    /// One result for each requested partition.
+    results: Vec<Result<UncleanElection, NotElected>>,
+    /// The replicas that the bucket replaces.
+    behind: Vec<Behind>,
+}
 
 /// The offsets of each partition whose objects were checked.
 type Checked = HashMap<(Uuid, i32), Range<i64>>;
@@ -120,6 +128,7 @@ pub enum NotElected {
     Metadata(#[from] MetadataError),
 }
 
+/// A replica's response to `LogEnds`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct LogEnd {
     last: Option<LogId>,
@@ -135,31 +144,42 @@ struct LogEnd {
 
 fn put_log_end(out: &mut BytesMut, replica: ReplicaId, end: &LogEnd) {
     let (term, next) = end.last.map_or((0, 0), |last| (last.term, last.index + 1));
-    [replica.0, term, next].into_iter().for_each(|number| out.put_u64(number));
+    out.put_u64(replica.0);
+    out.put_u64(term);
+    out.put_u64(next);
     out.put_i64(end.offset);
+
     let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
     out.put_u8(
         flag(end.is_corrupt, CORRUPT) | flag(end.has_lost_tail, LOST_TAIL) | flag(end.is_leader, LEADER),
     );
+
     out.put_u32(end.voter_sets.len() as u32);
     for voters in &end.voter_sets {
         out.put_u32(voters.len() as u32);
-        voters.iter().for_each(|voter| out.put_u64(*voter));
+        for voter in voters {
+            out.put_u64(*voter);
+        }
     }
 }
 
 fn get_log_ends(mut bytes: Bytes) -> Result<HashMap<ReplicaId, LogEnd>, TryGetError> {
     let mut ends = HashMap::new();
     while !bytes.is_empty() {
-        let (replica, term, next) = (bytes.try_get_u64()?, bytes.try_get_u64()?, bytes.try_get_u64()?);
+        let replica = bytes.try_get_u64()?;
+        let term = bytes.try_get_u64()?;
+        let next_index = bytes.try_get_u64()?;
         let offset = bytes.try_get_i64()?;
         let flags = bytes.try_get_u8()?;
-        let sets = bytes.try_get_u32()?;
-        let voter_sets = (0..sets).map(|_| (0..bytes.try_get_u32()?).map(|_| bytes.try_get_u64()).collect());
-        let (last, voter_sets) =
-            (next.checked_sub(1).map(|index| LogId { term, index }), voter_sets.collect::<Result<_, _>>()?);
+
+        let mut voter_sets = Vec::new();
+        for _ in 0..bytes.try_get_u32()? {
+            let voter_count = bytes.try_get_u32()?;
+            voter_sets.push((0..voter_count).map(|_| bytes.try_get_u64()).collect::<Result<_, _>>()?);
+        }
+
         let end = LogEnd {
-            last,
+            last: next_index.checked_sub(1).map(|index| LogId { term, index }),
             offset,
             is_corrupt: flags & CORRUPT != 0,
             has_lost_tail: flags & LOST_TAIL != 0,
@@ -178,29 +198,31 @@ fn choose<'a>(
     ends: &'a HashMap<ReplicaId, LogEnd>,
     all_respond: bool,
 ) -> Result<(ReplicaId, &'a LogEnd, Loss), NotElected> {
-    let online = || replicas.iter().filter_map(|it| Some((*it, ends.get(it)?)));
+    let online = || replicas.iter().filter_map(|replica| Some((*replica, ends.get(replica)?)));
     // Reverse, so that the preferred leader wins a tie: `max_by_key` returns the last maximum.
     let best = online().rev().max_by_key(|(_, end)| (end.last, !end.is_corrupt));
     let Some((winner, end)) = best.filter(|(_, end)| end.last.is_some() || all_respond) else {
         let reason = "no replica with records is online. Start a node that has one; if none is left, start empty nodes under their IDs";
         return Err(NotElected::Unavailable(reason.to_owned()));
     };
+
     // A replica with a lost tail does not help to elect a leader while another replica is absent.
     let is_tail_found = online().count() == replicas.len() || online().any(|(_, end)| end.is_leader);
     let counts = |end: &LogEnd| is_tail_found || !end.has_lost_tail;
-    let holds = |test: fn(usize, usize) -> bool| {
-        let online = |voters: &BTreeSet<u64>| {
-            online().filter(|(it, end)| voters.contains(&it.0) && counts(end)).count()
-        };
-        !end.voter_sets.is_empty()
-            && end.voter_sets.iter().all(|voters| test(2 * online(voters), voters.len()))
+    let online_voters = |voters: &BTreeSet<u64>| {
+        online().filter(|(replica, end)| voters.contains(&replica.0) && counts(end)).count()
     };
-    if holds(|twice, voters| twice > voters) {
+    let knows_voters = !end.voter_sets.is_empty();
+    if knows_voters && end.voter_sets.iter().all(|voters| 2 * online_voters(voters) > voters.len()) {
         return Err(NotElected::NotNeeded);
     }
+
+    // Half of the voters overlap with every majority, so one of them has each committed entry.
+    let is_half_online =
+        knows_voters && end.voter_sets.iter().all(|voters| 2 * online_voters(voters) >= voters.len());
     let loss = match end.last {
         None => Loss::All,
-        Some(_) if !end.is_corrupt && holds(|twice, voters| twice >= voters) => Loss::None,
+        Some(_) if !end.is_corrupt && is_half_online => Loss::None,
         Some(_) => Loss::Possible,
     };
     Ok((winner, end, loss))
@@ -210,16 +232,21 @@ fn choose<'a>(
 pub(crate) async fn lead_alone(partition: &Arc<Partition>) -> Result<(), ReplicationError> {
     let failed =
         |error: String| ReplicationError::Storage(format!("unclean election of {partition:?}: {error}"));
-    let raft_handle =
-        partition.awake().await.filter(|_| partition.is_online()).ok_or_else(|| partition.reject())?;
+    let Some(raft_handle) = partition.awake().await else { return Err(partition.reject()) };
+    if !partition.is_online() {
+        drop(raft_handle);
+        return Err(partition.reject());
+    }
+
     // Raft cannot change the voters without a majority. So pass the membership entry to the local Raft task in a
     // made-up AppendEntries request, as if a leader of a later term had sent it.
     let last = partition.log().last_log_id();
-    let term =
-        partition.vote().map_or(0, |vote| vote.term).max(last.map_or(0, |it| it.term)) + UNCLEAN_EPOCH_STEP;
+    let voted_term = partition.vote().map_or(0, |vote| vote.term);
+    let term = voted_term.max(last.map_or(0, |last| last.term)) + UNCLEAN_EPOCH_STEP;
     if i32::try_from(term + UNCLEAN_EPOCH_STEP).is_err() {
         return Err(failed("its leader epochs are used up".to_owned()));
     }
+
     let log_id = to_raft(LogId { term, index: last.map_or(0, |last| last.index + 1) });
     let own = partition.replica().0;
     let voters =
@@ -235,7 +262,12 @@ pub(crate) async fn lead_alone(partition: &Arc<Partition>) -> Result<(), Replica
         AppendEntriesResponse::Success => {}
         other => return Err(failed(other.to_string())),
     }
-    while partition.is_online() && partition.applied().0.is_none_or(|applied| applied.term < term) {
+
+    let is_applied = || {
+        let (last_applied, _) = partition.applied();
+        last_applied.is_some_and(|applied| applied.term >= term)
+    };
+    while partition.is_online() && !is_applied() {
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
     raft_handle.trigger().elect(false).await.map_err(|error| failed(error.to_string()))?;
@@ -281,19 +313,23 @@ impl UncleanElections {
         while let Ok(replica) = replicas.try_get_u64().map(ReplicaId) {
             let asked = replica.0 & (LOCAL_START | LOG_START);
             let named = self.context.replicas.by_replica(ReplicaId(replica.0 & !asked));
-            let Some(partition) = named.filter(|it| it.is_online()) else {
-                continue;
-            };
-            let (log, is_corrupt) = (partition.log(), partition.health() == Health::Corrupt);
+            let Some(partition) = named.filter(|partition| partition.is_online()) else { continue };
+
+            let log = partition.log();
+            let is_corrupt = partition.health() == Health::Corrupt;
             let mut voter_sets = partition.voter_sets();
             voter_sets.retain(|voters| !voters.is_empty());
             if lock(&self.filling).contains(&replica) {
                 // It will lead. Another election would start its download again.
                 voter_sets = vec![BTreeSet::from([replica.0])];
             }
+
             let offset = match asked {
                 LOCAL_START => log.log_start(),
-                LOG_START => partition.checkpoint_marks().1,
+                LOG_START => {
+                    let (_, log_start) = partition.checkpoint_marks();
+                    log_start
+                }
                 _ => log.next_offset(),
             };
             // A leader's log is complete only from its election on, so it is read afterwards.
@@ -313,6 +349,7 @@ impl UncleanElections {
         // Wait for the metadata change lock: its holder may still be applying the metadata up to `offset`.
         drop(self.context.store.change_lock().await);
         let image = self.context.metadata();
+
         let replicas: Vec<_> = std::iter::from_fn(|| request.try_get_u64().ok()).collect();
         let led = replicas.into_iter().map(async |replica| {
             let is_from_bucket = replica & FROM_BUCKET != 0;
@@ -321,24 +358,26 @@ impl UncleanElections {
                 self.context.replicas.by_replica(ReplicaId(replica)).ok_or(ReplicationError::TopicDeleted)?;
             let topic =
                 image.topics_by_id.get(&partition.topic_id()).ok_or(ReplicationError::TopicDeleted)?;
+
             // A delayed request must not remove voters that were added in the meantime.
             let others = partition.voters().into_iter().filter(|voter| *voter != replica);
             if others.map(ReplicaId).any(|voter| topic.replicas_of(partition.index()).contains(&voter)) {
                 return Ok(());
             }
-            match is_from_bucket {
-                true => self.lead_from_bucket(partition).await,
-                false => lead_alone(&partition).await,
-            }
+
+            if is_from_bucket { self.lead_from_bucket(partition).await } else { lead_alone(&partition).await }
         });
         join_all(led).await.into_iter().collect()
     }
 
-    /// Goes on if the request times out.
+    /// Fills a replica from the bucket, and makes it the leader. The work is spawned, so that it goes on if the request
+    /// times out.
     async fn lead_from_bucket(&self, partition: Arc<Partition>) -> Result<(), ReplicationError> {
-        if !lock(&self.filling).insert(partition.replica()) {
+        let is_first_request = lock(&self.filling).insert(partition.replica());
+        if !is_first_request {
             return Err(ReplicationError::NotLeader);
         }
+
         let filling = Arc::clone(&self.filling);
         let fills = Arc::clone(&self.fills);
         let led = tasks::spawn(async move {
@@ -365,30 +404,30 @@ impl UncleanElections {
         replicas: impl Iterator<Item = (i32, ReplicaId)>,
     ) -> BTreeMap<i32, Result<Bytes, Failure>> {
         let mut bodies: BTreeMap<i32, BytesMut> = BTreeMap::new();
-        replicas.for_each(|(node, it)| bodies.entry(node).or_insert_with(|| head.into()).put_u64(it.0));
+        for (node, replica) in replicas {
+            bodies.entry(node).or_insert_with(|| head.into()).put_u64(replica.0);
+        }
+
         let timeout = if node_request == NodeRequest::LeadAlone { LEAD_TIMEOUT } else { TIMEOUT };
         let send_request = async |node: i32, body: Bytes| {
-            let Some(peer_transport) =
-                self.context.peer_transport.as_ref().filter(|_| node != self.context.node_id())
-            else {
-                return match node_request {
-                    NodeRequest::LeadAlone => {
-                        self.lead_alone(body).await.map(|()| Bytes::new()).map_err(unreachable)
-                    }
-                    _ => Ok(self.log_ends(body)),
-                };
-            };
-            let address = peer_transport.registry.address_of_node(node).ok_or(Failure::Down)?;
-            peer_transport.send_request(&address, node_request, body, timeout).await
+            if node != self.context.node_id()
+                && let Some(peer_transport) = &self.context.peer_transport
+            {
+                let address = peer_transport.registry.address_of_node(node).ok_or(Failure::Down)?;
+                return peer_transport.send_request(&address, node_request, body, timeout).await;
+            }
+            match node_request {
+                NodeRequest::LeadAlone => {
+                    self.lead_alone(body).await.map(|()| Bytes::new()).map_err(unreachable)
+                }
+                _ => Ok(self.log_ends(body)),
+            }
         };
-        join_all(
-            bodies
-                .into_iter()
-                .map(|(node, body)| send_request(node, body.freeze()).map(move |it| (node, it))),
-        )
-        .await
-        .into_iter()
-        .collect()
+
+        let requests = bodies
+            .into_iter()
+            .map(|(node, body)| send_request(node, body.freeze()).map(move |response| (node, response)));
+        join_all(requests).await.into_iter().collect()
     }
 
     /// Runs an unclean election for each given partition that has lost its majority.
@@ -397,7 +436,8 @@ impl UncleanElections {
         partitions: Vec<(Uuid, i32)>,
         mode: Mode,
     ) -> Vec<Result<UncleanElection, NotElected>> {
-        let (unclean, count) = (Arc::clone(self), partitions.len());
+        let unclean = Arc::clone(self);
+        let count = partitions.len();
         let held = self
             .controller
             .run_to_completion(async move { unclean.hold_unclean_elections(partitions, mode).await })
@@ -417,21 +457,28 @@ impl UncleanElections {
             Ok(all) => all.into_iter().map(|(key, stored)| (key, Ok(stored))).collect(),
             Err(error) => asked.iter().map(|key| (*key, Err(error.clone()))).collect(),
         };
+
+        // A preview shows which replicas the bucket would replace. Check that their records can be downloaded.
         let mut checked = Checked::new();
         if uploaded.values().any(Result::is_ok) {
-            let (_, behind) = self.elect(&partitions, &uploaded, None).await?;
+            let Elected { behind, .. } = self.elect(&partitions, &uploaded, None).await?;
             let defaults = self.context.replicas.log_defaults(&image);
             let results = check_all(&behind, &self.context.archive()?, &defaults, mode.is_preview).await;
             for (replica, result) in behind.into_iter().zip(results) {
                 let key = (replica.topic.id, replica.partition);
                 checked.insert(key, replica.local_offsets);
-                uploaded.extend(result.err().map(|error| (key, Err(error))));
+                if let Err(error) = result {
+                    uploaded.insert(key, Err(error));
+                }
             }
         }
-        Ok(self.elect(&partitions, &uploaded, (!mode.is_preview).then_some(&checked)).await?.0)
+
+        let checked = if mode.is_preview { None } else { Some(&checked) };
+        Ok(self.elect(&partitions, &uploaded, checked).await?.results)
     }
 
-    /// Without `checked`, this is a preview.
+    /// Chooses each partition's winner, commits the new assignments, and tells the winners to lead. Without `checked`,
+    /// this is a preview, which only chooses.
     async fn elect(
         &self,
         partitions: &[(Uuid, i32)],
@@ -439,115 +486,188 @@ impl UncleanElections {
         checked: Option<&Checked>,
     ) -> Result<Elected, MetadataError> {
         let change_lock = self.controller.change_lock().await?;
-        let (image, down) = (self.context.metadata(), BTreeSet::clone(&self.membership.down_nodes()));
-        let known = |(topic, index): (Uuid, i32)| {
-            let topic = image.topics_by_id.get(&topic).filter(|it| it.indexes().contains(&index));
-            let topic = topic.ok_or(MetadataError::UnknownTopic)?;
-            Ok::<_, NotElected>((topic, index))
+        let image = self.context.metadata();
+        let down = BTreeSet::clone(&self.membership.down_nodes());
+        let look_up = |(topic, index): (Uuid, i32)| {
+            let topic = image.topics_by_id.get(&topic).filter(|topic| topic.indexes().contains(&index));
+            Ok::<_, NotElected>((topic.ok_or(MetadataError::UnknownTopic)?, index))
         };
-        let partitions: Vec<_> = partitions.iter().copied().map(known).collect();
-        let placed = |topic: &TopicInfo, index: i32| -> Vec<(i32, ReplicaId)> {
-            topic.replicas_of(index).iter().filter_map(|it| Some((topic.node_of(index, *it)?, *it))).collect()
+        let partitions: Vec<_> = partitions.iter().copied().map(look_up).collect();
+
+        let replicas = partitions.iter().flatten().flat_map(|(topic, index)| placed_replicas(topic, *index));
+        let live_replicas: Vec<_> = replicas.filter(|(node, _)| self.membership.is_alive(*node)).collect();
+        let reports = self.request_log_ends(live_replicas, !uploaded.is_empty()).await;
+
+        let alive = image.brokers.keys().copied().filter(|node| self.membership.is_alive(*node)).collect();
+        let mut decisions = Decisions {
+            reports,
+            down,
+            uploaded,
+            checked,
+            plan: Plan::among(&image, alive),
+            chosen: BTreeSet::new(),
+            winners: Vec::new(),
+            names: Vec::new(),
+            behind: Vec::new(),
         };
-        let requested = partitions.iter().flatten().flat_map(|(topic, index)| placed(topic, *index));
-        let mut requested: Vec<_> = requested.filter(|(node, _)| self.membership.is_alive(*node)).collect();
-        if !uploaded.is_empty() {
-            for (node, replica) in requested.clone() {
-                requested.extend([LOCAL_START, LOG_START].map(|bit| (node, ReplicaId(replica.0 | bit))));
-            }
+        let mut results = Vec::with_capacity(partitions.len());
+        for partition in partitions {
+            results.push(partition.and_then(|(topic, index)| decisions.decide(topic, index)));
         }
-        let (mut ends, mut responding) = (HashMap::new(), BTreeSet::new());
-        for (node, response) in
-            self.request_for_replicas(NodeRequest::LogEnds, &[], requested.into_iter()).await
-        {
-            if let Some(reported) = response.ok().and_then(|bytes| get_log_ends(bytes).ok()) {
-                ends.extend(reported);
-                responding.insert(node);
-            }
-        }
-        let mut plan = Plan::among(
-            &image,
-            image.brokers.keys().copied().filter(|it| self.membership.is_alive(*it)).collect(),
-        );
-        let mut chosen_replicas = BTreeSet::new();
-        let mut winners = Vec::new();
-        let mut names = Vec::new();
-        let mut behind = Vec::new();
-        let mut elect = |(topic, index): (&Arc<TopicInfo>, i32)| {
-            let silent: Vec<i32> =
-                placed(topic, index).iter().map(|it| it.0).filter(|it| !responding.contains(it)).collect();
-            let chosen = choose(topic.replicas_of(index), &ends, silent.is_empty());
-            if let Some(node) = silent
-                .iter()
-                .find(|it| !down.contains(it))
-                .filter(|_| !matches!(chosen, Err(NotElected::NotNeeded)))
-            {
-                let reason = format!(
-                    "node {node} did not report its replica, and is not yet known to be down: try again in a few seconds"
-                );
-                return Err(NotElected::Unavailable(reason));
-            }
-            let (winner, end, loss) = chosen?;
-            let node = topic.node_of(index, winner).ok_or(MetadataError::UnknownTopic)?;
-            let uploaded = uploaded
-                .get(&(topic.id, index))
-                .map(Result::as_ref)
-                .transpose()
-                .map_err(|error| NotElected::Unavailable(error.to_string()))?;
-            // A replica without voters was being filled from the bucket, and may lack its last markers.
-            let own_end = if end.voter_sets.is_empty() { 0 } else { end.offset };
-            let ahead = uploaded.filter(|it| is_bucket_ahead(it, end.last, own_end));
-            if ahead.is_some() {
-                let reported = |bit| ends.get(&ReplicaId(winner.0 | bit)).map_or(0, |it| it.offset);
-                let log_start = reported(LOG_START);
-                let local_offsets = reported(LOCAL_START)..own_end;
-                if checked.is_some_and(|it| it.get(&(topic.id, index)) != Some(&local_offsets)) {
-                    let reason = "its replicas changed while the bucket was checked: try again";
-                    return Err(NotElected::Unavailable(reason.to_owned()));
-                }
-                behind.push(Behind { topic: Arc::clone(topic), partition: index, log_start, local_offsets });
-            }
-            if chosen_replicas.insert(winner) {
-                plan.keep_only(topic, index, winner, |replica| ends.contains_key(&replica));
-                let replaced = ahead.map(|_| plan.replace_winner(topic, index, winner, own_end > 0));
-                winners.push((node, replaced.map_or(winner, |it| ReplicaId(it.0 | FROM_BUCKET))));
-                names.push(format!("{}-{index}", topic.name));
-            }
-            Ok(UncleanElection {
-                node,
-                end_offset: ahead.map_or(end.offset, |it| it.manifest.end),
-                loss: ahead.map_or(loss, |_| Loss::Possible),
-                is_from_bucket: ahead.is_some(),
-            })
-        };
-        let results: Vec<_> = partitions.into_iter().map(|it| it.and_then(&mut elect)).collect();
+        let Decisions { plan, winners, names, behind, .. } = decisions;
         if checked.is_none() || winners.is_empty() {
-            return Ok((results, behind));
+            return Ok(Elected { results, behind });
         }
+
         self.controller.commit_and_reconcile(&change_lock, &plan.into_records()).await?;
         drop(change_lock);
         self.held.fetch_add(names.len() as u64, Ordering::Relaxed);
         coverage::mark("an unclean election");
         self.context.note_possible_loss("unclean leader election: acknowledged records may be lost", names);
-        let led = self
-            .request_for_replicas(
-                NodeRequest::LeadAlone,
-                &self.context.metadata().next_offset.to_be_bytes(),
-                winners.into_iter(),
-            )
-            .await;
-        let confirm = |election: UncleanElection| match led.get(&election.node) {
-            Some(Err(failure)) if election.is_from_bucket => Err(NotElected::Unavailable(format!(
-                "node {} does not lead yet ({failure}), and may still be downloading: see its log, and try again if it has failed",
-                election.node
-            ))),
-            Some(Err(failure)) => Err(NotElected::Unavailable(format!(
-                "node {} has not confirmed that it leads ({failure}): try again",
-                election.node
-            ))),
-            _ => Ok(election),
-        };
-        Ok((results.into_iter().map(|it| it.and_then(confirm)).collect(), behind))
+
+        let metadata_offset = self.context.metadata().next_offset.to_be_bytes();
+        let responses =
+            self.request_for_replicas(NodeRequest::LeadAlone, &metadata_offset, winners.into_iter()).await;
+        let results = results.into_iter().map(|result| confirmed(result?, &responses)).collect();
+        Ok(Elected { results, behind })
+    }
+
+    /// Asks replicas, given as (node, replica), where their logs end and, `with_starts`, also where they start.
+    async fn request_log_ends(&self, mut replicas: Vec<(i32, ReplicaId)>, with_starts: bool) -> Reports {
+        if with_starts {
+            for (node, replica) in replicas.clone() {
+                replicas.extend([LOCAL_START, LOG_START].map(|bit| (node, ReplicaId(replica.0 | bit))));
+            }
+        }
+        let responses = self.request_for_replicas(NodeRequest::LogEnds, &[], replicas.into_iter()).await;
+
+        let mut reports = Reports::default();
+        for (node, response) in responses {
+            if let Some(ends) = response.ok().and_then(|bytes| get_log_ends(bytes).ok()) {
+                reports.ends.extend(ends);
+                reports.responding.insert(node);
+            }
+        }
+        reports
+    }
+}
+
+/// A partition's replicas as (node, replica).
+fn placed_replicas(topic: &TopicInfo, index: i32) -> Vec<(i32, ReplicaId)> {
+    let replicas = topic.replicas_of(index).iter();
+    replicas.filter_map(|replica| Some((topic.node_of(index, *replica)?, *replica))).collect()
+}
+
+/// Fails an election if the `LeadAlone` request to its winner's node has failed.
+fn confirmed(
+    election: UncleanElection,
+    responses: &BTreeMap<i32, Result<Bytes, Failure>>,
+) -> Result<UncleanElection, NotElected> {
+    let node = election.node;
+    let Some(Err(failure)) = responses.get(&node) else { return Ok(election) };
+
+    let reason = if election.is_from_bucket {
+        format!(
+            "node {node} does not lead yet ({failure}), and may still be downloading: see its log, and try again if it has failed"
+        )
+    } else {
+        format!("node {node} has not confirmed that it leads ({failure}): try again")
+    };
+    Err(NotElected::Unavailable(reason))
+}
+
+/// The responses to `LogEnds`.
+#[derive(Default)]
+struct Reports {
+    ends: HashMap<ReplicaId, LogEnd>,
+    /// The nodes that have responded, even if their replicas are offline.
+    responding: BTreeSet<i32>,
+}
+
+impl Reports {
+    /// A replica's `LOCAL_START` or `LOG_START`, or 0 if its node is too old to report it.
+    fn start_offset(&self, replica: ReplicaId, bit: u64) -> i64 {
+        self.ends.get(&ReplicaId(replica.0 | bit)).map_or(0, |end| end.offset)
+    }
+}
+
+/// What the controller knows about the partitions of one request, and what it has decided so far.
+struct Decisions<'a> {
+    reports: Reports,
+    /// The nodes that are known to be down.
+    down: BTreeSet<i32>,
+    uploaded: &'a Uploaded,
+    checked: Option<&'a Checked>,
+    plan: Plan,
+    /// The winning replicas. A partition that the request names twice is planned only once.
+    chosen: BTreeSet<ReplicaId>,
+    /// The (node, replica) pairs to send `LeadAlone` for.
+    winners: Vec<(i32, ReplicaId)>,
+    names: Vec<String>,
+    behind: Vec<Behind>,
+}
+
+impl Decisions<'_> {
+    /// Chooses a partition's winner, and plans its new assignment.
+    fn decide(&mut self, topic: &Arc<TopicInfo>, index: i32) -> Result<UncleanElection, NotElected> {
+        let reports = &self.reports;
+        let nodes = placed_replicas(topic, index).into_iter().map(|(node, _)| node);
+        let silent: Vec<i32> = nodes.filter(|node| !reports.responding.contains(node)).collect();
+        let choice = choose(topic.replicas_of(index), &reports.ends, silent.is_empty());
+        if !matches!(choice, Err(NotElected::NotNeeded))
+            && let Some(node) = silent.iter().find(|node| !self.down.contains(node))
+        {
+            let reason = format!(
+                "node {node} did not report its replica, and is not yet known to be down: try again in a few seconds"
+            );
+            return Err(NotElected::Unavailable(reason));
+        }
+        let (winner, end, loss) = choice?;
+        let node = topic.node_of(index, winner).ok_or(MetadataError::UnknownTopic)?;
+        let mut election = UncleanElection { node, end_offset: end.offset, loss, is_from_bucket: false };
+
+        let key = (topic.id, index);
+        // A replica without voters was being filled from the bucket, and may lack its last markers.
+        let own_end = if end.voter_sets.is_empty() { 0 } else { end.offset };
+        match self.uploaded.get(&key) {
+            Some(Err(error)) => return Err(NotElected::Unavailable(error.to_string())),
+            Some(Ok(stored)) if is_bucket_ahead(stored, end.last, own_end) => {
+                let log_start = reports.start_offset(winner, LOG_START);
+                let local_offsets = reports.start_offset(winner, LOCAL_START)..own_end;
+                if self.checked.is_some_and(|checked| checked.get(&key) != Some(&local_offsets)) {
+                    let reason = "its replicas changed while the bucket was checked: try again";
+                    return Err(NotElected::Unavailable(reason.to_owned()));
+                }
+
+                self.behind.push(Behind {
+                    topic: Arc::clone(topic),
+                    partition: index,
+                    log_start,
+                    local_offsets,
+                });
+                election = UncleanElection {
+                    node,
+                    end_offset: stored.manifest.end,
+                    loss: Loss::Possible,
+                    is_from_bucket: true,
+                };
+            }
+            _ => {}
+        }
+
+        let is_new = self.chosen.insert(winner);
+        if is_new {
+            self.plan.keep_only(topic, index, winner, |replica| reports.ends.contains_key(&replica));
+            let leader = if election.is_from_bucket {
+                let replacement = self.plan.replace_winner(topic, index, winner, own_end > 0);
+                ReplicaId(replacement.0 | FROM_BUCKET)
+            } else {
+                winner
+            };
+            self.winners.push((node, leader));
+            self.names.push(format!("{}-{index}", topic.name));
+        }
+        Ok(election)
     }
 }
 

@@ -23,12 +23,14 @@ pub(crate) const CONCURRENT_FILLS: usize = 32;
 
 /// Whether the bucket has committed records that a log with this end lacks. That log would reuse their offsets.
 pub(crate) fn is_bucket_ahead(stored: &Stored, last: Option<LogId>, end_offset: i64) -> bool {
-    let term = last.map_or(0, |it| it.term.cast_signed());
-    // An earlier unclean election has ignored the bucket.
+    let term = last.map_or(0, |last| last.term.cast_signed());
+    // A term this far beyond the bucket's comes from an earlier unclean election, which has ignored the bucket.
     let is_superseded = term > i64::from(stored.writer.epoch) + UNCLEAN_EPOCH_STEP.cast_signed() / 2;
-    !is_superseded
-        && (end_offset < stored.manifest.end
-            || stored.manifest.last_epoch().is_some_and(|it| term < it.into()))
+    if is_superseded {
+        return false;
+    }
+
+    end_offset < stored.manifest.end || stored.manifest.last_epoch().is_some_and(|epoch| term < epoch.into())
 }
 
 /// The manifests of these partitions. None are needed without an archive, or in a clone, whose log is its own.
@@ -41,17 +43,19 @@ pub(crate) async fn manifests(
     if !image.owns_archive() || partitions.is_empty() {
         return Ok(found);
     }
+
     let load = async {
         let archive = &archive?;
         archive.marker().await?;
-        for partitions in partitions.chunks(CONCURRENT_FILLS) {
-            let prefixes = partitions.iter().map(|&(topic, partition)| Prefix { topic, partition });
-            let loads = Vec::from_iter(
-                prefixes
-                    .map(|it| async move { retried(&|| Box::pin(archive.manifest_or_rebuilt(it))).await }),
-            );
-            for (key, stored) in partitions.iter().zip(join_all(loads).await) {
-                found.insert(*key, stored?.0);
+
+        for chunk in partitions.chunks(CONCURRENT_FILLS) {
+            let prefixes = chunk.iter().map(|&(topic, partition)| Prefix { topic, partition });
+            let loads: Vec<_> = prefixes
+                .map(|prefix| async move { retried(&|| Box::pin(archive.manifest_or_rebuilt(prefix))).await })
+                .collect();
+            for (key, loaded) in chunk.iter().zip(join_all(loads).await) {
+                let (stored, _) = loaded?;
+                found.insert(*key, stored);
             }
         }
         Ok(found)
@@ -87,6 +91,7 @@ impl Behind {
             let prefix = Prefix { topic: topic.id, partition: *partition };
             let Stored { manifest, is_rebuilt, .. } =
                 retried(&|| Box::pin(archive.whole_manifest(prefix))).await?;
+
             // A stored manifest would declare these deleted, and their objects could not be brought back.
             let missing = *log_start..manifest.log_start.min(local_offsets.end);
             if is_rebuilt && !missing.is_empty() {
@@ -94,17 +99,21 @@ impl Behind {
                     format!("its manifest is lost, and no objects are found for the offsets {missing:?}");
                 return Err(ReplicationError::Bucket(reason));
             }
+
             let is_downloaded = *topic.name == *archive.store.options.group_topic
                 || manifest.is_downloaded(&log_config(topic, defaults));
-            let (rows, depth) = match is_downloaded {
-                true => (&manifest.rows[..], Depth::AllBlocks),
-                false => (manifest.rows_in(local_offsets.clone()), archive.release_depth()),
+            let (rows, depth) = if is_downloaded {
+                (&manifest.rows[..], Depth::AllBlocks)
+            } else {
+                (manifest.rows_in(local_offsets.clone()), archive.release_depth())
             };
-            match is_preview {
-                true => archive.require_intact(prefix, &rows[..rows.len().min(1)], Depth::LastBlock).await,
-                false => archive.require_intact(prefix, rows, depth).await,
+            if is_preview {
+                archive.require_intact(prefix, &rows[..rows.len().min(1)], Depth::LastBlock).await
+            } else {
+                archive.require_intact(prefix, rows, depth).await
             }
         };
+
         checked.await.map_err(|error| {
             ReplicationError::Rejected(format!(
                 "the bucket has more records, but {}-{partition} cannot be downloaded ({error}). Try again, pass \
@@ -122,7 +131,7 @@ pub(crate) async fn check_all(
     defaults: &LogConfig,
     is_preview: bool,
 ) -> Vec<Result<(), ReplicationError>> {
-    let checks =
-        Vec::from_iter(replicas.iter().map(|it| it.require_replaceable(archive, defaults, is_preview)));
+    let checks: Vec<_> =
+        replicas.iter().map(|replica| replica.require_replaceable(archive, defaults, is_preview)).collect();
     stream::iter(checks).buffered(CONCURRENT_FILLS).collect().await
 }

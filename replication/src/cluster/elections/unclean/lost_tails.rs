@@ -44,7 +44,7 @@ enum Finding {
     MustWait,
 }
 
-/// `own` is the last entry of the replica that asks.
+/// Applies the table at the top of this file. `own` is the last entry of the replica that asks.
 fn judge(own: LogId, voter_sets: &[BTreeSet<u64>], ends: &HashMap<ReplicaId, LogEnd>) -> Finding {
     let end_of = |voter: &u64| ends.get(&ReplicaId(*voter));
     let voters: BTreeSet<u64> = voter_sets.iter().flatten().copied().collect();
