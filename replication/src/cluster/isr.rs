@@ -27,8 +27,8 @@ const ISR_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of ISR checks between full membership checks. A full check compares every Raft group's membership with
 /// its replica assignment, even if no reassignment is in progress.
 const MEMBERSHIP_CHECK_PERIOD: usize = 20;
-/// With many replicas the period is longer, so that full checks visit this many per ISR check on average.
-const MEMBERSHIP_CHECKS_PER_ROUND: usize = 150;
+/// With many replicas the period is longer, so that full checks visit this many replicas per ISR check on average.
+const MEMBERSHIP_CHECKS_PER_PASS: usize = 150;
 
 /// Tracks the followers of the partitions that this node leads.
 pub(crate) struct IsrTracker {
@@ -65,19 +65,32 @@ impl IsrTracker {
 }
 
 /// What the checks remember about a partition that this node leads.
-struct Led {
+struct LeaderState {
     replica: ReplicaId,
-    /// The commit index, and when it was first seen.
-    committed: Option<(u64, Instant)>,
+    committed: Option<Committed>,
     /// The end of the log, if all live replicas were caught up at the last check and nothing has changed since.
     caught_up: Option<Option<LogId>>,
     /// Whether a live replica lacked entries at the last check.
     is_lagging: bool,
 }
 
+impl LeaderState {
+    fn new(replica: ReplicaId) -> Self {
+        Self { replica, committed: None, caught_up: None, is_lagging: false }
+    }
+}
+
+/// The commit index at the last check.
+#[derive(Clone, Copy)]
+struct Committed {
+    index: u64,
+    /// A follower that has not responded since this time may not know the index.
+    since: Instant,
+}
+
 /// Chooses the partitions to check, so that the work grows with what has changed.
 struct Scan {
-    led: HashMap<PartitionKey, Led>,
+    led: HashMap<PartitionKey, LeaderState>,
     /// The partitions that were not caught up at the last check.
     pending: BTreeSet<PartitionKey>,
     changes: Cursor,
@@ -106,109 +119,55 @@ impl Scan {
     /// The local replicas to check now.
     fn next(&mut self, isr: &IsrTracker, is_full_check: bool) -> Vec<Arc<Partition>> {
         let context = &*isr.context;
-        let starts = isr.membership.peer_starts();
-        let has_peer_started = std::mem::replace(&mut self.peer_starts, starts) != starts;
+
+        let peer_starts = isr.membership.peer_starts();
+        let has_peer_started = peer_starts != self.peer_starts;
+        self.peer_starts = peer_starts;
         if has_peer_started {
             // A follower persists its commit index only in checkpoints, so it may restart with an older one. Make
             // `resend_commit_index` send the current index again.
-            let committed = self.led.values_mut().filter_map(|led| led.committed.as_mut());
-            committed.for_each(|(_, since)| *since = Instant::now());
+            for committed in self.led.values_mut().filter_map(|state| state.committed.as_mut()) {
+                committed.since = Instant::now();
+            }
         }
-        let before =
-            std::mem::replace(&mut self.live_peers, isr.membership.live_peers().into_iter().collect());
-        let has_written = self.written.replace(context.flusher.stats()) != self.written;
+
+        let live_peers = isr.membership.live_peers().into_iter().collect();
+        let live_peers_before = std::mem::replace(&mut self.live_peers, live_peers);
+        let written_before = self.written.replace(context.flusher.stats());
         let pending = std::mem::take(&mut self.pending);
-        let Some(mut keys) = self.changes.changed(context).filter(|_| !is_full_check && !has_peer_started)
-        else {
-            self.led.retain(|(topic, index), _| context.replicas.partition(*topic, *index).is_some());
-            self.led.values_mut().for_each(|led| led.caught_up = None);
-            return context.replicas.partitions();
+
+        let mut keys = match self.changes.changed(context) {
+            Some(changed) if !is_full_check && !has_peer_started => changed,
+            _ => return self.all(context),
         };
-        keys.extend(self.shared.with(context, &(&before ^ &self.live_peers)));
+        let came_or_went = &live_peers_before ^ &self.live_peers;
+        keys.extend(self.shared.with(context, &came_or_went));
         for key in &keys {
-            self.led.entry(*key).and_modify(|led| led.caught_up = None);
+            if let Some(state) = self.led.get_mut(key) {
+                state.caught_up = None;
+            }
         }
+
         keys.extend(pending);
-        if has_written {
+        if self.written != written_before {
             let awake = self.awake.members(context).into_iter().map(|partition| partition.key());
             keys.extend(awake.filter(|key| self.led.contains_key(key)));
         }
         context.replicas.select(keys)
     }
-}
 
-impl IsrTracker {
-    /// Updates a partition's ISR, and advances its reassignment.
-    fn check(&self, partition: &Arc<Partition>, topic: &TopicInfo, led: &mut Led, round: &mut Round<'_>) {
-        let (end, moves) = (partition.log().last_log_id(), topic.is_moving(partition.index()));
-        if led.caught_up == Some(end) {
-            return;
+    /// Returns all local replicas, and makes sure that none is skipped as caught up.
+    fn all(&mut self, context: &NodeContext) -> Vec<Arc<Partition>> {
+        self.led.retain(|(topic, index), _| context.replicas.partition(*topic, *index).is_some());
+        for state in self.led.values_mut() {
+            state.caught_up = None;
         }
-        led.caught_up = None;
-        let has_one = partition.is_alone() && topic.replicas_of(partition.index()).len() == 1;
-        let Some((progress, upto)) = partition.progress() else { return };
-        let expected = led.committed.map(|(upto, _)| upto);
-        let mut since = led.committed.filter(|(before, _)| *before == upto).map(|(_, since)| since);
-        let has_all = |(replica, index): &(ReplicaId, u64)| {
-            end.is_some_and(|end| end.index == upto && upto == *index)
-                || topic.node_of(partition.index(), *replica).is_some_and(|it| !self.membership.is_alive(it))
-        };
-        let all_have_all = progress.iter().all(has_all);
-        if std::mem::replace(&mut led.is_lagging, !all_have_all) && all_have_all {
-            // A follower that has just caught up may have got its entries without the commit index.
-            since = None;
-        }
-        led.committed = Some((upto, since.unwrap_or_else(Instant::now)));
-        if let Some(since) = since
-            && !self.resend_commit_index(partition, topic, since)
-            && !moves
-            && all_have_all
-        {
-            led.caught_up = Some(end);
-        }
-        // If a reassignment is cancelled just as it completes, the Raft membership can end up differing from the
-        // assignment in the metadata. So compare the two periodically, even if no reassignment is in progress.
-        let is_compared = moves || !has_one && round.is_full_check;
-        // While reassignments are paused, start no new voter change. A change that is already in joint consensus is
-        // still completed.
-        if is_compared && !(round.image.moves_are_paused() && partition.voter_sets().len() == 1) {
-            let wanted = topic.wanted(partition.index());
-            let voters =
-                self.reconfiguration.reconfigure_partition(partition, wanted, expected.unwrap_or(u64::MAX));
-            round.reassigned.extend(voters.filter(|_| moves).map(|voters| (Arc::clone(partition), voters)));
-        }
-        partition.forget_unsent(expected.unwrap_or(0));
-        let index = usize::try_from(partition.index()).unwrap_or(usize::MAX);
-        let (Some(nodes), Some(replicas)) = (topic.partitions.get(index), topic.replicas.get(index)) else {
-            return;
-        };
-        let in_sync = nodes.iter().zip(replicas).enumerate().filter(|(_, (it, replica))| {
-            let has = progress.iter().find(|(id, _)| id == *replica).map_or(0, |(_, index)| *index);
-            // While a reassignment is adding a replica, the reported ISR omits that replica. Its in-sync bit is
-            // still set as soon as it catches up. Otherwise a node could see the replica as out of sync when the
-            // reassignment completes.
-            let unknown = if topic.moves.joining.contains(replica) { u64::MAX } else { 0 };
-            **replica == partition.replica()
-                || has >= expected.unwrap_or(unknown) && self.membership.is_alive(**it)
-        });
-        let in_sync = in_sync.fold(0_u32, |bits, (place, _)| bits | 1 << place);
-        let is_complete = nodes.iter().zip(replicas).enumerate().all(|(place, (node, replica))| {
-            // The Raft group drops a replica just before the metadata does, and its successor counts only from then on.
-            let is_dropped =
-                || topic.moves.leaving.contains(replica) && progress.iter().all(|(id, _)| id != replica);
-            in_sync >> place & 1 == 1 || is_dropped() && self.membership.is_alive(*node)
-        });
-        // With all bits set, the ISR stays complete when a reassignment shifts the replicas' places.
-        let in_sync = if is_complete { u32::MAX } else { in_sync };
-        if !moves && in_sync != partition.in_sync() {
-            round.isr_changes.add(partition, nodes, in_sync);
-        }
-        partition.set_in_sync(in_sync);
+        context.replicas.partitions()
     }
 }
 
-/// The input and the results of one round of checks.
-struct Round<'a> {
+/// The input and the results of one pass over the partitions that `Scan` has chosen.
+struct IsrPass<'a> {
     image: &'a MetadataImage,
     is_full_check: bool,
     /// The partitions whose reassignment is complete, with their voters.
@@ -216,49 +175,191 @@ struct Round<'a> {
     isr_changes: IsrChanges,
 }
 
+impl IsrTracker {
+    /// Updates a partition's ISR, and advances its reassignment.
+    fn check(
+        &self,
+        partition: &Arc<Partition>,
+        topic: &TopicInfo,
+        state: &mut LeaderState,
+        pass: &mut IsrPass<'_>,
+    ) {
+        let log_end = partition.log().last_log_id();
+        if state.caught_up == Some(log_end) {
+            return;
+        }
+        state.caught_up = None;
+
+        let is_moving = topic.is_moving(partition.index());
+        let is_unreplicated = is_only_replica(partition, topic);
+        let Some((progress, commit_index)) = partition.progress() else { return };
+        let previous_commit_index = state.committed.map(|committed| committed.index);
+
+        let is_all_committed = log_end.is_some_and(|end| end.index == commit_index);
+        let is_down = |replica: ReplicaId| {
+            topic.node_of(partition.index(), replica).is_some_and(|node| !self.membership.is_alive(node))
+        };
+        let all_caught_up = progress
+            .iter()
+            .all(|(replica, matched)| (is_all_committed && *matched == commit_index) || is_down(*replica));
+        let has_just_caught_up = state.is_lagging && all_caught_up;
+        state.is_lagging = !all_caught_up;
+
+        match state.committed {
+            // A follower that has just caught up may have got its entries without the commit index. That counts as a
+            // new commit index.
+            Some(committed) if committed.index == commit_index && !has_just_caught_up => {
+                let has_resent = self.resend_commit_index(partition, topic, committed.since);
+                if !has_resent && !is_moving && all_caught_up {
+                    state.caught_up = Some(log_end);
+                }
+            }
+            _ => state.committed = Some(Committed { index: commit_index, since: Instant::now() }),
+        }
+
+        // If a reassignment is cancelled just as it completes, the Raft membership can end up differing from the
+        // assignment in the metadata. So compare the two periodically, even if no reassignment is in progress.
+        if is_moving || (pass.is_full_check && !is_unreplicated) {
+            self.reconfigure(partition, topic, previous_commit_index, pass);
+        }
+        partition.forget_unsent(previous_commit_index.unwrap_or(0));
+
+        let index = usize::try_from(partition.index()).unwrap_or(usize::MAX);
+        let (Some(nodes), Some(replicas)) = (topic.partitions.get(index), topic.replicas.get(index)) else {
+            return;
+        };
+        let in_sync = self.in_sync_bits(partition, topic, nodes, replicas, &progress, previous_commit_index);
+        if !is_moving && in_sync != partition.in_sync() {
+            pass.isr_changes.add(partition, nodes, in_sync);
+        }
+        partition.set_in_sync(in_sync);
+    }
+
+    /// Takes the next step toward the partition's target replicas, and notes in `pass` if a reassignment is complete.
+    fn reconfigure(
+        &self,
+        partition: &Arc<Partition>,
+        topic: &TopicInfo,
+        previous_commit_index: Option<u64>,
+        pass: &mut IsrPass<'_>,
+    ) {
+        // While reassignments are paused, start no new voter change. A change that is already in joint consensus is
+        // still completed.
+        if pass.image.moves_are_paused() && partition.voter_sets().len() == 1 {
+            return;
+        }
+
+        let wanted = topic.wanted(partition.index());
+        let committed = previous_commit_index.unwrap_or(u64::MAX);
+        let final_voters = self.reconfiguration.reconfigure_partition(partition, wanted, committed);
+        if let Some(voters) = final_voters
+            && topic.is_moving(partition.index())
+        {
+            pass.reassigned.push((Arc::clone(partition), voters));
+        }
+    }
+
+    /// The ISR as a bit set: bit `i` is set if `replicas[i]`, which is on `nodes[i]`, is in sync. `progress` has the
+    /// last index that each member of the Raft group has stored.
+    fn in_sync_bits(
+        &self,
+        partition: &Partition,
+        topic: &TopicInfo,
+        nodes: &[i32],
+        replicas: &[ReplicaId],
+        progress: &[(ReplicaId, u64)],
+        previous_commit_index: Option<u64>,
+    ) -> u32 {
+        let mut in_sync = 0_u32;
+        let mut is_complete = true;
+        for (position, (node, replica)) in nodes.iter().zip(replicas).enumerate() {
+            let matched = progress.iter().find(|(member, _)| member == replica).map(|(_, index)| *index);
+            // While a reassignment is adding a replica, the reported ISR omits that replica. Its in-sync bit is
+            // still set as soon as it catches up. Otherwise a node could see the replica as out of sync when the
+            // reassignment completes.
+            let required_at_first_check = if topic.moves.joining.contains(replica) { u64::MAX } else { 0 };
+            let is_caught_up =
+                matched.unwrap_or(0) >= previous_commit_index.unwrap_or(required_at_first_check);
+            if *replica == partition.replica() || (is_caught_up && self.membership.is_alive(*node)) {
+                in_sync |= 1 << position;
+                continue;
+            }
+
+            // The Raft group drops a replica just before the metadata does, and its successor counts only from then on.
+            let is_dropped = topic.moves.leaving.contains(replica) && matched.is_none();
+            is_complete = is_complete && is_dropped && self.membership.is_alive(*node);
+        }
+
+        // With all bits set, the ISR stays complete when a reassignment shifts the replicas' positions.
+        if is_complete { u32::MAX } else { in_sync }
+    }
+
+    /// On the controller: takes the next step toward the target membership of the metadata Raft group. Returns the
+    /// group's commit index, or `None` on any other node.
+    fn check_metadata(&self, image: &MetadataImage, previous_commit_index: Option<u64>) -> Option<u64> {
+        let (_, commit_index) = self.context.metadata.progress()?;
+        if !self.context.is_metadata_leader() {
+            return None;
+        }
+
+        let committed = previous_commit_index.unwrap_or(u64::MAX);
+        self.reconfiguration.reconfigure_metadata(image, committed);
+        self.context.metadata.forget_unsent(committed);
+        Some(commit_index)
+    }
+}
+
+/// Whether both the Raft group and the assignment have no other replica.
+fn is_only_replica(partition: &Partition, topic: &TopicInfo) -> bool {
+    partition.is_alone() && topic.replicas_of(partition.index()).len() == 1
+}
+
 /// Drives Raft membership changes and updates the ISR of each partition that this node leads. A replica is in sync if
 /// its node is alive and it has everything that was committed at the previous check.
 pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
     let mut scan = Scan::new();
-    let mut metadata_committed = None;
+    let mut metadata_commit_index = None;
     let mut next_full_check = 0;
-    for number in 0_usize.. {
+    for pass_number in 0_usize.. {
         tokio::time::sleep(ISR_CHECK_INTERVAL).await;
         let Some(isr) = isr.upgrade() else { return };
-        let is_full_check = number >= next_full_check;
+
+        let is_full_check = pass_number >= next_full_check;
         if is_full_check {
-            next_full_check = number
-                + MEMBERSHIP_CHECK_PERIOD.max(isr.context.replicas.count() / MEMBERSHIP_CHECKS_PER_ROUND);
+            let period =
+                MEMBERSHIP_CHECK_PERIOD.max(isr.context.replicas.count() / MEMBERSHIP_CHECKS_PER_PASS);
+            next_full_check = pass_number + period;
         }
         let partitions = scan.next(&isr, is_full_check);
         let image = isr.context.metadata();
-        let progress = isr.context.metadata.progress().filter(|_| isr.context.is_metadata_leader());
-        let expected = std::mem::replace(&mut metadata_committed, progress.map(|(_, upto)| upto));
-        if metadata_committed.is_some() {
-            isr.reconfiguration.reconfigure_metadata(&image, expected.unwrap_or(u64::MAX));
-            isr.context.metadata.forget_unsent(expected.unwrap_or(u64::MAX));
-        }
-        let mut round = Round {
+        metadata_commit_index = isr.check_metadata(&image, metadata_commit_index);
+
+        let mut pass = IsrPass {
             image: &image,
             is_full_check,
             reassigned: Vec::new(),
             isr_changes: IsrChanges::default(),
         };
         for partition in partitions {
-            let (key, replica) = (partition.key(), partition.replica());
-            let before = scan.led.remove(&key).filter(|led| led.replica == replica);
-            let topic = image.topics_by_id.get(&key.0).filter(|_| partition.offsets().is_ok());
-            let is_sole = |topic: &&Arc<TopicInfo>| {
-                partition.is_alone() && topic.replicas_of(key.1).len() == 1 && !topic.is_moving(key.1)
-            };
-            let Some(topic) = topic.filter(|topic| !is_sole(topic)) else { continue };
-            let mut led =
-                before.unwrap_or(Led { replica, committed: None, caught_up: None, is_lagging: false });
-            isr.check(&partition, topic, &mut led, &mut round);
-            scan.pending.extend(led.caught_up.is_none().then_some(key));
-            scan.led.insert(key, led);
+            // The state is put back only if the partition still needs checks.
+            let key = partition.key();
+            let known = scan.led.remove(&key).filter(|state| state.replica == partition.replica());
+
+            let Some(topic) = image.topics_by_id.get(&partition.topic_id()) else { continue };
+            let is_leader = partition.offsets().is_ok();
+            if !is_leader || (is_only_replica(&partition, topic) && !topic.is_moving(partition.index())) {
+                continue;
+            }
+
+            let mut state = known.unwrap_or_else(|| LeaderState::new(partition.replica()));
+            isr.check(&partition, topic, &mut state, &mut pass);
+            if state.caught_up.is_none() {
+                scan.pending.insert(key);
+            }
+            scan.led.insert(key, state);
         }
-        let Round { reassigned, isr_changes, .. } = round;
+
+        let IsrPass { reassigned, isr_changes, .. } = pass;
         isr_changes.log();
         if !reassigned.is_empty() {
             tasks::spawn(async move {
@@ -268,26 +369,45 @@ pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
     }
 }
 
-/// The ISR changes of one check, aggregated for logging: maps (node, is in sync) to (partition count, first partition).
+/// The ISR changes of one pass, aggregated for logging.
 #[derive(Default)]
-struct IsrChanges(BTreeMap<(i32, bool), (usize, String)>);
+struct IsrChanges {
+    affected: BTreeMap<IsrChange, AffectedPartitions>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct IsrChange {
+    node: i32,
+    is_in_sync: bool,
+}
+
+struct AffectedPartitions {
+    count: usize,
+    first: String,
+}
 
 impl IsrChanges {
     /// Counts the changes from the partition's current ISR to `in_sync`. Bit `i` of `in_sync` is set if `nodes[i]` is
     /// in sync.
     fn add(&mut self, partition: &Partition, nodes: &[i32], in_sync: u32) {
         let changed = in_sync ^ partition.in_sync();
-        for (place, node) in nodes.iter().enumerate().filter(|(place, _)| changed >> place & 1 == 1) {
-            let key = (*node, in_sync >> place & 1 == 1);
-            self.0.entry(key).or_insert_with(|| (0, format!("{partition:?}"))).0 += 1;
+        for (position, node) in nodes.iter().enumerate() {
+            let bit = 1 << position;
+            if changed & bit != 0 {
+                let change = IsrChange { node: *node, is_in_sync: in_sync & bit != 0 };
+                let none_yet = || AffectedPartitions { count: 0, first: format!("{partition:?}") };
+                self.affected.entry(change).or_insert_with(none_yet).count += 1;
+            }
         }
     }
 
     fn log(self) {
-        for ((node, is_in_sync), (partitions, first)) in self.0 {
-            match is_in_sync {
-                true => tracing::info!(partitions, first, "ISR expanded: node {node} is in sync again"),
-                false => tracing::info!(partitions, first, "ISR shrank: node {node} is out of sync"),
+        for (IsrChange { node, is_in_sync }, AffectedPartitions { count: partitions, first }) in self.affected
+        {
+            if is_in_sync {
+                tracing::info!(partitions, first, "ISR expanded: node {node} is in sync again");
+            } else {
+                tracing::info!(partitions, first, "ISR shrank: node {node} is out of sync");
             }
         }
     }

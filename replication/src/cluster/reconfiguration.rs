@@ -37,7 +37,8 @@ use crate::{
     controller::{Controller, client::ControllerClient},
     lock,
     membership::{Membership, room::NEGLIGIBLE_BYTES},
-    metadata::{Gone, MetadataImage, MetadataRecord},
+    metadata::{MetadataImage, MetadataRecord, TopicInfo},
+    partition::RaftHandle,
     peers::{NodeRequest, TIMEOUT},
     tasks,
 };
@@ -91,42 +92,61 @@ impl Members {
         self.up_to_date.contains(replica) && !self.offline.contains(replica)
     }
 
+    /// The next step from this membership toward `wanted`.
     fn step(&self, wanted: &TargetMembers) -> Step {
         if self.is_joint {
+            // An empty change makes openraft finish the joint one.
             return Step::Change(ChangeMembers::AddVoterIds(BTreeSet::new()));
         }
-        let all: BTreeSet<u64> = self.voters.union(&self.learners).copied().collect();
-        let should = || wanted.voters.union(&wanted.learners);
+
+        let current = &self.voters | &self.learners;
+        let target = &wanted.voters | &wanted.learners;
         let missing: BTreeMap<_, _> =
-            should().filter(|it| !all.contains(it)).map(|it| (*it, EmptyNode {})).collect();
+            target.difference(&current).map(|replica| (*replica, EmptyNode {})).collect();
         if !missing.is_empty() {
             return Step::Change(ChangeMembers::AddNodes(missing));
         }
+
         if self.voters == wanted.voters {
-            let extra: BTreeSet<u64> =
-                all.iter().copied().filter(|it| !should().any(|is| is == it)).collect();
-            return match extra.is_empty() {
-                true => Step::Done,
-                false => Step::Change(ChangeMembers::RemoveNodes(extra)),
+            let extra = &current - &target;
+            return if extra.is_empty() {
+                Step::Done
+            } else {
+                Step::Change(ChangeMembers::RemoveNodes(extra))
             };
         }
-        let is_ready = |it: &u64| self.is_ready(it);
-        let mut new = wanted.voters.difference(&self.voters).copied();
+
         // Wait until all new voters, and a majority of the target voters, are ready. Without that majority, the joint
         // configuration could not commit anything, not even its own rollback.
-        if !new.clone().all(|it| is_ready(&it)) || !is_majority(&wanted.voters, is_ready) {
+        let is_ready = |replica: &u64| self.is_ready(replica);
+        let new_voters = &wanted.voters - &self.voters;
+        if !new_voters.iter().all(is_ready) || !is_majority(&wanted.voters, is_ready) {
             return Step::Wait;
         }
         if wanted.voters.contains(&self.own) {
             return Step::Change(ChangeMembers::ReplaceAllVoters(wanted.voters.clone()));
         }
-        let successor_ids = wanted.voters.intersection(&self.voters).copied().filter(is_ready);
-        match successor_ids.min_by_key(|it| self.unfit.contains(it)) {
-            Some(successor) => Step::TransferLeadership(successor),
-            // Promote a new replica first, because only a voter can take over as leader.
-            None => new.next().map_or(Step::Wait, |it| Step::Change(ChangeMembers::AddVoterIds([it].into()))),
+
+        if let Some(successor) = self.successors(wanted).min_by_key(|replica| self.unfit.contains(replica)) {
+            return Step::TransferLeadership(successor);
+        }
+        // Promote a new replica first, because only a voter can take over as leader.
+        match new_voters.first() {
+            Some(replica) => Step::Change(ChangeMembers::AddVoterIds([*replica].into())),
+            None => Step::Wait,
         }
     }
+
+    /// The voters that stay, and are ready to take over as leader.
+    fn successors<'a>(&'a self, wanted: &'a TargetMembers) -> impl Iterator<Item = u64> {
+        wanted.voters.intersection(&self.voters).copied().filter(|replica| self.is_ready(replica))
+    }
+}
+
+/// A `Step` that takes a while, and so runs in a task of its own.
+enum Action {
+    Change(ChangeMembers<u64, EmptyNode>),
+    TransferLeadership(ReplicaId),
 }
 
 fn is_majority(voters: &BTreeSet<u64>, counts: impl Fn(&u64) -> bool) -> bool {
@@ -171,7 +191,9 @@ fn put_settled(settled: &[Settled]) -> Bytes {
         out.put_slice(topic.as_bytes());
         out.put_i32(*partition);
         out.put_u32(voters.len() as u32);
-        voters.iter().for_each(|voter| out.put_u64(*voter));
+        for voter in voters {
+            out.put_u64(*voter);
+        }
     }
     out.freeze()
 }
@@ -179,9 +201,11 @@ fn put_settled(settled: &[Settled]) -> Bytes {
 fn get_settled(mut bytes: Bytes) -> std::io::Result<Vec<Settled>> {
     let mut settled = Vec::new();
     while !bytes.is_empty() {
-        let (topic, partition) = (Uuid::from_u128(bytes.try_get_u128()?), bytes.try_get_i32()?);
-        let voters = (0..bytes.try_get_u32()?).map(|_| Ok(bytes.try_get_u64()?));
-        settled.push((topic, partition, voters.collect::<std::io::Result<_>>()?));
+        let topic = Uuid::from_u128(bytes.try_get_u128()?);
+        let partition = bytes.try_get_i32()?;
+        let voter_count = bytes.try_get_u32()?;
+        let voters = (0..voter_count).map(|_| bytes.try_get_u64()).collect::<Result<_, _>>()?;
+        settled.push((topic, partition, voters));
     }
     Ok(settled)
 }
@@ -192,30 +216,36 @@ fn settled_record(image: &MetadataImage, topic: Uuid, groups: &[&Settled]) -> Op
     let topic = image.topics_by_id.get(&topic)?;
     let mut settled = (**topic).clone();
     for (_, partition, voters) in groups {
-        let wanted: BTreeSet<u64> = topic.wanted(*partition).map(|it| it.0).collect();
-        if *voters != wanted {
+        let wanted: BTreeSet<u64> = topic.wanted(*partition).map(|replica| replica.0).collect();
+        if *voters == wanted {
+            complete_move(&mut settled, usize::try_from(*partition).ok()?);
+        }
+    }
+
+    settled.moves.replacements.retain(|replica| settled.moves.joining.contains(replica));
+    (settled != **topic).then_some(MetadataRecord::Topic(settled))
+}
+
+/// Removes a partition's leaving replicas, and makes its joining replicas ordinary ones.
+fn complete_move(topic: &mut TopicInfo, index: usize) {
+    let moves = &mut topic.moves;
+    let nodes = std::mem::take(&mut topic.partitions[index]);
+    let replicas = std::mem::take(&mut topic.replicas[index]);
+
+    for (node, replica) in nodes.into_iter().zip(replicas) {
+        moves.joining.remove(&replica);
+        let has_left = moves.leaving.remove(&replica);
+        if has_left {
+            moves.added.remove(&replica);
             continue;
         }
-        let index = usize::try_from(*partition).ok()?;
-        let moves = &mut settled.moves;
-        let (nodes, replicas) = (&mut settled.partitions[index], &mut settled.replicas[index]);
-        let stay: Vec<bool> = replicas.iter().map(|it| !moves.leaving.remove(it)).collect();
-        let gone = replicas.iter().zip(&stay).filter(|(_, stays)| !**stays).map(|(it, _)| *it);
-        gone.for_each(|it| {
-            moves.added.remove(&it);
-            moves.joining.remove(&it);
-        });
-        let mut stays = stay.iter();
-        nodes.retain(|_| stays.next() == Some(&true));
-        let mut stays = stay.iter();
-        replicas.retain(|_| stays.next() == Some(&true));
+
         // The Raft group now exists, so a replica that is created late must not initialize a second group. Replicas
         // in `added` wait for the leader instead, so put all replicas there.
-        moves.added.extend(&*replicas);
-        replicas.iter().for_each(|it| _ = moves.joining.remove(it));
+        moves.added.insert(replica);
+        topic.partitions[index].push(node);
+        topic.replicas[index].push(replica);
     }
-    settled.moves.replacements.retain(|it| settled.moves.joining.contains(it));
-    (settled != **topic).then_some(MetadataRecord::Topic(settled))
 }
 
 /// Changes the voters and learners of the Raft groups that this node leads.
@@ -273,111 +303,163 @@ impl Reconfiguration {
         if lock(&self.groups).contains(&replica) {
             return None;
         }
+
         let raft_handle = partition.raft_handle()?;
-        let (members, is_committed) = {
-            // Copy the metrics. While they are borrowed the Raft task cannot publish, and borrowing again would deadlock.
-            let metrics = raft_handle.metrics().borrow_watched().clone();
-            let set_by = metrics.membership_config.log_id().as_ref().map(|log_id| log_id.index);
-            let is_committed = set_by <= metrics.cluster_committed.as_ref().map(|log_id| log_id.index);
-            let membership = metrics.membership_config.membership();
-            let voters: BTreeSet<u64> = membership.voter_ids().collect();
-            let learners = membership.nodes().map(|(id, _)| *id).filter(|it| !voters.contains(it)).collect();
-            let progress = partition.progress().map(|(progress, _)| progress).unwrap_or_default();
-            let up_to_date = progress.iter().filter(|(_, index)| *index >= committed).map(|(id, _)| id.0);
-            let others = || progress.iter().map(|(id, _)| *id).filter(|id| *id != replica);
-            let replicas_failing = |holds: &dyn Fn(i32) -> bool| {
-                others()
-                    .filter(|id| !self.context.node_of_replica(partition, *id).is_some_and(holds))
-                    .map(|id| id.0)
-                    .collect()
-            };
-            let members = Members {
-                offline: replicas_failing(&|node| self.membership.is_alive(node)),
-                unfit: replicas_failing(&|node| self.membership.accepts_leadership(node)),
-                learners,
-                is_joint: membership.get_joint_config().len() > 1,
-                own: partition.replica().0,
-                up_to_date: up_to_date.collect(),
-                voters,
-            };
-            (members, is_committed)
-        };
+        // Copy the metrics. While they are borrowed the Raft task cannot publish, and borrowing again would deadlock.
+        let metrics = raft_handle.metrics().borrow_watched().clone();
+        let members = self.members(partition, metrics.membership_config.membership(), committed);
         let wanted = wanted(&members);
-        let step = members.step(&wanted);
-        let change = match step {
-            // Until the new membership is committed, an election may still need the removed replicas. Report completion
-            // only after that commit.
-            Step::Done => return is_committed.then_some(members.voters),
+
+        let action = match members.step(&wanted) {
+            Step::Done => {
+                // Until the new membership is committed, an election may still need the removed replicas. Report
+                // completion only after that commit.
+                let membership_index = metrics.membership_config.log_id().as_ref().map(|log_id| log_id.index);
+                let commit_index = metrics.cluster_committed.as_ref().map(|log_id| log_id.index);
+                return (membership_index <= commit_index).then_some(members.voters);
+            }
             Step::Wait => return None,
-            Step::TransferLeadership(to) => Err(ReplicaId(to)),
+            Step::TransferLeadership(successor) => Action::TransferLeadership(ReplicaId(successor)),
             Step::Change(ChangeMembers::AddNodes(mut learners)) => {
                 learners.retain(|learner, _| self.may_copy(partition, ReplicaId(*learner)));
                 if learners.is_empty() {
                     return None;
                 }
-                Ok(ChangeMembers::AddNodes(learners))
+                Action::Change(ChangeMembers::AddNodes(learners))
             }
-            Step::Change(change) => Ok(change),
+            Step::Change(change) => Action::Change(change),
         };
-        {
-            let mut changing = lock(&self.groups);
-            // A new node must join the metadata group before the other Raft groups can use it. The metadata group is
-            // therefore exempt from the limit on concurrent changes.
-            let has_room =
-                changing.len() < MAX_CONCURRENT_CHANGES.get() || replica == self.context.metadata.replica();
-            if !has_room || !changing.insert(replica) {
-                return None;
-            }
+
+        if !self.take_slot(replica) {
+            return None;
         }
         if replica == self.context.metadata.replica() {
             // Raft timers are off while there is a single voter. Enable them, or new voters would get no heartbeats and
             // time out.
             raft_handle.runtime_config().tick(true);
         }
-        let (partition, reconfiguration) = (Arc::clone(partition), Arc::clone(self));
-        partition.lane().runtime().clone().spawn(tasks::boxed(async move {
+        self.spawn_action(Arc::clone(partition), action, members, wanted);
+        None
+    }
+
+    /// A Raft group's members and their state. `committed` is the commit index at the previous check.
+    fn members(
+        &self,
+        partition: &Partition,
+        config: &openraft::Membership<u64, EmptyNode>,
+        committed: u64,
+    ) -> Members {
+        let voters: BTreeSet<u64> = config.voter_ids().collect();
+        let learners =
+            config.nodes().map(|(member, _)| *member).filter(|member| !voters.contains(member)).collect();
+        let mut members = Members {
+            voters,
+            learners,
+            is_joint: config.get_joint_config().len() > 1,
+            own: partition.replica().0,
+            up_to_date: BTreeSet::new(),
+            offline: BTreeSet::new(),
+            unfit: BTreeSet::new(),
+        };
+
+        let (progress, _) = partition.progress().unwrap_or_default();
+        for (replica, matched) in progress {
+            if matched >= committed {
+                members.up_to_date.insert(replica.0);
+            }
+            if replica == partition.replica() {
+                continue;
+            }
+
+            let node = self.context.node_of_replica(partition, replica);
+            if !node.is_some_and(|node| self.membership.is_alive(node)) {
+                members.offline.insert(replica.0);
+            }
+            if !node.is_some_and(|node| self.membership.accepts_leadership(node)) {
+                members.unfit.insert(replica.0);
+            }
+        }
+        members
+    }
+
+    /// Registers a change of this replica's Raft group. Returns `false` if it has one already, or too many others do.
+    fn take_slot(&self, replica: ReplicaId) -> bool {
+        let mut changing = lock(&self.groups);
+        // A new node must join the metadata group before the other Raft groups can use it. The metadata group is
+        // therefore exempt from the limit on concurrent changes.
+        if changing.len() >= MAX_CONCURRENT_CHANGES.get() && replica != self.context.metadata.replica() {
+            return false;
+        }
+        changing.insert(replica)
+    }
+
+    /// Runs `action` on the partition's runtime, and then frees the Raft group's slot.
+    fn spawn_action(
+        self: &Arc<Self>,
+        partition: Arc<Partition>,
+        action: Action,
+        members: Members,
+        wanted: TargetMembers,
+    ) {
+        let this = Arc::clone(self);
+        let runtime = partition.lane().runtime().clone();
+        runtime.spawn(tasks::boxed(async move {
+            let replica = partition.replica();
+            // The log shows a change as `Ok`, and a leadership transfer as `Err`.
+            let change = match &action {
+                Action::Change(change) => Ok(change),
+                Action::TransferLeadership(successor) => Err(successor),
+            };
             tracing::debug!(?partition, ?change, "changing Raft group membership");
+
             let Some(raft_handle) = partition.writable().await else {
-                lock(&reconfiguration.groups).remove(&replica);
+                lock(&this.groups).remove(&replica);
                 return;
             };
-            match change {
-                Err(successor) => {
-                    let others = wanted.voters.iter().copied().filter(|it| members.voters.contains(it) && members.is_ready(it));
-                    let successor_ids = [successor].into_iter().chain(others.map(ReplicaId)).collect();
-                    if let Some(to) = reconfiguration.intact_successor(&partition, successor_ids).await {
-                        reconfiguration.elections.transfer_leadership(Arc::clone(&partition), to).await;
+            match action {
+                Action::TransferLeadership(preferred) => {
+                    let candidates =
+                        [preferred].into_iter().chain(members.successors(&wanted).map(ReplicaId)).collect();
+                    if let Some(successor) = this.intact_successor(&partition, candidates).await {
+                        this.elections.transfer_leadership(Arc::clone(&partition), successor).await;
                     }
                 }
-                Ok(ChangeMembers::ReplaceAllVoters(voters))
-                    if !reconfiguration.is_safe_voter_set(&partition, &voters).await =>
-                {
-                    tracing::debug!(
-                        ?partition,
-                        "postponing the voter change: most new voters are offline, or none is known to be intact"
-                    );
-                }
-                Ok(change) => {
-                    // When a topic partition's voters are replaced, the former voters leave the Raft group immediately.
-                    // After any other change, and always in the metadata Raft group, former voters remain as learners.
-                    let retain = !matches!(change, ChangeMembers::ReplaceAllVoters(_))
-                        || replica == reconfiguration.context.metadata.replica();
-                    // If no majority responds, the membership change hangs and occupies a slot that other Raft groups
-                    // need. The timeout prevents that.
-                    let changed = tokio::time::timeout(CHANGE_TIMEOUT, raft_handle.change_membership(change, retain)).await;
-                    let reason = match changed {
-                        Ok(Ok(_)) => None,
-                        Ok(Err(error)) => Some(error.to_string()),
-                        Err(_) => Some(format!("no majority has agreed within {} s", CHANGE_TIMEOUT.as_secs())),
-                    };
-                    if let Some(reason) = reason {
-                        tracing::info!(?partition, "failed to change the Raft group's members; will retry: {reason}");
-                    }
-                }
+                Action::Change(change) => this.change_members(&partition, &raft_handle, change).await,
             }
-            lock(&reconfiguration.groups).remove(&replica);
+            lock(&this.groups).remove(&replica);
         }));
-        None
+    }
+
+    /// Changes a Raft group's members, if that is safe. After a failure, the next check tries again.
+    async fn change_members(
+        &self,
+        partition: &Arc<Partition>,
+        raft_handle: &RaftHandle,
+        change: ChangeMembers<u64, EmptyNode>,
+    ) {
+        if let ChangeMembers::ReplaceAllVoters(voters) = &change
+            && !self.is_safe_voter_set(partition, voters).await
+        {
+            tracing::debug!(
+                ?partition,
+                "postponing the voter change: most new voters are offline, or none is known to be intact"
+            );
+            return;
+        }
+
+        // When a topic partition's voters are replaced, the former voters leave the Raft group immediately. After any
+        // other change, and always in the metadata Raft group, former voters remain as learners.
+        let retain = !matches!(change, ChangeMembers::ReplaceAllVoters(_))
+            || partition.replica() == self.context.metadata.replica();
+        // If no majority responds, the membership change hangs and occupies a slot that other Raft groups need. The
+        // timeout prevents that.
+        let reason =
+            match tokio::time::timeout(CHANGE_TIMEOUT, raft_handle.change_membership(change, retain)).await {
+                Ok(Ok(_)) => return,
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => format!("no majority has agreed within {} s", CHANGE_TIMEOUT.as_secs()),
+            };
+        tracing::info!(?partition, "failed to change the Raft group's members; will retry: {reason}");
     }
 
     /// Whether the leader may begin to send its log to a new replica.
@@ -396,17 +478,20 @@ impl Reconfiguration {
         wanted: impl Iterator<Item = ReplicaId>,
         committed: u64,
     ) -> Option<BTreeSet<u64>> {
-        let voters = wanted.map(|it| it.0).collect();
+        let voters = wanted.map(|replica| replica.0).collect();
         let target = TargetMembers { voters, learners: BTreeSet::new() };
         if !partition.is_hibernating() {
             return self.reconfigure_group(partition, committed, |_| target);
         }
+
         // A hibernating leader has committed its whole log, and has no learners.
         if partition.voters() == target.voters {
             return Some(target.voters);
         }
+
         // Take the step as soon as the leader is awake. It may hibernate again before the next check.
-        let (this, partition) = (Arc::clone(self), Arc::clone(partition));
+        let this = Arc::clone(self);
+        let partition = Arc::clone(partition);
         tasks::spawn(async move {
             if let Some(_awake) = partition.writable().await {
                 this.reconfigure_group(&partition, committed, |_| target);
@@ -419,48 +504,56 @@ impl Reconfiguration {
     /// up to five of these replicas are voters.
     pub(crate) fn reconfigure_metadata(self: &Arc<Self>, image: &MetadataImage, committed: u64) {
         self.reconfigure_group(&self.context.metadata, committed, |members| {
-            let gone = |replica: u64| image.gone.values().find(|gone| gone.replica.0 == replica);
             let voters = voters::choose(image, members, &lock(&self.lost));
-            let others: Vec<u64> =
-                image.brokers.keys().filter_map(|node| Some(image.peer(*node)?.replica.0)).collect();
+            let registered = image.brokers.keys().filter_map(|node| Some(image.peer(*node)?.replica.0));
+
             // Keep a decommissioned node as a learner until it has replicated the record of its removal.
-            let reaches = |it: &&u64| {
-                let is_out = |gone: &&Gone| !image.brokers.contains_key(&gone.node);
-                gone(**it).filter(is_out).is_some_and(|gone| self.membership.is_alive(gone.node))
-                    && !members.up_to_date.contains(it)
+            let awaits_removal_record = |learner: &u64| {
+                let Some(gone) = image.gone.values().find(|gone| gone.replica.0 == *learner) else {
+                    return false;
+                };
+                !image.brokers.contains_key(&gone.node)
+                    && self.membership.is_alive(gone.node)
+                    && !members.up_to_date.contains(learner)
             };
-            let reachable_learners = members.learners.iter().filter(reaches).copied();
+            let decommissioned = members.learners.iter().copied().filter(awaits_removal_record);
+
             let learners =
-                others.iter().copied().chain(reachable_learners).filter(|it| !voters.contains(it)).collect();
+                registered.chain(decommissioned).filter(|replica| !voters.contains(replica)).collect();
             TargetMembers { voters, learners }
         });
     }
 
     /// The metadata voters and each replica's log end offset; `None` unless this node is the active controller.
     pub(crate) fn quorum(&self) -> Option<Quorum> {
-        let offsets =
-            self.context.metadata.offsets().ok().filter(|_| self.membership.is_active_controller())?;
-        let (image, voters, log) =
-            (self.context.metadata(), self.context.metadata.voters(), self.context.metadata.log());
+        let offsets = self.context.metadata.offsets().ok()?;
+        if !self.membership.is_active_controller() {
+            return None;
+        }
+
+        let image = self.context.metadata();
+        let voters = self.context.metadata.voters();
+        let log = self.context.metadata.log();
         let (progress, _) = self.context.metadata.progress().unwrap_or_default();
         let end_of = |replica: ReplicaId| {
-            let has = progress.iter().find(|(id, _)| *id == replica).map(|(_, index)| *index)?;
+            let (_, matched) = *progress.iter().find(|(member, _)| *member == replica)?;
             // The replica's log end offset is the offset of the first entry that it lacks.
-            let next = log.heads(has + 1..has + 2).ok()?.into_iter().next();
+            let next = log.heads(matched + 1..matched + 2).ok()?.into_iter().next();
             Some(next.map_or(offsets.log_end, |head| match head {
                 EntryHead::Control { offset, .. } => offset,
                 EntryHead::Batch { header, .. } => header.base_offset,
             }))
         };
+
         let replicas = image.brokers.values().map(|broker| {
-            let own = broker.id == self.context.node_id();
+            let is_own = broker.id == self.context.node_id();
             let peer = broker.peer.as_ref();
             let replica = peer.map_or(self.context.metadata.replica(), |peer| peer.replica);
             QuorumReplica {
                 node: broker.id,
                 directory: peer.map_or(self.context.directory.meta().directory_id, |peer| peer.directory),
                 votes: voters.contains(&replica.0),
-                log_end: if own { offsets.log_end } else { end_of(replica).unwrap_or(-1) },
+                log_end: if is_own { offsets.log_end } else { end_of(replica).unwrap_or(-1) },
             }
         });
         let replicas = replicas.collect();
@@ -476,13 +569,14 @@ impl Reconfiguration {
             (partition.voters() == voters).then(|| (partition.topic_id(), partition.index(), voters))
         });
         let settled = report(join_all(confirmed).await.into_iter().flatten().collect(), as_of);
-        let result = match self.context.is_metadata_leader() {
-            true => self.complete_reassignments(settled).await,
-            false => self
-                .controller_client
+
+        let result = if self.context.is_metadata_leader() {
+            self.complete_reassignments(settled).await
+        } else {
+            self.controller_client
                 .request_controller_with_retry(NodeRequest::Settled, settled, TIMEOUT)
                 .await
-                .map(drop),
+                .map(drop)
         };
         if let Err(error) = result {
             tracing::debug!(%error, "failed to report completed reassignments; will retry");
@@ -496,19 +590,27 @@ impl Reconfiguration {
     pub(crate) async fn complete_reassignments(&self, settled: Bytes) -> Result<(), ReplicationError> {
         let mut settled =
             get_settled(settled).map_err(|error| ReplicationError::Storage(error.to_string()))?;
+
+        // `report` puts the metadata offset in an entry with a nil topic ID.
         let seen = self.context.metadata();
         let as_of = settled.iter().find(|(topic, ..)| topic.is_nil()).and_then(|(.., as_of)| as_of.first());
         if as_of.is_some_and(|as_of| *as_of < seen.next_offset.unsigned_abs()) {
             return Ok(());
         }
+
+        // Skip the topics that changed during the wait for the lock.
         let change_lock = self.controller.change_lock().await?;
         let image = self.context.metadata();
         settled.retain(|(topic, ..)| {
             let both = seen.topics_by_id.get(topic).zip(image.topics_by_id.get(topic));
             both.is_some_and(|(seen, now)| Arc::ptr_eq(seen, now))
         });
+
         let mut topics: BTreeMap<Uuid, Vec<&Settled>> = BTreeMap::new();
-        settled.iter().for_each(|one| topics.entry(one.0).or_default().push(one));
+        for group in &settled {
+            let (topic, ..) = group;
+            topics.entry(*topic).or_default().push(group);
+        }
         let records: Vec<_> =
             topics.iter().filter_map(|(topic, groups)| settled_record(&image, *topic, groups)).collect();
         if !records.is_empty() {

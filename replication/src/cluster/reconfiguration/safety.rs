@@ -22,13 +22,9 @@ impl Reconfiguration {
         partition: &Partition,
         replicas: impl Iterator<Item = ReplicaId>,
     ) -> Survey {
-        self.membership
-            .survey(
-                replicas
-                    .filter_map(|it| Some((self.context.node_of_replica(partition, it)?, vec![it])))
-                    .collect(),
-            )
-            .await
+        let by_node = replicas
+            .filter_map(|replica| Some((self.context.node_of_replica(partition, replica)?, vec![replica])));
+        self.membership.survey(by_node.collect()).await
     }
 
     /// Picks the first leadership candidate in `successor_ids` whose replica is intact. Returns (node ID, replica ID).
@@ -38,7 +34,7 @@ impl Reconfiguration {
         successor_ids: Vec<ReplicaId>,
     ) -> Option<(i32, ReplicaId)> {
         let survey = self.survey_members(partition, successor_ids.iter().copied()).await;
-        let successor = successor_ids.into_iter().find(|it| survey.is_intact(*it))?;
+        let successor = successor_ids.into_iter().find(|replica| survey.is_intact(*replica))?;
         Some((self.context.node_of_replica(partition, successor)?, successor))
     }
 
@@ -48,19 +44,27 @@ impl Reconfiguration {
     pub(super) async fn is_safe_voter_set(&self, partition: &Arc<Partition>, voters: &BTreeSet<u64>) -> bool {
         let survey = self.survey_members(partition, voters.iter().copied().map(ReplicaId)).await;
         let own = partition.replica().0;
-        let is_intact = |it: &u64| {
-            if *it == own { partition.health() == Health::Healthy } else { survey.is_intact(ReplicaId(*it)) }
-        };
-        if !is_majority(voters, |it| *it == own || survey.replicas.contains_key(&ReplicaId(*it))) {
+        let is_online = |voter: &u64| *voter == own || survey.replicas.contains_key(&ReplicaId(*voter));
+        if !is_majority(voters, is_online) {
             return false;
         }
+
+        let is_intact = |voter: &u64| {
+            if *voter == own {
+                partition.health() == Health::Healthy
+            } else {
+                survey.is_intact(ReplicaId(*voter))
+            }
+        };
         let image = self.context.metadata();
         // The metadata log is read in full at every start, so it needs no separate scan for corruption (scrub).
         let Some(topic) = image.topics_by_id.get(&partition.topic_id()) else {
             return voters.iter().any(is_intact);
         };
-        voters.iter().any(|it| topic.moves.joining.contains(&ReplicaId(*it)) && is_intact(it))
-            || is_intact(&own) && self.is_verified(partition).await
+
+        let has_intact_new_replica =
+            voters.iter().any(|voter| topic.moves.joining.contains(&ReplicaId(*voter)) && is_intact(voter));
+        has_intact_new_replica || (is_intact(&own) && self.is_verified(partition).await)
     }
 
     /// Whether the leader's log has just passed a scrub. If not, this scrubs the log and returns `false` even on
@@ -73,8 +77,10 @@ impl Reconfiguration {
                 return true;
             }
         }
+
         let leader = Arc::clone(partition);
-        if tasks::spawn_blocking(move || read_as_leader(&leader)).await.unwrap_or(false) {
+        let is_intact = tasks::spawn_blocking(move || scrub_as_leader(&leader)).await.unwrap_or(false);
+        if is_intact {
             lock(&self.verified).insert(partition.replica(), Instant::now());
         }
         false
@@ -82,14 +88,22 @@ impl Reconfiguration {
 }
 
 /// Scrubs every segment. Returns whether all are intact and the replica remained leader throughout.
-fn read_as_leader(partition: &Partition) -> bool {
+fn scrub_as_leader(partition: &Partition) -> bool {
     let epoch = || partition.offsets().ok().map(|offsets| offsets.epoch);
     let (Some(begun_in), Some(log)) = (epoch(), partition.open_log()) else { return false };
     let leads = || epoch() == Some(begun_in);
-    log.segments().iter().all(|segment| {
-        let read = log.scrub(segment.base_offset, |_| leads());
+
+    for segment in log.segments().iter() {
+        let scrubbed = log.scrub(segment.base_offset, |_| leads());
         // If this replica has lost leadership, its log may have been truncated during the scrub. Ignore read errors in
         // that case.
-        leads() && read.map_err(|error| partition.read_failed(error)).is_ok()
-    })
+        if !leads() {
+            return false;
+        }
+        if let Err(error) = scrubbed {
+            partition.read_failed(error);
+            return false;
+        }
+    }
+    true
 }

@@ -8,35 +8,45 @@ use crate::{cluster::placement::NodeState, metadata::MetadataImage};
 /// The target set of metadata voters. Nodes in `lost` are demoted if enough others are available.
 pub(super) fn choose(image: &MetadataImage, members: &Members, lost: &BTreeSet<i32>) -> BTreeSet<u64> {
     let broker = |replica: u64| {
-        image.brokers.values().find(|it| it.peer.as_ref().is_some_and(|peer| peer.replica.0 == replica))
+        image
+            .brokers
+            .values()
+            .find(|broker| broker.peer.as_ref().is_some_and(|peer| peer.replica.0 == replica))
     };
     // An initial voter that has not registered yet is absent from the metadata image, and remains a voter.
     let stays = |replica: &u64| {
-        broker(*replica).is_none_or(|it| image.node_state(it.id) != NodeState::Leaves)
+        broker(*replica).is_none_or(|broker| image.node_state(broker.id) != NodeState::Leaves)
             && image.gone.values().all(|gone| gone.replica.0 != *replica)
     };
-    let ready = members.learners.iter().filter(|it| members.is_ready(it) && broker(**it).is_some());
+    let ready =
+        members.learners.iter().filter(|learner| members.is_ready(learner) && broker(**learner).is_some());
     let mut candidates: Vec<u64> = members.voters.iter().chain(ready).copied().filter(stays).collect();
-    let is_present = |replica: &u64| broker(*replica).is_none_or(|it| !lost.contains(&it.id));
-    if candidates.iter().filter(|it| is_present(it)).count() >= 3 {
+
+    let is_present = |replica: &u64| broker(*replica).is_none_or(|broker| !lost.contains(&broker.id));
+    if candidates.iter().copied().filter(is_present).count() >= 3 {
         candidates.retain(is_present);
     }
-    // an even number of voters tolerates no more failures than the odd number below it
+
+    // An even number of voters tolerates no more failures than the odd number below it.
     let count = match candidates.len() {
         5.. => 5,
         3.. => 3,
         _ => return members.voters.iter().copied().filter(stays).collect(),
     };
+
     let rack = |replica: u64| broker(replica)?.rack.as_deref();
     let mut chosen = BTreeSet::new();
     while chosen.len() < count {
-        let key = |replica: &&u64| {
-            let in_rack =
-                chosen.iter().filter(|it| rack(**replica).is_some() && rack(**it) == rack(**replica));
+        // Prefer the least used rack, then a current voter, then one that is online, then the leader.
+        let drawbacks = |replica: &&u64| {
+            let own_rack = rack(**replica);
+            let rack_mates =
+                chosen.iter().filter(|voter| own_rack.is_some() && rack(**voter) == own_rack).count();
             let is_new = !members.voters.contains(replica);
-            (in_rack.count(), is_new, members.offline.contains(replica), **replica != members.own)
+            (rack_mates, is_new, members.offline.contains(replica), **replica != members.own)
         };
-        let Some(best) = candidates.iter().filter(|it| !chosen.contains(*it)).min_by_key(key) else { break };
+        let remaining = candidates.iter().filter(|replica| !chosen.contains(*replica));
+        let Some(best) = remaining.min_by_key(drawbacks) else { break };
         chosen.insert(*best);
     }
     chosen
