@@ -107,19 +107,17 @@ pub fn check_replica_limit(node: i32, held: u64, more: u64, limit: u64) -> Resul
 
 /// The names of the partitions that would get different replicas if `records` were applied to `image`.
 fn moved(image: &MetadataImage, records: &[MetadataRecord]) -> Vec<String> {
-    let topics = records.iter().filter_map(|record| match record {
-        MetadataRecord::Topic(topic) => Some(topic),
-        _ => None,
-    });
-    topics
-        .flat_map(|topic| {
-            let before = image.topics_by_id.get(&topic.id);
-            let is_other =
-                move |at: usize| before.and_then(|it| it.replicas.get(at)) != topic.replicas.get(at);
-            let others = (0..topic.replicas.len()).filter(move |at| is_other(*at));
-            others.map(|at| format!("{}-{at}", topic.name))
-        })
-        .collect()
+    let mut names = Vec::new();
+    for record in records {
+        let MetadataRecord::Topic(topic) = record else { continue };
+        let before = image.topics_by_id.get(&topic.id);
+        for (index, replicas) in topic.replicas.iter().enumerate() {
+            if before.and_then(|before| before.replicas.get(index)) != Some(replicas) {
+                names.push(format!("{}-{index}", topic.name));
+            }
+        }
+    }
+    names
 }
 
 /// Plans and commits reassignments while this node is the controller.
@@ -151,26 +149,19 @@ impl Placement {
     /// Starts reassignments. Each succeeds once it is committed to the metadata; use `TopicInfo::moving` to track
     /// completion.
     pub(crate) async fn reassign(self: &Arc<Self>, moves: Vec<Move>) -> Vec<Result<(), MetadataError>> {
-        let (placement, count) = (Arc::clone(self), moves.len());
+        let placement = Arc::clone(self);
+        let count = moves.len();
         let moved = self.controller.run_to_completion(async move {
             let change_lock = placement.controller.change_lock().await?;
             let image = placement.context.metadata();
+
             let mut plan = Plan::of_all(&image);
-            let mut added: BTreeMap<i32, u64> = BTreeMap::new();
-            let reassign = |one: Move| {
-                let topic = image.topics_by_id.get(&one.topic);
-                let is_new =
-                    |node: &&i32| topic.is_some_and(|it| it.replica(one.partition, **node).is_none());
-                let new: Vec<i32> = one.to.iter().flatten().filter(is_new).copied().collect();
-                for node in &new {
-                    let held = image.replica_count(*node) + added.get(node).unwrap_or(&0);
-                    check_replica_limit(*node, held, 1, placement.context.replica_limit(*node))?;
-                }
-                plan.reassign(one)?;
-                new.into_iter().for_each(|node| *added.entry(node).or_default() += 1);
-                Ok(())
-            };
-            let planned: Vec<_> = moves.into_iter().map(reassign).collect();
+            let mut added = BTreeMap::new();
+            let mut planned = Vec::with_capacity(count);
+            for request in moves {
+                planned.push(placement.plan_requested_move(&image, &mut plan, &mut added, request));
+            }
+
             let records = plan.into_records();
             if !records.is_empty() {
                 placement.context.note("reassignment requested", moved(&image, &records));
@@ -179,6 +170,31 @@ impl Placement {
             Ok::<_, MetadataError>(planned)
         });
         moved.await.unwrap_or_else(|error| (0..count).map(|_| Err(error.clone())).collect())
+    }
+
+    /// Adds a requested move to `plan`, unless a node would exceed its replica limit. `added` counts the replicas that
+    /// the plan's moves give to each node.
+    fn plan_requested_move(
+        &self,
+        image: &MetadataImage,
+        plan: &mut Plan,
+        added: &mut BTreeMap<i32, u64>,
+        request: Move,
+    ) -> Result<(), MetadataError> {
+        let topic = image.topics_by_id.get(&request.topic);
+        let is_new =
+            |node: &i32| topic.is_some_and(|topic| topic.replica(request.partition, *node).is_none());
+        let new_nodes: Vec<i32> = request.to.iter().flatten().copied().filter(is_new).collect();
+        for node in &new_nodes {
+            let held = image.replica_count(*node) + added.get(node).unwrap_or(&0);
+            check_replica_limit(*node, held, 1, self.context.replica_limit(*node))?;
+        }
+
+        plan.reassign(request)?;
+        for node in new_nodes {
+            *added.entry(node).or_default() += 1;
+        }
+        Ok(())
     }
 
     /// Only the controller knows the automatic moves that wait.
@@ -251,24 +267,29 @@ impl Placement {
             let reason = plan.plan_moves(grows, meter);
             (plan, reason)
         };
+
         let image = self.context.metadata();
         if image.moves_are_paused() {
             *lock(&self.unplanned) = DiskWaits::default();
             return Ok(PlanOutcome::Done);
         }
+
         let has_emptied = !self.emptied(&image).is_empty();
         // Getting replica statistics requires querying the other nodes. Plan without statistics first, and fetch them
         // only if that plan would move something.
-        if plan(&image, &Survey::default(), meter).1.is_none() && !has_emptied {
+        let (_, reason) = plan(&image, &Survey::default(), meter);
+        if reason.is_none() && !has_emptied {
             *lock(&self.unplanned) = DiskWaits::default();
-            let leaves = image.brokers.keys().any(|node| image.node_state(*node) == NodeState::Leaves);
-            return Ok(if leaves { PlanOutcome::Busy } else { PlanOutcome::Done });
+            let is_decommissioning =
+                image.brokers.keys().any(|node| image.node_state(*node) == NodeState::Leaves);
+            return Ok(if is_decommissioning { PlanOutcome::Busy } else { PlanOutcome::Done });
         }
 
         let survey = self.measure(meter).await;
         let (measured, reason) = plan(&image, &survey, meter);
         let moves = measured.waiting.into_values().collect();
         if !has_emptied && reason.is_none() {
+            // Nothing can move. Find out whether only disk space prevents it.
             let mut unlimited = self.new_plan(&image, presence.clone(), &survey);
             unlimited.ignores_disks = true;
             unlimited.plan_moves(grows, meter);
@@ -279,9 +300,11 @@ impl Placement {
         }
         *lock(&self.unplanned) = DiskWaits { moves, nodes: BTreeSet::new() };
 
+        // The metadata may have changed during the survey, so plan again under the lock.
         let change_lock = self.controller.change_lock().await?;
         let image = self.context.metadata();
-        let ((plan, reason), emptied) = (plan(&image, &survey, meter), self.emptied(&image));
+        let (plan, reason) = plan(&image, &survey, meter);
+        let emptied = self.emptied(&image);
         let mut records = plan.into_records();
         if let Some(reason) = reason {
             self.context.note(&format!("moving replicas: {reason}"), moved(&image, &records));
@@ -292,6 +315,7 @@ impl Placement {
                 self.context.note(&what, Vec::new());
             }
         }
+
         records.extend(emptied);
         if !records.is_empty() {
             self.controller.commit_and_reconcile(&change_lock, &records).await?;
@@ -302,29 +326,64 @@ impl Placement {
     /// Finds the nodes that are being decommissioned and have no replicas left. Returns the metadata records that
     /// remove those nodes from the cluster.
     fn emptied(&self, image: &MetadataImage) -> Vec<MetadataRecord> {
-        let leaves = image.brokers.values().filter(|it| image.node_state(it.id) == NodeState::Leaves);
         let voters = self.context.metadata.voters();
-        let empty = leaves.filter_map(|broker| {
-            let peer = broker.peer.as_ref()?;
+        let mut records = Vec::new();
+        for broker in image.brokers.values().filter(|broker| image.node_state(broker.id) == NodeState::Leaves)
+        {
+            let Some(peer) = &broker.peer else { continue };
             let has_replicas = image
                 .topics
                 .values()
-                .any(|topic| topic.partitions.iter().flatten().any(|it| *it == broker.id));
-            let gone = Gone { node: broker.id, replica: peer.replica };
-            let is_done = !has_replicas && !voters.contains(&peer.replica.0);
-            is_done.then_some(MetadataRecord::BrokerGone { directory: peer.directory, gone })
-        });
-        empty.collect()
+                .any(|topic| topic.partitions.iter().any(|nodes| nodes.contains(&broker.id)));
+            if !has_replicas && !voters.contains(&peer.replica.0) {
+                let gone = Gone { node: broker.id, replica: peer.replica };
+                records.push(MetadataRecord::BrokerGone { directory: peer.directory, gone });
+            }
+        }
+        records
     }
+
+    /// Finds the nodes that are alive or lost. Updates `down_since`, the time at which each node was first seen down.
+    fn presence(&self, image: &MetadataImage, down_since: &mut BTreeMap<i32, Instant>) -> Presence {
+        let alive: BTreeSet<i32> =
+            image.brokers.keys().copied().filter(|node| self.membership.is_alive(*node)).collect();
+        down_since.retain(|node, _| image.brokers.contains_key(node) && !alive.contains(node));
+
+        let mut lost = BTreeSet::new();
+        for node in image.brokers.keys().filter(|node| !alive.contains(node)) {
+            let since = down_since.entry(*node).or_insert_with(Instant::now);
+            if since.elapsed() >= image.max_absence() {
+                lost.insert(*node);
+            }
+        }
+        Presence { alive, lost }
+    }
+}
+
+/// The metadata and the node liveness that a planning pass starts from.
+struct PlanInput {
+    image: Arc<MetadataImage>,
+    presence: Presence,
+}
+
+impl PlanInput {
+    fn is_same_as(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.image, &other.image) && self.presence == other.presence
+    }
+}
+
+/// The nodes whose disks blocked replica moves, and when that was last seen.
+struct FullDisks {
+    nodes: BTreeSet<i32>,
+    seen_at: Instant,
 }
 
 /// Plans replica moves until the node is dropped.
 pub(crate) async fn place(placement: Weak<Placement>) {
-    // The metadata and node liveness as they were the last time that this loop found no move to plan.
-    let mut done: Option<(Arc<MetadataImage>, Presence)> = None;
-    let mut silent: BTreeMap<i32, Instant> = BTreeMap::new();
-    // The last time that full disks blocked replica moves, as (nodes with full disks, time).
-    let mut blocked_by_full_disks: Option<(BTreeSet<i32>, Instant)> = None;
+    // The input of the last pass, if that found no move to plan.
+    let mut idle_input: Option<PlanInput> = None;
+    let mut down_since = BTreeMap::new();
+    let mut full_disks: Option<FullDisks> = None;
     let Some(mut meter) =
         placement.upgrade().map(|placement| Meter::new(placement.context.options.internal_topics))
     else {
@@ -335,47 +394,42 @@ pub(crate) async fn place(placement: Weak<Placement>) {
         let Some(placement) = placement.upgrade() else { return };
         let image = placement.context.metadata();
         if !placement.context.is_metadata_leader() || image.brokers.len() < 2 {
-            silent.clear();
-            done = None;
+            down_since.clear();
+            idle_input = None;
             *lock(&placement.unplanned) = DiskWaits::default();
             placement.reconfiguration.set_lost_nodes(BTreeSet::new());
             continue;
         }
-        let alive: BTreeSet<i32> =
-            image.brokers.keys().copied().filter(|it| placement.membership.is_alive(*it)).collect();
-        silent.retain(|node, _| image.brokers.contains_key(node) && !alive.contains(node));
-        image.brokers.keys().filter(|it| !alive.contains(it)).for_each(|it| {
-            silent.entry(*it).or_insert_with(Instant::now);
-        });
-        let is_lost = |since: &Instant| since.elapsed() >= image.max_absence();
-        let lost: BTreeSet<i32> =
-            silent.iter().filter(|(_, since)| is_lost(since)).map(|(node, _)| *node).collect();
-        placement.reconfiguration.set_lost_nodes(lost.clone());
-        let now = (image, Presence { alive, lost });
-        if now.0.plans_moves() && meter.is_due() {
+
+        let presence = placement.presence(&image, &mut down_since);
+        placement.reconfiguration.set_lost_nodes(presence.lost.clone());
+        if image.plans_moves() && meter.is_due() {
             placement.measure(&mut meter).await;
-            done = None;
+            idle_input = None;
         }
-        let is_done = |(image, presence): &(Arc<MetadataImage>, Presence)| {
-            Arc::ptr_eq(image, &now.0) && *presence == now.1
-        };
+
+        let input = PlanInput { image, presence };
+        let is_unchanged = idle_input.as_ref().is_some_and(|idle| idle.is_same_as(&input));
         let is_disk_check_due =
-            blocked_by_full_disks.as_ref().is_some_and(|(_, at)| at.elapsed() >= DISK_FULL_PLAN_INTERVAL);
-        if done.as_ref().is_some_and(is_done) && !is_disk_check_due {
+            full_disks.as_ref().is_some_and(|full| full.seen_at.elapsed() >= DISK_FULL_PLAN_INTERVAL);
+        if is_unchanged && !is_disk_check_due {
             continue;
         }
-        match placement.place_replicas(&now.1, &mut meter).await {
-            Ok(PlanOutcome::Done) => (done, blocked_by_full_disks) = (Some(now), None),
-            Ok(PlanOutcome::Busy) => done = None,
-            Ok(PlanOutcome::DisksFull(full)) => {
-                if blocked_by_full_disks.is_none_or(|(before, _)| before != full) {
+
+        match placement.place_replicas(&input.presence, &mut meter).await {
+            Ok(PlanOutcome::Done) => {
+                idle_input = Some(input);
+                full_disks = None;
+            }
+            Ok(PlanOutcome::Busy) => idle_input = None,
+            Ok(PlanOutcome::DisksFull(nodes)) => {
+                if full_disks.is_none_or(|before| before.nodes != nodes) {
                     let reason = "would be fuller than replica.moves.disk.max.percent allows";
-                    placement.context.note(
-                        &format!("replica moves are blocked: the disks of nodes {full:?} {reason}"),
-                        Vec::new(),
-                    );
+                    let what = format!("replica moves are blocked: the disks of nodes {nodes:?} {reason}");
+                    placement.context.note(&what, Vec::new());
                 }
-                (done, blocked_by_full_disks) = (Some(now), Some((full, Instant::now())));
+                idle_input = Some(input);
+                full_disks = Some(FullDisks { nodes, seen_at: Instant::now() });
             }
             Err(error) => tracing::warn!(%error, "failed to plan replica moves; will retry"),
         }

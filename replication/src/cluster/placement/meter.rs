@@ -36,9 +36,11 @@ pub(super) struct Weight {
 struct Reading {
     at: Instant,
     end_offset: i64,
+    /// The peak size, which decays with `SIZE_MEMORY`.
     bytes: f64,
-    /// Exponentially decayed sums of (bytes appended, seconds elapsed).
-    appended: (f64, f64),
+    /// The bytes appended and the time that took, as sums that decay with `RATE_MEMORY`.
+    appended_bytes: f64,
+    elapsed_seconds: f64,
 }
 
 #[derive(Debug, Default)]
@@ -65,30 +67,43 @@ impl Meter {
     pub(super) fn update(&mut self, image: &MetadataImage, survey: &Survey, now: Instant) {
         self.updated = Some(now);
         self.readings.retain(|(topic, _), _| image.topics_by_id.contains_key(topic));
+
         for topic in image.topics.values() {
             for index in topic.indexes() {
-                let held = topic.replicas_of(index).iter().filter_map(|it| survey.replicas.get(it));
-                let Some(held) = held.max_by_key(|it| (it.offsets.end, it.bytes)) else { continue };
-                let (end_offset, bytes) = (held.offsets.end, held.bytes as f64);
-                let first = Reading { at: now, end_offset, bytes, appended: (0.0, 0.0) };
+                let reported =
+                    topic.replicas_of(index).iter().filter_map(|replica| survey.replicas.get(replica));
+                let Some(longest) = reported.max_by_key(|stats| (stats.offsets.end, stats.bytes)) else {
+                    continue;
+                };
+                let end_offset = longest.offsets.end;
+                let bytes = longest.bytes as f64;
+                let first = Reading { at: now, end_offset, bytes, appended_bytes: 0.0, elapsed_seconds: 0.0 };
                 let last = self.readings.entry((topic.id, index)).or_insert(first);
+
+                // Retention also changes the size, so estimate the appended bytes from the number of new records.
+                let bytes_per_record = bytes / (end_offset - longest.offsets.start).max(1) as f64;
+                let new_bytes = (end_offset - last.end_offset).max(0) as f64 * bytes_per_record;
+
                 let seconds = (now - last.at).as_secs_f64();
-                let record_bytes = bytes / (end_offset - held.offsets.start).max(1) as f64;
-                let new = (end_offset - last.end_offset).max(0) as f64 * record_bytes;
                 let decay = (-seconds / RATE_MEMORY).exp();
                 *last = Reading {
+                    at: now,
+                    end_offset,
                     bytes: bytes.max(last.bytes * (-seconds / SIZE_MEMORY).exp()),
-                    appended: (last.appended.0 * decay + new, last.appended.1 * decay + seconds),
-                    ..first
+                    appended_bytes: last.appended_bytes * decay + new_bytes,
+                    elapsed_seconds: last.elapsed_seconds * decay + seconds,
                 };
             }
         }
     }
 
     pub(super) fn weight(&self, topic: Uuid, partition: i32) -> Weight {
-        self.readings.get(&(topic, partition)).map_or_else(Weight::default, |it| {
-            let (appended, seconds) = it.appended;
-            Weight { bytes: it.bytes, rate: if seconds < SHORTEST_SAMPLE { 0.0 } else { appended / seconds } }
-        })
+        let Some(reading) = self.readings.get(&(topic, partition)) else { return Weight::default() };
+        let rate = if reading.elapsed_seconds < SHORTEST_SAMPLE {
+            0.0
+        } else {
+            reading.appended_bytes / reading.elapsed_seconds
+        };
+        Weight { bytes: reading.bytes, rate }
     }
 }

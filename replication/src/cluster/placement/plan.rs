@@ -29,7 +29,7 @@ use crate::{
 const MAX_CONCURRENT_MOVES: Threshold<usize> = Threshold::new("concurrent moves", 1..=50);
 /// Maximum number of large replicas being copied to one node at a time. Small replicas copy quickly and are not
 /// counted.
-const INCOMING: usize = 4;
+const MAX_INCOMING: usize = 4;
 
 /// Node liveness, as input to planning.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -44,6 +44,7 @@ pub(super) struct Presence {
 pub(crate) struct Plan {
     image: MetadataImage,
     presence: Presence,
+    /// The planned version of each topic that changes.
     records: BTreeMap<Uuid, TopicInfo>,
     /// The planned replica count of each live node that accepts new replicas.
     load: BTreeMap<i32, usize>,
@@ -65,7 +66,7 @@ pub(crate) struct Plan {
     incoming: BTreeMap<i32, usize>,
     max_incoming: usize,
     /// The next replica ID to allocate.
-    next: u64,
+    next_replica: u64,
     /// How many more reassignments may start.
     remaining_moves: usize,
 }
@@ -87,31 +88,34 @@ impl Plan {
             limits: BTreeMap::new(),
             is_upgrading: false,
             incoming: BTreeMap::new(),
-            max_incoming: INCOMING,
-            next: image.next_replica(),
+            max_incoming: MAX_INCOMING,
+            next_replica: image.next_replica(),
             remaining_moves: MAX_CONCURRENT_MOVES.get(),
         };
+
+        // Account for the moves that are running, as if they were complete.
         for topic in image.topics.values() {
             for partition in 0..i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX) {
                 // Stuck moves do not count toward the limit, so that they cannot block others.
                 if topic.is_moving(partition)
                     && !plan.is_stuck(topic, partition)
-                    && plan.can_move(topic, partition)
+                    && plan.has_live_majority(topic, partition)
                     && !plan.room.delays(topic, partition)
                 {
                     plan.remaining_moves = plan.remaining_moves.saturating_sub(1);
                     if plan.is_large(topic, partition) {
-                        plan.expect(&topic.moving(partition).0);
+                        let (joining, _) = topic.moving(partition);
+                        plan.add_incoming(&joining);
                     }
                 }
-                plan.count(topic.id, &topic.wanted_nodes(partition).collect::<Vec<_>>(), 1);
+                plan.adjust_load(topic.id, &topic.wanted_nodes(partition).collect::<Vec<_>>(), 1);
             }
         }
         plan
     }
 
     /// Adjusts the replica counts of `nodes` by `change`.
-    fn count(&mut self, topic: Uuid, nodes: &[i32], change: isize) {
+    fn adjust_load(&mut self, topic: Uuid, nodes: &[i32], change: isize) {
         let apply = |count: &mut usize| *count = count.saturating_add_signed(change);
         for node in nodes {
             self.load.entry(*node).and_modify(apply);
@@ -120,8 +124,10 @@ impl Plan {
     }
 
     /// Records that each of `nodes` is receiving one more large replica.
-    fn expect(&mut self, nodes: &[i32]) {
-        nodes.iter().for_each(|node| *self.incoming.entry(*node).or_default() += 1);
+    fn add_incoming(&mut self, nodes: &[i32]) {
+        for node in nodes {
+            *self.incoming.entry(*node).or_default() += 1;
+        }
     }
 
     /// Whether a partition takes a while to copy.
@@ -142,19 +148,27 @@ impl Plan {
     /// Replaces a lost replica with a new one on the same node.
     pub(crate) fn renew(&mut self, topic: &Arc<TopicInfo>, partition: i32, lost: ReplicaId) {
         let topic = self.records.entry(topic.id).or_insert_with(|| (**topic).clone());
-        let replicas = usize::try_from(partition).ok().and_then(|at| topic.replicas.get_mut(at));
-        if let Some(replica) = replicas.into_iter().flatten().find(|replica| **replica == lost) {
-            *replica = ReplicaId(self.next);
-            self.next += 1;
-            let was_being_added = topic.moves.added.remove(&lost) & topic.moves.joining.remove(&lost);
-            if topic.moves.replacements.remove(&lost) || !was_being_added {
-                topic.moves.replacements.insert(*replica);
-            }
-            topic.moves.added.insert(*replica);
-            topic.moves.joining.insert(*replica);
-            if topic.moves.leaving.remove(&lost) {
-                topic.moves.leaving.insert(*replica);
-            }
+        let replicas = usize::try_from(partition).ok().and_then(|index| topic.replicas.get_mut(index));
+        let Some(slot) = replicas.into_iter().flatten().find(|replica| **replica == lost) else { return };
+        let new = ReplicaId(self.next_replica);
+        self.next_replica += 1;
+        *slot = new;
+
+        let moves = &mut topic.moves;
+        let was_added = moves.added.remove(&lost);
+        let was_joining = moves.joining.remove(&lost);
+        let was_replacement = moves.replacements.remove(&lost);
+        let was_leaving = moves.leaving.remove(&lost);
+
+        moves.added.insert(new);
+        moves.joining.insert(new);
+        // If a reassignment was adding the lost replica, the new one is part of that reassignment, and not a repair.
+        let is_repair = was_replacement || !(was_added && was_joining);
+        if is_repair {
+            moves.replacements.insert(new);
+        }
+        if was_leaving {
+            moves.leaving.insert(new);
         }
     }
 
@@ -163,7 +177,9 @@ impl Plan {
         for topic in self.image.clone().topics.values() {
             for (partition, lost) in topic.placed_on(node) {
                 self.renew(topic, partition, lost);
-                let (replicas, planned) = (topic.replicas_of(partition), self.planned(topic));
+                let replicas = topic.replicas_of(partition);
+                let planned = self.planned(topic);
+
                 // An initial voter that has no entry yet will initialize the Raft group with the remaining initial
                 // voters. If they are not a majority, or if a quorum of them can have missed a commit, this could put an
                 // empty partition in place of the lost one. So mark them as `added`, because added replicas never
@@ -171,7 +187,7 @@ impl Plan {
                 let remaining = planned.initial_voters(partition).len();
                 let quorums_overlap = (remaining / 2 + 1) + (replicas.len() / 2 + 1) > replicas.len();
                 if 2 * remaining <= replicas.len() || !quorums_overlap {
-                    planned.moves.added.extend(replicas.iter().filter(|it| **it != lost));
+                    planned.moves.added.extend(replicas.iter().filter(|replica| **replica != lost));
                 }
             }
         }
@@ -187,28 +203,38 @@ impl Plan {
         winner: ReplicaId,
         online: impl Fn(ReplicaId) -> bool,
     ) {
-        let (Ok(index), Some(node)) = (usize::try_from(partition), topic.node_of(partition, winner)) else {
-            return;
-        };
+        let Ok(index) = usize::try_from(partition) else { return };
+        let Some(winner_node) = topic.node_of(partition, winner) else { return };
+
         let before: Vec<i32> = topic.wanted_nodes(partition).collect();
         let mut wanted = before.clone();
-        for at in 0..wanted.len() {
-            if !self.presence.alive.contains(&wanted[at]) && !topic.is_pinned(partition) {
-                wanted[at] =
-                    self.best_node(topic, partition, &wanted, Some(wanted[at])).unwrap_or(wanted[at]);
+        for (position, node) in before.iter().enumerate() {
+            if !self.presence.alive.contains(node)
+                && !topic.is_pinned(partition)
+                && let Some(other) = self.best_node(topic, partition, &wanted, Some(*node))
+            {
+                wanted[position] = other;
             }
         }
+
+        // Reduce the partition to the winner. `place` then adds the other nodes as in any reassignment.
         let planned = self.planned(topic);
+        let Moves { added, joining, leaving, abandoned, former_factor, .. } = &mut planned.moves;
         for replica in topic.replicas_of(partition) {
-            let Moves { added, joining, leaving, abandoned, .. } = &mut planned.moves;
-            [added, joining, leaving].into_iter().for_each(|set| _ = set.remove(replica));
-            abandoned.extend(Some(*replica).filter(|it| !online(*it)));
+            added.remove(replica);
+            joining.remove(replica);
+            leaving.remove(replica);
+            if !online(*replica) {
+                abandoned.insert(*replica);
+            }
         }
-        planned.moves.added.insert(winner);
-        planned.moves.former_factor = planned.moves.former_factor.max(Some(before.len()));
-        (planned.partitions[index], planned.replicas[index]) = (vec![node], vec![winner]);
-        self.count(topic.id, &before, -1);
-        self.count(topic.id, &wanted, 1);
+        added.insert(winner);
+        *former_factor = (*former_factor).max(Some(before.len()));
+        planned.partitions[index] = vec![winner_node];
+        planned.replicas[index] = vec![winner];
+
+        self.adjust_load(topic.id, &before, -1);
+        self.adjust_load(topic.id, &wanted, 1);
         self.place(topic, index, &wanted);
     }
 
@@ -220,8 +246,8 @@ impl Plan {
         winner: ReplicaId,
         keeps_files: bool,
     ) -> ReplicaId {
-        let new = ReplicaId(self.next);
-        self.next += 1;
+        let new = ReplicaId(self.next_replica);
+        self.next_replica += 1;
         self.planned(topic).replace_replica(partition, winner, new, keeps_files);
         new
     }
@@ -242,12 +268,12 @@ impl Plan {
     }
 
     /// Whether a majority of the original replicas is alive, which a membership change requires.
-    fn can_move(&self, topic: &TopicInfo, partition: i32) -> bool {
+    fn has_live_majority(&self, topic: &TopicInfo, partition: i32) -> bool {
         let counting: Vec<i32> = topic.counted_nodes(partition).collect();
         2 * counting.iter().filter(|node| self.presence.alive.contains(node)).count() > counting.len()
     }
 
-    /// Sets a partition's target nodes.
+    /// Sets a partition's target nodes. They come first in its assignment, followed by the nodes that it leaves.
     fn place(&mut self, topic: &Arc<TopicInfo>, partition: usize, wanted: &[i32]) -> &mut TopicInfo {
         let topic = self.records.entry(topic.id).or_insert_with(|| (**topic).clone());
         let before: Vec<_> = topic.partitions[partition]
@@ -256,31 +282,37 @@ impl Plan {
             .zip(topic.replicas[partition].iter().copied())
             .collect();
         let moves = &mut topic.moves;
+
         let mut after = Vec::new();
         for node in wanted {
-            let replica = match before.iter().find(|(at, _)| at == node) {
+            let replica = match before.iter().find(|(holder, _)| holder == node) {
                 Some((_, replica)) => *replica,
                 None => {
-                    self.next += 1;
-                    let replica = ReplicaId(self.next - 1);
+                    let replica = ReplicaId(self.next_replica);
+                    self.next_replica += 1;
                     moves.added.insert(replica);
                     moves.joining.insert(replica);
                     replica
                 }
             };
-            if moves.leaving.remove(&replica) && moves.joining.insert(replica) {
+
+            let was_leaving = moves.leaving.remove(&replica);
+            if was_leaving && !moves.joining.contains(&replica) {
                 // The replica's removal is being cancelled. The Raft group may have dropped the replica already, so the
                 // replica must join again. See `TopicInfo::is_reassignment_cancelled`.
+                moves.joining.insert(replica);
                 moves.added.remove(&replica);
             }
             after.push((*node, replica));
         }
+
         for (node, replica) in before {
             if !wanted.contains(&node) {
                 moves.leaving.insert(replica);
                 after.push((node, replica));
             }
         }
+
         (topic.partitions[partition], topic.replicas[partition]) = after.into_iter().unzip();
         topic
     }
@@ -323,39 +355,51 @@ impl Plan {
         meter: &Meter,
     ) -> Option<&'static str> {
         let is_automatic = self.image.plans_moves();
+
         // Restoring the replication factor after `alluvium recover` or an unclean election is a repair, so it runs even
         // if automatic moves are off.
         self.grow(|topic| is_automatic && grows(topic), meter);
         let have_grown = !self.records.is_empty();
-        self.empty(is_automatic, meter);
+        self.drain(is_automatic, meter);
         if have_grown {
             return Some("adding missing replicas");
         }
         if !self.records.is_empty() {
             return Some("nodes are being decommissioned, or have been down for too long");
         }
+
         self.prefer_rack(is_automatic);
         if !self.records.is_empty() {
             return Some("leaders belong in the preferred rack");
         }
+
         if !is_automatic {
             return None;
         }
         self.spread_racks();
-        if self.records.is_empty() { self.balance(meter) } else { Some("two replicas share a rack") }
+        if !self.records.is_empty() {
+            return Some("two replicas share a rack");
+        }
+        self.balance(meter)
     }
 
     /// Whether this plan may change a partition's replica assignment.
     fn is_movable(&self, topic: &TopicInfo, index: i32) -> bool {
-        let is_planned = self.records.get(&topic.id).is_some_and(|it| it.is_moving(index));
-        (if topic.is_moving(index) { self.is_stuck(topic, index) } else { !is_planned })
-            && self.can_move(topic, index)
+        let is_free = if topic.is_moving(index) {
+            self.is_stuck(topic, index)
+        } else {
+            self.records.get(&topic.id).is_none_or(|planned| !planned.is_moving(index))
+        };
+        is_free && self.has_live_majority(topic, index)
     }
 
     /// Plans an automatic move of a partition. If a manual assignment had pinned the partition, the move unpins it.
     /// Returns `false` if a concurrency limit is reached, or a new replica does not fit.
     fn try_move(&mut self, topic: &Arc<TopicInfo>, index: i32, placed: &[i32], wanted: &[i32]) -> bool {
-        let (Ok(partition), 1..) = (usize::try_from(index), self.remaining_moves) else { return false };
+        let Ok(partition) = usize::try_from(index) else { return false };
+        if self.remaining_moves == 0 {
+            return false;
+        }
 
         let bytes = self.room.size(topic, index);
         let new: Vec<i32> = wanted.iter().copied().filter(|node| !placed.contains(node)).collect();
@@ -367,14 +411,14 @@ impl Plan {
             if new.iter().any(|node| self.incoming.get(node) >= Some(&self.max_incoming)) {
                 return false;
             }
-            self.expect(&new);
+            self.add_incoming(&new);
         }
         for node in new {
             self.room.reserve(node, bytes);
         }
 
-        self.count(topic.id, placed, -1);
-        self.count(topic.id, wanted, 1);
+        self.adjust_load(topic.id, placed, -1);
+        self.adjust_load(topic.id, wanted, 1);
         self.place(topic, partition, wanted).moves.pinned.remove(&index);
         self.remaining_moves -= 1;
         true
@@ -429,7 +473,7 @@ impl Plan {
     pub(super) fn plan_whole_decommission(&mut self, meter: &Meter) {
         self.remaining_moves = usize::MAX;
         self.max_incoming = usize::MAX;
-        self.empty(false, meter);
+        self.drain(false, meter);
     }
 
     /// The nodes that get a replica from this plan.
@@ -445,21 +489,30 @@ impl Plan {
 
     /// Adds replicas to partitions that have too few.
     fn grow(&mut self, grows: impl Fn(&TopicInfo) -> bool, meter: &Meter) {
-        let coordinator_factor = self.image.coordinator_factor(&Vec::from_iter(self.load.keys().copied()));
+        let eligible: Vec<i32> = self.load.keys().copied().collect();
+        let coordinator_factor = self.image.coordinator_factor(&eligible);
         self.require(|plan, topic, index, placed| {
-            let usual = (!topic.moves.fixed && grows(topic)).then_some(STANDARD_REPLICATION_FACTOR);
-            let mut factor = topic.moves.former_factor.or(usual)?.min(plan.load.len());
+            let grows_by_default = !topic.moves.fixed && grows(topic);
+            let mut factor = match topic.moves.former_factor {
+                Some(former) => former,
+                None if grows_by_default => STANDARD_REPLICATION_FACTOR,
+                None => return None,
+            };
+            factor = factor.min(eligible.len());
+
+            // An internal topic first gets the standard factor, and only then the wider one.
             let widens =
-                usual.is_some() && meter.is_internal(topic) && placed.len() >= STANDARD_REPLICATION_FACTOR;
+                grows_by_default && meter.is_internal(topic) && placed.len() >= STANDARD_REPLICATION_FACTOR;
             if widens && !plan.is_upgrading {
                 factor = factor.max(coordinator_factor);
             }
             if topic.is_pinned(index)
                 || placed.len() >= factor
-                || plan.load.len() < STANDARD_REPLICATION_FACTOR
+                || eligible.len() < STANDARD_REPLICATION_FACTOR
             {
                 return None;
             }
+
             let mut wanted = placed.to_vec();
             while wanted.len() < factor {
                 wanted.push(plan.best_node(topic, index, &wanted, None)?);
@@ -468,6 +521,7 @@ impl Plan {
                 // The coordinator stays where it is.
                 return Some(wanted);
             }
+
             // Spread the preferred leaders over the nodes. The partition index varies the leader within a topic. The
             // topic's first replica ID varies the leader between topics, which matters for single-partition topics.
             let rotation = topic.replicas_of(0).first()?.0 + u64::from(index.unsigned_abs());
@@ -478,19 +532,20 @@ impl Plan {
     }
 
     /// Moves replicas off decommissioning nodes and, with `also_lost`, off nodes that have been down for too long.
-    fn empty(&mut self, also_lost: bool, meter: &Meter) {
+    fn drain(&mut self, also_lost: bool, meter: &Meter) {
         let brokers = self.image.brokers.keys().copied();
         let must_drain = |node: &i32| {
             self.image.node_state(*node) == NodeState::Leaves
-                || also_lost && self.presence.lost.contains(node)
+                || (also_lost && self.presence.lost.contains(node))
         };
-        let leaves: BTreeSet<i32> = brokers.filter(must_drain).collect();
-        if leaves.is_empty() {
+        let draining: BTreeSet<i32> = brokers.filter(must_drain).collect();
+        if draining.is_empty() {
             return;
         }
+
         let eligible = self.image.eligible_nodes();
-        let remaining =
-            Vec::from_iter(eligible.iter().copied().filter(|it| !self.presence.lost.contains(it)));
+        let remaining: Vec<i32> =
+            eligible.iter().copied().filter(|node| !self.presence.lost.contains(node)).collect();
         let coordinator_factor = self.image.coordinator_factor(&remaining);
         self.require(|plan, topic, index, placed| {
             let mut wanted = placed.to_vec();
@@ -501,9 +556,11 @@ impl Plan {
             if may_shrink && placed.iter().any(|node| !eligible.contains(node)) {
                 plan.shrink(&mut wanted, coordinator_factor);
             }
-            for at in 0..wanted.len() {
-                if leaves.contains(&wanted[at]) {
-                    wanted[at] = plan.best_node(topic, index, &wanted, Some(wanted[at]))?;
+
+            for position in 0..wanted.len() {
+                let node = wanted[position];
+                if draining.contains(&node) {
+                    wanted[position] = plan.best_node(topic, index, &wanted, Some(node))?;
                 }
             }
             (wanted != placed).then_some(wanted)
@@ -532,7 +589,7 @@ impl Plan {
     ) -> Result<(), MetadataError> {
         let known = self.image.topics_by_id.get(&topic).cloned().ok_or(MetadataError::UnknownTopic)?;
         let planned = self.records.get(&topic).unwrap_or(&known);
-        let index = usize::try_from(partition).ok().filter(|at| *at < planned.partitions.len());
+        let index = usize::try_from(partition).ok().filter(|index| *index < planned.partitions.len());
         let index = index.ok_or(MetadataError::UnknownTopic)?;
         if pinning == Pinning::Release {
             if planned.is_pinned(partition) {
@@ -540,8 +597,10 @@ impl Plan {
             }
             return Ok(());
         }
-        let pins = pinning == Pinning::Pin && to.is_some();
-        let (sets_factor, is_cancelled) = (!pins && to.is_some(), to.is_none());
+
+        let is_cancelled = to.is_none();
+        let pins = !is_cancelled && pinning == Pinning::Pin;
+        let sets_factor = !is_cancelled && pinning == Pinning::Keep;
         let wanted = match to {
             Some(wanted) => wanted,
             // Reject a second cancellation of the same reassignment, because it could undo the first cancellation.
@@ -550,6 +609,34 @@ impl Plan {
             }
             None => original_nodes(planned, partition)?,
         };
+        self.check_assignment(&wanted)?;
+
+        // `former_factor` is the replication factor to restore after `alluvium recover` or an unclean election. Clear
+        // the field only if this request changes the topic's replication factor. An explicit assignment of a partition
+        // leaves the field set, and overrides it only for that partition.
+        let moves = &mut self.place(&known, index, &wanted).moves;
+        let lowers_factor = sets_factor && wanted.len() < known.wanted(partition).count();
+        if lowers_factor || wanted.len() < STANDARD_REPLICATION_FACTOR {
+            moves.fixed = true;
+        }
+        if sets_factor {
+            moves.former_factor = None;
+        }
+
+        if pins {
+            moves.pinned.insert(partition);
+        }
+        // `alluvium recover` or an unclean election left the partition with fewer replicas, and cancelling the
+        // reassignment restores that smaller assignment. The user did not choose it, so unpin the partition to allow
+        // automatic moves.
+        if is_cancelled && moves.former_factor.is_some_and(|factor| wanted.len() < factor) {
+            moves.pinned.remove(&partition);
+        }
+        Ok(())
+    }
+
+    /// Checks that `wanted` names distinct nodes, at least one, that exist and are not being decommissioned.
+    fn check_assignment(&self, wanted: &[i32]) -> Result<(), MetadataError> {
         let reject = |reason: String| Err(MetadataError::Assignment(reason));
         if wanted.is_empty() {
             return reject("a partition needs a replica".to_owned());
@@ -563,32 +650,19 @@ impl Plan {
         if let Some(leaves) = wanted.iter().find(|node| self.image.node_state(**node) == NodeState::Leaves) {
             return reject(format!("node {leaves} is being decommissioned"));
         }
-        // `former_factor` is the replication factor to restore after `alluvium recover` or an unclean election. Clear
-        // the field only if this request changes the topic's replication factor. An explicit assignment of a partition
-        // leaves the field set, and overrides it only for that partition.
-        let moves = &mut self.place(&known, index, &wanted).moves;
-        moves.fixed |= wanted.len() < STANDARD_REPLICATION_FACTOR
-            || sets_factor && wanted.len() < known.wanted(partition).count();
-        moves.former_factor.take_if(|_| sets_factor);
-        moves.pinned.extend(pins.then_some(partition));
-        // `alluvium recover` or an unclean election left the partition with fewer replicas, and cancelling the
-        // reassignment restores that smaller assignment. The user did not choose it, so unpin the partition to allow
-        // automatic moves.
-        if is_cancelled && moves.former_factor.is_some_and(|factor| wanted.len() < factor) {
-            moves.pinned.remove(&partition);
-        }
         Ok(())
     }
 }
 
 /// The nodes that a partition returns to if its reassignment is cancelled. Fails if all that is going on is a repair.
 fn original_nodes(topic: &TopicInfo, partition: i32) -> Result<Vec<i32>, MetadataError> {
-    let is_repaired =
-        |node: &i32| topic.replica(partition, *node).is_some_and(|it| topic.moves.replacements.contains(&it));
-    let nodes = topic.replicas_of(partition).iter().filter_map(|it| topic.node_of(partition, *it));
-    let original: Vec<i32> = nodes
-        .filter(|node| is_repaired(node) || topic.counted_nodes(partition).any(|it| it == *node))
-        .collect();
+    let is_repaired = |node: &i32| {
+        topic.replica(partition, *node).is_some_and(|replica| topic.moves.replacements.contains(&replica))
+    };
+    let is_counted = |node: &i32| topic.counted_nodes(partition).any(|counted| counted == *node);
+    let nodes = topic.replicas_of(partition).iter().filter_map(|replica| topic.node_of(partition, *replica));
+    let original: Vec<i32> = nodes.filter(|node| is_repaired(node) || is_counted(node)).collect();
+
     match original.iter().find(|node| is_repaired(node)) {
         Some(node) if topic.wanted_nodes(partition).eq(original.iter().copied()) => {
             Err(MetadataError::Assignment(format!(
@@ -641,7 +715,9 @@ mod tests {
     fn plan_moves(image: &mut MetadataImage, survey: &Survey) -> bool {
         let mut plan = Plan::new(image, presence(&image.eligible_nodes(), &[]), survey);
         let moves = plan.plan_moves(|_| true, &Meter::default()).is_some();
-        plan.into_records().into_iter().for_each(|record| image.apply(record));
+        for record in plan.into_records() {
+            image.apply(record);
+        }
         moves
     }
 
@@ -652,7 +728,9 @@ mod tests {
             for node in 1..=lost {
                 let mut plan = Plan::of_all(&image);
                 plan.renew_node(node);
-                plan.into_records().into_iter().for_each(|record| image.apply(record));
+                for record in plan.into_records() {
+                    image.apply(record);
+                }
             }
             assert_eq!(
                 image.topics["orders"].initial_voters(0).len(),
@@ -676,7 +754,9 @@ mod tests {
         ] {
             let mut plan = Plan::new(&image, presence(&image.eligible_nodes(), &[]), &Survey::default());
             plan.reassign(Move { topic: image.topics["orders"].id, partition: 0, to, pinning }).unwrap();
-            plan.into_records().into_iter().for_each(|record| image.apply(record));
+            for record in plan.into_records() {
+                image.apply(record);
+            }
             assert_eq!([0, 1].map(|partition| image.topics["orders"].former_factor(partition)), factors);
         }
     }
@@ -719,10 +799,12 @@ mod tests {
             let replicas = (100..190).map(|number| (ReplicaId(number), holding.clone())).collect();
             let survey = Survey { used_percent: BTreeMap::from([(4, used)]), replicas, ..Survey::default() };
             let mut image = cluster("    ", vec![vec![1, 2, 3]; 30]);
-            (0..3).for_each(|_| _ = plan_moves(&mut image, &survey));
+            for _ in 0..3 {
+                plan_moves(&mut image, &survey);
+            }
             (0..30).filter(|at| image.topics["orders"].moving(*at).0 == [4]).count()
         };
-        assert_eq!([incoming(1 << 30, 80), incoming(1 << 30, 81), incoming(1000, 81)], [INCOMING, 0, 0]);
+        assert_eq!([incoming(1 << 30, 80), incoming(1 << 30, 81), incoming(1000, 81)], [MAX_INCOMING, 0, 0]);
         assert!(incoming(1000, 80) >= 20);
     }
 
@@ -734,13 +816,15 @@ mod tests {
         let after = |change: &dyn Fn(&mut Plan), presence| {
             let (mut plan, mut image) = (Plan::new(&image, presence, &Survey::default()), image.clone());
             change(&mut plan);
-            plan.into_records().into_iter().for_each(|record| image.apply(record));
+            for record in plan.into_records() {
+                image.apply(record);
+            }
             image
         };
         let release = Move { topic: Uuid::from_u128(7), partition: 0, to: None, pinning: Pinning::Release };
         let mut released = after(&|plan| plan.reassign(release.clone()).unwrap(), presence(&[], &[]));
         assert!(plan_moves(&mut released, &Survey::default()));
-        let lost = after(&|plan| plan.empty(true, &Meter::default()), presence(&[1, 2, 4, 5], &[3]));
+        let lost = after(&|plan| plan.drain(true, &Meter::default()), presence(&[1, 2, 4, 5], &[3]));
         assert!(lost.topics["orders"].is_moving(0) && !lost.topics["orders"].is_pinned(0));
     }
 
@@ -758,7 +842,9 @@ mod tests {
             pinning: Pinning::Pin,
         })
         .ok()?;
-        plan.into_records().into_iter().for_each(|record| image.apply(record));
+        for record in plan.into_records() {
+            image.apply(record);
+        }
         Some(image.topics["orders"].wanted_nodes(0).collect())
     }
 
@@ -787,10 +873,12 @@ mod tests {
         let mut image = image();
         let planned = |image: &MetadataImage, presence| {
             let mut plan = Plan::new(image, presence, &Survey::default());
-            plan.empty(true, &Meter::default());
+            plan.drain(true, &Meter::default());
             let records = plan.into_records();
             let mut after = image.clone();
-            records.into_iter().for_each(|record| after.apply(record));
+            for record in records {
+                after.apply(record);
+            }
             after.topics["orders"].wanted_nodes(0).collect::<Vec<_>>()
         };
         assert_eq!(planned(&image, presence(&[1, 2, 4, 5], &[])), [1, 2, 3]);

@@ -7,7 +7,7 @@
 //! | bytes | produce traffic |
 //!
 //! In each of these six dimensions, a node may deviate 10% from the mean at no cost. Beyond that, the cost is the
-//! square of the relative excess. Every round must lower the total cost, so balancing always converges. Bytes and
+//! square of the relative excess. Every planning pass must lower the total cost, so balancing always converges. Bytes and
 //! traffic fluctuate, so an improvement in those two dimensions counts only above a threshold (`FRICTION`). Partitions
 //! of internal topics count only toward bytes and traffic. If a rack is preferred, leaders are balanced only within it.
 
@@ -21,9 +21,10 @@ use crate::{
         NodeState,
         meter::{Meter, Weight},
     },
-    metadata::TopicInfo,
+    metadata::{MetadataImage, TopicInfo},
 };
 
+/// The fraction by which a load may deviate from the mean at no cost.
 const TOLERANCE: f64 = 0.1;
 /// Hysteresis for balancing bytes and traffic. With this value, a node whose load is 15% from the mean sheds load to a
 /// node whose load is within `TOLERANCE`.
@@ -40,13 +41,37 @@ const TRAFFIC_WEIGHT: f64 = 16.0;
 /// A smaller gain is a rounding error.
 const MIN_GAIN: f64 = 1e-12;
 
+/// How far a node's replica count and its leader count may be from the mean, if `TOLERANCE` allows less.
+const REPLICA_SLACK: f64 = 0.0;
+const LEADER_SLACK: f64 = 1.0;
+
+/// The load of each node.
 type Loads = BTreeMap<i32, f64>;
 
+/// The nodes between which a replica or a leader moves. They are equal if it stays.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Route {
+    from: i32,
+    to: i32,
+}
+
+impl Route {
+    fn staying_on(node: i32) -> Self {
+        Self { from: node, to: node }
+    }
+
+    fn reversed(self) -> Self {
+        Self { from: self.to, to: self.from }
+    }
+}
+
+/// One cell of the table above.
 struct Dimension {
     loads: Loads,
     mean: f64,
-    /// The (min, max) range of loads that have zero cost.
-    tolerated: (f64, f64),
+    /// The loads in this range have zero cost.
+    min_tolerated: f64,
+    max_tolerated: f64,
     friction: f64,
 }
 
@@ -60,38 +85,52 @@ impl Dimension {
     fn of_counts(loads: Loads, slack: f64) -> Self {
         let mean = mean(&loads);
         let slack = slack.max(mean * TOLERANCE);
-        let tolerated = (mean.floor().min((mean - slack).ceil()), mean.ceil().max((mean + slack).floor()));
-        Self { loads, mean: mean.max(1.0), tolerated, friction: 0.0 }
+        let min_tolerated = mean.floor().min((mean - slack).ceil());
+        let max_tolerated = mean.ceil().max((mean + slack).floor());
+        Self { loads, mean: mean.max(1.0), min_tolerated, max_tolerated, friction: 0.0 }
     }
 
     /// A load dimension that measures bytes or traffic. Any imbalance is tolerated if the mean is below `min`.
     fn of_amounts(loads: Loads, min: f64) -> Self {
         let mean = mean(&loads);
         let slack = if mean < min { f64::INFINITY } else { mean * TOLERANCE };
-        Self { loads, mean: mean.max(min), tolerated: (mean - slack, mean + slack), friction: FRICTION }
+        Self {
+            loads,
+            mean: mean.max(min),
+            min_tolerated: mean - slack,
+            max_tolerated: mean + slack,
+            friction: FRICTION,
+        }
     }
 
     fn cost(&self, load: f64) -> f64 {
-        ((self.tolerated.0 - load).max(load - self.tolerated.1).max(0.0) / self.mean).powi(2)
+        let excess = (self.min_tolerated - load).max(load - self.max_tolerated).max(0.0);
+        (excess / self.mean).powi(2)
     }
 
     fn is_even(&self) -> bool {
         self.loads.values().all(|load| self.cost(*load) == 0.0)
     }
 
-    fn gain(&self, (from, to): (i32, i32), amount: f64) -> f64 {
+    /// By how much the cost falls if `amount` moves. Negative if it rises.
+    fn gain(&self, Route { from, to }: Route, amount: f64) -> f64 {
         if from == to {
             return 0.0;
         }
-        let (from, to) = (self.loads[&from], self.loads[&to]);
-        let gain = self.cost(from) + self.cost(to) - self.cost(from - amount) - self.cost(to + amount);
+
+        let source = self.loads[&from];
+        let target = self.loads[&to];
+        let gain =
+            self.cost(source) + self.cost(target) - self.cost(source - amount) - self.cost(target + amount);
+
+        // Friction reduces a gain, at most to zero. It leaves a loss as it is.
         let part = amount / self.mean;
         let friction =
             if self.friction > 0.0 && part < MIN_PART { f64::INFINITY } else { self.friction * part };
         gain - gain.clamp(0.0, friction)
     }
 
-    fn transfer(&mut self, (from, to): (i32, i32), amount: f64) {
+    fn transfer(&mut self, Route { from, to }: Route, amount: f64) {
         self.loads.entry(from).and_modify(|load| *load -= amount);
         self.loads.entry(to).and_modify(|load| *load += amount);
     }
@@ -110,29 +149,33 @@ struct Side {
 /// One partition's contribution to a node's replica load or leader load.
 #[derive(Clone, Copy)]
 struct Share {
+    /// The topic's position in the image.
     topic: usize,
     count: f64,
     amount: f64,
 }
 
 impl Side {
-    /// `shares` yields (node, contribution) for each replica or leader.
+    /// `empty` has a zero for each node that takes part. `shares` yields (node, contribution) for each replica or leader.
     fn new(
         empty: &Loads,
-        topics: usize,
+        topic_count: usize,
         shares: impl Iterator<Item = (i32, Share)>,
         slack: f64,
-        min: f64,
+        min_amount: f64,
     ) -> Self {
-        let (mut count, mut amount, mut topics) = (empty.clone(), empty.clone(), vec![empty.clone(); topics]);
+        let mut count = empty.clone();
+        let mut amount = empty.clone();
+        let mut topics = vec![empty.clone(); topic_count];
         for (node, share) in shares {
             count.entry(node).and_modify(|load| *load += share.count);
             topics[share.topic].entry(node).and_modify(|load| *load += share.count);
             amount.entry(node).and_modify(|load| *load += share.amount);
         }
+
         Self {
             count: Dimension::of_counts(count, slack),
-            amount: Dimension::of_amounts(amount, min),
+            amount: Dimension::of_amounts(amount, min_amount),
             amount_weight: 1.0,
             topics: topics.into_iter().map(|loads| Dimension::of_counts(loads, 0.0)).collect(),
         }
@@ -147,16 +190,16 @@ impl Side {
         self.topics.iter().chain([&self.count, &self.amount]).all(Dimension::is_even)
     }
 
-    fn gain(&self, way: (i32, i32), share: Share) -> f64 {
-        self.count.gain(way, share.count)
-            + self.topics[share.topic].gain(way, share.count)
-            + self.amount_weight * self.amount.gain(way, share.amount)
+    fn gain(&self, route: Route, share: Share) -> f64 {
+        self.count.gain(route, share.count)
+            + self.topics[share.topic].gain(route, share.count)
+            + self.amount_weight * self.amount.gain(route, share.amount)
     }
 
-    fn transfer(&mut self, way: (i32, i32), share: Share) {
-        self.count.transfer(way, share.count);
-        self.topics[share.topic].transfer(way, share.count);
-        self.amount.transfer(way, share.amount);
+    fn transfer(&mut self, route: Route, share: Share) {
+        self.count.transfer(route, share.count);
+        self.topics[share.topic].transfer(route, share.count);
+        self.amount.transfer(route, share.amount);
     }
 }
 
@@ -164,6 +207,7 @@ impl Side {
 struct Item<'a> {
     topic: &'a Arc<TopicInfo>,
     index: i32,
+    /// The target nodes, preferred leader first.
     nodes: Vec<i32>,
     of_replica: Share,
     of_leader: Share,
@@ -180,14 +224,49 @@ enum Kind {
     ReplicaToLead,
 }
 
-/// A candidate change to a partition. `replica` is the (source, target) nodes of a replica move; the two are equal if
-/// no replica moves. `leader` is the new preferred leader.
+/// A candidate change to a partition.
 struct Change {
     gain: f64,
-    replica: (i32, i32),
+    replica: Route,
+    /// The new preferred leader.
     leader: i32,
 }
 
+impl Item<'_> {
+    /// The partition's nodes after `change`.
+    fn nodes_after(&self, change: &Change) -> Vec<i32> {
+        led_by(replaced(&self.nodes, change.replica.from, change.replica.to), change.leader)
+    }
+
+    fn leader_route(&self, to: i32) -> Route {
+        Route { from: self.nodes[0], to }
+    }
+
+    fn is_led_by(&self, node: i32) -> bool {
+        self.nodes.first() == Some(&node)
+    }
+
+    fn followers(&self) -> impl Iterator<Item = i32> {
+        self.nodes.iter().copied().skip(1)
+    }
+}
+
+/// All partitions, with their loads.
+fn items<'a>(image: &'a MetadataImage, meter: &Meter) -> Vec<Item<'a>> {
+    let mut items = Vec::new();
+    for (position, topic) in image.topics.values().enumerate() {
+        let count = if meter.is_internal(topic) { 0.0 } else { 1.0 };
+        let share = |amount| Share { topic: position, count, amount };
+        for index in topic.indexes() {
+            let Weight { bytes, rate } = meter.weight(topic.id, index);
+            let nodes = topic.wanted_nodes(index).collect();
+            items.push(Item { topic, index, nodes, of_replica: share(bytes), of_leader: share(rate) });
+        }
+    }
+    items
+}
+
+/// Makes `leader` the first of `nodes`.
 fn led_by(mut nodes: Vec<i32>, leader: i32) -> Vec<i32> {
     let position = nodes.iter().position(|node| *node == leader).unwrap_or(0);
     nodes.swap(0, position);
@@ -198,92 +277,111 @@ impl Plan {
     /// Plans balancing moves. Returns the reason for them, or `None` if nothing moves.
     pub(super) fn balance(&mut self, meter: &Meter) -> Option<&'static str> {
         let image = self.image.clone();
-        let Self { presence, load, .. } = &*self;
         // Do not balance while a node is temporarily down or being decommissioned: the target loads are about to
         // change.
         let is_settled = |node: &i32| {
-            let is_up = presence.alive.contains(node);
-            presence.lost.contains(node) || is_up && image.node_state(*node) != NodeState::Leaves
+            let stays_up = self.presence.alive.contains(node) && image.node_state(*node) != NodeState::Leaves;
+            stays_up || self.presence.lost.contains(node)
         };
-        if load.len() < 2 || !image.brokers.keys().all(is_settled) {
+        if self.load.len() < 2 || !image.brokers.keys().all(is_settled) {
             return None;
         }
-        let mut items = Vec::new();
-        for (at, topic) in image.topics.values().enumerate() {
-            let count = if meter.is_internal(topic) { 0.0 } else { 1.0 };
-            let share = |amount| Share { topic: at, count, amount };
-            items.extend(topic.indexes().map(|index| {
-                let (Weight { bytes, rate }, nodes) =
-                    (meter.weight(topic.id, index), topic.wanted_nodes(index).collect());
-                Item { topic, index, nodes, of_replica: share(bytes), of_leader: share(rate) }
-            }));
-        }
-        let empty: Loads = load.keys().map(|node| (*node, 0.0)).collect();
-        let held = items.iter().flat_map(|it| it.nodes.iter().map(|node| (*node, it.of_replica)));
-        let led = items.iter().filter_map(|it| Some((*it.nodes.first()?, it.of_leader)));
-        let mut replicas = Side::new(&empty, image.topics.len(), held, 0.0, MIN_BYTES);
-        let mut leading = empty.clone();
-        if self.has_preferred_nodes() {
-            leading.retain(|node, _| image.is_in_preferred_rack(*node));
-        }
-        let mut leaders = Side {
-            amount_weight: TRAFFIC_WEIGHT,
-            ..Side::new(&leading, image.topics.len(), led, 1.0, MIN_RATE)
-        };
+
+        let mut items = items(&image, meter);
+        let mut replicas = self.replica_side(&items);
+        let mut leaders = self.leader_side(&items);
         if replicas.is_even() && leaders.is_even() {
             return None;
         }
-        items.retain(|it| {
-            !it.topic.is_pinned(it.index)
-                && self.is_movable(it.topic, it.index)
-                && it.nodes.iter().all(|node| empty.contains_key(node))
-                && it.nodes.first().is_some_and(|node| leaders.includes(*node))
+
+        // All partitions count as load, but only these may move.
+        items.retain(|item| {
+            !item.topic.is_pinned(item.index)
+                && self.is_movable(item.topic, item.index)
+                && item.nodes.iter().all(|node| replicas.includes(*node))
+                && item.nodes.first().is_some_and(|node| leaders.includes(*node))
         });
-        for kind in [Kind::Replica, Kind::Leader, Kind::ReplicaToLead] {
-            // Ongoing reassignments determine which replicas will be able to lead. Skip this kind of move until they
-            // have finished.
-            if kind == Kind::ReplicaToLead && image.topics.values().any(|it| !it.is_settled()) {
-                return None;
-            }
-            let gains =
-                items.iter().filter_map(|it| Some((self.best(kind, it, &replicas, &leaders)?.gain, it)));
-            let mut ranked: Vec<_> = gains.collect();
-            ranked.sort_by(|a, b| {
-                b.0.total_cmp(&a.0).then(a.1.of_replica.amount.total_cmp(&b.1.of_replica.amount))
-            });
-            for (_, item) in ranked {
-                let Some(Change { replica, leader, .. }) = self.best(kind, item, &replicas, &leaders) else {
-                    continue;
-                };
-                let wanted = led_by(replaced(&item.nodes, replica.0, replica.1), leader);
-                if self.try_move(item.topic, item.index, &item.nodes, &wanted) {
-                    replicas.transfer(replica, item.of_replica);
-                    leaders.transfer((item.nodes[0], leader), item.of_leader);
-                }
-            }
-            if kind == Kind::Leader && self.records.is_empty() {
-                self.swap_leaders(&items, &leaders);
-            }
-            if kind == Kind::ReplicaToLead && self.records.is_empty() {
-                self.trade_leaders(&items, &replicas, &mut leaders);
-            }
-            if !self.records.is_empty() {
-                return Some(if kind == Kind::Replica { "balancing replicas" } else { "balancing leaders" });
-            }
+
+        self.make_best_changes(Kind::Replica, &items, &mut replicas, &mut leaders);
+        if !self.records.is_empty() {
+            return Some("balancing replicas");
         }
+
+        self.make_best_changes(Kind::Leader, &items, &mut replicas, &mut leaders);
+        if self.records.is_empty() {
+            self.swap_leaders(&items, &leaders);
+        }
+        if !self.records.is_empty() {
+            return Some("balancing leaders");
+        }
+
+        // Ongoing reassignments determine which replicas will be able to lead. Skip the remaining kinds of move until
+        // they have finished.
+        if image.topics.values().any(|topic| !topic.is_settled()) {
+            return None;
+        }
+        self.make_best_changes(Kind::ReplicaToLead, &items, &mut replicas, &mut leaders);
+        if self.records.is_empty() {
+            self.trade_leaders(&items, &replicas, &mut leaders);
+        }
+        if !self.records.is_empty() {
+            return Some("balancing leaders");
+        }
+
         self.swap_replicas(&items, &replicas);
         (!self.records.is_empty()).then_some("balancing replicas")
+    }
+
+    fn replica_side(&self, items: &[Item<'_>]) -> Side {
+        let empty: Loads = self.load.keys().map(|node| (*node, 0.0)).collect();
+        let shares = items.iter().flat_map(|item| item.nodes.iter().map(|node| (*node, item.of_replica)));
+        Side::new(&empty, self.image.topics.len(), shares, REPLICA_SLACK, MIN_BYTES)
+    }
+
+    fn leader_side(&self, items: &[Item<'_>]) -> Side {
+        let mut empty: Loads = self.load.keys().map(|node| (*node, 0.0)).collect();
+        if self.has_preferred_nodes() {
+            empty.retain(|node, _| self.image.is_in_preferred_rack(*node));
+        }
+
+        let shares = items.iter().filter_map(|item| Some((*item.nodes.first()?, item.of_leader)));
+        let side = Side::new(&empty, self.image.topics.len(), shares, LEADER_SLACK, MIN_RATE);
+        Side { amount_weight: TRAFFIC_WEIGHT, ..side }
+    }
+
+    /// Plans each partition's best change of this kind. Those that gain most go first, and the smaller partition if two
+    /// gain the same.
+    fn make_best_changes(&mut self, kind: Kind, items: &[Item<'_>], replicas: &mut Side, leaders: &mut Side) {
+        let mut ranked: Vec<_> = items
+            .iter()
+            .filter_map(|item| Some((self.best(kind, item, replicas, leaders)?.gain, item)))
+            .collect();
+        ranked.sort_by(|(gain, item), (other_gain, other)| {
+            other_gain.total_cmp(gain).then(item.of_replica.amount.total_cmp(&other.of_replica.amount))
+        });
+
+        for (_, item) in ranked {
+            // The earlier changes have shifted the loads, so evaluate the partition again.
+            let Some(change) = self.best(kind, item, replicas, leaders) else { continue };
+            let is_planned = self.try_move(item.topic, item.index, &item.nodes, &item.nodes_after(&change));
+            if is_planned {
+                replicas.transfer(change.replica, item.of_replica);
+                leaders.transfer(item.leader_route(change.leader), item.of_leader);
+            }
+        }
     }
 
     /// Swaps the leaders of a busy partition and a less busy partition of the same topic. This evens out traffic
     /// between the two nodes without changing how many partitions each leads.
     fn swap_leaders(&mut self, items: &[Item<'_>], leaders: &Side) {
-        let ways =
-            || items.iter().flat_map(|it| it.nodes.iter().skip(1).map(move |to| ((it.nodes[0], *to), it)));
-        let ways = || ways().filter(|((_, to), _)| leaders.includes(*to));
-        let best = lookahead::best_swap(ways, leaders, |it| it.of_leader, |busy, idle| busy > idle);
-        for (item, _, leader) in best.into_iter().flatten() {
-            self.try_move(item.topic, item.index, &item.nodes, &led_by(item.nodes.clone(), leader));
+        let options = || {
+            let all =
+                items.iter().flat_map(|item| item.followers().map(move |to| (item.leader_route(to), item)));
+            all.filter(|(route, _)| leaders.includes(route.to))
+        };
+        let swap = lookahead::best_swap(options, leaders, |item| item.of_leader, |busy, idle| busy > idle);
+        for (route, item) in swap.into_iter().flatten() {
+            self.try_move(item.topic, item.index, &item.nodes, &led_by(item.nodes.clone(), route.to));
         }
     }
 
@@ -301,21 +399,27 @@ impl Plan {
 
     /// The most beneficial change of this kind for a partition, if any lowers the cost.
     fn best(&self, kind: Kind, item: &Item<'_>, replicas: &Side, leaders: &Side) -> Option<Change> {
-        let (nodes, leader) = (&item.nodes, *item.nodes.first()?);
-        let mut ways = Vec::new();
-        for from in nodes.iter().filter(|_| kind != Kind::Leader) {
-            ways.extend(self.targets(item, *from).map(|to| (*from, to)));
+        let leader = *item.nodes.first()?;
+        let mut routes = Vec::new();
+        if kind == Kind::Leader {
+            routes.push(Route::staying_on(leader));
+        } else {
+            for &from in &item.nodes {
+                routes.extend(self.targets(item, from).map(|to| Route { from, to }));
+            }
         }
-        ways.extend((kind == Kind::Leader).then_some((leader, leader)));
+
         let mut best: Option<Change> = None;
-        for replica in ways {
+        for replica in routes {
             let of_replica = replicas.gain(replica, item.of_replica);
             if kind == Kind::Replica && of_replica <= MIN_GAIN {
                 continue;
             }
-            // the current leader comes first, and wins a tie
-            for next in replaced(nodes, replica.0, replica.1).into_iter().filter(|it| leaders.includes(*it)) {
-                let gain = of_replica + leaders.gain((leader, next), item.of_leader);
+
+            // The current leader comes first, and wins a tie.
+            let nodes = replaced(&item.nodes, replica.from, replica.to);
+            for next in nodes.into_iter().filter(|node| leaders.includes(*node)) {
+                let gain = of_replica + leaders.gain(item.leader_route(next), item.of_leader);
                 if gain > MIN_GAIN + best.as_ref().map_or(0.0, |best| best.gain) {
                     best = Some(Change { gain, replica, leader: next });
                 }

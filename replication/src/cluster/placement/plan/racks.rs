@@ -12,12 +12,21 @@ impl Plan {
     /// Moves a replica from the rack that has most of a partition's replicas to one that has at least two fewer.
     pub(super) fn spread_racks(&mut self) {
         self.improve(|plan, topic, index, placed| {
+            if topic.is_pinned(index) {
+                return None;
+            }
+
             let crowding = |node: &&i32| (plan.rack_mates(**node, placed), plan.load.get(node));
-            let from = *placed.iter().max_by_key(crowding).filter(|_| !topic.is_pinned(index))?;
-            let mates = Some(plan.rack_mates(from, placed)).filter(|mates| *mates > 0)?;
+            let from = *placed.iter().max_by_key(crowding)?;
+            let mates_before = plan.rack_mates(from, placed);
+            if mates_before == 0 {
+                return None;
+            }
+
             let to = plan.best_node(topic, index, placed, Some(from))?;
-            (plan.image.rack(to).is_some() && plan.rack_mates(to, &without(placed, Some(from))) < mates)
-                .then(|| replaced(placed, from, to))
+            let mates_after = plan.rack_mates(to, &without(placed, Some(from)));
+            let is_better = plan.image.rack(to).is_some() && mates_after < mates_before;
+            is_better.then(|| replaced(placed, from, to))
         });
     }
 
@@ -36,6 +45,7 @@ impl Plan {
             if topic.is_pinned(index) {
                 return None;
             }
+
             let is_preferred = |node: &i32| plan.image.is_in_preferred_rack(*node);
             let (mut first, mut rest): (Vec<i32>, Vec<i32>) = placed.iter().copied().partition(is_preferred);
             if first.is_empty() && may_copy && placed.iter().all(|node| plan.load.contains_key(node)) {
@@ -46,12 +56,15 @@ impl Plan {
                     placed.iter().max_by_key(|node| (plan.rack_mates(**node, placed), plan.load[node]));
                 rest = without(placed, from.copied());
             }
+
             if first.len() > 1 && first[0] != placed[0] {
                 // The balancer does not count the leaders of internal topics, so spread them here.
                 let turn = index.unsigned_abs() as usize % first.len();
                 first.rotate_left(turn);
             }
-            Some([first, rest].concat()).filter(|wanted| wanted != placed)
+
+            let wanted = [first, rest].concat();
+            (wanted != placed).then_some(wanted)
         });
     }
 }
@@ -89,7 +102,9 @@ mod tests {
             if plan.plan_moves(|_| true, meter).is_none() {
                 return placed;
             }
-            plan.into_records().into_iter().for_each(|record| image.apply(record));
+            for record in plan.into_records() {
+                image.apply(record);
+            }
             let topic = &image.topics["orders"];
             placed = topic.indexes().map(|index| topic.wanted_nodes(index).collect()).collect();
         }
