@@ -53,17 +53,15 @@ impl Bootstrap<'_> {
     /// counts as one of those voters.
     pub(crate) async fn wait_for_quorum(&self, needed: BootstrapQuorum) -> Result<(), ReplicationError> {
         let Hello { address, initial_voters, .. } = self.peer_transport.registry.own();
-        let others: Vec<Arc<str>> = initial_voters
-            .iter()
-            .filter(|initial_voter| **initial_voter != address)
-            .map(|it| Arc::from(it.as_str()))
-            .collect();
-        let (mut last_logged, begun) = (None, Instant::now());
+        let others: Vec<Arc<str>> = other_seeds(&initial_voters, &address).collect();
+        let begun = Instant::now();
+        let mut last_logged = None;
         loop {
             let requested = others.iter().map(|other| {
                 self.peer_transport.send_request(other, NodeRequest::NodeHeartbeat, Bytes::new(), TIMEOUT)
             });
             let responses = join_all(requested).await;
+
             let mut reachable = 1;
             let mut missing = Vec::new();
             for (other, response) in others.iter().zip(responses) {
@@ -73,6 +71,7 @@ impl Bootstrap<'_> {
                     Err(failure) => missing.push(format!("{other}: {failure}")),
                 }
             }
+
             let (is_enough, awaited) = match needed {
                 BootstrapQuorum::Majority => {
                     (reachable > initial_voters.len() / 2, "a majority of the seeds")
@@ -89,6 +88,7 @@ impl Bootstrap<'_> {
             if is_enough || self.peer_transport.registry.has_found_cluster() {
                 return Ok(());
             }
+
             let missing = missing.join("; ");
             if !missing.is_empty() || needed == BootstrapQuorum::Never {
                 log_throttled(&mut last_logged, || {
@@ -101,65 +101,44 @@ impl Bootstrap<'_> {
 
     /// Performs a handshake with each seed. The seeds' addresses may have changed since the last start. Fails if most
     /// seeds reject this node. A single rejection is tolerated, because that seed may be misconfigured rather than this
-    /// node.
+    /// node. One is enough, though, if a peer has reported that this node lost writes.
     pub(crate) async fn contact_seeds(&self) -> Result<(), ReplicationError> {
-        let Hello { address, initial_voters, .. } = self.peer_transport.registry.own();
-        let (first, mut greeted) = mpsc::unbounded_channel();
-        let seeds = initial_voters
-            .iter()
-            .filter(|initial_voter| **initial_voter != address)
-            .map(|it| Arc::from(it.as_str()));
+        let registry = &self.peer_transport.registry;
+        let Hello { address, initial_voters, .. } = registry.own();
         // Include the known peers, in case all seeds have left the cluster.
-        let all: BTreeSet<Arc<str>> = seeds.chain(self.peer_transport.registry.others()).collect();
-        for seed in all {
-            let peer_transport = Arc::clone(self.peer_transport);
-            let mut first = Some(first.clone());
-            tasks::spawn(async move {
-                while !peer_transport.is_stopped() {
-                    let response = peer_transport
-                        .send_request(&seed, NodeRequest::NodeHeartbeat, Bytes::new(), TIMEOUT)
-                        .await;
-                    // If the peer and this node were force-recovered separately, the cluster has a split brain. Keep
-                    // polling in that case, so that the split is reported for as long as the peer responds.
-                    let has_responded = match &response {
-                        Err(Failure::Rejected(_)) => peer_transport.registry.split().is_none(),
-                        response => response.is_ok(),
-                    };
-                    if let Some(first) = first.take() {
-                        // The receiver is gone if the response came late.
-                        let _ = first.send(response);
-                    }
-                    if has_responded {
-                        return;
-                    }
-                    tokio::time::sleep(2 * HEARTBEAT_INTERVAL).await;
-                }
-            });
+        let seeds: BTreeSet<Arc<str>> =
+            other_seeds(&initial_voters, &address).chain(registry.others()).collect();
+        let (sender, mut first_responses) = mpsc::unbounded_channel();
+        for seed in seeds {
+            tasks::spawn(poll_seed(Arc::clone(self.peer_transport), seed, sender.clone()));
         }
-        drop(first);
-        let (mut rejections, mut acceptances) = (0, 0);
-        let end = Instant::now() + SEED_HANDSHAKE_TIMEOUT;
-        while let Ok(Some(response)) = tokio::time::timeout_at(end, greeted.recv()).await {
-            if let Err(Failure::Rejected(reason)) = response {
-                rejections += 1;
-                if self.peer_transport.registry.reported_loss().is_some()
-                    || 2 * rejections > initial_voters.len()
-                    || rejections > acceptances + 1
-                {
-                    return Err(ReplicationError::Rejected(reason));
+        drop(sender);
+
+        let mut rejections = 0;
+        let mut acceptances = 0;
+        let deadline = Instant::now() + SEED_HANDSHAKE_TIMEOUT;
+        while let Ok(Some(response)) = tokio::time::timeout_at(deadline, first_responses.recv()).await {
+            match response {
+                Ok(_) => acceptances += 1,
+                Err(Failure::Rejected(reason)) => {
+                    rejections += 1;
+                    let is_rejected_by_most =
+                        2 * rejections > initial_voters.len() || rejections > acceptances + 1;
+                    if registry.reported_loss().is_some() || is_rejected_by_most {
+                        return Err(ReplicationError::Rejected(reason));
+                    }
+                    tracing::warn!("a seed rejected this node: {reason}");
                 }
-                tracing::warn!("a seed rejected this node: {reason}");
-            } else if response.is_ok() {
-                acceptances += 1;
+                Err(_) => {}
             }
         }
+
         // Two nodes that were force-recovered separately cannot share a cluster. The node that is already running
         // continues, and the node that is starting fails here.
-        self.peer_transport
-            .registry
-            .split()
-            .filter(|_| acceptances == 0)
-            .map_or(Ok(()), |it| Err(ReplicationError::Rejected(it)))
+        match registry.split() {
+            Some(reason) if acceptances == 0 => Err(ReplicationError::Rejected(reason)),
+            _ => Ok(()),
+        }
     }
 
     /// Registers a new node with the cluster and returns its assigned metadata replica ID.
@@ -169,27 +148,62 @@ impl Bootstrap<'_> {
         loop {
             let mut reasons = Vec::new();
             for address in self.peer_transport.registry.others() {
-                match self
-                    .peer_transport
-                    .send_request(&address, NodeRequest::Register, registration.clone(), TIMEOUT)
-                    .await
-                {
+                let request = self.peer_transport.send_request(
+                    &address,
+                    NodeRequest::Register,
+                    registration.clone(),
+                    TIMEOUT,
+                );
+                match request.await {
                     Ok(mut response) => {
-                        let (_, replica) = (response.try_get_i64(), response.try_get_u64());
-                        return replica
-                            .map(ReplicaId)
-                            .map_err(|error| ReplicationError::Storage(error.to_string()));
+                        let _next_offset = response.try_get_i64();
+                        let replica = response.try_get_u64().map(ReplicaId);
+                        return replica.map_err(|error| ReplicationError::Storage(error.to_string()));
                     }
                     Err(Failure::Rejected(reason)) => return Err(ReplicationError::Rejected(reason)),
                     Err(failure) => reasons.push(format!("{address}: {failure}")),
                 }
             }
+
             let reasons = reasons.join("; ");
             log_throttled(&mut last_logged, || {
                 tracing::info!("waiting for the cluster to accept this node: {reasons}")
             });
             tokio::time::sleep(RETRY).await;
         }
+    }
+}
+
+fn other_seeds(seeds: &[String], own_address: &str) -> impl Iterator<Item = Arc<str>> {
+    seeds.iter().filter(move |seed| *seed != own_address).map(|seed| Arc::from(seed.as_str()))
+}
+
+/// Requests heartbeats from a seed until it responds. Sends the result of the first request to `first_result`.
+async fn poll_seed(
+    peer_transport: Arc<PeerTransport>,
+    seed: Arc<str>,
+    first_result: mpsc::UnboundedSender<Result<Bytes, Failure>>,
+) {
+    let mut first_result = Some(first_result);
+    while !peer_transport.is_stopped() {
+        let response =
+            peer_transport.send_request(&seed, NodeRequest::NodeHeartbeat, Bytes::new(), TIMEOUT).await;
+        // If the peer and this node were force-recovered separately, the cluster has a split brain. Keep polling in
+        // that case, so that the split is reported for as long as the peer responds.
+        let is_done = match &response {
+            Ok(_) => true,
+            Err(Failure::Rejected(_)) => peer_transport.registry.split().is_none(),
+            Err(_) => false,
+        };
+
+        if let Some(sender) = first_result.take() {
+            // The receiver is gone if the response came late.
+            let _ = sender.send(response);
+        }
+        if is_done {
+            return;
+        }
+        tokio::time::sleep(2 * HEARTBEAT_INTERVAL).await;
     }
 }
 

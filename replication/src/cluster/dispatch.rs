@@ -63,37 +63,7 @@ impl Dispatcher {
             NodeRequest::LeadAlone => {
                 self.unclean.lead_alone(body).await.map(|()| Bytes::new()).map_err(unreachable)
             }
-            NodeRequest::Register | NodeRequest::Rejoin => {
-                // A new node may know no address other than this node's, so forward its request to the controller.
-                if !self.context.is_metadata_leader()
-                    && let Some(peer_transport) = &self.context.peer_transport
-                    && let Ok(_one_at_a_time) = self.registering.try_lock()
-                {
-                    let leader = self.controller_client.controller_address(peer_transport)?;
-                    let response = peer_transport.send_request(&leader, node_request, body, TIMEOUT).await;
-                    if matches!(response, Err(Failure::Rejected(_))) {
-                        // The controller rejected either the forwarded registration or this node's own connection. Send
-                        // a heartbeat to find out which: if the connection was rejected, the heartbeat fails too.
-                        peer_transport
-                            .send_request(&leader, NodeRequest::NodeHeartbeat, Bytes::new(), TIMEOUT)
-                            .await
-                            .map_err(unreachable)?;
-                    }
-                    return response;
-                }
-                if node_request == NodeRequest::Rejoin {
-                    return self.registration.handle_rejoin(body).await;
-                }
-                let MetadataRecord::Broker(broker) = MetadataRecord::decode(&body).map_err(unreachable)?
-                else {
-                    return Err(Failure::Unreachable("a registration without a broker".to_owned()));
-                };
-                let (registered, replica) = self.registration.register(broker).await?;
-                let mut out = BytesMut::with_capacity(16);
-                out.put_i64(registered);
-                out.put_u64(replica.0);
-                Ok(out.freeze())
-            }
+            NodeRequest::Register | NodeRequest::Rejoin => self.register_or_rejoin(node_request, body).await,
             NodeRequest::ProducerIds => {
                 let first = self.context.store.take_producer_ids().await.map_err(unreachable)?;
                 Ok(Bytes::copy_from_slice(&first.to_be_bytes()))
@@ -114,29 +84,60 @@ impl Dispatcher {
                 self.repair.renew(body).await.map_err(unreachable)?;
                 Ok(Bytes::new())
             }
-            NodeRequest::MoveLeader => {
-                let bytes = &mut &body[..];
-                let topic = Uuid::from_u128(bytes.try_get_u128().map_err(unreachable)?);
-                let partition = bytes.try_get_i32().map_err(unreachable)?;
-                let to = bytes.try_get_i32().map_err(unreachable)?;
-                let known = self.context.metadata().topics_by_id.get(&topic).cloned();
-                let known = known.ok_or_else(|| unreachable("there is no such topic"))?;
-                // A peer has already forwarded this request once. If this node is not the leader, fail instead of
-                // forwarding it again.
-                match self.membership.leader(&known, partition) {
-                    Some(leader) if leader.node == self.context.node_id() => {
-                        self.elections
-                            .move_leader(&known, partition, to)
-                            .boxed()
-                            .await
-                            .map_err(unreachable)?;
-                        Ok(Bytes::new())
-                    }
-                    _ => Err(unreachable("the node is not the partition leader")),
-                }
-            }
+            NodeRequest::MoveLeader => self.move_leader(&body).await,
             NodeRequest::Client => self.handle_client(body, Cancellation::default()).await,
         }
+    }
+
+    async fn register_or_rejoin(&self, node_request: NodeRequest, body: Bytes) -> Result<Bytes, Failure> {
+        // A new node may know no address other than this node's, so forward its request to the controller.
+        if !self.context.is_metadata_leader()
+            && let Some(peer_transport) = &self.context.peer_transport
+            && let Ok(_one_at_a_time) = self.registering.try_lock()
+        {
+            let controller = self.controller_client.controller_address(peer_transport)?;
+            let response = peer_transport.send_request(&controller, node_request, body, TIMEOUT).await;
+            if matches!(response, Err(Failure::Rejected(_))) {
+                // The controller rejected either the forwarded registration or this node's own connection. Send a
+                // heartbeat to find out which: if the connection was rejected, the heartbeat fails too.
+                peer_transport
+                    .send_request(&controller, NodeRequest::NodeHeartbeat, Bytes::new(), TIMEOUT)
+                    .await
+                    .map_err(unreachable)?;
+            }
+            return response;
+        }
+
+        if node_request == NodeRequest::Rejoin {
+            return self.registration.handle_rejoin(body).await;
+        }
+
+        let MetadataRecord::Broker(broker) = MetadataRecord::decode(&body).map_err(unreachable)? else {
+            return Err(Failure::Unreachable("a registration without a broker".to_owned()));
+        };
+        let (next_offset, metadata_replica) = self.registration.register(broker).await?;
+        let mut out = BytesMut::with_capacity(16);
+        out.put_i64(next_offset);
+        out.put_u64(metadata_replica.0);
+        Ok(out.freeze())
+    }
+
+    async fn move_leader(&self, mut body: &[u8]) -> Result<Bytes, Failure> {
+        let topic_id = Uuid::from_u128(body.try_get_u128().map_err(unreachable)?);
+        let partition = body.try_get_i32().map_err(unreachable)?;
+        let to = body.try_get_i32().map_err(unreachable)?;
+        let topic = self.context.metadata().topics_by_id.get(&topic_id).cloned();
+        let topic = topic.ok_or_else(|| unreachable("there is no such topic"))?;
+
+        // A peer has already forwarded this request once. If this node is not the leader, fail instead of forwarding it
+        // again.
+        let leader = self.membership.leader(&topic, partition);
+        if leader.is_none_or(|leader| leader.node != self.context.node_id()) {
+            return Err(unreachable("the node is not the partition leader"));
+        }
+
+        self.elections.move_leader(&topic, partition, to).boxed().await.map_err(unreachable)?;
+        Ok(Bytes::new())
     }
 
     /// Installs the handler for forwarded client requests.
@@ -163,6 +164,7 @@ impl RequestHandler for Dispatcher {
             let reply = handler(body, cancellation)
                 .await
                 .ok_or_else(|| unreachable("the node is not the controller"))?;
+
             let mut out = BytesMut::with_capacity(8 + reply.len());
             out.put_i64(self.context.metadata().next_offset);
             out.put_slice(&reply);

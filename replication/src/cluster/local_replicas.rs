@@ -26,37 +26,50 @@ pub(crate) async fn follow(client: Weak<ControllerClient>) {
     let waiter = Arc::new(FetchWaiter::default());
     let Some(metadata) = client.upgrade().map(|client| Arc::clone(&client.context.metadata)) else { return };
     metadata.wait(&waiter);
+
     while let Some(client) = client.upgrade() {
-        let applied = apply_changes(&client).await;
-        let mut again =
+        let outcome = apply_changes(&client).await;
+        let mut retry_after =
             if client.context.replicas.lacks_replicas() { CREATE_RETRY_INTERVAL } else { Duration::MAX };
         drop(client);
-        match applied {
-            Ok(true) => {}
-            Ok(false) => again = CATCH_UP,
+
+        match outcome {
+            Ok(ApplyOutcome::Applied) => {}
+            Ok(ApplyOutcome::RemovalUnconfirmed) => retry_after = CATCH_UP,
             Err(ReplicationError::Stopping) => return,
             Err(error) => tracing::error!(%error, "failed to apply a metadata change"),
         }
-        let _ = timeout(again, waiter.wake.notified()).await;
+        let _ = timeout(retry_after, waiter.wake.notified()).await;
     }
 }
 
-/// Publishes a new image, and makes the local replicas match it. Returns `false`, and leaves the replicas alone, if the
-/// image lacks one of them and neither a record nor the controller says that it is gone.
-async fn apply_changes(client: &ControllerClient) -> Result<bool, ReplicationError> {
+enum ApplyOutcome {
+    Applied,
+    /// The image lacks a local replica, and neither a record nor the controller says that it is gone. All replicas were
+    /// left alone.
+    RemovalUnconfirmed,
+}
+
+/// Publishes a new image, and makes the local replicas match it.
+async fn apply_changes(client: &ControllerClient) -> Result<ApplyOutcome, ReplicationError> {
     let context = &client.context;
     let _change_lock = context.store.change_lock().await;
-    let removes = !context.replicas.unassigned_in(&*context.store.advance()?).is_empty();
-    let is_confirmed =
-        removes && matches!(timeout(CATCH_UP, catch_up_with_controller(client)).await, Ok(Ok(())));
+    let has_unassigned = !context.replicas.unassigned_in(&*context.store.advance()?).is_empty();
+
+    // An outdated image can lack a replica that is still assigned, so catch up before removing any.
+    let mut is_confirmed = false;
+    if has_unassigned {
+        is_confirmed = matches!(timeout(CATCH_UP, catch_up_with_controller(client)).await, Ok(Ok(())));
+    }
     let image = context.metadata();
-    if removes && !is_confirmed {
+    if has_unassigned && !is_confirmed {
         coverage::mark("the controller does not confirm a removal");
         let mut unassigned = context.replicas.unassigned_in(&image).into_iter();
         if !unassigned.all(|(topic, partition, replica)| image.has_removed(topic, partition, replica)) {
-            return Ok(false);
+            return Ok(ApplyOutcome::RemovalUnconfirmed);
         }
     }
+
     let confirmation = if is_confirmed { Confirmation::Confirmed } else { Confirmation::Unconfirmed };
     context.replicas.reconcile(&image, confirmation).await.serve().await?;
     if let Some(peer_transport) = &context.peer_transport
@@ -64,7 +77,7 @@ async fn apply_changes(client: &ControllerClient) -> Result<bool, ReplicationErr
     {
         peer_transport.registry.leaves();
     }
-    Ok(true)
+    Ok(ApplyOutcome::Applied)
 }
 
 /// Advances the image until it has all that the controller has committed.
@@ -85,9 +98,12 @@ pub(crate) async fn hibernate_replicas(context: Weak<NodeContext>) {
     loop {
         tokio::time::sleep(interval).await;
         let Some(context) = context.upgrade() else { return };
-        let (replicas, awake) = (Arc::clone(&context.replicas), awake.members(&context));
+        let replicas = Arc::clone(&context.replicas);
+        let candidates = awake.members(&context);
         drop(context);
-        if replicas.hibernate_idle(awake).await >= RELEASE_MEMORY_THRESHOLD {
+
+        let hibernated = replicas.hibernate_idle(candidates).await;
+        if hibernated >= RELEASE_MEMORY_THRESHOLD {
             tasks::spawn_blocking(log_store::sys::return_free_memory);
         }
     }
@@ -108,9 +124,10 @@ pub(crate) async fn restart_groups(
 /// Restarts a stopped Raft group. Holds the metadata change lock, so that the topic cannot be deleted meanwhile.
 async fn restart_replica(context: &NodeContext, replica: ReplicaId) {
     let _change_lock = context.store.change_lock().await;
-    let partition = match replica == context.metadata.replica() {
-        true => Some(Arc::clone(&context.metadata)),
-        false => context.replicas.by_replica(replica),
+    let partition = if replica == context.metadata.replica() {
+        Some(Arc::clone(&context.metadata))
+    } else {
+        context.replicas.by_replica(replica)
     };
     if let Some(partition) = partition {
         context.replicas.restart_replica(partition, &context.metadata()).await;

@@ -17,7 +17,7 @@ use crate::{
     context::NodeContext,
     controller::{Controller, client::ControllerClient},
     membership::Membership,
-    metadata::{BrokerInfo, MetadataRecord, NO_REPLICA, PeerInfo, cluster_id},
+    metadata::{BrokerInfo, MetadataImage, MetadataRecord, NO_REPLICA, PeerInfo, cluster_id},
     partition::replicas::Confirmation::Confirmed,
     peers::{Failure, NodeRequest, PeerTransport, RETRY, TIMEOUT, cannot_return, frame::Hello, unreachable},
 };
@@ -36,8 +36,12 @@ fn listener_conflict(new: &BrokerInfo, other: &BrokerInfo) -> Option<String> {
             names(other)
         ));
     }
-    let (_, host, port) =
-        new.endpoints.first().filter(|_| new.endpoints.iter().all(|it| other.endpoints.contains(it)))?;
+
+    let (_, host, port) = new.endpoints.first()?;
+    let shares_all_endpoints = new.endpoints.iter().all(|endpoint| other.endpoints.contains(endpoint));
+    if !shares_all_endpoints {
+        return None;
+    }
     Some(format!(
         "nodes {} and {} both advertise {host}:{port}: give each its own address with --listen or --advertise",
         other.id, new.id
@@ -78,7 +82,7 @@ impl Registration {
     ) -> Result<(), ReplicationError> {
         let registration = MetadataRecord::Broker(own).encode().freeze();
         let mut last_logged = None;
-        let registered = loop {
+        let registered_offset = loop {
             match self.request_registration(peer_transport, &registration).await {
                 Ok(mut response) => break response.try_get_i64().unwrap_or(i64::MAX),
                 Err(Failure::Rejected(reason)) => return Err(ReplicationError::Rejected(reason)),
@@ -94,28 +98,22 @@ impl Registration {
             }
             tokio::time::sleep(RETRY).await;
         };
+
         let waiter = Arc::new(FetchWaiter::default());
         self.context.metadata.wait(&waiter);
         let image = loop {
             let image = self.context.store.advance()?;
-            if image.next_offset >= registered {
+            if image.next_offset >= registered_offset {
                 break image;
             }
             waiter.wake.notified().await;
         };
-        let is_member = !self.context.directory.meta().cluster_id.is_empty();
-        if let Some(pinned) = &self.context.options.cluster_id
-            && *pinned != image.cluster_id
-            && !(is_member && cluster_id::are_consecutive(pinned, &image.cluster_id))
-        {
-            return Err(ReplicationError::Rejected(format!(
-                "cluster.id is {pinned}, but another seed has bootstrapped cluster {}: set cluster.id on all seeds or on none",
-                image.cluster_id
-            )));
-        }
+
+        self.check_cluster_id(&image)?;
         self.context.directory.join(&image.cluster_id)?;
         peer_transport.registry.update_hello(|own| own.cluster.clone_from(&image.cluster_id));
         tracing::info!(cluster = image.cluster_id, nodes = image.brokers.len(), "joined the cluster");
+
         // This node may be the controller already, and other nodes' requests then reconcile too.
         let _change_lock = self.context.store.change_lock().await;
         if let Err(error) =
@@ -124,6 +122,22 @@ impl Registration {
             tracing::error!(%error, "failed to open a partition; will retry at the next start");
         }
         Ok(())
+    }
+
+    /// Fails if `cluster.id` is set, and names another cluster than the one that this node has reached.
+    fn check_cluster_id(&self, image: &MetadataImage) -> Result<(), ReplicationError> {
+        let Some(pinned) = &self.context.options.cluster_id else { return Ok(()) };
+        let is_member = !self.context.directory.meta().cluster_id.is_empty();
+        if *pinned == image.cluster_id
+            || (is_member && cluster_id::are_consecutive(pinned, &image.cluster_id))
+        {
+            return Ok(());
+        }
+
+        Err(ReplicationError::Rejected(format!(
+            "cluster.id is {pinned}, but another seed has bootstrapped cluster {}: set cluster.id on all seeds or on none",
+            image.cluster_id
+        )))
     }
 
     /// Asks the controller to register this node. If this node's address has changed, the controller cannot contact it,
@@ -137,6 +151,7 @@ impl Registration {
             .controller_client
             .request_controller(peer_transport, NodeRequest::Register, registration.clone(), TIMEOUT)
             .await;
+
         let own = peer_transport.registry.own();
         // A node that rejoined after losing data has discarded its metadata. It does not know which address it
         // registered, so assume that its address may have changed.
@@ -148,10 +163,13 @@ impl Registration {
         if !may_have_moved || matches!(requested, Ok(_) | Err(Failure::Rejected(_))) {
             return requested;
         }
+
         let others = peer_transport.registry.others();
         let mut responses: FuturesUnordered<_> = others
             .iter()
-            .map(|at| peer_transport.send_request(at, NodeRequest::Register, registration.clone(), TIMEOUT))
+            .map(|address| {
+                peer_transport.send_request(address, NodeRequest::Register, registration.clone(), TIMEOUT)
+            })
             .collect();
         while let Some(response) = responses.next().await {
             if response.is_ok() {
@@ -167,6 +185,8 @@ impl Registration {
             // A new controller's image may lack the node's last registration. Taking the lock brings it up to date.
             drop(self.controller.change_lock().await.map_err(unreachable)?);
         }
+
+        // Checking the claim can take a network request, so it runs without the lock.
         let checked_peer = self.context.metadata().peer(broker.id).cloned();
         self.check_claim(&broker).await?;
         let change_lock = self.controller.change_lock().await.map_err(unreachable)?;
@@ -174,40 +194,35 @@ impl Registration {
         if image.peer(broker.id) != checked_peer.as_ref() {
             return Err(unreachable("the node's registration was changed concurrently"));
         }
+
         let directory = broker.peer.as_ref().map(|peer| peer.directory);
         if directory.is_some_and(|directory| image.gone.contains_key(&directory)) {
             return Err(Failure::Rejected(cannot_return(broker.id)));
         }
         let replaced = checked_peer.filter(|known| Some(known.directory) != directory);
         if replaced.is_some() || !image.brokers.contains_key(&broker.id) {
-            let live =
-                image.brokers.values().filter(|it| it.id != broker.id && self.membership.is_alive(it.id));
-            if let Some(reason) = live.filter_map(|other| listener_conflict(&broker, other)).next() {
-                return Err(Failure::Rejected(reason));
-            }
+            self.check_listeners(&image, &broker)?;
         }
         if let Some(replaced) = replaced {
             return self.replace_directory(&change_lock, broker, &replaced).await;
         }
+
         let mut records = self.forget_former_addresses(&image);
         if image.cluster_id.is_empty() {
-            let id = u128::from((self.context.options.entropy)()) << 64
-                | u128::from((self.context.options.entropy)());
-            let id =
-                self.context.options.cluster_id.clone().unwrap_or_else(|| kafka_uuid(Uuid::from_u128(id)));
-            records.push(MetadataRecord::Cluster { id });
+            records.push(MetadataRecord::Cluster { id: self.new_cluster_id() });
         }
-        let known = image.brokers.get(&broker.id).and_then(|known| known.peer.as_ref());
+
         let mut replica = self.context.metadata.replica();
         if let Some(peer) = &mut broker.peer {
             if peer.replica == NO_REPLICA {
-                peer.replica = known.map_or_else(
-                    || self.context.next_metadata_replica(&image, &peer.address),
-                    |it| it.replica,
-                );
+                peer.replica = match image.brokers.get(&broker.id).and_then(|known| known.peer.as_ref()) {
+                    Some(known) => known.replica,
+                    None => self.context.next_metadata_replica(&image, &peer.address),
+                };
             }
             replica = peer.replica;
         }
+
         let own = self.context.node_id();
         if broker.id == own && self.context.metadata.is_alone() && image.brokers.keys().all(|id| *id == own) {
             // Omit the peer info on a single node, so that older versions can still read the metadata.
@@ -215,11 +230,34 @@ impl Registration {
         } else if broker.id != own
             && let Some(this) = image.brokers.get(&own).filter(|this| this.peer.is_none())
         {
+            // A second node is joining, and needs the peer info that was omitted.
             records.push(MetadataRecord::Broker(BrokerInfo { peer: self.own_peer(), ..(*this).clone() }));
         }
+
         records.push(MetadataRecord::Broker(broker));
         let image = self.context.store.commit(&change_lock, &records).await.map_err(unreachable)?;
         Ok((image.next_offset, replica))
+    }
+
+    /// Rejects a node whose listeners conflict with those of a live node.
+    fn check_listeners(&self, image: &MetadataImage, broker: &BrokerInfo) -> Result<(), Failure> {
+        for other in image.brokers.values() {
+            if other.id != broker.id
+                && self.membership.is_alive(other.id)
+                && let Some(reason) = listener_conflict(broker, other)
+            {
+                return Err(Failure::Rejected(reason));
+            }
+        }
+        Ok(())
+    }
+
+    /// The configured cluster ID, or a random one.
+    fn new_cluster_id(&self) -> String {
+        let options = &self.context.options;
+        let high = u128::from((options.entropy)());
+        let low = u128::from((options.entropy)());
+        options.cluster_id.clone().unwrap_or_else(|| kafka_uuid(Uuid::from_u128(high << 64 | low)))
     }
 
     /// This node's peer address, metadata replica ID and directory ID.

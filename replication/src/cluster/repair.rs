@@ -1,4 +1,4 @@
-//! Scrubs segments for corruption, and rebuilds corrupt replicas from the leader.
+//! Rebuilds corrupt replicas from the leader.
 //!
 //! ```text
 //!  every node      scrubs all closed segments once a week, throttled
@@ -39,12 +39,17 @@ use crate::{
 /// How often to check for corrupt replicas.
 pub(super) const REPAIR_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A corrupt replica: (topic ID, partition, replica ID).
-type Corrupt = (Uuid, i32, ReplicaId);
+/// An entry of a `NodeRequest::Renew`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Corrupt {
+    topic: Uuid,
+    partition: i32,
+    replica: ReplicaId,
+}
 
 fn put_corrupt(corrupt: &[Corrupt]) -> Bytes {
     let mut out = BytesMut::new();
-    for (topic, partition, replica) in corrupt {
+    for Corrupt { topic, partition, replica } in corrupt {
         out.put_slice(topic.as_bytes());
         out.put_i32(*partition);
         out.put_u64(replica.0);
@@ -56,7 +61,9 @@ fn get_corrupt(mut bytes: Bytes) -> std::io::Result<Vec<Corrupt>> {
     let mut corrupt = Vec::new();
     while !bytes.is_empty() {
         let topic = Uuid::from_u128(bytes.try_get_u128()?);
-        corrupt.push((topic, bytes.try_get_i32()?, ReplicaId(bytes.try_get_u64()?)));
+        let partition = bytes.try_get_i32()?;
+        let replica = ReplicaId(bytes.try_get_u64()?);
+        corrupt.push(Corrupt { topic, partition, replica });
     }
     Ok(corrupt)
 }
@@ -114,13 +121,23 @@ impl Repair {
     /// Like `can_replace_replica`, for a replica that does not vote anyway if its partition is being reassigned. The
     /// target replicas may be the voters already. Half of them then have all that is committed.
     fn can_repair(&self, survey: &Survey, topic: &TopicInfo, partition: i32, lost: ReplicaId) -> bool {
-        let original =
-            topic.replicas_of(partition).iter().copied().filter(|it| !topic.moves.joining.contains(it));
-        let online = topic.wanted(partition).filter(|it| *it != lost && survey.replicas.contains_key(it));
-        2 * online.count() >= topic.wanted(partition).count()
-            && self.has_majorities(survey, topic, partition, lost, &[original.collect()])
+        let online = topic
+            .wanted(partition)
+            .filter(|replica| *replica != lost && survey.replicas.contains_key(replica));
+        if 2 * online.count() < topic.wanted(partition).count() {
+            return false;
+        }
+
+        let original = topic
+            .replicas_of(partition)
+            .iter()
+            .copied()
+            .filter(|replica| !topic.moves.joining.contains(replica));
+        self.has_majorities(survey, topic, partition, lost, &[original.collect()])
     }
 
+    /// Whether the partition can do without `lost`: its leader and a majority of each voter set are other replicas that
+    /// are online and in sync, and one such replica of the first set is intact.
     fn has_majorities(
         &self,
         survey: &Survey,
@@ -130,22 +147,26 @@ impl Repair {
         voter_sets: &[Vec<ReplicaId>],
     ) -> bool {
         let Some(leader) = self.membership.leader(topic, partition) else { return false };
-        let counts = |replica: &ReplicaId| {
+        let is_healthy = |replica: &ReplicaId| {
             *replica != lost
                 && !topic.moves.joining.contains(replica)
                 && survey.replicas.contains_key(replica)
                 && topic.node_of(partition, *replica).is_some_and(|node| leader.in_sync.contains(&node))
         };
-        let serves = topic.replica(partition, leader.node).filter(counts).is_some_and(|replica| {
-            leader.node == self.context.node_id()
-                || self.membership.is_reported_leader(leader.node, replica, leader.epoch)
-        });
-        serves
-            // Skip a replica that a reassignment is removing. If it were replaced, the reassignment would leave the new
-            // replica behind.
-            && !topic.moves.leaving.contains(&lost)
-            && voter_sets.iter().all(|all| 2 * all.iter().filter(|it| counts(it)).count() > all.len())
-            && voter_sets[0].iter().any(|it| counts(it) && survey.is_intact(*it))
+
+        let has_healthy_leader =
+            topic.replica(partition, leader.node).filter(is_healthy).is_some_and(|replica| {
+                leader.node == self.context.node_id()
+                    || self.membership.is_reported_leader(leader.node, replica, leader.epoch)
+            });
+        // Skip a replica that a reassignment is removing. If it were replaced, the reassignment would leave the new
+        // replica behind.
+        if !has_healthy_leader || topic.moves.leaving.contains(&lost) {
+            return false;
+        }
+
+        voter_sets.iter().all(|voters| 2 * voters.iter().copied().filter(is_healthy).count() > voters.len())
+            && voter_sets[0].iter().any(|voter| is_healthy(voter) && survey.is_intact(*voter))
     }
 
     /// On a disk that is full, or has no room for a replacement, the files of replaced replicas occupy the space that it
@@ -158,24 +179,26 @@ impl Repair {
             partitions.retain(|partition| room.waiting.contains_key(&partition.replica()));
         }
 
-        let new = partitions.iter().filter_map(|partition| {
+        let joining = partitions.iter().filter_map(|partition| {
             let topic = &**image.topics_by_id.get(&partition.topic_id())?;
             topic.moves.joining.contains(&partition.replica()).then_some((topic, partition.index()))
         });
-        let new: Vec<_> = new.collect();
-        let survey = self.membership.survey_partitions(&new).await;
+        let joining: Vec<_> = joining.collect();
+        let survey = self.membership.survey_partitions(&joining).await;
+
         let is_safe = |(topic, index): &(&TopicInfo, i32)| {
             let Some(leader) = self.membership.leader(topic, *index) else { return false };
             let is_intact = |node: &i32| {
-                let replica = topic.replica(*index, *node).filter(|it| !topic.moves.joining.contains(it));
+                let replica =
+                    topic.replica(*index, *node).filter(|replica| !topic.moves.joining.contains(replica));
                 *node != self.context.node_id()
                     && leader.in_sync.contains(node)
-                    && replica.is_some_and(|it| survey.is_intact(it))
+                    && replica.is_some_and(|replica| survey.is_intact(replica))
             };
             let nodes = || topic.counted_nodes(*index);
             is_intact(&leader.node) && 2 * nodes().filter(is_intact).count() > nodes().count().max(2)
         };
-        new.into_iter().filter(is_safe).map(|(topic, index)| (topic.id, index)).collect()
+        joining.into_iter().filter(is_safe).map(|(topic, index)| (topic.id, index)).collect()
     }
 
     /// Transfers leadership away from corrupt local replicas. Returns all corrupt local replicas.
@@ -183,7 +206,8 @@ impl Repair {
         let image = self.context.metadata();
         let mut corrupt = self.membership.unhealthy_replicas();
         corrupt.retain(|partition| partition.health() == Health::Corrupt);
-        let led = corrupt.iter().filter(|it| it.offsets().is_ok()).filter_map(|partition| {
+
+        let led = corrupt.iter().filter(|partition| partition.offsets().is_ok()).filter_map(|partition| {
             let topic = image.topics_by_id.get(&partition.topic_id())?;
             Some((Arc::clone(partition), self.elections.any_successors(partition, topic).collect()))
         });
@@ -193,22 +217,32 @@ impl Repair {
 
     /// Asks the controller to replace corrupt local replicas.
     async fn request_repairs(&self) {
-        let (mut corrupt, image) = (self.demote_corrupt().await, self.context.metadata());
-        corrupt.retain(|it| {
-            image.topics_by_id.get(&it.topic_id()).is_some_and(|of| of.replicas_of(it.index()).len() > 2)
-        });
-        let requested: Vec<Corrupt> =
-            corrupt.iter().map(|it| (it.topic_id(), it.index(), it.replica())).collect();
+        let corrupt = self.demote_corrupt().await;
+        let image = self.context.metadata();
+        let mut requested = Vec::new();
+        for partition in &corrupt {
+            // With fewer than three replicas, the others are no majority.
+            let topic = image.topics_by_id.get(&partition.topic_id());
+            if topic.is_some_and(|topic| topic.replicas_of(partition.index()).len() > 2) {
+                requested.push(Corrupt {
+                    topic: partition.topic_id(),
+                    partition: partition.index(),
+                    replica: partition.replica(),
+                });
+            }
+        }
         if requested.is_empty() {
             return;
         }
-        let result = match self.context.is_metadata_leader() {
-            true => self.renew(put_corrupt(&requested)).await,
-            false => self
-                .controller_client
-                .request_controller_with_retry(NodeRequest::Renew, put_corrupt(&requested), TIMEOUT)
+
+        let body = put_corrupt(&requested);
+        let result = if self.context.is_metadata_leader() {
+            self.renew(body).await
+        } else {
+            self.controller_client
+                .request_controller_with_retry(NodeRequest::Renew, body, TIMEOUT)
                 .await
-                .map(drop),
+                .map(drop)
         };
         if let Err(error) = result {
             tracing::info!(%error, "failed to request replacement of corrupt replicas; will retry");
@@ -226,25 +260,36 @@ impl Repair {
             // replacement could not catch up.
             return Ok(());
         }
-        let (mut plan, mut renewed) = (Plan::of_all(&image), Vec::new());
-        let known = corrupt
+
+        let mut plan = Plan::of_all(&image);
+        let known: Vec<_> = corrupt
             .iter()
-            .filter_map(|(topic, partition, _)| Some((&**image.topics_by_id.get(topic)?, *partition)));
-        let survey = self.membership.survey_partitions(&known.collect::<Vec<_>>()).await;
-        for (topic, partition, replica) in corrupt {
+            .filter_map(|corrupt| Some((&**image.topics_by_id.get(&corrupt.topic)?, corrupt.partition)))
+            .collect();
+        let survey = self.membership.survey_partitions(&known).await;
+
+        let mut renewed = Vec::new();
+        for Corrupt { topic, partition, replica } in corrupt {
             let Some(topic) = image.topics_by_id.get(&topic) else { continue };
             let Some(node) = topic.node_of(partition, replica) else { continue };
             let Some(leader) = self.membership.leader(topic, partition) else { continue };
+
             // The ISR is unreliable just after an election. So replace a replica only once its repair has been
             // requested twice in the same leader epoch.
-            let is_known = lock(&self.repair_requests).insert(replica, leader.epoch) == Some(leader.epoch);
+            let last_request_epoch = lock(&self.repair_requests).insert(replica, leader.epoch);
+            if last_request_epoch != Some(leader.epoch) {
+                continue;
+            }
+
             // A reassignment can complete with a corrupt replica that is online, but it would wait for an offline one.
-            let is_replaced = |it: &ReplicaId| *it != replica && topic.moves.replacements.contains(it);
             let is_offline =
                 survey.used_percent.contains_key(&node) && !survey.replicas.contains_key(&replica);
-            let is_next = !topic.is_moving(partition)
-                || is_offline && !topic.replicas_of(partition).iter().any(is_replaced);
-            if is_known && is_next && self.can_repair(&survey, topic, partition, replica) {
+            let has_other_repair = topic
+                .replicas_of(partition)
+                .iter()
+                .any(|other| *other != replica && topic.moves.replacements.contains(other));
+            let may_start = !topic.is_moving(partition) || (is_offline && !has_other_repair);
+            if may_start && self.can_repair(&survey, topic, partition, replica) {
                 lock(&self.repair_requests).remove(&replica);
                 tracing::warn!(topic = %topic.name, partition, node, "a damaged replica is replaced by a copy of the others");
                 plan.renew(topic, partition, replica);
@@ -252,6 +297,7 @@ impl Repair {
                 renewed.push(format!("{}-{partition}", topic.name));
             }
         }
+
         let records = plan.into_records();
         if !records.is_empty() {
             self.controller.commit_and_reconcile(&change_lock, &records).await?;
@@ -278,23 +324,28 @@ pub(crate) async fn repair_replicas(repair: Weak<Repair>) {
             repair.demote_corrupt().await;
         }
         let Some(repair) = repair.upgrade() else { return };
+
         // An idle partition gets no requests that would reveal a crash of its Raft task, so poll for crashed tasks.
         for partition in awake.members(&repair.context).iter().chain([&repair.context.metadata]) {
-            partition.raft_handle().inspect(|raft_handle| partition.check(raft_handle));
+            if let Some(raft_handle) = partition.raft_handle() {
+                partition.check(&raft_handle);
+            }
         }
         repair.request_repairs().await;
+
         // Another program can fill the disk of a node that writes nothing.
         let space_check = repair.context.replicas.check_space().await;
         repair.membership.report_data_directory(space_check);
+
         if repair.context.replicas.has_replaced().await
             && let Ok(image) = repair.controller_client.confirmed_metadata().await
         {
             let dispensable = repair.dispensable_on_full_disk(&image).await;
             repair.context.replicas.delete_replaced(image, dispensable).await;
         }
-        repair
-            .membership
-            .report_fault(NodeFault::UnclaimedFiles, repair.context.replicas.has_unclaimed().await);
+
+        let has_unclaimed = repair.context.replicas.has_unclaimed().await;
+        repair.membership.report_fault(NodeFault::UnclaimedFiles, has_unclaimed);
     }
 }
 
@@ -311,7 +362,9 @@ mod tests {
             noise in proptest::collection::vec(any::<u8>(), 0..60),
         ) {
             let corrupt: Vec<Corrupt> =
-                corrupt.into_iter().map(|(id, index, it)| (Uuid::from_u128(id), index, ReplicaId(it))).collect();
+                corrupt.into_iter().map(|(id, partition, replica)| {
+                    Corrupt { topic: Uuid::from_u128(id), partition, replica: ReplicaId(replica) }
+                }).collect();
             prop_assert_eq!(&get_corrupt(put_corrupt(&corrupt)).unwrap(), &corrupt);
             let _ = get_corrupt(noise.into());
         }

@@ -22,26 +22,31 @@ pub(crate) async fn scrub_segments(context: Weak<NodeContext>) {
     let mut begun = Instant::now();
     let mut is_first = true;
     loop {
-        let Some(every) =
+        let Some(interval) =
             context.upgrade().map(|context| context.metadata().check_interval(context.node_id()))
         else {
             return;
         };
-        let wait = if is_first { every.min(FIRST_SCRUB_DELAY) } else { every };
+        let wait = if is_first { interval.min(FIRST_SCRUB_DELAY) } else { interval };
         if begun.elapsed() < wait {
+            // Sleep in short steps, because the interval is a dynamic setting.
             tokio::time::sleep((wait - begun.elapsed()).min(REPAIR_CHECK_INTERVAL)).await;
             continue;
         }
-        (begun, is_first) = (Instant::now(), false);
+        begun = Instant::now();
+        is_first = false;
+
         let Some(partitions) = context.upgrade().map(|context| context.replicas.partitions()) else { return };
         let partitions: BTreeMap<ReplicaId, Weak<Partition>> =
-            partitions.iter().map(|it| (it.replica(), Arc::downgrade(it))).collect();
+            partitions.iter().map(|partition| (partition.replica(), Arc::downgrade(partition))).collect();
         for partition in partitions.into_values() {
-            let segments = partition.upgrade().map(|it| it.closed_segments()).unwrap_or_default();
+            let segments =
+                partition.upgrade().map(|partition| partition.closed_segments()).unwrap_or_default();
             for (segment, bytes) in segments {
                 let Some(partition) = partition.upgrade() else { break };
                 partition.schedule_segment_check(segment);
                 drop(partition);
+
                 tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / SCRUB_RATE as f64)).await;
                 if context.strong_count() == 0 {
                     return;

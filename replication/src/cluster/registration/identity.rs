@@ -38,19 +38,25 @@ impl Registration {
         else {
             return Ok(());
         };
-        let is_accepted = broker.id == self.context.node_id()
-            || known.address == new.address
-            || peer_transport.registry.address_of_node(broker.id).is_some_and(|at| *at == *new.address);
-        if known.directory == new.directory && is_accepted {
-            return Ok(());
-        }
+
         if known.directory != new.directory {
             return self.check_holder_is_down(broker.id, |_| true).await;
         }
+
+        let is_address_accepted = broker.id == self.context.node_id()
+            || known.address == new.address
+            || peer_transport
+                .registry
+                .address_of_node(broker.id)
+                .is_some_and(|address| *address == *new.address);
+        if is_address_accepted {
+            return Ok(());
+        }
+
         // Peers may have accepted the node's new address while there was no controller, and may already reach the node
         // there. So use only the controller's own view to decide whether the node is down.
         self.probe_holder(broker.id, |_| true).await?;
-        self.membership.is_silent(broker.id).then_some(()).ok_or_else(|| too_early(broker.id))
+        if self.membership.is_silent(broker.id) { Ok(()) } else { Err(too_early(broker.id)) }
     }
 
     /// Checks that the current holder of node ID `node` is down. It must have been unreachable from all nodes for a
@@ -61,7 +67,7 @@ impl Registration {
         is_holder: fn(&Bytes) -> bool,
     ) -> Result<(), Failure> {
         self.probe_holder(node, is_holder).await?;
-        self.membership.down_nodes().contains(&node).then_some(()).ok_or_else(|| too_early(node))
+        if self.membership.down_nodes().contains(&node) { Ok(()) } else { Err(too_early(node)) }
     }
 
     /// Fails if the node ID `node` is still in use. To find out, requests a heartbeat from the address registered for
@@ -70,18 +76,16 @@ impl Registration {
         if !self.context.is_metadata_leader() {
             return Err(unreachable("the node that was asked is not the controller"));
         }
+
         if let Some(peer_transport) = &self.context.peer_transport
-            && let Some(known) = self.context.metadata().peer(node).filter(|it| !it.address.is_empty())
+            && let Some(known) = self.context.metadata().peer(node)
+            && !known.address.is_empty()
         {
+            let address = Arc::from(&*known.address);
             let response = peer_transport
-                .send_request(
-                    &Arc::from(&*known.address),
-                    NodeRequest::NodeHeartbeat,
-                    Bytes::new(),
-                    PROBE_TIMEOUT,
-                )
+                .send_request(&address, NodeRequest::NodeHeartbeat, Bytes::new(), PROBE_TIMEOUT)
                 .await;
-            if node == self.context.node_id() || response.is_ok_and(|it| is_holder(&it)) {
+            if node == self.context.node_id() || response.is_ok_and(|heartbeat| is_holder(&heartbeat)) {
                 return Err(Failure::Rejected(id_in_use(node, &known.address)));
             }
         }
@@ -95,7 +99,9 @@ impl Registration {
         mut broker: BrokerInfo,
         replaced: &PeerInfo,
     ) -> Result<(i64, ReplicaId), Failure> {
-        let (image, node) = (self.context.metadata(), broker.id);
+        let image = self.context.metadata();
+        let node = broker.id;
+        // Only an empty directory has no metadata replica yet.
         let Some(peer) = broker.peer.as_mut().filter(|peer| peer.replica == NO_REPLICA) else {
             return Err(Failure::Rejected(format!(
                 "node {node} of cluster {} has another data directory: start it on that one",
@@ -105,11 +111,13 @@ impl Registration {
         if image.moves_are_paused() {
             return Err(unreachable("reassignments are paused: 'alluvium cluster balance on' resumes them"));
         }
+
         let replica = self.context.next_metadata_replica(&image, "");
         peer.replica = replica;
         let mut plan = Plan::of_all(&image);
         plan.renew_node(node);
         coverage::mark("a node returns with an empty directory");
+
         let mut records = vec![
             MetadataRecord::BrokerGone {
                 directory: replaced.directory,
@@ -123,6 +131,7 @@ impl Registration {
         ];
         records.extend(plan.into_records());
         self.controller.commit_and_reconcile(change_lock, &records).await.map_err(unreachable)?;
+
         let names = image
             .topics
             .values()
@@ -138,13 +147,19 @@ impl Registration {
     /// cluster. Returns metadata records that clear the old address of each node that has not re-registered.
     pub(super) fn forget_former_addresses(&self, image: &MetadataImage) -> Vec<MetadataRecord> {
         let Some(peer_transport) = &self.context.peer_transport else { return Vec::new() };
-        let forget = |broker: &BrokerInfo| {
-            let peer = broker.peer.clone().filter(|it| {
-                !it.address.is_empty() && peer_transport.registry.is_address_blocked(&it.address)
-            })?;
-            let peer = Some(PeerInfo { address: String::new(), ..peer });
-            Some(MetadataRecord::Broker(BrokerInfo { peer, endpoints: Vec::new(), ..broker.clone() }))
-        };
-        image.brokers.values().filter_map(forget).collect()
+
+        let mut records = Vec::new();
+        for broker in image.brokers.values() {
+            let Some(peer) = &broker.peer else { continue };
+            if !peer.address.is_empty() && peer_transport.registry.is_address_blocked(&peer.address) {
+                let peer = Some(PeerInfo { address: String::new(), ..peer.clone() });
+                records.push(MetadataRecord::Broker(BrokerInfo {
+                    peer,
+                    endpoints: Vec::new(),
+                    ..broker.clone()
+                }));
+            }
+        }
+        records
     }
 }

@@ -26,7 +26,7 @@ use crate::{
         bootstrap::{Bootstrap, log_throttled},
         placement::Plan,
     },
-    metadata::{BrokerInfo, Gone, METADATA_REPLICAS, MetadataRecord, PeerInfo},
+    metadata::{BrokerInfo, Gone, METADATA_REPLICAS, MetadataImage, MetadataRecord, PeerInfo},
     partition::replicas::{FileDisposition, Replicas},
     peers::{Failure, NodeRequest, RETRY, TIMEOUT, lost_writes::former_incarnation, unreachable},
 };
@@ -48,7 +48,10 @@ impl RejoinMessage {
         let mut out = BytesMut::new();
         out.put_i32(self.node);
         out.put_u8(self.is_new.into());
-        [&self.metadata].into_iter().chain(&self.others).for_each(|replica| out.put_u64(replica.0));
+        out.put_u64(self.metadata.0);
+        for replica in &self.others {
+            out.put_u64(replica.0);
+        }
         out.freeze()
     }
 
@@ -72,36 +75,46 @@ impl Bootstrap<'_> {
         self.peer_transport.update_hello_and_reconnect(|own| own.is_suspect = Some(true));
         let held: Vec<_> = groups.iter().map(|group| replicas.unopened(group)).collect();
         let own = self.peer_transport.registry.own();
-        let alone = held.iter().filter(|it| it.is_alone()).map(|it| it.replica()).collect();
-        let node_request =
-            RejoinMessage { node: own.node, metadata: own.replica, others: alone, is_new: false };
-        let RejoinMessage { metadata, others: kept, .. } = self.request_rejoin(node_request).await?;
+        let alone = held
+            .iter()
+            .filter(|partition| partition.is_alone())
+            .map(|partition| partition.replica())
+            .collect();
+        let request = RejoinMessage { node: own.node, metadata: own.replica, others: alone, is_new: false };
+        let RejoinMessage { metadata, others: kept, .. } = self.request_rejoin(request).await?;
         groups.retain(|group| kept.contains(&group.state.replica));
+
         // Remove the old metadata replica last: as long as it exists, a restart detects the lost writes again and
         // repeats the rejoin.
-        let replaced = held.into_iter().filter(|it| !kept.contains(&it.replica()));
-        let (last, first): (Vec<_>, Vec<_>) =
-            replaced.partition(|it| METADATA_REPLICAS.contains(&it.replica().0));
-        for partitions in [first, last] {
-            let ends: Vec<_> = partitions
+        let replaced = held.into_iter().filter(|partition| !kept.contains(&partition.replica()));
+        let (of_metadata, of_topics): (Vec<_>, Vec<_>) =
+            replaced.partition(|partition| METADATA_REPLICAS.contains(&partition.replica().0));
+        for partitions in [of_topics, of_metadata] {
+            let removals: Vec<_> = partitions
                 .into_iter()
-                .map(|it| replicas.remove_replica(it, FileDisposition::Replaced))
+                .map(|partition| replicas.remove_replica(partition, FileDisposition::Replaced))
                 .collect();
-            futures_util::future::try_join_all(ends).await?;
+            futures_util::future::try_join_all(removals).await?;
         }
-        self.peer_transport
-            .update_hello_and_reconnect(|own| (own.replica, own.is_suspect) = (metadata, Some(false)));
+
+        self.peer_transport.update_hello_and_reconnect(|own| {
+            own.replica = metadata;
+            own.is_suspect = Some(false);
+        });
         Ok(metadata)
     }
 
+    /// Asks the other nodes in turn until the controller has replaced this node's replicas. Fails if most of them reject
+    /// the request.
     async fn request_rejoin(
         &self,
         mut node_request: RejoinMessage,
     ) -> Result<RejoinMessage, ReplicationError> {
         let mut last_logged = None;
         loop {
-            let (mut reasons, others, mut rejections) =
-                (BTreeSet::new(), self.peer_transport.registry.others(), 0);
+            let others = self.peer_transport.registry.others();
+            let mut reasons = BTreeSet::new();
+            let mut rejections = 0;
             for address in &others {
                 let response = self
                     .peer_transport
@@ -109,23 +122,37 @@ impl Bootstrap<'_> {
                     .await;
                 match response.and_then(RejoinMessage::decode) {
                     Ok(response) if response.is_new => return Ok(response),
+                    // The request named an outdated metadata replica. Ask again with the registered one.
                     Ok(response) => node_request.metadata = response.metadata,
                     Err(Failure::Rejected(reason)) if 2 * (rejections + 1) > others.len() => {
                         return Err(ReplicationError::Rejected(reason));
                     }
                     Err(failure) => {
-                        rejections += usize::from(matches!(failure, Failure::Rejected(_)));
+                        if matches!(failure, Failure::Rejected(_)) {
+                            rejections += 1;
+                        }
                         reasons.insert(format!("{address}: {failure}"));
                     }
                 }
             }
-            let reasons = Vec::from_iter(reasons).join("; ");
+
+            let reasons = reasons.into_iter().collect::<Vec<_>>().join("; ");
             log_throttled(&mut last_logged, || {
                 tracing::warn!("waiting until this node's replicas can be replaced: {reasons}")
             });
             tokio::time::sleep(4 * RETRY).await;
         }
     }
+}
+
+/// What becomes of the replicas of a rejoining node.
+struct RejoinPlan {
+    plan: Plan,
+    kept: BTreeSet<ReplicaId>,
+    /// The names of the partitions that get a new replica.
+    replaced: Vec<String>,
+    /// The names of the partitions that have no other replica.
+    unreplicated: Vec<String>,
 }
 
 impl Registration {
@@ -135,47 +162,22 @@ impl Registration {
         // The requesting node is still starting, so its heartbeats are empty. A non-empty heartbeat therefore means
         // that another process is running with the same node ID.
         self.check_holder_is_down(node, |heartbeat| !heartbeat.is_empty()).await?;
+
         let change_lock = self.controller.change_lock().await.map_err(unreachable)?;
         let image = self.context.metadata();
         let known = image.brokers.get(&node).and_then(|broker| Some((broker, broker.peer.as_ref()?)));
         let (broker, peer) = known.ok_or_else(|| unreachable(format!("the cluster has no node {node}")))?;
         if peer.replica != metadata {
-            return Ok(RejoinMessage {
-                node,
-                metadata: peer.replica,
-                others: BTreeSet::new(),
-                is_new: false,
-            }
-            .encode());
+            let response =
+                RejoinMessage { node, metadata: peer.replica, others: BTreeSet::new(), is_new: false };
+            return Ok(response.encode());
         }
         if image.moves_are_paused() {
             return Err(unreachable("reassignments are paused: 'alluvium cluster balance on' resumes them"));
         }
-        let (mut plan, mut kept) = (Plan::of_all(&image), BTreeSet::new());
-        let mut placed = Vec::new();
-        for topic in image.topics.values() {
-            placed.extend(topic.placed_on(node).map(|(partition, _)| (&**topic, partition)));
-        }
-        let survey = self.membership.survey_partitions(&placed).await;
-        let (mut replaced, mut only) = (Vec::new(), Vec::new());
-        for topic in image.topics.values() {
-            for (partition, replica) in topic.placed_on(node) {
-                let name = format!("{}-{partition}", topic.name);
-                let count = topic.replicas_of(partition).len();
-                if count == 1 || count == 2 && !topic.is_moving(partition) && !alone.contains(&replica) {
-                    kept.insert(replica);
-                    only.extend((count == 1).then_some(name));
-                } else if self.repair.can_replace_replica(&survey, topic, partition, replica) {
-                    plan.renew(topic, partition, replica);
-                    replaced.push(name);
-                } else {
-                    return Err(unreachable(format!(
-                        "{name} has no leader with an in-sync majority without the replica on node {node}; if none can come back, see \
-                         'alluvium cluster recover'"
-                    )));
-                }
-            }
-        }
+
+        let RejoinPlan { plan, kept, replaced, unreplicated } =
+            self.plan_rejoin(&image, node, &alone).await?;
         let replica = self.context.next_metadata_replica(&image, "");
         let mut records = vec![
             MetadataRecord::BrokerGone {
@@ -190,14 +192,61 @@ impl Registration {
         records.extend(plan.into_records());
         coverage::mark("a node rejoins after it has lost writes");
         self.controller.commit_and_reconcile(&change_lock, &records).await.map_err(unreachable)?;
+
         self.context.note(
             &format!("node {node} lost acknowledged writes, so it sets its replicas aside and gets new ones"),
             replaced,
         );
-        if !only.is_empty() {
-            self.context.note(&format!("records may be lost: node {node} has the only replica"), only);
+        if !unreplicated.is_empty() {
+            self.context
+                .note(&format!("records may be lost: node {node} has the only replica"), unreplicated);
         }
         Ok(RejoinMessage { node, metadata: replica, others: kept, is_new: true }.encode())
+    }
+
+    /// Decides for each replica of `node` whether it is kept or replaced. `alone` has those that consider themselves the
+    /// only voter. Fails if a partition still depends on a replica that must be replaced.
+    async fn plan_rejoin(
+        &self,
+        image: &MetadataImage,
+        node: i32,
+        alone: &BTreeSet<ReplicaId>,
+    ) -> Result<RejoinPlan, Failure> {
+        let mut rejoin = RejoinPlan {
+            plan: Plan::of_all(image),
+            kept: BTreeSet::new(),
+            replaced: Vec::new(),
+            unreplicated: Vec::new(),
+        };
+
+        let mut partitions = Vec::new();
+        for topic in image.topics.values() {
+            partitions.extend(topic.placed_on(node).map(|(partition, _)| (&**topic, partition)));
+        }
+        let survey = self.membership.survey_partitions(&partitions).await;
+
+        for topic in image.topics.values() {
+            for (partition, replica) in topic.placed_on(node) {
+                let name = format!("{}-{partition}", topic.name);
+                let replica_count = topic.replicas_of(partition).len();
+                if replica_count == 1 {
+                    rejoin.kept.insert(replica);
+                    rejoin.unreplicated.push(name);
+                } else if replica_count == 2 && !topic.is_moving(partition) && !alone.contains(&replica) {
+                    // The other voter has every acknowledged write.
+                    rejoin.kept.insert(replica);
+                } else if self.repair.can_replace_replica(&survey, topic, partition, replica) {
+                    rejoin.plan.renew(topic, partition, replica);
+                    rejoin.replaced.push(name);
+                } else {
+                    return Err(unreachable(format!(
+                        "{name} has no leader with an in-sync majority without the replica on node {node}; if none can come back, see \
+                         'alluvium cluster recover'"
+                    )));
+                }
+            }
+        }
+        Ok(rejoin)
     }
 }
 
