@@ -18,15 +18,19 @@ use crate::{
 pub fn archive(input: &[u8]) {
     let bytes = Bytes::copy_from_slice(input);
     let sealed = seal("", input.to_vec());
+
     let _ = Document::decode("", &sealed);
     let _ = Row::from_header("", &sealed);
     let _ = ClusterBackup::decode(bytes.clone());
     let _ = Name::parse(&String::from_utf8_lossy(input));
-    headers(input).for_each(drop);
+    // The iterators parse lazily, so run them to their ends.
+    for _header in headers(input) {}
+
     if let Ok(index) = Index::decode(bytes.clone()) {
         index.blocks_in(&(1..1000));
-        index.aborted_in(1..1000).for_each(drop);
+        for _aborted in index.aborted_in(1..1000) {}
     }
+
     if let Ok(mut manifest) = Manifest::decode(bytes) {
         assert_eq!(Manifest::decode(manifest.encode()).as_ref(), Ok(&manifest));
         assert!(Manifest::chained(manifest.rows.clone(), manifest.end / 2).is_contiguous());
@@ -39,18 +43,22 @@ pub fn archive(input: &[u8]) {
 pub fn peer_frames(input: &[u8]) {
     let Some((choice, mut stream)) = input.split_first() else { return };
     let mut bytes = Bytes::copy_from_slice(stream);
+
     match choice % 12 {
         0 => drop(frame::read_hello(&mut stream).now_or_never()),
         1 => drop(frame::read_rejection(&mut stream).now_or_never()),
         2 => drop(frame::Messages::default().next(&mut stream).now_or_never()),
-        3 => drop((frame::Request::decode(bytes.clone()), frame::decode_response(bytes))),
+        3 => {
+            drop(frame::Request::decode(bytes.clone()));
+            drop(frame::Response::decode(bytes));
+        }
         4 => drop(codec::get_append(bytes)),
         5 => drop(codec::get_appended(&mut bytes)),
         6 => drop(codec::get_vote_request(bytes)),
         7 => drop(codec::get_voted(&mut bytes)),
         8 => drop(codec::get_snapshot(bytes)),
         9 => drop(codec::get_transfer_leader(bytes)),
-        11 => drop(crate::membership::leaders::Report::decode(bytes)),
-        _ => drop(codec::get_installed(&mut bytes)),
+        10 => drop(codec::get_installed(&mut bytes)),
+        _ => drop(crate::membership::leaders::Report::decode(bytes)),
     }
 }

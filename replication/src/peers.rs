@@ -12,7 +12,7 @@
 //! each other: without TLS, any program that can connect to the peer port can change the cluster's data.
 //!
 //! Submodules: `registry` tracks the peers and admits their connections. `lost_writes` detects peers that lost
-//! acknowledged writes, and `known_loss` records such a loss on this node. `net` and `resolver` open connections;
+//! acknowledged writes, and `known_loss` records such a loss on this node. `crate::net` opens connections;
 //! `probe` identifies the node at an address. `bootstrap_fence` keeps a new cluster apart from an existing one.
 //! `cancellation` ends forwarded client requests that nobody waits for.
 
@@ -47,7 +47,11 @@ use openraft::{
     raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse},
     type_config::alias::{SnapshotOf, VoteOf},
 };
-use tokio::{runtime::Handle, sync::watch, task::AbortHandle};
+use tokio::{
+    runtime::Handle,
+    sync::{Notify, watch},
+    task::AbortHandle,
+};
 
 pub(crate) use self::registry::{PeerRegistry, cannot_return, id_in_use};
 use self::{
@@ -76,14 +80,14 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 const UNKNOWN_REPLICA_BACKOFF: Duration = Duration::from_millis(200);
 /// Timeout for votes, heartbeats and other small requests.
 const CONTROL_TIMEOUT: Duration = Duration::from_millis(1000);
-/// The connection and the timeout for those requests.
-const CONTROL: (Channel, Duration) = (Channel::Priority, CONTROL_TIMEOUT);
+const CONTROL: Delivery = Delivery { channel: Channel::Priority, timeout: CONTROL_TIMEOUT };
 /// Timeout for appending entries.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for installing a snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for requests to the controller.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause before a failed request to another node is repeated.
 pub(crate) const RETRY: Duration = Duration::from_millis(50);
 
 /// Maximum number of bulk connections to one node. Further workers share them.
@@ -96,8 +100,29 @@ const SNAPSHOT: u8 = 4;
 const TRANSFER_LEADER: u8 = 5;
 /// Cancels the forwarded client request with the same correlation ID.
 const CANCEL: u8 = 15;
+/// The request kind of the first `NodeRequest`.
+const FIRST_NODE_REQUEST: u8 = 16;
+
+/// Fills the replica field of a request that is addressed to a node.
+const NO_TARGET_REPLICA: ReplicaId = ReplicaId(0);
+
+/// The connection that carries a Raft request, and how long its response may take.
+#[derive(Clone, Copy)]
+struct Delivery {
+    channel: Channel,
+    timeout: Duration,
+}
+
+/// A replica's response to a Raft request.
+struct ReplicaResponse<T> {
+    decoded: T,
+    /// The fields that follow the durable position.
+    trailer: Bytes,
+}
 
 /// A request addressed to a node rather than to one of its replicas.
+///
+/// A variant's position determines its request kind on the wire, so new variants go at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NodeRequest {
     /// Requests a heartbeat, which includes the leadership change counter.
@@ -149,10 +174,10 @@ impl NodeRequest {
     ];
 
     fn kind(self) -> u8 {
-        16 + self as u8
+        FIRST_NODE_REQUEST + self as u8
     }
 
-    fn of(kind: u8) -> Option<Self> {
+    fn from_kind(kind: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|node_request| node_request.kind() == kind)
     }
 }
@@ -180,8 +205,9 @@ enum Status {
 }
 
 impl Status {
-    fn of(status: u8) -> Self {
-        match status {
+    /// An unknown code counts as a temporary failure.
+    fn from_code(code: u8) -> Self {
+        match code {
             0 => Self::Done,
             2 => Self::Rejected,
             _ => Self::Failed,
@@ -228,11 +254,14 @@ impl PeerRuntimes {
         }
     }
 
-    /// The worker that runs a bulk connection. If there are more workers than connections, different values of `peer`
-    /// choose different workers.
-    fn of_bulk(&self, index: u16, peer: usize) -> &Worker {
+    /// The worker that runs bulk connection `index` of a peer.
+    ///
+    /// If there are more workers than connections, the workers form groups of `MAX_BULK_LINKS`. `peer` chooses the
+    /// group, and may be any number that differs between peers.
+    fn bulk_worker(&self, index: u16, peer: usize) -> &Worker {
         let groups = self.workers.len().div_ceil(MAX_BULK_LINKS);
-        &self.workers[(usize::from(index) + peer % groups * MAX_BULK_LINKS) % self.workers.len()]
+        let first_of_group = (peer % groups) * MAX_BULK_LINKS;
+        &self.workers[(first_of_group + usize::from(index)) % self.workers.len()]
     }
 }
 
@@ -261,12 +290,14 @@ pub(crate) struct PeerTransport {
     /// The run ID, which identifies this process incarnation and changes on every restart.
     run: u64,
     net: Arc<dyn Net>,
+    /// The outbound connections, by peer address.
     links: RwLock<HashMap<Arc<str>, Arc<Links>>>,
     runtimes: PeerRuntimes,
     /// Counts forwarded client requests, to spread them over the bulk connections.
     forwarded: AtomicU16,
     replicas: OnceLock<Weak<Replicas>>,
     node: OnceLock<Weak<dyn RequestHandler>>,
+    /// The task that accepts connections.
     listening: Mutex<Option<AbortHandle>>,
     stopped: AtomicBool,
     /// A simulated fault: the replica with this ID rejects every append.
@@ -313,20 +344,26 @@ impl PeerTransport {
     /// Records the initial voters' addresses. Their metadata replica IDs follow the order of the list.
     pub(crate) fn register_initial_voters(&self) {
         for (replica, address) in (1..).map(ReplicaId).zip(self.registry.own().initial_voters) {
-            self.registry.expect(replica, &address);
+            self.registry.set_default_address(replica, &address);
         }
     }
 
     /// Starts accepting peer connections.
     pub(crate) fn listen(self: &Arc<Self>, replicas: &Arc<Replicas>) {
         let _ = self.replicas.set(Arc::downgrade(replicas));
-        let listening = self.runtimes.heartbeat.spawn(tasks::boxed(Arc::clone(self).accept())).abort_handle();
-        *lock(&self.listening) = Some(listening);
+
+        let accepting = self.runtimes.heartbeat.spawn(tasks::boxed(Arc::clone(self).accept()));
+        *lock(&self.listening) = Some(accepting.abort_handle());
     }
 
     /// Starts handling node-level requests in addition to Raft requests.
     pub(crate) fn attach_node(&self, node: Weak<dyn RequestHandler>) {
         let _ = self.node.set(node);
+    }
+
+    /// The handler of node-level requests. `None` until it is attached, and after the node is dropped.
+    fn request_handler(&self) -> Option<Arc<dyn RequestHandler>> {
+        self.node.get()?.upgrade()
     }
 
     /// Handles a request that this node addresses to itself, without a connection.
@@ -335,13 +372,14 @@ impl PeerTransport {
         node_request: NodeRequest,
         body: Bytes,
     ) -> Result<Bytes, Failure> {
-        let node = self.node.get().and_then(Weak::upgrade).ok_or(Failure::Down)?;
+        let node = self.request_handler().ok_or(Failure::Down)?;
         node.handle(node_request, body).await
     }
 
     /// Closes all connections and prevents new ones.
     pub(crate) fn stop(&self) {
         self.stopped.store(true, Ordering::Release);
+
         if let Some(listening) = lock(&self.listening).take() {
             listening.abort();
         }
@@ -368,18 +406,27 @@ impl PeerTransport {
         durable_position.freeze()
     }
 
+    /// Consumes and records a peer's [`Self::durable_position`].
     fn record_durable_position(&self, bytes: &mut Bytes) {
+        let run = bytes.try_get_u64();
+        let round = bytes.try_get_u64();
+
         // Older versions omit these fields.
-        if let (Ok(run), Ok(round)) = (bytes.try_get_u64(), bytes.try_get_u64()) {
+        if let (Ok(run), Ok(round)) = (run, round) {
             self.registry.lost_writes.record_durable_round(run, round);
         }
     }
 
+    /// The links to `address`. Creates them on first use, and again if one of their tasks has panicked.
     fn links(&self, address: &Arc<str>) -> Result<Arc<Links>, Failure> {
-        if let Some(links) = read(&self.links).get(address).filter(|links| links.are_running()) {
+        if let Some(links) = read(&self.links).get(address)
+            && links.are_running()
+        {
             return Ok(Arc::clone(links));
         }
-        let links = &mut *write(&self.links);
+
+        // `stop` sets its flag before it takes this lock, so no link outlives it.
+        let mut links_by_address = write(&self.links);
         if self.is_stopped() {
             return Err(Failure::Unreachable("this node is stopping".to_owned()));
         }
@@ -388,29 +435,46 @@ impl PeerTransport {
                 "the address predates the cluster's move to new addresses".to_owned(),
             ));
         }
-        // Recreate the links if one of their tasks has panicked.
-        if let Some(links) = links.get(address).filter(|links| links.are_running()) {
+
+        // Another thread may have created the links while no lock was held.
+        if let Some(links) = links_by_address.get(address)
+            && links.are_running()
+        {
             return Ok(Arc::clone(links));
         }
-        let (relay, silenced) = (watch::Sender::default(), Arc::default());
-        let new = |channel, runtime| {
-            Link::new(self.dialer(address, channel), relay.subscribe(), Arc::clone(&silenced), runtime)
+
+        let links = Arc::new(self.spawn_links(address, links_by_address.len()));
+        links_by_address.insert(Arc::clone(address), Arc::clone(&links));
+        Ok(links)
+    }
+
+    /// Starts the tasks of all links to `address`. `peer` spreads them, see [`PeerRuntimes::bulk_worker`].
+    fn spawn_links(&self, address: &Arc<str>, peer: usize) -> Links {
+        let relay = watch::Sender::default();
+        let heartbeat_timed_out = Arc::new(Notify::new());
+        let spawn_link = |channel, worker| {
+            let dialer = self.dialer(address, channel);
+            Link::new(dialer, relay.subscribe(), Arc::clone(&heartbeat_timed_out), worker)
         };
-        let indexes = (0..).take(self.runtimes.workers.len().min(MAX_BULK_LINKS));
-        let bulk = indexes
-            .map(|index| new(Channel::Bulk(index), self.runtimes.of_bulk(index, links.len())))
+
+        let bulk_links = self.runtimes.workers.len().min(MAX_BULK_LINKS) as u16;
+        let bulk = (0..bulk_links)
+            .map(|index| spawn_link(Channel::Bulk(index), self.runtimes.bulk_worker(index, peer)))
             .collect();
-        let new = Arc::new(Links { priority: new(Channel::Priority, &self.runtimes.heartbeat), bulk, relay });
-        links.insert(Arc::clone(address), Arc::clone(&new));
-        Ok(new)
+        let priority = spawn_link(Channel::Priority, &self.runtimes.heartbeat);
+        Links { priority, bulk, relay }
     }
 
     /// The addresses to which the last connection attempt failed, sorted.
     pub(crate) fn unreachable_addresses(&self) -> Vec<String> {
         let others = self.registry.others();
-        let links = read(&self.links);
-        let is_down = |address: &&Arc<str>| links.get(*address).is_some_and(|it| it.priority.is_down());
-        others.iter().filter(is_down).map(ToString::to_string).collect()
+        let links_by_address = read(&self.links);
+
+        others
+            .iter()
+            .filter(|address| links_by_address.get(*address).is_some_and(|links| links.priority.is_down()))
+            .map(ToString::to_string)
+            .collect()
     }
 
     /// Whether replication to a node is limited by bandwidth.
@@ -440,34 +504,44 @@ impl PeerTransport {
             NodeRequest::Client => Channel::Bulk(self.forwarded.fetch_add(1, Ordering::Relaxed)),
             _ => Channel::Priority,
         };
+
         self.links(address)?
             .get(channel)
-            .send_request(node_request.kind(), ReplicaId(0), vec![body], timeout)
+            .send_request(node_request.kind(), NO_TARGET_REPLICA, vec![body], timeout)
             .await
     }
 
-    /// Sends a Raft request to a replica and decodes the response. Also returns the fields that follow the durable
-    /// position.
+    /// Sends a Raft request to a replica, decodes the response, and records the durable position that follows it.
     async fn request_replica<T>(
         &self,
         target: Target,
         kind: u8,
         body: io::Result<Chunks>,
-        (channel, timeout): (Channel, Duration),
+        delivery: Delivery,
         decode: fn(&mut Bytes) -> io::Result<T>,
-    ) -> Result<(T, Bytes), Unreachable<TypeConfig>> {
-        let unreachable = |error: String| Unreachable::new(&AnyError::error(error));
-        let body = body.map_err(|error| unreachable(error.to_string()))?;
-        let address = self.registry.address_of(target);
-        let address = address
-            .ok_or_else(|| unreachable(format!("the address of replica {} is unknown", target.replica)))?;
-        let links = self.links(&address).map_err(|failure| unreachable(failure.to_string()))?;
-        let response = links.get(channel).send_request(kind, target.replica, body, timeout).await;
-        let mut response = response.map_err(|failure| unreachable(format!("{address}: {failure}")))?;
-        let decoded = decode(&mut response).map_err(|error| unreachable(format!("{address}: {error}")))?;
+    ) -> Result<ReplicaResponse<T>, Unreachable<TypeConfig>> {
+        let body = body.map_err(|error| raft_unreachable(error.to_string()))?;
+        let Some(address) = self.registry.address_of(target) else {
+            return Err(raft_unreachable(format!("the address of replica {} is unknown", target.replica)));
+        };
+        let links = self.links(&address).map_err(|failure| raft_unreachable(failure.to_string()))?;
+
+        let mut response = links
+            .get(delivery.channel)
+            .send_request(kind, target.replica, body, delivery.timeout)
+            .await
+            .map_err(|failure| raft_unreachable(format!("{address}: {failure}")))?;
+
+        let decoded =
+            decode(&mut response).map_err(|error| raft_unreachable(format!("{address}: {error}")))?;
         self.record_durable_position(&mut response);
-        Ok((decoded, response))
+        Ok(ReplicaResponse { decoded, trailer: response })
     }
+}
+
+/// The error that makes openraft back off and retry.
+fn raft_unreachable(reason: String) -> Unreachable<TypeConfig> {
+    Unreachable::new(&AnyError::error(reason))
 }
 
 impl Transport for PeerTransport {
@@ -476,8 +550,10 @@ impl Transport for PeerTransport {
     }
 
     fn absence(&self, peer: Target) -> Option<BoxFuture<'static, ()>> {
-        match self.registry.address_of(peer).and_then(|address| self.links(&address).ok()) {
-            Some(links) => links.priority.is_down().then(|| links.priority.reached().boxed()),
+        let links = self.registry.address_of(peer).and_then(|address| self.links(&address).ok());
+        match links {
+            Some(links) if links.priority.is_down() => Some(links.priority.wait_until_up().boxed()),
+            Some(_) => None,
             None => Some(tokio::time::sleep(UNKNOWN_REPLICA_BACKOFF).boxed()),
         }
     }
@@ -490,14 +566,19 @@ impl Transport for PeerTransport {
     ) -> RpcFuture<'_, AppendReply> {
         // The peer may have been downgraded while the request waited for the throttle.
         if has_merged(&request) && !self.accepts_merged(peer) {
-            let error = AnyError::error(format!("replica {} no longer accepts merged batches", peer.replica));
-            return std::future::ready(Err(Unreachable::new(&error))).boxed();
+            let error =
+                raft_unreachable(format!("replica {} no longer accepts merged batches", peer.replica));
+            return std::future::ready(Err(error)).boxed();
         }
+
         let timeout = if channel == Channel::Priority { CONTROL_TIMEOUT } else { APPEND_TIMEOUT };
         let body = codec::put_append(request);
-        self.request_replica(peer, APPEND, body, (channel, timeout), codec::get_appended)
-            // Older versions do not say whether they have readers.
-            .map_ok(|(response, rest)| AppendReply { response, has_readers: rest.first() != Some(&0) })
+        self.request_replica(peer, APPEND, body, Delivery { channel, timeout }, codec::get_appended)
+            .map_ok(|response| {
+                // Older versions do not say whether they have readers, so assume that they do.
+                let has_readers = response.trailer.first().is_none_or(|flag| *flag != 0);
+                AppendReply { response: response.decoded, has_readers }
+            })
             .boxed()
     }
 
@@ -509,12 +590,15 @@ impl Transport for PeerTransport {
         &self,
         peer: Target,
         mut request: VoteRequest<TypeConfig>,
-        before: bool,
+        is_pre_vote: bool,
     ) -> RpcFuture<'_, VoteResponse<TypeConfig>> {
         // A data partition starts an election only after node heartbeats have shown that it has no leader. Its vote
         // requests therefore set `leadership_transfer`, which bypasses the leader lease.
-        request.leadership_transfer |= peer.topic != METADATA_TOPIC_ID;
-        let kind = if before { PRE_VOTE } else { VOTE };
+        if peer.topic != METADATA_TOPIC_ID {
+            request.leadership_transfer = true;
+        }
+
+        let kind = if is_pre_vote { PRE_VOTE } else { VOTE };
         let body = codec::put_vote_request(&request);
         async move {
             test_hook! {
@@ -522,7 +606,8 @@ impl Transport for PeerTransport {
                     tokio::time::sleep(Duration::from_millis(120)).await;
                 }
             }
-            Ok(self.request_replica(peer, kind, Ok(body), CONTROL, codec::get_voted).await?.0)
+            let response = self.request_replica(peer, kind, Ok(body), CONTROL, codec::get_voted).await?;
+            Ok(response.decoded)
         }
         .boxed()
     }
@@ -543,7 +628,9 @@ impl Transport for PeerTransport {
         snapshot: SnapshotOf<TypeConfig, SnapshotContents>,
     ) -> RpcFuture<'_, SnapshotResponse<TypeConfig>> {
         let body = codec::put_snapshot(&vote, snapshot);
-        let route = (Channel::Bulk(0), SNAPSHOT_TIMEOUT);
-        self.request_replica(peer, SNAPSHOT, Ok(body), route, codec::get_installed).map_ok(|it| it.0).boxed()
+        let delivery = Delivery { channel: Channel::Bulk(0), timeout: SNAPSHOT_TIMEOUT };
+        self.request_replica(peer, SNAPSHOT, Ok(body), delivery, codec::get_installed)
+            .map_ok(|response| response.decoded)
+            .boxed()
     }
 }

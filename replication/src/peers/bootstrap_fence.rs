@@ -15,18 +15,21 @@ use crate::{Partition, metadata::MetadataImage};
 /// The cluster IDs that a bootstrapping node has seen in handshakes.
 #[derive(Debug, Default)]
 pub(super) struct BootstrapFence {
+    /// The cluster whose members are accepted.
     admitted: Option<String>,
+    /// The cluster of the last rejected peer, until it has been examined.
     deferred: Option<String>,
 }
 
 impl BootstrapFence {
-    /// Whether to accept a member of `cluster`. If not, [`PeerTransport::admit_own_cluster`] looks into it.
-    pub(super) fn admits(&mut self, cluster: &str) -> bool {
-        let is_admitted = self.admitted.as_deref() == Some(cluster);
-        if !is_admitted {
-            self.deferred = Some(cluster.to_owned());
-        }
-        is_admitted
+    /// Whether to accept a member of `cluster`.
+    pub(super) fn admits(&self, cluster: &str) -> bool {
+        self.admitted.as_deref() == Some(cluster)
+    }
+
+    /// Leaves a cluster that was not admitted for [`PeerTransport::admit_own_cluster`] to examine.
+    pub(super) fn defer(&mut self, cluster: String) {
+        self.deferred = Some(cluster);
     }
 
     pub(super) fn take_deferred(&mut self) -> Option<String> {
@@ -46,8 +49,10 @@ impl PeerTransport {
             let Some(cluster) = self.registry.with_fence(BootstrapFence::take_deferred).flatten() else {
                 continue;
             };
+
             let logged = metadata.open_log().and_then(|log| MetadataImage::of(&log).ok());
-            if logged.is_some_and(|image| image.cluster_id == cluster) || self.has_no_rival(&cluster).await {
+            let is_in_own_log = logged.is_some_and(|image| image.cluster_id == cluster);
+            if is_in_own_log || self.has_no_rival(&cluster).await {
                 self.registry.with_fence(|fence| fence.admit(cluster));
             }
         }
@@ -57,7 +62,9 @@ impl PeerTransport {
     async fn has_no_rival(&self, cluster: &str) -> bool {
         let voters = self.registry.own().initial_voters;
         let identities = join_all(voters.iter().map(|address| self.identify(address))).await;
+
         let members = identities.iter().flatten().filter(|hello| hello.cluster == cluster).count();
-        voters.len() - members <= voters.len() / 2
+        let others = voters.len() - members;
+        others <= voters.len() / 2
     }
 }

@@ -11,13 +11,18 @@ use crate::lock;
 
 /// A signal that a handler is free to ignore. The default is never cancelled.
 #[derive(Default)]
-pub struct Cancellation(Option<oneshot::Receiver<Infallible>>);
+pub struct Cancellation {
+    /// Nothing is ever sent: dropping the sender is the signal.
+    signal: Option<oneshot::Receiver<Infallible>>,
+}
 
 impl Cancellation {
     /// Returns once nobody waits for the response.
     pub async fn wait(self) {
-        match self.0 {
-            Some(cancelled) => _ = cancelled.await,
+        match self.signal {
+            Some(signal) => {
+                let _ = signal.await;
+            }
             None => std::future::pending().await,
         }
     }
@@ -25,17 +30,19 @@ impl Cancellation {
 
 /// The forwarded client requests of one connection that have no response yet, by correlation ID.
 #[derive(Default)]
-pub(super) struct Cancellations(Mutex<HashMap<u64, oneshot::Sender<Infallible>>>);
+pub(super) struct Cancellations {
+    senders: Mutex<HashMap<u64, oneshot::Sender<Infallible>>>,
+}
 
 impl Cancellations {
-    pub(super) fn add(&self, number: u64) -> Cancellation {
-        let (sender, cancelled) = oneshot::channel();
-        lock(&self.0).insert(number, sender);
-        Cancellation(Some(cancelled))
+    pub(super) fn add(&self, correlation_id: u64) -> Cancellation {
+        let (sender, signal) = oneshot::channel();
+        lock(&self.senders).insert(correlation_id, sender);
+        Cancellation { signal: Some(signal) }
     }
 
     /// Cancels the request if it is still being handled.
-    pub(super) fn remove(&self, number: u64) {
-        lock(&self.0).remove(&number);
+    pub(super) fn remove(&self, correlation_id: u64) {
+        lock(&self.senders).remove(&correlation_id);
     }
 }

@@ -40,10 +40,23 @@ use crate::raft::{
     snapshot::SnapshotContents,
 };
 
+// The kinds of an entry in an append request.
 const CONTROL: u8 = 0;
 const BATCH: u8 = 1;
+
+// The kinds of a response to an append request.
+const SUCCESS: u8 = 0;
+const PARTIAL_SUCCESS: u8 = 1;
+const CONFLICT: u8 = 2;
+const HIGHER_VOTE: u8 = 3;
+
+const VOTE_BYTES: usize = 17;
+const LOG_ID_BYTES: usize = 17;
 /// Minimum encoded size of an entry.
-const SMALLEST_ENTRY: usize = 21;
+const MIN_ENTRY_BYTES: usize = 21;
+/// The buffer space that an append request reserves for its own fields, and for each entry without its records.
+const APPEND_CAPACITY: usize = 64;
+const ENTRY_CAPACITY: usize = 96;
 
 /// A message as a sequence of buffers.
 pub(super) type Chunks = Vec<Bytes>;
@@ -60,8 +73,10 @@ fn put_vote(out: &mut BytesMut, vote: &VoteOf<TypeConfig>) {
 }
 
 fn get_vote(bytes: &mut Bytes) -> io::Result<VoteOf<TypeConfig>> {
-    let (term, node) = (bytes.try_get_u64()?, bytes.try_get_u64()?);
-    Ok(vote_to_raft(Vote { term, node, committed: bytes.try_get_u8()? != 0 }))
+    let term = bytes.try_get_u64()?;
+    let node = bytes.try_get_u64()?;
+    let committed = bytes.try_get_u8()? != 0;
+    Ok(vote_to_raft(Vote { term, node, committed }))
 }
 
 fn put_log_id(out: &mut BytesMut, log_id: Option<&LogIdOf<TypeConfig>>) {
@@ -72,9 +87,9 @@ fn put_log_id(out: &mut BytesMut, log_id: Option<&LogIdOf<TypeConfig>>) {
 }
 
 fn get_log_id(bytes: &mut Bytes) -> io::Result<Option<LogIdOf<TypeConfig>>> {
-    let there = bytes.try_get_u8()? != 0;
+    let is_present = bytes.try_get_u8()? != 0;
     let log_id = LogId { term: bytes.try_get_u64()?, index: bytes.try_get_u64()? };
-    Ok(there.then(|| to_raft(log_id)))
+    Ok(is_present.then(|| to_raft(log_id)))
 }
 
 /// Splits `len` bytes off the front.
@@ -85,24 +100,29 @@ pub(super) fn take(bytes: &mut Bytes, len: usize) -> io::Result<Bytes> {
     Ok(bytes.split_to(len))
 }
 
+/// Encodes an append request. Each batch's records become a chunk of their own, which the checksum leaves out.
 pub(super) fn put_append(request: AppendEntriesRequest<TypeConfig>) -> io::Result<Chunks> {
     let mut pieces = Vec::with_capacity(2 * request.entries.len() + 1);
-    let mut out = BytesMut::with_capacity(64 + 96 * request.entries.len());
+    let mut out = BytesMut::with_capacity(APPEND_CAPACITY + ENTRY_CAPACITY * request.entries.len());
     let mut crc = Crc32c::default();
+
     put_vote(&mut out, &request.vote);
     put_log_id(&mut out, request.prev_log_id.as_ref());
     put_log_id(&mut out, request.leader_commit.as_ref());
     out.put_u32(request.entries.len() as u32);
+
     for RaftEntry { log_id, payload } in request.entries {
         let LogId { term, index } = from_raft(&log_id);
         out.put_u64(term);
         out.put_u64(index);
+
         match payload {
             Payload::Copy { batch, appended_ms } => {
                 out.put_u8(BATCH);
                 out.put_i64(appended_ms);
                 let (head, records) = batch.into_parts();
                 out.put_slice(&head);
+
                 crc.update(&out);
                 pieces.push(out.split().freeze());
                 pieces.push(records);
@@ -117,24 +137,31 @@ pub(super) fn put_append(request: AppendEntriesRequest<TypeConfig>) -> io::Resul
             }
         }
     }
+
     crc.update(&out);
     out.put_u32(crc.finish());
     pieces.push(out.freeze());
     Ok(pieces)
 }
 
+/// Decodes an append request, and verifies its checksum and those of its batches.
 pub(crate) fn get_append(mut bytes: Bytes) -> io::Result<AppendEntriesRequest<TypeConfig>> {
     let whole = bytes.clone();
-    let at = |bytes: &Bytes| whole.len() - bytes.len();
-    let (mut crc, mut covered) = (Crc32c::default(), 0);
+    let position = |unread: &Bytes| whole.len() - unread.len();
     let bytes = &mut bytes;
+
+    // The checksum skips the records of each batch. `unsummed_from` is where the last records ended.
+    let mut crc = Crc32c::default();
+    let mut unsummed_from = 0;
+
     let vote = get_vote(bytes)?;
     let prev_log_id = get_log_id(bytes)?;
     let leader_commit = get_log_id(bytes)?;
     let count = bytes.try_get_u32()? as usize;
-    if count > bytes.len() / SMALLEST_ENTRY {
+    if count > bytes.len() / MIN_ENTRY_BYTES {
         return Err(malformed(format!("{count} entries in {} bytes", bytes.len())));
     }
+
     let mut entries = Vec::with_capacity(count);
     for _ in 0..count {
         let log_id = to_raft(LogId { term: bytes.try_get_u64()?, index: bytes.try_get_u64()? });
@@ -145,41 +172,50 @@ pub(crate) fn get_append(mut bytes: Bytes) -> io::Result<AppendEntriesRequest<Ty
             }
             BATCH => {
                 let appended_ms = bytes.try_get_i64()?;
-                let records_at = at(bytes) + HEADER_BYTES;
-                let batch = RecordBatch::take_first(bytes).map_err(io::Error::other)?;
-                let batch = batch.ok_or_else(|| malformed("a truncated batch"))?;
-                if !batch.is_crc_valid() {
-                    return Err(malformed(format!(
-                        "the batch at offset {} was corrupted in transit",
-                        batch.base_offset()
-                    )));
-                }
-                crc.update(&whole[covered..records_at]);
-                covered = at(bytes);
+                let records_start = position(bytes) + HEADER_BYTES;
+                let batch = get_batch(bytes)?;
+
+                crc.update(&whole[unsummed_from..records_start]);
+                unsummed_from = position(bytes);
                 Payload::Copy { batch, appended_ms }
             }
             kind => return Err(malformed(format!("unknown entry kind {kind}"))),
         };
         entries.push(RaftEntry { log_id, payload });
     }
-    crc.update(&whole[covered..at(bytes)]);
+
+    crc.update(&whole[unsummed_from..position(bytes)]);
     if bytes.try_get_u32()? != crc.finish() {
         return Err(malformed("an append request was corrupted in transit"));
     }
     Ok(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
 }
 
+/// Splits one record batch off the front, and verifies its checksum.
+fn get_batch(bytes: &mut Bytes) -> io::Result<RecordBatch> {
+    let Some(batch) = RecordBatch::take_first(bytes).map_err(io::Error::other)? else {
+        return Err(malformed("a truncated batch"));
+    };
+    if !batch.is_crc_valid() {
+        return Err(malformed(format!(
+            "the batch at offset {} was corrupted in transit",
+            batch.base_offset()
+        )));
+    }
+    Ok(batch)
+}
+
 pub(super) fn put_appended(response: &AppendEntriesResponse<TypeConfig>) -> Chunks {
-    let mut out = BytesMut::with_capacity(18);
+    let mut out = BytesMut::with_capacity(1 + LOG_ID_BYTES);
     match response {
-        AppendEntriesResponse::Success => out.put_u8(0),
-        AppendEntriesResponse::PartialSuccess(upto) => {
-            out.put_u8(1);
-            put_log_id(&mut out, upto.as_ref());
+        AppendEntriesResponse::Success => out.put_u8(SUCCESS),
+        AppendEntriesResponse::PartialSuccess(last_matching) => {
+            out.put_u8(PARTIAL_SUCCESS);
+            put_log_id(&mut out, last_matching.as_ref());
         }
-        AppendEntriesResponse::Conflict => out.put_u8(2),
+        AppendEntriesResponse::Conflict => out.put_u8(CONFLICT),
         AppendEntriesResponse::HigherVote(vote) => {
-            out.put_u8(3);
+            out.put_u8(HIGHER_VOTE);
             put_vote(&mut out, vote);
         }
     }
@@ -187,17 +223,17 @@ pub(super) fn put_appended(response: &AppendEntriesResponse<TypeConfig>) -> Chun
 }
 
 pub(crate) fn get_appended(bytes: &mut Bytes) -> io::Result<AppendEntriesResponse<TypeConfig>> {
-    Ok(match bytes.try_get_u8()? {
-        0 => AppendEntriesResponse::Success,
-        1 => AppendEntriesResponse::PartialSuccess(get_log_id(bytes)?),
-        2 => AppendEntriesResponse::Conflict,
-        3 => AppendEntriesResponse::HigherVote(get_vote(bytes)?),
-        kind => return Err(malformed(format!("unknown append response kind {kind}"))),
-    })
+    match bytes.try_get_u8()? {
+        SUCCESS => Ok(AppendEntriesResponse::Success),
+        PARTIAL_SUCCESS => Ok(AppendEntriesResponse::PartialSuccess(get_log_id(bytes)?)),
+        CONFLICT => Ok(AppendEntriesResponse::Conflict),
+        HIGHER_VOTE => Ok(AppendEntriesResponse::HigherVote(get_vote(bytes)?)),
+        kind => Err(malformed(format!("unknown append response kind {kind}"))),
+    }
 }
 
 pub(super) fn put_vote_request(request: &VoteRequest<TypeConfig>) -> Chunks {
-    let mut out = BytesMut::with_capacity(35);
+    let mut out = BytesMut::with_capacity(VOTE_BYTES + LOG_ID_BYTES + 1);
     put_vote(&mut out, &request.vote);
     put_log_id(&mut out, request.last_log_id.as_ref());
     out.put_u8(request.leadership_transfer.into());
@@ -205,13 +241,14 @@ pub(super) fn put_vote_request(request: &VoteRequest<TypeConfig>) -> Chunks {
 }
 
 pub(crate) fn get_vote_request(mut bytes: Bytes) -> io::Result<VoteRequest<TypeConfig>> {
-    let bytes = &mut bytes;
-    let (vote, last_log_id) = (get_vote(bytes)?, get_log_id(bytes)?);
-    Ok(VoteRequest { vote, last_log_id, leadership_transfer: bytes.try_get_u8()? != 0 })
+    let vote = get_vote(&mut bytes)?;
+    let last_log_id = get_log_id(&mut bytes)?;
+    let leadership_transfer = bytes.try_get_u8()? != 0;
+    Ok(VoteRequest { vote, last_log_id, leadership_transfer })
 }
 
 pub(super) fn put_voted(response: &VoteResponse<TypeConfig>) -> Chunks {
-    let mut out = BytesMut::with_capacity(35);
+    let mut out = BytesMut::with_capacity(VOTE_BYTES + LOG_ID_BYTES + 1);
     put_vote(&mut out, &response.vote);
     out.put_u8(response.vote_granted.into());
     put_log_id(&mut out, response.last_log_id.as_ref());
@@ -219,12 +256,14 @@ pub(super) fn put_voted(response: &VoteResponse<TypeConfig>) -> Chunks {
 }
 
 pub(crate) fn get_voted(bytes: &mut Bytes) -> io::Result<VoteResponse<TypeConfig>> {
-    let (vote, vote_granted) = (get_vote(bytes)?, bytes.try_get_u8()? != 0);
-    Ok(VoteResponse { vote, vote_granted, last_log_id: get_log_id(bytes)? })
+    let vote = get_vote(bytes)?;
+    let vote_granted = bytes.try_get_u8()? != 0;
+    let last_log_id = get_log_id(bytes)?;
+    Ok(VoteResponse { vote, vote_granted, last_log_id })
 }
 
 pub(super) fn put_transfer_leader(request: &TransferLeaderRequest<TypeConfig>) -> Chunks {
-    let mut out = BytesMut::with_capacity(42);
+    let mut out = BytesMut::with_capacity(VOTE_BYTES + size_of::<u64>() + LOG_ID_BYTES);
     put_vote(&mut out, request.from_leader());
     out.put_u64(*request.to_node_id());
     put_log_id(&mut out, request.last_log_id());
@@ -232,9 +271,10 @@ pub(super) fn put_transfer_leader(request: &TransferLeaderRequest<TypeConfig>) -
 }
 
 pub(crate) fn get_transfer_leader(mut bytes: Bytes) -> io::Result<TransferLeaderRequest<TypeConfig>> {
-    let bytes = &mut bytes;
-    let (from, to) = (get_vote(bytes)?, bytes.try_get_u64()?);
-    Ok(TransferLeaderRequest::new(from, to, get_log_id(bytes)?))
+    let leader_vote = get_vote(&mut bytes)?;
+    let target_replica = bytes.try_get_u64()?;
+    let last_log_id = get_log_id(&mut bytes)?;
+    Ok(TransferLeaderRequest::new(leader_vote, target_replica, last_log_id))
 }
 
 pub(super) fn put_snapshot(
@@ -242,7 +282,7 @@ pub(super) fn put_snapshot(
     snapshot: SnapshotOf<TypeConfig, SnapshotContents>,
 ) -> Chunks {
     let contents = snapshot.snapshot.encode();
-    let mut out = BytesMut::with_capacity(21 + contents.len());
+    let mut out = BytesMut::with_capacity(VOTE_BYTES + size_of::<u32>() + contents.len());
     put_vote(&mut out, vote);
     out.put_u32(contents.len() as u32);
     out.put_slice(&contents);
@@ -256,12 +296,14 @@ pub(crate) fn get_snapshot(
     let len = bytes.try_get_u32()? as usize;
     let contents = SnapshotContents::decode(&take(&mut bytes, len)?)?;
     let mut snapshot = contents.ok_or_else(|| malformed("a snapshot without contents"))?;
+
+    // The producer state is the rest of the message.
     snapshot.producers = bytes;
     Ok((vote, SnapshotOf::<TypeConfig, SnapshotContents> { meta: snapshot.meta(), snapshot }))
 }
 
 pub(super) fn put_installed(response: &SnapshotResponse<TypeConfig>) -> Chunks {
-    let mut out = BytesMut::with_capacity(17);
+    let mut out = BytesMut::with_capacity(VOTE_BYTES);
     put_vote(&mut out, &response.vote);
     vec![out.freeze()]
 }

@@ -31,14 +31,15 @@ use super::{
 };
 use crate::{metadata::features::Levels, raft::transport::Channel};
 
+/// "ALVP" in ASCII.
 const MAGIC: u32 = 0x414c_5650;
 /// The range of supported peer protocol versions.
-const NEWEST: u16 = 1;
-const OLDEST: u16 = 1;
+const NEWEST_VERSION: u16 = 1;
+const OLDEST_VERSION: u16 = 1;
 /// The request kind of AppendEntries.
 pub(super) const APPEND: u8 = 1;
 /// The number of the priority connection in a handshake.
-const PRIORITY: u16 = u16::MAX;
+const PRIORITY_CHANNEL: u16 = u16::MAX;
 /// Smaller buffers are copied together before they are written, because a system call takes only 64 buffers.
 const COPIED_BYTES: usize = 2 << 10;
 /// Maximum size of a handshake message, which is untrusted input.
@@ -47,6 +48,12 @@ const MAX_HELLO_BYTES: usize = 64 << 10;
 const MAX_MESSAGE_BYTES: usize = (1 << 30) + (64 << 20);
 /// Extra buffer capacity beyond the current message, so that one read can return several messages.
 const READ_BYTES: usize = 256 << 10;
+/// Size of the length prefix of a message or a text.
+const LENGTH_BYTES: usize = 4;
+/// Size of a message's length prefix and the checksum after it.
+const PREFIX_BYTES: usize = LENGTH_BYTES + 4;
+/// Minimum size of a feature in a handshake: an empty name and a level.
+const MIN_FEATURE_BYTES: usize = LENGTH_BYTES + 2;
 /// Request header size, excluding the length prefix.
 const REQUEST_HEAD: usize = 21;
 /// Response header size, excluding the length prefix.
@@ -87,81 +94,111 @@ pub(crate) struct Hello {
 }
 
 impl Hello {
+    /// Encodes the whole message, from the magic number on.
     fn encode(&self) -> Bytes {
         let mut body = BytesMut::new();
-        put_text(&mut body, &self.cluster);
-        body.put_i32(self.node);
-        body.put_slice(self.directory.as_bytes());
-        body.put_u64(self.replica.0);
-        put_text(&mut body, &self.address);
-        body.put_u32(self.initial_voters.len() as u32);
-        for initial_voter in &self.initial_voters {
-            put_text(&mut body, initial_voter);
-        }
-        if let Some(Run { id, after }) = self.run {
-            body.put_u64(id);
-            body.put_u64(after);
-            body.put_u64(self.lost);
-            body.put_u32(self.features.len() as u32);
-            for (name, newest) in &self.features {
-                put_text(&mut body, name);
-                body.put_i16(*newest);
-            }
-            body.put_u8(self.is_gone.into());
-            body.extend(self.is_suspect.map(u8::from));
-            if self.is_suspect.is_some() {
-                put_text(&mut body, self.relay_to.as_deref().unwrap_or_default());
-                if let Some(limit) = self.replica_limit {
-                    body.put_u64(limit);
-                    match self.channel {
-                        Some(Channel::Priority) => body.put_u16(PRIORITY),
-                        Some(Channel::Bulk(index)) => body.put_u16(index),
-                        None => {}
-                    }
-                }
-            }
-        }
-        let mut out = BytesMut::with_capacity(16 + body.len());
+        self.put_required_fields(&mut body);
+        self.put_optional_fields(&mut body);
+
+        let mut out = BytesMut::with_capacity(8 + PREFIX_BYTES + body.len());
         out.put_u32(MAGIC);
-        out.put_u16(NEWEST);
-        out.put_u16(OLDEST);
-        put_short(&mut out, &body);
+        out.put_u16(NEWEST_VERSION);
+        out.put_u16(OLDEST_VERSION);
+        put_handshake_frame(&mut out, &body);
         out.freeze()
     }
 
-    fn decode(mut bytes: Bytes) -> io::Result<Self> {
-        let bytes = &mut bytes;
+    /// Writes the fields that every version sends.
+    fn put_required_fields(&self, body: &mut BytesMut) {
+        put_text(body, &self.cluster);
+        body.put_i32(self.node);
+        body.put_slice(self.directory.as_bytes());
+        body.put_u64(self.replica.0);
+        put_text(body, &self.address);
+
+        body.put_u32(self.initial_voters.len() as u32);
+        for initial_voter in &self.initial_voters {
+            put_text(body, initial_voter);
+        }
+    }
+
+    /// Writes the fields that later versions have added. They have no tags, so an absent one ends the message.
+    fn put_optional_fields(&self, body: &mut BytesMut) {
+        let Some(run) = self.run else { return };
+        body.put_u64(run.id);
+        body.put_u64(run.after);
+        body.put_u64(self.lost);
+        body.put_u32(self.features.len() as u32);
+        for (name, level) in &self.features {
+            put_text(body, name);
+            body.put_i16(*level);
+        }
+        body.put_u8(self.is_gone.into());
+
+        let Some(is_suspect) = self.is_suspect else { return };
+        body.put_u8(is_suspect.into());
+        put_text(body, self.relay_to.as_deref().unwrap_or_default());
+
+        let Some(replica_limit) = self.replica_limit else { return };
+        body.put_u64(replica_limit);
+
+        match self.channel {
+            Some(Channel::Priority) => body.put_u16(PRIORITY_CHANNEL),
+            Some(Channel::Bulk(index)) => body.put_u16(index),
+            None => {}
+        }
+    }
+
+    /// Decodes the body of the message: what follows the checksum.
+    fn decode(mut body: Bytes) -> io::Result<Self> {
+        let mut hello = Self::get_required_fields(&mut body)?;
+        if !body.is_empty() {
+            hello.get_optional_fields(&mut body)?;
+        }
+        Ok(hello)
+    }
+
+    fn get_required_fields(bytes: &mut Bytes) -> io::Result<Self> {
         let cluster = get_text(bytes)?;
         let node = bytes.try_get_i32()?;
         let directory = Uuid::from_u128(bytes.try_get_u128()?);
         let replica = ReplicaId(bytes.try_get_u64()?);
         let address = get_text(bytes)?;
+
         let count = bytes.try_get_u32()? as usize;
-        if count > bytes.len() / 4 {
+        if count > bytes.len() / LENGTH_BYTES {
             return Err(malformed(format!("{count} initial voters in {} bytes", bytes.len())));
         }
         let initial_voters = (0..count).map(|_| get_text(bytes)).collect::<io::Result<_>>()?;
-        let mut hello =
-            Self { cluster, node, directory, replica, address, initial_voters, ..Self::default() };
-        if bytes.is_empty() {
-            return Ok(hello);
-        }
-        hello.run = Some(Run { id: bytes.try_get_u64()?, after: bytes.try_get_u64()? });
-        hello.lost = bytes.try_get_u64()?;
+
+        Ok(Self { cluster, node, directory, replica, address, initial_voters, ..Self::default() })
+    }
+
+    fn get_optional_fields(&mut self, bytes: &mut Bytes) -> io::Result<()> {
+        self.run = Some(Run { id: bytes.try_get_u64()?, after: bytes.try_get_u64()? });
+        self.lost = bytes.try_get_u64()?;
+
         let count = bytes.try_get_u32()? as usize;
-        if count > bytes.len() / 6 {
+        if count > bytes.len() / MIN_FEATURE_BYTES {
             return Err(malformed(format!("{count} features in {} bytes", bytes.len())));
         }
-        let mut feature = || Ok((get_text(bytes)?, bytes.try_get_i16()?));
-        hello.features = (0..count).map(|_| feature()).collect::<io::Result<_>>()?;
+        for _ in 0..count {
+            let name = get_text(bytes)?;
+            let level = bytes.try_get_i16()?;
+            self.features.insert(name, level);
+        }
+
         // Builds up to Git commit 1b9a3b5 omit the remaining fields.
-        hello.is_gone = bytes.try_get_u8().is_ok_and(|gone| gone != 0);
-        hello.is_suspect = bytes.try_get_u8().ok().map(|suspect| suspect != 0);
-        hello.relay_to = get_text(bytes).ok().filter(|address| !address.is_empty());
-        hello.replica_limit = bytes.try_get_u64().ok();
-        let channel = |index| if index == PRIORITY { Channel::Priority } else { Channel::Bulk(index) };
-        hello.channel = bytes.try_get_u16().ok().map(channel);
-        Ok(hello)
+        self.is_gone = bytes.try_get_u8().is_ok_and(|flag| flag != 0);
+        self.is_suspect = bytes.try_get_u8().ok().map(|flag| flag != 0);
+        self.relay_to = get_text(bytes).ok().filter(|address| !address.is_empty());
+        self.replica_limit = bytes.try_get_u64().ok();
+        self.channel = match bytes.try_get_u16() {
+            Ok(PRIORITY_CHANNEL) => Some(Channel::Priority),
+            Ok(index) => Some(Channel::Bulk(index)),
+            Err(_) => None,
+        };
+        Ok(())
     }
 }
 
@@ -186,86 +223,104 @@ pub(crate) async fn read_hello(stream: &mut (impl AsyncRead + Unpin)) -> io::Res
     if stream.read_u32().await? != MAGIC {
         return Err(malformed("the peer is not a node of Alluvium"));
     }
-    let (newest, oldest) = (stream.read_u16().await?, stream.read_u16().await?);
-    if newest < OLDEST || oldest > NEWEST {
+
+    let newest = stream.read_u16().await?;
+    let oldest = stream.read_u16().await?;
+    if newest < OLDEST_VERSION || oldest > NEWEST_VERSION {
         return Err(malformed(format!(
-            "the peer supports protocol versions {oldest} to {newest}, and this node {OLDEST} to {NEWEST}"
+            "the peer supports protocol versions {oldest} to {newest}, and this node {OLDEST_VERSION} to {NEWEST_VERSION}"
         )));
     }
-    Hello::decode(read_short(stream).await?)
+
+    Hello::decode(read_handshake_frame(stream).await?)
 }
 
 /// Sends the handshake result: a rejection reason, or an empty string to accept.
 pub(super) async fn write_rejection(stream: &mut (impl AsyncWrite + Unpin), reason: &str) -> io::Result<()> {
     let mut out = BytesMut::new();
-    put_short(&mut out, reason.as_bytes());
+    put_handshake_frame(&mut out, reason.as_bytes());
     stream.write_all(&out).await?;
     stream.flush().await
 }
 
 /// Reads the handshake result: a rejection reason, or an empty string if accepted.
 pub(crate) async fn read_rejection(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<String> {
-    String::from_utf8(read_short(stream).await?.to_vec()).map_err(io::Error::other)
+    String::from_utf8(read_handshake_frame(stream).await?.to_vec()).map_err(io::Error::other)
 }
 
-fn put_short(out: &mut BytesMut, bytes: &[u8]) {
+/// Writes a part of the handshake, preceded by its length and checksum.
+fn put_handshake_frame(out: &mut BytesMut, bytes: &[u8]) {
     out.put_u32(bytes.len() as u32);
     out.put_u32(crc32c(bytes));
     out.put_slice(bytes);
 }
 
-async fn read_short(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> {
-    let (len, crc) = (stream.read_u32().await? as usize, stream.read_u32().await?);
+async fn read_handshake_frame(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> {
+    let len = stream.read_u32().await? as usize;
+    let crc = stream.read_u32().await?;
     if len > MAX_HELLO_BYTES {
         return Err(malformed(format!("handshake message too large: {len} bytes")));
     }
+
     let mut bytes = vec![0; len];
     stream.read_exact(&mut bytes).await?;
-    check(crc, &bytes)?;
+    check_crc(crc, &bytes)?;
     Ok(bytes.into())
 }
 
 /// Reads the messages of a connection.
 #[derive(Default)]
-pub(crate) struct Messages(BytesMut);
+pub(crate) struct Messages {
+    buffer: BytesMut,
+}
 
 impl Messages {
     /// The number of bytes received but not yet returned.
     pub(super) fn buffered(&self) -> usize {
-        self.0.len()
+        self.buffer.len()
     }
 
     /// Reads the next message, without its length prefix. Returns `None` at end of stream. Cancel-safe.
     pub(crate) async fn next(&mut self, stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Bytes>> {
         loop {
-            let missing = match self.0.first_chunk() {
-                Some(len) => {
-                    let len = u32::from_be_bytes(*len) as usize;
-                    if len > MAX_MESSAGE_BYTES {
-                        return Err(malformed(format!("message too large: {len} bytes")));
-                    }
-                    if self.0.len() >= 4 + len {
-                        self.0.advance(4);
-                        return Ok(Some(self.0.split_to(len).freeze()));
-                    }
-                    4 + len - self.0.len()
+            let missing = match self.next_len()? {
+                Some(len) if self.buffer.len() >= LENGTH_BYTES + len => {
+                    self.buffer.advance(LENGTH_BYTES);
+                    return Ok(Some(self.buffer.split_to(len).freeze()));
                 }
-                None => 4,
+                Some(len) => LENGTH_BYTES + len - self.buffer.len(),
+                None => LENGTH_BYTES,
             };
-            if self.0.capacity() - self.0.len() < missing {
-                self.0.reserve(missing + READ_BYTES);
+
+            let spare_capacity = self.buffer.capacity() - self.buffer.len();
+            if spare_capacity < missing {
+                self.buffer.reserve(missing + READ_BYTES);
             }
-            if stream.read_buf(&mut self.0).await? == 0 {
-                return if self.0.is_empty() { Ok(None) } else { Err(io::ErrorKind::UnexpectedEof.into()) };
+
+            let received = stream.read_buf(&mut self.buffer).await?;
+            if received == 0 {
+                return if self.buffer.is_empty() {
+                    Ok(None)
+                } else {
+                    Err(io::ErrorKind::UnexpectedEof.into())
+                };
             }
         }
+    }
+
+    /// The length of the next message, or `None` if its length prefix has not arrived yet.
+    fn next_len(&self) -> io::Result<Option<usize>> {
+        let Some(prefix) = self.buffer.first_chunk() else { return Ok(None) };
+        let len = u32::from_be_bytes(*prefix) as usize;
+        check_message_len(len)?;
+        Ok(Some(len))
     }
 }
 
 /// A received peer request.
 pub(crate) struct Request {
     pub(super) kind: u8,
-    pub(super) number: u64,
+    pub(super) correlation_id: u64,
     pub(super) replica: ReplicaId,
     pub(super) body: Bytes,
 }
@@ -273,63 +328,94 @@ pub(crate) struct Request {
 impl Request {
     pub(crate) fn decode(mut message: Bytes) -> io::Result<Self> {
         let crc = message.try_get_u32()?;
-        let whole = message.clone();
-        let bytes = &mut message;
-        let (kind, number) = (bytes.try_get_u8()?, bytes.try_get_u64()?);
-        let replica = ReplicaId(bytes.try_get_u64()?);
-        let covered = if kind == APPEND { whole.len() - message.len() } else { whole.len() };
-        check(crc, &whole[..covered])?;
-        Ok(Self { kind, number, replica, body: message })
+        let after_crc = message.clone();
+
+        let kind = message.try_get_u8()?;
+        let correlation_id = message.try_get_u64()?;
+        let replica = ReplicaId(message.try_get_u64()?);
+        let body = message;
+
+        // The body of an append has its own checksum.
+        let covered_len = if kind == APPEND { after_crc.len() - body.len() } else { after_crc.len() };
+        check_crc(crc, &after_crc[..covered_len])?;
+        Ok(Self { kind, correlation_id, replica, body })
     }
 }
 
-fn check(crc: u32, covered: &[u8]) -> io::Result<()> {
+/// A received response to a peer request.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Response {
+    pub(super) status: u8,
+    pub(super) correlation_id: u64,
+    pub(super) body: Bytes,
+}
+
+impl Response {
+    pub(crate) fn decode(mut message: Bytes) -> io::Result<Self> {
+        let crc = message.try_get_u32()?;
+        check_crc(crc, &message)?;
+
+        let status = message.try_get_u8()?;
+        let correlation_id = message.try_get_u64()?;
+        Ok(Self { status, correlation_id, body: message })
+    }
+}
+
+fn check_crc(crc: u32, covered: &[u8]) -> io::Result<()> {
     if crc32c(covered) == crc { Ok(()) } else { Err(malformed("a message was corrupted in transit")) }
+}
+
+fn check_message_len(len: usize) -> io::Result<()> {
+    if len > MAX_MESSAGE_BYTES {
+        return Err(malformed(format!("message too large: {len} bytes")));
+    }
+    Ok(())
 }
 
 /// Encodes the request header for `body`.
 pub(super) fn request_head(
     kind: u8,
-    number: u64,
-    ReplicaId(replica): ReplicaId,
+    correlation_id: u64,
+    replica: ReplicaId,
     body: &[Bytes],
 ) -> io::Result<Bytes> {
-    let mut out = BytesMut::with_capacity(4 + REQUEST_HEAD);
-    out.put_u64(0);
-    out.put_u8(kind);
-    out.put_u64(number);
-    out.put_u64(replica);
-    seal(out, body, if kind == APPEND { &[] } else { body })
+    let mut head = BytesMut::with_capacity(LENGTH_BYTES + REQUEST_HEAD);
+    head.put_slice(&[0; PREFIX_BYTES]);
+    head.put_u8(kind);
+    head.put_u64(correlation_id);
+    head.put_u64(replica.0);
+
+    // The body of an append has its own checksum.
+    let covered = if kind == APPEND { &[] } else { body };
+    seal(head, body, covered)
 }
 
 /// Encodes the response header for `body`.
-pub(super) fn response_head(status: u8, number: u64, body: &[Bytes]) -> io::Result<Bytes> {
-    let mut out = BytesMut::with_capacity(4 + RESPONSE_HEAD);
-    out.put_u64(0);
-    out.put_u8(status);
-    out.put_u64(number);
-    seal(out, body, body)
+pub(super) fn response_head(status: u8, correlation_id: u64, body: &[Bytes]) -> io::Result<Bytes> {
+    let mut head = BytesMut::with_capacity(LENGTH_BYTES + RESPONSE_HEAD);
+    head.put_slice(&[0; PREFIX_BYTES]);
+    head.put_u8(status);
+    head.put_u64(correlation_id);
+
+    seal(head, body, body)
 }
 
-/// Fills in a header's length and checksum.
+/// Fills in the first `PREFIX_BYTES` of a header. The length counts the rest of the header and `body`. The checksum
+/// covers the header's fields and `covered`.
 fn seal(mut head: BytesMut, body: &[Bytes], covered: &[Bytes]) -> io::Result<Bytes> {
-    let len = head.len() - 4 + body.iter().map(Bytes::len).sum::<usize>();
-    if len > MAX_MESSAGE_BYTES {
-        return Err(malformed(format!("message too large: {len} bytes")));
-    }
-    let mut crc = Crc32c::default();
-    crc.update(&head[8..]);
-    covered.iter().for_each(|piece| crc.update(piece));
-    head[..4].copy_from_slice(&(len as u32).to_be_bytes());
-    head[4..8].copy_from_slice(&crc.finish().to_be_bytes());
-    Ok(head.freeze())
-}
+    let body_len: usize = body.iter().map(Bytes::len).sum();
+    let len = head.len() - LENGTH_BYTES + body_len;
+    check_message_len(len)?;
 
-/// Decodes a response into (status, correlation ID, body).
-pub(crate) fn decode_response(mut message: Bytes) -> io::Result<(u8, u64, Bytes)> {
-    check(message.try_get_u32()?, &message)?;
-    let (status, number) = (message.try_get_u8()?, message.try_get_u64()?);
-    Ok((status, number, message))
+    let mut crc = Crc32c::default();
+    crc.update(&head[PREFIX_BYTES..]);
+    for piece in covered {
+        crc.update(piece);
+    }
+
+    head[..LENGTH_BYTES].copy_from_slice(&(len as u32).to_be_bytes());
+    head[LENGTH_BYTES..PREFIX_BYTES].copy_from_slice(&crc.finish().to_be_bytes());
+    Ok(head.freeze())
 }
 
 /// A queue of buffers for vectored writes.
@@ -338,6 +424,7 @@ pub(super) struct Outgoing {
     pieces: VecDeque<Bytes>,
     /// Copies of the small buffers that follow `pieces`.
     copied: BytesMut,
+    /// The total size of `pieces` and `copied`.
     bytes: usize,
 }
 
@@ -345,8 +432,11 @@ impl Outgoing {
     pub(super) fn push(&mut self, piece: Bytes) {
         self.bytes += piece.len();
         if piece.len() < COPIED_BYTES {
-            return self.copied.extend_from_slice(&piece);
+            self.copied.extend_from_slice(&piece);
+            return;
         }
+
+        // The small buffers that were pushed earlier must be written first.
         if !self.copied.is_empty() {
             self.pieces.push_back(self.copied.split().freeze());
         }
@@ -354,7 +444,9 @@ impl Outgoing {
     }
 
     pub(super) fn extend(&mut self, pieces: Chunks) {
-        pieces.into_iter().for_each(|piece| self.push(piece));
+        for piece in pieces {
+            self.push(piece);
+        }
     }
 }
 
@@ -369,15 +461,23 @@ impl Buf for Outgoing {
 
     fn chunks_vectored<'a>(&'a self, into: &mut [IoSlice<'a>]) -> usize {
         let pieces = self.pieces.iter().map(|piece| &piece[..]).chain([&self.copied[..]]);
-        let slices = into.iter_mut().zip(pieces.filter(|piece| !piece.is_empty()));
-        slices.map(|(slice, piece)| *slice = IoSlice::new(piece)).count()
+        let pieces = pieces.filter(|piece| !piece.is_empty());
+
+        let mut filled = 0;
+        for (slice, piece) in into.iter_mut().zip(pieces) {
+            *slice = IoSlice::new(piece);
+            filled += 1;
+        }
+        filled
     }
 
     fn advance(&mut self, mut written: usize) {
         self.bytes -= written;
+
         while let Some(first) = self.pieces.front_mut() {
             if first.len() > written {
-                return first.advance(written);
+                first.advance(written);
+                return;
             }
             written -= first.len();
             self.pieces.pop_front();
@@ -466,14 +566,17 @@ mod tests {
             let mut read = Vec::new();
             while let Some(message) = messages.next(&mut there).await.unwrap() {
                 let request = Request::decode(message).unwrap();
-                assert_eq!((request.kind, request.replica.0), (7, request.number + 100));
+                assert_eq!((request.kind, request.replica.0), (7, request.correlation_id + 100));
                 read.push(request.body.to_vec());
             }
             read
         };
         assert_eq!(tokio::join!(written, read).1, bodies);
         let response = response_head(1, 9, &[]).unwrap();
-        assert_eq!(decode_response(response.slice(4..)).unwrap(), (1, 9, Bytes::new()));
+        assert_eq!(
+            Response::decode(response.slice(4..)).unwrap(),
+            Response { status: 1, correlation_id: 9, body: Bytes::new() }
+        );
     }
 
     #[test]
@@ -483,7 +586,7 @@ mod tests {
         let response = [&response_head(0, 1, &body).unwrap()[4..], b"body"].concat();
         assert!(
             Request::decode(request.clone().into()).is_ok()
-                && decode_response(response.clone().into()).is_ok()
+                && Response::decode(response.clone().into()).is_ok()
         );
         for at in 0..request.len() {
             let mut corrupt = request.clone();
@@ -493,7 +596,7 @@ mod tests {
         for at in 0..response.len() {
             let mut corrupt = response.clone();
             corrupt[at] ^= 1;
-            assert!(decode_response(corrupt.into()).is_err(), "byte {at} of a response");
+            assert!(Response::decode(corrupt.into()).is_err(), "byte {at} of a response");
         }
     }
 }

@@ -21,17 +21,25 @@ pub(crate) fn read(options: &NodeOptions, own: ReplicaId) -> Result<Option<Strin
     if !options.disk.exists(&path).map_err(LogStoreError::io("look for", &path))? {
         return Ok(None);
     }
-    let bytes = options.disk.open(&path, Access::Read).and_then(|file| file.read_all());
-    let bytes = bytes.map_err(LogStoreError::io("read", &path))?;
-    Ok(String::from_utf8_lossy(&bytes).strip_prefix(&format!("{} ", own.0)).map(str::to_owned))
+
+    let bytes = options
+        .disk
+        .open(&path, Access::Read)
+        .and_then(|file| file.read_all())
+        .map_err(LogStoreError::io("read", &path))?;
+
+    let contents = String::from_utf8_lossy(&bytes);
+    let own_prefix = format!("{} ", own.0);
+    Ok(contents.strip_prefix(&own_prefix).map(str::to_owned))
 }
 
 /// Persists the reason why this node must rejoin the cluster. A write error is only logged, because the node can rejoin
 /// without the file, and rejoining may free disk space.
 pub(crate) fn write(options: &NodeOptions, own: ReplicaId, reason: &str) {
     let path = options.data_dir.join(REJOINING);
-    if let Err(error) = write_file_atomically(&*options.disk, &path, format!("{} {reason}", own.0).as_bytes())
-    {
+    let contents = format!("{} {reason}", own.0);
+
+    if let Err(error) = write_file_atomically(&*options.disk, &path, contents.as_bytes()) {
         tracing::warn!(%error, "failed to write {}: a restart may forget that this node has to rejoin", path.display());
     }
 }

@@ -41,9 +41,14 @@ use crate::{lock, partition::replicas::LastCommits};
 const MAGIC: &[u8] = b"ALVMPROM";
 const VERSION: u16 = 1;
 /// Size in bytes of a peer's entry in the `promises` file.
-const ENTRY: usize = 32;
+const ENTRY_BYTES: usize = 32;
 /// Size in bytes of a replica's last-committed record in the `promises` file.
-const COMMIT: usize = 24;
+const COMMIT_BYTES: usize = 24;
+const REPLICA_ID_BYTES: usize = 8;
+const COUNT_BYTES: usize = 4;
+const CRC_BYTES: usize = 4;
+/// Size of a file without entries: the magic, the version, two counts and three checksums.
+const EMPTY_FILE_BYTES: usize = MAGIC.len() + size_of::<u16>() + 2 * COUNT_BYTES + 3 * CRC_BYTES;
 
 /// One incarnation of a node's process, from start to exit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -72,6 +77,7 @@ struct Known {
 }
 
 impl Known {
+    /// Whether the peer has rejoined since this state was recorded, which gave it a higher metadata replica ID.
     fn is_before_rejoin_of(&self, node: &Hello) -> bool {
         (1..replica_of(node)).contains(&self.replica)
     }
@@ -83,43 +89,60 @@ fn replica_of(node: &Hello) -> u64 {
     if node.cluster.is_empty() { 0 } else { node.replica.0 }
 }
 
+/// The peers' states, by data directory ID.
 type Rounds = BTreeMap<Uuid, Known>;
+
+/// The contents of the `promises` file.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Promises {
+    rounds: Rounds,
+    commits: LastCommits,
+}
 
 /// Detects peers that have lost writes, by tracking the number (`round`) of each peer's last durable WAL group commit.
 #[derive(Debug, Default)]
 pub(crate) struct LostWriteDetector {
     rounds: Mutex<Rounds>,
-    saved: Mutex<(Rounds, LastCommits)>,
+    /// What was last written to the file.
+    saved: Mutex<Promises>,
 }
 
 impl LostWriteDetector {
-    /// Loads the state saved before the last restart.
+    /// Loads the state saved before the last restart. A missing or corrupt file counts as empty.
     pub(crate) fn read(disk: &dyn Disk, data: &Path) -> Self {
         let file = disk.open(&data.join(PEER_PROGRESS_FILE), Access::Read);
-        let saved = file.and_then(|file| file.read_all()).ok().and_then(|bytes| decode(&bytes));
-        let saved = saved.unwrap_or_default();
-        Self { rounds: Mutex::new(saved.0.clone()), saved: Mutex::new(saved) }
+        let saved = match file.and_then(|file| file.read_all()) {
+            Ok(bytes) => decode(&bytes).unwrap_or_default(),
+            Err(_) => Promises::default(),
+        };
+        Self { rounds: Mutex::new(saved.rounds.clone()), saved: Mutex::new(saved) }
     }
 
     /// Each local replica's last committed entry, as saved in the `promises` file.
     pub(crate) fn saved_commits(&self) -> LastCommits {
-        lock(&self.saved).1.clone()
+        lock(&self.saved).commits.clone()
     }
 
     /// Rewrites the `promises` file if anything has changed. `commits` is `None` if they are as in the last call.
     pub(crate) fn save(&self, disk: &dyn Disk, data: &Path, commits: Option<LastCommits>) {
         let rounds = lock(&self.rounds).clone();
         let mut saved = lock(&self.saved);
-        if rounds == saved.0 && commits.as_ref().is_none_or(|commits| *commits == saved.1) {
+        if rounds == saved.rounds && commits.as_ref().is_none_or(|commits| *commits == saved.commits) {
             return;
         }
-        let now = (rounds, commits.unwrap_or_else(|| saved.1.clone()));
-        let file = disk.open(&data.join(PEER_PROGRESS_FILE), Access::Write);
-        match file.and_then(|file| file.write_all_at(&[IoSlice::new(&encode(&now.0, &now.1))], 0)) {
-            Ok(()) => *saved = now,
+
+        let commits = commits.unwrap_or_else(|| saved.commits.clone());
+        let written = disk.open(&data.join(PEER_PROGRESS_FILE), Access::Write).and_then(|file| {
+            let bytes = encode(&rounds, &commits);
+            file.write_all_at(&[IoSlice::new(&bytes)], 0)
+        });
+
+        match written {
+            Ok(()) => *saved = Promises { rounds, commits },
             Err(error) => {
                 tracing::debug!(%error, "failed to save the peers' durable WAL positions; will retry");
-                *saved = (Rounds::default(), now.1);
+                // Forget the rounds, so that the next call sees a change. Keep the commits, which it may not be given.
+                *saved = Promises { rounds: Rounds::default(), commits };
             }
         }
     }
@@ -129,14 +152,17 @@ impl LostWriteDetector {
     pub(super) fn lost(&self, node: &Hello) -> Option<u64> {
         let run = node.run?;
         let known = lock(&self.rounds).get(&node.directory).copied()?;
-        (known.run != run.id && known.round > run.after && !known.is_before_rejoin_of(node))
-            .then_some(known.round)
+
+        let has_restarted = known.run != run.id;
+        let has_lost_rounds = has_restarted && known.round > run.after && !known.is_before_rejoin_of(node);
+        has_lost_rounds.then_some(known.round)
     }
 
     /// Whether the peer has not restarted since the last handshake recorded for its data directory. Compares the `run`
     /// IDs, which identify a process incarnation.
     pub(super) fn is_last_run(&self, node: &Hello) -> bool {
-        lock(&self.rounds).get(&node.directory).map(|known| known.run) == node.run.map(|run| run.id)
+        let last_run = lock(&self.rounds).get(&node.directory).map(|known| known.run);
+        last_run == node.run.map(|run| run.id)
     }
 
     /// Records a handshake with a peer that has lost no writes.
@@ -144,6 +170,7 @@ impl LostWriteDetector {
         let Some(run) = node.run else { return };
         let mut rounds = lock(&self.rounds);
         let known = rounds.entry(node.directory).or_default();
+
         let round = if known.is_before_rejoin_of(node) { run.after } else { known.round.max(run.after) };
         *known = Known { run: run.id, round, replica: replica_of(node) };
     }
@@ -166,61 +193,95 @@ impl LostWriteDetector {
     }
 }
 
+/// Encodes the three parts of the `promises` file: the peers' rounds, their metadata replica IDs, and the commits.
 fn encode(rounds: &Rounds, commits: &LastCommits) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(30 + (ENTRY + 8) * rounds.len() + COMMIT * commits.len());
+    let len =
+        EMPTY_FILE_BYTES + (ENTRY_BYTES + REPLICA_ID_BYTES) * rounds.len() + COMMIT_BYTES * commits.len();
+    let mut bytes = Vec::with_capacity(len);
     bytes.put_slice(MAGIC);
     bytes.put_u16(VERSION);
+
     bytes.put_u32(rounds.len() as u32);
-    for (directory, Known { run, round, .. }) in rounds {
+    for (directory, known) in rounds {
         bytes.put_slice(directory.as_bytes());
-        bytes.put_u64(*run);
-        bytes.put_u64(*round);
+        bytes.put_u64(known.run);
+        bytes.put_u64(known.round);
     }
-    let crc = crc32c(&bytes);
-    bytes.put_u32(crc);
-    rounds.values().for_each(|known| bytes.put_u64(known.replica));
     bytes.put_u32(crc32c(&bytes));
+
+    for known in rounds.values() {
+        bytes.put_u64(known.replica);
+    }
+    bytes.put_u32(crc32c(&bytes));
+
     bytes.put_u32(commits.len() as u32);
-    for (replica, LogId { term, index }) in commits {
-        [replica.0, *term, *index].into_iter().for_each(|number| bytes.put_u64(number));
+    for (replica, log_id) in commits {
+        bytes.put_u64(replica.0);
+        bytes.put_u64(log_id.term);
+        bytes.put_u64(log_id.index);
     }
     bytes.put_u32(crc32c(&bytes));
+
     bytes
 }
 
 /// Whether the four bytes at `end` are the checksum of all bytes before `end`.
 fn is_intact(bytes: &[u8], end: usize) -> bool {
-    bytes.get(end..end + 4).is_some_and(|crc| crc == crc32c(&bytes[..end]).to_be_bytes())
+    bytes.get(end..end + CRC_BYTES).is_some_and(|crc| crc == crc32c(&bytes[..end]).to_be_bytes())
 }
 
 /// Decodes the `promises` file. Ignores trailing bytes, which remain when the file is overwritten with shorter
 /// contents.
-fn decode(bytes: &[u8]) -> Option<(Rounds, LastCommits)> {
+fn decode(bytes: &[u8]) -> Option<Promises> {
     let mut fields = bytes.strip_prefix(MAGIC)?;
-    let (version, count) = (fields.try_get_u16().ok()?, fields.try_get_u32().ok()? as usize);
-    if version != VERSION || count > fields.len() / ENTRY {
+    let version = fields.try_get_u16().ok()?;
+    let count = fields.try_get_u32().ok()? as usize;
+    if version != VERSION || count > fields.len() / ENTRY_BYTES {
         return None;
     }
-    let (mut entries, mut rest) = fields.split_at(count * ENTRY);
-    let summed = bytes.len() - rest.len();
-    if rest.try_get_u32().ok()? != crc32c(&bytes[..summed]) {
+
+    let header_len = bytes.len() - fields.len();
+    let entries_end = header_len + ENTRY_BYTES * count;
+    if !is_intact(bytes, entries_end) {
         return None;
     }
-    let summed = summed + 4 + 8 * count;
-    let is_whole = is_intact(bytes, summed);
-    let entry = |_| {
-        let (directory, run, round) = (entries.get_u128(), entries.get_u64(), entries.get_u64());
-        (Uuid::from_u128(directory), Known { run, round, replica: if is_whole { rest.get_u64() } else { 0 } })
-    };
-    let commits = decode_commits(bytes, summed + 4).filter(|_| is_whole);
-    Some(((0..count).map(entry).collect(), commits.unwrap_or_default()))
+
+    // A file of an older version may end after the first or the second part.
+    let replicas_start = entries_end + CRC_BYTES;
+    let replicas_end = replicas_start + REPLICA_ID_BYTES * count;
+    let has_replicas = is_intact(bytes, replicas_end);
+    let mut replicas = &bytes[replicas_start..];
+
+    let mut promises = Promises::default();
+    for _ in 0..count {
+        let directory = Uuid::from_u128(fields.get_u128());
+        let run = fields.get_u64();
+        let round = fields.get_u64();
+        let replica = if has_replicas { replicas.get_u64() } else { 0 };
+        promises.rounds.insert(directory, Known { run, round, replica });
+    }
+
+    if has_replicas {
+        promises.commits = decode_commits(bytes, replicas_end + CRC_BYTES).unwrap_or_default();
+    }
+    Some(promises)
 }
 
+/// Decodes the third part of the file, which begins at `start`. `None` if it is missing or corrupt.
 fn decode_commits(bytes: &[u8], start: usize) -> Option<LastCommits> {
     let mut fields = bytes.get(start..)?;
     let count = fields.try_get_u32().ok()? as usize;
-    let commit = |_| (ReplicaId(fields.get_u64()), LogId { term: fields.get_u64(), index: fields.get_u64() });
-    is_intact(bytes, start + 4 + COMMIT * count).then(|| (0..count).map(commit).collect())
+    if !is_intact(bytes, start + COUNT_BYTES + COMMIT_BYTES * count) {
+        return None;
+    }
+
+    let mut commits = Vec::with_capacity(count);
+    for _ in 0..count {
+        let replica = ReplicaId(fields.get_u64());
+        let log_id = LogId { term: fields.get_u64(), index: fields.get_u64() };
+        commits.push((replica, log_id));
+    }
+    Some(commits)
 }
 
 #[cfg(test)]
@@ -308,14 +369,14 @@ mod tests {
             let rounds: Rounds = rounds.into_iter().map(|(id, (run, round, replica))| (Uuid::from_u128(id), Known { run, round, replica })).collect();
             let commits: LastCommits = commits.into_iter().map(|(id, term, index)| (ReplicaId(id), LogId { term, index })).collect();
             let mut bytes = encode(&rounds, &commits);
-            prop_assert_eq!(decode(&[&bytes[..], &noise].concat()), Some((rounds.clone(), commits.clone())));
+            prop_assert_eq!(decode(&[&bytes[..], &noise].concat()), Some(Promises { rounds: rounds.clone(), commits: commits.clone() }));
             let _ = decode(&[MAGIC, &noise].concat());
             // The shorter formats that older versions write.
-            bytes.truncate(bytes.len() - 8 - COMMIT * commits.len());
-            prop_assert_eq!(decode(&[&bytes[..], &noise].concat()), Some((rounds.clone(), Vec::new())));
+            bytes.truncate(bytes.len() - 8 - COMMIT_BYTES * commits.len());
+            prop_assert_eq!(decode(&[&bytes[..], &noise].concat()), Some(Promises { rounds: rounds.clone(), commits: Vec::new() }));
             bytes.truncate(bytes.len() - 4 - 8 * rounds.len());
             let without = rounds.into_iter().map(|(id, known)| (id, Known { replica: 0, ..known })).collect();
-            prop_assert_eq!(decode(&[&bytes[..], &noise].concat()), Some((without, Vec::new())));
+            prop_assert_eq!(decode(&[&bytes[..], &noise].concat()), Some(Promises { rounds: without, commits: Vec::new() }));
             let at = at.index(bytes.len());
             bytes[at] ^= 1;
             prop_assert_eq!(decode(&bytes), None);

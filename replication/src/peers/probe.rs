@@ -27,6 +27,7 @@ pub(crate) async fn probe(
     encryption: Option<Arc<dyn PeerEncryption>>,
 ) -> io::Result<Option<Hello>> {
     let handshake = async {
+        // Connect without TLS first, to tell a closed port from a failed TLS handshake.
         if Tcp::new(None, None).connect(address).await.is_err() {
             return Ok(None);
         }
@@ -50,8 +51,10 @@ pub(crate) async fn responds_to_tls(address: &str) -> bool {
     matches!(timeout(PROBE_TIMEOUT, first_byte).await, Ok(Ok(ALERT)))
 }
 
+/// Connects as a probe, and returns the peer's handshake message.
 async fn identify(net: &dyn Net, address: &str) -> io::Result<Hello> {
     let mut stream = net.connect(address).await?;
+
     let anonymous =
         Hello { node: PROBE_NODE_ID, run: Some(Run::default()), is_suspect: Some(true), ..Hello::default() };
     write_hello(&mut stream, &anonymous).await?;

@@ -28,7 +28,7 @@ use crate::tests::planted::{self, Bug};
 use crate::{
     Partition, ReplicationError, lock,
     metadata::{
-        Gone, METADATA_TOPIC_ID, MetadataImage, NO_REPLICA, PeerInfo, cluster_id, features::Levels,
+        METADATA_TOPIC_ID, MetadataImage, NO_REPLICA, cluster_id, features::Levels,
         record::UNKNOWN_DIRECTORIES,
     },
     raft::transport::Target,
@@ -55,7 +55,7 @@ pub(crate) struct PeerRegistry {
     pinned_cluster: Option<String>,
     /// Whether this node knows an active controller.
     has_controller: AtomicBool,
-    places: Mutex<PeerAddresses>,
+    peers: Mutex<KnownPeers>,
     image: ArcSwap<MetadataImage>,
     pub(crate) lost_writes: LostWriteDetector,
     /// Set when a peer reports that this node lost acknowledged writes.
@@ -63,11 +63,20 @@ pub(crate) struct PeerRegistry {
     /// Whether this node was decommissioned.
     is_gone: watch::Sender<bool>,
     /// See [`PeerRegistry::note_split`].
-    split: Mutex<Option<(Instant, String)>>,
+    split: Mutex<Option<SplitBrain>>,
 }
 
+#[derive(Debug)]
+struct SplitBrain {
+    /// The last contact with the other side.
+    seen_at: Instant,
+    advice: String,
+}
+
+/// What this node has learned about its peers, from handshakes and from the metadata.
 #[derive(Debug, Default)]
-struct PeerAddresses {
+struct KnownPeers {
+    /// Peer addresses by node ID.
     nodes: HashMap<i32, Arc<str>>,
     /// Peer addresses by metadata replica ID. They are kept here because they are needed before a metadata image
     /// exists.
@@ -106,7 +115,7 @@ impl PeerRegistry {
             own: Mutex::new(own),
             pinned_cluster,
             has_controller: AtomicBool::new(false),
-            places: Mutex::default(),
+            peers: Mutex::default(),
             image: ArcSwap::default(),
             lost_writes,
             disowned: watch::Sender::default(),
@@ -115,6 +124,7 @@ impl PeerRegistry {
         }
     }
 
+    /// This node's handshake message.
     pub(crate) fn own(&self) -> Hello {
         lock(&self.own).clone()
     }
@@ -142,44 +152,52 @@ impl PeerRegistry {
             return Ok(());
         }
 
-        match self.pinned_cluster.as_ref().filter(|id| !other.cluster.is_empty() && **id != other.cluster) {
-            Some(id) => Err(format!(
-                "node {} has cluster.id={id}, and node {} at {} belongs to cluster {}",
+        if let Some(pinned) = &self.pinned_cluster
+            && !other.cluster.is_empty()
+            && *pinned != other.cluster
+        {
+            return Err(format!(
+                "node {} has cluster.id={pinned}, and node {} at {} belongs to cluster {}",
                 self.own().node,
                 other.node,
                 other.address,
                 other.cluster
-            )),
-            None => Ok(()),
+            ));
         }
+        Ok(())
     }
 
     /// Checks that a peer may be part of this cluster. The error is a message for the operator.
     pub(super) fn check(&self, other: &Hello) -> Result<(), String> {
         let own = self.own();
-        let place = format!("node {} at {}", own.node, own.address);
+        let this_node = format!("node {} at {}", own.node, own.address);
+
         if self.is_foreign(other) {
             return Err(format!(
-                "{place} belongs to cluster {}, and the data directory of node {} to cluster {}. Keep that directory, \
+                "{this_node} belongs to cluster {}, and the data directory of node {} to cluster {}. Keep that directory, \
                  and check the seeds. If the other nodes lost their data and bootstrapped a new cluster, stop them and \
                  see 'alluvium recover --help'",
                 own.cluster, other.node, other.cluster
             ));
         }
         self.check_pin(other)?;
-        if own.node == other.node && (own.directory, own.run) != (other.directory, other.run) {
+
+        let is_same_process = own.directory == other.directory && own.run == other.run;
+        if own.node == other.node && !is_same_process {
             return Err(id_in_use(own.node, &own.address));
         }
+
         let both_new = own.cluster.is_empty() && other.cluster.is_empty();
         if both_new && own.initial_voters != other.initial_voters {
             return Err(format!(
-                "the seeds differ: {place} was started with {}, and node {} with {}. Give all nodes of a new cluster the same \
+                "the seeds differ: {this_node} was started with {}, and node {} with {}. Give all nodes of a new cluster the same \
                  --seeds",
                 own.initial_voters.join(","),
                 other.node,
                 other.initial_voters.join(",")
             ));
         }
+
         let image = self.image.load();
         if let Some((name, level)) = image.features.unknown_to(&other.features) {
             return Err(format!(
@@ -187,15 +205,19 @@ impl PeerRegistry {
                 own.cluster, other.node
             ));
         }
+
         if self.is_gone(other) {
             return Err(cannot_return(other.node));
         }
+
         // Accept a peer with a different data directory if its metadata replica ID is higher than the registered one.
         // The higher ID shows that the peer's directory was replaced, and that this node's metadata does not reflect
         // that yet.
-        let is_other =
-            |known: &&PeerInfo| known.directory != other.directory && known.replica >= other.replica;
-        if let Some(known) = image.peer(other.node).filter(is_other).filter(|_| !other.cluster.is_empty()) {
+        if !other.cluster.is_empty()
+            && let Some(known) = image.peer(other.node)
+            && known.directory != other.directory
+            && known.replica >= other.replica
+        {
             return Err(format!(
                 "node {} of cluster {} has the data directory {}, and this one is {}: start it on its own data directory. \
                  If 'alluvium restore --take-over' made this one, stop the old nodes first",
@@ -227,96 +249,110 @@ impl PeerRegistry {
         self.image
             .load()
             .peer(other.node)
-            .is_some_and(|it| it.directory == other.directory && it.address == other.address)
+            .is_some_and(|known| known.directory == other.directory && known.address == other.address)
     }
 
     /// Whether a node's data directory was decommissioned or fenced.
     pub(super) fn is_gone(&self, other: &Hello) -> bool {
         let image = self.image.load();
-        let predates_recovery = |fence: &Gone| {
-            !other.cluster.is_empty()
-                && (1..fence.replica.0).contains(&other.replica.0)
-                && image.peer(other.node).is_none_or(|it| it.directory != other.directory)
-        };
-        image.gone.contains_key(&other.directory)
-            || image.gone.get(&UNKNOWN_DIRECTORIES).is_some_and(predates_recovery)
+        if image.gone.contains_key(&other.directory) {
+            return true;
+        }
+
+        // A recovery also fences directories whose IDs it does not know: those of all members with a lower metadata
+        // replica ID than the fence's, unless they are registered.
+        let Some(fence) = image.gone.get(&UNKNOWN_DIRECTORIES) else { return false };
+        let predates_recovery = !other.cluster.is_empty() && (1..fence.replica.0).contains(&other.replica.0);
+        predates_recovery && image.peer(other.node).is_none_or(|known| known.directory != other.directory)
     }
 
     /// Whether this node's metadata says that the peer's data directory was fenced, or that the peer's replicas were
     /// replaced.
     pub(super) fn has_dropped(&self, other: &Hello) -> bool {
         let former = former_incarnation(other.directory, other.replica);
-        self.is_gone(other) || !other.cluster.is_empty() && self.image.load().gone.contains_key(&former)
+        self.is_gone(other) || (!other.cluster.is_empty() && self.image.load().gone.contains_key(&former))
     }
 
     /// Records a split brain, in which this node and a peer have each fenced the other. Returns advice for the
     /// operator.
     pub(super) fn note_split(&self, other: &Hello) -> String {
-        let (own, Hello { node, address, .. }) = (self.own().node, other);
+        let own = self.own().node;
+        let Hello { node, address, .. } = other;
         let advice = format!(
             "nodes {own} and {node} (at {address}) were recovered separately: each was first in its own 'alluvium \
              recover', so their metadata differs and they cannot form a cluster. Keep the one with the higher end \
              offsets, and start the other on an empty directory; then run 'alluvium cluster recover --all'. Keep the \
              other's old directory: 'alluvium recover --new-cluster' serves its records separately"
         );
+
+        // Log only the first of a series of contacts.
         if self.split().is_none() {
             tracing::error!("{advice}");
         }
-        *lock(&self.split) = Some((Instant::now(), advice.clone()));
+        *lock(&self.split) = Some(SplitBrain { seen_at: Instant::now(), advice: advice.clone() });
         advice
     }
 
     /// The latest split-brain advice from [`PeerRegistry::note_split`], if it is younger than `SPLIT_BRAIN_TTL`.
     pub(crate) fn split(&self) -> Option<String> {
-        lock(&self.split).as_ref().filter(|(at, _)| at.elapsed() < SPLIT_BRAIN_TTL).map(|(_, it)| it.clone())
+        let split = lock(&self.split);
+        let split = split.as_ref()?;
+        (split.seen_at.elapsed() < SPLIT_BRAIN_TTL).then(|| split.advice.clone())
     }
 
     /// Whether a peer's address differs from its registration and has not been accepted yet.
     pub(super) fn has_moved(&self, other: &Hello) -> bool {
         let image = self.image.load();
-        image
+        let is_registered_elsewhere = image
             .peer(other.node)
-            .is_some_and(|it| it.directory == other.directory && it.address != other.address)
-            && self.address_of_node(other.node).is_none_or(|at| *at != *other.address)
+            .is_some_and(|known| known.directory == other.directory && known.address != other.address);
+
+        is_registered_elsewhere
+            && self.address_of_node(other.node).is_none_or(|accepted| *accepted != *other.address)
     }
 
     /// Whether a peer needs the controller's approval because it claims a registered node ID with a new directory or
     /// address.
     pub(super) fn is_claimant(&self, other: &Hello) -> bool {
         let is_replacement = other.cluster.is_empty()
-            && self.image.load().peer(other.node).is_some_and(|it| it.directory != other.directory);
-        is_replacement || self.has_moved(other) && self.has_controller.load(Ordering::Relaxed)
+            && self.image.load().peer(other.node).is_some_and(|known| known.directory != other.directory);
+        is_replacement || (self.has_moved(other) && self.has_controller.load(Ordering::Relaxed))
     }
 
     /// Whether `replica` was removed from the partition. After an unclean election, such a replica may have an
     /// arbitrarily high term.
-    pub(super) fn is_former_member(&self, own: &Partition, replica: ReplicaId) -> bool {
+    pub(super) fn is_former_member(&self, partition: &Partition, replica: ReplicaId) -> bool {
         let image = self.image.load();
-        image.topics_by_id.get(&own.topic_id()).is_some_and(|topic| {
-            !topic.replicas_of(own.index()).contains(&replica) && image.is_replica_id_allocated(replica)
-        })
+        let Some(topic) = image.topics_by_id.get(&partition.topic_id()) else { return false };
+
+        // An ID that is not allocated yet belongs to a replica that is newer than this node's metadata.
+        !topic.replicas_of(partition.index()).contains(&replica) && image.is_replica_id_allocated(replica)
     }
 
     /// If the metadata lists neither this node's address nor any of its seeds, the node may have been restored from a
     /// backup. In that case, this method blocks connections to the addresses that the metadata does list. The block
     /// lasts until a peer identifies itself with one of those addresses.
     pub(crate) fn block_former_addresses(&self, seeds: &[String]) {
-        let (own, image) = (self.own(), self.image.load());
-        let former = image.brokers.keys().filter_map(|node| Some(Arc::from(&*image.peer(*node)?.address)));
-        let former: HashSet<Arc<str>> = former.collect();
-        if !seeds.is_empty()
-            && former.len() > 1
-            && own.initial_voters.iter().all(|it| !former.contains(&**it))
-        {
+        let own = self.own();
+        let image = self.image.load();
+        let former: HashSet<Arc<str>> = image
+            .brokers
+            .keys()
+            .filter_map(|node| image.peer(*node))
+            .map(|peer| Arc::from(peer.address.as_str()))
+            .collect();
+
+        let are_all_new = own.initial_voters.iter().all(|voter| !former.contains(voter.as_str()));
+        if !seeds.is_empty() && former.len() > 1 && are_all_new {
             tracing::warn!(
                 "this node's address and all its seeds are new: it does not connect to the cluster's former addresses"
             );
-            lock(&self.places).blocked = former;
+            lock(&self.peers).blocked = former;
         }
     }
 
     pub(crate) fn is_address_blocked(&self, address: &str) -> bool {
-        lock(&self.places).blocked.contains(address)
+        lock(&self.peers).blocked.contains(address)
     }
 
     /// Returns a message for the operator if a peer has lost acknowledged writes.
@@ -327,6 +363,7 @@ impl PeerRegistry {
             // The peer has already rejoined, and the local metadata is stale.
             return None;
         }
+
         if is_member && image.gone.contains_key(&former_incarnation(other.directory, other.replica)) {
             return Some(format!(
                 "node {} has replicas that were replaced: its data directory is an old copy, or 'alluvium recover' has not run on it with the \
@@ -335,31 +372,37 @@ impl PeerRegistry {
                 self.own().node
             ));
         }
+
+        let lost_round = self.lost_writes.lost(other)?;
+        let recovered_round = other.run?.after;
         Some(format!(
             "node {} lost records or votes: it had written round {} of its write-ahead log, according to node {}, but \
              started with round {}. Its disk lost writes, or an old copy of its data directory was restored",
             other.node,
-            self.lost_writes.lost(other)?,
+            lost_round,
             self.own().node,
-            other.run?.after
+            recovered_round
         ))
     }
 
     /// Records a peer's report that this node lost acknowledged writes.
-    pub(super) fn record_reported_loss(&self, sent_hello: &Hello, loss: &str, by: &Hello) {
+    pub(super) fn record_reported_loss(&self, sent_hello: &Hello, loss: &str, reporter: &Hello) {
         let own = lock(&self.own);
-        if (own.replica, own.is_suspect) != (sent_hello.replica, sent_hello.is_suspect) {
+        if own.replica != sent_hello.replica || own.is_suspect != sent_hello.is_suspect {
             // This node began to rejoin after it sent the handshake, so the peer's response is stale. Ignore it.
             return;
         }
-        let node = own.node;
-        self.disowned.send_replace(Some(match by.is_suspect {
-            Some(_) => ReplicationError::Suspect(loss.to_owned()),
-            None => ReplicationError::Rejected(format!(
-                "{loss}. Node {node} cannot rejoin by itself, because node {} runs an earlier version",
-                by.node
-            )),
-        }));
+
+        let supports_rejoin = reporter.is_suspect.is_some();
+        let error = if supports_rejoin {
+            ReplicationError::Suspect(loss.to_owned())
+        } else {
+            ReplicationError::Rejected(format!(
+                "{loss}. Node {} cannot rejoin by itself, because node {} runs an earlier version",
+                own.node, reporter.node
+            ))
+        };
+        self.disowned.send_replace(Some(error));
     }
 
     /// Checks that a connection to `address` reached the intended node. With a stale DNS name or a reused IP address,
@@ -367,66 +410,96 @@ impl PeerRegistry {
     /// peer is accepted.
     pub(super) fn check_address(&self, address: &str, other: &Hello) -> Result<(), String> {
         let own = self.own();
-        let are_initial_voters = [address, &other.address]
-            .iter()
-            .all(|it| own.initial_voters.iter().any(|initial_voter| initial_voter == it));
+        let is_initial_voter = |address: &str| own.initial_voters.iter().any(|voter| voter == address);
+        let are_initial_voters = is_initial_voter(address) && is_initial_voter(&other.address);
         let is_misdirected = other.address != address
             && (are_initial_voters
                 || self.has_moved(other)
                 || self.node_at(address).is_some_and(|node| node != other.node));
-        match is_misdirected || other.directory == own.directory {
-            true => Err(format!("the address leads to node {} at {}", other.node, other.address)),
-            false => Ok(()),
-        }
-    }
+        let is_this_node = other.directory == own.directory;
 
-    /// The node that advertises an address.
-    pub(crate) fn node_at(&self, address: &str) -> Option<i32> {
-        lock(&self.places).nodes.iter().filter(|(_, at)| ***at == *address).map(|(node, _)| *node).min()
-    }
-
-    /// Records a peer's address and features after a handshake. Fails if the [`BootstrapFence`] rejects the peer.
-    pub(super) fn met(&self, other: Hello) -> Result<(), String> {
-        let address = &Arc::from(other.address.as_str());
-        let own_cluster = self.own().cluster;
-        // A joining node gets its metadata replica ID only when it registers. Until then the node assumes that it is an
-        // initial voter, so the ID that it reports may belong to another node. Ignore that ID.
-        let has_replica = !other.cluster.is_empty() || own_cluster.is_empty();
-        // A node that stopped in the middle of a rejoin has no valid replica ID, so ignore the ID in that case too.
-        let image = self.image.load();
-        let mut brokers = image.brokers.values().filter(|broker| broker.id != other.node);
-        let has_replica = has_replica
-            && other.replica != NO_REPLICA
-            && !brokers.any(|it| it.peer.as_ref().is_some_and(|peer| peer.replica == other.replica));
-        if !other.cluster.is_empty() && other.cluster != own_cluster && !self.is_across_id_change(&other) {
-            self.note_cluster_of(&other)?;
-        }
-        self.lost_writes.met(&other);
-        let mut places = lock(&self.places);
-        places.features.insert(other.node, other.features);
-        let current = |replica_limit| PeerVersion::Current { replica_limit };
-        places.versions.insert(other.node, other.replica_limit.map_or(PeerVersion::SingleThreaded, current));
-        if places.blocked.contains(address) {
-            places.blocked.clear();
-        }
-        places.found_cluster |= !other.cluster.is_empty();
-        places.nodes.insert(other.node, Arc::clone(address));
-        if has_replica {
-            places.voters.insert(other.replica, Arc::clone(address));
+        if is_misdirected || is_this_node {
+            return Err(format!("the address leads to node {} at {}", other.node, other.address));
         }
         Ok(())
     }
 
+    /// The node that advertises an address. If several do, the one with the lowest ID.
+    pub(crate) fn node_at(&self, address: &str) -> Option<i32> {
+        let peers = lock(&self.peers);
+        peers
+            .nodes
+            .iter()
+            .filter(|(_, advertised)| advertised.as_ref() == address)
+            .map(|(node, _)| *node)
+            .min()
+    }
+
+    /// Records a peer's address and features after a handshake. Fails if the [`BootstrapFence`] rejects the peer.
+    pub(super) fn record_handshake(&self, other: Hello) -> Result<(), String> {
+        let address: Arc<str> = Arc::from(other.address.as_str());
+        let own_cluster = self.own().cluster;
+        let has_cluster = !other.cluster.is_empty();
+        let has_valid_replica = self.has_valid_replica(&other, &own_cluster);
+        let version = match other.replica_limit {
+            Some(replica_limit) => PeerVersion::Current { replica_limit },
+            None => PeerVersion::SingleThreaded,
+        };
+
+        if has_cluster && other.cluster != own_cluster && !self.is_across_id_change(&other) {
+            self.note_cluster_of(&other)?;
+        }
+        self.lost_writes.met(&other);
+
+        let mut peers = lock(&self.peers);
+        peers.features.insert(other.node, other.features);
+        peers.versions.insert(other.node, version);
+        if peers.blocked.contains(&address) {
+            // A member still runs at a former address, so the cluster has not moved.
+            peers.blocked.clear();
+        }
+        if has_cluster {
+            peers.found_cluster = true;
+        }
+        peers.nodes.insert(other.node, Arc::clone(&address));
+        if has_valid_replica {
+            peers.voters.insert(other.replica, address);
+        }
+        Ok(())
+    }
+
+    /// Whether the metadata replica ID that a peer reports is really its own.
+    fn has_valid_replica(&self, other: &Hello, own_cluster: &str) -> bool {
+        // A joining node gets its metadata replica ID only when it registers. Until then the node assumes that it is an
+        // initial voter, so the ID that it reports may belong to another node.
+        let is_joining = other.cluster.is_empty() && !own_cluster.is_empty();
+        // A node that stopped in the middle of a rejoin has no valid replica ID.
+        if is_joining || other.replica == NO_REPLICA {
+            return false;
+        }
+
+        let image = self.image.load();
+        let belongs_to_another_node = image.brokers.values().any(|broker| {
+            broker.id != other.node && broker.peer.as_ref().is_some_and(|peer| peer.replica == other.replica)
+        });
+        !belongs_to_another_node
+    }
+
+    /// Records that a peer belongs to a cluster, unless the [`BootstrapFence`] rejects that cluster.
+    ///
     /// Shares a lock with [`Self::begin_bootstrap`], so that a node either finds a cluster or is fenced from it.
     fn note_cluster_of(&self, other: &Hello) -> Result<(), String> {
-        let mut places = lock(&self.places);
-        if places.fence.as_mut().is_some_and(|fence| !fence.admits(&other.cluster)) {
+        let mut peers = lock(&self.peers);
+        if let Some(fence) = &mut peers.fence
+            && !fence.admits(&other.cluster)
+        {
+            fence.defer(other.cluster.clone());
             return Err(format!(
                 "node {} belongs to cluster {}, and this node may be bootstrapping another one",
                 other.node, other.cluster
             ));
         }
-        places.found_cluster = true;
+        peers.found_cluster = true;
         Ok(())
     }
 
@@ -437,25 +510,28 @@ impl PeerRegistry {
                 return !self.has_found_cluster();
             }
         }
-        let mut places = lock(&self.places);
-        if !places.found_cluster {
-            places.fence.get_or_insert_default();
+
+        let mut peers = lock(&self.peers);
+        if peers.found_cluster {
+            return false;
         }
-        !places.found_cluster
+        peers.fence.get_or_insert_default();
+        true
     }
 
+    /// Calls `visit` with the fence under the lock. Returns `None` if no fence was raised.
     pub(super) fn with_fence<T>(&self, visit: impl FnOnce(&mut BootstrapFence) -> T) -> Option<T> {
-        lock(&self.places).fence.as_mut().map(visit)
+        lock(&self.peers).fence.as_mut().map(visit)
     }
 
     /// Whether any contacted peer already belongs to a cluster.
     pub(crate) fn has_found_cluster(&self) -> bool {
-        lock(&self.places).found_cluster
+        lock(&self.peers).found_cluster
     }
 
     /// A node's supported feature levels; `None` before the first handshake.
     pub(crate) fn levels_of(&self, node: i32) -> Option<Levels> {
-        lock(&self.places).features.get(&node).cloned()
+        lock(&self.peers).features.get(&node).cloned()
     }
 
     /// If a peer has reported that this node lost acknowledged writes, returns the error that this node must stop with.
@@ -465,9 +541,9 @@ impl PeerRegistry {
 
     /// Waits for [`PeerRegistry::reported_loss`].
     pub(crate) async fn disowned(&self) -> ReplicationError {
+        let mut reports = self.disowned.subscribe();
         // Cannot fail: `self` owns the sender.
-        let reason =
-            self.disowned.subscribe().wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
+        let reason = reports.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
         reason.unwrap_or(ReplicationError::Stopping)
     }
 
@@ -483,74 +559,84 @@ impl PeerRegistry {
     }
 
     /// Sets a metadata replica's address unless it is already known.
-    pub(super) fn expect(&self, replica: ReplicaId, address: &str) {
-        lock(&self.places).voters.entry(replica).or_insert_with(|| Arc::from(address));
+    pub(super) fn set_default_address(&self, replica: ReplicaId, address: &str) {
+        lock(&self.peers).voters.entry(replica).or_insert_with(|| Arc::from(address));
     }
 
+    /// Adopts a new metadata image, and the addresses of the registrations that it changes.
     pub(crate) fn learn(&self, image: &Arc<MetadataImage>) {
-        let before = self.image.swap(Arc::clone(image));
-        if Arc::ptr_eq(&before.brokers, &image.brokers) {
+        let previous = self.image.swap(Arc::clone(image));
+        if Arc::ptr_eq(&previous.brokers, &image.brokers) {
             return;
         }
-        let mut places = lock(&self.places);
-        // A handshake may have supplied a newer address than the one in a node's registration. Skip unchanged
-        // registrations, so that they do not overwrite such an address.
-        let changed = image.brokers.values().filter(|broker| before.brokers.get(&broker.id) != Some(broker));
-        for broker in changed {
-            if let Some(peer) = &broker.peer {
-                let former = before.brokers.get(&broker.id).and_then(|former| former.peer.as_ref());
-                if former.is_some_and(|former| former.replica < peer.replica) {
-                    self.lost_writes.reset_after_rejoin(peer.directory, peer.replica);
-                }
-                if peer.address.is_empty() {
-                    continue;
-                }
+
+        let mut peers = lock(&self.peers);
+        for broker in image.brokers.values() {
+            // A handshake may have supplied a newer address than the one in a node's registration. Skip unchanged
+            // registrations, so that they do not overwrite such an address.
+            let former = previous.brokers.get(&broker.id);
+            if former == Some(broker) {
+                continue;
+            }
+            let Some(peer) = &broker.peer else { continue };
+
+            let former_peer = former.and_then(|former| former.peer.as_ref());
+            let has_rejoined = former_peer.is_some_and(|former| former.replica < peer.replica);
+            if has_rejoined {
+                self.lost_writes.reset_after_rejoin(peer.directory, peer.replica);
+            }
+
+            if !peer.address.is_empty() {
                 let address: Arc<str> = Arc::from(peer.address.as_str());
-                places.nodes.insert(broker.id, Arc::clone(&address));
-                places.voters.insert(peer.replica, address);
+                peers.nodes.insert(broker.id, Arc::clone(&address));
+                peers.voters.insert(peer.replica, address);
             }
         }
     }
 
+    /// The address of the node that holds a replica.
     pub(crate) fn address_of(&self, target: Target) -> Option<Arc<str>> {
         if target.topic == METADATA_TOPIC_ID {
-            return lock(&self.places).voters.get(&target.replica).cloned();
+            return lock(&self.peers).voters.get(&target.replica).cloned();
         }
+        self.address_of_node(self.node_of(target)?)
+    }
+
+    /// The node to which the metadata assigns a replica.
+    fn node_of(&self, target: Target) -> Option<i32> {
         let image = self.image.load();
-        let node = image.topics_by_id.get(&target.topic)?.node_of(target.partition, target.replica)?;
-        self.address_of_node(node)
+        image.topics_by_id.get(&target.topic)?.node_of(target.partition, target.replica)
     }
 
     /// What a node's last handshake showed about its version; `None` before the first handshake.
     pub(crate) fn version_of(&self, node: i32) -> Option<PeerVersion> {
-        lock(&self.places).versions.get(&node).copied()
+        lock(&self.peers).versions.get(&node).copied()
     }
 
     #[cfg(test)]
     pub(crate) fn pretend_version(&self, node: i32, version: PeerVersion) {
-        lock(&self.places).versions.insert(node, version);
+        lock(&self.peers).versions.insert(node, version);
     }
 
     /// Whether the node of a replica runs a version that accepts merged batches.
     pub(super) fn accepts_merged(&self, target: Target) -> bool {
-        let image = self.image.load();
-        let node =
-            image.topics_by_id.get(&target.topic).and_then(|it| it.node_of(target.partition, target.replica));
-        matches!(node.and_then(|node| self.version_of(node)), Some(PeerVersion::Current { .. }))
+        let version = self.node_of(target).and_then(|node| self.version_of(node));
+        matches!(version, Some(PeerVersion::Current { .. }))
     }
 
     pub(crate) fn address_of_node(&self, node: i32) -> Option<Arc<str>> {
-        lock(&self.places).nodes.get(&node).cloned()
+        lock(&self.peers).nodes.get(&node).cloned()
     }
 
-    /// The addresses of all other nodes that are known.
+    /// The known addresses of all other nodes, sorted, without the blocked ones.
     pub(crate) fn others(&self) -> Vec<Arc<str>> {
         let own = self.own().address;
-        let places = lock(&self.places);
-        let mut others: Vec<_> = places.nodes.values().chain(places.voters.values()).cloned().collect();
+        let peers = lock(&self.peers);
+
+        let mut others: Vec<_> = peers.nodes.values().chain(peers.voters.values()).cloned().collect();
         others.sort();
         others.dedup();
-        others.retain(|address| **address != *own && !places.blocked.contains(address));
+        others.retain(|address| **address != *own && !peers.blocked.contains(address));
         others
     }
 }

@@ -16,7 +16,7 @@ use crate::{net::Stream, raft::transport::Channel, read};
 /// Bytes that are copied at a time in each direction.
 const BUFFER_BYTES: usize = 64 << 10;
 /// How long the direct link to a peer must stay up before traffic switches back to it from a relay.
-const STABLE: Duration = Duration::from_millis(500);
+const STABLE_FOR: Duration = Duration::from_millis(500);
 
 impl PeerTransport {
     /// The address of the node that relays the connections to `address`.
@@ -28,32 +28,43 @@ impl PeerTransport {
     /// requests in flight fail.
     pub(crate) fn route(&self, address: &Arc<str>, relay: Option<Arc<str>>) {
         let Ok(links) = self.links(address) else { return };
-        if links.relay.send_if_modified(|current| std::mem::replace(current, relay.clone()) != relay) {
-            match relay {
-                Some(relay) => {
-                    tracing::warn!(%address, %relay, "a node is unreachable from here: connecting through another")
-                }
-                None => tracing::info!(%address, "connecting to a node directly again"),
+
+        let has_changed = links.relay.send_if_modified(|current| {
+            let previous = std::mem::replace(current, relay.clone());
+            previous != relay
+        });
+        if !has_changed {
+            return;
+        }
+
+        match relay {
+            Some(relay) => {
+                tracing::warn!(%address, %relay, "a node is unreachable from here: connecting through another")
             }
+            None => tracing::info!(%address, "connecting to a node directly again"),
         }
     }
 
-    /// Returns to the direct link if it works.
+    /// Returns to the direct link if two connection attempts succeed, `STABLE_FOR` apart.
     pub(crate) async fn try_direct(self: Arc<Self>, address: Arc<str>) {
         let dialer = self.dialer(&address, Channel::Priority);
-        if dialer.connect(None).await.is_ok() {
-            tokio::time::sleep(STABLE).await;
-            if !self.is_stopped() && dialer.connect(None).await.is_ok() {
-                self.route(&address, None);
-            }
+        if dialer.connect(None).await.is_err() {
+            return;
         }
+
+        tokio::time::sleep(STABLE_FOR).await;
+        if self.is_stopped() || dialer.connect(None).await.is_err() {
+            return;
+        }
+
+        self.route(&address, None);
     }
 
-    /// Relays another node's connection.
+    /// Connects to `address`, and copies bytes between it and `caller` in both directions.
     pub(super) async fn relay(&self, mut caller: Box<dyn Stream>, address: &str) -> io::Result<()> {
         let mut target = timeout(HANDSHAKE_TIMEOUT, self.net.connect(address)).await??;
         tokio::io::copy_bidirectional_with_sizes(&mut caller, &mut target, BUFFER_BYTES, BUFFER_BYTES)
-            .await
-            .map(drop)
+            .await?;
+        Ok(())
     }
 }
