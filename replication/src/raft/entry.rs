@@ -1,9 +1,10 @@
 //! The types that openraft works with: ids, entries and their payloads, and the responder.
 //!
 //! ```text
-//!  D  Proposal   what is proposed             Payload   what an entry contains
-//!     Batch, Trim, Mirrored         ->           Blank | Membership | Trim | ResetProducers | Batch
-//!  R  Applied    the result of applying       Responder passes it to a Completion, without a oneshot
+//!  Proposal    what is proposed (openraft's `D`)
+//!  Payload     what an entry contains
+//!  Applied     the result of applying an entry (openraft's `R`)
+//!  Responder   passes that result to a Completion, without a oneshot
 //! ```
 //!
 //! A batch stays as it arrived: the 61 bytes of its header are owned, and the records are a slice of the received frame.
@@ -161,6 +162,7 @@ impl Applied {
     }
 }
 
+/// What a Raft entry contains.
 #[derive(Debug)]
 pub(crate) enum Payload {
     /// The no-op entry that a new leader appends.
@@ -201,6 +203,12 @@ const KIND_TRIM: u8 = 2;
 const KIND_RESET_PRODUCERS: u8 = 3;
 const KIND_RELEASE: u8 = 4;
 
+/// Size of a control entry's version and kind.
+const CONTROL_HEADER_BYTES: usize = 2;
+const OFFSET_BYTES: usize = 8;
+const COUNT_BYTES: usize = 4;
+const REPLICA_ID_BYTES: usize = 8;
+
 impl Payload {
     pub(crate) fn is_batch(&self) -> bool {
         matches!(self, Self::Batch { .. } | Self::Copy { .. } | Self::Head(_))
@@ -216,7 +224,7 @@ impl Payload {
         }
     }
 
-    /// Encodes a control entry. Returns `None` for a record batch.
+    /// Encodes a control entry. Returns `None` for a record batch, and for the payloads that are never stored.
     pub(crate) fn encode_control(&self) -> Option<Bytes> {
         match self {
             Self::Blank => Some(Bytes::from_static(&[CONTROL_VERSION, KIND_BLANK])),
@@ -226,15 +234,8 @@ impl Payload {
                 encode_membership(membership, &mut out);
                 Some(out.freeze())
             }
-            Self::Trim { log_start } => {
-                let mut out = BytesMut::with_capacity(10);
-                out.put_slice(&[CONTROL_VERSION, KIND_TRIM]);
-                out.put_i64(*log_start);
-                Some(out.freeze())
-            }
-            Self::Release { local_start } => {
-                Some([&[CONTROL_VERSION, KIND_RELEASE], &local_start.to_be_bytes()[..]].concat().into())
-            }
+            Self::Trim { log_start } => Some(encode_offset_entry(KIND_TRIM, *log_start)),
+            Self::Release { local_start } => Some(encode_offset_entry(KIND_RELEASE, *local_start)),
             Self::ResetProducers => Some(Bytes::from_static(&[CONTROL_VERSION, KIND_RESET_PRODUCERS])),
             Self::Batch { .. } | Self::Copy { .. } | Self::Head(_) | Self::Mirrored(_) | Self::Skipped => {
                 None
@@ -244,26 +245,40 @@ impl Payload {
 
     /// Reads what [`Self::encode_control`] wrote.
     pub(crate) fn decode_control(mut bytes: &[u8]) -> io::Result<Self> {
-        if bytes.remaining() < 2 {
+        if bytes.remaining() < CONTROL_HEADER_BYTES {
             return Err(malformed("a control entry is shorter than its header"));
         }
-        let (version, kind) = (bytes.get_u8(), bytes.get_u8());
+
+        let version = bytes.get_u8();
+        let kind = bytes.get_u8();
         if version != CONTROL_VERSION {
             return Err(malformed(&format!(
                 "control entry of version {version}, this binary reads {CONTROL_VERSION}"
             )));
         }
+
         match kind {
             KIND_BLANK => Ok(Self::Blank),
             KIND_RESET_PRODUCERS => Ok(Self::ResetProducers),
             KIND_MEMBERSHIP => Ok(Self::Membership(decode_membership(&mut bytes)?)),
-            KIND_RELEASE if bytes.remaining() == 8 => Ok(Self::Release { local_start: bytes.get_i64() }),
-            KIND_TRIM if bytes.remaining() == 8 => Ok(Self::Trim { log_start: bytes.get_i64() }),
+            KIND_RELEASE if bytes.remaining() == OFFSET_BYTES => {
+                Ok(Self::Release { local_start: bytes.get_i64() })
+            }
+            KIND_TRIM if bytes.remaining() == OFFSET_BYTES => Ok(Self::Trim { log_start: bytes.get_i64() }),
             _ => Err(malformed(&format!("control entry of kind {kind} with {} bytes", bytes.remaining()))),
         }
     }
 }
 
+/// Encodes a control entry whose body is one offset.
+fn encode_offset_entry(kind: u8, offset: i64) -> Bytes {
+    let mut out = BytesMut::with_capacity(CONTROL_HEADER_BYTES + OFFSET_BYTES);
+    out.put_slice(&[CONTROL_VERSION, kind]);
+    out.put_i64(offset);
+    out.freeze()
+}
+
+/// Writes the voter sets, of which there are two during a joint consensus, and then all voters and learners.
 pub(crate) fn encode_membership(membership: &Membership<u64, EmptyNode>, out: &mut BytesMut) {
     let configs = membership.get_joint_config();
     out.put_u32(configs.len() as u32);
@@ -273,6 +288,7 @@ pub(crate) fn encode_membership(membership: &Membership<u64, EmptyNode>, out: &m
             out.put_u64(*voter);
         }
     }
+
     let nodes: Vec<u64> = membership.nodes().map(|(id, _)| *id).collect();
     out.put_u32(nodes.len() as u32);
     for node in nodes {
@@ -282,11 +298,15 @@ pub(crate) fn encode_membership(membership: &Membership<u64, EmptyNode>, out: &m
 
 /// Reads what [`encode_membership`] wrote.
 pub(crate) fn decode_membership(bytes: &mut &[u8]) -> io::Result<Membership<u64, EmptyNode>> {
+    // An empty voter set still has its count.
+    let config_count = get_count(bytes, COUNT_BYTES)?;
     let mut configs = Vec::new();
-    for _ in 0..get_count(bytes, 4)? {
+    for _ in 0..config_count {
         configs.push(get_ids(bytes)?);
     }
     let nodes: BTreeMap<u64, EmptyNode> = get_ids(bytes)?.into_iter().map(|id| (id, EmptyNode {})).collect();
+
+    // The membership of a group that has not been initialized.
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }
@@ -294,18 +314,18 @@ pub(crate) fn decode_membership(bytes: &mut &[u8]) -> io::Result<Membership<u64,
 }
 
 fn get_ids(bytes: &mut &[u8]) -> io::Result<BTreeSet<u64>> {
-    let count = get_count(bytes, 8)?;
+    let count = get_count(bytes, REPLICA_ID_BYTES)?;
     Ok((0..count).map(|_| bytes.get_u64()).collect())
 }
 
-/// Reads an element count, and checks that this many elements can fit in the remaining bytes. `element` is the minimum
-/// size of one element in bytes.
-fn get_count(bytes: &mut &[u8], element: usize) -> io::Result<usize> {
-    if bytes.remaining() < 4 {
+/// Reads an element count, and checks that this many elements can fit in the remaining bytes.
+fn get_count(bytes: &mut &[u8], min_element_bytes: usize) -> io::Result<usize> {
+    if bytes.remaining() < COUNT_BYTES {
         return Err(malformed("a count is missing"));
     }
+
     let count = bytes.get_u32() as usize;
-    if count > bytes.remaining() / element {
+    if count > bytes.remaining() / min_element_bytes {
         return Err(malformed(&format!("{count} elements in {} bytes", bytes.remaining())));
     }
     Ok(count)

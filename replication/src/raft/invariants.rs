@@ -89,7 +89,15 @@ pub enum Violation {
 }
 
 /// The capacity that the checksum queue shrinks back to after a burst.
-const CHECKSUMS: usize = 16;
+const KEPT_CHECKSUMS: usize = 16;
+/// The checksum queue shrinks only if its capacity exceeds this.
+const MAX_IDLE_CHECKSUMS: usize = 16 * KEPT_CHECKSUMS;
+
+/// The content checksum that was first seen for an entry.
+struct EntryChecksum {
+    log_id: LogId,
+    checksum: u32,
+}
 
 /// Per-Raft-group state for the invariant checks.
 #[derive(Default)]
@@ -101,7 +109,7 @@ pub(crate) struct Invariants {
     reported_durable: Option<LogId>,
     /// The log ID and checksum of the last applied entry and of every entry appended after it. The list is in log order
     /// and has no gaps.
-    checksums: VecDeque<(LogId, u32)>,
+    checksums: VecDeque<EntryChecksum>,
     /// Relaxes the checks for openraft's storage test suite, which applies entries with gaps and entries that it never
     /// appended.
     #[cfg(test)]
@@ -133,18 +141,21 @@ impl Invariants {
 
     /// Checks a vote that is about to be saved.
     pub(crate) fn vote(&mut self, vote: Vote) -> Result<(), Violation> {
-        if let Some(first) = self.vote {
-            let Vote { term, node, committed } = first;
-            if vote.term < term {
-                return Err(Violation::TermDecreased { from: term, to: vote.term });
+        if let Some(saved) = self.vote {
+            if vote.term < saved.term {
+                return Err(Violation::TermDecreased { from: saved.term, to: vote.term });
             }
-            if vote.term == term && vote.committed && committed && vote.node != node {
-                return Err(Violation::TwoLeaders { term, first: node, second: vote.node });
+
+            // A committed vote names the leader of its term.
+            if vote.term == saved.term && vote.committed && saved.committed && vote.node != saved.node {
+                return Err(Violation::TwoLeaders { term: saved.term, first: saved.node, second: vote.node });
             }
-            if !vote.may_follow(first) {
-                return Err(Violation::TwoVotes { first, second: vote });
+
+            if !vote.may_follow(saved) {
+                return Err(Violation::TwoVotes { first: saved, second: vote });
             }
         }
+
         self.vote = Some(vote);
         Ok(())
     }
@@ -156,27 +167,29 @@ impl Invariants {
                 return Ok(());
             }
         }
-        let at = match self.checksums.front() {
+
+        let position = match self.checksums.front() {
             // The entry is older than every stored checksum, so there is nothing to compare.
-            Some((first, _)) if log_id.index < first.index => return Ok(()),
-            Some((first, _)) => (log_id.index - first.index) as usize,
+            Some(oldest) if log_id.index < oldest.log_id.index => return Ok(()),
+            Some(oldest) => (log_id.index - oldest.log_id.index) as usize,
             None => 0,
         };
-        match self.checksums.get(at) {
-            Some(&(seen, first)) if seen == log_id => {
-                return if first == checksum {
-                    Ok(())
-                } else {
-                    Err(Violation::TwoChecksums { log_id, first, second: checksum })
-                };
+
+        match self.checksums.get(position) {
+            Some(seen) if seen.log_id == log_id => {
+                if seen.checksum != checksum {
+                    return Err(Violation::TwoChecksums { log_id, first: seen.checksum, second: checksum });
+                }
+                return Ok(());
             }
             // The term differs, so the log was truncated at this index.
-            Some(_) => self.checksums.truncate(at),
+            Some(_) => self.checksums.truncate(position),
             // There is a gap before this entry, because a snapshot was installed.
-            None if at > self.checksums.len() => self.checksums.clear(),
+            None if position > self.checksums.len() => self.checksums.clear(),
             None => {}
         }
-        self.checksums.push_back((log_id, checksum));
+
+        self.checksums.push_back(EntryChecksum { log_id, checksum });
         Ok(())
     }
 
@@ -188,8 +201,12 @@ impl Invariants {
                 return Ok(());
             }
         }
-        match self.reported_durable.replace(last) {
-            Some(before) if last < before => Err(Violation::DurableOutOfOrder { last: before, next: last }),
+
+        let previous = self.reported_durable.replace(last);
+        match previous {
+            Some(previous) if last < previous => {
+                Err(Violation::DurableOutOfOrder { last: previous, next: last })
+            }
             _ => Ok(()),
         }
     }
@@ -202,9 +219,11 @@ impl Invariants {
         last: Option<LogId>,
         next_offset: i64,
     ) -> Result<(), Violation> {
-        let (offset, epoch) = (header.base_offset, header.partition_leader_epoch);
-        let is_next = last.map_or(0, |last| last.index + 1) == log_id.index;
-        if is_next && offset == next_offset && u64::try_from(epoch) == Ok(log_id.term) {
+        let offset = header.base_offset;
+        let epoch = header.partition_leader_epoch;
+        let next_index = last.map_or(0, |last| last.index + 1);
+
+        if log_id.index == next_index && offset == next_offset && u64::try_from(epoch) == Ok(log_id.term) {
             return Ok(());
         }
         Err(Violation::NotNext { log_id, offset, epoch, last, next_offset })
@@ -215,7 +234,8 @@ impl Invariants {
         self.reported_durable = last;
     }
 
-    /// Checks a new commit index. If this replica is the only voter, `durable` is its last durable entry.
+    /// Checks a new commit index. `durable` is `Some` only if this replica is the only voter, and then holds its last
+    /// durable entry, if it has one.
     pub(crate) fn commit(
         &mut self,
         committed: Option<LogId>,
@@ -226,11 +246,14 @@ impl Invariants {
         {
             return Err(Violation::CommitDecreased { from, to: committed });
         }
-        if let (Some(committed), Some(durable)) = (committed, durable)
+
+        if let Some(committed) = committed
+            && let Some(durable) = durable
             && durable.is_none_or(|durable| durable < committed)
         {
             return Err(Violation::CommittedNotDurable { committed, durable });
         }
+
         self.committed = committed;
         Ok(())
     }
@@ -242,17 +265,20 @@ impl Invariants {
                 return Ok(());
             }
         }
+
         if let Some(last) = self.applied
             && (next.index != last.index + 1 || next.term < last.term)
         {
             return Err(Violation::ApplyGap { last, next });
         }
         self.applied = Some(next);
-        while self.checksums.front().is_some_and(|(first, _)| first.index < next.index) {
+
+        // Of the applied entries, only the last keeps its checksum.
+        while self.checksums.front().is_some_and(|oldest| oldest.log_id.index < next.index) {
             self.checksums.pop_front();
         }
-        if self.checksums.len() < CHECKSUMS && self.checksums.capacity() > 16 * CHECKSUMS {
-            self.checksums.shrink_to(CHECKSUMS);
+        if self.checksums.len() < KEPT_CHECKSUMS && self.checksums.capacity() > MAX_IDLE_CHECKSUMS {
+            self.checksums.shrink_to(KEPT_CHECKSUMS);
         }
         Ok(())
     }

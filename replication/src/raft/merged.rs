@@ -22,7 +22,7 @@ pub(crate) fn skipped(log_id: LogId) -> RaftEntry {
     RaftEntry { log_id: to_raft(log_id), payload: Payload::Skipped }
 }
 
-/// Removes the placeholders from a request.
+/// Removes the placeholders from a request. If it begins with one, its last entry becomes the previous log ID.
 pub(crate) fn remove_skipped(request: &mut Request) {
     let is_skipped = |entry: &RaftEntry| matches!(entry.payload, Payload::Skipped);
     if let [first, .., last] = &request.entries[..]
@@ -30,11 +30,12 @@ pub(crate) fn remove_skipped(request: &mut Request) {
     {
         request.prev_log_id = Some(last.log_id);
     }
+
     request.entries.retain(|entry| !is_skipped(entry));
 }
 
 /// The number of Raft entries that an element of a request stands for.
-fn count(entry: &RaftEntry) -> u32 {
+fn entry_count(entry: &RaftEntry) -> u32 {
     match &entry.payload {
         Payload::Copy { batch, .. } => batch.header().entries(),
         _ => 1,
@@ -44,7 +45,8 @@ fn count(entry: &RaftEntry) -> u32 {
 /// The last entry that an element of a request stands for.
 pub(crate) fn last_of(entry: &RaftEntry) -> LogId {
     let first = from_raft(&entry.log_id);
-    LogId { index: first.index.saturating_add(u64::from(count(entry) - 1)), ..first }
+    let following = u64::from(entry_count(entry) - 1);
+    LogId { index: first.index.saturating_add(following), ..first }
 }
 
 /// The last entry of a request, or its previous log ID if it has no entries.
@@ -53,24 +55,33 @@ pub(crate) fn last_entry(request: &Request) -> Option<LogId> {
 }
 
 pub(crate) fn has_merged(request: &Request) -> bool {
-    request.entries.iter().any(|entry| count(entry) > 1)
+    request.entries.iter().any(|entry| entry_count(entry) > 1)
 }
 
 /// Lists the entries of merged batches one by one, as openraft needs them on a follower. Drops the end of the request
 /// if it would get too long.
 pub(crate) fn expand(request: &mut Request) {
-    let mut left = EXPANDED_ENTRIES.get();
+    let mut budget = EXPANDED_ENTRIES.get();
     for entry in std::mem::take(&mut request.entries) {
-        let (Payload::Copy { batch, appended_ms }, entries @ 2..) = (&entry.payload, count(&entry)) else {
-            request.entries.push(entry);
-            continue;
+        let count = entry_count(&entry);
+        let (header, appended_ms) = match &entry.payload {
+            Payload::Copy { batch, appended_ms } if count > 1 => (batch.header(), *appended_ms),
+            _ => {
+                request.entries.push(entry);
+                continue;
+            }
         };
-        let (first, header, appended_ms) = (from_raft(&entry.log_id), batch.header(), *appended_ms);
-        request.entries.extend((0..entries.min(left)).map(|at| RaftEntry {
-            log_id: to_raft(LogId { index: first.index + u64::from(at), ..first }),
-            payload: Payload::Copy { batch: header.part(at, 1), appended_ms },
+
+        let first = from_raft(&entry.log_id);
+        request.entries.extend((0..count.min(budget)).map(|ordinal| RaftEntry {
+            log_id: to_raft(LogId { index: first.index + u64::from(ordinal), ..first }),
+            payload: Payload::Copy { batch: header.part(ordinal, 1), appended_ms },
         }));
-        let Some(rest) = left.checked_sub(entries) else { return };
-        left = rest;
+
+        if count > budget {
+            // The batch was cut short, so the entries after it would leave a gap.
+            return;
+        }
+        budget -= count;
     }
 }

@@ -19,6 +19,9 @@ use openraft::{SnapshotMeta, StoredMembership};
 
 use super::entry::{Committed, decode_membership, encode_membership, from_raft, to_raft};
 
+/// The version of a snapshot without released records, which older releases can read too.
+const BASE_VERSION: u16 = 1;
+/// The newest version, which adds [`Released`].
 const VERSION: u16 = 2;
 
 /// A snapshot is one record of the write-ahead log, so it keeps only this many epochs, the latest ones.
@@ -61,12 +64,13 @@ impl SnapshotContents {
 
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(96);
-        out.put_u16(if self.released.is_some() { VERSION } else { 1 });
+        out.put_u16(if self.released.is_some() { VERSION } else { BASE_VERSION });
         put_log_id(self.log_id, &mut out);
         put_log_id(self.membership.log_id().as_ref().map(from_raft), &mut out);
         encode_membership(self.membership.membership(), &mut out);
         out.put_i64(self.next_offset);
         out.put_i64(self.log_start);
+
         if let Some(Released { log_start, epochs }) = &self.released {
             let epochs = &epochs[epochs.len().saturating_sub(MAX_EPOCHS)..];
             out.put_i64(*log_start);
@@ -84,27 +88,35 @@ impl SnapshotContents {
         if bytes.is_empty() {
             return Ok(None);
         }
+
         let bytes = &mut bytes;
-        let version = take(bytes, 2, Buf::get_u16)?;
-        if !(1..=VERSION).contains(&version) {
+        let version = get_integer(bytes, Buf::get_u16)?;
+        if !(BASE_VERSION..=VERSION).contains(&version) {
             return Err(malformed(&format!("snapshot of version {version}, this binary reads {VERSION}")));
         }
+
         let log_id = get_log_id(bytes)?;
-        let set_by = get_log_id(bytes)?;
-        let membership = StoredMembership::new(set_by.map(to_raft), decode_membership(bytes)?);
-        let next_offset = take(bytes, 8, Buf::get_i64)?;
-        let log_start = take(bytes, 8, Buf::get_i64)?;
-        let released = (version > 1).then(|| get_released(bytes)).transpose()?;
+        let membership_log_id = get_log_id(bytes)?;
+        let membership = StoredMembership::new(membership_log_id.map(to_raft), decode_membership(bytes)?);
+        let next_offset = get_integer(bytes, Buf::get_i64)?;
+        let log_start = get_integer(bytes, Buf::get_i64)?;
+        let released = if version > BASE_VERSION { Some(get_released(bytes)?) } else { None };
+
         Ok(Some(Self { log_id, membership, next_offset, log_start, released, producers: Bytes::new() }))
     }
 }
 
 fn get_released(bytes: &mut &[u8]) -> io::Result<Released> {
-    let mut released = Released { log_start: take(bytes, 8, Buf::get_i64)?, epochs: Vec::new() };
-    for _ in 0..take(bytes, 4, Buf::get_u32)? {
-        released.epochs.push((take(bytes, 4, Buf::get_i32)?, take(bytes, 8, Buf::get_i64)?));
+    let log_start = get_integer(bytes, Buf::get_i64)?;
+    let count = get_integer(bytes, Buf::get_u32)?;
+
+    let mut epochs = Vec::new();
+    for _ in 0..count {
+        let epoch = get_integer(bytes, Buf::get_i32)?;
+        let first_offset = get_integer(bytes, Buf::get_i64)?;
+        epochs.push((epoch, first_offset));
     }
-    Ok(released)
+    Ok(Released { log_start, epochs })
 }
 
 fn put_log_id(log_id: Option<LogId>, out: &mut BytesMut) {
@@ -115,14 +127,15 @@ fn put_log_id(log_id: Option<LogId>, out: &mut BytesMut) {
 }
 
 fn get_log_id(bytes: &mut &[u8]) -> io::Result<Option<LogId>> {
-    let there = take(bytes, 1, Buf::get_u8)? != 0;
-    let term = take(bytes, 8, Buf::get_u64)?;
-    let index = take(bytes, 8, Buf::get_u64)?;
-    Ok(there.then_some(LogId { term, index }))
+    let is_present = get_integer(bytes, Buf::get_u8)? != 0;
+    let term = get_integer(bytes, Buf::get_u64)?;
+    let index = get_integer(bytes, Buf::get_u64)?;
+    Ok(is_present.then_some(LogId { term, index }))
 }
 
-fn take<'a, T>(bytes: &mut &'a [u8], len: usize, get: fn(&mut &'a [u8]) -> T) -> io::Result<T> {
-    if bytes.remaining() < len {
+/// Reads an integer with `get`, which would panic if too few bytes remained.
+fn get_integer<'a, T>(bytes: &mut &'a [u8], get: fn(&mut &'a [u8]) -> T) -> io::Result<T> {
+    if bytes.remaining() < size_of::<T>() {
         return Err(malformed("a snapshot is shorter than its fields"));
     }
     Ok(get(bytes))

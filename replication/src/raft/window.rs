@@ -18,7 +18,9 @@ const TARGET_LATENCY: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 pub(crate) struct Window {
+    /// The bytes in flight.
     used: AtomicU64,
+    /// The current limit for `used`, between `MIN_BYTES` and `MAX_BYTES`.
     size: AtomicU64,
 }
 
@@ -34,13 +36,14 @@ impl Window {
         self.used.load(Relaxed) < self.size.load(Relaxed)
     }
 
+    /// Counts a request of `bytes` as in flight, even if the window has no room.
     pub(crate) fn take(self: &Arc<Self>, bytes: u64) -> Pipelined {
         self.used.fetch_add(bytes, Relaxed);
         Pipelined { window: Arc::clone(self), bytes, sent: Instant::now() }
     }
 }
 
-/// Counts a request against its window until it is dropped.
+/// Counts a request against its window until it is dropped. Its latency then adjusts the window's size.
 pub(crate) struct Pipelined {
     window: Arc<Window>,
     bytes: u64,
@@ -50,12 +53,15 @@ pub(crate) struct Pipelined {
 impl Drop for Pipelined {
     fn drop(&mut self) {
         let Window { used, size } = &*self.window;
-        let (in_use, before) = (used.fetch_sub(self.bytes, Relaxed), size.load(Relaxed));
+        let old_used = used.fetch_sub(self.bytes, Relaxed);
+        let old_size = size.load(Relaxed);
+        // A window that was hardly used says nothing about the link, so it does not grow.
+        let was_half_full = 2 * old_used >= old_size;
+
         if self.sent.elapsed() > TARGET_LATENCY {
-            size.store((before / 2).max(MIN_BYTES), Relaxed);
-        } else if 2 * in_use >= before {
-            // A window that was hardly used says nothing about the link.
-            size.store((before + self.bytes).min(MAX_BYTES), Relaxed);
+            size.store((old_size / 2).max(MIN_BYTES), Relaxed);
+        } else if was_half_full {
+            size.store((old_size + self.bytes).min(MAX_BYTES), Relaxed);
         }
     }
 }

@@ -7,7 +7,7 @@ use std::{
     collections::VecDeque,
     future::poll_fn,
     mem,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, MutexGuard},
     task::{Poll, Waker},
 };
 
@@ -37,7 +37,8 @@ struct State<T> {
     senders: usize,
     /// The receiver was dropped.
     is_closed: bool,
-    receiver: Option<Waker>,
+    /// Set while the receiver waits for a message.
+    receiver_waker: Option<Waker>,
 }
 
 /// Sends messages, and keeps the channel open.
@@ -52,8 +53,12 @@ impl Mpsc for LeanQueue {
     type WeakSender<T: OptionalSend> = WeakSender<T>;
 
     fn channel<T: OptionalSend>(buffer: usize) -> (Sender<T>, Receiver<T>) {
-        let state =
-            Mutex::new(State { messages: VecDeque::new(), senders: 1, is_closed: false, receiver: None });
+        let state = Mutex::new(State {
+            messages: VecDeque::new(),
+            senders: 1,
+            is_closed: false,
+            receiver_waker: None,
+        });
         let shared = Arc::new(Shared { state, capacity: buffer, has_room: Notify::new() });
         (Sender(Arc::clone(&shared)), Receiver(shared))
     }
@@ -67,16 +72,17 @@ impl<T: OptionalSend> MpscSender<LeanQueue, T> for Sender<T> {
                 if state.is_closed {
                     return Err(SendError(message));
                 }
+
                 if state.messages.len() < self.0.capacity {
+                    // `push_back` alone would allocate several slots.
                     if state.messages.capacity() == 0 {
                         state.messages.reserve_exact(1);
                     }
                     state.messages.push_back(message);
-                    let receiver = state.receiver.take();
-                    drop(state);
-                    receiver.into_iter().for_each(Waker::wake);
+                    unlock_and_wake_receiver(state);
                     return Ok(());
                 }
+
                 // Create the future under the lock, so that no notification is missed.
                 self.0.has_room.notified()
             };
@@ -100,19 +106,31 @@ impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
         let mut state = lock(&self.0.state);
         state.senders -= 1;
-        let receiver = if state.senders == 0 { state.receiver.take() } else { None };
-        drop(state);
-        receiver.into_iter().for_each(Waker::wake);
+        if state.senders == 0 {
+            unlock_and_wake_receiver(state);
+        }
+    }
+}
+
+/// Releases the lock first, so that the woken receiver does not block on it.
+fn unlock_and_wake_receiver<T>(mut state: MutexGuard<'_, State<T>>) {
+    let waker = state.receiver_waker.take();
+    drop(state);
+
+    if let Some(waker) = waker {
+        waker.wake();
     }
 }
 
 impl<T: OptionalSend> MpscWeakSender<LeanQueue, T> for WeakSender<T> {
     fn upgrade(&self) -> Option<Sender<T>> {
         let mut state = lock(&self.0.state);
-        (state.senders > 0).then(|| {
-            state.senders += 1;
-            Sender(Arc::clone(&self.0))
-        })
+        if state.senders == 0 {
+            return None;
+        }
+
+        state.senders += 1;
+        Some(Sender(Arc::clone(&self.0)))
     }
 }
 
@@ -127,17 +145,23 @@ impl<T> Receiver<T> {
     fn next(&self, waker: Option<&Waker>) -> Result<T, TryRecvError> {
         let mut state = lock(&self.0.state);
         if let Some(message) = state.messages.pop_front() {
-            if state.messages.len() + 1 == self.0.capacity {
+            let was_full = state.messages.len() + 1 == self.0.capacity;
+            if was_full {
                 drop(state);
                 self.0.has_room.notify_waiters();
             }
             return Ok(message);
         }
+
         if state.senders == 0 {
             return Err(TryRecvError::Disconnected);
         }
+
         if let Some(waker) = waker {
-            state.receiver.get_or_insert_with(|| waker.clone()).clone_from(waker);
+            match &mut state.receiver_waker {
+                Some(registered) => registered.clone_from(waker),
+                None => state.receiver_waker = Some(waker.clone()),
+            }
             state.messages.shrink_to(KEPT_SLOTS);
         }
         Err(TryRecvError::Empty)
@@ -161,11 +185,14 @@ impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
         let mut state = lock(&self.0.state);
         state.is_closed = true;
-        let left = (mem::take(&mut state.messages), state.receiver.take());
+        let messages = mem::take(&mut state.messages);
+        let waker = state.receiver_waker.take();
         drop(state);
+
         self.0.has_room.notify_waiters();
         // Dropping a message runs its completion, so drop the messages only after releasing the lock.
-        drop(left);
+        drop(messages);
+        drop(waker);
     }
 }
 

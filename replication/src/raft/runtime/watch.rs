@@ -44,7 +44,8 @@ struct Slot<T> {
 impl<T> Shared<T> {
     /// Wakes the waiting receivers. Call this after changing the slot.
     fn notify(&self) {
-        if self.is_awaited.swap(false, Ordering::SeqCst) {
+        let was_awaited = self.is_awaited.swap(false, Ordering::SeqCst);
+        if was_awaited {
             self.changed.notify_waiters();
         }
     }
@@ -99,7 +100,8 @@ impl<T> Clone for WatchSender<T> {
 
 impl<T> Drop for WatchSender<T> {
     fn drop(&mut self) {
-        if self.0.senders.fetch_sub(1, Ordering::AcqRel) == 1 {
+        let was_last = self.0.senders.fetch_sub(1, Ordering::AcqRel) == 1;
+        if was_last {
             self.0.write().closed = true;
             self.0.notify();
         }
@@ -113,11 +115,14 @@ impl<T: OptionalSend + OptionalSync> openraft::async_runtime::watch::WatchSender
         if self.0.receivers.load(Ordering::Acquire) == 0 {
             return Err(SendError(value));
         }
+
         let mut slot = self.0.write();
         let old = mem::replace(&mut slot.value, value);
         slot.version += 1;
         drop(slot);
+
         self.0.notify();
+        // The old value's destructor runs outside the lock.
         drop(old);
         Ok(())
     }
@@ -128,8 +133,11 @@ impl<T: OptionalSend + OptionalSync> openraft::async_runtime::watch::WatchSender
     {
         let mut slot = self.0.write();
         let modified = modify(&mut slot.value);
-        slot.version += u64::from(modified);
+        if modified {
+            slot.version += 1;
+        }
         drop(slot);
+
         if modified {
             self.0.notify();
         }
@@ -175,6 +183,7 @@ impl<T: OptionalSend + OptionalSync> openraft::async_runtime::watch::WatchReceiv
             // Create the `notified` future before checking the version, so that no later change is missed.
             let notified = self.shared.changed.notified();
             self.shared.is_awaited.store(true, Ordering::SeqCst);
+
             {
                 let slot = self.shared.read();
                 if slot.version != self.seen {
@@ -185,6 +194,7 @@ impl<T: OptionalSend + OptionalSync> openraft::async_runtime::watch::WatchReceiv
                     return Err(RecvError(()));
                 }
             }
+
             notified.await;
         }
     }
