@@ -73,15 +73,18 @@ impl Tcp {
         Self { port: Mutex::new(port), encryption, resolver: Resolver::system() }
     }
 
-    async fn next(&self) -> io::Result<TcpStream> {
+    async fn accept_tcp(&self) -> io::Result<TcpStream> {
+        // Wait on a duplicate of the socket, so that the lock is not held meanwhile.
         let listener = lock(&self.port).as_ref().ok_or(io::ErrorKind::NotConnected)?.try_clone()?;
         listener.set_nonblocking(true)?;
-        Ok(tokio::net::TcpListener::from_std(listener)?.accept().await?.0)
+
+        let (stream, _peer_address) = tokio::net::TcpListener::from_std(listener)?.accept().await?;
+        Ok(stream)
     }
 }
 
-/// Sets TCP_NODELAY and boxes the stream.
-fn with_nodelay(stream: TcpStream) -> Box<dyn Stream> {
+/// Sets TCP_NODELAY, and lets the stream follow its task between runtimes.
+fn into_peer_stream(stream: TcpStream) -> Box<dyn Stream> {
     let _ = stream.set_nodelay(true);
     Box::new(Movable::new(stream))
 }
@@ -90,10 +93,14 @@ impl Net for Tcp {
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
         async move {
             let resolved = self.resolver.resolve(address).await?;
-            let stream = with_nodelay(TcpStream::connect(&*resolved).await?);
+            let stream = into_peer_stream(TcpStream::connect(&*resolved).await?);
+
             let Some(encryption) = self.encryption() else { return Ok(stream) };
             match encryption.call(stream, address).await {
-                Err(_) if !encryption.is_required() => TcpStream::connect(&*resolved).await.map(with_nodelay),
+                // The peer may not have TLS yet. The failed handshake has consumed the first connection.
+                Err(_) if !encryption.is_required() => {
+                    TcpStream::connect(&*resolved).await.map(into_peer_stream)
+                }
                 encrypted => encrypted,
             }
         }
@@ -109,6 +116,6 @@ impl Net for Tcp {
     }
 
     fn accept(&self) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
-        async move { self.next().await.map(with_nodelay) }.boxed()
+        async move { self.accept_tcp().await.map(into_peer_stream) }.boxed()
     }
 }

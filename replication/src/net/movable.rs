@@ -16,6 +16,7 @@ use tokio::{
 pub(super) struct Movable {
     /// `None` after a failed move.
     stream: Option<TcpStream>,
+    /// The runtime with which the stream is registered.
     runtime: runtime::Id,
 }
 
@@ -26,12 +27,17 @@ impl Movable {
 
     /// The stream, registered with the current runtime.
     fn stream(self: Pin<&mut Self>) -> io::Result<Pin<&mut TcpStream>> {
-        let (this, current) = (self.get_mut(), Handle::current().id());
-        if std::mem::replace(&mut this.runtime, current) != current
-            && let Some(stream) = this.stream.take()
-        {
-            this.stream = Some(TcpStream::from_std(stream.into_std()?)?);
+        let this = self.get_mut();
+
+        let current = Handle::current().id();
+        if this.runtime != current {
+            this.runtime = current;
+            if let Some(stream) = this.stream.take() {
+                let unregistered = stream.into_std()?;
+                this.stream = Some(TcpStream::from_std(unregistered)?);
+            }
         }
+
         this.stream.as_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::NotConnected.into())
     }
 }

@@ -29,13 +29,35 @@ pub(super) struct Resolver {
     names: Mutex<HashMap<String, watch::Sender<Name>>>,
 }
 
+/// What is known about one `host:port`.
 #[derive(Default)]
 struct Name {
     /// The result of the last successful lookup.
     addresses: Vec<SocketAddr>,
     /// Why the last lookup failed.
     error: Option<String>,
+    /// Whether a lookup is running.
     is_pending: bool,
+}
+
+impl Name {
+    /// Marks a lookup as running. Returns false if one already is.
+    fn begin_lookup(&mut self) -> bool {
+        let was_pending = std::mem::replace(&mut self.is_pending, true);
+        !was_pending
+    }
+
+    /// Records the result of a lookup. A failure keeps the last known addresses.
+    fn end_lookup(&mut self, result: io::Result<Vec<SocketAddr>>) {
+        self.is_pending = false;
+        match result {
+            Ok(addresses) => {
+                self.addresses = addresses;
+                self.error = None;
+            }
+            Err(error) => self.error = Some(error.to_string()),
+        }
+    }
 }
 
 impl fmt::Debug for Resolver {
@@ -58,9 +80,11 @@ impl Resolver {
         if let Ok(literal) = address.parse() {
             return Ok(vec![literal]);
         }
+
         let mut name = self.look_up(address)?;
         let wait = if name.borrow().addresses.is_empty() { FIRST_TIMEOUT } else { REFRESH_TIMEOUT };
         drop(timeout(wait, name.wait_for(|name| !name.is_pending)).await);
+
         let name = name.borrow();
         if !name.addresses.is_empty() {
             return Ok(name.addresses.clone());
@@ -72,21 +96,23 @@ impl Resolver {
     /// Starts a lookup unless one is pending.
     fn look_up(&self, address: &str) -> io::Result<watch::Receiver<Name>> {
         let name = lock(&self.names).entry(address.to_owned()).or_default().clone();
-        if name.send_if_modified(|name| !std::mem::replace(&mut name.is_pending, true)) {
-            let (lookup, address, result) = (Arc::clone(&self.lookup), address.to_owned(), name.clone());
-            let run = move || {
-                let found = lookup(&address);
-                result.send_modify(|name| {
-                    name.is_pending = false;
-                    name.error = found.as_ref().err().map(ToString::to_string);
-                    if let Ok(addresses) = found {
-                        name.addresses = addresses;
-                    }
-                });
-            };
-            let started = std::thread::Builder::new().name("dns".to_owned()).spawn(run);
-            started.inspect_err(|_| name.send_modify(|name| name.is_pending = false))?;
+
+        let is_new_lookup = name.send_if_modified(Name::begin_lookup);
+        if is_new_lookup {
+            let lookup = Arc::clone(&self.lookup);
+            let address = address.to_owned();
+            let publisher = name.clone();
+            let spawned = std::thread::Builder::new().name("dns".to_owned()).spawn(move || {
+                let result = lookup(&address);
+                publisher.send_modify(|name| name.end_lookup(result));
+            });
+
+            if let Err(error) = spawned {
+                name.send_modify(|name| name.is_pending = false);
+                return Err(error);
+            }
         }
+
         Ok(name.subscribe())
     }
 }

@@ -8,8 +8,10 @@ use log_store::Threshold;
 use super::Worker;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-/// Replaces that while the workers are idle.
+/// Replaces `SAMPLE_INTERVAL` while the workers share one thread and are idle.
 const IDLE_SAMPLE_INTERVAL: Duration = Duration::from_millis(400);
+/// The workers are idle if they are busy for at most one part in this many of an interval.
+const IDLE_DIVISOR: u32 = 50;
 /// The workers spread when their threads together are busy for this part of one thread's time.
 const SPREAD_PERCENT: Threshold<u64> = Threshold::new("load that spreads the workers", 2..=80);
 /// They return to one thread after this many samples in a row below that. Spread work costs more, so the load is then
@@ -33,25 +35,37 @@ impl Load {
 
 /// Moves a node's workers between their own threads and the first, for ever. Without it, they stay on their own.
 pub async fn follow_load(workers: Vec<Worker>) {
-    let busy =
-        || workers.iter().map(|it| it.thread().metrics().worker_total_busy_duration(0)).sum::<Duration>();
+    if workers.len() <= 1 {
+        return;
+    }
+
     let mut load = Load::default();
     let mut is_spread = true;
     let mut interval = SAMPLE_INTERVAL;
-    while workers.len() > 1 {
-        let begun = Instant::now();
-        let busy_before = busy();
+    loop {
+        let started_at = Instant::now();
+        let busy_before = total_busy_time(&workers);
         tokio::time::sleep(interval).await;
         if is_spread {
-            // A blocked thread looks idle, and must not attract the other workers.
+            // A blocked thread looks idle, and must not attract the other workers. Wait until it runs a task.
             let _ = workers[0].spawn(Box::pin(async {})).await;
         }
-        let worked = busy().saturating_sub(busy_before);
-        interval = if is_spread || worked * 50 > interval { SAMPLE_INTERVAL } else { IDLE_SAMPLE_INTERVAL };
-        if load.sample(worked, begun.elapsed()) != is_spread {
-            is_spread = !is_spread;
+        let busy = total_busy_time(&workers).saturating_sub(busy_before);
+
+        let is_idle = !is_spread && busy * IDLE_DIVISOR <= interval;
+        interval = if is_idle { IDLE_SAMPLE_INTERVAL } else { SAMPLE_INTERVAL };
+
+        let should_spread = load.sample(busy, started_at.elapsed());
+        if should_spread != is_spread {
+            is_spread = should_spread;
             tracing::debug!(is_spread, "moving the workers");
-            join_all(workers.iter().map(|it| it.set_spread(is_spread))).await;
+            join_all(workers.iter().map(|worker| worker.set_spread(is_spread))).await;
         }
     }
+}
+
+/// How long the workers' threads have been busy since they started, added up.
+fn total_busy_time(workers: &[Worker]) -> Duration {
+    // Each runtime has one thread, whose index is 0.
+    workers.iter().map(|worker| worker.thread().metrics().worker_total_busy_duration(0)).sum()
 }
