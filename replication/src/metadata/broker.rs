@@ -1,0 +1,36 @@
+//! Registered and decommissioned brokers.
+
+use log_store::ReplicaId;
+use uuid::Uuid;
+
+/// A registered broker.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BrokerInfo {
+    pub id: i32,
+    /// Advertised (listener name, host, port).
+    pub endpoints: Vec<(String, String, u16)>,
+    /// Rack, if configured.
+    pub rack: Option<String>,
+    /// The broker's identity within its cluster; `None` for a standalone node.
+    pub peer: Option<PeerInfo>,
+}
+
+/// A broker's inter-node address and identity.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerInfo {
+    /// The inter-node address, `host:port`. Empty in a restored cluster until the node re-registers.
+    pub address: String,
+    /// The node's metadata replica ID.
+    pub(crate) replica: ReplicaId,
+    /// The ID of the node's data directory.
+    pub(crate) directory: Uuid,
+}
+
+/// The record of a decommissioned data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Gone {
+    /// The node's ID. A node with another data directory may have taken over this ID in the meantime.
+    pub(crate) node: i32,
+    /// The node's metadata replica ID, which is never reused.
+    pub(crate) replica: ReplicaId,
+}

@@ -1,0 +1,88 @@
+//! Applies the batches of the metadata log to an image.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use log_store::{Log, LogSlice, RecordBatch, batch::compression::RecordDecompressor, log::Waiting};
+
+use super::{METADATA_TOPIC, MetadataImage, MetadataRecord, READ_CHUNK_BYTES};
+use crate::ReplicationError;
+
+impl MetadataImage {
+    /// Builds an image from a metadata log before its Raft group is opened.
+    ///
+    /// # Errors
+    /// As [`MetadataImage::catch_up`].
+    pub(crate) fn of(log: &Log) -> Result<Self, ReplicationError> {
+        let mut image = Self { next_offset: log.log_start(), ..Self::default() };
+        let end = log.next_offset();
+        while image.next_offset < end {
+            let read = log.read(image.next_offset, READ_CHUNK_BYTES.get(), true, end, Waiting::ForDisk)?;
+            if read.slices.is_empty() {
+                break;
+            }
+            image.apply_slices(read.slices)?;
+        }
+        Ok(image)
+    }
+
+    /// Empties the image, to rebuild it from the rewrite at `offset`.
+    pub(crate) fn restart_at(&mut self, offset: i64) {
+        *self = Self {
+            next_offset: offset,
+            static_settings: Arc::clone(&self.static_settings),
+            ..Self::default()
+        };
+    }
+
+    pub(crate) fn apply_slices(&mut self, slices: Vec<LogSlice>) -> Result<(), ReplicationError> {
+        // A batch that is still in memory spans two slices, so concatenate the slices before parsing.
+        let slices = slices.into_iter().map(slice_bytes).collect::<Result<Vec<_>, _>>()?;
+        let mut bytes = match <[Bytes; 1]>::try_from(slices) {
+            Ok([bytes]) => bytes,
+            Err(slices) => Bytes::from(slices.concat()),
+        };
+        while let Some(batch) = RecordBatch::take_first(&mut bytes).map_err(unreadable)? {
+            // Reject corrupt batches: a topic missing from the image would count as deleted, and its files would be
+            // removed
+            if !batch.is_crc_valid() {
+                return Err(unreadable(format!("the batch at offset {} is corrupt", batch.base_offset())));
+            }
+            self.apply_batch(&batch)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn apply_batch(&mut self, batch: &RecordBatch) -> Result<(), ReplicationError> {
+        if batch.next_offset() <= self.next_offset {
+            return Ok(());
+        }
+        let mut decompressor = RecordDecompressor::default();
+        for record in batch.records_in(&mut decompressor).map_err(unreadable)? {
+            let record = record.map_err(unreadable)?;
+            if record.offset < self.next_offset {
+                continue;
+            }
+            let value = record.value.unwrap_or_default();
+            self.apply(MetadataRecord::decode(value).map_err(unreadable)?);
+        }
+        self.next_offset = batch.next_offset();
+        Ok(())
+    }
+}
+
+/// Returns a slice's bytes. Reads them from the file if they are not in memory.
+pub(crate) fn slice_bytes(slice: LogSlice) -> Result<Bytes, ReplicationError> {
+    match slice {
+        LogSlice::Bytes(bytes) | LogSlice::Mapped(bytes) => Ok(bytes),
+        LogSlice::File { file, position, len } => {
+            let mut bytes = vec![0; len];
+            file.read_exact_at(&mut bytes, position).map_err(unreadable)?;
+            Ok(Bytes::from(bytes))
+        }
+    }
+}
+
+fn unreadable(error: impl std::fmt::Display) -> ReplicationError {
+    ReplicationError::Storage(format!("{METADATA_TOPIC}-0: {error}"))
+}
