@@ -14,6 +14,7 @@
 //! Successive images share their unchanged parts in memory (persistent data structures). So adding a topic costs about
 //! the same with ten topics as with ten thousand.
 //!
+//! Read `topic` and `image` first. `record` has the format, `replay` reads the log, and `rewrite` compacts it.
 //! `context::metadata_store` holds the log and the current image, and `controller` makes changes.
 //! [`access`] has users, ACLs and quotas, [`catalog`] schedules,
 //! [`definitions`] the objects of AMQP, [`mirrors`] the state of mirrors, and [`features`] the feature levels.
@@ -66,8 +67,7 @@ pub(crate) const METADATA_REPLICAS: Range<u64> = 1..FIRST_REPLICA;
 const FIRST_REPLICA: u64 = 1 << 20;
 /// The metadata log is compacted once it has at least this many records, most of them obsolete.
 pub(crate) const REWRITE_RECORDS: Threshold<usize> = Threshold::new("metadata rewrite records", 1..=10_000);
-/// The metadata log is compacted by appending the whole image again. Each batch of that image holds up to this many
-/// records.
+/// The maximum number of records in a batch of a rewrite, or of another large change.
 pub(crate) const REWRITE_BATCH: Threshold<usize> = Threshold::new("metadata rewrite batch", 1..=500);
 /// Number of bytes of the log to read at a time.
 pub(crate) const READ_CHUNK_BYTES: Threshold<usize> = Threshold::new("metadata read", 1..=1 << 20);
@@ -80,7 +80,7 @@ pub const STANDARD_REPLICATION_FACTOR: usize = 3;
 /// The replication factor that tolerates two failures.
 pub(crate) const WIDE_REPLICATION_FACTOR: usize = 5;
 
-/// The mark among a group's settings that says that they were those of a queue whose topic has been deleted.
+/// A group has this setting if its settings are those of a queue whose topic has been deleted.
 pub const QUEUE_ENDED: &str = "internal.queue.ended";
 
 /// Config values keyed by their Kafka names.

@@ -10,6 +10,7 @@ use std::{fmt, sync::Arc};
 use imbl::OrdMap;
 
 use self::acl::{Acl, Acls};
+use super::image::set_or_remove;
 
 /// The feature flag that is enabled when a cluster first stores users, ACLs or quotas.
 pub const FEATURE: &str = "security.version";
@@ -170,21 +171,25 @@ pub enum AccessChange {
 impl Access {
     pub fn apply(&mut self, change: AccessChange) {
         match change {
-            AccessChange::Credential(user, scram, Some(new)) => _ = self.users.insert((user, scram), new),
-            AccessChange::Credential(user, scram, None) => _ = self.users.remove(&(user, scram)),
+            AccessChange::Credential(user, scram, credential) => {
+                set_or_remove(&mut self.users, (user, scram), credential)
+            }
             AccessChange::DecoyKey(key) => self.decoy_key = key,
             AccessChange::AclAdded(acl) => self.acls.add(acl),
             AccessChange::AclRemoved(acl) => self.acls.remove(&acl),
-            AccessChange::Quota(entity, quota, Some(rate)) => _ = self.quotas.insert((entity, quota), rate),
-            AccessChange::Quota(entity, quota, None) => _ = self.quotas.remove(&(entity, quota)),
-            AccessChange::Key(id, Some(key)) => _ = self.keys.insert(id, key),
-            AccessChange::Key(id, None) => _ = self.keys.remove(&id),
+            AccessChange::Quota(entity, quota, rate) => {
+                set_or_remove(&mut self.quotas, (entity, quota), rate)
+            }
+            AccessChange::Key(id, key) => set_or_remove(&mut self.keys, id, key),
         }
     }
 
     /// The credentials of a user.
     pub fn credentials(&self, user: &Arc<str>) -> impl Iterator<Item = (Scram, &Credential)> {
-        Scram::VALUES.iter().filter_map(|scram| Some((*scram, self.users.get(&(Arc::clone(user), *scram))?)))
+        Scram::VALUES.iter().filter_map(|&scram| {
+            let credential = self.users.get(&(Arc::clone(user), scram))?;
+            Some((scram, credential))
+        })
     }
 
     /// The approximate number of changes that `Access::to_changes` returns.
@@ -197,24 +202,20 @@ impl Access {
     pub(crate) fn to_changes(&self) -> Vec<AccessChange> {
         let mut acls: Vec<Acl> = self.acls.iter().cloned().collect();
         acls.sort_by_key(|acl| acl.permission);
-        let key = (!self.decoy_key.0.is_empty()).then(|| AccessChange::DecoyKey(self.decoy_key.clone()));
-        let users = self
-            .users
-            .clone()
-            .into_iter()
-            .map(|((user, scram), it)| AccessChange::Credential(user, scram, Some(it)));
-        let quotas = self
-            .quotas
-            .clone()
-            .into_iter()
-            .map(|((entity, quota), it)| AccessChange::Quota(entity, quota, Some(it)));
-        let keys = self.keys.clone().into_iter().map(|(id, it)| AccessChange::Key(id, Some(it)));
-        acls.into_iter()
-            .map(AccessChange::AclAdded)
-            .chain(key)
-            .chain(users)
-            .chain(quotas)
-            .chain(keys)
-            .collect()
+        let mut changes: Vec<_> = acls.into_iter().map(AccessChange::AclAdded).collect();
+
+        if !self.decoy_key.0.is_empty() {
+            changes.push(AccessChange::DecoyKey(self.decoy_key.clone()));
+        }
+        for ((user, scram), credential) in &self.users {
+            changes.push(AccessChange::Credential(Arc::clone(user), *scram, Some(credential.clone())));
+        }
+        for ((entity, quota), rate) in &self.quotas {
+            changes.push(AccessChange::Quota(entity.clone(), *quota, Some(*rate)));
+        }
+        for (id, key) in &self.keys {
+            changes.push(AccessChange::Key(Arc::clone(id), Some(key.clone())));
+        }
+        changes
     }
 }

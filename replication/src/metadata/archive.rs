@@ -25,19 +25,26 @@ impl TopicInfo {
         new: ReplicaId,
         keeps_files: bool,
     ) {
-        self.replicas[partition as usize].iter_mut().filter(|it| **it == old).for_each(|it| *it = new);
+        for replica in &mut self.replicas[partition as usize] {
+            if *replica == old {
+                *replica = new;
+            }
+        }
+
         self.moves.added.remove(&old);
         self.moves.added.insert(new);
         if self.moves.leaving.remove(&old) {
             self.moves.leaving.insert(new);
         }
-        self.moves.abandoned.extend(keeps_files.then_some(old));
+        if keeps_files {
+            self.moves.abandoned.insert(old);
+        }
     }
 }
 
 impl MetadataImage {
     pub fn owns_archive(&self) -> bool {
-        self.archive.as_ref().is_some_and(|it| it.owner == self.cluster_id)
+        self.archive.as_ref().is_some_and(|archive| archive.owner == self.cluster_id)
     }
 
     /// Whether the cluster has owned the archive, and has continued under a new ID after a take-over.

@@ -5,12 +5,13 @@ use bytes::Bytes;
 use imbl::OrdMap;
 use uuid::Uuid;
 
-use super::MetadataError;
+use super::{MetadataError, image::set_or_remove};
 
 pub const MAX_ENTRY_BYTES: usize = 6 << 10;
 const MAX_ENTRIES_PER_TOPIC: usize = 1000;
 const MAX_ENTRIES: usize = 10_000;
 
+/// The entries by topic ID and name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Catalog(OrdMap<(Uuid, String), Bytes>);
 
@@ -30,18 +31,17 @@ impl Catalog {
     }
 
     pub(super) fn apply(&mut self, topic: Uuid, name: String, value: Option<Bytes>) {
-        match value {
-            Some(value) => self.0.insert((topic, name), value),
-            None => self.0.remove(&(topic, name)),
-        };
+        set_or_remove(&mut self.0, (topic, name), value);
     }
 
     pub(super) fn remove_topic(&mut self, topic: Uuid) {
-        for name in Vec::from_iter(self.of_topic(topic).map(|(name, _)| name.to_owned())) {
-            self.apply(topic, name, None);
+        let names: Vec<_> = self.of_topic(topic).map(|(name, _)| name.to_owned()).collect();
+        for name in names {
+            self.0.remove(&(topic, name));
         }
     }
 
+    /// Checks that the catalog has room for an entry.
     pub(crate) fn check_limits(&self, topic: Uuid, name: &str, value: &Bytes) -> Result<(), MetadataError> {
         let is_new = self.get(topic, name).is_none();
         let reason = if name.len() + value.len() > MAX_ENTRY_BYTES {

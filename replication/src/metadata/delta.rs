@@ -8,8 +8,14 @@ use uuid::Uuid;
 
 use super::{Configs, MetadataImage, MetadataRecord, Moves, TopicInfo};
 
-/// A partition's index, nodes and replica IDs.
-pub(super) type Assignment = (u32, Vec<i32>, Vec<ReplicaId>);
+/// The replicas of one partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Assignment {
+    pub(super) partition: u32,
+    pub(super) nodes: Vec<i32>,
+    /// Parallel to `nodes`.
+    pub(super) replicas: Vec<ReplicaId>,
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TopicDelta {
@@ -41,15 +47,25 @@ macro_rules! combine {
 impl TopicDelta {
     /// The difference from `before` to `after`. `None` if partitions were removed or most of them have changed.
     pub(super) fn between(before: &TopicInfo, after: &TopicInfo) -> Option<Self> {
-        let all = (0..).zip(after.partitions.iter().zip(&after.replicas));
-        let changed = all.filter(|(index, (nodes, replicas))| {
-            let at = *index as usize;
-            before.partitions.get(at) != Some(nodes) || before.replicas.get(at) != Some(replicas)
-        });
-        let assignments: Vec<_> =
-            changed.map(|(index, (nodes, ids))| (index, nodes.clone(), ids.clone())).collect();
-        let is_smaller = 2 * assignments.len() <= after.partitions.len();
-        (is_smaller && before.partitions.len() <= after.partitions.len()).then(|| Self {
+        if after.partitions.len() < before.partitions.len() {
+            return None;
+        }
+
+        let mut assignments = Vec::new();
+        for (index, (nodes, replicas)) in after.partitions.iter().zip(&after.replicas).enumerate() {
+            if before.partitions.get(index) != Some(nodes) || before.replicas.get(index) != Some(replicas) {
+                assignments.push(Assignment {
+                    partition: index as u32,
+                    nodes: nodes.clone(),
+                    replicas: replicas.clone(),
+                });
+            }
+        }
+        if 2 * assignments.len() > after.partitions.len() {
+            return None;
+        }
+
+        Some(Self {
             id: after.id,
             assignments,
             configs: after.configs.clone(),
@@ -58,38 +74,49 @@ impl TopicDelta {
         })
     }
 
-    /// The topic after this change. `None` if the change does not fit `topic`.
-    pub(super) fn applied_to(self, topic: &TopicInfo) -> Option<TopicInfo> {
-        let kept = combine!(topic.moves, -, self.lost);
-        let mut topic =
-            TopicInfo { configs: self.configs, moves: combine!(self.gained, |, kept), ..topic.clone() };
-        for (index, nodes, replicas) in self.assignments {
-            let at = index as usize;
-            if at == topic.partitions.len() {
-                topic.partitions.push(Vec::new());
-                topic.replicas.push(Vec::new());
+    /// The topic after this change. `None` if the change does not fit `before`.
+    pub(super) fn applied_to(self, before: &TopicInfo) -> Option<TopicInfo> {
+        let kept = combine!(before.moves, -, self.lost);
+        let moves = combine!(self.gained, |, kept);
+        let mut after = TopicInfo { configs: self.configs, moves, ..before.clone() };
+
+        for Assignment { partition, nodes, replicas } in self.assignments {
+            let index = partition as usize;
+            if index == after.partitions.len() {
+                after.partitions.push(nodes);
+                after.replicas.push(replicas);
+            } else {
+                *after.partitions.get_mut(index)? = nodes;
+                *after.replicas.get_mut(index)? = replicas;
             }
-            (*topic.partitions.get_mut(at)?, *topic.replicas.get_mut(at)?) = (nodes, replicas);
         }
-        Some(topic)
+        Some(after)
     }
 }
 
 /// Replaces topic records with deltas where possible. `image` must be the state to which the records will be applied.
 pub(crate) fn shorten(image: &MetadataImage, records: &[MetadataRecord]) -> Vec<MetadataRecord> {
-    use MetadataRecord::{Topic, TopicChanged, TopicDeleted};
-    let mut seen = BTreeSet::new();
-    let mut delta = |record: &MetadataRecord| match record {
-        Topic(after) if seen.insert(after.id) => {
-            TopicDelta::between(image.topics_by_id.get(&after.id)?, after)
+    // After a topic's first record, `image` no longer has the state that a delta would start from.
+    let mut changed_topics = BTreeSet::new();
+    let mut shortened = Vec::with_capacity(records.len());
+
+    for record in records {
+        let mut delta = None;
+        match record {
+            MetadataRecord::Topic(after) => {
+                let is_first_change = changed_topics.insert(after.id);
+                if is_first_change && let Some(before) = image.topics_by_id.get(&after.id) {
+                    delta = TopicDelta::between(before, after);
+                }
+            }
+            MetadataRecord::TopicDeleted { id } => {
+                changed_topics.insert(*id);
+            }
+            _ => {}
         }
-        TopicDeleted { id } => {
-            seen.insert(*id);
-            None
-        }
-        _ => None,
-    };
-    records.iter().map(|record| delta(record).map_or_else(|| record.clone(), TopicChanged)).collect()
+        shortened.push(delta.map_or_else(|| record.clone(), MetadataRecord::TopicChanged));
+    }
+    shortened
 }
 
 #[cfg(test)]
@@ -113,7 +140,7 @@ mod tests {
                     id: Uuid::from_u128(7),
                     replicas: partitions
                         .iter()
-                        .map(|nodes| nodes.iter().map(|it| ReplicaId(*it as u64)).collect())
+                        .map(|nodes| nodes.iter().map(|node| ReplicaId(*node as u64)).collect())
                         .collect(),
                     partitions,
                     configs: retention.map(|value| ("retention.ms".to_owned(), value)).into_iter().collect(),
@@ -144,7 +171,9 @@ mod tests {
                 prop_assert!((0..bytes.len()).all(|len| MetadataRecord::decode(&bytes[..len]).is_err()));
                 image.apply(MetadataRecord::decode(&bytes).unwrap());
             }
-            records.into_iter().for_each(|record| expected.apply(record));
+            for record in records {
+                expected.apply(record);
+            }
             prop_assert_eq!(image, expected);
         }
     }

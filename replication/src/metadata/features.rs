@@ -52,7 +52,7 @@ pub const MQTT: &str = "mqtt.version";
 
 /// Enables group settings that override an AMQP or SQS declaration.
 pub const POLICIES: &str = "queue.policy.version";
-/// The mark among a group's settings that says that they do. An older version would apply the declaration.
+/// A group has this setting if its settings override a declaration. An older version would apply the declaration.
 pub const OVERRIDES_DECLARATION: &str = "internal.overrides.declaration";
 
 /// Enables the authors of AMQP's and SQS's definitions, whose permissions a route needs when it forwards a message.
@@ -87,7 +87,7 @@ pub const FEATURES: &[Feature] = &[
         meaning: "2: transactions, with a new producer epoch for each; set on first use",
     },
     Feature {
-        name: crate::metadata::access::FEATURE,
+        name: super::access::FEATURE,
         newest: 1,
         meaning: "1: users, ACLs and quotas; set on first use",
     },
@@ -186,9 +186,9 @@ impl FeatureLevels {
     /// The name and finalized level of the first feature that a node cannot support. `known` holds the highest level
     /// that the node supports for each feature.
     pub(crate) fn unknown_to(&self, known: &Levels) -> Option<(&str, i16)> {
-        let knows = |name: &str, level: i16| known.get(name).is_some_and(|newest| *newest >= level);
+        let is_known = |name: &str, level: i16| known.get(name).is_some_and(|newest| *newest >= level);
         let mut levels = self.levels.iter().map(|(name, level)| (name.as_str(), *level));
-        levels.find(|(name, level)| !knows(name, *level))
+        levels.find(|(name, level)| !is_known(name, *level))
     }
 
     /// Validates a feature change and returns the new feature levels. `nodes` holds the levels that each node supports.
@@ -198,45 +198,59 @@ impl FeatureLevels {
         change: &FeatureChange,
         nodes: &BTreeMap<i32, Option<Levels>>,
     ) -> Result<Levels, MetadataError> {
-        let FeatureChange { name, level, lowers } = change;
-        let message = |reason: String| format!("feature '{name}' cannot have level {level}: {reason}");
-        let invalid = |reason| MetadataError::Feature(message(reason));
-        let now = self.level(name);
-        let feature = FEATURES.iter().find(|feature| feature.name == name);
-        let newest = feature
-            .map(|feature| feature.newest)
-            .ok_or_else(|| invalid("there is no such feature".to_owned()))?;
-        if !(0..=newest).contains(level) {
-            return Err(invalid(format!("its levels are 0 to {newest}")));
+        let Some(feature) = FEATURES.iter().find(|feature| feature.name == change.name) else {
+            return Err(change.invalid("there is no such feature"));
+        };
+        if !(0..=feature.newest).contains(&change.level) {
+            return Err(change.invalid(&format!("its levels are 0 to {}", feature.newest)));
         }
-        if *level < now {
-            return Err(invalid(format!(
-                "it has level {now}, which the metadata depends on: it cannot be downgraded"
-            )));
+
+        let current = self.level(&change.name);
+        if change.level < current {
+            let reason =
+                format!("it has level {current}, which the metadata depends on: it cannot be downgraded");
+            return Err(change.invalid(&reason));
         }
-        if *level > now && *lowers {
-            return Err(invalid(format!("it has level {now}, which is lower")));
-        }
-        // Check that every node supports the new level, but only if the level increases.
-        for (node, known) in nodes.iter().filter(|_| *level > now) {
-            match known.as_ref().map(|known| known.get(name).copied().unwrap_or(0)) {
-                None => {
-                    let reason = format!("cannot determine the levels supported by node {node}, {SILENT}");
-                    return Err(MetadataError::FeatureUnconfirmed(message(reason)));
-                }
-                Some(newest) if newest < *level => {
-                    return Err(invalid(format!(
-                        "node {node} supports levels up to {newest}: upgrade it first"
-                    )));
-                }
-                Some(_) => {}
+        if change.level > current {
+            if change.lowers {
+                return Err(change.invalid(&format!("it has level {current}, which is lower")));
             }
+            change.require_support(nodes)?;
         }
+
         let mut levels = self.levels.clone();
-        if *level > 0 {
-            levels.insert(name.clone(), *level);
+        if change.level > 0 {
+            levels.insert(change.name.clone(), change.level);
         }
         Ok(levels)
+    }
+}
+
+impl FeatureChange {
+    /// Fails unless every node is known to support the new level.
+    fn require_support(&self, nodes: &BTreeMap<i32, Option<Levels>>) -> Result<(), MetadataError> {
+        for (node, supported) in nodes {
+            let Some(supported) = supported else {
+                let reason = format!("cannot determine the levels supported by node {node}, {SILENT}");
+                return Err(MetadataError::FeatureUnconfirmed(self.error_message(&reason)));
+            };
+
+            let newest = supported.get(&self.name).copied().unwrap_or(0);
+            if newest < self.level {
+                return Err(
+                    self.invalid(&format!("node {node} supports levels up to {newest}: upgrade it first"))
+                );
+            }
+        }
+        Ok(())
+    }
+
+    fn invalid(&self, reason: &str) -> MetadataError {
+        MetadataError::Feature(self.error_message(reason))
+    }
+
+    fn error_message(&self, reason: &str) -> String {
+        format!("feature '{}' cannot have level {}: {reason}", self.name, self.level)
     }
 }
 

@@ -12,7 +12,8 @@ use uuid::Uuid;
 
 use super::{
     ArchiveInfo, BrokerInfo, Configs, FIRST_REPLICA, Gone, MetadataRecord, PeerInfo, TopicInfo,
-    access::Access, catalog, definitions, features::FeatureLevels, mirrors, tombstones,
+    access::Access, catalog::Catalog, definitions::Definitions, delta::TopicDelta, features::FeatureLevels,
+    mirrors::MirrorEntries, tombstones::Tombstones,
 };
 
 /// An immutable snapshot of the cluster metadata. Each change creates a new image.
@@ -26,7 +27,7 @@ pub struct MetadataImage {
     pub topics: OrdMap<Arc<str>, Arc<TopicInfo>>,
     /// Topics by id.
     pub topics_by_id: OrdMap<Uuid, Arc<TopicInfo>>,
-    pub(crate) deleted_topics: tombstones::Tombstones,
+    pub(crate) deleted_topics: Tombstones,
     /// Dynamic broker configs by node ID; the key `None` holds the cluster-wide defaults.
     pub(crate) broker_configs: OrdMap<Option<i32>, Configs>,
     /// For collision checks: topic names that contain `.` or `_`, keyed by the name with each `.` replaced by `_`.
@@ -44,10 +45,10 @@ pub struct MetadataImage {
     /// Users, ACLs and quotas.
     pub access: Arc<Access>,
     /// Config overrides by group ID.
-    pub group_configs: imbl::OrdMap<String, Configs>,
-    pub catalog: catalog::Catalog,
-    pub definitions: definitions::Definitions,
-    pub mirrors: mirrors::MirrorEntries,
+    pub group_configs: OrdMap<String, Configs>,
+    pub catalog: Catalog,
+    pub definitions: Definitions,
+    pub mirrors: MirrorEntries,
     pub archive: Option<ArchiveInfo>,
     /// Offset of the next metadata record to apply.
     pub next_offset: i64,
@@ -77,16 +78,21 @@ impl MetadataImage {
 
     /// A broker's default topic config: its static defaults, overridden by cluster-wide dynamic configs, then by its
     /// own dynamic configs.
-    pub fn log_defaults(&self, broker: i32, own: &LogConfig) -> LogConfig {
-        let (all, this) = (self.broker_configs(None), self.broker_configs(Some(broker)));
-        let changed = |name: &str| this.get(name).or_else(|| all.get(name)).cloned();
-        let configs: Configs = TOPIC_SETTINGS
-            .iter()
-            .filter_map(|setting| Some((setting.name.to_owned(), setting.broker_value(changed)?.1)))
-            .collect();
-        LogConfig::from_settings(&configs, own).unwrap_or_else(|error| {
+    pub fn log_defaults(&self, broker: i32, static_defaults: &LogConfig) -> LogConfig {
+        let cluster_wide = self.broker_configs(None);
+        let of_broker = self.broker_configs(Some(broker));
+        let dynamic_value = |name: &str| of_broker.get(name).or_else(|| cluster_wide.get(name)).cloned();
+
+        let mut configs = Configs::new();
+        for setting in TOPIC_SETTINGS {
+            if let Some((_, value)) = setting.broker_value(dynamic_value) {
+                configs.insert(setting.name.to_owned(), value);
+            }
+        }
+
+        LogConfig::from_settings(&configs, static_defaults).unwrap_or_else(|error| {
             tracing::warn!(%error, "ignoring invalid dynamic broker settings");
-            own.clone()
+            static_defaults.clone()
         })
     }
 
@@ -99,14 +105,19 @@ impl MetadataImage {
         self.brokers.get(&node)?.peer.as_ref()
     }
 
-    /// The id for the next replica.
-    pub(crate) fn next_replica(&self) -> u64 {
-        FIRST_REPLICA + self.allocated_replica_ids
+    /// The broker that has this replica of the metadata log.
+    pub(crate) fn broker_of_metadata_replica(&self, replica: ReplicaId) -> Option<&BrokerInfo> {
+        self.brokers.values().find(|broker| broker.peer.as_ref().is_some_and(|peer| peer.replica == replica))
     }
 
-    /// Marks all replica IDs below `next` as allocated.
-    fn count_replicas(&mut self, next: u64) {
-        self.allocated_replica_ids = self.allocated_replica_ids.max(next.saturating_sub(FIRST_REPLICA));
+    /// The number of replicas that are assigned to a node.
+    pub fn replica_count(&self, node: i32) -> u64 {
+        self.replica_counts.get(&node).copied().unwrap_or(0)
+    }
+
+    /// The first unallocated replica ID.
+    pub(crate) fn next_replica(&self) -> u64 {
+        FIRST_REPLICA + self.allocated_replica_ids
     }
 
     /// Whether a replica ID has been allocated. If not, the replica is newer than this metadata image.
@@ -116,98 +127,128 @@ impl MetadataImage {
 
     /// Chooses replica IDs for new partitions. The IDs are consecutive and have not been allocated yet.
     pub(crate) fn number(&self, partitions: &[Vec<i32>]) -> Vec<Vec<ReplicaId>> {
-        let mut numbers = (self.next_replica()..).map(ReplicaId);
-        partitions.iter().map(|nodes| numbers.by_ref().take(nodes.len()).collect()).collect()
+        let mut free_ids = (self.next_replica()..).map(ReplicaId);
+        partitions.iter().map(|nodes| free_ids.by_ref().take(nodes.len()).collect()).collect()
     }
 
     pub(crate) fn apply(&mut self, record: MetadataRecord) {
         match record {
             MetadataRecord::Cluster { id } => self.cluster_id = id,
             MetadataRecord::Archive(archive) => self.archive = Some(archive),
-            MetadataRecord::Broker(broker) => _ = Arc::make_mut(&mut self.brokers).insert(broker.id, broker),
-            MetadataRecord::Topic(topic) => {
-                let last = topic.replicas.iter().flatten().max();
-                self.count_replicas(last.map_or(0, |last| last.0 + 1));
-                if self.topics_by_id.get(&topic.id).is_some_and(|known| **known == topic) {
-                    // The topic is unchanged. This record is a duplicate that compaction of the metadata log appended.
-                    return;
-                }
-                self.remove_topic(topic.id);
-                if let Some(plain) = plain_name(&topic.name) {
-                    self.by_plain_name.insert(plain, Arc::clone(&topic.name));
-                }
-                self.count_nodes(&topic, 1);
-                let topic = Arc::new(topic);
-                self.topics.insert(Arc::clone(&topic.name), Arc::clone(&topic));
-                self.topics_by_id.insert(topic.id, topic);
+            MetadataRecord::Features(features) => self.features = Arc::new(features),
+            MetadataRecord::ProducerIds { next } => self.next_producer_id = self.next_producer_id.max(next),
+            MetadataRecord::Replicas { next } => self.allocate_replica_ids_below(next),
+
+            MetadataRecord::Broker(broker) => {
+                Arc::make_mut(&mut self.brokers).insert(broker.id, broker);
             }
-            MetadataRecord::TopicChanged(delta) => {
-                coverage::mark("a topic changes by a delta");
-                // The topic is unknown only in the obsolete start of a log that has been compacted since.
-                if let Some(topic) =
-                    self.topics_by_id.get(&delta.id).and_then(|topic| delta.applied_to(topic))
-                {
-                    self.apply(MetadataRecord::Topic(topic));
+            MetadataRecord::BrokerGone { directory, gone } => self.decommission(directory, gone),
+            MetadataRecord::BrokerConfigs { broker, configs } => {
+                if configs.is_empty() {
+                    self.broker_configs.remove(&broker);
+                } else {
+                    self.broker_configs.insert(broker, configs);
                 }
             }
+
+            MetadataRecord::Topic(topic) => self.put_topic(topic),
+            MetadataRecord::TopicChanged(delta) => self.apply_delta(delta),
             MetadataRecord::TopicDeleted { id } => {
                 self.remove_topic(id);
                 self.catalog.remove_topic(id);
                 self.deleted_topics.insert(id);
             }
-            MetadataRecord::CatalogEntry { topic, name, value } => self.catalog.apply(topic, name, value),
-            MetadataRecord::Definition { key, value: Some(value) } => _ = self.definitions.insert(key, value),
-            MetadataRecord::Definition { key, value: None } => _ = self.definitions.remove(&key),
-            MetadataRecord::MirrorEntry { key, value: Some(value) } => _ = self.mirrors.insert(key, value),
-            MetadataRecord::MirrorEntry { key, value: None } => _ = self.mirrors.remove(&key),
-            MetadataRecord::ProducerIds { next } => self.next_producer_id = self.next_producer_id.max(next),
-            MetadataRecord::Replicas { next } => self.count_replicas(next),
-            MetadataRecord::BrokerGone { directory, gone } => {
-                let of = |broker: &BrokerInfo| broker.peer.as_ref().map(|peer| peer.directory);
-                // A new node may have reused the node ID with a different data directory. So remove the broker only if
-                // its directory matches.
-                if self.brokers.get(&gone.node).and_then(of) == Some(directory) {
-                    Arc::make_mut(&mut self.brokers).remove(&gone.node);
-                    self.broker_configs.remove(&Some(gone.node));
-                }
-                self.gone.insert(directory, gone);
-            }
+
             MetadataRecord::Access(change) => Arc::make_mut(&mut self.access).apply(change),
-            MetadataRecord::GroupConfigs { group, configs } => match configs.is_empty() {
-                true => _ = self.group_configs.remove(&group),
-                false => _ = self.group_configs.insert(group, configs),
-            },
-            MetadataRecord::Features(features) => self.features = Arc::new(features),
-            MetadataRecord::BrokerConfigs { broker, configs } => match configs.is_empty() {
-                true => _ = self.broker_configs.remove(&broker),
-                false => _ = self.broker_configs.insert(broker, configs),
-            },
+            MetadataRecord::GroupConfigs { group, configs } => {
+                if configs.is_empty() {
+                    self.group_configs.remove(&group);
+                } else {
+                    self.group_configs.insert(group, configs);
+                }
+            }
+            MetadataRecord::CatalogEntry { topic, name, value } => self.catalog.apply(topic, name, value),
+            MetadataRecord::Definition { key, value } => set_or_remove(&mut self.definitions, key, value),
+            MetadataRecord::MirrorEntry { key, value } => set_or_remove(&mut self.mirrors, key, value),
         }
     }
 
-    /// The number of replicas that are assigned to a node.
-    pub fn replica_count(&self, node: i32) -> u64 {
-        self.replica_counts.get(&node).copied().unwrap_or(0)
+    fn allocate_replica_ids_below(&mut self, next: u64) {
+        self.allocated_replica_ids = self.allocated_replica_ids.max(next.saturating_sub(FIRST_REPLICA));
     }
 
-    /// Adds a topic's replicas to the counts of their nodes, or subtracts them if `sign` is -1.
-    fn count_nodes(&mut self, topic: &TopicInfo, sign: i64) {
-        let mut changes = BTreeMap::new();
-        topic.partitions.iter().flatten().for_each(|node| *changes.entry(*node).or_insert(0) += sign);
-        for (node, change) in changes {
-            match self.replica_count(node).saturating_add_signed(change) {
-                0 => self.replica_counts.remove(&node),
-                count => self.replica_counts.insert(node, count),
-            };
+    fn decommission(&mut self, directory: Uuid, gone: Gone) {
+        // A new node may have reused the node ID with a different data directory. That one stays.
+        if self.peer(gone.node).is_some_and(|peer| peer.directory == directory) {
+            Arc::make_mut(&mut self.brokers).remove(&gone.node);
+            self.broker_configs.remove(&Some(gone.node));
+        }
+        self.gone.insert(directory, gone);
+    }
+
+    /// Creates or replaces a topic.
+    fn put_topic(&mut self, topic: TopicInfo) {
+        if let Some(highest) = topic.replicas.iter().flatten().max() {
+            self.allocate_replica_ids_below(highest.0 + 1);
+        }
+
+        // A rewrite of the metadata log repeats every topic unchanged.
+        if self.topics_by_id.get(&topic.id).is_some_and(|known| **known == topic) {
+            return;
+        }
+
+        self.remove_topic(topic.id);
+        if let Some(plain) = plain_name(&topic.name) {
+            self.by_plain_name.insert(plain, Arc::clone(&topic.name));
+        }
+        self.adjust_replica_counts(&topic, 1);
+
+        let topic = Arc::new(topic);
+        self.topics.insert(Arc::clone(&topic.name), Arc::clone(&topic));
+        self.topics_by_id.insert(topic.id, topic);
+    }
+
+    fn apply_delta(&mut self, delta: TopicDelta) {
+        coverage::mark("a topic changes by a delta");
+
+        // The topic is unknown only in the obsolete start of a log that has been compacted since.
+        let Some(before) = self.topics_by_id.get(&delta.id) else { return };
+        if let Some(after) = delta.applied_to(before) {
+            self.put_topic(after);
         }
     }
 
     fn remove_topic(&mut self, id: Uuid) {
         let Some(topic) = self.topics_by_id.remove(&id) else { return };
         self.topics.remove(&topic.name);
-        self.count_nodes(&topic, -1);
+        self.adjust_replica_counts(&topic, -1);
         if let Some(plain) = plain_name(&topic.name) {
             self.by_plain_name.remove(&plain);
         }
     }
+
+    /// Adds `per_replica` to a node's count for each replica of `topic` on that node.
+    fn adjust_replica_counts(&mut self, topic: &TopicInfo, per_replica: i64) {
+        let mut changes = BTreeMap::new();
+        for node in topic.partitions.iter().flatten() {
+            *changes.entry(*node).or_insert(0) += per_replica;
+        }
+
+        for (node, change) in changes {
+            let count = self.replica_count(node).saturating_add_signed(change);
+            if count == 0 {
+                self.replica_counts.remove(&node);
+            } else {
+                self.replica_counts.insert(node, count);
+            }
+        }
+    }
+}
+
+/// Sets a key's value, or removes the key if there is no value.
+pub(super) fn set_or_remove<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, V>, key: K, value: Option<V>) {
+    match value {
+        Some(value) => map.insert(key, value),
+        None => map.remove(&key),
+    };
 }

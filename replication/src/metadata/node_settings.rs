@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use log_store::config::{SettingKind, TopicSetting};
 
-use crate::metadata::{MetadataImage, MetadataRecord};
+use super::{MetadataImage, MetadataRecord};
 
 const STATE: &str = "node.state";
 const MOVES: &str = "replica.moves.enable";
@@ -24,6 +24,9 @@ const UPLOAD_INTERVAL: &str = "remote.log.upload.interval.ms";
 const UPLOAD_RATE: &str = "remote.log.manager.copy.max.bytes.per.second";
 const REMOTE_DELETE_DELAY: &str = "remote.log.delete.delay.ms";
 const REMOTE_FETCH_WAIT: &str = "remote.fetch.max.wait.ms";
+
+/// Keeps the cleaner from spinning if `log.cleaner.backoff.ms` is 0.
+const MIN_CLEANER_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The dynamic broker settings, other than topic defaults.
 pub const NODE_SETTINGS: &[TopicSetting] = &[
@@ -155,13 +158,6 @@ pub enum NodeState {
 }
 
 impl MetadataImage {
-    fn node_setting(&self, node: Option<i32>, name: &str) -> Option<&str> {
-        let of = |node| self.broker_configs(node).get(name).map(String::as_str);
-        node.and_then(|node| of(Some(node)))
-            .or_else(|| of(None))
-            .or_else(|| self.static_settings.get(name).map(String::as_str))
-    }
-
     pub fn node_state(&self, node: i32) -> NodeState {
         match self.node_setting(Some(node), STATE) {
             Some("maintenance") => NodeState::Maintenance,
@@ -214,7 +210,8 @@ impl MetadataImage {
 
     /// The disk usage, in percent, above which a node deletes old records.
     pub fn disk_target(&self, node: i32) -> Option<u64> {
-        Some(self.value(node, DISK_TARGET) as u64).filter(|percent| (1..100).contains(percent))
+        let percent = self.value(node, DISK_TARGET) as u64;
+        (1..100).contains(&percent).then_some(percent)
     }
 
     /// How long after their append a node's disk target spares records.
@@ -229,7 +226,7 @@ impl MetadataImage {
 
     /// How often the log cleaner checks for work.
     pub(crate) fn cleaner_backoff(&self, node: i32) -> Duration {
-        self.duration(Some(node), CLEANER_BACKOFF).max(Duration::from_millis(100))
+        self.duration(Some(node), CLEANER_BACKOFF).max(MIN_CLEANER_BACKOFF)
     }
 
     /// The maximum size of a compaction's key map, in bytes.
@@ -262,16 +259,25 @@ impl MetadataImage {
 
     /// The effective value of a numeric broker setting.
     fn value(&self, node: i32, name: &str) -> f64 {
-        let default =
-            NODE_SETTINGS.iter().find(|setting| setting.name == name).map(|setting| setting.default);
-        self.node_setting(Some(node), name).or(default).and_then(|text| text.parse().ok()).unwrap_or(f64::MAX)
+        let text = self.node_setting(Some(node), name).or_else(|| default_of(name));
+        text.and_then(|text| text.parse().ok()).unwrap_or(f64::MAX)
     }
 
     /// The effective value of a millisecond setting for one node, or cluster-wide for `None`.
     fn duration(&self, node: Option<i32>, name: &str) -> Duration {
-        let default =
-            NODE_SETTINGS.iter().find(|setting| setting.name == name).map(|setting| setting.default);
-        let text = self.node_setting(node, name).or(default);
+        let text = self.node_setting(node, name).or_else(|| default_of(name));
         Duration::from_millis(text.and_then(|text| text.parse().ok()).unwrap_or(u64::MAX))
     }
+
+    /// The first value that is set: the node's dynamic one, the cluster-wide dynamic one, or this node's static one.
+    fn node_setting(&self, node: Option<i32>, name: &str) -> Option<&str> {
+        node.and_then(|node| self.broker_configs(Some(node)).get(name))
+            .or_else(|| self.broker_configs(None).get(name))
+            .or_else(|| self.static_settings.get(name))
+            .map(String::as_str)
+    }
+}
+
+fn default_of(name: &str) -> Option<&'static str> {
+    NODE_SETTINGS.iter().find(|setting| setting.name == name).map(|setting| setting.default)
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use log_store::producer_state::FIRST_SINGLE_USE;
 
-use crate::metadata::PRODUCER_ID_BLOCK;
+use super::PRODUCER_ID_BLOCK;
 
 /// A burst of allocations can put the IDs ahead of the clock by this many blocks. No restore is as fast.
 const MAX_BURST: i64 = 100;
@@ -29,13 +29,17 @@ impl ProducerIdAllocator {
     /// The first ID of the next block. `unallocated` is the first ID that is free according to the metadata.
     pub(crate) fn next_block(&self, unallocated: i64, now_ms: i64) -> i64 {
         let by_clock = now_ms.saturating_mul(PRODUCER_ID_BLOCK).min(FIRST_SINGLE_USE / 2);
+        let is_ahead_of_clock = unallocated > by_clock + MAX_BURST * PRODUCER_ID_BLOCK;
+
         // If a wrong clock has left the IDs ahead of the time, only chance can keep two starts from one backup apart.
-        match !self.has_allocated && unallocated > by_clock + MAX_BURST * PRODUCER_ID_BLOCK {
-            true => unallocated + ((self.entropy)() % MAX_GAP).cast_signed() * PRODUCER_ID_BLOCK,
-            false => unallocated.max(by_clock),
+        if is_ahead_of_clock && !self.has_allocated {
+            let skipped_blocks = ((self.entropy)() % MAX_GAP).cast_signed();
+            return unallocated + skipped_blocks * PRODUCER_ID_BLOCK;
         }
+        unallocated.max(by_clock)
     }
 
+    /// Notes that the block from [`Self::next_block`] is in the metadata log.
     pub(crate) fn committed(&mut self) {
         self.has_allocated = true;
     }

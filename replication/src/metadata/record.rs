@@ -53,21 +53,63 @@
 //! - Kind 9 appears once a feature level is raised, which the first record of kinds 10 to 21 also does.
 
 mod access;
+mod fields;
+mod topic;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    io,
-    sync::Arc,
-};
+use std::io;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use log_store::{RecordBatch, ReplicaId, batch::BatchBuilder};
 use uuid::Uuid;
 
+use self::fields::{
+    LENGTH_BYTES, get_bytes, get_configs, get_list, get_optional, get_text, get_uuid, malformed, put_bytes,
+    put_configs, put_optional, put_text,
+};
 use super::{
-    ArchiveInfo, BrokerInfo, Configs, Gone, Moves, PeerInfo, TopicInfo, access::AccessChange,
+    ArchiveInfo, BrokerInfo, Configs, Gone, PeerInfo, REWRITE_BATCH, TopicInfo, access::AccessChange,
     delta::TopicDelta, features::FeatureLevels,
 };
+
+/// A placeholder directory ID that stands for all lost nodes that the surviving node does not know about. The `Gone`
+/// record for this ID holds a metadata replica ID. The record fences every unregistered data directory that has a lower
+/// metadata replica ID.
+pub(crate) const UNKNOWN_DIRECTORIES: Uuid = Uuid::max();
+
+/// The broker ID that encodes cluster-wide configs.
+const ALL_BROKERS: i32 = -1;
+
+/// The maximum size of a group from `MetadataRecord::chunks`.
+const MAX_CHUNK_BYTES: usize = 256 << 10;
+
+// The versions of a broker record.
+const STANDALONE_BROKER: u16 = 0;
+const CLUSTER_BROKER: u16 = 1;
+
+/// The type codes of the records.
+mod kind {
+    pub(super) const CLUSTER: u16 = 1;
+    pub(super) const BROKER: u16 = 2;
+    pub(super) const TOPIC: u16 = 3;
+    pub(super) const TOPIC_DELETED: u16 = 4;
+    pub(super) const PRODUCER_IDS: u16 = 5;
+    pub(super) const REPLICAS: u16 = 6;
+    pub(super) const BROKER_CONFIGS: u16 = 7;
+    pub(super) const BROKER_GONE: u16 = 8;
+    pub(super) const FEATURES: u16 = 9;
+    pub(super) const CREDENTIAL: u16 = 10;
+    pub(super) const DECOY_KEY: u16 = 11;
+    pub(super) const ACL_ADDED: u16 = 12;
+    pub(super) const ACL_REMOVED: u16 = 13;
+    pub(super) const QUOTA: u16 = 14;
+    pub(super) const GROUP_CONFIGS: u16 = 15;
+    pub(super) const TOPIC_CHANGED: u16 = 16;
+    pub(super) const CATALOG_ENTRY: u16 = 17;
+    pub(super) const DEFINITION: u16 = 18;
+    pub(super) const ACCESS_KEY: u16 = 19;
+    pub(super) const MIRROR_ENTRY: u16 = 20;
+    pub(super) const ARCHIVE: u16 = 21;
+}
 
 /// A record of the metadata log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -106,15 +148,6 @@ pub(crate) enum MetadataRecord {
     Archive(ArchiveInfo),
 }
 
-/// The broker ID that encodes cluster-wide configs.
-const ALL_BROKERS: i32 = -1;
-
-const MARK_VALUE: u64 = (1 << 56) - 1;
-const PINNED: u64 = 0x80 << 56;
-const ABANDONED: u64 = 0x81 << 56;
-const FORMER_FACTOR: u64 = 0x82 << 56;
-const REPLACEMENT: u64 = 0x83 << 56;
-
 impl MetadataRecord {
     /// One batch with all these records.
     pub(crate) fn batch(records: &[Self], now_ms: i64) -> RecordBatch {
@@ -127,68 +160,65 @@ impl MetadataRecord {
 
     /// Splits records into groups that each fit into one batch, even with the smallest write-ahead log files.
     pub(crate) fn chunks(mut records: &[Self]) -> impl Iterator<Item = &[Self]> {
-        const MAX_BYTES: usize = 256 << 10;
         std::iter::from_fn(move || {
+            let mut count = 0;
             let mut bytes = 0;
-            let fitting = records.iter().take(super::REWRITE_BATCH.get()).take_while(|record| {
+            for record in records.iter().take(REWRITE_BATCH.get()) {
                 bytes += record.encode().len();
-                bytes <= MAX_BYTES
-            });
-            let count = fitting.count().max(1);
-            records.split_off(..count)
+                if bytes > MAX_CHUNK_BYTES {
+                    break;
+                }
+                count += 1;
+            }
+
+            // An oversized record gets a group of its own. Once no record is left, this returns `None`.
+            records.split_off(..count.max(1))
         })
     }
 
-    /// The record's type code and format version.
-    fn head(&self) -> (u16, u16) {
+    fn kind(&self) -> u16 {
         match self {
-            Self::Cluster { .. } => (1, 0),
-            Self::Broker(broker) => (2, broker.peer.is_some().into()),
-            Self::Topic(topic) if !topic.is_settled() => (3, 3),
-            Self::Topic(topic) if topic.moves != Moves::default() => (3, 2),
-            Self::Topic(topic) => (3, topic.first_replica().is_none().into()),
-            Self::TopicChanged(_) => (16, 0),
-            Self::TopicDeleted { .. } => (4, 0),
-            Self::ProducerIds { .. } => (5, 0),
-            Self::Replicas { .. } => (6, 0),
-            Self::BrokerConfigs { .. } => (7, 0),
-            Self::BrokerGone { .. } => (8, 0),
-            Self::Features(_) => (9, 0),
-            Self::GroupConfigs { .. } => (15, 0),
-            Self::CatalogEntry { .. } => (17, 0),
-            Self::Definition { .. } => (18, 0),
-            Self::MirrorEntry { .. } => (20, 0),
-            Self::Archive(_) => (21, 0),
-            Self::Access(change) => (access::kind(change), 0),
+            Self::Cluster { .. } => kind::CLUSTER,
+            Self::Broker(_) => kind::BROKER,
+            Self::Topic(_) => kind::TOPIC,
+            Self::TopicChanged(_) => kind::TOPIC_CHANGED,
+            Self::TopicDeleted { .. } => kind::TOPIC_DELETED,
+            Self::ProducerIds { .. } => kind::PRODUCER_IDS,
+            Self::Replicas { .. } => kind::REPLICAS,
+            Self::BrokerConfigs { .. } => kind::BROKER_CONFIGS,
+            Self::BrokerGone { .. } => kind::BROKER_GONE,
+            Self::Features(_) => kind::FEATURES,
+            Self::GroupConfigs { .. } => kind::GROUP_CONFIGS,
+            Self::CatalogEntry { .. } => kind::CATALOG_ENTRY,
+            Self::Definition { .. } => kind::DEFINITION,
+            Self::MirrorEntry { .. } => kind::MIRROR_ENTRY,
+            Self::Archive(_) => kind::ARCHIVE,
+            Self::Access(change) => access::kind_of(change),
+        }
+    }
+
+    /// The oldest format version that can express the record.
+    fn version(&self) -> u16 {
+        match self {
+            Self::Broker(broker) if broker.peer.is_some() => CLUSTER_BROKER,
+            Self::Broker(_) => STANDALONE_BROKER,
+            Self::Topic(topic) => topic::version(topic),
+            _ => 0,
         }
     }
 
     pub(crate) fn encode(&self) -> BytesMut {
+        let version = self.version();
         let mut out = BytesMut::with_capacity(128);
-        let (kind, version) = self.head();
-        out.put_u16(kind);
+        out.put_u16(self.kind());
         out.put_u16(version);
+
         match self {
             Self::Cluster { id } => put_text(&mut out, id),
-            Self::Broker(broker) => {
-                out.put_i32(broker.id);
-                out.put_u8(broker.rack.is_some().into());
-                put_text(&mut out, broker.rack.as_deref().unwrap_or_default());
-                out.put_u32(broker.endpoints.len() as u32);
-                for (listener, host, port) in &broker.endpoints {
-                    put_text(&mut out, listener);
-                    put_text(&mut out, host);
-                    out.put_u16(*port);
-                }
-                if let Some(PeerInfo { address, replica, directory }) = &broker.peer {
-                    put_text(&mut out, address);
-                    out.put_u64(replica.0);
-                    out.put_slice(directory.as_bytes());
-                }
-            }
+            Self::Broker(broker) => put_broker(&mut out, broker),
             Self::Access(change) => access::put(&mut out, change),
-            Self::Topic(topic) => put_topic(&mut out, topic, version),
-            Self::TopicChanged(delta) => put_delta(&mut out, delta),
+            Self::Topic(topic) => topic::put(&mut out, topic, version),
+            Self::TopicChanged(delta) => topic::put_delta(&mut out, delta),
             Self::TopicDeleted { id } => out.put_slice(id.as_bytes()),
             Self::ProducerIds { next } => out.put_i64(*next),
             Self::Replicas { next } => out.put_u64(*next),
@@ -203,18 +233,15 @@ impl MetadataRecord {
             Self::CatalogEntry { topic, name, value } => {
                 out.put_slice(topic.as_bytes());
                 put_text(&mut out, name);
-                out.put_u8(value.is_some().into());
-                put_bytes(&mut out, value.as_deref().unwrap_or_default());
+                put_optional(&mut out, value.as_deref());
             }
             Self::Definition { key, value } => {
                 put_bytes(&mut out, key);
-                out.put_u8(value.is_some().into());
-                put_bytes(&mut out, value.as_deref().unwrap_or_default());
+                put_optional(&mut out, value.as_deref());
             }
             Self::MirrorEntry { key, value } => {
                 put_text(&mut out, key);
-                out.put_u8(value.is_some().into());
-                put_bytes(&mut out, value.as_deref().unwrap_or_default());
+                put_optional(&mut out, value.as_deref());
             }
             Self::Archive(archive) => {
                 out.put_slice(archive.id.as_bytes());
@@ -227,275 +254,133 @@ impl MetadataRecord {
                 out.put_i32(gone.node);
                 out.put_u64(gone.replica.0);
             }
-            Self::Features(FeatureLevels { epoch, levels }) => {
-                out.put_i64(*epoch);
-                out.put_u32(levels.len() as u32);
-                for (name, level) in levels {
-                    put_text(&mut out, name);
-                    out.put_i16(*level);
-                }
-            }
+            Self::Features(features) => put_features(&mut out, features),
         }
         out
     }
 
     pub(crate) fn decode(mut bytes: &[u8]) -> io::Result<Self> {
-        let bytes = &mut bytes;
         let kind = bytes.try_get_u16()?;
         let version = bytes.try_get_u16()?;
-        let record = match (kind, version) {
-            (1, 0) => Self::Cluster { id: get_text(bytes)? },
-            (2, 0 | 1) => {
-                let id = bytes.try_get_i32()?;
-                let has_rack = bytes.try_get_u8()? != 0;
-                let rack = get_text(bytes)?;
-                let endpoints = get_list(bytes, 10, |bytes| {
-                    Ok((get_text(bytes)?, get_text(bytes)?, bytes.try_get_u16()?))
-                })?;
-                let peer = match version {
-                    0 => None,
-                    _ => Some(PeerInfo {
-                        address: get_text(bytes)?,
-                        replica: ReplicaId(bytes.try_get_u64()?),
-                        directory: get_uuid(bytes)?,
-                    }),
-                };
-                Self::Broker(BrokerInfo { id, endpoints, rack: has_rack.then_some(rack), peer })
-            }
-            (3, 0..=3) => Self::Topic(get_topic(bytes, version)?),
-            (4, 0) => Self::TopicDeleted { id: get_uuid(bytes)? },
-            (5, 0) => Self::ProducerIds { next: bytes.try_get_i64()? },
-            (6, 0) => Self::Replicas { next: bytes.try_get_u64()? },
-            (7, 0) => {
+        let record = Self::decode_body(&mut bytes, kind, version)?;
+
+        if !bytes.is_empty() {
+            return Err(malformed(format!("{} trailing bytes after a record of kind {kind}", bytes.len())));
+        }
+        Ok(record)
+    }
+
+    /// Fields are read in the order in which they stand here.
+    fn decode_body(bytes: &mut &[u8], kind: u16, version: u16) -> io::Result<Self> {
+        Ok(match (kind, version) {
+            (kind::CLUSTER, 0) => Self::Cluster { id: get_text(bytes)? },
+            (kind::BROKER, STANDALONE_BROKER | CLUSTER_BROKER) => Self::Broker(get_broker(bytes, version)?),
+            (kind::TOPIC, 0..=topic::WITH_REASSIGNMENT) => Self::Topic(topic::get(bytes, version)?),
+            (kind::TOPIC_CHANGED, 0) => Self::TopicChanged(topic::get_delta(bytes)?),
+            (kind::TOPIC_DELETED, 0) => Self::TopicDeleted { id: get_uuid(bytes)? },
+            (kind::PRODUCER_IDS, 0) => Self::ProducerIds { next: bytes.try_get_i64()? },
+            (kind::REPLICAS, 0) => Self::Replicas { next: bytes.try_get_u64()? },
+            (kind::BROKER_CONFIGS, 0) => {
                 let broker = bytes.try_get_i32()?;
                 let configs = get_configs(bytes)?;
                 Self::BrokerConfigs { broker: (broker != ALL_BROKERS).then_some(broker), configs }
             }
-            (8, 0) => Self::BrokerGone {
+            (kind::BROKER_GONE, 0) => Self::BrokerGone {
                 directory: get_uuid(bytes)?,
                 gone: Gone { node: bytes.try_get_i32()?, replica: ReplicaId(bytes.try_get_u64()?) },
             },
-            (9, 0) => {
-                let epoch = bytes.try_get_i64()?;
-                let levels = get_list(bytes, 6, |bytes| Ok((get_text(bytes)?, bytes.try_get_i16()?)))?;
-                Self::Features(FeatureLevels { epoch, levels: levels.into_iter().collect() })
+            (kind::FEATURES, 0) => Self::Features(get_features(bytes)?),
+            (kind::GROUP_CONFIGS, 0) => {
+                Self::GroupConfigs { group: get_text(bytes)?, configs: get_configs(bytes)? }
             }
-            (15, 0) => Self::GroupConfigs { group: get_text(bytes)?, configs: get_configs(bytes)? },
-            (16, 0) => Self::TopicChanged(get_delta(bytes)?),
-            (17, 0) => {
-                let (topic, name, exists) = (get_uuid(bytes)?, get_text(bytes)?, bytes.try_get_u8()? != 0);
-                Self::CatalogEntry { topic, name, value: Some(get_bytes(bytes)?.into()).filter(|_| exists) }
+            (kind::CATALOG_ENTRY, 0) => Self::CatalogEntry {
+                topic: get_uuid(bytes)?,
+                name: get_text(bytes)?,
+                value: get_optional(bytes)?,
+            },
+            (kind::DEFINITION, 0) => {
+                Self::Definition { key: get_bytes(bytes)?.into(), value: get_optional(bytes)? }
             }
-            (18, 0) => {
-                let (key, exists) = (get_bytes(bytes)?.into(), bytes.try_get_u8()? != 0);
-                Self::Definition { key, value: Some(get_bytes(bytes)?.into()).filter(|_| exists) }
+            (kind::MIRROR_ENTRY, 0) => {
+                Self::MirrorEntry { key: get_text(bytes)?, value: get_optional(bytes)? }
             }
-            (20, 0) => {
-                let key = get_text(bytes)?;
-                let exists = bytes.try_get_u8()? != 0;
-                Self::MirrorEntry { key, value: Some(get_bytes(bytes)?.into()).filter(|_| exists) }
-            }
-            (21, 0) => Self::Archive(ArchiveInfo {
+            (kind::ARCHIVE, 0) => Self::Archive(ArchiveInfo {
                 id: get_uuid(bytes)?,
                 url: get_text(bytes)?,
                 owner: get_text(bytes)?,
                 generation: bytes.try_get_u32()?,
             }),
-            (10..=14 | 19, 0) => Self::Access(access::get(bytes, kind)?),
+            (kind::CREDENTIAL, 0) => Self::Access(access::get_credential_change(bytes)?),
+            (kind::DECOY_KEY, 0) => Self::Access(AccessChange::DecoyKey(access::get_secret(bytes)?)),
+            (kind::ACL_ADDED, 0) => Self::Access(AccessChange::AclAdded(access::get_acl(bytes)?)),
+            (kind::ACL_REMOVED, 0) => Self::Access(AccessChange::AclRemoved(access::get_acl(bytes)?)),
+            (kind::QUOTA, 0) => Self::Access(access::get_quota_change(bytes)?),
+            (kind::ACCESS_KEY, 0) => Self::Access(access::get_key_change(bytes)?),
             _ => {
                 return Err(malformed(format!(
                     "unsupported record of kind {kind}, version {version}: it was written by a newer release; use that \
                      release or a later one"
                 )));
             }
-        };
-        match bytes.is_empty() {
-            true => Ok(record),
-            false => Err(malformed(format!("{} trailing bytes after a record of kind {kind}", bytes.len()))),
-        }
+        })
     }
 }
 
-fn put_topic(out: &mut BytesMut, topic: &TopicInfo, version: u16) {
-    put_text(out, &topic.name);
-    out.put_slice(topic.id.as_bytes());
-    let first_replica = topic.first_replica().filter(|_| version == 0);
-    if let Some(ReplicaId(first)) = first_replica {
-        out.put_u64(first);
+fn put_broker(out: &mut BytesMut, broker: &BrokerInfo) {
+    out.put_i32(broker.id);
+    put_optional(out, broker.rack.as_deref().map(str::as_bytes));
+
+    out.put_u32(broker.endpoints.len() as u32);
+    for (listener, host, port) in &broker.endpoints {
+        put_text(out, listener);
+        put_text(out, host);
+        out.put_u16(*port);
     }
-    out.put_u32(topic.partitions.len() as u32);
-    for (nodes, replicas) in topic.partitions.iter().zip(&topic.replicas) {
-        out.put_u32(nodes.len() as u32);
-        for (node, ReplicaId(replica)) in nodes.iter().zip(replicas) {
-            out.put_i32(*node);
-            if first_replica.is_none() {
-                out.put_u64(*replica);
-            }
-        }
+
+    if let Some(PeerInfo { address, replica, directory }) = &broker.peer {
+        put_text(out, address);
+        out.put_u64(replica.0);
+        out.put_slice(directory.as_bytes());
     }
-    put_configs(out, &topic.configs);
-    put_moves(out, &topic.moves, version);
 }
 
-fn put_delta(out: &mut BytesMut, delta: &TopicDelta) {
-    out.put_slice(delta.id.as_bytes());
-    out.put_u32(delta.assignments.len() as u32);
-    for (index, nodes, replicas) in &delta.assignments {
-        out.put_u32(*index);
-        out.put_u32(nodes.len() as u32);
-        for (node, ReplicaId(replica)) in nodes.iter().zip(replicas) {
-            out.put_i32(*node);
-            out.put_u64(*replica);
-        }
-    }
-    put_configs(out, &delta.configs);
-    put_moves(out, &delta.gained, 3);
-    put_moves(out, &delta.lost, 3);
-}
+fn get_broker(bytes: &mut &[u8], version: u16) -> io::Result<BrokerInfo> {
+    let id = bytes.try_get_i32()?;
+    let has_rack = bytes.try_get_u8()? != 0;
+    let rack = get_text(bytes)?;
 
-fn get_delta(bytes: &mut &[u8]) -> io::Result<TopicDelta> {
-    let id = get_uuid(bytes)?;
-    let assignments = get_list(bytes, 8, |bytes| {
-        let (index, (nodes, replicas)) = (bytes.try_get_u32()?, get_assignment(bytes)?);
-        Ok((index, nodes, replicas))
+    let endpoints = get_list(bytes, 2 * LENGTH_BYTES + size_of::<u16>(), |bytes| {
+        let listener = get_text(bytes)?;
+        let host = get_text(bytes)?;
+        let port = bytes.try_get_u16()?;
+        Ok((listener, host, port))
     })?;
-    let configs = get_configs(bytes)?;
-    Ok(TopicDelta { id, assignments, configs, gained: get_moves(bytes, 3)?, lost: get_moves(bytes, 3)? })
-}
 
-/// Reads one partition's nodes and replica IDs.
-fn get_assignment(bytes: &mut &[u8]) -> io::Result<(Vec<i32>, Vec<ReplicaId>)> {
-    let placement = |bytes: &mut &[u8]| match (bytes.try_get_i32()?, bytes.try_get_u64()?) {
-        (_, u64::MAX) => Err(malformed("replica ID overflow".to_owned())),
-        (node, replica) => Ok((node, ReplicaId(replica))),
-    };
-    Ok(get_list(bytes, 12, placement)?.into_iter().unzip())
-}
-
-fn put_moves(out: &mut BytesMut, moves: &Moves, version: u16) {
-    let Moves { added, joining, replacements, leaving, fixed, pinned, abandoned, former_factor } = moves;
-    if version >= 2 {
-        let marks = (pinned.iter().map(|partition| PINNED | u64::from(partition.unsigned_abs())))
-            .chain(abandoned.iter().map(|replica| ABANDONED | replica.0))
-            .chain(replacements.iter().map(|replica| REPLACEMENT | replica.0))
-            .chain(former_factor.map(|factor| FORMER_FACTOR | factor as u64));
-        put_replicas(out, &added.iter().copied().chain(marks.map(ReplicaId)).collect());
-        out.put_u8((*fixed).into());
-    }
-    if version >= 3 {
-        put_replicas(out, joining);
-        put_replicas(out, leaving);
-    }
-}
-
-fn get_topic(bytes: &mut &[u8], version: u16) -> io::Result<TopicInfo> {
-    let name = Arc::from(get_text(bytes)?);
-    let id = get_uuid(bytes)?;
-    let (partitions, replicas) = if version == 0 {
-        let mut next = bytes.try_get_u64()?;
-        let partitions = get_list(bytes, 4, |bytes| get_list(bytes, 4, |bytes| Ok(bytes.try_get_i32()?)))?;
-        let mut number = |_: &i32| {
-            let replica = ReplicaId(next);
-            next = next.checked_add(1).ok_or_else(|| malformed("replica ID overflow".to_owned()))?;
-            Ok(replica)
-        };
-        let numbers = partitions.iter().map(|nodes| nodes.iter().map(&mut number).collect());
-        let replicas = numbers.collect::<io::Result<_>>()?;
-        (partitions, replicas)
+    let peer = if version == CLUSTER_BROKER {
+        Some(PeerInfo {
+            address: get_text(bytes)?,
+            replica: ReplicaId(bytes.try_get_u64()?),
+            directory: get_uuid(bytes)?,
+        })
     } else {
-        get_list(bytes, 4, get_assignment)?.into_iter().unzip()
+        None
     };
-    let configs = get_configs(bytes)?;
-    Ok(TopicInfo { name, id, partitions, replicas, configs, moves: get_moves(bytes, version)? })
+    Ok(BrokerInfo { id, endpoints, rack: has_rack.then_some(rack), peer })
 }
 
-fn get_moves(bytes: &mut &[u8], version: u16) -> io::Result<Moves> {
-    let mut moves = Moves::default();
-    if version >= 2 {
-        for ReplicaId(number) in get_replicas(bytes)? {
-            let value = number & MARK_VALUE;
-            match number & !MARK_VALUE {
-                PINNED => moves.pinned.extend(i32::try_from(value).ok()),
-                ABANDONED => _ = moves.abandoned.insert(ReplicaId(value)),
-                REPLACEMENT => _ = moves.replacements.insert(ReplicaId(value)),
-                FORMER_FACTOR => moves.former_factor = usize::try_from(value).ok(),
-                _ => _ = moves.added.insert(ReplicaId(number)),
-            }
-        }
-        moves.fixed = bytes.try_get_u8()? != 0;
-    }
-    if version >= 3 {
-        moves.joining = get_replicas(bytes)?;
-        moves.leaving = get_replicas(bytes)?;
-    }
-    Ok(moves)
-}
-
-fn put_replicas(out: &mut BytesMut, replicas: &BTreeSet<ReplicaId>) {
-    out.put_u32(replicas.len() as u32);
-    replicas.iter().for_each(|replica| out.put_u64(replica.0));
-}
-
-fn get_replicas(bytes: &mut &[u8]) -> io::Result<BTreeSet<ReplicaId>> {
-    Ok(get_list(bytes, 8, |bytes| Ok(ReplicaId(bytes.try_get_u64()?)))?.into_iter().collect())
-}
-
-fn put_configs(out: &mut BytesMut, configs: &Configs) {
-    out.put_u32(configs.len() as u32);
-    for (name, value) in configs {
+fn put_features(out: &mut BytesMut, features: &FeatureLevels) {
+    out.put_i64(features.epoch);
+    out.put_u32(features.levels.len() as u32);
+    for (name, level) in &features.levels {
         put_text(out, name);
-        put_text(out, value);
+        out.put_i16(*level);
     }
 }
 
-fn get_configs(bytes: &mut &[u8]) -> io::Result<Configs> {
-    let configs = get_list(bytes, 8, |bytes| Ok((get_text(bytes)?, get_text(bytes)?)))?;
-    Ok(BTreeMap::from_iter(configs))
+fn get_features(bytes: &mut &[u8]) -> io::Result<FeatureLevels> {
+    let epoch = bytes.try_get_i64()?;
+    let levels = get_list(bytes, LENGTH_BYTES + size_of::<i16>(), |bytes| {
+        Ok((get_text(bytes)?, bytes.try_get_i16()?))
+    })?;
+    Ok(FeatureLevels { epoch, levels: levels.into_iter().collect() })
 }
-
-fn put_text(out: &mut BytesMut, text: &str) {
-    put_bytes(out, text.as_bytes());
-}
-
-fn get_text(bytes: &mut &[u8]) -> io::Result<String> {
-    String::from_utf8(get_bytes(bytes)?).map_err(|error| malformed(error.to_string()))
-}
-
-fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
-    out.put_u32(bytes.len() as u32);
-    out.put_slice(bytes);
-}
-
-fn get_bytes(bytes: &mut &[u8]) -> io::Result<Vec<u8>> {
-    let len = bytes.try_get_u32()? as usize;
-    let taken =
-        bytes.split_off(..len).ok_or_else(|| malformed(format!("truncated string of {len} bytes")))?;
-    Ok(taken.to_vec())
-}
-
-fn get_uuid(bytes: &mut &[u8]) -> io::Result<Uuid> {
-    Ok(Uuid::from_u128(bytes.try_get_u128()?))
-}
-
-/// Reads a list in which each element takes at least `element` bytes. If the remaining bytes are too few for the
-/// declared element count, fails before allocating any memory.
-fn get_list<T>(
-    bytes: &mut &[u8],
-    element: usize,
-    mut get: impl FnMut(&mut &[u8]) -> io::Result<T>,
-) -> io::Result<Vec<T>> {
-    let count = bytes.try_get_u32()? as usize;
-    if count > bytes.len() / element {
-        return Err(malformed(format!("{count} elements in {} bytes", bytes.len())));
-    }
-    (0..count).map(|_| get(bytes)).collect()
-}
-
-fn malformed(reason: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, reason)
-}
-
-/// A placeholder directory ID that stands for all lost nodes that the surviving node does not know about. The `Gone`
-/// record for this ID holds a metadata replica ID. The record fences every unregistered data directory that has a lower
-/// metadata replica ID.
-pub(crate) const UNKNOWN_DIRECTORIES: Uuid = Uuid::max();

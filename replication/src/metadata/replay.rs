@@ -12,7 +12,7 @@ impl MetadataImage {
     /// Builds an image from a metadata log before its Raft group is opened.
     ///
     /// # Errors
-    /// As [`MetadataImage::catch_up`].
+    /// The log cannot be read, or has records that this version does not know.
     pub(crate) fn of(log: &Log) -> Result<Self, ReplicationError> {
         let mut image = Self { next_offset: log.log_start(), ..Self::default() };
         let end = log.next_offset();
@@ -35,16 +35,17 @@ impl MetadataImage {
         };
     }
 
+    /// Applies the batches that a read of the log has returned.
     pub(crate) fn apply_slices(&mut self, slices: Vec<LogSlice>) -> Result<(), ReplicationError> {
         // A batch that is still in memory spans two slices, so concatenate the slices before parsing.
-        let slices = slices.into_iter().map(slice_bytes).collect::<Result<Vec<_>, _>>()?;
-        let mut bytes = match <[Bytes; 1]>::try_from(slices) {
-            Ok([bytes]) => bytes,
-            Err(slices) => Bytes::from(slices.concat()),
+        let parts = slices.into_iter().map(slice_bytes).collect::<Result<Vec<_>, _>>()?;
+        let mut bytes = match <[Bytes; 1]>::try_from(parts) {
+            Ok([only]) => only,
+            Err(parts) => Bytes::from(parts.concat()),
         };
+
         while let Some(batch) = RecordBatch::take_first(&mut bytes).map_err(unreadable)? {
-            // Reject corrupt batches: a topic missing from the image would count as deleted, and its files would be
-            // removed
+            // A corrupt batch cannot be skipped: the image would then lack its changes.
             if !batch.is_crc_valid() {
                 return Err(unreadable(format!("the batch at offset {} is corrupt", batch.base_offset())));
             }
@@ -53,10 +54,12 @@ impl MetadataImage {
         Ok(())
     }
 
+    /// Applies those records of a batch that the image does not have yet.
     pub(crate) fn apply_batch(&mut self, batch: &RecordBatch) -> Result<(), ReplicationError> {
         if batch.next_offset() <= self.next_offset {
             return Ok(());
         }
+
         let mut decompressor = RecordDecompressor::default();
         for record in batch.records_in(&mut decompressor).map_err(unreadable)? {
             let record = record.map_err(unreadable)?;
@@ -66,6 +69,7 @@ impl MetadataImage {
             let value = record.value.unwrap_or_default();
             self.apply(MetadataRecord::decode(value).map_err(unreadable)?);
         }
+
         self.next_offset = batch.next_offset();
         Ok(())
     }

@@ -2,10 +2,26 @@
 
 use super::{MetadataImage, MetadataRecord, REWRITE_RECORDS, features::FeatureLevels};
 
+/// A log counts as mostly obsolete once it has this many records for each live one.
+const RECORDS_PER_LIVE_RECORD: usize = 4;
+/// It needs this many more for each deleted topic, whose tombstone a rewrite repeats.
+const RECORDS_PER_TOMBSTONE: usize = 3;
+/// The records that exist once: the cluster ID, the next replica ID, the next producer ID and the feature levels.
+const SINGLE_RECORDS: usize = 4;
+
 impl MetadataImage {
-    /// The number of records needed to write the metadata image to the log again, without the deleted topics.
+    /// Whether the metadata log, which begins at `log_start`, should be compacted.
+    pub(crate) fn wants_rewrite(&self, log_start: i64) -> bool {
+        let records = usize::try_from(self.next_offset - log_start).unwrap_or(0);
+        let mostly_obsolete_from =
+            RECORDS_PER_LIVE_RECORD * self.live_records() + RECORDS_PER_TOMBSTONE * self.deleted_topics.len();
+        records >= REWRITE_RECORDS.get().max(mostly_obsolete_from)
+    }
+
+    /// The approximate number of records in a rewrite, without the deleted topics.
     fn live_records(&self) -> usize {
-        4 + self.gone.len()
+        SINGLE_RECORDS
+            + self.gone.len()
             + self.brokers.len()
             + self.broker_configs.len()
             + self.topics.len()
@@ -14,12 +30,6 @@ impl MetadataImage {
             + self.catalog.iter().len()
             + self.definitions.len()
             + self.mirrors.len()
-    }
-
-    /// Whether the metadata log, which begins at `log_start`, should be compacted.
-    pub(crate) fn wants_rewrite(&self, log_start: i64) -> bool {
-        let records = usize::try_from(self.next_offset - log_start).unwrap_or(0);
-        records >= REWRITE_RECORDS.get().max(4 * self.live_records() + 3 * self.deleted_topics.len())
     }
 
     /// The whole image as records.
@@ -32,34 +42,40 @@ impl MetadataImage {
         if *self.features != FeatureLevels::default() {
             records.push(MetadataRecord::Features((*self.features).clone()));
         }
-        records.extend(self.archive.clone().map(MetadataRecord::Archive));
+        if let Some(archive) = &self.archive {
+            records.push(MetadataRecord::Archive(archive.clone()));
+        }
+
         // Write group configs and access rules before the topics, so that no node sees a topic without its ACLs.
-        records.extend(
-            self.group_configs
-                .clone()
-                .into_iter()
-                .map(|(group, configs)| MetadataRecord::GroupConfigs { group, configs }),
-        );
+        for (group, configs) in &self.group_configs {
+            records.push(MetadataRecord::GroupConfigs { group: group.clone(), configs: configs.clone() });
+        }
         records.extend(self.access.to_changes().into_iter().map(MetadataRecord::Access));
-        let gone = self.gone.iter().map(|(directory, gone)| (*directory, *gone));
-        records.extend(gone.map(|(directory, gone)| MetadataRecord::BrokerGone { directory, gone }));
+
+        for (&directory, &gone) in &self.gone {
+            records.push(MetadataRecord::BrokerGone { directory, gone });
+        }
         records.extend(self.brokers.values().cloned().map(MetadataRecord::Broker));
-        records.extend(self.broker_configs.iter().map(|(broker, configs)| MetadataRecord::BrokerConfigs {
-            broker: *broker,
-            configs: configs.clone(),
-        }));
+        for (&broker, configs) in &self.broker_configs {
+            records.push(MetadataRecord::BrokerConfigs { broker, configs: configs.clone() });
+        }
+
         records.extend(self.deleted_topics.iter().map(|id| MetadataRecord::TopicDeleted { id }));
         records.extend(self.topics.values().map(|topic| MetadataRecord::Topic((**topic).clone())));
-        records.extend(self.catalog.iter().map(|(topic, name, value)| MetadataRecord::CatalogEntry {
-            topic,
-            name: name.to_owned(),
-            value: Some(value.clone()),
-        }));
-        let definitions = self.definitions.clone().into_iter();
-        records
-            .extend(definitions.map(|(key, value)| MetadataRecord::Definition { key, value: Some(value) }));
-        let mirrors = self.mirrors.clone().into_iter();
-        records.extend(mirrors.map(|(key, value)| MetadataRecord::MirrorEntry { key, value: Some(value) }));
+
+        for (topic, name, value) in self.catalog.iter() {
+            records.push(MetadataRecord::CatalogEntry {
+                topic,
+                name: name.to_owned(),
+                value: Some(value.clone()),
+            });
+        }
+        for (key, value) in &self.definitions {
+            records.push(MetadataRecord::Definition { key: key.clone(), value: Some(value.clone()) });
+        }
+        for (key, value) in &self.mirrors {
+            records.push(MetadataRecord::MirrorEntry { key: key.clone(), value: Some(value.clone()) });
+        }
         records
     }
 }

@@ -67,20 +67,13 @@ fn records_survive_their_encoding() {
         MetadataRecord::Definition { key: "k".into(), value: None },
         MetadataRecord::Definition { key: "k".into(), value: Some("v".into()) },
         MetadataRecord::CatalogEntry { topic: Uuid::max(), name: "n".to_owned(), value: None },
-        MetadataRecord::CatalogEntry {
-            topic: Uuid::max(),
-            name: "n".to_owned(),
-            value: Some("v".into()),
-        },
+        MetadataRecord::CatalogEntry { topic: Uuid::max(), name: "n".to_owned(), value: Some("v".into()) },
         MetadataRecord::ProducerIds { next: 4000 },
         MetadataRecord::Replicas { next: 4000 },
         MetadataRecord::BrokerConfigs { broker: None, configs: configs.clone() },
         MetadataRecord::GroupConfigs { group: "g".to_owned(), configs: configs.clone() },
         MetadataRecord::BrokerConfigs { broker: Some(0), configs },
-        MetadataRecord::Features(FeatureLevels {
-            epoch: 3,
-            levels: BTreeMap::from([("a".to_owned(), 1)]),
-        }),
+        MetadataRecord::Features(FeatureLevels { epoch: 3, levels: BTreeMap::from([("a".to_owned(), 1)]) }),
     ];
     for record in records {
         let bytes = record.encode();

@@ -18,9 +18,11 @@ pub(crate) struct Tombstones {
 
 impl Tombstones {
     pub(super) fn insert(&mut self, id: Uuid) {
-        if self.ids.insert(id).is_none() {
+        let is_new = self.ids.insert(id).is_none();
+        if is_new {
             self.oldest_first.push_back(id);
         }
+
         if self.len() > MAX_TOMBSTONES.get()
             && let Some(oldest) = self.oldest_first.pop_front()
         {

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
-use log_store::ReplicaId;
+use log_store::{ReplicaId, config::DELETION_PROTECTION};
 use uuid::Uuid;
 
 use super::{Configs, MetadataError};
@@ -45,28 +45,127 @@ pub(crate) struct Moves {
     pub(crate) former_factor: Option<usize>,
 }
 
+impl Moves {
+    /// Whether a reassignment is adding the replica. One that is `joining` but not `added` only stays, because its
+    /// removal was cancelled.
+    pub(super) fn is_adding(&self, replica: ReplicaId) -> bool {
+        self.joining.contains(&replica) && self.added.contains(&replica)
+    }
+
+    fn is_moving(&self, replica: ReplicaId) -> bool {
+        self.joining.contains(&replica) || self.leaving.contains(&replica)
+    }
+
+    /// A cancellation puts a replica that was being added into both `joining` and `leaving`. It puts one that was being
+    /// removed into `joining`, but not into `added`.
+    fn is_cancelled(&self, replica: ReplicaId) -> bool {
+        self.joining.contains(&replica) && (self.leaving.contains(&replica) || !self.added.contains(&replica))
+    }
+}
+
+/// The replica assignment.
 impl TopicInfo {
-    /// The first replica ID, if all IDs are consecutive.
-    pub(super) fn first_replica(&self) -> Option<ReplicaId> {
-        let mut numbers = self.replicas.iter().flatten();
-        let first = numbers.next().copied().unwrap_or(ReplicaId(0));
-        numbers.zip(first.0 + 1..).all(|(replica, next)| replica.0 == next).then_some(first)
+    /// The indexes of all partitions.
+    pub(crate) fn indexes(&self) -> Range<i32> {
+        0..i32::try_from(self.partitions.len()).unwrap_or(i32::MAX)
     }
 
     /// All replicas of a partition, the preferred leader first.
     pub(crate) fn replicas_of(&self, partition: i32) -> &[ReplicaId] {
-        usize::try_from(partition).ok().and_then(|at| self.replicas.get(at)).map_or(&[], Vec::as_slice)
+        let Ok(index) = usize::try_from(partition) else { return &[] };
+        self.replicas.get(index).map_or(&[], Vec::as_slice)
+    }
+
+    /// The nodes of [`Self::replicas_of`], in the same order.
+    fn nodes_of(&self, partition: i32) -> &[i32] {
+        let Ok(index) = usize::try_from(partition) else { return &[] };
+        self.partitions.get(index).map_or(&[], Vec::as_slice)
+    }
+
+    /// The nodes that host those replicas of a partition that meet `condition`.
+    fn nodes_where(
+        &self,
+        partition: i32,
+        condition: impl Fn(ReplicaId) -> bool,
+    ) -> impl Iterator<Item = i32> {
+        let assignment = self.nodes_of(partition).iter().zip(self.replicas_of(partition));
+        assignment.filter(move |(_, replica)| condition(**replica)).map(|(node, _)| *node)
+    }
+
+    /// The replica of a partition on `node`.
+    pub(crate) fn replica(&self, partition: i32, node: i32) -> Option<ReplicaId> {
+        let place = self.nodes_of(partition).iter().position(|other| *other == node)?;
+        self.replicas_of(partition).get(place).copied()
+    }
+
+    /// The node of a partition's replica.
+    pub(crate) fn node_of(&self, partition: i32, replica: ReplicaId) -> Option<i32> {
+        let place = self.replicas_of(partition).iter().position(|other| *other == replica)?;
+        self.nodes_of(partition).get(place).copied()
+    }
+
+    /// The partitions that have a replica on `node`, each with that replica.
+    pub(crate) fn placed_on(&self, node: i32) -> impl Iterator<Item = (i32, ReplicaId)> {
+        self.indexes().filter_map(move |partition| Some((partition, self.replica(partition, node)?)))
+    }
+
+    /// The first replica ID, if all IDs are consecutive.
+    pub(super) fn first_replica(&self) -> Option<ReplicaId> {
+        let mut replicas = self.replicas.iter().flatten();
+        let first = replicas.next().copied().unwrap_or(ReplicaId(0));
+        let are_consecutive = replicas.zip(first.0 + 1..).all(|(replica, expected)| replica.0 == expected);
+        are_consecutive.then_some(first)
     }
 
     /// The initial voters of a partition's Raft group.
     pub(crate) fn initial_voters(&self, partition: i32) -> Vec<ReplicaId> {
-        let replicas = self.replicas_of(partition).iter();
-        replicas.copied().filter(|replica| !self.moves.added.contains(replica)).collect()
+        let replicas = self.replicas_of(partition).iter().copied();
+        replicas.filter(|replica| !self.moves.added.contains(replica)).collect()
     }
 
     /// Whether a replica initializes its Raft group, rather than waiting to be added by a leader.
     pub(crate) fn begins(&self, replica: ReplicaId) -> bool {
         !self.moves.added.contains(&replica) && !self.moves.joining.contains(&replica)
+    }
+
+    /// Whether a user has assigned a partition's replicas explicitly.
+    pub fn is_pinned(&self, partition: i32) -> bool {
+        self.moves.pinned.contains(&partition)
+    }
+
+    /// A partition's replication factor before `alluvium recover` dropped replicas, or 0 if none were dropped. An explicit
+    /// assignment caps it.
+    pub fn former_factor(&self, partition: i32) -> usize {
+        let factor = self.moves.former_factor.unwrap_or(0);
+        if self.is_pinned(partition) { factor.min(self.wanted(partition).count()) } else { factor }
+    }
+}
+
+/// Reassignments.
+impl TopicInfo {
+    /// Whether no partition of the topic is being reassigned.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.moves.joining.is_empty() && self.moves.leaving.is_empty()
+    }
+
+    /// Whether a partition is being reassigned.
+    pub fn is_moving(&self, partition: i32) -> bool {
+        !self.is_settled() && self.replicas_of(partition).iter().any(|replica| self.moves.is_moving(*replica))
+    }
+
+    /// Whether a partition's reassignment has already been cancelled. Also true if it has none.
+    pub(crate) fn is_reassignment_cancelled(&self, partition: i32) -> bool {
+        let replicas = self.replicas_of(partition).iter().copied();
+        let mut moving = replicas.filter(|replica| self.moves.is_moving(*replica));
+        moving.all(|replica| self.moves.is_cancelled(replica))
+    }
+
+    /// Two lists of node IDs for a partition: the replicas that a reassignment is adding, and those that it is removing.
+    pub fn moving(&self, partition: i32) -> (Vec<i32>, Vec<i32>) {
+        let nodes_among = |replicas: &BTreeSet<ReplicaId>| {
+            self.nodes_where(partition, |replica| replicas.contains(&replica)).collect()
+        };
+        (nodes_among(&self.moves.joining), nodes_among(&self.moves.leaving))
     }
 
     /// A partition's target replicas after any reassignment, preferred leader first.
@@ -75,84 +174,19 @@ impl TopicInfo {
         replicas.filter(|replica| !self.moves.leaving.contains(replica))
     }
 
-    /// Whether a partition is being reassigned.
-    pub fn is_moving(&self, partition: i32) -> bool {
-        let moves = |replica: &ReplicaId| {
-            self.moves.joining.contains(replica) || self.moves.leaving.contains(replica)
-        };
-        !self.is_settled() && self.replicas_of(partition).iter().any(moves)
-    }
-
-    /// Whether a partition's reassignment has already been cancelled. After a cancellation, a replica that was being
-    /// added is in both `joining` and `leaving`. A replica that was being removed is in `joining` but not in `added`.
-    pub(crate) fn is_reassignment_cancelled(&self, partition: i32) -> bool {
-        let Moves { added, joining, leaving, .. } = &self.moves;
-        let moving = self.replicas_of(partition).iter();
-        let mut moving = moving.filter(|it| joining.contains(it) || leaving.contains(it));
-        moving.all(|it| joining.contains(it) && (leaving.contains(it) || !added.contains(it)))
+    /// The nodes that will host a partition once any ongoing reassignment completes.
+    pub(crate) fn wanted_nodes(&self, partition: i32) -> impl Iterator<Item = i32> + '_ {
+        self.nodes_where(partition, |replica| !self.moves.leaving.contains(&replica))
     }
 
     /// The nodes that host a partition's replicas, excluding those that an ongoing reassignment is adding.
     pub(crate) fn counted_nodes(&self, partition: i32) -> impl Iterator<Item = i32> + '_ {
-        let nodes = usize::try_from(partition).ok().and_then(|at| self.partitions.get(at));
-        let placed = nodes.into_iter().flatten().copied().zip(self.replicas_of(partition));
-        let Moves { added, joining, .. } = &self.moves;
-        placed.filter(|(_, it)| !(joining.contains(it) && added.contains(it))).map(|(node, _)| node)
+        self.nodes_where(partition, |replica| !self.moves.is_adding(replica))
     }
+}
 
-    /// A partition's replication factor before `alluvium recover` dropped replicas, or 0 if none were dropped.
-    pub fn former_factor(&self, partition: i32) -> usize {
-        let factor = self.moves.former_factor.unwrap_or(0);
-        if self.is_pinned(partition) { factor.min(self.wanted(partition).count()) } else { factor }
-    }
-
-    /// The nodes that will host a partition once any ongoing reassignment completes.
-    pub(crate) fn wanted_nodes(&self, partition: i32) -> impl Iterator<Item = i32> + '_ {
-        let nodes = usize::try_from(partition).ok().and_then(|at| self.partitions.get(at));
-        let placed = nodes.into_iter().flatten().copied().zip(self.replicas_of(partition));
-        placed.filter(|(_, replica)| !self.moves.leaving.contains(replica)).map(|(node, _)| node)
-    }
-
-    /// Whether a user has assigned a partition's replicas explicitly.
-    pub fn is_pinned(&self, partition: i32) -> bool {
-        self.moves.pinned.contains(&partition)
-    }
-
-    /// The indexes of all partitions.
-    pub(crate) fn indexes(&self) -> Range<i32> {
-        0..i32::try_from(self.partitions.len()).unwrap_or(i32::MAX)
-    }
-
-    /// Whether no partition of the topic is being reassigned.
-    pub(crate) fn is_settled(&self) -> bool {
-        self.moves.joining.is_empty() && self.moves.leaving.is_empty()
-    }
-
-    /// Returns two lists of node IDs for a partition: the replicas that a reassignment is adding, and those that it is
-    /// removing.
-    pub fn moving(&self, partition: i32) -> (Vec<i32>, Vec<i32>) {
-        let nodes = usize::try_from(partition).ok().and_then(|at| self.partitions.get(at));
-        let placed = || nodes.into_iter().flatten().zip(self.replicas_of(partition));
-        let among = |set: &BTreeSet<ReplicaId>| {
-            placed().filter(|(_, replica)| set.contains(replica)).map(|(node, _)| *node).collect()
-        };
-        (among(&self.moves.joining), among(&self.moves.leaving))
-    }
-
-    /// The replica of a partition on `node`.
-    pub(crate) fn replica(&self, partition: i32, node: i32) -> Option<ReplicaId> {
-        let partition = usize::try_from(partition).ok()?;
-        let place = self.partitions.get(partition)?.iter().position(|replica| *replica == node)?;
-        self.replicas.get(partition)?.get(place).copied()
-    }
-
-    /// The node of a partition's replica.
-    pub(crate) fn node_of(&self, partition: i32, replica: ReplicaId) -> Option<i32> {
-        let partition = usize::try_from(partition).ok()?;
-        let place = self.replicas.get(partition)?.iter().position(|it| *it == replica)?;
-        self.partitions.get(partition)?.get(place).copied()
-    }
-
+/// Configs and other properties.
+impl TopicInfo {
     /// See `NewTopic::is_automatic`. The version in the topic's UUID stores that, so that older releases preserve it.
     pub fn is_automatic(&self) -> bool {
         self.id.get_version() == Some(uuid::Version::Custom)
@@ -160,27 +194,23 @@ impl TopicInfo {
 
     /// Whether the topic keeps the unfinished records of the share group that has its name.
     pub fn has_queue(&self) -> bool {
-        self.configs.get("jobs.enable").is_some_and(|it| it == "true")
-            || self
-                .configs
-                .get("retention.wait.for.groups")
-                .is_some_and(|all| all.split(',').any(|it| *it.trim() == *self.name))
+        if self.is_enabled("jobs.enable") {
+            return true;
+        }
+        let Some(groups) = self.configs.get("retention.wait.for.groups") else { return false };
+        groups.split(',').any(|group| group.trim() == &*self.name)
     }
 
     /// Fails if the topic is protected against deletion and trimming.
     pub fn require_unprotected(&self) -> Result<(), MetadataError> {
-        match self.configs.get(log_store::config::DELETION_PROTECTION).is_some_and(|it| it == "true") {
-            true => Err(MetadataError::Protected(self.name.to_string())),
-            false => Ok(()),
+        if self.is_enabled(DELETION_PROTECTION) {
+            return Err(MetadataError::Protected(self.name.to_string()));
         }
+        Ok(())
     }
 
-    /// Partitions that have a replica on `node`.
-    pub(crate) fn placed_on(&self, node: i32) -> impl Iterator<Item = (i32, ReplicaId)> {
-        (0..self.partitions.len()).filter_map(move |partition| {
-            let partition = i32::try_from(partition).ok()?;
-            Some((partition, self.replica(partition, node)?))
-        })
+    fn is_enabled(&self, config: &str) -> bool {
+        self.configs.get(config).is_some_and(|value| value == "true")
     }
 }
 

@@ -74,7 +74,7 @@ impl Acl {
     /// Whether this ACL's pattern matches the resource name.
     pub fn covers(&self, name: &str) -> bool {
         match self.pattern {
-            Pattern::Literal => [name, EVERY].contains(&&*self.name),
+            Pattern::Literal => &*self.name == name || &*self.name == EVERY,
             Pattern::Prefixed => name.starts_with(&*self.name),
         }
     }
@@ -84,15 +84,19 @@ impl Acl {
 impl fmt::Display for Acl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { resource_type, pattern, name, principal, host, operation, permission } = self;
-        let rest = if *pattern == Pattern::Prefixed { "*" } else { "" };
+        let wildcard = if *pattern == Pattern::Prefixed { "*" } else { "" };
         write!(
             f,
-            "{} {principal} {} {}:{name}{rest}",
+            "{} {principal} {} {}:{name}{wildcard}",
             permission.name(),
             operation.name(),
             resource_type.name()
         )?;
-        if &**host == EVERY { Ok(()) } else { write!(f, " from {host}") }
+
+        if &**host != EVERY {
+            write!(f, " from {host}")?;
+        }
+        Ok(())
     }
 }
 
@@ -102,6 +106,7 @@ pub type ByPrincipal = OrdMap<Arc<str>, Vec<Acl>>;
 /// All ACLs. No inner map or list is empty, and the lists are sorted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Acls {
+    /// By resource type and pattern type, and then by resource name.
     patterns: OrdMap<(ResourceType, Pattern), OrdMap<Arc<str>, ByPrincipal>>,
     count: usize,
 }
@@ -110,8 +115,9 @@ impl Acls {
     /// Adds an ACL unless it already exists.
     pub fn add(&mut self, acl: Acl) {
         let names = self.patterns.entry((acl.resource_type, acl.pattern)).or_default();
-        let list =
-            names.entry(Arc::clone(&acl.name)).or_default().entry(Arc::clone(&acl.principal)).or_default();
+        let principals = names.entry(Arc::clone(&acl.name)).or_default();
+        let list = principals.entry(Arc::clone(&acl.principal)).or_default();
+
         if let Err(at) = list.binary_search(&acl) {
             list.insert(at, acl);
             self.count += 1;
@@ -125,8 +131,10 @@ impl Acls {
         let Some(principals) = names.get_mut(&acl.name) else { return };
         let Some(list) = principals.get_mut(&acl.principal) else { return };
         let Ok(at) = list.binary_search(acl) else { return };
+
         list.remove(at);
         self.count -= 1;
+
         if list.is_empty() {
             principals.remove(&acl.principal);
         }
@@ -161,21 +169,30 @@ impl Acls {
     ) -> impl Iterator<Item = &'a ByPrincipal> {
         let literal = self.patterns.get(&(resource_type, Pattern::Literal));
         let prefixed = self.patterns.get(&(resource_type, Pattern::Prefixed));
+
+        let literal_matches = [name, EVERY].into_iter().filter_map(move |name| literal?.get(name));
         let mut rest = name;
-        // Find the greatest key <= `rest`. If it is not a prefix of `rest`, no matching key can be longer than their
-        // common prefix.
-        let prefixes = std::iter::from_fn(move || {
-            while !rest.is_empty() {
-                let (key, acls) = prefixed?.get_prev(rest)?;
-                let common = key.bytes().zip(rest.bytes()).take_while(|(left, right)| left == right).count();
-                let is_prefix = common == key.len();
-                rest = &rest[..rest.floor_char_boundary(common.saturating_sub(is_prefix.into()))];
-                if is_prefix {
-                    return Some(acls);
-                }
-            }
-            None
-        });
-        [name, EVERY].into_iter().filter_map(move |name| literal?.get(name)).chain(prefixes)
+        let prefix_matches = std::iter::from_fn(move || next_prefix_match(prefixed?, &mut rest));
+        literal_matches.chain(prefix_matches)
     }
+}
+
+/// The ACLs of the longest key that is a prefix of `name`. Shortens `name`, so that the next call finds the next longest.
+fn next_prefix_match<'a>(
+    by_prefix: &'a OrdMap<Arc<str>, ByPrincipal>,
+    name: &mut &str,
+) -> Option<&'a ByPrincipal> {
+    while !name.is_empty() {
+        // The greatest key that is not above the name.
+        let (key, acls) = by_prefix.get_prev(*name)?;
+        let common = key.bytes().zip(name.bytes()).take_while(|(left, right)| left == right).count();
+
+        if common == key.len() {
+            *name = &name[..name.floor_char_boundary(common.saturating_sub(1))];
+            return Some(acls);
+        }
+        // No matching key can be longer than what this key and the name have in common.
+        *name = &name[..name.floor_char_boundary(common)];
+    }
+    None
 }

@@ -4,20 +4,33 @@ use std::{io, sync::Arc};
 
 use bytes::{Buf, BufMut, BytesMut};
 
-use super::{get_bytes, get_text, malformed, put_bytes, put_text};
+use super::{
+    fields::{get_bytes, get_text, malformed, put_bytes, put_text},
+    kind,
+};
 use crate::metadata::access::{
     AccessChange, AccessKey, Credential, Entity, Part, Quota, Rate, Scram, Secret,
     acl::{Acl, Operation, Pattern, Permission, ResourceType},
 };
 
-pub(super) fn kind(change: &AccessChange) -> u16 {
+// The first byte of a quota entity's component.
+const PART_ABSENT: u8 = 0;
+const PART_DEFAULT: u8 = 1;
+const PART_NAMED: u8 = 2;
+
+/// This iteration count stands for a removed credential.
+const NO_CREDENTIAL: u32 = 0;
+/// This rate stands for a removed quota.
+const NO_QUOTA: f64 = 0.0;
+
+pub(super) fn kind_of(change: &AccessChange) -> u16 {
     match change {
-        AccessChange::Credential(..) => 10,
-        AccessChange::DecoyKey(_) => 11,
-        AccessChange::AclAdded(_) => 12,
-        AccessChange::AclRemoved(_) => 13,
-        AccessChange::Quota(..) => 14,
-        AccessChange::Key(..) => 19,
+        AccessChange::Credential(..) => kind::CREDENTIAL,
+        AccessChange::DecoyKey(_) => kind::DECOY_KEY,
+        AccessChange::AclAdded(_) => kind::ACL_ADDED,
+        AccessChange::AclRemoved(_) => kind::ACL_REMOVED,
+        AccessChange::Quota(..) => kind::QUOTA,
+        AccessChange::Key(..) => kind::ACCESS_KEY,
     }
 }
 
@@ -26,35 +39,19 @@ pub(super) fn put(out: &mut BytesMut, change: &AccessChange) {
         AccessChange::Credential(user, scram, credential) => {
             put_text(out, user);
             out.put_i8(*scram as i8);
-            out.put_u32(credential.as_ref().map_or(0, |credential| credential.iterations));
-            credential.iter().for_each(|it| out.put_u64(it.user_id));
-            for secret in credential.iter().flat_map(|it| [&it.salt, &it.stored_key, &it.server_key]) {
-                put_bytes(out, &secret.0);
+            match credential {
+                Some(credential) => put_credential(out, credential),
+                None => out.put_u32(NO_CREDENTIAL),
             }
         }
         AccessChange::DecoyKey(key) => put_bytes(out, &key.0),
-        AccessChange::AclAdded(acl) | AccessChange::AclRemoved(acl) => {
-            out.put_slice(&[
-                acl.resource_type as u8,
-                acl.pattern as u8,
-                acl.operation as u8,
-                acl.permission as u8,
-            ]);
-            [&acl.name, &acl.principal, &acl.host].into_iter().for_each(|text| put_text(out, text));
-        }
-        AccessChange::Quota(Entity { user, client, ip }, quota, rate) => {
-            for part in [user, client, ip] {
-                match part {
-                    Part::Absent => out.put_u8(0),
-                    Part::Default => out.put_u8(1),
-                    Part::Named(name) => {
-                        out.put_u8(2);
-                        put_text(out, name);
-                    }
-                }
-            }
+        AccessChange::AclAdded(acl) | AccessChange::AclRemoved(acl) => put_acl(out, acl),
+        AccessChange::Quota(entity, quota, rate) => {
+            put_part(out, &entity.user);
+            put_part(out, &entity.client);
+            put_part(out, &entity.ip);
             out.put_i8(*quota as i8);
-            out.put_f64(rate.map_or(0.0, Rate::value));
+            out.put_f64(rate.map_or(NO_QUOTA, Rate::value));
         }
         AccessChange::Key(id, key) => {
             put_text(out, id);
@@ -69,53 +66,81 @@ pub(super) fn put(out: &mut BytesMut, change: &AccessChange) {
     }
 }
 
-/// Decodes the body of a record of kind 10 to 14, or 19.
-pub(super) fn get(bytes: &mut &[u8], kind: u16) -> io::Result<AccessChange> {
-    Ok(match kind {
-        10 => AccessChange::Credential(
-            get_name(bytes)?,
-            get_number(bytes, Scram::from_number)?,
-            get_credential(bytes)?,
-        ),
-        11 => AccessChange::DecoyKey(Secret(get_bytes(bytes)?)),
-        12 => AccessChange::AclAdded(get_acl(bytes)?),
-        13 => AccessChange::AclRemoved(get_acl(bytes)?),
-        19 => AccessChange::Key(get_name(bytes)?, get_key(bytes)?),
-        _ => {
-            let entity = Entity { user: get_part(bytes)?, client: get_part(bytes)?, ip: get_part(bytes)? };
-            AccessChange::Quota(
-                entity,
-                get_number(bytes, Quota::from_number)?,
-                Rate::new(bytes.try_get_f64()?),
-            )
+fn put_credential(out: &mut BytesMut, credential: &Credential) {
+    out.put_u32(credential.iterations);
+    out.put_u64(credential.user_id);
+    put_bytes(out, &credential.salt.0);
+    put_bytes(out, &credential.stored_key.0);
+    put_bytes(out, &credential.server_key.0);
+}
+
+fn put_acl(out: &mut BytesMut, acl: &Acl) {
+    out.put_i8(acl.resource_type as i8);
+    out.put_i8(acl.pattern as i8);
+    out.put_i8(acl.operation as i8);
+    out.put_i8(acl.permission as i8);
+    put_text(out, &acl.name);
+    put_text(out, &acl.principal);
+    put_text(out, &acl.host);
+}
+
+fn put_part(out: &mut BytesMut, part: &Part) {
+    match part {
+        Part::Absent => out.put_u8(PART_ABSENT),
+        Part::Default => out.put_u8(PART_DEFAULT),
+        Part::Named(name) => {
+            out.put_u8(PART_NAMED);
+            put_text(out, name);
         }
-    })
-}
-
-fn get_credential(bytes: &mut &[u8]) -> io::Result<Option<Credential>> {
-    let iterations @ 1.. = bytes.try_get_u32()? else { return Ok(None) };
-    let user_id = bytes.try_get_u64()?;
-    let mut secret = || get_bytes(bytes).map(Secret);
-    Ok(Some(Credential {
-        user_id,
-        iterations,
-        salt: secret()?,
-        stored_key: secret()?,
-        server_key: secret()?,
-    }))
-}
-
-fn get_key(bytes: &mut &[u8]) -> io::Result<Option<AccessKey>> {
-    match bytes.try_get_u8()? {
-        0 => return Ok(None),
-        1 => {}
-        other => return Err(malformed(format!("unknown access key state {other}"))),
     }
-    let (user, user_id, created_ms) = (get_name(bytes)?, bytes.try_get_u64()?, bytes.try_get_i64()?);
-    Ok(Some(AccessKey { user, user_id, created_ms, secret: Secret(get_bytes(bytes)?) }))
 }
 
-fn get_acl(bytes: &mut &[u8]) -> io::Result<Acl> {
+pub(super) fn get_credential_change(bytes: &mut &[u8]) -> io::Result<AccessChange> {
+    let user = get_name(bytes)?;
+    let scram = get_number(bytes, Scram::from_number)?;
+
+    let credential = match bytes.try_get_u32()? {
+        NO_CREDENTIAL => None,
+        iterations => Some(Credential {
+            iterations,
+            user_id: bytes.try_get_u64()?,
+            salt: get_secret(bytes)?,
+            stored_key: get_secret(bytes)?,
+            server_key: get_secret(bytes)?,
+        }),
+    };
+    Ok(AccessChange::Credential(user, scram, credential))
+}
+
+pub(super) fn get_key_change(bytes: &mut &[u8]) -> io::Result<AccessChange> {
+    let id = get_name(bytes)?;
+
+    let exists = bytes.try_get_u8()?;
+    let key = match exists {
+        0 => None,
+        1 => Some(AccessKey {
+            user: get_name(bytes)?,
+            user_id: bytes.try_get_u64()?,
+            created_ms: bytes.try_get_i64()?,
+            secret: get_secret(bytes)?,
+        }),
+        other => return Err(malformed(format!("unknown access key state {other}"))),
+    };
+    Ok(AccessChange::Key(id, key))
+}
+
+pub(super) fn get_quota_change(bytes: &mut &[u8]) -> io::Result<AccessChange> {
+    let entity = Entity { user: get_part(bytes)?, client: get_part(bytes)?, ip: get_part(bytes)? };
+    let quota = get_number(bytes, Quota::from_number)?;
+    let rate = Rate::new(bytes.try_get_f64()?);
+    Ok(AccessChange::Quota(entity, quota, rate))
+}
+
+pub(super) fn get_secret(bytes: &mut &[u8]) -> io::Result<Secret> {
+    get_bytes(bytes).map(Secret)
+}
+
+pub(super) fn get_acl(bytes: &mut &[u8]) -> io::Result<Acl> {
     Ok(Acl {
         resource_type: get_number(bytes, ResourceType::from_number)?,
         pattern: get_number(bytes, Pattern::from_number)?,
@@ -129,9 +154,9 @@ fn get_acl(bytes: &mut &[u8]) -> io::Result<Acl> {
 
 fn get_part(bytes: &mut &[u8]) -> io::Result<Part> {
     match bytes.try_get_u8()? {
-        0 => Ok(Part::Absent),
-        1 => Ok(Part::Default),
-        2 => get_name(bytes).map(Part::Named),
+        PART_ABSENT => Ok(Part::Absent),
+        PART_DEFAULT => Ok(Part::Default),
+        PART_NAMED => get_name(bytes).map(Part::Named),
         other => Err(malformed(format!("unknown quota entity component kind {other}"))),
     }
 }
@@ -140,9 +165,10 @@ fn get_name(bytes: &mut &[u8]) -> io::Result<Arc<str>> {
     get_text(bytes).map(Arc::from)
 }
 
-fn get_number<T>(bytes: &mut &[u8], known: fn(i8) -> Option<T>) -> io::Result<T> {
+fn get_number<T>(bytes: &mut &[u8], from_number: fn(i8) -> Option<T>) -> io::Result<T> {
     let number = bytes.try_get_i8()?;
-    known(number).ok_or_else(|| malformed(format!("{number} is not a valid {}", std::any::type_name::<T>())))
+    from_number(number)
+        .ok_or_else(|| malformed(format!("{number} is not a valid {}", std::any::type_name::<T>())))
 }
 
 #[cfg(test)]
@@ -198,7 +224,9 @@ mod tests {
             image.apply(record);
         }
         let mut again = MetadataImage::default();
-        image.to_records().into_iter().for_each(|record| again.apply(record));
+        for record in image.to_records() {
+            again.apply(record);
+        }
         assert_eq!((again.access.count(), again.access), (4, image.access));
     }
 }
