@@ -31,11 +31,14 @@ use uuid::Uuid;
 
 use crate::{
     ReplicationError,
-    context::{NodeContext, metadata_store::ChangeGuard},
+    context::{
+        NodeContext,
+        metadata_store::{ChangeGuard, NOT_LEADER_EPOCH},
+    },
     membership::Membership,
     metadata::{
-        Configs, MetadataError, MetadataImage, MetadataRecord, Moves, NewTopic, STANDARD_REPLICATION_FACTOR,
-        TopicInfo, features,
+        Configs, MetadataError, MetadataImage, MetadataRecord, Moves, NewTopic, QUEUE_ENDED,
+        STANDARD_REPLICATION_FACTOR, TopicInfo, features,
     },
     partition::replicas::Confirmation::Confirmed,
     tasks,
@@ -45,6 +48,8 @@ use crate::{
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// From this number of partitions on, a topic's record is worth replacing with deltas.
 const LARGE_TOPIC: Threshold<usize> = Threshold::new("large topic", 1..=1000);
+/// The six bits that URL-safe base64 writes as a dash.
+const BASE64_DASH: u8 = 62;
 
 /// Makes metadata changes. Each runs to completion even if its caller is cancelled.
 pub(crate) struct Controller {
@@ -78,7 +83,8 @@ impl Controller {
     ) -> Vec<Result<Arc<TopicInfo>, MetadataError>> {
         let results = self.commit_topics(topics, validate_only).await;
         if !validate_only {
-            self.wait_for_leaders(Vec::from_iter(results.iter().flatten().cloned())).await;
+            let created = results.iter().flatten().cloned().collect();
+            self.wait_for_leaders(created).await;
         }
         results
     }
@@ -95,64 +101,78 @@ impl Controller {
         topics: Vec<NewTopic>,
         validate_only: bool,
     ) -> Vec<Result<Arc<TopicInfo>, MetadataError>> {
-        let (controller, count) = (Arc::clone(self), topics.len());
+        let controller = Arc::clone(self);
+        let count = topics.len();
         let created = self.run_to_completion(async move {
             let change_lock = controller.change_lock().await?;
-            Ok(controller.create_topics_now(&change_lock, topics, validate_only).await)
+            Ok(controller.create_topics_locked(&change_lock, topics, validate_only).await)
         });
-        let fail = |error: MetadataError| (0..count).map(|_| Err(error.clone())).collect();
-        created.await.unwrap_or_else(fail)
+        created.await.unwrap_or_else(|error| vec![Err(error); count])
     }
 
-    async fn create_topics_now(
+    async fn create_topics_locked(
         &self,
         change_lock: &ChangeGuard<'_>,
         topics: Vec<NewTopic>,
         validate_only: bool,
     ) -> Vec<Result<Arc<TopicInfo>, MetadataError>> {
+        // Each topic is planned on an image that has the earlier ones, so that they get different names and replica IDs.
         let mut planned = (*self.context.metadata()).clone();
-        let results: Vec<_> = topics.into_iter().map(|topic| self.plan(&mut planned, topic)).collect();
-        let created: Vec<_> = results.iter().flatten().cloned().collect();
-        if validate_only || created.is_empty() {
+        let mut results = Vec::with_capacity(topics.len());
+        for topic in topics {
+            results.push(self.plan_topic(&mut planned, topic));
+        }
+
+        let accepted: Vec<_> = results.iter().flatten().cloned().collect();
+        if validate_only || accepted.is_empty() {
             return results;
         }
-        let failed = |results: Vec<Result<_, _>>, error: &ReplicationError| {
-            let fail = |_| Err(MetadataError::Replication(error.clone()));
-            results.into_iter().map(|result| result.and_then(fail)).collect()
-        };
-        let raised = (planned.features != self.context.metadata().features)
-            .then(|| MetadataRecord::Features((*planned.features).clone()));
-        let records: Vec<_> = raised
-            .into_iter()
-            .chain(created.iter().map(|topic| MetadataRecord::Topic((**topic).clone())))
-            .collect();
-        let image = match self.context.store.commit(change_lock, &records).await {
-            Ok(image) => image,
-            Err(error) => return failed(results, &error),
-        };
-        let Err(error) = self.context.replicas.reconcile(&image, Confirmed).await.serve().await else {
-            for topic in created {
-                let (partitions, settings) = (topic.partitions.len(), set(&topic.configs));
-                tracing::info!(topic = %topic.name, id = %topic.id, partitions, settings, "topic created");
-                if topic.has_two_replicas() {
-                    tracing::warn!(
-                        topic = %topic.name,
-                        "two replicas tolerate no failure or restart, because writes need a majority; three tolerate one"
-                    );
+
+        if let Err(error) = self.commit_new_topics(change_lock, &planned, &accepted).await {
+            for result in &mut results {
+                if result.is_ok() {
+                    *result = Err(MetadataError::Replication(error.clone()));
                 }
             }
-            return results;
-        };
-        let records: Vec<_> =
-            created.iter().map(|topic| MetadataRecord::TopicDeleted { id: topic.id }).collect();
-        if let Err(error) = self.commit_and_reconcile(change_lock, &records).await {
-            tracing::warn!(%error, "failed to roll back topics that could not be opened; they remain partially created until the next start");
         }
-        failed(results, &error)
+        results
+    }
+
+    /// Commits planned topics and opens their local replicas. Deletes the topics again if one cannot be opened.
+    async fn commit_new_topics(
+        &self,
+        change_lock: &ChangeGuard<'_>,
+        planned: &MetadataImage,
+        topics: &[Arc<TopicInfo>],
+    ) -> Result<(), ReplicationError> {
+        let mut records = Vec::new();
+        if planned.features != self.context.metadata().features {
+            records.push(MetadataRecord::Features((*planned.features).clone()));
+        }
+        records.extend(topics.iter().map(|topic| MetadataRecord::Topic((**topic).clone())));
+        let image = self.context.store.commit(change_lock, &records).await?;
+
+        if let Err(error) = self.reconcile(&image).await {
+            let deletions: Vec<_> =
+                topics.iter().map(|topic| MetadataRecord::TopicDeleted { id: topic.id }).collect();
+            if let Err(error) = self.commit_and_reconcile(change_lock, &deletions).await {
+                tracing::warn!(%error, "failed to roll back topics that could not be opened; they remain partially created until the next start");
+            }
+            return Err(error);
+        }
+
+        for topic in topics {
+            log_creation(topic);
+        }
+        Ok(())
     }
 
     /// Adds a topic to the planned image.
-    fn plan(&self, planned: &mut MetadataImage, new: NewTopic) -> Result<Arc<TopicInfo>, MetadataError> {
+    fn plan_topic(
+        &self,
+        planned: &mut MetadataImage,
+        new: NewTopic,
+    ) -> Result<Arc<TopicInfo>, MetadataError> {
         if planned.topics.contains_key(new.name.as_str()) {
             return Err(MetadataError::TopicExists(new.name));
         }
@@ -166,21 +186,22 @@ impl Controller {
         {
             return Err(MetadataError::NameCollision(new.name, other.to_string()));
         }
-        self.required_feature_record(planned, &new.configs)?
-            .into_iter()
-            .for_each(|record| planned.apply(record));
+
+        if let Some(record) = self.required_feature_record(planned, &new.configs)? {
+            planned.apply(record);
+        }
+
+        // A replication factor below the standard one counts as deliberate if the cluster has enough nodes for the
+        // standard factor.
+        let fixed = planned.brokers.len() >= STANDARD_REPLICATION_FACTOR
+            && new.partitions.iter().any(|replicas| replicas.len() < STANDARD_REPLICATION_FACTOR);
+        let pinned = if new.is_pinned { (0..).take(new.partitions.len()).collect() } else { BTreeSet::new() };
+
         let topic = TopicInfo {
             name: Arc::from(new.name),
             id: self.new_topic_id(new.is_automatic),
             replicas: planned.number(&new.partitions),
-            moves: Moves {
-                // A replication factor below the standard one counts as deliberate if the cluster has enough nodes for
-                // the standard factor.
-                fixed: planned.brokers.len() >= STANDARD_REPLICATION_FACTOR
-                    && new.partitions.iter().any(|replicas| replicas.len() < STANDARD_REPLICATION_FACTOR),
-                pinned: (0..).take(if new.is_pinned { new.partitions.len() } else { 0 }).collect(),
-                ..Moves::default()
-            },
+            moves: Moves { fixed, pinned, ..Moves::default() },
             partitions: new.partitions,
             configs: new.configs,
         };
@@ -196,28 +217,40 @@ impl Controller {
     /// cannot be renamed, that error is returned, but the topic is still deleted. A protected topic stays, and gets
     /// [`MetadataError::Protected`].
     pub(crate) async fn delete_topics(self: &Arc<Self>, topics: Vec<Uuid>) -> Vec<Result<(), MetadataError>> {
-        let (controller, count) = (Arc::clone(self), topics.len());
-        let deleted = self.run_to_completion(async move {
-            let change_lock = controller.change_lock().await?;
-            let deletable = |id| controller.topic(id).and_then(|it| it.require_unprotected().map(|()| it));
-            let topics: Vec<_> = topics.into_iter().map(deletable).collect();
-            let ids = topics.iter().flatten().map(|topic| topic.id);
-            let mut records: Vec<_> = ids.map(|id| MetadataRecord::TopicDeleted { id }).collect();
-            let image = controller.context.metadata();
-            records.extend(topics.iter().flatten().filter_map(|topic| end_of_queue(&image, topic)));
-            if !records.is_empty() {
-                controller.commit_and_reconcile(&change_lock, &records).await?;
-            }
-            let ends = topics.into_iter().map(|topic| {
-                let topic = topic?;
-                tracing::info!(topic = %topic.name, id = %topic.id, partitions = topic.partitions.len(), "topic deleted");
-                Ok(controller.context.replicas.left(&topic))
-            });
-            let ends: Vec<Result<_, MetadataError>> = ends.collect();
-            drop(change_lock);
-            Ok::<_, MetadataError>(join_all(ends.into_iter().map(|end| async move { Ok(end?.await?) })).await)
-        });
-        deleted.await.unwrap_or_else(|error| (0..count).map(|_| Err(error.clone())).collect())
+        let controller = Arc::clone(self);
+        let count = topics.len();
+        let deleted = self.run_to_completion(async move { controller.delete_and_wait(topics).await });
+        deleted.await.unwrap_or_else(|error| vec![Err(error); count])
+    }
+
+    async fn delete_and_wait(&self, ids: Vec<Uuid>) -> Result<Vec<Result<(), MetadataError>>, MetadataError> {
+        let change_lock = self.change_lock().await?;
+        let topics: Vec<_> = ids.into_iter().map(|id| self.deletable_topic(id)).collect();
+
+        let image = self.context.metadata();
+        let mut records: Vec<_> =
+            topics.iter().flatten().map(|topic| MetadataRecord::TopicDeleted { id: topic.id }).collect();
+        records.extend(topics.iter().flatten().filter_map(|topic| end_of_queue(&image, topic)));
+        if !records.is_empty() {
+            self.commit_and_reconcile(&change_lock, &records).await?;
+        }
+
+        for topic in topics.iter().flatten() {
+            tracing::info!(topic = %topic.name, id = %topic.id, partitions = topic.partitions.len(), "topic deleted");
+        }
+
+        // The removals are looked up under the lock, and awaited without it.
+        let removals: Vec<_> =
+            topics.into_iter().map(|topic| topic.map(|topic| self.context.replicas.left(&topic))).collect();
+        drop(change_lock);
+        let results = removals.into_iter().map(|removal| async move { Ok(removal?.await?) });
+        Ok(join_all(results).await)
+    }
+
+    fn deletable_topic(&self, id: Uuid) -> Result<Arc<TopicInfo>, MetadataError> {
+        let topic = self.topic(id)?;
+        topic.require_unprotected()?;
+        Ok(topic)
     }
 
     /// [`Controller::delete_topics`] for one topic.
@@ -243,13 +276,16 @@ impl Controller {
             let change_lock = controller.change_lock().await.map_err(MetadataError::from)?;
             let topic = controller.topic(topic)?;
             let configs = change(&topic.configs)?;
-            let Some(changes) = changes(&topic.configs, &configs) else { return Ok(topic) };
+            let Some(changes) = describe_changes(&topic.configs, &configs) else { return Ok(topic) };
+
             let altered = TopicInfo { configs, ..(*topic).clone() };
-            let mut records = Vec::from_iter(
+            let mut records = Vec::new();
+            records.extend(
                 controller.required_feature_record(&controller.context.metadata(), &altered.configs)?,
             );
             records.push(MetadataRecord::Topic(altered.clone()));
             controller.commit_and_reconcile(&change_lock, &records).await.map_err(MetadataError::from)?;
+
             tracing::info!(topic = %topic.name, changes, "topic altered");
             Ok(Arc::new(altered))
         })
@@ -271,10 +307,13 @@ impl Controller {
         self.run_to_completion(async move {
             let change_lock = controller.change_lock().await.map_err(MetadataError::from)?;
             let image = controller.context.metadata();
-            let configs = change(image.broker_configs(broker))?;
-            let Some(changes) = changes(image.broker_configs(broker), &configs) else { return Ok(()) };
+            let before = image.broker_configs(broker);
+            let configs = change(before)?;
+            let Some(changes) = describe_changes(before, &configs) else { return Ok(()) };
+
             let record = MetadataRecord::BrokerConfigs { broker, configs };
             controller.commit_and_reconcile(&change_lock, &[record]).await.map_err(MetadataError::from)?;
+
             let broker = broker.map_or("all".to_owned(), |broker| broker.to_string());
             tracing::info!(broker, changes, "broker settings altered");
             Ok(())
@@ -296,15 +335,14 @@ impl Controller {
             let change_lock = controller.change_lock().await.map_err(MetadataError::from)?;
             let before = controller.context.metadata().group_configs.get(&group).cloned().unwrap_or_default();
             let configs = change(&before)?;
-            let Some(changes) = changes(&before, &configs) else { return Ok(()) };
-            let needs_jobs = features::JOB_GROUP_SETTINGS.iter().any(|name| configs.contains_key(*name));
-            let needed = [features::GROUPS].into_iter().chain(needs_jobs.then_some(features::JOBS));
-            let needed = needed
-                .chain(configs.contains_key(features::OVERRIDES_DECLARATION).then_some(features::POLICIES));
-            let mut records =
-                Vec::from_iter(controller.first_use_of(&controller.context.metadata(), needed)?);
+            let Some(changes) = describe_changes(&before, &configs) else { return Ok(()) };
+
+            let mut records = Vec::new();
+            records
+                .extend(controller.first_use_of(&controller.context.metadata(), group_features(&configs))?);
             records.push(MetadataRecord::GroupConfigs { group: group.clone(), configs });
             controller.commit_and_reconcile(&change_lock, &records).await.map_err(MetadataError::from)?;
+
             tracing::info!(group, changes, "group settings altered");
             Ok(())
         })
@@ -319,17 +357,22 @@ impl Controller {
         image: &MetadataImage,
         configs: &Configs,
     ) -> Result<Option<MetadataRecord>, MetadataError> {
-        let needed = [
+        let features_of_settings = [
             (QUEUE_SETTINGS, features::QUEUES),
             (JOB_SETTINGS, features::JOBS),
             (SCHEMA_SETTINGS, features::SCHEMAS),
             (RETENTION_SETTINGS, features::RETENTION),
             (MIRROR_SETTINGS, features::MIRRORS),
             (CACHING_SETTINGS, features::WRITE_CACHING),
-        ]
-        .into_iter();
-        let needed = needed.filter(|(settings, _)| settings.iter().any(|it| configs.contains_key(it.name)));
-        self.first_use_of(image, needed.map(|(_, feature)| feature))
+        ];
+
+        let mut needed = Vec::new();
+        for (settings, feature) in features_of_settings {
+            if settings.iter().any(|setting| configs.contains_key(setting.name)) {
+                needed.push(feature);
+            }
+        }
+        self.first_use_of(image, needed)
     }
 
     /// Grows a topic to `total` partitions. `added` lists the replicas (node IDs) of each new partition, and
@@ -354,26 +397,41 @@ impl Controller {
             if added.is_empty() || before + added.len() != total {
                 return Err(MetadataError::PartitionCount { current: before, wanted: total });
             }
+
             let mut larger = (*topic).clone();
             larger.replicas.extend(controller.context.metadata().number(&added));
             larger.partitions.extend(added);
             if is_pinned {
                 larger.moves.pinned.extend(larger.indexes().skip(before));
             }
-            let image = controller.context.store.commit(&change_lock, &[MetadataRecord::Topic(larger.clone())]).await?;
-            if let Err(error) = controller.context.replicas.reconcile(&image, Confirmed).await.serve().await {
-                if let Err(error) = controller.commit_and_reconcile(&change_lock, &[MetadataRecord::Topic((*topic).clone())]).await {
-                    tracing::warn!(topic = %topic.name, %error, "failed to roll back partitions that could not be opened; they remain partially created");
-                }
-                return Err(error.into());
-            }
+            controller.commit_new_partitions(&change_lock, &topic, &larger).await?;
             drop(change_lock);
+
             let larger = Arc::new(larger);
             controller.membership.led(std::slice::from_ref(&larger), LEADER_WAIT_TIMEOUT).await;
             tracing::info!(topic = %topic.name, before, now = total, "partitions added");
             Ok(larger)
         })
         .await
+    }
+
+    /// Commits a topic with more partitions and opens their local replicas. Goes back to `before` if one cannot be opened.
+    async fn commit_new_partitions(
+        &self,
+        change_lock: &ChangeGuard<'_>,
+        before: &TopicInfo,
+        larger: &TopicInfo,
+    ) -> Result<(), ReplicationError> {
+        let image = self.context.store.commit(change_lock, &[MetadataRecord::Topic(larger.clone())]).await?;
+
+        if let Err(error) = self.reconcile(&image).await {
+            let rollback = [MetadataRecord::Topic(before.clone())];
+            if let Err(error) = self.commit_and_reconcile(change_lock, &rollback).await {
+                tracing::warn!(topic = %before.name, %error, "failed to roll back partitions that could not be opened; they remain partially created");
+            }
+            return Err(error);
+        }
+        Ok(())
     }
 
     /// The record that enables topic deltas, if `records` reassign a large topic and all nodes support deltas. Smaller
@@ -386,8 +444,12 @@ impl Controller {
             _ => false,
         };
         let sets_levels = records.iter().any(|record| matches!(record, MetadataRecord::Features(_)));
-        (!sets_levels && records.iter().any(is_large_move))
-            .then(|| self.first_use(features::ASSIGNMENTS).ok()?)?
+        if sets_levels || !records.iter().any(is_large_move) {
+            return None;
+        }
+
+        // If the level cannot be raised, the whole topic is written.
+        self.first_use(features::ASSIGNMENTS).unwrap_or(None)
     }
 
     /// Runs a change to completion, even if the caller is cancelled.
@@ -403,11 +465,13 @@ impl Controller {
     /// so any such change is applied before returning.
     pub(crate) async fn change_lock(&self) -> Result<ChangeGuard<'_>, ReplicationError> {
         let change_lock = self.context.store.change_lock().await;
-        if *change_lock < 0 {
+        if *change_lock == NOT_LEADER_EPOCH {
             return Err(self.context.metadata.reject());
         }
+
         if self.context.store.is_behind() {
-            self.context.replicas.reconcile(&self.context.store.advance()?, Confirmed).await.serve().await?;
+            let image = self.context.store.advance()?;
+            self.reconcile(&image).await?;
         }
         Ok(change_lock)
     }
@@ -418,9 +482,16 @@ impl Controller {
         change_lock: &ChangeGuard<'_>,
         records: &[MetadataRecord],
     ) -> Result<(), ReplicationError> {
-        let raised = self.deltas_for(records).map(|raise| [&[raise], records].concat());
-        let image = self.context.store.commit(change_lock, raised.as_deref().unwrap_or(records)).await?;
-        self.context.replicas.reconcile(&image, Confirmed).await.serve().await
+        let with_feature = self.deltas_for(records).map(|feature| [&[feature], records].concat());
+        let records = with_feature.as_deref().unwrap_or(records);
+
+        let image = self.context.store.commit(change_lock, records).await?;
+        self.reconcile(&image).await
+    }
+
+    /// Makes the local replicas match `image`, and waits until the new ones are online.
+    async fn reconcile(&self, image: &Arc<MetadataImage>) -> Result<(), ReplicationError> {
+        self.context.replicas.reconcile(image, Confirmed).await.serve().await
     }
 
     fn topic(&self, id: Uuid) -> Result<Arc<TopicInfo>, MetadataError> {
@@ -430,14 +501,17 @@ impl Controller {
     /// A random topic ID. Avoids IDs whose base64 form starts with a dash, which Kafka's tools would parse as an
     /// option.
     fn new_topic_id(&self, is_automatic: bool) -> Uuid {
+        let version = if is_automatic { uuid::Version::Custom } else { uuid::Version::Random };
         loop {
-            let (high, low) = ((self.context.options.entropy)(), (self.context.options.entropy)());
+            let high = (self.context.options.entropy)();
+            let low = (self.context.options.entropy)();
             let id = uuid::Builder::from_u128(u128::from(high) << 64 | u128::from(low))
-                .with_version(if is_automatic { uuid::Version::Custom } else { uuid::Version::Random })
+                .with_version(version)
                 .with_variant(uuid::Variant::RFC4122)
                 .into_uuid();
-            // Skip IDs whose URL-safe base64 form starts with a dash. That is the case if the top six bits equal 62.
-            if id.as_bytes()[0] >> 2 != 62 {
+
+            let first_six_bits = id.as_bytes()[0] >> 2;
+            if first_six_bits != BASE64_DASH {
                 return id;
             }
         }
@@ -452,37 +526,65 @@ impl Controller {
     /// Like `Self::handles_metadata_changes`, but returns a guard. Transferring the controller role could make a
     /// metadata change in progress fail, so transfers wait while the guard is held.
     pub(crate) async fn controller_guard(&self) -> Option<impl Drop + '_> {
-        let kept = self.controller_guard.read().await;
+        let guard = self.controller_guard.read().await;
+
         // Return `None` if this node is the controller but has no quorum. The request then waits for a quorum, as it
         // would on any other node.
-        (self.context.peer_transport.is_none() || self.membership.is_active_controller()).then_some(kept)
+        (self.context.peer_transport.is_none() || self.membership.is_active_controller()).then_some(guard)
     }
 }
 
+/// The record that marks the settings of a deleted topic's queue as ended, if it has a queue with settings.
 fn end_of_queue(image: &MetadataImage, topic: &TopicInfo) -> Option<MetadataRecord> {
-    let mut configs = image.group_configs.get(&*topic.name).filter(|_| topic.has_queue())?.clone();
-    configs.insert(crate::metadata::QUEUE_ENDED.to_owned(), true.to_string());
+    if !topic.has_queue() {
+        return None;
+    }
+    let mut configs = image.group_configs.get(&*topic.name)?.clone();
+    configs.insert(QUEUE_ENDED.to_owned(), "true".to_owned());
     Some(MetadataRecord::GroupConfigs { group: topic.name.to_string(), configs })
 }
 
-/// Settings in the form `a=1, b=2`.
-fn set(configs: &Configs) -> String {
-    let settings: Vec<_> = configs.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    settings.join(", ")
+/// The features that a group with these configs needs.
+fn group_features(configs: &Configs) -> Vec<&'static str> {
+    let mut needed = vec![features::GROUPS];
+    if features::JOB_GROUP_SETTINGS.iter().any(|name| configs.contains_key(*name)) {
+        needed.push(features::JOBS);
+    }
+    if configs.contains_key(features::OVERRIDES_DECLARATION) {
+        needed.push(features::POLICIES);
+    }
+    needed
+}
+
+fn log_creation(topic: &TopicInfo) {
+    let partitions = topic.partitions.len();
+    let settings: Vec<_> = topic.configs.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let settings = settings.join(", ");
+    tracing::info!(topic = %topic.name, id = %topic.id, partitions, settings, "topic created");
+
+    if topic.has_two_replicas() {
+        tracing::warn!(
+            topic = %topic.name,
+            "two replicas tolerate no failure or restart, because writes need a majority; three tolerate one"
+        );
+    }
 }
 
 /// Describes the changed configs with their old and new values, or returns `None` if nothing changed.
-fn changes(before: &Configs, after: &Configs) -> Option<String> {
+fn describe_changes(before: &Configs, after: &Configs) -> Option<String> {
     let names: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
-    let changes: Vec<_> = names
-        .into_iter()
-        .filter_map(|name| match (before.get(name), after.get(name)) {
-            (Some(before), Some(after)) if before == after => None,
-            (Some(before), Some(after)) => Some(format!("{name} from {before} to {after}")),
-            (None, Some(after)) => Some(format!("{name} from the default to {after}")),
-            (Some(before), None) => Some(format!("{name} from {before} to the default")),
-            (None, None) => None,
-        })
-        .collect();
+
+    let mut changes = Vec::new();
+    for name in names {
+        let old = before.get(name).map(String::as_str);
+        let new = after.get(name).map(String::as_str);
+        if old != new {
+            changes.push(format!(
+                "{name} from {} to {}",
+                old.unwrap_or("the default"),
+                new.unwrap_or("the default")
+            ));
+        }
+    }
     (!changes.is_empty()).then(|| changes.join(", "))
 }

@@ -25,18 +25,24 @@ impl Controller {
             if changes.is_empty() {
                 return Ok(result);
             }
+
             let mut records: Vec<_> = changes.into_iter().map(MetadataRecord::Access).collect();
-            if records.len() > MAX_CHANGES
-                || records.iter().map(|it| it.encode().len()).sum::<usize>() > MAX_BYTES
-            {
+            if records.len() > MAX_CHANGES || encoded_bytes(&records) > MAX_BYTES {
                 return Err(MetadataError::Limit(format!(
                     "a request may make at most {MAX_CHANGES} changes of {MAX_BYTES} bytes in total: split it"
                 )));
             }
-            records.splice(..0, controller.first_use(FEATURE)?);
+
+            if let Some(feature) = controller.first_use(FEATURE)? {
+                records.insert(0, feature);
+            }
             controller.commit_and_reconcile(&change_lock, &records).await?;
             Ok(result)
         })
         .await
     }
+}
+
+fn encoded_bytes(records: &[MetadataRecord]) -> usize {
+    records.iter().map(|record| record.encode().len()).sum()
 }

@@ -10,7 +10,7 @@ use crate::metadata::{MetadataError, MetadataRecord, features};
 
 impl Controller {
     /// Stores a catalog entry, or deletes it if `value` is `None`. Does nothing, and returns false, unless `is_expected` holds
-    /// for the entry's current value.
+    /// for the entry's current value. An entry that already has `value` counts as stored.
     ///
     /// # Errors
     /// [`MetadataError::UnknownTopic`], [`MetadataError::Limit`].
@@ -25,15 +25,23 @@ impl Controller {
         self.run_to_completion(async move {
             let change_lock = controller.change_lock().await?;
             let image = controller.context.metadata();
-            image.topics_by_id.get(&topic).ok_or(MetadataError::UnknownTopic)?;
-            if image.catalog.get(topic, &name) == value.as_ref() {
+            if !image.topics_by_id.contains_key(&topic) {
+                return Err(MetadataError::UnknownTopic);
+            }
+
+            let current = image.catalog.get(topic, &name);
+            if current == value.as_ref() {
                 return Ok(true);
             }
-            if !is_expected(image.catalog.get(topic, &name)) {
+            if !is_expected(current) {
                 return Ok(false);
             }
-            value.iter().try_for_each(|value| image.catalog.check_limits(topic, &name, value))?;
-            let mut records = Vec::from_iter(controller.first_use(features::JOBS)?);
+            if let Some(value) = &value {
+                image.catalog.check_limits(topic, &name, value)?;
+            }
+
+            let mut records = Vec::new();
+            records.extend(controller.first_use(features::JOBS)?);
             records.push(MetadataRecord::CatalogEntry { topic, name, value });
             controller.commit_and_reconcile(&change_lock, &records).await?;
             Ok(true)

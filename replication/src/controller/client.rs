@@ -1,4 +1,5 @@
 //! Sends requests to the active controller and retries them across failovers. Also forwards client requests to a given node.
+
 use std::{ops::Range, sync::Arc, time::Duration};
 
 use bytes::{Buf, Bytes};
@@ -57,8 +58,11 @@ impl ControllerClient {
 
         let body = Bytes::from_static(BEFORE_RELEASE);
         let mut response = self.request_controller_with_retry(NodeRequest::ReadIndex, body, CATCH_UP).await?;
+        // During a pause, the response has no offset.
         let Ok(committed) = response.try_get_i64() else { return Ok(None) };
-        self.context.metadata_upto(committed).await.map(Some).ok_or(ReplicationError::NotLeader)
+
+        let image = self.context.metadata_upto(committed).await.ok_or(ReplicationError::NotLeader)?;
+        Ok(Some(image))
     }
 
     /// The metadata log's high watermark, from a controller that has confirmed its leadership with a quorum.
@@ -68,7 +72,7 @@ impl ControllerClient {
         }
         let mut response =
             self.request_controller_with_retry(NodeRequest::ReadIndex, Bytes::new(), CATCH_UP).await?;
-        response.try_get_i64().map_err(|_| ReplicationError::NotLeader)
+        take_i64(&mut response)
     }
 
     /// Forwards a client request to the controller and waits for the change to reach the local metadata.
@@ -81,9 +85,10 @@ impl ControllerClient {
         timeout: Duration,
     ) -> Result<Bytes, ReplicationError> {
         let mut response = self.request_controller_with_retry(NodeRequest::Client, request, timeout).await?;
-        let changed = response.try_get_i64().map_err(|_| ReplicationError::NotLeader)?;
+        let metadata_offset = take_i64(&mut response)?;
+
         // Ignore a timeout: the change is committed either way.
-        self.context.metadata_upto(changed).await;
+        self.context.metadata_upto(metadata_offset).await;
         Ok(response)
     }
 
@@ -99,6 +104,7 @@ impl ControllerClient {
     ) -> Result<Bytes, ReplicationError> {
         let peer_transport = self.context.peer_transport.as_ref().ok_or(ReplicationError::NotLeader)?;
         let address = peer_transport.registry.address_of_node(node).ok_or(ReplicationError::NotLeader)?;
+
         // Give up once the node counts as down: its partitions get new leaders, which the caller should try instead.
         let is_down = async {
             tokio::time::sleep(LIVENESS_TIMEOUT).await;
@@ -113,8 +119,8 @@ impl ControllerClient {
             }
             () = is_down => return Err(ReplicationError::NotLeader),
         };
-        // Skip the responder's metadata offset.
-        response.try_get_i64().map_err(|_| ReplicationError::NotLeader)?;
+
+        let _metadata_offset = take_i64(&mut response)?;
         Ok(response)
     }
 
@@ -125,24 +131,22 @@ impl ControllerClient {
     pub(crate) async fn next_producer_id(&self) -> Result<i64, ReplicationError> {
         let mut ids = self.producer_ids.lock().await;
         if ids.is_empty() {
-            *ids = match self.context.is_metadata_leader() {
-                true => {
-                    let first = self.context.store.take_producer_ids().await?;
-                    first..first + PRODUCER_ID_BLOCK
-                }
-                false => self.request_producer_ids().await?,
+            let first = if self.context.is_metadata_leader() {
+                self.context.store.take_producer_ids().await?
+            } else {
+                self.request_producer_ids().await?.start
             };
-            ids.end = ids.start + USED_PRODUCER_IDS.get();
+            *ids = first..first + USED_PRODUCER_IDS.get();
         }
         ids.next().ok_or(ReplicationError::NotLeader)
     }
 
     /// Requests a block of producer IDs from the controller.
-    pub(crate) async fn request_producer_ids(&self) -> Result<std::ops::Range<i64>, ReplicationError> {
+    pub(crate) async fn request_producer_ids(&self) -> Result<Range<i64>, ReplicationError> {
         let mut response =
             self.request_controller_with_retry(NodeRequest::ProducerIds, Bytes::new(), TIMEOUT).await?;
-        let first = response.try_get_i64().ok();
-        first.map(|first| first..first + PRODUCER_ID_BLOCK).ok_or(ReplicationError::NotLeader)
+        let first = take_i64(&mut response)?;
+        Ok(first..first + PRODUCER_ID_BLOCK)
     }
 
     /// Sends a request to the controller, retrying until the timeout.
@@ -155,7 +159,8 @@ impl ControllerClient {
         let Some(peer_transport) = &self.context.peer_transport else {
             return Err(ReplicationError::NotLeader);
         };
-        let requested = async {
+
+        let attempts = async {
             loop {
                 match self.request_controller(peer_transport, node_request, body.clone(), timeout).await {
                     Ok(response) => return response,
@@ -164,7 +169,7 @@ impl ControllerClient {
                 tokio::time::sleep(RETRY).await;
             }
         };
-        tokio::time::timeout(timeout, requested).await.map_err(|_| ReplicationError::NotLeader)
+        tokio::time::timeout(timeout, attempts).await.map_err(|_| ReplicationError::NotLeader)
     }
 
     /// Sends a request to the controller, which may be this node.
@@ -179,17 +184,21 @@ impl ControllerClient {
             return peer_transport.handle_locally(node_request, body).await;
         }
         let address = self.controller_address(peer_transport)?;
+
         // A client request must not run twice. So wait for the client's full timeout, and give up earlier only if the
         // controller is replaced.
         let timeout = if node_request == NodeRequest::Client { timeout } else { TIMEOUT };
-        let leader = self.context.controller();
+        let addressed = self.context.controller();
         let is_replaced = async {
-            while leader.is_none_or(|node| self.membership.is_alive(node))
-                || self.context.controller() == leader
-            {
+            loop {
+                let is_down = addressed.is_some_and(|node| !self.membership.is_alive(node));
+                if is_down && self.context.controller() != addressed {
+                    return;
+                }
                 tokio::time::sleep(RETRY).await;
             }
         };
+
         tokio::select! {
             response = peer_transport.send_request(&address, node_request, body, timeout) => response,
             () = is_replaced => Err(Failure::Unreachable("the controller is down and has been replaced".to_owned())),
@@ -199,13 +208,17 @@ impl ControllerClient {
     /// The controller's address. Fails if the controller is unknown or is this node.
     pub(crate) fn controller_address(&self, peer_transport: &PeerTransport) -> Result<Arc<str>, Failure> {
         let unknown = || Failure::Unreachable("no controller has been elected yet".to_owned());
-        let (replica, _) = self
-            .context
-            .metadata
-            .leader()
-            .filter(|(it, _)| *it != self.context.metadata.replica())
-            .ok_or_else(unknown)?;
+        let (replica, _) = self.context.metadata.leader().ok_or_else(unknown)?;
+        if replica == self.context.metadata.replica() {
+            return Err(unknown());
+        }
+
         let target = Target { topic: METADATA_TOPIC_ID, partition: 0, replica };
         peer_transport.registry.address_of(target).ok_or_else(unknown)
     }
+}
+
+/// Removes the number at the start of a response. A response without one counts as a failed request.
+fn take_i64(response: &mut Bytes) -> Result<i64, ReplicationError> {
+    response.try_get_i64().map_err(|_| ReplicationError::NotLeader)
 }

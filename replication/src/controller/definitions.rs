@@ -22,10 +22,13 @@ impl Controller {
             if edits.is_empty() {
                 return Ok(result);
             }
-            let mut records = Vec::from_iter(controller.first_use(features::AMQP)?);
+
+            let mut records = Vec::new();
+            records.extend(controller.first_use(features::AMQP)?);
             records.extend(edits.into_iter().map(|(key, value)| MetadataRecord::Definition { key, value }));
-            for records in MetadataRecord::chunks(&records) {
-                controller.commit_and_reconcile(&change_lock, records).await?;
+
+            for chunk in MetadataRecord::chunks(&records) {
+                controller.commit_and_reconcile(&change_lock, chunk).await?;
             }
             Ok(result)
         })

@@ -23,14 +23,16 @@ impl Controller {
         self.run_to_completion(async move {
             let change_lock = controller.change_lock().await?;
             let planned = controller.plan_features(&controller.context.metadata(), &changes, cause)?;
-            let Some(after) = planned.filter(|_| !validate_only) else { return Ok(()) };
-            controller.commit_and_reconcile(&change_lock, &[MetadataRecord::Features(after)]).await?;
+
+            if !validate_only && let Some(levels) = planned {
+                controller.commit_and_reconcile(&change_lock, &[MetadataRecord::Features(levels)]).await?;
+            }
             Ok(())
         })
         .await
     }
 
-    /// The record that enables features at level 1, or `None` if they are already enabled.
+    /// The record that enables a feature at level 1, or `None` if it is already enabled.
     pub(crate) fn first_use(&self, name: &str) -> Result<Option<MetadataRecord>, MetadataError> {
         self.first_use_of(&self.context.metadata(), [name])
     }
@@ -47,7 +49,9 @@ impl Controller {
         if raises.is_empty() {
             return Ok(None);
         }
-        Ok(self.plan_features(image, &raises, Cause::FirstUse)?.map(MetadataRecord::Features))
+
+        let levels = self.plan_features(image, &raises, Cause::FirstUse)?;
+        Ok(levels.map(MetadataRecord::Features))
     }
 
     /// Computes the feature levels that result from `changes`. Returns `None` if no level changes.
@@ -69,15 +73,16 @@ impl Controller {
             }
             after.levels = after.changed(change, &nodes)?;
         }
+
         // Use the metadata offset as the feature epoch, because that offset only increases.
         Ok((after != *image.features).then_some(FeatureLevels { epoch: image.next_offset, ..after }))
     }
 
     /// Whether a node's last handshake showed that it lacks a feature level that this version supports.
     pub(crate) fn runs_older_version(&self, node: i32) -> bool {
+        let Some(reported) = self.reported_levels(node) else { return false };
         let own = FeatureLevels { epoch: 0, levels: known() };
-        let other = self.context.peer_transport.as_ref().and_then(|it| it.registry.levels_of(node));
-        other.is_some_and(|other| own.unknown_to(&other).is_some())
+        own.unknown_to(&reported).is_some()
     }
 
     /// Whether an older version runs in the cluster, or the operator keeps the option to return to one.
@@ -89,12 +94,12 @@ impl Controller {
     /// Each node's supported levels from its last handshake, even if it is down now; `None` if there has been no
     /// handshake.
     fn known_levels(&self, image: &MetadataImage) -> BTreeMap<i32, Option<Levels>> {
-        let known_to = |node: i32| {
-            if node == self.context.node_id() {
-                return Some(known());
-            }
-            self.context.peer_transport.as_ref()?.registry.levels_of(node)
-        };
-        image.brokers.keys().map(|node| (*node, known_to(*node))).collect()
+        let levels_of =
+            |node| if node == self.context.node_id() { Some(known()) } else { self.reported_levels(node) };
+        image.brokers.keys().map(|&node| (node, levels_of(node))).collect()
+    }
+
+    fn reported_levels(&self, node: i32) -> Option<Levels> {
+        self.context.peer_transport.as_ref()?.registry.levels_of(node)
     }
 }

@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use super::Controller;
-use crate::metadata::{MetadataError, MetadataRecord, TopicInfo, features, mirrors::MirrorPlan};
+use crate::metadata::{
+    MetadataError, MetadataImage, MetadataRecord, TopicInfo, features,
+    mirrors::{MirrorEdits, MirrorPlan},
+};
 
 impl Controller {
     /// Commits the edits that `plan` derives from the current image. Large edits take several commits, in the order of the
@@ -17,24 +20,37 @@ impl Controller {
             let change_lock = controller.change_lock().await?;
             let image = controller.context.metadata();
             let edits = plan(&image)?;
-            let stored =
-                edits.stored.into_iter().filter(|(key, value)| image.mirrors.get(key) != Some(value));
-            let topics = edits.topics.into_iter().filter_map(|(id, configs)| {
-                let topic = image.topics_by_id.get(&id).filter(|it| it.configs != configs)?;
-                Some(MetadataRecord::Topic(TopicInfo { configs, ..(**topic).clone() }))
-            });
-            let mut records = Vec::from_iter(controller.first_use(features::MIRRORS)?);
-            records
-                .extend(stored.map(|(key, value)| MetadataRecord::MirrorEntry { key, value: Some(value) }));
-            records.extend(topics);
-            records.extend(
-                edits.removed.into_iter().map(|key| MetadataRecord::MirrorEntry { key, value: None }),
-            );
-            for records in MetadataRecord::chunks(&records) {
-                controller.commit_and_reconcile(&change_lock, records).await?;
+
+            let mut records = Vec::new();
+            records.extend(controller.first_use(features::MIRRORS)?);
+            records.extend(records_for(edits, &image));
+
+            for chunk in MetadataRecord::chunks(&records) {
+                controller.commit_and_reconcile(&change_lock, chunk).await?;
             }
             Ok(())
         })
         .await
     }
+}
+
+/// Leaves out the values and configs that `image` already has, and the configs of deleted topics.
+fn records_for(edits: MirrorEdits, image: &MetadataImage) -> Vec<MetadataRecord> {
+    let mut records = Vec::new();
+    for (key, value) in edits.stored {
+        if image.mirrors.get(&key) != Some(&value) {
+            records.push(MetadataRecord::MirrorEntry { key, value: Some(value) });
+        }
+    }
+    for (id, configs) in edits.topics {
+        if let Some(topic) = image.topics_by_id.get(&id)
+            && topic.configs != configs
+        {
+            records.push(MetadataRecord::Topic(TopicInfo { configs, ..(**topic).clone() }));
+        }
+    }
+    for key in edits.removed {
+        records.push(MetadataRecord::MirrorEntry { key, value: None });
+    }
+    records
 }

@@ -384,9 +384,10 @@ async fn check_steps(steps: Vec<Step>) {
             }
             Step::Restart { killed } => {
                 let before = node.metadata();
-                match killed {
-                    true => node.abandon(),
-                    false => node.shutdown().await,
+                if killed {
+                    node.abandon();
+                } else {
+                    node.shutdown().await;
                 }
                 drop(node);
                 node = Node::start(options(dir.path(), &clock)).await.unwrap();
