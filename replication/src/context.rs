@@ -1,5 +1,6 @@
 //! The state that a node's components share: options, storage, local replicas, metadata and peer connections. `events` keeps
 //! the recent leader changes and replica moves, and `selection` picks the replicas that a control loop must visit.
+
 pub(crate) mod events;
 pub(crate) mod metadata_store;
 pub(crate) mod release_pauses;
@@ -20,7 +21,7 @@ use self::{events::Events, metadata_store::MetadataStore, release_pauses::Releas
 use crate::{
     NodeOptions, Partition, ReplicationError,
     archive::store::Archive,
-    metadata::{BrokerInfo, MetadataImage, TopicInfo},
+    metadata::{MetadataImage, TopicInfo},
     partition::{
         replicas::Replicas,
         storage::{
@@ -35,6 +36,8 @@ use crate::{
 /// After forwarding a request, a node waits up to this long for the change to appear in its own metadata before it
 /// responds.
 pub(crate) const CATCH_UP: Duration = Duration::from_secs(1);
+/// How often such a wait looks at the metadata.
+const CATCH_UP_POLL: Duration = Duration::from_millis(1);
 
 /// The state that all components of a node share. The data directory stays locked until this struct is dropped.
 pub(crate) struct NodeContext {
@@ -82,16 +85,11 @@ impl NodeContext {
     /// All partitions with a replica on this node, except the metadata group.
     pub(crate) fn partitions(&self) -> Vec<(Arc<TopicInfo>, i32, Arc<Partition>)> {
         let image = self.metadata();
-        let partitions = self.replicas.partitions().into_iter();
-        partitions
-            .filter_map(|partition| {
-                Some((
-                    Arc::clone(image.topics_by_id.get(&partition.topic_id())?),
-                    partition.index(),
-                    partition,
-                ))
-            })
-            .collect()
+        let with_topic = |partition: Arc<Partition>| {
+            let topic = image.topics_by_id.get(&partition.topic_id())?;
+            Some((Arc::clone(topic), partition.index(), partition))
+        };
+        self.replicas.partitions().into_iter().filter_map(with_topic).collect()
     }
 
     pub(crate) fn archive(&self) -> Result<Archive, ReplicationError> {
@@ -114,8 +112,12 @@ impl NodeContext {
     /// The largest number of replicas that a node can hold. A node that has not reported its limit is assumed to have
     /// the same operating system limits as this one.
     pub(crate) fn replica_limit(&self, node: i32) -> u64 {
-        let reported = self.peer_transport.as_ref().and_then(|it| it.registry.version_of(node));
-        match reported.filter(|_| node != self.node_id()) {
+        if node == self.node_id() {
+            return self.options.replica_limit;
+        }
+
+        let version = self.peer_transport.as_ref().and_then(|transport| transport.registry.version_of(node));
+        match version {
             Some(PeerVersion::Current { replica_limit }) => replica_limit,
             Some(PeerVersion::SingleThreaded) => {
                 self.options.replica_limit.min(self.options.written_segments as u64)
@@ -132,21 +134,17 @@ impl NodeContext {
     /// The controller's node ID, if known.
     pub(crate) fn controller(&self) -> Option<i32> {
         if self.is_metadata_leader() {
-            return Some(self.options.broker.id);
+            return Some(self.node_id());
         }
         let (replica, _) = self.metadata.leader()?;
-        let image = self.metadata();
-        let mut brokers = image.brokers.values();
-        brokers
-            .find(|broker| broker.peer.as_ref().is_some_and(|peer| peer.replica == replica))
-            .map(|it| it.id)
+        self.metadata().broker_of_metadata_replica(replica).map(|broker| broker.id)
     }
 
     /// Waits until the metadata image includes all records below `offset`. Gives up after [`CATCH_UP`].
     pub(crate) async fn metadata_upto(&self, offset: i64) -> Option<Arc<MetadataImage>> {
         let caught_up = async {
             while self.metadata().next_offset < offset {
-                tokio::time::sleep(Duration::from_millis(1)).await;
+                tokio::time::sleep(CATCH_UP_POLL).await;
             }
             self.metadata()
         };
@@ -156,34 +154,38 @@ impl NodeContext {
     /// The node that hosts `replica`.
     pub(crate) fn node_of_replica(&self, partition: &Partition, replica: ReplicaId) -> Option<i32> {
         let image = self.metadata();
-        if let Some(topic) = image.topics_by_id.get(&partition.topic_id()) {
-            return topic.node_of(partition.index(), replica);
+        match image.topics_by_id.get(&partition.topic_id()) {
+            Some(topic) => topic.node_of(partition.index(), replica),
+            None => image.broker_of_metadata_replica(replica).map(|broker| broker.id),
         }
-        let has = |broker: &&BrokerInfo| broker.peer.as_ref().is_some_and(|peer| peer.replica == replica);
-        image.brokers.values().find(has).map(|broker| broker.id)
     }
 
     /// Allocates a metadata replica ID. An initial voter that joins late gets the ID that was reserved for it. Any
     /// other node gets a new ID.
     pub(crate) fn next_metadata_replica(&self, image: &MetadataImage, address: &str) -> ReplicaId {
-        let initial_voters = self
-            .peer_transport
-            .as_ref()
-            .map(|peer_transport| peer_transport.registry.own().initial_voters)
-            .unwrap_or_default();
-        let taken: Vec<u64> =
-            image.brokers.values().filter_map(|broker| Some(broker.peer.as_ref()?.replica.0)).collect();
+        let reserved = self.reserved_metadata_replica(address);
         let members = self.metadata.members();
-        let place = initial_voters
-            .iter()
-            .position(|initial_voter| initial_voter == address)
-            .map(|place| place as u64 + 1);
-        let gone: Vec<u64> = image.gone.values().map(|gone| gone.replica.0).collect();
-        let is_used = |id: &u64| taken.contains(id) || *id == self.metadata.replica().0 || gone.contains(id);
-        let late = place.filter(|place| members.contains(place) && !is_used(place));
-        let all = members.into_iter().chain(taken).chain(gone).chain([self.metadata.replica().0]);
-        let last = all.max().unwrap_or(0);
-        ReplicaId(late.unwrap_or(last + 1))
+
+        let registered = image.brokers.values().filter_map(|broker| Some(broker.peer.as_ref()?.replica.0));
+        let decommissioned = image.gone.values().map(|gone| gone.replica.0);
+        let mut used: Vec<u64> = registered.chain(decommissioned).collect();
+        used.push(self.metadata.replica().0);
+
+        if let Some(id) = reserved
+            && members.contains(&id)
+            && !used.contains(&id)
+        {
+            return ReplicaId(id);
+        }
+        let highest = members.into_iter().chain(used).max().unwrap_or(0);
+        ReplicaId(highest + 1)
+    }
+
+    /// The metadata replica ID of the initial voter at `address`. They are numbered from 1.
+    fn reserved_metadata_replica(&self, address: &str) -> Option<u64> {
+        let initial_voters = self.peer_transport.as_ref()?.registry.own().initial_voters;
+        let index = initial_voters.iter().position(|voter| voter == address)?;
+        Some(index as u64 + 1)
     }
 
     /// Runs one of the node's loops, and restarts it after a panic.
@@ -193,8 +195,7 @@ impl NodeContext {
         F: Future<Output = ()> + Send + 'static,
     {
         let owner = Arc::downgrade(owner);
-        self.replicas
-            .control_runtime()
-            .spawn(tasks::boxed(supervise(name, move || run(Weak::clone(&owner)))));
+        let supervised = supervise(name, move || run(Weak::clone(&owner)));
+        self.replicas.control_runtime().spawn(tasks::boxed(supervised));
     }
 }

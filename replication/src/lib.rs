@@ -77,16 +77,13 @@ mod tests;
 pub mod tier;
 pub mod workers;
 
-/// A hash map whose order is the same in every run, so that a simulation can be repeated. Only for keys that clients
-/// cannot choose.
-type SeedlessMap<K, V> =
-    std::collections::HashMap<K, V, std::hash::BuildHasherDefault<std::hash::DefaultHasher>>;
-
 use std::{
-    sync::{Condvar, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard},
+    sync::{Condvar, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
     time::Duration,
 };
 
+pub use appends::completion::{Acks, AppendResult, Appended, Completion, CompletionQueue};
+pub use appends::producers::{ProducerPosition, VerificationGuard};
 pub use bucket::TierOptions;
 pub use cleaner::CompactionStats;
 pub use cluster::dispatch::ClientHandler;
@@ -95,51 +92,54 @@ pub use cluster::elections::unclean::{Loss, NotElected, UncleanElection};
 pub use cluster::reconfiguration::{Quorum, QuorumReplica};
 pub use context::events::{Event, GroupStats, PossibleLosses};
 pub use error::ReplicationError;
+#[doc(hidden)]
+pub use fuzz::{archive as fuzz_archive, peer_frames as fuzz_peer_frames};
 pub use log_store::{log::Waiting, recovery::Progress};
 pub use membership::clocks::CLOCK_TOLERANCE_MS;
 pub use membership::health::{Assessment, NodeFault, PartitionName};
 pub use membership::heartbeat::Leader;
 pub use membership::room::WaitingMove;
 pub use membership::stop_check::{Absence, Shortfall, StopCheck};
+pub use net::{PeerEncryption, Stream};
 pub use node::Node;
 pub use options::{CacheBytes, ClusterOptions, NodeOptions, Tuning};
+pub use partition::election::UNCLEAN_EPOCH_STEP;
 pub use partition::key_files::SealedSegment;
+pub use partition::readers::FetchWaiter;
+pub use partition::storage::flusher::FlusherStats;
+pub use partition::storage::space::{DiskExcess, DiskSpace};
 pub use partition::{Isolation, Offsets, Partition, ReadOutcome};
 pub use peers::cancellation::Cancellation;
 pub use supervisor::supervise;
 pub use workers::Worker;
 
-pub use self::appends::completion::{Acks, AppendResult, Appended, Completion, CompletionQueue};
-pub use self::appends::producers::{ProducerPosition, VerificationGuard};
-#[doc(hidden)]
-pub use self::fuzz::{archive as fuzz_archive, peer_frames as fuzz_peer_frames};
-pub use self::net::{PeerEncryption, Stream};
-pub use self::partition::election::UNCLEAN_EPOCH_STEP;
-pub use self::partition::readers::FetchWaiter;
-pub use self::partition::storage::flusher::FlusherStats;
-pub use self::partition::storage::space::{DiskExcess, DiskSpace};
+/// A hash map whose order is the same in every run, so that a simulation can be repeated. Only for keys that clients
+/// cannot choose.
+type SeedlessMap<K, V> =
+    std::collections::HashMap<K, V, std::hash::BuildHasherDefault<std::hash::DefaultHasher>>;
 
 /// Locks a mutex, ignoring poisoning.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Locks for reading, ignoring poisoning.
 fn read<T>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
-    lock.read().unwrap_or_else(|poisoned| poisoned.into_inner())
+    lock.read().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Locks for writing, ignoring poisoning.
 fn write<T>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
-    lock.write().unwrap_or_else(|poisoned| poisoned.into_inner())
+    lock.write().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Waits on a condition variable, ignoring poisoning.
 fn wait<'a, T>(condition: &Condvar, guard: MutexGuard<'a, T>) -> MutexGuard<'a, T> {
-    condition.wait(guard).unwrap_or_else(|poisoned| poisoned.into_inner())
+    condition.wait(guard).unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Like `wait`, with a timeout.
 fn wait_for<'a, T>(condition: &Condvar, guard: MutexGuard<'a, T>, at_most: Duration) -> MutexGuard<'a, T> {
-    condition.wait_timeout(guard, at_most).unwrap_or_else(|poisoned| poisoned.into_inner()).0
+    let (guard, _timed_out) = condition.wait_timeout(guard, at_most).unwrap_or_else(PoisonError::into_inner);
+    guard
 }

@@ -59,12 +59,14 @@ impl NodeContext {
     /// Logs an event and adds it to the history.
     pub(crate) fn note(&self, what: &str, partitions: Vec<String>) {
         let count = partitions.len();
-        match count {
-            0 => tracing::info!("{what}"),
-            _ => tracing::info!(partitions = count, first = partitions[0], "{what}"),
+        match partitions.first() {
+            None => tracing::info!("{what}"),
+            Some(first) => tracing::info!(partitions = count, first, "{what}"),
         }
+
         let partitions = partitions.into_iter().take(MAX_LISTED_PARTITIONS).collect();
         let event = Event { at_ms: (self.options.now)(), what: what.to_owned(), count, partitions };
+
         let mut events = lock(&self.events.recent);
         if events.len() == MAX_EVENTS {
             events.pop_front();

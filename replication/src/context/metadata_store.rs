@@ -1,4 +1,5 @@
 //! Appends records to the metadata log, applies committed ones to the image, and keeps the log short.
+
 use std::{
     sync::{
         Arc, Mutex,
@@ -21,8 +22,13 @@ use crate::{
     },
 };
 
-/// The metadata log is compacted at this size, if it is also four times as large as after its last compaction.
+/// The metadata log is compacted at this size, if it has also grown by [`REWRITE_GROWTH`] since its last compaction.
 const REWRITE_BYTES: Threshold<u64> = Threshold::new("metadata rewrite bytes", 4096..=32 << 20);
+const REWRITE_GROWTH: u64 = 4;
+/// The moving average of the commit latency covers about this many commits.
+const LATENCY_SAMPLES: u64 = 10;
+/// The value of a [`ChangeGuard`] that was acquired while this node was not the controller.
+pub(crate) const NOT_LEADER_EPOCH: i32 = -1;
 
 /// Guard of the metadata change lock. Without the lock, two changes planned on the same image could pick the same names
 /// and IDs. The guard is valid only in the leader epoch in which it was acquired. After that epoch, another controller
@@ -37,7 +43,7 @@ pub(crate) struct MetadataStore {
     /// This mutex is held while `image` is replaced by a newer one.
     advancing: Mutex<()>,
     /// The mutex that serializes metadata changes. Its value is this node's metadata leader epoch at the time of
-    /// locking, or -1 if this node was not the leader.
+    /// locking, or [`NOT_LEADER_EPOCH`] if this node was not the leader.
     changing: tokio::sync::Mutex<i32>,
     taking_producer_ids: tokio::sync::Mutex<ProducerIdAllocator>,
     /// Moving average of the commit latency, in microseconds.
@@ -58,6 +64,7 @@ impl MetadataStore {
         let mut image = MetadataImage { static_settings: Arc::new(static_settings), ..Default::default() };
         catch_up(&mut image, &metadata)?;
         test_hook! { crate::tests::cluster::rare::images::check(&image, &metadata); }
+
         Ok(Self {
             metadata,
             image: ArcSwap::from_pointee(image),
@@ -77,7 +84,7 @@ impl MetadataStore {
     /// Acquires the metadata change lock.
     pub(crate) async fn change_lock(&self) -> ChangeGuard<'_> {
         let mut change_lock = self.changing.lock().await;
-        *change_lock = self.metadata.offsets().map_or(-1, |offsets| offsets.epoch);
+        *change_lock = self.metadata.offsets().map_or(NOT_LEADER_EPOCH, |offsets| offsets.epoch);
         change_lock
     }
 
@@ -102,23 +109,31 @@ impl MetadataStore {
     pub(crate) fn advance(&self) -> Result<Arc<MetadataImage>, ReplicationError> {
         let _one_at_a_time = lock(&self.advancing);
         let before = self.image();
-        let mut image = (*before).clone();
-        let mut log_start = -1;
-        while let Err(error) = catch_up(&mut image, &self.metadata) {
-            // Another thread may have applied a trim or a snapshot during the read.
-            let ReplicationError::OffsetOutOfRange { start, .. } = error else { return Err(error) };
-            if std::mem::replace(&mut log_start, start) == start {
-                return Err(error);
-            }
-            image = (*before).clone();
-        }
+        let image = self.caught_up(&before)?;
         if image.next_offset == before.next_offset {
             return Ok(before);
         }
+
         test_hook! { crate::tests::cluster::rare::images::check(&image, &self.metadata); }
         let image = Arc::new(image);
         self.image.store(Arc::clone(&image));
         Ok(image)
+    }
+
+    /// A copy of `before` with all applied records.
+    fn caught_up(&self, before: &MetadataImage) -> Result<MetadataImage, ReplicationError> {
+        let mut last_log_start = -1;
+        loop {
+            let mut image = before.clone();
+            match catch_up(&mut image, &self.metadata) {
+                Ok(()) => return Ok(image),
+                // Another thread may have applied a trim or a snapshot during the read. Retry as long as the start moves.
+                Err(ReplicationError::OffsetOutOfRange { start, .. }) if start != last_log_start => {
+                    last_log_start = start;
+                }
+                Err(error) => return Err(error),
+            }
+        }
     }
 
     /// Whether the image lacks a committed record. This happens when a change was reported as failed but did commit.
@@ -135,12 +150,17 @@ impl MetadataStore {
     ) -> Result<Arc<MetadataImage>, ReplicationError> {
         let begun = Instant::now();
         self.metadata.append_in(epoch, MetadataRecord::batch(records, self.metadata.now_ms())).await?;
-        let took = u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX);
-        // Exponential moving average over about ten samples. A race may lose a sample.
-        let before = self.commit_micros.load(Ordering::Relaxed);
-        let average = if before == 0 { took } else { before - before / 10 + took / 10 };
-        self.commit_micros.store(average, Ordering::Relaxed);
+        self.record_latency(begun.elapsed());
         self.advance()
+    }
+
+    /// Updates the exponential moving average. A race may lose a sample.
+    fn record_latency(&self, latency: Duration) {
+        let sample = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
+        let before = self.commit_micros.load(Ordering::Relaxed);
+        let average =
+            if before == 0 { sample } else { before - before / LATENCY_SAMPLES + sample / LATENCY_SAMPLES };
+        self.commit_micros.store(average, Ordering::Relaxed);
     }
 
     /// Commits records; returns the image that includes them.
@@ -149,22 +169,27 @@ impl MetadataStore {
         change_lock: &ChangeGuard<'_>,
         records: &[MetadataRecord],
     ) -> Result<Arc<MetadataImage>, ReplicationError> {
-        // A delta is valid only for the state that it was computed from.
-        let is_certain = !self.is_uncertain.swap(true, Ordering::Relaxed);
+        let was_uncertain = self.is_uncertain.swap(true, Ordering::Relaxed);
         let before = self.advance()?;
+
+        // The first record may itself enable deltas.
         let finalized = match records.first() {
-            Some(MetadataRecord::Features(changed)) => changed,
+            Some(MetadataRecord::Features(raised)) => raised,
             _ => &before.features,
         };
-        let may_shorten = finalized.levels.contains_key(features::ASSIGNMENTS);
-        let shortened = (is_certain && may_shorten).then(|| delta::shorten(&before, records));
-        let image = self.append(**change_lock, shortened.as_deref().unwrap_or(records)).await?;
+        // A delta is valid only for the state that it was computed from, which a failed change may still alter.
+        let may_shorten = !was_uncertain && finalized.levels.contains_key(features::ASSIGNMENTS);
+        let shortened = may_shorten.then(|| delta::shorten(&before, records));
+
+        let epoch = **change_lock;
+        let image = self.append(epoch, shortened.as_deref().unwrap_or(records)).await?;
         for (feature, level) in &image.features.levels {
             let previous = before.features.level(feature);
             if *level > previous {
                 tracing::info!(target: "audit", feature, from = previous, to = level, "feature level raised");
             }
         }
+
         self.is_uncertain.store(false, Ordering::Relaxed);
         self.compact_metadata_log(change_lock).await;
         Ok(image)
@@ -183,16 +208,19 @@ impl MetadataStore {
 
     async fn rewrite_if_long(&self, epoch: i32) -> Result<(), ReplicationError> {
         let image = self.image();
-        let is_large =
-            self.log_bytes()? >= REWRITE_BYTES.get().max(4 * self.compacted_bytes.load(Ordering::Relaxed));
+        let log_bytes = self.log_bytes()?;
+        let compacted_bytes = self.compacted_bytes.load(Ordering::Relaxed);
+        let is_large = log_bytes >= REWRITE_BYTES.get().max(REWRITE_GROWTH * compacted_bytes);
         if !is_large && !image.wants_rewrite(self.metadata.offsets()?.log_start) {
             return Ok(());
         }
+
         // Start a new segment, so that the obsolete records can be deleted.
         self.metadata.log().roll();
         for records in MetadataRecord::chunks(&image.to_records()) {
             self.metadata.append_in(epoch, MetadataRecord::batch(records, self.metadata.now_ms())).await?;
         }
+
         self.metadata.trim(image.next_offset).await?;
         self.advance()?;
         self.compacted_bytes.store(self.log_bytes()?, Ordering::Relaxed);
@@ -202,14 +230,9 @@ impl MetadataStore {
     /// The size of the segments that have records after the log start offset.
     fn log_bytes(&self) -> Result<u64, ReplicationError> {
         let log_start = self.metadata.offsets()?.log_start;
-        Ok(self
-            .metadata
-            .log()
-            .segments()
-            .iter()
-            .filter(|it| it.end_offset > log_start)
-            .map(|it| it.size)
-            .sum())
+        let log = self.metadata.log();
+        let segments = log.segments();
+        Ok(segments.iter().filter(|segment| segment.end_offset > log_start).map(|segment| segment.size).sum())
     }
 
     /// Allocates a new block of producer IDs and returns the block's first ID. This is safe without the metadata change
@@ -218,9 +241,12 @@ impl MetadataStore {
     pub(crate) async fn take_producer_ids(&self) -> Result<i64, ReplicationError> {
         let mut allocator = self.taking_producer_ids.lock().await;
         let epoch = self.metadata.offsets()?.epoch;
-        let first = allocator.next_block(self.advance()?.next_producer_id, self.metadata.now_ms());
+        let unallocated = self.advance()?.next_producer_id;
+
+        let first = allocator.next_block(unallocated, self.metadata.now_ms());
         self.append(epoch, &[MetadataRecord::ProducerIds { next: first + PRODUCER_ID_BLOCK }]).await?;
         allocator.committed();
+
         // If the change lock is held, its holder will compact the log.
         if let Ok(mut change_lock) = self.changing.try_lock() {
             *change_lock = epoch;
@@ -243,9 +269,10 @@ impl MetadataStore {
 /// The log cannot be read, or has records that this version does not know. The image cannot be used then.
 fn catch_up(image: &mut MetadataImage, partition: &Arc<Partition>) -> Result<(), ReplicationError> {
     let Some(applied) = partition.applied_offsets()? else { return Ok(()) };
+
     if applied.start > image.next_offset {
         // A leader has applied all that was committed.
-        let is_complete = partition.offsets().is_ok_and(|led| led.high_watermark <= applied.end)
+        let is_complete = partition.offsets().is_ok_and(|offsets| offsets.high_watermark <= applied.end)
             || partition.rewrite_end(applied.start).is_some_and(|end| end <= applied.end);
         test_hook! { let is_complete = is_complete || planted::has(Bug::PartialImage); }
         if !is_complete {
@@ -254,11 +281,13 @@ fn catch_up(image: &mut MetadataImage, partition: &Arc<Partition>) -> Result<(),
             });
             return Ok(());
         }
+
         coverage::mark_if("a running node rebuilds its image after a metadata snapshot", || {
             image.next_offset > 0
         });
         image.restart_at(applied.start);
     }
+
     while image.next_offset < applied.end {
         let slices = partition.read_applied(image.next_offset, READ_CHUNK_BYTES.get(), applied.end)?;
         if slices.is_empty() {

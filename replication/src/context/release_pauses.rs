@@ -1,4 +1,5 @@
-//! Lets the controller change a topic's settings on the condition that nothing is released.
+//! Lets the controller change a topic's settings on the condition that nothing is released, that is, deleted
+//! from the replicas because the bucket has it.
 //!
 //! ```text
 //!  controller   pause ─> ask each leader ─> commit the change, under the change lock ─> resume
@@ -19,30 +20,34 @@ pub(crate) const BEFORE_RELEASE: &[u8] = &[1];
 /// A long change of the metadata postpones a release, and does not let its request fail.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Each pause holds a reference.
 #[derive(Default)]
-pub(crate) struct ReleasePauses(Arc<()>);
+pub(crate) struct ReleasePauses {
+    /// Each pause holds a clone, so the reference count tells whether there is one.
+    token: Arc<()>,
+}
 
 /// No release begins while this exists. Drop it only under the change lock, or if nothing is to be changed.
 pub struct ReleasePause {
-    _reference: Arc<()>,
+    _token: Arc<()>,
     /// Another controller does not know of the pause.
     controller_epoch: Option<i32>,
 }
 
 impl NodeContext {
     pub(crate) fn pause_releases(&self) -> ReleasePause {
-        let reference = Arc::clone(&self.release_pauses.0);
-        ReleasePause { _reference: reference, controller_epoch: self.controller_epoch() }
+        let token = Arc::clone(&self.release_pauses.token);
+        ReleasePause { _token: token, controller_epoch: self.controller_epoch() }
     }
 
+    /// Whether this node has been the controller ever since the pause began.
     pub(crate) fn is_pause_unbroken(&self, pause: &ReleasePause) -> bool {
         pause.controller_epoch.is_some() && pause.controller_epoch == self.controller_epoch()
     }
 
     /// On the controller. If this returns true, the changes of all earlier pauses have ended.
     pub(crate) async fn permits_release(&self) -> bool {
-        if Arc::strong_count(&self.release_pauses.0) > 1 {
+        let is_paused = Arc::strong_count(&self.release_pauses.token) > 1;
+        if is_paused {
             return false;
         }
         timeout(LOCK_TIMEOUT, self.store.change_lock()).await.is_ok()

@@ -16,7 +16,10 @@ const REBUILD_INTERVAL: Duration = Duration::from_secs(600);
 
 /// A reader's position in the log of local changes.
 #[derive(Default)]
-pub(crate) struct Cursor(Option<u64>);
+pub(crate) struct Cursor {
+    /// `None` before the first read.
+    seen_version: Option<u64>,
+}
 
 impl Cursor {
     /// The partitions whose local replica has changed since the last call. `None` if any may have changed.
@@ -24,9 +27,14 @@ impl Cursor {
     /// Get the metadata image after this call. An older image may lack the change.
     pub(crate) fn changed(&mut self, context: &NodeContext) -> Option<BTreeSet<PartitionKey>> {
         let log = context.replicas.local_changes();
-        let (version, changed) = self.0.map_or_else(|| (log.version(), None), |seen| log.since(seen));
-        self.0 = Some(version);
-        Some(changed?.into_iter().map(|it| (it.topic, it.partition)).collect())
+        let Some(seen_version) = self.seen_version else {
+            self.seen_version = Some(log.version());
+            return None;
+        };
+
+        let (version, changes) = log.since(seen_version);
+        self.seen_version = Some(version);
+        Some(changes?.into_iter().map(|change| (change.topic, change.partition)).collect())
     }
 }
 
@@ -50,21 +58,26 @@ impl Subset {
     }
 
     pub(crate) fn members(&mut self, context: &NodeContext) -> Vec<Arc<Partition>> {
-        let changed = match self.cursor.changed(context).filter(|_| self.rebuilt.elapsed() < REBUILD_INTERVAL)
-        {
-            Some(keys) => {
-                keys.iter().for_each(|key| drop(self.members.remove(key)));
+        let candidates = match self.cursor.changed(context) {
+            Some(keys) if self.rebuilt.elapsed() < REBUILD_INTERVAL => {
+                for key in &keys {
+                    self.members.remove(key);
+                }
                 context.replicas.select(keys)
             }
-            None => {
+            _ => {
                 self.rebuilt = Instant::now();
                 self.members.clear();
                 context.replicas.partitions()
             }
         };
+
         let image = context.metadata();
-        let added = changed.iter().filter(|partition| (self.condition)(&image, partition));
-        self.members.extend(added.map(|partition| (partition.key(), Arc::downgrade(partition))));
+        for partition in &candidates {
+            if (self.condition)(&image, partition) {
+                self.members.insert(partition.key(), Arc::downgrade(partition));
+            }
+        }
         self.members.values().filter_map(Weak::upgrade).collect()
     }
 }
@@ -80,17 +93,30 @@ pub(crate) struct SharedPartitions {
 impl SharedPartitions {
     /// The partitions that this node shares with any of `nodes`.
     pub(crate) fn with(&mut self, context: &NodeContext, nodes: &BTreeSet<i32>) -> Vec<PartitionKey> {
-        let (image, own) = (context.metadata(), context.node_id());
-        if !nodes.is_empty() && self.offset.replace(image.next_offset) != Some(image.next_offset) {
-            self.by_node.clear();
-            for topic in image.topics.values() {
-                for (index, placed) in (0..).zip(&topic.partitions).filter(|(_, it)| it.contains(&own)) {
-                    for node in placed.iter().filter(|node| **node != own) {
-                        self.by_node.entry(*node).or_default().push((topic.id, index));
-                    }
+        if nodes.is_empty() {
+            return Vec::new();
+        }
+
+        let image = context.metadata();
+        if self.offset != Some(image.next_offset) {
+            self.rebuild(&image, context.node_id());
+        }
+        nodes.iter().filter_map(|node| self.by_node.get(node)).flatten().copied().collect()
+    }
+
+    fn rebuild(&mut self, image: &MetadataImage, own_node: i32) {
+        self.offset = Some(image.next_offset);
+        self.by_node.clear();
+
+        for topic in image.topics.values() {
+            for (index, nodes) in (0..).zip(&topic.partitions) {
+                if !nodes.contains(&own_node) {
+                    continue;
+                }
+                for node in nodes.iter().filter(|node| **node != own_node) {
+                    self.by_node.entry(*node).or_default().push((topic.id, index));
                 }
             }
         }
-        nodes.iter().filter_map(|node| self.by_node.get(node)).flatten().copied().collect()
     }
 }
