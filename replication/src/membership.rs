@@ -2,7 +2,7 @@
 //!
 //! | module | job |
 //! | --- | --- |
-//! | `heartbeat` | exchanges heartbeats |
+//! | `heartbeat` | exchanges heartbeats, and derives from them which nodes are reachable and which replicas lead |
 //! | `clocks` | compares the nodes' clocks |
 //! | `leaders` | encodes the lists of leaders that nodes exchange |
 //! | `epochs` | remembers the leader epochs of partitions that have lost their leader |
@@ -15,6 +15,7 @@
 //! | `stop_check` | decides whether the cluster can do without a node |
 //! | `health` | summarizes the cluster's health |
 //! | `catch_up` | decides whether this node holds its data |
+
 mod catch_up;
 pub(crate) mod clocks;
 mod epochs;
@@ -30,13 +31,15 @@ pub(crate) mod stop_check;
 pub(crate) mod threads;
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     fmt,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
+
+use log_store::ReplicaId;
 
 use self::{epochs::ReportedEpochs, heartbeat::PeerStatus, liveness::Liveness};
 use crate::{
@@ -82,6 +85,21 @@ impl Membership {
     pub(crate) fn is_leaving(&self) -> bool {
         self.cluster.as_ref().is_some_and(|cluster| cluster.is_leaving.load(Ordering::Relaxed))
     }
+
+    /// The node that holds a metadata replica. `None` if that node is not known.
+    fn node_of_metadata_replica(&self, replica: ReplicaId) -> Option<i32> {
+        self.context.node_of_replica(&self.context.metadata, replica)
+    }
+
+    /// The nodes of these metadata voters. Omits the voters whose node is not known.
+    fn nodes_of_voters(&self, voters: &BTreeSet<u64>) -> impl Iterator<Item = i32> {
+        voters.iter().filter_map(|voter| self.node_of_metadata_replica(ReplicaId(*voter)))
+    }
+}
+
+/// Whether `count` is more than half of `total`.
+fn is_majority(count: usize, total: usize) -> bool {
+    2 * count > total
 }
 
 /// This node's view of the other nodes.

@@ -1,4 +1,4 @@
-//! Whether this node's disk, threads and links make progress. The watchdog in `membership::progress` updates it.
+//! Whether this node's disk, threads and links make progress. `membership::progress` and `membership::threads` update it.
 
 use std::{
     sync::{
@@ -25,6 +25,7 @@ const PROBATION: Duration = Duration::from_secs(30);
 pub(crate) struct NodeProgress {
     /// Consecutive watchdog checks at which WAL writes were queued and none had completed.
     pub(crate) disk_checks: AtomicU32,
+    /// Whether the node has withdrawn because of a stalled disk.
     pub(crate) has_withdrawn: AtomicBool,
     /// Whether the node has withdrawn because of a blocked thread.
     is_blocked: AtomicBool,
@@ -51,6 +52,7 @@ impl NodeProgress {
         self.disk_checks.load(Ordering::Relaxed) >= STALLED_CHECKS
     }
 
+    /// Whether the node has suspended its heartbeats, so that other nodes take over.
     pub(crate) fn has_withdrawn(&self) -> bool {
         self.has_withdrawn.load(Ordering::Relaxed) || self.is_blocked.load(Ordering::Relaxed)
     }
@@ -60,6 +62,7 @@ impl NodeProgress {
         self.has_slow_thread.load(Ordering::Relaxed)
     }
 
+    /// Records the result of a check of the threads.
     pub(super) fn set_threads(&self, is_slow: bool, withdraws: bool) {
         if withdraws {
             self.begin_probation();
@@ -73,6 +76,7 @@ impl NodeProgress {
         self.unreachable_checks.load(Ordering::Relaxed) >= UNREACHABLE_CHECKS
     }
 
+    /// Whether the node declines leadership, because it has a stuck leader or has stalled recently.
     pub(crate) fn is_on_probation(&self) -> bool {
         self.has_stuck_leaders.load(Ordering::Relaxed)
             || lock(&self.probation_ends).is_some_and(|end| Instant::now() < end)

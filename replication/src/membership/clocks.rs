@@ -6,21 +6,36 @@ use super::{Membership, heartbeat::LIVENESS_TIMEOUT};
 
 /// Two clocks agree if they differ by no more than this. Heartbeats measure the difference to within a second.
 pub const CLOCK_TOLERANCE_MS: i64 = 2000;
+/// How often `Membership::wait_for_clocks` checks for new heartbeats.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Another node's system clock.
+struct PeerClock {
+    now_ms: i64,
+    /// Whether the peer has found another clock that agrees with its own.
+    is_confirmed: bool,
+}
 
 impl Membership {
     pub(super) fn monotonic_ms(&self) -> i64 {
         i64::try_from((self.context.options.monotonic)().as_millis()).unwrap_or(i64::MAX)
     }
 
-    /// The present time on each other node that this one has heard from, and whether another clock agrees with it. A node
-    /// that is down still counts, because a wrong clock matters most when its node takes over.
-    fn other_clocks(&self) -> Vec<(i64, bool)> {
+    /// The clock of each other node that this one has heard from. A node that is down still counts, because a wrong clock
+    /// matters most when its node takes over.
+    fn other_clocks(&self) -> Vec<PeerClock> {
         let Some(cluster) = &self.cluster else { return Vec::new() };
         let image = self.context.metadata();
         let monotonic_ms = self.monotonic_ms();
+
         let peers = cluster.peer_status();
         let members = image.brokers.keys().filter_map(|node| peers.get(node));
-        members.map(|it| (it.ahead_ms.saturating_add(monotonic_ms), it.is_clock_confirmed)).collect()
+        members
+            .map(|peer| PeerClock {
+                now_ms: peer.ahead_ms.saturating_add(monotonic_ms),
+                is_confirmed: peer.is_clock_confirmed,
+            })
+            .collect()
     }
 
     /// Whether another node's clock agrees with this one's.
@@ -28,18 +43,21 @@ impl Membership {
         let own_ms = (self.context.options.system_now)();
         self.other_clocks()
             .iter()
-            .any(|(other_ms, _)| other_ms.abs_diff(own_ms) <= CLOCK_TOLERANCE_MS.unsigned_abs())
+            .any(|clock| clock.now_ms.abs_diff(own_ms) <= CLOCK_TOLERANCE_MS.unsigned_abs())
     }
 
     /// The median of the nodes' clocks, in milliseconds since the epoch; with an even number, the two in the middle.
     pub(crate) fn median_time(&self) -> RangeInclusive<i64> {
         let others = self.other_clocks();
         // A node that starts while the third is down knows only two clocks, but its peer has compared its own with the third.
-        let is_outvoted = matches!(others[..], [(_, true)])
+        let is_outvoted = matches!(others[..], [PeerClock { is_confirmed: true, .. }])
             && !self.is_clock_confirmed()
             && self.context.metadata().brokers.len() > 2;
-        let own = (!is_outvoted).then(|| (self.context.options.system_now)());
-        let mut times: Vec<i64> = others.into_iter().map(|(time, _)| time).chain(own).collect();
+
+        let mut times: Vec<i64> = others.iter().map(|clock| clock.now_ms).collect();
+        if !is_outvoted {
+            times.push((self.context.options.system_now)());
+        }
         times.sort_unstable();
         times[(times.len() - 1) / 2]..=times[times.len() / 2]
     }
@@ -60,9 +78,10 @@ impl Membership {
         };
         let known = async {
             while !is_known() {
-                tokio::time::sleep(Duration::from_millis(2)).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
+
         // The other nodes may be down.
         let _ = tokio::time::timeout(LIVENESS_TIMEOUT, known).await;
     }

@@ -21,14 +21,27 @@ pub(super) struct ReportedEpochs {
 impl ReportedEpochs {
     pub(super) fn record(&mut self, reported: Vec<(ReplicaId, i32)>, image: &MetadataImage) {
         if self.epochs.len() > 2 * self.pruned_len {
-            let replicas = || image.topics.values().flat_map(|topic| topic.replicas.iter().flatten());
-            let mut kept: HashMap<_, _> = replicas().filter_map(|it| self.epochs.remove_entry(it)).collect();
-            // A report can arrive before the metadata that creates its replica.
-            let newest = replicas().map(|it| it.0).max();
-            kept.extend(self.epochs.drain().filter(|(it, _)| Some(it.0) > newest));
-            *self = Self { pruned_len: kept.len(), epochs: kept };
+            self.remove_deleted_replicas(image);
         }
         self.epochs.extend(reported);
+    }
+
+    fn remove_deleted_replicas(&mut self, image: &MetadataImage) {
+        let existing = || image.topics.values().flat_map(|topic| topic.replicas.iter().flatten());
+        let mut kept = HashMap::new();
+        for replica in existing() {
+            if let Some(epoch) = self.epochs.remove(replica) {
+                kept.insert(*replica, epoch);
+            }
+        }
+
+        // A report can arrive before the metadata that creates its replica.
+        let newest = existing().map(|replica| replica.0).max();
+        kept.extend(
+            self.epochs.drain().filter(|(replica, _)| newest.is_none_or(|newest| replica.0 > newest)),
+        );
+
+        *self = Self { pruned_len: kept.len(), epochs: kept };
     }
 }
 
@@ -38,11 +51,17 @@ impl Membership {
     pub(crate) fn last_leader_epoch(&self, topic: &TopicInfo, partition: i32) -> Option<i32> {
         let reported = self.cluster.as_ref().and_then(|cluster| {
             let reported = lock(&cluster.reported_epochs);
-            topic.replicas_of(partition).iter().filter_map(|it| reported.epochs.get(it).copied()).max()
+            topic
+                .replicas_of(partition)
+                .iter()
+                .filter_map(|replica| reported.epochs.get(replica).copied())
+                .max()
         });
+
         let local = self.context.replicas.partition(topic.id, partition);
-        let followed = local.as_ref().and_then(|it| it.leader()).map(|(_, epoch)| epoch);
-        let logged = local.and_then(|it| i32::try_from(it.open_log()?.last_log_id()?.term).ok());
+        let followed = local.as_ref().and_then(|local| local.leader()).map(|(_, epoch)| epoch);
+        let logged = local.and_then(|local| i32::try_from(local.open_log()?.last_log_id()?.term).ok());
+
         reported.max(followed).max(logged).filter(|epoch| *epoch > 0)
     }
 }

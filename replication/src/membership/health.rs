@@ -7,7 +7,7 @@ use std::{
 
 use log_store::{ReplicaId, unclaimed::unclaimed};
 
-use super::Membership;
+use super::{Membership, is_majority};
 use crate::{
     Partition, lock,
     metadata::{MetadataImage, STANDARD_REPLICATION_FACTOR, TopicInfo},
@@ -91,32 +91,35 @@ impl Assessment {
 impl Membership {
     /// Checks the cluster's health. This is not cheap: it scans every partition and lists the quarantine directory.
     pub(crate) fn assess(&self) -> Assessment {
-        let (image, own) = (self.context.metadata(), self.context.node_id());
+        let image = self.context.metadata();
         let mut found = Assessment { controller: self.active_controller(), ..Assessment::default() };
+
         for node in image.brokers.keys().copied() {
-            found.down_nodes.extend((!self.is_alive(node)).then_some(node));
-            let faults = if node == own { self.own_faults() } else { self.faults_of(node) };
+            if !self.is_alive(node) {
+                found.down_nodes.push(node);
+            }
+            let faults =
+                if node == self.context.node_id() { self.own_faults() } else { self.faults_of(node) };
             found.faults.extend(faults.into_iter().map(|fault| (node, fault)));
         }
-        let others = self
-            .context
-            .metadata
-            .voters()
-            .into_iter()
-            .filter(|voter| *voter != self.context.metadata.replica().0);
-        let nodes =
-            others.map(|voter| self.context.node_of_replica(&self.context.metadata, ReplicaId(voter)));
-        found.down_voters =
-            nodes.filter(|node| node.is_none_or(|it| found.down_nodes.contains(&it))).collect();
+
+        let metadata = &self.context.metadata;
+        let other_voters =
+            metadata.voters().into_iter().map(ReplicaId).filter(|voter| *voter != metadata.replica());
+        for voter in other_voters {
+            let node = self.node_of_metadata_replica(voter);
+            if node.is_none_or(|node| found.down_nodes.contains(&node)) {
+                found.down_voters.push(node);
+            }
+        }
         found.pending_voters = self.pending_voters(&image);
 
         for topic in image.topics.values() {
             for index in topic.indexes() {
-                let leader = self.leader(topic, index).filter(|it| !found.down_nodes.contains(&it.node));
-                let in_sync = leader.map_or(0, |leader| leader.in_sync.len());
-                if 2 * in_sync <= topic.counted_nodes(index).count()
-                    && (in_sync == 0 || !topic.is_moving(index))
-                {
+                let live_leader =
+                    self.leader(topic, index).filter(|leader| !found.down_nodes.contains(&leader.node));
+                let in_sync = live_leader.map_or(0, |leader| leader.in_sync.len());
+                if is_offline(topic, index, in_sync) {
                     found.offline.push((Arc::clone(&topic.name), index));
                 } else if in_sync < self.full_replication(&image, topic, index) {
                     found.under_replicated.push((Arc::clone(&topic.name), index));
@@ -167,7 +170,7 @@ impl Membership {
 
     fn own_faults(&self) -> Vec<NodeFault> {
         let is_stalled = self.disk_stall().is_some();
-        let reports = |fault| self.cluster.as_ref().is_some_and(|it| it.liveness.has_fault(fault));
+        let options = &self.context.options;
         // Do not query a stalled disk: the call could hang.
         let space = (!is_stalled).then(|| self.context.disk_space());
 
@@ -178,13 +181,12 @@ impl Membership {
             (NodeFault::OfflineReplicas, self.has_offline_replicas()),
             (
                 NodeFault::UnclaimedFiles,
-                !is_stalled
-                    && !unclaimed(&*self.context.options.disk, &self.context.options.data_dir).is_empty(),
+                !is_stalled && !unclaimed(&*options.disk, &options.data_dir).is_empty(),
             ),
-            (NodeFault::MetadataLags, reports(NodeFault::MetadataLags)),
+            (NodeFault::MetadataLags, self.is_reporting_fault(NodeFault::MetadataLags)),
             (NodeFault::CutOff, !is_stalled && self.has_stale_view()),
-            (NodeFault::RecoveredApart, reports(NodeFault::RecoveredApart)),
-            (NodeFault::Unsecured, reports(NodeFault::Unsecured)),
+            (NodeFault::RecoveredApart, self.is_reporting_fault(NodeFault::RecoveredApart)),
+            (NodeFault::Unsecured, self.is_reporting_fault(NodeFault::Unsecured)),
             (NodeFault::Bucket, self.context.has_bucket_fault.load(Ordering::Relaxed)),
             (NodeFault::DiskTarget, self.misses_disk_target.load(Ordering::Relaxed)),
         ];
@@ -213,7 +215,7 @@ impl Membership {
         const FAULT: NodeFault = NodeFault::LostDataDirectory;
 
         if node == self.context.node_id() {
-            return self.cluster.as_ref().is_some_and(|cluster| cluster.liveness.has_fault(FAULT));
+            return self.is_reporting_fault(FAULT);
         }
         self.faults_of(node).contains(&FAULT)
     }
@@ -230,7 +232,14 @@ impl Membership {
     /// The local replicas that are corrupt or stopped.
     pub(crate) fn unhealthy_replicas(&self) -> Vec<Arc<Partition>> {
         let mut replicas = lock(&self.unhealthy).members(&self.context);
-        replicas.retain(|it| it.health() != Health::Healthy);
+        replicas.retain(|replica| replica.health() != Health::Healthy);
         replicas
     }
+}
+
+/// Whether a partition cannot commit, given the size of its ISR, which is 0 without a live leader. During a move the
+/// voters may differ from the counted replicas, so only the lack of a leader is conclusive.
+fn is_offline(topic: &TopicInfo, index: i32, in_sync: usize) -> bool {
+    let has_majority = is_majority(in_sync, topic.counted_nodes(index).count());
+    in_sync == 0 || (!has_majority && !topic.is_moving(index))
 }

@@ -24,13 +24,41 @@ use crate::{
     partition::changes::{ChangeLog, Changed},
 };
 
-/// A leader's epoch and ISR bitmask.
-type Lead = (i32, u32);
+/// The epoch that says that a replica does not lead.
+const NOT_LEADER: i32 = -1;
+/// The last byte of a list of changes.
+const END_OF_CHANGES: u8 = 1;
+
 /// The leader replicas on a node.
 pub(super) type LedPartitions = HashMap<ReplicaId, Lead>;
 
-/// The epoch that says that a replica does not lead.
-const NOT_LEADER: i32 = -1;
+/// What a node announces about a replica that leads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Lead {
+    pub(super) epoch: i32,
+    /// The ISR, as a bit for each position in the partition's list of nodes.
+    pub(super) in_sync: u32,
+}
+
+impl Lead {
+    /// Stands for a replica that does not lead, in a list of changes.
+    const NONE: Self = Self { epoch: NOT_LEADER, in_sync: 0 };
+
+    /// What to announce for a local replica; `None` if peers should not regard it as the leader.
+    fn of(partition: &Partition) -> Option<Self> {
+        let epoch = partition.offsets().ok()?.epoch;
+        if partition.is_stuck() {
+            return None;
+        }
+        Some(Self { epoch, in_sync: partition.in_sync() })
+    }
+
+    fn encode(self, replica: ReplicaId, out: &mut BytesMut) {
+        out.put_u64(replica.0);
+        out.put_i32(self.epoch);
+        out.put_u32(self.in_sync);
+    }
+}
 
 /// A peer's response to `NodeRequest::Leaders`.
 pub(crate) struct Report {
@@ -47,28 +75,34 @@ impl Report {
     pub(crate) fn decode(mut bytes: Bytes) -> io::Result<Self> {
         let version = bytes.try_get_u64()?;
         let is_whole = bytes.len().is_multiple_of(2);
-        let (mut all, mut changes) = (HashMap::new(), Vec::new());
-        while bytes.len() > 1 {
-            let (replica, lead) =
-                (ReplicaId(bytes.try_get_u64()?), (bytes.try_get_i32()?, bytes.try_get_u32()?));
+
+        let mut all = HashMap::new();
+        let mut changes = Vec::new();
+        while bytes.len() > size_of_val(&END_OF_CHANGES) {
+            let replica = ReplicaId(bytes.try_get_u64()?);
+            let lead = Lead { epoch: bytes.try_get_i32()?, in_sync: bytes.try_get_u32()? };
             if is_whole {
                 all.insert(replica, lead);
             } else {
-                let (topic, partition) = (Uuid::from_u128(bytes.try_get_u128()?), bytes.try_get_i32()?);
+                let topic = Uuid::from_u128(bytes.try_get_u128()?);
+                let partition = bytes.try_get_i32()?;
                 changes.push((Changed { replica, topic, partition }, lead));
             }
         }
-        Ok(Self { version, contents: if is_whole { Contents::All(all) } else { Contents::Changes(changes) } })
+
+        let contents = if is_whole { Contents::All(all) } else { Contents::Changes(changes) };
+        Ok(Self { version, contents })
     }
 
     /// The replicas that are reported as leaders, and their epochs.
     pub(super) fn epochs(&self) -> Vec<(ReplicaId, i32)> {
         match &self.contents {
-            Contents::All(all) => all.iter().map(|(replica, (epoch, _))| (*replica, *epoch)).collect(),
-            Contents::Changes(changes) => {
-                let epochs = changes.iter().map(|(changed, (epoch, _))| (changed.replica, *epoch));
-                epochs.filter(|(_, epoch)| *epoch != NOT_LEADER).collect()
-            }
+            Contents::All(all) => all.iter().map(|(replica, lead)| (*replica, lead.epoch)).collect(),
+            Contents::Changes(changes) => changes
+                .iter()
+                .filter(|(_, lead)| lead.epoch != NOT_LEADER)
+                .map(|(changed, lead)| (changed.replica, lead.epoch))
+                .collect(),
         }
     }
 
@@ -81,12 +115,12 @@ impl Report {
             }
             Contents::Changes(changes) => {
                 for (changed, lead) in changes {
-                    let lead = (lead.0 != NOT_LEADER).then_some(lead);
-                    let before = match lead {
-                        Some(lead) => leads.insert(changed.replica, lead),
-                        None => leads.remove(&changed.replica),
+                    let is_news = if lead.epoch == NOT_LEADER {
+                        leads.remove(&changed.replica).is_some()
+                    } else {
+                        leads.insert(changed.replica, lead) != Some(lead)
                     };
-                    if before != lead {
+                    if is_news {
                         reported.note(changed);
                     }
                 }
@@ -95,16 +129,12 @@ impl Report {
     }
 }
 
-/// What to announce for a local replica; `None` if peers should not regard it as the leader.
-fn lead_of(partition: &Partition) -> Option<Lead> {
-    let epoch = partition.offsets().ok().filter(|_| !partition.is_stuck())?.epoch;
-    Some((epoch, partition.in_sync()))
-}
-
 impl Membership {
     /// Responds to `NodeRequest::Leaders`.
     pub(crate) fn leads(&self, mut request: Bytes) -> Bytes {
-        let (replicas, metadata) = (&self.context.replicas, &self.context.metadata);
+        let replicas = &self.context.replicas;
+        let metadata = &self.context.metadata;
+
         // Read the version first. If leadership changes meanwhile, the peer later sees a newer version and asks again.
         let (version, changes) = match request.try_get_u64() {
             Ok(known) => replicas.changes().since(known),
@@ -112,25 +142,26 @@ impl Membership {
         };
         let mut out = BytesMut::new();
         out.put_u64(version);
-        let put = |out: &mut BytesMut, replica: ReplicaId, (epoch, in_sync): Lead| {
-            out.put_u64(replica.0);
-            out.put_i32(epoch);
-            out.put_u32(in_sync);
-        };
+
         let Some(changes) = changes else {
             for partition in replicas.partitions().iter().chain([metadata]) {
-                lead_of(partition).into_iter().for_each(|lead| put(&mut out, partition.replica(), lead));
+                if let Some(lead) = Lead::of(partition) {
+                    lead.encode(partition.replica(), &mut out);
+                }
             }
             return out.freeze();
         };
+
         for Changed { replica, topic, partition } in changes {
+            // The metadata replica is not among `replicas`. Any other replica that is missing or has been replaced
+            // fails the comparison of IDs.
             let local = replicas.partition(topic, partition).unwrap_or_else(|| Arc::clone(metadata));
-            let lead = lead_of(&local).filter(|_| local.replica() == replica);
-            put(&mut out, replica, lead.unwrap_or((NOT_LEADER, 0)));
+            let lead = if local.replica() == replica { Lead::of(&local) } else { None };
+            lead.unwrap_or(Lead::NONE).encode(replica, &mut out);
             out.put_slice(topic.as_bytes());
             out.put_i32(partition);
         }
-        out.put_u8(1);
+        out.put_u8(END_OF_CHANGES);
         out.freeze()
     }
 

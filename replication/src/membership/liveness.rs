@@ -1,10 +1,10 @@
 //! Distinguishes lasting outages from those that an election resolves. Logs nodes going down and up, controller
-//! changes, loss of the quorum, and ISR changes.
+//! changes and loss of the quorum, and updates the faults that heartbeats report.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     sync::{
-        Arc, Mutex, Weak,
+        Arc, LazyLock, Mutex, Weak,
         atomic::{AtomicU16, Ordering},
     },
     time::Duration,
@@ -14,7 +14,7 @@ use arc_swap::{ArcSwap, Guard};
 use log_store::ReplicaId;
 use tokio::time::Instant;
 
-use super::{ClusterView, Membership, heartbeat::LIVENESS_TIMEOUT};
+use super::{ClusterView, Membership, heartbeat::LIVENESS_TIMEOUT, is_majority};
 use crate::{NodeFault, lock};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -26,6 +26,7 @@ const METADATA_LAG: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(crate) struct Liveness {
+    /// The `silent` nodes that no live peer reaches either.
     down: ArcSwap<BTreeSet<i32>>,
     /// The nodes from which this node receives no heartbeats. Such a node may be down, or other nodes may still be able
     /// to reach it.
@@ -38,19 +39,25 @@ pub(crate) struct Liveness {
 
 impl Liveness {
     pub(crate) fn set_fault(&self, fault: NodeFault, is_set: bool) {
-        match is_set {
-            true => self.faults.fetch_or(1 << fault as u8, Ordering::Relaxed),
-            false => self.faults.fetch_and(!(1 << fault as u8), Ordering::Relaxed),
-        };
+        if is_set {
+            self.faults.fetch_or(bit_of(fault), Ordering::Relaxed);
+        } else {
+            self.faults.fetch_and(!bit_of(fault), Ordering::Relaxed);
+        }
     }
 
     pub(crate) fn has_fault(&self, fault: NodeFault) -> bool {
-        self.faults.load(Ordering::Relaxed) & 1 << fault as u8 != 0
+        self.faults.load(Ordering::Relaxed) & bit_of(fault) != 0
     }
 
+    /// Whether a local replica has needed an election for `ELECTION_TIME`.
     pub(super) fn is_leaderless(&self, replica: ReplicaId) -> bool {
         lock(&self.leaderless).get(&replica).is_some_and(|since| since.elapsed() >= ELECTION_TIME)
     }
+}
+
+fn bit_of(fault: NodeFault) -> u16 {
+    1 << (fault as u8)
 }
 
 impl Membership {
@@ -58,8 +65,8 @@ impl Membership {
     pub(crate) fn set_leaderless(&self, replicas: impl Iterator<Item = ReplicaId>) {
         let Some(cluster) = &self.cluster else { return };
         let mut leaderless = lock(&cluster.liveness.leaderless);
-        *leaderless =
-            replicas.map(|it| (it, leaderless.get(&it).copied().unwrap_or_else(Instant::now))).collect();
+        let since = |replica| leaderless.get(&replica).copied().unwrap_or_else(Instant::now);
+        *leaderless = replicas.map(|replica| (replica, since(replica))).collect();
     }
 
     /// Whether no heartbeat has arrived from `node` for `ELECTION_TIME`, even through a relay.
@@ -74,24 +81,32 @@ impl Membership {
         }
     }
 
+    /// Whether this node's heartbeats report a fault.
+    pub(super) fn is_reporting_fault(&self, fault: NodeFault) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| cluster.liveness.has_fault(fault))
+    }
+
     /// The nodes that have been silent for `ELECTION_TIME` and that no live peer can reach either.
     pub(crate) fn down_nodes(&self) -> Guard<Arc<BTreeSet<i32>>> {
-        static NONE: std::sync::LazyLock<ArcSwap<BTreeSet<i32>>> = std::sync::LazyLock::new(ArcSwap::default);
+        static NONE: LazyLock<ArcSwap<BTreeSet<i32>>> = LazyLock::new(ArcSwap::default);
         self.cluster.as_ref().map_or(&*NONE, |cluster| &cluster.liveness.down).load()
     }
 
     /// `NodeContext::controller`, unless it is down or has lost its quorum.
     pub(crate) fn active_controller(&self) -> Option<i32> {
-        let (controller, down) = (self.context.controller()?, self.down_nodes());
-        if controller == self.context.node_id() && !self.context.metadata.is_elected() {
+        let metadata = &self.context.metadata;
+        let controller = self.context.controller()?;
+        let down = self.down_nodes();
+        if controller == self.context.node_id() && !metadata.is_elected() {
             return None;
         }
-        let voters = if down.is_empty() { return Some(controller) } else { self.context.metadata.voters() };
-        let nodes = voters
-            .iter()
-            .filter_map(|voter| self.context.node_of_replica(&self.context.metadata, ReplicaId(*voter)));
-        let has_quorum = self.context.metadata.is_alone()
-            || 2 * nodes.filter(|it| !down.contains(it)).count() > voters.len();
+        if down.is_empty() {
+            return Some(controller);
+        }
+
+        let voters = metadata.voters();
+        let voters_up = self.nodes_of_voters(&voters).filter(|node| !down.contains(node));
+        let has_quorum = metadata.is_alone() || is_majority(voters_up.count(), voters.len());
         (has_quorum && !down.contains(&controller)).then_some(controller)
     }
 
@@ -104,41 +119,64 @@ impl Membership {
 /// State that `watch_nodes` keeps between checks.
 #[derive(Default)]
 struct Watch {
-    /// When each node went silent, and whether that was logged.
-    silent: BTreeMap<i32, (Instant, bool)>,
-    controller: Option<Option<i32>>,
-    /// This node counts leadership and ISR changes. This field holds the count as of the last check for offline
-    /// replicas.
-    changes: Option<u64>,
-    /// Used only on the controller. Holds a committed Raft index that some node has not reached, and the time at which
-    /// this lag was first seen.
-    awaited: Option<(u64, Instant)>,
+    silent: BTreeMap<i32, Silence>,
+    /// The active controller that was last logged. `Some(None)` after logging that there is none.
+    logged_controller: Option<Option<i32>>,
+    /// The version of the local replicas' change log at the last check for offline replicas.
+    checked_changes: Option<u64>,
+    /// Used only on the controller.
+    metadata_lag: Option<MetadataLag>,
+}
+
+/// A period without heartbeats from a node.
+struct Silence {
+    since: Instant,
+    is_logged: bool,
+}
+
+/// A committed Raft index that some live node has not reached.
+#[derive(Clone, Copy)]
+struct MetadataLag {
+    index: u64,
+    since: Instant,
 }
 
 impl Watch {
-    fn check_nodes(&mut self, membership: &Membership, cluster: &ClusterView) {
+    /// Tracks which nodes send no heartbeats, and logs when that begins and ends.
+    fn track_silence(&mut self, membership: &Membership, cluster: &ClusterView) {
         let image = membership.context.metadata();
-        self.silent.retain(|id, (since, is_logged)| {
+        self.silent.retain(|id, silence| {
             let is_up = membership.is_alive(*id);
-            if is_up && *is_logged {
-                tracing::info!("node {id} is up again after {:.0?}", since.elapsed());
+            if is_up && silence.is_logged {
+                tracing::info!("node {id} is up again after {:.0?}", silence.since.elapsed());
             }
             !is_up && image.brokers.contains_key(id)
         });
+
         for id in image.brokers.keys().filter(|id| !membership.is_alive(**id)) {
-            let (since, is_logged) = self.silent.entry(*id).or_insert_with(|| (Instant::now(), false));
+            let silence =
+                self.silent.entry(*id).or_insert_with(|| Silence { since: Instant::now(), is_logged: false });
+            if silence.is_logged {
+                continue;
+            }
+
             // Just after startup, allow time for the first heartbeats to arrive.
-            if !*is_logged && (since.elapsed() >= 2 * LIVENESS_TIMEOUT || cluster.has_seen_node(*id)) {
-                *is_logged = true;
+            if silence.since.elapsed() >= 2 * LIVENESS_TIMEOUT || cluster.has_seen_node(*id) {
+                silence.is_logged = true;
                 let address = image.peer(*id).map(|peer| &*peer.address);
                 tracing::warn!(address, "node {id} is down: it sends no heartbeats");
             }
         }
+    }
+
+    /// Updates `Liveness::silent` and `Liveness::down`.
+    fn publish_down_nodes(&self, membership: &Membership, cluster: &ClusterView) {
+        let long_silent = self.silent.iter().filter(|(_, silence)| silence.since.elapsed() >= ELECTION_TIME);
+        let silent: BTreeSet<i32> = long_silent.map(|(id, _)| *id).collect();
         let is_reachable_by_others =
             |id: &i32| membership.views().values().any(|reaches| reaches.contains(id));
-        let silent = self.silent.iter().filter(|(_, (since, _))| since.elapsed() >= ELECTION_TIME);
-        let silent: BTreeSet<i32> = silent.map(|(id, _)| *id).collect();
         let down: BTreeSet<i32> = silent.iter().copied().filter(|id| !is_reachable_by_others(id)).collect();
+
         *lock(&cluster.liveness.silent) = silent;
         if down != **cluster.liveness.down.load() {
             cluster.liveness.down.store(Arc::new(down));
@@ -149,13 +187,16 @@ impl Watch {
     fn check_controller(&mut self, membership: &Membership, cluster: &ClusterView) {
         let controller = membership.active_controller();
         cluster.peer_transport.registry.set_has_controller(controller.is_some());
-        let down = membership.down_nodes();
+
         // Log a missing controller only if some node counts as down. An ordinary election ends before that happens, so
         // it is not logged.
-        if controller.is_none() && down.is_empty() || self.controller.replace(controller) == Some(controller)
-        {
+        let down = membership.down_nodes();
+        let is_ordinary_election = controller.is_none() && down.is_empty();
+        if is_ordinary_election || self.logged_controller == Some(controller) {
             return;
         }
+
+        self.logged_controller = Some(controller);
         cluster.view_updates.fetch_add(1, Ordering::Release);
         match controller {
             Some(id) => tracing::info!("node {id} is the active controller"),
@@ -166,32 +207,39 @@ impl Watch {
     }
 
     fn check_faults(&mut self, membership: &Membership, cluster: &ClusterView) {
-        let changes = Some(membership.context.replicas.changes().version());
-        if std::mem::replace(&mut self.changes, changes) != changes {
-            cluster.liveness.set_fault(NodeFault::OfflineReplicas, membership.has_offline_replicas());
+        let liveness = &cluster.liveness;
+        let changes = membership.context.replicas.changes().version();
+        if self.checked_changes != Some(changes) {
+            self.checked_changes = Some(changes);
+            liveness.set_fault(NodeFault::OfflineReplicas, membership.has_offline_replicas());
         }
-        cluster.liveness.set_fault(NodeFault::StalledDisk, membership.disk_stall().is_some());
-        cluster.liveness.set_fault(NodeFault::CutOff, membership.has_stale_view());
-        cluster
-            .liveness
-            .set_fault(NodeFault::RecoveredApart, cluster.peer_transport.registry.split().is_some());
-        let (progress, committed) = membership
-            .context
-            .metadata
-            .progress()
-            .filter(|_| membership.context.is_metadata_leader())
-            .unwrap_or_default();
+
+        liveness.set_fault(NodeFault::StalledDisk, membership.disk_stall().is_some());
+        liveness.set_fault(NodeFault::CutOff, membership.has_stale_view());
+        liveness.set_fault(NodeFault::RecoveredApart, cluster.peer_transport.registry.split().is_some());
+
+        self.metadata_lag = self.oldest_metadata_lag(membership);
+        let lags = self.metadata_lag.is_some_and(|lag| lag.since.elapsed() >= METADATA_LAG);
+        liveness.set_fault(NodeFault::MetadataLags, lags);
+    }
+
+    /// Returns the known lag while it lasts, and otherwise a new one if a live node lacks the latest commit.
+    fn oldest_metadata_lag(&self, membership: &Membership) -> Option<MetadataLag> {
+        let (match_indexes, committed) = membership.context.metadata.progress()?;
+        if !membership.context.is_metadata_leader() {
+            return None;
+        }
+
         let is_up = |replica| {
-            membership
-                .context
-                .node_of_replica(&membership.context.metadata, replica)
-                .is_some_and(|it| membership.is_alive(it))
+            membership.node_of_metadata_replica(replica).is_some_and(|node| membership.is_alive(node))
         };
-        let lacks = |index: u64| progress.iter().any(|(replica, has)| *has < index && is_up(*replica));
-        self.awaited = self.awaited.filter(|(index, _)| lacks(*index));
-        self.awaited = self.awaited.or_else(|| lacks(committed).then(|| (committed, Instant::now())));
-        let lags = self.awaited.is_some_and(|(_, since)| since.elapsed() >= METADATA_LAG);
-        cluster.liveness.set_fault(NodeFault::MetadataLags, lags);
+        let live_node_lacks =
+            |index: u64| match_indexes.iter().any(|(replica, matched)| *matched < index && is_up(*replica));
+        match self.metadata_lag {
+            Some(lag) if live_node_lacks(lag.index) => Some(lag),
+            _ if live_node_lacks(committed) => Some(MetadataLag { index: committed, since: Instant::now() }),
+            _ => None,
+        }
     }
 }
 
@@ -199,11 +247,15 @@ impl Watch {
 pub(crate) async fn watch_nodes(membership: Weak<Membership>) {
     let mut watch = Watch::default();
     while let Some(membership) = membership.upgrade() {
-        if let Some(cluster) = membership.cluster.as_ref().filter(|it| !it.peer_transport.is_stopped()) {
-            watch.check_nodes(&membership, cluster);
+        if let Some(cluster) = &membership.cluster
+            && !cluster.peer_transport.is_stopped()
+        {
+            watch.track_silence(&membership, cluster);
+            watch.publish_down_nodes(&membership, cluster);
             watch.check_controller(&membership, cluster);
             watch.check_faults(&membership, cluster);
         }
+
         drop(membership);
         tokio::time::sleep(CHECK_INTERVAL).await;
     }

@@ -43,6 +43,7 @@ const CUT_OFF_CHECKS: u32 = 2;
 /// A leader with uncommitted entries.
 struct Uncommitted {
     partition: Weak<Partition>,
+    /// The last entry that it had applied at the last check.
     applied: Option<LogId>,
     /// The number of watchdog checks at which the leader could have committed but did not.
     checks: u32,
@@ -51,12 +52,14 @@ struct Uncommitted {
 /// Updates the number of watchdog checks at which a leader could have committed but did not. `could_commit` is false
 /// while the leader cannot reach a majority. A bad link may flap, so that case does not reset the count. It does cap
 /// the count below `STUCK_CHECKS`, because a leader counts as stuck only while other replicas can take over.
-fn count(checks: u32, could_commit: bool) -> u32 {
+fn count_missed_commit(checks: u32, could_commit: bool) -> u32 {
     if could_commit { checks.saturating_add(1) } else { checks.min(STUCK_CHECKS - 1) }
 }
 
+/// Increments `checks` if a condition `holds`, and resets it otherwise.
 fn count_consecutive(checks: &AtomicU32, holds: bool) {
-    checks.store(if holds { checks.load(Ordering::Relaxed).saturating_add(1) } else { 0 }, Ordering::Relaxed);
+    let count = if holds { checks.load(Ordering::Relaxed).saturating_add(1) } else { 0 };
+    checks.store(count, Ordering::Relaxed);
 }
 
 impl Membership {
@@ -79,6 +82,7 @@ impl Membership {
             || self.context.replicas.progress().cut_off_checks.load(Ordering::Relaxed) >= CUT_OFF_CHECKS
     }
 
+    /// `has_waited` says that WAL writes have been queued since the last check, and that none has completed.
     fn check_disk(&self, has_waited: bool) {
         let progress = self.context.replicas.progress();
         let checks = if has_waited { progress.disk_checks.load(Ordering::Relaxed) + 1 } else { 0 };
@@ -88,13 +92,15 @@ impl Membership {
         } else if checks == 0 && before >= STALLED_CHECKS {
             tracing::info!("the disk works again after {:?}", CHECK_INTERVAL * before);
         }
+
         // Give up leadership only if the other nodes' disks work. Most disks can be slow at once, for example under
         // overload or on shared storage, and then elections would not help.
         let withdraws = progress.is_disk_stalled() && (progress.has_withdrawn() || self.other_disks_work());
         if withdraws {
             progress.begin_probation();
         }
-        if !progress.has_withdrawn.swap(withdraws, Ordering::Relaxed) && withdraws {
+        let had_withdrawn = progress.has_withdrawn.swap(withdraws, Ordering::Relaxed);
+        if withdraws && !had_withdrawn {
             self.context.note("transferring leadership: the disk of this node is stalled", Vec::new());
         }
     }
@@ -107,45 +113,60 @@ impl Membership {
         before: BTreeMap<ReplicaId, Uncommitted>,
     ) -> BTreeMap<ReplicaId, Uncommitted> {
         let progress = self.context.replicas.progress();
-        let stuck = before.values().filter(|it| it.checks >= STUCK_CHECKS);
-        if stuck.filter_map(|it| it.partition.upgrade()).any(|partition| partition.has_remote_leader()) {
+        let was_replaced = before
+            .values()
+            .filter(|leader| leader.checks >= STUCK_CHECKS)
+            .filter_map(|leader| leader.partition.upgrade())
+            .any(|partition| partition.has_remote_leader());
+        if was_replaced {
             progress.begin_probation();
             progress.was_replaced.store(true, Ordering::Relaxed);
         }
-        let (mut now, mut stuck) = (BTreeMap::new(), Vec::new());
+
         // A replica that has lost its Raft task since the last check is no longer late.
-        let stopped =
-            before.values().filter_map(|it| it.partition.upgrade()).filter(|it| !it.has_raft_task());
-        stopped.for_each(|partition| partition.set_commits(Commits::Timely));
-        for partition in awake {
-            // Skip leaders that are not serving yet: they are not advertised to peers anyway.
-            let Some(applied) = partition.awaits_commit_after().filter(|_| !partition.is_waiting()) else {
+        for partition in before.values().filter_map(|leader| leader.partition.upgrade()) {
+            if !partition.has_raft_task() {
                 partition.set_commits(Commits::Timely);
-                continue;
-            };
-            let unchanged = before.get(&partition.replica()).filter(|it| it.applied == applied);
-            let checks = unchanged.map_or(0, |it| count(it.checks, self.reaches_majority(&partition)));
-            partition.set_commits(match unchanged {
-                None => Commits::Timely,
-                Some(_) if checks < STUCK_CHECKS => Commits::Late,
-                Some(_) => Commits::Stuck,
-            });
-            if checks == STUCK_CHECKS {
-                stuck.push(format!("{partition:?}"));
             }
-            now.insert(
-                partition.replica(),
-                Uncommitted { partition: Arc::downgrade(&partition), applied, checks },
-            );
         }
-        progress.has_stuck_leaders.store(now.values().any(|it| it.checks >= STUCK_CHECKS), Ordering::Relaxed);
-        if !stuck.is_empty() {
+
+        let mut uncommitted = BTreeMap::new();
+        let mut newly_stuck = Vec::new();
+        for partition in awake {
+            let applied = match partition.awaits_commit_after() {
+                // Skip leaders that are not serving yet: they are not advertised to peers anyway.
+                Some(applied) if !partition.is_waiting() => applied,
+                _ => {
+                    partition.set_commits(Commits::Timely);
+                    continue;
+                }
+            };
+
+            let (checks, commits) = match before.get(&partition.replica()) {
+                Some(last) if last.applied == applied => {
+                    let checks = count_missed_commit(last.checks, self.reaches_majority(&partition));
+                    (checks, if checks < STUCK_CHECKS { Commits::Late } else { Commits::Stuck })
+                }
+                _ => (0, Commits::Timely),
+            };
+            partition.set_commits(commits);
+            if checks == STUCK_CHECKS {
+                newly_stuck.push(format!("{partition:?}"));
+            }
+
+            let leader = Uncommitted { partition: Arc::downgrade(&partition), applied, checks };
+            uncommitted.insert(partition.replica(), leader);
+        }
+
+        let has_stuck_leaders = uncommitted.values().any(|leader| leader.checks >= STUCK_CHECKS);
+        progress.has_stuck_leaders.store(has_stuck_leaders, Ordering::Relaxed);
+        if !newly_stuck.is_empty() {
             self.context.note(
                 "leaders cannot commit although their followers' nodes respond: other replicas may take over",
-                stuck,
+                newly_stuck,
             );
         }
-        now
+        uncommitted
     }
 
     /// If this node leads the metadata log but cannot act as controller, transfers that leadership. One such case is a
@@ -153,81 +174,119 @@ impl Membership {
     /// Starting a transfer stops the heartbeats. The voters then hold an election, even if the transfer's target does
     /// not exist.
     fn check_controller(&self, is_stalled: bool) {
-        let (own, raft_handle) = (self.context.metadata.replica(), self.context.metadata.raft_handle());
-        let is_intact = |replica| {
-            let node = self
-                .context
-                .node_of_replica(&self.context.metadata, replica)
-                .filter(|it| replica != own && self.is_alive(*it));
-            node.is_some_and(|it| !self.faults_of(it).contains(&NodeFault::OfflineReplicas))
-        };
+        let metadata = &self.context.metadata;
+        let own = metadata.replica();
+        let raft_handle = metadata.raft_handle();
+
         // A controller with a corrupt log cannot replicate the metadata to a new node.
-        let is_corrupt = self.context.metadata.health() == Health::Corrupt
-            && self.context.metadata.voters().into_iter().map(ReplicaId).any(is_intact);
+        let is_corrupt = metadata.health() == Health::Corrupt
+            && metadata.voters().into_iter().any(|voter| self.is_intact_peer(ReplicaId(voter)));
         let is_unfit = is_stalled || is_corrupt || self.has_withdrawn();
         if self.context.is_metadata_leader() && !is_unfit {
             return;
         }
-        let (Some(raft_handle), Some((progress, _))) = (raft_handle, self.context.metadata.progress()) else {
+
+        // Only a Raft leader knows its followers' progress.
+        let (Some(raft_handle), Some((match_indexes, _))) = (raft_handle, metadata.progress()) else {
             return;
         };
-        let voters = self.context.metadata.voters();
+        let voters = metadata.voters();
         if !is_unfit && voters.contains(&own.0) {
             return;
         }
-        let candidates = progress.into_iter().filter(|(it, _)| *it != own && voters.contains(&it.0));
-        let is_alive = |replica| {
-            self.context.node_of_replica(&self.context.metadata, replica).is_some_and(|it| self.is_alive(it))
-        };
-        if let Some((best, index)) = candidates
-            .max_by_key(|(replica, index)| (is_alive(*replica), is_corrupt && is_intact(*replica), *index))
-        {
-            // A lagging transfer target would wait for its missing entries, and would reject other candidates
-            // meanwhile. So if even the best target lags, transfer leadership to a nonexistent replica, which forces an
-            // election.
-            let is_caught_up =
-                self.context.metadata.log().last_log_id().is_none_or(|last| last.index <= index);
-            let to = if is_caught_up { best } else { NO_REPLICA };
-            // If the Raft task has exited, the next check tries again.
-            tasks::spawn(async move { raft_handle.trigger().transfer_leader(to.0).await });
+
+        let candidates =
+            match_indexes.into_iter().filter(|(replica, _)| *replica != own && voters.contains(&replica.0));
+        let best = candidates.max_by_key(|(replica, match_index)| {
+            let is_alive = self.node_of_metadata_replica(*replica).is_some_and(|node| self.is_alive(node));
+            let can_repair = is_corrupt && self.is_intact_peer(*replica);
+            (is_alive, can_repair, *match_index)
+        });
+        let Some((best, match_index)) = best else { return };
+
+        // A lagging transfer target would wait for its missing entries, and would reject other candidates meanwhile. So
+        // if even the best target lags, transfer leadership to a nonexistent replica, which forces an election.
+        let is_caught_up = metadata.log().last_log_id().is_none_or(|last| last.index <= match_index);
+        let target = if is_caught_up { best } else { NO_REPLICA };
+        // If the Raft task has exited, the next check tries again.
+        tasks::spawn(async move { raft_handle.trigger().transfer_leader(target.0).await });
+    }
+
+    /// Whether a metadata replica is on another node that is alive and reports no offline replicas.
+    fn is_intact_peer(&self, replica: ReplicaId) -> bool {
+        let Some(node) = self.node_of_metadata_replica(replica) else { return false };
+        replica != self.context.metadata.replica()
+            && self.is_alive(node)
+            && !self.faults_of(node).contains(&NodeFault::OfflineReplicas)
+    }
+
+    fn check_links(&self) {
+        let progress = self.context.replicas.progress();
+        let is_unreachable = self.is_unreachable();
+        count_consecutive(&progress.unreachable_checks, is_unreachable);
+        count_consecutive(&progress.cut_off_checks, is_unreachable || self.is_cut_off());
+    }
+}
+
+/// The WAL's state at one check.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct WalState {
+    group_commits: u64,
+    has_queued_writes: bool,
+}
+
+/// Tracks whether the metadata log commits while this node leads it.
+#[derive(Default)]
+struct ControllerCommits {
+    /// The result of `Partition::awaits_commit_after` at the last check.
+    awaits_commit_after: Option<Option<LogId>>,
+    /// The number of checks at which the controller could have committed but did not.
+    checks: u32,
+}
+
+impl ControllerCommits {
+    fn check(&mut self, membership: &Membership) {
+        let awaited = membership.context.metadata.awaits_commit_after();
+        if awaited.is_some() && awaited == self.awaits_commit_after {
+            self.checks = count_missed_commit(self.checks, membership.other_voters_work());
+        } else {
+            *self = Self { awaits_commit_after: awaited, checks: 0 };
         }
     }
 }
 
 /// Runs the progress checks until the node is dropped. Never blocks on a disk, a peer or a Raft task.
 pub(crate) async fn watch_progress(membership: Weak<Membership>) {
-    // The WAL's state at the last check: (number of completed group commits, whether writes were queued).
-    let mut last = (0, false);
+    let mut last_wal = WalState::default();
     let mut uncommitted = BTreeMap::new();
     let mut awake = Subset::awake();
-    // Tracks the controller's progress while it has uncommitted entries, as (last applied entry, number of checks
-    // without progress).
-    let mut undecided = (None, 0);
+    let mut controller_commits = ControllerCommits::default();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(membership) = membership.upgrade() else { return };
-        let queue = membership.context.flusher.queue();
-        let now = (queue.completed_rounds(), queue.queued_bytes() > 0);
-        let is_unchanged = std::mem::replace(&mut last, now) == now;
-        membership.check_disk(is_unchanged && now.1);
-        if membership.cluster.is_some() {
-            // Skip the scan if nothing was appended, and no leader has woken.
-            if membership.context.replicas.take_has_woken()
-                || !is_unchanged
-                || now.1
-                || !uncommitted.is_empty()
-            {
-                uncommitted = membership.check_commits(awake.members(&membership.context), uncommitted);
-            }
-            let (progress, is_unreachable) =
-                (membership.context.replicas.progress(), membership.is_unreachable());
-            count_consecutive(&progress.unreachable_checks, is_unreachable);
-            count_consecutive(&progress.cut_off_checks, is_unreachable || membership.is_cut_off());
-            let applied = membership.context.metadata.awaits_commit_after();
-            let is_unchanged = applied.is_some() && applied == undecided.0;
-            undecided =
-                (applied, if is_unchanged { count(undecided.1, membership.other_voters_work()) } else { 0 });
-            membership.check_controller(progress.stays_unreachable() || undecided.1 >= STUCK_CHECKS);
+        let context = &membership.context;
+
+        let queue = context.flusher.queue();
+        let wal =
+            WalState { group_commits: queue.completed_rounds(), has_queued_writes: queue.queued_bytes() > 0 };
+        let is_wal_unchanged = wal == last_wal;
+        last_wal = wal;
+        membership.check_disk(is_wal_unchanged && wal.has_queued_writes);
+        if membership.cluster.is_none() {
+            continue;
         }
+
+        // Skip the scan if nothing was appended, and no leader has woken.
+        let has_woken = context.replicas.take_has_woken();
+        let has_appended = !is_wal_unchanged || wal.has_queued_writes;
+        if has_woken || has_appended || !uncommitted.is_empty() {
+            uncommitted = membership.check_commits(awake.members(context), uncommitted);
+        }
+
+        membership.check_links();
+        controller_commits.check(&membership);
+        let is_stalled =
+            context.replicas.progress().stays_unreachable() || controller_commits.checks >= STUCK_CHECKS;
+        membership.check_controller(is_stalled);
     }
 }

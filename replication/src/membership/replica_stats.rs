@@ -23,11 +23,14 @@ use crate::{DiskSpace, metadata::TopicInfo, partition::Health, peers::NodeReques
 
 /// Timeout for a statistics request.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// The response size per replica, in bytes.
-const ROW: usize = 40;
+/// The response size per replica.
+const ROW_BYTES: usize = 40;
+/// Set in a requested replica ID to get the local start offset instead of the log start offset.
 const LOCAL_START: u64 = 1 << 63;
 /// Requests the node's disk space. No replica has this ID.
 const DISK: ReplicaId = ReplicaId(u64::MAX);
+/// The value of `compacted_upto` that marks a corrupt replica.
+const CORRUPT: i64 = -1;
 
 /// One replica's statistics.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,13 +52,10 @@ pub(crate) struct Survey {
     pub(crate) replicas: HashMap<ReplicaId, ReplicaStats>,
 }
 
-/// The value of `compacted_upto` that marks a corrupt replica.
-const CORRUPT: i64 = -1;
-
 impl Survey {
     /// Whether a replica is online, and knows of no corrupt records.
     pub(crate) fn is_intact(&self, replica: ReplicaId) -> bool {
-        self.replicas.get(&replica).is_some_and(|holding| holding.compacted_upto != CORRUPT)
+        self.replicas.get(&replica).is_some_and(|stats| stats.compacted_upto != CORRUPT)
     }
 
     pub(crate) fn has_responded(&self, node: i32) -> bool {
@@ -63,8 +63,10 @@ impl Survey {
     }
 
     fn add(&mut self, node: i32, mut response: Bytes) {
-        self.used_percent.extend(response.try_get_u8().map(|used| (node, used)));
-        while response.len() >= ROW {
+        let Ok(used_percent) = response.try_get_u8() else { return };
+        self.used_percent.insert(node, used_percent);
+
+        while response.len() >= ROW_BYTES {
             let replica = ReplicaId(response.get_u64());
             if replica == DISK {
                 self.disks.insert(node, get_disk(&mut response));
@@ -72,7 +74,8 @@ impl Survey {
             }
 
             let offsets = response.get_i64()..response.get_i64();
-            let (bytes, compacted_upto) = (response.get_u64(), response.get_i64());
+            let bytes = response.get_u64();
+            let compacted_upto = response.get_i64();
             self.replicas.insert(replica, ReplicaStats { offsets, bytes, compacted_upto });
         }
     }
@@ -96,31 +99,30 @@ fn put_disk(out: &mut BytesMut, disk: DiskSpace) {
 impl Membership {
     /// Requests statistics for the given replicas from each node, which may include this one.
     pub(crate) async fn survey(&self, requested: BTreeMap<i32, Vec<ReplicaId>>) -> Survey {
-        let responses = requested.into_iter().filter(|(node, _)| self.is_alive(*node)).map(
-            |(node, replicas)| async move {
-                let node_request: Bytes =
-                    replicas.iter().flat_map(|replica| replica.0.to_be_bytes()).collect();
-                if node == self.context.node_id() {
-                    return Some((node, self.encode_replica_stats(node_request)));
-                }
-                let peer_transport = &self.cluster.as_ref()?.peer_transport;
-                let address = peer_transport.registry.address_of_node(node)?;
-                Some((
-                    node,
-                    peer_transport
-                        .send_request(&address, NodeRequest::Survey, node_request, TIMEOUT)
-                        .await
-                        .ok()?,
-                ))
-            },
-        );
-        let mut survey = Survey::default();
-        join_all(responses)
-            .await
+        let requests = requested
             .into_iter()
-            .flatten()
-            .for_each(|(node, response)| survey.add(node, response));
+            .filter(|(node, _)| self.is_alive(*node))
+            .map(|(node, replicas)| async move { (node, self.request_stats(node, &replicas).await) });
+
+        let mut survey = Survey::default();
+        for (node, response) in join_all(requests).await {
+            if let Some(response) = response {
+                survey.add(node, response);
+            }
+        }
         survey
+    }
+
+    /// Returns one node's encoded response. `None` if the request fails.
+    async fn request_stats(&self, node: i32, replicas: &[ReplicaId]) -> Option<Bytes> {
+        let request: Bytes = replicas.iter().flat_map(|replica| replica.0.to_be_bytes()).collect();
+        if node == self.context.node_id() {
+            return Some(self.encode_replica_stats(request));
+        }
+
+        let peer_transport = &self.cluster.as_ref()?.peer_transport;
+        let address = peer_transport.registry.address_of_node(node)?;
+        peer_transport.send_request(&address, NodeRequest::Survey, request, TIMEOUT).await.ok()
     }
 
     /// Requests statistics from all replicas of these partitions.
@@ -145,37 +147,51 @@ impl Membership {
     }
 
     /// Handles a statistics request. Omits unknown and offline replicas.
-    pub(crate) fn encode_replica_stats(&self, mut node_request: Bytes) -> Bytes {
+    pub(crate) fn encode_replica_stats(&self, mut request: Bytes) -> Bytes {
         let mut out = BytesMut::new();
         // Ignore errors: a failing disk is reported by the next write.
         out.put_u8(self.context.options.disk.used_percent(&self.context.options.data_dir).unwrap_or(0));
-        while let Ok(replica) = node_request.try_get_u64() {
-            if replica == DISK.0 {
+
+        while let Ok(id) = request.try_get_u64() {
+            if id == DISK.0 {
                 if let Ok(disk) = self.context.disk_space() {
                     put_disk(&mut out, disk);
                 }
-                continue;
+            } else if let Some(stats) = self.local_stats(id) {
+                out.put_u64(id);
+                out.put_i64(stats.offsets.start);
+                out.put_i64(stats.offsets.end);
+                out.put_u64(stats.bytes);
+                out.put_i64(stats.compacted_upto);
             }
-
-            let Some(partition) = self.context.replicas.by_replica(ReplicaId(replica & !LOCAL_START)) else {
-                continue;
-            };
-            let (Ok(Some(offsets)), Some(log)) = (partition.applied_offsets(), partition.open_log()) else {
-                continue;
-            };
-            let compacted_upto = if log.config().cleanup_policy.compact { log.cleaned_upto() } else { 0 };
-            out.put_u64(replica);
-            let local = (replica & LOCAL_START != 0).then(|| partition.offsets().ok()).flatten();
-            out.put_i64(local.map_or(offsets.start, |it| it.local_start));
-            out.put_i64(offsets.end);
-            out.put_u64(log.size());
-            out.put_i64(if partition.health() == Health::Corrupt {
-                CORRUPT
-            } else {
-                compacted_upto.max(offsets.start)
-            });
         }
         out.freeze()
+    }
+
+    /// The statistics for a requested ID, which may have `LOCAL_START` set. `None` if the replica is unknown or offline.
+    fn local_stats(&self, id: u64) -> Option<ReplicaStats> {
+        let partition = self.context.replicas.by_replica(ReplicaId(id & !LOCAL_START))?;
+        let (Ok(Some(applied)), Some(log)) = (partition.applied_offsets(), partition.open_log()) else {
+            return None;
+        };
+        let cleaned_upto = if log.config().cleanup_policy.compact { log.cleaned_upto() } else { 0 };
+
+        let mut start = applied.start;
+        if id & LOCAL_START != 0
+            && let Ok(leader_offsets) = partition.offsets()
+        {
+            start = leader_offsets.local_start;
+        }
+
+        Some(ReplicaStats {
+            offsets: start..applied.end,
+            bytes: log.size(),
+            compacted_upto: if partition.health() == Health::Corrupt {
+                CORRUPT
+            } else {
+                cleaned_upto.max(applied.start)
+            },
+        })
     }
 
     /// Each partition's log start offset and high watermark according to its leader; `None` if the leader does not
@@ -195,17 +211,25 @@ impl Membership {
         self.ask_leaders(partitions, LOCAL_START).await
     }
 
+    /// `flag` is `LOCAL_START` or 0.
     async fn ask_leaders(&self, partitions: &[(&TopicInfo, i32)], flag: u64) -> Vec<Option<Range<i64>>> {
         let mut requested: BTreeMap<i32, Vec<ReplicaId>> = BTreeMap::new();
-        let leaders = partitions.iter().map(|(topic, partition)| {
-            let node = self.leader(topic, *partition)?.node;
-            let replica = ReplicaId(topic.replica(*partition, node)?.0 | flag);
-            requested.entry(node).or_default().push(replica);
-            Some(replica)
-        });
-        let leaders: Vec<_> = leaders.collect();
+        // For each partition, the ID under which its leader responds.
+        let mut ids = Vec::with_capacity(partitions.len());
+        for (topic, partition) in partitions {
+            if let Some(leader) = self.leader(topic, *partition)
+                && let Some(replica) = topic.replica(*partition, leader.node)
+            {
+                let id = ReplicaId(replica.0 | flag);
+                requested.entry(leader.node).or_default().push(id);
+                ids.push(Some(id));
+            } else {
+                ids.push(None);
+            }
+        }
+
         let survey = self.survey(requested).await;
-        leaders.into_iter().map(|replica| Some(survey.replicas.get(&replica?)?.offsets.clone())).collect()
+        ids.into_iter().map(|id| survey.replicas.get(&id?).map(|stats| stats.offsets.clone())).collect()
     }
 }
 

@@ -37,6 +37,7 @@ pub(crate) struct Room {
     disks: BTreeMap<i32, DiskSpace>,
     /// The bytes that each node has yet to receive.
     incoming: BTreeMap<i32, u64>,
+    /// The size of each surveyed replica, in bytes.
     sizes: HashMap<ReplicaId, u64>,
     /// Whether each joining replica may be copied now.
     admitted: HashMap<ReplicaId, bool>,

@@ -21,35 +21,40 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) struct Router {
     address: Arc<str>,
     /// The last time at which the current route worked, or at which there was no other route to try.
-    worked: Instant,
-    probed: Instant,
+    worked_at: Instant,
+    /// When the direct link was last probed, or the route last changed.
+    probed_at: Instant,
 }
 
 impl Router {
     pub(super) fn new(address: Arc<str>) -> Self {
-        Self { address, worked: Instant::now(), probed: Instant::now() }
+        Self { address, worked_at: Instant::now(), probed_at: Instant::now() }
     }
 
-    /// Called after each heartbeat.
+    /// Called after each heartbeat request.
     pub(super) fn update(&mut self, cluster: &ClusterView, has_responded: bool) {
-        let (peer_transport, now) = (&cluster.peer_transport, Instant::now());
-        let relay = peer_transport.relay_of(&self.address);
+        let peer_transport = &cluster.peer_transport;
+        let now = Instant::now();
+        let current_relay = peer_transport.relay_of(&self.address);
+
         if has_responded {
-            self.worked = now;
-            if relay.is_some() && now - self.probed >= PROBE_INTERVAL {
-                self.probed = now;
+            self.worked_at = now;
+            if current_relay.is_some() && now - self.probed_at >= PROBE_INTERVAL {
+                self.probed_at = now;
                 tasks::spawn(Arc::clone(peer_transport).try_direct(Arc::clone(&self.address)));
             }
             return;
         }
+
         let relays = cluster.relays_to(&self.address);
-        if relays.is_empty() && relay.is_none() {
-            self.worked = now;
-        } else if now - self.worked >= REROUTE_AFTER {
-            // Try each relay in turn, then the direct link again.
-            peer_transport
-                .route(&self.address, relays.into_iter().filter(|next| Some(next) > relay.as_ref()).min());
-            (self.worked, self.probed) = (now, now);
+        if relays.is_empty() && current_relay.is_none() {
+            self.worked_at = now;
+        } else if now - self.worked_at >= REROUTE_AFTER {
+            // Try the relays in the order of their addresses, then the direct link (`None`) again.
+            let next_relay = relays.into_iter().filter(|relay| Some(relay) > current_relay.as_ref()).min();
+            peer_transport.route(&self.address, next_relay);
+            self.worked_at = now;
+            self.probed_at = now;
         }
     }
 }

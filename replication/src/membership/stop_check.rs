@@ -95,6 +95,7 @@ impl Membership {
         check
     }
 
+    /// Why the metadata quorum needs `node`. `None` if it does not.
     fn quorum_shortfall(
         &self,
         image: &MetadataImage,
@@ -103,7 +104,7 @@ impl Membership {
     ) -> Option<Shortfall> {
         let metadata = &self.context.metadata;
         let remains = |voter: &&u64| {
-            let Some(other) = self.context.node_of_replica(metadata, ReplicaId(**voter)) else {
+            let Some(other) = self.node_of_metadata_replica(ReplicaId(**voter)) else {
                 return false;
             };
             other != node && absent.get(&other).is_none_or(|absence| *absence == Absence::FullDisk)
@@ -123,6 +124,7 @@ impl Membership {
         }
     }
 
+    /// Why a partition would reject writes with `remaining` in-sync replicas. `None` if it would not.
     fn partition_shortfall(
         &self,
         image: &MetadataImage,
@@ -133,10 +135,12 @@ impl Membership {
         let min_in_sync = self.min_in_sync(image, topic);
         let replicas = topic.counted_nodes(index).count();
         let factor = replicas.max(topic.former_factor(index));
-        if remaining >= min_in_sync.min(factor).max(majority(replicas)) {
+        let required = min_in_sync.min(factor).max(majority(replicas));
+        if remaining >= required {
             return None;
         }
 
+        // Waiting helps only if the partition can spare a replica once it has all that it is meant to have.
         let eventual = self.full_replication(image, topic, index).max(topic.wanted(index).count());
         if eventual == majority(eventual) {
             Some(Shortfall::TooFewReplicas)

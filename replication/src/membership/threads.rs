@@ -33,41 +33,54 @@ impl Probe {
     /// Returns the number of consecutive checks without progress.
     fn check(&mut self) -> u32 {
         let busy = self.runtime.metrics().worker_total_busy_duration(0);
-        let has_polled = std::mem::replace(&mut self.busy, busy) != busy;
+        let has_polled = busy != self.busy;
+        self.busy = busy;
+
         let is_finished = self.task.is_finished();
         if is_finished {
             self.task = self.runtime.spawn(tasks::boxed(async {}));
         }
-        self.checks_without_progress =
-            if has_polled || is_finished { 0 } else { self.checks_without_progress + 1 };
+
+        if has_polled || is_finished {
+            self.checks_without_progress = 0;
+        } else {
+            self.checks_without_progress += 1;
+        }
         self.checks_without_progress
     }
 }
 
+/// Starts a probe on each worker and on the control runtime.
+fn start_probes(membership: &Membership) -> Vec<Probe> {
+    let context = &membership.context;
+    context.options.runtimes.iter().chain([context.replicas.control_runtime()]).map(Probe::new).collect()
+}
+
 /// Runs the checks until the node is dropped.
 pub(crate) async fn watch_threads(membership: Weak<Membership>) {
-    let Some(mut probes) = membership.upgrade().map(|it| {
-        let runtimes = it.context.options.runtimes.iter().chain([it.context.replicas.control_runtime()]);
-        runtimes.map(Probe::new).collect::<Vec<_>>()
-    }) else {
-        return;
-    };
-    let (mut was_blocked, mut withdraws) = (false, false);
+    let Some(mut probes) = membership.upgrade().map(|membership| start_probes(&membership)) else { return };
+    let mut was_blocked = false;
+    let mut withdraws = false;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(membership) = membership.upgrade() else { return };
-        let checks = probes.iter_mut().map(Probe::check).max().unwrap_or(0);
-        let is_blocked = checks >= BLOCKED_CHECKS;
-        match (std::mem::replace(&mut was_blocked, is_blocked), is_blocked) {
-            (false, true) => {
-                tracing::warn!("a thread has been blocked for {:?}", CHECK_INTERVAL * BLOCKED_CHECKS)
-            }
-            (true, false) => tracing::info!("all threads are running again"),
-            _ => {}
+
+        let mut longest_stall = 0;
+        for probe in &mut probes {
+            longest_stall = longest_stall.max(probe.check());
         }
+
+        let is_blocked = longest_stall >= BLOCKED_CHECKS;
+        if is_blocked && !was_blocked {
+            tracing::warn!("a thread has been blocked for {:?}", CHECK_INTERVAL * BLOCKED_CHECKS);
+        } else if was_blocked && !is_blocked {
+            tracing::info!("all threads are running again");
+        }
+        was_blocked = is_blocked;
+
         // If the other nodes are in trouble too, withdrawing would only stop the partitions that still work.
-        withdraws =
-            is_blocked && (withdraws && membership.live_peers().len() >= 2 || membership.other_disks_work());
-        membership.context.replicas.progress().set_threads(checks > 0, withdraws);
+        let stays_withdrawn = is_blocked && withdraws && membership.live_peers().len() >= 2;
+        withdraws = stays_withdrawn || (is_blocked && membership.other_disks_work());
+        membership.context.replicas.progress().set_threads(longest_stall > 0, withdraws);
     }
 }
