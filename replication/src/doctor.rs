@@ -36,41 +36,54 @@ pub fn replicas_of(log: &Log, node: i32, is_in_cluster: bool) -> Result<Vec<Name
     if image.brokers.len() > 1 && !is_in_cluster {
         return Err(LogStoreError::Rejected(log_store::repair::doctor::REPLACE_NODE.to_owned()));
     }
-    let mut replicas = Vec::new();
+
     let mut defaults = image.log_defaults(node, &LogConfig::default());
     defaults.remote.is_enabled = true;
+
+    let mut replicas = Vec::new();
     for topic in image.topics.values() {
-        let placed = topic.placed_on(node);
-        // The records before the first segment may be in the bucket. The leader takes the log start from the manifest.
         let config = log_config(topic, &defaults);
-        // A user's topic may have become compacted after a release.
-        let was_always_local =
-            config.has_key_index || config.cleanup_policy.compact && topic.name.starts_with("__");
+        let is_internal = topic.name.starts_with("__");
         let is_uploaded = image.archive.is_some() && config.remote.is_enabled;
-        let may_have_released = is_uploaded && !was_always_local;
-        let released =
-            SnapshotContents { released: Some(Released::default()), ..SnapshotContents::default() };
-        let snapshot = if may_have_released { released.encode() } else { Bytes::new() };
-        replicas.extend(placed.map(|(partition, replica)| NamedReplica {
-            state: GroupState {
-                snapshot: snapshot.clone(),
-                ..GroupState::new(replica, topic.id, topic.name.to_string(), partition)
-            },
-            keeps_start: is_uploaded && config.has_key_index && !topic.name.starts_with("__"),
-        }));
+        // A user's topic may have become compacted after a release.
+        let was_always_local = config.has_key_index || (config.cleanup_policy.compact && is_internal);
+
+        // The records before the first segment may be in the bucket. The leader takes the log start from the manifest.
+        let snapshot = if is_uploaded && !was_always_local {
+            SnapshotContents { released: Some(Released::default()), ..SnapshotContents::default() }.encode()
+        } else {
+            Bytes::new()
+        };
+        let keeps_start = is_uploaded && config.has_key_index && !is_internal;
+
+        for (partition, replica) in topic.placed_on(node) {
+            let empty = GroupState::new(replica, topic.id, topic.name.to_string(), partition);
+            replicas.push(NamedReplica {
+                state: GroupState { snapshot: snapshot.clone(), ..empty },
+                keeps_start,
+            });
+        }
     }
     Ok(replicas)
+}
+
+/// A replica's Raft snapshot. `None` if it has none, or if it cannot be decoded.
+fn snapshot_of(state: &GroupState) -> Option<SnapshotContents> {
+    SnapshotContents::decode(&state.snapshot).ok().flatten()
 }
 
 /// The replicas that are in a Raft group's last committed membership or in any later, uncommitted membership. Empty if
 /// no membership is known.
 pub fn members_of(state: &GroupState) -> BTreeSet<ReplicaId> {
-    let snapshot = SnapshotContents::decode(&state.snapshot).ok().flatten();
-    let snapshot = snapshot.iter().flat_map(|it| it.membership.nodes());
-    let mut members: BTreeSet<_> = snapshot.map(|(id, _)| ReplicaId(*id)).collect();
+    let mut members = BTreeSet::new();
+    if let Some(snapshot) = snapshot_of(state) {
+        members.extend(snapshot.membership.nodes().map(|(id, _)| ReplicaId(*id)));
+    }
+
     for control in &state.controls {
         if let Ok(Payload::Membership(membership)) = Payload::decode_control(&control.payload) {
-            if Some(control.log_id) <= state.committed {
+            let is_committed = Some(control.log_id) <= state.committed;
+            if is_committed {
                 members.clear();
             }
             members.extend(membership.nodes().map(|(id, _)| ReplicaId(*id)));
@@ -81,14 +94,14 @@ pub fn members_of(state: &GroupState) -> BTreeSet<ReplicaId> {
 
 /// The voters of a Raft group's last membership, committed or not.
 pub(crate) fn voters_of(state: &GroupState) -> Vec<ReplicaId> {
-    let in_log =
-        state.controls.iter().rev().find_map(|control| match Payload::decode_control(&control.payload) {
-            Ok(Payload::Membership(membership)) => Some(membership),
-            _ => None,
-        });
-    let in_snapshot =
-        || Some(SnapshotContents::decode(&state.snapshot).ok()??.membership.membership().clone());
-    in_log.or_else(in_snapshot).unwrap_or_default().voter_ids().map(ReplicaId).collect()
+    for control in state.controls.iter().rev() {
+        if let Ok(Payload::Membership(membership)) = Payload::decode_control(&control.payload) {
+            return membership.voter_ids().map(ReplicaId).collect();
+        }
+    }
+
+    let Some(snapshot) = snapshot_of(state) else { return Vec::new() };
+    snapshot.membership.membership().voter_ids().map(ReplicaId).collect()
 }
 
 /// Rebuilds topic records from the replicas found on a node. The topic configs are lost, so retention is unlimited
@@ -105,6 +118,7 @@ pub fn rebuild_topic_records(replicas: &[GroupState], node: i32, now_ms: i64) ->
             configs: BTreeMap::from([("retention.ms".to_owned(), "-1".to_owned())]),
             moves: Default::default(),
         });
+
         let count = topic.partitions.len().max(partition + 1);
         // Partitions that this node knows nothing about get an empty replica list.
         topic.partitions.resize(count, Vec::new());
@@ -112,30 +126,40 @@ pub fn rebuild_topic_records(replicas: &[GroupState], node: i32, now_ms: i64) ->
         topic.partitions[partition] = vec![node];
         topic.replicas[partition] = vec![state.replica];
     }
+
     let records: Vec<_> = topics.into_values().map(MetadataRecord::Topic).collect();
     MetadataRecord::batch(&records, now_ms)
 }
 
-/// The records that stay in the bucket if the local log begins at `local_start`.
+/// The records that stay in the bucket if the local log begins at `local_start`. `named` is the replica's state from
+/// [`replicas_of`].
 fn released_before(state: &GroupState, named: &GroupState, local_start: i64) -> Option<Released> {
-    let released_in = |it: &GroupState| SnapshotContents::decode(&it.snapshot).ok()??.released;
-    // The state may be older than the first release.
-    let log_start = state.local_start();
-    let mut released = released_in(state).or_else(|| Some(Released { log_start, ..released_in(named)? }))?;
+    let mut released = match snapshot_of(state).and_then(|snapshot| snapshot.released) {
+        Some(released) => released,
+        // The state may be older than the first release.
+        None => Released { log_start: state.local_start(), ..snapshot_of(named)?.released? },
+    };
+
     for control in &state.controls {
         if let Ok(Payload::Trim { log_start }) = Payload::decode_control(&control.payload) {
             released.log_start = released.log_start.max(log_start);
         }
     }
-    let last = released.epochs.last().map(|(epoch, _)| *epoch);
-    let later = leader_epochs::rows(&state.terms, released.log_start, local_start).into_iter();
-    released.epochs.extend(later.filter(|(epoch, offset)| Some(*epoch) > last && *offset < local_start));
+
+    // Add the leader epochs that began after the snapshot, and before the local log.
+    let last_epoch = released.epochs.last().map(|(epoch, _)| *epoch);
+    for (epoch, start_offset) in leader_epochs::rows(&state.terms, released.log_start, local_start) {
+        if Some(epoch) > last_epoch && start_offset < local_start {
+            released.epochs.push((epoch, start_offset));
+        }
+    }
+
     (released.log_start < local_start).then_some(released)
 }
 
 /// The log start offset of a replica that is not open, if it has released records.
 pub(crate) fn released_start(state: &GroupState) -> Option<i64> {
-    released_before(state, state, state.local_start()).map(|it| it.log_start)
+    released_before(state, state, state.local_start()).map(|released| released.log_start)
 }
 
 /// Builds a Raft snapshot at `log_id` and `next_offset` with this replica as the only voter. `named` is its state
@@ -150,6 +174,7 @@ pub fn single_voter_snapshot(
     let nodes = BTreeMap::from([(id, EmptyNode {})]);
     let membership = Membership::new(vec![BTreeSet::from([id])], nodes).unwrap_or_default();
     let membership = StoredMembership::new(Some(to_raft(log_id)), membership);
+
     SnapshotContents {
         log_id: Some(log_id),
         membership,

@@ -55,7 +55,11 @@ use crate::{
         features::{Cause, FeatureChange},
         mirrors::MirrorPlan,
     },
-    partition::storage::space::{DiskExcess, DiskSpace},
+    partition::storage::{
+        flusher::Flusher,
+        freeing::Freeing,
+        space::{DiskExcess, DiskSpace},
+    },
     peers::known_loss,
     retention::Retention,
     tasks,
@@ -105,7 +109,7 @@ impl Node {
     /// return the replica that the change removed.
     pub fn assigned_partition(&self, topic: &TopicInfo, partition: i32) -> Option<Arc<Partition>> {
         let replica = topic.replica(partition, self.context.node_id())?;
-        self.context.partition(topic.id, partition).filter(|it| it.replica() == replica)
+        self.context.partition(topic.id, partition).filter(|local| local.replica() == replica)
     }
 
     /// The workers that share the partitions.
@@ -140,6 +144,7 @@ impl Node {
         reason
     }
 
+    /// If `reason` is a loss of acknowledged writes, records it on disk for the next start.
     fn remember_loss(&self, reason: &ReplicationError) {
         if let ReplicationError::Suspect(loss) = reason {
             known_loss::write(&self.context.options, self.context.metadata.replica(), loss);
@@ -178,33 +183,48 @@ impl Node {
             if let Some(peer_transport) = &self.context.peer_transport {
                 peer_transport.stop();
             }
-            let flusher = Arc::clone(&self.context.flusher);
-            let freeing = Arc::clone(&self.context.space.freeing);
-            // Use a blocking thread, because stopping waits for fsyncs.
-            let _ = tasks::spawn_blocking(move || {
-                flusher.stop();
-                freeing.stop();
-            })
-            .await;
+
+            stop_storage(Arc::clone(&self.context.flusher), Arc::clone(&self.context.space.freeing)).await;
         })
     }
 
     pub fn group_stats(&self) -> GroupStats {
-        let (repaired, unclean_elections) = (self.repair.repaired_count(), self.unclean.held_count());
-        let possible_losses = self.context.possible_losses();
-        let mut stats = GroupStats { repaired, unclean_elections, possible_losses, ..GroupStats::default() };
+        let mut stats = GroupStats {
+            repaired: self.repair.repaired_count(),
+            unclean_elections: self.unclean.held_count(),
+            possible_losses: self.context.possible_losses(),
+            ..GroupStats::default()
+        };
+
         for (topic, index, partition) in self.partitions() {
-            match partition.offsets().is_ok() {
-                true => stats.hibernating_leaders += u64::from(partition.is_hibernating()),
-                false => stats.hibernating += u64::from(partition.is_hibernating()),
+            let is_leader = partition.offsets().is_ok();
+            if partition.is_hibernating() {
+                if is_leader {
+                    stats.hibernating_leaders += 1;
+                } else {
+                    stats.hibernating += 1;
+                }
             }
-            if partition.offsets().is_ok() && topic.is_moving(index) {
+
+            if is_leader && topic.is_moving(index) {
                 stats.moving += 1;
-                stats.joint += u64::from(partition.voter_sets().len() > 1);
+                if partition.voter_sets().len() > 1 {
+                    stats.joint += 1;
+                }
             }
         }
         stats
     }
+}
+
+/// Stops the storage threads. Uses a blocking thread, because stopping waits for fsyncs.
+async fn stop_storage(flusher: Arc<Flusher>, freeing: Arc<Freeing>) {
+    let stopped = tasks::spawn_blocking(move || {
+        flusher.stop();
+        freeing.stop();
+    });
+    // Ignore a join error: the panic has already been logged.
+    let _ = stopped.await;
 }
 
 /// Local state. `NodeContext` documents these methods.
@@ -349,8 +369,8 @@ impl Node {
             nodes.retain(|node| *node != self.context.node_id() && self.is_alive(*node));
 
             for _ in 0..2 {
-                let survey =
-                    self.membership.survey(nodes.iter().map(|node| (*node, Vec::new())).collect()).await;
+                let empty_requests = nodes.iter().map(|node| (*node, Vec::new())).collect();
+                let survey = self.membership.survey(empty_requests).await;
                 nodes.retain(|node| !survey.has_responded(*node));
             }
             nodes
@@ -582,8 +602,9 @@ impl Node {
 
     /// How many bytes must be freed to reach `log.disk.target.percent`. May wait for the disk.
     pub fn disk_excess(&self) -> DiskExcess {
-        let held = self.context.replicas.pool().held_bytes();
-        self.context.space.excess(self.metadata().disk_target(self.context.node_id())).without(held)
+        let held_bytes = self.context.replicas.pool().held_bytes();
+        let target = self.metadata().disk_target(self.context.node_id());
+        self.context.space.excess(target).without(held_bytes)
     }
 
     /// Sets `NodeFault::Unsecured`, which lasts until the node restarts.

@@ -1,4 +1,5 @@
 //! The options that a node starts with.
+
 use std::{fmt, net::TcpListener, path::PathBuf, sync::Arc, time::Duration};
 
 use log_store::{ReplicaId, Threshold, config::LogConfig, disk::Disk, recovery::Progress};
@@ -117,8 +118,8 @@ impl ClusterOptions {
     /// The ID that this node's metadata replica gets if the node is an initial voter: its position among the initial
     /// voters, starting at 1.
     pub(crate) fn replica(&self) -> ReplicaId {
-        let place = self.initial_voters().iter().position(|initial_voter| *initial_voter == self.address);
-        ReplicaId(place.unwrap_or(0) as u64 + 1)
+        let position = self.initial_voters().iter().position(|initial_voter| *initial_voter == self.address);
+        ReplicaId(position.unwrap_or(0) as u64 + 1)
     }
 }
 
@@ -163,11 +164,10 @@ impl Tuning {
 
 impl Default for Tuning {
     fn default() -> Self {
-        let after =
-            |name, secs| Threshold::new(name, Duration::from_millis(200)..=Duration::from_secs(secs)).get();
+        let shortest = Duration::from_millis(200);
         Self {
-            hibernate_after: after("hibernation", 10),
-            idle_after: after("idle node", 30),
+            hibernate_after: Threshold::new("hibernation", shortest..=Duration::from_secs(10)).get(),
+            idle_after: Threshold::new("idle node", shortest..=Duration::from_secs(30)).get(),
             producer_snapshot_entries: Threshold::new("producer snapshot", 1..=256).get(),
             producer_snapshot_bytes: Threshold::new("producer snapshot", 0..=1 << 20).get(),
             caches: CacheBytes::UNLIMITED,

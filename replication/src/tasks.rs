@@ -23,6 +23,7 @@ pub(crate) fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
     tokio::task::spawn_blocking::<Box<dyn FnOnce() -> T + Send>, T>(Box::new(work))
 }
 
+/// Aborts a task when dropped. A `JoinHandle` alone would detach it.
 pub(crate) struct AbortOnDrop<T = ()>(pub(crate) JoinHandle<T>);
 
 impl<T> Drop for AbortOnDrop<T> {

@@ -10,27 +10,33 @@ use crate::NodeOptions;
 
 /// Whether a recovery of the directory was begun and not finished.
 pub(crate) fn is_interrupted(options: &NodeOptions) -> bool {
-    options.disk.exists(&options.data_dir.join(RECOVERING)).unwrap_or(false)
+    exists(options, RECOVERING)
 }
 
 /// Whether a restore into the directory was begun and not finished.
 pub(crate) fn is_restoring(options: &NodeOptions) -> bool {
-    options.disk.exists(&options.data_dir.join(RESTORING)).unwrap_or(false)
+    exists(options, RESTORING)
 }
 
 /// Whether this node's metadata replica must be replaced with that of another surviving node.
 pub(crate) fn is_superseded(options: &NodeOptions) -> bool {
-    options.disk.exists(&options.data_dir.join(SUPERSEDED)).unwrap_or(false)
+    exists(options, SUPERSEDED)
 }
 
 /// Whether an earlier run has found that a restored cluster has taken the archive over.
 pub(crate) fn is_taken_over(options: &NodeOptions) -> bool {
-    options.disk.exists(&options.data_dir.join(TAKEN_OVER)).unwrap_or(false)
+    exists(options, TAKEN_OVER)
+}
+
+/// A file counts as absent if the check fails.
+fn exists(options: &NodeOptions, name: &str) -> bool {
+    options.disk.exists(&options.data_dir.join(name)).unwrap_or(false)
 }
 
 /// The text of a file of the data directory, if it exists.
 pub(crate) fn read(options: &NodeOptions, name: &str) -> Result<Option<String>, LogStoreError> {
-    let (disk, path) = (&*options.disk, options.data_dir.join(name));
+    let disk = &*options.disk;
+    let path = options.data_dir.join(name);
     if !disk.exists(&path).map_err(LogStoreError::io("look for", &path))? {
         return Ok(None);
     }
@@ -48,7 +54,8 @@ pub(crate) fn write(options: &NodeOptions, name: &str, text: &str) -> Result<(),
 
 /// Durably removes a file of the data directory, if it exists.
 pub(crate) fn remove(options: &NodeOptions, name: &str) -> Result<(), LogStoreError> {
-    let (disk, path) = (&*options.disk, options.data_dir.join(name));
+    let disk = &*options.disk;
+    let path = options.data_dir.join(name);
     if disk.exists(&path).map_err(LogStoreError::io("look for", &path))? {
         disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?;
     }

@@ -1,24 +1,18 @@
-//! Node startup: recovers the data directory, joins the cluster and opens the replicas.
+//! Node startup: recovers the data directory (`opened`), joins the cluster and opens the replicas (`unopened`), and then
+//! registers the node and spawns its loops.
 
 use std::sync::{Arc, Weak};
 
 use futures_util::future::BoxFuture;
-use log_store::{
-    LogStoreError, ReplicaId,
-    data_directory::{DataDirectory, META, Opener, REJOINING, SUPERSEDED, identity, kafka_uuid},
-    recovery::{self, Progress, RecoveredGroup, RecoveryOptions},
-    segment::{PoolLimits, SegmentPool},
-    wal::RING_FILES,
-};
+use log_store::{LogStoreError, ReplicaId, data_directory::identity};
 use tokio::sync::mpsc;
-use uuid::Uuid;
 
+pub(crate) use self::{opened::Opened, unopened::Unopened};
 use super::{Node, markers};
 use crate::{
-    ClusterOptions, ReplicationError, Worker,
+    ClusterOptions, ReplicationError,
     cleaner::{Cleaner, compact_logs},
     cluster::{
-        bootstrap::{Bootstrap, BootstrapQuorum},
         dispatch::Dispatcher,
         elections::{
             Elections, balance_leaders,
@@ -33,319 +27,23 @@ use crate::{
         repair::{Repair, repair_replicas},
         scrub::scrub_segments,
     },
-    context::{NodeContext, events::Events, metadata_store::MetadataStore},
+    context::NodeContext,
     controller::{Controller, client::ControllerClient},
     membership::{
         Membership, heartbeat::poll_heartbeats, liveness::watch_nodes, progress::watch_progress,
         threads::watch_threads,
     },
-    metadata::{
-        BrokerInfo, METADATA_REPLICA, METADATA_REPLICAS, MetadataImage, MetadataRecord, NO_REPLICA, PeerInfo,
-        cluster_id, features,
-    },
+    metadata::{BrokerInfo, MetadataRecord, PeerInfo, cluster_id},
     options::NodeOptions,
-    partition::{
-        replicas::{Confirmation::Confirmed, FileDisposition, Replicas, stop_raft_tasks},
-        storage::{
-            flusher::{Faults, Flusher, FlusherSetup},
-            freeing::{Freeing, PacedDisk},
-            space::Space,
-        },
-    },
-    peers::{
-        PeerRuntimes, PeerTransport, cannot_return,
-        frame::Hello,
-        known_loss,
-        lost_writes::{LostWriteDetector, Run},
-    },
+    partition::{replicas::Confirmation::Confirmed, storage::flusher::Faults},
+    peers::cannot_return,
     raft::transport::{NoPeers, Transport},
     retention::{Retention, reclaim_space},
     supervise, tasks,
     tier::{Tier, run_uploads},
 };
 
-/// The removed files that wait to be freed may take one descriptor for this many segments that are open for reading.
-const OPEN_SEGMENTS_PER_WAITING_FILE: usize = 8;
-
-/// A starting node whose storage is running but whose replicas are not open yet.
-pub(crate) struct Unopened {
-    options: NodeOptions,
-    pub(crate) directory: DataDirectory,
-    pub(crate) flusher: Arc<Flusher>,
-    space: Arc<Space>,
-    pub(crate) replicas: Arc<Replicas>,
-    peer_transport: Option<Arc<PeerTransport>>,
-    pub(crate) groups: Vec<RecoveredGroup>,
-    lost: Vec<ReplicaId>,
-    /// This node's metadata replica, if `alluvium recover` kept another surviving node's metadata instead. The replica
-    /// is then not included in `groups`.
-    superseded: Option<RecoveredGroup>,
-    /// The metadata in the log, committed or not.
-    pub(crate) known: Arc<MetadataImage>,
-    /// This node's metadata replica ID.
-    own: ReplicaId,
-    /// Whether the metadata replica joins an existing Raft group instead of initializing one.
-    joins: bool,
-    has_replayed_records: bool,
-    revived: mpsc::UnboundedReceiver<ReplicaId>,
-}
-
-fn is_metadata(group: &&RecoveredGroup) -> bool {
-    METADATA_REPLICAS.contains(&group.state.replica.0)
-}
-
-impl Unopened {
-    /// Opens the storage without any peer connections, for `alluvium recover`.
-    pub(crate) fn offline(options: NodeOptions) -> Result<Self, ReplicationError> {
-        Self::new(NodeOptions { cluster: None, ..options }, Faults::new(Arc::new(abort)), Arc::new(NoPeers))
-    }
-
-    fn new(
-        mut options: NodeOptions,
-        faults: Faults,
-        transport: Arc<dyn Transport>,
-    ) -> Result<Self, ReplicationError> {
-        let max_waiting_files = options.open_segments / OPEN_SEGMENTS_PER_WAITING_FILE;
-        let freeing = Freeing::new(max_waiting_files, Arc::clone(&faults.fatal));
-        options.disk = Arc::new(PacedDisk::new(Arc::clone(&options.disk), Arc::clone(&freeing)));
-
-        let Opened { directory, pool, mut recovered } = Opened::recover(&options)?;
-        let is_superseded = options.cluster.is_some() && markers::is_superseded(&options);
-        let superseded = recovered.groups.extract_if(.., |it| is_superseded && is_metadata(&&*it)).last();
-        // `alluvium recover --new-cluster` first changes the cluster ID of the data directory, and only then the
-        // cluster ID in the metadata log. So the two IDs may differ during a recovery.
-        let is_recovering = markers::is_interrupted(&options) || markers::is_superseded(&options);
-        let known = Arc::new(known_metadata(&directory, &recovered.groups, is_recovering)?);
-        let is_unused = recovered.groups.is_empty() && directory.meta().cluster_id.is_empty();
-        let own = match (recovered.groups.iter().find(is_metadata), &options.cluster) {
-            (Some(held), _) => held.state.replica,
-            (None, Some(cluster)) if is_unused => cluster.replica(),
-            (None, Some(_)) => NO_REPLICA,
-            (None, None) => METADATA_REPLICA,
-        };
-        let workers = Worker::all_on(&options.runtimes);
-        let peer_transport = options.cluster.as_ref().map(|cluster| {
-            let hello = Hello {
-                cluster: directory.meta().cluster_id.clone(),
-                node: options.broker.id,
-                directory: directory.meta().directory_id,
-                replica: own,
-                address: cluster.address.clone(),
-                initial_voters: cluster.initial_voters(),
-                run: Some(Run { id: (options.entropy)(), after: recovered.last_round }),
-                features: features::known(),
-                is_suspect: Some(false),
-                replica_limit: Some(options.replica_limit),
-                ..Hello::default()
-            };
-            let lost_writes = LostWriteDetector::read(&*options.disk, &options.data_dir);
-            let net = Arc::clone(&cluster.net);
-            let runtimes = PeerRuntimes::of(&options, workers.clone());
-            PeerTransport::new(hello, options.cluster_id.clone(), lost_writes, net, runtimes)
-        });
-        let transport =
-            peer_transport.as_ref().map_or(transport, |peer_transport| Arc::clone(peer_transport) as _);
-        let space = Arc::new(Space::new(
-            Arc::clone(&options.disk),
-            freeing,
-            options.data_dir.clone(),
-            options.wal_file_bytes * RING_FILES as u64,
-            Arc::clone(&options.now),
-        ));
-        let has_replayed_records = !recovered.touched.is_empty();
-        let flusher = Flusher::start(FlusherSetup {
-            wal: recovered.wal,
-            states: recovered.states,
-            corrupt: recovered.corrupt,
-            dirty: recovered.dirty,
-            touched: recovered.touched,
-            disk: Arc::clone(&options.disk),
-            data_dir: options.data_dir.clone(),
-            space: Arc::clone(&space),
-            monotonic: Arc::clone(&options.monotonic),
-            synced: Arc::clone(&options.synced),
-            tuning: options.tuning,
-            threads: options.runtimes.len(),
-            faults,
-        })
-        .map_err(|error| {
-            ReplicationError::Storage(format!("failed to start the flusher threads: {error}"))
-        })?;
-        let (restart_requests, revived) = mpsc::unbounded_channel();
-        let replicas = Replicas::new(
-            (options.clone(), workers),
-            pool,
-            Arc::clone(&flusher),
-            Arc::clone(&space),
-            transport,
-            restart_requests,
-            peer_transport.as_ref().map(|it| it.registry.lost_writes.saved_commits()).unwrap_or_default(),
-        )?;
-        let (groups, lost) = (recovered.groups, recovered.lost);
-        Ok(Self {
-            options,
-            directory,
-            flusher,
-            space,
-            replicas,
-            peer_transport,
-            groups,
-            lost,
-            superseded,
-            known,
-            own,
-            joins: false,
-            has_replayed_records,
-            revived,
-        })
-    }
-
-    /// Handshakes with the other nodes, and obtains a metadata replica ID if needed.
-    async fn contact_cluster(&mut self) -> Result<(), ReplicationError> {
-        let is_new = self.groups.iter().find(is_metadata).is_none_or(|it| it.state.end.last.is_none());
-        let has_partitions = self.groups.iter().any(|group| !is_metadata(&group));
-        let (Some(peer_transport), Some(ClusterOptions { seeds, requires_all_seeds, .. })) =
-            (&self.peer_transport, &self.options.cluster)
-        else {
-            return if is_new && has_partitions { Err(needs_peers(&self.options)) } else { Ok(()) };
-        };
-        peer_transport.registry.learn(&self.known);
-        peer_transport.registry.block_former_addresses(seeds);
-        peer_transport.register_initial_voters();
-        if !is_new && self.directory.meta().cluster_id.is_empty() {
-            // The node has stopped in the middle of a bootstrap.
-            peer_transport.registry.begin_bootstrap();
-        }
-        peer_transport.listen(&self.replicas);
-        let bootstrap_quorum = if has_partitions || !self.directory.meta().cluster_id.is_empty() {
-            BootstrapQuorum::Never
-        } else if *requires_all_seeds || self.options.cluster_id.is_some() {
-            BootstrapQuorum::All
-        } else {
-            BootstrapQuorum::Majority
-        };
-        let bootstrap = Bootstrap { peer_transport };
-        let contacted = if is_new {
-            bootstrap.wait_for_quorum(bootstrap_quorum).await
-        } else {
-            bootstrap.contact_seeds().await
-        };
-        let known_loss = known_loss::read(&self.options, self.own)?.filter(|_| !is_new);
-        let contacted = contacted.and(known_loss.map(ReplicationError::Suspect).map_or(Ok(()), Err));
-        let contacted = peer_transport.registry.reported_loss().map_or(contacted, Err);
-        if let Err(ReplicationError::Suspect(loss)) = contacted {
-            tracing::warn!("{loss}. The node will rejoin and replicate its records from the others");
-            known_loss::write(&self.options, self.own, &loss);
-            self.own = bootstrap.rejoin(&self.replicas, &mut self.groups).await?;
-            markers::remove(&self.options, REJOINING)?;
-            self.joins = true;
-        } else if contacted.map(|()| is_new)? && !peer_transport.registry.begin_bootstrap() {
-            let Hello { address, directory, .. } = peer_transport.registry.own();
-            let peer = Some(PeerInfo { address, replica: NO_REPLICA, directory });
-            let own = bootstrap.register_new_node(BrokerInfo { peer, ..self.options.broker.clone() }).await?;
-            peer_transport.registry.update_hello(|hello| hello.replica = own);
-            (self.own, self.joins) = (own, true);
-        }
-        self.drop_superseded().await
-    }
-
-    /// If `alluvium recover` chose another node's metadata, this node's metadata replica is superseded. This method
-    /// moves the superseded replica aside, once the recovered cluster has assigned this node a new replica.
-    async fn drop_superseded(&mut self) -> Result<(), ReplicationError> {
-        match self.superseded.take() {
-            // The response came from the original cluster, not the recovered one. That cluster still relies on this
-            // replica's votes, so keep the replica.
-            Some(held) if held.state.replica == self.own => {
-                self.groups.push(held);
-                self.joins = false;
-            }
-            Some(held) => {
-                self.replicas.remove_replica(self.replicas.unopened(&held), FileDisposition::Replaced).await?
-            }
-            None if !markers::is_superseded(&self.options) => return Ok(()),
-            None => {}
-        }
-        Ok(markers::remove(&self.options, SUPERSEDED)?)
-    }
-
-    /// Cleans up after a rejected start, removing the data directory if this start created it.
-    pub(crate) async fn close(self) {
-        if let Some(peer_transport) = &self.peer_transport {
-            peer_transport.stop();
-        }
-        let flusher = self.flusher;
-        let freeing = Arc::clone(&self.space.freeing);
-        // Ignore a join error: the panic has already been logged.
-        let _ = tasks::spawn_blocking(move || {
-            flusher.stop();
-            freeing.stop();
-        })
-        .await;
-        if let Err(error) = self.directory.undo_first_start() {
-            tracing::warn!(%error, "failed to remove the files of a rejected first start");
-        }
-    }
-
-    /// Opens all replicas. Returns the node and the receiver of replica restart requests.
-    pub(crate) async fn open(
-        self,
-    ) -> Result<(Arc<Node>, mpsc::UnboundedReceiver<ReplicaId>), ReplicationError> {
-        let Self {
-            options,
-            directory,
-            flusher,
-            space,
-            replicas,
-            peer_transport,
-            groups,
-            lost,
-            own,
-            joins,
-            revived,
-            ..
-        } = self;
-        let initial_voters = match &options.cluster {
-            Some(cluster) => (1..).map(ReplicaId).take(cluster.initial_voters().len()).collect(),
-            None => vec![own],
-        };
-        let (metadata, openings) =
-            replicas.open_recovered(groups, lost, own, (!joins).then_some(&initial_voters[..]))?;
-        for opening in openings {
-            let partition = Arc::clone(&opening.partition);
-            if let Err(error) = opening.serves().await {
-                // Only this partition goes offline. If it is the metadata partition, startup fails below.
-                partition.fail(&error.to_string());
-                stop_raft_tasks(&[partition]).await;
-            }
-        }
-        let store = MetadataStore::new(Arc::clone(&metadata), options.settings.clone(), Arc::clone(&options.entropy)).map_err(|error| {
-            ReplicationError::Storage(format!(
-                "the cluster's metadata cannot be read, and without it nothing can be served ({error}). Nothing was removed: \
-                 if a majority of the cluster's nodes is healthy, keep the data directory elsewhere and start this node with a new one. \
-                 Otherwise restore the data directory from a backup. {}",
-                recovery::doctor(&options.data_dir)
-            ))
-        })?;
-        let events = Events::default();
-        replicas.store.iter().for_each(|it| it.learn(&store.image()));
-        let context = NodeContext {
-            knows_take_over: markers::is_taken_over(&options).into(),
-            release_pauses: Default::default(),
-            options,
-            directory,
-            flusher,
-            space,
-            metadata,
-            store,
-            replicas,
-            peer_transport,
-            events,
-            has_bucket_fault: Default::default(),
-        };
-        Ok((Arc::new(Node::new(Arc::new(context))), revived))
-    }
-}
-
+/// The error for a cluster member that is started as a standalone node.
 fn needs_peers(options: &NodeOptions) -> ReplicationError {
     ReplicationError::Rejected(format!(
         "{} belongs to node {} of a cluster with several nodes: start it with --peer-listen, so that the others reach \
@@ -369,14 +67,18 @@ fn check_identity(options: &NodeOptions) -> Result<(), ReplicationError> {
             "'alluvium restore' was interrupted on {dir}: run it again"
         )));
     }
+
     let held = identity(&*options.disk, &options.data_dir)?.map(|meta| meta.cluster_id).unwrap_or_default();
-    let is_other = |pinned: &&String| **pinned != held && !cluster_id::are_consecutive(pinned, &held);
-    match options.cluster_id.as_ref().filter(|pinned| !held.is_empty() && is_other(pinned)) {
-        Some(pinned) => Err(ReplicationError::Rejected(format!(
+    if let Some(pinned) = &options.cluster_id
+        && !held.is_empty()
+        && *pinned != held
+        && !cluster_id::are_consecutive(pinned, &held)
+    {
+        return Err(ReplicationError::Rejected(format!(
             "cluster.id is {pinned}, but {dir} belongs to cluster {held}: correct the setting, or choose that cluster's directory"
-        ))),
-        None => Ok(()),
+        )));
     }
+    Ok(())
 }
 
 impl Node {
@@ -405,10 +107,13 @@ impl Node {
             unopened.close().await;
             return Err(error);
         }
-        let (own, has_replayed_records) = (unopened.own, unopened.has_replayed_records);
-        let (node, revived) = unopened.open().await?;
+
+        let metadata_replica = unopened.metadata_replica;
+        let has_replayed_records = unopened.has_replayed_records;
+        let (node, restart_requests) = unopened.open().await?;
+
         let entered = async {
-            node.enter(own).await?;
+            node.enter(metadata_replica).await?;
             node.tier.check_at_start().await
         };
         if let Err(error) = entered.await {
@@ -416,22 +121,11 @@ impl Node {
             node.shutdown().await;
             return Err(error);
         }
+
         if has_replayed_records {
             node.context.flusher.checkpoint_recovered();
         }
-        let (weak, requests) = (Arc::downgrade(&node.context), Arc::new(tokio::sync::Mutex::new(revived)));
-        let restarts = move || restart_groups(Weak::clone(&weak), Arc::clone(&requests));
-        node.context
-            .replicas
-            .control_runtime()
-            .spawn(tasks::boxed(supervise("partition restarts", restarts)));
-        node.context.spawn_loop("progress checks", &node.membership, watch_progress);
-        node.context.spawn_loop("lost tails", &node.unclean, resolve_lost_tails);
-        node.context.spawn_loop("hibernation", &node.context, hibernate_replicas);
-        node.context.spawn_loop("segment checks", &node.context, scrub_segments);
-        node.context.spawn_loop("log cleaner", &node.cleaner, compact_logs);
-        node.context.spawn_loop("freeing space", &node.context, reclaim_space);
-        node.context.spawn_loop("tiered storage", &node.tier, run_uploads);
+        node.start_local_loops(restart_requests);
         Ok(node)
     }
 
@@ -463,6 +157,7 @@ impl Node {
         let cleaner = Cleaner::new(&context, &membership);
         let retention = Retention::new(&context, &membership);
         let tier = Tier::new(&context, &membership, &controller, &controller_client);
+
         Self {
             context,
             membership,
@@ -482,13 +177,36 @@ impl Node {
         }
     }
 
+    /// Starts the loops that every node runs, even a standalone one.
+    fn start_local_loops(&self, restart_requests: mpsc::UnboundedReceiver<ReplicaId>) {
+        let context = Arc::downgrade(&self.context);
+        // The receiver is shared, so that it survives a panic of the loop.
+        let requests = Arc::new(tokio::sync::Mutex::new(restart_requests));
+        let restarts = move || restart_groups(Weak::clone(&context), Arc::clone(&requests));
+        self.context
+            .replicas
+            .control_runtime()
+            .spawn(tasks::boxed(supervise("partition restarts", restarts)));
+
+        self.context.spawn_loop("progress checks", &self.membership, watch_progress);
+        self.context.spawn_loop("lost tails", &self.unclean, resolve_lost_tails);
+        self.context.spawn_loop("hibernation", &self.context, hibernate_replicas);
+        self.context.spawn_loop("segment checks", &self.context, scrub_segments);
+        self.context.spawn_loop("log cleaner", &self.cleaner, compact_logs);
+        self.context.spawn_loop("freeing space", &self.context, reclaim_space);
+        self.context.spawn_loop("tiered storage", &self.tier, run_uploads);
+    }
+
     /// Starts the loops that only a registered member of a cluster runs.
     fn start_control_loops(&self) {
         self.context.spawn_loop("metadata updates", &self.controller_client, follow);
         self.context.spawn_loop("heartbeats", &self.membership, poll_heartbeats);
+
+        // This runs beside the heartbeats, because any other thread may be the blocked one.
         let membership = Arc::downgrade(&self.membership);
         let checks = supervise("thread checks", move || watch_threads(Weak::clone(&membership)));
         self.context.options.heartbeat_runtime.spawn(tasks::boxed(checks));
+
         self.context.spawn_loop("liveness", &self.membership, watch_nodes);
         self.context.spawn_loop("in-sync replicas", &self.isr, watch_replicas);
         self.context.spawn_loop("elections", &self.elections, watch_leaders);
@@ -497,38 +215,53 @@ impl Node {
         self.context.spawn_loop("replica repair", &self.repair, repair_replicas);
     }
 
-    /// Registers the node. `own` is its metadata replica ID.
-    async fn enter(&self, own: ReplicaId) -> Result<(), ReplicationError> {
-        let (image, directory) = (self.metadata(), self.context.directory.meta().directory_id);
+    /// Registers the node in the metadata. A cluster member then starts its control loops.
+    async fn enter(&self, metadata_replica: ReplicaId) -> Result<(), ReplicationError> {
+        let context = &self.context;
+        let image = self.metadata();
+        let directory = context.directory.meta().directory_id;
+        let decommissioned = || ReplicationError::Rejected(cannot_return(context.node_id()));
         if image.gone.contains_key(&directory) {
-            return Err(ReplicationError::Rejected(cannot_return(self.context.node_id())));
+            return Err(decommissioned());
         }
+
         let (Some(peer_transport), Some(ClusterOptions { address, .. })) =
-            (&self.context.peer_transport, &self.context.options.cluster)
+            (&context.peer_transport, &context.options.cluster)
         else {
-            let has_peers = image.brokers.len() > 1
-                || !self.context.metadata.is_alone() && self.context.metadata.is_online();
-            return if has_peers { Err(needs_peers(&self.context.options)) } else { self.settle().await };
+            let has_peers =
+                image.brokers.len() > 1 || (!context.metadata.is_alone() && context.metadata.is_online());
+            if has_peers {
+                return Err(needs_peers(&context.options));
+            }
+            return self.register_standalone().await;
         };
+
         peer_transport.attach_node(Arc::downgrade(&self.dispatcher) as _);
-        let peer = Some(PeerInfo { address: address.clone(), replica: own, directory });
+        let peer = PeerInfo { address: address.clone(), replica: metadata_replica, directory };
+        let broker = BrokerInfo { peer: Some(peer), ..context.options.broker.clone() };
         let joined = tokio::select! {
             biased;
             reason = peer_transport.registry.disowned() => Err(reason),
-            () = peer_transport.registry.wait_until_decommissioned() => Err(ReplicationError::Rejected(cannot_return(self.context.node_id()))),
-            never = peer_transport.admit_own_cluster(&self.context.metadata) => match never {},
-            joined = self.registration.join(peer_transport, BrokerInfo { peer, ..self.context.options.broker.clone() }) => {
-                joined.map(|()| self.start_control_loops())
-            }
+            () = peer_transport.registry.wait_until_decommissioned() => Err(decommissioned()),
+            never = peer_transport.admit_own_cluster(&context.metadata) => match never {},
+            joined = self.registration.join(peer_transport, broker) => joined,
         };
-        peer_transport.registry.reported_loss().map_or(joined, Err)
+        if joined.is_ok() {
+            self.start_control_loops();
+        }
+
+        match peer_transport.registry.reported_loss() {
+            Some(loss) => Err(loss),
+            None => joined,
+        }
     }
 
     /// Writes this broker into the metadata if its entry is missing or different, and reconciles the recovered replicas
     /// with the metadata.
-    async fn settle(&self) -> Result<(), ReplicationError> {
+    async fn register_standalone(&self) -> Result<(), ReplicationError> {
         let change_lock = self.context.store.change_lock().await;
         let image = self.metadata();
+
         let mut records = Vec::new();
         if image.cluster_id.is_empty() {
             records.push(MetadataRecord::Cluster { id: self.context.directory.meta().cluster_id.clone() });
@@ -539,6 +272,7 @@ impl Node {
         if !records.is_empty() {
             self.context.store.commit(&change_lock, &records).await?;
         }
+
         // The node may have stopped after adding a topic to the metadata but before creating the topic's Raft groups.
         // Create any missing groups now.
         if let Err(error) = self.context.replicas.reconcile(&self.metadata(), Confirmed).await.serve().await {
@@ -548,101 +282,516 @@ impl Node {
     }
 }
 
-/// The data directory, and the result of recovery.
-pub(crate) struct Opened {
-    pub(crate) directory: DataDirectory,
-    pub(crate) pool: Arc<SegmentPool>,
-    pub(crate) recovered: recovery::Recovered,
+/// Aborts the process: the state of the disk is unknown, so nothing more may be acknowledged (durability rule 6).
+fn abort(error: &LogStoreError) {
+    tracing::error!(%error, "a critical sync, write or thread failed: aborting; acknowledged data will be recovered at the next start");
+    std::process::abort();
 }
 
-impl Opened {
-    pub(crate) fn recover(options: &NodeOptions) -> Result<Self, ReplicationError> {
-        let entropy = || u128::from((options.entropy)()) << 64 | u128::from((options.entropy)());
+mod opened {
+    //! The first step of a start: locks the data directory and recovers its logs.
+
+    use std::sync::Arc;
+
+    use log_store::{
+        data_directory::{DataDirectory, Opener, kafka_uuid},
+        recovery::{self, Progress, RecoveryOptions},
+        segment::{PoolLimits, SegmentPool},
+    };
+    use uuid::Uuid;
+
+    use crate::{ReplicationError, metadata::METADATA_REPLICAS, options::NodeOptions};
+
+    /// The data directory, and the result of recovery.
+    pub(crate) struct Opened {
+        pub(crate) directory: DataDirectory,
+        pub(crate) pool: Arc<SegmentPool>,
+        pub(crate) recovered: recovery::Recovered,
+    }
+
+    impl Opened {
+        pub(crate) fn recover(options: &NodeOptions) -> Result<Self, ReplicationError> {
+            let mut directory = open_directory(options)?;
+
+            let NodeOptions { open_segments, written_segments, .. } = *options;
+            let index_bytes = options.tuning.caches.segment_indexes.min(PoolLimits::default().index_bytes);
+            let limits = PoolLimits { open_segments, written_segments, index_bytes };
+            let pool = SegmentPool::new(Arc::clone(&options.disk), limits);
+
+            // Log each phase once. A new directory has nothing to recover.
+            let is_fresh = directory.is_fresh();
+            let mut last_phase = None;
+            let mut progress = |progress: Progress| {
+                let phase = Some(std::mem::discriminant(&progress));
+                if phase != last_phase && !is_fresh {
+                    tracing::info!("recovery: {}", describe_phase(&progress));
+                }
+                last_phase = phase;
+                (options.progress)(progress);
+            };
+
+            let recovered = recovery::recover(
+                &pool,
+                &mut directory,
+                RecoveryOptions {
+                    wal_file_bytes: options.wal_file_bytes,
+                    salt: (options.entropy)(),
+                    now_ms: (options.now)(),
+                    config: &|_| options.log_defaults.clone(),
+                    progress: &mut progress,
+                    required: Some((METADATA_REPLICAS, "the cluster's metadata (the list of topics)")),
+                    mutation: recovery::Mutation::None,
+                },
+            )?;
+            Ok(Self { directory, pool, recovered })
+        }
+    }
+
+    /// Locks the data directory, creating it if needed.
+    fn open_directory(options: &NodeOptions) -> Result<DataDirectory, ReplicationError> {
+        let random_uuid = || Uuid::from_u64_pair((options.entropy)(), (options.entropy)());
         let opener = Opener {
             node_id: options.broker.id,
             // A cluster member learns the cluster ID when it joins.
             new_cluster_id: match &options.cluster {
                 Some(_) => String::new(),
-                None => options.cluster_id.clone().unwrap_or_else(|| kafka_uuid(Uuid::from_u128(entropy()))),
+                None => options.cluster_id.clone().unwrap_or_else(|| kafka_uuid(random_uuid())),
             },
-            new_directory_id: Uuid::from_u128(entropy()),
+            new_directory_id: random_uuid(),
             wal_dir: options.wal_dir.clone(),
         };
-        let mut directory = DataDirectory::open(Arc::clone(&options.disk), &options.data_dir, &opener)?;
-        let NodeOptions { open_segments, written_segments, .. } = *options;
-        let index_bytes = options.tuning.caches.segment_indexes.min(PoolLimits::default().index_bytes);
-        let limits = PoolLimits { open_segments, written_segments, index_bytes };
-        let pool = SegmentPool::new(Arc::clone(&options.disk), limits);
-        let directory_is_fresh = directory.is_fresh();
-        let mut phase = None;
-        let mut progress = |progress: Progress| {
-            // log each phase once, and only if there is something to do
-            let begins =
-                phase.replace(std::mem::discriminant(&progress)) != Some(std::mem::discriminant(&progress));
-            if begins && !directory_is_fresh {
-                tracing::info!("recovery: {}", describe_phase(&progress));
+        Ok(DataDirectory::open(Arc::clone(&options.disk), &options.data_dir, &opener)?)
+    }
+
+    /// Describes a recovery phase for the log.
+    fn describe_phase(progress: &Progress) -> String {
+        match progress {
+            Progress::Reading(_) => "reading the write-ahead log".to_owned(),
+            Progress::Comparing(_, bytes) => {
+                format!("comparing {bytes} bytes of the write-ahead log with the segment files")
             }
-            (options.progress)(progress);
-        };
-        let recovered = recovery::recover(
-            &pool,
-            &mut directory,
-            RecoveryOptions {
-                wal_file_bytes: options.wal_file_bytes,
-                salt: (options.entropy)(),
-                now_ms: (options.now)(),
-                config: &|_| options.log_defaults.clone(),
-                progress: &mut progress,
-                required: Some((METADATA_REPLICAS, "the cluster's metadata (the list of topics)")),
-                mutation: recovery::Mutation::None,
+            Progress::Writing(_, bytes) => {
+                format!("restoring missing segment data from {bytes} bytes of the write-ahead log")
+            }
+            Progress::Opening(_, logs) => format!("opening the logs of {logs} partitions"),
+            Progress::Syncing => "syncing the recovered data".to_owned(),
+        }
+    }
+}
+
+mod unopened {
+    //! The second step of a start: starts the storage, contacts the cluster, and opens the replicas.
+
+    use std::sync::Arc;
+
+    use log_store::{
+        LogStoreError, ReplicaId,
+        data_directory::{DataDirectory, META, REJOINING, SUPERSEDED},
+        recovery::{self, RecoveredGroup},
+        wal::RING_FILES,
+    };
+    use tokio::sync::mpsc;
+
+    use super::{Opened, abort, needs_peers};
+    use crate::{
+        ClusterOptions, ReplicationError, Worker,
+        cluster::bootstrap::{Bootstrap, BootstrapQuorum},
+        context::{NodeContext, events::Events, metadata_store::MetadataStore},
+        metadata::{
+            BrokerInfo, METADATA_REPLICA, METADATA_REPLICAS, MetadataImage, NO_REPLICA, PeerInfo, cluster_id,
+            features,
+        },
+        node::{Node, markers, stop_storage},
+        options::NodeOptions,
+        partition::{
+            replicas::{FileDisposition, Replicas, stop_raft_tasks},
+            storage::{
+                flusher::{Faults, Flusher, FlusherSetup},
+                freeing::{Freeing, PacedDisk},
+                space::Space,
             },
-        )?;
-        Ok(Self { directory, pool, recovered })
-    }
-}
+        },
+        peers::{
+            PeerRuntimes, PeerTransport,
+            frame::Hello,
+            known_loss,
+            lost_writes::{LostWriteDetector, Run},
+        },
+        raft::transport::{NoPeers, Transport},
+    };
 
-/// Describes a recovery phase for the log.
-fn describe_phase(progress: &Progress) -> String {
-    match progress {
-        Progress::Reading(_) => "reading the write-ahead log".to_owned(),
-        Progress::Comparing(_, bytes) => {
-            format!("comparing {bytes} bytes of the write-ahead log with the segment files")
-        }
-        Progress::Writing(_, bytes) => {
-            format!("restoring missing segment data from {bytes} bytes of the write-ahead log")
-        }
-        Progress::Opening(_, logs) => format!("opening the logs of {logs} partitions"),
-        Progress::Syncing => "syncing the recovered data".to_owned(),
-    }
-}
+    /// The removed files that wait to be freed may take one descriptor for this many segments that are open for reading.
+    const OPEN_SEGMENTS_PER_WAITING_FILE: usize = 8;
 
-/// Reads the metadata log, including uncommitted records. Rejects a directory that holds another cluster's metadata,
-/// before any Raft group is opened.
-fn known_metadata(
-    directory: &DataDirectory,
-    groups: &[RecoveredGroup],
-    is_recovering: bool,
-) -> Result<MetadataImage, ReplicationError> {
-    let metadata = groups.iter().find(|group| METADATA_REPLICAS.contains(&group.state.replica.0));
-    let Some(Ok(log)) = metadata.map(|group| &group.log) else { return Ok(MetadataImage::default()) };
-    // If the metadata log is unreadable, ignore the error here. It is reported when the metadata Raft group is opened.
-    let Ok(image) = MetadataImage::of(log) else { return Ok(MetadataImage::default()) };
-    let (held, named) = (&image.cluster_id, &directory.meta().cluster_id);
-    let is_changing = is_recovering || cluster_id::are_consecutive(held, named);
-    if is_changing || held.is_empty() || named.is_empty() || held == named {
-        return Ok(image);
+    /// A starting node whose storage is running but whose replicas are not open yet.
+    pub(crate) struct Unopened {
+        options: NodeOptions,
+        pub(crate) directory: DataDirectory,
+        pub(crate) flusher: Arc<Flusher>,
+        space: Arc<Space>,
+        pub(crate) replicas: Arc<Replicas>,
+        peer_transport: Option<Arc<PeerTransport>>,
+        pub(crate) groups: Vec<RecoveredGroup>,
+        /// The replicas whose state is unreadable.
+        lost: Vec<ReplicaId>,
+        /// This node's metadata replica, if `alluvium recover` kept another surviving node's metadata instead. The replica
+        /// is then not included in `groups`.
+        superseded: Option<RecoveredGroup>,
+        /// The metadata in the log, committed or not.
+        pub(crate) known: Arc<MetadataImage>,
+        pub(super) metadata_replica: ReplicaId,
+        /// Whether the metadata replica joins an existing Raft group instead of initializing one.
+        joins: bool,
+        pub(super) has_replayed_records: bool,
+        restart_requests: mpsc::UnboundedReceiver<ReplicaId>,
     }
-    let dir = directory.path().display();
-    Err(LogStoreError::Rejected(format!(
+
+    impl Unopened {
+        /// Opens the storage without any peer connections, for `alluvium recover`.
+        pub(crate) fn offline(options: NodeOptions) -> Result<Self, ReplicationError> {
+            Self::new(
+                NodeOptions { cluster: None, ..options },
+                Faults::new(Arc::new(abort)),
+                Arc::new(NoPeers),
+            )
+        }
+
+        /// Recovers the data directory and starts the storage threads. `transport` is used only without a cluster.
+        pub(super) fn new(
+            mut options: NodeOptions,
+            faults: Faults,
+            transport: Arc<dyn Transport>,
+        ) -> Result<Self, ReplicationError> {
+            let max_waiting_files = options.open_segments / OPEN_SEGMENTS_PER_WAITING_FILE;
+            let freeing = Freeing::new(max_waiting_files, Arc::clone(&faults.fatal));
+            options.disk = Arc::new(PacedDisk::new(Arc::clone(&options.disk), Arc::clone(&freeing)));
+
+            let Opened { directory, pool, mut recovered } = Opened::recover(&options)?;
+            let is_superseded = options.cluster.is_some() && markers::is_superseded(&options);
+            let superseded =
+                recovered.groups.extract_if(.., |group| is_superseded && is_metadata(group)).last();
+
+            // `alluvium recover --new-cluster` first changes the cluster ID of the data directory, and only then the
+            // cluster ID in the metadata log. So the two IDs may differ during a recovery.
+            let is_recovering = markers::is_interrupted(&options) || markers::is_superseded(&options);
+            let known = Arc::new(known_metadata(&directory, &recovered.groups, is_recovering)?);
+            let metadata_replica = metadata_replica_id(&options, &directory, &recovered.groups);
+
+            let workers = Worker::all_on(&options.runtimes);
+            let peer_transport = options.cluster.as_ref().map(|cluster| {
+                let hello = Hello {
+                    cluster: directory.meta().cluster_id.clone(),
+                    node: options.broker.id,
+                    directory: directory.meta().directory_id,
+                    replica: metadata_replica,
+                    address: cluster.address.clone(),
+                    initial_voters: cluster.initial_voters(),
+                    run: Some(Run { id: (options.entropy)(), after: recovered.last_round }),
+                    features: features::known(),
+                    is_suspect: Some(false),
+                    replica_limit: Some(options.replica_limit),
+                    ..Hello::default()
+                };
+                let lost_writes = LostWriteDetector::read(&*options.disk, &options.data_dir);
+                let net = Arc::clone(&cluster.net);
+                let runtimes = PeerRuntimes::of(&options, workers.clone());
+                PeerTransport::new(hello, options.cluster_id.clone(), lost_writes, net, runtimes)
+            });
+            let transport: Arc<dyn Transport> = match &peer_transport {
+                Some(peer_transport) => Arc::clone(peer_transport) as _,
+                None => transport,
+            };
+
+            let space = Arc::new(Space::new(
+                Arc::clone(&options.disk),
+                freeing,
+                options.data_dir.clone(),
+                options.wal_file_bytes * RING_FILES as u64,
+                Arc::clone(&options.now),
+            ));
+            let has_replayed_records = !recovered.touched.is_empty();
+            let flusher = Flusher::start(FlusherSetup {
+                wal: recovered.wal,
+                states: recovered.states,
+                corrupt: recovered.corrupt,
+                dirty: recovered.dirty,
+                touched: recovered.touched,
+                disk: Arc::clone(&options.disk),
+                data_dir: options.data_dir.clone(),
+                space: Arc::clone(&space),
+                monotonic: Arc::clone(&options.monotonic),
+                synced: Arc::clone(&options.synced),
+                tuning: options.tuning,
+                threads: options.runtimes.len(),
+                faults,
+            })
+            .map_err(|error| {
+                ReplicationError::Storage(format!("failed to start the flusher threads: {error}"))
+            })?;
+
+            let (restart_sender, restart_requests) = mpsc::unbounded_channel();
+            let saved_commits =
+                peer_transport.as_ref().map(|peers| peers.registry.lost_writes.saved_commits());
+            let replicas = Replicas::new(
+                (options.clone(), workers),
+                pool,
+                Arc::clone(&flusher),
+                Arc::clone(&space),
+                transport,
+                restart_sender,
+                saved_commits.unwrap_or_default(),
+            )?;
+
+            Ok(Self {
+                options,
+                directory,
+                flusher,
+                space,
+                replicas,
+                peer_transport,
+                groups: recovered.groups,
+                lost: recovered.lost,
+                superseded,
+                known,
+                metadata_replica,
+                joins: false,
+                has_replayed_records,
+                restart_requests,
+            })
+        }
+
+        /// Handshakes with the other nodes, and obtains a metadata replica ID if needed.
+        pub(super) async fn contact_cluster(&mut self) -> Result<(), ReplicationError> {
+            // A node is new until its metadata log has an entry.
+            let is_new = metadata_group(&self.groups).is_none_or(|group| group.state.end.last.is_none());
+            let has_partitions = self.groups.iter().any(|group| !is_metadata(group));
+            let (Some(peer_transport), Some(ClusterOptions { seeds, requires_all_seeds, .. })) =
+                (&self.peer_transport, &self.options.cluster)
+            else {
+                return if is_new && has_partitions { Err(needs_peers(&self.options)) } else { Ok(()) };
+            };
+
+            let registry = &peer_transport.registry;
+            registry.learn(&self.known);
+            registry.block_former_addresses(seeds);
+            peer_transport.register_initial_voters();
+            if !is_new && self.directory.meta().cluster_id.is_empty() {
+                // The node has stopped in the middle of a bootstrap.
+                registry.begin_bootstrap();
+            }
+            peer_transport.listen(&self.replicas);
+
+            let bootstrap_quorum = if has_partitions || !self.directory.meta().cluster_id.is_empty() {
+                BootstrapQuorum::Never
+            } else if *requires_all_seeds || self.options.cluster_id.is_some() {
+                BootstrapQuorum::All
+            } else {
+                BootstrapQuorum::Majority
+            };
+            let bootstrap = Bootstrap { peer_transport };
+            let mut contacted = if is_new {
+                bootstrap.wait_for_quorum(bootstrap_quorum).await
+            } else {
+                bootstrap.contact_seeds().await
+            };
+
+            // A loss that an earlier run has recorded overrides a success. One that a peer reports now overrides any result.
+            if let Some(loss) = known_loss::read(&self.options, self.metadata_replica)?
+                && !is_new
+                && contacted.is_ok()
+            {
+                contacted = Err(ReplicationError::Suspect(loss));
+            }
+            if let Some(reported) = registry.reported_loss() {
+                contacted = Err(reported);
+            }
+
+            match contacted {
+                Err(ReplicationError::Suspect(loss)) => {
+                    tracing::warn!("{loss}. The node will rejoin and replicate its records from the others");
+                    known_loss::write(&self.options, self.metadata_replica, &loss);
+                    self.metadata_replica = bootstrap.rejoin(&self.replicas, &mut self.groups).await?;
+                    markers::remove(&self.options, REJOINING)?;
+                    self.joins = true;
+                }
+                Err(error) => return Err(error),
+                Ok(()) if is_new => {
+                    // This is refused if a cluster exists already. That cluster then assigns the replica ID.
+                    let bootstraps = registry.begin_bootstrap();
+                    if !bootstraps {
+                        let Hello { address, directory, .. } = registry.own();
+                        let peer = Some(PeerInfo { address, replica: NO_REPLICA, directory });
+                        let assigned = bootstrap
+                            .register_new_node(BrokerInfo { peer, ..self.options.broker.clone() })
+                            .await?;
+                        registry.update_hello(|hello| hello.replica = assigned);
+                        self.metadata_replica = assigned;
+                        self.joins = true;
+                    }
+                }
+                Ok(()) => {}
+            }
+            self.drop_superseded().await
+        }
+
+        /// If `alluvium recover` chose another node's metadata, this node's metadata replica is superseded. This method
+        /// moves the superseded replica aside, once the recovered cluster has assigned this node a new replica.
+        async fn drop_superseded(&mut self) -> Result<(), ReplicationError> {
+            match self.superseded.take() {
+                // The response came from the original cluster, not the recovered one. That cluster still relies on this
+                // replica's votes, so keep the replica.
+                Some(held) if held.state.replica == self.metadata_replica => {
+                    self.groups.push(held);
+                    self.joins = false;
+                }
+                Some(held) => {
+                    self.replicas
+                        .remove_replica(self.replicas.unopened(&held), FileDisposition::Replaced)
+                        .await?
+                }
+                None if !markers::is_superseded(&self.options) => return Ok(()),
+                None => {}
+            }
+            Ok(markers::remove(&self.options, SUPERSEDED)?)
+        }
+
+        /// Cleans up after a rejected start, removing the data directory if this start created it.
+        pub(crate) async fn close(self) {
+            if let Some(peer_transport) = &self.peer_transport {
+                peer_transport.stop();
+            }
+            stop_storage(self.flusher, Arc::clone(&self.space.freeing)).await;
+
+            if let Err(error) = self.directory.undo_first_start() {
+                tracing::warn!(%error, "failed to remove the files of a rejected first start");
+            }
+        }
+
+        /// Opens all replicas. Returns the node and the receiver of replica restart requests.
+        pub(crate) async fn open(
+            self,
+        ) -> Result<(Arc<Node>, mpsc::UnboundedReceiver<ReplicaId>), ReplicationError> {
+            let Self {
+                options,
+                directory,
+                flusher,
+                space,
+                replicas,
+                peer_transport,
+                groups,
+                lost,
+                metadata_replica,
+                joins,
+                restart_requests,
+                ..
+            } = self;
+
+            let initial_voters = match &options.cluster {
+                Some(cluster) => (1..).map(ReplicaId).take(cluster.initial_voters().len()).collect(),
+                None => vec![metadata_replica],
+            };
+            let initial_voters = if joins { None } else { Some(&initial_voters[..]) };
+            let (metadata, openings) =
+                replicas.open_recovered(groups, lost, metadata_replica, initial_voters)?;
+            for opening in openings {
+                let partition = Arc::clone(&opening.partition);
+                if let Err(error) = opening.serves().await {
+                    // Only this partition goes offline. If it is the metadata partition, startup fails below.
+                    partition.fail(&error.to_string());
+                    stop_raft_tasks(&[partition]).await;
+                }
+            }
+
+            let store = MetadataStore::new(
+                Arc::clone(&metadata),
+                options.settings.clone(),
+                Arc::clone(&options.entropy),
+            )
+            .map_err(|error| unreadable_metadata(&options, &error))?;
+            if let Some(remote_store) = &replicas.store {
+                remote_store.learn(&store.image());
+            }
+
+            let context = NodeContext {
+                knows_take_over: markers::is_taken_over(&options).into(),
+                release_pauses: Default::default(),
+                options,
+                directory,
+                flusher,
+                space,
+                metadata,
+                store,
+                replicas,
+                peer_transport,
+                events: Events::default(),
+                has_bucket_fault: Default::default(),
+            };
+            Ok((Arc::new(Node::new(Arc::new(context))), restart_requests))
+        }
+    }
+
+    fn is_metadata(group: &RecoveredGroup) -> bool {
+        METADATA_REPLICAS.contains(&group.state.replica.0)
+    }
+
+    fn metadata_group(groups: &[RecoveredGroup]) -> Option<&RecoveredGroup> {
+        groups.iter().find(|group| is_metadata(group))
+    }
+
+    /// The ID of this node's metadata replica, as far as it is known before the cluster is contacted.
+    fn metadata_replica_id(
+        options: &NodeOptions,
+        directory: &DataDirectory,
+        groups: &[RecoveredGroup],
+    ) -> ReplicaId {
+        if let Some(group) = metadata_group(groups) {
+            return group.state.replica;
+        }
+
+        let is_unused = groups.is_empty() && directory.meta().cluster_id.is_empty();
+        match &options.cluster {
+            Some(cluster) if is_unused => cluster.replica(),
+            // The node has lost its replica, and the cluster must assign it a new one.
+            Some(_) => NO_REPLICA,
+            None => METADATA_REPLICA,
+        }
+    }
+
+    fn unreadable_metadata(options: &NodeOptions, error: &dyn std::fmt::Display) -> ReplicationError {
+        ReplicationError::Storage(format!(
+            "the cluster's metadata cannot be read, and without it nothing can be served ({error}). Nothing was removed: \
+         if a majority of the cluster's nodes is healthy, keep the data directory elsewhere and start this node with a new one. \
+         Otherwise restore the data directory from a backup. {}",
+            recovery::doctor(&options.data_dir)
+        ))
+    }
+
+    /// Reads the metadata log, including uncommitted records. Rejects a directory that holds another cluster's metadata,
+    /// before any Raft group is opened.
+    fn known_metadata(
+        directory: &DataDirectory,
+        groups: &[RecoveredGroup],
+        is_recovering: bool,
+    ) -> Result<MetadataImage, ReplicationError> {
+        let Some(Ok(log)) = metadata_group(groups).map(|group| &group.log) else {
+            return Ok(MetadataImage::default());
+        };
+        // If the metadata log is unreadable, ignore the error here. It is reported when the metadata Raft group is opened.
+        let Ok(image) = MetadataImage::of(log) else { return Ok(MetadataImage::default()) };
+
+        let held = &image.cluster_id;
+        let named = &directory.meta().cluster_id;
+        let is_changing = is_recovering || cluster_id::are_consecutive(held, named);
+        if is_changing || held.is_empty() || named.is_empty() || held == named {
+            return Ok(image);
+        }
+
+        let dir = directory.path().display();
+        Err(LogStoreError::Rejected(format!(
         "{dir} belongs to cluster {named} according to its {META}, but holds the metadata of cluster {held}: files of \
          two data directories were mixed. Nothing was removed: put the {META} of cluster {held} back, or choose the \
          data directory of cluster {named}"
     ))
     .into())
-}
-
-/// Aborts the process: the state of the disk is unknown, so nothing more may be acknowledged (durability rule 6).
-fn abort(error: &LogStoreError) {
-    tracing::error!(%error, "a critical sync, write or thread failed: aborting; acknowledged data will be recovered at the next start");
-    std::process::abort();
+    }
 }
