@@ -31,35 +31,49 @@ pub(super) fn all(broker: &Broker) -> impl Iterator<Item = &'static dyn Coordina
 }
 
 pub(crate) fn load(broker: &Broker) {
-    all(broker).for_each(|it| it.load(broker));
+    for kind in all(broker) {
+        kind.load(broker);
+    }
 }
 
 pub(crate) fn topic_deleted(broker: &Broker, topic: &TopicInfo) {
-    all(broker).for_each(|it| it.topic_deleted(broker, topic));
+    for kind in all(broker) {
+        kind.topic_deleted(broker, topic);
+    }
 }
 
 /// Starts a coordinator when this broker becomes leader of its partition, and reports the topics that are deleted through
 /// another broker.
 pub(super) async fn follow_cluster(broker: Weak<Broker>) {
-    let mut seen = (0, Arc::<MetadataImage>::default());
+    let mut last_leaders_version = 0;
+    let mut last_image = Arc::<MetadataImage>::default();
     while let Some(broker) = broker.upgrade() {
-        let now = (broker.node.leaders_version(), broker.node.metadata());
-        if !Arc::ptr_eq(&seen.1, &now.1) {
-            let gone =
-                seen.1.topics_by_id.values().filter(|topic| !now.1.topics_by_id.contains_key(&topic.id));
-            for topic in gone {
-                if now.1.has_deleted(topic.id) {
-                    topic_deleted(&broker, topic);
-                } else {
-                    all(&broker).for_each(|it| it.topic_missing(&broker, topic));
-                }
-            }
+        let leaders_version = broker.node.leaders_version();
+        let image = broker.node.metadata();
+
+        if !Arc::ptr_eq(&last_image, &image) {
+            report_removed_topics(&broker, &last_image, &image);
         }
-        if now.0 != seen.0 {
+        if leaders_version != last_leaders_version {
             load(&broker);
         }
-        seen = now;
+
+        last_leaders_version = leaders_version;
+        last_image = image;
         drop(broker);
         tokio::time::sleep(METADATA_POLL_INTERVAL).await;
+    }
+}
+
+fn report_removed_topics(broker: &Broker, before: &MetadataImage, after: &MetadataImage) {
+    let removed = before.topics_by_id.values().filter(|topic| !after.topics_by_id.contains_key(&topic.id));
+    for topic in removed {
+        if after.has_deleted(topic.id) {
+            topic_deleted(broker, topic);
+        } else {
+            for kind in all(broker) {
+                kind.topic_missing(broker, topic);
+            }
+        }
     }
 }

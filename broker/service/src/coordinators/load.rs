@@ -11,17 +11,26 @@ use super::{Host, StateMachine};
 /// Read size when loading a partition.
 const LOAD_BYTES: Threshold<usize> = Threshold::new("coordinator read", 1..=1 << 20);
 
+/// The result of replaying a partition.
+pub(super) struct Loaded<M> {
+    pub(super) machine: M,
+    /// The leader epoch in which the partition was read.
+    pub(super) epoch: i32,
+    pub(super) log_bytes: u64,
+}
+
 impl<M: StateMachine> Host<M> {
-    /// Replays the whole partition into a new state machine; also returns the leader epoch and the number of bytes
-    /// read. Blocks on the disk.
-    pub(super) fn load(&self) -> Result<(M, i32, u64), ReplicationError> {
+    /// Replays the whole partition into a new state machine. Blocks on the disk.
+    pub(super) fn load(&self) -> Result<Loaded<M>, ReplicationError> {
         let mut machine = (self.empty)();
         let mut decompressor = RecordDecompressor::default();
+
         let offsets = self.partition.offsets()?;
         // Appends of a state that was discarded in this epoch can still be committed.
         if offsets.log_end > offsets.high_watermark {
             return Err(ReplicationError::NotLeader);
         }
+
         let mut offset = offsets.log_start;
         coverage::mark_if("a coordinator loads a rewritten log", || offset > 0);
         let mut log_bytes = 0;
@@ -33,11 +42,12 @@ impl<M: StateMachine> Host<M> {
                 Isolation::ReadUncommitted,
                 Waiting::ForDisk,
             )?;
-            let before = offset;
+            let read_from = offset;
             let corrupt = |reason: String| {
-                self.partition.check_read(before, read.bytes);
+                self.partition.check_read(read_from, read.bytes);
                 ReplicationError::Storage(reason)
             };
+
             let mut bytes = joined(&read.slices).map_err(|error| corrupt(error.to_string()))?;
             while let Ok(Some(batch)) = RecordBatch::take_first(&mut bytes) {
                 // Fail the load on a bad CRC. Skipping the batch would lose commits, and groups would resume from older
@@ -49,13 +59,15 @@ impl<M: StateMachine> Host<M> {
                 offset = batch.next_offset();
                 log_bytes += batch.size() as u64;
             }
-            if offset == before {
+
+            if offset == read_from {
                 return Err(corrupt(format!("nothing can be read at offset {offset}")));
             }
         }
-        Ok((machine, offsets.epoch, log_bytes))
+        Ok(Loaded { machine, epoch: offsets.epoch, log_bytes })
     }
 
+    /// Applies one batch to `machine`. Logs and skips the records that cannot be decoded.
     fn replay(&self, machine: &mut M, batch: &RecordBatch, decompressor: &mut RecordDecompressor) {
         let header = batch.header();
         if header.is_control() {
@@ -64,6 +76,7 @@ impl<M: StateMachine> Host<M> {
             }
             return;
         }
+
         let producer = header.is_transactional().then_some((header.producer_id, header.producer_epoch));
         let records = match batch.records_in(decompressor) {
             Ok(records) => records,
@@ -72,12 +85,16 @@ impl<M: StateMachine> Host<M> {
                 return;
             }
         };
+
         for record in records {
             let replayed = match &record {
-                Ok(record) => match (producer, record.key.unwrap_or_default()) {
-                    (Some(producer), key) => machine.replay_in_transaction(producer, key, record.value),
-                    (None, key) => machine.replay(key, record.value),
-                },
+                Ok(record) => {
+                    let key = record.key.unwrap_or_default();
+                    match producer {
+                        Some(producer) => machine.replay_in_transaction(producer, key, record.value),
+                        None => machine.replay(key, record.value),
+                    }
+                }
                 Err(error) => Err(error.to_string()),
             };
             if let Err(error) = replayed {

@@ -21,20 +21,25 @@ pub(super) fn register(broker: &mut Broker) {
 }
 
 fn used(broker: &Broker) -> usize {
-    super::kinds::all(broker).map(|it| it.memory(broker)).sum()
+    super::kinds::all(broker).map(|kind| kind.memory(broker)).sum()
 }
 
 /// Checks whether a client may add `bytes` of coordinator state.
 pub(crate) fn admit(broker: &Broker, context: &Context, bytes: usize) -> Result<(), Rejection> {
     static LINES: LineLimit = LineLimit::new(5);
-    let count = || used(broker);
-    if bytes == 0 || broker.state::<CoordinatorMemory>().0.try_add(&context.user_or_address(), bytes, count) {
+
+    if bytes == 0 {
         return Ok(());
     }
+    let CoordinatorMemory(memory) = broker.state::<CoordinatorMemory>();
+    if memory.try_add(&context.user_or_address(), bytes, || used(broker)) {
+        return Ok(());
+    }
+
     if let Some(suppressed) = LINES.allow(broker.clock.now_ms()) {
         tracing::warn!(
             user = ?context.user_or_address(),
-            limit = broker.state::<CoordinatorMemory>().0.limit(),
+            limit = memory.limit(),
             suppressed,
             "rejected a new group, member, offset or transaction: the coordinators' memory, or this user's share of \
              it, is exhausted. Delete unused groups, or raise node.memory.bytes and queued.max.request.bytes"
