@@ -3,3 +3,18 @@
 pub(crate) mod completion;
 pub(crate) mod producers;
 pub(crate) mod rejections;
+
+use log_store::BatchHeader;
+
+/// One epoch of a producer. Sorted by ID first, so that a producer's epochs form a range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+struct ProducerKey {
+    id: i64,
+    epoch: i16,
+}
+
+impl ProducerKey {
+    fn of(header: &BatchHeader) -> Self {
+        Self { id: header.producer_id, epoch: header.producer_epoch }
+    }
+}

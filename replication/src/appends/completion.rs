@@ -83,7 +83,7 @@ impl Completion {
     pub fn complete(self, result: AppendResult) {
         match self {
             Self::Queue(queue, token) => queue.push(token, result),
-            // the waiter may have been dropped
+            // The waiter may have been dropped.
             Self::Once(sender) => _ = sender.send(result),
             Self::Discard => {}
         }
@@ -103,6 +103,7 @@ pub(crate) struct Ticket {
     completion: Completion,
     acks: Acks,
     in_flight: Option<InFlightKey>,
+    /// Whether the result has been reported or handed on, so that dropping the ticket reports nothing.
     done: bool,
 }
 
@@ -116,8 +117,8 @@ impl Ticket {
     }
 
     /// Records the batch's producer, so that a failure also fails that producer's later in-flight batches.
-    pub(crate) fn in_flight(&mut self, place: InFlightKey) {
-        self.in_flight = Some(place);
+    pub(crate) fn in_flight(&mut self, key: InFlightKey) {
+        self.in_flight = Some(key);
     }
 
     /// Extracts the completion without reporting a result, so that it can be completed elsewhere.
@@ -135,16 +136,21 @@ impl Ticket {
     }
 
     fn fail_once(&mut self, error: &ReplicationError) {
-        if std::mem::replace(&mut self.done, true) {
+        if self.done {
             return;
         }
-        if let Some(place) = self.in_flight.take() {
-            let joined = lock(&place.producers).fail_from(place.producer_id, place.base_sequence);
+        self.done = true;
+
+        if let Some(key) = self.in_flight.take() {
+            // The lock is released before the duplicates' waiters are told.
+            let joined = lock(&key.producers).fail_from(key.producer_id, key.base_sequence);
             for completion in joined {
                 completion.complete(Err(error.clone()));
             }
         }
-        std::mem::replace(&mut self.completion, Completion::Discard).complete(Err(error.clone()));
+
+        let completion = std::mem::replace(&mut self.completion, Completion::Discard);
+        completion.complete(Err(error.clone()));
     }
 }
 

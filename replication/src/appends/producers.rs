@@ -19,6 +19,7 @@
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet, VecDeque},
+    ops::RangeInclusive,
     time::Duration,
 };
 
@@ -28,7 +29,7 @@ use log_store::{
 };
 use tokio::time::Instant;
 
-use super::{completion::Completion, rejections::Rejections};
+use super::{ProducerKey, completion::Completion, rejections::Rejections};
 use crate::ReplicationError;
 
 /// Minimum lifetime of a pending transaction verification. Longer than a coordinator may take to respond.
@@ -54,13 +55,33 @@ pub(crate) enum Admission {
     Joined,
 }
 
-#[derive(Debug)]
-struct InFlight {
+/// What a retry has in common with its original batch, besides the producer ID.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Sequences {
     epoch: i16,
     first: i32,
     last: i32,
+}
+
+impl Sequences {
+    fn of(header: &BatchHeader) -> Self {
+        Self { epoch: header.producer_epoch, first: header.base_sequence, last: header.last_sequence() }
+    }
+}
+
+/// A batch that is accepted, but not yet applied.
+#[derive(Debug)]
+struct InFlight {
+    sequences: Sequences,
     is_transactional: bool,
+    /// The appends that duplicate this batch, and wait for its result.
     joined: Vec<Completion>,
+}
+
+/// Whether a transaction is open under this epoch, in the log or in flight.
+fn is_open(committed: Option<&Producer>, in_flight: &VecDeque<InFlight>, epoch: i16) -> bool {
+    committed.is_some_and(|state| state.transaction_start.is_some() && state.epoch == epoch)
+        || in_flight.iter().any(|batch| batch.is_transactional && batch.sequences.epoch == epoch)
 }
 
 /// Transaction verification state (KIP-890): which producers may start a transaction in this partition.
@@ -68,28 +89,59 @@ struct InFlight {
 struct VerificationState {
     /// Producers with a commit or abort marker in flight. Their transactions accept no more batches.
     ending: HashSet<i64>,
-    /// Pending verifications, for producers that have no open transaction. Maps (producer ID, epoch) to the serial
-    /// number of its `VerificationGuard`.
-    verifications: BTreeMap<(i64, i16), u64>,
+    /// The number of the `VerificationGuard` of each producer that is about to open a transaction.
+    pending: BTreeMap<ProducerKey, u64>,
     /// Coordinators write batches without sequence numbers. If a producer's open transaction began with such a batch,
     /// this maps the producer's ID to its epoch.
     unsequenced: HashMap<i64, i16>,
-    next: u64,
-    /// The highest verification guard number that may have been discarded on expiry or on loss of leadership. If a
-    /// guard up to this number is invalid, the cause need not be a transaction marker.
+    /// The number of the newest guard. The first has number 1.
+    last_number: u64,
+    /// The highest guard number that may have been discarded: on expiry, for lack of room, or on loss of leadership. If
+    /// a guard up to this number is invalid, the cause need not be a transaction marker.
     forgotten: u64,
-    /// The time of the last sweep for expired transaction verifications, and the value of `next` at that time.
-    swept: Option<(Instant, u64)>,
+    last_sweep: Option<Sweep>,
 }
 
-/// Whether a transaction is open under this epoch, in the log or in flight.
-fn is_open(committed: Option<&Producer>, in_flight: &VecDeque<InFlight>, epoch: i16) -> bool {
-    committed.is_some_and(|state| state.transaction_start.is_some() && state.epoch == epoch)
-        || in_flight.iter().any(|batch| batch.is_transactional && batch.epoch == epoch)
+/// A sweep for expired verifications.
+#[derive(Clone, Copy, Debug)]
+struct Sweep {
+    at: Instant,
+    /// The next sweep discards the guards up to this number.
+    last_number: u64,
+}
+
+/// The keys of a producer in all epochs up to `last_epoch`.
+fn epochs_up_to(id: i64, last_epoch: i16) -> RangeInclusive<ProducerKey> {
+    ProducerKey { id, epoch: i16::MIN }..=ProducerKey { id, epoch: last_epoch }
 }
 
 impl VerificationState {
-    /// Checks the transaction state for a batch that has passed the sequence check.
+    /// Returns the guard of the producer's pending verification, which it adds if there is none.
+    fn start(&mut self, producer: ProducerKey) -> VerificationGuard {
+        if !self.pending.contains_key(&producer) {
+            self.make_room(producer.id);
+        }
+
+        let number = *self.pending.entry(producer).or_insert_with(|| {
+            self.last_number += 1;
+            self.last_number
+        });
+        VerificationGuard { number, requires_zero_sequence: false }
+    }
+
+    /// Discards the producer's oldest pending verification if it has [`MAX_PENDING_EPOCHS`] of them.
+    fn make_room(&mut self, producer_id: i64) {
+        let pending = self.pending.range(epochs_up_to(producer_id, i16::MAX));
+        if pending.clone().count() >= MAX_PENDING_EPOCHS
+            && let Some((&oldest, &number)) = pending.min_by_key(|(_, number)| **number)
+        {
+            self.pending.remove(&oldest);
+            self.forgotten = self.forgotten.max(number);
+        }
+    }
+
+    /// Checks the transaction state for a batch that has passed the sequence check. A batch that opens a transaction
+    /// uses up its verification.
     fn check(
         &mut self,
         header: &BatchHeader,
@@ -97,30 +149,64 @@ impl VerificationState {
         is_known: bool,
         is_open: bool,
     ) -> Result<(), ReplicationError> {
-        let (producer, epoch) = (header.producer_id, header.producer_epoch);
+        let key = ProducerKey::of(header);
+        let producer = key.id;
+
+        // A transactional batch continues an open transaction, and any other batch must be outside of one.
         let is_open = is_open && !self.ending.contains(&producer);
         if header.is_transactional() == is_open {
             return Ok(());
         }
-        let verified = verification
-            .filter(|verification| self.verifications.get(&(producer, epoch)) == Some(&verification.number));
-        let Some(verification) = verified.filter(|_| header.is_transactional()) else {
+
+        // All that remains valid is a transactional batch that opens a verified transaction.
+        let Some(guard) = verification else { return Err(ReplicationError::NotInTransaction { producer }) };
+        let is_verified = self.pending.get(&key) == Some(&guard.number);
+        if !is_verified || !header.is_transactional() {
             // The verification may only have expired or been lost in a leader change. INVALID_TXN_STATE is fatal to a
             // producer, so return a retriable error in those cases. The producer's retry is then verified again.
-            return Err(
-                match verification.is_some_and(|verification| verification.number <= self.forgotten) {
-                    true => ReplicationError::NotLeader,
-                    false => ReplicationError::NotInTransaction { producer },
-                },
-            );
-        };
+            if guard.number <= self.forgotten {
+                return Err(ReplicationError::NotLeader);
+            }
+            return Err(ReplicationError::NotInTransaction { producer });
+        }
+
         let sequence = header.base_sequence;
-        if verification.requires_zero_sequence && !is_known && sequence != 0 {
+        if guard.requires_zero_sequence && !is_known && sequence != 0 {
             return Err(ReplicationError::OutOfOrderSequence { producer, sequence, expected: 0 });
         }
-        self.verifications.remove(&(producer, epoch));
+
+        self.pending.remove(&key);
         self.ending.remove(&producer);
         Ok(())
+    }
+
+    /// Closes the producer's transactions up to `last_epoch` to further batches, because their marker is in flight.
+    fn close(&mut self, producer_id: i64, last_epoch: i16) {
+        while let Some((&key, _)) = self.pending.range(epochs_up_to(producer_id, last_epoch)).next() {
+            self.pending.remove(&key);
+        }
+        self.unsequenced.remove(&producer_id);
+        self.ending.insert(producer_id);
+    }
+
+    /// Discards everything, after leadership is lost.
+    fn forget_all(&mut self) {
+        self.ending.clear();
+        self.pending.clear();
+        self.forgotten = self.last_number;
+        self.unsequenced.clear();
+    }
+
+    /// Once in each [`VERIFICATION_TTL`], discards the verifications that were already pending the time before.
+    fn expire(&mut self) {
+        if self.last_sweep.is_some_and(|sweep| sweep.at.elapsed() < VERIFICATION_TTL) {
+            return;
+        }
+
+        let last_expired = self.last_sweep.map_or(0, |sweep| sweep.last_number);
+        self.last_sweep = Some(Sweep { at: Instant::now(), last_number: self.last_number });
+        self.pending.retain(|_, number| *number > last_expired);
+        self.forgotten = self.forgotten.max(last_expired);
     }
 }
 
@@ -144,7 +230,7 @@ impl VerificationGuard {
 pub(crate) struct Producers {
     committed: ProducerState,
     in_flight: HashMap<i64, VecDeque<InFlight>>,
-    entries: VerificationState,
+    verifications: VerificationState,
     rejections: Rejections,
 }
 
@@ -164,23 +250,25 @@ impl Producers {
     }
 
     /// Records that a batch was rejected with a retriable error.
-    pub(crate) fn rejected(&mut self, producer: (i64, i16), sequence: i32) {
+    pub(crate) fn rejected(&mut self, (id, epoch): (i64, i16), sequence: i32) {
         if sequence == 0 {
-            self.committed.note_restart(producer.0, producer.1);
+            self.committed.note_restart(id, epoch);
         }
-        self.rejections.insert(producer, sequence);
+        self.rejections.insert(ProducerKey { id, epoch }, sequence);
     }
 
     pub(crate) fn position(&self, producer: i64) -> ProducerPosition {
+        let newest = self.in_flight.get(&producer).and_then(VecDeque::back);
         ProducerPosition {
             committed: self.committed.get(producer).copied(),
-            in_flight: self.in_flight.get(&producer).and_then(VecDeque::back).map(|it| (it.epoch, it.last)),
-            unsequenced: self.entries.unsequenced.get(&producer).copied(),
+            in_flight: newest.map(|batch| (batch.sequences.epoch, batch.sequences.last)),
+            unsequenced: self.verifications.unsequenced.get(&producer).copied(),
         }
     }
 
+    /// Whether the batch repeats a committed one.
     pub(crate) fn is_duplicate(&self, header: &BatchHeader) -> bool {
-        let (epoch, first, last) = (header.producer_epoch, header.base_sequence, header.last_sequence());
+        let Sequences { epoch, first, last } = Sequences::of(header);
         self.committed
             .get(header.producer_id)
             .is_some_and(|state| state.find(epoch, first, last).is_some() || state.has_older(header))
@@ -188,25 +276,15 @@ impl Producers {
 
     /// Starts a transaction verification. Returns `None` if the transaction is already open in this partition.
     pub(crate) fn start_verification(&mut self, producer: i64, epoch: i16) -> Option<VerificationGuard> {
-        let (committed, none) = (self.committed.get(producer), VecDeque::new());
-        let in_flight = self.in_flight.get(&producer).unwrap_or(&none);
-        if is_open(committed, in_flight, epoch) && !self.entries.ending.contains(&producer) {
+        let no_batches = VecDeque::new();
+        let in_flight = self.in_flight.get(&producer).unwrap_or(&no_batches);
+        if is_open(self.committed.get(producer), in_flight, epoch)
+            && !self.verifications.ending.contains(&producer)
+        {
             return None;
         }
-        let VerificationState { verifications, next, forgotten, .. } = &mut self.entries;
-        let pending = || verifications.range((producer, i16::MIN)..=(producer, i16::MAX));
-        if !verifications.contains_key(&(producer, epoch))
-            && pending().count() >= MAX_PENDING_EPOCHS
-            && let Some((&oldest, &number)) = pending().min_by_key(|(_, number)| **number)
-        {
-            verifications.remove(&oldest);
-            *forgotten = number.max(*forgotten);
-        }
-        let number = *verifications.entry((producer, epoch)).or_insert_with(|| {
-            *next += 1;
-            *next
-        });
-        Some(VerificationGuard { number, requires_zero_sequence: false })
+
+        Some(self.verifications.start(ProducerKey { id: producer, epoch }))
     }
 
     /// Validates a transaction marker before it is appended, and closes the transaction to further batches. `bumped`
@@ -220,30 +298,32 @@ impl Producers {
         marker: Marker,
         bumped: bool,
     ) -> Result<(), ReplicationError> {
-        let (committed, none) = (self.committed.get(producer), VecDeque::new());
-        if let Some(state) = committed.filter(|state| marker.coordinator_epoch < state.coordinator_epoch) {
+        let committed = self.committed.get(producer);
+        if let Some(state) = committed
+            && marker.coordinator_epoch < state.coordinator_epoch
+        {
             let current = state.coordinator_epoch;
             return Err(ReplicationError::CoordinatorFenced { epoch: marker.coordinator_epoch, current });
         }
-        let in_flight = self.in_flight.get(&producer).unwrap_or(&none);
-        let unsequenced = self.entries.unsequenced.get(&producer).copied();
-        let epochs = in_flight.iter().map(|batch| batch.epoch).chain(unsequenced);
-        if let Some(current) = epochs.chain(committed.map(|state| state.epoch)).max() {
+
+        let no_batches = VecDeque::new();
+        let in_flight = self.in_flight.get(&producer).unwrap_or(&no_batches);
+        let in_flight_epoch = in_flight.iter().map(|batch| batch.sequences.epoch).max();
+        let unsequenced_epoch = self.verifications.unsequenced.get(&producer).copied();
+        let committed_epoch = committed.map(|state| state.epoch);
+        if let Some(current) = in_flight_epoch.max(unsequenced_epoch).max(committed_epoch) {
             // A marker with a bumped epoch has the same epoch as the producer's next transaction. If the marker is
             // retried, it must not end that next transaction.
-            let has_begun_next = unsequenced == Some(epoch) || is_open(committed, in_flight, epoch);
-            if epoch < current || bumped && has_begun_next {
+            let has_begun_next = unsequenced_epoch == Some(epoch) || is_open(committed, in_flight, epoch);
+            if epoch < current || (bumped && has_begun_next) {
                 return Err(ReplicationError::ProducerFenced { producer, epoch, current });
             }
         }
+
         // If the marker bumped the epoch, the producer may already have begun its next transaction in the new epoch.
         // Keep the verification of that next transaction.
-        let last_ended = if bumped { epoch.saturating_sub(1) } else { epoch };
-        let ended =
-            self.entries.verifications.extract_if((producer, i16::MIN)..=(producer, last_ended), |_, _| true);
-        ended.for_each(drop);
-        self.entries.unsequenced.remove(&producer);
-        self.entries.ending.insert(producer);
+        let last_ended_epoch = if bumped { epoch.saturating_sub(1) } else { epoch };
+        self.verifications.close(producer, last_ended_epoch);
         Ok(())
     }
 
@@ -262,70 +342,26 @@ impl Producers {
         completion: &mut Completion,
         verification: Option<VerificationGuard>,
     ) -> Result<Admission, ReplicationError> {
-        let (producer, epoch) = (header.producer_id, header.producer_epoch);
-        let (first, last) = (header.base_sequence, header.last_sequence());
-        if first == 0 {
-            self.committed.note_restart(producer, epoch);
+        let producer = header.producer_id;
+        let sequences = Sequences::of(header);
+        if sequences.first == 0 {
+            self.committed.note_restart(producer, sequences.epoch);
         }
+
         let in_flight = self.in_flight.entry(producer).or_default();
-        let committed = self.committed.get(producer);
-        let newest = match (in_flight.back(), committed) {
-            (Some(batch), _) => Some((batch.epoch, batch.last)),
-            (None, state) => state.map(|state| (state.epoch, state.last_sequence())),
+        let check = BatchCheck {
+            header,
+            sequences,
+            verification,
+            committed: self.committed.get(producer),
+            in_flight: &mut *in_flight,
+            verifications: &mut self.verifications,
+            rejections: &mut self.rejections,
         };
-        let pending =
-            in_flight.iter_mut().find(|batch| (batch.epoch, batch.first, batch.last) == (epoch, first, last));
-        // A transaction with an epoch of its own cannot repeat a batch of one that has ended. Its coordinator has then lost
-        // records, and bumped the epoch to one that was used before. The sequence check makes the producer abort.
-        let has_own_epoch = verification.is_some_and(|it| it.requires_zero_sequence);
-        let appended = committed.filter(|state| !has_own_epoch || state.transaction_start.is_some());
-        let appended = appended.and_then(|state| state.find(epoch, first, last));
-        let is_newest_epoch = newest.is_some_and(|(current, _)| current == epoch);
-        let outcome = match (pending, appended) {
-            (Some(original), _) if is_newest_epoch => {
-                original.joined.push(std::mem::replace(completion, Completion::Discard));
-                Ok(Admission::Joined)
-            }
-            (_, Some(batch)) if is_newest_epoch => {
-                Ok(Admission::Duplicate { base_offset: batch.base_offset(), timestamp: batch.timestamp })
-            }
-            _ if is_newest_epoch && committed.is_some_and(|state| state.has_older(header)) => {
-                Err(ReplicationError::DuplicateSequence { producer, sequence: first })
-            }
-            _ if newest.is_none() && self.rejections.overtakes(header, None) => {
-                Err(ReplicationError::NotLeader)
-            }
-            _ => match check_sequence(newest, epoch, first) {
-                SequenceCheck::InOrder => Ok(Admission::New),
-                SequenceCheck::OutOfOrder { expected }
-                    if self.rejections.overtakes(header, Some(expected)) =>
-                {
-                    Err(ReplicationError::NotLeader)
-                }
-                SequenceCheck::OutOfOrder { expected } => {
-                    Err(ReplicationError::OutOfOrderSequence { producer, sequence: first, expected })
-                }
-                SequenceCheck::Fenced { current } => {
-                    Err(ReplicationError::ProducerFenced { producer, epoch, current })
-                }
-            },
-        };
-        let outcome = outcome.and_then(|admission| {
-            if admission == Admission::New {
-                let is_open = is_open(committed, in_flight, epoch);
-                let checked = self.entries.check(header, verification, newest.is_some(), is_open);
-                if matches!(checked, Err(ReplicationError::NotLeader)) {
-                    self.rejections.insert((producer, epoch), first);
-                }
-                checked?;
-            }
-            Ok(admission)
-        });
-        if matches!(outcome, Ok(Admission::New)) {
-            let is_transactional = header.is_transactional();
-            in_flight.push_back(InFlight { epoch, first, last, is_transactional, joined: Vec::new() });
-            self.rejections.accepted(header);
-        } else if in_flight.is_empty() {
+        let outcome = check.admit(completion);
+
+        // An entry without batches would make the producer count as known.
+        if in_flight.is_empty() {
             self.in_flight.remove(&producer);
         }
         outcome
@@ -337,16 +373,17 @@ impl Producers {
         header: &BatchHeader,
         verification: Option<VerificationGuard>,
     ) -> Result<(), ReplicationError> {
-        let is_open =
-            is_open(self.committed.get(header.producer_id), &VecDeque::new(), header.producer_epoch);
-        self.entries.check(header, verification, true, is_open)?;
-        if let Some(verification) = verification {
+        let producer = ProducerKey::of(header);
+        let is_open = is_open(self.committed.get(producer.id), &VecDeque::new(), producer.epoch);
+        // Without sequence numbers, even an unknown producer need not start at 0.
+        let is_known = true;
+        self.verifications.check(header, verification, is_known, is_open)?;
+
+        if let Some(guard) = verification {
             // A batch without sequence numbers is not tracked while it is in flight, so it cannot show that the
             // transaction is open. Keep the verification, which the transaction's next batch may still need.
-            self.entries
-                .verifications
-                .insert((header.producer_id, header.producer_epoch), verification.number);
-            self.entries.unsequenced.insert(header.producer_id, header.producer_epoch);
+            self.verifications.pending.insert(producer, guard.number);
+            self.verifications.unsequenced.insert(producer.id, producer.epoch);
         }
         Ok(())
     }
@@ -354,7 +391,7 @@ impl Producers {
     /// Applies a transaction marker.
     pub(crate) fn end_transaction(&mut self, header: &BatchHeader, marker: Marker, now_ms: i64) {
         self.committed.end_transaction(header, marker, now_ms);
-        self.entries.ending.remove(&header.producer_id);
+        self.verifications.ending.remove(&header.producer_id);
     }
 
     /// See [`ProducerState::first_unstable_offset`].
@@ -376,18 +413,16 @@ impl Producers {
     /// appends that were waiting for the batch.
     pub(crate) fn apply(&mut self, header: &BatchHeader, now_ms: i64) -> Vec<Completion> {
         self.committed.apply(header, now_ms);
-        let (producer, epoch) = (header.producer_id, header.producer_epoch);
-        let (first, last) = (header.base_sequence, header.last_sequence());
-        let Some(in_flight) = self.in_flight.get_mut(&producer) else { return Vec::new() };
-        let Some(at) = in_flight
-            .iter()
-            .position(|pending| (pending.epoch, pending.first, pending.last) == (epoch, first, last))
-        else {
+
+        let sequences = Sequences::of(header);
+        let Some(in_flight) = self.in_flight.get_mut(&header.producer_id) else { return Vec::new() };
+        let Some(index) = in_flight.iter().position(|batch| batch.sequences == sequences) else {
             return Vec::new();
         };
-        let joined = in_flight.remove(at).map(|pending| pending.joined).unwrap_or_default();
+
+        let joined = in_flight.remove(index).map(|batch| batch.joined).unwrap_or_default();
         if in_flight.is_empty() {
-            self.in_flight.remove(&producer);
+            self.in_flight.remove(&header.producer_id);
         }
         joined
     }
@@ -397,9 +432,17 @@ impl Producers {
     /// retried appends that were waiting for the removed batches.
     pub(crate) fn fail_from(&mut self, producer: i64, sequence: i32) -> Vec<Completion> {
         let Some(in_flight) = self.in_flight.get_mut(&producer) else { return Vec::new() };
-        let Some(at) = in_flight.iter().position(|batch| batch.first == sequence) else { return Vec::new() };
-        in_flight.range(at..).for_each(|batch| self.rejections.insert((producer, batch.epoch), batch.first));
-        let joined = in_flight.drain(at..).flat_map(|batch| batch.joined).collect();
+        let Some(index) = in_flight.iter().position(|batch| batch.sequences.first == sequence) else {
+            return Vec::new();
+        };
+
+        let mut joined = Vec::new();
+        for batch in in_flight.drain(index..) {
+            let Sequences { epoch, first, .. } = batch.sequences;
+            self.rejections.insert(ProducerKey { id: producer, epoch }, first);
+            joined.extend(batch.joined);
+        }
+
         if in_flight.is_empty() {
             self.in_flight.remove(&producer);
         }
@@ -409,10 +452,7 @@ impl Producers {
     /// Removes all in-flight batches after leadership is lost. Retried appends may be waiting for those batches, so
     /// returns the completions of those appends.
     pub(crate) fn lose_in_flight(&mut self) -> Vec<Completion> {
-        self.entries.ending.clear();
-        self.entries.verifications.clear();
-        self.entries.forgotten = self.entries.next;
-        self.entries.unsequenced.clear();
+        self.verifications.forget_all();
         self.in_flight.drain().flat_map(|(_, batches)| batches).flat_map(|batch| batch.joined).collect()
     }
 
@@ -420,34 +460,32 @@ impl Producers {
     pub(crate) fn expire(&mut self, before_ms: i64) {
         self.committed.expire(before_ms, |producer| self.in_flight.contains_key(&producer));
         self.rejections.expire();
-        let VerificationState { verifications, next, forgotten, swept, .. } = &mut self.entries;
-        if swept.is_none_or(|(at, _)| at.elapsed() >= VERIFICATION_TTL) {
-            let old = swept.replace((Instant::now(), *next)).map_or(0, |(_, number)| number);
-            verifications.retain(|_, number| *number > old);
-            *forgotten = old.max(*forgotten);
-        }
+        self.verifications.expire();
     }
 
     /// The number of producers that have written here, plus the entries of new producers whose first batch is being
     /// verified or is in flight. Only a producer that `knows` does not know can raise this number.
     pub(crate) fn count(&self) -> usize {
-        let pending =
-            self.entries.verifications.keys().map(|(producer, _)| producer).chain(self.in_flight.keys());
-        self.committed.writers() + pending.filter(|producer| !self.has_written(**producer)).count()
+        let being_verified = self.verifications.pending.keys().map(|producer| producer.id);
+        let in_flight = self.in_flight.keys().copied();
+        let new_entries = being_verified.chain(in_flight).filter(|id| !self.has_written(*id)).count();
+        self.committed.writers() + new_entries
     }
 
     fn has_written(&self, producer: i64) -> bool {
-        self.committed.get(producer).is_some_and(|it| !it.is_marker_only())
+        self.committed.get(producer).is_some_and(|state| !state.is_marker_only())
     }
 
+    /// The number of producers of which this partition has seen only transaction markers.
     pub(crate) fn marker_only_count(&self) -> usize {
         self.committed.len() - self.committed.writers()
     }
 
     pub(crate) fn expire_marker_only(&mut self) {
-        self.committed.retain(|id, it| !it.is_marker_only() || self.in_flight.contains_key(&id));
+        self.committed.retain(|id, state| !state.is_marker_only() || self.in_flight.contains_key(&id));
     }
 
+    /// Whether the producer has a batch here, committed or in flight.
     pub(crate) fn knows(&self, producer: i64) -> bool {
         self.has_written(producer) || self.in_flight.contains_key(&producer)
     }
@@ -467,6 +505,116 @@ impl Producers {
     /// Encodes the committed producer state as a `.snapshot` file.
     pub(crate) fn to_snapshot(&self) -> Vec<u8> {
         self.committed.to_snapshot()
+    }
+}
+
+/// A batch that asks to be appended, and the parts of [`Producers`] that decide on it.
+struct BatchCheck<'a> {
+    header: &'a BatchHeader,
+    sequences: Sequences,
+    verification: Option<VerificationGuard>,
+    committed: Option<&'a Producer>,
+    /// The batches of this producer, oldest first.
+    in_flight: &'a mut VecDeque<InFlight>,
+    verifications: &'a mut VerificationState,
+    rejections: &'a mut Rejections,
+}
+
+impl BatchCheck<'_> {
+    /// See [`Producers::admit`].
+    fn admit(mut self, completion: &mut Completion) -> Result<Admission, ReplicationError> {
+        let newest = self.newest();
+
+        // A batch of an older epoch is fenced, even if it is a duplicate.
+        let is_newest_epoch = newest.is_some_and(|(epoch, _)| epoch == self.sequences.epoch);
+        if is_newest_epoch && let Some(duplicate) = self.check_duplicate(completion)? {
+            return Ok(duplicate);
+        }
+
+        self.check_order(newest)?;
+        self.check_transaction(newest.is_some())?;
+
+        let is_transactional = self.header.is_transactional();
+        self.in_flight.push_back(InFlight {
+            sequences: self.sequences,
+            is_transactional,
+            joined: Vec::new(),
+        });
+        self.rejections.accepted(self.header);
+        Ok(Admission::New)
+    }
+
+    /// The epoch and the last sequence number of the producer's newest batch. `None` for an unknown producer.
+    fn newest(&self) -> Option<(i16, i32)> {
+        match self.in_flight.back() {
+            Some(batch) => Some((batch.sequences.epoch, batch.sequences.last)),
+            None => self.committed.map(|state| (state.epoch, state.last_sequence())),
+        }
+    }
+
+    /// Returns `None` if the batch is no duplicate, and an error if the offset of its original is no longer known.
+    fn check_duplicate(
+        &mut self,
+        completion: &mut Completion,
+    ) -> Result<Option<Admission>, ReplicationError> {
+        if let Some(original) = self.in_flight.iter_mut().find(|batch| batch.sequences == self.sequences) {
+            original.joined.push(std::mem::replace(completion, Completion::Discard));
+            return Ok(Some(Admission::Joined));
+        }
+
+        let Some(committed) = self.committed else { return Ok(None) };
+        let Sequences { epoch, first, last } = self.sequences;
+
+        // A transaction with an epoch of its own cannot repeat a batch of one that has ended. Its coordinator has then
+        // lost records, and bumped the epoch to one that was used before. The sequence check makes the producer abort.
+        let has_own_epoch = self.verification.is_some_and(|guard| guard.requires_zero_sequence);
+        let may_repeat = !has_own_epoch || committed.transaction_start.is_some();
+        if may_repeat && let Some(original) = committed.find(epoch, first, last) {
+            return Ok(Some(Admission::Duplicate {
+                base_offset: original.base_offset(),
+                timestamp: original.timestamp,
+            }));
+        }
+
+        if committed.has_older(self.header) {
+            return Err(ReplicationError::DuplicateSequence {
+                producer: self.header.producer_id,
+                sequence: first,
+            });
+        }
+        Ok(None)
+    }
+
+    /// Checks that the batch follows `newest`. One that is only ahead of a retry gets a retriable error.
+    fn check_order(&mut self, newest: Option<(i16, i32)>) -> Result<(), ReplicationError> {
+        let producer = self.header.producer_id;
+        let Sequences { epoch, first, .. } = self.sequences;
+        if newest.is_none() && self.rejections.overtakes(self.header, None) {
+            return Err(ReplicationError::NotLeader);
+        }
+
+        match check_sequence(newest, epoch, first) {
+            SequenceCheck::InOrder => Ok(()),
+            SequenceCheck::OutOfOrder { expected } => {
+                if self.rejections.overtakes(self.header, Some(expected)) {
+                    return Err(ReplicationError::NotLeader);
+                }
+                Err(ReplicationError::OutOfOrderSequence { producer, sequence: first, expected })
+            }
+            SequenceCheck::Fenced { current } => {
+                Err(ReplicationError::ProducerFenced { producer, epoch, current })
+            }
+        }
+    }
+
+    fn check_transaction(&mut self, is_known: bool) -> Result<(), ReplicationError> {
+        let is_open = is_open(self.committed, self.in_flight, self.sequences.epoch);
+        let checked = self.verifications.check(self.header, self.verification, is_known, is_open);
+        if matches!(checked, Err(ReplicationError::NotLeader)) {
+            // The producer will retry, and its later batches must not overtake that.
+            self.rejections.insert(ProducerKey::of(self.header), self.sequences.first);
+        }
+        checked
     }
 }
 
@@ -565,8 +713,8 @@ mod tests {
         let (mut producers, mut batch) = (Producers::default(), BatchBuilder::default().producer(1, 0, 0));
         batch.append(0, None, None, &[]);
         producers.apply(&batch.build().header(), 0);
-        let guards = Vec::from_iter((1..1000).map(|epoch| producers.start_verification(1, epoch)));
-        assert_eq!((producers.count(), producers.entries.verifications.len()), (1, MAX_PENDING_EPOCHS));
+        let guards = (1..1000).map(|epoch| producers.start_verification(1, epoch)).collect::<Vec<_>>();
+        assert_eq!((producers.count(), producers.verifications.pending.len()), (1, MAX_PENDING_EPOCHS));
         let mut admit = |epoch: i16| {
             let mut batch =
                 BatchBuilder::default().producer(1, epoch, 0).attributes(log_store::batch::TRANSACTIONAL_BIT);

@@ -10,11 +10,15 @@ use std::{collections::HashMap, time::Duration};
 use log_store::{BatchHeader, Threshold, coverage};
 use tokio::time::Instant;
 
+use super::ProducerKey;
+
 /// For this long after its election, a leader assumes that any batch may have been rejected before.
 const ELECTION_GRACE: Duration = Duration::from_secs(1);
 /// How long the partition waits for the retry of a rejected batch.
 const RETRY_WINDOW: Duration = Duration::from_secs(30);
 const MAX_PRODUCERS: Threshold<usize> = Threshold::new("rejected producers", 1..=1024);
+/// A sequence number counts as later than another if it is ahead by less than this, half of all numbers.
+const MAX_SEQUENCE_DISTANCE: i32 = 1 << 30;
 
 /// The base sequences of one producer's first and last rejected batch.
 #[derive(Debug)]
@@ -26,15 +30,15 @@ struct Rejected {
 
 #[derive(Debug, Default)]
 pub(super) struct Rejections {
-    /// By producer ID and epoch.
-    rejected: HashMap<(i64, i16), Rejected>,
+    rejected: HashMap<ProducerKey, Rejected>,
     /// Batches that were rejected up to this time may be missing from `rejected`.
     untracked_until: Option<Instant>,
 }
 
 /// Compares sequence numbers, which wrap around after `i32::MAX`.
 fn precedes(sequence: i32, other: i32) -> bool {
-    (1..1 << 30).contains(&(other.wrapping_sub(sequence) & i32::MAX))
+    let distance = other.wrapping_sub(sequence) & i32::MAX;
+    (1..MAX_SEQUENCE_DISTANCE).contains(&distance)
 }
 
 impl Rejected {
@@ -44,6 +48,10 @@ impl Rejected {
         } else if precedes(self.last, sequence) {
             self.last = sequence;
         }
+    }
+
+    fn contains(&self, sequence: i32) -> bool {
+        !precedes(sequence, self.first) && !precedes(self.last, sequence)
     }
 
     fn is_recent(&self) -> bool {
@@ -57,15 +65,20 @@ impl Rejections {
         self.untracked_until = Some(Instant::now());
     }
 
-    pub(super) fn insert(&mut self, producer: (i64, i16), sequence: i32) {
-        if producer.0 < 0 || sequence < 0 {
+    pub(super) fn insert(&mut self, producer: ProducerKey, sequence: i32) {
+        if producer.id < 0 || sequence < 0 {
             return;
         }
+
         let at = Instant::now();
-        if let Some(rejected) = self.rejected.get_mut(&producer).filter(|it| it.is_recent()) {
+        if let Some(rejected) = self.rejected.get_mut(&producer)
+            && rejected.is_recent()
+        {
             rejected.at = at;
-            return rejected.include(sequence);
+            rejected.include(sequence);
+            return;
         }
+
         if self.rejected.len() >= MAX_PRODUCERS.get() {
             coverage::mark("too many producers are rejected to track");
             self.rejected.clear();
@@ -78,33 +91,41 @@ impl Rejections {
     /// sequence number, if the producer is known.
     pub(super) fn overtakes(&mut self, header: &BatchHeader, expected: Option<i32>) -> bool {
         let sequence = header.base_sequence;
-        let leaves_a_gap = expected.map_or(sequence != 0, |expected| precedes(expected, sequence));
-        let rejected = self.rejected.get_mut(&(header.producer_id, header.producer_epoch)).filter(|it| {
-            it.is_recent()
-                && match expected {
-                    Some(expected) => {
-                        leaves_a_gap && !precedes(expected, it.first) && !precedes(it.last, expected)
-                    }
-                    None => precedes(it.first, sequence),
-                }
-        });
-        if let Some(rejected) = rejected {
-            coverage::mark("a batch is ahead of a rejected one");
-            // This does not extend the wait, because the producer may have given up on the earlier batch.
-            rejected.include(sequence);
-            return true;
+        let leaves_a_gap = match expected {
+            Some(expected) => precedes(expected, sequence),
+            None => sequence != 0,
+        };
+
+        if let Some(rejected) = self.rejected.get_mut(&ProducerKey::of(header))
+            && rejected.is_recent()
+        {
+            let is_ahead = match expected {
+                Some(expected) => leaves_a_gap && rejected.contains(expected),
+                None => precedes(rejected.first, sequence),
+            };
+            if is_ahead {
+                coverage::mark("a batch is ahead of a rejected one");
+                // This does not extend the wait, because the producer may have given up on the earlier batch.
+                rejected.include(sequence);
+                return true;
+            }
         }
+
+        // The missing batch may have been rejected by the previous leader, or when there were too many to track.
         leaves_a_gap && self.untracked_until.is_some_and(|at| at.elapsed() < ELECTION_GRACE)
     }
 
+    /// Forgets a producer once its retries have reached its last rejected batch.
     pub(super) fn accepted(&mut self, header: &BatchHeader) {
-        let producer = (header.producer_id, header.producer_epoch);
-        if self.rejected.get(&producer).is_some_and(|it| !precedes(header.last_sequence(), it.last)) {
+        let producer = ProducerKey::of(header);
+        if let Some(rejected) = self.rejected.get(&producer)
+            && !precedes(header.last_sequence(), rejected.last)
+        {
             self.rejected.remove(&producer);
         }
     }
 
     pub(super) fn expire(&mut self) {
-        self.rejected.retain(|_, it| it.is_recent());
+        self.rejected.retain(|_, rejected| rejected.is_recent());
     }
 }
