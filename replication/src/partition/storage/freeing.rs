@@ -28,9 +28,9 @@ use crate::{lock, wait_for};
 /// The lowest rate, in bytes per second.
 const MIN_RATE: u64 = 32 << 20;
 
-/// The rate is high enough to free the backlog in this many seconds, not counting the time that the steps take. So it
+/// The rate is high enough to free all waiting files in this many seconds, not counting the time that the steps take. So it
 /// rises until it matches the rate at which files are removed.
-const BACKLOG_SECS: u64 = 60;
+const DRAIN_SECS: u64 = 60;
 
 /// A higher rate shortens the pauses down to this, and then enlarges the steps.
 const MIN_PAUSE: Duration = Duration::from_millis(2);
@@ -48,8 +48,8 @@ struct Pace {
 }
 
 impl Pace {
-    fn for_backlog(backlog_bytes: u64, min_step_bytes: u64) -> Self {
-        let rate = (backlog_bytes / BACKLOG_SECS).max(MIN_RATE) as f64;
+    fn for_waiting(waiting_bytes: u64, min_step_bytes: u64) -> Self {
+        let rate = (waiting_bytes / DRAIN_SECS).max(MIN_RATE) as f64;
         let step_bytes = ((rate * MIN_PAUSE.as_secs_f64()) as u64).max(1).next_multiple_of(min_step_bytes);
 
         Self { step_bytes, pause: Duration::from_secs_f64(step_bytes as f64 / rate) }
@@ -119,19 +119,21 @@ impl Freeing {
         }
     }
 
+    /// Whether the file must be freed at once.
     fn is_urgent(&self, file: &HeldFile) -> bool {
         let is_stopped = lock(&self.waiting).is_stopped;
         is_stopped || file.free_bytes() < self.min_free_bytes.load(Ordering::Relaxed)
     }
 
-    /// Takes a file whose name was just removed.
+    /// Takes a file whose name was just removed. Dropping it frees it at once, unless it has another name.
     fn add(self: &Arc<Self>, mut file: HeldFile) {
         if !file.is_unlinked() || self.is_urgent(&file) {
             return;
         }
 
         let mut waiting = lock(&self.waiting);
-        if waiting.files.len() < self.max_files && self.start_thread(&mut waiting) {
+        let may_wait = waiting.files.len() < self.max_files && self.start_thread(&mut waiting);
+        if may_wait {
             self.bytes.fetch_add(file.bytes(), Ordering::SeqCst);
             waiting.files.push_back(file);
             return;
@@ -142,7 +144,7 @@ impl Freeing {
         while self.shrink(&mut file, HeldFile::min_step_bytes()) == Shrink::Shortened {}
     }
 
-    /// Returns whether the thread runs.
+    /// Starts the thread if none runs, unless the node has stopped. Returns whether one runs now.
     fn start_thread(self: &Arc<Self>, waiting: &mut Waiting) -> bool {
         if !waiting.is_running && !waiting.is_stopped {
             let this = Arc::clone(self);
@@ -156,13 +158,13 @@ impl Freeing {
 
     fn run(&self) {
         let _panic_guard = FatalOnPanic(Arc::clone(&self.fatal));
-        // The rate follows the peak, because the end of the backlog would otherwise be freed ever more slowly.
+        // The rate follows the peak, because the last files would otherwise be freed ever more slowly.
         let mut peak_bytes = 0;
         let mut files_in_use = 0;
 
         while let Some(mut file) = self.next_file() {
             peak_bytes = self.bytes().max(peak_bytes);
-            let pace = Pace::for_backlog(peak_bytes, HeldFile::min_step_bytes());
+            let pace = Pace::for_waiting(peak_bytes, HeldFile::min_step_bytes());
 
             let bytes_before = file.bytes();
             if self.is_urgent(&file) {
@@ -218,19 +220,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_larger_backlog_shortens_the_pauses_and_then_enlarges_the_steps() {
+    fn more_waiting_bytes_shorten_the_pauses_and_then_enlarge_the_steps() {
         const STEP: u64 = 2 << 20;
-        let pace = |backlog_bytes| Pace::for_backlog(backlog_bytes, STEP);
+        let pace = |waiting_bytes| Pace::for_waiting(waiting_bytes, STEP);
 
         assert_eq!(pace(0), Pace { step_bytes: STEP, pause: Duration::from_micros(62_500) });
         assert_eq!(pace(1 << 30), pace(0));
         assert_eq!(pace(30 << 30), Pace { step_bytes: STEP, pause: pace(0).pause / 16 });
 
-        for backlog_bytes in [100 << 30, 1 << 40, 1 << 50] {
-            let Pace { step_bytes, pause } = pace(backlog_bytes);
-            let secs = pause.as_secs_f64() * (backlog_bytes / step_bytes) as f64;
+        for waiting_bytes in [100 << 30, 1 << 40, 1 << 50] {
+            let Pace { step_bytes, pause } = pace(waiting_bytes);
+            let secs = pause.as_secs_f64() * (waiting_bytes / step_bytes) as f64;
             assert!(step_bytes > STEP && pause >= MIN_PAUSE);
-            assert_eq!(secs.round() as u64, BACKLOG_SECS);
+            assert_eq!(secs.round() as u64, DRAIN_SECS);
         }
     }
 }

@@ -37,7 +37,7 @@ pub(crate) struct Lane {
     is_announced: AtomicBool,
     submit_signal: Notify,
     finished: Mutex<Vec<Finished>>,
-    complete: Notify,
+    completion_signal: Notify,
     unsent_budget: Arc<Semaphore>,
     max_unsent_bytes: usize,
     proposals: Proposals,
@@ -47,7 +47,7 @@ pub(crate) struct Lane {
 }
 
 impl Lane {
-    /// Creates the flush queue for `runtime` and spawns its submission and completion tasks.
+    /// Creates the flush queue for `runtime` and spawns its tasks for submissions, completions and proposals.
     pub(crate) fn start(
         number: usize,
         runtime: Worker,
@@ -62,7 +62,7 @@ impl Lane {
             is_announced: AtomicBool::new(false),
             submit_signal: Notify::new(),
             finished: Mutex::default(),
-            complete: Notify::new(),
+            completion_signal: Notify::new(),
             unsent_budget: Arc::new(Semaphore::new(max_unsent_bytes)),
             max_unsent_bytes,
             proposals: Proposals::default(),
@@ -70,11 +70,16 @@ impl Lane {
             has_committed: AtomicBool::new(true),
             has_woken: AtomicBool::new(false),
         });
-        let (sending, completing) = (Arc::clone(&lane), Arc::clone(&lane));
-        runtime.spawn(tasks::boxed(supervise("flush queue", move || Arc::clone(&sending).run_submissions())));
+
+        let submitting = Arc::clone(&lane);
+        runtime
+            .spawn(tasks::boxed(supervise("flush queue", move || Arc::clone(&submitting).run_submissions())));
+
+        let completing = Arc::clone(&lane);
         runtime.spawn(tasks::boxed(supervise("flush completions", move || {
             Arc::clone(&completing).run_completions()
         })));
+
         let proposing = Arc::clone(&lane);
         runtime.spawn(tasks::boxed(supervise("proposals", move || {
             let lane = Arc::clone(&proposing);
@@ -148,8 +153,10 @@ impl Lane {
         self.announce();
     }
 
+    /// Wakes the submitting task, once for all the work that is queued before it runs.
     fn announce(&self) {
-        if !self.is_announced.swap(true, Ordering::SeqCst) {
+        let was_announced = self.is_announced.swap(true, Ordering::SeqCst);
+        if !was_announced {
             self.submit_signal.notify_one();
         }
     }
@@ -160,7 +167,7 @@ impl Lane {
     }
 
     pub(crate) fn wake(&self) {
-        self.complete.notify_one();
+        self.completion_signal.notify_one();
     }
 
     /// Submits the remaining work at shutdown.
@@ -179,6 +186,7 @@ impl Lane {
     async fn run_submissions(self: Arc<Self>) {
         loop {
             self.submit_signal.notified().await;
+            // Cleared first, so that work that is queued from now on is announced again.
             self.is_announced.store(false, Ordering::SeqCst);
             self.queue.cache.submit();
             self.queue.submit();
@@ -186,9 +194,10 @@ impl Lane {
     }
 
     async fn run_completions(self: Arc<Self>) {
+        // The two buffers are swapped, so that the callbacks run without the lock and nothing is allocated.
         let mut taken = Vec::new();
         loop {
-            self.complete.notified().await;
+            self.completion_signal.notified().await;
             std::mem::swap(&mut *lock(&self.finished), &mut taken);
             for finished in taken.drain(..) {
                 finished.complete();

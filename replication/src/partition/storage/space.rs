@@ -21,10 +21,12 @@ use crate::{ReplicationError, partition::reclaim::Backlog};
 
 /// How often free space is checked under light load.
 const INTERVAL_MS: i64 = 1_000;
-/// The WAL may grow beyond its minimum size if the free disk space is at least `AMPLE` times the reserved disk space.
-const AMPLE: u64 = 8;
+/// The WAL may grow beyond its minimum size if the free disk space is at least this many times the reserved disk space.
+const WAL_GROWTH_RESERVES: u64 = 8;
 /// Removed files are freed at once unless the free disk space is at least this many times the reserved disk space.
-const PACED: u64 = 2;
+const PACED_RESERVES: u64 = 2;
+/// Segment writes may be delayed if the free disk space is at least this many times the reserved disk space.
+const DELAYED_WRITE_RESERVES: u64 = 2;
 /// Under heavy load, free space is checked each time this many bytes have been written.
 const INTERVAL_BYTES: u64 = 16 << 20;
 
@@ -79,6 +81,7 @@ pub(crate) struct Space {
     full: AtomicBool,
     ample: AtomicBool,
     checked_ms: AtomicI64,
+    /// The total bytes that the flusher has reported.
     written: AtomicU64,
     is_above_target: AtomicBool,
     /// Like `is_above_target`, but counts the files in `freeing` as used.
@@ -131,21 +134,20 @@ impl Space {
         if !self.full.load(Ordering::Relaxed) {
             return Ok(());
         }
+
         self.refresh_if_due();
-        match self.full.load(Ordering::Relaxed) {
-            true => Err(ReplicationError::DiskFull { wanted: self.wanted(true) }),
-            false => Ok(()),
+        if self.full.load(Ordering::Relaxed) {
+            return Err(ReplicationError::DiskFull { wanted: self.required_free_bytes(true) });
         }
+        Ok(())
     }
 
     /// Checks that a follower may use reserved disk space for `bytes` of replicated data. An eighth of the reserve
     /// always stays free.
     pub(crate) fn admit_from_reserve(&self, bytes: u64) -> Result<(), ReplicationError> {
         let wanted = self.reserve / 8 + bytes;
-        match self.disk.free_bytes(&self.dir).is_ok_and(|free| free >= wanted) {
-            true => Ok(()),
-            false => Err(ReplicationError::DiskFull { wanted }),
-        }
+        let has_space = self.disk.free_bytes(&self.dir).is_ok_and(|free| free >= wanted);
+        if has_space { Ok(()) } else { Err(ReplicationError::DiskFull { wanted }) }
     }
 
     /// Waits for the next check that finds enough space.
@@ -172,12 +174,12 @@ impl Space {
     /// another process.
     pub(crate) fn mark_full(&self) {
         self.checked_ms.store((self.now)(), Ordering::Relaxed);
-        self.set(true, 0);
+        self.update(true, 0);
     }
 
     /// Whether there is enough free space for the WAL to grow beyond its minimum size.
     pub(crate) fn has_space_for_wal_growth(&self) -> bool {
-        self.disk.free_bytes(&self.dir).is_ok_and(|free| free / AMPLE >= self.reserve)
+        self.disk.free_bytes(&self.dir).is_ok_and(|free| free / WAL_GROWTH_RESERVES >= self.reserve)
     }
 
     /// Whether a write that is made a little later can be expected to find space.
@@ -205,8 +207,9 @@ impl Space {
     /// Measures how many bytes must be freed to reach a disk target. The target is at least a quarter of the reserve
     /// away from rejecting appends.
     pub(crate) fn excess(&self, target_percent: Option<u64>) -> DiskExcess {
+        // The copy of a segment takes space only for a moment. It may begin or end during the measurement.
         let copying_before = self.backlog.copying();
-        let disk = target_percent.and_then(|_| self.state().ok());
+        let disk = if target_percent.is_some() { self.state().ok() } else { None };
         let (Some(percent), Some(DiskSpace { free_bytes, used_bytes, .. })) = (target_percent, disk) else {
             self.is_above_target.store(false, Ordering::Relaxed);
             self.needs_freeing.store(false, Ordering::Relaxed);
@@ -231,12 +234,9 @@ impl Space {
     /// The space for the copy of a segment, once a running one has ended. It includes most of the reserve only if
     /// space is short, because appends are rejected while the reserve is in use.
     pub(crate) fn room_for_copy(&self) -> u64 {
-        let kept = if self.is_short() { self.reserve / 8 } else { self.reserve };
-        self.disk
-            .free_bytes(&self.dir)
-            .unwrap_or(0)
-            .saturating_add(self.backlog.copying())
-            .saturating_sub(kept)
+        let kept_bytes = if self.is_short() { self.reserve / 8 } else { self.reserve };
+        let free_bytes = self.disk.free_bytes(&self.dir).unwrap_or(0);
+        free_bytes.saturating_add(self.backlog.copying()).saturating_sub(kept_bytes)
     }
 
     /// Whether the disk was full or above its target at the last check.
@@ -253,7 +253,8 @@ impl Space {
     fn refresh_if_due(&self) {
         let now = (self.now)();
         let checked = self.checked_ms.load(Ordering::Relaxed);
-        if now.saturating_sub(checked) >= INTERVAL_MS || now < checked {
+        let clock_went_back = now < checked;
+        if now.saturating_sub(checked) >= INTERVAL_MS || clock_went_back {
             self.refresh();
         }
     }
@@ -262,31 +263,42 @@ impl Space {
         self.checked_ms.store((self.now)(), Ordering::Relaxed);
         // Ignore errors: a failing disk is reported by the next write.
         let Ok(free) = self.disk.free_bytes(&self.dir) else { return };
-        self.set(free < self.wanted(self.full.load(Ordering::Relaxed)), free);
+
+        let was_full = self.full.load(Ordering::Relaxed);
+        let is_full = free < self.required_free_bytes(was_full);
+        self.update(is_full, free);
     }
 
     /// Bytes that must be free for appends to be accepted.
-    fn wanted(&self, full: bool) -> u64 {
+    fn required_free_bytes(&self, full: bool) -> u64 {
         if full { with_hysteresis(self.reserve) } else { self.reserve }
     }
 
+    /// Tells `freeing` whether removed files may wait.
     fn set_pace(&self, full: bool) {
         if full || self.needs_freeing.load(Ordering::Relaxed) {
             self.freeing.hurry();
         } else {
-            self.freeing.pace_above(self.reserve.saturating_mul(PACED));
+            self.freeing.pace_above(self.reserve.saturating_mul(PACED_RESERVES));
         }
     }
 
-    fn set(&self, full: bool, free: u64) {
+    /// Records the result of a check, and logs if appends are rejected or accepted from now on.
+    fn update(&self, full: bool, free: u64) {
         self.set_pace(full);
-        self.ample.store(free / 2 >= self.reserve && !sys::limits_file_size(), Ordering::Relaxed);
-        if self.full.swap(full, Ordering::Relaxed) == full {
+        self.ample.store(
+            free / DELAYED_WRITE_RESERVES >= self.reserve && !sys::limits_file_size(),
+            Ordering::Relaxed,
+        );
+
+        let was_full = self.full.swap(full, Ordering::Relaxed);
+        if was_full == full {
             return;
         }
+
         let dir = self.dir.display();
         if full {
-            let wanted = self.wanted(true);
+            let wanted = self.required_free_bytes(true);
             tracing::error!(
                 free, wanted, to_free = wanted.saturating_sub(free), %dir,
                 "disk nearly full: produce is rejected with KAFKA_STORAGE_ERROR, fetch still works; writes resume \

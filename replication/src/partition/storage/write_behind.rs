@@ -3,10 +3,10 @@
 //! The WAL makes a batch durable, and reads find it in the log's in-memory tail, so nothing waits for the segment. A
 //! write of 16 KiB to the page cache costs more than twice as much per byte as one of 512 KiB.
 //!
-//! A partition's backlog is written before anything that relies on its files: a checkpoint, a barrier, a WAL record
-//! that changes its log, a later write, and a sync that lets batches bypass the WAL. If that fails, the backlog is
-//! kept, and the replica stays offline until a retry has written it. Meanwhile it is saved in a `.rescued` file, so
-//! that checkpoints go on. To make this rare, disk space is reserved first, and a segment's first write is never
+//! A partition's delayed writes are performed before anything that relies on its files: a checkpoint, a barrier, a WAL
+//! record that changes its log, a later write, and a sync that lets batches bypass the WAL. If that fails, they are
+//! kept, and the replica stays offline until a retry has written them. Meanwhile they are saved in a `.rescued` file,
+//! so that checkpoints go on. To make this rare, disk space is reserved first, and a segment's first write is never
 //! delayed, nor any on a disk that is short of space.
 
 use std::{
@@ -30,64 +30,92 @@ use super::{
 };
 use crate::{Partition, lock, wait, wait_for};
 
-/// A backlog of this size is due. A partition's writes are no longer delayed at four times this size.
+/// A partition's delayed writes are due once they have this size.
 const PIECE_BYTES: Threshold<usize> = Threshold::new("delayed piece", 1024..=512 << 10);
-/// The memory of all backlogs. From half of it on, they are written whatever their size.
+/// A write is not delayed if its partition would then have more than this many pieces.
+const MAX_PIECES: usize = 4;
+/// The memory of all delayed writes. From half of it on, they are written whatever their size.
 const MAX_BYTES: Threshold<usize> = Threshold::new("delayed bytes", 8192..=32 << 20);
 /// The memory that describes an entry, here and in the log's tail.
 const ENTRY_BYTES: usize = 384;
-/// A backlog that two sweeps have seen is due.
+/// Delayed writes that two sweeps have seen are due.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 /// A partition is busy after this many writes in a row, each within `SWEEP_INTERVAL` of the one before.
 const BUSY_WRITES: Threshold<u32> = Threshold::new("writes of a busy partition", 0..=16);
 
 /// The entries of a partition that have been passed to the WAL, but not to their segment.
 #[derive(Debug, Default)]
-pub(crate) struct Backlog {
+pub(crate) struct DelayedWrites {
     /// Held during a write of the partition, so that its writes stay in order.
     writing: Mutex<Rescue>,
     queued: Mutex<Queued>,
-    /// A WAL record was dropped because the backlog could not be written. The later ones depend on it.
+    /// A WAL record was dropped because the delayed writes failed. Later records depend on it, and are dropped too.
     drops_records: AtomicBool,
 }
 
+/// The name under which `Partition` holds its [`DelayedWrites`].
+pub(crate) type Backlog = DelayedWrites;
+
+/// The state of the `.rescued` file, which holds delayed writes that their segment could not take.
 #[derive(Debug, Default)]
 struct Rescue {
-    /// Whether a `.rescued` file may exist.
+    /// Whether the file may exist.
     is_begun: bool,
+    /// How many of the queued writes it holds.
     saved_writes: usize,
 }
 
 #[derive(Debug, Default)]
 struct Queued {
     writes: Vec<QueuedWrite>,
+    /// The memory of `writes`, and of those that were taken from it and are still being written.
     bytes: usize,
+    /// Whether a sweep has seen these writes.
     is_swept: bool,
     last_write: Duration,
     writes_in_a_row: u32,
 }
 
-impl Backlog {
-    /// Call this before a stopped replica's log is opened again. Returns whether its files are complete.
-    pub(crate) fn resume(&self) -> bool {
-        let is_written = lock(&self.queued).bytes == 0;
-        self.drops_records.fetch_and(!is_written, Ordering::Relaxed);
-        is_written
+impl Queued {
+    /// Counts a write toward [`BUSY_WRITES`].
+    fn note_write(&mut self, now: Duration) {
+        let is_in_a_row = now <= self.last_write + SWEEP_INTERVAL;
+        self.writes_in_a_row = if is_in_a_row { self.writes_in_a_row.saturating_add(1) } else { 0 };
+        self.last_write = now;
     }
 }
 
+impl DelayedWrites {
+    /// Call this before a stopped replica's log is opened again. Returns whether its files are complete.
+    pub(crate) fn resume(&self) -> bool {
+        let is_written = lock(&self.queued).bytes == 0;
+        if is_written {
+            self.drops_records.store(false, Ordering::Relaxed);
+        }
+        is_written
+    }
+
+    /// Records a sweep. Returns whether an earlier one has already seen these writes.
+    fn mark_swept(&self) -> bool {
+        std::mem::replace(&mut lock(&self.queued).is_swept, true)
+    }
+}
+
+/// The work of the writer thread.
 #[derive(Default)]
 struct Pending {
-    /// A partition stays here until its backlog is written and its segments are reported as dirty.
+    /// A partition stays here until its delayed writes are done and its segments are reported as dirty.
     partitions: BTreeMap<ReplicaId, Arc<Partition>>,
+    /// The partitions that have a whole piece.
     due: Vec<Arc<Partition>>,
+    /// Memory is short, so the next sweep does not wait for its interval.
     is_sweep_due: bool,
     /// Whether the writer waits without a timeout.
     is_asleep: bool,
     is_stopping: bool,
 }
 
-/// All of a node's writes to segments. Lock order: `Backlog::writing`, `Backlog::queued`, `pending`.
+/// All of a node's writes to segments. Lock order: `DelayedWrites::writing`, `DelayedWrites::queued`, `pending`.
 pub(crate) struct WriteBehind {
     files: Arc<Files>,
     space: Arc<Space>,
@@ -101,6 +129,10 @@ pub(crate) struct WriteBehind {
 
 fn memory_of(writes: &[QueuedWrite]) -> usize {
     writes.iter().map(|write| ENTRY_BYTES + write.size()).sum()
+}
+
+fn starts_segment(write: &QueuedWrite) -> bool {
+    matches!(write, QueuedWrite::Batch { position: 0, .. })
 }
 
 /// Stops one Raft group after a segment write failed. Other groups are unaffected.
@@ -129,7 +161,7 @@ impl WriteBehind {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Adds `writes` to the partition's backlog. Returns `false` if the caller must write them now.
+    /// Queues `writes` for later. Returns `false` if the caller must write them now.
     pub(crate) fn delay(
         &self,
         partition: &Arc<Partition>,
@@ -138,72 +170,100 @@ impl WriteBehind {
     ) -> bool {
         let bytes = memory_of(writes);
         let mut queued = lock(&partition.backlog().queued);
-        let is_prompt = now <= std::mem::replace(&mut queued.last_write, now) + SWEEP_INTERVAL;
-        queued.writes_in_a_row = if is_prompt { queued.writes_in_a_row.saturating_add(1) } else { 0 };
-        let may_wait = queued.writes_in_a_row >= BUSY_WRITES.get()
-            && queued.bytes + bytes <= 4 * PIECE_BYTES.get()
-            && self.bytes.load(Ordering::Relaxed) + bytes <= self.max_bytes
+        queued.note_write(now);
+        let may_delay = queued.writes_in_a_row >= BUSY_WRITES.get()
+            && queued.bytes + bytes <= MAX_PIECES * PIECE_BYTES.get()
+            && self.bytes() + bytes <= self.max_bytes
             && self.space.is_ample()
             && !partition.is_internal()
             && !partition.is_broken()
-            && !writes.iter().any(|write| matches!(write, QueuedWrite::Batch { position: 0, .. }));
+            && !writes.iter().any(starts_segment);
         drop(queued);
-        let Some(log) = may_wait.then(|| partition.log()).filter(|log| log.reserve(writes)) else {
+        if !may_delay {
             return false;
-        };
-        log.detach(writes);
-        let mut queued = lock(&partition.backlog().queued);
-
-        queued.writes.extend_from_slice(writes);
-        let crosses = |before: usize, limit: usize| before < limit && before + bytes >= limit;
-        let is_first = queued.bytes == 0;
-        let is_due = crosses(queued.bytes, PIECE_BYTES.get());
-        let is_crowded = crosses(self.bytes.fetch_add(bytes, Ordering::Relaxed), self.max_bytes / 2);
-        queued.bytes += bytes;
-        if is_first || is_due || is_crowded {
-            let mut pending = lock(&self.pending);
-            pending.partitions.insert(partition.replica(), Arc::clone(partition));
-            pending.due.extend(is_due.then(|| Arc::clone(partition)));
-            pending.is_sweep_due |= is_crowded;
-            let wakes = std::mem::take(&mut pending.is_asleep) || is_due || is_crowded;
-            drop((pending, queued));
-            if wakes {
-                self.wake();
-            }
         }
+
+        let log = partition.log();
+        let is_reserved = log.reserve(writes);
+        if !is_reserved {
+            return false;
+        }
+
+        log.detach(writes);
+        self.enqueue(partition, writes, bytes);
         true
     }
 
-    /// Writes the partition's backlog, and then `writes`.
+    /// Adds `writes`, which take `bytes` of memory, and tells the writer thread if that changes its work.
+    fn enqueue(&self, partition: &Arc<Partition>, writes: &[QueuedWrite], bytes: usize) {
+        let mut queued = lock(&partition.backlog().queued);
+        queued.writes.extend_from_slice(writes);
+        let partition_bytes_before = queued.bytes;
+        let node_bytes_before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        queued.bytes += bytes;
+
+        let crosses = |before: usize, limit: usize| before < limit && before + bytes >= limit;
+        let is_first = partition_bytes_before == 0;
+        let becomes_due = crosses(partition_bytes_before, PIECE_BYTES.get());
+        let becomes_crowded = crosses(node_bytes_before, self.max_bytes / 2);
+        if !is_first && !becomes_due && !becomes_crowded {
+            return;
+        }
+
+        let mut pending = lock(&self.pending);
+        pending.partitions.insert(partition.replica(), Arc::clone(partition));
+        if becomes_due {
+            pending.due.push(Arc::clone(partition));
+        }
+        if becomes_crowded {
+            pending.is_sweep_due = true;
+        }
+        let was_asleep = std::mem::take(&mut pending.is_asleep);
+        drop(pending);
+        drop(queued);
+
+        if was_asleep || becomes_due || becomes_crowded {
+            self.wake();
+        }
+    }
+
+    /// Performs the partition's delayed writes, and then `writes`.
     pub(crate) fn write(
         &self,
         partition: &Arc<Partition>,
         writes: &[QueuedWrite],
     ) -> Result<(), LogStoreError> {
-        let backlog = partition.backlog();
-        let mut rescue = lock(&backlog.writing);
-        let delayed = std::mem::take(&mut lock(&backlog.queued).writes);
+        let delayed_writes = partition.backlog();
+        let mut rescue = lock(&delayed_writes.writing);
+
+        let delayed = std::mem::take(&mut lock(&delayed_writes.queued).writes);
         if !delayed.is_empty() {
             let mut written = self.write_now(partition, &delayed);
             if written.is_ok() && rescue.is_begun {
-                let (disk, data) = self.files.directory();
+                let (disk, data_dir) = self.files.directory();
                 rescue.saved_writes = 0;
-                written = recovery::end_rescue(disk, data, partition.replica(), &delayed)
+                written = recovery::end_rescue(disk, data_dir, partition.replica(), &delayed)
                     .inspect_err(|error| (self.files.fatal)(error));
             }
+
             if let Err(error) = written {
-                lock(&backlog.queued).writes.splice(..0, delayed);
+                // Put them back for the retry, ahead of any that were delayed meanwhile.
+                lock(&delayed_writes.queued).writes.splice(..0, delayed);
                 stop_after(partition, &error);
                 return Err(error);
             }
+
             rescue.is_begun = false;
             self.release(partition, &delayed);
         }
+
         self.write_now(partition, writes)
     }
 
+    /// Writes to the segments, and tells the syncer and the log.
     fn write_now(&self, partition: &Arc<Partition>, writes: &[QueuedWrite]) -> Result<(), LogStoreError> {
         let Some(last) = writes.last() else { return Ok(()) };
+
         let mut dirty = Vec::new();
         let written = write_to_segments(writes, &mut dirty);
         if !dirty.is_empty() {
@@ -213,6 +273,7 @@ impl WriteBehind {
             self.space.mark_full();
         }
         written?;
+
         if let Some(segment) = last.segment() {
             segment.set_unread(partition.is_unread());
         }
@@ -224,10 +285,11 @@ impl WriteBehind {
         Ok(())
     }
 
-    /// Accounts for writes that have left a backlog.
+    /// Accounts for delayed writes that are done or dropped.
     fn release(&self, partition: &Arc<Partition>, writes: &[QueuedWrite]) {
         let bytes = memory_of(writes);
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+
         let mut queued = lock(&partition.backlog().queued);
         queued.bytes -= bytes;
         queued.is_swept = false;
@@ -246,7 +308,7 @@ impl WriteBehind {
         lock(&self.pending).partitions.values().cloned().collect()
     }
 
-    /// Writes a replica's backlog. Returns whether that succeeded.
+    /// Performs a replica's delayed writes. Returns whether that succeeded.
     pub(crate) fn write_replica(&self, replica: ReplicaId) -> bool {
         self.pending(replica).is_none_or(|partition| self.write(&partition, &[]).is_ok())
     }
@@ -257,34 +319,44 @@ impl WriteBehind {
         coverage::mark_if("a change of a log waits for delayed writes", || {
             self.pending(partition.replica()).is_some()
         });
-        let has_failed = !self.write_replica(partition.replica());
-        !partition.backlog().drops_records.fetch_or(has_failed, Ordering::Relaxed) && !has_failed
+
+        let drops_records = &partition.backlog().drops_records;
+        let is_written = self.write_replica(partition.replica());
+        if !is_written {
+            drops_records.store(true, Ordering::Relaxed);
+            return false;
+        }
+        !drops_records.load(Ordering::Relaxed)
     }
 
     /// Ends the writes of a replica that is being removed.
     pub(crate) fn remove(&self, replica: ReplicaId) {
-        if let Some(partition) = self.pending(replica)
-            && self.write(&partition, &[]).is_err()
-        {
+        let Some(partition) = self.pending(replica) else { return };
+
+        let written = self.write(&partition, &[]);
+        if written.is_err() {
+            // No retry will follow, so free the memory.
             let _writing = lock(&partition.backlog().writing);
             let dropped = std::mem::take(&mut lock(&partition.backlog().queued).writes);
             self.release(&partition, &dropped);
         }
     }
 
-    /// Writes a replica's backlog to its segment, or else to its `.rescued` file.
+    /// Writes a replica's delayed batches to its segment, or else to its `.rescued` file.
     pub(crate) fn save(&self, replica: ReplicaId) -> Result<(), LogStoreError> {
         let Some(partition) = self.pending(replica) else { return Ok(()) };
         coverage::mark("a checkpoint or a barrier waits for delayed writes");
-        if self.write(&partition, &[]).is_ok() {
+        let written = self.write(&partition, &[]);
+        if written.is_ok() {
             return Ok(());
         }
+
         let mut rescue = lock(&partition.backlog().writing);
         let writes = lock(&partition.backlog().queued).writes.clone();
         if writes.len() > rescue.saved_writes {
-            let (disk, data) = self.files.directory();
+            let (disk, data_dir) = self.files.directory();
             rescue.is_begun = true;
-            recovery::rescue(disk, data, replica, &writes)?;
+            recovery::rescue(disk, data_dir, replica, &writes)?;
             rescue.saved_writes = writes.len();
         }
         Ok(())
@@ -292,40 +364,56 @@ impl WriteBehind {
 
     /// [`WriteBehind::save`] for all replicas. After an error, the WAL is still needed.
     pub(crate) fn save_all(&self) -> Result<(), LogStoreError> {
-        self.all_pending().iter().try_for_each(|it| self.save(it.replica()))
+        for partition in &self.all_pending() {
+            self.save(partition.replica())?;
+        }
+        Ok(())
     }
 
-    /// Writes the backlogs that are due.
-    fn write_due(&self, sweeps: bool) {
+    /// Performs the delayed writes that are due. A sweep adds the old ones, or all if memory is short.
+    fn write_due(&self, is_sweep: bool) {
         let mut due = std::mem::take(&mut lock(&self.pending).due);
-        if sweeps {
-            let is_crowded = self.bytes.load(Ordering::Relaxed) >= self.max_bytes / 2;
-            let is_old = |it: &Partition| std::mem::replace(&mut lock(&it.backlog().queued).is_swept, true);
-            due.extend(self.all_pending().into_iter().filter(|it| is_crowded || is_old(it)));
+        if is_sweep {
+            let is_crowded = self.bytes() >= self.max_bytes / 2;
+            for partition in self.all_pending() {
+                let is_due = is_crowded || partition.backlog().mark_swept();
+                if is_due {
+                    due.push(partition);
+                }
+            }
         }
-        // A failure stops the partition, whose restart tries again.
-        for partition in due.iter().filter(|it| !it.is_broken()) {
-            let _ = self.write(partition, &[]);
+
+        for partition in &due {
+            if !partition.is_broken() {
+                // A failure stops the partition, whose restart tries again.
+                let _ = self.write(partition, &[]);
+            }
         }
     }
 
     /// The writer's loop, until [`WriteBehind::stop`].
     pub(crate) fn run(&self) {
-        let mut swept = Instant::now();
+        let mut swept_at = Instant::now();
         let mut pending = lock(&self.pending);
+
         while !pending.is_stopping {
-            let left = SWEEP_INTERVAL.saturating_sub(swept.elapsed());
-            let sweeps = std::mem::take(&mut pending.is_sweep_due) || left.is_zero();
-            if !sweeps && pending.due.is_empty() {
-                pending = wait_for(&self.changed, pending, left);
+            let until_sweep = SWEEP_INTERVAL.saturating_sub(swept_at.elapsed());
+            let is_sweep = pending.is_sweep_due || until_sweep.is_zero();
+            pending.is_sweep_due = false;
+
+            if !is_sweep && pending.due.is_empty() {
+                pending = wait_for(&self.changed, pending, until_sweep);
             } else if pending.partitions.is_empty() {
+                // Nothing is delayed, so no sweep is needed before the next delayed write.
                 pending.due.clear();
                 pending.is_asleep = true;
                 pending = wait(&self.changed, pending);
             } else {
                 drop(pending);
-                swept = if sweeps { Instant::now() } else { swept };
-                self.write_due(sweeps);
+                if is_sweep {
+                    swept_at = Instant::now();
+                }
+                self.write_due(is_sweep);
                 pending = lock(&self.pending);
             }
         }
@@ -339,8 +427,8 @@ impl WriteBehind {
                 lock(&self.pending).is_asleep = true;
                 self.simulated.notified().await;
             } else {
-                let sweeps = tokio::time::timeout(SWEEP_INTERVAL, self.simulated.notified()).await.is_err();
-                self.write_due(sweeps);
+                let is_sweep = tokio::time::timeout(SWEEP_INTERVAL, self.simulated.notified()).await.is_err();
+                self.write_due(is_sweep);
             }
         }
     }
