@@ -15,7 +15,7 @@ use std::{
     collections::VecDeque,
     fmt,
     path::{Path, PathBuf},
-    sync::{Arc, Condvar, Mutex, OnceLock, Weak},
+    sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, Weak},
     thread::JoinHandle,
     time::{Duration, Instant},
 };
@@ -57,16 +57,16 @@ const MIN_CHUNK: u64 = 256 << 10;
 /// Maximum writeback chunk.
 const MAX_CHUNK: u64 = 4 << 20;
 
-/// Bytes written back per byte that the node writes. Must exceed 1 for the backlog to shrink.
+/// Bytes written back per byte that the node writes. Must exceed 1 for the dirty bytes to shrink.
 const WRITE_BACK_RATIO: u64 = 2;
 
 /// The write rate, in bytes per second, above which early segment writeback is skipped. At this rate, even the largest
 /// WAL needs a checkpoint within 30 s, so the segments are synced before Linux starts its own writeback. Early
 /// writeback also has a cost: writing every byte to both the WAL and a segment halves the disk's useful bandwidth. With
 /// 16 KiB batches on a 250 MB/s disk, throughput fell from 160 MB/s to 100 MB/s.
-const BUSY: u64 = 64 << 20;
+const BUSY_RATE: u64 = 64 << 20;
 
-/// How often the write rate is compared with [`BUSY`].
+/// How often the write rate is compared with [`BUSY_RATE`].
 const RATE_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maximum pause between writeback chunks when the write rate is low.
@@ -88,7 +88,7 @@ pub(crate) enum Job {
     /// Unlink files that a durable WAL record has made obsolete.
     Unlink(Vec<PathBuf>),
     /// Write a producer state snapshot for a segment's base offset. The file is only a cache.
-    ProducerSnapshot(PathBuf, Vec<u8>),
+    ProducerSnapshot { path: PathBuf, bytes: Vec<u8> },
     /// Run an arbitrary closure.
     Run(DiskWork),
 }
@@ -104,27 +104,59 @@ pub(crate) enum Check {
 
 /// Maximum number of fetched ranges that can wait for a CRC check. A consumer that is stuck on a corrupt batch triggers
 /// the check again, so dropping a check is safe.
-const QUEUED_READS: usize = 16;
+const MAX_QUEUED_READS: usize = 16;
 
 /// Pending CRC checks. Checks of fetched ranges run before checks of whole segments. The checker thread runs only while
 /// checks are pending.
 #[derive(Default)]
 struct Checks {
-    queue: VecDeque<(Weak<Partition>, Check)>,
+    queue: VecDeque<QueuedCheck>,
     running: bool,
     stopping: bool,
 }
 
+struct QueuedCheck {
+    partition: Weak<Partition>,
+    check: Check,
+}
+
 /// The checker thread sleeps after this many bytes, to limit its CPU and disk use.
-const CHECKED_AT_A_TIME: usize = 4 << 20;
+const CHECK_CHUNK_BYTES: usize = 4 << 20;
 const CHECK_PAUSE: Duration = Duration::from_millis(10);
 
-/// A checkpoint to be written.
-struct Request {
+/// How much the writeback for a checkpoint is throttled.
+#[derive(Clone, Copy)]
+pub(crate) enum Urgency {
+    Normal,
+    /// Less than normal: after a write burst or a crash.
+    Expedited,
+}
+
+/// What the flusher wants a checkpoint to hold and to cover.
+pub(crate) struct CheckpointPlan {
+    pub(crate) salt: u64,
+    /// The checkpoint replaces the WAL before this position.
+    pub(crate) position: WalPosition,
+    pub(crate) groups: GroupStates,
+    pub(crate) write_behind: Arc<WriteBehind>,
+    /// The partitions with WAL records since the last checkpoint. Their indexes are written.
+    pub(crate) touched: Vec<Arc<Partition>>,
+    pub(crate) urgency: Urgency,
+}
+
+/// A checkpoint that waits for the syncer.
+struct QueuedCheckpoint {
     checkpoint: Checkpoint,
     write_behind: Arc<WriteBehind>,
     touched: Vec<Arc<Partition>>,
     done: Box<dyn FnOnce(bool) + Send>,
+}
+
+/// A period in which the node was busy.
+#[derive(Clone, Copy)]
+struct Burst {
+    ended_at: Instant,
+    bytes: u64,
 }
 
 /// A segment with unsynced bytes, in the syncer's list.
@@ -136,38 +168,39 @@ struct Dirty {
     due: u64,
 }
 
-struct Syncing {
+/// The work of the syncer thread, and the write rate that throttles it.
+struct SyncerState {
     idle_after: Duration,
     /// The dirty segments, sorted by when they are due for writeback.
     dirty: VecDeque<Dirty>,
+    /// Total bytes that the node has written. Writeback is scheduled by this count instead of by time.
     written: u64,
     /// The last write rate sample: its time, the total bytes written, and whether the node was busy.
     sampled_at: Instant,
     written_at_sample: u64,
     busy: bool,
     /// Total bytes written when the latest burst began.
-    written_before_load: u64,
-    /// When the last write burst ended, and its size in bytes.
-    load: Option<(Instant, u64)>,
+    written_before_burst: u64,
+    last_burst: Option<Burst>,
     /// Whether a burst of writes has ended and the idle callback has not run since.
     burst_ended: bool,
     /// When to check next whether the node is idle.
     idle_check_at: Option<Instant>,
-    /// `allowance` is the remaining writeback budget in bytes. `written_at_refill` is the total number of bytes that
-    /// the node had written when the budget was last refilled.
+    /// The remaining writeback budget, in bytes.
     allowance: u64,
+    /// Total bytes written when the budget was last refilled.
     written_at_refill: u64,
     /// Maximum pause between writeback chunks when the write rate is low.
     pause: Duration,
     /// Wake the syncer when the node's total bytes written reaches this value.
     wake_at: Option<u64>,
-    request: Option<Request>,
+    checkpoint: Option<QueuedCheckpoint>,
     /// Disables throttling, because the flusher is blocked on a checkpoint or on the next WAL file.
     unthrottled: bool,
     stopping: bool,
 }
 
-impl Syncing {
+impl SyncerState {
     fn new(idle_after: Duration) -> Self {
         Self {
             idle_after,
@@ -176,41 +209,61 @@ impl Syncing {
             sampled_at: Instant::now(),
             written_at_sample: 0,
             busy: false,
-            written_before_load: 0,
-            load: None,
+            written_before_burst: 0,
+            last_burst: None,
             burst_ended: false,
             idle_check_at: None,
             allowance: 0,
             written_at_refill: 0,
             pause: WRITE_BACK_PAUSE,
             wake_at: None,
-            request: None,
+            checkpoint: None,
             unthrottled: false,
             stopping: false,
         }
     }
 
-    fn is_due(&mut self) -> bool {
-        self.request.is_some()
-            || self.stopping
-            || self.due_at().is_some_and(|due| self.written >= due) && !self.is_busy()
+    /// Whether the syncer must write a checkpoint, write back a segment, or stop.
+    fn has_work(&mut self) -> bool {
+        self.checkpoint.is_some() || self.stopping || (self.is_write_back_due() && !self.is_busy())
     }
 
+    fn is_write_back_due(&self) -> bool {
+        self.due_at().is_some_and(|due| self.written >= due)
+    }
+
+    /// Whether the write rate is above [`BUSY_RATE`]. Takes a new sample if the last one is old.
     fn is_busy(&mut self) -> bool {
-        let passed = self.sampled_at.elapsed();
-        if passed >= RATE_SAMPLE_INTERVAL {
-            let before = self.busy;
-            self.busy = (self.written - self.written_at_sample) as f64 > BUSY as f64 * passed.as_secs_f64();
-            if self.busy && !before && self.load.is_none_or(|(ended, _)| ended.elapsed() >= self.idle_after) {
-                self.written_before_load = self.written_at_sample;
-            }
-            if before && !self.busy {
-                self.load = Some((Instant::now(), self.written - self.written_before_load));
-                self.burst_ended = true;
-            }
-            (self.sampled_at, self.written_at_sample) = (Instant::now(), self.written);
+        let elapsed = self.sampled_at.elapsed();
+        if elapsed >= RATE_SAMPLE_INTERVAL {
+            self.sample_rate(elapsed);
         }
         self.busy
+    }
+
+    /// Measures the write rate since the last sample, and notes the beginning or the end of a burst.
+    fn sample_rate(&mut self, elapsed: Duration) {
+        let was_busy = self.busy;
+        let bytes = self.written - self.written_at_sample;
+        self.busy = bytes as f64 > BUSY_RATE as f64 * elapsed.as_secs_f64();
+
+        // After only a short pause, the previous burst continues.
+        if self.busy && !was_busy && self.recent_burst().is_none() {
+            self.written_before_burst = self.written_at_sample;
+        }
+        if was_busy && !self.busy {
+            let bytes = self.written - self.written_before_burst;
+            self.last_burst = Some(Burst { ended_at: Instant::now(), bytes });
+            self.burst_ended = true;
+        }
+
+        self.sampled_at = Instant::now();
+        self.written_at_sample = self.written;
+    }
+
+    /// The last burst, if it ended recently enough that another may follow.
+    fn recent_burst(&self) -> Option<Burst> {
+        self.last_burst.filter(|burst| burst.ended_at.elapsed() < self.idle_after)
     }
 
     /// Whether the idle callback is due. It is due when a write burst has ended, or when the time of a scheduled check
@@ -235,7 +288,7 @@ impl Syncing {
         self.unthrottled || self.stopping
     }
 
-    fn wake_at(&mut self, written: u64) {
+    fn wake_no_later_than(&mut self, written: u64) {
         self.wake_at = Some(self.wake_at.map_or(written, |at| at.min(written)));
     }
 }
@@ -255,12 +308,12 @@ pub(crate) struct Files {
     /// Raft groups whose state was unreadable during recovery.
     corrupt: Mutex<Vec<CorruptGroup>>,
     pub(super) fatal: Fatal,
-    syncing: Mutex<Syncing>,
-    sync: Condvar,
+    syncer: Mutex<SyncerState>,
+    syncer_changed: Condvar,
     /// The idle callback: runs when a write burst ends, and for scheduled idle checks.
     idle_callback: OnceLock<Box<dyn Fn() + Send + Sync>>,
     jobs: Mutex<Jobs>,
-    job: Condvar,
+    job_added: Condvar,
     checks: Mutex<Checks>,
     /// Notified when a file is found to be unreadable.
     pub(crate) corruption: Arc<tokio::sync::Notify>,
@@ -280,7 +333,7 @@ impl fmt::Debug for Files {
 }
 
 impl Files {
-    /// Starts the background threads. `damaged` lists the Raft groups whose state was unreadable during recovery.
+    /// Starts the background threads. `corrupt` lists the Raft groups whose state was unreadable during recovery.
     /// Checkpoints preserve the raw bytes of that state until `Files::forget_corrupt` is called.
     pub(crate) fn start(
         disk: Arc<dyn Disk>,
@@ -295,11 +348,11 @@ impl Files {
             data_dir,
             corrupt: Mutex::new(corrupt),
             fatal,
-            syncing: Mutex::new(Syncing::new(idle_after)),
-            sync: Condvar::new(),
+            syncer: Mutex::new(SyncerState::new(idle_after)),
+            syncer_changed: Condvar::new(),
             idle_callback: OnceLock::new(),
             jobs: Mutex::default(),
-            job: Condvar::new(),
+            job_added: Condvar::new(),
             checks: Mutex::default(),
             corruption: Arc::default(),
             threads: Mutex::default(),
@@ -308,6 +361,7 @@ impl Files {
             #[cfg(test)]
             at_once: Default::default(),
         });
+
         let syncer = Arc::clone(&files);
         files.spawn("segment-sync", move || syncer.run_syncer())?;
         let worker = Arc::clone(&files);
@@ -330,6 +384,7 @@ impl Files {
             run();
         };
         let thread = std::thread::Builder::new().name(name.to_owned()).spawn(run)?;
+
         let mut threads = lock(&self.threads);
         // Drop the handles of finished threads, such as those that created WAL files.
         threads.retain(|thread| !thread.is_finished());
@@ -337,13 +392,14 @@ impl Files {
         Ok(())
     }
 
-    /// Finishes all queued work and stops the threads.
+    /// Finishes the queued jobs and a queued checkpoint, and stops the threads. Writeback and CRC checks are abandoned.
     pub(crate) fn stop(&self) {
-        lock(&self.syncing).stopping = true;
-        self.sync.notify_all();
+        lock(&self.syncer).stopping = true;
+        self.syncer_changed.notify_all();
         lock(&self.jobs).stopping = true;
-        self.job.notify_all();
+        self.job_added.notify_all();
         lock(&self.checks).stopping = true;
+
         let threads = std::mem::take(&mut *lock(&self.threads));
         for thread in threads {
             // A panic has already been logged.
@@ -358,7 +414,7 @@ impl Files {
             }
         }
         lock(&self.jobs).queue.push_back(job);
-        self.job.notify_one();
+        self.job_added.notify_one();
     }
 
     /// The disk and the data directory.
@@ -383,7 +439,7 @@ impl Files {
 
     /// Queues a job that writes a snapshot of the producer state as of a segment's base offset.
     pub(crate) fn write_producer_snapshot(&self, directory: &str, base_offset: i64, bytes: Vec<u8>) {
-        self.add(Job::ProducerSnapshot(self.snapshot_path(directory, base_offset), bytes));
+        self.add(Job::ProducerSnapshot { path: self.snapshot_path(directory, base_offset), bytes });
     }
 
     /// Makes the producer snapshot at an offset durable: fsyncs the existing file if it is valid, otherwise writes
@@ -399,6 +455,7 @@ impl Files {
             Some(file) => file.sync()?,
             None => write_file_atomically(&*self.disk, &path, bytes)?,
         }
+
         // The directory itself may be new, if the replica was just added.
         sync_directory(&*self.disk, &self.data_dir.join(directory))
     }
@@ -417,15 +474,16 @@ impl Files {
 
     /// Records newly dirty segments and the number of bytes written.
     pub(crate) fn wrote(&self, dirty: Vec<Arc<Segment>>, bytes: u64) {
-        let mut syncing = lock(&self.syncing);
-        let since = syncing.written;
+        let mut syncer = lock(&self.syncer);
+        let since = syncer.written;
         let due = since + WRITE_BACK_AFTER.get();
-        syncing.dirty.extend(dirty.into_iter().map(|segment| Dirty { segment, since, due }));
-        syncing.written += bytes;
-        if syncing.wake_at.is_some_and(|at| syncing.written >= at) {
-            syncing.wake_at = None;
-            drop(syncing);
-            self.sync.notify_all();
+        syncer.dirty.extend(dirty.into_iter().map(|segment| Dirty { segment, since, due }));
+        syncer.written += bytes;
+
+        if syncer.wake_at.is_some_and(|at| syncer.written >= at) {
+            syncer.wake_at = None;
+            drop(syncer);
+            self.syncer_changed.notify_all();
         }
     }
 
@@ -439,55 +497,51 @@ impl Files {
 
     /// Whether the write rate is high enough that early writeback is skipped.
     pub(crate) fn is_busy(&self) -> bool {
-        lock(&self.syncing).is_busy()
+        lock(&self.syncer).is_busy()
     }
 
     /// Schedules the idle callback to run once `time` has passed. Does nothing if the callback is already scheduled.
     pub(crate) fn schedule_idle_check(&self, time: Duration) {
         test_hook! { if crate::tests::cluster::rare::is_in_lockstep() { return; } }
-        let mut syncing = lock(&self.syncing);
-        if syncing.idle_check_at.is_none() {
-            syncing.idle_check_at = Some(Instant::now() + time);
-            drop(syncing);
-            self.sync.notify_all();
+        let mut syncer = lock(&self.syncer);
+        if syncer.idle_check_at.is_none() {
+            syncer.idle_check_at = Some(Instant::now() + time);
+            drop(syncer);
+            self.syncer_changed.notify_all();
         }
     }
 
     /// The size in bytes of the last write burst, if it ended recently enough that another may follow.
     pub(crate) fn last_burst_bytes(&self) -> Option<u64> {
-        let mut syncing = lock(&self.syncing);
-        let is_busy = syncing.is_busy();
-        syncing
-            .load
-            .filter(|(ended, _)| !is_busy && ended.elapsed() < syncing.idle_after)
-            .map(|(_, bytes)| bytes)
+        let mut syncer = lock(&self.syncer);
+        if syncer.is_busy() {
+            return None;
+        }
+        syncer.recent_burst().map(|burst| burst.bytes)
     }
 
     /// Turns throttling off while the flusher waits for a checkpoint or a new WAL file. That background work may finish
     /// just before the flusher starts waiting, so the flusher itself must turn throttling back on.
     pub(crate) fn set_unthrottled(&self, unthrottled: bool) {
-        lock(&self.syncing).unthrottled = unthrottled;
-        self.sync.notify_all();
+        lock(&self.syncer).unthrottled = unthrottled;
+        self.syncer_changed.notify_all();
     }
 
     /// Queues a checkpoint, which first fsyncs the dirty segments. `done` is called with `true` if the checkpoint was
-    /// written. If the disk is full, `done` gets `false` and the previous checkpoint stays valid. Set `soon` after a
-    /// write burst or a crash, to reduce writeback throttling.
-    pub(crate) fn checkpoint(
-        &self,
-        (salt, position): (u64, WalPosition),
-        groups: GroupStates,
-        write_behind: Arc<WriteBehind>,
-        touched: Vec<Arc<Partition>>,
-        soon: bool,
-        done: impl FnOnce(bool) + Send + 'static,
-    ) {
+    /// written. If the disk is full, `done` gets `false` and the previous checkpoint stays valid.
+    pub(crate) fn checkpoint(&self, plan: CheckpointPlan, done: impl FnOnce(bool) + Send + 'static) {
+        let CheckpointPlan { salt, position, groups, write_behind, touched, urgency } = plan;
         let checkpoint = Checkpoint { salt, position, groups, corrupt: lock(&self.corrupt).clone() };
-        let mut syncing = lock(&self.syncing);
-        syncing.pause = if soon { SHORT_WRITE_BACK_PAUSE } else { WRITE_BACK_PAUSE };
-        syncing.request = Some(Request { checkpoint, write_behind, touched, done: Box::new(done) });
-        drop(syncing);
-        self.sync.notify_all();
+
+        let mut syncer = lock(&self.syncer);
+        syncer.pause = match urgency {
+            Urgency::Normal => WRITE_BACK_PAUSE,
+            Urgency::Expedited => SHORT_WRITE_BACK_PAUSE,
+        };
+        syncer.checkpoint =
+            Some(QueuedCheckpoint { checkpoint, write_behind, touched, done: Box::new(done) });
+        drop(syncer);
+        self.syncer_changed.notify_all();
     }
 
     /// Creates the next WAL file on a separate thread. If `for_bursts` is true, the file is not filled with zeros (see
@@ -510,20 +564,25 @@ impl Files {
     /// Queues a background CRC check, either of a whole segment or of the batches that one read covers.
     pub(crate) fn check(self: &Arc<Self>, partition: &Arc<Partition>, check: Check) {
         let mut checks = lock(&self.checks);
-        let place = match check {
+        let index = match check {
             Check::Segment(_) => checks.queue.len(),
             Check::Read { .. } => {
-                match checks.queue.partition_point(|(_, it)| matches!(it, Check::Read { .. })) {
-                    QUEUED_READS.. => return,
-                    reads => reads,
+                let queued_reads =
+                    checks.queue.partition_point(|queued| matches!(queued.check, Check::Read { .. }));
+                if queued_reads >= MAX_QUEUED_READS {
+                    return;
                 }
+                queued_reads
             }
         };
-        checks.queue.insert(place, (Arc::downgrade(partition), check));
-        if checks.stopping || std::mem::replace(&mut checks.running, true) {
+        checks.queue.insert(index, QueuedCheck { partition: Arc::downgrade(partition), check });
+
+        if checks.stopping || checks.running {
             return;
         }
+        checks.running = true;
         drop(checks);
+
         let this = Arc::clone(self);
         if let Err(error) = self.spawn("segment-check", move || this.run_checks()) {
             tracing::debug!(%error, "failed to start the segment check thread; will retry on the next segment read");
@@ -534,32 +593,37 @@ impl Files {
     /// Runs CRC checks at a limited rate until the queue is empty. Clients verify each batch's CRC themselves, so
     /// delaying a check is safe.
     fn run_checks(&self) {
-        loop {
-            let mut checks = lock(&self.checks);
-            let next = checks.queue.pop_front().filter(|_| !checks.stopping);
-            let Some((partition, check)) = next else {
-                checks.running = false;
-                return;
-            };
-            drop(checks);
+        while let Some(QueuedCheck { partition, check }) = self.next_check() {
             let Some(partition) = partition.upgrade() else { continue };
-            let segment = match check {
-                Check::Segment(segment) => Some(segment),
+            let base_offset = match check {
+                Check::Segment(base_offset) => Some(base_offset),
                 Check::Read { offset, bytes } => {
                     partition.open_log().and_then(|log| log.find_corrupt_segment(offset, bytes))
                 }
             };
-            let Some(segment) = segment else { continue };
-            let mut bytes = 0;
-            partition.check_segment(segment, |batch| {
-                bytes += batch;
-                if bytes >= CHECKED_AT_A_TIME {
-                    bytes = 0;
+            let Some(base_offset) = base_offset else { continue };
+
+            let mut bytes_since_pause = 0;
+            partition.check_segment(base_offset, |batch_bytes| {
+                bytes_since_pause += batch_bytes;
+                if bytes_since_pause >= CHECK_CHUNK_BYTES {
+                    bytes_since_pause = 0;
                     std::thread::sleep(CHECK_PAUSE);
                 }
                 !lock(&self.checks).stopping
             });
         }
+    }
+
+    /// The checker thread must end if this returns `None`.
+    fn next_check(&self) -> Option<QueuedCheck> {
+        let mut checks = lock(&self.checks);
+        let next = checks.queue.pop_front();
+        if next.is_none() || checks.stopping {
+            checks.running = false;
+            return None;
+        }
+        next
     }
 
     /// Removes files synchronously.
@@ -569,65 +633,83 @@ impl Files {
         }
     }
 
+    /// The loop of the thread `segment-sync`. It ends when the node stops, or at a fatal error.
     fn run_syncer(&self) {
         loop {
-            let mut syncing = lock(&self.syncing);
-            loop {
-                let is_due = syncing.is_due();
-                if syncing.take_idle_check()
-                    && let Some(idle_callback) = self.idle_callback.get()
-                {
-                    drop(syncing);
-                    idle_callback();
-                    syncing = lock(&self.syncing);
-                    continue;
-                }
-                if is_due {
-                    break;
-                }
-                if syncing.due_at().is_some_and(|due| syncing.written >= due) {
-                    syncing = wait_for(&self.sync, syncing, RATE_SAMPLE_INTERVAL);
-                    continue;
-                }
-                // If no segment is dirty, wake on the next write.
-                let due = syncing.due_at().unwrap_or(0);
-                syncing.wake_at(due);
-                syncing = match syncing.idle_check_at {
-                    Some(at) => wait_for(&self.sync, syncing, at.saturating_duration_since(Instant::now())),
-                    None => wait(&self.sync, syncing),
-                };
-            }
-            if let Some(request) = syncing.request.take() {
-                drop(syncing);
-                let written = self.write_checkpoint(&request);
-                lock(&self.syncing).pause = WRITE_BACK_PAUSE;
+            let mut syncer = self.wait_for_syncer_work();
+
+            if let Some(queued) = syncer.checkpoint.take() {
+                drop(syncer);
+                let written = self.write_checkpoint(&queued);
+                lock(&self.syncer).pause = WRITE_BACK_PAUSE;
                 match written {
-                    Ok(written) => (request.done)(written),
+                    Ok(is_written) => (queued.done)(is_written),
                     Err(error) => return (self.fatal)(&error),
                 }
-            } else if let Some(dirty) = syncing.dirty.pop_front().filter(|_| !syncing.stopping) {
-                let is_synced = syncing.written >= dirty.since + SYNC_AFTER.get();
-                drop(syncing);
-                let mut done = self.write_back(&dirty.segment);
-                if is_synced {
-                    done = done.and_then(|()| dirty.segment.sync());
-                } else {
-                    let mut syncing = lock(&self.syncing);
-                    let due = syncing.written + WRITE_BACK_AFTER.get();
-                    syncing.dirty.push_back(Dirty { due, ..dirty });
-                }
-                if let Err(error) = done {
-                    return (self.fatal)(&error);
-                }
-            } else {
+                continue;
+            }
+
+            let Some(dirty) = syncer.dirty.pop_front() else { return };
+            if syncer.stopping {
                 return;
             }
+            let is_sync_due = syncer.written >= dirty.since + SYNC_AFTER.get();
+            drop(syncer);
+
+            let mut result = self.write_back(&dirty.segment);
+            if is_sync_due {
+                result = result.and_then(|()| dirty.segment.sync());
+            } else {
+                // The segment stays in the list until its fsync.
+                let mut syncer = lock(&self.syncer);
+                let due = syncer.written + WRITE_BACK_AFTER.get();
+                syncer.dirty.push_back(Dirty { due, ..dirty });
+            }
+            if let Err(error) = result {
+                return (self.fatal)(&error);
+            }
+        }
+    }
+
+    /// Waits until the syncer has work, and runs the idle callback whenever that is due.
+    fn wait_for_syncer_work(&self) -> MutexGuard<'_, SyncerState> {
+        let mut syncer = lock(&self.syncer);
+        loop {
+            // In this order, because sampling the write rate may end a burst, which makes the idle callback due.
+            let has_work = syncer.has_work();
+            let is_idle_check_due = syncer.take_idle_check();
+            if is_idle_check_due && let Some(idle_callback) = self.idle_callback.get() {
+                drop(syncer);
+                idle_callback();
+                syncer = lock(&self.syncer);
+                continue;
+            }
+            if has_work {
+                return syncer;
+            }
+
+            if syncer.is_write_back_due() {
+                // The node is busy. Look again at the next sample.
+                syncer = wait_for(&self.syncer_changed, syncer, RATE_SAMPLE_INTERVAL);
+                continue;
+            }
+
+            // If no segment is dirty, wake on the next write.
+            let due = syncer.due_at().unwrap_or(0);
+            syncer.wake_no_later_than(due);
+            syncer = match syncer.idle_check_at {
+                Some(at) => {
+                    wait_for(&self.syncer_changed, syncer, at.saturating_duration_since(Instant::now()))
+                }
+                None => wait(&self.syncer_changed, syncer),
+            };
         }
     }
 
     /// Writes back a segment's dirty bytes, throttled. The segment still needs an fsync later.
     fn write_back(&self, segment: &Segment) -> Result<(), LogStoreError> {
-        lock(&self.syncing).reset_throttle();
+        lock(&self.syncer).reset_throttle();
+
         let mut unsynced = segment.unsynced_bytes();
         while unsynced >= MIN_CHUNK {
             let mut left = unsynced;
@@ -637,6 +719,7 @@ impl Files {
                 evict(segment);
                 left -= chunk;
             }
+
             let written_meanwhile = segment.unsynced_bytes();
             if written_meanwhile > unsynced / 4 * 3 {
                 // Writeback is not keeping up with this segment; move on to the others.
@@ -651,10 +734,12 @@ impl Files {
     /// because the node is busy or the flusher is waiting for the file. When the file is first used, the zeros make
     /// small group commits faster to fsync. For large group commits, zero-filling costs more than it saves.
     fn wants_zeros(&self) -> bool {
-        let (mut syncing, due) = (lock(&self.syncing), Instant::now() + ZERO_FILL_PAUSE);
-        while !syncing.is_unthrottled() && !syncing.is_busy() {
+        let mut syncer = lock(&self.syncer);
+        let due = Instant::now() + ZERO_FILL_PAUSE;
+
+        while !syncer.is_unthrottled() && !syncer.is_busy() {
             let Some(pause) = due.checked_duration_since(Instant::now()) else { return true };
-            syncing = wait_for(&self.sync, syncing, pause);
+            syncer = wait_for(&self.syncer_changed, syncer, pause);
         }
         false
     }
@@ -662,37 +747,49 @@ impl Files {
     /// Waits until the writeback throttle allows more bytes. Returns the size of the next chunk, which is at most
     /// `left`. While the flusher is waiting, throttling is off and this returns `None`.
     pub(crate) fn next_chunk(&self, left: u64) -> Option<u64> {
-        let mut syncing = lock(&self.syncing);
-        let resume_at = Instant::now() + syncing.pause;
-        while syncing.allowance == 0 {
-            let at = syncing.written_at_refill + MIN_CHUNK / WRITE_BACK_RATIO;
+        let mut syncer = lock(&self.syncer);
+        let resume_at = Instant::now() + syncer.pause;
+
+        while syncer.allowance == 0 {
+            // The budget is refilled once the node's writes have earned a chunk, or when the pause is over.
+            let earned_at = syncer.written_at_refill + MIN_CHUNK / WRITE_BACK_RATIO;
             let pause = resume_at.saturating_duration_since(Instant::now());
-            if syncing.written < at && !pause.is_zero() && !syncing.is_unthrottled() {
-                syncing.wake_at(at);
-                syncing = wait_for(&self.sync, syncing, pause);
+            if syncer.written < earned_at && !pause.is_zero() && !syncer.is_unthrottled() {
+                syncer.wake_no_later_than(earned_at);
+                syncer = wait_for(&self.syncer_changed, syncer, pause);
                 continue;
             }
-            let written = syncing.written - syncing.written_at_refill;
-            syncing.allowance = (WRITE_BACK_RATIO * written).clamp(MIN_CHUNK, MAX_CHUNK);
-            syncing.written_at_refill = syncing.written;
+
+            let written = syncer.written - syncer.written_at_refill;
+            syncer.allowance = (WRITE_BACK_RATIO * written).clamp(MIN_CHUNK, MAX_CHUNK);
+            syncer.written_at_refill = syncer.written;
         }
-        let chunk = left.min(syncing.allowance);
-        syncing.allowance -= chunk;
-        (!syncing.is_unthrottled()).then_some(chunk)
+
+        let chunk = left.min(syncer.allowance);
+        syncer.allowance -= chunk;
+        if syncer.is_unthrottled() { None } else { Some(chunk) }
     }
 
-    fn write_checkpoint(&self, request: &Request) -> Result<bool, LogStoreError> {
-        let is_complete = request.write_behind.save_all();
-        let dirty = &Vec::from_iter(lock(&self.syncing).dirty.drain(..).map(|dirty| dirty.segment));
-        request.touched.iter().for_each(|partition| write_indexes(partition));
+    /// Makes the segments durable, and then the checkpoint. Returns `false` if the disk has no space for that.
+    fn write_checkpoint(&self, queued: &QueuedCheckpoint) -> Result<bool, LogStoreError> {
+        // This comes first, because it makes segments dirty. If it fails, the dirty segments are still synced.
+        let delayed_saved = queued.write_behind.save_all();
+        let dirty: Vec<_> = lock(&self.syncer).dirty.drain(..).map(|dirty| dirty.segment).collect();
+        for partition in &queued.touched {
+            write_indexes(partition);
+        }
+
         test_hook! {
             if self.checkpoint_first.load(std::sync::atomic::Ordering::SeqCst) {
-                request.checkpoint.write(&*self.disk, &self.data_dir)?;
+                queued.checkpoint.write(&*self.disk, &self.data_dir)?;
             }
         }
-        sync_segments(&*self.disk, &self.data_dir, dirty, |segment| self.write_back(segment))?;
-        dirty.iter().for_each(|segment| evict(segment));
-        match is_complete.and_then(|()| request.checkpoint.write(&*self.disk, &self.data_dir)) {
+        sync_segments(&*self.disk, &self.data_dir, &dirty, |segment| self.write_back(segment))?;
+        for segment in &dirty {
+            evict(segment);
+        }
+
+        match delayed_saved.and_then(|()| queued.checkpoint.write(&*self.disk, &self.data_dir)) {
             Ok(()) => Ok(true),
             // Not fatal: the previous checkpoint stays intact until a new one is complete.
             Err(error) if error.is_out_of_space() => {
@@ -710,20 +807,18 @@ impl Files {
     }
 
     fn run_worker(&self) {
-        loop {
-            let mut jobs = lock(&self.jobs);
-            let job = loop {
-                if let Some(job) = jobs.queue.pop_front() {
-                    break job;
-                }
-                if jobs.stopping {
-                    return;
-                }
-                jobs = wait(&self.job, jobs);
-            };
-            drop(jobs);
+        while let Some(job) = self.next_job() {
             self.run(job);
         }
+    }
+
+    /// Waits for a job. Returns `None` once the node is stopping and no job is left.
+    fn next_job(&self) -> Option<Job> {
+        let mut jobs = lock(&self.jobs);
+        while jobs.queue.is_empty() && !jobs.stopping {
+            jobs = wait(&self.job_added, jobs);
+        }
+        jobs.queue.pop_front()
     }
 
     fn run(&self, job: Job) {
@@ -734,7 +829,7 @@ impl Files {
                 }
             }
             Job::Unlink(files) => self.remove(&files),
-            Job::ProducerSnapshot(path, bytes) => {
+            Job::ProducerSnapshot { path, bytes } => {
                 // Never replace a durable snapshot with an unsynced one.
                 if self.open_valid_snapshot(&path).is_none()
                     && let Err(error) = write_cache_file(&*self.disk, &path, &bytes)
@@ -747,6 +842,7 @@ impl Files {
     }
 }
 
+/// Drops from the page cache what the segment no longer needs there.
 fn evict(segment: &Segment) {
     if let Some(range) = segment.take_evictable() {
         segment.evict(range);

@@ -72,15 +72,24 @@ use self::{
     queue::RECORD_BYTES, round::Round, segment_sync::SegmentSyncer, segment_write::SegmentWriter,
     slow::SlowWrites,
 };
-use super::{background::Files, lane::Lane, space::Space, write_behind::WriteBehind};
+use super::{
+    background::{Files, Urgency},
+    lane::Lane,
+    space::Space,
+    write_behind::WriteBehind,
+};
 use crate::{Partition, Tuning, lock, read, write};
 
 /// Retry backoff after failing to create a WAL file or to write a checkpoint.
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
+/// One thread syncs a group commit while the other gathers the next.
+const FLUSHER_THREADS: usize = 2;
+
 /// The write-ahead log, and the state that is durable in it. Used by one thread at a time.
 struct Durable {
     wal: WalWriter,
+    /// Every Raft group's state as of the last group commit.
     shadow: GroupStates,
     /// Replicas with entries since the last checkpoint.
     touched: HashSet<ReplicaId>,
@@ -93,9 +102,9 @@ struct Durable {
     checkpoint_begun: Duration,
     /// A group commit is waiting for a new or reusable WAL file.
     waits_for_space: bool,
-    /// The total bytes written to the WAL as of the last check for whether the node is idle. `is_idle` holds the result
-    /// of that check.
+    /// The total bytes written to the WAL as of the last idle check.
     bytes_at_idle_check: u64,
+    /// Whether the last idle check found the node idle. If so, the next checkpoint to finish shrinks the WAL.
     is_idle: bool,
 }
 
@@ -130,16 +139,17 @@ pub(crate) struct Flusher {
     files: Arc<Files>,
     space: Arc<Space>,
     monotonic: Arc<dyn Fn() -> Duration + Send + Sync>,
-    synced: Arc<dyn Fn(Duration) + Send + Sync>,
+    /// Receives the duration of each fsync that a group commit or a cached tail waits for.
+    on_sync: Arc<dyn Fn(Duration) + Send + Sync>,
     tuning: Tuning,
     faults: Faults,
+    /// The size limit of a group commit.
     round_bytes: usize,
     max_record_bytes: usize,
     segment_syncer: SegmentSyncer,
     segment_writer: SegmentWriter,
     write_behind: Arc<WriteBehind>,
-    /// The thread of `write_behind`.
-    writer: Mutex<Option<JoinHandle<()>>>,
+    write_behind_thread: Mutex<Option<JoinHandle<()>>>,
     /// Why the last WAL file could not be created. It is not in `durable`, which a stalled disk keeps locked.
     growth_error: Mutex<Option<String>>,
     rounds: AtomicU64,
@@ -149,7 +159,7 @@ pub(crate) struct Flusher {
     threads: Mutex<Vec<JoinHandle<()>>>,
     cache_threads: Mutex<Vec<JoinHandle<()>>>,
     slow_writes: SlowWrites,
-    /// group commits left unsynced by an injected bug.
+    /// Group commits left unsynced by a planted bug.
     #[cfg(test)]
     overtaken: Mutex<Vec<Round>>,
     /// A completion that a planted bug delays.
@@ -177,7 +187,7 @@ pub struct FlusherStats {
 }
 
 impl Flusher {
-    /// Starts the threads.
+    /// Takes over the recovered WAL, and starts all storage threads.
     pub(crate) fn start(setup: FlusherSetup) -> std::io::Result<Arc<Self>> {
         let FlusherSetup {
             wal,
@@ -194,8 +204,11 @@ impl Flusher {
             threads,
             faults,
         } = setup;
+
         let options = wal.options();
-        let (round_bytes, max_record_bytes) = (options.round_bytes(), options.max_record_bytes());
+        let round_bytes = options.round_bytes();
+        let max_record_bytes = options.max_record_bytes();
+
         let segment_syncer = SegmentSyncer::new(Arc::clone(&faults.fatal));
         test_hook! {
             // A simulation stays deterministic only on one thread.
@@ -205,6 +218,7 @@ impl Flusher {
         let write_behind = WriteBehind::new(&files, &space, tuning.caches.write_behind);
         let segment_writer =
             SegmentWriter::new(threads, Arc::clone(&write_behind), Arc::clone(&faults.fatal));
+
         let checkpoint_begun = monotonic();
         let durable_round = AtomicU64::new(wal.position().round);
         let flusher = Arc::new(Self {
@@ -226,10 +240,10 @@ impl Flusher {
             partitions: RwLock::default(),
             files,
             write_behind,
-            writer: Mutex::default(),
+            write_behind_thread: Mutex::default(),
             space,
             monotonic,
-            synced,
+            on_sync: synced,
             tuning,
             faults,
             round_bytes,
@@ -248,41 +262,51 @@ impl Flusher {
             #[cfg(test)]
             late: Mutex::default(),
         });
+
         test_hook! {
             if flusher.faults.mutation == Mutation::CheckpointBeforeSegments {
                 flusher.files.write_checkpoints_first();
             }
         }
         flusher.files.wrote(dirty, 0);
-        let this = Arc::downgrade(&flusher);
+        let weak = Arc::downgrade(&flusher);
         flusher.files.set_idle_callback(move || {
-            if let Some(this) = this.upgrade().filter(|this| !this.is_ending()) {
-                let mut durable = lock(&this.durable);
-                this.ensure_space(&mut durable);
-                this.shrink_if_idle(&mut durable);
+            if let Some(flusher) = weak.upgrade()
+                && !flusher.is_ending()
+            {
+                let mut durable = lock(&flusher.durable);
+                flusher.ensure_space(&mut durable);
+                flusher.shrink_if_idle(&mut durable);
             }
         });
+
         test_hook! {
             if let Some(sync_takes) = flusher.faults.simulated.clone() {
                 flusher.simulate(sync_takes);
                 return Ok(flusher);
             }
         }
-        let this = Arc::clone(&flusher);
-        let writer = std::thread::Builder::new().name("write-behind".to_owned()).spawn(move || {
+        flusher.start_threads()?;
+        Ok(flusher)
+    }
+
+    fn start_threads(self: &Arc<Self>) -> std::io::Result<()> {
+        let this = Arc::clone(self);
+        let thread = std::thread::Builder::new().name("write-behind".to_owned()).spawn(move || {
             let _panic_guard = FatalOnPanic(Arc::clone(&this.faults.fatal));
             this.write_behind.run();
         })?;
-        *lock(&flusher.writer) = Some(writer);
-        for number in 0..2 {
-            let this = Arc::clone(&flusher);
+        *lock(&self.write_behind_thread) = Some(thread);
+
+        for number in 0..FLUSHER_THREADS {
+            let this = Arc::clone(self);
             let thread =
                 std::thread::Builder::new().name(format!("flusher-{number}")).spawn(move || this.run())?;
-            lock(&flusher.threads).push(thread);
+            lock(&self.threads).push(thread);
         }
-        flusher.start_cache_thread("cache-write", Self::run_cache_writer)?;
-        flusher.start_cache_thread("cache-sync", Self::run_cache_syncer)?;
-        Ok(flusher)
+
+        self.start_cache_thread("cache-write", Self::run_cache_writer)?;
+        self.start_cache_thread("cache-sync", Self::run_cache_syncer)
     }
 
     fn start_cache_thread(self: &Arc<Self>, name: &str, run: fn(Arc<Self>)) -> std::io::Result<()> {
@@ -362,10 +386,12 @@ impl Flusher {
         }
     }
 
+    /// The memory of the batches that wait to be written to their segments.
     pub(crate) fn delayed_bytes(&self) -> usize {
         self.write_behind.bytes()
     }
 
+    /// The memory of the entries that leaders keep for their followers.
     pub(crate) fn unsent_bytes(&self) -> usize {
         lock(&self.lanes).iter().map(|lane| lane.unsent_bytes()).sum()
     }
@@ -374,24 +400,30 @@ impl Flusher {
     pub(crate) fn stop(self: &Arc<Self>) {
         self.stop_cache_threads();
         self.end_caching();
+
         self.queue.stop();
         for thread in std::mem::take(&mut *lock(&self.threads)) {
             // A panic has already been logged.
             let _ = thread.join();
         }
+
         if self.queue.is_ended() {
+            // After a failure, the shadow may be ahead of what is durable, so no checkpoint is written.
             self.stop_file_threads();
             return;
         }
+
         // Wait for any checkpoint in progress, then write a final checkpoint.
         let mut durable = lock(&self.durable);
-        durable = self.checkpointed(durable);
-        self.begin_checkpoint(&mut durable, false);
-        let mut durable = self.checkpointed(durable);
+        durable = self.wait_for_checkpoint(durable);
+        self.begin_checkpoint(&mut durable, Urgency::Normal);
+        let mut durable = self.wait_for_checkpoint(durable);
+
         // No WAL record is needed after this checkpoint, so shrink the WAL to one file to keep backups small.
         let obsolete = durable.wal.shrink_to(1);
         while zeroing::wipe_chunk(&mut durable) {}
         drop(durable);
+
         self.stop_file_threads();
         self.files.remove(&obsolete);
     }
@@ -399,8 +431,11 @@ impl Flusher {
     fn stop_file_threads(&self) {
         self.files.stop();
         self.write_behind.stop();
-        // A panic has already been logged.
-        let _ = lock(&self.writer).take().map(JoinHandle::join);
+
+        if let Some(thread) = lock(&self.write_behind_thread).take() {
+            // A panic has already been logged.
+            let _ = thread.join();
+        }
     }
 
     /// Simulates the instant of a crash: nothing more is written or acknowledged.
@@ -425,18 +460,23 @@ impl Flusher {
         write(&self.partitions).clear();
     }
 
+    /// The loop of a flusher thread.
     fn run(self: Arc<Self>) {
         let _panic_guard = FatalOnPanic(Arc::clone(&self.faults.fatal));
         let mut round = Round::new(lock(&self.durable).wal.builder());
+
         while let Some(gathered) = self.queue.gather(self.round_bytes, |work| self.encode(work, &mut round)) {
             let begun = Instant::now();
             match self.sync(&mut round) {
                 Ok(true) => self.queue.synced(&gathered, begun.elapsed()),
-                result => {
+                // The disk is full and the node is stopping.
+                Ok(false) => {
                     self.queue.end();
-                    if let Err(error) = result {
-                        (self.faults.fatal)(&error);
-                    }
+                    return;
+                }
+                Err(error) => {
+                    self.queue.end();
+                    (self.faults.fatal)(&error);
                     return;
                 }
             }

@@ -33,7 +33,10 @@ pub(crate) struct Append {
     pub(crate) partition: Arc<Partition>,
     pub(crate) writes: Vec<QueuedWrite>,
     pub(crate) last: LogId,
+    /// The offset after the entries.
     pub(crate) next_offset: i64,
+    /// openraft's callback. If the append is split, the part with the last entry carries it. Calling it reports that
+    /// entry and all earlier entries as durable.
     pub(crate) callback: Option<IOFlushed<TypeConfig>>,
 }
 
@@ -96,7 +99,8 @@ impl Cache {
         test_hook! { self.simulated_arrival.notify_one(); }
 
         // A thread that is woken while the lock is held would block again at once.
-        if std::mem::take(&mut inbox.is_writer_waiting) {
+        if inbox.is_writer_waiting {
+            inbox.is_writer_waiting = false;
             drop(inbox);
             self.arrived.notify_one();
         }
@@ -112,11 +116,13 @@ impl Cache {
         !inbox.is_stopping
     }
 
-    /// Ends both threads. The queued appends are dropped, which nobody has been told of.
+    /// Ends both threads. The queued appends are dropped: none of them has been acknowledged.
     pub(super) fn stop(&self) {
+        // The appends are dropped outside the lock, because that runs other code.
         let dropped =
             std::mem::replace(&mut *lock(&self.inbox), Inbox { is_stopping: true, ..Inbox::default() });
         drop(dropped);
+
         self.arrived.notify_all();
         test_hook! { self.simulated_arrival.notify_one(); }
         self.tails.stop();
@@ -173,13 +179,15 @@ impl Flusher {
     fn write_segments(&self, appends: &[Append]) -> HashSet<ReplicaId> {
         let mut by_replica = BTreeMap::new();
         for Append { partition, writes, .. } in appends {
-            let all =
+            let group =
                 by_replica.entry(partition.replica()).or_insert_with(|| Writes::new(Arc::clone(partition)));
-            all.writes.extend_from_slice(writes);
+            group.writes.extend_from_slice(writes);
         }
+
         self.segments_written(&self.segment_writer.write(by_replica.into_values().collect()))
     }
 
+    /// Adds the appends to their tails, and passes their completions to the lanes. Drops those of `failed` replicas.
     fn acknowledge(&self, appends: Vec<Append>, failed: &HashSet<ReplicaId>) {
         let mut by_lane: Vec<Vec<Finished>> = Vec::new();
         for append in appends {

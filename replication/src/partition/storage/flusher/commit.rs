@@ -4,17 +4,25 @@
 use std::{
     collections::HashMap,
     fmt, io,
-    sync::{Arc, atomic::Ordering},
+    sync::{Arc, MutexGuard, atomic::Ordering},
 };
 
 use log_store::{LogId, LogStoreError, ReplicaId};
 use openraft::storage::IOFlushed;
 use tokio::sync::oneshot;
 
-use super::{Durable, Flusher, RETRY_BACKOFF, checkpoint::IDLE_WAL_FILES, queue::AfterDurable, round::Round};
+use super::{
+    Durable, Flusher, RETRY_BACKOFF,
+    checkpoint::IDLE_WAL_FILES,
+    queue::AfterDurable,
+    round::{AppendCompletion, FollowUp, Round},
+};
 use crate::{
     Partition, lock,
-    partition::storage::{background::Job, lane::Lane},
+    partition::storage::{
+        background::{Job, Urgency},
+        lane::Lane,
+    },
     raft::entry::TypeConfig,
     wait_for,
 };
@@ -50,8 +58,9 @@ impl Finished {
     /// Makes this completion replace `before`, an earlier completion for the same Raft group. If an append is split
     /// across group commits, this completion may have no callback. It then takes over the callback of `before`.
     pub(super) fn inherit(&mut self, before: Self) {
-        if let (Self::Appended { callback: callback @ None, .. }, Self::Appended { callback: earlier, .. }) =
-            (self, before)
+        if let Self::Appended { callback, .. } = self
+            && callback.is_none()
+            && let Self::Appended { callback: earlier, .. } = before
         {
             *callback = earlier;
         }
@@ -60,12 +69,13 @@ impl Finished {
     pub(crate) fn complete(self) {
         match self {
             Self::Appended { partition, last, synced_offset, callback } => {
-                let completion_results = partition.durable(last, synced_offset).map_err(|violation| {
+                let result = partition.durable(last, synced_offset);
+                if let Err(violation) = &result {
                     partition.fail(&violation.to_string());
-                    io::Error::other(violation)
-                });
+                }
+
                 if let Some(callback) = callback {
-                    callback.io_completed(completion_results);
+                    callback.io_completed(result.map_err(io::Error::other));
                 }
             }
             // The receiver may have been dropped.
@@ -82,6 +92,7 @@ impl Flusher {
         round.steps.begin();
         self.place(round)?;
         round.steps.end("segment syncs");
+
         test_hook! {
             if self.faults.mutation == super::Mutation::AckBeforeSync {
                 self.respond(round);
@@ -99,6 +110,7 @@ impl Flusher {
                 return self.sync_late(round).map(|()| true);
             }
         }
+
         let written = self.write(round)?;
         if written {
             self.respond(round);
@@ -120,6 +132,7 @@ impl Flusher {
             if !rejected.is_empty() && rejected.contains_key(&replica) {
                 return false;
             }
+
             match durable.shadow.fold(record) {
                 Ok(()) => true,
                 Err(error) => {
@@ -128,19 +141,28 @@ impl Flusher {
                 }
             }
         });
-        if rejected.is_empty() {
-            return;
+
+        if !rejected.is_empty() {
+            self.stop_rejected(round, rejected);
         }
+    }
+
+    /// Encodes `round` again without the dropped records, and stops their replicas. `rejected` has the reason for each.
+    fn stop_rejected(&self, round: &mut Round, rejected: HashMap<ReplicaId, String>) {
         round.builder.reset();
         for record in &round.records {
             round.builder.push(record);
         }
+
         // Dropping a completion tells its waiter that the Raft group has stopped.
-        round.finished.retain(|(_, finished)| match finished {
+        round.completions.retain(|completion| match &completion.finished {
             Finished::Appended { partition, .. } => !rejected.contains_key(&partition.replica()),
             Finished::Signal(_) | Finished::Wake(_) => true,
         });
-        round.after.retain(|(_, replica, _)| replica.is_none_or(|replica| !rejected.contains_key(&replica)));
+        round
+            .follow_ups
+            .retain(|follow_up| follow_up.replica.is_none_or(|replica| !rejected.contains_key(&replica)));
+
         for (replica, reason) in rejected {
             match self.partition(replica) {
                 Some(partition) => partition.corrupt(&reason),
@@ -157,52 +179,41 @@ impl Flusher {
         if round.builder.is_empty() {
             return Ok(true);
         }
+
         let mut durable = lock(&self.durable);
         round.steps.end("the WAL's lock, held for a checkpoint or for wiping");
-        let bytes = round.builder.padded_len();
-        let mut waited = false;
-        while !durable.wal.has_room(bytes) {
-            durable.waits_for_space = true;
-            self.ensure_space(&mut durable);
-            let wal = &durable.wal;
-            if !wal.is_growing() && wal.has_full_file() && self.may_checkpoint(&durable) {
-                // The WAL cannot grow, so force a checkpoint to free a file.
-                self.begin_checkpoint(&mut durable, false);
-            }
-            if durable.checkpoint_after.is_some() && self.queue.is_stopping() {
-                // The disk is full and the node is stopping. This group commit was never acknowledged, so it may be
-                // dropped.
-                return Ok(false);
-            }
-            self.files.set_unthrottled(true);
-            waited = true;
-            // Wait for a new file or a finished checkpoint. On timeout, try again to grow the WAL.
-            durable = wait_for(&self.space_available, durable, RETRY_BACKOFF);
-        }
-        if waited {
-            durable.waits_for_space = false;
-            self.files.set_unthrottled(false);
+
+        let wal_bytes = round.builder.padded_len();
+        if !durable.wal.has_room(wal_bytes) {
+            let Some(with_room) = self.wait_for_room(durable, wal_bytes) else { return Ok(false) };
+            durable = with_room;
             round.steps.end("a new WAL file or a checkpoint");
         }
+
         self.fold(&mut durable, round);
         if round.builder.is_empty() {
+            // Every record was invalid.
             return Ok(true);
         }
-        let whole_bytes = bytes as u64 + round.builder.placed_bytes();
-        let begun = (self.monotonic)();
+
+        let bytes_with_placed = wal_bytes as u64 + round.builder.placed_bytes();
+        let begun_at = (self.monotonic)();
         durable.wal.write(&mut round.builder)?;
         round.steps.end("the WAL write");
-        let written = (self.monotonic)();
+
+        let written_at = (self.monotonic)();
         durable.wal.sync()?;
         round.steps.end("the WAL sync");
         self.durable_round.store(durable.wal.position().round, Ordering::Release);
-        let synced = (self.monotonic)();
-        (self.synced)(synced.saturating_sub(written));
-        let took = synced.saturating_sub(begun) + std::mem::take(&mut round.placing);
-        self.segment_syncer.note_round(whole_bytes, took);
+
+        let synced_at = (self.monotonic)();
+        (self.on_sync)(synced_at.saturating_sub(written_at));
+        let disk_time = synced_at.saturating_sub(begun_at) + std::mem::take(&mut round.segment_sync_time);
+        self.segment_syncer.note_round(bytes_with_placed, disk_time);
         self.rounds.fetch_add(1, Ordering::Relaxed);
-        self.round_total_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.round_total_bytes.fetch_add(wal_bytes as u64, Ordering::Relaxed);
         round.records.clear();
+
         self.ensure_space(&mut durable);
         if durable.wal.files() > IDLE_WAL_FILES {
             self.files.schedule_idle_check(self.tuning.idle_after);
@@ -210,29 +221,62 @@ impl Flusher {
         Ok(true)
     }
 
+    /// Waits until a new WAL file or a checkpoint has made room for `bytes`. The lock is released during the wait.
+    /// Returns `None` if the disk is full and the node is stopping.
+    fn wait_for_room<'a>(
+        self: &Arc<Self>,
+        mut durable: MutexGuard<'a, Durable>,
+        bytes: usize,
+    ) -> Option<MutexGuard<'a, Durable>> {
+        while !durable.wal.has_room(bytes) {
+            durable.waits_for_space = true;
+            self.ensure_space(&mut durable);
+            if !durable.wal.is_growing() && durable.wal.has_full_file() && self.may_checkpoint(&durable) {
+                // The WAL cannot grow, so force a checkpoint to free a file.
+                self.begin_checkpoint(&mut durable, Urgency::Normal);
+            }
+
+            let is_disk_full = durable.checkpoint_after.is_some();
+            if is_disk_full && self.queue.is_stopping() {
+                // The group commit was never acknowledged, so it may be dropped.
+                return None;
+            }
+
+            // The timeout is for another attempt to grow the WAL.
+            self.files.set_unthrottled(true);
+            durable = wait_for(&self.space_available, durable, RETRY_BACKOFF);
+        }
+
+        durable.waits_for_space = false;
+        self.files.set_unthrottled(false);
+        Some(durable)
+    }
+
     /// Runs the follow-up actions of a durable group commit (`round`), and passes each completion to the flush queue
     /// (`Lane`) that submitted the work.
     pub(super) fn respond(&self, round: &mut Round) {
-        let completion_results = &mut round.by_lane;
-        completion_results.resize_with(lock(&self.lanes).len(), Vec::new);
-        for (lane, finished) in round.finished.drain(..) {
+        let by_lane = &mut round.by_lane;
+        by_lane.resize_with(lock(&self.lanes).len(), Vec::new);
+
+        for AppendCompletion { lane, finished } in round.completions.drain(..) {
             if let Finished::Appended { partition, last, .. } = &finished {
                 partition.log().durable(*last);
             }
             test_hook! {
-                let Some(finished) = self.plant_late(lane, finished, completion_results) else { continue };
+                let Some(finished) = self.plant_late(lane, finished, by_lane) else { continue };
             }
-            completion_results[lane].push(finished);
+            by_lane[lane].push(finished);
         }
         round.completion_index.clear();
-        for (lane, _, after) in round.after.drain(..) {
-            match after {
+
+        for FollowUp { lane, action, .. } in round.follow_ups.drain(..) {
+            match action {
                 AfterDurable::Nothing => {}
-                AfterDurable::Signal(sender) => completion_results[lane].push(Finished::Signal(sender)),
+                AfterDurable::Signal(sender) => by_lane[lane].push(Finished::Signal(sender)),
                 AfterDurable::CutFiles(partition, sender) => {
                     let mut dirty = Vec::new();
                     match partition.log().truncate_files(&mut dirty) {
-                        Ok(()) => completion_results[lane].push(Finished::Signal(sender)),
+                        Ok(()) => by_lane[lane].push(Finished::Signal(sender)),
                         // Dropping the sender stops the Raft task.
                         Err(error) => partition.stop_after_write_error(&error.to_string()),
                     }
@@ -240,28 +284,42 @@ impl Flusher {
                 }
                 AfterDurable::Remove(files, sender) => {
                     self.files.remove(&files);
-                    completion_results[lane].push(Finished::Signal(sender));
+                    by_lane[lane].push(Finished::Signal(sender));
                 }
                 AfterDurable::Unlink(files) => self.files.add(Job::Unlink(files)),
-                AfterDurable::Then(action) => self.files.add(Job::Run(action)),
-                AfterDurable::Inline(action) => action(),
+                AfterDurable::Then(work) => self.files.add(Job::Run(work)),
+                AfterDurable::Inline(run) => run(),
             }
         }
-        deliver(&lock(&self.lanes), completion_results);
+
+        deliver(&lock(&self.lanes), by_lane);
     }
 }
 
 /// Passes each lane its completions, with one wakeup for each thread.
 pub(super) fn deliver(lanes: &[Arc<Lane>], completions: &mut [Vec<Finished>]) {
-    let mut first: Option<&Arc<Lane>> = None;
-    for (lane, finished) in lanes.iter().zip(completions).filter(|(_, it)| !it.is_empty()) {
+    // The first of a run of lanes that share a thread. It wakes the others, so it is woken only once the run has ended.
+    let mut first_of_thread: Option<&Arc<Lane>> = None;
+
+    for (lane, finished) in lanes.iter().zip(completions) {
+        if finished.is_empty() {
+            continue;
+        }
         lane.finish(finished.drain(..));
-        match first {
+
+        match first_of_thread {
             Some(first) if first.runtime().shares_thread_with(lane.runtime()) => {
-                first.finish([Finished::Wake(Arc::clone(lane))])
+                first.finish([Finished::Wake(Arc::clone(lane))]);
             }
-            _ => first.replace(lane).into_iter().for_each(|it| it.wake()),
+            Some(first) => {
+                first.wake();
+                first_of_thread = Some(lane);
+            }
+            None => first_of_thread = Some(lane),
         }
     }
-    first.into_iter().for_each(|it| it.wake());
+
+    if let Some(first) = first_of_thread {
+        first.wake();
+    }
 }

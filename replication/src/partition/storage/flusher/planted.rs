@@ -61,7 +61,7 @@ impl Flusher {
         &self,
         lane: usize,
         finished: Finished,
-        completion_results: &mut [Vec<Finished>],
+        by_lane: &mut [Vec<Finished>],
     ) -> Option<Finished> {
         let is_ours = match &finished {
             Finished::Appended { partition, .. } => {
@@ -77,7 +77,7 @@ impl Flusher {
             *late = Some(finished);
             return None;
         };
-        completion_results[lane].push(finished);
+        by_lane[lane].push(finished);
         Some(earlier)
     }
 

@@ -15,14 +15,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use log_store::{LogId, ReplicaId, Threshold, log::QueuedWrite, wal::WalRecord};
-use openraft::storage::IOFlushed;
+use log_store::{ReplicaId, Threshold, log::QueuedWrite, wal::WalRecord};
 use tokio::sync::oneshot;
 
 use super::cache::{Append, Cache};
-use crate::{
-    Partition, lock, partition::storage::background::DiskWork, raft::entry::TypeConfig, wait, wait_for,
-};
+use crate::{Partition, lock, partition::storage::background::DiskWork, wait, wait_for};
 
 /// A work item from a Raft group.
 pub(crate) struct Work {
@@ -32,15 +29,7 @@ pub(crate) struct Work {
 }
 
 pub(super) enum Kind {
-    Append {
-        partition: Arc<Partition>,
-        writes: Vec<QueuedWrite>,
-        last: LogId,
-        next_offset: i64,
-        /// openraft's callback for the append. If the append is split, the part with the last entry carries the
-        /// callback. Calling it reports that entry and all earlier entries as durable.
-        callback: Option<IOFlushed<TypeConfig>>,
-    },
+    Append(Append),
     Record {
         record: WalRecord,
         after: AfterDurable,
@@ -72,7 +61,9 @@ pub(crate) enum AfterDurable {
 impl fmt::Debug for Work {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.kind {
-            Kind::Append { partition, last, .. } => write!(f, "append to {partition:?} up to {last:?}"),
+            Kind::Append(Append { partition, last, .. }) => {
+                write!(f, "append to {partition:?} up to {last:?}")
+            }
             Kind::Record { record, .. } => write!(f, "{record:?}"),
             Kind::Barrier(..) => f.write_str("a barrier"),
         }
@@ -83,18 +74,19 @@ impl Work {
     /// Creates the work item that writes appended entries to disk. The entries have already been appended to the log in
     /// memory.
     pub(crate) fn append(append: Append) -> Self {
-        let Append { partition, writes, last, next_offset, callback } = append;
-        let bytes = writes.iter().map(write_bytes).sum();
-        Self { lane: 0, bytes, kind: Kind::Append { partition, writes, last, next_offset, callback } }
+        let bytes = append.writes.iter().map(write_bytes).sum();
+        Self { lane: 0, bytes, kind: Kind::Append(append) }
     }
 
     /// If this append is too large for one group commit, splits off a prefix of at least one entry. An append can get
     /// that large because openraft merges many appends into one.
     fn split_off_front(&mut self, round_bytes: usize) -> Option<Self> {
-        let Kind::Append { partition, writes, .. } = &mut self.kind else { return None };
+        let Kind::Append(Append { partition, writes, .. }) = &mut self.kind else { return None };
         if self.bytes <= round_bytes || writes.len() < 2 {
             return None;
         }
+
+        // The last entry always stays behind, with the callback.
         let mut bytes = write_bytes(&writes[0]);
         let mut count = 1;
         while count < writes.len() - 1 && bytes + write_bytes(&writes[count]) <= round_bytes {
@@ -102,15 +94,17 @@ impl Work {
             count += 1;
         }
         let front: Vec<QueuedWrite> = writes.drain(..count).collect();
-        let last = front.last()?.last_entry();
-        let next_offset = match front.last()? {
+        self.bytes -= bytes;
+
+        let last_write = &front[count - 1];
+        let last = last_write.last_entry();
+        let next_offset = match last_write {
             QueuedWrite::Control { offset, .. } => *offset,
             QueuedWrite::Batch { batch, .. } => batch.next_offset(),
         };
-        self.bytes -= bytes;
-        let partition = Arc::clone(partition);
-        let kind = Kind::Append { partition, writes: front, last, next_offset, callback: None };
-        Some(Self { lane: self.lane, bytes, kind })
+        let append =
+            Append { partition: Arc::clone(partition), writes: front, last, next_offset, callback: None };
+        Some(Self { lane: self.lane, bytes, kind: Kind::Append(append) })
     }
 
     /// Writes a WAL record other than an append.
@@ -131,7 +125,7 @@ impl Work {
     /// The number of Raft entries in this work item.
     fn entries(&self) -> usize {
         match &self.kind {
-            Kind::Append { writes, .. } => writes.len(),
+            Kind::Append(append) => append.writes.len(),
             Kind::Record { .. } | Kind::Barrier(..) => 0,
         }
     }
@@ -198,9 +192,9 @@ struct QueueState {
     entries: usize,
     estimate: LingerEstimate,
     /// The number of entries that the next group commit briefly waits to collect; 0 if it does not wait.
-    wanted: usize,
+    awaited_entries: usize,
     /// Whether a thread is gathering work for the next group commit.
-    gatherer: bool,
+    has_gatherer: bool,
     /// True while the thread that gathers the next group commit is waiting, either for work or for the previous group
     /// commit to finish.
     gatherer_waits: bool,
@@ -208,7 +202,7 @@ struct QueueState {
     syncing: bool,
     stopping: bool,
     /// A write or a sync failed: all work is dropped.
-    dead: bool,
+    is_ended: bool,
 }
 
 impl QueueState {
@@ -217,13 +211,15 @@ impl QueueState {
     fn take(&mut self, gathered: &mut Gathered, round_bytes: usize, target_bytes: usize) -> Vec<Work> {
         let mut taken = Vec::new();
         while let Some(work) = self.work.front_mut() {
-            let is_over = gathered.bytes > 0 && gathered.bytes + work.bytes > round_bytes;
-            if is_over || gathered.bytes >= target_bytes {
+            let exceeds_limit = gathered.bytes > 0 && gathered.bytes + work.bytes > round_bytes;
+            if exceeds_limit || gathered.bytes >= target_bytes {
                 break;
             }
+
             let Some(work) = work.split_off_front(round_bytes).or_else(|| self.work.pop_front()) else {
                 break;
             };
+
             let entries = work.entries();
             gathered.bytes += work.bytes;
             gathered.entries += entries;
@@ -277,13 +273,15 @@ impl Queue {
     pub(crate) fn push(&self, work: Work) {
         self.queued_bytes.fetch_add(work.bytes as u64, Ordering::Relaxed);
         let mut state = lock(&self.state);
-        if state.dead {
+        if state.is_ended {
             // Drop the work. Its callbacks then never run, so nothing is acknowledged.
             return;
         }
+
         state.entries += work.entries();
         state.bytes += work.bytes;
         state.work.push_back(work);
+
         if state.bytes >= WAKE_BYTES.get() {
             drop(state);
             self.submit();
@@ -318,20 +316,24 @@ impl Queue {
         test_hook! {
             self.arrived.notify_one();
         }
+
         // A thread that is syncing checks for work by itself when it finishes. One that lingers need not wake until all
         // the entries that it expects have arrived.
-        let may_wait = match state.syncing {
-            true => state.bytes < EARLY_BYTES,
-            false => state.entries < state.wanted && state.bytes < LINGER_BYTES,
+        let may_wait = if state.syncing {
+            state.bytes < EARLY_BYTES
+        } else {
+            state.entries < state.awaited_entries && state.bytes < LINGER_BYTES
         };
         if may_wait {
             return;
         }
+
         // A thread that is woken while the lock is held would block again at once.
-        if std::mem::take(&mut state.gatherer_waits) {
+        if state.gatherer_waits {
+            state.gatherer_waits = false;
             drop(state);
             self.gathering.notify_one();
-        } else if !state.gatherer {
+        } else if !state.has_gatherer {
             drop(state);
             self.standby.notify_one();
         }
@@ -351,19 +353,15 @@ impl Queue {
     /// commit is large enough and the previous one is durable, sets `syncing` and returns. Returns `None` once the
     /// queue is closed.
     pub(super) fn gather(&self, round_bytes: usize, mut encode: impl FnMut(Vec<Work>)) -> Option<Gathered> {
-        let mut gathered = Gathered::default();
-        let mut deadline = None;
         let mut state = lock(&self.state);
-        while state.gatherer {
+        while state.has_gatherer {
             state = wait(&self.standby, state);
         }
-        state.gatherer = true;
-        loop {
-            if state.dead {
-                state.gatherer = false;
-                self.standby.notify_all();
-                return None;
-            }
+        state.has_gatherer = true;
+
+        let mut gathered = Gathered::default();
+        let mut linger_deadline = None;
+        while !state.is_ended {
             let target_bytes = if state.syncing { round_bytes } else { EARLY_BYTES.min(round_bytes) };
             let taken = state.take(&mut gathered, round_bytes, target_bytes);
             if !taken.is_empty() {
@@ -372,38 +370,48 @@ impl Queue {
                 state = lock(&self.state);
                 continue;
             }
-            if gathered.bytes > 0 && !state.syncing {
-                let missing = state.estimate.missing(&gathered);
-                if missing > 0 && !state.stopping {
-                    let deadline = *deadline.get_or_insert_with(|| Instant::now() + state.estimate.linger);
-                    let left = deadline.saturating_duration_since(Instant::now());
-                    if !left.is_zero() {
-                        state.wanted = missing;
-                        state.gatherer_waits = true;
-                        state = wait_for(&self.gathering, state, left);
-                        state.gatherer_waits = false;
-                        state.wanted = 0;
-                        continue;
-                    }
-                }
-                state.syncing = true;
-                state.gatherer = false;
-                // Wake the standby flusher thread only for much work. Otherwise this thread takes it after the sync.
-                if state.bytes >= EARLY_BYTES {
-                    drop(state);
-                    self.standby.notify_one();
-                }
-                return Some(gathered);
-            }
+
             if state.stopping && gathered.bytes == 0 {
-                state.gatherer = false;
-                self.standby.notify_all();
-                return None;
+                break;
             }
-            state.gatherer_waits = true;
-            state = wait(&self.gathering, state);
-            state.gatherer_waits = false;
+
+            // Wait for the first work, or for the previous group commit to become durable.
+            if gathered.bytes == 0 || state.syncing {
+                state.gatherer_waits = true;
+                state = wait(&self.gathering, state);
+                state.gatherer_waits = false;
+                continue;
+            }
+
+            // The group commit could be written now. A small one first lingers for the entries that usually come.
+            let missing_entries = state.estimate.missing(&gathered);
+            if missing_entries > 0 && !state.stopping {
+                let deadline = *linger_deadline.get_or_insert_with(|| Instant::now() + state.estimate.linger);
+                let time_left = deadline.saturating_duration_since(Instant::now());
+                if !time_left.is_zero() {
+                    state.awaited_entries = missing_entries;
+                    state.gatherer_waits = true;
+                    state = wait_for(&self.gathering, state, time_left);
+                    state.gatherer_waits = false;
+                    state.awaited_entries = 0;
+                    continue;
+                }
+            }
+
+            state.syncing = true;
+            state.has_gatherer = false;
+            // Wake the standby flusher thread only for much work. Otherwise this thread takes it after the sync.
+            if state.bytes >= EARLY_BYTES {
+                drop(state);
+                self.standby.notify_one();
+            }
+            return Some(gathered);
         }
+
+        // The queue is closed. Let the other thread find that out too.
+        state.has_gatherer = false;
+        self.standby.notify_all();
+        None
     }
 
     /// Records a completed group commit and the duration of its fsync.
@@ -412,9 +420,12 @@ impl Queue {
         state.syncing = false;
         let queued = state.entries;
         state.estimate.synced(gathered.entries, queued, took);
+
         self.queued_bytes.fetch_sub(gathered.bytes as u64, Ordering::Relaxed);
         self.completed_rounds.fetch_add(1, Ordering::Relaxed);
-        if std::mem::take(&mut state.gatherer_waits) {
+
+        if state.gatherer_waits {
+            state.gatherer_waits = false;
             drop(state);
             self.gathering.notify_one();
         }
@@ -435,7 +446,7 @@ impl Queue {
     /// Aborts the queue, dropping all queued and future work.
     pub(super) fn end(&self) {
         let mut state = lock(&self.state);
-        state.dead = true;
+        state.is_ended = true;
         state.work.clear();
         test_hook! {
             self.arrived.notify_one();
@@ -446,7 +457,7 @@ impl Queue {
 
     /// Whether the queue was aborted.
     pub(super) fn is_ended(&self) -> bool {
-        lock(&self.state).dead
+        lock(&self.state).is_ended
     }
 
     /// A non-blocking `Queue::gather`. Returns `None` if the queue is empty.

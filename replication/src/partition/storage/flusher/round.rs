@@ -13,41 +13,58 @@ use log_store::{
 };
 
 use super::{
-    Flusher,
+    Append, Flusher,
     commit::Finished,
     queue::{AfterDurable, Kind, Work},
-    segment_sync::{LARGE_BATCH, Synced},
+    segment_sync::{Candidate, LARGE_BATCH, Synced},
     segment_write::Writes,
     slow::Steps,
 };
 use crate::partition::storage::{background::Job, write_behind::stop_after};
 
-/// An idle node may keep WAL files up to the total size of its segments divided by this ratio. A node with a lot of
-/// data then need not create WAL files at the next write burst.
-pub(super) const STORED_TO_WAL_RATIO: u64 = 8;
-
 /// Minimum disk space preallocated past the log end of each internal partition.
 const PREALLOCATED_BYTES: u64 = 64 << 10;
 
-/// A group commit under construction.
+/// A group commit under construction. Each flusher thread reuses one, to keep its buffers.
 pub(super) struct Round {
     pub(super) builder: RoundBuilder,
+    /// The records that `builder` has encoded.
     pub(super) records: Vec<WalRecord>,
-    /// The WAL records that are not encoded yet: the first large batch and every record after it. Each batch is paired
-    /// with its segment. The WAL may store a pointer into the segment instead of the batch. That is decided only when
-    /// the group commit is written, so encoding waits until then.
-    deferred: Vec<(WalRecord, Option<Arc<Segment>>)>,
-    pub(super) finished: Vec<(usize, Finished)>,
+    /// The first large batch and every record after it. The WAL may store a pointer into the segment instead of a
+    /// batch. That is decided only when the group commit is written, so encoding waits until then.
+    deferred: Vec<DeferredRecord>,
+    /// One completion for each replica that has appends in this group commit.
+    pub(super) completions: Vec<AppendCompletion>,
+    /// Where each replica is in `completions`.
+    pub(super) completion_index: HashMap<ReplicaId, usize>,
+    /// What follows the other records and the barriers, in the order in which they were queued.
+    pub(super) follow_ups: Vec<FollowUp>,
     /// Buffers for sorting the completions.
     pub(super) by_lane: Vec<Vec<Finished>>,
-    /// For each Raft group, the index of the element of `finished` that reports the group's appends as complete.
-    pub(super) completion_index: HashMap<ReplicaId, usize>,
-    /// Other actions to run once the group commit is durable, as (flush queue index, replica, action).
-    pub(super) after: Vec<(usize, Option<ReplicaId>, AfterDurable)>,
-    /// For some batches, the WAL stores only a pointer into a segment, so that segment must be fsynced. This is the
-    /// time that the group commit spent on those fsyncs.
-    pub(super) placing: Duration,
+    /// The time spent on fsyncs of the segments that this group commit's records point into.
+    pub(super) segment_sync_time: Duration,
     pub(super) steps: Steps,
+}
+
+/// A WAL record that is not encoded yet.
+pub(super) struct DeferredRecord {
+    pub(super) record: WalRecord,
+    /// The segment of the batch, if the record is one.
+    pub(super) segment: Option<Arc<Segment>>,
+}
+
+/// The completion of a replica's appends, and the lane that runs it.
+pub(super) struct AppendCompletion {
+    pub(super) lane: usize,
+    pub(super) finished: Finished,
+}
+
+/// An action to run once the group commit is durable.
+pub(super) struct FollowUp {
+    pub(super) lane: usize,
+    /// The action is dropped if a record of this replica is invalid. `None` for a barrier, which is always answered.
+    pub(super) replica: Option<ReplicaId>,
+    pub(super) action: AfterDurable,
 }
 
 impl Round {
@@ -56,11 +73,11 @@ impl Round {
             builder,
             records: Vec::new(),
             deferred: Vec::new(),
-            finished: Vec::new(),
+            completions: Vec::new(),
             by_lane: Vec::new(),
             completion_index: HashMap::new(),
-            after: Vec::new(),
-            placing: Duration::ZERO,
+            follow_ups: Vec::new(),
+            segment_sync_time: Duration::ZERO,
             steps: Steps::default(),
         }
     }
@@ -70,7 +87,7 @@ impl Round {
     pub(super) fn add(&mut self, record: WalRecord, segment: Option<&Arc<Segment>>) {
         let is_large = matches!(&record, WalRecord::Batch { batch, .. } if batch.size() >= LARGE_BATCH.get());
         if is_large || !self.deferred.is_empty() {
-            self.deferred.push((record, segment.cloned()));
+            self.deferred.push(DeferredRecord { record, segment: segment.cloned() });
         } else {
             self.encode(record);
         }
@@ -78,13 +95,13 @@ impl Round {
 
     /// Reports a replica's appends as complete after this group commit.
     fn finish(&mut self, lane: usize, replica: ReplicaId, finished: Finished) {
-        let at = *self.completion_index.entry(replica).or_insert(self.finished.len());
-        match self.finished.get_mut(at) {
-            Some((_, earlier)) => {
-                let replaced = std::mem::replace(earlier, finished);
-                earlier.inherit(replaced);
+        let index = *self.completion_index.entry(replica).or_insert(self.completions.len());
+        match self.completions.get_mut(index) {
+            Some(completion) => {
+                let earlier = std::mem::replace(&mut completion.finished, finished);
+                completion.finished.inherit(earlier);
             }
-            None => self.finished.push((lane, finished)),
+            None => self.completions.push(AppendCompletion { lane, finished }),
         }
     }
 
@@ -100,64 +117,83 @@ impl Flusher {
         round.steps.begin();
         let failed = self.write_or_delay(&mut work);
         round.steps.end("segment writes");
+
         for Work { lane, kind, .. } in work {
             match kind {
                 // The Raft group has been stopped, so drop its queued work and completions.
-                Kind::Append { partition, .. } if failed.contains(&partition.replica()) => {}
-                Kind::Append { partition, writes, last, next_offset, callback } => {
+                Kind::Append(append) if failed.contains(&append.partition.replica()) => {}
+                Kind::Append(Append { partition, writes, last, next_offset, callback }) => {
                     let replica = partition.replica();
-                    writes.iter().for_each(|write| round.add(write.wal_record(replica), write.segment()));
-                    round.finish(
-                        lane,
-                        replica,
-                        Finished::Appended { partition, last, synced_offset: Some(next_offset), callback },
-                    );
+                    for write in &writes {
+                        round.add(write.wal_record(replica), write.segment());
+                    }
+
+                    let finished =
+                        Finished::Appended { partition, last, synced_offset: Some(next_offset), callback };
+                    round.finish(lane, replica, finished);
                 }
-                Kind::Record { record, .. } if !self.prepare_files(&record) => {}
                 Kind::Record { record, after } => {
+                    let is_admitted = self.prepare_files(&record);
+                    if !is_admitted {
+                        continue;
+                    }
+
                     let replica = record.replica();
                     round.add(record, None);
                     test_hook! {
                         let after = self.plant(lane, after);
                     }
-                    round.after.push((lane, Some(replica), after));
+                    round.follow_ups.push(FollowUp { lane, replica: Some(replica), action: after });
                 }
                 Kind::Barrier(replica, sender) => {
                     if let Err(error) = self.write_behind.save(replica) {
                         tracing::debug!(%error, %replica, "batches remain in the write-ahead log only");
                     }
-                    round.after.push((lane, None, AfterDurable::Signal(sender)));
+                    round.follow_ups.push(FollowUp {
+                        lane,
+                        replica: None,
+                        action: AfterDurable::Signal(sender),
+                    });
                 }
             }
         }
         round.steps.end("encoding and delayed segment writes");
     }
 
-    /// Passes all batches to their backlogs or their segments. Returns the replicas for which that failed.
+    /// Passes all batches to their segments, or to `write_behind`. Returns the replicas whose writes failed.
     fn write_or_delay(&self, work: &mut [Work]) -> HashSet<ReplicaId> {
         let now = (self.monotonic)();
         let mut urgent: BTreeMap<ReplicaId, Writes> = BTreeMap::new();
         let mut bytes = 0;
+
         for item in work {
-            let size = item.bytes() as u64;
-            let Kind::Append { partition, writes, .. } = &mut item.kind else { continue };
-            bytes += size;
-            // Batches that are about to bypass the WAL are written during the previous group commit's sync.
-            let is_needed =
-                self.segment_syncer.has_placed() && writes.iter().any(|it| it.size() >= LARGE_BATCH.get());
-            if is_needed
-                || urgent.contains_key(&partition.replica())
-                || !self.write_behind.delay(partition, writes, now)
-            {
-                let group =
-                    urgent.entry(partition.replica()).or_insert_with(|| Writes::new(Arc::clone(partition)));
-                group.writes.extend_from_slice(writes);
+            let item_bytes = item.bytes() as u64;
+            let Kind::Append(Append { partition, writes, .. }) = &mut item.kind else { continue };
+            bytes += item_bytes;
+
+            // Batches that are about to bypass the WAL are written now, during the previous group commit's sync.
+            let may_bypass_wal = self.segment_syncer.has_placed()
+                && writes.iter().any(|write| write.size() >= LARGE_BATCH.get());
+            // A delayed write would overtake the replica's urgent ones.
+            if !may_bypass_wal && !urgent.contains_key(&partition.replica()) {
+                let is_delayed = self.write_behind.delay(partition, writes, now);
+                if is_delayed {
+                    continue;
+                }
             }
+
+            let group =
+                urgent.entry(partition.replica()).or_insert_with(|| Writes::new(Arc::clone(partition)));
+            group.writes.extend_from_slice(writes);
         }
-        let failed = match urgent.is_empty() {
-            true => HashSet::new(),
-            false => self.segments_written(&self.segment_writer.write(urgent.into_values().collect())),
+
+        let failed = if urgent.is_empty() {
+            HashSet::new()
+        } else {
+            let results = self.segment_writer.write(urgent.into_values().collect());
+            self.segments_written(&results)
         };
+
         self.files.wrote(Vec::new(), bytes);
         self.space.wrote(bytes);
         failed
@@ -190,11 +226,14 @@ impl Flusher {
                     failed.insert(partition.replica());
                     test_hook! {
                         if self.faults.mutation == super::Mutation::ErrorSpreads {
-                            failed.extend(groups.iter().map(|it| it.partition.replica()));
+                            failed.extend(groups.iter().map(|group| group.partition.replica()));
                         }
                     }
                 }
-                None => _ = failed.insert(partition.replica()),
+                // The partition had already stopped.
+                None => {
+                    failed.insert(partition.replica());
+                }
             }
         }
         failed
@@ -206,16 +245,22 @@ impl Flusher {
         if round.deferred.is_empty() {
             return Ok(());
         }
-        let mut chosen = self.segment_syncer.choose(&round.deferred);
-        // Another thread's write may have failed, and then the batches are not in their segment.
-        let is_intact = |replica| self.partition(replica).is_some_and(|it| !it.is_broken());
-        chosen.retain(|(replica, _)| self.write_behind.write_replica(*replica) && is_intact(*replica));
-        let segments = Vec::from_iter(chosen.into_iter().map(|(_, segment)| segment));
+
+        let mut segments = Vec::new();
+        for Candidate { replica, segment } in self.segment_syncer.choose(&round.deferred) {
+            let is_written = self.write_behind.write_replica(replica);
+            // Another thread's write may have failed, and then the batches are not in their segment.
+            if is_written && self.partition(replica).is_some_and(|partition| !partition.is_broken()) {
+                segments.push(segment);
+            }
+        }
+
         let begun = (self.monotonic)();
-        let placed = self.sync_placed(&segments)?;
-        round.placing = (self.monotonic)().saturating_sub(begun);
-        for (record, segment) in std::mem::take(&mut round.deferred) {
-            let is_placed = segment.is_some_and(|segment| placed.contains(&Arc::as_ptr(&segment)));
+        let synced = self.sync_placed(&segments)?;
+        round.segment_sync_time = (self.monotonic)().saturating_sub(begun);
+
+        for DeferredRecord { record, segment } in std::mem::take(&mut round.deferred) {
+            let is_placed = segment.is_some_and(|segment| synced.contains(&Arc::as_ptr(&segment)));
             round.encode(if is_placed { record.placed() } else { record });
         }
         Ok(())
@@ -235,15 +280,19 @@ impl Flusher {
                 return Ok(segments.iter().map(Arc::as_ptr).collect());
             }
         }
+
         let mut placed = HashSet::new();
-        for Synced { at, stays, took } in self.segment_syncer.sync(segments)? {
-            (self.synced)(took);
-            if stays? {
-                placed.insert(Arc::as_ptr(&segments[at]));
-                if let Some(range) = segments[at].take_evictable() {
-                    let segment = Arc::clone(&segments[at]);
-                    self.files.add(Job::Run(Box::new(move |_| segment.evict(range))));
-                }
+        for Synced { index, stays, took } in self.segment_syncer.sync(segments)? {
+            (self.on_sync)(took);
+            if !stays? {
+                continue;
+            }
+
+            let segment = &segments[index];
+            placed.insert(Arc::as_ptr(segment));
+            if let Some(range) = segment.take_evictable() {
+                let segment = Arc::clone(segment);
+                self.files.add(Job::Run(Box::new(move |_| segment.evict(range))));
             }
         }
         Ok(placed)
@@ -256,9 +305,10 @@ fn reserve_space(writes: &[QueuedWrite]) {
     for write in writes {
         let QueuedWrite::Batch { segment, position, batch, .. } = write else { continue };
         let end = position + batch.size() as u64;
-        if (*position == 0 || position / PREALLOCATED_BYTES != end / PREALLOCATED_BYTES)
-            && let Err(error) = segment.reserve(end..end + 2 * PREALLOCATED_BYTES)
-        {
+        let enters_new_block = *position == 0 || position / PREALLOCATED_BYTES != end / PREALLOCATED_BYTES;
+
+        // Two blocks, so that a whole one is still left when the log enters the next.
+        if enters_new_block && let Err(error) = segment.reserve(end..end + 2 * PREALLOCATED_BYTES) {
             tracing::debug!(%error, "failed to preallocate space for an internal topic");
         }
     }

@@ -18,7 +18,10 @@ use std::{
 
 use log_store::{LogStoreError, ReplicaId, Segment, Threshold, WalRecord, coverage};
 
-use super::faults::{Fatal, FatalOnPanic};
+use super::{
+    faults::{Fatal, FatalOnPanic},
+    round::DeferredRecord,
+};
 use crate::{lock, wait};
 
 /// For a batch of at least this size, the WAL may store only a pointer into the segment. The batch's WAL record is
@@ -39,13 +42,13 @@ const MIN_PLACED: Threshold<usize> = Threshold::new("large write", 200..=96 << 1
 const MIN_PLACED_FAST: Threshold<usize> = Threshold::new("large write", 200..=256 << 10);
 
 /// The durable write rate, in bytes per second, at which a disk counts as fast.
-const FAST: u64 = 500 << 20;
+const FAST_DISK_RATE: u64 = 500 << 20;
 
 /// Minimum size of a group commit for sampling disk throughput. Smaller ones are dominated by fsync latency.
 const MIN_SAMPLE_BYTES: u64 = 512 << 10;
 
 /// The number of group commits over which disk throughput is averaged.
-const AVERAGED: u64 = 16;
+const AVERAGED_ROUNDS: u64 = 16;
 
 /// A large group commit can write its batches only to their segments, and put pointers to them in the WAL. This is the
 /// minimum total size for that, in bytes. For smaller group commits, copying the batches into the WAL gives a
@@ -59,10 +62,23 @@ const MIN_NEXT_ROUND: Threshold<usize> = Threshold::new("large write", 200..=256
 /// Number of helper threads for segment fsyncs. They saved 20% in a microbenchmark with 32 files of 128 KiB each.
 const HELPERS: usize = 7;
 
+/// A segment that is worth an fsync of its own.
+pub(super) struct Candidate {
+    pub(super) replica: ReplicaId,
+    pub(super) segment: Arc<Segment>,
+}
+
+/// What one group commit adds to a segment.
+struct SegmentGrowth<'a> {
+    replica: ReplicaId,
+    segment: &'a Arc<Segment>,
+    bytes: usize,
+}
+
 /// The result of syncing a segment.
 pub(super) struct Synced {
     /// The segment's index in the list being synced.
-    pub(super) at: usize,
+    pub(super) index: usize,
     /// Whether WAL records may point into the segment: `false` if the segment's files are being removed.
     pub(super) stays: Result<bool, LogStoreError>,
     pub(super) took: Duration,
@@ -80,12 +96,14 @@ struct Syncs {
 impl Syncs {
     /// Syncs the next segment; `false` if there was none left.
     fn sync_next(&self) -> bool {
-        let at = self.next.fetch_add(1, Ordering::Relaxed);
-        let Some(segment) = self.segments.get(at) else { return false };
+        let index = self.next.fetch_add(1, Ordering::Relaxed);
+        let Some(segment) = self.segments.get(index) else { return false };
+
         let begun = Instant::now();
         let stays = segment.sync_placed();
+
         let mut synced = lock(&self.synced);
-        synced.push(Synced { at, stays, took: begun.elapsed() });
+        synced.push(Synced { index, stays, took: begun.elapsed() });
         if synced.len() == self.segments.len() {
             self.done.notify_one();
         }
@@ -98,7 +116,7 @@ impl Syncs {
 pub(super) struct SegmentSyncer {
     fatal: Fatal,
     /// Whether the previous group commit synced any segments.
-    placed: AtomicBool,
+    has_placed: AtomicBool,
     /// Moving average of durable write throughput, in bytes per second; 0 if unknown.
     rate: AtomicU64,
     helpers: OnceLock<Vec<Sender<Arc<Syncs>>>>,
@@ -106,7 +124,7 @@ pub(super) struct SegmentSyncer {
 
 impl SegmentSyncer {
     pub(super) fn new(fatal: Fatal) -> Self {
-        Self { fatal, placed: AtomicBool::new(false), rate: AtomicU64::new(0), helpers: OnceLock::new() }
+        Self { fatal, has_placed: AtomicBool::new(false), rate: AtomicU64::new(0), helpers: OnceLock::new() }
     }
 
     /// Updates the disk throughput estimate after a group commit. `bytes` includes batches that were written to their
@@ -115,10 +133,11 @@ impl SegmentSyncer {
         if bytes < MIN_SAMPLE_BYTES || took.is_zero() {
             return;
         }
+
         let rate = (bytes as f64 / took.as_secs_f64()) as u64;
         let averaged = match self.rate.load(Ordering::Relaxed) {
             0 => rate,
-            before => before - before / AVERAGED + rate / AVERAGED,
+            before => before - before / AVERAGED_ROUNDS + rate / AVERAGED_ROUNDS,
         };
         // No race: only one group commit is synced at a time.
         self.rate.store(averaged, Ordering::Relaxed);
@@ -126,43 +145,51 @@ impl SegmentSyncer {
 
     /// Whether the last group commit with large batches synced their segments.
     pub(super) fn has_placed(&self) -> bool {
-        self.placed.load(Ordering::Relaxed)
+        self.has_placed.load(Ordering::Relaxed)
     }
 
     /// The current threshold for writing pointers to the WAL. If a group commit adds at least this many bytes to a
     /// segment, the WAL stores pointers to those batches instead of copies.
     fn min_placed_bytes(&self) -> usize {
-        if self.rate.load(Ordering::Relaxed) >= FAST { MIN_PLACED_FAST.get() } else { MIN_PLACED.get() }
+        if self.rate.load(Ordering::Relaxed) >= FAST_DISK_RATE {
+            MIN_PLACED_FAST.get()
+        } else {
+            MIN_PLACED.get()
+        }
     }
 
     /// Chooses the segments to fsync, so that the WAL can store pointers to their batches instead of copies. A segment
-    /// qualifies if the next group commit adds enough bytes to it. `records` lists the WAL records that are not yet
-    /// encoded, each with the segment that holds its batch.
-    pub(super) fn choose(
-        &self,
-        records: &[(WalRecord, Option<Arc<Segment>>)],
-    ) -> Vec<(ReplicaId, Arc<Segment>)> {
-        let mut bytes: HashMap<*const Segment, (usize, (ReplicaId, &Arc<Segment>))> = HashMap::new();
-        for (record, segment) in records {
+    /// qualifies if the next group commit adds enough bytes to it.
+    pub(super) fn choose(&self, records: &[DeferredRecord]) -> Vec<Candidate> {
+        let mut by_segment: HashMap<*const Segment, SegmentGrowth<'_>> = HashMap::new();
+        for DeferredRecord { record, segment } in records {
             // Skip segments that hold many batches from crash recovery. Those batches must be rewritten before the
             // segment is fsynced, and the rewrite would stall the group commit.
-            if let (WalRecord::Batch { batch, .. }, Some(segment)) = (record, segment)
+            if let WalRecord::Batch { batch, .. } = record
+                && let Some(segment) = segment
                 && !segment.needs_rewrite()
             {
-                bytes.entry(Arc::as_ptr(segment)).or_insert((0, (record.replica(), segment))).0 +=
-                    batch.size();
+                let empty = SegmentGrowth { replica: record.replica(), segment, bytes: 0 };
+                by_segment.entry(Arc::as_ptr(segment)).or_insert(empty).bytes += batch.size();
             }
         }
-        let min_placed_bytes = self.min_placed_bytes();
-        bytes.retain(|_, (bytes, _)| *bytes >= min_placed_bytes);
-        let min = if self.placed.load(Ordering::Relaxed) { MIN_NEXT_ROUND.get() } else { MIN_ROUND.get() };
-        let is_enough = bytes.values().map(|(bytes, _)| bytes).sum::<usize>() >= min;
-        self.placed.store(is_enough, Ordering::Relaxed);
+
+        let min_segment_bytes = self.min_placed_bytes();
+        by_segment.retain(|_, growth| growth.bytes >= min_segment_bytes);
+
+        let min_total_bytes = if self.has_placed() { MIN_NEXT_ROUND.get() } else { MIN_ROUND.get() };
+        let total_bytes: usize = by_segment.values().map(|growth| growth.bytes).sum();
+        let is_enough = total_bytes >= min_total_bytes;
+        self.has_placed.store(is_enough, Ordering::Relaxed);
         if !is_enough {
             return Vec::new();
         }
+
         coverage::mark("batches bypass the write-ahead log");
-        bytes.into_values().map(|(_, (replica, segment))| (replica, Arc::clone(segment))).collect()
+        by_segment
+            .into_values()
+            .map(|growth| Candidate { replica: growth.replica, segment: Arc::clone(growth.segment) })
+            .collect()
     }
 
     /// Fsyncs the segments that a group commit's WAL records will point into.
@@ -171,13 +198,17 @@ impl SegmentSyncer {
     /// I/O errors, which are fatal like fsync errors (durability rule 6).
     pub(super) fn sync(&self, segments: &[Arc<Segment>]) -> Result<Vec<Synced>, LogStoreError> {
         // Start writeback of all segments, so that the disk works on the others while the first one is fsynced.
-        segments.iter().try_for_each(|segment| segment.start_write_back())?;
+        for segment in segments {
+            segment.start_write_back()?;
+        }
+
         let syncs = Arc::new(Syncs {
             segments: segments.to_vec(),
             next: AtomicUsize::new(0),
             synced: Mutex::default(),
             done: Condvar::new(),
         });
+
         // Sync one segment before starting the helpers. That sync also commits the file system's journal for all the
         // other segments. Each remaining sync then only has to flush the disk's cache, and the OS merges concurrent
         // flushes.
@@ -187,6 +218,7 @@ impl SegmentSyncer {
             _ = helper.send(Arc::clone(&syncs));
         }
         while syncs.sync_next() {}
+
         let mut synced = lock(&syncs.synced);
         while synced.len() < segments.len() {
             synced = wait(&syncs.done, synced);
@@ -196,23 +228,22 @@ impl SegmentSyncer {
 
     /// Starts the helper threads when first called. They exit when `self` is dropped.
     fn helpers(&self) -> &[Sender<Arc<Syncs>>] {
-        self.helpers.get_or_init(|| {
-            (0..HELPERS)
-                .filter_map(|number| {
-                    let (sender, receiver) = mpsc::channel::<Arc<Syncs>>();
-                    let panic_guard = FatalOnPanic(Arc::clone(&self.fatal));
-                    let run = move || {
-                        let _panic_guard = panic_guard;
-                        for syncs in receiver {
-                            while syncs.sync_next() {}
-                        }
-                    };
-                    let thread = std::thread::Builder::new().name(format!("segment-sync-{number}"));
-                    // if a thread cannot be started, there are fewer helpers
-                    thread.spawn(run).ok().map(|_| sender)
-                })
-                .collect()
-        })
+        self.helpers.get_or_init(|| (0..HELPERS).filter_map(|number| self.start_helper(number)).collect())
+    }
+
+    /// Returns `None` if the thread cannot be started. There are then fewer helpers.
+    fn start_helper(&self, number: usize) -> Option<Sender<Arc<Syncs>>> {
+        let (sender, receiver) = mpsc::channel::<Arc<Syncs>>();
+        let panic_guard = FatalOnPanic(Arc::clone(&self.fatal));
+        let run = move || {
+            let _panic_guard = panic_guard;
+            for syncs in receiver {
+                while syncs.sync_next() {}
+            }
+        };
+
+        std::thread::Builder::new().name(format!("segment-sync-{number}")).spawn(run).ok()?;
+        Some(sender)
     }
 }
 
@@ -232,11 +263,11 @@ mod tests {
         assert_eq!(syncer.min_placed_bytes(), MIN_PLACED_FAST.get(), "1 GiB/s");
         syncer.note_round(1 << 20, 100 * millisecond);
         assert_eq!(syncer.min_placed_bytes(), MIN_PLACED_FAST.get(), "one that waited");
-        for _ in 0..AVERAGED / 2 {
+        for _ in 0..AVERAGED_ROUNDS / 2 {
             syncer.note_round(1 << 20, 4 * millisecond);
         }
         assert_eq!(syncer.min_placed_bytes(), MIN_PLACED_FAST.get(), "not yet");
-        for _ in 0..2 * AVERAGED {
+        for _ in 0..2 * AVERAGED_ROUNDS {
             syncer.note_round(1 << 20, 4 * millisecond);
         }
         assert_eq!(syncer.min_placed_bytes(), MIN_PLACED.get(), "250 MiB/s");

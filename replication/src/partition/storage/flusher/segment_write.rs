@@ -35,8 +35,9 @@ impl Writes {
         Self { partition, writes: Vec::new(), result: None }
     }
 
-    pub(super) fn bytes(&self) -> usize {
-        self.writes.iter().map(write_bytes).sum()
+    /// The CPU time of the writes, as a number of bytes to copy.
+    fn cost(&self) -> usize {
+        self.writes.iter().map(write_bytes).sum::<usize>() + CALL_BYTES
     }
 
     fn write(&mut self, write_behind: &WriteBehind) {
@@ -46,15 +47,19 @@ impl Writes {
     }
 }
 
-/// Work for a helper, and the channel on which it returns the work.
-type Job = (Vec<Writes>, Sender<Vec<Writes>>);
+/// The part of a group commit's writes that one helper performs.
+struct Share {
+    groups: Vec<Writes>,
+    /// Returns `groups` with their results.
+    done: Sender<Vec<Writes>>,
+}
 
 pub(super) struct SegmentWriter {
     threads: usize,
     write_behind: Arc<WriteBehind>,
     fatal: Fatal,
     /// Started on first use. They exit when `self` is dropped.
-    helpers: OnceLock<Vec<Sender<Job>>>,
+    helpers: OnceLock<Vec<Sender<Share>>>,
 }
 
 impl SegmentWriter {
@@ -64,53 +69,70 @@ impl SegmentWriter {
     }
 
     /// Performs all writes. Returns them with their results, in the same order.
-    pub(super) fn write(&self, mut all: Vec<Writes>) -> Vec<Writes> {
-        let cost = |writes: &Writes| writes.bytes() + CALL_BYTES;
-        let total: usize = all.iter().map(cost).sum();
-        let threads = self.threads.min(all.len()).min(total / SHARE_BYTES.get());
+    pub(super) fn write(&self, mut groups: Vec<Writes>) -> Vec<Writes> {
+        let total_cost: usize = groups.iter().map(Writes::cost).sum();
+        let threads = self.threads.min(groups.len()).min(total_cost / SHARE_BYTES.get());
+
         let mut results = Vec::new();
         if threads > 1 {
             for helper in self.helpers().iter().take(threads - 1) {
-                let mut taken = 0;
-                let count = all.iter().rev().take_while(|writes| {
-                    let wants_more = taken < total / threads;
-                    taken += cost(writes);
-                    wants_more
-                });
-                let share = all.split_off(all.len() - count.count());
-                let (sender, result) = mpsc::channel();
+                let share = split_off_share(&mut groups, total_cost / threads);
+                let (done, result) = mpsc::channel();
+                if share.is_empty() {
+                    continue;
+                }
+
                 // A helper exits only by a panic, which is fatal.
-                if !share.is_empty() && helper.send((share, sender)).is_ok() {
+                let sent = helper.send(Share { groups: share, done });
+                if sent.is_ok() {
                     results.push(result);
                 }
             }
         }
-        all.iter_mut().for_each(|it| it.write(&self.write_behind));
-        for result in results.into_iter().rev() {
-            all.extend(result.recv().expect("a segment writer panicked"));
+
+        for group in &mut groups {
+            group.write(&self.write_behind);
         }
-        all
+
+        // The shares were taken from the end, so the last one comes first.
+        for result in results.into_iter().rev() {
+            groups.extend(result.recv().expect("a segment writer panicked"));
+        }
+        groups
     }
 
-    fn helpers(&self) -> &[Sender<Job>] {
-        let start = |number| {
-            let (sender, jobs) = mpsc::channel::<Job>();
-            let panic_guard = FatalOnPanic(Arc::clone(&self.fatal));
-            let write_behind = Arc::clone(&self.write_behind);
-            let run = move || {
-                let _panic_guard = panic_guard;
-                for (mut share, result) in jobs {
-                    share.iter_mut().for_each(|it| it.write(&write_behind));
-                    _ = result.send(share);
-                }
-            };
-            // If a thread cannot be started, there are fewer helpers.
-            std::thread::Builder::new()
-                .name(format!("segment-write-{number}"))
-                .spawn(run)
-                .ok()
-                .map(|_| sender)
-        };
-        self.helpers.get_or_init(|| (1..self.threads).filter_map(start).collect())
+    fn helpers(&self) -> &[Sender<Share>] {
+        self.helpers
+            .get_or_init(|| (1..self.threads).filter_map(|number| self.start_helper(number)).collect())
     }
+
+    /// Returns `None` if the thread cannot be started. There are then fewer helpers.
+    fn start_helper(&self, number: usize) -> Option<Sender<Share>> {
+        let (sender, shares) = mpsc::channel();
+        let panic_guard = FatalOnPanic(Arc::clone(&self.fatal));
+        let write_behind = Arc::clone(&self.write_behind);
+        let run = move || {
+            let _panic_guard = panic_guard;
+            for Share { mut groups, done } in shares {
+                for group in &mut groups {
+                    group.write(&write_behind);
+                }
+                _ = done.send(groups);
+            }
+        };
+
+        std::thread::Builder::new().name(format!("segment-write-{number}")).spawn(run).ok()?;
+        Some(sender)
+    }
+}
+
+/// Takes groups from the end until they cost at least `min_cost`, or none is left.
+fn split_off_share(groups: &mut Vec<Writes>, min_cost: usize) -> Vec<Writes> {
+    let mut start = groups.len();
+    let mut cost = 0;
+    while start > 0 && cost < min_cost {
+        start -= 1;
+        cost += groups[start].cost();
+    }
+    groups.split_off(start)
 }

@@ -6,22 +6,21 @@ use std::{
 };
 
 use super::{Durable, Flusher, Mutation, round::Round};
-use crate::tasks;
-use crate::{lock, tests::cluster::rare::is_in_lockstep};
+use crate::{lock, partition::storage::background::Urgency, tasks, tests::cluster::rare::is_in_lockstep};
 
 impl Flusher {
     /// Writes a checkpoint that covers the whole WAL. This call blocks, because the thread that writes checkpoints does
     /// not run on virtual time.
     pub(crate) fn checkpoint_now(self: &Arc<Self>) {
-        let mut durable = self.checkpointed(lock(&self.durable));
-        self.begin_checkpoint(&mut durable, true);
-        drop(self.checkpointed(durable));
+        let mut durable = self.wait_for_checkpoint(lock(&self.durable));
+        self.begin_checkpoint(&mut durable, Urgency::Expedited);
+        drop(self.wait_for_checkpoint(durable));
     }
 
     /// In a simulation that runs in lockstep, waits for a checkpoint that has just begun.
     pub(super) fn keep_in_lockstep<'a>(&'a self, durable: MutexGuard<'a, Durable>) {
         if is_in_lockstep() {
-            drop(self.checkpointed(durable));
+            drop(self.wait_for_checkpoint(durable));
         }
     }
 
@@ -46,6 +45,7 @@ impl Flusher {
         tasks::spawn(Arc::clone(&self.write_behind).simulate());
         tasks::spawn(Arc::clone(self).simulate_cache_writer());
         tasks::spawn(Arc::clone(self).simulate_cache_syncer());
+
         let this = Arc::clone(self);
         tasks::spawn(async move {
             let mut round = Round::new(lock(&this.durable).wal.builder());
@@ -56,6 +56,7 @@ impl Flusher {
                     this.queue.arrived.notified().await;
                     continue;
                 };
+
                 if this.faults.mutation == Mutation::AckBeforeSync {
                     this.respond(&mut round);
                 }
@@ -63,6 +64,7 @@ impl Flusher {
                 if this.queue.is_ended() {
                     return;
                 }
+
                 if let Err(error) = this.sync(&mut round) {
                     this.queue.end();
                     return (this.faults.fatal)(&error);

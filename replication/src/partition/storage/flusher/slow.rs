@@ -19,7 +19,12 @@ const NOTABLE: Duration = Duration::from_millis(1);
 #[derive(Default)]
 pub(super) struct Steps {
     begun: Option<Instant>,
-    times: Vec<(&'static str, Duration)>,
+    times: Vec<StepTime>,
+}
+
+struct StepTime {
+    name: &'static str,
+    time: Duration,
 }
 
 impl Steps {
@@ -36,20 +41,20 @@ impl Steps {
     }
 
     fn add(&mut self, step: &'static str, time: Duration) {
-        match self.times.iter_mut().find(|(name, _)| *name == step) {
-            Some((_, total)) => *total += time,
-            None => self.times.push((step, time)),
+        match self.times.iter_mut().find(|known| known.name == step) {
+            Some(known) => known.time += time,
+            None => self.times.push(StepTime { name: step, time }),
         }
     }
 
     /// The notable steps, the longest first.
     fn describe(&mut self) -> String {
-        self.times.sort_by_key(|(_, time)| std::cmp::Reverse(*time));
+        self.times.sort_by_key(|step| std::cmp::Reverse(step.time));
 
         let mut text = String::new();
-        for (step, time) in self.times.iter().filter(|(_, time)| *time >= NOTABLE) {
+        for StepTime { name, time } in self.times.iter().filter(|step| step.time >= NOTABLE) {
             let separator = if text.is_empty() { "" } else { ", " };
-            _ = write!(text, "{separator}{} ms for {step}", time.as_millis());
+            _ = write!(text, "{separator}{} ms for {name}", time.as_millis());
         }
         text
     }
@@ -76,7 +81,7 @@ impl SlowWrites {
     }
 
     fn line(&self, what: &str, steps: &mut Steps, now: Instant) -> Option<String> {
-        let total: Duration = steps.times.iter().map(|(_, time)| *time).sum();
+        let total: Duration = steps.times.iter().map(|step| step.time).sum();
         if total <= SLOW {
             return None;
         }

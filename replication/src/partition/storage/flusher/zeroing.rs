@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{Durable, Flusher};
-use crate::lock;
+use crate::{lock, partition::storage::background::Urgency};
 
 /// Pause after each wiped chunk, to let WAL writes proceed.
 const WIPE_PAUSE: Duration = Duration::from_millis(5);
@@ -18,18 +18,25 @@ impl Flusher {
         if !lock(&self.durable).wal.needs_wiping() {
             return;
         }
+
         // A checkpoint that is already running may not cover the latest records. Wait for it to finish, then start a
         // new checkpoint.
-        let Some(mut durable) = self.between_checkpoints().filter(|durable| self.may_checkpoint(durable))
-        else {
+        let Some(mut durable) = self.between_checkpoints() else { return };
+        if !self.may_checkpoint(&durable) {
             return;
-        };
-        self.begin_checkpoint(&mut durable, false);
+        }
+        self.begin_checkpoint(&mut durable, Urgency::Normal);
         drop(durable);
-        let pieces = self.between_checkpoints().map_or(0, |durable| durable.wal.pieces());
-        for _ in 0..pieces {
+
+        let chunks = self.between_checkpoints().map_or(0, |durable| durable.wal.pieces());
+        for _ in 0..chunks {
             let mut durable = lock(&self.durable);
-            if self.is_ending() || !wipe_chunk(&mut durable) {
+            if self.is_ending() {
+                return;
+            }
+
+            let has_more = wipe_chunk(&mut durable);
+            if !has_more {
                 return;
             }
             drop(durable);
@@ -42,9 +49,13 @@ impl Flusher {
     fn between_checkpoints(&self) -> Option<MutexGuard<'_, Durable>> {
         loop {
             let durable = lock(&self.durable);
-            if self.is_ending() || !durable.checkpointing {
-                return Some(durable).filter(|_| !self.is_ending());
+            if self.is_ending() {
+                return None;
             }
+            if !durable.checkpointing {
+                return Some(durable);
+            }
+
             drop(durable);
             thread::sleep(WIPE_PAUSE);
         }

@@ -51,7 +51,9 @@ impl Flusher {
         let mut segments: Vec<_> = switches.iter().filter_map(|switch| switch.segment.clone()).collect();
         let mut must_sync = Vec::new();
         for tail in &mut tails {
-            let is_copied = tail.bytes() < LARGE_TAIL_BYTES.get() && tail.copy_batches().is_ok();
+            // A small tail that cannot be read is synced like a large one.
+            let is_small = tail.bytes() < LARGE_TAIL_BYTES.get();
+            let is_copied = is_small && tail.copy_batches().is_ok();
             if !is_copied {
                 segments.push(Arc::clone(&tail.segment));
             }
@@ -62,7 +64,8 @@ impl Flusher {
             Ok(synced) => synced,
             Err(error) => {
                 self.queue.end();
-                return (self.faults.fatal)(&error);
+                (self.faults.fatal)(&error);
+                return;
             }
         };
 
@@ -73,10 +76,11 @@ impl Flusher {
                 self.queue_tail(tail, syncing.clone());
             }
         }
+
         for Switch { partition, caching, done, .. } in switches {
             let record = WalRecord::Caching { replica: partition.replica(), caching };
-            self.queue
-                .push(Work::record(record, AfterDurable::Signal(done)).of_lane(partition.lane().number()));
+            let lane = partition.lane().number();
+            self.queue.push(Work::record(record, AfterDurable::Signal(done)).of_lane(lane));
         }
         self.queue.submit();
     }
@@ -100,6 +104,7 @@ impl Flusher {
         synced
     }
 
+    /// Queues a tail's WAL records. Once the last one is durable, its partition is told, and `syncing` is dropped.
     fn queue_tail(&self, tail: Tail, syncing: Option<Arc<Syncing>>) {
         let Tail { partition, mut records, last, next_offset, .. } = tail;
         let Some(last_record) = records.pop() else { return };
@@ -127,7 +132,8 @@ impl Tail {
 
         for record in &mut self.records {
             if let WalRecord::Placed { replica, index, segment, position, head } = *record {
-                let records = bytes.split_to(BatchHeader::decode(&head).size()).split_off(HEADER_BYTES);
+                let batch_bytes = BatchHeader::decode(&head).size();
+                let records = bytes.split_to(batch_bytes).split_off(HEADER_BYTES);
                 *record = WalRecord::Batch {
                     replica,
                     index,

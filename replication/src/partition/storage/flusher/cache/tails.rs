@@ -42,6 +42,7 @@ pub(super) struct Tail {
     pub(super) last: LogId,
     pub(super) next_offset: i64,
     first_offset: i64,
+    /// The tail's share of `MAX_BYTES`.
     counted_bytes: u64,
     /// When half of `flush.ms` is over. From then on, the tail joins the sync of any other.
     ripe_at: Instant,
@@ -71,7 +72,7 @@ struct State {
 }
 
 impl State {
-    /// Returns whether the next sync is now due earlier.
+    /// Lets the next sync begin at `at` or before. Returns whether it is now due earlier.
     fn make_due(&mut self, at: Instant) -> bool {
         let is_earlier = self.due_at.is_none_or(|due_at| at < due_at);
         if is_earlier {
@@ -142,7 +143,9 @@ impl Tails {
         tail.last = *last;
         tail.next_offset = *next_offset;
         tail.counted_bytes += counted_bytes;
-        if policy.records.is_some_and(|records| tail.next_offset.abs_diff(tail.first_offset) >= records) {
+
+        let unsynced_records = tail.next_offset.abs_diff(tail.first_offset);
+        if policy.records.is_some_and(|max_records| unsynced_records >= max_records) {
             tail.make_due(now);
         }
 
@@ -150,7 +153,9 @@ impl Tails {
         state.counted_bytes += counted_bytes;
         let is_full = state.counted_bytes >= MAX_BYTES.get();
         test_hook! { if planted::has(Bug::TailNeverDue) { return; } }
-        if state.make_due(if is_full { now.min(due_at) } else { due_at }) {
+
+        let is_earlier = state.make_due(if is_full { now.min(due_at) } else { due_at });
+        if is_earlier {
             drop(state);
             self.wake_all();
         }
@@ -200,6 +205,7 @@ impl Tails {
         false
     }
 
+    /// `None` while a sync is running, or if nothing waits for one.
     fn time_until_due(state: &State) -> Option<Duration> {
         if state.syncing_since.is_some() {
             return None;
@@ -231,12 +237,9 @@ impl Tails {
 
         let mut switches = std::mem::take(&mut state.switches);
         for partition in std::mem::take(&mut state.caching).into_values() {
-            switches.push(Switch {
-                partition,
-                caching: Caching::Off,
-                segment: None,
-                done: oneshot::channel().0,
-            });
+            // Nobody waits for these switches.
+            let (done, _) = oneshot::channel();
+            switches.push(Switch { partition, caching: Caching::Off, segment: None, done });
         }
         Due { tails, switches }
     }
