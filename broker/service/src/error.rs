@@ -7,7 +7,10 @@ use alluvium_protocol::{ErrorCode, Str};
 pub use append::AppendError;
 pub use codes::HasErrorCode;
 use consumer_groups::GroupError;
-use replication::{ReplicationError, metadata::MetadataError};
+use replication::{
+    ReplicationError,
+    metadata::{InvalidChange, MetadataError},
+};
 
 /// The error for a failed request, or for one item in a request.
 #[derive(Clone, Debug)]
@@ -73,6 +76,12 @@ macro_rules! from_errors {
     )*};
 }
 from_errors!(GroupError, MetadataError);
+
+impl From<InvalidChange> for ServiceError {
+    fn from(error: InvalidChange) -> Self {
+        MetadataError::from(error).into()
+    }
+}
 
 impl From<ReplicationError> for ServiceError {
     fn from(error: ReplicationError) -> Self {

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use imbl::OrdMap;
 use uuid::Uuid;
 
-use super::{MetadataError, image::set_or_remove};
+use super::{InvalidChange, image::set_or_remove};
 
 pub const MAX_ENTRY_BYTES: usize = 6 << 10;
 const MAX_ENTRIES_PER_TOPIC: usize = 1000;
@@ -42,7 +42,7 @@ impl Catalog {
     }
 
     /// Checks that the catalog has room for an entry.
-    pub(crate) fn check_limits(&self, topic: Uuid, name: &str, value: &Bytes) -> Result<(), MetadataError> {
+    pub(crate) fn check_limits(&self, topic: Uuid, name: &str, value: &Bytes) -> Result<(), InvalidChange> {
         let is_new = self.get(topic, name).is_none();
         let reason = if name.len() + value.len() > MAX_ENTRY_BYTES {
             format!("a catalog entry has at most {MAX_ENTRY_BYTES} bytes")
@@ -53,6 +53,6 @@ impl Catalog {
         } else {
             return Ok(());
         };
-        Err(MetadataError::Limit(reason))
+        Err(InvalidChange::Limit(reason))
     }
 }

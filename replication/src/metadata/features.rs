@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use super::MetadataError;
+use super::InvalidChange;
 
 /// Levels by feature name. A missing feature has level 0 (disabled).
 pub type Levels = BTreeMap<String, i16>;
@@ -70,7 +70,7 @@ pub const TIER: &str = "tier.version";
 /// Enables the topic setting `write.caching`, and the WAL record that marks a replica with unsynced batches.
 pub const WRITE_CACHING: &str = "write.caching.version";
 
-/// The text with which the message of `MetadataError::FeatureUnconfirmed` ends. If the controller runs an older
+/// The text with which the message of `InvalidChange::FeatureUnconfirmed` ends. If the controller runs an older
 /// version, other nodes can recognize that error only by this text.
 pub const SILENT: &str = "which does not answer";
 
@@ -197,7 +197,7 @@ impl FeatureLevels {
         &self,
         change: &FeatureChange,
         nodes: &BTreeMap<i32, Option<Levels>>,
-    ) -> Result<Levels, MetadataError> {
+    ) -> Result<Levels, InvalidChange> {
         let Some(feature) = FEATURES.iter().find(|feature| feature.name == change.name) else {
             return Err(change.invalid("there is no such feature"));
         };
@@ -228,11 +228,11 @@ impl FeatureLevels {
 
 impl FeatureChange {
     /// Fails unless every node is known to support the new level.
-    fn require_support(&self, nodes: &BTreeMap<i32, Option<Levels>>) -> Result<(), MetadataError> {
+    fn require_support(&self, nodes: &BTreeMap<i32, Option<Levels>>) -> Result<(), InvalidChange> {
         for (node, supported) in nodes {
             let Some(supported) = supported else {
                 let reason = format!("cannot determine the levels supported by node {node}, {SILENT}");
-                return Err(MetadataError::FeatureUnconfirmed(self.error_message(&reason)));
+                return Err(InvalidChange::FeatureUnconfirmed(self.error_message(&reason)));
             };
 
             let newest = supported.get(&self.name).copied().unwrap_or(0);
@@ -245,8 +245,8 @@ impl FeatureChange {
         Ok(())
     }
 
-    fn invalid(&self, reason: &str) -> MetadataError {
-        MetadataError::Feature(self.error_message(reason))
+    fn invalid(&self, reason: &str) -> InvalidChange {
+        InvalidChange::Feature(self.error_message(reason))
     }
 
     fn error_message(&self, reason: &str) -> String {

@@ -5,19 +5,20 @@ use std::sync::Arc;
 use bytes::Bytes;
 use log_store::{Log, LogSlice, RecordBatch, batch::compression::RecordDecompressor, log::Waiting};
 
-use super::{METADATA_TOPIC, MetadataImage, MetadataRecord, READ_CHUNK_BYTES};
-use crate::ReplicationError;
+use super::{METADATA_TOPIC, MetadataImage, MetadataRecord, READ_CHUNK_BYTES, UnreadableLog};
 
 impl MetadataImage {
     /// Builds an image from a metadata log before its Raft group is opened.
     ///
     /// # Errors
     /// The log cannot be read, or has records that this version does not know.
-    pub(crate) fn of(log: &Log) -> Result<Self, ReplicationError> {
+    pub(crate) fn of(log: &Log) -> Result<Self, UnreadableLog> {
         let mut image = Self { next_offset: log.log_start(), ..Self::default() };
         let end = log.next_offset();
         while image.next_offset < end {
-            let read = log.read(image.next_offset, READ_CHUNK_BYTES.get(), true, end, Waiting::ForDisk)?;
+            let read = log
+                .read(image.next_offset, READ_CHUNK_BYTES.get(), true, end, Waiting::ForDisk)
+                .map_err(|error| UnreadableLog { reason: error.to_string() })?;
             if read.slices.is_empty() {
                 break;
             }
@@ -36,7 +37,7 @@ impl MetadataImage {
     }
 
     /// Applies the batches that a read of the log has returned.
-    pub(crate) fn apply_slices(&mut self, slices: Vec<LogSlice>) -> Result<(), ReplicationError> {
+    pub(crate) fn apply_slices(&mut self, slices: Vec<LogSlice>) -> Result<(), UnreadableLog> {
         // A batch that is still in memory spans two slices, so concatenate the slices before parsing.
         let parts = slices.into_iter().map(slice_bytes).collect::<Result<Vec<_>, _>>()?;
         let mut bytes = match <[Bytes; 1]>::try_from(parts) {
@@ -55,7 +56,7 @@ impl MetadataImage {
     }
 
     /// Applies those records of a batch that the image does not have yet.
-    pub(crate) fn apply_batch(&mut self, batch: &RecordBatch) -> Result<(), ReplicationError> {
+    pub(crate) fn apply_batch(&mut self, batch: &RecordBatch) -> Result<(), UnreadableLog> {
         if batch.next_offset() <= self.next_offset {
             return Ok(());
         }
@@ -76,7 +77,7 @@ impl MetadataImage {
 }
 
 /// Returns a slice's bytes. Reads them from the file if they are not in memory.
-pub(crate) fn slice_bytes(slice: LogSlice) -> Result<Bytes, ReplicationError> {
+pub(crate) fn slice_bytes(slice: LogSlice) -> Result<Bytes, UnreadableLog> {
     match slice {
         LogSlice::Bytes(bytes) | LogSlice::Mapped(bytes) => Ok(bytes),
         LogSlice::File { file, position, len } => {
@@ -87,6 +88,6 @@ pub(crate) fn slice_bytes(slice: LogSlice) -> Result<Bytes, ReplicationError> {
     }
 }
 
-fn unreadable(error: impl std::fmt::Display) -> ReplicationError {
-    ReplicationError::Storage(format!("{METADATA_TOPIC}-0: {error}"))
+fn unreadable(error: impl std::fmt::Display) -> UnreadableLog {
+    UnreadableLog { reason: format!("{METADATA_TOPIC}-0: {error}") }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use log_store::ReplicaId;
 
 use super::{
-    MetadataError, MetadataImage, STANDARD_REPLICATION_FACTOR, TopicInfo, WIDE_REPLICATION_FACTOR,
+    InvalidChange, MetadataImage, STANDARD_REPLICATION_FACTOR, TopicInfo, WIDE_REPLICATION_FACTOR,
     node_settings::NodeState,
 };
 
@@ -50,11 +50,11 @@ impl MetadataImage {
     /// three replicas.
     ///
     /// # Errors
-    /// `MetadataError::Limit` if too few nodes would remain.
-    pub fn may_leave(&self, node: i32, internal_topics: &[&str]) -> Result<(), MetadataError> {
+    /// `InvalidChange::Limit` if too few nodes would remain.
+    pub fn may_leave(&self, node: i32, internal_topics: &[&str]) -> Result<(), InvalidChange> {
         let remaining = self.eligible_nodes().into_iter().filter(|other| *other != node).count();
         if remaining == 0 {
-            return Err(MetadataError::Limit("no other node would be left".to_owned()));
+            return Err(InvalidChange::Limit("no other node would be left".to_owned()));
         }
 
         for topic in self.topics.values() {
@@ -62,7 +62,7 @@ impl MetadataImage {
             let can_shrink =
                 remaining >= STANDARD_REPLICATION_FACTOR && internal_topics.contains(&&*topic.name);
             if factor > remaining && !can_shrink {
-                return Err(MetadataError::Limit(format!(
+                return Err(InvalidChange::Limit(format!(
                     "topic '{}' has {factor} replicas, and {remaining} nodes would be left: add a node first, or give the topic fewer replicas",
                     topic.name
                 )));

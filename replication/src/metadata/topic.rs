@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, ops::Range, sync::Arc};
 use log_store::{ReplicaId, config::DELETION_PROTECTION};
 use uuid::Uuid;
 
-use super::{Configs, MetadataError};
+use super::{Configs, InvalidChange};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicInfo {
@@ -202,9 +202,9 @@ impl TopicInfo {
     }
 
     /// Fails if the topic is protected against deletion and trimming.
-    pub fn require_unprotected(&self) -> Result<(), MetadataError> {
+    pub fn require_unprotected(&self) -> Result<(), InvalidChange> {
         if self.is_enabled(DELETION_PROTECTION) {
-            return Err(MetadataError::Protected(self.name.to_string()));
+            return Err(InvalidChange::Protected(self.name.to_string()));
         }
         Ok(())
     }
