@@ -18,7 +18,7 @@
 //! | modules, from the bottom up | contents |
 //! | --- | --- |
 //! | [`workers`], `net` | the threads that run the partitions; TCP and TLS |
-//! | [`metadata`], `appends`, [`raft`] | replicated cluster state; producer state and append results; Raft's types |
+//! | [`metadata`], `appends`, [`raft`] | replicated cluster state, from the crate `metadata`; producer state and append results; Raft's types |
 //! | [`bucket`], `archive` | the object store of tiered storage; its objects and their cache |
 //! | [`partition`] | local replicas: appends, reads, group commit |
 //! | `peers` | connections between nodes |

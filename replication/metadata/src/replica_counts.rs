@@ -85,7 +85,7 @@ impl TopicInfo {
 
     /// Whether a reassignment is adding this replica to a partition that does not depend on it yet (KIP-352). That
     /// excludes the replacement of a lost replica, also after a recovery, and automatic growth to three replicas.
-    pub(crate) fn is_planned_addition(&self, partition: i32, replica: ReplicaId) -> bool {
+    pub fn is_planned_addition(&self, partition: i32, replica: ReplicaId) -> bool {
         let moves = &self.moves;
         if !moves.is_adding(replica) || moves.replacements.contains(&replica) {
             return false;

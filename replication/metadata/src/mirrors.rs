@@ -1,16 +1,11 @@
 //! The stored state of mirrors: keys and values whose contents the broker defines.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::{Configs, MetadataError, MetadataImage};
+use super::Configs;
 
 pub type MirrorEntries = imbl::OrdMap<String, Bytes>;
-
-/// Derives a change from the controller's current image.
-pub type MirrorPlan = Box<dyn FnOnce(&Arc<MetadataImage>) -> Result<MirrorEdits, MetadataError> + Send>;
 
 #[derive(Debug, Default)]
 pub struct MirrorEdits {

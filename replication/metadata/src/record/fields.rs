@@ -5,7 +5,7 @@ use std::io;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use uuid::Uuid;
 
-use crate::metadata::Configs;
+use crate::Configs;
 
 /// The length prefix of a string or a list, and so the size of an empty one.
 pub(super) const LENGTH_BYTES: usize = size_of::<u32>();

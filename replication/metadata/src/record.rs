@@ -74,7 +74,7 @@ use super::{
 /// A placeholder directory ID that stands for all lost nodes that the surviving node does not know about. The `Gone`
 /// record for this ID holds a metadata replica ID. The record fences every unregistered data directory that has a lower
 /// metadata replica ID.
-pub(crate) const UNKNOWN_DIRECTORIES: Uuid = Uuid::max();
+pub const UNKNOWN_DIRECTORIES: Uuid = Uuid::max();
 
 /// The broker ID that encodes cluster-wide configs.
 const ALL_BROKERS: i32 = -1;
@@ -113,7 +113,7 @@ mod kind {
 
 /// A record of the metadata log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum MetadataRecord {
+pub enum MetadataRecord {
     /// The cluster's id.
     Cluster { id: String },
     /// Registers or updates a broker.
@@ -150,7 +150,7 @@ pub(crate) enum MetadataRecord {
 
 impl MetadataRecord {
     /// One batch with all these records.
-    pub(crate) fn batch(records: &[Self], now_ms: i64) -> RecordBatch {
+    pub fn batch(records: &[Self], now_ms: i64) -> RecordBatch {
         let mut batch = BatchBuilder::default();
         for record in records {
             batch.append(now_ms, None, Some(&record.encode()), &[]);
@@ -159,7 +159,7 @@ impl MetadataRecord {
     }
 
     /// Splits records into groups that each fit into one batch, even with the smallest write-ahead log files.
-    pub(crate) fn chunks(mut records: &[Self]) -> impl Iterator<Item = &[Self]> {
+    pub fn chunks(mut records: &[Self]) -> impl Iterator<Item = &[Self]> {
         std::iter::from_fn(move || {
             let mut count = 0;
             let mut bytes = 0;
@@ -207,7 +207,7 @@ impl MetadataRecord {
         }
     }
 
-    pub(crate) fn encode(&self) -> BytesMut {
+    pub fn encode(&self) -> BytesMut {
         let version = self.version();
         let mut out = BytesMut::with_capacity(128);
         out.put_u16(self.kind());
@@ -259,7 +259,7 @@ impl MetadataRecord {
         out
     }
 
-    pub(crate) fn decode(mut bytes: &[u8]) -> io::Result<Self> {
+    pub fn decode(mut bytes: &[u8]) -> io::Result<Self> {
         let kind = bytes.try_get_u16()?;
         let version = bytes.try_get_u16()?;
         let record = Self::decode_body(&mut bytes, kind, version)?;

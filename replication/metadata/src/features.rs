@@ -173,7 +173,7 @@ pub enum Cause {
 }
 
 /// The highest levels that this version supports.
-pub(crate) fn known() -> Levels {
+pub fn known() -> Levels {
     FEATURES.iter().map(|feature| (feature.name.to_owned(), feature.newest)).collect()
 }
 
@@ -185,7 +185,7 @@ impl FeatureLevels {
 
     /// The name and finalized level of the first feature that a node cannot support. `known` holds the highest level
     /// that the node supports for each feature.
-    pub(crate) fn unknown_to(&self, known: &Levels) -> Option<(&str, i16)> {
+    pub fn unknown_to(&self, known: &Levels) -> Option<(&str, i16)> {
         let is_known = |name: &str, level: i16| known.get(name).is_some_and(|newest| *newest >= level);
         let mut levels = self.levels.iter().map(|(name, level)| (name.as_str(), *level));
         levels.find(|(name, level)| !is_known(name, *level))
@@ -193,7 +193,7 @@ impl FeatureLevels {
 
     /// Validates a feature change and returns the new feature levels. `nodes` holds the levels that each node supports.
     /// The value is `None` for a node with which there has been no handshake.
-    pub(crate) fn changed(
+    pub fn changed(
         &self,
         change: &FeatureChange,
         nodes: &BTreeMap<i32, Option<Levels>>,

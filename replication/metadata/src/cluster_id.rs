@@ -10,16 +10,16 @@ use uuid::Uuid;
 const RANDOM_CHARACTERS: usize = 16;
 
 /// A new ID that [`follows`] `former`.
-pub(crate) fn following(former: &str, random: u128) -> String {
+pub fn following(former: &str, random: u128) -> String {
     with_checksum(former, &kafka_uuid(Uuid::from_u128(random))[..RANDOM_CHARACTERS])
 }
 
-pub(crate) fn follows(id: &str, former: &str) -> bool {
+pub fn follows(id: &str, former: &str) -> bool {
     id.get(..RANDOM_CHARACTERS).is_some_and(|random| with_checksum(former, random) == id)
 }
 
 /// Whether these are one cluster's IDs before and after the change, in either order.
-pub(crate) fn are_consecutive(one: &str, other: &str) -> bool {
+pub fn are_consecutive(one: &str, other: &str) -> bool {
     follows(one, other) || follows(other, one)
 }
 

@@ -8,7 +8,7 @@ use log_store::ReplicaId;
 use super::fields::{
     LENGTH_BYTES, get_configs, get_list, get_text, get_uuid, malformed, put_configs, put_text,
 };
-use crate::metadata::{
+use crate::{
     Moves, TopicInfo,
     delta::{Assignment, TopicDelta},
 };

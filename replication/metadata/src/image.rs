@@ -27,19 +27,19 @@ pub struct MetadataImage {
     pub topics: OrdMap<Arc<str>, Arc<TopicInfo>>,
     /// Topics by id.
     pub topics_by_id: OrdMap<Uuid, Arc<TopicInfo>>,
-    pub(crate) deleted_topics: Tombstones,
+    pub deleted_topics: Tombstones,
     /// Dynamic broker configs by node ID; the key `None` holds the cluster-wide defaults.
-    pub(crate) broker_configs: OrdMap<Option<i32>, Configs>,
+    pub broker_configs: OrdMap<Option<i32>, Configs>,
     /// For collision checks: topic names that contain `.` or `_`, keyed by the name with each `.` replaced by `_`.
-    pub(crate) by_plain_name: OrdMap<String, Arc<str>>,
+    pub by_plain_name: OrdMap<String, Arc<str>>,
     /// The number of replicas on each node that has any.
-    pub(crate) replica_counts: OrdMap<i32, u64>,
+    pub replica_counts: OrdMap<i32, u64>,
     /// The number of replica IDs allocated so far.
-    pub(crate) allocated_replica_ids: u64,
+    pub allocated_replica_ids: u64,
     /// The first unallocated producer ID.
-    pub(crate) next_producer_id: i64,
+    pub next_producer_id: i64,
     /// Decommissioned data directories, which may never rejoin.
-    pub(crate) gone: OrdMap<Uuid, Gone>,
+    pub gone: OrdMap<Uuid, Gone>,
     /// The finalized feature levels.
     pub features: Arc<FeatureLevels>,
     /// Users, ACLs and quotas.
@@ -54,7 +54,7 @@ pub struct MetadataImage {
     pub next_offset: i64,
     /// This node's static values for dynamic settings. They are not replicated, and apply where no dynamic value is
     /// set.
-    pub(crate) static_settings: Arc<Configs>,
+    pub static_settings: Arc<Configs>,
 }
 
 /// The topic name as it appears in metrics, with each `.` replaced by `_`. Returns `None` if the name contains neither
@@ -91,7 +91,8 @@ impl MetadataImage {
         }
 
         LogConfig::from_settings(&configs, static_defaults).unwrap_or_else(|error| {
-            tracing::warn!(%error, "ignoring invalid dynamic broker settings");
+            // Users name this target in `log.level`.
+            tracing::warn!(target: "replication::metadata", %error, "ignoring invalid dynamic broker settings");
             static_defaults.clone()
         })
     }
@@ -101,12 +102,12 @@ impl MetadataImage {
         Self { broker_configs: self.broker_configs.update(broker, configs), ..self.clone() }
     }
 
-    pub(crate) fn peer(&self, node: i32) -> Option<&PeerInfo> {
+    pub fn peer(&self, node: i32) -> Option<&PeerInfo> {
         self.brokers.get(&node)?.peer.as_ref()
     }
 
     /// The broker that has this replica of the metadata log.
-    pub(crate) fn broker_of_metadata_replica(&self, replica: ReplicaId) -> Option<&BrokerInfo> {
+    pub fn broker_of_metadata_replica(&self, replica: ReplicaId) -> Option<&BrokerInfo> {
         self.brokers.values().find(|broker| broker.peer.as_ref().is_some_and(|peer| peer.replica == replica))
     }
 
@@ -116,22 +117,22 @@ impl MetadataImage {
     }
 
     /// The first unallocated replica ID.
-    pub(crate) fn next_replica(&self) -> u64 {
+    pub fn next_replica(&self) -> u64 {
         FIRST_REPLICA + self.allocated_replica_ids
     }
 
     /// Whether a replica ID has been allocated. If not, the replica is newer than this metadata image.
-    pub(crate) fn is_replica_id_allocated(&self, replica: ReplicaId) -> bool {
+    pub fn is_replica_id_allocated(&self, replica: ReplicaId) -> bool {
         replica.0 < self.next_replica()
     }
 
     /// Chooses replica IDs for new partitions. The IDs are consecutive and have not been allocated yet.
-    pub(crate) fn number(&self, partitions: &[Vec<i32>]) -> Vec<Vec<ReplicaId>> {
+    pub fn number(&self, partitions: &[Vec<i32>]) -> Vec<Vec<ReplicaId>> {
         let mut free_ids = (self.next_replica()..).map(ReplicaId);
         partitions.iter().map(|nodes| free_ids.by_ref().take(nodes.len()).collect()).collect()
     }
 
-    pub(crate) fn apply(&mut self, record: MetadataRecord) {
+    pub fn apply(&mut self, record: MetadataRecord) {
         match record {
             MetadataRecord::Cluster { id } => self.cluster_id = id,
             MetadataRecord::Archive(archive) => self.archive = Some(archive),

@@ -15,34 +15,34 @@ pub struct TopicInfo {
     /// Replicas (node ids) of each partition, the preferred leader first.
     pub partitions: Vec<Vec<i32>>,
     /// The replica IDs, parallel to `partitions`.
-    pub(crate) replicas: Vec<Vec<ReplicaId>>,
+    pub replicas: Vec<Vec<ReplicaId>>,
     /// Topic-level config overrides.
     pub configs: Configs,
     /// Reassignment state.
-    pub(crate) moves: Moves,
+    pub moves: Moves,
 }
 
 /// A topic's reassignment state and placement constraints.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Moves {
+pub struct Moves {
     /// Replicas that were added to an existing Raft group. They must not initialize a new group.
-    pub(crate) added: BTreeSet<ReplicaId>,
+    pub added: BTreeSet<ReplicaId>,
     /// Added replicas that are still catching up and do not count toward a majority yet.
-    pub(crate) joining: BTreeSet<ReplicaId>,
+    pub joining: BTreeSet<ReplicaId>,
     /// Joining replicas that replace a lost or corrupt one. Cancelling a reassignment does not remove them.
-    pub(crate) replacements: BTreeSet<ReplicaId>,
+    pub replacements: BTreeSet<ReplicaId>,
     /// Replicas to remove when the reassignment completes. They come last in their partition's replica list.
-    pub(crate) leaving: BTreeSet<ReplicaId>,
+    pub leaving: BTreeSet<ReplicaId>,
     /// Whether a low replication factor was chosen deliberately, even though the cluster had enough nodes for a higher
     /// one.
-    pub(crate) fixed: bool,
+    pub fixed: bool,
     /// Partitions that a user has assigned explicitly. The balancer leaves them alone.
-    pub(crate) pinned: BTreeSet<i32>,
+    pub pinned: BTreeSet<i32>,
     /// Replicas that were offline during an unclean election. They may have records that the partition lacks, so their files are kept.
-    pub(crate) abandoned: BTreeSet<ReplicaId>,
+    pub abandoned: BTreeSet<ReplicaId>,
     /// The replication factor that the topic had before `alluvium recover` dropped replicas. This factor is restored as
     /// nodes join.
-    pub(crate) former_factor: Option<usize>,
+    pub former_factor: Option<usize>,
 }
 
 impl Moves {
@@ -66,12 +66,12 @@ impl Moves {
 /// The replica assignment.
 impl TopicInfo {
     /// The indexes of all partitions.
-    pub(crate) fn indexes(&self) -> Range<i32> {
+    pub fn indexes(&self) -> Range<i32> {
         0..i32::try_from(self.partitions.len()).unwrap_or(i32::MAX)
     }
 
     /// All replicas of a partition, the preferred leader first.
-    pub(crate) fn replicas_of(&self, partition: i32) -> &[ReplicaId] {
+    pub fn replicas_of(&self, partition: i32) -> &[ReplicaId] {
         let Ok(index) = usize::try_from(partition) else { return &[] };
         self.replicas.get(index).map_or(&[], Vec::as_slice)
     }
@@ -93,19 +93,19 @@ impl TopicInfo {
     }
 
     /// The replica of a partition on `node`.
-    pub(crate) fn replica(&self, partition: i32, node: i32) -> Option<ReplicaId> {
+    pub fn replica(&self, partition: i32, node: i32) -> Option<ReplicaId> {
         let place = self.nodes_of(partition).iter().position(|other| *other == node)?;
         self.replicas_of(partition).get(place).copied()
     }
 
     /// The node of a partition's replica.
-    pub(crate) fn node_of(&self, partition: i32, replica: ReplicaId) -> Option<i32> {
+    pub fn node_of(&self, partition: i32, replica: ReplicaId) -> Option<i32> {
         let place = self.replicas_of(partition).iter().position(|other| *other == replica)?;
         self.nodes_of(partition).get(place).copied()
     }
 
     /// The partitions that have a replica on `node`, each with that replica.
-    pub(crate) fn placed_on(&self, node: i32) -> impl Iterator<Item = (i32, ReplicaId)> {
+    pub fn placed_on(&self, node: i32) -> impl Iterator<Item = (i32, ReplicaId)> {
         self.indexes().filter_map(move |partition| Some((partition, self.replica(partition, node)?)))
     }
 
@@ -118,13 +118,13 @@ impl TopicInfo {
     }
 
     /// The initial voters of a partition's Raft group.
-    pub(crate) fn initial_voters(&self, partition: i32) -> Vec<ReplicaId> {
+    pub fn initial_voters(&self, partition: i32) -> Vec<ReplicaId> {
         let replicas = self.replicas_of(partition).iter().copied();
         replicas.filter(|replica| !self.moves.added.contains(replica)).collect()
     }
 
     /// Whether a replica initializes its Raft group, rather than waiting to be added by a leader.
-    pub(crate) fn begins(&self, replica: ReplicaId) -> bool {
+    pub fn begins(&self, replica: ReplicaId) -> bool {
         !self.moves.added.contains(&replica) && !self.moves.joining.contains(&replica)
     }
 
@@ -144,7 +144,7 @@ impl TopicInfo {
 /// Reassignments.
 impl TopicInfo {
     /// Whether no partition of the topic is being reassigned.
-    pub(crate) fn is_settled(&self) -> bool {
+    pub fn is_settled(&self) -> bool {
         self.moves.joining.is_empty() && self.moves.leaving.is_empty()
     }
 
@@ -154,7 +154,7 @@ impl TopicInfo {
     }
 
     /// Whether a partition's reassignment has already been cancelled. Also true if it has none.
-    pub(crate) fn is_reassignment_cancelled(&self, partition: i32) -> bool {
+    pub fn is_reassignment_cancelled(&self, partition: i32) -> bool {
         let replicas = self.replicas_of(partition).iter().copied();
         let mut moving = replicas.filter(|replica| self.moves.is_moving(*replica));
         moving.all(|replica| self.moves.is_cancelled(replica))
@@ -169,18 +169,18 @@ impl TopicInfo {
     }
 
     /// A partition's target replicas after any reassignment, preferred leader first.
-    pub(crate) fn wanted(&self, partition: i32) -> impl Iterator<Item = ReplicaId> + '_ {
+    pub fn wanted(&self, partition: i32) -> impl Iterator<Item = ReplicaId> + '_ {
         let replicas = self.replicas_of(partition).iter().copied();
         replicas.filter(|replica| !self.moves.leaving.contains(replica))
     }
 
     /// The nodes that will host a partition once any ongoing reassignment completes.
-    pub(crate) fn wanted_nodes(&self, partition: i32) -> impl Iterator<Item = i32> + '_ {
+    pub fn wanted_nodes(&self, partition: i32) -> impl Iterator<Item = i32> + '_ {
         self.nodes_where(partition, |replica| !self.moves.leaving.contains(&replica))
     }
 
     /// The nodes that host a partition's replicas, excluding those that an ongoing reassignment is adding.
-    pub(crate) fn counted_nodes(&self, partition: i32) -> impl Iterator<Item = i32> + '_ {
+    pub fn counted_nodes(&self, partition: i32) -> impl Iterator<Item = i32> + '_ {
         self.nodes_where(partition, |replica| !self.moves.is_adding(replica))
     }
 }

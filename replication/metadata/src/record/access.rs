@@ -8,7 +8,7 @@ use super::{
     fields::{get_bytes, get_text, malformed, put_bytes, put_text},
     kind,
 };
-use crate::metadata::access::{
+use crate::access::{
     AccessChange, AccessKey, Credential, Entity, Part, Quota, Rate, Scram, Secret,
     acl::{Acl, Operation, Pattern, Permission, ResourceType},
 };
@@ -174,7 +174,7 @@ fn get_number<T>(bytes: &mut &[u8], from_number: fn(i8) -> Option<T>) -> io::Res
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metadata::{MetadataImage, MetadataRecord};
+    use crate::{MetadataImage, MetadataRecord};
 
     #[test]
     fn records_round_trip_and_survive_a_rewrite() {

@@ -42,7 +42,7 @@ impl Catalog {
     }
 
     /// Checks that the catalog has room for an entry.
-    pub(crate) fn check_limits(&self, topic: Uuid, name: &str, value: &Bytes) -> Result<(), InvalidChange> {
+    pub fn check_limits(&self, topic: Uuid, name: &str, value: &Bytes) -> Result<(), InvalidChange> {
         let is_new = self.get(topic, name).is_none();
         let reason = if name.len() + value.len() > MAX_ENTRY_BYTES {
             format!("a catalog entry has at most {MAX_ENTRY_BYTES} bytes")

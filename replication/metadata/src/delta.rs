@@ -18,7 +18,7 @@ pub(super) struct Assignment {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct TopicDelta {
+pub struct TopicDelta {
     pub(super) id: Uuid,
     /// The partitions that were reassigned or added, in ascending order.
     pub(super) assignments: Vec<Assignment>,
@@ -95,7 +95,7 @@ impl TopicDelta {
 }
 
 /// Replaces topic records with deltas where possible. `image` must be the state to which the records will be applied.
-pub(crate) fn shorten(image: &MetadataImage, records: &[MetadataRecord]) -> Vec<MetadataRecord> {
+pub fn shorten(image: &MetadataImage, records: &[MetadataRecord]) -> Vec<MetadataRecord> {
     // After a topic's first record, `image` no longer has the state that a delta would start from.
     let mut changed_topics = BTreeSet::new();
     let mut shortened = Vec::with_capacity(records.len());

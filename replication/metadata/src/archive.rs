@@ -18,13 +18,7 @@ pub struct ArchiveInfo {
 
 impl TopicInfo {
     /// Replaces a replica by an empty one on the same node, which is then filled from the bucket.
-    pub(crate) fn replace_replica(
-        &mut self,
-        partition: i32,
-        old: ReplicaId,
-        new: ReplicaId,
-        keeps_files: bool,
-    ) {
+    pub fn replace_replica(&mut self, partition: i32, old: ReplicaId, new: ReplicaId, keeps_files: bool) {
         for replica in &mut self.replicas[partition as usize] {
             if *replica == old {
                 *replica = new;

@@ -21,16 +21,16 @@ pub struct PeerInfo {
     /// The inter-node address, `host:port`. Empty in a restored cluster until the node re-registers.
     pub address: String,
     /// The node's metadata replica ID.
-    pub(crate) replica: ReplicaId,
+    pub replica: ReplicaId,
     /// The ID of the node's data directory.
-    pub(crate) directory: Uuid,
+    pub directory: Uuid,
 }
 
 /// The record of a decommissioned data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Gone {
+pub struct Gone {
     /// The node's ID. A node with another data directory may have taken over this ID in the meantime.
-    pub(crate) node: i32,
+    pub node: i32,
     /// The node's metadata replica ID, which is never reused.
-    pub(crate) replica: ReplicaId,
+    pub replica: ReplicaId,
 }

@@ -11,7 +11,7 @@ const SINGLE_RECORDS: usize = 4;
 
 impl MetadataImage {
     /// Whether the metadata log, which begins at `log_start`, should be compacted.
-    pub(crate) fn wants_rewrite(&self, log_start: i64) -> bool {
+    pub fn wants_rewrite(&self, log_start: i64) -> bool {
         let records = usize::try_from(self.next_offset - log_start).unwrap_or(0);
         let mostly_obsolete_from =
             RECORDS_PER_LIVE_RECORD * self.live_records() + RECORDS_PER_TOMBSTONE * self.deleted_topics.len();
@@ -33,7 +33,7 @@ impl MetadataImage {
     }
 
     /// The whole image as records.
-    pub(crate) fn to_records(&self) -> Vec<MetadataRecord> {
+    pub fn to_records(&self) -> Vec<MetadataRecord> {
         let mut records = vec![
             MetadataRecord::Cluster { id: self.cluster_id.clone() },
             MetadataRecord::Replicas { next: self.next_replica() },

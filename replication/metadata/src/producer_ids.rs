@@ -14,20 +14,20 @@ const MAX_BURST: i64 = 100;
 /// The largest random gap, in blocks. The clock catches up with it within a day.
 const MAX_GAP: u64 = 1 << 26;
 
-pub(crate) type Entropy = Arc<dyn Fn() -> u64 + Send + Sync>;
+pub type Entropy = Arc<dyn Fn() -> u64 + Send + Sync>;
 
-pub(crate) struct ProducerIdAllocator {
+pub struct ProducerIdAllocator {
     entropy: Entropy,
     has_allocated: bool,
 }
 
 impl ProducerIdAllocator {
-    pub(crate) fn new(entropy: Entropy) -> Self {
+    pub fn new(entropy: Entropy) -> Self {
         Self { entropy, has_allocated: false }
     }
 
     /// The first ID of the next block. `unallocated` is the first ID that is free according to the metadata.
-    pub(crate) fn next_block(&self, unallocated: i64, now_ms: i64) -> i64 {
+    pub fn next_block(&self, unallocated: i64, now_ms: i64) -> i64 {
         let by_clock = now_ms.saturating_mul(PRODUCER_ID_BLOCK).min(FIRST_SINGLE_USE / 2);
         let is_ahead_of_clock = unallocated > by_clock + MAX_BURST * PRODUCER_ID_BLOCK;
 
@@ -40,7 +40,7 @@ impl ProducerIdAllocator {
     }
 
     /// Notes that the block from [`Self::next_block`] is in the metadata log.
-    pub(crate) fn committed(&mut self) {
+    pub fn committed(&mut self) {
         self.has_allocated = true;
     }
 }

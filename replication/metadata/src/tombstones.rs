@@ -11,7 +11,7 @@ const MAX_TOMBSTONES: Threshold<usize> = Threshold::new("deleted topics", 20..=5
 
 /// The IDs of the most recently deleted topics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Tombstones {
+pub struct Tombstones {
     oldest_first: Vector<Uuid>,
     ids: OrdSet<Uuid>,
 }
@@ -46,7 +46,7 @@ impl MetadataImage {
     }
 
     /// Whether a committed record has removed this replica: it deleted the topic, or gave the partition other replicas.
-    pub(crate) fn has_removed(&self, topic: Uuid, partition: i32, replica: ReplicaId) -> bool {
+    pub fn has_removed(&self, topic: Uuid, partition: i32, replica: ReplicaId) -> bool {
         match self.topics_by_id.get(&topic) {
             Some(topic) => {
                 self.is_replica_id_allocated(replica) && topic.node_of(partition, replica).is_none()

@@ -167,14 +167,14 @@ impl MetadataImage {
     }
 
     /// Changes this copy of the metadata as if `node` were being decommissioned.
-    pub(crate) fn assume_leaving(&mut self, node: i32) {
+    pub fn assume_leaving(&mut self, node: i32) {
         let mut configs = self.broker_configs(Some(node)).clone();
         configs.insert(STATE.to_owned(), "leaves".to_owned());
         self.apply(MetadataRecord::BrokerConfigs { broker: Some(node), configs });
     }
 
     /// The replication throttle for replicas that are far behind, in bytes per second.
-    pub(crate) fn move_rate(&self, node: i32) -> u64 {
+    pub fn move_rate(&self, node: i32) -> u64 {
         self.value(node, RATE) as u64
     }
 
@@ -194,17 +194,17 @@ impl MetadataImage {
     }
 
     /// Whether automatic moves are enabled. Decommissioning moves replicas regardless.
-    pub(crate) fn plans_moves(&self) -> bool {
+    pub fn plans_moves(&self) -> bool {
         self.node_setting(None, MOVES) != Some("false")
     }
 
     /// Whether a node's disk usage is too high to accept more replicas.
-    pub(crate) fn is_too_full(&self, node: i32, used_percent: u8) -> bool {
+    pub fn is_too_full(&self, node: i32, used_percent: u8) -> bool {
         f64::from(used_percent) > self.value(node, MAX_DISK_PERCENT)
     }
 
     /// How long a node may be down before its replicas are reassigned.
-    pub(crate) fn max_absence(&self) -> Duration {
+    pub fn max_absence(&self) -> Duration {
         self.duration(None, MAX_ABSENCE_SETTING)
     }
 
@@ -220,22 +220,22 @@ impl MetadataImage {
     }
 
     /// How often closed segments are scrubbed for corruption.
-    pub(crate) fn check_interval(&self, node: i32) -> Duration {
+    pub fn check_interval(&self, node: i32) -> Duration {
         self.duration(Some(node), CHECKS)
     }
 
     /// How often the log cleaner checks for work.
-    pub(crate) fn cleaner_backoff(&self, node: i32) -> Duration {
+    pub fn cleaner_backoff(&self, node: i32) -> Duration {
         self.duration(Some(node), CLEANER_BACKOFF).max(MIN_CLEANER_BACKOFF)
     }
 
     /// The maximum size of a compaction's key map, in bytes.
-    pub(crate) fn cleaner_memory(&self, node: i32) -> usize {
+    pub fn cleaner_memory(&self, node: i32) -> usize {
         self.value(node, CLEANER_MEMORY) as usize
     }
 
     /// The maximum compaction read rate, in bytes per second.
-    pub(crate) fn cleaner_rate(&self, node: i32) -> u64 {
+    pub fn cleaner_rate(&self, node: i32) -> u64 {
         self.value(node, CLEANER_RATE) as u64
     }
 
@@ -244,11 +244,11 @@ impl MetadataImage {
     }
 
     /// In bytes per second.
-    pub(crate) fn upload_rate(&self, node: i32) -> f64 {
+    pub fn upload_rate(&self, node: i32) -> f64 {
         self.value(node, UPLOAD_RATE)
     }
 
-    pub(crate) fn remote_delete_delay_ms(&self, node: i32) -> i64 {
+    pub fn remote_delete_delay_ms(&self, node: i32) -> i64 {
         self.value(node, REMOTE_DELETE_DELAY) as i64
     }
 

@@ -15,9 +15,9 @@ use super::image::set_or_remove;
 /// The feature flag that is enabled when a cluster first stores users, ACLs or quotas.
 pub const FEATURE: &str = "security.version";
 /// Maximum number of changes in one atomic operation, as in Kafka.
-pub(crate) const MAX_CHANGES: usize = 10_000;
+pub const MAX_CHANGES: usize = 10_000;
 /// Maximum total size of one operation's records, which are written as one batch.
-pub(crate) const MAX_BYTES: usize = 1_000_000;
+pub const MAX_BYTES: usize = 1_000_000;
 
 /// Defines an enum whose variants have a name and a numeric code, used on the wire and on disk.
 macro_rules! numbered {

@@ -12,7 +12,7 @@ impl MetadataImage {
     ///
     /// # Errors
     /// The log cannot be read, or has records that this version does not know.
-    pub(crate) fn of(log: &Log) -> Result<Self, UnreadableLog> {
+    pub fn of(log: &Log) -> Result<Self, UnreadableLog> {
         let mut image = Self { next_offset: log.log_start(), ..Self::default() };
         let end = log.next_offset();
         while image.next_offset < end {
@@ -28,7 +28,7 @@ impl MetadataImage {
     }
 
     /// Empties the image, to rebuild it from the rewrite at `offset`.
-    pub(crate) fn restart_at(&mut self, offset: i64) {
+    pub fn restart_at(&mut self, offset: i64) {
         *self = Self {
             next_offset: offset,
             static_settings: Arc::clone(&self.static_settings),
@@ -37,7 +37,7 @@ impl MetadataImage {
     }
 
     /// Applies the batches that a read of the log has returned.
-    pub(crate) fn apply_slices(&mut self, slices: Vec<LogSlice>) -> Result<(), UnreadableLog> {
+    pub fn apply_slices(&mut self, slices: Vec<LogSlice>) -> Result<(), UnreadableLog> {
         // A batch that is still in memory spans two slices, so concatenate the slices before parsing.
         let parts = slices.into_iter().map(slice_bytes).collect::<Result<Vec<_>, _>>()?;
         let mut bytes = match <[Bytes; 1]>::try_from(parts) {
@@ -56,7 +56,7 @@ impl MetadataImage {
     }
 
     /// Applies those records of a batch that the image does not have yet.
-    pub(crate) fn apply_batch(&mut self, batch: &RecordBatch) -> Result<(), UnreadableLog> {
+    pub fn apply_batch(&mut self, batch: &RecordBatch) -> Result<(), UnreadableLog> {
         if batch.next_offset() <= self.next_offset {
             return Ok(());
         }
@@ -77,7 +77,7 @@ impl MetadataImage {
 }
 
 /// Returns a slice's bytes. Reads them from the file if they are not in memory.
-pub(crate) fn slice_bytes(slice: LogSlice) -> Result<Bytes, UnreadableLog> {
+pub fn slice_bytes(slice: LogSlice) -> Result<Bytes, UnreadableLog> {
     match slice {
         LogSlice::Bytes(bytes) | LogSlice::Mapped(bytes) => Ok(bytes),
         LogSlice::File { file, position, len } => {
