@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_config::{Config, check_cluster_id};
-use alluvium_security::tls::{Tls, nodes::NodeTls};
+use alluvium_security::tls::Tls;
 use alluvium_service::{
     broker::node_options,
     clock::{Clock, entropy},
     limits::Limits,
     metrics,
-    startup::tier_options,
+    startup::{peer_encryption, tier_options},
 };
 use clap::Args;
 use log_store::{
@@ -165,7 +165,7 @@ fn peer_tls(config: &Config) -> Result<Option<Arc<dyn PeerEncryption>>, String> 
     let Some(settings) = config.security.peer_tls.clone() else { return Ok(None) };
     let expiry = IntGauge::new("expiry", "unused").map_err(|error| error.to_string())?;
     let tls = Tls::start(settings, expiry, &tokio::runtime::Handle::current())?;
-    Ok(Some(Arc::new(NodeTls::new(tls, config.security.is_peer_tls_required))))
+    Ok(Some(peer_encryption(tls, config.security.is_peer_tls_required)))
 }
 
 /// Describes what the recovery will do and what may be lost, as notes for the user.

@@ -1,10 +1,13 @@
 //! Registers the modules with a new broker, and connects tiered storage to them.
 
+mod peer_tls;
+
 use std::sync::Arc;
 
 use alluvium_config::{Config, topic_names::CONSUMER_OFFSETS};
 use replication::TierOptions;
 
+pub use self::peer_tls::peer_encryption;
 pub use crate::admin::first_user::{AdminSetup, check_secure_is_not_omitted, report_lockout};
 use crate::{
     broker::Broker,

@@ -5,9 +5,9 @@ use std::{net::SocketAddr, sync::Arc};
 use alluvium_config::{Config, Listener, Origin, Security};
 use alluvium_security::{
     sasl::Sasl,
-    tls::{Tls, TlsSettings, nodes::NodeTls},
+    tls::{Tls, TlsSettings},
 };
-use alluvium_service::{access::listener::Authenticator, metrics::Metrics};
+use alluvium_service::{access::listener::Authenticator, metrics::Metrics, startup::peer_encryption};
 use replication::PeerEncryption;
 use tokio::net::TcpSocket;
 
@@ -49,7 +49,7 @@ impl PortSecurity {
         let Security { peer_tls, is_peer_tls_required, admin_tls, .. } = &config.security;
         Ok(Self {
             authenticators: authenticators.collect::<Result<_, String>>()?,
-            peers: tls("peers", peer_tls)?.map(|tls| Arc::new(NodeTls::new(tls, *is_peer_tls_required)) as _),
+            peers: tls("peers", peer_tls)?.map(|tls| peer_encryption(tls, *is_peer_tls_required)),
             admin: tls("admin", admin_tls)?,
         })
     }

@@ -4,12 +4,11 @@
 
 use std::{io, sync::Arc};
 
-use futures_util::{FutureExt, future::BoxFuture};
-use replication::{PeerEncryption, Stream};
 use tokio::{
-    io::{AsyncBufReadExt, BufReader},
+    io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader},
     time::Instant,
 };
+use tokio_rustls::{client, server};
 
 use super::{Tls, call};
 use crate::log_limit::WarningLimiter;
@@ -18,8 +17,15 @@ use crate::log_limit::WarningLimiter;
 const HANDSHAKE: u8 = 0x16;
 
 /// Buffers a stream, because rustls would otherwise read only 4 KiB per system call.
-fn buffered<S: Stream>(stream: S) -> BufReader<S> {
+fn buffered<S: AsyncRead>(stream: S) -> BufReader<S> {
     BufReader::with_capacity(64 << 10, stream)
+}
+
+/// A connection that another node has opened.
+pub enum Accepted<S> {
+    Encrypted(Box<server::TlsStream<BufReader<BufReader<S>>>>),
+    /// Only while TLS is not required.
+    Plaintext(BufReader<S>),
 }
 
 /// Wraps peer connections in mutual TLS.
@@ -35,43 +41,39 @@ impl NodeTls {
     pub fn new(tls: Arc<Tls>, is_required: bool) -> Self {
         Self { tls, is_required, begun: Instant::now(), warnings: WarningLimiter::default() }
     }
-}
 
-impl PeerEncryption for NodeTls {
-    fn call<'a>(
-        &'a self,
-        stream: Box<dyn Stream>,
-        address: &'a str,
-    ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
+    /// Performs the client side of the handshake with the node at `address` (`host:port`).
+    pub async fn call<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        stream: S,
+        address: &str,
+    ) -> io::Result<client::TlsStream<BufReader<S>>> {
         let config = self.tls.loaded.load().caller.clone();
-        async move {
-            let config = config.ok_or_else(|| io::Error::other("peer.ssl.truststore.location is not set"))?;
-            let encrypted = call(config, buffered(stream), address).await.inspect_err(|reason| {
-                if let Some(more) = self.warnings.try_log(self.begun.elapsed()) {
-                    tracing::warn!(more, "the node at {address}: {reason}");
-                }
-            });
-            Ok(Box::new(encrypted.map_err(io::Error::other)?) as Box<dyn Stream>)
-        }
-        .boxed()
-    }
+        let config = config.ok_or_else(|| io::Error::other("peer.ssl.truststore.location is not set"))?;
 
-    fn respond(&self, stream: Box<dyn Stream>) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
-        async move {
-            // A one-byte buffer is enough to peek at the first byte. Larger reads bypass it.
-            let mut stream = BufReader::with_capacity(1, stream);
-            match stream.fill_buf().await? == [HANDSHAKE] {
-                true => Ok(Box::new(self.tls.accept(buffered(stream)).await?) as Box<dyn Stream>),
-                false if self.is_required => {
-                    Err(io::Error::other("the peer is not using TLS, which this node requires"))
-                }
-                false => Ok(Box::new(stream) as Box<dyn Stream>),
+        call(config, buffered(stream), address).await.map_err(|reason| {
+            if let Some(more) = self.warnings.try_log(self.begun.elapsed()) {
+                tracing::warn!(more, "the node at {address}: {reason}");
             }
-        }
-        .boxed()
+            io::Error::other(reason)
+        })
     }
 
-    fn is_required(&self) -> bool {
+    /// Performs the server side of the handshake, if the peer begins one.
+    pub async fn respond<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: S) -> io::Result<Accepted<S>> {
+        // A one-byte buffer is enough to peek at the first byte. Larger reads bypass it.
+        let mut stream = BufReader::with_capacity(1, stream);
+
+        if stream.fill_buf().await? == [HANDSHAKE] {
+            Ok(Accepted::Encrypted(Box::new(self.tls.accept(buffered(stream)).await?)))
+        } else if self.is_required {
+            Err(io::Error::other("the peer is not using TLS, which this node requires"))
+        } else {
+            Ok(Accepted::Plaintext(stream))
+        }
+    }
+
+    pub fn is_required(&self) -> bool {
         self.is_required
     }
 }
