@@ -147,7 +147,7 @@ impl Client {
 
     /// Whether the cluster has tiered storage. This needs no permission.
     pub async fn has_bucket(&self) -> Result<bool, Failure> {
-        self.has_feature(replication::metadata::features::TIER).await
+        self.has_feature(metadata::features::TIER).await
     }
 
     /// Whether a feature's level is above 0. This needs no permission.

@@ -11,7 +11,7 @@ use alluvium_protocol::{
 };
 use alluvium_security::sasl::{Mechanism, scram};
 use bytes::Bytes;
-use replication::metadata::access::Secret;
+use metadata::access::Secret;
 use tokio::time::Instant;
 
 use super::connection::{Connection, ConnectionError, kafka_failure};

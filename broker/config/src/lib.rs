@@ -46,10 +46,10 @@ pub use file::{client_text, properties};
 pub use listeners::Listener;
 use log_store::config::LogConfig;
 pub use logging::log_filter;
+use metadata::node_settings::NODE_SETTINGS;
 pub use mqtt::Mqtt;
 pub use names::{ALIASES, find, is_secret};
 pub use peers::{Peers, check_cluster_id};
-use replication::cluster::placement::NODE_SETTINGS;
 pub use secure::ADMIN;
 pub use security::{ListenerSecurity, Security};
 pub use settings::{

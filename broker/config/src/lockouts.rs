@@ -9,7 +9,7 @@ use alluvium_security::{
     tls::ClientCertificates,
 };
 use log_store::data_directory::META;
-use replication::metadata::access::{Access, Scram};
+use metadata::access::{Access, Scram};
 
 use super::{ADMIN, Config, Listener};
 
@@ -172,7 +172,7 @@ impl Config {
 
 #[cfg(test)]
 mod tests {
-    use replication::metadata::access::{
+    use metadata::access::{
         AccessChange,
         acl::{Acl, Operation, Pattern, Permission, ResourceType},
     };

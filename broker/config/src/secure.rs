@@ -3,7 +3,7 @@
 use std::{fs, os::unix::fs::PermissionsExt};
 
 use alluvium_formats::text_input::decode_text;
-use replication::metadata::access::Secret;
+use metadata::access::Secret;
 
 use super::{
     Config, ConfigError, ListenerOverrides, Origin, Values,

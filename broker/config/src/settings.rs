@@ -1,7 +1,7 @@
 //! The tables of server and client settings: name, type, default and description.
 
 use log_store::config::{SettingKind, TOPIC_SETTINGS, TopicSetting};
-use replication::cluster::placement::NODE_SETTINGS;
+use metadata::node_settings::NODE_SETTINGS;
 
 use crate::bucket;
 

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use replication::cluster::placement::NODE_SETTINGS;
+use metadata::node_settings::NODE_SETTINGS;
 
 use super::{CLIENT_SETTINGS, Kind, SETTINGS, find};
 

@@ -8,9 +8,7 @@
 
 use std::{fmt, net::IpAddr};
 
-use replication::metadata::access::acl::{
-    Acl, Acls, ByPrincipal, EVERY, Operation, Pattern, Permission, ResourceType,
-};
+use metadata::access::acl::{Acl, Acls, ByPrincipal, EVERY, Operation, Pattern, Permission, ResourceType};
 
 /// The name of the single `cluster` resource.
 pub const CLUSTER: &str = "kafka-cluster";

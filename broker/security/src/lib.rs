@@ -16,7 +16,7 @@ pub mod tls;
 
 use std::{fmt, sync::Arc};
 
-use replication::metadata::access::Access;
+use metadata::access::Access;
 
 const USER: &str = "User:";
 

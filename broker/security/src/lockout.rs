@@ -8,7 +8,7 @@ use std::{
     net::IpAddr,
 };
 
-use replication::metadata::access::{
+use metadata::access::{
     Entity, Part, Quota,
     acl::{Acl, Acls, Operation, Pattern, ResourceType},
 };

@@ -14,7 +14,7 @@ mod tests;
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use replication::metadata::access::{Access, Scram};
+use metadata::access::{Access, Scram};
 
 use self::{
     oauth::{Issuer, OauthSettings},

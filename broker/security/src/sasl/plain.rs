@@ -11,8 +11,8 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
+use metadata::access::{Access, Scram, Secret};
 use regex::Regex;
-use replication::metadata::access::{Access, Scram, Secret};
 
 use super::{
     AUTHZID_MISMATCH, Authenticated,

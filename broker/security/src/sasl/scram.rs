@@ -12,7 +12,7 @@ use std::{num::NonZeroU32, ops::RangeInclusive, sync::Arc};
 
 use aws_lc_rs::{constant_time::verify_slices_are_equal, digest, hmac, pbkdf2};
 use base64::{Engine, prelude::BASE64_STANDARD as BASE64};
-use replication::metadata::access::{Access, Credential, Scram, Secret};
+use metadata::access::{Access, Credential, Scram, Secret};
 
 use super::{AUTHZID_MISMATCH, gs2_header, unescape, wrong_password};
 
@@ -211,8 +211,8 @@ pub fn fuzz(input: &[u8]) {
 
 #[cfg(test)]
 mod tests {
+    use metadata::access::AccessChange;
     use proptest::prelude::*;
-    use replication::metadata::access::AccessChange;
 
     use super::*;
 

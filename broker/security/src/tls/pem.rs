@@ -3,7 +3,7 @@
 use std::{fmt, fs, os::unix::fs::PermissionsExt, path::PathBuf};
 
 use alluvium_formats::text_input::decode_text;
-use replication::metadata::access::Secret;
+use metadata::access::Secret;
 use rustls::{
     RootCertStore,
     pki_types::{
