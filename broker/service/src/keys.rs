@@ -86,14 +86,15 @@ impl Keys {
 }
 
 pub(crate) fn require_index(topic: &Topic) -> Result<(), ServiceError> {
-    match topic.config.has_key_index {
-        // The index expects to make every append itself.
-        true => topic.require_unmirrored(),
-        false => Err(ServiceError::invalid(format!(
+    if !topic.config.has_key_index {
+        return Err(ServiceError::invalid(format!(
             "topic '{}' has no key index: create a topic with key.index.enable=true",
             topic.name()
-        ))),
+        )));
     }
+
+    // The index expects to make every append itself.
+    topic.require_unmirrored()
 }
 
 /// Writes the key files of all local replicas, so that a follower that becomes leader only reads its active segment.
@@ -120,7 +121,11 @@ pub(crate) async fn build_files(broker: Weak<Broker>) {
             let mut present = HashSet::new();
             for (replica, lifecycle) in replicas {
                 let segments = replica.sealed_segments().unwrap_or_default().1;
-                for segment in segments.into_iter().take_while(|_| !stopping.is_set()) {
+                for segment in segments {
+                    if stopping.is_set() {
+                        break;
+                    }
+
                     let name = (replica.topic_id(), replica.index(), segment);
                     // After a failure, the leader builds the file when it needs it, and reports the error.
                     if !built.contains(&name) {

@@ -59,7 +59,9 @@ pub fn tier_options(config: &Config, limits: &Limits) -> Result<Option<TierOptio
 
 /// Completes the broker, loads its coordinators and starts its background tasks, which end when it is dropped.
 pub fn start(mut broker: Broker) -> Arc<Broker> {
-    MODULES.iter().for_each(|register| register(&mut broker));
+    for register in MODULES {
+        register(&mut broker);
+    }
     let broker = Arc::new(broker);
     coordinators::kinds::load(&broker);
     broker.spawn_tasks();

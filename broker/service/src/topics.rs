@@ -84,7 +84,7 @@ pub(crate) fn place_topic(
     let first = image.topics.len() + Arc::strong_count(&broker.state::<Creations>().uncommitted) - 1;
     let mut placed = place_replicas(&brokers, first, partitions, factor)?;
     for (turn, replicas) in (first..).zip(&mut placed) {
-        let live = Vec::from_iter((0..replicas.len()).filter(|at| broker.node.is_alive(replicas[*at])));
+        let live: Vec<_> = (0..replicas.len()).filter(|at| broker.node.is_alive(replicas[*at])).collect();
         if live.first().is_some_and(|at| *at > 0) {
             replicas.swap(0, live[turn / brokers.len() % live.len()]);
         }
@@ -126,9 +126,11 @@ pub(crate) fn candidates(broker: &Broker, factor: i16) -> Vec<Candidate> {
     let all: Vec<Candidate> =
         image.eligible_nodes().into_iter().map(|it| (it, image.rack(it).map(str::to_owned))).collect();
     let live = || all.iter().filter(|(node, _)| broker.node.is_alive(*node));
-    match usize::try_from(factor).is_ok_and(|factor| factor <= live().count()) {
-        true => by_racks(live()).cloned().collect(),
-        false => by_racks(all.iter()).cloned().collect(),
+    let has_enough_live = usize::try_from(factor).is_ok_and(|factor| factor <= live().count());
+    if has_enough_live {
+        by_racks(live()).cloned().collect()
+    } else {
+        by_racks(all.iter()).cloned().collect()
     }
 }
 

@@ -66,11 +66,13 @@ fn pools(broker: &Broker) -> Vec<Pool> {
     let mut partitions = broker.node.partitions();
     partitions.retain(|(.., it)| it.producer_count() > 0 && it.mirror_state().is_none());
     let mut placed: BTreeMap<(i32, i32), Vec<Arc<Partition>>> = BTreeMap::new();
-    for (topic, index, partition) in partitions.iter().filter(|_| nodes > 1) {
-        let assigned = topic.partitions.get(*index as usize).map_or(&[][..], Vec::as_slice);
-        assigned
-            .iter()
-            .for_each(|node| placed.entry((assigned[0], *node)).or_default().push(Arc::clone(partition)));
+    if nodes > 1 {
+        for (topic, index, partition) in &partitions {
+            let assigned = topic.partitions.get(*index as usize).map_or(&[][..], Vec::as_slice);
+            for node in assigned {
+                placed.entry((assigned[0], *node)).or_default().push(Arc::clone(partition));
+            }
+        }
     }
     placed.retain(|_, replicas| replicas.iter().any(|it| !it.has_remote_leader()));
     let quotas = placed

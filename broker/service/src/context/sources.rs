@@ -123,7 +123,9 @@ mod tests {
         let mut sources = Sources::default();
         sources.poll(SourceKind::Topic, "t");
         assert_eq!([sources.hold("q"), sources.hold("q")], [true; 2]);
-        (1..POLL_TICKS).for_each(|_| sources.tick());
+        for _ in 1..POLL_TICKS {
+            sources.tick();
+        }
         assert_eq!(names(&sources), "q t");
         sources.tick();
         sources.release("q");
@@ -135,7 +137,9 @@ mod tests {
     #[test]
     fn names_are_bounded_in_number_and_length() {
         let mut sources = Sources::default();
-        (0..2 * MAX_SOURCES).for_each(|at| sources.set_filter(&format!("{at}{}", "é".repeat(200)), true));
+        for at in 0..2 * MAX_SOURCES {
+            sources.set_filter(&format!("{at}{}", "é".repeat(200)), true);
+        }
         assert_eq!(sources.iter().count(), MAX_SOURCES);
         assert!(sources.iter().all(|it| it.1.len() <= MAX_TEXT_BYTES));
         assert_eq!(

@@ -245,10 +245,11 @@ pub async fn retry(
     if appended.conflict.is_none() && appended.duplicates.is_empty() {
         return appended.results.into_iter().try_for_each(|(_, result)| result.map(drop));
     }
-    match is_own(&read(caller, topic, id, Action::Wait(Duration::ZERO)).await?) {
-        true => Ok(()),
-        false => Err(conflict("was submitted again in the meantime")),
+    let current = read(caller, topic, id, Action::Wait(Duration::ZERO)).await?;
+    if !is_own(&current) {
+        return Err(conflict("was submitted again in the meantime"));
     }
+    Ok(())
 }
 
 pub struct JobList {
@@ -266,10 +267,12 @@ async fn list_partitions(
     topic: &Topic,
     request: impl Fn(PartitionId) -> ListJobs,
 ) -> Result<Vec<Listed>, ServiceError> {
-    let calls = Vec::from_iter((0..topic.partition_count() as i32).map(|index| {
-        request((topic.id(), index))
-            .send_with_retries(&caller.broker, RouteTarget::Leader(&topic.info, index))
-    }));
+    let calls: Vec<_> = (0..topic.partition_count() as i32)
+        .map(|index| {
+            request((topic.id(), index))
+                .send_with_retries(&caller.broker, RouteTarget::Leader(&topic.info, index))
+        })
+        .collect();
     stream::iter(calls).buffered(CONCURRENT_CALLS).collect::<Vec<_>>().await.into_iter().collect()
 }
 
@@ -338,17 +341,22 @@ pub async fn queues(caller: &Caller) -> Vec<(Arc<str>, Option<JobCounts>)> {
     let mut topics = caller.broker.partitions.topics();
     topics.retain(|topic| topic.config.has_jobs && access.may_describe_topic(topic.name()));
     topics.sort_by(|one, other| one.name().cmp(other.name()));
-    let counted = Vec::from_iter(topics.into_iter().map(|topic| async move {
-        let listed = list_partitions(caller, &topic, |partition| ListJobs {
-            partition,
-            state: None,
-            before: 0,
-            limit: 0,
-        });
-        let listed = tokio::time::timeout(Duration::from_secs(2), listed).await.ok().and_then(Result::ok);
-        let mut counts = JobCounts::default();
-        listed.iter().flatten().for_each(|it| counts.add(it.counts));
-        (Arc::clone(topic.name()), listed.map(|_| counts))
-    }));
+    let counted: Vec<_> = topics
+        .into_iter()
+        .map(|topic| async move {
+            let listed = list_partitions(caller, &topic, |partition| ListJobs {
+                partition,
+                state: None,
+                before: 0,
+                limit: 0,
+            });
+            let listed = tokio::time::timeout(Duration::from_secs(2), listed).await.ok().and_then(Result::ok);
+            let mut counts = JobCounts::default();
+            for partition in listed.iter().flatten() {
+                counts.add(partition.counts);
+            }
+            (Arc::clone(topic.name()), listed.map(|_| counts))
+        })
+        .collect();
     stream::iter(counted).buffered(CONCURRENT_CALLS).collect().await
 }

@@ -97,7 +97,9 @@ impl Attempts {
 
     fn note_cancellation(&mut self, offset: i64) {
         self.note_change_below(offset + 1);
-        self.cancelled_during_scan.iter_mut().for_each(|it| it.push(offset));
+        if let Some(cancelled) = &mut self.cancelled_during_scan {
+            cancelled.push(offset);
+        }
     }
 
     fn expire_at(&mut self, time: Instant) {
@@ -126,8 +128,10 @@ impl PendingAcknowledgement {
     fn new(attempts: &Arc<Mutex<Attempts>>, member: &str, reports: &[(i64, Report)]) -> Self {
         let mut locked = lock(attempts);
         let is_held = |offset: &i64| locked.running.get(offset).is_some_and(|it| it.is_of(member));
-        let offsets = Vec::from_iter(reports.iter().map(|(offset, _)| *offset).filter(is_held));
-        offsets.iter().for_each(|offset| *locked.ending.entry(*offset).or_default() += 1);
+        let offsets: Vec<_> = reports.iter().map(|(offset, _)| *offset).filter(is_held).collect();
+        for offset in &offsets {
+            *locked.ending.entry(*offset).or_default() += 1;
+        }
         Self { attempts: Arc::clone(attempts), offsets }
     }
 }
@@ -202,7 +206,9 @@ impl JobQueue {
     pub(super) fn end_scan(&self, broker: &Broker) {
         let Some(cancelled) = lock(&self.attempts).cancelled_during_scan.take() else { return };
         let _ = self.hosted.with(broker, |queue, _, now_ms| {
-            cancelled.into_iter().for_each(|offset| queue.resolve(offset, Outcome::Finished, now_ms))
+            for offset in cancelled {
+                queue.resolve(offset, Outcome::Finished, now_ms);
+            }
         });
     }
 
@@ -245,10 +251,10 @@ impl JobQueue {
             Some((_, event @ Event { state: State::Failed, .. })) => Outcome::Failed {
                 attempts: event.attempt,
                 cause: event.cause.unwrap_or(Cause::Rejected),
-                reason: event
-                    .error
-                    .clone()
-                    .filter(|_| matches!(event.cause, Some(Cause::Rejected | Cause::Released))),
+                reason: match event.cause {
+                    Some(Cause::Rejected | Cause::Released) => event.error.clone(),
+                    _ => None,
+                },
             },
             _ => Outcome::Finished,
         };
@@ -275,14 +281,15 @@ impl JobQueue {
         records.sort_unstable_by_key(|(record, _)| record.offset);
         // The queue may have held a job twice, and `read_jobs` would take the second for a deleted one.
         records.dedup_by_key(|(record, _)| record.offset);
-        let wanted = Vec::from_iter(records.iter().map(|(record, _)| *record));
+        let wanted: Vec<_> = records.iter().map(|(record, _)| *record).collect();
         let started = async {
             let (batches, mut jobs) =
                 local_log::run_blocking(&self.hosted.partition, move |it| read_jobs(it, &wanted)).await?;
             let decide = |at: usize, status: &Status| {
                 let is_pending =
                     status.event.state == State::Pending && status.event.job == records[at].0.offset;
-                Some((decide(status).filter(|_| is_pending)?, None))
+                let event = decide(status)?;
+                is_pending.then_some((event, None))
             };
             store::update(broker, &self.indexed(broker)?, &mut jobs, decide).await.map(|()| (batches, jobs))
         };
@@ -303,7 +310,10 @@ impl JobQueue {
             if job.is_changed && attempts.running.contains_key(&record.offset) {
                 let _ = self.hosted.with(broker, |queue, _, now_ms| queue.keep_locked(*record, now_ms));
             }
-            job.status.as_ref().filter(|_| job.is_changed).map(|it| (*record, it.event.attempt))
+            if !job.is_changed {
+                return None;
+            }
+            job.status.as_ref().map(|status| (*record, status.event.attempt))
         });
         Ok(AcquiredBatches { records: records.collect(), batches: batches.into() })
     }
@@ -362,7 +372,7 @@ impl JobQueue {
             let (indexed, policy) = (this.indexed(&broker)?, this.hosted.policy());
             let mut jobs = this.track(&member, &reports, &settlement).await?;
             // `store_progress` may come first, with older progress.
-            let latest = Vec::from_iter(jobs.iter().map(|it| it.status.as_ref()?.event.progress.clone()));
+            let latest: Vec<_> = jobs.iter().map(|job| job.status.as_ref()?.event.progress.clone()).collect();
             let decide = |at: usize, status: &Status| {
                 let ((offset, report), event) = (&reports[at], &status.event);
                 if (event.state, event.job, event.worker.as_ref()) != (State::Running, *offset, Some(&member))
@@ -463,7 +473,7 @@ impl JobQueue {
             let held = ranges
                 .flat_map(|(range, _)| attempts.running.range(range.clone()))
                 .filter(|(_, it)| it.is_of(member));
-            let reports = Vec::from_iter(held.map(|(offset, _)| (*offset, Report::default())));
+            let reports: Vec<_> = held.map(|(offset, _)| (*offset, Report::default())).collect();
             drop(attempts);
             let settlement = Settlement { ack_type: Some(ack_type), delay_ms: None, reason: None };
             (!reports.is_empty())
@@ -484,7 +494,9 @@ impl JobQueue {
     /// Ends the attempts of a worker whose share session has ended.
     pub(super) fn abandon_jobs(&self, member: &str) {
         let mut attempts = lock(&self.attempts);
-        attempts.running.values_mut().filter(|it| it.is_of(member)).for_each(|it| it.until = None);
+        for attempt in attempts.running.values_mut().filter(|attempt| attempt.is_of(member)) {
+            attempt.until = None;
+        }
         attempts.expire_at(Instant::now());
     }
 
@@ -516,10 +528,11 @@ impl JobQueue {
                 is_same.then(|| (failure(status, &policy, cause, None, now_ms), None))
             };
             match async { store::update(broker, &self.indexed(broker)?, &mut jobs, decide).await }.await {
-                Ok(()) => expired
-                    .iter()
-                    .zip(&jobs)
-                    .for_each(|((offset, ..), job)| self.follow(broker, *offset, job)),
+                Ok(()) => {
+                    for ((offset, ..), job) in expired.iter().zip(&jobs) {
+                        self.follow(broker, *offset, job);
+                    }
+                }
                 Err(_) => lock(&self.attempts).expire_at(after_ms(RETRY_MS)),
             }
         }
@@ -536,7 +549,9 @@ impl JobQueue {
                 .then(|| (progressed(status, known[at].event.progress.clone()), None))
         };
         store::update(broker, &self.indexed(broker)?, &mut jobs, decide).await?;
-        known.iter().zip(&jobs).for_each(|(status, job)| self.follow(broker, status.event.job, job));
+        for (status, job) in known.iter().zip(&jobs) {
+            self.follow(broker, status.event.job, job);
+        }
         Ok(())
     }
 
@@ -576,8 +591,9 @@ impl JobQueue {
             |(offset, job): &(i64, Tracked)| job.status.as_ref().is_some_and(|it| it.event.job == *offset);
         let (found, mut jobs): (Vec<_>, Vec<_>) = read.into_iter().filter(is_job).unzip();
         let cancel = |at: usize, status: &Status| {
-            cancellation(status)
-                .filter(|_| (status.event.state, status.event.job) == (State::Pending, found[at]))
+            let cancelled = cancellation(status)?;
+            let is_pending = status.event.state == State::Pending && status.event.job == found[at];
+            is_pending.then_some(cancelled)
         };
         store::update(broker, &self.indexed(broker)?, &mut jobs, cancel).await?;
         jobs.retain(|it| it.is_changed);
@@ -642,9 +658,9 @@ pub(super) async fn reuse_headers(
     queue: &JobQueue,
     records: &[ConsumedRecord],
 ) -> Result<HashMap<i64, String>, ServiceError> {
-    let mut jobs =
-        Vec::from_iter(records.iter().map(|it| Tracked::new(it.key.clone().unwrap_or_default(), None)));
-    store::refresh(&queue.indexed(broker)?, &mut Vec::from_iter(&mut jobs)).await?;
+    let mut jobs: Vec<_> =
+        records.iter().map(|record| Tracked::new(record.key.clone().unwrap_or_default(), None)).collect();
+    store::refresh(&queue.indexed(broker)?, &mut jobs.iter_mut().collect::<Vec<_>>()).await?;
     let header = |(record, job): (&ConsumedRecord, Tracked)| {
         let value = match job.status.filter(|it| it.event.job == record.offset) {
             Some(status) if status.event.state == State::Failed => format!("failed@{}", status.offset),

@@ -152,7 +152,9 @@ impl JobCounts {
     }
 
     pub(crate) fn add(&mut self, other: Self) {
-        State::ALL.into_iter().for_each(|state| *self.of_mut(state) += other.of(state));
+        for state in State::ALL {
+            *self.of_mut(state) += other.of(state);
+        }
     }
 }
 

@@ -54,8 +54,8 @@ pub(super) async fn list(
         let (range, begun) = ((start - step).max(log_start)..start, Instant::now());
         start = range.start;
         let found = run_blocking(&indexed.partition, move |partition| scan(partition, range, state)).await?;
-        let last =
-            indexed.last(&Vec::from_iter(found.iter().map(|(id, _)| indexed.hash(Term::Key(id))))).await?;
+        let hashes: Vec<_> = found.iter().map(|(id, _)| indexed.hash(Term::Key(id))).collect();
+        let last = indexed.last(&hashes).await?;
         let current = found
             .into_iter()
             .zip(last)

@@ -13,7 +13,7 @@ use crate::keys::recount::unfinished;
 /// The log cannot be read.
 pub fn unfinished_jobs(partition: &Arc<Partition>, range: Range<i64>) -> Result<Vec<i64>, String> {
     let jobs = unfinished(partition, &JobStates, range).map_err(|it| it.reason.to_string())?;
-    let mut offsets = Vec::from_iter(jobs.iter().map(|it| it.offset));
+    let mut offsets: Vec<_> = jobs.iter().map(|job| job.offset).collect();
     offsets.sort_unstable();
     Ok(offsets)
 }

@@ -164,7 +164,7 @@ async fn submit(broker: &Arc<Broker>, topic: &Topic, stored: Stored, id: &str) -
     let (caller, Schedule { payload, priority, .. }) =
         (Caller { broker: Arc::clone(broker), context }, stored.schedule);
     let headers =
-        Vec::from_iter((priority > 0).then(|| (PRIORITY.into(), Some(priority.to_string().into()))));
+        if priority > 0 { vec![(PRIORITY.into(), Some(priority.to_string().into()))] } else { Vec::new() };
     let record = ProducedRecord {
         key: Some(id.to_owned().into()),
         value: payload,
@@ -194,7 +194,8 @@ pub(crate) async fn run(broker: Weak<Broker>) {
             catalog = image.catalog.clone();
             loaded_ms = now_ms;
             let mut before = std::mem::take(&mut followed);
-            for (topic, name, value) in Vec::from_iter(catalog.iter().filter(|it| is_schedule(it.1))) {
+            let schedules: Vec<_> = catalog.iter().filter(|(_, name, _)| is_schedule(name)).collect();
+            for (topic, name, value) in schedules {
                 let key = (topic, name.to_owned());
                 let known = before.remove(&key).filter(|it| it.is_current(value));
                 followed.extend(known.or_else(|| Followed::new(name, value, now_ms)).map(|it| (key, it)));

@@ -74,7 +74,8 @@ pub(crate) async fn refresh(
     jobs: &mut [&mut Tracked],
 ) -> Result<(), ServiceError> {
     indexed.reach(0).await?;
-    let last = indexed.last(&Vec::from_iter(jobs.iter().map(|it| indexed.hash(Term::Key(&it.id))))).await?;
+    let hashes: Vec<_> = jobs.iter().map(|job| indexed.hash(Term::Key(&job.id))).collect();
+    let last = indexed.last(&hashes).await?;
     let mut outdated = Vec::new();
     for (job, last) in jobs.iter_mut().zip(last) {
         // A status that was read from the log may be ahead of the index, which is updated after the commit.
@@ -84,7 +85,9 @@ pub(crate) async fn refresh(
         }
     }
     let found = read(&indexed.partition, outdated.iter().map(|it| it.1).collect(), Status::of).await?;
-    outdated.into_iter().for_each(|(job, offset)| job.status = found.get(&offset).cloned());
+    for (job, offset) in outdated {
+        job.status = found.get(&offset).cloned();
+    }
     Ok(())
 }
 
@@ -188,10 +191,11 @@ pub(crate) async fn describe(partition: &Arc<Partition>, offset: i64) -> Result<
                 memory: None,
             }));
         }
-        let mut history = Vec::from_iter((!status.event.is_update).then(|| status.clone()));
+        let mut history = if status.event.is_update { Vec::new() } else { vec![status.clone()] };
         let mut previous = status.event.previous;
-        while let Some((earlier, _)) =
-            previous.filter(|_| history.len() < MAX_HISTORY).map(read).transpose()?.flatten()
+        while history.len() < MAX_HISTORY
+            && let Some(offset) = previous
+            && let Some((earlier, _)) = read(offset)?
         {
             previous = earlier.event.previous;
             history.push(earlier);

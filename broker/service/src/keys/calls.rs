@@ -45,7 +45,7 @@ impl Call for AppendKeyed {
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
         let topic = broker.partitions.topic_by_id(self.partition.0).ok_or(ErrorCode::UnknownTopicId)?;
-        let records = Vec::from_iter(self.records.into_iter().map(ProducedRecord::from));
+        let records: Vec<_> = self.records.into_iter().map(ProducedRecord::from).collect();
         append_records(broker, (&topic, self.partition.1), &records).await
     }
 

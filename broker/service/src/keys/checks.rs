@@ -62,7 +62,9 @@ impl Check {
             return Err("the header alluvium-expect needs a key".to_owned());
         }
         // The broker gives a key to a record that has neither one nor a partition.
-        if let Some(lifecycle) = lifecycle.filter(|_| key.is_some() || partition.is_some()) {
+        if let Some(lifecycle) = lifecycle
+            && (key.is_some() || partition.is_some())
+        {
             lifecycle.check_key(key)?;
         }
         match (partition, key.map(|key| partition_of_key(key, topic.partition_count()) as i32)) {
@@ -80,7 +82,9 @@ impl Check {
 
     /// The hashes whose last entries decide on the record.
     pub(super) fn reads(&self) -> impl Iterator<Item = u128> + use<> {
-        self.key.filter(|_| self.expect.is_some() || self.replaces.is_some()).into_iter().chain(self.id)
+        let has_key_condition = self.expect.is_some() || self.replaces.is_some();
+        let key = if has_key_condition { self.key } else { None };
+        key.into_iter().chain(self.id)
     }
 
     pub(super) fn writes(&self) -> impl Iterator<Item = u128> + use<> {

@@ -140,7 +140,9 @@ pub(crate) fn visit(
     mut visit: impl FnMut(Record<'_>) -> ControlFlow<()>,
 ) -> Result<(), ServiceError> {
     let mut flow = ControlFlow::Continue(());
-    while let Some(first) = offsets.first().filter(|_| flow.is_continue()) {
+    while flow.is_continue()
+        && let Some(first) = offsets.first()
+    {
         let (batches, next) = local_log::read(partition, *first, 1, Isolation::ReadUncommitted)?;
         for batch in &batches {
             let visited = bounded::for_each(batch, |record| {

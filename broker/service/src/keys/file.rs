@@ -176,12 +176,16 @@ fn encode(segment: &SealedSegment, mut entries: Vec<Entry>) -> Vec<u8> {
     let mut filter = vec![Line::default(); hashes().count() / HASHES_PER_LINE + 1];
     for hash in hashes() {
         let (line, bits) = bits(hash, filter.len());
-        filter[line].iter_mut().zip(bits).for_each(|(word, bit)| *word |= bit);
+        for (word, bit) in filter[line].iter_mut().zip(bits) {
+            *word |= bit;
+        }
     }
     let (mut head, mut blocks) = (identity(segment), Vec::with_capacity(entries.len() * ENTRY_BYTES));
     head.put_u32(filter.len() as u32);
     head.put_u32(entries.len() as u32);
-    filter.iter().flatten().for_each(|word| head.put_u64(*word));
+    for word in filter.iter().flatten() {
+        head.put_u64(*word);
+    }
     for block in entries.chunks(BLOCK_ENTRIES) {
         let start = blocks.len();
         for entry in block {

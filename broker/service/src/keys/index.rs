@@ -157,7 +157,7 @@ impl IndexedPartition {
             let (tail, files) = {
                 let entries = lock(&this.entries);
                 let tail = entries.tail.find(hash).take_while(|it| it.offset >= first.offset);
-                (Vec::from_iter(tail), Arc::clone(&entries.files))
+                (tail.collect::<Vec<_>>(), Arc::clone(&entries.files))
             };
             let mut found = Vec::new();
             for file in files.iter().filter(|it| it.segment.end_offset > first.offset && it.may_contain(hash))
@@ -166,7 +166,7 @@ impl IndexedPartition {
                 found.extend(more.map_err(|error| (Arc::clone(file), error))?);
             }
             // The writer may add a record to the tail after its segment got a file.
-            let offsets = BTreeSet::from_iter(found.into_iter().chain(tail).map(|it| it.offset));
+            let offsets: BTreeSet<_> = found.into_iter().chain(tail).map(|entry| entry.offset).collect();
             Ok(offsets.into_iter().take(limit).collect())
         })
         .await
@@ -234,15 +234,19 @@ impl IndexedPartition {
     pub(super) fn add(&self, added: &[Entry]) {
         {
             let tail = &mut lock(&self.entries).tail;
-            added.iter().for_each(|entry| tail.add(*entry));
+            for entry in added {
+                tail.add(*entry);
+            }
         }
         let Some(lifecycle) = self.lifecycle else { return };
         let watchers = lock(&self.watchers);
-        let woken = added
-            .iter()
-            .filter(|it| lifecycle.is_final(it.state))
-            .filter_map(|it| watchers.get(&it.hash)?.upgrade());
-        woken.for_each(|it| it.notify_waiters());
+        for entry in added {
+            if lifecycle.is_final(entry.state)
+                && let Some(watcher) = watchers.get(&entry.hash).and_then(Weak::upgrade)
+            {
+                watcher.notify_waiters();
+            }
+        }
     }
 
     /// Returns a signal for the final events of a key. It also fires when the index is unloaded.
@@ -261,7 +265,9 @@ impl IndexedPartition {
 
     pub(super) fn close(&self, reason: ServiceError) {
         self.indexed.send_modify(|it| *it = Err(reason));
-        lock(&self.watchers).values().filter_map(Weak::upgrade).for_each(|it| it.notify_waiters());
+        for watcher in lock(&self.watchers).values().filter_map(Weak::upgrade) {
+            watcher.notify_waiters();
+        }
     }
 
     /// The estimated memory use of the tail and of the files, in bytes.

@@ -99,9 +99,15 @@ impl Totals {
         end: i64,
         states: impl Iterator<Item = KeyState>,
     ) -> Self {
-        let unfinished_states = (0..STATES as KeyState).filter(|it| !lifecycle.is_final(*it));
-        unfinished_states.for_each(|it| self.by_state[usize::from(it)] = 0);
-        states.for_each(|it| self.by_state[usize::from(it)] += 1);
+        for state in 0..STATES as KeyState {
+            if !lifecycle.is_final(state) {
+                self.by_state[usize::from(state)] = 0;
+            }
+        }
+        for state in states {
+            self.by_state[usize::from(state)] += 1;
+        }
+
         self.events = end.unsigned_abs().saturating_sub(self.by_state.iter().sum());
         self.by_state[usize::from(INITIAL)] = 0;
         self

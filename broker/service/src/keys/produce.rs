@@ -96,10 +96,14 @@ fn original_offset(
     let is_whole = (first.offset..)
         .zip(duplicates)
         .all(|(offset, it)| it.is_some_and(|it| it.offset == offset && !it.is_key));
-    let reason = match first.is_key {
-        _ if is_whole && !has_producer => return Ok(first.offset),
-        true => format!("record {at}: {key_exists}"),
-        false => format!("record {at}: its alluvium-id was already stored at offset {}", first.offset),
+    if is_whole && !has_producer {
+        return Ok(first.offset);
+    }
+
+    let reason = if first.is_key {
+        format!("record {at}: {key_exists}")
+    } else {
+        format!("record {at}: its alluvium-id was already stored at offset {}", first.offset)
     };
     Err(ServiceError::new(ErrorCode::InvalidRecord, reason))
 }
@@ -127,7 +131,8 @@ pub(super) async fn append_records(
         let headers = record.headers.iter().map(|(name, value)| (&name[..], value.as_deref()));
         let check = Check::of(lifecycle, topic, Some(index), record.key.as_deref(), headers)
             .map_err(ServiceError::invalid)?;
-        let names = || check.id.into_iter().chain(check.key.filter(|_| lifecycle.is_some()));
+        let unique_key = if lifecycle.is_some() { check.key } else { None };
+        let names = || check.id.into_iter().chain(unique_key);
         let earlier = names().find_map(|name| first_with.get(&name).copied());
         original.push((earlier.unwrap_or(unique.len()), earlier.is_some()));
         if earlier.is_none() {
@@ -150,8 +155,8 @@ pub(super) async fn append_records(
     queue_length::admit(broker, topic, index, unique.len() as u64)?;
     let (indexed, mut placed) = (broker.state::<Keys>().open(broker, (topic.id(), index))?, Vec::new());
     for together in chunks.chunks(if in_parallel { 64 } else { 1 }) {
-        let appends =
-            Vec::from_iter(together.iter().map(|chunk| append_chunk(broker, topic, &indexed, chunk)));
+        let appends: Vec<_> =
+            together.iter().map(|chunk| append_chunk(broker, topic, &indexed, chunk)).collect();
         for result in try_join_all(appends).await? {
             match result {
                 Ok(more) => placed.extend(more),
@@ -159,9 +164,12 @@ pub(super) async fn append_records(
             }
         }
     }
-    let of = |(at, is_repeated): (usize, bool)| match is_repeated {
-        true => Placed { is_known_id: true, is_known_key: lifecycle.is_some(), ..placed[at] },
-        false => placed[at],
+    let of = |(at, is_repeated): (usize, bool)| {
+        if is_repeated {
+            Placed { is_known_id: true, is_known_key: lifecycle.is_some(), ..placed[at] }
+        } else {
+            placed[at]
+        }
     };
     Ok(Ok(original.into_iter().map(of).collect()))
 }
@@ -187,8 +195,8 @@ async fn append_chunk(
     indexed: &IndexedPartition,
     records: &[&ProducedRecord],
 ) -> Result<Result<Vec<Placed>, Conflict>, ServiceError> {
-    let (mut placed, mut remaining) =
-        (vec![Placed::default(); records.len()], Vec::from_iter(0..records.len()));
+    let mut placed = vec![Placed::default(); records.len()];
+    let mut remaining: Vec<_> = (0..records.len()).collect();
     let now_ms = broker.clock.now_ms();
     while let Some(batch) = { pack(remaining.iter().map(|at| records[*at]), 1 << 30, None, now_ms).pop() } {
         // The records were validated without the ID that they were given since.
@@ -211,10 +219,9 @@ async fn append_chunk(
                 TopicCounters::add(&topic.counters.produce_requests, 1);
                 TopicCounters::add(&topic.counters.messages_in, remaining.len() as u64);
                 TopicCounters::add(&topic.counters.bytes_in, bytes as u64);
-                remaining
-                    .drain(..)
-                    .zip(appended.base_offset..)
-                    .for_each(|(at, offset)| placed[at].offset = offset);
+                for (at, offset) in remaining.drain(..).zip(appended.base_offset..) {
+                    placed[at].offset = offset;
+                }
             }
             Decision::Duplicates(duplicates) => {
                 let mut duplicates = duplicates.into_iter();

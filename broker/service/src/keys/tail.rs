@@ -79,7 +79,9 @@ impl BuildHasher for Mixer {
 
 impl Hasher for Mixer {
     fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|byte| self.write_u128(u128::from(*byte) + 1));
+        for byte in bytes {
+            self.write_u128(u128::from(*byte) + 1);
+        }
     }
 
     fn write_u128(&mut self, value: u128) {

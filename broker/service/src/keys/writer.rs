@@ -55,7 +55,9 @@ pub(super) async fn serve(broker: &Arc<Broker>, indexed: &Arc<IndexedPartition>)
     let Err(error) = tasks::spawn(writer.run()).await.unwrap_or(Err(ErrorCode::NotLeaderOrFollower.into()));
     indexed.close(error.clone());
     let requests = indexed.inbox.close(error.clone());
-    requests.into_iter().for_each(|request| request.fail(indexed, error.clone()));
+    for request in requests {
+        request.fail(indexed, error.clone());
+    }
     if error.error == ErrorCode::KafkaStorageError {
         tracing::warn!(partition = ?indexed.partition, "failed to load the key index: {}", error.reason);
         // Keep the failed index registered for a while, so that retries do not read the log again and again.
@@ -101,7 +103,8 @@ impl Writer {
                 let _ = timeout(REFRESH_INTERVAL, self.indexed.inbox.arrived.notified()).await;
                 continue;
             }
-            let hashes = Vec::from_iter(requests.iter().flat_map(|it| &it.checks).flat_map(Check::reads));
+            let hashes: Vec<_> =
+                requests.iter().flat_map(|request| &request.checks).flat_map(Check::reads).collect();
             let writable = check_writable(&self.broker, &topic, &self.indexed.partition, Acks::All);
             match writable.map_err(ServiceError::from).and(self.indexed.last(&hashes).await) {
                 Ok(found) => {
@@ -110,7 +113,11 @@ impl Writer {
                     self.indexed.inbox.put_back(requests);
                     self.commit(&topic, round).await;
                 }
-                Err(error) => requests.into_iter().for_each(|it| it.fail(&self.indexed, error.clone())),
+                Err(error) => {
+                    for request in requests {
+                        request.fail(&self.indexed, error.clone());
+                    }
+                }
             }
         }
     }
@@ -256,14 +263,18 @@ impl Writer {
             self.indexed.partition.append_in_epoch(self.indexed.epoch, batch, Completion::Once(sender), None);
             receiver
         });
+        // Start all appends before waiting for the first.
+        let appends: Vec<_> = appends.collect();
         let mut results = Vec::new();
-        for append in Vec::from_iter(appends) {
+        for append in appends {
             results.push(append.await.unwrap_or(Err(replication::ReplicationError::NotLeader)));
         }
         let before = self.end;
         let mut replies = Vec::new();
         for (request, result) in batches.into_iter().zip(&results) {
-            result.iter().for_each(|appended| _ = self.index(appended, std::slice::from_ref(&request)));
+            if let Ok(appended) = result {
+                self.index(appended, std::slice::from_ref(&request));
+            }
             replies.push((request.reply, result.clone().map(Decision::Stored).map_err(ServiceError::from)));
         }
         if let Some(result) = results.get(replies.len()) {
@@ -278,11 +289,14 @@ impl Writer {
             }));
         }
         self.publish(topic);
-        replies.into_iter().for_each(|(reply, result)| reply(result));
+        for (reply, result) in replies {
+            reply(result);
+        }
         // A commit in this epoch confirms the leadership too.
-        let confirmed = match rejected.is_empty() || self.end > before {
-            true => Ok(()),
-            false => self.indexed.confirm_leadership().await,
+        let confirmed = if rejected.is_empty() || self.end > before {
+            Ok(())
+        } else {
+            self.indexed.confirm_leadership().await
         };
         for (request, rejection) in rejected {
             match &confirmed {

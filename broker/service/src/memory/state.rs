@@ -97,7 +97,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn one_user_leaves_room_for_others_and_freed_memory_is_used_again() {
         let memory = StateMemory::new(320);
-        let fill = |user: usize| (0..).take_while(|_| memory.try_add(&user.to_string(), 1, || 0)).count();
+        let fill = |user: usize| {
+            let mut added = 0;
+            while memory.try_add(&user.to_string(), 1, || 0) {
+                added += 1;
+            }
+            added
+        };
         assert_eq!(Vec::from_iter((0..9).map(fill)), [250, 10, 10, 10, 10, 10, 10, 10, 0]);
         tokio::time::advance(RECOUNT_INTERVAL).await;
         assert_eq!(fill(0), 250);

@@ -96,13 +96,18 @@ async fn describe(caller: &Caller, name: Option<String>) -> Result<Vec<MirrorSta
     }
     let mut mirrors =
         DescribeMirrors { name }.send_with_retries(&caller.broker, RouteTarget::Controller).await?;
+    if access.is_allowed(Alter, CLUSTER) {
+        return Ok(mirrors);
+    }
+
     // These texts can name any topic or group.
-    let sees_all = access.is_allowed(Alter, CLUSTER);
-    for mirror in mirrors.iter_mut().filter(|_| !sees_all) {
-        let hidden = |_| "the reason is shown to users with ALTER on the cluster".to_owned();
+    let hidden = |_| "the reason is shown to users with ALTER on the cluster".to_owned();
+    for mirror in &mut mirrors {
         mirror.offsets_problem = mirror.offsets_problem.take().map(hidden);
         mirror.topics.retain(|topic| access.may_describe_topic(&topic.name));
-        mirror.topics.iter_mut().for_each(|topic| topic.note = topic.note.take().map(hidden));
+        for topic in &mut mirror.topics {
+            topic.note = topic.note.take().map(hidden);
+        }
         mirror.skipped.retain(|topic, _| access.may_describe_topic(topic));
     }
     Ok(mirrors)

@@ -73,7 +73,8 @@ impl Call for DescribeMirrors {
         let view = view::current(broker);
         let wanted =
             view.mirrors.values().filter(|it| self.name.as_ref().is_none_or(|name| *name == it.name));
-        Ok(join_all(Vec::from_iter(wanted.map(|mirror| status::of(broker, mirror)))).await)
+        let statuses: Vec<_> = wanted.map(|mirror| status::of(broker, mirror)).collect();
+        Ok(join_all(statuses).await)
     }
 }
 
@@ -192,7 +193,9 @@ async fn store_losses(broker: Arc<Broker>, noted: Vec<Noted>) {
     );
     let result = result.await;
     // A caller may have given up.
-    senders.into_iter().for_each(|sender| _ = sender.send(result.clone()));
+    for sender in senders {
+        let _ = sender.send(result.clone());
+    }
 }
 
 /// To the partition's leader.

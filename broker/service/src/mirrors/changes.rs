@@ -60,7 +60,10 @@ pub(super) async fn apply(
     let stopping = match &change {
         Change::Promote { topics, .. } | Change::FailOver { topics } => {
             let view = view::current(broker);
-            Vec::from_iter(chosen(view.mirror(&name)?, topics)?.iter().map(|it| it.name().to_string()))
+            chosen(view.mirror(&name)?, topics)?
+                .iter()
+                .map(|topic| topic.name().to_string())
+                .collect::<Vec<_>>()
         }
         _ => Vec::new(),
     };
@@ -129,9 +132,9 @@ fn plan(
             if topics.is_empty() {
                 store_mirror(mirror, edits, |it| it.is_closed = true);
             }
-            chosen(mirror, &topics)?
-                .into_iter()
-                .for_each(|topic| set_state(topic, MirrorState::Stopping, edits));
+            for topic in chosen(mirror, &topics)? {
+                set_state(topic, MirrorState::Stopping, edits);
+            }
         }
     }
     Ok(())
@@ -182,7 +185,8 @@ pub(super) fn finish_promotion(
     checked: &HashMap<Uuid, usize>,
     edits: &mut MirrorEdits,
 ) {
-    let topics = Vec::from_iter(mirror.topics.values().filter(|it| it.promotion() == Some(promotion)));
+    let topics: Vec<_> =
+        mirror.topics.values().filter(|topic| topic.promotion() == Some(promotion)).collect();
     if !topics.iter().all(|it| checked.get(&it.id()) == Some(&it.indexes().len())) {
         return;
     }
@@ -192,7 +196,9 @@ pub(super) fn finish_promotion(
         }
         store_mirror(mirror, edits, |it| it.is_closed = true);
     }
-    topics.into_iter().for_each(|topic| set_state(topic, MirrorState::Stopping, edits));
+    for topic in topics {
+        set_state(topic, MirrorState::Stopping, edits);
+    }
 }
 
 /// The named topics that are not stopped, or all of those if there is no name.
@@ -231,10 +237,10 @@ pub(super) fn already_exists(name: &str) -> ServiceError {
 }
 
 pub(super) fn require_unpaused(mirror: &Mirror) -> Result<(), ServiceError> {
-    match mirror.is_paused() {
-        true => Err(rejected(format!("mirror '{}' is paused: resume it first", mirror.name))),
-        false => Ok(()),
+    if mirror.is_paused() {
+        return Err(rejected(format!("mirror '{}' is paused: resume it first", mirror.name)));
     }
+    Ok(())
 }
 
 fn rejected(reason: String) -> ServiceError {

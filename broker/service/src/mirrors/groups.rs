@@ -51,20 +51,22 @@ pub struct GroupOffsets {
 
 /// Serves `CommitMirrored` on the coordinator.
 pub(super) async fn commit(broker: &Arc<Broker>, copied: GroupOffsets) -> Result<(), ServiceError> {
-    let offsets = Vec::from_iter(copied.offsets.into_iter().filter_map(|it| {
-        let topic = broker.partitions.topic_by_id(it.partition.0);
+    let offsets = copied.offsets.into_iter().filter_map(|source| {
+        let topic = broker.partitions.topic_by_id(source.partition.0);
         let Some(topic) = topic else { return Some(Err(GroupError::NotAvailable)) };
-        topic.config.mirror.filter(|it| MirrorState::is_copying(*it))?;
+        if !topic.config.mirror.is_some_and(MirrorState::is_copying) {
+            return None;
+        }
         Some(Ok(PartitionCommit {
             topic: Arc::clone(topic.name()),
             topic_id: topic.id(),
-            partition: it.partition.1,
-            offset: it.offset,
+            partition: source.partition.1,
+            offset: source.offset,
             leader_epoch: -1,
-            metadata: it.metadata.into(),
+            metadata: source.metadata.into(),
         }))
-    }));
-    let offsets = offsets.into_iter().collect::<Result<Vec<_>, _>>()?;
+    });
+    let offsets = offsets.collect::<Result<Vec<_>, _>>()?;
     let group: Arc<str> = copied.group.into();
     let groups = broker.state::<Groups>();
     let context = Caller::of(broker).context;

@@ -174,7 +174,8 @@ pub(super) async fn gather(
         PullProgress { mirror: mirror.to_owned(), starts: starts.to_vec() }
             .send(broker, RouteTarget::Node(*node))
     });
-    let mut all = Vec::from_iter(join_all(Vec::from_iter(calls)).await.into_iter().flatten().flatten());
+    let responses = join_all(calls.collect::<Vec<_>>()).await;
+    let mut all: Vec<_> = responses.into_iter().flatten().flatten().collect();
     // A deposed leader may report too. The last entry of a partition wins.
     all.sort_by_key(|(_, it)| (it.high_watermark, it.problem.is_none()));
     all.into_iter().collect()

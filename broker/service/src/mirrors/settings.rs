@@ -94,7 +94,7 @@ impl Values<'_> {
     fn selection(&self, name: &str) -> Result<Selection, String> {
         let compile = |name: &str, default| {
             let list = self.0.get(name).map_or(default, String::as_str);
-            let alternatives = Vec::from_iter(split_patterns(list).map(|it| format!("(?:{it})")));
+            let alternatives: Vec<_> = split_patterns(list).map(|pattern| format!("(?:{pattern})")).collect();
             let whole = (!alternatives.is_empty()).then(|| patterns::whole(&alternatives.join("|")));
             whole
                 .transpose()
@@ -107,7 +107,7 @@ impl Values<'_> {
         let list = self.get("bootstrap.servers").unwrap_or_default().split(',');
         let addresses =
             list.map(|it| it.trim().rsplit("://").next().unwrap_or(it)).filter(|it| !it.is_empty());
-        let addresses = Vec::from_iter(addresses.map(str::to_owned));
+        let addresses: Vec<_> = addresses.map(str::to_owned).collect();
         let has_port = |address: &str| {
             address
                 .rsplit_once(':')
@@ -127,7 +127,7 @@ impl Values<'_> {
             self.get(name).map(|it| Pem::Text { name: name.to_owned(), text: Secret(it.into()) })
         };
         ClientTls {
-            trusted: Vec::from_iter(pem("ssl.truststore.certificates")),
+            trusted: pem("ssl.truststore.certificates").into_iter().collect(),
             own: ["ssl.keystore.key", "ssl.keystore.certificate.chain"].into_iter().filter_map(pem).collect(),
         }
     }
@@ -150,7 +150,8 @@ impl Values<'_> {
         if let Some(name) = self.0.keys().find(|it| !SETTING_NAMES.contains(&it.as_str())) {
             return Err(unknown_setting(name));
         }
-        let omitted = Vec::from_iter(SECRETS.into_iter().filter(|it| self.get(it) == Some(NOT_RESTORED)));
+        let omitted: Vec<_> =
+            SECRETS.into_iter().filter(|name| self.get(name) == Some(NOT_RESTORED)).collect();
         if !omitted.is_empty() {
             return Err(format!(
                 "{}: a restored mirror has no secrets. Set them with 'alluvium mirror set', or fail the mirror over",

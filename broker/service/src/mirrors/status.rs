@@ -25,8 +25,8 @@ pub(super) async fn of(broker: &Arc<Broker>, mirror: &Mirror) -> MirrorStatus {
     };
     let report = lock(&broker.state::<Mirrors>().reports).get(&mirror.name).cloned().unwrap_or_default();
     let now_ms = broker.clock.now_ms();
-    let mut topics =
-        Vec::from_iter(mirror.topics.values().map(|it| mirrored(it, &progress, &report, now_ms)));
+    let mut topics: Vec<_> =
+        mirror.topics.values().map(|topic| mirrored(topic, &progress, &report, now_ms)).collect();
     topics.extend(mirror.stopped.iter().map(|(name, stopped)| TopicStatus {
         name: name.clone(),
         state: TopicState::Stopped,
@@ -52,7 +52,7 @@ pub(super) async fn of(broker: &Arc<Broker>, mirror: &Mirror) -> MirrorStatus {
         offsets_age_ms: report.offsets_read.map(|it| it.elapsed().as_millis() as i64),
         are_offsets_stale: is_held_up
             && report.offsets_read.or(report.since).is_some_and(|it| it.elapsed() > STALE_AFTER),
-        offsets_problem: report.offsets_problem.filter(|_| mirror.copied().next().is_some()),
+        offsets_problem: if mirror.copied().next().is_some() { report.offsets_problem } else { None },
         groups: report.groups,
         topics,
         skipped,
@@ -72,7 +72,8 @@ fn mirrored(
         let (severity, reason) = match (progress, topic.divergence(partition)) {
             (None, None) => (Severity::Retrying, "the partition has no leader in this cluster".to_owned()),
             (None, Some(reason)) => (Severity::Diverged, reason.to_owned()),
-            (Some(progress), _) => progress.problem.clone().filter(|_| topic.state.is_copying())?,
+            (Some(progress), _) if topic.state.is_copying() => progress.problem.clone()?,
+            (Some(_), _) => return None,
         };
         Some(PartitionProblem { partition, severity, reason })
     });

@@ -83,7 +83,8 @@ async fn stop_at_leaders(broker: &Arc<Broker>, view: &View, stopped: &mut Stoppe
     let calls = by_leader
         .into_iter()
         .map(|(node, partitions)| StopPartitions { partitions }.send(broker, RouteTarget::Node(node)));
-    stopped.extend(join_all(Vec::from_iter(calls)).await.into_iter().flatten().flatten());
+    let responses = join_all(calls.collect::<Vec<_>>()).await;
+    stopped.extend(responses.into_iter().flatten().flatten());
 }
 
 /// Serves `StopPartitions` on the leader. Returns those that are ready for clients.
@@ -91,21 +92,26 @@ pub(super) async fn stop(
     broker: &Broker,
     partitions: Vec<PartitionId>,
 ) -> Result<Vec<(PartitionId, i64)>, ServiceError> {
-    let led = Vec::from_iter(partitions.into_iter().filter_map(|id| {
-        let replica = broker.partitions.replica(&*broker.partitions.topic_by_id(id.0)?, id.1).ok()?;
-        Some((id, replica.offsets().ok()?.epoch, replica))
-    }));
+    let led: Vec<_> = partitions
+        .into_iter()
+        .filter_map(|id| {
+            let replica = broker.partitions.replica(&*broker.partitions.topic_by_id(id.0)?, id.1).ok()?;
+            Some((id, replica.offsets().ok()?.epoch, replica))
+        })
+        .collect();
     // After reading the epochs. A leader that has missed the end of the mirroring would abort a client's transaction.
     let image = broker.node.confirmed_metadata().await?;
     let is_stopping = |id: &PartitionId| {
         let state = image.topics_by_id.get(&id.0).and_then(|it| it.configs.get(MIRROR_STATE));
         state.is_some_and(|it| it == MirrorState::Stopping.name())
     };
-    let stops = Vec::from_iter(led.iter().filter(|(id, ..)| is_stopping(id)).map(
-        |(id, epoch, replica)| async move {
+    let stops: Vec<_> = led
+        .iter()
+        .filter(|(id, ..)| is_stopping(id))
+        .map(|(id, epoch, replica)| async move {
             Some((*id, timeout(STOP_TIMEOUT, replica.stop_mirroring(*epoch)).await.ok()?.ok()?))
-        },
-    ));
+        })
+        .collect();
     Ok(join_all(stops).await.into_iter().flatten().collect())
 }
 
@@ -173,7 +179,9 @@ impl Step {
                 set_state(topic, MirrorState::Mirroring, edits);
             }
             let ends = topic.indexes().map(|index| self.stopped.get(&(topic.id(), index)).copied());
-            if let Some(ends) = ends.collect::<Option<Vec<_>>>().filter(|_| !topic.state.is_copying()) {
+            if let Some(ends) = ends.collect::<Option<Vec<_>>>()
+                && !topic.state.is_copying()
+            {
                 let stopped = StoppedTopic {
                     id: topic.id(),
                     source_id: topic.source_id,

@@ -171,16 +171,17 @@ pub(super) fn plan(broker: &Broker, name: &str, survey: Survey) -> Plan {
                 topic.name
             ));
         }
-        let problem = prepared.err().filter(|_| !is_known);
+        let problem = if is_known { None } else { prepared.err() };
         planned.push(PlannedTopic { name: topic.name.clone(), partitions: topic.partitions, problem });
     }
     if planned.is_empty() {
         warnings.push("no topic that the source shows to this user matches the patterns".to_owned());
     }
     let image = broker.node.metadata();
-    let users = BTreeSet::from_iter(image.access.users.keys().map(|(user, _)| &**user));
+    let users: BTreeSet<_> = image.access.users.keys().map(|(user, _)| &**user).collect();
     let names = principals.iter().filter_map(|it| it.strip_prefix("User:"));
-    let missing = Vec::from_iter(names.filter(|it| !users.contains(it) && !["*", "ANONYMOUS"].contains(it)));
+    let missing: Vec<_> =
+        names.filter(|name| !users.contains(name) && !["*", "ANONYMOUS"].contains(name)).collect();
     if !missing.is_empty() {
         warnings.push(format!(
             "the source has ACLs for principals without a user here, and passwords cannot be copied: {}",
@@ -229,9 +230,9 @@ pub(super) async fn sync(broker: &Arc<Broker>, name: &str, sources: &[SourceTopi
         let _changing = broker.state::<Mirrors>().changing.lock().await;
         let Some(mirror) = view::current(broker).mirrors.get(name).cloned() else { break };
         let wanted = step.iter().filter(|it| mirror.wants(&it.name) && !mirror.is_paused());
-        let creations = Vec::from_iter(
-            wanted.map(|source| async { (source.name.clone(), create(broker, &mirror, source).await) }),
-        );
+        let creations: Vec<_> = wanted
+            .map(|source| async { (source.name.clone(), create(broker, &mirror, source).await) })
+            .collect();
         let results = join_all(creations).await.into_iter();
         synced.skipped.extend(results.filter_map(|(topic, result)| Some((topic, result.err()?))));
     }

@@ -156,11 +156,13 @@ impl View {
     /// Takes time linear in the number of topics, if there is a mirror. `earlier` saves parsing the settings again.
     pub(super) fn of(image: &Arc<MetadataImage>, earlier: &Self) -> Self {
         let mut topics: BTreeMap<&str, BTreeMap<_, _>> = BTreeMap::new();
-        for info in image.topics.values().take_while(|_| !image.mirrors.is_empty()) {
-            if let (Some(mirror), Some(topic)) =
-                (info.configs.get(MIRROR_NAME), MirroredTopic::of(image, info))
-            {
-                topics.entry(mirror).or_default().insert(Arc::clone(&info.name), Arc::new(topic));
+        if !image.mirrors.is_empty() {
+            for info in image.topics.values() {
+                if let (Some(mirror), Some(topic)) =
+                    (info.configs.get(MIRROR_NAME), MirroredTopic::of(image, info))
+                {
+                    topics.entry(mirror).or_default().insert(Arc::clone(&info.name), Arc::new(topic));
+                }
             }
         }
         let mirrors = stored::under(image, stored::MIRRORS).map(|(name, value)| {

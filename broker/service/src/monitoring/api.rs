@@ -36,7 +36,7 @@ use crate::{
 pub fn events(caller: &Caller) -> Vec<Event> {
     let access = AccessCheck::new(&caller.broker, &caller.context);
     let sees_cluster = access.is_allowed(Describe, CLUSTER);
-    let mut events = Vec::from_iter(lock(&caller.broker.state::<Monitor>().history).events.iter().cloned());
+    let mut events: Vec<_> = lock(&caller.broker.state::<Monitor>().history).events.iter().cloned().collect();
     events.retain_mut(|event| match &mut event.kind {
         EventKind::Rebalance { group, .. } => access.is_allowed(Describe, (Group, group)),
         EventKind::Replicas { partitions, .. } => {

@@ -129,19 +129,23 @@ pub(crate) async fn pull(broker: &Arc<Broker>, is_starting: bool) {
         let Samples { samples, http_url, since_ms } =
             PullSamples { after }.send(broker, RouteTarget::Node(peer)).await.ok()?;
         let mut history = lock(history);
-        samples.iter().for_each(|sample| history.add(peer, sample));
+        for sample in &samples {
+            history.add(peer, sample);
+        }
         history.sources.entry(peer).or_default().http_url = http_url;
         Some((since_ms?, peer))
     });
-    let longest = join_all(pulls).await.into_iter().flatten().min().filter(|_| is_starting);
+    let longest = join_all(pulls).await.into_iter().flatten().min();
     let own_since_ms = lock(history).since_ms.unwrap_or_else(|| broker.clock.now_ms());
-    if let Some((_, peer)) = longest.filter(|(since_ms, _)| *since_ms < own_since_ms - STEP_MS)
+    if is_starting
+        && let Some((since_ms, peer)) = longest
+        && since_ms < own_since_ms - STEP_MS
         && let Ok(mut copy) = PullHistory.send(broker, RouteTarget::Node(peer)).await
     {
         let mut history = lock(history);
-        lock(&broker.state::<Monitor>().outbox)
-            .iter()
-            .for_each(|sample| copy.add(broker.config.node_id, sample));
+        for sample in lock(&broker.state::<Monitor>().outbox).iter() {
+            copy.add(broker.config.node_id, sample);
+        }
         copy.sources.entry(peer).or_default().http_url =
             history.sources.remove(&peer).and_then(|it| it.http_url);
         *history = copy;

@@ -41,7 +41,9 @@ impl AddAssign for Traffic {
 impl std::iter::Sum for Traffic {
     fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
         let mut total = Self::default();
-        all.for_each(|it| total += it);
+        for traffic in all {
+            total += traffic;
+        }
         total
     }
 }
@@ -109,7 +111,9 @@ impl Point {
             }
         });
         self.omits_topics |= other.omits_topics;
-        self.latency.iter_mut().zip(other.latency).for_each(|(sum, it)| *sum = sum.saturating_add(it));
+        for (sum, count) in self.latency.iter_mut().zip(other.latency) {
+            *sum = sum.saturating_add(count);
+        }
         self.keep_busiest();
     }
 
@@ -199,7 +203,9 @@ impl History {
             Entry::Occupied(entry) if entry.get().nodes.iter().any(|(known, _)| *known == node) => {}
             Entry::Occupied(entry) => entry.into_mut().add(&sample.point),
         }
-        sample.events.iter().for_each(|event| self.events.add(event));
+        for event in &sample.events {
+            self.events.add(event);
+        }
     }
 
     /// Merges old points, and drops those that have expired or lie in the future.

@@ -91,19 +91,22 @@ fn collect(broker: &Broker, listed: &[ListedGroup], is_complete: bool) -> Report
     }
     let members: HashMap<_, _> = broker.state::<Groups>().members(broker).into_iter().collect();
     let lags = |group: &ListedGroup| latest.lags.get(&group.group_id).map_or(&[][..], Vec::as_slice);
-    let (mut sorted, mut bytes) = (Vec::from_iter(listed), 0);
+    let mut sorted: Vec<_> = listed.iter().collect();
+    let mut bytes = 0;
     sorted.sort_by_cached_key(|it| Reverse(lags(it).iter().map(|it| it.lag).fold(0, i64::saturating_add)));
     let fitting = sorted.into_iter().take_while(|it| {
         bytes += size_of::<Group>() + it.group_id.len() + size_of_val(lags(it));
         bytes <= MAX_GROUP_BYTES
     });
-    let groups = Vec::from_iter(fitting.map(|it| Group {
-        id: it.group_id.to_string(),
-        kind: it.kind.into(),
-        state: it.state.name().into(),
-        members: members.get(&it.group_id).copied().unwrap_or(0),
-        lags: lags(it).to_vec(),
-    }));
+    let groups: Vec<_> = fitting
+        .map(|group| Group {
+            id: group.group_id.to_string(),
+            kind: group.kind.into(),
+            state: group.state.name().into(),
+            members: members.get(&group.group_id).copied().unwrap_or(0),
+            lags: lags(group).to_vec(),
+        })
+        .collect();
     // A query of a stalled disk could block forever.
     let disk = broker.node.disk_stall().is_none().then(|| Disk::of(&broker.config.data_dir));
     Report {

@@ -155,8 +155,11 @@ impl Sampler {
             if now != before {
                 let [records_in, records_out, bytes_in, bytes_out] =
                     std::array::from_fn(|at| now[at].saturating_sub(before[at]) as f32 / seconds);
-                all.push((topic.id(), Traffic { records_in, records_out, bytes_in, bytes_out }));
-                topics.extend(all.last().filter(|_| !is_listed_as_internal(topic.name())));
+                let traffic = Traffic { records_in, records_out, bytes_in, bytes_out };
+                all.push((topic.id(), traffic));
+                if !is_listed_as_internal(topic.name()) {
+                    topics.push((topic.id(), traffic));
+                }
             }
         }
         lock(&broker.state::<Monitor>().latest).traffic = Arc::new(all);
@@ -186,13 +189,15 @@ impl Sampler {
                         .contains(&(Arc::clone(&of_topic[0].group), Arc::clone(&of_topic[0].topic))),
                 })
             });
-            let (group, topics) = (&of_group[0].group, Vec::from_iter(topics));
+            let group = &of_group[0].group;
+            let topics: Vec<_> = topics.collect();
             let committed = of_group.iter().map(|it| it.committed).fold(0, i64::saturating_add);
             // The sums are comparable only if they cover the same partitions.
             let earlier = before.get(group).filter(|(_, count)| *count == of_group.len());
             // What is not known is a gap in the history.
             let is_charted = group.len() <= MAX_TEXT_BYTES && !topics.iter().any(|it| it.is_partial);
-            let load = earlier.filter(|_| is_charted).map(|(earlier, _)| GroupLoad {
+            let baseline = if is_charted { earlier } else { None };
+            let load = baseline.map(|(earlier, _)| GroupLoad {
                 count: 1,
                 lag: topics.iter().map(|it| it.lag as f64).sum(),
                 behind_ms: topics.iter().map(|it| it.behind_ms).max().unwrap_or(0) as f64,
@@ -226,7 +231,8 @@ impl Sampler {
             let (was_up, earlier_state) = before.remove(&id).unwrap_or((None, state));
             let may_be_down = !self.was_paused && (was_up.is_some() || self.id.sequence > STARTUP_STEPS);
             let is_up = Some(broker.node.is_alive(id)).filter(|is_up| *is_up || may_be_down).or(was_up);
-            match is_up.filter(|_| is_up != was_up) {
+            let change = if is_up == was_up { None } else { is_up };
+            match change {
                 Some(true) => add(now_ms, EventKind::BrokerUp(id)),
                 Some(false) => {
                     let ago_ms = broker.node.last_heard_ago(id).map_or(0, |it| it.as_millis() as i64);
@@ -240,8 +246,10 @@ impl Sampler {
             self.brokers.insert(id, (is_up, state));
         }
         self.is_cut_off = broker.node.is_cut_off();
-        for id in before.into_keys().filter(|_| is_controller) {
-            add(now_ms, EventKind::BrokerState(id, "removed".to_owned()));
+        if is_controller {
+            for id in before.into_keys() {
+                add(now_ms, EventKind::BrokerState(id, "removed".to_owned()));
+            }
         }
         let new = std::mem::replace(&mut self.events_until_ms, now_ms)..now_ms;
         for it in broker.node.events().into_iter().filter(|it| new.contains(&it.at_ms)) {

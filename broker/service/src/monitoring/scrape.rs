@@ -164,7 +164,7 @@ fn storage(broker: &Broker, families: &mut Families) {
 /// request handler pools, so both of Kafka's metrics get the same value.
 fn idle_ratios(broker: &Broker, families: &mut Families) {
     let now = broker.clock.instant();
-    let workers = Vec::from_iter(broker.node.workers().iter().map(replication::Worker::thread));
+    let workers: Vec<_> = broker.node.workers().iter().map(replication::Worker::thread).collect();
     let busy = workers.iter().map(|worker| worker.metrics().worker_total_busy_duration(0)).sum::<Duration>();
     let busy = busy / u32::try_from(workers.len()).unwrap_or(u32::MAX);
     let last = std::mem::replace(

@@ -136,15 +136,17 @@ fn assemble(
     let mut topics = broker.partitions.topics();
     topics.sort_unstable_by(|a, b| a.name().cmp(b.name()));
     let topics = topics.into_iter().map(|topic| {
-        let mut partitions = Vec::from_iter((0..topic.partition_count() as i32).map(|index| {
-            let name = (Arc::clone(topic.name()), index);
-            PartitionStatus {
-                remote_bytes: in_bucket.get(&(topic.id(), index)).copied(),
-                is_offline: offline.contains(&name),
-                is_under_replicated: under_replicated.contains(&name),
-                ..placement(broker, &topic, index, &assessment.down_nodes)
-            }
-        }));
+        let mut partitions: Vec<_> = (0..topic.partition_count() as i32)
+            .map(|index| {
+                let name = (Arc::clone(topic.name()), index);
+                PartitionStatus {
+                    remote_bytes: in_bucket.get(&(topic.id(), index)).copied(),
+                    is_offline: offline.contains(&name),
+                    is_under_replicated: under_replicated.contains(&name),
+                    ..placement(broker, &topic, index, &assessment.down_nodes)
+                }
+            })
+            .collect();
         for (node, report) in &mut reports {
             for reported in report.replicas.remove(&topic.id()).unwrap_or_default() {
                 let Some(partition) = partitions.get_mut(reported.partition as usize) else { continue };
@@ -173,13 +175,17 @@ fn assemble(
 fn placement(broker: &Broker, topic: &Topic, index: i32, down: &[i32]) -> PartitionStatus {
     let leader = broker.node.leader(&topic.info, index).filter(|it| !down.contains(&it.node));
     let (adding, removing) = topic.info.moving(index);
-    let replicas = Vec::from_iter(topic.info.partitions[index as usize].iter().map(|node| ReplicaStatus {
-        node: *node,
-        is_in_sync: leader.as_ref().is_some_and(|it| it.in_sync.contains(node)) && !down.contains(node),
-        is_adding: adding.contains(node),
-        is_removing: removing.contains(node),
-        bytes: None,
-    }));
+    let replicas: Vec<_> = topic.info.partitions[index as usize]
+        .iter()
+        .map(|node| ReplicaStatus {
+            node: *node,
+            is_in_sync: leader.as_ref().is_some_and(|leader| leader.in_sync.contains(node))
+                && !down.contains(node),
+            is_adding: adding.contains(node),
+            is_removing: removing.contains(node),
+            bytes: None,
+        })
+        .collect();
     let in_sync = replicas.iter().filter(|it| it.is_in_sync).count();
     PartitionStatus {
         leader: leader.map(|it| it.node),

@@ -156,7 +156,7 @@ impl View {
             for record in chunk.records {
                 let key = record.key.unwrap_or_default();
                 let is_session = !key.starts_with(&[PAGE_MARK]);
-                let stored = record.value.as_deref().filter(|_| is_session).and_then(Stored::decode);
+                let stored = if is_session { record.value.as_deref().and_then(Stored::decode) } else { None };
                 self.sizes.apply(broker, &key, record.value.map_or(0, |it| it.len()), stored.as_ref());
                 if is_session {
                     self.apply(key, stored);
@@ -180,14 +180,14 @@ impl View {
         }
         let Some(stored) = stored else { return };
         let (owner, deadline) = (stored.owner, stored.deadline());
-        let groups = Vec::from_iter(
-            stored.position.subscriptions.into_keys().filter(|it| shared_filter(it).is_some()),
-        );
+        let groups: Vec<_> =
+            stored.position.subscriptions.into_keys().filter(|name| shared_filter(name).is_some()).collect();
         owner.map(|it| self.connected.entry(it.node).or_default().insert(it.connection, key.clone()));
         self.deadlines.extend(deadline.map(|at_ms| (at_ms, key.clone())));
-        groups
-            .iter()
-            .for_each(|group| self.groups.entry(group.clone()).or_insert((0, Instant::now())).0 += 1);
+        for group in &groups {
+            let (sessions, _) = self.groups.entry(group.clone()).or_insert((0, Instant::now()));
+            *sessions += 1;
+        }
         self.bytes += size_of_session(&key, &groups);
         self.sessions.insert(key, Summary { owner, deadline, groups });
     }
@@ -210,8 +210,8 @@ impl View {
 
     /// Compares the owners of the sessions with each node's connections. Returns those that are gone.
     async fn call_roll(&mut self, broker: &Arc<Broker>, topic: &Topic) -> Vec<(Bytes, Option<Owner>)> {
-        let nodes =
-            BTreeSet::from_iter(broker.node.metadata().brokers.keys().chain(self.connected.keys()).copied());
+        let nodes: BTreeSet<_> =
+            broker.node.metadata().brokers.keys().chain(self.connected.keys()).copied().collect();
         let calls = nodes.iter().map(|node| {
             let connections = self.connected.get(node).into_iter().flat_map(HashMap::keys).copied().collect();
             let roll = Roll {
@@ -223,7 +223,8 @@ impl View {
             };
             roll.send(broker, RouteTarget::Node(*node))
         });
-        let (responses, mut dead) = (join_all(Vec::from_iter(calls)).await, Vec::new());
+        let responses = join_all(calls.collect::<Vec<_>>()).await;
+        let mut dead = Vec::new();
         for (node, response) in nodes.into_iter().zip(responses) {
             let (missing, missed) = (response.ok(), self.missed_rolls.entry(node).or_default());
             *missed = if missing.is_some() { 0 } else { missed.saturating_add(1) };

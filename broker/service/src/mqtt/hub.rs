@@ -130,17 +130,31 @@ impl Node {
         has_wildcards: bool,
         visit: &mut impl FnMut(&Inbox),
     ) {
-        let wildcard = |name: &str| self.children.get(name).filter(|_| has_wildcards);
-        wildcard("#").into_iter().flat_map(|it| it.inboxes.values()).for_each(|it| visit(it));
-        let Some(level) = levels.next() else { return self.inboxes.values().for_each(|it| visit(it)) };
+        let wildcard = |name: &str| if has_wildcards { self.children.get(name) } else { None };
+        if let Some(any_suffix) = wildcard("#") {
+            for inbox in any_suffix.inboxes.values() {
+                visit(inbox);
+            }
+        }
+
+        let Some(level) = levels.next() else {
+            for inbox in self.inboxes.values() {
+                visit(inbox);
+            }
+            return;
+        };
         for child in [self.children.get(level), wildcard("+")].into_iter().flatten() {
             child.visit(levels.clone(), true, visit);
         }
     }
 
     fn evict_all(&self) {
-        self.inboxes.values().for_each(|it| _ = it.connection.eviction.set(Eviction::SessionLost));
-        self.children.values().for_each(Self::evict_all);
+        for inbox in self.inboxes.values() {
+            let _ = inbox.connection.eviction.set(Eviction::SessionLost);
+        }
+        for child in self.children.values() {
+            child.evict_all();
+        }
     }
 }
 
@@ -262,7 +276,9 @@ impl Hub {
             );
         }
         *next = contents.behind.unwrap_or(state.next).max(*next);
-        contents.behind = contents.behind.filter(|_| *next < state.next);
+        if *next >= state.next {
+            contents.behind = None;
+        }
         if contents.behind.is_some() { Taken::Behind(state.next) } else { Taken::Nothing }
     }
 

@@ -27,10 +27,11 @@ impl QueueOwner for SharedSubscriptions {
         policy: &QueuePolicy<'_>,
         settings: &mut Settings,
     ) {
-        let Some(filter) = shared_filter(queue.group).filter(|_| queue.topic == Log::Messages.name(broker))
-        else {
+        let Some(filter) = shared_filter(queue.group) else { return };
+        if queue.topic != Log::Messages.name(broker) {
             return;
-        };
+        }
+
         settings.key_filter = Some(KeyFilter {
             pattern: filter.to_owned(),
             matches: |filter, key| subject_of(key).is_some_and(|it| matches(filter, it)),

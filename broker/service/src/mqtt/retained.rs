@@ -114,7 +114,7 @@ impl Retained {
         if index.bytes <= target {
             return 0;
         }
-        let mut entries = Vec::from_iter(index.by_subject.values().cloned());
+        let mut entries: Vec<_> = index.by_subject.values().cloned().collect();
         entries.sort_unstable_by_key(|it| it.offset);
         let before = entries.len();
         while index.bytes > target
@@ -155,17 +155,22 @@ impl Retained {
                 fresh = Some(Index { topic, ..Index::default() });
                 continue;
             }
-            let mut entries = Vec::from_iter(chunk.records.into_iter().filter_map(Entry::of));
+            let mut entries: Vec<_> = chunk.records.into_iter().filter_map(Entry::of).collect();
             let added: usize = entries.iter().map(|it| size_of_entry(&it.message)).sum();
             let loaded = self.bytes();
-            let max_bytes = match added > 0 && fresh.as_ref().map_or(loaded, |it| it.bytes) + added > floor {
-                true => loaded.saturating_add_signed(borrowing::balance(broker)).clamp(floor, ceiling),
-                false => ceiling,
+            let exceeds_floor =
+                added > 0 && fresh.as_ref().map_or(loaded, |index| index.bytes) + added > floor;
+            let max_bytes = if exceeds_floor {
+                loaded.saturating_add_signed(borrowing::balance(broker)).clamp(floor, ceiling)
+            } else {
+                ceiling
             };
             let now_ms = broker.clock.now_ms();
             let mut current = lock(&self.index);
             if fresh.is_some() {
-                entries.iter_mut().for_each(|it| current.share(it));
+                for entry in &mut entries {
+                    current.share(entry);
+                }
             }
             let index = fresh.as_mut().unwrap_or(&mut current);
             let missing =
@@ -201,13 +206,14 @@ impl Retained {
             index.by_subject.get(&message.subject).map_or(0, |it| size_of_entry(&it.message)),
             size_of_entry(message),
         );
-        match message.payload.is_empty() || new <= old || index.bytes + new - old <= limit {
-            true => Ok(()),
-            false => Err(ServiceError::new(
+        let fits = message.payload.is_empty() || new <= old || index.bytes + new - old <= limit;
+        if !fits {
+            return Err(ServiceError::new(
                 ErrorCode::ThrottlingQuotaExceeded,
                 "the retained messages exceed mqtt.max.state.bytes (or its default for node.memory.bytes)",
-            )),
+            ));
         }
+        Ok(())
     }
 
     /// Looks for the first subject after `after` that matches.
@@ -223,10 +229,11 @@ impl Retained {
             .range::<str, _>((start, Bound::Unbounded))
             .take_while(|(it, _)| is_candidate(it));
         for (at, (subject, entry)) in candidates.enumerate() {
-            match mqtt::matches(filter, subject) {
-                true => return Found::Message(Arc::clone(entry)),
-                false if at == SEARCH_STEP => return Found::NothingUpTo(subject.clone()),
-                false => {}
+            if mqtt::matches(filter, subject) {
+                return Found::Message(Arc::clone(entry));
+            }
+            if at == SEARCH_STEP {
+                return Found::NothingUpTo(subject.clone());
             }
         }
         Found::End

@@ -100,7 +100,9 @@ impl Subscriptions {
     pub(crate) fn begin_by(&mut self, offset: i64) {
         for page in &mut self.pages {
             if page.values().any(|it| it.since > offset) {
-                Arc::make_mut(page).values_mut().for_each(|it| it.since = it.since.min(offset));
+                for subscription in Arc::make_mut(page).values_mut() {
+                    subscription.since = subscription.since.min(offset);
+                }
             }
         }
     }

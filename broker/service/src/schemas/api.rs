@@ -259,7 +259,11 @@ impl<'a> Registry<'a> {
 
     /// The latest version, if the subject exists and is visible. This is not audited.
     pub fn latest(&self, subject: &str) -> Option<&Version> {
-        self.image.versions(subject, false).next_back().filter(|_| self.is_visible(subject))
+        let latest = self.image.versions(subject, false).next_back()?;
+        if !self.is_visible(subject) {
+            return None;
+        }
+        Some(latest)
     }
 
     /// The settings in effect, and whether the subject has its own. Every client may read those of the whole registry.

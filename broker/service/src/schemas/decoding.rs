@@ -44,9 +44,10 @@ pub(crate) async fn fold<S: Send + 'static>(
     })
     .map_err(corrupt)?;
     let _memory = look_up(caller, &mut decoder, keys).await?;
-    match decoder.memory() <= KEPT_BYTES {
-        true => kept.clone_from(&decoder),
-        false => kept.clear(),
+    if decoder.memory() <= KEPT_BYTES {
+        kept.clone_from(&decoder);
+    } else {
+        kept.clear();
     }
     let batch = batch.clone();
     let decode = move || {
@@ -105,9 +106,9 @@ pub async fn decode(caller: &Caller, records: Vec<&mut ConsumedRecord>) -> Vec<N
     if records.is_empty() {
         return Vec::new();
     }
-    let (mut decoder, copies) =
-        (Decoder::new(JsonStyle::Plain), Vec::from_iter(records.iter().map(|it| (**it).clone())));
-    let keys = BTreeSet::from_iter(copies.iter().flat_map(|it| decoder.missing(it.into())));
+    let mut decoder = Decoder::new(JsonStyle::Plain);
+    let copies: Vec<_> = records.iter().map(|record| (**record).clone()).collect();
+    let keys: BTreeSet<_> = copies.iter().flat_map(|record| decoder.missing(record.into())).collect();
     let decoded = async {
         let _memory = look_up(caller, &mut decoder, keys.into_iter().take(MAX_SCHEMAS).collect()).await?;
         let decode = move || {

@@ -180,14 +180,15 @@ async fn extend(
             return Ok(None);
         };
         let has_gap;
-        (loaded, has_gap) = match batches.is_empty() {
-            true => (Loaded { offset: end, ..loaded }, end > loaded.offset),
-            false => broker
+        (loaded, has_gap) = if batches.is_empty() {
+            (Loaded { offset: end, ..loaded }, end > loaded.offset)
+        } else {
+            broker
                 .state::<Schemas>()
                 .threads
                 .run(Work::Loading, "", move || apply(loaded, batches))
                 .await?
-                .map_err(corrupt)?,
+                .map_err(corrupt)?
         };
         loaded.epoch = epoch;
         if has_gap && !allows_gaps {

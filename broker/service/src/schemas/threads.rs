@@ -94,7 +94,12 @@ fn too_slow() -> ServiceError {
 fn start() -> Result<mpsc::Sender<Job>, ServiceError> {
     let (sender, jobs) = mpsc::channel::<Job>();
     let thread = std::thread::Builder::new().name("schemas".to_owned()).stack_size(STACK_BYTES);
-    thread.spawn(move || jobs.into_iter().for_each(|job| job())).map_err(|error| {
+    let run_jobs = move || {
+        for job in jobs {
+            job();
+        }
+    };
+    thread.spawn(run_jobs).map_err(|error| {
         ServiceError::new(
             ErrorCode::RequestTimedOut,
             format!("could not start a thread for schemas: {error}"),

@@ -110,10 +110,13 @@ impl Checker {
             if strategy == SubjectStrategy::Topic {
                 self.require_subject(key, part.subject_of(&self.topic))?;
             }
-            let schema = match self.rules.validates_payload || strategy != SubjectStrategy::Topic {
-                true if self.may_parse => Some(self.image.parse(&entry)?),
-                true => Some(self.image.cached(&entry).ok_or("the schema is not parsed yet")?),
-                false => None,
+            let needs_schema = self.rules.validates_payload || strategy != SubjectStrategy::Topic;
+            let schema = if !needs_schema {
+                None
+            } else if self.may_parse {
+                Some(self.image.parse(&entry)?)
+            } else {
+                Some(self.image.cached(&entry).ok_or("the schema is not parsed yet")?)
             };
             self.last[part as usize] = Some((key, schema));
         }
@@ -156,10 +159,11 @@ fn prefix_of(data: Option<&[u8]>, is_validated: bool) -> u64 {
 
 /// Whether a batch is valid by what this node has in memory. Looks only at IDs, so it may run on a thread that serves clients.
 pub(crate) fn passes_at_once(broker: &Broker, topic: &Topic, batch: &RecordBatch) -> bool {
-    let Some(image) = broker.state::<Schemas>().known().filter(|_| !topic.config.schemas.validates_payload)
-    else {
+    let Some(image) = broker.state::<Schemas>().known() else { return false };
+    if topic.config.schemas.validates_payload {
         return false;
-    };
+    }
+
     let (mut checker, validates) = (Checker::new(image, topic, false), topic.config.schemas.validates());
     let is_by_topic = topic.config.schemas.strategies == [SubjectStrategy::Topic; 2];
     let mut passed = None;

@@ -84,11 +84,16 @@ pub(crate) async fn change(caller: &Caller, image: Arc<Image>, mut change: Chang
     };
     if result.is_ok() && matches!(change, Change::Delete { is_permanent: true, .. }) {
         // Nodes answer for a known ID without asking the leader.
-        let nodes = Vec::from_iter(
-            broker.node.metadata().brokers.keys().copied().filter(|it| broker.node.is_alive(*it)),
-        );
+        let nodes: Vec<_> = broker
+            .node
+            .metadata()
+            .brokers
+            .keys()
+            .copied()
+            .filter(|node| broker.node.is_alive(*node))
+            .collect();
         let calls = nodes.into_iter().map(|node| CatchUp.send(broker, RouteTarget::Node(node)));
-        join_all(Vec::from_iter(calls)).await;
+        join_all(calls.collect::<Vec<_>>()).await;
     }
     Ok(result)
 }

@@ -66,7 +66,9 @@ pub async fn run(caller: &Caller, id: Uuid, task: Task, names: &[String]) -> Res
     require_archive(broker, task)?;
     let applies = if task == Task::Flush { is_uploaded } else { is_in_bucket };
     let (mut topics, skipped): (Vec<_>, Vec<_>) = topics.into_iter().partition(|it| applies(it));
-    if let Some(topic) = skipped.first().filter(|_| !names.is_empty()) {
+    if !names.is_empty()
+        && let Some(topic) = skipped.first()
+    {
         let reason = format!(
             "topic '{}' is not uploaded: see its remote.storage.enable and remote.log.copy.disable",
             topic.name()

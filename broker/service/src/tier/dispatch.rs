@@ -63,9 +63,13 @@ pub(super) async fn run(
             items.push(Item { partition: Some((Arc::clone(topic.name()), index)), result });
         }
     }
-    let calls = Vec::from_iter(by_leader.iter().map(|(node, led)| {
-        send(broker, user, *node, RunTierTask { id, task, subjects: led.iter().map(|it| it.1).collect() })
-    }));
+    let calls: Vec<_> = by_leader
+        .iter()
+        .map(|(node, led)| {
+            let subjects = led.iter().map(|(_, subject)| *subject).collect();
+            send(broker, user, *node, RunTierTask { id, task, subjects })
+        })
+        .collect();
     let results = join_all(calls).await;
     for ((at, _), result) in by_leader.into_values().flatten().zip(results.into_iter().flatten()) {
         items[at].result = result;

@@ -171,10 +171,11 @@ pub(super) async fn gather(broker: &Arc<Broker>, topics: &[Arc<Topic>]) -> Statu
         is_read_only: image.archive.is_some() && !image.owns_archive(),
         ..Status::default()
     };
-    let mut ids = Vec::from_iter(topics.iter().map(|it| it.id()));
+    let mut ids: Vec<_> = topics.iter().map(|topic| topic.id()).collect();
     ids.sort_unstable();
-    let nodes = Vec::from_iter(image.brokers.keys().copied());
-    let reports = join_all(Vec::from_iter(nodes.iter().map(|node| pull(broker, *node, &ids)))).await;
+    let nodes: Vec<_> = image.brokers.keys().copied().collect();
+    let pulls: Vec<_> = nodes.iter().map(|node| pull(broker, *node, &ids)).collect();
+    let reports = join_all(pulls).await;
     let mut reported = HashMap::new();
     for (node, report) in nodes.into_iter().zip(reports) {
         match report {

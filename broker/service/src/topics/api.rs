@@ -60,10 +60,10 @@ pub async fn find(caller: &Caller, name: &str, auto_create: bool) -> Result<Arc<
     if let Some(topic) = broker.partitions.topic(name) {
         return Ok(topic);
     }
-    match auto_create && broker.config.auto_create_topics {
-        true => metadata::auto_create(caller, name).boxed().await.map_err(with_name)?,
-        false if name_error(name).is_some() => {}
-        false => caller.confirm_metadata().boxed().await.map_err(with_name)?,
+    if auto_create && broker.config.auto_create_topics {
+        metadata::auto_create(caller, name).boxed().await.map_err(with_name)?;
+    } else if name_error(name).is_none() {
+        caller.confirm_metadata().boxed().await.map_err(with_name)?;
     }
     let unknown = || ServiceError::new(ErrorCode::UnknownTopicOrPartition, "there is no such topic");
     broker.partitions.topic(name).ok_or_else(|| with_name(unknown()))

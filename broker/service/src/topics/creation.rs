@@ -57,7 +57,7 @@ pub(crate) fn create_within_limits(
     broker.state::<GroupCommit<Request>>().submit(Request { topics, response, uncommitted });
     Box::pin(async move {
         let created = created.await.unwrap_or_else(|_| vec![Err(ReplicationError::Stopping.into()); count]);
-        broker.node.wait_for_leaders(Vec::from_iter(created.iter().flatten().cloned())).await;
+        broker.node.wait_for_leaders(created.iter().flatten().cloned().collect::<Vec<_>>()).await;
         created
     })
 }
@@ -131,12 +131,13 @@ fn check_limits<'a>(
 ) -> Result<(), MetadataError> {
     let image = broker.node.metadata();
     let mut added = BTreeMap::new();
-    partitions.flatten().for_each(|node| *added.entry(*node).or_insert(0) += 1);
-    let reserved = match is_offsets || image.topics.contains_key(CONSUMER_OFFSETS) {
-        true => 0,
-        false => {
-            broker.limits.reserved_for_offsets(broker.config.offsets_topic_partitions.unsigned_abs().into())
-        }
+    for node in partitions.flatten() {
+        *added.entry(*node).or_insert(0) += 1;
+    }
+    let reserved = if is_offsets || image.topics.contains_key(CONSUMER_OFFSETS) {
+        0
+    } else {
+        broker.limits.reserved_for_offsets(broker.config.offsets_topic_partitions.unsigned_abs().into())
     };
     added.into_iter().try_for_each(|(node, more)| {
         let held = image.replica_count(node) + reserved;

@@ -17,8 +17,8 @@ pub(crate) fn is_owned(broker: &Broker, topic: &Topic) -> bool {
 }
 
 pub(crate) fn require_unowned(broker: &Broker, topic: Uuid) -> Result<(), ServiceError> {
-    match broker.partitions.topic_by_id(topic).is_some_and(|it| is_owned(broker, &it)) {
-        true => Err(ServiceError::new(ErrorCode::PolicyViolation, OWNED)),
-        false => Ok(()),
+    if broker.partitions.topic_by_id(topic).is_some_and(|topic| is_owned(broker, &topic)) {
+        return Err(ServiceError::new(ErrorCode::PolicyViolation, OWNED));
     }
+    Ok(())
 }

@@ -121,7 +121,8 @@ pub async fn list(caller: &Caller, queue: &str) -> Result<Vec<Described>, Servic
     let image = caller.broker.node.confirmed_metadata().await?;
     let mut all = Vec::new();
     let mut slice = TimeSlice::start();
-    for (name, value) in Vec::from_iter(image.catalog.of_topic(topic.id())) {
+    let stored: Vec<_> = image.catalog.of_topic(topic.id()).collect();
+    for (name, value) in stored {
         all.extend(postcard::from_bytes(value).ok().map(|it| described(caller, name, it)));
         slice.yield_if_over().await;
     }

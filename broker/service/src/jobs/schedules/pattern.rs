@@ -36,7 +36,7 @@ impl Pattern {
 
 /// Says how a pattern is read if dialects disagree on it.
 pub(crate) fn warning(text: &str) -> Option<&'static str> {
-    let fields = Vec::from_iter(text.split_whitespace());
+    let fields: Vec<_> = text.split_whitespace().collect();
     if looks_like_aws(&fields) && !text.contains('(') {
         return Some(
             "the fields are taken as AWS's, from minute to year, with Sunday as 1; cron(...) states that",
@@ -67,7 +67,7 @@ fn dialect(text: &str) -> Result<Pattern, String> {
         return interval(rate_ms(rate));
     }
     let enclosed = argument_of("CRON");
-    let mut fields = Vec::from_iter(enclosed.unwrap_or(text).split_whitespace());
+    let mut fields: Vec<_> = enclosed.unwrap_or(text).split_whitespace().collect();
     let is_aws = enclosed.is_some() || looks_like_aws(&fields);
     match (fields.len(), is_aws) {
         (5, false) | (6, true) => fields.insert(0, "0"),
@@ -98,7 +98,11 @@ fn interval(ms: Option<i64>) -> Result<Pattern, String> {
 }
 
 fn calendar(mut fields: Vec<&str>, is_aws: bool) -> Result<Calendar, String> {
-    fields.iter_mut().filter(|it| **it == "?").for_each(|it| *it = "*");
+    for field in &mut fields {
+        if *field == "?" {
+            *field = "*";
+        }
+    }
     if fields[WEEKDAY] == "L" {
         fields[WEEKDAY] = "SAT";
     }
@@ -113,10 +117,11 @@ fn calendar(mut fields: Vec<&str>, is_aws: bool) -> Result<Calendar, String> {
     let expanded = fields.iter().enumerate().map(|(at, field)| {
         let expand =
             |term: &str| cycles.get(at).and_then(|it| it.expand(term)).unwrap_or_else(|| term.into());
-        Vec::from_iter(field.split(',').map(expand)).join(",")
+        field.split(',').map(expand).collect::<Vec<_>>().join(",")
     });
     let parser = CronParser::builder().sloppy_ranges(true).alternative_weekdays(is_aws).build();
-    let cron = parser.parse(&Vec::from_iter(expanded).join(" ")).map_err(|error| match error {
+    let expanded = expanded.collect::<Vec<_>>().join(" ");
+    let cron = parser.parse(&expanded).map_err(|error| match error {
         CronError::ComponentError(reason) | CronError::IllegalCharacters(reason) => reason,
         other => other.to_string(),
     })?;
@@ -160,7 +165,9 @@ impl Cycle {
             None => return None,
         };
         let steps = (0..=(end + self.length - start) % self.length).step_by(step);
-        Some(Vec::from_iter(steps.map(|it| (self.first + (start + it) % self.length).to_string())).join(","))
+        let values: Vec<_> =
+            steps.map(|distance| (self.first + (start + distance) % self.length).to_string()).collect();
+        Some(values.join(","))
     }
 
     fn index(&self, value: &str) -> Option<usize> {

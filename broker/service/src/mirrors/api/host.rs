@@ -170,18 +170,22 @@ impl Host {
         mirror: &str,
         times: Vec<(&MirroredTopic, i64)>,
     ) -> BoxFuture<'_, Result<(), ServiceError>> {
-        let interval_ms = |config: &LogConfig| match config.cleanup_policy.compact {
-            true => (config.delete_retention_ms / 4)
-                .clamp(*CAUGHT_UP_INTERVAL_MS.start(), *CAUGHT_UP_INTERVAL_MS.end()),
-            false => *CAUGHT_UP_INTERVAL_MS.end(),
+        let interval_ms = |config: &LogConfig| {
+            if config.cleanup_policy.compact {
+                (config.delete_retention_ms / 4)
+                    .clamp(*CAUGHT_UP_INTERVAL_MS.start(), *CAUGHT_UP_INTERVAL_MS.end())
+            } else {
+                *CAUGHT_UP_INTERVAL_MS.end()
+            }
         };
-        let due: HashMap<Uuid, i64> = HashMap::from_iter(times.into_iter().filter_map(|(topic, time_ms)| {
+        let due = times.into_iter().filter_map(|(topic, time_ms)| {
             let interval_ms = interval_ms(&self.0.partitions.topic_by_id(topic.id())?.config);
             topic
                 .caught_up_ms()
                 .is_none_or(|stored| time_ms - stored >= interval_ms)
                 .then_some((topic.id(), time_ms))
-        }));
+        });
+        let due: HashMap<Uuid, i64> = due.collect();
         if due.is_empty() {
             return Box::pin(std::future::ready(Ok(())));
         }

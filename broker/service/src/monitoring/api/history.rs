@@ -76,18 +76,21 @@ pub async fn history(caller: &Caller, selection: Selection) -> Result<Timeline, 
         let start_ms = (until_ms - selection.window_ms).div_euclid(step_ms) * step_ms;
         (start_ms, until_ms, history.points(start_ms, until_ms, step_ms))
     };
-    let points = Vec::from_iter((start_ms..until_ms).step_by(step_ms as usize).map(|at| by_time.get(&at)));
+    let points: Vec<_> = (start_ms..until_ms).step_by(step_ms as usize).map(|at| by_time.get(&at)).collect();
     let (image, sees_cluster) = (broker.node.metadata(), access.is_allowed(Describe, CLUSTER));
     let mut topics =
         busiest(by_time.values().flat_map(|it| &it.topics).map(|(id, it)| (*id, it.bytes().into())));
     let may_describe =
         |id: &_| image.topics_by_id.get(id).is_some_and(|it| access.may_describe_topic(&it.name));
     topics.retain(may_describe);
-    let total = series(&points, |point| match sees_cluster {
-        true => Some(average(point, point.nodes.iter().map(|it| it.1).sum())),
-        false => {
-            Some(average(point, point.topics.iter().filter(|it| topics.contains(&it.0)).map(|it| it.1).sum()))
-        }
+    let total = series(&points, |point| {
+        let traffic = if sees_cluster {
+            point.nodes.iter().map(|(_, traffic)| *traffic).sum()
+        } else {
+            let visible = point.topics.iter().filter(|(id, _)| topics.contains(id));
+            visible.map(|(_, traffic)| *traffic).sum()
+        };
+        Some(average(point, traffic))
     });
     // A group's lag is a sum over its topics, so the caller must be allowed to describe them all.
     let is_visible = |load: &GroupLoad| {
@@ -145,8 +148,10 @@ fn average(point: &Point, sum: Traffic) -> Traffic {
 /// The distinct keys, by descending sum of their weights.
 fn busiest<K: Hash + Ord>(weights: impl Iterator<Item = (K, f64)>) -> Vec<K> {
     let mut sums: HashMap<K, f64> = HashMap::new();
-    weights.for_each(|(key, weight)| *sums.entry(key).or_default() += weight);
-    let mut sums = Vec::from_iter(sums);
+    for (key, weight) in weights {
+        *sums.entry(key).or_default() += weight;
+    }
+    let mut sums: Vec<_> = sums.into_iter().collect();
     sums.sort_by(|a, b| b.1.total_cmp(&a.1).then_with(|| a.0.cmp(&b.0)));
     sums.into_iter().map(|(key, _)| key).collect()
 }

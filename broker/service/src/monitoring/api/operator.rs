@@ -87,9 +87,12 @@ impl Operator {
     /// Counts this broker's partitions that have an out-of-sync replica, or a reassignment that is not paused.
     pub fn out_of_sync_partitions(&self) -> usize {
         let broker = &*self.0;
-        not_in_sync(broker, |topic, index, in_sync| match broker.node.metadata().moves_are_paused() {
-            true => in_sync.len() + topic.moving(index).0.len() >= topic_settings::replicas(topic, index),
-            false => in_sync.len() >= topic_settings::replicas(topic, index) && !topic.is_moving(index),
+        not_in_sync(broker, |topic, index, in_sync| {
+            if broker.node.metadata().moves_are_paused() {
+                in_sync.len() + topic.moving(index).0.len() >= topic_settings::replicas(topic, index)
+            } else {
+                in_sync.len() >= topic_settings::replicas(topic, index) && !topic.is_moving(index)
+            }
         })
     }
 

@@ -149,7 +149,7 @@ impl Peer {
 /// Enters `phase`, and then asks the other nodes. Lists those that are down first.
 async fn announce(broker: &Arc<Broker>, phase: Phase) -> Vec<Peer> {
     *lock(&broker.state::<Shutdown>().phase) = phase;
-    let nodes = Vec::from_iter(broker.node.metadata().brokers.keys().copied());
+    let nodes: Vec<_> = broker.node.metadata().brokers.keys().copied().collect();
     let others = nodes.into_iter().filter(|node| *node != broker.config.node_id);
     let mut peers = join_all(others.map(|node| ask(broker, node, phase))).await;
     peers.sort_by_key(|peer| peer.status.is_some());
@@ -167,5 +167,6 @@ async fn ask(broker: &Arc<Broker>, node: i32, phase: Phase) -> Peer {
         Err(_) => None,
     };
     // A node with a stalled disk may still respond.
-    Peer { node, status: status.filter(|_| broker.node.is_alive(node)) }
+    let has_responded = status.is_some() && broker.node.is_alive(node);
+    Peer { node, status: if has_responded { status } else { None } }
 }

@@ -66,7 +66,7 @@ pub struct Retention {
 pub fn retention(caller: &Caller, topic: &Topic) -> Option<Retention> {
     let (access, policy) = (AccessCheck::new(&caller.broker, &caller.context), topic.config.cleanup_policy);
     access.is_allowed(DescribeConfigs, (ResourceType::Topic, topic.name())).then(|| Retention {
-        ms: topic.config.retention_ms.filter(|_| policy.delete),
+        ms: if policy.delete { topic.config.retention_ms } else { None },
         is_compacted: policy.compact,
         keeps_unfinished: topic.config.waits_for_groups(),
         caches_writes: topic.config.write_caching,
@@ -159,8 +159,8 @@ pub async fn brokers(caller: &Caller) -> Result<Brokers, ServiceError> {
     let (snapshot, access) = (snapshot(caller).await?, AccessCheck::new(broker, context));
     let Snapshot { image, assessment, reports, .. } = &*snapshot;
     let sees_cluster = access.is_allowed(Describe, CLUSTER);
-    let voters = reports.values().find_map(|it| it.voters.as_ref()).filter(|_| sees_cluster);
-    let mut urls = BTreeMap::from_iter(peer_urls(broker));
+    let voters = if sees_cluster { reports.values().find_map(|report| report.voters.as_ref()) } else { None };
+    let mut urls: BTreeMap<_, _> = peer_urls(broker).into_iter().collect();
     urls.extend(broker.state::<Monitor>().http_url.get().map(|url| (broker.config.node_id, url.clone())));
     let down_since = lock(&broker.state::<Monitor>().history).events.down_since.clone();
     let is_user_topic = |id| {
@@ -171,7 +171,7 @@ pub async fn brokers(caller: &Caller) -> Result<Brokers, ServiceError> {
     };
     let brokers = image.brokers.values().map(|info| {
         let (report, is_alive) = (reports.get(&info.id), !assessment.down_nodes.contains(&info.id));
-        let details = report.filter(|_| sees_cluster);
+        let details = if sees_cluster { report } else { None };
         BrokerStatus {
             id: info.id,
             address: broker.address_of(info, context.listener),
@@ -181,7 +181,7 @@ pub async fn brokers(caller: &Caller) -> Result<Brokers, ServiceError> {
             is_alive,
             has_reported: report.is_some(),
             state: crate::monitoring::sampler::state_name(image.node_state(info.id)),
-            down_since_ms: down_since.get(&info.id).copied().filter(|_| !is_alive),
+            down_since_ms: if is_alive { None } else { down_since.get(&info.id).copied() },
             is_voter: voters.map(|it| it.contains(&info.id)),
             disk: details.and_then(|it| it.disk),
             traffic: details

@@ -25,9 +25,10 @@ impl Families {
             out.push(if index == 0 { '{' } else { ',' });
             out.push_str(label);
             out.push_str("=\"");
-            match value.contains(['\\', '"', '\n']) {
-                true => out.push_str(&escape(value)),
-                false => out.push_str(value),
+            if value.contains(['\\', '"', '\n']) {
+                out.push_str(&escape(value));
+            } else {
+                out.push_str(value);
             }
             out.push('"');
         }

@@ -33,7 +33,8 @@ pub(super) fn add(broker: &Broker, families: &mut Families) {
                 let help = "Offsets that the source deleted before the mirror copied them";
                 gauge("alluvium_mirror_missed_offsets", help, &labels, topic.missed() as f64);
             }
-            let led = Vec::from_iter(progress::local(broker, topic).into_iter().map(|(_, it)| it));
+            let led: Vec<_> =
+                progress::local(broker, topic).into_iter().map(|(_, progress)| progress).collect();
             let stored_behind_ms = now_ms - topic.caught_up_ms().unwrap_or(mirror.created_ms());
             let Some(behind_ms) = led.iter().map(|it| it.behind_ms.unwrap_or(stored_behind_ms)).max() else {
                 continue;

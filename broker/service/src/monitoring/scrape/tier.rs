@@ -23,7 +23,8 @@ pub(super) fn add(broker: &Broker, families: &mut Families) {
         &[],
         u8::from(is_up),
     );
-    if let Some(uploaded_ms) = status.metadata_uploaded_ms.filter(|_| broker.node.handles_metadata_changes())
+    if let Some(uploaded_ms) = status.metadata_uploaded_ms
+        && broker.node.handles_metadata_changes()
     {
         let age = (broker.clock.now_ms() - uploaded_ms).max(0) as f64 / 1e3;
         let help = "Time since the controller uploaded the metadata";
@@ -58,7 +59,9 @@ fn traffic(TierStatus { traffic, .. }: &TierStatus, families: &mut Families) {
 
 fn topics(partitions: &[PartitionStatus], families: &mut Families) {
     let mut topics: BTreeMap<&str, Vec<&PartitionStatus>> = BTreeMap::new();
-    partitions.iter().for_each(|it| topics.entry(&it.topic).or_default().push(it));
+    for partition in partitions {
+        topics.entry(&partition.topic).or_default().push(partition);
+    }
     for (topic, mut led) in topics {
         let mut gauge =
             |name, help, value: f64| families.add(name, "gauge", help, &[("topic", topic)], value);

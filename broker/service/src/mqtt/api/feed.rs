@@ -138,8 +138,9 @@ pub struct Feed {
 
 impl Drop for Feed {
     fn drop(&mut self) {
-        self.filters()
-            .for_each(|(filter, _)| self.caller.broker.state::<Mqtt>().hub.remove(&self.inbox, filter));
+        for (filter, _) in self.filters() {
+            self.caller.broker.state::<Mqtt>().hub.remove(&self.inbox, filter);
+        }
     }
 }
 
@@ -204,9 +205,8 @@ impl Feed {
     /// Returns the size of the subscriptions whose pool is exceeded. Fails if the other pools cannot lend it.
     fn borrow_memory(&self) -> Result<usize, ServiceError> {
         let [filters, members] = borrowing::of_sessions(&self.caller.broker);
-        let bytes = self.subscriptions.iter().map(|(name, _)| match name.starts_with(SHARED) {
-            true => WAIT_BYTES.min(members),
-            false => size_of_filter(name).min(filters),
+        let bytes = self.subscriptions.iter().map(|(name, _)| {
+            if name.starts_with(SHARED) { WAIT_BYTES.min(members) } else { size_of_filter(name).min(filters) }
         });
         match bytes.sum::<usize>() {
             1.. if borrowing::balance(&self.caller.broker) < 0 => Err(ServiceError::new(
@@ -326,7 +326,9 @@ impl Feed {
         if self.budget.is_under_pressure() {
             self.is_log_shed = true;
             self.unload();
-            self.members.values_mut().for_each(Member::shed);
+            for member in self.members.values_mut() {
+                member.shed();
+            }
         }
     }
 
@@ -361,7 +363,10 @@ impl Feed {
             );
             subscription_ids.extend(options.id);
         }
-        let qos = qos.filter(|_| may_read(&self.caller, &message.subject))?;
+        let qos = qos?;
+        if !may_read(&self.caller, &message.subject) {
+            return None;
+        }
         Some(Delivery { entry, qos, retain, subscription_ids, expiry, source, claim: None })
     }
 

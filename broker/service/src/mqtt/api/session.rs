@@ -131,9 +131,12 @@ async fn claim<T>(caller: &Caller, connect: Connect) -> Result<Opened<T>, Servic
                 growth.admit(caller, added_bytes(min_bytes, record.stored.as_ref(), will.as_ref())).await?;
             }
             record.read_pages(broker).await?;
-            let resumed = record.stored.as_ref().map(|it| match it.position.topic == topic {
-                true => it.exchanges.clone(),
-                false => Exchanges { outgoing: Vec::new(), incoming: it.exchanges.incoming.clone() },
+            let resumed = record.stored.as_ref().map(|stored| {
+                if stored.position.topic == topic {
+                    stored.exchanges.clone()
+                } else {
+                    Exchanges { outgoing: Vec::new(), incoming: stored.exchanges.incoming.clone() }
+                }
             });
             let subscriber = Subscriber {
                 tag,
@@ -245,10 +248,8 @@ impl Session {
         drop(feed);
         let release = async {
             while let Some(stored) = self.own() {
-                let (will, expiry) = (
-                    stored.will.clone().filter(|_| keeps_will),
-                    self.expiry.min(broker.config.mqtt.max_session_expiry),
-                );
+                let will = if keeps_will { stored.will.clone() } else { None };
+                let expiry = self.expiry.min(broker.config.mqtt.max_session_expiry);
                 let next = Stored {
                     position: position.clone(),
                     exchanges: exchanges.clone(),

@@ -203,7 +203,7 @@ async fn take(
             let claim = declined.filter(&group, &message.subject, offset, claim)?;
             Some((Arc::new(Entry { message, offset, timestamp }), claim))
         };
-        let messages = Vec::from_iter(acquired.records.drain(..).filter_map(message)).into_iter();
-        room.send(Batch { messages, _memory: std::mem::take(&mut acquired.memory) });
+        let messages: Vec<_> = acquired.records.drain(..).filter_map(message).collect();
+        room.send(Batch { messages: messages.into_iter(), _memory: std::mem::take(&mut acquired.memory) });
     }
 }

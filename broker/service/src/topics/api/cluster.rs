@@ -66,11 +66,10 @@ pub async fn describe_cluster(broker: &Broker, context: &Context, query: Cluster
         address,
     });
     let brokers = brokers.collect();
-    let health = match query.include_health {
-        true => {
-            health::checks(&health::assess_now(broker).await, |topic| access.may_describe_topic(topic)).into()
-        }
-        false => Vec::new(),
+    let health = if query.include_health {
+        health::checks(&health::assess_now(broker).await, |topic| access.may_describe_topic(topic)).into()
+    } else {
+        Vec::new()
     };
     ClusterDescription {
         id: Str::from(image.cluster_id.as_str()),

@@ -51,8 +51,9 @@ pub async fn create_partitions(
     let access = AccessCheck::new(broker, context);
     let authorize = |topic: &NewPartitions| {
         access.require(Alter, (Topic, &topic.name))?;
-        let current = access.partitions_of(&topic.name).filter(|_| !validate_only);
-        mutation::charge(&access, current.map(|it| i64::from(topic.count) - it), options.strict_quota)
+        let current = access.partitions_of(&topic.name);
+        let added = if validate_only { None } else { current.map(|count| i64::from(topic.count) - count) };
+        mutation::charge(&access, added, options.strict_quota)
     };
     let (topics, denied) = split_denied(topics, |it| it.name.clone(), authorize);
     let request = || remote::create_partitions(&topics, validate_only, options.timeout_ms);

@@ -38,15 +38,13 @@ pub fn describe_topic_partitions(
     let is_first_page = cursor.is_none();
     let PageCursor { topic: first, partition: first_partition } = cursor.unwrap_or_default();
     let all = requested.is_empty();
-    let names: BTreeSet<Str> = match all {
-        true => {
-            let rest =
-                image.topics.keys().filter(|name| ***name >= *first && access.may_describe_topic(name));
-            // Every topic has at least one partition, so the partition limit also bounds the topics per page. Take one
-            // more for the next cursor.
-            rest.take(MAX_PARTITIONS as usize + 1).map(|name| Str::from(&**name)).collect()
-        }
-        false => requested.iter().filter(|name| **name >= first).cloned().collect(),
+    let names: BTreeSet<Str> = if all {
+        let rest = image.topics.keys().filter(|name| ***name >= *first && access.may_describe_topic(name));
+        // Every topic has at least one partition, so the partition limit also bounds the topics per page. Take one
+        // more for the next cursor.
+        rest.take(MAX_PARTITIONS as usize + 1).map(|name| Str::from(&**name)).collect()
+    } else {
+        requested.iter().filter(|name| **name >= first).cloned().collect()
     };
     let is_cursor_valid = all || is_first_page || names.contains(&first);
     if !is_cursor_valid || first_partition < 0 {

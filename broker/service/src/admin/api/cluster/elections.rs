@@ -120,9 +120,10 @@ async fn elect(
             let ids = partitions
                 .into_iter()
                 .map(|(topic, index)| (topic.map(|it| it.id).unwrap_or_default(), index));
-            let elections = match ignores_bucket {
-                true => broker.node.elect_unclean_ignoring_bucket(ids.collect(), is_preview).await,
-                false => broker.node.elect_unclean(ids.collect(), is_preview).await,
+            let elections = if ignores_bucket {
+                broker.node.elect_unclean_ignoring_bucket(ids.collect(), is_preview).await
+            } else {
+                broker.node.elect_unclean(ids.collect(), is_preview).await
             };
             elections.into_iter().map(unclean_result).collect()
         }

@@ -27,13 +27,16 @@ pub async fn update_features(
 ) -> Result<Result<(), ServiceError>, ErrorCode> {
     AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
     // The request may repeat features, or name any number of unknown ones.
-    for feature in FEATURES.iter().filter(|_| !validate_only) {
-        if let Some(level) = updates.iter().filter(|it| *it.name == *feature.name).map(|it| it.level).max() {
-            audit::change_requested(
-                context,
-                "change a feature level",
-                format_args!("{}={level}", feature.name),
-            );
+    if !validate_only {
+        for feature in FEATURES {
+            let requested = updates.iter().filter(|update| *update.name == *feature.name);
+            if let Some(level) = requested.map(|update| update.level).max() {
+                audit::change_requested(
+                    context,
+                    "change a feature level",
+                    format_args!("{}={level}", feature.name),
+                );
+            }
         }
     }
     let local = async { Ok(commit(broker, context, updates, validate_only).await) };

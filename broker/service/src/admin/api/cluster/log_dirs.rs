@@ -90,6 +90,8 @@ fn replicas(broker: &Broker, selected: Option<ByTopic<i32>>) -> BTreeMap<Arc<str
             compacted,
         });
     }
-    topics.values_mut().for_each(|replicas| replicas.sort_by_key(|replica| replica.partition));
+    for replicas in topics.values_mut() {
+        replicas.sort_by_key(|replica| replica.partition);
+    }
     topics
 }

@@ -79,8 +79,13 @@ pub async fn alter_credentials(
     upsertions: &[CredentialUpsertion],
 ) -> Result<UserResults<()>, ErrorCode> {
     AccessCheck::new(broker, context).require(Operation::Alter, CLUSTER)?;
-    deletions.iter().for_each(|it| audit::change_requested(context, "delete a password", &it.name));
-    upsertions.iter().for_each(|it| audit::change_requested(context, "set a password", &it.name));
+    for deletion in deletions {
+        audit::change_requested(context, "delete a password", &deletion.name);
+    }
+    for upsertion in upsertions {
+        audit::change_requested(context, "set a password", &upsertion.name);
+    }
+
     let local = async {
         let earlier = Arc::clone(&broker.node.metadata().access);
         let results = commit(broker, by_user(deletions, upsertions)).await;

@@ -123,7 +123,10 @@ async fn commit(
         if !seen.insert(entity.clone()) {
             return Err("duplicate entity in the request".to_owned());
         }
-        all.extend(parse_changes(&entity, &entry.changes)?.into_iter().filter(|_| !validate_only));
+        let changes = parse_changes(&entity, &entry.changes)?;
+        if !validate_only {
+            all.extend(changes);
+        }
         Ok(())
     });
     let checked: Vec<_> = checked.collect();

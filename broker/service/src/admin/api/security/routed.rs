@@ -64,7 +64,7 @@ pub async fn delete_user(caller: &Caller, user: &str) -> Result<(), ServiceError
 
 /// Creates all of the ACLs, or none if one is invalid.
 pub async fn create_acls(caller: &Caller, acls: &[Acl]) -> Result<(), ServiceError> {
-    let bindings = Vec::from_iter(acls.iter().map(AclBinding::from));
+    let bindings: Vec<_> = acls.iter().map(AclBinding::from).collect();
     bindings.iter().try_for_each(|it| it.parse().map(drop))?;
     let operation = |Caller { broker, context }| async move {
         super::create_acls(&broker, &context, &bindings).await?.into_iter().collect()

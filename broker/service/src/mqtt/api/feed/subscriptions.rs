@@ -70,8 +70,10 @@ impl Feed {
     fn check(&self, name: &str, is_shared: bool) -> Result<(), ServiceError> {
         let filter =
             if is_shared { mqtt::shared_filter(name) } else { Some(name).filter(|it| mqtt::is_filter(it)) };
-        let filter =
-            filter.filter(|_| name.len() <= MAX_FILTER_LENGTH).ok_or(ErrorCode::InvalidTopicException)?;
+        let filter = filter.ok_or(ErrorCode::InvalidTopicException)?;
+        if name.len() > MAX_FILTER_LENGTH {
+            return Err(ErrorCode::InvalidTopicException.into());
+        }
         if mqtt::is_subject(filter) {
             check_subject(&self.caller, filter, |access, resource| {
                 access.require(Operation::Read, resource)
@@ -83,13 +85,13 @@ impl Feed {
         let is_full = self.subscriptions.reaches(self.caller.broker.config.mqtt.max_subscriptions)
             || self.needs_pages()
             || is_shared && self.members.len() >= MAX_SHARED_SUBSCRIPTIONS;
-        match is_full && self.subscriptions.get(name).is_none() {
-            true => Err(ServiceError::new(
+        if is_full && self.subscriptions.get(name).is_none() {
+            return Err(ServiceError::new(
                 ErrorCode::ThrottlingQuotaExceeded,
                 "the session has too many subscriptions",
-            )),
-            false => Ok(()),
+            ));
         }
+        Ok(())
     }
 
     async fn add(
