@@ -186,13 +186,13 @@ mod tests {
     use proptest::{collection::vec, prelude::*};
 
     proptest! {
-        #[test]
-        fn no_parser_panics_near_its_seeds(changes in vec(any::<(usize, u8)>(), 0..4)) {
-            for (target, seed) in super::TARGETS.iter().flat_map(|it| it.seeds.iter().map(move |seed| (it, seed))) {
-                let mut input = seed.to_vec();
-                changes.iter().for_each(|(at, byte)| input[at % seed.len()] = *byte);
-                (target.parse)(&input);
+            #[test]
+            fn no_parser_panics_near_its_seeds(changes in vec(any::<(usize, u8)>(), 0..4)) {
+                for (target, seed) in super::TARGETS.iter().flat_map(|it| it.seeds.iter().map(move |seed| (it, seed))) {
+                    let mut input = seed.to_vec();
+    for (at, byte) in &changes { input[at % seed.len()] = *byte; }
+                    (target.parse)(&input);
+                }
             }
         }
-    }
 }

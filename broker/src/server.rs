@@ -152,12 +152,11 @@ fn run_on_until(
 ) -> anyhow::Result<()> {
     alluvium_config::version::set_commit(crate::COMMIT);
     let ServerOptions { config, ephemeral, print_ready, temporary, disk } = options;
-    let (config, ephemeral) = match ephemeral {
-        true => {
-            let (config, ephemeral) = make_ephemeral(config, &temporary)?;
-            (config, Some(ephemeral))
-        }
-        false => (config, None),
+    let (config, ephemeral) = if ephemeral {
+        let (config, ephemeral) = make_ephemeral(config, &temporary)?;
+        (config, Some(ephemeral))
+    } else {
+        (config, None)
     };
     let limits = Limits::raise();
     limits.grow_descriptor_table();
@@ -646,9 +645,10 @@ async fn watch_signals(stopping: &Stopping) {
     };
     // SIGHUP is sent when the terminal closes. Under `nohup`, the process starts with SIGHUP ignored. Install no
     // handler in that case, so that the signal stays ignored.
-    let mut hangup = match sys::is_signal_ignored(SignalKind::hangup().as_raw_value()) {
-        true => None,
-        false => signal(SignalKind::hangup()).ok(),
+    let mut hangup = if sys::is_signal_ignored(SignalKind::hangup().as_raw_value()) {
+        None
+    } else {
+        signal(SignalKind::hangup()).ok()
     };
     // SIGXFSZ (25) is caught so that a write beyond the file size limit fails with EFBIG instead of killing the
     // process.

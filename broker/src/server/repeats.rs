@@ -77,7 +77,13 @@ mod tests {
     #[test]
     fn a_line_is_limited_within_its_window_and_then_counted() {
         let (mut repeats, now) = (Repeats::default(), Instant::now());
-        assert_eq!((0..25).filter(|_| repeats.admits("a".to_owned(), now)).count(), 10);
+        let mut admitted = 0;
+        for _ in 0..25 {
+            if repeats.admits("a".to_owned(), now) {
+                admitted += 1;
+            }
+        }
+        assert_eq!(admitted, 10);
         assert!(repeats.admits("b".to_owned(), now));
         assert_eq!(repeats.expire(now + WINDOW / 2), []);
         assert_eq!(repeats.expire(now + WINDOW), [("a".to_owned(), 15)]);
