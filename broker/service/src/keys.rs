@@ -1,7 +1,7 @@
 //! The key index of topics with `key.index.enable`: reads by key, conditional appends and deduplication by ID.
 //!
 //! ```text
-//!  Produce, HTTP, key events ── `checks` ──> `writer`: one round of appends at a time ──> Raft
+//!  Produce, HTTP, key events ── `checks` ──> `writer`: one set of appends at a time ──> Raft
 //!                                               │ adds the committed records
 //!  reads by key, key states ──────────────> `index`: the active segment in memory, a `file` per sealed segment
 //! ```

@@ -1,7 +1,8 @@
 //! The task that loads a partition's key index and makes all appends to the partition.
 //!
-//! Requests are handled in order, in rounds. A round checks the conditions against the committed log, appends what
-//! passed, and waits for the commit. It ends early at a request that depends on another one of the same round.
+//! Requests are handled in order, several at a time. The writer checks their conditions against the committed log,
+//! which gives an `AppendPlan`, appends what passed, and waits for the commit. A plan ends early at a request that
+//! depends on another one in it.
 
 use std::{
     collections::{HashMap, HashSet, VecDeque},
@@ -38,7 +39,7 @@ use crate::{
     tasks,
 };
 
-/// The events of a round share one batch, which a status request reads whole.
+/// The events of a plan share one batch, which a status request reads whole.
 const MAX_EVENT_BYTES: usize = 64 << 10;
 
 /// Runs the writer until the index is to be unloaded, and then fails the waiting requests.
@@ -75,9 +76,9 @@ struct Writer {
     window: Window,
 }
 
-/// The requests of one round, by what happens to them.
+/// The requests that are checked and appended together, by what happens to them.
 #[derive(Default)]
-struct Round {
+struct AppendPlan {
     batches: Vec<Request>,
     events: Vec<Request>,
     rejected: Vec<(Request, Result<Decision, ServiceError>)>,
@@ -109,9 +110,9 @@ impl Writer {
             match writable.map_err(ServiceError::from).and(self.indexed.last(&hashes).await) {
                 Ok(found) => {
                     let last = found.into_iter().flatten().map(|it| (it.hash, it)).collect();
-                    let round = self.plan(&topic, end, &last, &mut requests);
+                    let plan = self.plan(&topic, end, &last, &mut requests);
                     self.indexed.inbox.put_back(requests);
-                    self.commit(&topic, round).await;
+                    self.commit(&topic, plan).await;
                 }
                 Err(error) => {
                     for request in requests {
@@ -169,19 +170,19 @@ impl Writer {
         self.indexed.indexed.send_modify(|it| *it = Ok(Some(Indexed { end, totals: self.totals })));
     }
 
-    /// Takes the requests for one round from the front of `requests`.
+    /// Takes the requests for one plan from the front of `requests`.
     fn plan(
         &self,
         topic: &Topic,
         end: i64,
         last: &HashMap<u128, Entry>,
         requests: &mut VecDeque<Request>,
-    ) -> Round {
-        let (mut round, mut written, mut event_bytes) = (Round::default(), HashSet::new(), 0);
+    ) -> AppendPlan {
+        let (mut plan, mut written, mut event_bytes) = (AppendPlan::default(), HashSet::new(), 0);
         let mut unfinished = self.indexed.lifecycle.map_or(0, |it| self.totals.unfinished(it, end));
         let limit = self.indexed.lifecycle.and_then(|_| queue_length::limit(&self.broker, topic.name()));
         while let Some(request) = requests.pop_front_if(|next| {
-            let is_first = round.batches.is_empty() && round.events.is_empty();
+            let is_first = plan.batches.is_empty() && plan.events.is_empty();
             let depends = |it: &Check| it.expect_end.is_some() || it.reads().any(|it| written.contains(&it));
             is_first || event_bytes < MAX_EVENT_BYTES && !next.checks.iter().any(depends)
         }) {
@@ -196,23 +197,23 @@ impl Writer {
                 Content::Event(..) => self.reject(topic, end, last, &request.checks).map(Ok),
             };
             if let Some(rejection) = rejection {
-                // The producer's later batches, in this round too, must not overtake its retry.
+                // The producer's later batches, in this plan too, must not overtake its retry.
                 if let (Content::Batch(batch), Err(_)) = (&request.content, &rejection) {
                     self.indexed.partition.note_rejection(&batch.header());
                 }
-                round.rejected.push((request, rejection));
+                plan.rejected.push((request, rejection));
                 continue;
             }
             written.extend(request.checks.iter().flat_map(Check::writes));
             match &request.content {
-                Content::Batch(_) => round.batches.push(request),
+                Content::Batch(_) => plan.batches.push(request),
                 Content::Event(record, ..) => {
                     event_bytes += record.batch_bytes();
-                    round.events.push(request);
+                    plan.events.push(request);
                 }
             }
         }
-        round
+        plan
     }
 
     /// Checks records against the log. Duplicates come first, so that a retry does not conflict with its original.
@@ -251,7 +252,7 @@ impl Writer {
         conditions.find(|it| it.expected != it.actual).map(Decision::Conflict)
     }
 
-    async fn commit(&mut self, topic: &Topic, Round { batches, events, rejected }: Round) {
+    async fn commit(&mut self, topic: &Topic, AppendPlan { batches, events, rejected }: AppendPlan) {
         let (event_batch, totals) = self.pack_events(&events);
         let event_bytes = event_batch.as_ref().map_or(0, RecordBatch::size);
         let contents = batches.iter().filter_map(|it| match &it.content {
@@ -306,7 +307,7 @@ impl Writer {
         }
     }
 
-    /// Builds the batch of a round's events. Also returns the totals after it, which its last event carries.
+    /// Builds the batch of a plan's events. Also returns the totals after it, which its last event carries.
     fn pack_events(&self, events: &[Request]) -> (Option<RecordBatch>, Totals) {
         let (mut totals, mut records) = (self.totals, Vec::new());
         for request in events {
