@@ -47,6 +47,7 @@ use alluvium_service::{
     access::{
         connections::{Admission, ByAddress},
         listener::Authenticator,
+        port::Port as GuestPort,
     },
     broker::{Broker, Endpoint, node_options},
     clock::{CORRECTION_INTERVAL, Clock},
@@ -72,6 +73,7 @@ use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
     runtime,
     signal::unix::{SignalKind, signal},
+    task::JoinHandle,
 };
 use tracing_subscriber::{layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
@@ -83,10 +85,20 @@ use self::{
 
 /// How long shutdown waits for connections to finish.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How many connections may wait for a Kafka listener to accept them.
+const LISTEN_BACKLOG: u32 = 1_024;
 /// Lower bound on the configured retention check interval.
 const MIN_RETENTION_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The write-ahead log file size of an ephemeral server.
 const EPHEMERAL_WAL_FILE_BYTES: u64 = 4 << 20;
+/// The memory budget for each HTTP thread, which decompresses records and builds responses before it can charge them.
+/// There is at most one such thread for two workers, so that HTTP leaves cores to Kafka clients.
+const HTTP_THREAD_BYTES: usize = 64 << 20;
+/// How long startup may continue after a shutdown signal. A cluster node could otherwise wait for its peers forever.
+const START_AFTER_STOP: Duration = Duration::from_secs(2);
+/// Niceness of the password-checking threads. They get the lowest priority, because unauthenticated clients can keep
+/// them busy.
+const PASSWORD_NICE: i32 = 19;
 
 /// Runs a server until SIGTERM, SIGINT or SIGHUP stops it.
 ///
@@ -231,6 +243,25 @@ struct Threads {
     workers: Vec<RuntimeThread>,
 }
 
+impl Threads {
+    fn worker_runtimes(&self) -> Vec<runtime::Handle> {
+        self.workers.iter().map(|thread| thread.runtime.clone()).collect()
+    }
+
+    /// The current runtime stands in on a single node, which has no heartbeat thread.
+    fn heartbeat_runtime(&self) -> runtime::Handle {
+        self.heartbeat.as_ref().map_or_else(runtime::Handle::current, |thread| thread.runtime.clone())
+    }
+
+    /// The runtimes of these threads and of those that start later, and the current one.
+    #[cfg(target_os = "linux")]
+    fn all_runtimes(&self, http: &[RuntimeThread], mirror: &RuntimeThread) -> Vec<runtime::Handle> {
+        let others = http.iter().chain(&self.heartbeat).chain(&self.auth).chain([&self.admin, mirror]);
+        let runtimes = others.chain(&self.workers).map(|thread| thread.runtime.clone());
+        runtimes.chain([runtime::Handle::current()]).collect()
+    }
+}
+
 fn make_ephemeral(config: Config, parent: &Path) -> anyhow::Result<(Config, Ephemeral)> {
     let ephemeral = Ephemeral::create(parent)
         .with_context(|| format!("could not make a temporary directory in {}", parent.display()))?;
@@ -248,6 +279,9 @@ fn make_ephemeral(config: Config, parent: &Path) -> anyhow::Result<(Config, Ephe
     Ok((config.change(&changes, &Origin::Flag("--ephemeral"))?, ephemeral))
 }
 
+/// Starts a broker, serves clients until it has to stop, and shuts it down.
+///
+/// Whatever must outlive the shutdown is a local of this function, and the steps only borrow it.
 async fn serve(
     mut config: Config,
     limits: Limits,
@@ -258,47 +292,96 @@ async fn serve(
     ready: impl FnOnce(&Addresses, [Option<String>; 2]),
 ) -> anyhow::Result<()> {
     let clock = Clock::unchecked();
-    let (admin_thread, auth_thread) = (&threads.admin, threads.auth.as_ref());
     let fsync_seconds = metrics::fsync_seconds()?;
     let metrics = Metrics::new(&api::names(), fsync_seconds.clone())?;
+
     config.check_certificates_exist()?;
     let admin_password = config.admin_password()?;
-    let PortSecurity { authenticators, peers: peer_encryption, admin: admin_tls } =
-        PortSecurity::start(&config, &metrics, admin_thread, auth_thread).map_err(anyhow::Error::msg)?;
+    let mut security = PortSecurity::start(&config, &metrics, &threads.admin, threads.auth.as_ref())
+        .map_err(anyhow::Error::msg)?;
     let tier = tier_options(&config, &limits).map_err(anyhow::Error::msg)?;
-    let sockets = bind_listeners(&config, given.as_deref())?;
-    let cluster = config.peers.as_ref();
-    let cluster =
-        cluster.map(|peers| bind_peers(&config, peers, given.as_deref(), peer_encryption)).transpose()?;
-    let endpoints = endpoints(&config, &sockets)?;
-    let admin = Admin::new(clock.clone());
-    let admin_address = match &config.admin_listen {
-        Some(address) => Some(admin_thread.serve(
-            address,
-            given.as_deref(),
-            admin.clone(),
-            admin_tls,
-            (&config, &limits),
-        )?),
-        None => None,
-    };
-    let http = Port::bind(&config, given.as_ref().map(|given| &given.http), &authenticators)?;
-    let registry = Port::bind_registry(&config, &authenticators)?;
-    let registry_url = registry.as_ref().map(Port::url);
-    let amqp =
-        guests::bind(alluvium_amqp::PROTOCOL, &config, given.as_ref().map(|it| &it.amqp), &authenticators)?;
-    let mqtt =
-        guests::bind(alluvium_mqtt::PROTOCOL, &config, given.as_ref().map(|it| &it.mqtt), &authenticators)?;
-    let [amqp_url, mqtt_url] = [&amqp, &mqtt].map(|port| port.as_ref().map(|it| it.url()));
+
+    let ports = Ports::bind(&config, &limits, &clock, given.as_deref(), &mut security, &threads.admin)?;
     // The listeners use duplicates of the pre-bound sockets. Drop the originals, or the ports would stay open during
     // shutdown.
     drop(given);
+    let addresses = ports.addresses(&config);
+    let urls = ports.optional.urls(&config);
+
+    let recovery_observer = ports.admin.recovery_observer();
     let options =
-        node_options(&config, disk, &clock, &endpoints, admin.recovery_observer(), &limits, fsync_seconds);
-    let runtimes = threads.workers.iter().map(|it| it.runtime.clone()).collect();
-    let heartbeat_runtime =
-        threads.heartbeat.as_ref().map_or_else(runtime::Handle::current, |it| it.runtime.clone());
-    let options = NodeOptions { cluster, runtimes, heartbeat_runtime, tier, ..options };
+        node_options(&config, disk, &clock, &ports.endpoints, recovery_observer, &limits, fsync_seconds);
+    let options = NodeOptions {
+        cluster: ports.cluster,
+        runtimes: threads.worker_runtimes(),
+        heartbeat_runtime: threads.heartbeat_runtime(),
+        tier,
+        ..options
+    };
+    let Some(node) = start_node(options, &config, &stop_requested).await? else { return Ok(()) };
+    node.wait_for_clocks().await;
+    clock.correct(node.median_time(), node.is_clock_confirmed());
+
+    config.resolve_default("http.listen", ports.optional.http_address());
+    let broker = Broker::new(
+        config,
+        clock.clone(),
+        Arc::clone(&node),
+        ports.endpoints,
+        limits,
+        Arc::default(),
+        metrics,
+    );
+    let broker = alluvium_service::startup::start(broker);
+    stop_if_secure_is_omitted(&broker, &node).await?;
+
+    let operator = Operator::new(&broker, &node);
+    threads.admin.runtime.spawn(operator.monitor(urls.console.clone()));
+    let mirror_thread = start_mirrors(&broker, &node)?;
+    if fault_switch::FILE.get().is_some() {
+        tokio::spawn(fault_switch::watch(Arc::downgrade(&node)));
+    }
+
+    let mut acceptors = Acceptors::default();
+    let http_threads = start_http_threads(&broker, &node, ports.optional.serves_http())?;
+    let relay = alluvium_http::relay::on(http_threads.iter().map(|thread| thread.runtime.clone()).collect());
+    let kafka = KafkaBroker::new(&broker, relay);
+    let OptionalPorts { mqtt, amqp, registry, http } = ports.optional;
+    acceptors.start_http(http.into_iter().chain(registry), &broker, &http_threads, mqtt.is_some());
+
+    let open_to = warn_about_open_ports(&broker.config, &ports.kafka);
+    let balancer = Arc::new(Balancer::new(node.workers().to_vec()));
+    acceptors.start_guests(amqp.into_iter().chain(mqtt), &broker, &balancer);
+    acceptors.start_kafka(ports.kafka, security.authenticators, &kafka, &balancer)?;
+
+    start_housekeeping(&broker, &node, clock, &threads.admin);
+    #[cfg(target_os = "linux")]
+    threads
+        .admin
+        .runtime
+        .spawn(memory::release_periodically(threads.all_runtimes(&http_threads, &mirror_thread)));
+    start_liveness_ticks(&ports.admin, &node);
+    tokio::spawn(follow_load(node.workers().to_vec()));
+
+    first_user::set_up(&broker, admin_password).await;
+    ports.admin.started(operator);
+    log_ready(&broker, &node, &addresses, &urls, open_to);
+    ready(&addresses, [urls.amqp, urls.mqtt]);
+
+    let removal_reason = wait_for_stop(&broker, &node, &stop_requested).await;
+    shut_down(&broker, &node, &mut acceptors, http_threads, mirror_thread).await;
+    match removal_reason {
+        Some(reason) => Err(reason.into()),
+        None => Ok(()),
+    }
+}
+
+/// Recovers the node and joins its cluster. Returns `None` if a stop was requested while it waited for other nodes.
+async fn start_node(
+    options: NodeOptions,
+    config: &Config,
+    stop_requested: &Stopping,
+) -> anyhow::Result<Option<Arc<Node>>> {
     let gives_up = async {
         stop_requested.wait().await;
         tokio::time::sleep(START_AFTER_STOP).await;
@@ -308,10 +391,11 @@ async fn serve(
         started = Node::start(options) => started,
         () = gives_up, if config.peers.is_some() => {
             tracing::info!("stopped while waiting for the other nodes");
-            return Ok(());
+            return Ok(None);
         }
     };
-    let node = started.map_err(|error| {
+
+    started.map(Some).map_err(|error| {
         let what = match error {
             ReplicationError::Rejected(_) | ReplicationError::Suspect(_) | ReplicationError::Bucket(_) => {
                 format!("node {} cannot start", config.node_id)
@@ -319,125 +403,81 @@ async fn serve(
             _ => format!("could not open the data directory {}", config.data_dir.display()),
         };
         anyhow::Error::new(error).context(what)
-    })?;
-    node.wait_for_clocks().await;
-    clock.correct(node.median_time(), node.is_clock_confirmed());
-    let addresses = Addresses {
-        bootstrap: format!("{}:{}", endpoints[0].host, endpoints[0].port),
-        admin: admin_address.map(|address| address.to_string()),
-        http: http.as_ref().map(Port::url),
-        node_id: config.node_id,
-    };
-    let advertised_url = http.as_ref().and_then(|port| port.advertised_url(&config));
-    config
-        .resolve_default("http.listen", http.as_ref().map(|it| it.address().to_string()).unwrap_or_default());
-    let broker =
-        Broker::new(config, clock.clone(), Arc::clone(&node), endpoints, limits, Arc::default(), metrics);
-    let broker = alluvium_service::startup::start(broker);
-    if let Err(reason) = check_secure_is_not_omitted(&broker) {
+    })
+}
+
+/// Shuts the node down and fails if [`check_secure_is_not_omitted`] does.
+async fn stop_if_secure_is_omitted(broker: &Broker, node: &Node) -> anyhow::Result<()> {
+    if let Err(reason) = check_secure_is_not_omitted(broker) {
         broker.stopping.set();
         node.prepare_shutdown().await;
         node.shutdown().await;
         anyhow::bail!(reason);
     }
-    let operator = Operator::new(&broker, &node);
-    admin_thread.runtime.spawn(operator.monitor(advertised_url.clone()));
-    let mirror_thread =
-        RuntimeThread::start("mirror", READER_NICE).context("could not start the mirror thread")?;
-    alluvium_mirror::start(Host::new(&broker, &node), &mirror_thread.runtime);
-    if fault_switch::FILE.get().is_some() {
-        tokio::spawn(fault_switch::watch(Arc::downgrade(&node)));
-    }
-    let mut accepting = Vec::new();
-    let by_address = ByAddress::default();
+    Ok(())
+}
+
+fn start_mirrors(broker: &Arc<Broker>, node: &Arc<Node>) -> anyhow::Result<RuntimeThread> {
+    let thread = RuntimeThread::start("mirror", READER_NICE).context("could not start the mirror thread")?;
+    alluvium_mirror::start(Host::new(broker, node), &thread.runtime);
+    Ok(thread)
+}
+
+/// Starts at least one thread: without a port, it serves the requests that the Kafka listeners relay.
+fn start_http_threads(
+    broker: &Broker,
+    node: &Node,
+    has_http_port: bool,
+) -> anyhow::Result<Vec<RuntimeThread>> {
     let affordable = broker.budget.total() / HTTP_THREAD_BYTES;
-    // Without a port, one thread serves the requests that the Kafka listeners relay.
-    let has_http_port = http.is_some() || registry.is_some();
     let wanted = if has_http_port { node.workers().len().div_ceil(2) } else { 1 };
-    let http_threads = (0..wanted.min(affordable).max(1))
+
+    (0..wanted.min(affordable).max(1))
         .map(|number| RuntimeThread::start(&format!("http-{number}"), READER_NICE))
         .collect::<Result<Vec<_>, _>>()
-        .context("could not start the HTTP threads")?;
-    let relay = alluvium_http::relay::on(http_threads.iter().map(|thread| thread.runtime.clone()).collect());
-    let kafka = KafkaBroker::new(&broker, relay);
-    for port in http.into_iter().chain(registry) {
-        let balancer = Balancer::new(http_threads.iter().map(|it| Worker::on(&it.runtime)).collect());
-        accepting.push(http_threads[0].runtime.spawn(port.serve(
-            Arc::clone(&broker),
-            Arc::clone(&by_address),
-            guests::of_http(mqtt.is_some()),
-            Box::new(move |connection| balancer.spawn_pinned(connection)),
-        )));
-    }
-    let open_to = warn_about_open_ports(&broker.config, &sockets);
-    let balancer = Arc::new(Balancer::new(node.workers().to_vec()));
-    for port in amqp.into_iter().chain(mqtt) {
-        let balancer = Arc::clone(&balancer);
-        let spawn = move |connection| balancer.spawn_pinned(connection);
-        accepting.push(tokio::spawn(port.serve(Arc::clone(&broker), Arc::clone(&by_address), spawn)));
-    }
-    for (index, ((socket, _), authenticator)) in sockets.into_iter().zip(authenticators).enumerate() {
-        let listener = socket.listen(1_024).context("could not listen")?;
-        let (kafka, by_address, balancer) =
-            (Arc::clone(&kafka), Arc::clone(&by_address), Arc::clone(&balancer));
-        accepting.push(tokio::spawn(accept(kafka, listener, index, authenticator, by_address, balancer)));
-    }
-    let compared = Arc::downgrade(&node);
-    admin_thread.runtime.spawn(async move {
-        loop {
-            tokio::time::sleep(CORRECTION_INTERVAL).await;
-            let Some(node) = compared.upgrade() else { return };
-            clock.correct(node.median_time(), node.is_clock_confirmed());
-            repeats::report();
-        }
-    });
-    let retained = (Arc::clone(&broker), Arc::clone(&node));
-    admin_thread.runtime.spawn(supervise("retention", move || retention_loop(retained.clone())));
-    let wiped = Arc::downgrade(&node);
-    let interval_ms = broker.config.values["wal.wipe.interval.ms"].0.trim().parse().ok();
-    admin_thread.runtime.spawn(supervise("wiping", move || wal_wipe_loop(Weak::clone(&wiped), interval_ms)));
-    #[cfg(target_os = "linux")]
-    {
-        let others = http_threads
-            .iter()
-            .chain(&threads.heartbeat)
-            .chain(auth_thread)
-            .chain([admin_thread, &mirror_thread]);
-        let runtimes = others.chain(&threads.workers).map(|it| it.runtime.clone());
-        let runtimes = runtimes.chain([runtime::Handle::current()]).collect();
-        admin_thread.runtime.spawn(memory::release_periodically(runtimes));
-    }
-    // `/livez` reports on the runtimes that tick.
+        .context("could not start the HTTP threads")
+}
+
+/// Makes the workers' runtimes and the current one tick. `/livez` reports on the runtimes that do.
+fn start_liveness_ticks(admin: &Admin, node: &Node) {
     for runtime in node.workers().iter().map(Worker::thread).chain([&runtime::Handle::current()]) {
         runtime.spawn(admin.clone().tick());
     }
-    tokio::spawn(follow_load(node.workers().to_vec()));
-    first_user::set_up(&broker, admin_password).await;
-    admin.started(operator);
+}
+
+fn log_ready(broker: &Broker, node: &Node, addresses: &Addresses, urls: &Urls, open_to: &str) {
     tracing::info!(
         node_id = addresses.node_id,
         bootstrap = %addresses.bootstrap,
         admin = addresses.admin.as_deref().unwrap_or("none"),
         http = addresses.http.as_deref().unwrap_or("none"),
-        console = advertised_url,
-        amqp = amqp_url,
-        mqtt = mqtt_url,
-        schema_registry = registry_url,
+        console = urls.console,
+        amqp = urls.amqp,
+        mqtt = urls.mqtt,
+        schema_registry = urls.registry,
         data_dir = %broker.config.data_dir.display(),
-        descriptors = limits.descriptors,
+        descriptors = broker.limits.descriptors,
         memory_bytes = broker.pools.total(),
         threads = node.workers().len(),
         open_to,
         version = alluvium_config::version::with_commit(),
         "ready"
     );
-    ready(&addresses, [amqp_url, mqtt_url]);
+}
 
+/// Waits until a requested stop is safe, or until the cluster disowns or decommissions this node. Returns the reason if
+/// the node was disowned and no stop was requested.
+async fn wait_for_stop(
+    broker: &Arc<Broker>,
+    node: &Node,
+    stop_requested: &Stopping,
+) -> Option<ReplicationError> {
     let mut removal_reason = None;
     let may_stop = async {
         stop_requested.wait().await;
-        shutdown::wait_until_safe(&broker).await;
+        shutdown::wait_until_safe(broker).await;
     };
+
     tokio::select! {
         () = may_stop => {}
         reason = node.disowned() => {
@@ -458,34 +498,58 @@ async fn serve(
             broker.stopping.set();
         }
     }
+    removal_reason
+}
+
+async fn shut_down(
+    broker: &Broker,
+    node: &Node,
+    acceptors: &mut Acceptors,
+    http_threads: Vec<RuntimeThread>,
+    mirror_thread: RuntimeThread,
+) {
+    // Transfer leadership while clients are still connected to learn of it.
     node.prepare_shutdown().await;
     broker.stopping.set();
+
     tracing::info!("stopping: finishing requests");
-    for task in accepting {
-        task.abort();
-    }
-    drain(&broker).await;
+    acceptors.stop();
+    drain(broker).await;
     RuntimeThread::stop_all(http_threads.into_iter().chain([mirror_thread]));
+
     node.shutdown().await;
     broker.stop_tracing();
     tracing::info!("stopped");
-    match removal_reason {
-        Some(reason) => Err(reason.into()),
-        None => Ok(()),
+}
+
+/// Starts clock correction, retention and the wiping of the write-ahead log.
+fn start_housekeeping(broker: &Arc<Broker>, node: &Arc<Node>, clock: Clock, thread: &RuntimeThread) {
+    thread.runtime.spawn(clock_correction_loop(Arc::downgrade(node), clock));
+
+    let retention = {
+        let broker = Arc::clone(broker);
+        let node = Arc::clone(node);
+        move || retention_loop(Arc::clone(&broker), Arc::clone(&node))
+    };
+    thread.runtime.spawn(supervise("retention", retention));
+
+    let node = Arc::downgrade(node);
+    let interval_ms = broker.config.values["wal.wipe.interval.ms"].0.trim().parse().ok();
+    thread.runtime.spawn(supervise("wiping", move || wal_wipe_loop(Weak::clone(&node), interval_ms)));
+}
+
+/// Periodically corrects the clock by those of the other nodes, and reports the log lines that were suppressed.
+async fn clock_correction_loop(node: Weak<Node>, clock: Clock) {
+    loop {
+        tokio::time::sleep(CORRECTION_INTERVAL).await;
+        let Some(node) = node.upgrade() else { return };
+        clock.correct(node.median_time(), node.is_clock_confirmed());
+        repeats::report();
     }
 }
 
-/// The memory budget for each HTTP thread, which decompresses records and builds responses before it can charge them.
-/// There is at most one such thread for two workers, so that HTTP leaves cores to Kafka clients.
-const HTTP_THREAD_BYTES: usize = 64 << 20;
-/// How long startup may continue after a shutdown signal. A cluster node could otherwise wait for its peers forever.
-const START_AFTER_STOP: Duration = Duration::from_secs(2);
-/// Niceness of the password-checking threads. They get the lowest priority, because unauthenticated clients can keep
-/// them busy.
-const PASSWORD_NICE: i32 = 19;
-
 /// Periodically enforces retention and expires idle producers.
-async fn retention_loop((broker, node): (Arc<Broker>, Arc<Node>)) {
+async fn retention_loop(broker: Arc<Broker>, node: Arc<Node>) {
     let producers = i64::try_from(broker.config.producer_id_expiration.as_millis()).unwrap_or(i64::MAX);
     let check_interval = broker.config.retention_check_interval.min(broker.config.producer_id_expiration);
     let now_ms = || broker.clock.expiry_ms();
@@ -509,6 +573,115 @@ async fn wal_wipe_loop(node: Weak<Node>, interval_ms: Option<u64>) {
         // Any panic has already been logged.
         let _ = tokio::task::spawn_blocking(move || node.wipe_wal()).await;
     }
+}
+
+/// A server's bound ports. Only the admin port is served yet.
+///
+/// If startup fails, the fields are dropped in the reverse of the order in which they were bound.
+struct Ports {
+    optional: OptionalPorts,
+    admin_address: Option<SocketAddr>,
+    admin: Admin,
+    /// What each Kafka listener advertises.
+    endpoints: Vec<Endpoint>,
+    /// Holds the peer listener; `None` on a single node.
+    cluster: Option<ClusterOptions>,
+    /// The socket of each Kafka listener, and the address that it is bound to.
+    kafka: Vec<(TcpSocket, SocketAddr)>,
+}
+
+impl Ports {
+    /// Binds all ports, and serves the admin port. Takes the TLS state of the peer and admin ports out of `security`.
+    fn bind(
+        config: &Config,
+        limits: &Limits,
+        clock: &Clock,
+        given: Option<&Sockets>,
+        security: &mut PortSecurity,
+        admin_thread: &RuntimeThread,
+    ) -> anyhow::Result<Self> {
+        let kafka = bind_listeners(config, given)?;
+        let peer_encryption = security.peers.take();
+        let cluster = config
+            .peers
+            .as_ref()
+            .map(|peers| bind_peers(config, peers, given, peer_encryption))
+            .transpose()?;
+        let endpoints = endpoints(config, &kafka)?;
+
+        let admin = Admin::new(clock.clone());
+        let admin_address = match &config.admin_listen {
+            Some(address) => {
+                let tls = security.admin.take();
+                Some(admin_thread.serve(address, given, admin.clone(), tls, (config, limits))?)
+            }
+            None => None,
+        };
+
+        let optional = OptionalPorts::bind(config, given, &security.authenticators)?;
+        Ok(Self { optional, admin_address, admin, endpoints, cluster, kafka })
+    }
+
+    fn addresses(&self, config: &Config) -> Addresses {
+        let first = &self.endpoints[0];
+        Addresses {
+            bootstrap: format!("{}:{}", first.host, first.port),
+            admin: self.admin_address.map(|address| address.to_string()),
+            http: self.optional.http.as_ref().map(Port::url),
+            node_id: config.node_id,
+        }
+    }
+}
+
+/// The client ports besides Kafka's; `None` for one that is turned off.
+struct OptionalPorts {
+    mqtt: Option<GuestPort>,
+    amqp: Option<GuestPort>,
+    registry: Option<Port>,
+    http: Option<Port>,
+}
+
+impl OptionalPorts {
+    fn bind(
+        config: &Config,
+        given: Option<&Sockets>,
+        authenticators: &[Option<Arc<Authenticator>>],
+    ) -> anyhow::Result<Self> {
+        let http = Port::bind(config, given.map(|given| &given.http), authenticators)?;
+        let registry = Port::bind_registry(config, authenticators)?;
+        let amqp =
+            guests::bind(alluvium_amqp::PROTOCOL, config, given.map(|given| &given.amqp), authenticators)?;
+        let mqtt =
+            guests::bind(alluvium_mqtt::PROTOCOL, config, given.map(|given| &given.mqtt), authenticators)?;
+        Ok(Self { mqtt, amqp, registry, http })
+    }
+
+    fn serves_http(&self) -> bool {
+        self.http.is_some() || self.registry.is_some()
+    }
+
+    /// The address that the HTTP port is bound to; empty if there is no such port.
+    fn http_address(&self) -> String {
+        self.http.as_ref().map(|port| port.address().to_string()).unwrap_or_default()
+    }
+
+    fn urls(&self, config: &Config) -> Urls {
+        Urls {
+            console: self.http.as_ref().and_then(|port| port.advertised_url(config)),
+            registry: self.registry.as_ref().map(Port::url),
+            amqp: self.amqp.as_ref().map(GuestPort::url),
+            mqtt: self.mqtt.as_ref().map(GuestPort::url),
+        }
+    }
+}
+
+/// Where clients reach the optional ports.
+struct Urls {
+    /// The advertised URL of the HTTP port.
+    console: Option<String>,
+    registry: Option<String>,
+    amqp: Option<String>,
+    mqtt: Option<String>,
 }
 
 /// Binds the peer listener.
@@ -588,6 +761,76 @@ fn endpoints(config: &Config, sockets: &[(TcpSocket, SocketAddr)]) -> anyhow::Re
             port: if listener.advertised_port == 0 { bound.port() } else { listener.advertised_port },
         })
         .collect())
+}
+
+/// The tasks that accept clients, one for each port.
+#[derive(Default)]
+struct Acceptors {
+    /// Counts each address's connections across all ports.
+    by_address: ByAddress,
+    tasks: Vec<JoinHandle<()>>,
+}
+
+impl Acceptors {
+    /// Accepts HTTP clients on the first of `threads`, and spreads them over all.
+    fn start_http(
+        &mut self,
+        ports: impl Iterator<Item = Port>,
+        broker: &Arc<Broker>,
+        threads: &[RuntimeThread],
+        has_mqtt: bool,
+    ) {
+        for port in ports {
+            let balancer = Balancer::new(threads.iter().map(|thread| Worker::on(&thread.runtime)).collect());
+            let serving = port.serve(
+                Arc::clone(broker),
+                Arc::clone(&self.by_address),
+                guests::of_http(has_mqtt),
+                Box::new(move |connection| balancer.spawn_pinned(connection)),
+            );
+            self.tasks.push(threads[0].runtime.spawn(serving));
+        }
+    }
+
+    /// Accepts AMQP and MQTT clients.
+    fn start_guests(
+        &mut self,
+        ports: impl Iterator<Item = GuestPort>,
+        broker: &Arc<Broker>,
+        balancer: &Arc<Balancer>,
+    ) {
+        for port in ports {
+            let balancer = Arc::clone(balancer);
+            let spawn = move |connection| balancer.spawn_pinned(connection);
+            let serving = port.serve(Arc::clone(broker), Arc::clone(&self.by_address), spawn);
+            self.tasks.push(tokio::spawn(serving));
+        }
+    }
+
+    /// Accepts Kafka clients. There is one socket and one entry of `authenticators` for each listener.
+    fn start_kafka(
+        &mut self,
+        sockets: Vec<(TcpSocket, SocketAddr)>,
+        authenticators: Vec<Option<Arc<Authenticator>>>,
+        kafka: &Arc<KafkaBroker>,
+        balancer: &Arc<Balancer>,
+    ) -> anyhow::Result<()> {
+        for (index, ((socket, _), authenticator)) in sockets.into_iter().zip(authenticators).enumerate() {
+            let listener = socket.listen(LISTEN_BACKLOG).context("could not listen")?;
+            let by_address = Arc::clone(&self.by_address);
+            let serving =
+                accept(Arc::clone(kafka), listener, index, authenticator, by_address, Arc::clone(balancer));
+            self.tasks.push(tokio::spawn(serving));
+        }
+        Ok(())
+    }
+
+    /// Closes the ports. Established connections stay open.
+    fn stop(&mut self) {
+        for task in self.tasks.drain(..) {
+            task.abort();
+        }
+    }
 }
 
 /// Accepts the clients of one listener, within the limits that [`Admission`] checks.

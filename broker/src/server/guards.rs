@@ -15,10 +15,10 @@ use super::RuntimeThread;
 
 /// The TLS and SASL state of each port; `None` for an unsecured port.
 pub(super) struct PortSecurity {
+    pub(super) admin: Option<Arc<Tls>>,
+    pub(super) peers: Option<Arc<dyn PeerEncryption>>,
     /// One for each listener.
     pub(super) authenticators: Vec<Option<Arc<Authenticator>>>,
-    pub(super) peers: Option<Arc<dyn PeerEncryption>>,
-    pub(super) admin: Option<Arc<Tls>>,
 }
 
 impl PortSecurity {
