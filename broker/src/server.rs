@@ -16,48 +16,35 @@
 //! transfer leadership while clients are still connected to learn of it, finish in-flight requests, then write a
 //! checkpoint.
 
+mod acceptors;
 mod embedded;
 mod fault_switch;
 mod first_user;
 mod guards;
 mod guests;
+mod housekeeping;
 mod log_lines;
 #[cfg(target_os = "linux")]
 mod memory;
+mod ports;
 mod repeats;
 mod threads;
 
-use std::{
-    io::Write as _,
-    net::{IpAddr, SocketAddr},
-    path::Path,
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{io::Write as _, path::Path, sync::Arc, time::Duration};
 
-use alluvium_config::{Config, Origin, Peers, log_filter};
-use alluvium_http::{
-    Port, admin,
-    admin::{Admin, pages::OriginPolicy},
-};
-use alluvium_kafka::{KafkaBroker, api, connection};
-use alluvium_security::{log_limit::WarningLimiter, socket::listen, tls::Tls};
+use alluvium_config::{Config, Origin, log_filter};
+use alluvium_http::admin::Admin;
+use alluvium_kafka::{KafkaBroker, api};
 pub use alluvium_service::launch::{Addresses, ServerOptions};
 use alluvium_service::{
-    access::{
-        connections::{Admission, ByAddress},
-        listener::Authenticator,
-        port::Port as GuestPort,
-    },
-    broker::{Broker, Endpoint, node_options},
-    clock::{CORRECTION_INTERVAL, Clock},
+    broker::{Broker, node_options},
+    clock::Clock,
     launch::{Ephemeral, Sockets},
     limits::Limits,
     metrics::{self, Metrics},
     operations::{
         mirrors::host::Host,
         monitoring::{operator::Operator, shutdown},
-        queues,
     },
     startup::{check_secure_is_not_omitted, tier_options},
     stopping::Stopping,
@@ -65,30 +52,27 @@ use alluvium_service::{
 use anyhow::Context as _;
 use log_store::{disk::Disk, sys};
 use replication::{
-    ClusterOptions, Node, NodeOptions, PeerEncryption, ReplicationError, supervise,
+    Node, NodeOptions, ReplicationError,
     workers::{Worker, follow_load},
 };
 use serde_json::json;
 use tokio::{
-    net::{TcpListener, TcpSocket, TcpStream},
     runtime,
     signal::unix::{SignalKind, signal},
-    task::JoinHandle,
 };
 use tracing_subscriber::{layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
 pub use self::embedded::Embedded;
 use self::{
+    acceptors::Acceptors,
     guards::{PortSecurity, warn_about_open_ports},
+    housekeeping::start_housekeeping,
+    ports::{OptionalPorts, Ports, Urls},
     threads::{BLOCKING_THREADS, Balancer, DISK_TIMEOUT, READER_NICE, RuntimeThread, reader_runtime},
 };
 
 /// How long shutdown waits for connections to finish.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many connections may wait for a Kafka listener to accept them.
-const LISTEN_BACKLOG: u32 = 1_024;
-/// Lower bound on the configured retention check interval.
-const MIN_RETENTION_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The write-ahead log file size of an ephemeral server.
 const EPHEMERAL_WAL_FILE_BYTES: u64 = 4 << 20;
 /// The memory budget for each HTTP thread, which decompresses records and builds responses before it can charge them.
@@ -522,355 +506,6 @@ async fn shut_down(
     tracing::info!("stopped");
 }
 
-/// Starts clock correction, retention and the wiping of the write-ahead log.
-fn start_housekeeping(broker: &Arc<Broker>, node: &Arc<Node>, clock: Clock, thread: &RuntimeThread) {
-    thread.runtime.spawn(clock_correction_loop(Arc::downgrade(node), clock));
-
-    let retention = {
-        let broker = Arc::clone(broker);
-        let node = Arc::clone(node);
-        move || retention_loop(Arc::clone(&broker), Arc::clone(&node))
-    };
-    thread.runtime.spawn(supervise("retention", retention));
-
-    let node = Arc::downgrade(node);
-    let interval_ms = broker.config.values["wal.wipe.interval.ms"].0.trim().parse().ok();
-    thread.runtime.spawn(supervise("wiping", move || wal_wipe_loop(Weak::clone(&node), interval_ms)));
-}
-
-/// Periodically corrects the clock by those of the other nodes, and reports the log lines that were suppressed.
-async fn clock_correction_loop(node: Weak<Node>, clock: Clock) {
-    loop {
-        tokio::time::sleep(CORRECTION_INTERVAL).await;
-        let Some(node) = node.upgrade() else { return };
-        clock.correct(node.median_time(), node.is_clock_confirmed());
-        repeats::report();
-    }
-}
-
-/// Periodically enforces retention and expires idle producers.
-async fn retention_loop(broker: Arc<Broker>, node: Arc<Node>) {
-    let producers = i64::try_from(broker.config.producer_id_expiration.as_millis()).unwrap_or(i64::MAX);
-    let check_interval = broker.config.retention_check_interval.min(broker.config.producer_id_expiration);
-    let now_ms = || broker.clock.expiry_ms();
-    let mut early = queues::EarlyRetention::default();
-    loop {
-        let due = tokio::time::Instant::now() + check_interval.max(MIN_RETENTION_CHECK_INTERVAL);
-        while let Some(left) = due.checked_duration_since(tokio::time::Instant::now()) {
-            tokio::time::sleep(left.min(queues::EarlyRetention::TICK)).await;
-            early.tick(&broker, now_ms()).await;
-        }
-        queues::prepare_retention(&broker).await;
-        node.retention(now_ms(), producers).await;
-    }
-}
-
-/// Periodically overwrites old write-ahead log contents, so that deleted records do not remain on disk.
-async fn wal_wipe_loop(node: Weak<Node>, interval_ms: Option<u64>) {
-    while let Some(interval) = interval_ms.map(Duration::from_millis) {
-        tokio::time::sleep(interval).await;
-        let Some(node) = node.upgrade() else { return };
-        // Any panic has already been logged.
-        let _ = tokio::task::spawn_blocking(move || node.wipe_wal()).await;
-    }
-}
-
-/// A server's bound ports. Only the admin port is served yet.
-///
-/// If startup fails, the fields are dropped in the reverse of the order in which they were bound.
-struct Ports {
-    optional: OptionalPorts,
-    admin_address: Option<SocketAddr>,
-    admin: Admin,
-    /// What each Kafka listener advertises.
-    endpoints: Vec<Endpoint>,
-    /// Holds the peer listener; `None` on a single node.
-    cluster: Option<ClusterOptions>,
-    /// The socket of each Kafka listener, and the address that it is bound to.
-    kafka: Vec<(TcpSocket, SocketAddr)>,
-}
-
-impl Ports {
-    /// Binds all ports, and serves the admin port. Takes the TLS state of the peer and admin ports out of `security`.
-    fn bind(
-        config: &Config,
-        limits: &Limits,
-        clock: &Clock,
-        given: Option<&Sockets>,
-        security: &mut PortSecurity,
-        admin_thread: &RuntimeThread,
-    ) -> anyhow::Result<Self> {
-        let kafka = bind_listeners(config, given)?;
-        let peer_encryption = security.peers.take();
-        let cluster = config
-            .peers
-            .as_ref()
-            .map(|peers| bind_peers(config, peers, given, peer_encryption))
-            .transpose()?;
-        let endpoints = endpoints(config, &kafka)?;
-
-        let admin = Admin::new(clock.clone());
-        let admin_address = match &config.admin_listen {
-            Some(address) => {
-                let tls = security.admin.take();
-                Some(admin_thread.serve(address, given, admin.clone(), tls, (config, limits))?)
-            }
-            None => None,
-        };
-
-        let optional = OptionalPorts::bind(config, given, &security.authenticators)?;
-        Ok(Self { optional, admin_address, admin, endpoints, cluster, kafka })
-    }
-
-    fn addresses(&self, config: &Config) -> Addresses {
-        let first = &self.endpoints[0];
-        Addresses {
-            bootstrap: format!("{}:{}", first.host, first.port),
-            admin: self.admin_address.map(|address| address.to_string()),
-            http: self.optional.http.as_ref().map(Port::url),
-            node_id: config.node_id,
-        }
-    }
-}
-
-/// The client ports besides Kafka's; `None` for one that is turned off.
-struct OptionalPorts {
-    mqtt: Option<GuestPort>,
-    amqp: Option<GuestPort>,
-    registry: Option<Port>,
-    http: Option<Port>,
-}
-
-impl OptionalPorts {
-    fn bind(
-        config: &Config,
-        given: Option<&Sockets>,
-        authenticators: &[Option<Arc<Authenticator>>],
-    ) -> anyhow::Result<Self> {
-        let http = Port::bind(config, given.map(|given| &given.http), authenticators)?;
-        let registry = Port::bind_registry(config, authenticators)?;
-        let amqp =
-            guests::bind(alluvium_amqp::PROTOCOL, config, given.map(|given| &given.amqp), authenticators)?;
-        let mqtt =
-            guests::bind(alluvium_mqtt::PROTOCOL, config, given.map(|given| &given.mqtt), authenticators)?;
-        Ok(Self { mqtt, amqp, registry, http })
-    }
-
-    fn serves_http(&self) -> bool {
-        self.http.is_some() || self.registry.is_some()
-    }
-
-    /// The address that the HTTP port is bound to; empty if there is no such port.
-    fn http_address(&self) -> String {
-        self.http.as_ref().map(|port| port.address().to_string()).unwrap_or_default()
-    }
-
-    fn urls(&self, config: &Config) -> Urls {
-        Urls {
-            console: self.http.as_ref().and_then(|port| port.advertised_url(config)),
-            registry: self.registry.as_ref().map(Port::url),
-            amqp: self.amqp.as_ref().map(GuestPort::url),
-            mqtt: self.mqtt.as_ref().map(GuestPort::url),
-        }
-    }
-}
-
-/// Where clients reach the optional ports.
-struct Urls {
-    /// The advertised URL of the HTTP port.
-    console: Option<String>,
-    registry: Option<String>,
-    amqp: Option<String>,
-    mqtt: Option<String>,
-}
-
-/// Binds the peer listener.
-fn bind_peers(
-    config: &Config,
-    peers: &Peers,
-    given: Option<&Sockets>,
-    peer_encryption: Option<Arc<dyn PeerEncryption>>,
-) -> anyhow::Result<ClusterOptions> {
-    let what = || format!("could not listen for other nodes on {}", peers.listen);
-    let listener = listen(given.map(|given| &given.peer), &peers.listen).with_context(what)?;
-    let address = match peers.advertise.strip_suffix(":0") {
-        Some(host) => format!("{host}:{}", listener.local_addr()?.port()),
-        None => peers.advertise.clone(),
-    };
-    warn_if_unreachable(&address, listener.local_addr()?);
-
-    let topics_grow = config.default_replication_factor.is_none();
-    let options = ClusterOptions::new(listener, address, peers.seeds.clone(), topics_grow, peer_encryption);
-    Ok(options.require_all_seeds(config.values["cluster.bootstrap"].0.eq_ignore_ascii_case("all")))
-}
-
-/// Debian's hosts file resolves a machine's own name to 127.0.1.1, at which no other machine reaches it.
-fn warn_if_unreachable(advertised: &str, bound: SocketAddr) {
-    let host = advertised.rsplit_once(':').map_or(advertised, |(host, _)| host);
-    let is_name = host != "localhost" && host.trim_matches(['[', ']']).parse::<IpAddr>().is_err();
-
-    if is_name && bound.ip().is_loopback() {
-        tracing::warn!(
-            "this node advertises {advertised}, but listens for other nodes on {bound}, which other machines cannot reach. \
-             Listen on 0.0.0.0, and give the name with --peer-advertise and --advertise"
-        );
-    }
-}
-
-fn bind_listeners(
-    config: &Config,
-    mut given: Option<&Sockets>,
-) -> anyhow::Result<Vec<(TcpSocket, SocketAddr)>> {
-    config
-        .listeners
-        .iter()
-        .map(|listener| {
-            if let Some(given) = given.take() {
-                let socket = given.kafka_socket()?;
-                if let Some(bytes) = config.socket_send_buffer_bytes {
-                    socket.set_send_buffer_size(bytes)?;
-                }
-                return Ok((socket, given.kafka.local_addr()?));
-            }
-            let what =
-                || format!("could not listen on {}://{}:{}", listener.name, listener.host, listener.port);
-            let addresses = listener.addresses().with_context(what)?;
-            let address = *addresses.first().with_context(what)?;
-            let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }
-                .with_context(what)?;
-            socket.set_reuseaddr(true)?;
-            // Accepted connections inherit the send buffer size.
-            if let Some(bytes) = config.socket_send_buffer_bytes {
-                socket.set_send_buffer_size(bytes)?;
-            }
-            socket.bind(address).with_context(what)?;
-            let bound = socket.local_addr()?;
-            Ok((socket, bound))
-        })
-        .collect()
-}
-
-fn endpoints(config: &Config, sockets: &[(TcpSocket, SocketAddr)]) -> anyhow::Result<Vec<Endpoint>> {
-    Ok(config
-        .listeners
-        .iter()
-        .zip(sockets)
-        .map(|(listener, (_, bound))| Endpoint {
-            listener: listener.name.clone(),
-            host: listener.advertised_host.clone(),
-            port: if listener.advertised_port == 0 { bound.port() } else { listener.advertised_port },
-        })
-        .collect())
-}
-
-/// The tasks that accept clients, one for each port.
-#[derive(Default)]
-struct Acceptors {
-    /// Counts each address's connections across all ports.
-    by_address: ByAddress,
-    tasks: Vec<JoinHandle<()>>,
-}
-
-impl Acceptors {
-    /// Accepts HTTP clients on the first of `threads`, and spreads them over all.
-    fn start_http(
-        &mut self,
-        ports: impl Iterator<Item = Port>,
-        broker: &Arc<Broker>,
-        threads: &[RuntimeThread],
-        has_mqtt: bool,
-    ) {
-        for port in ports {
-            let balancer = Balancer::new(threads.iter().map(|thread| Worker::on(&thread.runtime)).collect());
-            let serving = port.serve(
-                Arc::clone(broker),
-                Arc::clone(&self.by_address),
-                guests::of_http(has_mqtt),
-                Box::new(move |connection| balancer.spawn_pinned(connection)),
-            );
-            self.tasks.push(threads[0].runtime.spawn(serving));
-        }
-    }
-
-    /// Accepts AMQP and MQTT clients.
-    fn start_guests(
-        &mut self,
-        ports: impl Iterator<Item = GuestPort>,
-        broker: &Arc<Broker>,
-        balancer: &Arc<Balancer>,
-    ) {
-        for port in ports {
-            let balancer = Arc::clone(balancer);
-            let spawn = move |connection| balancer.spawn_pinned(connection);
-            let serving = port.serve(Arc::clone(broker), Arc::clone(&self.by_address), spawn);
-            self.tasks.push(tokio::spawn(serving));
-        }
-    }
-
-    /// Accepts Kafka clients. There is one socket and one entry of `authenticators` for each listener.
-    fn start_kafka(
-        &mut self,
-        sockets: Vec<(TcpSocket, SocketAddr)>,
-        authenticators: Vec<Option<Arc<Authenticator>>>,
-        kafka: &Arc<KafkaBroker>,
-        balancer: &Arc<Balancer>,
-    ) -> anyhow::Result<()> {
-        for (index, ((socket, _), authenticator)) in sockets.into_iter().zip(authenticators).enumerate() {
-            let listener = socket.listen(LISTEN_BACKLOG).context("could not listen")?;
-            let by_address = Arc::clone(&self.by_address);
-            let serving =
-                accept(Arc::clone(kafka), listener, index, authenticator, by_address, Arc::clone(balancer));
-            self.tasks.push(tokio::spawn(serving));
-        }
-        Ok(())
-    }
-
-    /// Closes the ports. Established connections stay open.
-    fn stop(&mut self) {
-        for task in self.tasks.drain(..) {
-            task.abort();
-        }
-    }
-}
-
-/// Accepts the clients of one listener, within the limits that [`Admission`] checks.
-async fn accept(
-    broker: Arc<KafkaBroker>,
-    listener: TcpListener,
-    index: usize,
-    authenticator: Option<Arc<Authenticator>>,
-    by_address: ByAddress,
-    balancer: Arc<Balancer>,
-) {
-    let begun = broker.clock.instant();
-    let (failures, admission) = (WarningLimiter::default(), Admission::new(&broker, by_address));
-    loop {
-        let (stream, peer) = match listener.accept().await {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                if let Some(more) = failures.try_log(broker.clock.instant() - begun) {
-                    tracing::warn!(%error, more, "could not accept a connection");
-                }
-                tokio::time::sleep(Duration::from_millis(100)).await;
-                continue;
-            }
-        };
-        let Some((peer, slot)) = admission.admit(peer) else { continue };
-        // Disable Nagle's algorithm, so that a small response does not wait for the previous one's TCP ACK.
-        let _ = stream.set_nodelay(true);
-        let (broker, authenticator) = (Arc::clone(&broker), authenticator.clone());
-        // Register the socket with the worker's runtime instead of this one.
-        let stream = stream.into_std();
-        balancer.spawn(async move {
-            let _slot = slot;
-            match stream.and_then(TcpStream::from_std) {
-                Ok(stream) => connection::serve(broker, stream, peer, index, authenticator).await,
-                Err(error) => tracing::warn!(%error, %peer, "could not serve a connection"),
-            }
-        });
-    }
-}
-
 async fn drain(broker: &Broker) {
     let end = broker.clock.instant() + DRAIN_TIMEOUT;
     while broker.metrics.connections.get() > 0 && broker.clock.instant() < end {
@@ -914,32 +549,6 @@ async fn watch_signals(stopping: &Stopping) {
     }
 }
 
-impl RuntimeThread {
-    fn serve(
-        &self,
-        address: &str,
-        given: Option<&Sockets>,
-        admin: Admin,
-        tls: Option<Arc<Tls>>,
-        (config, limits): (&Config, &Limits),
-    ) -> anyhow::Result<SocketAddr> {
-        let what = format!("could not serve the admin port on {address}");
-        let listener = listen(given.map(|given| &given.admin), address).with_context(|| what.clone())?;
-        listener.set_nonblocking(true)?;
-        let bound = listener.local_addr()?;
-        let _guard = self.runtime.enter();
-        let listener = TcpListener::from_std(listener).with_context(|| what)?;
-        self.runtime.spawn(admin::port::serve(
-            listener,
-            admin::router(admin),
-            tls,
-            OriginPolicy::new(config),
-            limits.admin_connections(),
-        ));
-        Ok(bound)
-    }
-}
-
 /// Sets up logging to stderr, as text or JSON.
 fn log_to_stderr(config: &Config) -> anyhow::Result<()> {
     let filter = log_filter(&config.log_level).map_err(anyhow::Error::msg)?;
@@ -972,20 +581,5 @@ mod tests {
         let own = Config::with(&[("group.initial.rebalance.delay.ms", "5")]).unwrap();
         let (config, _ephemeral) = make_ephemeral(own, parent.path()).unwrap();
         assert_eq!(config.values["group.initial.rebalance.delay.ms"], ("5".to_owned(), Origin::Set));
-    }
-
-    #[tokio::test]
-    async fn connections_have_the_send_buffer_that_is_set() {
-        let buffer = async |bytes: &str| {
-            let set = [("listeners", "PLAINTEXT://127.0.0.1:0"), ("socket.send.buffer.bytes", bytes)];
-            let (socket, address) = bind_listeners(&Config::with(&set).unwrap(), None).unwrap().remove(0);
-            let listener = socket.listen(8).unwrap();
-            let _client = TcpStream::connect(address).await.unwrap();
-            let (accepted, _) = listener.accept().await.unwrap();
-            rustix::net::sockopt::socket_send_buffer_size(&accepted).unwrap()
-        };
-        // Linux doubles the requested size to allow for its own bookkeeping.
-        assert_eq!((buffer("65536").await, buffer("102400").await), (131_072, 204_800));
-        assert_ne!(buffer("-1").await, 204_800);
     }
 }
