@@ -19,7 +19,10 @@
 
 mod authentication;
 mod close;
+mod deadlines;
+mod frames;
 mod read_size;
+mod requests;
 mod setup;
 
 use std::{
@@ -27,7 +30,7 @@ use std::{
     future::Future,
     io,
     net::SocketAddr,
-    pin::{Pin, pin},
+    pin::Pin,
     sync::Arc,
     task::{Context, Poll},
     thread::ThreadId,
@@ -41,10 +44,9 @@ use alluvium_service::{
     memory::{Budget, Share},
     operations::{cluster::status, queues},
 };
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use replication::{AppendResult, CompletionQueue};
 use tokio::{
-    io::AsyncReadExt,
     net::TcpStream,
     time::{Instant, Sleep, timeout},
 };
@@ -52,12 +54,13 @@ use tokio::{
 pub use self::close::Close;
 use self::{
     authentication::{Authentication, Session},
+    deadlines::Progress,
     read_size::ReadSize,
     setup::Admitted,
 };
 use crate::{
     KafkaBroker, api,
-    api::{HandlerResult, Started, produce::PendingProduce},
+    api::{HandlerResult, produce::PendingProduce},
     output::Output,
 };
 
@@ -67,26 +70,12 @@ const PREFIX_BYTES: usize = 4;
 const MAX_PIPELINED: usize = 256;
 /// Maximum total size of a connection's in-flight requests. A single request may exceed it.
 const MAX_PIPELINED_BYTES: usize = 32 << 20;
-/// A request that decoding enlarges by at most this much is served even if the memory budget is overdrawn.
-const SMALL_GROWTH: usize = 16 << 10;
 /// This much of a client ID counts as part of its connection.
 const EXEMPT_CLIENT_ID_BYTES: usize = 8 << 10;
-/// How often a request that was postponed because the memory budget is overdrawn checks whether it may start.
-const OVERDRAFT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// No new request starts while at least this many response bytes are unsent.
 const MAX_UNSENT: usize = 4 << 20;
 /// How often to check that a partially received frame is still arriving fast enough.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
-/// Under memory pressure, a client is disconnected if its unread responses hold at least this much memory.
-const UNREAD_BYTES: usize = 16 << 10;
-/// A timer that fires this late indicates that the process was paused.
-const STALL_THRESHOLD: Duration = Duration::from_secs(1);
-/// Minimum rate at which a frame must arrive, in bytes per second.
-const FRAME_RATE: u64 = 1 << 10;
-/// Minimum rate for a large frame, which ties up much of the memory budget until it is complete.
-const LARGE_FRAME_RATE: u64 = 64 << 10;
-/// `LARGE_FRAME_RATE` applies to frames of at least this size.
-const LARGE_FRAME: usize = 1 << 20;
 /// Backpressure threshold: reads from clients pause while more than this many bytes are waiting to be flushed.
 const MAX_NOT_DURABLE: u64 = 64 << 20;
 /// How often a connection that is paused by backpressure checks whether it may resume. Polling is needed only if the
@@ -94,11 +83,6 @@ const MAX_NOT_DURABLE: u64 = 64 << 20;
 const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Timeout for shutting down a TLS connection cleanly.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long in-flight requests get to finish after the shutdown signal.
-const STOP_GRACE: Duration = Duration::from_secs(2);
-/// A broker that is cut off from its cluster keeps answering a connection's Metadata and FindCoordinator requests for
-/// this long. Then it closes the connection.
-const STALE_LOOKUPS: Duration = Duration::from_millis(500);
 
 /// Rate-limits log lines about client errors, so that clients cannot flood the log.
 static CLOSE_LOG_LIMIT: LineLimit = LineLimit::new(5);
@@ -271,24 +255,6 @@ struct PartialFrame {
     progress: Progress,
 }
 
-/// The baseline for measuring a frame's receive rate.
-#[derive(Clone, Copy, Debug)]
-struct Progress {
-    /// When reading started or last resumed.
-    since: Instant,
-    /// The value of `Connection::received` at `since`.
-    received: u64,
-}
-
-impl Progress {
-    /// Whether a frame of `length` bytes is arriving below the minimum rate.
-    fn is_slow(self, length: usize, now: Instant, received: u64) -> bool {
-        let waited = now - self.since;
-        let rate = if length >= LARGE_FRAME { LARGE_FRAME_RATE } else { FRAME_RATE };
-        waited >= PROGRESS_INTERVAL && received - self.received < waited.as_secs() * rate
-    }
-}
-
 impl Connection {
     fn new(broker: Arc<KafkaBroker>, context: RequestContext) -> Self {
         let now = Instant::now();
@@ -420,13 +386,6 @@ impl Connection {
         self.running.is_some() || !self.produces.is_empty()
     }
 
-    /// Makes the timer fire no later than `deadline`.
-    fn wake_by(&mut self, deadline: Instant) {
-        if deadline < self.timer.deadline() {
-            self.timer.as_mut().reset(deadline);
-        }
-    }
-
     /// Stops accepting requests. Requests that have already started still get their responses before the connection
     /// closes.
     fn close_after_responses(&mut self, close: Close) {
@@ -484,360 +443,6 @@ impl Connection {
         context.waker().wake_by_ref();
     }
 
-    /// Reads the available bytes. Returns true if they filled the buffer, so more may be waiting.
-    fn read(&mut self, stream: &mut Socket, context: &mut Context<'_>) -> Result<bool, Close> {
-        // TLS returns one record per read, and librdkafka sends a record per message. So update these once.
-        let before = self.received;
-        let is_full = self.fill_buffer(stream, context);
-        if self.received > before {
-            self.last_active = Instant::now();
-            self.broker.metrics.bytes_received.inc_by(self.received - before);
-            self.context.connection.count_received(self.received - before);
-        }
-        is_full
-    }
-
-    fn fill_buffer(&mut self, stream: &mut Socket, context: &mut Context<'_>) -> Result<bool, Close> {
-        let buffered = self.incoming.len();
-        loop {
-            self.reserve_frame_capacity();
-            let spare = self.incoming.capacity() - self.incoming.len();
-            let read = match pin!(stream.read_buf(&mut self.incoming)).poll(context) {
-                Poll::Pending => {
-                    self.read_size.drained(buffered, self.incoming.len() - buffered);
-                    return Ok(false);
-                }
-                Poll::Ready(read) => read?,
-            };
-
-            if read == 0 {
-                self.ended = true;
-                // The client disconnected, so cancel the running request.
-                self.running = None;
-                return Ok(false);
-            }
-
-            self.received += read as u64;
-            if read == spare {
-                self.read_size.filled();
-                return Ok(true);
-            }
-            // Read until the socket is drained, which also registers for read readiness.
-        }
-    }
-
-    /// How much of the current frame has yet to be read. It is 0 while the frame's length is unknown.
-    fn missing_bytes(&self) -> usize {
-        self.frame
-            .as_ref()
-            .map_or(0, |frame| (PREFIX_BYTES + frame.length).saturating_sub(self.incoming.len()))
-    }
-
-    /// Reserves buffer capacity for the rest of the current frame. The OS commits the memory only as bytes arrive.
-    fn reserve_frame_capacity(&mut self) {
-        let spare = self.incoming.capacity() - self.incoming.len();
-        let needed = self.frame.as_ref().map_or(PREFIX_BYTES, |frame| PREFIX_BYTES + frame.length);
-        let rest = needed.saturating_sub(self.incoming.len());
-        if spare == 0 || spare < rest {
-            self.incoming.reserve(rest.max(self.read_size.bytes()));
-        }
-    }
-
-    /// Returns the next frame if it has been fully received.
-    fn next_frame(&mut self, context: &mut Context<'_>) -> Result<Option<Frame>, Close> {
-        if self.frame.is_none() {
-            let Some(length) = self.next_length()? else { return Ok(None) };
-            let Some(share) = self.take_budget(length, context) else { return Ok(None) };
-            let now = self.last_active;
-            let progress = Progress { since: now, received: self.received };
-            self.frame = Some(PartialFrame { length, share, progress });
-            if self.incoming.len() < PREFIX_BYTES + length {
-                self.wake_by(now + PROGRESS_INTERVAL);
-            }
-        }
-
-        let buffered = self.incoming.len();
-        let Some(frame) = self.frame.take_if(|frame| buffered >= PREFIX_BYTES + frame.length) else {
-            return Ok(None);
-        };
-
-        self.incoming.advance(PREFIX_BYTES);
-        let body = self.incoming.split_to(frame.length).freeze();
-        if frame.length > read_size::MAX_BYTES {
-            // The old buffer shares its allocation with this large frame. Reusing the buffer would keep that allocation
-            // alive after the frame's memory reservation is released. So copy the remaining bytes to a new buffer.
-            self.incoming = BytesMut::from(&self.incoming[..]);
-        }
-        Ok(Some(Frame { body, share: frame.share, arrived: self.last_active, grows: false }))
-    }
-
-    /// Returns the length of the next frame once its prefix has arrived, without consuming the prefix.
-    fn next_length(&mut self) -> Result<Option<usize>, Close> {
-        let Some(prefix) = self.incoming.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
-        if !self.protocol_checked {
-            if let Some(protocol) = other_protocol(prefix) {
-                return Err(Close::OtherProtocol(protocol));
-            }
-            self.protocol_checked = true;
-        }
-
-        let length = i32::from_be_bytes(*prefix);
-        let limit = self.broker.config.request_max_bytes.min(self.broker.budget.largest());
-        match usize::try_from(length) {
-            Ok(bytes) if bytes > 0 && bytes <= limit => Ok(Some(bytes)),
-            _ => Err(Close::FrameLength { length, limit }),
-        }
-    }
-
-    /// Reserves memory for a frame. Returns `None` while the connection has to wait for it.
-    fn take_budget(&mut self, bytes: usize, context: &mut Context<'_>) -> Option<Share> {
-        if let Some(waiting) = &mut self.waiting_for_budget {
-            let Poll::Ready(share) = waiting.as_mut().poll(context) else { return None };
-            self.waiting_for_budget = None;
-            return Some(share);
-        }
-        if let Some(share) = self.budget.try_take(bytes) {
-            return Some(share);
-        }
-
-        let budget = self.budget.clone();
-        self.waiting_for_budget = Some(Box::pin(async move { budget.take(bytes).await }));
-        self.take_budget(bytes, context)
-    }
-
-    /// Dispatches buffered requests in arrival order, until one has to wait.
-    fn start_requests(&mut self, context: &mut Context<'_>) -> Result<(), Close> {
-        if self.closing.is_some() {
-            return Ok(());
-        }
-
-        while self.may_take_more() && self.running.is_none() {
-            let frame = match self.held.take() {
-                Some(frame) => frame,
-                None if self.stop_deadline.is_some() => return Ok(()),
-                None => match self.next_frame(context)? {
-                    Some(frame) => frame,
-                    None => return Ok(()),
-                },
-            };
-            if !api::is_produce(&frame.body) && !self.produces.is_empty() {
-                self.held = Some(frame);
-                return Ok(());
-            }
-            self.start(frame, context)?;
-        }
-
-        if self.held.is_none() && self.may_take_more() && self.stop_deadline.is_none() {
-            // While a request is being handled, keep reading the socket until one more frame is complete. This lets the
-            // broker notice if the client disconnects.
-            self.held = self.next_frame(context)?;
-        }
-        Ok(())
-    }
-
-    /// Whether the request in `held` can start now.
-    fn may_start_held(&self) -> bool {
-        self.held.is_some() && !self.has_requests_in_flight() && self.may_take_more()
-    }
-
-    /// Starts the request in `frame`, unless it begins a re-authentication or has to wait for memory.
-    fn start(&mut self, mut frame: Frame, context: &mut Context<'_>) -> Result<(), Close> {
-        if let Some(session) = &self.session {
-            if session.is_renewed_by(&frame.body) {
-                self.renewal = Some(frame.body);
-                return Ok(());
-            }
-            session.check()?;
-            self.check_user()?;
-        }
-        if api::is_lookup(&frame.body) {
-            self.check_stale_lookups()?;
-        }
-        if frame.grows && self.budget.is_overdrawn() {
-            self.postpone(frame, context);
-            return Ok(());
-        }
-
-        let number = self.first_produce + self.produces.len() as u64;
-        let (started, decoded) =
-            api::start(&self.broker, &mut self.context, frame.body.clone(), number, &self.completions)?;
-        self.charge_client_id();
-
-        // Frames are admitted by their length, so many could grow at once. A task has no effect until it is polled.
-        frame.grows = decoded > SMALL_GROWTH && matches!(started, Started::Task { .. });
-        if frame.grows && self.budget.is_overdrawn() {
-            self.postpone(frame, context);
-            return Ok(());
-        }
-
-        drop(frame.body);
-        frame.share.charge(decoded);
-        match started {
-            Started::Produce(produce) => self.queue_produce(produce, frame.share, frame.arrived, context),
-            Started::Task { api, future } => {
-                let started = Instant::now();
-                self.broker.metrics.phases(api).queue.observe((started - frame.arrived).as_secs_f64());
-                self.running = Some(Running { future, api, started, waits_since: None, share: frame.share });
-                self.poll_running(context)
-            }
-        }
-    }
-
-    /// Charges the memory of a client ID that is longer than any before it.
-    fn charge_client_id(&mut self) {
-        // This needs no check, because it is less than the frame was granted.
-        let charged = EXEMPT_CLIENT_ID_BYTES + self.client_id_memory.bytes();
-        if self.context.client_id.len() > charged {
-            self.client_id_memory.charge(self.context.client_id.len() - charged);
-        }
-    }
-
-    /// Adds a submitted produce request to the pipeline.
-    fn queue_produce(
-        &mut self,
-        mut produce: PendingProduce,
-        share: Share,
-        arrived: Instant,
-        context: &mut Context<'_>,
-    ) -> Result<(), Close> {
-        let now = Instant::now();
-        self.produce_bytes += share.bytes();
-        self.broker.metrics.phases(produce.api).queue.observe((now - arrived).as_secs_f64());
-
-        produce.started = now;
-        produce.schedule_next_check(now);
-        produce.share = Some(share);
-        self.wake_by(produce.deadline);
-        // Register to be woken when batch validation finishes.
-        produce.poll_checks(context);
-
-        let throttle_time = Duration::from_millis(produce.response.throttle_time_ms.unsigned_abs().into());
-        self.throttle(throttle_time, context);
-
-        self.produces.push_back(produce);
-        self.respond_to_produces()
-    }
-
-    /// Keeps a request encoded until there may be memory for it.
-    fn postpone(&mut self, frame: Frame, context: &Context<'_>) {
-        self.held = Some(frame);
-        self.pause(OVERDRAFT_POLL_INTERVAL, context);
-    }
-
-    /// librdkafka tries no other broker while it is connected to this one. So if this broker's metadata may be stale
-    /// and the client keeps sending Metadata or FindCoordinator requests, this closes the connection. The first such
-    /// requests are still served, because this may be the only broker left.
-    fn check_stale_lookups(&mut self) -> Result<(), Close> {
-        if !status::has_stale_view(&self.broker) {
-            self.stale_lookups_since = None;
-            return Ok(());
-        }
-
-        let since = self.stale_lookups_since.get_or_insert_with(Instant::now);
-        if since.elapsed() >= STALE_LOOKUPS {
-            return Err(Close::Isolated);
-        }
-        Ok(())
-    }
-
-    /// Fails if the client's user was deleted.
-    fn check_user(&self) -> Result<(), Close> {
-        if self.broker.has_deleted(&self.context) {
-            let user = self.context.principal.name();
-            return Err(Close::Authentication(format!("the user {user:?} was deleted")));
-        }
-        Ok(())
-    }
-
-    /// Polls the handler of the running request, and queues its response once it completes.
-    fn poll_running(&mut self, context: &mut Context<'_>) -> Result<(), Close> {
-        let Some(running) = &mut self.running else { return Ok(()) };
-        let Poll::Ready(handled) = running.future.as_mut().poll(context) else {
-            running.waits_since.get_or_insert_with(Instant::now);
-            if self.ended && api::may_wait(running.api) {
-                // The client disconnected, so there is no point in waiting to respond.
-                self.running = None;
-            } else if api::releases_frame_early(running.api) {
-                running.share.release();
-            }
-            return Ok(());
-        };
-
-        if let Some(Running { api, started, waits_since, mut share, .. }) = self.running.take() {
-            let response = handled?;
-            let now = Instant::now();
-            if api::may_wait(api) {
-                // The user may have been deleted while the request waited.
-                self.check_user()?;
-            }
-            self.throttle(response.delay, context);
-
-            let phases = self.broker.metrics.phases(api);
-            phases.local.observe((now - started).as_secs_f64());
-            if let Some(remote) = &phases.remote {
-                remote.observe((now - waits_since.unwrap_or(now)).as_secs_f64());
-            }
-
-            share.charge(response.memory());
-            self.output.push(response, share, now, &phases.send);
-            self.last_active = now;
-        }
-        Ok(())
-    }
-
-    /// Collects the results of finished appends and queues the completed responses in request order.
-    fn finish_produces(&mut self, context: &mut Context<'_>) -> Result<(), Close> {
-        // No request starts while another is being validated, so only the newest can have validations pending.
-        let rejected = match self.produces.back_mut() {
-            Some(newest) => newest.poll_checks(context),
-            None => false,
-        };
-        if self.completions.poll_finished(context).is_pending() {
-            return if rejected { self.respond_to_produces() } else { Ok(()) };
-        }
-
-        let mut finished = std::mem::take(&mut self.finished);
-        self.completions.drain(&mut finished);
-        for (token, result) in finished.drain(..) {
-            let (number, slot) = PendingProduce::split(token);
-            // A request that timed out is no longer queued: its sequence number is below `first_produce`.
-            let index = number.checked_sub(self.first_produce).and_then(|index| usize::try_from(index).ok());
-            if let Some(produce) = index.and_then(|index| self.produces.get_mut(index)) {
-                produce.finish(slot, result);
-            }
-        }
-        self.finished = finished;
-
-        self.respond_to_produces()
-    }
-
-    /// Queues the responses of the finished requests at the front of the pipeline.
-    fn respond_to_produces(&mut self) -> Result<(), Close> {
-        let mut now = None;
-        while self.produces.front().is_some_and(PendingProduce::is_finished) {
-            let Some(mut produce) = self.produces.pop_front() else { break };
-            self.first_produce += 1;
-            let now = *now.get_or_insert_with(Instant::now);
-            self.last_active = now;
-
-            let phases = self.broker.metrics.phases(produce.api);
-            // `produce.started` was recorded after the batches were submitted, so all time since then was spent waiting
-            // for the appends.
-            let waited = (now - produce.started).as_secs_f64();
-            phases.local.observe(waited);
-            if let Some(remote) = &phases.remote {
-                remote.observe(waited);
-            }
-
-            let Some(share) = produce.share.take() else { continue };
-            self.produce_bytes -= share.bytes();
-            if let Some(response) = produce.into_response(&self.broker)? {
-                self.output.push(response, share, now, &phases.send);
-            }
-        }
-        Ok(())
-    }
-
     fn write(&mut self, stream: &mut Socket, context: &mut Context<'_>) -> Result<(), Close> {
         if self.output.is_empty() {
             return Ok(());
@@ -875,96 +480,6 @@ impl Connection {
             && (self.held.is_none() || !self.may_take_more())
             && self.output.is_empty()
     }
-
-    /// Begins the grace period if the server is shutting down.
-    fn check_stop(&mut self) {
-        if self.stop_deadline.is_none() && self.broker.stopping.is_set() {
-            let deadline = Instant::now() + STOP_GRACE;
-            self.stop_deadline = Some(deadline);
-            self.held = None;
-            self.timer.as_mut().reset(deadline);
-        }
-    }
-
-    /// The connection uses a single timer for all its deadlines. If the timer has fired, checks every deadline and
-    /// resets the timer to the earliest remaining one.
-    fn check_timer(&mut self, context: &mut Context<'_>) -> Result<(), Close> {
-        while self.timer.as_mut().poll(context).is_ready() {
-            let now = Instant::now();
-            if now - self.timer.deadline() > STALL_THRESHOLD {
-                // The process was paused, so do not count that time against the client.
-                self.restart_progress();
-            }
-            if self.stop_deadline.is_some_and(|deadline| now >= deadline) {
-                return Err(Close::Stopping);
-            }
-
-            self.check_progress(now)?;
-            self.check_unread(now)?;
-            self.check_produce_deadlines(now)?;
-
-            let active_at = if self.has_requests_in_flight() { now } else { self.last_active };
-            let idle_at = active_at + self.broker.config.connections_max_idle;
-            if now >= idle_at {
-                return Err(Close::Idle);
-            }
-
-            let next = self.next_deadline(now, idle_at);
-            self.timer.as_mut().reset(next);
-        }
-        Ok(())
-    }
-
-    /// The earliest of `idle_at` and the connection's other deadlines.
-    fn next_deadline(&self, now: Instant, idle_at: Instant) -> Instant {
-        // Ignore the deadlines of finished produce requests. Those requests are only waiting for earlier responses to
-        // be sent.
-        let waiting = self.produces.iter().filter(|produce| !produce.is_finished());
-        let produce_at = waiting.map(|produce| produce.deadline).min();
-
-        let is_transferring = self.frame.is_some() || !self.output.is_empty();
-        let progress_at = is_transferring.then(|| now + PROGRESS_INTERVAL);
-
-        [produce_at, progress_at, self.stop_deadline].into_iter().flatten().fold(idle_at, Instant::min)
-    }
-
-    /// Fails if the client has stopped reading responses whose memory other clients need.
-    fn check_unread(&self, now: Instant) -> Result<(), Close> {
-        let is_unread = !self.output.is_empty() && now - self.last_active >= PROGRESS_INTERVAL;
-        if is_unread && self.output.memory() >= UNREAD_BYTES && self.budget.is_under_pressure() {
-            return Err(Close::Unread);
-        }
-        Ok(())
-    }
-
-    /// Fails if the current frame is arriving below the minimum rate. Time during which the broker paused reading is
-    /// excluded.
-    fn check_progress(&self, now: Instant) -> Result<(), Close> {
-        if self.reading
-            && let Some(frame) = &self.frame
-            && frame.progress.is_slow(frame.length, now, self.received)
-        {
-            return Err(Close::Slow);
-        }
-        Ok(())
-    }
-
-    /// Restarts the receive rate measurement, so that the client is not penalized for time when the broker was not
-    /// reading.
-    fn restart_progress(&mut self) {
-        if let Some(frame) = &mut self.frame {
-            frame.progress = Progress { since: Instant::now(), received: self.received };
-        }
-    }
-
-    fn check_produce_deadlines(&mut self, now: Instant) -> Result<(), Close> {
-        for produce in &mut self.produces {
-            if !produce.is_finished() && produce.deadline <= now {
-                produce.fail_expired(now);
-            }
-        }
-        self.respond_to_produces()
-    }
 }
 
 /// Whether a write failed because of the segment file being sent rather than the socket: an unexpected end of file, or
@@ -984,27 +499,5 @@ fn other_protocol(prefix: &[u8; 4]) -> Option<&'static str> {
         b"SSH-" => Some("SSH"),
         [0x16, 0x03, 0x00..=0x04, _] => Some("a TLS client hello"),
         _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn frame_rate_excludes_paused_reads() {
-        let begun = Instant::now();
-        let after = |seconds| begun + Duration::from_secs(seconds);
-        let large = 8 << 20;
-        let progress = Progress { since: begun, received: 1_000 };
-        assert!(!progress.is_slow(large, after(9), 1_000), "it is early");
-        assert!(progress.is_slow(large, after(10), 1_000 + 10 * LARGE_FRAME_RATE - 1));
-        assert!(!progress.is_slow(large, after(10), 1_000 + 10 * LARGE_FRAME_RATE));
-        assert!(progress.is_slow(1_000, after(20), 1_000 + 20 * FRAME_RATE - 1));
-        assert!(!progress.is_slow(1_000, after(20), 1_000 + 20 * FRAME_RATE));
-        // After a one-minute pause in reading, the measurement starts over.
-        let resumed = Progress { since: after(60), received: 5_000 };
-        assert!(!resumed.is_slow(large, after(69), 5_000));
-        assert!(!resumed.is_slow(large, after(70), 5_000 + 10 * LARGE_FRAME_RATE));
     }
 }
