@@ -2,9 +2,13 @@
 
 mod assigned;
 pub(crate) mod cached;
+mod checks;
+mod classic;
+mod commits;
 mod group;
 pub(crate) mod memory;
 mod mirrored;
+mod replay;
 mod restored;
 
 use std::{
@@ -12,7 +16,6 @@ use std::{
     sync::Arc,
 };
 
-use bytes::Bytes;
 use uuid::Uuid;
 
 pub(crate) use self::group::Group;
@@ -21,15 +24,12 @@ use crate::{
     assigned::{Catalog, NoTopics},
     classic::{ClassicGroup, GroupContext},
     deadlines::{Deadline, Deadlines},
-    error::{GroupError, RecordError},
+    error::GroupError,
     offsets,
-    own_record::KEY_VERSION,
     pending::{OffsetKey, Pending, PendingEntry},
-    record::{GroupMetadata, Key, Record},
+    record::{Key, Record},
     request::{
-        CommittedOffset, GroupDescription, Heartbeat, JoinGroup, LeaveGroup, ListGroups, ListedGroup,
-        OffsetCommit, OffsetDelete, OffsetFetch, OffsetsByTopic, Rebalance, RebalanceCause, Request,
-        Response, SyncGroup, Token,
+        CommittedOffset, ListGroups, ListedGroup, Rebalance, RebalanceCause, Request, Response, Token,
     },
     share::ledger::Ledger,
     transactions::Partitions,
@@ -37,9 +37,6 @@ use crate::{
 
 /// Longest string that a record can hold.
 const MAX_STRING_BYTES: usize = i16::MAX as usize;
-
-/// Maximum length of the client ID prefix in a generated member ID.
-const MAX_MEMBER_ID_PREFIX_BYTES: usize = 1024;
 
 /// Maximum total size of the records of one offset commit. Each record repeats the group ID, which may be long, and a
 /// request may list a partition many times. Kafka writes these records as one batch, limited to 1 MB by default.
@@ -82,76 +79,6 @@ impl Default for GroupConfig {
             new_member_join_timeout_ms: 300_000,
             max_record_bytes: 1 << 20,
         }
-    }
-}
-
-impl Request {
-    /// Returns the error response for a request that is invalid regardless of group state. `Coordinator::handle` runs
-    /// this check first. Callers also run the check before looking up the coordinator. As in Kafka, the client then
-    /// gets this error even if the coordinator is on another broker or still loading.
-    pub fn rejection(&self, config: &GroupConfig) -> Option<Response> {
-        match self {
-            Self::JoinGroup(join) => join.check(config).err().map(|error| Response::JoinGroup(Err(error))),
-            Self::SyncGroup(sync) if sync.group_id.is_empty() => {
-                Some(Response::SyncGroup(Err(GroupError::InvalidGroupId)))
-            }
-            Self::Heartbeat(heartbeat) if heartbeat.group_id.is_empty() => {
-                Some(Response::Heartbeat(Err(GroupError::InvalidGroupId)))
-            }
-            Self::LeaveGroup(leave) if leave.group_id.is_empty() => {
-                Some(Response::LeaveGroup(Err(GroupError::InvalidGroupId)))
-            }
-            Self::OffsetDelete(delete) if delete.group_id.is_empty() => {
-                Some(Response::OffsetDelete(Err(GroupError::InvalidGroupId)))
-            }
-            Self::OffsetCommit(commit) | Self::TransactionalCommit(commit, _)
-                if commit.group_id.len() > MAX_STRING_BYTES =>
-            {
-                Some(Response::OffsetCommit(Err(GroupError::InvalidGroupId)))
-            }
-            _ => None,
-        }
-    }
-}
-
-impl OffsetCommit {
-    /// Total size of the commit's record keys and metadata strings.
-    fn bytes(&self) -> usize {
-        self.offsets
-            .iter()
-            .map(|offset| offsets::key_bytes(&self.group_id, &offset.topic) + offset.metadata.len())
-            .sum()
-    }
-}
-
-impl JoinGroup {
-    fn check(&self, config: &GroupConfig) -> Result<(), GroupError> {
-        if self.group_id.is_empty() || self.group_id.len() > MAX_STRING_BYTES {
-            return Err(GroupError::InvalidGroupId);
-        }
-
-        let timeout_ms = self.session_timeout_ms;
-        let min_ms = config.min_session_timeout_ms;
-        let max_ms = config.max_session_timeout_ms;
-        if !(min_ms..=max_ms).contains(&timeout_ms) {
-            return Err(GroupError::InvalidSessionTimeout { timeout_ms, min_ms, max_ms });
-        }
-        Ok(())
-    }
-
-    /// Rejects strings that are too long for the group's record.
-    fn check_lengths(&self) -> Result<(), GroupError> {
-        let too_long = |text: &Arc<str>| text.len() > MAX_STRING_BYTES;
-        if too_long(&self.protocol_type) || self.protocols.iter().any(|(name, _)| too_long(name)) {
-            return Err(GroupError::InconsistentProtocol);
-        }
-        if too_long(&self.member_id)
-            || self.instance_id.as_ref().is_some_and(too_long)
-            || too_long(&self.client_id)
-        {
-            return Err(GroupError::UnknownMember);
-        }
-        Ok(())
     }
 }
 
@@ -253,75 +180,6 @@ impl Coordinator {
         self.expiry_delay_ms = ms;
     }
 
-    /// Replays one record of the partition. Must be called in offset order.
-    ///
-    /// # Errors
-    /// [`RecordError`] if the record cannot be decoded; the state is then unchanged.
-    pub fn replay(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), RecordError> {
-        match Key::decode(key)? {
-            Key::Offset { group_id, topic, partition } => {
-                self.replay_offset(&OffsetKey { group_id, topic, partition }, value)
-            }
-            Key::Group { group_id } => self.replay_classic_group(&group_id, value),
-            Key::Unknown { version: KEY_VERSION } => self.replay_own(key, value),
-            Key::Unknown { .. } => Ok(()),
-        }
-    }
-
-    fn replay_offset(&mut self, key: &OffsetKey, value: Option<&[u8]>) -> Result<(), RecordError> {
-        let Some(value) = value else {
-            self.take_offset(key);
-            self.remove_if_unused(&key.group_id);
-            return Ok(());
-        };
-
-        // Compacting this log appends a copy of every live offset. If such a copy were treated as a new commit, it
-        // would supersede pending transactional offsets. So skip a record that equals the stored offset.
-        let committed = CommittedOffset::decode(value)?;
-        if self.find_offset(&key.group_id, &key.topic, key.partition) != Some(&committed) {
-            self.put_offset(key, committed, 0);
-        }
-        Ok(())
-    }
-
-    fn replay_classic_group(&mut self, group_id: &Arc<str>, value: Option<&[u8]>) -> Result<(), RecordError> {
-        let Some(value) = value else {
-            self.replace_group(group_id, ClassicGroup::new(group_id.clone(), 0));
-            self.remove_if_unused(group_id);
-            return Ok(());
-        };
-
-        let metadata = GroupMetadata::decode(value)?;
-        metadata.check_distinct()?;
-
-        let classic = ClassicGroup::load(group_id.clone(), metadata, Bytes::copy_from_slice(value));
-        self.replace_group(group_id, classic);
-        Ok(())
-    }
-
-    /// Replays a transactional record, which takes effect when its transaction commits.
-    ///
-    /// # Errors
-    /// As [`Coordinator::replay`].
-    pub fn replay_in_transaction(
-        &mut self,
-        producer: (i64, i16),
-        key: &[u8],
-        value: Option<&[u8]>,
-    ) -> Result<(), RecordError> {
-        let Key::Offset { group_id, topic, partition } = Key::decode(key)? else { return Ok(()) };
-        let Some(value) = value else { return Ok(()) };
-        let offset_key = OffsetKey { group_id, topic, partition };
-        let committed = CommittedOffset::decode(value)?;
-
-        // Compaction of this log appends a copy of every pending transactional offset. If the offset is already
-        // pending, skip the copy, so that the offset keeps its original place in the write order.
-        if !self.pending.contains(producer, &offset_key, &committed) {
-            self.put_pending(producer, offset_key, committed);
-        }
-        Ok(())
-    }
-
     /// Ends a producer's transaction: applies its pending offsets on commit, or discards them on abort. The caller
     /// writes the transaction marker.
     pub fn end_transaction(&mut self, producer_id: i64, commits: bool, now_ms: i64) {
@@ -340,27 +198,6 @@ impl Coordinator {
     fn put_pending(&mut self, producer: (i64, i16), offset_key: OffsetKey, committed: CommittedOffset) {
         let change = self.pending.put(producer, offset_key, committed);
         self.live_bytes = self.live_bytes + change.added_bytes - change.freed_bytes;
-    }
-
-    /// Starts the timeouts once the whole partition was replayed.
-    pub fn loaded(&mut self, now_ms: i64) -> Outcome {
-        let mut outcome = Outcome::default();
-        let context = &mut GroupContext {
-            now_ms,
-            config: &self.config,
-            catalog: &*self.catalog,
-            deadlines: &mut self.deadlines,
-            outcome: &mut outcome,
-        };
-        for group in self.groups.values_mut() {
-            group.classic.loaded(context);
-            if let Some(assigned) = &mut group.assigned {
-                assigned.loaded(context);
-            }
-        }
-
-        self.schedule_expiry(now_ms);
-        outcome
     }
 
     /// Handles a request. `entropy` supplies the random part of a new member's ID.
@@ -568,248 +405,6 @@ impl Coordinator {
         self.live_bytes + self.ledger.bytes()
     }
 
-    /// Returns the whole state as records, for compacting the log. Replaying these records into an empty coordinator
-    /// gives the same state as replaying the log. A failover can interrupt compaction, leaving the old log followed by
-    /// a prefix of these records. Replaying such a log must also give the same state.
-    pub fn snapshot_records(&self) -> impl Iterator<Item = Record> {
-        let classic_groups = self.groups.iter().filter_map(|(group_id, group)| {
-            let value = group.classic.stored()?.clone();
-            Some(Record::new(Key::Group { group_id: group_id.clone() }.encode(), Some(value)))
-        });
-        let assigned_groups =
-            self.groups.values().flat_map(|group| &group.assigned).flat_map(|group| group.records());
-        let share_partitions = self.ledger.records();
-        let committed_offsets = self.offsets().map(|stored| offset_record(stored.key(), stored.committed));
-        let superseded_offsets = self.pending.superseded().into_iter().map(pending_record);
-        let pending_offsets = self.pending.not_superseded().into_iter().map(pending_record);
-
-        // The last write wins on replay. So the transactional offsets that a later commit has superseded must precede
-        // the committed offsets, and the other transactional offsets must follow them.
-        superseded_offsets
-            .chain(classic_groups)
-            .chain(assigned_groups)
-            .chain(share_partitions)
-            .chain(committed_offsets)
-            .chain(pending_offsets)
-    }
-
-    fn join(
-        &mut self,
-        join: JoinGroup,
-        token: Token,
-        entropy: u128,
-        now_ms: i64,
-        outcome: &mut Outcome,
-    ) -> Result<(), GroupError> {
-        join.check_lengths()?;
-
-        if !self.groups.contains_key(&join.group_id) {
-            if !join.member_id.is_empty() {
-                return Err(GroupError::UnknownMember);
-            }
-            self.groups.insert(join.group_id.clone(), Group::new(&join.group_id, now_ms));
-        }
-
-        let group_id = join.group_id.clone();
-        let new_member_id = member_id(join.instance_id.as_ref().unwrap_or(&join.client_id), entropy);
-        self.downgrade_if_empty(&group_id, now_ms, outcome);
-
-        // A consumer or share group has no join phase, and responds at once.
-        let joined = self.with_assigned_group(&group_id, now_ms, outcome, |group, context| {
-            group.classic_join(&join, new_member_id.clone(), context)
-        });
-        if let Some(joined) = joined {
-            outcome.replies.push((token, Response::JoinGroup(joined)));
-            return Ok(());
-        }
-
-        self.with_classic_group(&group_id, now_ms, outcome, |group, context| {
-            group.join(join, token, new_member_id, context)
-        });
-        self.remove_if_unused(&group_id);
-        Ok(())
-    }
-
-    fn sync(
-        &mut self,
-        sync: SyncGroup,
-        token: Token,
-        now_ms: i64,
-        outcome: &mut Outcome,
-    ) -> Result<(), GroupError> {
-        let group_id = sync.group_id.clone();
-        self.with_classic_group(&group_id, now_ms, outcome, |group, context| group.sync(sync, token, context))
-            .ok_or(GroupError::UnknownMember)
-    }
-
-    fn classic_heartbeat(
-        &mut self,
-        heartbeat: &Heartbeat,
-        now_ms: i64,
-        outcome: &mut Outcome,
-    ) -> Result<(), GroupError> {
-        self.with_classic_group(&heartbeat.group_id, now_ms, outcome, |group, context| {
-            group.heartbeat(heartbeat, context)
-        })
-        .unwrap_or(Err(GroupError::UnknownMember))
-    }
-
-    /// Returns one result per member in the request.
-    fn leave(
-        &mut self,
-        leave: &LeaveGroup,
-        now_ms: i64,
-        outcome: &mut Outcome,
-    ) -> Vec<Result<(), GroupError>> {
-        let results = self.with_classic_group(&leave.group_id, now_ms, outcome, |group, context| {
-            group.leave(leave, context)
-        });
-        let Some(results) = results else {
-            return vec![Err(GroupError::UnknownMember); leave.members.len()];
-        };
-
-        self.remove_if_unused(&leave.group_id);
-        results
-    }
-
-    fn commit_offsets(
-        &mut self,
-        commit: &OffsetCommit,
-        now_ms: i64,
-        outcome: &mut Outcome,
-    ) -> Result<Vec<Result<(), GroupError>>, GroupError> {
-        let generation = commit.generation;
-        match self.groups.get(&commit.group_id) {
-            Some(Group { assigned: Some(group), .. }) => group.check_commit(commit, false)?,
-            Some(_) => {
-                let checked = self.with_classic_group(&commit.group_id, now_ms, outcome, |group, context| {
-                    group.check_commit(&commit.member_id, commit.instance_id.as_ref(), generation, context)
-                });
-                checked.unwrap_or(Ok(()))?;
-            }
-            // A client that is not a member commits without a generation. Storing its offsets creates the group.
-            None if generation < 0 => {}
-            None if commit.supports_group_not_found => return Err(GroupError::GroupNotFound),
-            None => return Err(GroupError::IllegalGeneration { generation }),
-        }
-
-        self.write_offsets(commit, None, now_ms, outcome)
-    }
-
-    fn commit_in_transaction(
-        &mut self,
-        commit: &OffsetCommit,
-        producer: (i64, i16),
-        now_ms: i64,
-        outcome: &mut Outcome,
-    ) -> Result<Vec<Result<(), GroupError>>, GroupError> {
-        match self.groups.get(&commit.group_id) {
-            Some(Group { assigned: Some(group), .. }) => group.check_commit(commit, true)?,
-            Some(group) => group.classic.check_transactional_commit(
-                &commit.member_id,
-                commit.instance_id.as_ref(),
-                commit.generation,
-            )?,
-            None if commit.generation >= 0 => {
-                return Err(GroupError::IllegalGeneration { generation: commit.generation });
-            }
-            None => {}
-        }
-
-        self.write_offsets(commit, Some(producer), now_ms, outcome)
-    }
-
-    /// Writes the offsets of a validated commit.
-    fn write_offsets(
-        &mut self,
-        commit: &OffsetCommit,
-        transaction: Option<(i64, i16)>,
-        now_ms: i64,
-        outcome: &mut Outcome,
-    ) -> Result<Vec<Result<(), GroupError>>, GroupError> {
-        let bytes = commit.bytes();
-        if bytes > MAX_COMMIT_BYTES {
-            return Err(GroupError::CommitTooLarge { bytes, max_bytes: MAX_COMMIT_BYTES });
-        }
-
-        let max_bytes = self.config.offset_metadata_max_bytes.min(MAX_STRING_BYTES);
-        let mut results = Vec::with_capacity(commit.offsets.len());
-        for partition in &commit.offsets {
-            let bytes = partition.metadata.len();
-            if bytes > max_bytes {
-                results.push(Err(GroupError::OffsetMetadataTooLarge { bytes, max_bytes }));
-                continue;
-            }
-
-            let committed = CommittedOffset {
-                offset: partition.offset,
-                leader_epoch: partition.leader_epoch,
-                metadata: partition.metadata.clone(),
-                commit_timestamp_ms: now_ms,
-                expire_timestamp_ms: commit
-                    .retention_ms
-                    .map(|retention_ms| now_ms.saturating_add(retention_ms)),
-                topic_id: partition.topic_id,
-                is_mirrored: false,
-                caching_epoch: self.caching_epoch(&commit.group_id, partition),
-            };
-            let offset_key = OffsetKey::new(&commit.group_id, &partition.topic, partition.partition);
-            outcome.records.push(Record { transaction, ..offset_record(offset_key.clone(), &committed) });
-
-            match transaction {
-                Some(producer) => self.put_pending(producer, offset_key, committed),
-                None => self.put_offset(&offset_key, committed, now_ms),
-            }
-            results.push(Ok(()));
-        }
-        Ok(results)
-    }
-
-    /// The requested partitions that have pending transactional offsets.
-    fn unstable(&self, fetch: &OffsetFetch) -> Partitions {
-        let mut unstable = Partitions::new();
-        if let Some(topics) = &fetch.topics {
-            for (topic, partitions) in topics {
-                for &partition in partitions {
-                    let key = OffsetKey::new(&fetch.group_id, topic, partition);
-                    if self.pending.has(&key) {
-                        unstable.entry(key.topic).or_default().insert(partition);
-                    }
-                }
-            }
-        } else {
-            for PendingEntry { key, .. } in self.pending.all() {
-                if key.group_id == fetch.group_id {
-                    unstable.entry(key.topic.clone()).or_default().insert(key.partition);
-                }
-            }
-        }
-        unstable
-    }
-
-    fn fetch_offsets(&self, fetch: &OffsetFetch) -> OffsetsByTopic {
-        let Some(group) = self.groups.get(&fetch.group_id) else { return OffsetsByTopic::new() };
-        let Some(topics) = &fetch.topics else { return group.offsets.clone() };
-
-        let mut found = OffsetsByTopic::new();
-        for (topic, partitions) in topics {
-            let Some(stored) = group.offsets.get(topic) else { continue };
-            let wanted =
-                partitions.iter().filter_map(|partition| Some((*partition, stored.get(partition)?.clone())));
-            found.entry(topic.clone()).or_default().extend(wanted);
-        }
-        found
-    }
-
-    /// `None` if no classic group has this ID.
-    fn describe_classic(&self, group_id: &str) -> Option<GroupDescription> {
-        let group = self.groups.get(group_id)?;
-        if group.assigned.is_some() {
-            return None;
-        }
-        Some(group.classic.describe())
-    }
-
     fn list(&self, filter: &ListGroups) -> Vec<ListedGroup> {
         let passes = |wanted: &[Arc<str>], actual: &str| {
             wanted.is_empty() || wanted.iter().any(|name| name.eq_ignore_ascii_case(actual))
@@ -849,70 +444,6 @@ impl Coordinator {
         }
         self.remove_group(group_id, outcome);
         Ok(())
-    }
-
-    fn delete_offsets(
-        &mut self,
-        delete: &OffsetDelete,
-        outcome: &mut Outcome,
-    ) -> Result<Vec<Result<(), GroupError>>, GroupError> {
-        let group = self.groups.get(&delete.group_id).ok_or(GroupError::GroupNotFound)?;
-        if !group.classic.allows_offset_deletion() {
-            return Err(GroupError::NonEmptyGroup);
-        }
-
-        let mut results = Vec::with_capacity(delete.offsets.len());
-        let mut deleted = BTreeSet::new();
-        for (topic, partition) in &delete.offsets {
-            if group.is_subscribed_to(topic) {
-                results.push(Err(GroupError::SubscribedToTopic));
-                continue;
-            }
-            if group.offset(topic, *partition).is_some() {
-                deleted.insert((topic.clone(), *partition));
-            }
-            results.push(Ok(()));
-        }
-
-        for (topic, partition) in deleted {
-            self.remove_offset(OffsetKey { group_id: delete.group_id.clone(), topic, partition }, outcome);
-        }
-        Ok(results)
-    }
-
-    /// Removes the expired offsets, and the empty groups that are left without offsets.
-    fn expire_offsets(&mut self, now_ms: i64, outcome: &mut Outcome) {
-        let delayed_now_ms = now_ms - self.expiry_delay_ms;
-        let retention_ms = self.config.offsets_retention_ms;
-
-        let mut expired = Vec::new();
-        let mut unused = Vec::new();
-        for (group_id, group) in &self.groups {
-            let expired_in_group = offsets::expired(group, &group.offsets, delayed_now_ms, retention_ms);
-            let offset_count: usize = group.offsets.values().map(BTreeMap::len).sum();
-            if expired_in_group.len() == offset_count && group.is_removable() {
-                unused.push(group_id.clone());
-            }
-            for (topic, partition) in expired_in_group {
-                expired.push(OffsetKey { group_id: group_id.clone(), topic, partition });
-            }
-        }
-
-        for offset_key in expired {
-            *self.expired.entry(offset_key.group_id.clone()).or_default() += 1;
-            self.remove_offset(offset_key, outcome);
-        }
-        for group_id in unused {
-            self.remove_group(&group_id, outcome);
-        }
-    }
-
-    fn schedule_expiry(&mut self, now_ms: i64) {
-        if self.groups.is_empty() {
-            self.deadlines.cancel(&Deadline::Expiry);
-        } else if !self.deadlines.is_set(&Deadline::Expiry) {
-            self.deadlines.set(Deadline::Expiry, now_ms + self.config.offsets_retention_check_interval_ms);
-        }
     }
 
     /// Runs `act` on a group's classic state, and adjusts `live_bytes` for any change in its record's size. Returns
@@ -1065,20 +596,9 @@ fn offset_record(offset_key: OffsetKey, committed: &CommittedOffset) -> Record {
     Record::new(offset_key.encode(), Some(committed.encode()))
 }
 
-fn pending_record(entry: PendingEntry<'_>) -> Record {
-    Record { transaction: Some(entry.producer), ..offset_record(entry.key.clone(), &entry.offset.committed) }
-}
-
 /// Size of the group's metadata record, or 0 if it has none.
 fn stored_bytes(classic: &ClassicGroup) -> usize {
     classic.stored().map_or(0, |stored| classic.record_bytes(stored))
-}
-
-/// Builds a member ID in Kafka's format: the client ID (or instance ID) followed by a random UUID.
-fn member_id(name: &str, entropy: u128) -> Arc<str> {
-    let uuid = uuid::Builder::from_random_bytes(entropy.to_be_bytes()).into_uuid();
-    let prefix = &name[..name.floor_char_boundary(MAX_MEMBER_ID_PREFIX_BYTES)];
-    format!("{prefix}-{uuid}").into()
 }
 
 #[cfg(test)]

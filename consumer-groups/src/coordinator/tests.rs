@@ -1,5 +1,11 @@
+use bytes::Bytes;
+
 use super::*;
-use crate::{record::MemberMetadata, request::PartitionCommit};
+use crate::{
+    error::RecordError,
+    record::{GroupMetadata, MemberMetadata},
+    request::{OffsetCommit, OffsetFetch, PartitionCommit},
+};
 
 /// Every offset record repeats the group ID. A small commit request with a long group ID must not expand into gigabytes
 /// of records.
