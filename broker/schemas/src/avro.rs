@@ -159,7 +159,7 @@ impl Avro {
             }
             Some("array") => vec![&mut outline["items"]],
             Some("map") => vec![&mut outline["values"]],
-            _ => Vec::from_iter(outline.as_array_mut().into_iter().flatten()),
+            _ => outline.as_array_mut().into_iter().flatten().collect(),
         };
         nested.into_iter().try_for_each(|it| self.expand(it, defined, room, depth + 1))
     }

@@ -69,7 +69,8 @@ impl SchemaRequest {
     pub fn from_file(text: &str, extension: &str, stated: Option<Format>) -> Result<Self, String> {
         let bare = without_comments(without_mark(text));
         let Ok(json) = tree::parse(&bare) else { return Self::plain(text, extension, stated) };
-        let listed = json.as_array().or(json["data"].as_array().filter(|_| json.get("command").is_some()));
+        let data = if json.get("command").is_some() { json["data"].as_array() } else { None };
+        let listed = json.as_array().or(data);
         match listed {
             Some([only]) if is_export(only) => Self::exported(only_item(&bare)?, stated),
             Some(all @ [first, ..]) if is_export(first) => Err(format!(

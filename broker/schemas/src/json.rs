@@ -147,7 +147,9 @@ impl Node {
 
     /// The subschema that this one only refers to.
     fn target(&self) -> Option<Id> {
-        self.all_of.first().copied().filter(|_| self.is == Assertions::default() && self.edges().len() == 1)
+        let first = *self.all_of.first()?;
+        let only_refers = self.is == Assertions::default() && self.edges().len() == 1;
+        only_refers.then_some(first)
     }
 
     /// All subschemas, each with its keyword and key.

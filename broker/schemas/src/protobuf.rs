@@ -69,9 +69,10 @@ impl Protobuf {
     fn parse_counting(text: &str, dependencies: &Dependencies, cost: &mut Cost) -> Result<Self, String> {
         // A descriptor is stored as text, so that text decides what it means.
         let was_descriptor = is_descriptor(text);
-        let printed = match was_descriptor {
-            true => Some(link(text, dependencies, cost).map(|it| print::file(&it.file, &it.imports))?),
-            false => None,
+        let printed = if was_descriptor {
+            Some(link(text, dependencies, cost).map(|linked| print::file(&linked.file, &linked.imports))?)
+        } else {
+            None
         };
         let text = printed.as_deref().unwrap_or(text);
         let Linked { file, imports, moves, lacks_options } = link(text, dependencies, cost)?;
@@ -115,12 +116,13 @@ impl Protobuf {
 }
 
 fn without_layout(text: &str) -> String {
-    Vec::from_iter(text.split_whitespace()).join(" ")
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 /// The messages of a file, nested ones too.
 fn messages_of(file: &FileDescriptor) -> Vec<MessageDescriptor> {
-    let (mut all, mut at) = (Vec::from_iter(file.messages()), 0);
+    let mut all: Vec<_> = file.messages().collect();
+    let mut at = 0;
     while let Some(message) = all.get(at).cloned() {
         all.extend(message.child_messages());
         at += 1;

@@ -136,7 +136,7 @@ impl Schema {
     }
 
     fn digest(&self, identity: &str) -> String {
-        let mut references = Vec::from_iter(&self.source.references);
+        let mut references: Vec<_> = self.source.references.iter().collect();
         references.sort();
         references.dedup();
         let mut hash = Context::new(&SHA256);

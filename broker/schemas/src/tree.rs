@@ -34,7 +34,7 @@ pub(crate) struct Object(Arc<[(Arc<str>, Value)]>);
 
 impl FromIterator<(Arc<str>, Value)> for Object {
     fn from_iter<I: IntoIterator<Item = (Arc<str>, Value)>>(entries: I) -> Self {
-        let mut entries = Arc::<[_]>::from_iter(entries);
+        let mut entries: Arc<[_]> = entries.into_iter().collect();
         if let Some(entries) = Arc::get_mut(&mut entries) {
             entries.sort_by(|left, right| left.0.cmp(&right.0));
         }
@@ -212,9 +212,9 @@ impl SerdeRoom {
 
     fn take(&mut self, bytes: usize) -> Result<(), String> {
         self.0 += bytes;
-        match self.0 <= SERDE_BYTES {
-            true => Ok(()),
-            false => Err("it is too large with its references inlined".to_owned()),
+        if self.0 > SERDE_BYTES {
+            return Err("it is too large with its references inlined".to_owned());
         }
+        Ok(())
     }
 }

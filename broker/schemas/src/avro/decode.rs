@@ -41,9 +41,10 @@ impl Avro {
             out: Vec::new(),
             turn: if WRITES { turn(12 * rest.len()) } else { None },
         };
-        match self.is_raw() {
-            true => reader.bytes(rest.len(), None)?,
-            false => reader.value(self.root, 0)?,
+        if self.is_raw() {
+            reader.bytes(rest.len(), None)?;
+        } else {
+            reader.value(self.root, 0)?;
         }
         match reader.rest.len() {
             0 => Ok(reader.out),
@@ -79,10 +80,10 @@ impl<'a, const WRITES: bool> Reader<'a, WRITES> {
     fn require_room(&self, text: &[u8]) -> Result<(), Mismatch> {
         let is_long_escape = |it: &&u8| **it < b' ' && !b"\n\r\t".contains(it);
         let exceeds = |escapes: usize| self.out.len() + text.len() + 5 * escapes > self.limit;
-        match WRITES && exceeds(text.len()) && exceeds(text.iter().filter(is_long_escape).count()) {
-            true => Err(Mismatch::too_large_as_json(self.limit)),
-            false => Ok(()),
+        if WRITES && exceeds(text.len()) && exceeds(text.iter().filter(is_long_escape).count()) {
+            return Err(Mismatch::too_large_as_json(self.limit));
         }
+        Ok(())
     }
 
     fn put_float(&mut self, value: impl serde::Serialize + Into<f64> + Copy) {
@@ -140,7 +141,7 @@ impl<'a, const WRITES: bool> Reader<'a, WRITES> {
             }
             None => {
                 self.require_room(bytes)?;
-                self.put_json(&String::from_iter(bytes.iter().copied().map(char::from)));
+                self.put_json(&bytes.iter().copied().map(char::from).collect::<String>());
             }
         }
         Ok(())

@@ -69,7 +69,8 @@ impl Writer<'_> {
 
     fn bytes(&mut self, value: &Value, decimal: Option<Decimal>, size: Option<usize>) -> Option<Vec<u8>> {
         self.steps.take(value.as_str().map_or(0, str::len) / 16);
-        let bytes = match (decimal.filter(|_| self.style == JsonStyle::Plain), value.as_str()) {
+        let decimal = if self.style == JsonStyle::Plain { decimal } else { None };
+        let bytes = match (decimal, value.as_str()) {
             (None, _) => latin1(value),
             (Some(decimal), Some(_)) if !decimal.is_shown(self.style) => latin1(value),
             (Some(decimal), _) => unscaled(value, decimal, size).inspect(|it| _ = self.steps.take(it.len())),
@@ -185,8 +186,8 @@ impl Writer<'_> {
         // A misspelt field would otherwise be lost without notice.
         if !self.is_default && fields.iter().filter(|it| object.contains_key(&it.name)).count() < object.len()
         {
-            let known =
-                std::collections::HashSet::<&str>::from_iter(fields.iter().map(|it| it.name.as_str()));
+            let known: std::collections::HashSet<&str> =
+                fields.iter().map(|field| field.name.as_str()).collect();
             self.steps.take(fields.len());
             let unknown = object.iter().find(|it| !known.contains(it.0)).map_or("", |it| it.0);
             return Err(Mismatch::new("the schema has no such field").within(unknown));
@@ -232,9 +233,10 @@ impl Writer<'_> {
         };
         let bare = (0..branches.len()).filter(is_candidate).map(|at| (at, value));
         // The form that `decode` writes comes first, so that a value returns to its branch.
-        let attempts: Vec<_> = match self.style == JsonStyle::Plain && self.avro.is_optional(branches) {
-            true => bare.chain(named).collect(),
-            false => named.into_iter().chain(bare).collect(),
+        let attempts: Vec<_> = if self.style == JsonStyle::Plain && self.avro.is_optional(branches) {
+            bare.chain(named).collect()
+        } else {
+            named.into_iter().chain(bare).collect()
         };
         // If the value does not name its branch, it gets the first of those that change its numbers least.
         let compares = named.is_none() && attempts.len() > 1;
@@ -265,8 +267,11 @@ impl Writer<'_> {
             self.out.extend(bytes);
             return Ok(());
         }
-        Err(first
-            .filter(|_| attempts.len() == 1 || named.is_some())
-            .unwrap_or_else(|| Mismatch::new(format!("no branch of the union takes {}", value.brief()))))
+        if let Some(mismatch) = first
+            && (attempts.len() == 1 || named.is_some())
+        {
+            return Err(mismatch);
+        }
+        Err(Mismatch::new(format!("no branch of the union takes {}", value.brief())))
     }
 }

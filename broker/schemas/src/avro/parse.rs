@@ -108,12 +108,14 @@ fn memory_of_words(of: &Type) -> usize {
 pub(crate) fn without_comments(text: &str) -> String {
     let (mut out, mut rest, mut is_quoted) = (String::new(), text, false);
     while let Some(char) = rest.chars().next() {
-        let comment = match rest.get(..2).filter(|_| !is_quoted) {
+        let comment = match rest.get(..2) {
+            _ if is_quoted => None,
             Some("//") => Some(rest.find(['\n', '\r']).unwrap_or(rest.len())),
             Some("/*") => rest[2..].find("*/").map(|it| it + 4).or(Some(rest.len())),
             _ => None,
         };
-        let escaped = rest.chars().nth(1).filter(|_| is_quoted && char == '\\').map_or(0, char::len_utf8);
+        let is_escape = is_quoted && char == '\\';
+        let escaped = if is_escape { rest.chars().nth(1).map_or(0, char::len_utf8) } else { 0 };
         let taken;
         (taken, rest) = rest.split_at(comment.unwrap_or(char.len_utf8() + escaped));
         out.extend(taken.chars().map(|it| if comment.is_none() || it == '\n' { it } else { ' ' }));
@@ -153,18 +155,19 @@ fn texts(object: &Object, key: &str) -> Result<Vec<String>, Mismatch> {
 fn check_name(name: &str) -> Result<(), Mismatch> {
     let is_valid = name.starts_with(|it: char| it.is_alphabetic() || it == '_')
         && name.chars().all(|it| it.is_alphanumeric() || it == '_');
-    match is_valid && name.len() <= NAME_BYTES {
-        true => Ok(()),
-        false => Err(Mismatch::new(format!(
+    if !is_valid || name.len() > NAME_BYTES {
+        return Err(Mismatch::new(format!(
             "'{name:.100}' is not a valid name: use up to {NAME_BYTES} letters, digits and '_', and no digit first"
-        ))),
+        )));
     }
+    Ok(())
 }
 
 fn qualified(name: &str, namespace: &str) -> String {
-    match name.contains('.') || namespace.is_empty() {
-        true => name.trim_start_matches('.').to_owned(),
-        false => format!("{namespace}.{name}"),
+    if name.contains('.') || namespace.is_empty() {
+        name.trim_start_matches('.').to_owned()
+    } else {
+        format!("{namespace}.{name}")
     }
 }
 
@@ -219,8 +222,14 @@ impl Parser {
                     let id = self.add_placeholder(&full);
                     self.later.insert(full.clone(), id);
                 }
-                let fields = json["fields"].as_array().filter(|_| matches!(kind, "record" | "error"));
-                fields.into_iter().flatten().try_for_each(|it| self.declare(&it["type"], namespace_of(&full)))
+                if matches!(kind, "record" | "error")
+                    && let Some(fields) = json["fields"].as_array()
+                {
+                    for field in fields {
+                        self.declare(&field["type"], namespace_of(&full))?;
+                    }
+                }
+                Ok(())
             }
             Some(_) => Ok(()),
         }
@@ -229,13 +238,13 @@ impl Parser {
     /// A long namespace is written once, and repeated in every full name.
     fn count_name(&mut self, full: &str) -> Result<(), Mismatch> {
         self.name_bytes += full.len();
-        match self.name_bytes <= self.origin.limit(DERIVED_BYTES) {
-            true => Ok(()),
-            false => Err(Mismatch::new(format!(
+        if self.name_bytes > self.origin.limit(DERIVED_BYTES) {
+            return Err(Mismatch::new(format!(
                 "the full names of the types have more than {} MiB",
                 DERIVED_BYTES >> 20
-            ))),
+            )));
         }
+        Ok(())
     }
 
     fn add_placeholder(&mut self, full: &str) -> Id {
@@ -303,7 +312,8 @@ impl Parser {
                 let outline = Value::Object(object.with(key, &outline));
                 Ok((self.add(if kind == "array" { Type::Array(nested) } else { Type::Map(nested) }), outline))
             }
-            name => match primitive(name).filter(|_| object.len() > 1) {
+            name if object.len() <= 1 => self.by_name(name, namespace),
+            name => match primitive(name) {
                 Some(Type::Bytes(_)) => {
                     Ok((self.add(Type::Bytes(decimal(object))), Value::Object(object.clone())))
                 }

@@ -22,25 +22,29 @@ struct Resolution<'a> {
 impl Avro {
     pub(crate) fn problems_reading(&self, writer: &Self) -> Vec<Problem> {
         let (open, seen, problems) = Default::default();
-        let mut it = Resolution { reader: self, writer, open, seen, steps: Steps::for_schemas(), problems };
-        it.queue(self.root, writer.root, String::new());
-        while let Some((reader, writer, path)) =
-            it.open.pop_front().filter(|_| it.problems.len() < MAX_PROBLEMS)
+        let mut resolution =
+            Resolution { reader: self, writer, open, seen, steps: Steps::for_schemas(), problems };
+        resolution.queue(self.root, writer.root, String::new());
+        while let Some((reader, writer, path)) = resolution.open.pop_front()
+            && resolution.problems.len() < MAX_PROBLEMS
         {
-            it.resolve(reader, writer, &path);
-            if it.steps.are_used_up() {
+            resolution.resolve(reader, writer, &path);
+            if resolution.steps.are_used_up() {
                 return vec![Problem::too_complex()];
             }
         }
-        it.problems.truncate(MAX_PROBLEMS);
-        it.problems
+        resolution.problems.truncate(MAX_PROBLEMS);
+        resolution.problems
     }
 }
 
 fn has_name(reader: &Name, writer: &Name) -> bool {
-    let is_alias = |alias: &String| match alias.contains('.') {
-        true => alias.trim_start_matches('.') == writer.full,
-        false => alias == unqualified(&writer.full),
+    let is_alias = |alias: &String| {
+        if alias.contains('.') {
+            alias.trim_start_matches('.') == writer.full
+        } else {
+            alias == unqualified(&writer.full)
+        }
     };
     unqualified(&reader.full) == unqualified(&writer.full) || reader.aliases.iter().any(is_alias)
 }
@@ -89,7 +93,9 @@ impl Resolution<'_> {
         }
         match (reader, writer) {
             (_, Type::Union(branches)) => {
-                branches.iter().for_each(|it| self.queue(reader_id, *it, path.to_owned()))
+                for branch in branches {
+                    self.queue(reader_id, *branch, path.to_owned());
+                }
             }
             (Type::Union(branches), _) => match self.branch(branches, writer) {
                 Some(branch) => self.queue(branch, writer_id, path.to_owned()),
@@ -110,7 +116,7 @@ impl Resolution<'_> {
                 self.steps.take(theirs.names.len());
                 let missing =
                     theirs.names.iter().filter(|it| !ours.has_default && !ours.positions.contains_key(*it));
-                let missing = Vec::from_iter(missing.take(10).map(String::as_str)).join(", ");
+                let missing = missing.take(10).map(String::as_str).collect::<Vec<_>>().join(", ");
                 if !missing.is_empty() {
                     let (reason, remedy) = (
                         format!("the reader lacks {missing}"),
@@ -175,10 +181,14 @@ impl Resolution<'_> {
         for field in ours {
             self.steps.take(1 + field.aliases.len());
             // Libraries differ in whether the name or an alias wins, so each match must resolve.
-            let matches = Vec::from_iter(
-                [&field.name].into_iter().chain(&field.aliases).filter_map(|it| by_name.get(it)),
-            );
-            matches.iter().for_each(|of| self.queue(field.of, **of, below(path, &field.name)));
+            let matches: Vec<_> = [&field.name]
+                .into_iter()
+                .chain(&field.aliases)
+                .filter_map(|name| by_name.get(name))
+                .collect();
+            for written in &matches {
+                self.queue(field.of, **written, below(path, &field.name));
+            }
             if matches.is_empty() && field.default.is_none() {
                 let reason =
                     "the reader's field has no valid default, and the writer lacks the field".to_owned();

@@ -64,7 +64,10 @@ fn escape(rest: &mut &str, out: &mut String, is_in_class: bool) -> bool {
             out.push((rest.as_bytes()[0] % 32).into());
             *rest = &rest[1..];
         }
-        'p' | 'P' | 'u' | 'x' if let Some(end) = rest.find('}').filter(|_| rest.starts_with('{')) => {
+        'p' | 'P' | 'u' | 'x'
+            if let Some(end) = rest.find('}')
+                && rest.starts_with('{') =>
+        {
             out.push_str(&format!("\\{char}{}", &rest[..=end]));
             *rest = &rest[end + 1..];
         }
@@ -131,7 +134,9 @@ pub(super) fn translate(mut rest: &str, loops: bool, captures: bool) -> Result<T
                 if atom.1 > MAX_REPETITIONS {
                     return Err("its counts ask for more than a million repetitions");
                 }
-                groups.last_mut().into_iter().for_each(|it| it.1 = it.1.max(atom.1));
+                if let Some((_, repetitions)) = groups.last_mut() {
+                    *repetitions = atom.1.max(*repetitions);
+                }
                 out.push(char);
                 if char == '('
                     && !captures

@@ -95,7 +95,7 @@ fn join(base: &str, reference: &str) -> String {
     if reference.starts_with("//") {
         return format!("{}{reference}", origin.find("//").map_or("", |at| &origin[..at]));
     }
-    let mut segments = Vec::from_iter(path.split('/').filter(|_| !reference.starts_with('/')));
+    let mut segments = if reference.starts_with('/') { Vec::new() } else { path.split('/').collect() };
     segments.pop();
     for segment in reference.split('/') {
         match segment {
@@ -130,7 +130,7 @@ impl<'a> Documents<'a> {
 
     pub(super) fn path(&self, id: Id) -> String {
         let places = std::iter::successors(Some(&self.places[id]), |it| Some(&self.places[it.parent?]));
-        let mut segments = Vec::from_iter(places.flat_map(|it| it.segments.into_iter().rev()));
+        let mut segments: Vec<_> = places.flat_map(|place| place.segments.into_iter().rev()).collect();
         let document = segments.drain(segments.len() - 2..).next_back().unwrap_or_default();
         let path: String =
             segments.iter().rev().filter(|it| !it.is_empty()).map(|it| format!("/{it:.100}")).collect();
@@ -168,7 +168,8 @@ impl<'a> Documents<'a> {
         let declared = text("$schema").and_then(|uri| drafts.into_iter().find(|it| uri.contains(it.0)));
         place.draft = declared.map_or(place.draft, |it| it.1);
         let is_only_ref = place.draft <= Draft::Seven && place.parent.is_some() && text("$ref").is_some();
-        let own = text(if place.draft == Draft::Four { "id" } else { "$id" }).filter(|_| !is_only_ref);
+        let id_keyword = if place.draft == Draft::Four { "id" } else { "$id" };
+        let own = if is_only_ref { None } else { text(id_keyword) };
         let (uri, anchor) = own.map_or(("", ""), |it| it.split_once('#').unwrap_or((it, "")));
         if !uri.is_empty() {
             place.base = join(&place.base, uri).into();

@@ -61,7 +61,8 @@ impl<'a> Allowed<'a> {
 impl JsonSchema {
     pub(crate) fn field_names(&self) -> Vec<String> {
         let nodes = self.reachable(|it| it.in_place().collect());
-        Vec::from_iter(BTreeSet::from_iter(nodes.iter().flat_map(|it| it.properties.keys().cloned())))
+        let names: BTreeSet<_> = nodes.iter().flat_map(|node| node.properties.keys().cloned()).collect();
+        names.into_iter().collect()
     }
 
     pub(crate) fn field_type(&self, name: Option<&str>) -> Option<FieldType> {
@@ -102,7 +103,7 @@ impl JsonSchema {
         let mut all = match property {
             None => vec![Allowed::of(node, steps)],
             Some(name) => {
-                let ids = Vec::from_iter(node.schemas_of(name, steps));
+                let ids: Vec<_> = node.schemas_of(name, steps).collect();
                 ids.into_iter().filter_map(|it| self.allowed(it, None, steps)).collect()
             }
         };

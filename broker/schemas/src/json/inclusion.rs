@@ -76,7 +76,9 @@ impl<'a> Inclusion<'a> {
         let writer = self.writer(&pair.0);
         let problems = self.includes(&writer, reader, path);
         if !problems.is_empty() {
-            self.assumed.1.drain(before..).for_each(|it| _ = self.assumed.0.remove(&it));
+            for assumption in self.assumed.1.drain(before..) {
+                self.assumed.0.remove(&assumption);
+            }
             self.steps.take(20);
             self.failed.insert(pair, problems[..1].to_vec());
         }
@@ -110,10 +112,11 @@ impl<'a> Inclusion<'a> {
     fn listed_values(&mut self, writer: &Writer, reader: Id, path: &str) -> Option<Problems> {
         let values = self.values_of(writer)?;
         let rejected = values.iter().filter(|it| !self.reader_accepts(reader, it)).take(10).map(Value::brief);
-        let rejected = Vec::from_iter(rejected).join(", ");
-        let problem =
-            || Problem::new(path, "VALUES_NARROWED", format!("the reader rejects {rejected}"), WIDEN);
-        Some(Vec::from_iter((!rejected.is_empty()).then(problem)))
+        let rejected = rejected.collect::<Vec<_>>().join(", ");
+        if rejected.is_empty() {
+            return Some(Vec::new());
+        }
+        Some(vec![Problem::new(path, "VALUES_NARROWED", format!("the reader rejects {rejected}"), WIDEN)])
     }
 
     fn reader_accepts(&mut self, reader: Id, value: &Value) -> bool {
@@ -168,7 +171,7 @@ impl<'a> Inclusion<'a> {
                 WIDEN,
             )
         };
-        nearest.unwrap_or_else(|| Vec::from_iter((!branches.is_empty()).then(missing)))
+        nearest.unwrap_or_else(|| if branches.is_empty() { Vec::new() } else { vec![missing()] })
     }
 
     /// `not`, `if` and the keywords that depend on what other subschemas evaluated.
@@ -184,7 +187,7 @@ impl<'a> Inclusion<'a> {
             let same = self.nodes(writer).filter_map(|it| it.condition).find(|it| self.is_equal(it.0, test));
             let cases = [
                 (then, same.into_iter().flat_map(|it| [Some(it.0), it.1]).flatten().collect()),
-                (other, Vec::from_iter(same.and_then(|it| it.2))),
+                (other, same.and_then(|(_, _, otherwise)| otherwise).into_iter().collect::<Vec<_>>()),
             ];
             for (at, (branch, known)) in cases.into_iter().enumerate() {
                 let Some(branch) = branch else { continue };

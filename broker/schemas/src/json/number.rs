@@ -55,7 +55,9 @@ pub(super) fn canonical(value: &Value) -> String {
             }
             Value::Array(items) => {
                 out.push('[');
-                items.iter().for_each(|it| write(it, out));
+                for item in items.iter() {
+                    write(item, out);
+                }
             }
             Value::Object(entries) => {
                 out.push('{');

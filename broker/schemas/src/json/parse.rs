@@ -73,9 +73,13 @@ impl JsonSchema {
                 format!("{}: its references form a cycle, or a chain of more than {DEPTH}, that never enters a value", documents.path(id))
             })?;
         }
-        nodes.iter_mut().for_each(|it| it.alias_of = it.target());
+        for node in &mut nodes {
+            node.alias_of = node.target();
+        }
         let mut steps = Steps::for_schemas();
-        (0..nodes.len()).for_each(|id| list_constants(&mut nodes, id, &mut steps));
+        for id in 0..nodes.len() {
+            list_constants(&mut nodes, id, &mut steps);
+        }
         let alternatives = nodes.iter().map(|it| it.any_of.len().max(it.one_of.len())).max().unwrap_or(0);
         let root = &all[0].1;
         let title = root["title"].as_str().map(str::to_owned);
@@ -142,11 +146,11 @@ impl<'a> Keywords<'a, '_> {
     ) -> Result<Option<T>, String> {
         let is_unknown = NEWER.contains(&keyword)
             && matches!(self.documents.places[self.id].draft, Draft::Four | Draft::Seven);
-        self.object
-            .get(keyword)
-            .filter(|_| !is_unknown)
-            .map(|it| read(it).ok_or_else(|| format!("'{keyword}' must be {expected}")))
-            .transpose()
+        if is_unknown {
+            return Ok(None);
+        }
+        let Some(value) = self.object.get(keyword) else { return Ok(None) };
+        read(value).map(Some).ok_or_else(|| format!("'{keyword}' must be {expected}"))
     }
 
     fn one(&self, keyword: &str) -> Result<Option<Id>, String> {
@@ -217,7 +221,9 @@ impl<'a> Keywords<'a, '_> {
         // Where no other subschema evaluates anything, the simpler keywords mean the same.
         if node.in_place().next().is_none() {
             node.additional_properties = node.additional_properties.or(node.unevaluated_properties.take());
-            node.items = node.items.or(node.unevaluated_items.take_if(|_| node.contains.is_none()));
+            if node.contains.is_none() {
+                node.items = node.items.or(node.unevaluated_items.take());
+            }
         }
         Ok(node)
     }

@@ -31,7 +31,9 @@ impl Positions {
 
     fn extend(&mut self, other: Self) {
         self.0.resize(self.0.len().max(other.0.len()), 0);
-        self.0.iter_mut().zip(other.0).for_each(|(ours, theirs)| *ours |= theirs);
+        for (ours, theirs) in self.0.iter_mut().zip(other.0) {
+            *ours |= theirs;
+        }
     }
 }
 
@@ -194,7 +196,11 @@ impl Validator<'_> {
             id.map_or(Ok(()), |id| self.check(id, item, None, depth)).map_err(|it| it.within(at))?;
             let is_matching = node.contains.is_some_and(|id| self.check(id, item, None, depth).is_ok());
             matching += usize::from(is_matching);
-            evaluated.iter_mut().filter(|_| id.is_some() || is_matching).for_each(|it| _ = it.insert(at));
+            if (id.is_some() || is_matching)
+                && let Some(evaluated) = &mut evaluated
+            {
+                evaluated.insert(at);
+            }
         }
         node.contains
             .map_or(Ok(()), |_| within(matching, node.is.contains_count, "items that match 'contains'"))
@@ -216,7 +222,9 @@ impl Validator<'_> {
             }
             for id in node.schemas_of(name, self.steps) {
                 self.check(id, value, None, depth).map_err(|it| it.within(name))?;
-                evaluated.iter_mut().for_each(|it| _ = it.insert(at));
+                if let Some(evaluated) = &mut evaluated {
+                    evaluated.insert(at);
+                }
             }
         }
         Ok(())
@@ -266,9 +274,13 @@ impl Node {
     /// The subschemas that apply to a property.
     pub(super) fn schemas_of(&self, name: &str, steps: &mut Steps) -> impl Iterator<Item = Id> + use<> {
         let listed = self.properties.get(name).copied();
-        let matching = Vec::from_iter(
-            self.pattern_properties.iter().filter(|it| it.0.matches(name, steps)).map(|it| it.1),
-        );
-        listed.or(self.additional_properties.filter(|_| matching.is_empty())).into_iter().chain(matching)
+        let matching: Vec<_> = self
+            .pattern_properties
+            .iter()
+            .filter(|(pattern, _)| pattern.matches(name, steps))
+            .map(|(_, id)| *id)
+            .collect();
+        let additional = if matching.is_empty() { self.additional_properties } else { None };
+        listed.or(additional).into_iter().chain(matching)
     }
 }

@@ -88,8 +88,14 @@ pub(super) fn each_enum(
     file: &mut FileDescriptorProto,
     visit: &mut dyn FnMut(&str, &mut EnumDescriptorProto),
 ) {
-    file.enum_type.iter_mut().for_each(|it| visit(file.package.as_deref().unwrap_or_default(), it));
-    each_message(file, &mut |scope, message| message.enum_type.iter_mut().for_each(|it| visit(scope, it)));
+    for enumeration in &mut file.enum_type {
+        visit(file.package.as_deref().unwrap_or_default(), enumeration);
+    }
+    each_message(file, &mut |scope, message| {
+        for enumeration in &mut message.enum_type {
+            visit(scope, enumeration);
+        }
+    });
 }
 
 /// Visits the options of each part that has any, as source text gives them.
@@ -99,7 +105,11 @@ pub(super) fn each_options(
 ) {
     macro_rules! of {
         ($($owners:expr),+) => {{$(
-            $owners.into_iter().flat_map(|it| &mut it.options).for_each(|it| visit(&mut it.uninterpreted_option));
+            for owner in $owners {
+                if let Some(options) = &mut owner.options {
+                    visit(&mut options.uninterpreted_option);
+                }
+            }
         )+}};
     }
     of!(
@@ -126,8 +136,10 @@ pub(super) fn each_type_name(file: &mut FileDescriptorProto, visit: &mut dyn FnM
     {
         visit(file.package.as_deref().unwrap_or_default(), name);
     }
-    each_message(file, &mut |scope, it| {
-        names(&mut it.field).chain(names(&mut it.extension)).for_each(|it| visit(scope, it))
+    each_message(file, &mut |scope, message| {
+        for name in names(&mut message.field).chain(names(&mut message.extension)) {
+            visit(scope, name);
+        }
     });
 }
 
@@ -141,7 +153,7 @@ pub(super) fn drop_custom_options(file: &mut FileDescriptorProto) {
 
 /// `is_imported` tells whether a full name is a package or a type of a visible file.
 pub(super) fn make_names_absolute(file: &mut FileDescriptorProto, is_imported: &dyn Fn(&str) -> bool) {
-    let mut own = HashSet::<String>::from_iter(scopes(file.package()).map(str::to_owned));
+    let mut own: HashSet<String> = scopes(file.package()).map(str::to_owned).collect();
     each_message(file, &mut |name, _| _ = own.insert(name.to_owned()));
     each_enum(file, &mut |scope, it| _ = own.insert(join(scope, it.name())));
     each_type_name(file, &mut |scope, name| {
@@ -211,8 +223,10 @@ pub(super) fn restore(file: &FileDescriptor, imports: &Imports) -> FileDescripto
         source_code_info: None,
         ..file.file_descriptor_proto().clone()
     };
-    each_message(&mut restored, &mut |_, it| {
-        it.field.iter_mut().for_each(|it| it.json_name = Some(json_name(it)))
+    each_message(&mut restored, &mut |_, message| {
+        for field in &mut message.field {
+            field.json_name = Some(json_name(field));
+        }
     });
     restored
 }

@@ -29,7 +29,9 @@ impl Protobuf {
             }
         }
         open.reverse();
-        while let Some((ours, theirs)) = open.pop().filter(|_| problems.len() < MAX_PROBLEMS) {
+        while let Some((ours, theirs)) = open.pop()
+            && problems.len() < MAX_PROBLEMS
+        {
             if seen.insert((ours.full_name().to_owned(), theirs.full_name().to_owned())) {
                 fields(&ours, &theirs, &mut open, &mut problems);
                 oneofs(&ours, &theirs, &mut problems);
@@ -127,7 +129,8 @@ fn fields(
 }
 
 fn oneof_of(field: &FieldDescriptor) -> Option<OneofDescriptor> {
-    field.containing_oneof().filter(|_| !field.field_descriptor_proto().proto3_optional())
+    let oneof = field.containing_oneof()?;
+    if field.field_descriptor_proto().proto3_optional() { None } else { Some(oneof) }
 }
 
 fn oneofs(ours: &MessageDescriptor, theirs: &MessageDescriptor, problems: &mut Vec<Problem>) {
@@ -141,13 +144,15 @@ fn oneofs(ours: &MessageDescriptor, theirs: &MessageDescriptor, problems: &mut V
             "keep the field in the oneof",
         ));
     }
-    let existing = HashSet::<String>::from_iter(theirs.oneofs().map(|it| it.name().to_owned()));
+    let existing: HashSet<String> = theirs.oneofs().map(|oneof| oneof.name().to_owned()).collect();
     for oneof in ours.oneofs().filter(|it| it.fields().all(|it| oneof_of(&it).is_some())) {
         // The writer can set one field of each origin at the same time, and the reader would keep only the last.
         let written = oneof.fields().filter_map(|it| theirs.get_field(it.number()));
-        let origins = BTreeSet::from_iter(
-            written.map(|it| oneof_of(&it).and(it.field_descriptor_proto().oneof_index).ok_or(it.number())),
-        );
+        let origins: BTreeSet<_> = written
+            .map(|field| {
+                oneof_of(&field).and(field.field_descriptor_proto().oneof_index).ok_or(field.number())
+            })
+            .collect();
         let is_existing = existing.contains(oneof.name());
         if origins.len() > 1 || is_existing && origins.iter().any(Result::is_err) {
             let rule =

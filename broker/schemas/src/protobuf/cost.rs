@@ -262,8 +262,14 @@ impl Cost {
                 it.type_name.as_ref().and(it.default_value.as_ref()).map_or(0, |_| 2 * self.enum_values);
             self.assignment = self.assignment.max(it.default_value().len() / 256);
         };
-        file.extension.iter().for_each(&mut count);
-        each_message(file, &mut |_, it| it.field.iter().chain(&it.extension).for_each(&mut count));
+        for extension in &file.extension {
+            count(extension);
+        }
+        each_message(file, &mut |_, message| {
+            for field in message.field.iter().chain(&message.extension) {
+                count(field);
+            }
+        });
         self.take(searches, "extensions and defaults")?;
         self.keep(names * 4 * self.name_bytes.min(NAME_BYTES))?;
         self.linking = size.bytes + size.parts * (ERROR_BYTES + 6 * file.name().len());

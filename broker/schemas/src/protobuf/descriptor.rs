@@ -73,7 +73,9 @@ fn graft(kind: &MessageDescriptor, part: &[u8], original: &[u8]) -> Vec<u8> {
             _ => entry.put(&mut out),
         }
     }
-    originals(options).for_each(|it| it.put(&mut out));
+    for entry in originals(options) {
+        entry.put(&mut out);
+    }
     out
 }
 

@@ -112,7 +112,8 @@ fn any(any: &MessageDescriptor, json: &Object, depth: usize) -> Encoded {
     let kind = url.rsplit_once('/').and_then(|(_, name)| any.parent_pool().get_message_by_name(name));
     let kind = kind
         .ok_or_else(|| Mismatch::new(format!("the schema has no message for the type URL '{url:.200}'")))?;
-    let payload = match (Form::of(&kind), json.get("value").filter(|_| json.len() == 2)) {
+    let only_value = if json.len() == 2 { json.get("value") } else { None };
+    let payload = match (Form::of(&kind), only_value) {
         (Form::Fields, Some(value)) if kind.full_name() == "google.protobuf.Empty" => {
             message(&kind, value, depth)
         }
@@ -147,9 +148,10 @@ fn put_field(field: &Field, json: &Value, depth: usize, out: &mut Vec<u8>) -> Re
     let mut packed = Vec::new();
     for (at, item) in json.as_array().ok_or_else(|| expected("an array", json))?.iter().enumerate() {
         let bytes = &value(field, item, depth).map_err(|it| it.within(at))?;
-        match field.is_packed {
-            true => packed.extend(bytes),
-            false => Entry { number, wire_type, bytes }.put(out),
+        if field.is_packed {
+            packed.extend(bytes);
+        } else {
+            Entry { number, wire_type, bytes }.put(out);
         }
     }
     if !packed.is_empty() {
@@ -159,7 +161,10 @@ fn put_field(field: &Field, json: &Value, depth: usize, out: &mut Vec<u8>) -> Re
 }
 
 fn map_entry([keys, values]: &[Field; 2], key: &str, json: &Value, depth: usize) -> Encoded {
-    let key = key.parse().ok().filter(|_| keys.kind == Kind::Bool).map_or_else(|| key.into(), Value::Bool);
+    let key = match key.parse::<bool>() {
+        Ok(flag) if keys.kind == Kind::Bool => Value::Bool(flag),
+        _ => key.into(),
+    };
     let mut out = Vec::new();
     put_field(keys, &key, depth, &mut out)?;
     put_field(values, json, depth + 1, &mut out).map(|()| out)

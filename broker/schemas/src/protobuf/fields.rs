@@ -56,7 +56,11 @@ fn of_field(field: &FieldDescriptor) -> FieldType {
     };
     // A table has a column for each member of a oneof, and all but one are empty.
     if field.containing_oneof().is_some_and(|it| it.fields().len() > 1) {
-        branches.iter_mut().filter(|it| it.kind == Kind::Text).for_each(|it| it.kind = Kind::NonEmptyText);
+        for branch in &mut branches {
+            if branch.kind == Kind::Text {
+                branch.kind = Kind::NonEmptyText;
+            }
+        }
     }
     let is_value = field.kind().as_message().is_some_and(|it| it.full_name() == "google.protobuf.Value");
     FieldType { branches, is_nullable: is_value && !field.is_list(), presence }

@@ -53,7 +53,7 @@ impl Moves {
         // Before linking, a field that names its type has no kind yet.
         let implying =
             fields.into_iter().flatten().filter(|it| matches!(it.r#type(), Type::Group | Type::Message));
-        let implied = HashSet::<&str>::from_iter(implying.map(|it| it.type_name()));
+        let implied: HashSet<&str> = implying.map(|field| field.type_name()).collect();
         let mut placeholders = BTreeMap::new();
         let mut order = Vec::with_capacity(all.len());
         for (message, at) in all.drain(..).zip(0..) {
@@ -78,7 +78,9 @@ impl Moves {
     pub(super) fn source_path(&self, path: &[i32]) -> Vec<i32> {
         let mut path = path.to_vec();
         let old = self.0.get(&positions(&path)).into_iter().flatten();
-        path.iter_mut().skip(1).step_by(2).zip(old).for_each(|(position, old)| *position = *old);
+        for (position, old) in path.iter_mut().skip(1).step_by(2).zip(old) {
+            *position = *old;
+        }
         path
     }
 }
@@ -104,10 +106,16 @@ pub(super) fn implied_messages(file: &FileDescriptor) -> HashSet<String> {
             implied.insert(message.full_name().to_owned());
         }
     };
-    file.extensions().for_each(|it| add(Field::of_extension(&it), None));
+    for extension in file.extensions() {
+        add(Field::of_extension(&extension), None);
+    }
     for message in messages_of(file) {
-        let extensions = message.child_extensions().map(|it| Field::of_extension(&it));
-        message.fields().map(|it| Field::of(&it)).chain(extensions).for_each(|it| add(it, Some(&message)));
+        for field in message.fields() {
+            add(Field::of(&field), Some(&message));
+        }
+        for extension in message.child_extensions() {
+            add(Field::of_extension(&extension), Some(&message));
+        }
     }
     implied
 }
@@ -123,15 +131,15 @@ impl Indexes {
     pub(super) fn new(file: &FileDescriptor, Moves(moves): Moves) -> Self {
         let implied = implied_messages(file);
         let is_implied = |it: &MessageDescriptor| implied.contains(it.full_name());
-        let mut messages =
-            BTreeMap::from_iter(messages_of(file).into_iter().map(|it| (positions(it.path()), it)));
+        let mut messages: BTreeMap<_, _> =
+            messages_of(file).into_iter().map(|message| (positions(message.path()), message)).collect();
         let [with_implied, with_declared] = [true, false].map(|wanted| {
             let all = messages.iter().filter(|it| is_implied(it.1) == wanted);
-            HashSet::<_>::from_iter(all.map(|(indexes, _)| &indexes[..indexes.len() - 1]))
+            all.map(|(indexes, _)| &indexes[..indexes.len() - 1]).collect::<HashSet<_>>()
         });
         let has_mixed_level = !with_implied.is_disjoint(&with_declared);
         let moved = moves.into_iter().map(|(new, old)| (messages[&new].clone(), old));
-        let moved = Vec::from_iter(moved.filter(|it| !it.0.is_map_entry()));
+        let moved: Vec<_> = moved.filter(|(message, _)| !message.is_map_entry()).collect();
         // Records with protoc's positions stay readable wherever Confluent's reading finds no message.
         for (message, old) in &moved {
             if messages.get(old).is_none_or(is_implied) {
@@ -172,9 +180,12 @@ impl Protobuf {
                 .or(all.iter().find(|it| it.name() == name))
         };
         let message = name.map_or(all.first(), named).ok_or_else(|| {
-            let names = Vec::from_iter(
-                all.iter().filter(|it| !it.is_map_entry()).take(10).map(MessageDescriptor::full_name),
-            );
+            let names: Vec<_> = all
+                .iter()
+                .filter(|message| !message.is_map_entry())
+                .take(10)
+                .map(MessageDescriptor::full_name)
+                .collect();
             format!(
                 "the schema has no message '{:.100}'; it has: {}",
                 name.unwrap_or_default(),
@@ -184,7 +195,12 @@ impl Protobuf {
         let mut out = Vec::new();
         match &positions(message.path())[..] {
             [0] => out.push(0),
-            all => [all.len() as i32].iter().chain(all).for_each(|it| put_zigzag((*it).into(), &mut out)),
+            all => {
+                put_zigzag((all.len() as i32).into(), &mut out);
+                for index in all {
+                    put_zigzag((*index).into(), &mut out);
+                }
+            }
         }
         Ok(out)
     }

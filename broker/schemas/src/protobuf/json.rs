@@ -147,9 +147,12 @@ impl Writer {
     fn put(&mut self, value: impl Serialize) -> Result<(), Mismatch> {
         self.count_memory();
         let limit = json_bytes(self.bytes);
-        serde_json::to_writer(Limited(&mut self.out, limit), &value).map_err(|error| match error.is_io() {
-            true => Mismatch::too_large_as_json(limit),
-            false => Mismatch::new(format!("{:.300}", error.to_string())),
+        serde_json::to_writer(Limited(&mut self.out, limit), &value).map_err(|error| {
+            if error.is_io() {
+                Mismatch::too_large_as_json(limit)
+            } else {
+                Mismatch::new(format!("{:.300}", error.to_string()))
+            }
         })
     }
 
@@ -180,7 +183,11 @@ impl Writer {
             Form::Text => {
                 let kind = well_known(kind.full_name());
                 let mut known = Vec::new();
-                all.iter().filter(|it| kind.get_field(it.number).is_some()).for_each(|it| it.put(&mut known));
+                for entry in &all {
+                    if kind.get_field(entry.number).is_some() {
+                        entry.put(&mut known);
+                    }
+                }
                 return self.put(
                     DynamicMessage::decode(kind, &known[..]).map_err(|it| Mismatch::new(it.to_string()))?,
                 );
@@ -193,10 +200,10 @@ impl Writer {
         };
         let Some(field) = only.as_ref().map(Field::of) else { return self.put(()) };
         self.field(&field, numbered(&all, field.number), depth + 1)?;
-        match Form::of(kind) == Form::Value && field.kind == Kind::Double && self.out.ends_with(b"\"") {
-            true => Err(Mismatch::new("the number of a google.protobuf.Value is not finite")),
-            false => Ok(()),
+        if Form::of(kind) == Form::Value && field.kind == Kind::Double && self.out.ends_with(b"\"") {
+            return Err(Mismatch::new("the number of a google.protobuf.Value is not finite"));
         }
+        Ok(())
     }
 
     /// Includes default values, so that a search for `count = 0` finds them.

@@ -51,7 +51,10 @@ impl Failure {
     /// is reported has its file parsed again.
     fn describe(self, texts: &HashMap<&str, &str>, cost: &mut Cost) -> String {
         cost.restart();
-        let place = texts.get(&*self.file).filter(|_| !self.path.is_empty()).and_then(|text| {
+        let place = texts.get(&*self.file).and_then(|text| {
+            if self.path.is_empty() {
+                return None;
+            }
             let all = text::parse(text, cost).ok()?.source_code_info?.location;
             let around = all.iter().filter(|it| self.path.starts_with(&it.path));
             around.max_by_key(|it| it.path.len()).map(|it| format!("{}:{}: ", it.span[0] + 1, it.span[1] + 1))
@@ -70,7 +73,7 @@ pub(super) fn link(text: &str, dependencies: &Dependencies, cost: &mut Cost) -> 
     // The schema's own references come last, and win over those of its references.
     let referenced =
         dependencies.iter().map(|(reference, source)| (&*reference.name, without_mark(&source.text)));
-    let texts = HashMap::from_iter(referenced.chain([(ROOT, text)]));
+    let texts: HashMap<_, _> = referenced.chain([(ROOT, text)]).collect();
     let mut attempt = |lacks_options| {
         cost.restart();
         let mut linker = Linker {
@@ -167,7 +170,7 @@ impl<'a> Linker<'a> {
     /// Returns the files whose types the file `name` may use.
     fn add_imports(&mut self, name: &str, imports: &Imports) -> Result<Names, Failure> {
         self.exports.insert(name.to_owned(), Names::new());
-        let public = HashSet::<&i32>::from_iter(&imports.public);
+        let public: HashSet<&i32> = imports.public.iter().collect();
         let mut listed = HashSet::new();
         let mut visible = Names::new();
         let mut exported = Names::from([name.into()]);
@@ -196,9 +199,9 @@ impl<'a> Linker<'a> {
 
     /// Lets `file` use the types of the `visible` files, and no others.
     fn show(&self, visible: &Names, file: &mut FileDescriptorProto) {
-        let files = Vec::from_iter(visible.iter().filter_map(|it| self.pool.get_file_by_name(it)));
-        let packages =
-            HashSet::<&str>::from_iter(files.iter().flat_map(|it| adapt::scopes(it.package_name())));
+        let files: Vec<_> = visible.iter().filter_map(|name| self.pool.get_file_by_name(name)).collect();
+        let packages: HashSet<&str> =
+            files.iter().flat_map(|file| adapt::scopes(file.package_name())).collect();
         file.dependency = visible.iter().map(|it| it.to_string()).collect();
         adapt::make_names_absolute(file, &|name| {
             packages.contains(name)

@@ -155,9 +155,8 @@ impl Walk {
     ) -> Result<(), Mismatch> {
         let is_required = |it: &FieldDescriptor| it.cardinality() == Cardinality::Required;
         let proto2 = message.filter(|it| !is_proto3(&it.parent_file()));
-        let mut missing = std::collections::BTreeSet::from_iter(
-            proto2.into_iter().flat_map(|it| it.fields()).filter(is_required).map(|it| it.number()),
-        );
+        let required = proto2.into_iter().flat_map(|message| message.fields()).filter(is_required);
+        let mut missing: std::collections::BTreeSet<_> = required.map(|field| field.number()).collect();
         self.spend(1 + proto2.map_or(0, |it| it.fields().len() / 8) + missing.len())?;
         self.messages += 1;
         if depth >= DEPTH - 1 {

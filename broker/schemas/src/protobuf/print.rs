@@ -45,9 +45,10 @@ fn print_file(mut printer: Printer, file: &FileDescriptor, imports: &Imports) ->
     if !file.package_name().is_empty() {
         printer.line(format!("package {};", file.package_name()));
     }
-    let public = HashSet::<i32>::from_iter(imports.public.iter().copied());
+    let public: HashSet<i32> = imports.public.iter().copied().collect();
     // Descriptors from different compilers list imports in different orders.
-    for (name, at) in BTreeSet::from_iter(imports.names.iter().zip(0..)) {
+    let sorted: BTreeSet<_> = imports.names.iter().zip(0..).collect();
+    for (name, at) in sorted {
         printer.line(format!(
             "import {}{};",
             if public.contains(&at) { "public " } else { "" },
@@ -82,12 +83,11 @@ fn print_file(mut printer: Printer, file: &FileDescriptor, imports: &Imports) ->
 pub(super) fn with_imports(root: &FileDescriptor) -> String {
     let (mut packages, mut imports) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
     for file in root.parent_pool().files() {
-        match file.name().starts_with("google/protobuf/") {
-            true => _ = imports.insert(file.name().to_owned()),
-            false => packages
-                .entry(Vec::from_iter(file.package_name().split_terminator('.').map(str::to_owned)))
-                .or_default()
-                .push(file),
+        if file.name().starts_with("google/protobuf/") {
+            imports.insert(file.name().to_owned());
+        } else {
+            let package: Vec<_> = file.package_name().split_terminator('.').map(str::to_owned).collect();
+            packages.entry(package).or_default().push(file);
         }
     }
     let mut printer = Printer { is_bare: true, omits_positions: true, ..Printer::default() };
@@ -97,13 +97,19 @@ pub(super) fn with_imports(root: &FileDescriptor) -> String {
         printer.line(format!("package {};", root.package_name()));
     }
     imports.remove("google/protobuf/descriptor.proto");
-    imports.iter().for_each(|name| printer.line(format!("import \"{name}\";")));
+    for name in &imports {
+        printer.line(format!("import \"{name}\";"));
+    }
     let mut open: &[String] = &[];
     for (package, files) in &packages {
         let package = if is_one_package { &[] } else { &package[..] };
         let shared = open.iter().zip(package).take_while(|(left, right)| left == right).count();
-        (shared..open.len()).for_each(|_| printer.close());
-        package[shared..].iter().for_each(|name| printer.open(format!("message {name}")));
+        for _ in shared..open.len() {
+            printer.close();
+        }
+        for name in &package[shared..] {
+            printer.open(format!("message {name}"));
+        }
         open = package;
         for file in files.iter().rev() {
             if file == root {
@@ -112,7 +118,9 @@ pub(super) fn with_imports(root: &FileDescriptor) -> String {
             printer.types(file);
         }
     }
-    open.iter().for_each(|_| printer.close());
+    for _ in open {
+        printer.close();
+    }
     printer.out
 }
 
@@ -125,7 +133,7 @@ pub(super) fn quoted(bytes: &[u8]) -> String {
     let chunks = bytes.utf8_chunks().flat_map(|it| {
         it.valid().chars().map(escaped).chain(it.invalid().iter().map(|it| format!("\\{it:03o}")))
     });
-    format!("\"{}\"", String::from_iter(chunks))
+    format!("\"{}\"", chunks.collect::<String>())
 }
 
 /// A value in the text format, with maps in a fixed order.
@@ -139,7 +147,7 @@ fn literal(value: &Value, kind: &Kind) -> String {
         (Value::Message(message), _) => {
             let fields =
                 entries(message, ['[', ']']).into_iter().map(|(name, value)| format!("{name}: {value} "));
-            format!("{{ {}}}", String::from_iter(fields))
+            format!("{{ {}}}", fields.collect::<String>())
         }
         (other, _) => other.to_string().replace("NaN", "nan"),
     }
@@ -165,7 +173,8 @@ fn entries(message: &DynamicMessage, [open, close]: [char; 2]) -> Vec<(String, S
                         literal(it, &values)
                     )
                 });
-                Vec::from_iter(BTreeSet::from_iter(pairs))
+                let sorted: BTreeSet<_> = pairs.collect();
+                sorted.into_iter().collect()
             }
             _ => vec![literal(value, &kind)],
         };
@@ -227,7 +236,9 @@ impl Printer {
     }
 
     fn statements(&mut self, options: &DynamicMessage) {
-        self.options(options).into_iter().for_each(|it| self.line(format!("option {it};")));
+        for option in self.options(options) {
+            self.line(format!("option {option};"));
+        }
     }
 
     fn bracketed(&self, mut first: Vec<String>, options: &DynamicMessage) -> String {
@@ -238,8 +249,12 @@ impl Printer {
     fn types(&mut self, file: &FileDescriptor) {
         self.is_proto3 = is_proto3(file);
         self.implied = implied_messages(file);
-        self.declared(file.messages(), file.extensions()).into_iter().for_each(|it| self.declare(it));
-        file.enums().for_each(|it| self.enumeration(&it));
+        for message in self.declared(file.messages(), file.extensions()) {
+            self.declare(message);
+        }
+        for enumeration in file.enums() {
+            self.enumeration(&enumeration);
+        }
     }
 
     /// The messages of one level that need a declaration, and whether that is a placeholder.
@@ -251,7 +266,8 @@ impl Printer {
         for omitted in extensions.filter(|it| self.is_bare && it.is_group()) {
             self.implied.remove(type_name(&omitted.kind()).trim_start_matches('.'));
         }
-        let mut all = Vec::from_iter(all.map(|it| (it.clone(), self.implied.contains(it.full_name()))));
+        let mut all: Vec<_> =
+            all.map(|message| (message.clone(), self.implied.contains(message.full_name()))).collect();
         all.truncate(all.iter().rposition(|it| !it.1).map_or(0, |last| last + 1));
         all.retain(|it| !(self.omits_positions && it.1));
         for (entry, is_placeholder) in all.iter_mut().filter(|it| it.0.is_map_entry()) {
@@ -262,9 +278,10 @@ impl Printer {
     }
 
     fn declare(&mut self, (message, is_placeholder): (MessageDescriptor, bool)) {
-        match is_placeholder {
-            true => self.line(format!("message {}{PLACEHOLDER} {{}}", message.name())),
-            false => self.block(format!("message {}", message.name()), |this| this.body(&message)),
+        if is_placeholder {
+            self.line(format!("message {}{PLACEHOLDER} {{}}", message.name()));
+        } else {
+            self.block(format!("message {}", message.name()), |this| this.body(&message));
         }
     }
 
@@ -273,7 +290,9 @@ impl Printer {
         let mut declared = self.declared(message.child_messages(), message.child_extensions());
         // Before the maps and groups, a message has the same position for protoc and for older nodes.
         if message.child_messages().any(|it| self.implied.contains(it.full_name())) {
-            declared.drain(..).for_each(|it| self.declare(it));
+            for nested in declared.drain(..) {
+                self.declare(nested);
+            }
         }
         let print = |this: &mut Self, it: FieldDescriptor| {
             this.field(&Field::of(&it), it.field_descriptor_proto(), &it.options(), Some(message))
@@ -281,23 +300,36 @@ impl Printer {
         let mut oneofs = HashSet::new();
         for proto in &message.descriptor_proto().field {
             let Some(field) = message.get_field(proto.number().cast_unsigned()) else { continue };
-            match field.containing_oneof().filter(|_| !proto.proto3_optional()) {
+            let oneof = if proto.proto3_optional() { None } else { field.containing_oneof() };
+            match oneof {
                 Some(_) if !oneofs.insert(proto.oneof_index) => {}
                 Some(oneof) => self.block(format!("oneof {}", oneof.name()), |this| {
                     this.statements(&oneof.options());
-                    oneof.fields().for_each(|it| print(this, it));
+                    for member in oneof.fields() {
+                        print(this, member);
+                    }
                 }),
                 None => print(self, field),
             }
         }
-        declared.into_iter().for_each(|it| self.declare(it));
-        message.child_enums().for_each(|it| self.enumeration(&it));
+        for nested in declared {
+            self.declare(nested);
+        }
+        for enumeration in message.child_enums() {
+            self.enumeration(&enumeration);
+        }
         let numbers =
             |it: std::ops::Range<u32>| range(it.start.into(), i64::from(it.end) - 1, MAX_NUMBER.into());
-        message.reserved_ranges().for_each(|it| self.line(format!("reserved {};", numbers(it))));
-        message.reserved_names().for_each(|it| self.line(format!("reserved {};", quoted(it.as_bytes()))));
+        for reserved in message.reserved_ranges() {
+            self.line(format!("reserved {};", numbers(reserved)));
+        }
+        for name in message.reserved_names() {
+            self.line(format!("reserved {};", quoted(name.as_bytes())));
+        }
         if !self.is_bare {
-            message.extension_ranges().for_each(|it| self.line(format!("extensions {};", numbers(it))));
+            for extensions in message.extension_ranges() {
+                self.line(format!("extensions {};", numbers(extensions)));
+            }
             self.extensions(message.child_extensions());
         }
     }
@@ -381,7 +413,9 @@ impl Printer {
                     range((*reserved.start()).into(), (*reserved.end()).into(), i32::MAX.into())
                 ));
             }
-            it.reserved_names().for_each(|name| this.line(format!("reserved {};", quoted(name.as_bytes()))));
+            for name in it.reserved_names() {
+                this.line(format!("reserved {};", quoted(name.as_bytes())));
+            }
         });
     }
 }

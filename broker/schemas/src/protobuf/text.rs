@@ -61,14 +61,13 @@ impl<'a> Pass<'a> {
             out.extend(source[end..token.position].bytes().map(|it| if it == b'\n' { '\n' } else { ' ' }));
             end = token.end();
             let place = |reason: String| token.error(source, reason);
-            let spelling = match token.is_string() {
-                true => {
-                    let adjacent =
-                        std::iter::from_fn(|| all.next_if(Token::is_string)).inspect(|it| end = it.end());
-                    let string = self.string([token].into_iter().chain(adjacent)).map_err(place)?;
-                    Cow::from(string + &"\n".repeat(source[token.position..end].matches('\n').count()))
-                }
-                false => self.respell(token.text, all.peek().map_or("", |it| it.text)).map_err(place)?,
+            let spelling = if token.is_string() {
+                let adjacent =
+                    std::iter::from_fn(|| all.next_if(Token::is_string)).inspect(|next| end = next.end());
+                let string = self.string([token].into_iter().chain(adjacent)).map_err(place)?;
+                Cow::from(string + &"\n".repeat(source[token.position..end].matches('\n').count()))
+            } else {
+                self.respell(token.text, all.peek().map_or("", |next| next.text)).map_err(place)?
             };
             // protox copies the options of `extensions` to each range. They only guide compilers.
             let is_in_brackets =
@@ -167,13 +166,22 @@ impl<'a> Pass<'a> {
             }
         };
         let is_map = |name: &&mut String| name.strip_prefix(ESCAPE).is_some_and(|it| it.starts_with("map"));
-        file.enum_type.iter_mut().flat_map(|it| &mut it.reserved_name).for_each(restore);
-        file.extension.iter_mut().flat_map(|it| &mut it.type_name).filter(is_map).for_each(restore);
+        for name in file.enum_type.iter_mut().flat_map(|enumeration| &mut enumeration.reserved_name) {
+            restore(name);
+        }
+        for name in file.extension.iter_mut().flat_map(|field| &mut field.type_name).filter(is_map) {
+            restore(name);
+        }
         each_message(file, &mut |_, message| {
-            let of_enums = message.enum_type.iter_mut().flat_map(|it| &mut it.reserved_name);
-            of_enums.chain(&mut message.reserved_name).for_each(restore);
+            let of_enums =
+                message.enum_type.iter_mut().flat_map(|enumeration| &mut enumeration.reserved_name);
+            for name in of_enums.chain(&mut message.reserved_name) {
+                restore(name);
+            }
             let fields = message.field.iter_mut().chain(&mut message.extension);
-            fields.flat_map(|it| &mut it.type_name).filter(is_map).for_each(restore);
+            for name in fields.flat_map(|field| &mut field.type_name).filter(is_map) {
+                restore(name);
+            }
             rename_implied_oneofs(message);
         });
     }
@@ -186,7 +194,7 @@ fn rename_implied_oneofs(message: &mut DescriptorProto) {
         return;
     }
     let declared = message.oneof_decl.len().saturating_sub(implied);
-    let mut taken = HashSet::<String>::from_iter(message.field.iter().map(|it| it.name().to_owned()));
+    let mut taken: HashSet<String> = message.field.iter().map(|field| field.name().to_owned()).collect();
     for (at, name) in message.oneof_decl.iter_mut().flat_map(|it| &mut it.name).enumerate() {
         while !taken.insert(name.clone()) && at >= declared {
             name.insert_str(0, &format!("X{at}"));

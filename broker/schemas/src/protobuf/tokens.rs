@@ -42,7 +42,11 @@ impl Token<'_> {
 
 fn digits(rest: &mut &[u8], radix: u32, least: usize, most: usize) -> Option<u32> {
     let count = rest.iter().take(most).take_while(|it| char::from(**it).is_digit(radix)).count();
-    u32::from_str_radix(str::from_utf8(rest.split_off(..count)?).ok()?, radix).ok().filter(|_| count >= least)
+    let digits = rest.split_off(..count)?;
+    if count < least {
+        return None;
+    }
+    u32::from_str_radix(str::from_utf8(digits).ok()?, radix).ok()
 }
 
 fn unescape(rest: &mut &[u8], out: &mut Vec<u8>) -> Option<()> {

@@ -119,11 +119,11 @@ impl Image {
     fn require_room_for_settings(&self, subject: Option<&str>) -> Result<(), RegistryError> {
         // The settings of the whole registry can always be changed.
         subject.map_or(Ok(()), |_| self.require_room(0))?;
-        match self.configs.len() + self.modes.len() < MAX_SETTINGS {
-            true => Ok(()),
-            false => Err(Code::NOT_PERMITTED
-                .because(format!("the registry has {MAX_SETTINGS} configs and modes, which is its limit"))),
+        if self.configs.len() + self.modes.len() >= MAX_SETTINGS {
+            return Err(Code::NOT_PERMITTED
+                .because(format!("the registry has {MAX_SETTINGS} configs and modes, which is its limit")));
         }
+        Ok(())
     }
 
     fn configure(&self, subject: Option<&str>, config: Option<&str>) -> Result<Vec<Record>, RegistryError> {

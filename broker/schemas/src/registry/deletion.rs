@@ -49,7 +49,7 @@ impl Image {
         }
         let last = versions.last().map_or(0, |it| it.number);
         versions.retain(|it| it.is_deleted == is_permanent);
-        let numbers = BTreeSet::from_iter(versions.iter().map(|it| it.number));
+        let numbers: BTreeSet<_> = versions.iter().map(|version| version.number).collect();
         let goes = |it: &Version| *it.subject == *subject && numbers.contains(&it.number);
         for version in &versions {
             // A soft-deleted schema still decodes records, so it needs its references.
@@ -98,11 +98,11 @@ impl Image {
                 self.own_config(Some(subject)).map(|_| KeyType::Config),
                 self.own_mode(Some(subject)).map(|_| KeyType::Mode),
             ];
-            let gone = settings
-                .into_iter()
-                .flatten()
-                .filter(|_| is_permanent || self.mode(Some(subject)) != super::Mode::Import);
-            records.extend(gone.flat_map(|it| self.tombstones(&Key::new(it, Some(subject)))));
+            if is_permanent || self.mode(Some(subject)) != super::Mode::Import {
+                for key_type in settings.into_iter().flatten() {
+                    records.extend(self.tombstones(&Key::new(key_type, Some(subject))));
+                }
+            }
         }
         Ok(Decision { records, outcome: Outcome::Deleted(numbers.into_iter().collect()) })
     }

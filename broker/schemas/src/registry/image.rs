@@ -164,11 +164,13 @@ impl Image {
                 let name = Arc::<str>::from(subject.as_str());
                 let conflicts =
                     self.conflicts.range((Arc::clone(&name), 0)..=(name, i32::MAX)).map(|it| it.0.clone());
-                for place in Vec::from_iter(conflicts.filter(|it| i64::from(it.1) <= last)) {
+                let places: Vec<_> = conflicts.filter(|(_, number)| i64::from(*number) <= last).collect();
+                for place in places {
                     self.conflicts[&place].deleted = true;
                 }
                 let covered = self.versions(subject, false).filter(|it| i64::from(it.number) <= last);
-                for version in Vec::from_iter(covered.cloned()) {
+                let covered: Vec<_> = covered.cloned().collect();
+                for version in covered {
                     self.subjects[&version.subject]
                         .insert(version.number, Version { is_deleted: true, ..version });
                 }
@@ -177,9 +179,11 @@ impl Image {
                 let all = self
                     .all_versions()
                     .filter(|it| it.is_deleted && subject.as_ref().is_none_or(|name| **name == *it.subject));
-                Vec::from_iter(all.map(|it| (Arc::clone(&it.subject), it.number)))
-                    .iter()
-                    .for_each(|it| self.remove(it));
+                let places: Vec<_> =
+                    all.map(|version| (Arc::clone(&version.subject), version.number)).collect();
+                for place in &places {
+                    self.remove(place);
+                }
             }
             (KeyType::Noop, _) => {
                 if let Some(UsedId { id, guid, fingerprint }) =
@@ -214,10 +218,11 @@ impl Image {
     fn note_spelling(&mut self, key: Key, spelling: &[u8], is_live: bool) {
         if *key.to_bytes() != *spelling {
             let mut all = self.spellings.remove(&key).unwrap_or_default();
-            match is_live {
-                true => all.insert(Bytes::copy_from_slice(spelling)),
-                false => all.remove(spelling),
-            };
+            if is_live {
+                all.insert(Bytes::copy_from_slice(spelling));
+            } else {
+                all.remove(spelling);
+            }
             self.spellings.extend((!all.is_empty()).then_some((key, all)));
         }
     }
@@ -299,11 +304,12 @@ impl Image {
         if self.ids[id].1.is_empty() {
             self.ids.remove(id);
             self.guids.remove(&(*guid, *id));
-            fingerprint.iter().for_each(|it| _ = self.fingerprints.remove(&(it.clone(), *id)));
-            source
-                .references
-                .iter()
-                .for_each(|it| _ = self.referrers.remove(&((Arc::from(&*it.subject), it.version), *id)));
+            if let Some(fingerprint) = fingerprint {
+                self.fingerprints.remove(&(fingerprint.clone(), *id));
+            }
+            for reference in &source.references {
+                self.referrers.remove(&((Arc::from(&*reference.subject), reference.version), *id));
+            }
             // Another registry may give the ID to a different schema.
             if !self.retired.contains_key(id) {
                 self.cache = Cache::default();
@@ -436,10 +442,8 @@ impl Image {
     pub(super) fn parse_new(&self, source: Source) -> Result<Schema, String> {
         self.parse_as(source.clone(), Origin::New).or_else(|reason| {
             let stored = Source { text: stored_layout(&source), ..source };
-            match self.ids.values().any(|it| *it.0.source == stored) {
-                true => self.parse_as(stored, Origin::Stored),
-                false => Err(reason),
-            }
+            let is_stored = self.ids.values().any(|(entry, _)| *entry.source == stored);
+            if is_stored { self.parse_as(stored, Origin::Stored) } else { Err(reason) }
         })
     }
 

@@ -114,7 +114,9 @@ pub(super) fn guid_of(source: &Source, extras: [&Option<Attachment>; 2]) -> Uuid
     for Reference { name, subject, version } in &source.references {
         hash.consume([name.as_bytes(), subject.as_bytes(), &version.to_be_bytes()].concat());
     }
-    extras.into_iter().flatten().for_each(|it| hash.consume(it.text()));
+    for extra in extras.into_iter().flatten() {
+        hash.consume(extra.text());
+    }
     Uuid::from_bytes(hash.finalize().0)
 }
 

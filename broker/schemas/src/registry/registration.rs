@@ -169,9 +169,10 @@ impl Image {
         let started = Stopwatch::start();
         let mut found = Vec::new();
         let level = config.level();
-        let Some(new) = candidate.schema.as_ref().filter(|_| level.is_backward || level.is_forward) else {
+        let Some(new) = &candidate.schema else { return found };
+        if !level.is_backward && !level.is_forward {
             return found;
-        };
+        }
         let group = |metadata: &Option<Attachment>| {
             let name = config.group()?;
             metadata.as_ref()?.properties().get(name).cloned()
@@ -286,18 +287,15 @@ impl Image {
                 Version { subject: subject.into(), number: version, entry, is_deleted: false }.value()
             }
             None => {
-                let guid = new
-                    .guid
-                    .filter(|_| is_import)
-                    .unwrap_or_else(|| guid_of(&source, [&metadata, &rule_set]));
-                let guid = match self
-                    .entries(SchemaKey::Guid(guid))
-                    .all(|it| *it.source == source || it.fingerprint == fingerprint && fingerprint.is_some())
-                {
-                    true => guid,
-                    // One text can be a schema in two formats, and MD5 has collisions.
-                    false => uuid::Uuid::new_v4(),
+                let guid = match new.guid {
+                    Some(guid) if is_import => guid,
+                    _ => guid_of(&source, [&metadata, &rule_set]),
                 };
+                let is_guid_usable = self.entries(SchemaKey::Guid(guid)).all(|entry| {
+                    *entry.source == source || entry.fingerprint == fingerprint && fingerprint.is_some()
+                });
+                // One text can be a schema in two formats, and MD5 has collisions.
+                let guid = if is_guid_usable { guid } else { uuid::Uuid::new_v4() };
                 let (id, Source { format, text, references }) =
                     (new.id.map_or_else(|| self.next_id(0), Ok)?, source);
                 let subject = subject.to_owned();
@@ -331,14 +329,13 @@ impl Image {
             return Err(invalid(candidate.source.format, &format!("{deleted} is deleted")));
         }
         if let Some(latest) = self.versions(subject, false).next_back() {
-            candidate.metadata = candidate
-                .metadata
-                .take()
-                .or_else(|| latest.entry.metadata.clone().filter(|_| !candidate.is_given[0]));
-            candidate.rule_set = candidate
-                .rule_set
-                .take()
-                .or_else(|| latest.entry.rule_set.clone().filter(|_| !candidate.is_given[1]));
+            let [is_metadata_given, is_rule_set_given] = candidate.is_given;
+            if candidate.metadata.is_none() && !is_metadata_given {
+                candidate.metadata = latest.entry.metadata.clone();
+            }
+            if candidate.rule_set.is_none() && !is_rule_set_given {
+                candidate.rule_set = latest.entry.rule_set.clone();
+            }
         }
         let problems = self.problems(subject, candidate, None);
         if !problems.is_empty() {

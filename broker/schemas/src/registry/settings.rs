@@ -54,7 +54,9 @@ impl Config {
     }
 
     pub(super) fn of_level(level: Level) -> Self {
-        Self(Map::from_iter([(LEVEL.to_owned(), level.name.into())]))
+        let mut fields = Map::new();
+        fields.insert(LEVEL.to_owned(), level.name.into());
+        Self(fields)
     }
 
     /// These settings, with `base` for those that are not set.

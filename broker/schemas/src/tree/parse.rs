@@ -95,7 +95,9 @@ impl<'a> Counted<'a> {
     pub(crate) fn parse(self) -> Result<Value, String> {
         let mut parser =
             Parser { text: self.text, at: 0, lengths: self.lengths.into_iter(), has_failed: false };
-        if let Some(value) = parser.value().filter(|_| parser.peek().is_none()) {
+        if let Some(value) = parser.value()
+            && parser.peek().is_none()
+        {
             return Ok(value);
         }
         let place = place(self.text.as_bytes(), parser.at);
@@ -172,9 +174,10 @@ impl Parser<'_> {
     fn string(&mut self) -> Option<Arc<str>> {
         let (end, is_plain) = end_of_string(self.text.as_bytes(), self.at + 1);
         let quoted = self.text.get(self.at..=end)?;
-        let string = match is_plain {
-            true => quoted[1..quoted.len() - 1].into(),
-            false => serde_json::from_str::<String>(quoted).ok()?.into(),
+        let string = if is_plain {
+            quoted[1..quoted.len() - 1].into()
+        } else {
+            serde_json::from_str::<String>(quoted).ok()?.into()
         };
         self.at = end + 1;
         Some(string)

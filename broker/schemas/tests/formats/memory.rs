@@ -51,7 +51,9 @@ fn schema_text(index: usize, value: &str, count: usize) -> String {
 
 fn change(image: &mut Image, change: &Change) -> Result<(), Code> {
     let decision = image.decide(change).map_err(|it| it.code)?;
-    decision.records.iter().for_each(|it| image.apply(Some(&it.key), it.value.as_deref()));
+    for record in &decision.records {
+        image.apply(Some(&record.key), record.value.as_deref());
+    }
     Ok(())
 }
 
@@ -92,7 +94,9 @@ proptest! {
         for kind in 0..5 {
             let mut image = Image::default();
             change(&mut image, &Change::Configure { subject: None, config: Some(r#"{"compatibilityLevel":"NONE"}"#.into()) }).unwrap();
-            (0..10).for_each(|at| change(&mut image, &registration(&format!("r{at}"), "{}".into())).unwrap());
+            for at in 0..10 {
+                change(&mut image, &registration(&format!("r{at}"), "{}".into())).unwrap();
+            }
             let before = image.memory();
             let used = measure(|| for at in 0..40 {
                 let subject = format!("{at:0name$}");

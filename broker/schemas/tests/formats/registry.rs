@@ -35,7 +35,9 @@ impl Registry {
 
     fn change(&mut self, change: Change) -> Result<Outcome, Code> {
         let decision = self.image.decide(&change).map_err(|it| it.code)?;
-        decision.records.into_iter().for_each(|it| self.append(it));
+        for record in decision.records {
+            self.append(record);
+        }
         Ok(decision.outcome)
     }
 
@@ -68,7 +70,9 @@ impl Registry {
         let (mut seen, mut fresh) = (BTreeSet::new(), Self::default());
         let kept =
             Vec::from_iter(self.log.iter().rev().filter(|it| seen.insert(&it.key) && it.value.is_some()));
-        kept.into_iter().rev().for_each(|it| fresh.append(it.clone()));
+        for record in kept.into_iter().rev() {
+            fresh.append(record.clone());
+        }
         fresh
     }
 

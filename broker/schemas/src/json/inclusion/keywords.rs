@@ -1,6 +1,6 @@
 //! Compares the keywords for scalars, arrays and objects.
 
-use std::{cmp::Ordering, collections::BTreeSet};
+use std::cmp::Ordering;
 
 use super::{Inclusion, Problems, WIDEN, writer::Writer};
 use crate::{
@@ -53,14 +53,15 @@ impl<'a> Inclusion<'a> {
             ("maxProperties", OBJECT, properties.1 <= is.property_count.1),
         ];
         let narrowed = keywords.into_iter().filter(|(_, types, holds)| writer.types & types != 0 && !holds);
-        let mut problems = Vec::from_iter(narrowed.map(|(keyword, ..)| {
+        let problem_of = |keyword| {
             Problem::new(
                 path,
                 "CONSTRAINT_NARROWED",
                 format!("the reader's '{keyword}' is new or stricter"),
                 WIDEN,
             )
-        }));
+        };
+        let mut problems: Vec<_> = narrowed.map(|(keyword, ..)| problem_of(keyword)).collect();
         if extra != 0 {
             let reason = format!(
                 "the reader takes {}, but the writer may have {}",
@@ -81,7 +82,7 @@ impl<'a> Inclusion<'a> {
         let listed = self.nodes(writer).chain([reader]).map(|it| it.prefix_items.len()).max().unwrap_or(0);
         let most = self.count_of(writer, |it| it.item_count).1;
         for at in (0..=listed).take_while(|at| (*at as u64) < most) {
-            let theirs = Vec::from_iter(self.nodes(writer).filter_map(|it| item(it, at)));
+            let theirs: Vec<_> = self.nodes(writer).filter_map(|node| item(node, at)).collect();
             if problems.len() >= MAX_PROBLEMS || !self.steps.take(1 + writer.all.len()) {
                 break;
             }
@@ -113,7 +114,7 @@ impl<'a> Inclusion<'a> {
         }
         let mut problems = self.requirements(writer, reader, path);
         let declared = self.nodes(writer).chain([reader]).flat_map(|it| it.properties.keys());
-        for name in BTreeSet::from_iter(declared.take_while(|_| self.steps.take(1))) {
+        for name in self.collect_names(declared) {
             if problems.len() >= MAX_PROBLEMS {
                 return problems;
             }
@@ -137,7 +138,7 @@ impl<'a> Inclusion<'a> {
     fn property(&mut self, writer: &Writer, reader: &'a Node, name: &str, path: &str) -> Problems {
         let theirs = self.property_of(writer, name);
         let ours = reader.schemas_of(name, &mut self.steps);
-        let problems = Vec::from_iter(ours.flat_map(|ours| self.nested(theirs.clone(), ours, path)));
+        let problems: Vec<_> = ours.flat_map(|ours| self.nested(theirs.clone(), ours, path)).collect();
         let is_declared = self.nodes(writer).any(|it| it.properties.contains_key(name));
         let is_open = || {
             theirs.iter().all(|it| {
@@ -190,7 +191,7 @@ impl<'a> Inclusion<'a> {
                     node.pattern_properties.iter().filter(|it| !is_taken(&it.0)).map(|it| Some(it.1));
                 patterns
                     .chain([node.additional_properties])
-                    .all(|theirs| self.nested(Vec::from_iter(theirs), ours, "").is_empty())
+                    .all(|theirs| self.nested(theirs.into_iter().collect(), ours, "").is_empty())
             })
     }
 
@@ -202,12 +203,12 @@ impl<'a> Inclusion<'a> {
                 std::iter::successors(reader.properties.get(name).copied(), |it| self.readers[*it].alias_of);
             aliases.any(|it| self.readers[it].has_default)
         };
-        let mut added =
-            Vec::from_iter(reader.is.required.iter().filter(|it| !required.contains(it) && !has_default(it)));
+        let mut added: Vec<_> =
+            reader.is.required.iter().filter(|name| !required.contains(name) && !has_default(name)).collect();
         for (name, needs) in &reader.is.dependent_required {
             if !self.lacks(writer, name) {
                 let theirs = self.nodes(writer).filter_map(|it| it.is.dependent_required.get(name)).flatten();
-                let theirs = BTreeSet::from_iter(theirs.take_while(|_| self.steps.take(1)));
+                let theirs = self.collect_names(theirs);
                 added.extend(
                     needs
                         .iter()
@@ -215,7 +216,7 @@ impl<'a> Inclusion<'a> {
                 );
             }
         }
-        let mut problems = Vec::from_iter(added.into_iter().take(MAX_PROBLEMS).map(|name| {
+        let problems = added.into_iter().take(MAX_PROBLEMS).map(|name| {
             let reason = "the reader requires this property, and the writer may leave it out";
             Problem::new(
                 &below(path, name),
@@ -223,12 +224,12 @@ impl<'a> Inclusion<'a> {
                 reason,
                 "make it optional in the reader, or give it a default",
             )
-        }));
+        });
+        let mut problems: Vec<_> = problems.collect();
         for (name, ours) in &reader.dependent_schemas {
             if problems.len() < MAX_PROBLEMS && !self.lacks(writer, name) {
-                let theirs = Vec::from_iter(
-                    self.nodes(writer).filter_map(|it| it.dependent_schemas.get(name).copied()),
-                );
+                let theirs: Vec<_> =
+                    self.nodes(writer).filter_map(|node| node.dependent_schemas.get(name).copied()).collect();
                 let mut narrower = self.narrowed(writer, &theirs);
                 narrower.types &= OBJECT;
                 problems.extend(self.includes(&narrower, *ours, path));

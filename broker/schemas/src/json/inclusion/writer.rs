@@ -41,8 +41,10 @@ impl<'a> Inclusion<'a> {
     pub(super) fn narrowed(&mut self, writer: &Writer, ids: &[Id]) -> Writer {
         self.steps.take(writer.all.len() + writer.excluded.len());
         let (mut writer, mut open) = (writer.clone(), ids.to_vec());
-        let mut seen = HashSet::<Id>::from_iter(writer.all.iter().copied());
-        while let Some(id) = open.pop().filter(|_| self.steps.take(1)) {
+        let mut seen: HashSet<Id> = writer.all.iter().copied().collect();
+        while let Some(id) = open.pop()
+            && self.steps.take(1)
+        {
             if seen.insert(id) {
                 let node = &self.writers[id];
                 writer.all.push(id);
@@ -55,7 +57,8 @@ impl<'a> Inclusion<'a> {
     }
 
     pub(super) fn nodes(&self, writer: &Writer) -> std::vec::IntoIter<&'a Node> {
-        Vec::from_iter(writer.all.iter().map(|id| &self.writers[*id])).into_iter()
+        let nodes: Vec<_> = writer.all.iter().map(|id| &self.writers[*id]).collect();
+        nodes.into_iter()
     }
 
     pub(super) fn property_of(&mut self, writer: &Writer, name: &str) -> Vec<Id> {
@@ -64,7 +67,22 @@ impl<'a> Inclusion<'a> {
     }
 
     pub(super) fn required_of(&mut self, writer: &Writer) -> BTreeSet<&'a String> {
-        self.nodes(writer).flat_map(|it| &it.is.required).take_while(|_| self.steps.take(1)).collect()
+        self.collect_names(self.nodes(writer).flat_map(|node| &node.is.required))
+    }
+
+    /// Takes a step for each name, and leaves out the rest once the steps are used up.
+    pub(super) fn collect_names<'n>(
+        &mut self,
+        names: impl Iterator<Item = &'n String>,
+    ) -> BTreeSet<&'n String> {
+        let mut collected = Vec::new();
+        for name in names {
+            if !self.steps.take(1) {
+                break;
+            }
+            collected.push(name);
+        }
+        collected.into_iter().collect()
     }
 
     /// Whether the writer never has this property.
@@ -76,9 +94,9 @@ impl<'a> Inclusion<'a> {
     /// All values, if they can be listed.
     pub(super) fn values_of(&mut self, writer: &Writer) -> Option<Vec<Value>> {
         let few = [Value::Null, Value::Bool(true), Value::Bool(false)];
-        let listed = match self.nodes(writer).find_map(|it| it.is.values.as_ref()) {
-            Some(values) => Vec::from_iter(values.values()),
-            None if writer.types & !(NULL | BOOLEAN) == 0 => Vec::from_iter(&few),
+        let listed: Vec<_> = match self.nodes(writer).find_map(|node| node.is.values.as_ref()) {
+            Some(values) => values.values().collect(),
+            None if writer.types & !(NULL | BOOLEAN) == 0 => few.iter().collect(),
             None => return None,
         };
         self.steps.take(listed.len());
@@ -132,7 +150,7 @@ impl<'a> Inclusion<'a> {
             .map(|it| it & writer.types)
             .into_iter()
             .filter(|it| *it != 0);
-        let cases = Vec::from_iter(kinds.map(|types| Writer { types, ..writer.clone() }));
+        let cases: Vec<_> = kinds.map(|types| Writer { types, ..writer.clone() }).collect();
         (cases.len() > 1 && !(reader.any_of.is_empty() && reader.one_of.is_empty())).then_some(cases)
     }
 

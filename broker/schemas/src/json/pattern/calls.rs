@@ -29,12 +29,17 @@ struct Expansion<'a> {
 impl<'a> Expansion<'a> {
     fn find_groups(&mut self, part: &'a Expr) {
         self.groups.extend(is_group(part).then_some(part));
-        part.children_iter().for_each(|it| self.find_groups(it));
+        for child in part.children_iter() {
+            self.find_groups(child);
+        }
     }
 
     fn visit(&mut self, part: &mut Expr, depth: usize) {
         let Expr::SubroutineCall(number) = *part else {
-            return part.children_iter_mut().for_each(|it| self.visit(it, depth + 1));
+            for child in part.children_iter_mut() {
+                self.visit(child, depth + 1);
+            }
+            return;
         };
         let Some(&group) = self.groups.get(number) else { return };
         if self.open.iter().filter(|it| **it == number).count() == RECURSIONS {

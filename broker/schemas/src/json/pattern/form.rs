@@ -70,11 +70,13 @@ impl Form {
         let classes = text.matches("\\p").count() + text.matches("\\P").count();
         let (tree, called_parts) = calls::expand(&tree);
         let program_bytes = 512 * (text.len() + called_parts) + UNICODE_CLASS_BYTES * classes;
-        let other_bytes = match backtracks {
-            true => captures * ONE_PASS_BYTES + KEPT_STACK_BYTES + program_bytes,
-            false => captures.min(1) * ONE_PASS_BYTES,
+        let other_bytes = if backtracks {
+            captures * ONE_PASS_BYTES + KEPT_STACK_BYTES + program_bytes
+        } else {
+            captures.min(1) * ONE_PASS_BYTES
         };
-        let lengths = (0..u32::BITS).filter(|_| backtracks).map(|power| 1_usize << power);
+        let length_count = if backtracks { u32::BITS } else { 0 };
+        let lengths = (0..length_count).map(|power| 1_usize << power);
         Ok(Self {
             // Each part of a backtracking pattern is an automaton of its own.
             parts: 1 + if is_costly { text.matches(['(', '|']).count() } else { groups },

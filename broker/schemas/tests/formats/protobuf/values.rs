@@ -112,7 +112,7 @@ proptest! {
                 prop_assert_eq!(&decode(schema, &encoded).unwrap(), &json);
                 // The library rejects or changes a few values.
                 let theirs = DynamicMessage::deserialize(kind.clone(), &mut serde_json::Deserializer::from_str(&json));
-                if let Some(theirs) = theirs.ok().filter(|_| !["-0.0", "7.038531e-26"].iter().any(|odd| it.contains(odd))) {
+                if let Ok(theirs) = theirs && !["-0.0", "7.038531e-26"].iter().any(|odd| it.contains(odd)) {
                     prop_assert_eq!(&decode(schema, &[framed(&[0]), theirs.encode_to_vec()].concat()).unwrap(), &json);
                 }
             }
