@@ -46,12 +46,12 @@ impl User {
         if self.broker.stopping.is_set() {
             return Err(Code::Unavailable.because("the broker is stopping"));
         }
-        match self.broker.has_deleted(&self.context)
-            || self.expires_ms.is_some_and(|it| self.broker.clock.now_ms() >= it)
+        if self.broker.has_deleted(&self.context)
+            || self.expires_ms.is_some_and(|expires_ms| self.broker.clock.now_ms() >= expires_ms)
         {
-            true => Err(Code::Unauthenticated.because("the token has expired, or the user was deleted")),
-            false => Ok(()),
+            return Err(Code::Unauthenticated.because("the token has expired, or the user was deleted"));
         }
+        Ok(())
     }
 }
 

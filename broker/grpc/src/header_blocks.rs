@@ -89,7 +89,9 @@ mod tests {
     /// The blocks that are charged after `frames` have arrived in pieces of `size`.
     fn charged(frames: &[u8], size: usize) -> usize {
         let mut blocks = HeaderBlocks::new(Budget::new(1 << 30).charge(0));
-        [&[0; PREFACE_BYTES], frames].concat().chunks(size).for_each(|it| blocks.charge(it).unwrap());
+        for chunk in [&[0; PREFACE_BYTES], frames].concat().chunks(size) {
+            blocks.charge(chunk).unwrap();
+        }
         blocks.memory.bytes() / BLOCK_BYTES
     }
 

@@ -34,11 +34,12 @@ pub(crate) async fn report(user: &User, inbox: Inbox, outbox: &Outbox, watches: 
     loop {
         // Checked before the status is read, so that a call that ends because the broker stops has reported that.
         let may_continue = user.check();
-        let status = match SERVICES.contains(&&*service) {
-            true if !user.broker.stopping.is_set() => SERVING,
-            true => NOT_SERVING,
-            false if watches => SERVICE_UNKNOWN,
-            false => return Err(Code::NotFound.because(format!("there is no service '{service:.200}'"))),
+        let status = if SERVICES.contains(&&*service) {
+            if user.broker.stopping.is_set() { NOT_SERVING } else { SERVING }
+        } else if watches {
+            SERVICE_UNKNOWN
+        } else {
+            return Err(Code::NotFound.because(format!("there is no service '{service:.200}'")));
         };
         if reported.replace(status) != Some(status) {
             outbox.send(Response { status }).await?;

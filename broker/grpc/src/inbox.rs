@@ -137,10 +137,11 @@ impl Inbox {
     /// Like `first`, but fails if the client sends more. The message stays encoded while the client keeps that open.
     pub(crate) async fn last<M: Message + Default>(&mut self) -> Result<(M, Bytes, [Share; 2]), Status> {
         let encoded = self.read().await?;
-        match timeout(MESSAGE_TIMEOUT, self.has_more()).await.map_err(|_| too_slow())?? {
-            true => Err(Code::InvalidArgument.because("the method takes one request")),
-            false => self.decode(encoded).await,
+        let has_more = timeout(MESSAGE_TIMEOUT, self.has_more()).await.map_err(|_| too_slow())??;
+        if has_more {
+            return Err(Code::InvalidArgument.because("the method takes one request"));
         }
+        self.decode(encoded).await
     }
 
     pub(crate) async fn only<M: Message + Default>(&mut self) -> Result<(M, [Share; 2]), Status> {
@@ -179,11 +180,11 @@ fn working_memory(message: &[u8]) -> Result<usize, Status> {
             headers += usize::from(tag == HEADERS);
         });
     });
-    match items <= MAX_ITEMS && nested <= MAX_NESTED + 2 * items {
-        true => Ok(2 * message.len() + ITEM_BYTES * items + HEADER_BYTES * headers),
-        false => Err(Code::ResourceExhausted
-            .because("the message has more than 250,000 items or a million headers: split it")),
+    if items > MAX_ITEMS || nested > MAX_NESTED + 2 * items {
+        return Err(Code::ResourceExhausted
+            .because("the message has more than 250,000 items or a million headers: split it"));
     }
+    Ok(2 * message.len() + ITEM_BYTES * items + HEADER_BYTES * headers)
 }
 
 /// Reads any bytes as requests. The estimate of their memory must cover the lists that they decode to.

@@ -140,7 +140,8 @@ pub(crate) async fn apply(
         let result = queues::acknowledge(caller, queue, receipts, settlement);
         let result = match ack_type {
             AckType::Renew => timeout(RENEW_TIMEOUT, result).await.unwrap_or_else(|_| {
-                let (failed, error) = (Vec::from_iter(0..texts.len()), ErrorCode::RequestTimedOut.into());
+                let failed = (0..texts.len()).collect();
+                let error = ErrorCode::RequestTimedOut.into();
                 Err(AckFailure { failed, cancelled: Vec::new(), error })
             }),
             _ => result.await,
@@ -155,8 +156,6 @@ pub(crate) async fn apply(
         };
         failed.into_iter().map(failure).map(|it| (error.error, it)).collect()
     };
-    Ok(stream::iter(Vec::from_iter(groups.into_iter().map(settle)))
-        .buffer_unordered(CONCURRENT_SETTLEMENTS)
-        .concat()
-        .await)
+    let settlements: Vec<_> = groups.into_iter().map(settle).collect();
+    Ok(stream::iter(settlements).buffer_unordered(CONCURRENT_SETTLEMENTS).concat().await)
 }

@@ -73,10 +73,8 @@ impl From<ServiceError> for Status {
 
 impl Status {
     pub(crate) fn trailers(&self) -> HeaderMap {
-        let mut trailers = HeaderMap::from_iter([(
-            http::HeaderName::from_static("grpc-status"),
-            HeaderValue::from(self.code as u16),
-        )]);
+        let mut trailers = HeaderMap::new();
+        trailers.insert(http::HeaderName::from_static("grpc-status"), HeaderValue::from(self.code as u16));
         let message = utf8_percent_encode(
             self.message[..self.message.floor_char_boundary(MESSAGE_BYTES)].trim(),
             ESCAPED,

@@ -65,10 +65,8 @@ async fn append_all(
     authorize_append(user, &topic).map_err(|it| it.of(format_args!("topic '{topic:.250}'")))?;
     let producer =
         (!key.is_empty()).then(|| single_use_producer_id(user, key.as_bytes(), [bytes], Some("grpc")));
-    let (topic, records) = (
-        find(user, &topic, !records.is_empty()).await?,
-        Vec::from_iter(records.into_iter().map(ProducedRecord::from)),
-    );
+    let topic = find(user, &topic, !records.is_empty()).await?;
+    let records: Vec<_> = records.into_iter().map(ProducedRecord::from).collect();
     let appended = append(user, within_quota, &topic, &records, producer).await?;
     let mut response = ProduceResponse::default();
     for (at, (partition, offset)) in appended.results.into_iter().enumerate() {
@@ -106,10 +104,10 @@ pub(crate) async fn read(user: &User, mut inbox: Inbox, outbox: &Outbox) -> Resu
         let before = cursor.positions.clone();
         let records = cursor.next(user, left.min(RESPONSE_RECORDS as u64) as usize, wait).await?;
         if cursor.positions == before {
-            match follow {
-                true => continue,
-                false => return user.check(),
+            if follow {
+                continue;
             }
+            return user.check();
         }
         left -= records.len() as u64;
         let mut notes = take(&mut cursor.notes).into_iter();

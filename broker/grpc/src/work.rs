@@ -153,7 +153,7 @@ impl Worker<'_> {
         for renewal in verdicts.iter_mut().filter(|it| it.action() == Action::Renew) {
             renewal.duration_ms = renewal.duration_ms.max(Some(LOCK_MS));
         }
-        let receipts = Vec::from_iter(verdicts.iter().map(|it| it.receipt.clone()));
+        let receipts: Vec<_> = verdicts.iter().map(|verdict| verdict.receipt.clone()).collect();
         let (mut renewing, mut ending) = (HashSet::new(), HashSet::new());
         for (receipt, verdict) in receipts.iter().zip(&verdicts) {
             if verdict.action() == Action::Renew { &mut renewing } else { &mut ending }.insert(&**receipt);
@@ -162,22 +162,24 @@ impl Worker<'_> {
         if receipts.is_empty() {
             return Ok(());
         }
-        let is_replaced = |it: &&Verdict| it.action() == Action::Renew && ending.contains(&*it.receipt);
-        let replaced = Vec::from_iter(verdicts.iter().filter(is_replaced).cloned());
+        let is_replaced =
+            |verdict: &&Verdict| verdict.action() == Action::Renew && ending.contains(&*verdict.receipt);
+        let replaced = verdicts.iter().filter(is_replaced).cloned().collect();
         // These records are no longer held, so their verdicts must be applied even if the stream ends now.
         let (caller, queue) = (Caller::clone(self.user), self.queue.clone());
         let applied = tokio::spawn(async move { (apply(&caller, &queue, verdicts).await, memory) }).await;
         let (failures, _memory) = applied.map_err(|_| ServiceError::from(ErrorCode::UnknownServerError))?;
         let mut failures = failures?;
         let mut renewed = self.apply_replaced(replaced, &mut failures).await?;
-        let failed = HashMap::<&str, ErrorCode>::from_iter(failures.iter().map(|it| (&*it.1.receipt, it.0)));
+        let failed: HashMap<&str, ErrorCode> =
+            failures.iter().map(|(code, failure)| (&*failure.receipt, *code)).collect();
         // The worker still holds a record whose verdict has failed, unless the lock is lost.
-        let is_unsettled = |it: &str| failed.get(it).is_some_and(|it| *it != ErrorCode::InvalidRecordState);
-        was_held
-            .into_iter()
-            .filter(|it| is_unsettled(it))
-            .filter_map(lock_of)
-            .for_each(|it| _ = self.locks.hold(it));
+        for receipt in was_held {
+            let is_unsettled = failed.get(receipt).is_some_and(|code| *code != ErrorCode::InvalidRecordState);
+            if is_unsettled && let Some(record_lock) = lock_of(receipt) {
+                self.locks.hold(record_lock);
+            }
+        }
         let succeeded = renewing.difference(&ending).filter(|it| !failed.contains_key(*it));
         renewed.extend(succeeded.map(|it| (*it).to_owned()));
         self.resume(renewed).await;
@@ -191,9 +193,14 @@ impl Worker<'_> {
     fn add_credit_and_stop_renewing<'a>(&self, credit: u32, ending: &HashSet<&'a str>) -> Vec<&'a str> {
         let mut state = lock(&self.state);
         state.credit = state.credit.saturating_add(credit as usize);
-        let was_held = Vec::from_iter(
-            ending.iter().copied().filter(|it| lock_of(it).is_some_and(|it| self.locks.forget(&it))),
-        );
+        let mut was_held = Vec::new();
+        for &receipt in ending {
+            if let Some(record_lock) = lock_of(receipt)
+                && self.locks.forget(&record_lock)
+            {
+                was_held.push(receipt);
+            }
+        }
         if credit > 0 || !was_held.is_empty() {
             self.may_deliver.notify_one();
         }
@@ -207,13 +214,13 @@ impl Worker<'_> {
         mut renewals: Vec<Verdict>,
         failures: &mut Vec<(ErrorCode, Failure)>,
     ) -> Result<HashSet<String>, Status> {
-        let unsettled = failures.iter().filter(|it| it.0 != ErrorCode::InvalidRecordState);
-        let unsettled = HashSet::<&str>::from_iter(unsettled.map(|it| &*it.1.receipt));
-        renewals.retain(|it| unsettled.contains(&*it.receipt));
-        let mut renewed = HashSet::from_iter(renewals.iter().map(|it| it.receipt.clone()));
+        let unsettled = failures.iter().filter(|(code, _)| *code != ErrorCode::InvalidRecordState);
+        let unsettled: HashSet<&str> = unsettled.map(|(_, failure)| &*failure.receipt).collect();
+        renewals.retain(|renewal| unsettled.contains(&*renewal.receipt));
+        let mut renewed: HashSet<_> = renewals.iter().map(|renewal| renewal.receipt.clone()).collect();
         let rejected = apply(self.user, &self.queue, renewals).await?;
-        let lapsed =
-            HashSet::<String>::from_iter(rejected.iter().filter_map(|it| renewed.take(&it.1.receipt)));
+        let lapsed: HashSet<String> =
+            rejected.iter().filter_map(|(_, failure)| renewed.take(&failure.receipt)).collect();
         failures.retain(|it| !lapsed.contains(&it.1.receipt));
         failures.extend(rejected);
         Ok(renewed)
@@ -275,7 +282,9 @@ impl Worker<'_> {
                     let mut state = lock(&self.state);
                     state.credit -= deliveries.len().min(state.credit);
                     state.unsent.extend(deliveries.iter().filter_map(|it| lock_of(&it.receipt)));
-                    state.unsent.iter().for_each(|it| _ = self.locks.hold(it.clone()));
+                    for record_lock in &state.unsent {
+                        self.locks.hold(record_lock.clone());
+                    }
                 }
                 self.outbox.send(WorkResponse { deliveries, ..WorkResponse::default() }).await?;
                 lock(&self.state).unsent.clear();
@@ -299,7 +308,9 @@ impl Worker<'_> {
             }
             let mut state = lock(&self.state);
             failures.retain(|it| !it.error.error.is_retriable() && self.locks.forget(&it.lock));
-            failures.iter().for_each(|it| _ = state.resumed.remove(&it.lock));
+            for failure in &failures {
+                state.resumed.remove(&failure.lock);
+            }
             if !failures.is_empty() {
                 self.may_deliver.notify_one();
                 let failures = failures.into_iter().map(|Unrenewed { lock, error, is_cancelled }| Failure {
@@ -332,11 +343,15 @@ impl Drop for Worker<'_> {
     /// Each release counts as a delivery attempt, because the record may be what ended the worker.
     fn drop(&mut self) {
         let unsent = std::mem::take(&mut lock(&self.state).unsent);
-        unsent.iter().for_each(|it| _ = self.locks.forget(it));
+        for record_lock in &unsent {
+            self.locks.forget(record_lock);
+        }
         let held = self.locks.forget_all();
         give_back(self.user, &self.queue, receipts_of(&unsent).into_iter());
         let (caller, queue) = (Caller::clone(self.user), std::mem::take(&mut self.queue));
-        if let Some(runtime) = tokio::runtime::Handle::try_current().ok().filter(|_| !held.is_empty()) {
+        if let Ok(runtime) = tokio::runtime::Handle::try_current()
+            && !held.is_empty()
+        {
             runtime.spawn(release_unless_resumed(
                 caller,
                 queue,
