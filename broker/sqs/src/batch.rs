@@ -69,9 +69,8 @@ pub(crate) fn split<T>(entries: impl Iterator<Item = Result<T>>) -> (Vec<Result<
 
 /// SDKs retry only a request that fails as a whole, so a fault of the cluster that affects every entry does that.
 pub(crate) fn response(ids: Vec<String>, results: Vec<Result<Value>>) -> Result<Value> {
-    if let Some(Err(first)) = results
-        .first()
-        .filter(|_| results.iter().all(|it| it.as_ref().is_err_and(|it| !it.kind.is_senders_fault())))
+    if let Some(Err(first)) = results.first()
+        && results.iter().all(|result| result.as_ref().is_err_and(|error| !error.kind.is_senders_fault()))
     {
         return Err(first.clone());
     }

@@ -118,9 +118,12 @@ pub(crate) fn md5_of_attributes(attributes: &Attributes) -> String {
 }
 
 pub(crate) fn to_json(attributes: Attributes) -> Value {
-    let value = |it: Attribute| match it.is_binary() {
-        true => json!({"DataType": it.data_type, "BinaryValue": encode_base64(&it.value)}),
-        false => json!({"DataType": it.data_type, "StringValue": String::from_utf8_lossy(&it.value)}),
+    let value = |attribute: Attribute| {
+        if attribute.is_binary() {
+            json!({"DataType": attribute.data_type, "BinaryValue": encode_base64(&attribute.value)})
+        } else {
+            json!({"DataType": attribute.data_type, "StringValue": String::from_utf8_lossy(&attribute.value)})
+        }
     };
     attributes.into_iter().map(|(name, it)| (name, value(it))).collect()
 }

@@ -43,10 +43,12 @@ pub(crate) async fn create(request: &Request) -> Result<Value> {
         Attributes { fifo: name.ends_with(".fifo").then(Fifo::default), ..Attributes::default() };
     let stem = if is_fifo { name.strip_suffix(".fifo") } else { Some(&*name) };
     if name.len() > 80 || !stem.is_some_and(is_name) {
-        return Err(Kind::InvalidParameterValue.because(match is_fifo || attributes.fifo.is_some() {
-            true => "A FIFO queue needs the attribute FifoQueue, and a name of up to 80 alphanumeric characters, hyphens or underscores that ends with .fifo",
-            false => "Can only include alphanumeric characters, hyphens, or underscores. 1 to 80 in length",
-        }));
+        let reason = if is_fifo || attributes.fifo.is_some() {
+            "A FIFO queue needs the attribute FifoQueue, and a name of up to 80 alphanumeric characters, hyphens or underscores that ends with .fifo"
+        } else {
+            "Can only include alphanumeric characters, hyphens, or underscores. 1 to 80 in length"
+        };
+        return Err(Kind::InvalidParameterValue.because(reason));
     }
     attributes::apply(&mut attributes, &given).and_then(|()| check_tags(&tags))?;
     let queue = sqs::create(request, &name, attributes, tags).await?;
@@ -95,8 +97,10 @@ fn page(request: &Request, field: &str, parameters: &Parameters, mut names: Vec<
     );
     names.retain(|name| name.starts_with(prefix) && **name > *after);
     let listed = &names[..names.len().min(limit.unwrap_or(MAX_LISTED) as usize)];
-    let mut response = json!({field: Vec::from_iter(listed.iter().map(|name| request.url(name)))});
-    if let Some(last) = listed.last().filter(|_| limit.is_some() && listed.len() < names.len()) {
+    let urls: Vec<_> = listed.iter().map(|name| request.url(name)).collect();
+    let mut response = json!({field: urls});
+    let has_next_page = limit.is_some() && listed.len() < names.len();
+    if has_next_page && let Some(last) = listed.last() {
         response["NextToken"] = (**last).into();
     }
     Ok(response)
@@ -136,7 +140,7 @@ pub(crate) async fn get_attributes(request: &Request) -> Result<Value> {
 pub(crate) async fn set_attributes(request: &Request) -> Result<Value> {
     let Parameters { queue_url, attributes: given, .. } = request.parse()?;
     let given = given.ok_or_else(|| missing("Attributes"))?;
-    let names = Vec::from_iter(given.keys().map(String::as_str));
+    let names: Vec<_> = given.keys().map(String::as_str).collect();
     sqs::alter(request, queue_name(&queue_url)?, &names, |it| {
         attributes::apply(&mut it.attributes, &given).map_err(Error::from)
     })
@@ -162,7 +166,9 @@ pub(crate) async fn untag(request: &Request) -> Result<Value> {
     let Parameters { queue_url, tag_keys, .. } = request.parse()?;
     let remove = |definition: &mut sqs::Definition| -> Result<()> {
         let keys = tag_keys.as_ref().filter(|it| !it.is_empty()).ok_or_else(|| missing("TagKeys"))?;
-        keys.iter().for_each(|key| _ = definition.tags.remove(key));
+        for key in keys {
+            definition.tags.remove(key);
+        }
         Ok(())
     };
     sqs::alter(request, queue_name(&queue_url)?, &[], remove).await.map(|()| json!({}))

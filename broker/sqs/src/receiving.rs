@@ -132,12 +132,16 @@ fn to_json(
         ("MessageGroupId", group),
         (
             "MessageDeduplicationId",
-            deduplication_id.filter(|_| is_fifo).and_then(|it| it.rsplit(' ').next().map(str::to_owned)),
+            match deduplication_id {
+                Some(id) if is_fifo => id.rsplit(' ').next().map(str::to_owned),
+                _ => None,
+            },
         ),
         ("SequenceNumber", is_fifo.then(|| sequence_number(offset))),
     ];
     let system = system.into_iter().filter(|(name, _)| wanted.wants_system(name));
-    let system = Map::from_iter(system.filter_map(|(name, value)| Some((name.to_owned(), value?.into()))));
+    let system: Map<_, _> =
+        system.filter_map(|(name, value)| Some((name.to_owned(), value?.into()))).collect();
     attributes.retain(|name, _| wanted.wants(name));
     let body = String::from_utf8(body.into()).unwrap_or_else(|bytes| {
         attributes.insert(

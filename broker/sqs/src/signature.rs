@@ -51,11 +51,11 @@ pub(crate) fn time_ms(text: &str) -> Option<i64> {
 }
 
 pub(crate) fn canonical_query(query: &str) -> String {
-    let encoded = |text| percent_encode(&Vec::from_iter(percent_decode_str(text)), RESERVED).to_string();
+    let encoded = |text| percent_encode(&percent_decode_str(text).collect::<Vec<_>>(), RESERVED).to_string();
     let pairs = query.split('&').filter(|it| !it.is_empty()).map(|it| it.split_once('=').unwrap_or((it, "")));
-    let mut pairs = Vec::from_iter(pairs.map(|(name, value)| (encoded(name), encoded(value))));
+    let mut pairs: Vec<_> = pairs.map(|(name, value)| (encoded(name), encoded(value))).collect();
     pairs.sort_unstable();
-    Vec::from_iter(pairs.into_iter().map(|(name, value)| format!("{name}={value}"))).join("&")
+    pairs.into_iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join("&")
 }
 
 impl<'a> Authorization<'a> {
@@ -63,7 +63,8 @@ impl<'a> Authorization<'a> {
         let fields = text.strip_prefix(ALGORITHM)?;
         let field = |name: &str| fields.split(',').find_map(|it| it.trim().strip_prefix(name));
         let (key, scope) = field("Credential=")?.split_once('/')?;
-        let [_, region, _, "aws4_request"] = Vec::from_iter(scope.splitn(4, '/'))[..] else { return None };
+        let scope_parts: Vec<_> = scope.splitn(4, '/').collect();
+        let [_, region, _, "aws4_request"] = scope_parts[..] else { return None };
         let digits = field("Signature=").filter(|it| it.len() == 64)?;
         let signature = (0..32).map(|at| u8::from_str_radix(digits.get(2 * at..2 * at + 2)?, 16).ok());
         Some(Self {
@@ -77,7 +78,8 @@ impl<'a> Authorization<'a> {
 
     /// Checks what does not depend on the body or the secret.
     pub(crate) fn check(&self, head: &Parts, now_ms: i64) -> Result<()> {
-        let (time, names) = (header(head, "x-amz-date"), Vec::from_iter(self.headers.split(';')));
+        let time = header(head, "x-amz-date");
+        let names: Vec<_> = self.headers.split(';').collect();
         let incomplete = |reason: &str| Err(Kind::IncompleteSignature.because(reason));
         let Some(time_ms) = time_ms(time) else {
             return incomplete("The header X-Amz-Date must be a time such as 20270131T080000Z.");
@@ -92,24 +94,30 @@ impl<'a> Authorization<'a> {
             return Err(Kind::SignatureDoesNotMatch
                 .because("The credential scope must have the date of X-Amz-Date, and the service 'sqs'."));
         }
-        match (now_ms - time_ms).abs() > MAX_SKEW_MS {
-            true => Err(Kind::RequestExpired
-                .because(format!("The request's time {time} is more than 15 minutes from the broker's."))),
-            false => Ok(()),
+        if (now_ms - time_ms).abs() > MAX_SKEW_MS {
+            return Err(Kind::RequestExpired
+                .because(format!("The request's time {time} is more than 15 minutes from the broker's.")));
         }
+        Ok(())
     }
 
     pub(crate) fn signed_text(&self, head: &Parts, body: &[u8]) -> String {
-        let path = Vec::from_iter(
-            head.uri.path().split('/').map(|it| percent_encode(it.as_bytes(), RESERVED).to_string()),
-        );
+        let path: Vec<_> = head
+            .uri
+            .path()
+            .split('/')
+            .map(|segment| percent_encode(segment.as_bytes(), RESERVED).to_string())
+            .collect();
         let query = canonical_query(head.uri.query().unwrap_or_default());
         let mut request = format!("{}\n{}\n{query}\n", head.method, path.join("/"));
         for name in self.headers.split(';') {
             let values = head.headers.get_all(name).iter().map(|value| {
-                Vec::from_iter(String::from_utf8_lossy(value.as_bytes()).split_ascii_whitespace()).join(" ")
+                String::from_utf8_lossy(value.as_bytes())
+                    .split_ascii_whitespace()
+                    .collect::<Vec<_>>()
+                    .join(" ")
             });
-            let _ = writeln!(request, "{name}:{}", Vec::from_iter(values).join(","));
+            let _ = writeln!(request, "{name}:{}", values.collect::<Vec<_>>().join(","));
         }
         let _ = write!(request, "\n{}\n{}", self.headers, sha256(body));
         format!("{ALGORITHM}\n{}\n{}\n{}", header(head, "x-amz-date"), self.scope, sha256(request.as_bytes()))
