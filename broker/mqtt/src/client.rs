@@ -82,10 +82,12 @@ impl Client {
 
     pub(crate) fn check_user(&self) -> Result<(), Reason> {
         let Caller { broker, context } = &self.caller;
-        match broker.has_deleted(context) || self.expires_ms.is_some_and(|it| broker.clock.now_ms() >= it) {
-            true => Err(Code::NotAuthorized.because("the token has expired, or the user was deleted")),
-            false => Ok(()),
+        if broker.has_deleted(context)
+            || self.expires_ms.is_some_and(|expires_ms| broker.clock.now_ms() >= expires_ms)
+        {
+            return Err(Code::NotAuthorized.because("the token has expired, or the user was deleted"));
         }
+        Ok(())
     }
 
     fn is_persistent(&self) -> bool {
@@ -120,7 +122,7 @@ impl Client {
                 self.finish_publishes().await?;
                 // The coordinator keeps a share group only while a stored session uses it.
                 self.must_save |= wanted.iter().any(|it| it.0.starts_with(SHARED));
-                let filters = Vec::from_iter(wanted.iter().map(|it| it.0.clone()));
+                let filters: Vec<_> = wanted.iter().map(|(filter, ..)| filter.clone()).collect();
                 let results = Box::pin(self.feed.subscribe(wanted)).await?;
                 for (filter, _) in filters.iter().zip(&results).filter(|it| it.1.is_ok()) {
                     self.caller.context.connection.set_filter(filter, true);
@@ -133,7 +135,9 @@ impl Client {
             }
             Packet::Unsubscribe(id, filters) => {
                 self.must_save |= filters.iter().any(|it| it.starts_with(SHARED));
-                filters.iter().for_each(|it| self.caller.context.connection.set_filter(it, false));
+                for filter in &filters {
+                    self.caller.context.connection.set_filter(filter, false);
+                }
                 self.replies.unsubscribed(id, filters.iter().map(|it| self.feed.unsubscribe(it)).collect());
                 self.note_change(true);
             }
@@ -152,7 +156,8 @@ impl Client {
     }
 
     async fn publish(&mut self, id: u16, message: Message) -> Result<(), Reason> {
-        let (qos, known) = (message.qos, self.incoming.get(&id).copied().filter(|_| message.qos == 2));
+        let qos = message.qos;
+        let known = if qos == 2 { self.incoming.get(&id).copied() } else { None };
         let response =
             |code| (qos > 0).then_some((if qos == 1 { Ack::Acknowledged } else { Ack::Received }, id, code));
         if known.is_some_and(|it| it.is_stored) {
@@ -186,7 +191,9 @@ impl Client {
         if qos == 2 {
             let incoming = known.unwrap_or_else(|| Incoming { id: entropy(), is_stored: false });
             self.incoming.insert(id, incoming);
-            if let Some(publication) = publication.take_if(|_| self.is_persistent() || known.is_some()) {
+            if (self.is_persistent() || known.is_some())
+                && let Some(publication) = publication.take()
+            {
                 // If the client sends it again, to any node, it is appended with the same ID.
                 self.must_save = true;
                 self.save().await?;
@@ -229,7 +236,9 @@ impl Client {
     /// Responds to the messages that have been committed.
     pub(crate) fn confirm_publishes(&mut self) -> Result<(), Reason> {
         while let Some(response) = self.publisher.pop()? {
-            response.into_iter().for_each(|(ack, id, code)| self.replies.ack(ack, id, code));
+            if let Some((ack, id, code)) = response {
+                self.replies.ack(ack, id, code);
+            }
         }
         Ok(())
     }
@@ -263,12 +272,13 @@ impl Client {
             };
             let (packet_id, claim) =
                 (if delivery.qos > 0 { self.window.next_id() } else { 0 }, delivery.claim.take());
-            match self.replies.publish(&delivery, packet_id, false) && delivery.qos > 0 {
-                true => self.window.add(
-                    Outgoing { packet_id, source: delivery.source, qos: delivery.qos, is_released: false },
-                    claim,
-                ),
-                false => claim.into_iter().for_each(|it| it.accept()),
+            let is_sent = self.replies.publish(&delivery, packet_id, false);
+            if is_sent && delivery.qos > 0 {
+                let outgoing =
+                    Outgoing { packet_id, source: delivery.source, qos: delivery.qos, is_released: false };
+                self.window.add(outgoing, claim);
+            } else if let Some(claim) = claim {
+                claim.accept();
             }
             if delivery.source != Source::Shared {
                 // A later connection must send it with the same packet ID, by which the client knows it.
@@ -282,15 +292,16 @@ impl Client {
         let Outgoing { packet_id, source, qos, is_released } = outgoing;
         let reloaded = if is_released { Poll::Ready(None) } else { self.feed.reload(source, qos).await? };
         let Poll::Ready(delivery) = reloaded else { return Ok(Poll::Pending) };
-        let sent = match delivery.is_some_and(|it| self.replies.publish(&it, packet_id, true)) {
-            true => Some(outgoing),
-            false if qos == 1 => None,
-            false => {
-                // The client may hold the packet ID of a message that is gone.
-                self.note_change(!is_released);
-                self.replies.ack(Ack::Released, packet_id, Code::Success);
-                Some(Outgoing { is_released: true, ..outgoing })
-            }
+        let is_resent = delivery.is_some_and(|delivery| self.replies.publish(&delivery, packet_id, true));
+        let sent = if is_resent {
+            Some(outgoing)
+        } else if qos == 1 {
+            None
+        } else {
+            // The client may hold the packet ID of a message that is gone.
+            self.note_change(!is_released);
+            self.replies.ack(Ack::Released, packet_id, Code::Success);
+            Some(Outgoing { is_released: true, ..outgoing })
         };
         self.window.resent(sent);
         Ok(Poll::Ready(()))

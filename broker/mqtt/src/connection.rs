@@ -157,7 +157,9 @@ async fn close(
     if client.must_save {
         client.replies.bytes.clear();
     }
-    reason.iter().for_each(|it| client.replies.disconnect(it));
+    if let Some(reason) = &reason {
+        client.replies.disconnect(reason);
+    }
     output.add(&mut client.replies.bytes, &client.caller.budget());
     tokio::join!(output.close(input), client.close());
 }
@@ -179,10 +181,9 @@ async fn run(
         client.confirm_publishes()?;
         // `None` means until a write or a commit has ended.
         let pause = loop {
-            let pause = client
-                .publisher
-                .delay()
-                .filter(|_| output.unsent() + client.replies.bytes.len() < MAX_UNSENT_BYTES);
+            let delay = client.publisher.delay();
+            let has_output_room = output.unsent() + client.replies.bytes.len() < MAX_UNSENT_BYTES;
+            let pause = if has_output_room { delay } else { None };
             let Some((first, body)) =
                 (if pause == Some(Duration::ZERO) { input.next(MAX_PACKET_BYTES)? } else { None })
             else {
@@ -212,11 +213,9 @@ async fn run(
         let (now, reads) = (Instant::now(), pause == Some(Duration::ZERO));
         heard = if reads { heard + (now - begun) } else { now };
         let silent_at = client.keep_alive.map(|it| heard + it);
-        let stalled_at = [input.begun.filter(|_| reads || lacks_memory), output.progressed]
-            .into_iter()
-            .flatten()
-            .min()
-            .map(|it| it + STALL_TIMEOUT);
+        let input_begun = if reads || lacks_memory { input.begun } else { None };
+        let stalled_at =
+            [input_begun, output.progressed].into_iter().flatten().min().map(|since| since + STALL_TIMEOUT);
         if silent_at.is_some_and(|it| it <= now) {
             return Err(Code::KeepAliveTimeout
                 .because("the client was silent for one and a half times its keep alive"));
@@ -224,7 +223,7 @@ async fn run(
         if stalled_at.is_some_and(|it| it <= begun) {
             return Err(Code::Unspecified.because("the connection has made no progress for a minute"));
         }
-        let resume_at = pause.filter(|_| !reads).map(|it| now + it);
+        let resume_at = if reads { None } else { pause.map(|pause| now + pause) };
         let wake_at = [silent_at, stalled_at, resume_at, shed_at, client.save_at]
             .into_iter()
             .flatten()

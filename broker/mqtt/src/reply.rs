@@ -52,13 +52,16 @@ impl Replies {
     /// Returns false, and adds nothing, if the packet is larger than the client allows. Version 3.1.1 gets no properties.
     fn put(&mut self, first: u8, head: &[&[u8]], properties: Option<&[u8]>, tail: &[u8]) -> bool {
         let (before, mut length) = (self.bytes.len(), Vec::new());
-        let properties = properties
-            .filter(|_| self.version == Version::V5)
-            .inspect(|it| put_varint(&mut length, it.len()));
+        let properties = if self.version == Version::V5 { properties } else { None };
+        if let Some(properties) = properties {
+            put_varint(&mut length, properties.len());
+        }
         let parts = || head.iter().copied().chain([&length, properties.unwrap_or_default(), tail]);
         self.bytes.push(first);
         put_varint(&mut self.bytes, parts().map(<[u8]>::len).sum());
-        parts().for_each(|part| self.bytes.put_slice(part));
+        for part in parts() {
+            self.bytes.put_slice(part);
+        }
         let fits = self.bytes.len() - before <= self.max_bytes.min(PROTOCOL_LIMIT);
         self.bytes.truncate(if fits { usize::MAX } else { before });
         fits
@@ -123,14 +126,13 @@ impl Replies {
             (Version::V5, Code::NotAuthorized | Code::InvalidFilter | Code::QuotaExceeded) => code as u8,
             _ => Code::Unspecified as u8,
         };
-        let codes = Vec::from_iter(results.map(|it| it.unwrap_or_else(failure)));
+        let codes: Vec<_> = results.map(|result| result.unwrap_or_else(failure)).collect();
         self.put(0x90, &[&id.to_be_bytes()], Some(&[]), &codes);
     }
 
     pub(crate) fn unsubscribed(&mut self, id: u16, existed: Vec<bool>) {
-        let codes = Vec::from_iter(
-            existed.into_iter().map(|it| if it { Code::Success } else { Code::NoSubscription } as u8),
-        );
+        let code_of = |existed| if existed { Code::Success } else { Code::NoSubscription };
+        let codes: Vec<_> = existed.into_iter().map(|existed| code_of(existed) as u8).collect();
         self.put(
             0xb0,
             &[&id.to_be_bytes()],
