@@ -194,7 +194,9 @@ impl Connection<'_> {
             }
             let paused = Instant::now();
             wait_for_quota(&self.client.session.caller).await;
-            self.contents.values_mut().for_each(|(_, begun)| *begun += paused.elapsed());
+            for (_, begun) in self.contents.values_mut() {
+                *begun += paused.elapsed();
+            }
             *lock(self.oldest_content) = self.contents.values().map(|(_, begun)| *begun).min();
             let reserved = self.contents.values().map(|(content, _)| content.reserved_bytes()).max();
             frames.fill(reserved.unwrap_or(0)).await?;

@@ -87,7 +87,10 @@ impl Frames {
         }
         let spare = frame.max(size * 3 / 4) - self.buffer.len();
         if size != current || !self.buffer.try_reclaim(spare) {
-            self.memory = self.budget.as_ref().filter(|_| size > IDLE_BYTES).map(|it| it.charge(size));
+            self.memory = match &self.budget {
+                Some(budget) if size > IDLE_BYTES => Some(budget.charge(size)),
+                _ => None,
+            };
             let begun = std::mem::replace(&mut self.buffer, BytesMut::with_capacity(size));
             self.buffer.extend_from_slice(&begun);
         }

@@ -119,7 +119,8 @@ impl Reply<'_> {
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>, channel: u16) {
         let put_id = |out: &mut Vec<u8>, (class, method): MethodId| {
-            [class, method].into_iter().for_each(|it| out.put_u16(it))
+            out.put_u16(class);
+            out.put_u16(method);
         };
         put_id(out, self.id(channel));
         match self {

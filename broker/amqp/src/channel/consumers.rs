@@ -126,7 +126,9 @@ impl Consumers {
     pub(super) fn set_prefetch(&mut self, prefetch: u16, is_global: bool) {
         *if is_global { &mut self.channel_prefetch } else { &mut self.prefetch } = prefetch;
         if !is_global && self.client.changes_prefetch {
-            self.all.iter_mut().for_each(|it| it.prefetch = prefetch);
+            for consumer in &mut self.all {
+                consumer.prefetch = prefetch;
+            }
         }
     }
 
@@ -189,14 +191,17 @@ impl Consumers {
     /// Removes the selected consumers. Their unacknowledged messages stay with the channel.
     pub(super) async fn cancel(&mut self, is_selected: impl Fn(&str) -> bool) -> Result<(), AmqpError> {
         self.replies.take_if(|(tag, _)| is_selected(tag));
-        self.all
-            .iter_mut()
-            .filter(|it| is_selected(&it.tag))
-            .for_each(|it| it.state = SubscriptionState::Cancelled);
+        for consumer in &mut self.all {
+            if is_selected(&consumer.tag) {
+                consumer.state = SubscriptionState::Cancelled;
+            }
+        }
         let result = self.finish_takes().await;
         let (cancelled, others): (VecDeque<_>, _) = self.all.drain(..).partition(|it| is_selected(&it.tag));
         self.all = others;
-        cancelled.iter().flat_map(|it| &it.task).for_each(AbortHandle::abort);
+        for task in cancelled.iter().flat_map(|consumer| &consumer.task) {
+            task.abort();
+        }
         let subscriptions = cancelled.into_iter().map(|it| it.subscription).collect();
         result.and(self.client.session.unsubscribe(subscriptions).await)
     }
@@ -300,7 +305,9 @@ impl Consumers {
             // A consumer that is taking messages is looked at again afterwards.
             let stays = consumer.state != SubscriptionState::Cancelled || consumer.taking > 0;
             if !stays {
-                consumer.task.iter().for_each(AbortHandle::abort);
+                if let Some(task) = &consumer.task {
+                    task.abort();
+                }
                 if self.client.accepts_cancel {
                     self.client.outbox.send(self.channel, &Reply::Cancel { tag: &consumer.tag });
                 }
@@ -363,9 +370,10 @@ impl Consumers {
             self.channel,
             &Reply::GetOk { tag: self.last_tag, is_redelivered, message: &message, remaining },
         );
-        match no_ack {
-            true => reader.settle(lock, Disposition::Accept),
-            false => _ = self.unacked.insert(self.last_tag, Unacked::new(reader, lock, None)),
+        if no_ack {
+            reader.settle(lock, Disposition::Accept);
+        } else {
+            self.unacked.insert(self.last_tag, Unacked::new(reader, lock, None));
         }
         Ok(())
     }
@@ -392,7 +400,9 @@ impl Consumers {
     }
 
     pub(super) fn requeue_all(&mut self) {
-        std::mem::take(&mut self.unacked).into_values().for_each(|it| it.settle(Disposition::Release));
+        for unacked in std::mem::take(&mut self.unacked).into_values() {
+            unacked.settle(Disposition::Release);
+        }
     }
 
     /// Waits until the dispositions so far are stored.
@@ -404,7 +414,9 @@ impl Consumers {
     }
 
     pub(super) async fn close(&mut self) -> Result<(), AmqpError> {
-        self.all.iter_mut().for_each(|it| it.state = SubscriptionState::Cancelled);
+        for consumer in &mut self.all {
+            consumer.state = SubscriptionState::Cancelled;
+        }
         // A take that fails has delivered nothing.
         let _ = self.finish_takes().await;
         // The messages go back first, or the next single active consumer would begin with later ones.

@@ -95,8 +95,10 @@ impl Publisher {
             self.has_overflowed |= !is_stored;
             results.push(is_stored);
         }
-        let is_blocked = |it: &Pending| it.publication.is_blocked().now_or_never() == Some(true);
-        self.blocked.take_if(|_| !self.pending.front().is_some_and(is_blocked));
+        let is_blocked = |pending: &Pending| pending.publication.is_blocked().now_or_never() == Some(true);
+        if self.blocked.is_some() && !self.pending.front().is_some_and(is_blocked) {
+            self.blocked = None;
+        }
         let Some(tag) = &mut self.confirmed else { return Ok(()) };
         for same in results.chunk_by(|one, next| one == next) {
             *tag += same.len() as u64;

@@ -18,18 +18,19 @@ impl Channel {
         no_wait: bool,
     ) -> Result<(), AmqpError> {
         self.flush().await?;
-        if let Some(reply) = self.answer(id, request).await?.filter(|_| !no_wait) {
+        if let Some(reply) = self.answer(id, request).await?
+            && !no_wait
+        {
             self.send(&reply);
         }
         Ok(())
     }
 
     fn queue_name(&self, name: String) -> Result<String, AmqpError> {
-        match name.is_empty() {
-            true => {
-                self.last_declared.clone().ok_or_else(|| NotFound.because("no previously declared queue"))
-            }
-            false => Ok(name),
+        if name.is_empty() {
+            self.last_declared.clone().ok_or_else(|| NotFound.because("no previously declared queue"))
+        } else {
+            Ok(name)
         }
     }
 
@@ -47,9 +48,10 @@ impl Channel {
                 if is_queue && destination.is_empty() && routing_key.is_empty() {
                     routing_key = self.queue_name(routing_key)?;
                 }
-                let destination = match is_queue {
-                    true => Destination::Queue(session.name(&self.queue_name(destination)?)),
-                    false => Destination::Exchange(session.name(&destination)),
+                let destination = if is_queue {
+                    Destination::Queue(session.name(&self.queue_name(destination)?))
+                } else {
+                    Destination::Exchange(session.name(&destination))
                 };
                 session
                     .set_binding(
@@ -132,9 +134,11 @@ impl Channel {
         if self.publisher.has_overflowed {
             return Err(PreconditionFailed.because("partial tx completion"));
         }
-        let dispositions =
-            self.transaction.replace(Transaction::default()).into_iter().flat_map(|it| it.dispositions);
-        dispositions.for_each(|(_, unacked, disposition)| unacked.settle(disposition));
+        if let Some(transaction) = self.transaction.replace(Transaction::default()) {
+            for (_, unacked, disposition) in transaction.dispositions {
+                unacked.settle(disposition);
+            }
+        }
         self.consumers.flush().await
     }
 }
