@@ -62,7 +62,7 @@ fn named<T: Copy>(
     name: fn(T) -> &'static str,
 ) -> Result<T, ServiceError> {
     values.iter().copied().find(|it| name(*it) == text).ok_or_else(|| {
-        let known = Vec::from_iter(values.iter().copied().map(name)).join(", ");
+        let known = values.iter().copied().map(name).collect::<Vec<_>>().join(", ");
         ServiceError::invalid(format!("the {what} '{text:.100}' is not one of {known}"))
     })
 }
@@ -156,12 +156,11 @@ async fn create_acls(user: User, Sent(Acls { acls }): Sent<Acls>) -> Result<Stat
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/acls", params(Acl), responses((status = 204), (status = "default", body = crate::Failure))))]
 async fn delete_acl(user: User, Query(acl): Query<Acl>) -> Result<StatusCode, HttpError> {
     let acl = acl.parse()?;
-    match routed::delete_acl(&user, &acl).await? {
-        true => Ok(StatusCode::NO_CONTENT),
-        false => {
-            Err(ServiceError::new(ErrorCode::ResourceNotFound, format!("there is no ACL '{acl}'")).into())
-        }
+    let existed = routed::delete_acl(&user, &acl).await?;
+    if !existed {
+        return Err(ServiceError::new(ErrorCode::ResourceNotFound, format!("there is no ACL '{acl}'")).into());
     }
+    Ok(StatusCode::NO_CONTENT)
 }
 
 #[derive(Deserialize)]

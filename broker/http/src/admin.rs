@@ -147,12 +147,12 @@ async fn metrics(State(admin): State<Admin>) -> impl IntoResponse {
 
 async fn live(State(admin): State<Admin>) -> impl IntoResponse {
     let stall = admin.operator.get().and_then(Operator::disk_stall);
-    match admin.is_responsive() {
-        true if stall.is_some_and(|stall| stall >= DISK_STUCK) => {
-            (StatusCode::SERVICE_UNAVAILABLE, "the disk is stalled\n")
-        }
-        true => (StatusCode::OK, "ok\n"),
-        false => (StatusCode::SERVICE_UNAVAILABLE, "the runtime is stuck\n"),
+    if !admin.is_responsive() {
+        (StatusCode::SERVICE_UNAVAILABLE, "the runtime is stuck\n")
+    } else if stall.is_some_and(|stall| stall >= DISK_STUCK) {
+        (StatusCode::SERVICE_UNAVAILABLE, "the disk is stalled\n")
+    } else {
+        (StatusCode::OK, "ok\n")
     }
 }
 

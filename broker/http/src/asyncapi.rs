@@ -91,7 +91,7 @@ async fn asyncapi(
     Ok(Json(BTreeMap::from([
         ("asyncapi", to_text(&"3.1.0")),
         ("info", to_text(&json!({"title": "Alluvium topics", "version": "1"}))),
-        ("servers", to_text(&Map::from_iter(servers))),
+        ("servers", to_text(&servers.collect::<Map<_, _>>())),
         ("channels", to_text(&channels)),
         ("operations", to_text(&operations)),
         ("components", to_text(&BTreeMap::from([("schemas", components)]))),

@@ -114,11 +114,13 @@ impl UnreadBody {
 /// A read also fails if the memory budget has no room for the connection's buffer. The client may retry that.
 fn read_error(error: &(dyn std::error::Error + 'static)) -> ServiceError {
     let mut causes = std::iter::successors(Some(error), |it| (*it).source());
-    match causes
-        .any(|it| it.downcast_ref().is_some_and(|it: &io::Error| it.kind() == io::ErrorKind::OutOfMemory))
-    {
-        true => exhausted(),
-        false => ServiceError::invalid("the body is truncated or has malformed chunks"),
+    let is_out_of_memory = causes.any(|cause| {
+        cause.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::OutOfMemory)
+    });
+    if is_out_of_memory {
+        exhausted()
+    } else {
+        ServiceError::invalid("the body is truncated or has malformed chunks")
     }
 }
 
@@ -136,7 +138,8 @@ pub(super) fn estimate_working_memory(body: &[u8]) -> usize {
 
 impl Drop for UnreadBody {
     fn drop(&mut self) {
-        if let Some(mut pieces) = self.pieces.take().filter(|_| self.is_sending)
+        if let Some(mut pieces) = self.pieces.take()
+            && self.is_sending
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             let buffered = Arc::clone(&self.buffered);

@@ -188,11 +188,13 @@ async fn cluster_stats(user: User, Query(query): Query<ClusterParams>) -> Reply<
             rates: it.traffic.map(Rates::from),
         }
     });
-    let mut affected = Vec::from_iter(status.topics.iter().filter_map(|it| {
-        let partitions = Conditions::of(&it.partitions);
-        (partitions.offline + partitions.under_replicated > 0)
-            .then(|| AffectedTopic { name: it.topic.name().to_string(), partitions })
-    }));
+    let mut affected = Vec::new();
+    for topic_status in &status.topics {
+        let partitions = Conditions::of(&topic_status.partitions);
+        if partitions.offline + partitions.under_replicated > 0 {
+            affected.push(AffectedTopic { name: topic_status.topic.name().to_string(), partitions });
+        }
+    }
     affected.sort_by_key(|it| (it.partitions.offline == 0, it.name.starts_with("__")));
     let affected_topics = affected.len();
     affected.truncate(MAX_LISTED);

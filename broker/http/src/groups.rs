@@ -219,7 +219,9 @@ impl Seek {
         let topic = previewed(user, &self.topic, self.topic_id.as_deref()).await?;
         let mut positions = locate(user, &topic, self.partition, &self.to).await?;
         let ends = locate(user, &topic, self.partition, "end").await?;
-        positions.iter_mut().for_each(|(index, offset)| *offset = ends[index].min(*offset));
+        for (index, offset) in &mut positions {
+            *offset = ends[index].min(*offset);
+        }
         Ok(positions)
     }
 }

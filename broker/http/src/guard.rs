@@ -112,14 +112,10 @@ pub(super) async fn admit(
 ) -> Response {
     let (broker, path) = (Arc::clone(&user.broker), request.uri().path().to_owned());
     let connection = Arc::clone(&user.connection);
-    let origin = request
-        .headers()
-        .get(header::ORIGIN)
-        .filter(|_| {
-            let origin = text(request.headers(), header::ORIGIN);
-            guard.pages.allows(origin) || console::is_peer_origin(&broker, origin)
-        })
-        .cloned();
+    let origin_text = text(request.headers(), header::ORIGIN);
+    let is_origin_allowed = request.headers().contains_key(header::ORIGIN)
+        && (guard.pages.allows(origin_text) || console::is_peer_origin(&broker, origin_text));
+    let origin = if is_origin_allowed { request.headers().get(header::ORIGIN).cloned() } else { None };
     let uses_form =
         has_own_form(request.headers()) && (path == "/" || request.headers().contains_key(REQUESTED_WITH));
     let mut response =
@@ -129,11 +125,17 @@ pub(super) async fn admit(
     let policy = HeaderValue::from_static(console::POLICY);
     response.headers_mut().entry(header::CONTENT_SECURITY_POLICY).or_insert(policy);
     let mut headers = vec![(header::X_CONTENT_TYPE_OPTIONS, "nosniff"), (header::CACHE_CONTROL, "no-store")];
-    for challenge in guard.challenges().filter(|_| status == StatusCode::UNAUTHORIZED) {
-        // On a Basic challenge, a browser would show its own password dialog in place of the console's form.
-        let challenge =
-            if uses_form && challenge.starts_with("Basic") { r#"Form realm="Alluvium""# } else { challenge };
-        response.headers_mut().append(header::WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
+    if status == StatusCode::UNAUTHORIZED {
+        for challenge in guard.challenges() {
+            // On a Basic challenge, a browser would show its own password dialog in place of the
+            // console's form.
+            let challenge = if uses_form && challenge.starts_with("Basic") {
+                r#"Form realm="Alluvium""#
+            } else {
+                challenge
+            };
+            response.headers_mut().append(header::WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
+        }
     }
     let is_unauthenticated = guard.challenges().next().is_some() && !connection.user.is_known();
     if status == StatusCode::TOO_MANY_REQUESTS
@@ -226,22 +228,23 @@ impl Guard {
                     .await;
             return Ok((axum::Extension(OfGuest), response.map(Body::from)).into_response());
         }
-        if let Some(serve) = self.guests.and_then(|it| it.mqtt).filter(|_| mqtt::is_wanted(&head.headers)) {
+        if let Some(serve) = self.guests.and_then(|guests| guests.mqtt)
+            && mqtt::is_wanted(&head.headers)
+        {
             return Ok(mqtt::upgrade(head, user, self.authenticator.clone(), serve).await);
         }
         describe_connection(&user, "http", &head.headers);
-        let file = console::file(&head.method, head.uri.path()).filter(|_| !self.is_registry_only);
+        let file = if self.is_registry_only { None } else { console::file(&head.method, head.uri.path()) };
         if file.is_none_or(console::File::is_page)
             && let Err(error) = self.authenticate(&mut user, text(&head.headers, header::AUTHORIZATION)).await
         {
-            return match file
-                .filter(|_| error.error == ErrorCode::SaslAuthenticationFailed && has_own_form(&head.headers))
+            if let Some(page) = file
+                && error.error == ErrorCode::SaslAuthenticationFailed
+                && has_own_form(&head.headers)
             {
-                Some(page) => {
-                    Ok((StatusCode::UNAUTHORIZED, page.respond(&user.broker).await).into_response())
-                }
-                None => Err(error.into()),
-            };
+                return Ok((StatusCode::UNAUTHORIZED, page.respond(&user.broker).await).into_response());
+            }
+            return Err(error.into());
         }
         if let Some(file) = file {
             return Ok(file.respond(&user.broker).await);
@@ -309,26 +312,35 @@ enum Content {
 
 /// Authorizes requests that may have a large body, before the body is read.
 async fn authorize(user: &User, head: &mut Parts) -> Result<Content, ServiceError> {
-    let names =
-        RawPathParams::from_request_parts(head, &()).await.ok().filter(|_| head.method == Method::POST);
-    let name =
-        |wanted: &str| names.iter().flatten().find(|(name, _)| *name == wanted).map(|(_, value)| value);
+    let parameters = RawPathParams::from_request_parts(head, &()).await;
+    if head.method != Method::POST {
+        return Ok(Content::Other);
+    }
+    let Ok(parameters) = parameters else { return Ok(Content::Other) };
+
+    let name = |wanted: &str| parameters.iter().find(|(name, _)| *name == wanted).map(|(_, value)| value);
     let path = head.uri.path();
     if let Some(subject) = name("subject") {
         return schemas::authorize_subject(user, subject.strip_prefix(":.:").unwrap_or(subject))
             .map(|()| Content::Schema);
     }
-    let topic = name("topic").filter(|_| path.starts_with("/topics/") || path.ends_with("/records"));
-    let job_queue = name("queue").filter(|_| name("id").is_none());
-    match (topic.or(job_queue), name("group").filter(|_| name("verb").is_some())) {
-        (Some(topic), _) => {
-            append::authorize_append(user, topic)
-                .map_err(|error| error.of(format_args!("topic '{topic:.250}'")))?;
-            Ok(Content::Records)
-        }
-        (_, Some(group)) => Ok(groups::authorize_join(user, group).map(|()| Content::Receipts)?),
-        _ => Ok(Content::Other),
+
+    let is_produce = path.starts_with("/topics/") || path.ends_with("/records");
+    let topic = if is_produce { name("topic") } else { None };
+    let job_queue = if name("id").is_none() { name("queue") } else { None };
+    if let Some(topic) = topic.or(job_queue) {
+        append::authorize_append(user, topic)
+            .map_err(|error| error.of(format_args!("topic '{topic:.250}'")))?;
+        return Ok(Content::Records);
     }
+
+    if let Some(group) = name("group")
+        && name("verb").is_some()
+    {
+        groups::authorize_join(user, group)?;
+        return Ok(Content::Receipts);
+    }
+    Ok(Content::Other)
 }
 
 /// Charges a response to the memory budget until it has been sent. Streaming responses do their own accounting.

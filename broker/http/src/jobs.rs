@@ -118,7 +118,7 @@ impl Job {
             time: time_ms,
             state: event.state.name(),
             attempt: event.attempt,
-            error: event.error.filter(|_| matches!(event.state, State::Pending | State::Failed)),
+            error: if matches!(event.state, State::Pending | State::Failed) { event.error } else { None },
         });
         Self { payload, result, headers, history: Some(history.collect()), ..Self::listed(id, job.status) }
     }

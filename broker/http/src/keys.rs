@@ -43,7 +43,8 @@ pub(super) async fn read(
         })?),
     };
     let mut history = read_key(user, &*find(user, topic, false).await?, key.into(), from, limit).await?;
-    let notes = schemas::decode(user, history.records.iter_mut().filter(|_| decodes).collect()).await;
+    let to_decode = if decodes { history.records.iter_mut().collect() } else { Vec::new() };
+    let notes = schemas::decode(user, to_decode).await;
     let is_complete = history.next > history.last;
     // A client that has not seen the whole history must not be able to append to it.
     let seen = if is_complete { history.last } else { history.next - 1 };
@@ -68,8 +69,9 @@ pub(super) fn add_precondition(
             "{name} is a record's header: put it into the record's 'headers'"
         )));
     }
-    let values =
-        |name| Vec::from_iter(headers.get_all(name).iter().map(|it| String::from_utf8_lossy(it.as_bytes())));
+    let values = |name| -> Vec<_> {
+        headers.get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes())).collect()
+    };
     let expected = match (&values(header::IF_MATCH)[..], &values(header::IF_NONE_MATCH)[..]) {
         ([], []) => return Ok(false),
         // A proxy that compresses a response marks its ETag as weak.

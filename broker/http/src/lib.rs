@@ -261,7 +261,7 @@ async fn serve_connection(
         },
     };
     let stream = metered::register(stream, &mut user.caller);
-    if let Some(serve) = http2.filter(|_| is_http2) {
+    if is_http2 && let Some(serve) = http2 {
         return serve(stream, user.caller.clone(), authenticator).await;
     }
     let write_timeout = WRITE_TIMEOUT.min(broker.config.connections_max_idle);

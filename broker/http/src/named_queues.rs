@@ -198,7 +198,8 @@ async fn purge(user: User, Path(group): Path<String>, Query(query): Query<PurgeP
                 .await?
         }
     };
-    let next = Vec::from_iter(ranges.iter().map(|(index, it)| format!("{index}:{}-{}", it.start, it.end)));
+    let next: Vec<_> =
+        ranges.iter().map(|(index, range)| format!("{index}:{}-{}", range.start, range.end)).collect();
     Ok(Json(Purged { purged, next: (!next.is_empty()).then(|| next.join(",")) }))
 }
 

@@ -44,9 +44,8 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for Path<T>
             return Ok(Self(value));
         }
         let reason = RawPathParams::from_request_parts(parts, state).await.ok().and_then(|all| {
-            explain_parameters::<T>(&Vec::from_iter(
-                all.iter().map(|(name, it)| (name.to_owned(), it.to_owned())),
-            ))
+            let pairs: Vec<_> = all.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+            explain_parameters::<T>(&pairs)
         });
         Err(ServiceError::invalid(reason.unwrap_or_else(|| "the path is not valid UTF-8".to_owned())).into())
     }

@@ -220,26 +220,26 @@ async fn produce(
     let mut records = schemas::encode(&user, encoders, records).await?;
     let is_conditional = add_precondition(&headers, &mut records)?;
     // The same records under another condition are another request.
-    let condition = records
-        .first()
-        .filter(|_| is_conditional)
-        .and_then(|it| str::from_utf8(it.headers.last()?.1.as_ref()?).ok());
+    let condition = if is_conditional {
+        records.first().and_then(|record| str::from_utf8(record.headers.last()?.1.as_ref()?).ok())
+    } else {
+        None
+    };
     let producer = producer_id(&user, &headers, &body, key.as_deref(), condition.or(format));
     // A topic that is created here would have no key index.
     let topic = find(&user, &topic, !records.is_empty() && !is_conditional).await?;
     let (status, produced) =
         Produced::of(append(&user, within_quota, &topic, &records, producer).await?, warnings);
     let last = produced.actual.or_else(|| produced.offsets.iter().map(|it| it.offset).max().flatten());
-    Ok((status, last.filter(|_| is_conditional).map(etag), produced).into_response())
+    let tag = if is_conditional { last.map(etag) } else { None };
+    Ok((status, tag, produced).into_response())
 }
 
 pub(super) fn warnings_of(records: &[ProducedRecord]) -> Vec<String> {
-    Vec::from_iter(
-        records
-            .iter()
-            .position(|it| it.remark == Some(NO_VALUE))
-            .map(|at| format!("records[{at}]: {NO_VALUE}")),
-    )
+    match records.iter().position(|record| record.remark == Some(NO_VALUE)) {
+        Some(at) => vec![format!("records[{at}]: {NO_VALUE}")],
+        None => Vec::new(),
+    }
 }
 
 /// Derives a producer ID by hashing the request and its `Idempotency-Key` header, so that retries are deduplicated.
@@ -261,10 +261,14 @@ pub(super) fn from_json(body: &[u8]) -> Result<Vec<ProducedRecord>, ServiceError
         _ => decode_text(body).is_ok_and(|text| text.trim_start().starts_with('[')),
     };
     let listed = if is_list { parse::<RecordArray>(body)?.0 } else { parse::<NewRecords>(body)?.records };
-    let records = listed.into_iter().enumerate().map(|(at, record)| match record.get().starts_with('{') {
-        true => parse_record(record.get().as_bytes())
-            .map_err(|reason| record_parse_error(format_args!("records[{at}]"), &reason)),
-        false => Err(ServiceError::invalid(format!("records[{at}] is not an object with 'value' or 'key'"))),
+    let records = listed.into_iter().enumerate().map(|(at, record)| {
+        if !record.get().starts_with('{') {
+            return Err(ServiceError::invalid(format!(
+                "records[{at}] is not an object with 'value' or 'key'"
+            )));
+        }
+        parse_record(record.get().as_bytes())
+            .map_err(|reason| record_parse_error(format_args!("records[{at}]"), &reason))
     });
     collect(records)
 }

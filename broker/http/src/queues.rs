@@ -85,20 +85,23 @@ async fn receive(
     };
     let topic = query.topic.unwrap_or_else(|| group.clone());
     let mut received = queues::receive(&user, group, &topic, options, || user.may_continue()).await?;
-    let decoded = received.records.iter_mut().filter(|_| query.decode).map(|it| &mut it.record);
-    let notes = schemas::decode(&user, decoded.collect()).await;
-    let records = with_notes(std::mem::take(&mut *received.records), notes).map(|(it, notes)| Delivery {
-        job: it
-            .record
-            .key
-            .as_ref()
-            .filter(|_| received.are_jobs)
-            .map(|id| String::from_utf8_lossy(id).into_owned()),
-        lock_ms: received.lock_ms,
-        record: (it.record, notes).into(),
-        delivery_count: it.delivery_count,
-        receipt: it.receipt.to_string(),
-    });
+    let to_decode = if query.decode {
+        received.records.iter_mut().map(|delivery| &mut delivery.record).collect()
+    } else {
+        Vec::new()
+    };
+    let notes = schemas::decode(&user, to_decode).await;
+    let records =
+        with_notes(std::mem::take(&mut *received.records), notes).map(|(delivery, notes)| Delivery {
+            job: match &delivery.record.key {
+                Some(id) if received.are_jobs => Some(String::from_utf8_lossy(id).into_owned()),
+                _ => None,
+            },
+            lock_ms: received.lock_ms,
+            record: (delivery.record, notes).into(),
+            delivery_count: delivery.delivery_count,
+            receipt: delivery.receipt.to_string(),
+        });
     Ok(Json(Received { records: records.collect() }))
 }
 

@@ -46,7 +46,7 @@ async fn declare_sqs_queue(
     if current.attributes != wanted || current.tags != tags {
         let before = attributes::declared(&current.attributes);
         let after = attributes::declared(&wanted);
-        let mut changed = Vec::from_iter(before.keys().chain(after.keys()).map(String::as_str));
+        let mut changed: Vec<_> = before.keys().chain(after.keys()).map(String::as_str).collect();
         changed.retain(|it| before.get(*it) != after.get(*it));
         let replace = |definition: &mut sqs::Definition| {
             definition.attributes = wanted.clone();

@@ -156,7 +156,7 @@ async fn list_topic_stats(user: User, Query(query): Query<TopicParams>) -> Reply
         is_selected(it.topic.name())
             && (query.internal == Some(true) || !is_listed_as_internal(it.topic.name()))
     });
-    let mut topics = Vec::from_iter(all.iter().map(|it| TopicStats::of(&user, it)));
+    let mut topics: Vec<_> = all.iter().map(|topic| TopicStats::of(&user, topic)).collect();
     let total =
         page(&mut topics, query.descending, query.limit, |a, b| match query.sort.unwrap_or_default() {
             TopicOrder::Name => a.name.cmp(&b.name),
@@ -328,7 +328,7 @@ async fn list_group_stats(user: User, Query(query): Query<GroupParams>) -> Reply
             partial: lags.iter().any(|it| it.is_partial),
         })
     });
-    let mut groups = Vec::from_iter(groups);
+    let mut groups: Vec<_> = groups.collect();
     let total =
         page(&mut groups, query.descending, query.limit, |a, b| match query.sort.unwrap_or_default() {
             GroupOrder::Name => a.name.cmp(&b.name),

@@ -106,7 +106,7 @@ impl From<tier::PartitionStatus> for TierPartition {
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tier", params(StatusParams),
     responses((status = 200, body = TierStatus), (status = "default", body = crate::Failure))))]
 async fn describe_tier(user: User, Query(query): Query<StatusParams>) -> Reply<TierStatus> {
-    let names = Vec::from_iter(query.topics.iter().flat_map(|it| it.split(',')).map(str::to_owned));
+    let names: Vec<_> = query.topics.iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
     let status = tier::status(&user, &names).await?;
     let [problems, silent_nodes] = [status.problems, status.silent_nodes]
         .map(|it| it.into_iter().map(|(node, problem)| TierProblem { node, problem }).collect());
@@ -219,7 +219,7 @@ async fn run(user: User, task: Task, request: TierTask) -> Reply<TierProgress> {
     let id = request.id.map_or_else(|| Ok(Uuid::new_v4()), |it| it.parse());
     let id = id.map_err(|_| ServiceError::invalid("the id is not a UUID"))?;
     let progress = tier::run(&user, id, task, &request.topics).await?;
-    let results = Vec::from_iter(progress.items.into_iter().map(TierResult::from));
+    let results: Vec<_> = progress.items.into_iter().map(TierResult::from).collect();
     let done = results.iter().all(|it| it.done);
     Ok(Json(TierProgress { id: id.to_string(), done, results, skipped: progress.skipped }))
 }

@@ -27,10 +27,10 @@ routes! {
 }
 
 pub(super) fn check_text(what: &str, text: &str) -> Result<(), ServiceError> {
-    match (1..=MAX_TEXT_BYTES).contains(&text.len()) {
-        true => Ok(()),
-        false => Err(ServiceError::invalid(format!("{what} must have 1 to {MAX_TEXT_BYTES} bytes"))),
+    if !(1..=MAX_TEXT_BYTES).contains(&text.len()) {
+        return Err(ServiceError::invalid(format!("{what} must have 1 to {MAX_TEXT_BYTES} bytes")));
     }
+    Ok(())
 }
 
 #[derive(Serialize)]

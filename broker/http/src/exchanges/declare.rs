@@ -183,10 +183,10 @@ fn service_error(error: AmqpError) -> ServiceError {
 
 /// The service relies on the limit of AMQP's short strings.
 fn check_length(field: &str, text: &str, min_bytes: usize) -> Result<(), ServiceError> {
-    match (min_bytes..=255).contains(&text.len()) {
-        true => Ok(()),
-        false => Err(ServiceError::invalid(format!("{field} must have {min_bytes} to 255 bytes"))),
+    if !(min_bytes..=255).contains(&text.len()) {
+        return Err(ServiceError::invalid(format!("{field} must have {min_bytes} to 255 bytes")));
     }
+    Ok(())
 }
 
 fn parse_arguments(json: Option<&RawValue>) -> Result<Table, ServiceError> {

@@ -55,10 +55,11 @@ fn key_of(text: &str) -> Result<SchemaKey, Rejection> {
 
 async fn list(user: User, Query(options): Query<Options>) -> Result<Json<Vec<Box<RawValue>>>, Rejection> {
     let (registry, mut described) = (Registry::current(&user).await?, Vec::new());
-    let listed = Vec::from_iter(options.page(registry.subjects().flat_map(|mut versions| {
-        versions.retain(|it| options.has_prefix(it) && options.shows(it));
+    let shown = registry.subjects().flat_map(|mut versions| {
+        versions.retain(|version| options.has_prefix(version) && options.shows(version));
         versions.split_off(if options.latest_only { versions.len().saturating_sub(1) } else { 0 })
-    })));
+    });
+    let listed: Vec<_> = options.page(shown).collect();
     let bytes = listed.iter().map(|it| 3 * it.memory()).sum();
     if bytes > user.budget().total() / 2 {
         return Err(exhausted().of("the list is too large: use offset and limit").into());
@@ -82,10 +83,7 @@ async fn schema(user: User, Path(id): Path<String>, Query(options): Query<Option
     let (registry, entry) = Registry::find(&user, key_of(&id)?).await?;
     let version =
         registry.uses(&entry).find(|it| Some(&*it.subject) == subject).or(registry.uses(&entry).next());
-    let max_id = match options.fetch_max_id {
-        true => Some(Registry::current(&user).await?.highest_id()),
-        false => None,
-    };
+    let max_id = if options.fetch_max_id { Some(Registry::current(&user).await?.highest_id()) } else { None };
     let mut described = options.describe(&registry, version.expect("a visible schema has a version")).await?;
     if let Some(fields) = described.as_object_mut() {
         fields.remove("deleted");
@@ -101,7 +99,8 @@ async fn uses(user: &User, id: &str, options: &Options) -> Result<Vec<Version>, 
 
 async fn subjects(user: User, Path(id): Path<String>, Query(options): Query<Options>) -> Reply {
     let versions = uses(&user, &id, &options).await?;
-    Ok(Json(options.page(BTreeSet::from_iter(versions.iter().map(|it| &*it.subject))).collect()))
+    let subjects: BTreeSet<_> = versions.iter().map(|version| &*version.subject).collect();
+    Ok(Json(options.page(subjects).collect()))
 }
 
 async fn versions(user: User, Path(id): Path<String>, Query(options): Query<Options>) -> Reply {

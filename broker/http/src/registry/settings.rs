@@ -29,12 +29,14 @@ pub(super) fn routes() -> Router {
 
 async fn config(user: User, Target { subject, .. }: Target, Query(options): Query<Options>) -> Reply {
     let (config, is_own) = Registry::current(&user).await?.config(subject.as_deref())?;
-    match subject.filter(|_| !is_own && !options.default_to_global) {
-        Some(subject) => Err(Code::CONFIG_NOT_FOUND
-            .because(format!("Subject '{subject}' does not have subject-level compatibility configured"))
-            .into()),
-        None => Ok(Json(config.0.into())),
+    if let Some(subject) = subject
+        && !is_own
+        && !options.default_to_global
+    {
+        let reason = format!("Subject '{subject}' does not have subject-level compatibility configured");
+        return Err(Code::CONFIG_NOT_FOUND.because(reason).into());
     }
+    Ok(Json(config.0.into()))
 }
 
 async fn configure(user: User, Target { subject, .. }: Target, body: Bytes) -> Reply {
@@ -73,12 +75,14 @@ async fn delete_config(user: User, target: Target) -> Reply {
 
 async fn mode(user: User, Target { subject, .. }: Target, Query(options): Query<Options>) -> Reply {
     let (mode, is_own) = Registry::current(&user).await?.mode(subject.as_deref())?;
-    match subject.filter(|_| !is_own && !options.default_to_global) {
-        Some(subject) => Err(Code::MODE_NOT_FOUND
-            .because(format!("Subject '{subject}' does not have subject-level mode configured"))
-            .into()),
-        None => Ok(Json(json!({"mode": mode.name()}))),
+    if let Some(subject) = subject
+        && !is_own
+        && !options.default_to_global
+    {
+        let reason = format!("Subject '{subject}' does not have subject-level mode configured");
+        return Err(Code::MODE_NOT_FOUND.because(reason).into());
     }
+    Ok(Json(json!({"mode": mode.name()})))
 }
 
 #[derive(Deserialize)]

@@ -76,9 +76,10 @@ async fn with_metadata(
     Query(pairs): Query<Vec<(String, String)>>,
 ) -> Reply {
     let named = |wanted: &'static str| pairs.iter().filter(move |it| it.0 == wanted).map(|it| it.1.clone());
-    let wanted = Vec::from_iter(named("key").zip(named("value")));
+    let wanted: Vec<_> = named("key").zip(named("value")).collect();
     let registry = Registry::current(&user).await?;
-    let versions = Vec::from_iter(registry.versions(target.subject(), options.deleted)?.into_iter().cloned());
+    let versions: Vec<_> =
+        registry.versions(target.subject(), options.deleted)?.into_iter().cloned().collect();
     let find = move || {
         versions.into_iter().rfind(|version| {
             version.entry.metadata.as_ref().map_or(wanted.is_empty(), |it| it.has_properties(&wanted))
@@ -92,7 +93,8 @@ async fn with_metadata(
 async fn referenced_by(user: User, target: Target, Query(options): Query<Options>) -> Reply {
     let (wanted, registry) = (target.wanted()?.unwrap_or(Wanted::Latest), Registry::current(&user).await?);
     let referrers = registry.referrers(registry.version(target.subject(), wanted, true)?);
-    Ok(Json(options.page(BTreeSet::from_iter(referrers.map(|it| it.entry.id))).collect()))
+    let ids: BTreeSet<_> = referrers.map(|referrer| referrer.entry.id).collect();
+    Ok(Json(options.page(ids).collect()))
 }
 
 async fn register(

@@ -310,8 +310,8 @@ async fn offsets(LockedInstance(instance, _): LockedInstance, Sent(entries): Sen
     let stored = committed(&instance.caller, &instance.group).await?;
     // Deduplicate the requested partitions. Each result includes commit metadata, so repeating a partition could make
     // the response far larger than the request.
-    let requested =
-        BTreeSet::from_iter(entries.partitions.iter().flatten().map(|it| (&it.topic, it.partition.0)));
+    let requested: BTreeSet<_> =
+        entries.partitions.iter().flatten().map(|entry| (&entry.topic, entry.partition.0)).collect();
     let offsets = requested.into_iter().filter_map(|(topic, partition)| {
         let (offset, metadata) = stored.get(topic)?.get(&partition)?;
         Some(json!({"topic": topic, "partition": partition, "offset": offset, "metadata": &**metadata}))
@@ -389,5 +389,5 @@ async fn records(
         let (key, value) = (format.write(it.key), format.write(it.value));
         Polled { topic: it.topic.to_string(), key, value, partition: it.partition, offset: it.offset }
     });
-    Ok(([(header::CONTENT_TYPE, format.content_type())], Json(Vec::from_iter(records))).into_response())
+    Ok(([(header::CONTENT_TYPE, format.content_type())], Json(records.collect::<Vec<_>>())).into_response())
 }

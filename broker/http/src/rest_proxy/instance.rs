@@ -69,13 +69,14 @@ impl Instance {
     pub(super) async fn heartbeat(&mut self) -> Result<(), ServiceError> {
         let Some(Subscription { topics, topic_pattern }) = self.subscription.clone() else { return Ok(()) };
         let owned = self.cursors.iter().map(|(id, it)| (*id, it.positions.keys().copied().collect()));
+        let is_joining = self.member.1 == 0;
         let update = MemberUpdate {
             group_id: self.group.as_str().into(),
             member_id: self.member.0.clone(),
             epoch: self.member.1,
             rebalance_timeout_ms: 60_000,
             topics: Some(topics.into_iter().flatten().map(Str::from).collect()),
-            pattern: topic_pattern.filter(|_| self.member.1 == 0).map(Str::from),
+            pattern: if is_joining { topic_pattern.map(Str::from) } else { None },
             owned: Some(owned.collect()),
             ..Default::default()
         };
@@ -113,7 +114,9 @@ impl Instance {
         let stored =
             if wanted.is_empty() { BTreeMap::new() } else { committed(&self.caller, &self.group).await? };
         let mut by_topic = BTreeMap::<_, Vec<_>>::new();
-        wanted.into_iter().for_each(|(topic_id, index)| by_topic.entry(topic_id).or_default().push(index));
+        for (topic_id, index) in wanted {
+            by_topic.entry(topic_id).or_default().push(index);
+        }
         for (topic_id, partitions) in by_topic {
             let topic = assigned_topic(&self.caller, topic_id)?;
             let mut positions = locate(&self.caller, &topic, None, self.reset).await?;

@@ -27,9 +27,10 @@ const INVALID_SCHEMA: Detail = Detail(5);
 
 fn unprocessable(detail: Detail, error: ServiceError) -> Box<Response> {
     let is_content = matches!(error.error, ErrorCode::InvalidRequest | ErrorCode::InvalidRecord);
-    Box::new(match is_content {
-        true => (StatusCode::UNPROCESSABLE_ENTITY, Extension(detail), HttpError(error)).into_response(),
-        false => HttpError(error).into_response(),
+    Box::new(if is_content {
+        (StatusCode::UNPROCESSABLE_ENTITY, Extension(detail), HttpError(error)).into_response()
+    } else {
+        HttpError(error).into_response()
     })
 }
 
@@ -45,7 +46,9 @@ pub(super) async fn encode(
         ([None, None], |error: SchemaError| unprocessable(INVALID_SCHEMA, error.into()));
     for (part, (text, mut id)) in Part::BOTH.into_iter().zip(given) {
         let subject = part.subject_of(topic);
-        if let Some(text) = text.filter(|_| id.is_none()) {
+        if id.is_none()
+            && let Some(text) = text
+        {
             let change = Change::Register {
                 subject: subject.clone(),
                 schema: NewSchema { format, text, ..NewSchema::default() },
