@@ -105,19 +105,17 @@ impl Comparer {
                 comparison.next = Some(compared);
                 return Ok(());
             }
-            match remote.reached <= local.reached {
-                true => {
-                    remote.extend(self.fetch(remote.reached).await?, range.end).await.map_err(unusable)?
-                }
-                false => {
-                    let records = self.request.log.read(local.reached, CHUNK_BYTES).await;
-                    let records = records
-                        .map_err(|it| if it.error == ErrorCode::OffsetOutOfRange { moved() } else { it })?;
-                    local
-                        .extend(records, range.end)
-                        .await
-                        .map_err(|it| ServiceError::new(ErrorCode::KafkaStorageError, it))?;
-                }
+            if remote.reached <= local.reached {
+                remote.extend(self.fetch(remote.reached).await?, range.end).await.map_err(unusable)?;
+            } else {
+                let records = self.request.log.read(local.reached, CHUNK_BYTES).await;
+                let records = records.map_err(|error| {
+                    if error.error == ErrorCode::OffsetOutOfRange { moved() } else { error }
+                })?;
+                local
+                    .extend(records, range.end)
+                    .await
+                    .map_err(|reason| ServiceError::new(ErrorCode::KafkaStorageError, reason))?;
             }
         }
     }
@@ -143,9 +141,10 @@ impl Comparer {
                     local.next().map(|_| format!("the record at offset {here} is missing at the source"))
                 }
             };
-            match self.request.is_compacted {
-                true => comparison.compacted += 1,
-                false => comparison.difference = lacking,
+            if self.request.is_compacted {
+                comparison.compacted += 1;
+            } else {
+                comparison.difference = lacking;
             }
         }
     }

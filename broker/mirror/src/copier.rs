@@ -114,17 +114,21 @@ impl Copier {
             .slots
             .values()
             .filter(|it| Arc::strong_count(it) == 1 && lock(&it.retry).at.is_none_or(|at| at <= now));
-        let leases = Vec::from_iter(idle.map(|it| Lease(Arc::clone(it))));
+        let leases: Vec<_> = idle.map(|follower| Lease(Arc::clone(follower))).collect();
         let shared = Arc::clone(&self.shared);
-        let Some(mirror) = shared.context.host.mirror(&shared.context.name).filter(|_| !leases.is_empty())
-        else {
+        let Some(mirror) = shared.context.host.mirror(&shared.context.name) else { return };
+        if leases.is_empty() {
             return;
-        };
-        let names = BTreeSet::from_iter(leases.iter().map(|it| &**it.replica().topic()));
-        let cluster = match shared.source.metadata(Some(Vec::from_iter(names)), false).await {
+        }
+
+        let names: BTreeSet<_> = leases.iter().map(|lease| &**lease.replica().topic()).collect();
+        let cluster = match shared.source.metadata(Some(names.into_iter().collect()), false).await {
             Ok(cluster) => cluster,
             Err(reason) => {
-                return leases.into_iter().for_each(|it| it.fail(Severity::Retrying, reason.clone()));
+                for lease in leases {
+                    lease.fail(Severity::Retrying, reason.clone());
+                }
+                return;
             }
         };
         let mut openings = Vec::new();

@@ -25,7 +25,9 @@ pub(crate) fn of_batch(batch: &RecordBatch, visit: &mut dyn FnMut(Fingerprint)) 
         let record = record?;
         let mut hasher = DefaultHasher::new();
         (record.timestamp, record.key, record.value).hash(&mut hasher);
-        record.headers.for_each(|header| header.hash(&mut hasher));
+        for header in record.headers {
+            header.hash(&mut hasher);
+        }
         visit(Fingerprint { offset: record.offset, digest: hasher.finish() });
     }
     Ok(())

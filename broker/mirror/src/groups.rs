@@ -59,12 +59,13 @@ impl Groups {
 
 /// The groups that match the settings. A broker that fails does not affect the groups of the others.
 pub(crate) async fn read(source: &Source, cluster: &Cluster, settings: &Settings) -> Groups {
-    let brokers = Vec::from_iter(cluster.brokers.values().map(|address| async move {
+    let reads = cluster.brokers.values().map(|address| async move {
         let connection = source.connection(address).await?;
         read_broker(source, &connection, settings).await.map_err(|error| source.failed(&connection, error))
-    }));
+    });
+    let reads: Vec<_> = reads.collect();
     let mut groups = Groups::default();
-    for read in join_all(brokers).await {
+    for read in join_all(reads).await {
         let Groups { all, problem } =
             read.unwrap_or_else(|reason| Groups { all: Vec::new(), problem: Some(reason) });
         groups.all.extend(all);
@@ -101,8 +102,10 @@ async fn read_broker(
     }
     // Kafka 4.0's preview of share groups cannot describe their offsets.
     let can_describe = connection.common_version::<DescribeShareGroupOffsetsRequest>(0..=1).is_ok();
-    for positions in shares.chunks(GROUPS_PER_REQUEST).filter(|_| can_describe) {
-        fetch_start_offsets(connection, positions, &mut groups).await?;
+    if can_describe {
+        for positions in shares.chunks(GROUPS_PER_REQUEST) {
+            fetch_start_offsets(connection, positions, &mut groups).await?;
+        }
     }
     Ok(groups)
 }
@@ -123,11 +126,10 @@ async fn fetch_together(
     };
     let request = OffsetFetchRequest { groups: positions.iter().map(group).collect(), ..Default::default() };
     for group in connection.request(&request).await?.groups {
-        let Some(at) = position(groups, positions, &group.group_id)
-            .filter(|_| groups.check(&group.group_id, group.error_code))
-        else {
+        let Some(at) = position(groups, positions, &group.group_id) else { continue };
+        if !groups.check(&group.group_id, group.error_code) {
             continue;
-        };
+        }
         for topic in group.topics {
             let name = Arc::<str>::from(&*topic.name);
             for it in topic.partitions {
@@ -156,7 +158,8 @@ async fn fetch_one_by_one(
         topics: None,
         ..Default::default()
     };
-    let pending = Vec::from_iter(positions.iter().map(|at| (*at, connection.submit_in(&request(at), 7..=7))));
+    let pending: Vec<_> =
+        positions.iter().map(|at| (*at, connection.submit_in(&request(at), 7..=7))).collect();
     for (at, pending) in pending {
         let response = pending?.within(source.timeout()).await?;
         if !groups.check(&groups.all[at].id.clone(), response.error_code) {
@@ -189,11 +192,10 @@ async fn fetch_start_offsets(
         with_counts: false,
     };
     for group in connection.request(&request).await?.groups {
-        let Some(at) = position(groups, positions, &group.group_id)
-            .filter(|_| groups.check(&group.group_id, group.error_code))
-        else {
+        let Some(at) = position(groups, positions, &group.group_id) else { continue };
+        if !groups.check(&group.group_id, group.error_code) {
             continue;
-        };
+        }
         for topic in group.topics {
             let name = Arc::<str>::from(&*topic.topic_name);
             for it in topic.partitions {

@@ -3,7 +3,7 @@
 //! ```text
 //!  every node       `copier` ── places the partitions that this node leads ──> a `session` for each source broker
 //!                                                                                └ a `follower` for each partition
-//!  the controller   `supervisor` ── `topics` every 5 s;  `offsets` and `promotion` in rounds
+//!  the controller   `supervisor` ── `topics` every 5 s;  `offsets` and `promotion` in passes
 //!  on request       `survey` before a creation;  `compare` for a verification
 //! ```
 //! All of it runs on one thread, and reaches the source through `source`. `alluvium_service::mirrors` has the state in
@@ -95,10 +95,10 @@ async fn run(host: Host) {
     let mut had_mirrors = false;
     for tick in 0_u64.. {
         let view = host.view();
-        let wanted = view.mirrors.values().filter(|it| !it.is_paused());
-        let wanted = HashMap::<_, _>::from_iter(
-            wanted.filter_map(|it| Some((&it.name, (it, it.settings.as_ref().ok()?)))),
-        );
+        let unpaused = view.mirrors.values().filter(|mirror| !mirror.is_paused());
+        let wanted: HashMap<_, _> = unpaused
+            .filter_map(|mirror| Some((&mirror.name, (mirror, mirror.settings.as_ref().ok()?))))
+            .collect();
         running.retain(|name, it| {
             let is_unchanged =
                 wanted.get(name).is_some_and(|(_, settings)| Arc::ptr_eq(settings, &it.context.settings));

@@ -1,7 +1,7 @@
-//! Copies group offsets, in rounds.
+//! Copies group offsets, in passes.
 //!
 //! An application's input offset can arrive before its output records, and a failover would then skip that input for good.
-//! So each round, in this order:
+//! So each pass, in this order:
 //! 1. reads the groups' offsets,
 //! 2. reads the source's high watermarks,
 //! 3. waits until the last stable offsets here have reached them,
@@ -11,7 +11,7 @@
 //! source is unreachable is awaited for as long as that lasts.
 //!
 //! An application may delete its input once it has committed, as Kafka Streams does. So the logs here follow only those
-//! log start offsets of the source that were seen before a completed round began (but see `limit_start_delay`).
+//! log start offsets of the source that were seen before a completed pass began (but see `limit_start_delay`).
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -36,8 +36,8 @@ use crate::{
 
 /// Unchanged offsets are sent again this often, because their group may have had members here, or they were deleted.
 const RESEND_INTERVAL: Duration = Duration::from_secs(60);
-/// After this time, a partition that has caught up without reaching a round's target never will.
-const LONG_ROUND: Duration = Duration::from_secs(60);
+/// After this time, a partition that has caught up without reaching a pass's target never will.
+const LONG_PASS: Duration = Duration::from_secs(60);
 const CONCURRENT_COMMITS: usize = 128;
 /// The most offsets in one commit.
 const OFFSETS_PER_COMMIT: usize = 1000;
@@ -46,8 +46,9 @@ const GROUP_OVERRIDE: i8 = 8;
 
 pub(crate) type Progress = HashMap<(Uuid, i32), PartitionProgress>;
 
-/// What one round has read.
-pub(crate) struct Round {
+/// What one pass has read from the source.
+pub(crate) struct SourceState {
+    /// When the pass began.
     pub(crate) began: Instant,
     /// As of before the reads.
     pub(crate) mirror: Arc<Mirror>,
@@ -70,7 +71,7 @@ impl From<String> for Problem {
     }
 }
 
-struct Rounds<'a> {
+struct OffsetCopier<'a> {
     context: &'a Context,
     source: Source,
     promotions: Promotions,
@@ -79,12 +80,12 @@ struct Rounds<'a> {
     resent: Instant,
     /// The share groups whose settings have been copied.
     configured: HashSet<String>,
-    /// The source's new log start offsets, as of the last round.
+    /// The source's new log start offsets, as of the last pass.
     starts: Vec<((Uuid, i32), i64)>,
 }
 
 pub(crate) async fn run(context: &Context) {
-    let mut rounds = Rounds {
+    let mut copier = OffsetCopier {
         context,
         source: context.source(),
         promotions: Promotions::default(),
@@ -98,9 +99,9 @@ pub(crate) async fn run(context: &Context) {
         let mirror = context.host.mirror(&context.name).filter(|it| it.copied().next().is_some());
         let is_idle = mirror.is_none();
         if let Some(mirror) = mirror
-            && let Err(reason) = rounds.round(mirror).await
+            && let Err(reason) = copier.run_pass(mirror).await
         {
-            rounds.report_wait(reason);
+            copier.report_wait(reason);
         }
         // A promotion does not wait for the interval.
         let is_promoting = || context.host.mirror(&context.name).is_some_and(|it| has_promotion(&it));
@@ -126,8 +127,8 @@ fn is_awaited(topic: &MirroredTopic, index: i32, progress: Option<&PartitionProg
     has_caught_up && progress.is_none_or(|it| !it.is_uncopyable) && topic.divergence(index).is_none()
 }
 
-impl Rounds<'_> {
-    async fn round(&mut self, mirror: Arc<Mirror>) -> Result<(), String> {
+impl OffsetCopier<'_> {
+    async fn run_pass(&mut self, mirror: Arc<Mirror>) -> Result<(), String> {
         let Context { host, name, settings, .. } = self.context;
         let began = Instant::now();
         // The promotion of a whole mirror must not miss a new topic.
@@ -145,26 +146,30 @@ impl Rounds<'_> {
             })
         });
         let ends = self.source.ends(leaders.collect()).await;
-        let round = Round { began, mirror, cluster, groups, ends };
-        self.promotions.note_ends(&round);
-        let progress = self.wait_for_records(&round).await?;
-        let is_ready = self.promotions.any_is_ready(&round, &progress);
+        let source_state = SourceState { began, mirror, cluster, groups, ends };
+        self.promotions.note_ends(&source_state);
+        let progress = self.wait_for_records(&source_state).await?;
+        let is_ready = self.promotions.any_is_ready(&source_state, &progress);
         if is_ready || self.resent.elapsed() >= RESEND_INTERVAL {
             self.sent.clear();
             self.resent = began;
         }
-        let copies =
-            Vec::from_iter(round.groups.all.iter().filter_map(|group| copy_of(group, &round, &progress)));
+        let copies: Vec<_> = source_state
+            .groups
+            .all
+            .iter()
+            .filter_map(|group| copy_of(group, &source_state, &progress))
+            .collect();
         let count = copies.len();
         let mut problems = self.commit(copies).await;
-        problems.extend(round.groups.problem.clone().map(Problem::from));
+        problems.extend(source_state.groups.problem.clone().map(Problem::from));
         host.report(name, |report| {
             report.groups = count;
             report.offsets_read = if problems.is_empty() { Some(began) } else { report.offsets_read };
             report.offsets_problem = problems.first().map(|it| it.reason.clone());
         });
         self.follow_starts(&progress, problems.is_empty()).await;
-        self.promotions.advance(self.context, &round, &progress, &problems).await;
+        self.promotions.advance(self.context, &source_state, &progress, &problems).await;
         Ok(())
     }
 
@@ -177,15 +182,15 @@ impl Rounds<'_> {
     }
 
     /// Waits until each awaited partition has all that the source had after the offsets were read.
-    async fn wait_for_records(&self, round: &Round) -> Result<Progress, String> {
+    async fn wait_for_records(&self, source_state: &SourceState) -> Result<Progress, String> {
         let Context { host, name, .. } = self.context;
         let mut interval = TICK / 10;
         loop {
             let progress = host.progress(name).await;
             let Some(current) = host.mirror(name) else { return Err("the mirror is deleted".to_owned()) };
             self.store_caught_up(&current, &progress).await;
-            let Some(wait) = first_wait(round, &current, &progress)? else { return Ok(progress) };
-            if round.began.elapsed() > 5 * TICK {
+            let Some(wait) = first_wait(source_state, &current, &progress)? else { return Ok(progress) };
+            if source_state.began.elapsed() > 5 * TICK {
                 self.report_wait(wait);
             }
             sleep(interval).await;
@@ -195,9 +200,12 @@ impl Rounds<'_> {
 
     fn report_wait(&self, reason: String) {
         let Context { host, name, .. } = self.context;
-        let promotions = Vec::from_iter(
-            host.mirror(name).iter().flat_map(|it| it.copied()).filter_map(|it| it.promotion()),
-        );
+        let promotions: Vec<_> = host
+            .mirror(name)
+            .iter()
+            .flat_map(|mirror| mirror.copied())
+            .filter_map(|topic| topic.promotion())
+            .collect();
         host.report(name, |report| {
             report.promotions = promotions.into_iter().map(|it| (it, reason.clone())).collect();
             report.offsets_problem = Some(reason);
@@ -214,18 +222,23 @@ impl Rounds<'_> {
                 .collect::<Option<Vec<_>>>()?;
             Some((&**topic, now_ms - behind.into_iter().max()?))
         });
-        // The next round tries again.
+        // The next pass tries again.
         let _ = self.context.host.store_caught_up(&self.context.name, times.collect()).await;
     }
 
     async fn commit(&mut self, mut copies: Vec<GroupOffsets>) -> Vec<Problem> {
         let host = &self.context.host;
-        let current = HashSet::<_>::from_iter(copies.iter().map(|it| &it.group));
+        let current: HashSet<_> = copies.iter().map(|copy| &copy.group).collect();
         self.sent.retain(|group, _| current.contains(group));
         self.configured.retain(|group| current.contains(group));
         copies.retain(|it| self.sent.get(&it.group) != Some(it));
-        let mut problems = Vec::from_iter(self.copy_settings(&copies).await.err().map(Problem::from));
-        let commits = Vec::from_iter(copies.into_iter().map(|copy| {
+
+        let mut problems = Vec::new();
+        if let Err(reason) = self.copy_settings(&copies).await {
+            problems.push(Problem::from(reason));
+        }
+
+        let commits = copies.into_iter().map(|copy| {
             async move {
                 for offsets in copy.offsets.chunks(OFFSETS_PER_COMMIT) {
                     let part = GroupOffsets {
@@ -244,7 +257,8 @@ impl Rounds<'_> {
                 Ok(copy)
             }
             .boxed()
-        }));
+        });
+        let commits: Vec<_> = commits.collect();
         let mut commits = stream::iter(commits).buffer_unordered(CONCURRENT_COMMITS);
         while let Some(result) = commits.next().await {
             match result {
@@ -258,13 +272,13 @@ impl Rounds<'_> {
     async fn copy_settings(&mut self, copies: &[GroupOffsets]) -> Result<(), String> {
         let new =
             copies.iter().filter(|it| it.kind == GroupKind::Share && !self.configured.contains(&it.group));
-        let names = Vec::from_iter(new.map(|it| it.group.as_str()));
+        let names: Vec<_> = new.map(|copy| copy.group.as_str()).collect();
         for result in topics::describe_configs(&self.source, topics::GROUP, &names).await? {
             let group = result.resource_name.to_string();
             let own = result.configs.iter().filter(|it| it.config_source == GROUP_OVERRIDE);
-            let settings = BTreeMap::from_iter(
-                own.filter_map(|it| Some((it.name.to_string(), it.value.as_ref()?.to_string()))),
-            );
+            let settings: BTreeMap<_, _> = own
+                .filter_map(|config| Some((config.name.to_string(), config.value.as_ref()?.to_string())))
+                .collect();
             match self.context.host.copy_group_settings(&group, settings).await {
                 Err(error) if error.error.is_retriable() => return Err(error.reason),
                 Err(error) => tracing::warn!(
@@ -289,13 +303,17 @@ impl Rounds<'_> {
     }
 }
 
-/// What the round still waits for. Fails if it can never finish.
-fn first_wait(round: &Round, current: &Mirror, progress: &Progress) -> Result<Option<String>, String> {
+/// What the pass still waits for. Fails if it can never finish.
+fn first_wait(
+    source_state: &SourceState,
+    current: &Mirror,
+    progress: &Progress,
+) -> Result<Option<String>, String> {
     let is_copied = |topic: &MirroredTopic| {
         current.topics.get(topic.name()).is_some_and(|it| it.id() == topic.id() && it.state.is_copying())
     };
     let mut wait = None;
-    for topic in round.mirror.copied() {
+    for topic in source_state.mirror.copied() {
         let name = topic.name();
         if !is_copied(topic) {
             return Err(format!("{name} was stopped or deleted before its records had arrived"));
@@ -305,13 +323,13 @@ fn first_wait(round: &Round, current: &Mirror, progress: &Progress) -> Result<Op
             if !is_awaited(&current.topics[name], index, local) {
                 continue;
             }
-            let end = *round
+            let end = *source_state
                 .ends
                 .get(&(Arc::clone(name), index))
                 .ok_or_else(|| format!("the source does not report the end of {name}-{index}"))?;
             let has_all =
                 local.is_some_and(|it| it.behind_ms.is_some_and(|it| it < 5000) && it.high_watermark < end);
-            if has_all && round.began.elapsed() > LONG_ROUND {
+            if has_all && source_state.began.elapsed() > LONG_PASS {
                 return Err(format!("the source's {name}-{index} no longer reaches offset {end}"));
             }
             if wait.is_none() {
@@ -333,15 +351,15 @@ fn first_wait(round: &Round, current: &Mirror, progress: &Progress) -> Result<Op
 }
 
 /// A group's offsets in the copied topics, if it has any.
-fn copy_of(group: &Group, round: &Round, progress: &Progress) -> Option<GroupOffsets> {
+fn copy_of(group: &Group, source_state: &SourceState, progress: &Progress) -> Option<GroupOffsets> {
     let offsets = group.offsets.iter().filter_map(|((name, index), offset, metadata)| {
-        let topic = round
+        let topic = source_state
             .mirror
             .topics
             .get(name)
             .filter(|it| it.state.is_copying() && it.indexes().contains(index))?;
         // In a log that has diverged, the source's offsets mean other records.
-        let is_recreated = round
+        let is_recreated = source_state
             .cluster
             .topics
             .get(name)
@@ -351,11 +369,11 @@ fn copy_of(group: &Group, round: &Round, progress: &Progress) -> Option<GroupOff
         }
         let local = progress.get(&(topic.id(), *index))?;
         let is_complete =
-            round.ends.get(&(Arc::clone(name), *index)).is_some_and(|end| local.last_stable >= *end);
+            source_state.ends.get(&(Arc::clone(name), *index)).is_some_and(|end| local.last_stable >= *end);
         let offset = if is_complete { *offset } else { local.last_stable.min(*offset) };
         Some(GroupOffset { partition: (topic.id(), *index), offset, metadata: metadata.to_string() })
     });
-    let mut offsets = Vec::from_iter(offsets);
+    let mut offsets: Vec<_> = offsets.collect();
     offsets.sort_unstable_by_key(|it| it.partition);
     (!offsets.is_empty()).then(|| GroupOffsets { group: group.id.to_string(), kind: group.kind, offsets })
 }

@@ -126,12 +126,11 @@ impl Session {
             }
             let began = Instant::now();
             let room = self.budget.for_records();
-            let next = match room > 0 && self.members.values().any(Member::is_ready) {
-                true => self.fetch(&connection, room).await?,
-                false => {
-                    self.publish(false);
-                    began + SHORT_WAIT
-                }
+            let next = if room > 0 && self.members.values().any(Member::is_ready) {
+                self.fetch(&connection, room).await?
+            } else {
+                self.publish(false);
+                began + SHORT_WAIT
             };
             if next > Instant::now() {
                 self.while_reaping(sleep_until(next)).await;
@@ -209,9 +208,10 @@ impl Session {
 
     fn request(&mut self, max_bytes: usize, has_ids: bool) -> FetchRequest {
         let is_full = self.id == 0;
-        let mut keys = match is_full {
-            true => Vec::from_iter(self.members.keys().cloned()),
-            false => Vec::from_iter(self.changed.iter().cloned()),
+        let mut keys: Vec<_> = if is_full {
+            self.members.keys().cloned().collect()
+        } else {
+            self.changed.iter().cloned().collect()
         };
         self.changed.clear();
         // Without a session, the first partitions would take the whole response each time.
@@ -256,8 +256,12 @@ impl Session {
                 });
             }
         }
+        // A full request starts a new session, which has nothing to forget.
+        if is_full {
+            self.forgotten.clear();
+        }
         let mut forgotten: BTreeMap<(Arc<str>, Uuid), Vec<i32>> = BTreeMap::new();
-        for ((name, index), id) in self.forgotten.drain().filter(|_| !is_full) {
+        for ((name, index), id) in self.forgotten.drain() {
             forgotten.entry((name, id)).or_default().push(index);
         }
         let forgotten = forgotten.into_iter().map(|((name, topic_id), partitions)| ForgottenTopic {
@@ -283,9 +287,10 @@ impl Session {
         let mut bytes = 0;
         let mut out_of_range = Vec::new();
         for topic in response.responses {
-            let name = match topic.name.is_empty() {
-                true => self.names.get(&topic.topic_id).cloned().unwrap_or_default(),
-                false => Arc::from(&*topic.name),
+            let name = if topic.name.is_empty() {
+                self.names.get(&topic.topic_id).cloned().unwrap_or_default()
+            } else {
+                Arc::from(&*topic.name)
             };
             for partition in topic.partitions {
                 bytes += partition.records.len();
@@ -317,7 +322,10 @@ impl Session {
     }
 
     fn submit(&mut self, key: &Key, batches: Vec<RecordBatch>) -> Option<End> {
-        let member = self.members.get_mut(key).filter(|_| !batches.is_empty())?;
+        let member = self.members.get_mut(key)?;
+        if batches.is_empty() {
+            return None;
+        }
         let bytes = batches.iter().map(RecordBatch::size).sum();
         self.counter += 1;
         let completion = Completion::Queue(Arc::clone(&self.completions), self.counter);
@@ -404,7 +412,9 @@ impl Session {
             member.follower.publish((is_current && member.sent.is_some()).then_some(now_ms));
             ended.extend((!member.follower.replica().is_current()).then(|| key.clone()));
         }
-        ended.iter().for_each(|key| drop(self.remove(key)));
+        for key in &ended {
+            self.remove(key);
+        }
     }
 }
 

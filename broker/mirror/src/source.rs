@@ -227,16 +227,17 @@ impl Source {
     /// The high watermarks of the partitions whose leaders respond.
     pub(crate) async fn ends(&self, partitions: Vec<(Key, Leader<'_>)>) -> HashMap<Key, i64> {
         let mut by_leader: BTreeMap<&str, Vec<(Key, i32)>> = BTreeMap::new();
-        partitions
-            .into_iter()
-            .for_each(|(key, leader)| by_leader.entry(leader.address).or_default().push((key, leader.epoch)));
-        let requests = Vec::from_iter(by_leader.into_iter().map(|(address, partitions)| async move {
+        for (key, leader) in partitions {
+            by_leader.entry(leader.address).or_default().push((key, leader.epoch));
+        }
+        let requests = by_leader.into_iter().map(|(address, partitions)| async move {
             let connection = self.connection(address).await.ok()?;
             list_offsets(&connection, &partitions, LATEST)
                 .await
                 .map_err(|error| self.failed(&connection, error))
                 .ok()
-        }));
+        });
+        let requests: Vec<_> = requests.collect();
         let all = join_all(requests).await.into_iter().flatten().flatten();
         all.filter_map(|(key, offset)| Some((key, offset.ok()?))).collect()
     }

@@ -47,7 +47,7 @@ pub(crate) async fn run(settings: Arc<Settings>) -> Result<Survey, String> {
     }
     let found = groups::read(&source, &cluster, &settings).await;
     warnings.extend(found.problem);
-    let names = BTreeSet::from_iter(topics.iter().map(|it| it.name.as_str()));
+    let names: BTreeSet<_> = topics.iter().map(|topic| topic.name.as_str()).collect();
     let mut groups = found.all;
     groups.retain(|group| group.offsets.iter().any(|((topic, _), ..)| names.contains(&**topic)));
     groups.sort_by(|one, next| one.id.cmp(&next.id));
@@ -63,8 +63,8 @@ pub(crate) async fn run(settings: Arc<Settings>) -> Result<Survey, String> {
     };
     // A source without an authorizer has none.
     let resources = connection.request(&request).await.map(|it| it.resources).unwrap_or_default();
-    let principals =
-        BTreeSet::from_iter(resources.iter().flat_map(|it| &it.acls).map(|it| it.principal.to_string()));
+    let principals: BTreeSet<_> =
+        resources.iter().flat_map(|resource| &resource.acls).map(|acl| acl.principal.to_string()).collect();
     Ok(Survey {
         cluster_id: cluster.id,
         groups: groups.iter().map(|it| it.id.to_string()).collect(),

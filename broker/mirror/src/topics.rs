@@ -49,7 +49,7 @@ pub(crate) async fn describe(
             SourceTopic { name: name.to_string(), id: topic.id, partitions, problem, ..Default::default() },
         );
     }
-    let names = Vec::from_iter(topics.keys().copied().filter(|name| cluster.topics[*name].error == 0));
+    let names: Vec<_> = topics.keys().copied().filter(|name| cluster.topics[*name].error == 0).collect();
     for result in describe_configs(source, TOPIC, &names).await? {
         let Some(topic) = topics.get_mut(&*result.resource_name) else { continue };
         topic.problem = (result.error_code != 0).then(|| explain(result.error_code));
