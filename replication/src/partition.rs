@@ -16,6 +16,7 @@
 //! | --- | --- |
 //! | `replicas` | the set of local replicas |
 //! | `append` | the leader's append path |
+//! | `read` | reads for consumers |
 //! | `trim` | moves the log start offset and the local start offset |
 //! | `released`, `from_bucket` | tiered storage: reads from the bucket, and replicas that begin from it |
 //! | `mirroring` | copies of another cluster's partitions |
@@ -49,6 +50,7 @@ mod lost_tail;
 mod marks;
 mod measure;
 mod mirroring;
+mod read;
 pub(crate) mod readers;
 #[cfg(test)]
 mod rebuild;
@@ -67,16 +69,12 @@ pub(crate) mod unsent;
 use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwapOption;
-use log_store::{
-    GroupState, Log, LogSlice, ReplicaId,
-    config::LogConfig,
-    log::{Compacted, Waiting},
-    producer_state::Producer,
-};
+use log_store::{GroupState, Log, ReplicaId, config::LogConfig, log::Compacted, producer_state::Producer};
 use openraft::{Raft, async_runtime::WatchReceiver};
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
+pub use self::read::ReadOutcome;
 use self::{
     aborted::SegmentEnds,
     adapters::state_machine::StateMachine,
@@ -132,39 +130,6 @@ pub struct Offsets {
     pub log_end: i64,
     /// The current leader epoch (= Raft term).
     pub epoch: i32,
-}
-
-#[derive(Debug)]
-pub struct ReadOutcome {
-    /// The partition's offsets at the time of the read.
-    pub offsets: Offsets,
-    /// Whole batches, not copied; the first may begin before the requested offset.
-    pub slices: Vec<LogSlice>,
-    /// The total size of `slices`.
-    pub bytes: usize,
-    /// See [`log_store::LogRead::records`].
-    pub records: u64,
-    /// The read needed blocking disk I/O, which the caller disallowed. Retry on a blocking thread.
-    pub would_wait: bool,
-    /// See [`log_store::LogRead::is_cut_short`].
-    pub is_cut_short: bool,
-    /// For `Isolation::ReadCommitted`: (producer ID, first offset) of each aborted transaction that overlaps the
-    /// returned batches.
-    pub aborted: Option<Vec<(i64, i64)>>,
-}
-
-impl ReadOutcome {
-    fn empty(offsets: Offsets, isolation: Isolation) -> Self {
-        Self {
-            offsets,
-            slices: Vec::new(),
-            bytes: 0,
-            records: 0,
-            would_wait: false,
-            is_cut_short: false,
-            aborted: (isolation == Isolation::ReadCommitted).then(Vec::new),
-        }
-    }
 }
 
 /// What retention removed from a partition.
@@ -293,40 +258,6 @@ impl Partition {
         self.id.index
     }
 
-    /// Reads up to `max_bytes` of whole batches, starting at `offset`. Returns only batches that are visible at the
-    /// `isolation` level. With `at_least_one`, the first batch is returned even if it exceeds `max_bytes`. A read at
-    /// the end of the log returns no slices.
-    ///
-    /// # Errors
-    /// [`ReplicationError::OffsetOutOfRange`], [`ReplicationError::NotLeader`], [`ReplicationError::Storage`].
-    /// For released records, [`ReplicationError::Downloading`] and [`ReplicationError::Bucket`].
-    pub fn read(
-        self: &Arc<Self>,
-        offset: i64,
-        max_bytes: usize,
-        at_least_one: bool,
-        isolation: Isolation,
-        waiting: Waiting,
-    ) -> Result<ReadOutcome, ReplicationError> {
-        self.read_within(self.offsets()?, offset, max_bytes, at_least_one, isolation, waiting)
-    }
-
-    /// `Partition::read` on a follower, bounded by `Partition::follower_offsets`.
-    ///
-    /// # Errors
-    /// As [`Partition::read`].
-    pub fn read_as_follower(
-        self: &Arc<Self>,
-        offset: i64,
-        max_bytes: usize,
-        at_least_one: bool,
-        isolation: Isolation,
-        waiting: Waiting,
-    ) -> Result<ReadOutcome, ReplicationError> {
-        self.readers.note_follower_read(self.now_ms());
-        self.read_within(self.follower_offsets()?, offset, max_bytes, at_least_one, isolation, waiting)
-    }
-
     pub(crate) fn backlog(&self) -> &Backlog {
         &self.backlog
     }
@@ -342,95 +273,6 @@ impl Partition {
     /// Whether consumers have recently read from this replica as a follower.
     pub(crate) fn has_follower_readers(&self) -> bool {
         self.readers.has_follower_reads(|| self.now_ms())
-    }
-
-    fn read_within(
-        self: &Arc<Self>,
-        offsets: Offsets,
-        offset: i64,
-        max_bytes: usize,
-        at_least_one: bool,
-        isolation: Isolation,
-        waiting: Waiting,
-    ) -> Result<ReadOutcome, ReplicationError> {
-        if offset < offsets.log_start || offset > offsets.log_end {
-            return Err(ReplicationError::OffsetOutOfRange {
-                offset,
-                start: offsets.log_start,
-                end: offsets.high_watermark,
-            });
-        }
-        if offset >= offsets.local_start {
-            let read = self.read_local(offsets, offset, max_bytes, at_least_one, isolation, waiting);
-            // A release may have overtaken the read, and so may a snapshot on a follower.
-            let is_overtaken = || {
-                let marks = lock(&self.marks);
-                (marks.log_start()..self.log().log_start()).contains(&offset)
-            };
-            if read.is_ok() || !is_overtaken() {
-                return read;
-            }
-        }
-        self.read_released(offset, max_bytes, at_least_one, isolation)
-    }
-
-    fn read_local(
-        self: &Arc<Self>,
-        offsets: Offsets,
-        offset: i64,
-        max_bytes: usize,
-        at_least_one: bool,
-        isolation: Isolation,
-        waiting: Waiting,
-    ) -> Result<ReadOutcome, ReplicationError> {
-        let end = offsets.visible_to(isolation);
-        let nothing = |would_wait| ReadOutcome {
-            would_wait,
-            is_cut_short: would_wait,
-            ..ReadOutcome::empty(offsets, isolation)
-        };
-        if offset >= end {
-            return Ok(nothing(false));
-        }
-        let read = match self.log().read(offset, max_bytes, at_least_one, end, waiting) {
-            Ok(read) => read,
-            // The read may have failed only because the topic was deleted and its files are gone. So if the replica has
-            // stopped or been deleted, report that instead of the read error.
-            Err(error) => {
-                let ended = self.applied_offsets().err();
-                return Err(ended.unwrap_or_else(|| self.read_failed(error)));
-            }
-        };
-        let aborted = match isolation {
-            Isolation::ReadCommitted if read.bytes > 0 => {
-                match self.aborted_in(offset..read.below, waiting)? {
-                    None => return Ok(nothing(true)),
-                    aborted => aborted,
-                }
-            }
-            Isolation::ReadCommitted => Some(Vec::new()),
-            Isolation::ReadUncommitted => None,
-        };
-        // If the segments were removed meanwhile, their aborted transactions are missing from the list.
-        if aborted.is_some()
-            && let start = self.log().log_start()
-            && offset < start
-        {
-            return Err(ReplicationError::OffsetOutOfRange { offset, start, end: offsets.high_watermark });
-        }
-        for segment in read.unchecked {
-            self.schedule_segment_check(segment);
-        }
-        self.check_if_repeated(offset, read.bytes);
-        Ok(ReadOutcome {
-            offsets,
-            slices: read.slices,
-            bytes: read.bytes,
-            records: read.records,
-            would_wait: read.would_wait,
-            is_cut_short: read.is_cut_short,
-            aborted,
-        })
     }
 
     /// The leader's current offsets.

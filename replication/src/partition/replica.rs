@@ -1,44 +1,29 @@
-//! Callbacks from the Raft log storage and state machine into the partition: votes, appends, durability, commits,
-//! snapshots and shutdown.
+//! Callbacks from the Raft log storage and state machine into the partition: votes, appends, durability, commits and
+//! shutdown. `apply` has the callback for committed entries, and `snapshots` those for snapshots.
+
+mod apply;
+mod snapshots;
 
 use std::{ops::Range, sync::Arc, task::Waker};
 
-use bytes::Bytes;
-use log_store::{
-    Log, LogId, RecordBatch, ReplicaId, Vote, batch::crc32c, coverage, producer_state::ProducerState,
-    wal::WalRecord,
-};
-use openraft::{EmptyNode, Membership, StoredMembership};
-use tokio::sync::oneshot;
+use log_store::{Log, LogId, RecordBatch, ReplicaId, Vote, batch::crc32c, coverage};
+use openraft::{EmptyNode, Membership};
 
 use super::{
     Partition, PartitionKey, RaftHandle,
-    aborted::marker_at,
     append::Submit,
     changes::Changed,
-    leader_status::Commits,
-    marks::{Boundary, Marks, Role, epoch_of},
-    recover::producers_at,
-    storage::{
-        background::Job,
-        flusher::{AfterDurable, Work},
-        lane::Lane,
-    },
+    marks::{Role, epoch_of},
+    storage::lane::Lane,
 };
-#[cfg(test)]
-use crate::tests::planted::{self, Bug};
 use crate::{
     ReplicationError,
     appends::{
-        completion::{Acks, Appended, Completion, Ticket},
-        producers::{Producers, log_append_time},
+        completion::{Acks, Appended, Ticket},
+        producers::log_append_time,
     },
     lock,
-    raft::{
-        entry::{Applied, Payload, to_raft},
-        invariants::{Invariants, Violation},
-        snapshot::{Members, SnapshotContents},
-    },
+    raft::{invariants::Violation, snapshot::Members},
     tasks,
 };
 
@@ -290,112 +275,6 @@ impl Partition {
         Ok(())
     }
 
-    /// Applies entries in order, moves the high watermark, and only then acknowledges the appends.
-    pub(crate) fn apply(
-        &self,
-        entries: &mut Vec<(LogId, Payload)>,
-        results: &mut Vec<Applied>,
-    ) -> Result<(), Violation> {
-        let now_ms = self.now_ms();
-        let mut joined = Vec::new();
-        let mut serves = false;
-        let mut has_new_members = false;
-        let removed;
-        {
-            let mut marks = lock(&self.marks);
-            let mut producers = None;
-            for (log_id, payload) in entries.drain(..) {
-                marks.invariants.apply(log_id)?;
-                if let Some(control) = payload.encode_control() {
-                    marks.invariants.entry(log_id, crc32c(&control))?;
-                }
-                marks.applied = Some(log_id);
-                if let Payload::Head(header) = &payload
-                    && header.entries() > 1
-                {
-                    marks.applied = Some(header.last_entry(log_id));
-                    marks.invariants.skip_to(header.last_entry(log_id));
-                }
-                serves |= marks.leading == Some(log_id.term);
-                results.push(match payload {
-                    Payload::Skipped | Payload::Mirrored(_) => Applied::Nothing,
-                    Payload::ResetProducers => {
-                        producers.get_or_insert_with(|| lock(&self.producers)).committed_mut().reset();
-                        Applied::Appended(Appended {
-                            base_offset: marks.high_watermark,
-                            log_start: marks.log_start(),
-                            log_append_time: -1,
-                        })
-                    }
-                    Payload::Blank => {
-                        let offset = marks.high_watermark;
-                        marks.begin_term(self.id.topic_id, offset);
-                        Applied::Nothing
-                    }
-                    Payload::Membership(membership) => {
-                        // Unsent batches may be cached for a follower that this membership change removed, so evict
-                        // those batches.
-                        self.forget_unsent(log_id.index);
-                        has_new_members = true;
-                        marks.alone = membership.voter_ids().all(|voter| voter == self.id.replica.0);
-                        marks.membership = StoredMembership::new(Some(to_raft(log_id)), membership);
-                        Applied::Nothing
-                    }
-                    Payload::Trim { log_start } => {
-                        marks.trim_to(log_start);
-                        Applied::Trimmed(marks.log_start())
-                    }
-                    Payload::Release { local_start } => {
-                        marks.release_to(local_start);
-                        Applied::Trimmed(marks.log_start())
-                    }
-                    Payload::Batch { batch, .. } | Payload::Copy { batch, .. } => self.apply_batch(
-                        &mut marks,
-                        log_id,
-                        &batch.header(),
-                        &mut producers,
-                        &mut joined,
-                        now_ms,
-                    )?,
-                    Payload::Head(header) => {
-                        self.apply_batch(&mut marks, log_id, &header, &mut producers, &mut joined, now_ms)?
-                    }
-                });
-            }
-            if let Some(producers) = &producers {
-                marks.unstable = producers.first_unstable_offset();
-            }
-            Invariants::offsets(marks.local_start, marks.high_watermark, self.log().next_offset())?;
-            self.log().set_log_start(marks.local_start);
-            if let Some(applied) = marks.applied {
-                self.log().applied(applied);
-            }
-            // Only the membership as of the leader's own term counts. A leader that replays its log can pass through
-            // older ones, in which it was not a voter yet.
-            let is_waiting = matches!(marks.role, Role::Waiting);
-            removed = serves && (has_new_members || is_waiting) && {
-                let mut voters = marks.membership.voter_ids().peekable();
-                voters.peek().is_some() && !voters.any(|it| it == self.id.replica.0)
-            };
-            serves &= is_waiting;
-        }
-        self.set_commits(Commits::Timely);
-        if removed {
-            coverage::mark("a leader is removed from its voters");
-            // openraft lets a leader keep leading after it is demoted to learner, so stop serving explicitly. The
-            // periodic check for leaderless partitions then starts an election. For the metadata group, the progress
-            // watchdog triggers the election instead.
-            self.leave(Role::Waiting);
-        } else if serves {
-            self.begin_serving();
-        }
-        for (completion, appended) in joined {
-            Completion::complete(completion, Ok(appended));
-        }
-        self.readers.wake();
-        Ok(())
-    }
-
     /// Starts serving as leader, unless another thread has stopped the replica meanwhile.
     fn begin_serving(&self) {
         {
@@ -427,47 +306,6 @@ impl Partition {
 
     fn as_changed(&self) -> Changed {
         Changed { replica: self.id.replica, topic: self.id.topic_id, partition: self.id.index }
-    }
-
-    fn apply_batch<'a>(
-        &'a self,
-        marks: &mut Marks,
-        log_id: LogId,
-        header: &log_store::BatchHeader,
-        producers: &mut Option<std::sync::MutexGuard<'a, Producers>>,
-        joined: &mut Vec<(Completion, Appended)>,
-        now_ms: i64,
-    ) -> Result<Applied, Violation> {
-        marks.invariants.entry(log_id, header.crc)?;
-        marks.high_watermark = header.next_offset();
-        marks.release_to(marks.trimmed_to);
-        let appended = Appended {
-            base_offset: header.base_offset,
-            log_start: marks.log_start(),
-            log_append_time: log_append_time(header),
-        };
-        if self.segment_ends.reach(header.base_offset) {
-            let producers = producers.get_or_insert_with(|| lock(&self.producers));
-            self.host.files.write_producer_snapshot(
-                &self.directory(),
-                header.base_offset,
-                producers.to_snapshot(),
-            );
-            self.segment_ends.close(header.base_offset, producers.committed_mut());
-        }
-        if header.is_control() {
-            let marker = marker_at(&self.log(), log_id);
-            let marker = marker.map_err(|error| Violation::Marker { log_id, reason: error.to_string() })?;
-            if let Some(marker) = marker {
-                let producers = producers.get_or_insert_with(|| lock(&self.producers));
-                producers.end_transaction(header, marker, now_ms);
-            }
-        } else if header.has_producer() {
-            let producers = producers.get_or_insert_with(|| lock(&self.producers));
-            joined
-                .extend(producers.apply(header, now_ms).into_iter().map(|completion| (completion, appended)));
-        }
-        Ok(Applied::Appended(appended))
     }
 
     /// Removes obsolete segments on a follower after an entry has advanced the local start offset. On the leader,
@@ -537,147 +375,6 @@ impl Partition {
     /// Stops the partition for node shutdown.
     pub(crate) fn stop(&self) {
         self.leave(Role::Stopping);
-    }
-
-    /// Takes a Raft snapshot at the entry stored in `marks.boundary`, or returns `None` if no entry is stored.
-    /// Concurrent `Partition::release` calls each request a snapshot, but the first request clears the boundary. The
-    /// other requests must not take a snapshot at a later entry instead, because openraft would then purge the log up
-    /// to that later entry.
-    pub(crate) fn take_snapshot(&self) -> Option<SnapshotContents> {
-        let mut marks = lock(&self.marks);
-        let (Boundary { log_id, next_offset }, members) = marks.boundary.take()?;
-        let is_newer = marks.snapshot.as_ref().and_then(|snapshot| snapshot.log_id) < Some(log_id);
-        is_newer.then(|| marks.take_snapshot(&self.log(), Some(log_id), next_offset, members))
-    }
-
-    /// Takes a snapshot at the last applied entry. openraft requests this when it starts with a purged log and no
-    /// snapshot. In production every purge also persists a snapshot, so only openraft's storage test suite gets here.
-    pub(crate) fn take_snapshot_now(&self) -> SnapshotContents {
-        let mut marks = lock(&self.marks);
-        let (applied, high_watermark) = (marks.applied, marks.high_watermark);
-        let members = marks.membership.clone();
-        marks.take_snapshot(&self.log(), applied, high_watermark, members)
-    }
-
-    /// Persists the producer state as of `at`, the last entry of a Raft snapshot. That state cannot be rebuilt once the
-    /// earlier batches are purged. If the snapshot came from the leader, `received_producers` holds the state to
-    /// persist.
-    pub(super) async fn persist_producers(
-        self: &Arc<Self>,
-        at: Boundary,
-        received_producers: Option<Bytes>,
-    ) -> Result<(), ReplicationError> {
-        test_hook! {
-            if planted::has(Bug::ProducersNotKept) {
-                return Ok(());
-            }
-        }
-        let (sender, kept) = oneshot::channel();
-        let this = Arc::clone(self);
-        let keep = move |log: &Log| {
-            let bytes = match received_producers {
-                Some(bytes) => bytes,
-                None => producers_at(at, &this.directory(), log, &this.host.files, this.now_ms())?
-                    .to_snapshot()
-                    .into(),
-            };
-            let kept = this.host.files.keep_producer_snapshot(&this.directory(), at.next_offset, &bytes);
-            kept.map_err(|error| ReplicationError::Storage(error.to_string()))
-        };
-        let this = Arc::clone(self);
-        // Run on the background worker, because this blocks on the disk.
-        self.host.files.add(Job::Run(Box::new(move |_| {
-            // The receiver may have been dropped.
-            let _ = sender.send(this.in_directory(keep).unwrap_or(Err(ReplicationError::TopicDeleted)));
-        })));
-        kept.await.unwrap_or(Err(ReplicationError::Stopping))
-    }
-
-    /// The last snapshot with the producer state attached, for sending to a follower.
-    pub(crate) fn snapshot_to_send(&self) -> Result<Option<SnapshotContents>, ReplicationError> {
-        let Some(mut snapshot) = self.snapshot() else { return Ok(None) };
-        test_hook! {
-            if planted::has(Bug::SnapshotWithoutProducers) {
-                return Ok(Some(snapshot));
-            }
-        }
-        if let Some(log_id) = snapshot.log_id {
-            let at = Boundary { log_id, next_offset: snapshot.next_offset };
-            let mut producers =
-                producers_at(at, &self.directory(), &self.log(), &self.host.files, self.now_ms())?;
-            // The follower may get the rest of the log from another leader, which has compacted the markers away.
-            producers.close_ended(lock(&self.producers).committed_mut());
-            snapshot.producers = producers.to_snapshot().into();
-        }
-        Ok(Some(snapshot))
-    }
-
-    /// The last snapshot taken or installed.
-    pub(crate) fn snapshot(&self) -> Option<SnapshotContents> {
-        lock(&self.marks).snapshot.clone()
-    }
-
-    /// Installs a snapshot from a leader, which replaces everything up to its end.
-    pub(crate) async fn install(self: &Arc<Self>, mut contents: SnapshotContents) -> std::io::Result<()> {
-        let Some(last) = contents.log_id else { return Ok(()) };
-        let at = Boundary { log_id: last, next_offset: contents.next_offset };
-        let known = match std::mem::take(&mut contents.producers) {
-            none if none.is_empty() => ProducerState::default(),
-            received_producers => ProducerState::from_snapshot(&received_producers, self.now_ms())
-                .map_err(std::io::Error::other)?,
-        };
-        self.persist_producers(at, Some(known.to_snapshot().into())).await.map_err(std::io::Error::other)?;
-        self.end_caching().await?;
-        let replica = self.id.replica;
-        coverage::mark_if("a snapshot replaces a replica's log", || !self.id.internal && !self.is_blank());
-        coverage::mark_if("a new replica starts from a snapshot", || self.is_blank());
-        coverage::mark_if("a snapshot has an open transaction", || known.first_unstable_offset().is_some());
-        let (sender, durable) = oneshot::channel();
-        let snapshot = contents.encode();
-        let work = if self.log().last_log_id().is_some_and(|end| end.index >= last.index) {
-            // The log already reaches the snapshot's last entry, so keep it and only record the snapshot.
-            Work::record(WalRecord::Snapshot { replica, snapshot }, AfterDurable::Signal(sender))
-        } else {
-            let next_offset = contents.next_offset;
-            let mut files = self.log().install(last, next_offset).map_err(std::io::Error::other)?;
-            let kept = self.host.files.snapshot_path(&self.directory(), next_offset);
-            files.retain(|file| *file != kept);
-            Work::record(
-                WalRecord::Installed { replica, log_id: last, snapshot, next_offset },
-                AfterDurable::Remove(files, sender),
-            )
-        };
-        self.host.lane.push(work);
-        durable.await.map_err(|_| std::io::Error::other("the flusher stopped"))?;
-        // Hold the lock, so that no fetch combines the new transaction state with the old offsets.
-        let mut marks = lock(&self.marks);
-        marks.unstable = known.first_unstable_offset();
-        self.segment_ends.restart_at(contents.next_offset);
-        *lock(&self.producers) = Producers::from_committed(known);
-
-        self.installed(&mut marks, contents);
-        Ok(())
-    }
-
-    fn installed(&self, marks: &mut Marks, contents: SnapshotContents) {
-        marks.applied = contents.log_id;
-        marks.durable = marks.durable.max(contents.log_id);
-        if let Some(last) = contents.log_id {
-            marks.note_synced(last, contents.next_offset);
-        }
-        marks.committed = marks.committed.max(contents.log_id);
-        marks.membership = contents.membership.clone();
-        marks.high_watermark = marks.high_watermark.max(contents.next_offset);
-        // The snapshot may skip the start of a term; see `Marks::begin_term`.
-        marks.cancel_trim_above(0);
-        marks.follow_snapshot(&contents);
-        coverage::mark_if("a snapshot has released records", || marks.has_released());
-        match marks.has_released() {
-            true => marks.release_to(self.log().log_start()),
-            false => marks.trim_to(self.log().log_start()),
-        }
-        marks.invariants.installed(contents.log_id);
-        marks.snapshot = Some(contents);
     }
 }
 
