@@ -284,6 +284,7 @@ impl Partition {
         if let Some(error) = marks.role.error() {
             return Err(error);
         }
+
         Ok(Offsets {
             log_start: marks.log_start(),
             local_start: marks.local_start,
@@ -310,7 +311,8 @@ impl Partition {
     /// Compaction progress; `None` unless the log cleaner compacts this topic.
     pub fn compacted(&self) -> Option<Compacted> {
         let log = self.open_log()?;
-        (log.config().cleanup_policy.compact && !self.is_internal()).then(|| log.compacted())
+        let is_cleaned = log.config().cleanup_policy.compact && !self.is_internal();
+        is_cleaned.then(|| log.compacted())
     }
 
     /// The time of the last append to the segment or object containing `offset`, in milliseconds since the epoch.
@@ -330,13 +332,17 @@ impl Partition {
         self.log.load().as_ref().is_some_and(|log| log.has_seen_late_append(offset))
     }
 
-    /// Calls `read` with the objects between `offset` and the local start offset, if the manifest is in memory.
+    /// Calls `read` with the objects between `offset` and the local start offset. Returns the default unless this
+    /// replica leads and has the manifest in memory.
     fn with_released_from<T: Default>(&self, offset: i64, read: fn(&[Row]) -> T) -> T {
-        let offsets = self.host.store.as_ref().and_then(|_| self.offsets().ok());
-        let found = offsets.and_then(|it| {
-            Some(read(self.remote.manifest(it.epoch)?.rows_in(offset.max(it.log_start)..it.local_start)))
-        });
-        found.unwrap_or_default()
+        if self.host.store.is_some()
+            && let Ok(offsets) = self.offsets()
+            && let Some(manifest) = self.remote.manifest(offsets.epoch)
+        {
+            read(manifest.rows_in(offset.max(offsets.log_start)..offsets.local_start))
+        } else {
+            T::default()
+        }
     }
 
     /// The log, or `None` if recovery found it corrupt.
@@ -388,7 +394,9 @@ impl Partition {
 
     /// Like `configure`, for a replica that already has its topic's settings. A lower retention applies at once.
     pub(crate) fn reconfigure(self: &Arc<Self>, config: LogConfig) {
-        if self.open_log().is_some_and(|log| config.keeps_less_than(&log.config()).is_some()) {
+        let lowers_retention =
+            self.open_log().is_some_and(|log| config.keeps_less_than(&log.config()).is_some());
+        if lowers_retention {
             self.host.space.backlog.note_lowered(self.id.topic_id);
         }
         self.configure(config);
@@ -404,7 +412,9 @@ impl Partition {
     pub fn size_from(&self, offset: i64) -> u64 {
         let segments = self.open_log().map(|log| log.segments()).unwrap_or_default();
         let released: u64 = self.with_released_from(offset, |rows| rows.iter().map(|row| row.bytes).sum());
-        released + segments.iter().filter(|it| it.end_offset > offset).map(|it| it.size).sum::<u64>()
+        let local: u64 =
+            segments.iter().filter(|segment| segment.end_offset > offset).map(|segment| segment.size).sum();
+        released + local
     }
 
     /// Whether a batch is a producer's retry of one that is committed.
@@ -419,6 +429,7 @@ impl Partition {
     pub(crate) async fn serving(&self) -> Result<(), ReplicationError> {
         let waiter = Arc::new(FetchWaiter::default());
         self.wait(&waiter);
+
         loop {
             match &lock(&self.marks).role {
                 Role::Serving => return Ok(()),

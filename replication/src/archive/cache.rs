@@ -38,28 +38,46 @@ enum Rank {
     Finished,
     /// Read in part, or downloaded ahead of a reader.
     Unfinished,
+    /// Downloaded for a reader that has not come back yet. Not evicted for `PIN_TIME`.
     Pinned,
 }
 
 enum Entry {
-    Downloading { is_awaited: bool },
-    Ready { bytes: Bytes, rank: Rank, since: Instant },
+    /// `is_awaited` is unset while the download only runs ahead of a reader.
+    Downloading {
+        is_awaited: bool,
+    },
+    Ready {
+        bytes: Bytes,
+        rank: Rank,
+        since: Instant,
+    },
     Failed(ReplicationError),
+}
+
+/// A ready entry's place in the order of eviction: by rank, and then the least recently used first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Evictable {
+    rank: Rank,
+    since: Instant,
+    key: Key,
 }
 
 #[derive(Default)]
 struct Entries {
     all: BTreeMap<Key, Entry>,
-    ready: BTreeSet<(Rank, Instant, Key)>,
+    /// One item for each `Entry::Ready`.
+    ready: BTreeSet<Evictable>,
 }
 
 impl Entries {
-    fn set_rank(&mut self, key: Key, new: Rank) {
+    /// Counts as a use of the entry. Does nothing unless it is ready.
+    fn set_rank(&mut self, key: Key, new_rank: Rank) {
         if let Some(Entry::Ready { rank, since, .. }) = self.all.get_mut(&key) {
-            self.ready.remove(&(*rank, *since, key));
-            *rank = new;
+            self.ready.remove(&Evictable { rank: *rank, since: *since, key });
+            *rank = new_rank;
             *since = Instant::now();
-            self.ready.insert((new, *since, key));
+            self.ready.insert(Evictable { rank: new_rank, since: *since, key });
         }
     }
 }
@@ -76,6 +94,7 @@ impl Drop for Charge {
     }
 }
 
+/// Owns the bytes of an entry, so that their charge ends with the last slice of them.
 struct Charged {
     bytes: Bytes,
     _charge: Charge,
@@ -113,6 +132,7 @@ impl Cache {
     pub(crate) fn get(&self, key: Key) -> Option<Result<Bytes, ReplicationError>> {
         let mut entries = lock(&self.entries);
         entries.set_rank(key, Rank::Unfinished);
+
         let downloads = entries.all.len() - entries.ready.len();
         match entries.all.get_mut(&key) {
             Some(Entry::Ready { bytes, .. }) => return Some(Ok(bytes.clone())),
@@ -147,16 +167,19 @@ impl Cache {
     /// Reserves memory for an entry that a reader waits for. One that is larger than the cache gets all of it.
     pub(crate) async fn reserve(&self, bytes: usize) -> Result<Charge, ReplicationError> {
         let begun = Instant::now();
+        let limit = self.capacity.saturating_sub(bytes + ENTRY_BYTES);
         let mut last_grant = self.queue.lock().await;
         loop {
             {
                 let mut entries = lock(&self.entries);
-                if self.evict(&mut entries, self.capacity.saturating_sub(bytes + ENTRY_BYTES), Rank::Pinned) {
+                let has_room = self.evict(&mut entries, limit, Rank::Pinned);
+                if has_room {
                     *last_grant = Instant::now();
                     return Ok(self.charge(bytes));
                 }
             }
-            // A queue that moves is only long.
+
+            // Give up only if no other download has got memory either. A queue that moves is only long.
             if begun.max(*last_grant).elapsed() >= IDLE_TIME {
                 let reason = "no download ends: the bucket is slow, or remote.log.cache.bytes is too low";
                 return Err(ReplicationError::Bucket(reason.to_owned()));
@@ -166,31 +189,44 @@ impl Cache {
         }
     }
 
-    /// Begins the downloads of all of these entries, with their sizes, or of none.
+    /// Reserves memory for all of these entries, with their sizes, or for none. The caller is to download them, and
+    /// then to call [`Cache::complete`]. Fails if one of them exists, or if a reader waits for memory.
     pub(crate) fn reserve_ahead(&self, wanted: &[(Key, usize)]) -> Option<Vec<Charge>> {
         let _turn = self.queue.try_lock().ok()?;
-        let bytes: usize = wanted.iter().map(|(_, bytes)| bytes + ENTRY_BYTES).sum();
-        let limit = (self.capacity - self.capacity / 4).checked_sub(bytes)?;
+        let wanted_bytes: usize = wanted.iter().map(|(_, bytes)| bytes + ENTRY_BYTES).sum();
+        let kept_for_readers = self.capacity / 4;
+        let limit = (self.capacity - kept_for_readers).checked_sub(wanted_bytes)?;
+
         let mut entries = lock(&self.entries);
-        if wanted.iter().any(|(key, _)| entries.all.contains_key(key))
-            || !self.evict(&mut entries, limit, Rank::Finished)
-        {
+        if wanted.iter().any(|(key, _)| entries.all.contains_key(key)) {
             return None;
         }
-        entries.all.extend(wanted.iter().map(|(key, _)| (*key, Entry::Downloading { is_awaited: false })));
-        Some(wanted.iter().map(|(_, bytes)| self.charge(*bytes)).collect())
+        let has_room = self.evict(&mut entries, limit, Rank::Finished);
+        if !has_room {
+            return None;
+        }
+
+        let mut charges = Vec::with_capacity(wanted.len());
+        for &(key, bytes) in wanted {
+            entries.all.insert(key, Entry::Downloading { is_awaited: false });
+            charges.push(self.charge(bytes));
+        }
+        Some(charges)
     }
 
     /// Ends a download. Readers get its failure until [`Cache::forget_failure`] is called.
     pub(crate) fn complete(&self, key: Key, result: Result<(Bytes, Charge), ReplicationError>) {
         let mut entries = lock(&self.entries);
         let is_awaited = matches!(entries.all.get(&key), Some(Entry::Downloading { is_awaited: true }));
-        let entry = result.map_or_else(Entry::Failed, |(bytes, charge)| {
-            let rank = if is_awaited { Rank::Pinned } else { Rank::Unfinished };
-            let since = Instant::now();
-            entries.ready.insert((rank, since, key));
-            Entry::Ready { bytes: Bytes::from_owner(Charged { bytes, _charge: charge }), rank, since }
-        });
+        let entry = match result {
+            Ok((bytes, charge)) => {
+                let rank = if is_awaited { Rank::Pinned } else { Rank::Unfinished };
+                let since = Instant::now();
+                entries.ready.insert(Evictable { rank, since, key });
+                Entry::Ready { bytes: Bytes::from_owner(Charged { bytes, _charge: charge }), rank, since }
+            }
+            Err(error) => Entry::Failed(error),
+        };
         entries.all.insert(key, entry);
     }
 
@@ -204,7 +240,13 @@ impl Cache {
     pub(crate) fn drop_idle(&self) {
         let Entries { all, ready } = &mut *lock(&self.entries);
         let now = Instant::now();
-        ready.retain(|(_, since, key)| now < *since + IDLE_TIME || all.remove(key).is_none());
+        ready.retain(|entry| {
+            let is_idle = now >= entry.since + IDLE_TIME;
+            if is_idle {
+                all.remove(&entry.key);
+            }
+            !is_idle
+        });
     }
 
     fn charge(&self, bytes: usize) -> Charge {
@@ -215,8 +257,9 @@ impl Cache {
     /// Evicts entries up to the rank `highest`. Returns whether at most `limit` bytes are in use then.
     fn evict(&self, entries: &mut Entries, limit: usize, highest: Rank) -> bool {
         while self.used() > limit {
-            let Some(&(rank, since, key)) = entries.ready.first() else { return false };
-            if rank > highest || rank == Rank::Pinned && since.elapsed() < PIN_TIME {
+            let Some(&Evictable { rank, since, key }) = entries.ready.first() else { return false };
+            let is_pinned = rank == Rank::Pinned && since.elapsed() < PIN_TIME;
+            if rank > highest || is_pinned {
                 return false;
             }
             entries.ready.pop_first();

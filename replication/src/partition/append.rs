@@ -7,7 +7,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
 };
 
-use log_store::{RecordBatch, batch::marker::Marker, config::MirrorState, coverage};
+use log_store::{BatchHeader, RecordBatch, batch::marker::Marker, coverage};
 use tokio::{
     sync::{Notify, oneshot},
     task::unconstrained,
@@ -27,6 +27,9 @@ use crate::{
     tasks,
 };
 
+/// `Appended::log_append_time` of a write that has none.
+pub(super) const NO_LOG_APPEND_TIME: i64 = -1;
+
 /// Where a checked batch goes.
 #[derive(Default)]
 pub(super) enum Submit {
@@ -35,7 +38,13 @@ pub(super) enum Submit {
     Closed,
     Open(RaftHandle),
     /// The leader hibernates or is waking. The batches are proposed in this order once it is awake.
-    Hibernating(Vec<(Write, Ticket)>),
+    Hibernating(Vec<WaitingWrite>),
+}
+
+/// A write that waits for the leader to wake.
+pub(super) struct WaitingWrite {
+    pub(super) write: Write,
+    pub(super) ticket: Ticket,
 }
 
 /// What waits in line for the Raft task.
@@ -72,6 +81,7 @@ impl Proposals {
         queued.push(proposed);
         let is_first = queued.len() == 1;
         drop(queued);
+
         if is_first {
             self.arrived.notify_one();
         }
@@ -83,6 +93,8 @@ impl Proposals {
         loop {
             std::mem::swap(&mut *lock(&self.queued), &mut taken);
             for Proposed { partition, raft_handle, write, ticket } in taken.drain(..) {
+                // With `acks=all`, openraft reports the result after the commit. Otherwise the ticket travels with
+                // the batch to `Partition::appended`.
                 let (ticket, responder) = match ticket.acks() {
                     Acks::All => (None, Some(Responder::new(ticket, finish_write))),
                     Acks::None | Acks::Leader => (Some(ticket), None),
@@ -91,10 +103,11 @@ impl Proposals {
                     Write::Batch(batch) => Proposal::Batch { batch, ticket },
                     Write::Mirrored(write) => Proposal::Mirrored(write),
                 };
+
                 // The Raft task's queue has no limit, so this does not wait. If the task has exited, the ticket is
                 // dropped, which fails the append.
-                let proposal = raft_handle.client_write_ff(proposal, responder);
-                if unconstrained(proposal).await.is_err() {
+                let sent = unconstrained(raft_handle.client_write_ff(proposal, responder)).await;
+                if sent.is_err() {
                     partition.check(&raft_handle);
                 }
             }
@@ -115,7 +128,7 @@ impl Partition {
 
     /// Records that a batch was rejected with a retriable error, so that its producer's later batches cannot overtake
     /// the retry.
-    pub fn note_rejection(&self, header: &log_store::BatchHeader) {
+    pub fn note_rejection(&self, header: &BatchHeader) {
         lock(&self.producers).rejected((header.producer_id, header.producer_epoch), header.base_sequence);
     }
 
@@ -163,27 +176,32 @@ impl Partition {
         // request sees the batch.
         let acks = if acks == Acks::Leader && self.is_alone() { Acks::All } else { acks };
         let mut ticket = Ticket::new(completion, acks);
+        let header = batch.header();
+
         // Internal topics (offsets, metadata) may use the reserved space.
         if !self.id.internal
             && let Err(error) = self.host.space.admit()
         {
-            self.note_rejection(&batch.header());
+            self.note_rejection(&header);
             return ticket.fail(&error);
         }
-        if batch.size() > self.host.max_batch_bytes {
-            let (bytes, limit) = (batch.size(), self.host.max_batch_bytes);
-            return ticket.fail(&ReplicationError::BatchTooLarge { bytes, limit });
+        let limit = self.host.max_batch_bytes;
+        if batch.size() > limit {
+            return ticket.fail(&ReplicationError::BatchTooLarge { bytes: batch.size(), limit });
         }
+
         let Some(mut submit) = self.lock_submit(leader_epoch) else {
-            self.note_rejection(&batch.header());
+            self.note_rejection(&header);
             return ticket.fail(&self.reject());
         };
-        let header = batch.header();
         if let Err(error) = self.require_unmirrored() {
             self.note_rejection(&header);
             return ticket.fail(&error);
         }
-        if header.has_producer() && header.base_sequence >= 0 {
+
+        let has_sequence = header.has_producer() && header.base_sequence >= 0;
+        if has_sequence {
+            // `admit` takes the completion over if the batch is a retry of one that is still in flight.
             let mut completion = ticket.into_completion();
             let admission = lock(&self.producers).admit(&header, &mut completion, verification);
             ticket = Ticket::new(completion, acks);
@@ -197,7 +215,7 @@ impl Partition {
                     let log_start = lock(&self.marks).log_start();
                     return ticket.succeed(Appended { base_offset, log_start, log_append_time: timestamp });
                 }
-                // This batch is a retry of one that is still in flight; it completes when the original does.
+                // The retry completes when the original does, so this ticket reports nothing.
                 Ok(Admission::Joined) => return drop(ticket.into_completion()),
                 Err(error) => return self.reject_sequence(ticket, error),
             }
@@ -206,6 +224,7 @@ impl Partition {
         {
             return ticket.fail(&error);
         }
+
         self.submit(&mut submit, Write::Batch(batch), ticket);
     }
 
@@ -234,12 +253,18 @@ impl Partition {
     ) -> Result<(), ReplicationError> {
         let mut submit = self.lock_submit(leader_epoch).ok_or_else(|| self.reject())?;
         if let Some(state) = self.mirror_state() {
-            return self.skip_marker(producer_id, position.is_some(), state, completion);
+            // Only an operator's request names a position.
+            if position.is_some() {
+                return Err(ReplicationError::Mirrored(state));
+            }
+            return self.skip_marker(producer_id, completion);
         }
-        if position.is_some_and(|it| *it != self.producer_position(producer_id)) {
+
+        if position.is_some_and(|expected| *expected != self.producer_position(producer_id)) {
             return Err(ReplicationError::NotInTransaction { producer: producer_id });
         }
         lock(&self.producers).admit_marker((producer_id, producer_epoch), marker, bumped)?;
+
         let batch = marker.into_batch(producer_id, producer_epoch, self.now_ms());
         self.submit(&mut submit, Write::Batch(batch), Ticket::new(completion, Acks::All));
         Ok(())
@@ -247,29 +272,28 @@ impl Partition {
 
     /// A transaction of this cluster may include a mirrored partition, and must be able to end. It has no records there,
     /// so it needs no marker. If its producer ID has an open transaction, the mirror's state may be stale.
-    fn skip_marker(
-        &self,
-        producer_id: i64,
-        is_of_operator: bool,
-        state: MirrorState,
-        completion: Completion,
-    ) -> Result<(), ReplicationError> {
-        if is_of_operator {
-            return Err(ReplicationError::Mirrored(state));
-        }
+    fn skip_marker(&self, producer_id: i64, completion: Completion) -> Result<(), ReplicationError> {
         if self.open_transactions().iter().any(|(id, _)| *id == producer_id) {
             return Err(ReplicationError::NotLeader);
         }
+
         let Offsets { high_watermark, log_start, .. } = self.offsets()?;
-        completion.complete(Ok(Appended { base_offset: high_watermark, log_start, log_append_time: -1 }));
+        let appended =
+            Appended { base_offset: high_watermark, log_start, log_append_time: NO_LOG_APPEND_TIME };
+        completion.complete(Ok(appended));
         Ok(())
     }
 
     /// Locks `submit`, if this replica serves as leader, and does so in `leader_epoch` if that is given.
     pub(super) fn lock_submit(&self, leader_epoch: Option<i32>) -> Option<MutexGuard<'_, Submit>> {
         let submit = lock(&self.submit);
-        let is_open = !matches!(*submit, Submit::Closed);
-        (is_open && leader_epoch.is_none_or(|epoch| epoch == lock(&self.marks).epoch)).then_some(submit)
+        if matches!(*submit, Submit::Closed) {
+            return None;
+        }
+        if leader_epoch.is_some_and(|epoch| epoch != lock(&self.marks).epoch) {
+            return None;
+        }
+        Some(submit)
     }
 
     /// Passes a batch on while holding the `submit` lock.
@@ -279,7 +303,7 @@ impl Partition {
             Submit::Closed => ticket.fail(&ReplicationError::NotLeader),
             Submit::Open(raft_handle) => self.propose(raft_handle, write, ticket),
             Submit::Hibernating(waiting) => {
-                waiting.push((write, ticket));
+                waiting.push(WaitingWrite { write, ticket });
                 if waiting.len() == 1 {
                     coverage::mark("an append wakes a hibernating leader");
                     self.start_waking();
@@ -301,21 +325,24 @@ impl Partition {
     /// Rejects a batch with an error that is fatal to its producer. A deposed leader does not know what the producer
     /// has written to the new leader, so this replica first confirms that it still leads.
     fn reject_sequence(self: &Arc<Self>, ticket: Ticket, error: ReplicationError) {
-        let (is_alone, led) = {
-            let marks = lock(&self.marks);
-            (marks.alone, marks.leading)
-        };
+        let marks = lock(&self.marks);
+        let is_alone = marks.alone;
+        let rejected_in_term = marks.leading;
+        drop(marks);
+
         test_hook! {
             let is_alone = is_alone || planted::has(Bug::ProducerErrorWithoutQuorum);
         }
         if is_alone {
             return ticket.fail(&error);
         }
+
         let this = Arc::clone(self);
         self.host.lane.runtime().spawn(tasks::boxed(async move {
-            let leads = this.confirm_leadership().await.is_ok();
-            let leads = leads && led.is_some() && lock(&this.marks).leading == led;
-            ticket.fail(if leads { &error } else { &ReplicationError::NotLeader });
+            let is_confirmed = this.confirm_leadership().await.is_ok();
+            let still_leads =
+                is_confirmed && rejected_in_term.is_some() && lock(&this.marks).leading == rejected_in_term;
+            ticket.fail(if still_leads { &error } else { &ReplicationError::NotLeader });
         }));
     }
 

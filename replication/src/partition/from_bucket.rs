@@ -12,7 +12,7 @@ use openraft::{
     type_config::alias::{SnapshotOf, VoteOf},
 };
 
-use super::{Partition, RaftHandle, election::UNCLEAN_EPOCH_STEP};
+use super::{Partition, RaftHandle, election::UNCLEAN_EPOCH_STEP, marks::epoch_of};
 use crate::{
     ReplicationError,
     archive::{
@@ -32,11 +32,20 @@ use crate::{
 
 /// How often in a row a download may fail without progress.
 const ATTEMPTS: u32 = 5;
+/// The pause after a failed download is this, doubled for each failure in a row.
+const BACKOFF_UNIT: Duration = Duration::from_millis(100);
+const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// The last entry of the made-up snapshot.
+const SNAPSHOT_END: LogId = LogId { term: 0, index: 2 };
+/// How far the epoch of the made-up transaction markers lies above that of the downloaded records.
+const MARKER_EPOCH_STEP: u64 = UNCLEAN_EPOCH_STEP / 4;
 
+/// Plays the leader of a replica that is being filled.
 struct Filling<'a> {
     partition: &'a Partition,
     raft_handle: &'a RaftHandle,
     vote: VoteOf<TypeConfig>,
+    /// The last entry that the replica was sent.
     last: LogId,
     /// The producers whose transaction at the end of the downloaded records is aborted later.
     aborting: Vec<i64>,
@@ -73,17 +82,20 @@ impl Partition {
             )));
         }
         let raft_handle = self.awake().await.ok_or_else(|| self.reject())?;
+
         let stays_local = self.is_internal() || manifest.is_downloaded(&self.log().config());
-        let term = u64::from(stored.writer.epoch.unsigned_abs()).max(self.vote().map_or(0, |it| it.term)) + 1;
-        let vote = vote_to_raft(Vote { term, node: NO_REPLICA.0, committed: true });
+        let writer_term = u64::from(stored.writer.epoch.unsigned_abs());
+        let own_term = self.vote().map_or(0, |vote| vote.term);
+        let term = writer_term.max(own_term) + 1;
         let mut filling = Filling {
             partition: self,
             raft_handle: &raft_handle,
-            vote,
-            last: LogId { term: 0, index: 2 },
+            vote: made_up_vote(term),
+            last: SNAPSHOT_END,
             aborting: Vec::new(),
             losses: accepts_loss.then(Vec::new),
         };
+
         if stays_local {
             coverage::mark("a replica is downloaded from the bucket");
             filling.install(manifest, manifest.log_start).await?;
@@ -92,16 +104,23 @@ impl Partition {
             coverage::mark("a replica starts at the end of the bucket");
             filling.install(manifest, manifest.end).await?;
         }
-        // A rebuilt manifest lists no transactions.
-        let mut cut = filling.open_transactions().await?;
-        cut.extend(&manifest.cut);
+
+        // End the transactions whose markers were not uploaded. A rebuilt manifest lists none, so look at the log too.
+        let mut unended = filling.open_transactions().await?;
+        unended.extend(&manifest.cut);
         // The lost replicas had other records at these offsets, so the markers get an epoch of their own.
-        let term = term + UNCLEAN_EPOCH_STEP / 4;
-        filling.vote = vote_to_raft(Vote { term, node: NO_REPLICA.0, committed: true });
-        coverage::mark_if("a transaction's marker was not uploaded", || !cut.is_empty());
-        filling.append_markers(Vec::from_iter(cut), term).await?;
+        let marker_term = term + MARKER_EPOCH_STEP;
+        filling.vote = made_up_vote(marker_term);
+        coverage::mark_if("a transaction's marker was not uploaded", || !unended.is_empty());
+        filling.append_markers(unended.into_iter().collect(), marker_term).await?;
+
         Ok(filling.losses.unwrap_or_default())
     }
+}
+
+/// The vote of a leader that does not exist.
+fn made_up_vote(term: u64) -> VoteOf<TypeConfig> {
+    vote_to_raft(Vote { term, node: NO_REPLICA.0, committed: true })
 }
 
 impl Filling<'_> {
@@ -109,6 +128,7 @@ impl Filling<'_> {
         ReplicationError::Storage(format!("cannot fill {:?} from the bucket: {error}", self.partition))
     }
 
+    /// Installs a snapshot after which the local log begins at `local_start`.
     async fn install(&self, manifest: &Manifest, local_start: i64) -> Result<(), ReplicationError> {
         let released = Released { log_start: manifest.log_start, epochs: manifest.epochs.clone() };
         let snapshot = SnapshotContents {
@@ -124,38 +144,44 @@ impl Filling<'_> {
             .install_full_snapshot(self.vote, snapshot)
             .await
             .map(drop)
-            .map_err(|it| self.failed(&it))
+            .map_err(|error| self.failed(&error))
     }
 
+    /// Appends all records of the `first` manifest. After a fault of the bucket, continues with the current manifest.
     async fn download(&mut self, archive: &Archive, first: &Arc<Manifest>) -> Result<(), ReplicationError> {
         let mut manifest = Arc::clone(first);
         let mut failures = 0;
         loop {
-            let before = self.last;
+            let last_before = self.last;
             let error = match self.download_upto(archive, &manifest, first.end).await {
                 Err(error @ ReplicationError::Bucket(_)) => error,
                 result => return result,
             };
-            failures = if self.last == before { failures + 1 } else { 1 };
+
+            let has_progressed = self.last != last_before;
+            failures = if has_progressed { 1 } else { failures + 1 };
             if failures == ATTEMPTS {
-                if !self.skip_object(archive, &manifest, first.end).await? {
+                let is_skipped = self.skip_object(archive, &manifest, first.end).await?;
+                if !is_skipped {
                     return Err(error);
                 }
                 failures = 0;
             }
-            tokio::time::sleep(Duration::from_millis(100 << failures)).await;
-            // A running cluster merges objects. Those of a later compaction may lack the tombstone of a downloaded key.
+            tokio::time::sleep(BACKOFF_UNIT * 2u32.pow(failures)).await;
+
+            // A running cluster merges objects, so the manifest may be out of date.
             let Ok(Stored { manifest: current, .. }) = archive.manifest(self.partition.prefix()).await else {
                 continue;
             };
             if current.end == 0 {
                 continue;
             }
-            let next = self.partition.log().next_offset();
-            if current.refreshed_ms != first.refreshed_ms
-                || current.log_start > next
-                || current.end < first.end
-            {
+
+            // The objects of a later compaction may lack the tombstone of a downloaded key.
+            let is_compacted_again = current.refreshed_ms != first.refreshed_ms;
+            let has_the_rest =
+                current.log_start <= self.partition.log().next_offset() && first.end <= current.end;
+            if is_compacted_again || !has_the_rest {
                 let reason = format!("its objects were replaced during the download, so try again ({error})");
                 return Err(ReplicationError::Rejected(reason));
             }
@@ -163,7 +189,8 @@ impl Filling<'_> {
         }
     }
 
-    /// Fills the rest of the current object with empty batches, if it is damaged and that loss is accepted.
+    /// Fills the rest of the current object with empty batches, if it is damaged and that loss is accepted. Returns
+    /// whether it did.
     async fn skip_object(
         &mut self,
         archive: &Archive,
@@ -171,37 +198,46 @@ impl Filling<'_> {
         end: i64,
     ) -> Result<bool, ReplicationError> {
         let next = self.partition.log().next_offset();
-        let Some((losses, row)) = self.losses.as_mut().zip(manifest.rows_in(next..end).first()) else {
-            return Ok(false);
-        };
+        let Some(losses) = &mut self.losses else { return Ok(false) };
+        let Some(row) = manifest.rows_in(next..end).first() else { return Ok(false) };
         let Some(fault) = archive.fault(self.partition.prefix(), row, Depth::AllBlocks).await? else {
             return Ok(false);
         };
+
         let end = end.min(row.end);
         losses.push(format!(
             "the offsets {next}..{end} are left out, with any tombstones among them ({fault})"
         ));
-        // If its marker is lost, a transaction would end as its producer's next one does.
-        let mut open = Vec::from_iter(self.open_transactions().await?);
-        open.sort_by_key(|(_, it)| it.commits);
+
+        // If its marker is lost, a transaction would end as its producer's next one does. Each marker takes one of the
+        // lost offsets. These may be too few, so the aborts come first.
+        let mut open: Vec<_> = self.open_transactions().await?.into_iter().collect();
+        open.sort_by_key(|(_, transaction)| transaction.commits);
         open.truncate((end - next) as usize);
         self.append_markers(open, self.last.term).await?;
+
         let gaps = Continuation::toward(self.partition.log().next_offset(), end);
-        self.append(gaps.batches, row.last_append_ms).await.map(|()| true)
+        self.append(gaps.batches, row.last_append_ms).await?;
+        Ok(true)
     }
 
     /// The transactions that are open at the end of the log, with their outcomes.
     async fn open_transactions(&self) -> Result<BTreeMap<i64, CutTransaction>, ReplicationError> {
         let partition = self.partition;
-        while partition.applied_offsets().map(|_| partition.applied().0 < Some(self.last))? {
-            tokio::time::sleep(Duration::from_millis(1)).await;
+        loop {
+            // This fails if the replica has stopped, and so will apply nothing more.
+            partition.applied_offsets()?;
+            let (applied, _) = partition.applied();
+            if applied >= Some(self.last) {
+                break;
+            }
+            tokio::time::sleep(APPLY_POLL_INTERVAL).await;
         }
+
         let mut open = BTreeMap::new();
         for (id, producer) in partition.open_transactions() {
-            open.insert(
-                id,
-                CutTransaction { producer_epoch: producer.epoch, commits: !self.aborting.contains(&id) },
-            );
+            let commits = !self.aborting.contains(&id);
+            open.insert(id, CutTransaction { producer_epoch: producer.epoch, commits });
         }
         Ok(open)
     }
@@ -214,18 +250,16 @@ impl Filling<'_> {
         let now_ms = self.partition.now_ms();
         let mut markers = Vec::new();
         for (offset, (producer, cut)) in (self.partition.log().next_offset()..).zip(transactions) {
-            let mut batch = Marker { commits: cut.commits, coordinator_epoch: 0 }.into_batch(
-                producer,
-                cut.producer_epoch,
-                now_ms,
-            );
+            let marker = Marker { commits: cut.commits, coordinator_epoch: 0 };
+            let mut batch = marker.into_batch(producer, cut.producer_epoch, now_ms);
             batch.set_base_offset(offset);
-            batch.set_leader_epoch(super::marks::epoch_of(term));
+            batch.set_leader_epoch(epoch_of(term));
             markers.push(batch);
         }
         self.append(markers, now_ms).await
     }
 
+    /// Appends the records from the end of the log up to `end`, without retrying.
     async fn download_upto(
         &mut self,
         archive: &Archive,
@@ -243,10 +277,12 @@ impl Filling<'_> {
                 for block in archive.blocks(key.clone(), blocks.to_vec()).await {
                     let batches = self.continuation(manifest, &block?, log.next_offset(), end)?;
                     self.append(batches, row.last_append_ms).await?;
+
                     let next = log.next_offset();
-                    self.aborting = index.aborted_in(next..next).map(|it| it.producer_id).collect();
+                    self.aborting = index.aborted_in(next..next).map(|aborted| aborted.producer_id).collect();
                 }
             }
+
             if log.next_offset() != end {
                 return Err(Corrupt("it does not end where the manifest says").of(&key));
             }
@@ -264,12 +300,13 @@ impl Filling<'_> {
     ) -> Result<Vec<RecordBatch>, ReplicationError> {
         let mut rest = block.clone();
         let mut batches = Vec::new();
-        for header in headers(block).take_while(|it| it.base_offset < end) {
+        for header in headers(block).take_while(|header| header.base_offset < end) {
             let copy = Continuation::of(rest.split_to(header.size()), next, self.partition.max_batch_bytes());
             if let Some(error) = copy.error {
                 return Err(self.failed(&error));
             }
             next = copy.next_offset;
+
             // Where a repair has guessed the epochs, the objects differ from the manifest, with which the log must agree.
             let epoch = manifest.epoch_at(header.last_offset()).unwrap_or(header.partition_leader_epoch);
             for mut batch in copy.batches {
@@ -280,27 +317,31 @@ impl Filling<'_> {
         Ok(batches)
     }
 
+    /// Sends the batches to the replica as committed entries.
     async fn append(&mut self, batches: Vec<RecordBatch>, appended_ms: i64) -> Result<(), ReplicationError> {
         self.partition.host.space.admit()?;
+
         let prev_log_id = Some(to_raft(self.last));
         let mut entries = Vec::new();
         for mut batch in batches {
-            let term =
-                self.last.term.max(batch.leader_epoch().unsigned_abs().into()).min(self.vote.leader_id.term);
-            batch.set_leader_epoch(super::marks::epoch_of(term));
+            // Raft requires that terms never decrease, and that none exceeds the leader's.
+            let original_term = u64::from(batch.leader_epoch().unsigned_abs());
+            let term = original_term.max(self.last.term).min(self.vote.leader_id.term);
+            batch.set_leader_epoch(epoch_of(term));
             self.last = LogId { term, index: self.last.index + 1 };
             entries.push(RaftEntry {
                 log_id: to_raft(self.last),
                 payload: Payload::Copy { batch, appended_ms },
             });
         }
+
         let request = AppendEntriesRequest {
             vote: self.vote,
             prev_log_id,
             entries,
             leader_commit: Some(to_raft(self.last)),
         };
-        match self.raft_handle.append_entries(request).await.map_err(|it| self.failed(&it))? {
+        match self.raft_handle.append_entries(request).await.map_err(|error| self.failed(&error))? {
             AppendEntriesResponse::Success => Ok(()),
             other => Err(self.failed(&other)),
         }

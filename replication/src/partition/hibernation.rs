@@ -25,7 +25,11 @@ use tokio::{
 };
 
 use super::{
-    Partition, RaftHandle, append::Submit, marks::Role, replicas::RaftSetup, status::Follower,
+    Partition, RaftHandle,
+    append::{Submit, WaitingWrite},
+    marks::Role,
+    replicas::RaftSetup,
+    status::Follower,
     storage::flusher::Work,
 };
 use crate::{ReplicationError, lock, tasks};
@@ -72,12 +76,21 @@ impl Hibernation {
 }
 
 /// A guard that counts one request as a user of the Raft task.
-struct User<'a>(&'a Hibernation);
+struct User<'a> {
+    hibernation: &'a Hibernation,
+}
+
+impl<'a> User<'a> {
+    fn new(hibernation: &'a Hibernation) -> Self {
+        hibernation.users.fetch_add(1, SeqCst);
+        Self { hibernation }
+    }
+}
 
 impl Drop for User<'_> {
     fn drop(&mut self) {
-        self.0.note_use();
-        self.0.users.fetch_sub(1, SeqCst);
+        self.hibernation.note_use();
+        self.hibernation.users.fetch_sub(1, SeqCst);
     }
 }
 
@@ -119,11 +132,12 @@ impl Partition {
 
     /// Returns the Raft handle, waking the replica from hibernation if needed.
     pub(crate) async fn awake(self: &Arc<Self>) -> Option<Awake<'_>> {
-        self.hibernation.users.fetch_add(1, SeqCst);
-        let user = User(&self.hibernation);
+        // Count the user first, so that the task cannot be stopped once its handle has been read.
+        let user = User::new(&self.hibernation);
         if let Some(raft_handle) = self.raft_handle() {
             return Some(Awake { raft_handle, _user: user });
         }
+
         self.start_waking().await.ok()?;
         Some(Awake { raft_handle: self.raft_handle()?, _user: user })
     }
@@ -143,7 +157,11 @@ impl Partition {
         let this = Arc::clone(self);
         self.host.lane.runtime().spawn(tasks::boxed(async move {
             let mut next = this.hibernation.next.lock().await;
-            let Some(setup) = next.clone().filter(|_| this.is_online()) else { return };
+            let Some(setup) = next.clone() else { return };
+            if !this.is_online() {
+                return;
+            }
+
             let leads = matches!(*lock(&this.submit), Submit::Hibernating(_));
             if let Err(error) = Box::pin(setup.open(&this, leads)).await {
                 tracing::warn!(%error, partition = ?this, "failed to wake the replica from hibernation");
@@ -152,6 +170,7 @@ impl Partition {
                 }
                 return;
             }
+
             *next = None;
             if leads {
                 tasks::spawn(Arc::clone(&this).resume_appends());
@@ -162,16 +181,23 @@ impl Partition {
     /// Proposes the batches that arrived while this leader was waking, once openraft accepts them.
     async fn resume_appends(self: Arc<Self>) {
         let Some(raft_handle) = self.raft_handle() else { return };
+
         self.hibernation.is_waking.store(true, SeqCst);
         self.host.lane.note_waking();
+        // At each timeout, fail the batches that have gathered, and go on waiting.
         while timeout(WAKE_TIMEOUT, self.reached_majority(&raft_handle)).await.is_err() {
             let Submit::Hibernating(waiting) = &mut *lock(&self.submit) else { break };
-            waiting.drain(..).for_each(|(_, ticket)| ticket.fail(&ReplicationError::NotLeader));
+            for WaitingWrite { ticket, .. } in waiting.drain(..) {
+                ticket.fail(&ReplicationError::NotLeader);
+            }
         }
         self.hibernation.is_waking.store(false, SeqCst);
+
         let mut submit = lock(&self.submit);
         if let Submit::Hibernating(waiting) = &mut *submit {
-            waiting.drain(..).for_each(|(write, ticket)| self.propose(&raft_handle, write, ticket));
+            for WaitingWrite { write, ticket } in waiting.drain(..) {
+                self.propose(&raft_handle, write, ticket);
+            }
             *submit = Submit::Open(raft_handle);
         }
     }
@@ -183,6 +209,7 @@ impl Partition {
         if self.is_alone() {
             return;
         }
+
         let mut metrics = raft_handle.metrics();
         loop {
             let is_done = {
@@ -201,7 +228,8 @@ impl Partition {
 
     /// Whether this replica is not hibernating and has been idle since the previous call of this method.
     pub(crate) fn was_idle(&self) -> bool {
-        self.hibernation.is_idle.swap(true, SeqCst) && self.has_raft_task() && self.has_nothing_to_do()
+        let was_unused = self.hibernation.is_idle.swap(true, SeqCst);
+        was_unused && self.has_raft_task() && self.has_nothing_to_do()
     }
 
     /// Whether this is a follower or a serving leader whose whole log is durable and applied.
@@ -210,18 +238,25 @@ impl Partition {
         let follows = matches!(marks.role, Role::Waiting)
             && !marks.alone
             && marks.vote.is_some_and(|vote| vote.committed && vote.node != self.id.replica.0);
-        (follows || matches!(marks.role, Role::Serving))
+        let serves = matches!(marks.role, Role::Serving);
+
+        (follows || serves)
             && marks.applied.is_some()
-            && [marks.durable, self.log().last_log_id()] == [marks.applied; 2]
+            && marks.durable == marks.applied
+            && self.log().last_log_id() == marks.applied
     }
 
     /// On the leader: the replicas' progress, if all of them are voters and have the whole log.
     fn caught_up_followers(&self) -> Option<Vec<Follower>> {
-        let (last, voters) = (self.log().last_log_id(), self.voter_sets());
-        self.followers().filter(|all| {
-            matches!(&voters[..], [voters] if voters.len() == all.len())
-                && all.iter().all(|it| it.matched == last)
-        })
+        let last = self.log().last_log_id();
+        let voter_sets = self.voter_sets();
+        let followers = self.followers()?;
+
+        // There are two sets during a membership change.
+        let [voters] = &voter_sets[..] else { return None };
+        let has_learners = followers.len() != voters.len();
+        let are_caught_up = followers.iter().all(|follower| follower.matched == last);
+        (!has_learners && are_caught_up).then_some(followers)
     }
 
     /// Hibernates this replica by stopping its Raft task. Does nothing if the task has been used since the last call to
@@ -229,23 +264,28 @@ impl Partition {
     pub(crate) async fn hibernate(self: Arc<Self>, setup: RaftSetup) -> bool {
         let mut next = self.hibernation.next.lock().await;
         let Some(raft_handle) = self.take_idle_raft_handle() else { return false };
-        *next = self.shut_down(raft_handle).await.then_some(setup);
+        let is_durable = self.shut_down(raft_handle).await;
+        *next = is_durable.then_some(setup);
+
         if self.offsets().is_ok() && !self.has_nothing_to_do() {
             // The task appended a batch just before it stopped, and that append has failed. Only a new term keeps the
             // producer's retry from becoming a duplicate.
             self.leave(Role::Waiting);
             self.start_waking();
         }
+
         lock(&self.unsent).clear();
         self.log().shrink();
         true
     }
 
+    /// Detaches the Raft handle if the replica may hibernate. From then on, a leader's batches wait in `Submit`.
     fn take_idle_raft_handle(&self) -> Option<RaftHandle> {
         let mut submit = lock(&self.submit);
         if !self.has_nothing_to_do() {
             return None;
         }
+
         let leads = match &*submit {
             Submit::Closed => false,
             Submit::Open(_) => {
@@ -255,6 +295,7 @@ impl Partition {
             }
             Submit::Hibernating(_) => return None,
         };
+
         let raft_handle =
             self.detach_if(|| self.hibernation.is_unused() && self.hibernation.is_idle.load(SeqCst))?;
         if leads {
@@ -274,6 +315,7 @@ impl Partition {
     pub(crate) async fn flushed(self: &Arc<Self>) -> bool {
         // If this fails for a write that could not be made, the barrier tries that write again.
         let _ = self.end_caching().await;
+
         let (sender, written) = oneshot::channel();
         self.host.lane.push(Work::barrier(self.id.replica, sender));
         written.await.is_ok()

@@ -33,6 +33,7 @@ pub(super) enum Role {
 }
 
 impl Role {
+    /// The error for a request that needs a serving leader. `None` if this replica is one.
     pub(super) fn error(&self) -> Option<ReplicationError> {
         match self {
             Self::Serving => None,
@@ -56,6 +57,7 @@ pub(super) struct Marks {
     pub(super) vote: Option<Vote>,
     /// The term that this replica leads, set as soon as its vote is committed.
     pub(super) leading: Option<u64>,
+    /// The leader epoch in which this replica serves. Valid only in `Role::Serving`.
     pub(super) epoch: i32,
     pub(super) committed: Option<LogId>,
     pub(super) applied: Option<LogId>,
@@ -143,8 +145,11 @@ impl Marks {
     }
 
     pub(super) fn follow_snapshot(&mut self, snapshot: &SnapshotContents) {
-        self.trim_to(snapshot.released.as_ref().map_or(snapshot.log_start, |it| it.log_start));
-        self.release_to(snapshot.log_start);
+        // `SnapshotContents::log_start` is the local start offset. Released records lie before it.
+        let local_start = snapshot.log_start;
+        let log_start = snapshot.released.as_ref().map_or(local_start, |released| released.log_start);
+        self.trim_to(log_start);
+        self.release_to(local_start);
     }
 
     pub(super) fn log_start(&self) -> i64 {
@@ -158,24 +163,26 @@ impl Marks {
     /// The terms of the released records and of the log. Only their numbers and offsets are valid.
     pub(super) fn all_terms(&self, log: &Log) -> Vec<TermStart> {
         let mut terms = log.terms();
-        if let Some(released) = self.snapshot.as_ref().and_then(|it| it.released.as_ref()) {
-            let as_term = |&(epoch, start_offset): &(i32, i64)| TermStart {
-                term: epoch.unsigned_abs().into(),
-                first_index: 0,
-                start_offset,
-            };
-            let last = released.epochs.last().map(|it| as_term(it).term);
-            terms.splice(
-                ..terms.partition_point(|it| Some(it.term) <= last),
-                released.epochs.iter().map(as_term),
-            );
-        }
+        let Some(released) = self.snapshot.as_ref().and_then(|snapshot| snapshot.released.as_ref()) else {
+            return terms;
+        };
+
+        // For a term that both have, the snapshot counts: the log may lack its first records.
+        let as_term = |&(epoch, start_offset): &(i32, i64)| TermStart {
+            term: epoch.unsigned_abs().into(),
+            first_index: 0,
+            start_offset,
+        };
+        let last_released = released.epochs.last().map(|epoch| as_term(epoch).term);
+        let replaced = terms.partition_point(|start| Some(start.term) <= last_released);
+        terms.splice(..replaced, released.epochs.iter().map(as_term));
         terms
     }
 
+    /// The leader epochs that have records in `range`, with their first offsets.
     pub(super) fn epochs_in(&self, log: &Log, range: Range<i64>) -> Vec<(i32, i64)> {
         let mut terms = self.all_terms(log);
-        terms.retain(|it| it.start_offset < range.end);
+        terms.retain(|term| term.start_offset < range.end);
         leader_epochs::rows(&terms, range.start, range.end)
     }
 
@@ -190,12 +197,12 @@ impl Marks {
 
     /// The last stable offset, which bounds `read_committed` fetches.
     pub(super) fn last_stable(&self) -> i64 {
-        // The first records of an open transaction may have been deleted, so never return less than the log start
-        // offset.
-        self.unstable
-            .map_or(self.high_watermark, |offset| offset.max(self.log_start()).min(self.high_watermark))
+        let Some(first_unstable) = self.unstable else { return self.high_watermark };
+        // The first records of an open transaction may have been deleted.
+        first_unstable.max(self.log_start()).min(self.high_watermark)
     }
 
+    /// Describes a snapshot that ends with `log_id`, without the producer state, and records it as the latest.
     pub(super) fn take_snapshot(
         &mut self,
         log: &Log,

@@ -36,10 +36,27 @@ impl Mirroring {
     }
 }
 
+/// The phase of mirroring that a write belongs to. The write fails if the topic is in another.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Copying,
+    /// [`MirrorState::Stopping`].
+    Stopping,
+}
+
+impl Phase {
+    fn of(state: MirrorState) -> Self {
+        if state.is_copying() { Self::Copying } else { Self::Stopping }
+    }
+}
+
 impl Partition {
     /// `None` for an ordinary topic.
     pub fn mirror_state(&self) -> Option<MirrorState> {
-        self.mirroring.is_mirrored.load(Ordering::Acquire).then(|| *lock(&self.mirroring.state))?
+        if !self.mirroring.is_mirrored.load(Ordering::Acquire) {
+            return None;
+        }
+        *lock(&self.mirroring.state)
     }
 
     pub(super) fn set_mirror_state(&self, state: Option<MirrorState>) {
@@ -52,7 +69,10 @@ impl Partition {
 
     /// Fails on a mirrored topic.
     pub fn require_unmirrored(&self) -> Result<(), ReplicationError> {
-        self.mirror_state().map_or(Ok(()), |state| Err(ReplicationError::Mirrored(state)))
+        match self.mirror_state() {
+            Some(state) => Err(ReplicationError::Mirrored(state)),
+            None => Ok(()),
+        }
     }
 
     /// The largest batch that fits into the write-ahead log.
@@ -87,7 +107,7 @@ impl Partition {
         completion: Completion,
     ) {
         let writes = batches.into_iter().map(Mirrored::Batch).collect();
-        self.submit_mirrored(leader_epoch, MirrorState::is_copying, writes, completion);
+        self.submit_mirrored(leader_epoch, Phase::Copying, writes, completion);
     }
 
     /// Moves the log end to `target`, the source's log start offset. The markers of open transactions may have been
@@ -108,11 +128,14 @@ impl Partition {
                     let reason = "the source has deleted the end of an open transaction, and the topic is protected here";
                     return Err(ReplicationError::Storage(reason.to_owned()));
                 }
+
                 self.trim_unguarded(offsets.log_end).await?;
                 let reset = vec![Mirrored::ResetProducers { next_offset: offsets.log_end }];
-                self.commit_mirrored(leader_epoch, MirrorState::is_copying, reset).await?;
+                self.commit_mirrored(leader_epoch, Phase::Copying, reset).await?;
                 offsets = self.settled_offsets(leader_epoch)?;
             }
+
+            // Empty batches fill the gap. An empty log stays empty, so its start follows.
             let is_empty = offsets.log_start == offsets.log_end;
             let mut end = offsets.log_end;
             while end < target {
@@ -121,7 +144,7 @@ impl Partition {
                     return Err(ReplicationError::Storage(error.to_string()));
                 }
                 let writes = gaps.batches.into_iter().map(Mirrored::Batch).collect();
-                self.commit_mirrored(leader_epoch, MirrorState::is_copying, writes).await?;
+                self.commit_mirrored(leader_epoch, Phase::Copying, writes).await?;
                 end = gaps.next_offset;
                 if is_empty {
                     self.trim_unguarded(end).await?;
@@ -141,9 +164,9 @@ impl Partition {
         leader_epoch: i32,
     ) -> BoxFuture<'_, Result<i64, ReplicationError>> {
         Box::pin(async move {
-            let is_stopping = |state: MirrorState| !state.is_copying();
             let end = self.settled_offsets(leader_epoch)?.log_end;
             let mut next_offset = end;
+
             let open = self.open_transactions();
             if !open.is_empty() {
                 coverage::mark("a failover aborts a transaction");
@@ -154,15 +177,17 @@ impl Partition {
                     batch.set_base_offset(offset);
                     Mirrored::Batch(batch)
                 });
-                self.commit_mirrored(leader_epoch, is_stopping, markers.collect()).await?;
+                self.commit_mirrored(leader_epoch, Phase::Stopping, markers.collect()).await?;
+
                 next_offset = self.settled_offsets(leader_epoch)?.log_end;
                 // A batch that was still queued may have taken the offset of a marker.
                 if !self.open_transactions().is_empty() {
                     return Err(ReplicationError::NotLeader);
                 }
             }
-            self.commit_mirrored(leader_epoch, is_stopping, vec![Mirrored::ResetProducers { next_offset }])
-                .await?;
+
+            let reset = vec![Mirrored::ResetProducers { next_offset }];
+            self.commit_mirrored(leader_epoch, Phase::Stopping, reset).await?;
             if self.log().config().follows_source_start() {
                 self.trim_unguarded(self.source_start().min(end)).await?;
             }
@@ -185,43 +210,47 @@ impl Partition {
         if lock(&self.marks).unstable.is_none() {
             return Vec::new();
         }
+
         let mut producers = self.producers();
-        producers.retain(|(_, it)| it.transaction_start.is_some());
+        producers.retain(|(_, producer)| producer.transaction_start.is_some());
         producers
     }
 
     async fn commit_mirrored(
         self: &Arc<Self>,
         leader_epoch: i32,
-        allows: fn(MirrorState) -> bool,
+        phase: Phase,
         writes: Vec<Mirrored>,
     ) -> Result<(), ReplicationError> {
         let (sender, committed) = oneshot::channel();
-        self.submit_mirrored(leader_epoch, allows, writes, Completion::Once(sender));
+        self.submit_mirrored(leader_epoch, phase, writes, Completion::Once(sender));
         committed.await.unwrap_or(Err(ReplicationError::Stopping)).map(drop)
     }
 
     fn submit_mirrored(
         self: &Arc<Self>,
         leader_epoch: i32,
-        allows: fn(MirrorState) -> bool,
+        phase: Phase,
         mut writes: Vec<Mirrored>,
         completion: Completion,
     ) {
         let ticket = Ticket::new(completion, Acks::All);
         // A failover must work on a full disk, so its markers may use the reserved space.
-        if allows(MirrorState::Mirroring)
+        if phase == Phase::Copying
             && let Err(error) = self.host.space.admit()
         {
             return ticket.fail(&error);
         }
+
         let submit = self.lock_submit(Some(leader_epoch));
         let (Some(mut submit), Some(last)) = (submit, writes.pop()) else {
             return ticket.fail(&self.reject());
         };
-        if !self.mirror_state().is_some_and(allows) {
+        if self.mirror_state().map(Phase::of) != Some(phase) {
             return ticket.fail(&ReplicationError::NotLeader);
         }
+
+        // The last write succeeds only if all before it did, so only its result is reported.
         for write in writes {
             self.submit(&mut submit, Write::Mirrored(write), Ticket::new(Completion::Discard, Acks::All));
         }

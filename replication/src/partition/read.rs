@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use log_store::{LogSlice, log::Waiting};
 
-use super::{Isolation, Offsets, Partition};
+use super::{Isolation, Offsets, Partition, released};
 use crate::{ReplicationError, lock};
 
 #[derive(Debug)]
@@ -38,6 +38,21 @@ impl ReadOutcome {
             aborted: (isolation == Isolation::ReadCommitted).then(Vec::new),
         }
     }
+
+    /// The outcome of a read that must be repeated on a blocking thread.
+    fn needs_disk(offsets: Offsets, isolation: Isolation) -> Self {
+        Self { would_wait: true, is_cut_short: true, ..Self::empty(offsets, isolation) }
+    }
+}
+
+/// What a consumer asks for; see [`Partition::read`].
+#[derive(Clone, Copy)]
+pub(super) struct ReadRequest {
+    pub(super) offset: i64,
+    pub(super) max_bytes: usize,
+    pub(super) at_least_one: bool,
+    pub(super) isolation: Isolation,
+    pub(super) waiting: Waiting,
 }
 
 impl Partition {
@@ -56,7 +71,8 @@ impl Partition {
         isolation: Isolation,
         waiting: Waiting,
     ) -> Result<ReadOutcome, ReplicationError> {
-        self.read_within(self.offsets()?, offset, max_bytes, at_least_one, isolation, waiting)
+        let request = ReadRequest { offset, max_bytes, at_least_one, isolation, waiting };
+        self.read_within(self.offsets()?, request)
     }
 
     /// `Partition::read` on a follower, bounded by `Partition::follower_offsets`.
@@ -72,18 +88,17 @@ impl Partition {
         waiting: Waiting,
     ) -> Result<ReadOutcome, ReplicationError> {
         self.readers.note_follower_read(self.now_ms());
-        self.read_within(self.follower_offsets()?, offset, max_bytes, at_least_one, isolation, waiting)
+        let request = ReadRequest { offset, max_bytes, at_least_one, isolation, waiting };
+        self.read_within(self.follower_offsets()?, request)
     }
 
+    /// Reads from the local log or from the bucket, whichever has the offset.
     fn read_within(
         self: &Arc<Self>,
         offsets: Offsets,
-        offset: i64,
-        max_bytes: usize,
-        at_least_one: bool,
-        isolation: Isolation,
-        waiting: Waiting,
+        request: ReadRequest,
     ) -> Result<ReadOutcome, ReplicationError> {
+        let offset = request.offset;
         if offset < offsets.log_start || offset > offsets.log_end {
             return Err(ReplicationError::OffsetOutOfRange {
                 offset,
@@ -91,68 +106,66 @@ impl Partition {
                 end: offsets.high_watermark,
             });
         }
+
         if offset >= offsets.local_start {
-            let read = self.read_local(offsets, offset, max_bytes, at_least_one, isolation, waiting);
-            // A release may have overtaken the read, and so may a snapshot on a follower.
-            let is_overtaken = || {
+            // A release may overtake the read, and so may a snapshot on a follower.
+            let is_released_now = || {
                 let marks = lock(&self.marks);
                 (marks.log_start()..self.log().log_start()).contains(&offset)
             };
-            if read.is_ok() || !is_overtaken() {
-                return read;
+            match self.read_local(offsets, request) {
+                Err(_) if is_released_now() => {}
+                result => return result,
             }
         }
-        self.read_released(offset, max_bytes, at_least_one, isolation)
+        released::read(self, request)
     }
 
     fn read_local(
         self: &Arc<Self>,
         offsets: Offsets,
-        offset: i64,
-        max_bytes: usize,
-        at_least_one: bool,
-        isolation: Isolation,
-        waiting: Waiting,
+        request: ReadRequest,
     ) -> Result<ReadOutcome, ReplicationError> {
+        let ReadRequest { offset, max_bytes, at_least_one, isolation, waiting } = request;
         let end = offsets.visible_to(isolation);
-        let nothing = |would_wait| ReadOutcome {
-            would_wait,
-            is_cut_short: would_wait,
-            ..ReadOutcome::empty(offsets, isolation)
-        };
         if offset >= end {
-            return Ok(nothing(false));
+            return Ok(ReadOutcome::empty(offsets, isolation));
         }
+
         let read = match self.log().read(offset, max_bytes, at_least_one, end, waiting) {
             Ok(read) => read,
-            // The read may have failed only because the topic was deleted and its files are gone. So if the replica has
-            // stopped or been deleted, report that instead of the read error.
             Err(error) => {
-                let ended = self.applied_offsets().err();
-                return Err(ended.unwrap_or_else(|| self.read_failed(error)));
+                // The read may have failed only because the topic was deleted and its files are gone. So if the replica
+                // has stopped or been deleted, report that instead of the read error.
+                self.applied_offsets()?;
+                return Err(self.read_failed(error));
             }
         };
-        let aborted = match isolation {
-            Isolation::ReadCommitted if read.bytes > 0 => {
-                match self.aborted_in(offset..read.below, waiting)? {
-                    None => return Ok(nothing(true)),
-                    aborted => aborted,
-                }
+
+        let mut aborted = None;
+        if isolation == Isolation::ReadCommitted {
+            aborted =
+                if read.bytes > 0 { self.aborted_in(offset..read.below, waiting)? } else { Some(Vec::new()) };
+            if aborted.is_none() {
+                return Ok(ReadOutcome::needs_disk(offsets, isolation));
             }
-            Isolation::ReadCommitted => Some(Vec::new()),
-            Isolation::ReadUncommitted => None,
-        };
-        // If the segments were removed meanwhile, their aborted transactions are missing from the list.
-        if aborted.is_some()
-            && let start = self.log().log_start()
-            && offset < start
-        {
-            return Err(ReplicationError::OffsetOutOfRange { offset, start, end: offsets.high_watermark });
+
+            // If the segments were removed meanwhile, their aborted transactions are missing from the list.
+            let start = self.log().log_start();
+            if offset < start {
+                return Err(ReplicationError::OffsetOutOfRange {
+                    offset,
+                    start,
+                    end: offsets.high_watermark,
+                });
+            }
         }
+
         for segment in read.unchecked {
             self.schedule_segment_check(segment);
         }
         self.check_if_repeated(offset, read.bytes);
+
         Ok(ReadOutcome {
             offsets,
             slices: read.slices,

@@ -10,16 +10,18 @@ mod lookups;
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use log_store::{LogSlice, coverage};
 
 pub(crate) use self::downloads::Remote;
-use super::{Isolation, Offsets, Partition, ReadOutcome};
+use self::downloads::block_key;
+use super::{Offsets, Partition, ReadOutcome, read::ReadRequest};
 use crate::{
     ReplicationError,
     archive::{
         Corrupt, Prefix,
         manifest::{LOST_START, Manifest},
-        object::headers,
+        object::{Index, headers},
         store::Archive,
     },
     lock,
@@ -46,11 +48,15 @@ impl Partition {
     /// As [`Partition::read`].
     pub fn uploaded_end(self: &Arc<Self>) -> Result<Option<i64>, ReplicationError> {
         let offsets = self.offsets()?;
-        if !self.has_released() && (self.archive().is_err() || !self.log().config().remote.is_enabled) {
+        let is_tiered =
+            self.has_released() || (self.archive().is_ok() && self.log().config().remote.is_enabled);
+        if !is_tiered {
             return Ok(None);
         }
-        let end =
-            self.manifest(offsets.epoch, 0..0)?.rows.last().map(|row| row.end.min(offsets.high_watermark));
+
+        // Any manifest covers an empty range.
+        let manifest = self.manifest(offsets.epoch, 0..0)?;
+        let end = manifest.rows.last().map(|row| row.end.min(offsets.high_watermark));
         Ok(end.filter(|end| *end > offsets.log_start))
     }
 
@@ -61,79 +67,125 @@ impl Partition {
     pub(crate) fn archive(&self) -> Result<Archive, ReplicationError> {
         Archive::current(self.host.store.as_ref())
     }
+}
 
-    /// Reads from one object, and only below the local start offset. Fails on a follower.
-    pub(super) fn read_released(
-        self: &Arc<Self>,
-        offset: i64,
-        max_bytes: usize,
-        at_least_one: bool,
-        isolation: Isolation,
-    ) -> Result<ReadOutcome, ReplicationError> {
-        let offsets = self.offsets()?;
-        let Offsets { log_start, local_start, high_watermark, epoch, .. } = offsets;
-        if offset < log_start {
-            return Err(ReplicationError::OffsetOutOfRange { offset, start: log_start, end: high_watermark });
+/// Reads from one object, and only below the local start offset. Fails on a follower.
+pub(super) fn read(
+    partition: &Arc<Partition>,
+    request: ReadRequest,
+) -> Result<ReadOutcome, ReplicationError> {
+    let offset = request.offset;
+    let offsets = partition.offsets()?;
+    let Offsets { log_start, local_start, high_watermark, epoch, .. } = offsets;
+    if offset < log_start {
+        return Err(ReplicationError::OffsetOutOfRange { offset, start: log_start, end: high_watermark });
+    }
+    if request.max_bytes == 0 && !request.at_least_one {
+        return Ok(ReadOutcome { is_cut_short: true, ..ReadOutcome::empty(offsets, request.isolation) });
+    }
+
+    let archive = partition.archive()?;
+    let manifest = partition.manifest(epoch, offset..offset + 1)?;
+    if partition.has_lost_start(&manifest) {
+        return Err(ReplicationError::Bucket(format!("{partition:?}: {LOST_START}")));
+    }
+    let row = manifest.rows_in(offset..local_start).first().ok_or(ReplicationError::NotLeader)?;
+    let index = partition.object_index(&archive, row)?;
+
+    let mut read = ObjectRead {
+        request,
+        next: offset,
+        end: row.end.min(local_start),
+        outcome: ReadOutcome::empty(offsets, request.isolation),
+    };
+    let blocks = index.blocks_in(&(offset..read.end));
+    for (number, block) in blocks.iter().enumerate() {
+        let key = block_key(row, block);
+        let bytes = if read.outcome.bytes == 0 {
+            partition.block(&archive, row, &blocks[number..])?
+        } else {
+            // Ask for no later block: the reader may not come back for it, and it would stay pinned for nobody.
+            let Some(cached) = archive.store.blocks.peek(key) else { break };
+            cached
+        };
+
+        read.take_batches(&bytes);
+        let has_finished_block = read.next >= block.end.min(read.end);
+        if !has_finished_block {
+            break;
         }
-        let mut read = ReadOutcome::empty(offsets, isolation);
-        read.is_cut_short = true;
-        if max_bytes == 0 && !at_least_one {
-            return Ok(read);
+
+        archive.store.blocks.finish(key);
+        if read.next >= read.end {
+            archive.store.indexes.finish(row.index_key());
         }
-        let archive = self.archive()?;
-        let manifest = self.manifest(epoch, offset..offset + 1)?;
-        if self.has_lost_start(&manifest) {
-            return Err(ReplicationError::Bucket(format!("{self:?}: {LOST_START}")));
+        partition.read_ahead(&archive, &manifest, read.next..local_start);
+        if read.outcome.bytes >= request.max_bytes.min(MAX_READ_BYTES) {
+            break;
         }
-        let row = manifest.rows_in(offset..local_start).first().ok_or(ReplicationError::NotLeader)?;
-        let end = row.end.min(local_start);
-        let index = self.object_index(&archive, row)?;
-        let blocks = index.blocks_in(&(offset..end));
-        let mut next = offset;
-        for (number, block) in blocks.iter().enumerate() {
-            let key = (row.name.random, block.position);
-            // The reader may not come back for a later block, which would stay pinned for nobody.
-            let bytes = match read.bytes {
-                0 => Some(self.block(&archive, row, &blocks[number..])?),
-                _ => archive.store.blocks.peek(key),
-            };
-            let Some(bytes) = bytes else { break };
-            let mut taken = 0..0;
-            for header in headers(&bytes).take_while(|it| it.base_offset < end) {
-                if header.next_offset() <= offset {
-                    taken.start += header.size();
-                } else if read.bytes + header.size() <= max_bytes || at_least_one && read.bytes == 0 {
-                    read.bytes += header.size();
-                    next = header.next_offset();
-                } else {
-                    break;
-                }
-                taken.end += header.size();
-            }
-            read.slices.extend((!taken.is_empty()).then(|| LogSlice::Bytes(bytes.slice(taken))));
-            if next < block.end.min(end) {
+    }
+
+    if request.at_least_one && read.outcome.bytes == 0 {
+        let object_key = partition.prefix().object(row.name);
+        return Err(Corrupt("it lacks offsets that the manifest lists").of(&object_key));
+    }
+    Ok(read.finish(&index))
+}
+
+/// Collects the batches of one read from the blocks of an object.
+struct ObjectRead {
+    request: ReadRequest,
+    /// The offset after the batches collected so far.
+    next: i64,
+    /// The end of the object's released records.
+    end: i64,
+    outcome: ReadOutcome,
+}
+
+impl ObjectRead {
+    /// Adds the block's batches from the requested offset on, as far as they fit.
+    fn take_batches(&mut self, block: &Bytes) {
+        let ReadRequest { offset, max_bytes, at_least_one, .. } = self.request;
+        let mut positions = 0..0;
+        for header in headers(block) {
+            if header.base_offset >= self.end {
                 break;
             }
-            archive.store.blocks.finish(key);
-            if next >= end {
-                archive.store.indexes.finish(row.index_key());
+            let size = header.size();
+            if header.next_offset() <= offset {
+                positions.start += size;
+                positions.end += size;
+                continue;
             }
-            self.read_ahead(&archive, &manifest, next..local_start);
-            if read.bytes >= max_bytes.min(MAX_READ_BYTES) {
+
+            let fits = self.outcome.bytes + size <= max_bytes;
+            let is_required = at_least_one && self.outcome.bytes == 0;
+            if !fits && !is_required {
                 break;
             }
+            positions.end += size;
+            self.outcome.bytes += size;
+            self.next = header.next_offset();
         }
-        if at_least_one && read.bytes == 0 {
-            return Err(
-                Corrupt("it lacks offsets that the manifest lists").of(&self.prefix().object(row.name))
-            );
+
+        if !positions.is_empty() {
+            self.outcome.slices.push(LogSlice::Bytes(block.slice(positions)));
         }
-        if let Some(aborted) = read.aborted.as_mut().filter(|_| next > offset) {
-            aborted.extend(index.aborted_in(offset..next).map(|it| (it.producer_id, it.first_offset)));
+    }
+
+    fn finish(self, index: &Index) -> ReadOutcome {
+        let Self { request, next, mut outcome, .. } = self;
+        if next > request.offset
+            && let Some(aborted) = &mut outcome.aborted
+        {
+            let transactions = index.aborted_in(request.offset..next);
+            aborted
+                .extend(transactions.map(|transaction| (transaction.producer_id, transaction.first_offset)));
             coverage::mark_if("a released transaction was aborted", || !aborted.is_empty());
         }
-        read.records = (next - offset).unsigned_abs();
-        read.is_cut_short = next < offsets.visible_to(isolation);
-        Ok(read)
+
+        outcome.records = (next - request.offset).unsigned_abs();
+        outcome.is_cut_short = next < outcome.offsets.visible_to(request.isolation);
+        outcome
     }
 }

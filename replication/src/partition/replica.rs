@@ -70,9 +70,15 @@ impl Partition {
 
     /// Takes the Raft handle if `condition` holds while it is locked.
     pub(super) fn detach_if(&self, condition: impl FnOnce() -> bool) -> Option<RaftHandle> {
-        let raft_handle = lock(&self.raft_handle).take_if(|_| condition())?;
+        let mut attached = lock(&self.raft_handle);
+        if attached.is_none() || !condition() {
+            return None;
+        }
+        let raft_handle = attached.take();
+        drop(attached);
+
         self.note_local_change();
-        Some(raft_handle)
+        raft_handle
     }
 
     /// Whether this replica is the only voter of its group.
@@ -132,13 +138,12 @@ impl Partition {
     /// Called before a vote is saved. If the vote ends this replica's leadership, the replica stops serving now,
     /// without waiting for the vote to be durable.
     pub(crate) fn before_save_vote(&self, vote: Vote) -> Result<(), Violation> {
-        let deposed = {
+        let is_deposed = {
             let mut marks = lock(&self.marks);
             marks.invariants.vote(vote)?;
-            let kept = marks.leading.is_some_and(|term| term == vote.term && vote.node == self.id.replica.0);
-            marks.leading.is_some() && !kept
+            marks.leading.is_some_and(|term| vote.term != term || vote.node != self.id.replica.0)
         };
-        if deposed {
+        if is_deposed {
             self.leave(Role::Waiting);
         }
         Ok(())
@@ -148,10 +153,12 @@ impl Partition {
     pub(crate) fn vote_saved(&self, vote: Vote) {
         let mut marks = lock(&self.marks);
         marks.vote = Some(vote);
-        if vote.committed && vote.node == self.id.replica.0 && !marks.role.is_final() {
+        let has_won = vote.committed && vote.node == self.id.replica.0;
+        if has_won && !marks.role.is_final() {
             marks.leading = Some(vote.term);
         }
         drop(marks);
+
         self.note_local_change();
     }
 
@@ -168,15 +175,18 @@ impl Partition {
         if starts_segment && batch.base_offset() > 0 {
             self.segment_ends.add(batch.base_offset());
         }
+
         let log_start = {
             let mut marks = lock(&self.marks);
             marks.invariants.entry(log_id, batch.header().crc)?;
-            if !marks.alone && marks.leading == Some(log_id.term) {
+            let is_for_followers = !marks.alone && marks.leading == Some(log_id.term);
+            if is_for_followers {
                 let followers = marks.membership.nodes().count().saturating_sub(1);
                 lock(&self.unsent).keep(log_id, batch, followers, self.host.lane.unsent_budget());
             }
             marks.log_start()
         };
+
         let Some(ticket) = ticket else { return Ok(()) };
         let appended = Appended {
             base_offset: batch.base_offset(),
@@ -199,6 +209,7 @@ impl Partition {
 
     /// Whether the log has an entry after `index`. If not, wakes the task when this leader appends a batch.
     pub(crate) fn has_entries_after(&self, index: Option<u64>, waker: &Waker) -> bool {
+        // Lock first, so that no batch is cached between the check and the registration.
         let mut unsent = lock(&self.unsent);
         let has_entries = self.log().last_log_id().map(|last| last.index) > index;
         if !has_entries {
@@ -241,15 +252,15 @@ impl Partition {
 
     /// Called when everything up to `last` is locally durable, or cached if there is no `synced_offset`.
     pub(crate) fn durable(&self, last: LogId, synced_offset: Option<i64>) -> Result<(), Violation> {
-        {
-            let mut marks = lock(&self.marks);
-            marks.invariants.reported_durable(last)?;
-            // The log may have been truncated before an earlier append's completion arrived.
-            marks.durable = marks.durable.max(Some(last));
-            if let Some(next_offset) = synced_offset {
-                marks.note_synced(last, next_offset);
-            }
+        let mut marks = lock(&self.marks);
+        marks.invariants.reported_durable(last)?;
+        // The log may have been truncated before an earlier append's completion arrived.
+        marks.durable = marks.durable.max(Some(last));
+        if let Some(next_offset) = synced_offset {
+            marks.note_synced(last, next_offset);
         }
+        drop(marks);
+
         self.local_acks.succeed_through(last.index);
         Ok(())
     }
@@ -258,6 +269,7 @@ impl Partition {
     pub(crate) fn cut(&self, last: Option<LogId>, next_offset: i64) {
         self.local_acks.truncate(last);
         self.segment_ends.truncate(next_offset);
+
         let mut marks = lock(&self.marks);
         marks.invariants.cut(last);
         marks.durable = last;
@@ -268,8 +280,11 @@ impl Partition {
     /// Called when openraft advances the commit index.
     pub(crate) fn commit(&self, committed: Option<LogId>) -> Result<(), Violation> {
         let mut marks = lock(&self.marks);
-        let durable = (marks.alone && marks.leading.is_some()).then_some(marks.durable);
-        marks.invariants.commit(committed, durable)?;
+        // A leader with followers may commit entries that only they have stored so far.
+        let leads_alone = marks.alone && marks.leading.is_some();
+        let commit_limit = leads_alone.then_some(marks.durable);
+        marks.invariants.commit(committed, commit_limit)?;
+
         marks.committed = committed;
         self.host.lane.note_commit();
         Ok(())
@@ -281,14 +296,17 @@ impl Partition {
             let mut submit = lock(&self.submit);
             let mut marks = lock(&self.marks);
             let (Role::Waiting, Some(term)) = (&marks.role, marks.leading) else { return };
+
             if !marks.alone {
                 lock(&self.producers).elected();
             }
             self.leader_status.begin_term();
             *submit = self.raft_handle().map_or(Submit::Closed, Submit::Open);
             coverage::mark_if("a leader inherits an open transaction", || marks.unstable.is_some());
-            (marks.role, marks.epoch) = (Role::Serving, epoch_of(term));
+            marks.role = Role::Serving;
+            marks.epoch = epoch_of(term);
         }
+
         tracing::debug!(partition = ?self, replica = %self.id.replica, end = ?self.log().last_log_id(), "serves");
         self.note_change();
     }
@@ -314,6 +332,7 @@ impl Partition {
         if matches!(lock(&self.marks).role, Role::Serving) {
             return;
         }
+
         let this = Arc::clone(self);
         self.host.lane.runtime().spawn(tasks::boxed(async move {
             this.close_below(this.log().log_start());
@@ -326,27 +345,33 @@ impl Partition {
     pub(super) fn leave(&self, role: Role) {
         tracing::debug!(partition = ?self, replica = %self.id.replica, ?role, "stopped serving");
         let error = role.error().unwrap_or(ReplicationError::NotLeader);
-        let before = {
+
+        let previous_submit = {
             let mut submit = lock(&self.submit);
             let mut marks = lock(&self.marks);
-            let is_removed = matches!(role, Role::Deleted) && matches!(marks.role, Role::Failed(_));
-            if marks.role.is_final() && !is_removed {
+            // The only way out of a final role is the deletion of a failed replica.
+            let deletes_failed = matches!(role, Role::Deleted) && matches!(marks.role, Role::Failed(_));
+            if marks.role.is_final() && !deletes_failed {
                 return;
             }
             marks.role = role;
             marks.leading = None;
-            std::mem::take(&mut *submit)
+            std::mem::replace(&mut *submit, Submit::Closed)
         };
         self.hibernation.forget_followers();
         self.note_change();
-        if let Submit::Hibernating(waiting) = before {
-            waiting.into_iter().for_each(|(_, ticket)| ticket.fail(&error));
+
+        if let Submit::Hibernating(waiting) = previous_submit {
+            for waiting_write in waiting {
+                waiting_write.ticket.fail(&error);
+            }
         }
         lock(&self.unsent).clear();
         self.local_acks.fail_all(&error);
-        let joined = lock(&self.producers).lose_in_flight();
-        coverage::mark_if("a retry waits for a batch whose leader is deposed", || !joined.is_empty());
-        for completion in joined {
+
+        let retries = lock(&self.producers).lose_in_flight();
+        coverage::mark_if("a retry waits for a batch whose leader is deposed", || !retries.is_empty());
+        for completion in retries {
             completion.complete(Err(error.clone()));
         }
         self.readers.wake();
@@ -362,7 +387,8 @@ impl Partition {
     /// Stops the partition because a segment is shorter than it should be, so appending would leave a hole in the file.
     /// The partition does not restart automatically, although it would after a full disk.
     pub(crate) fn corrupt(&self, reason: &str) {
-        if self.stop_writing(Role::Failed(reason.to_owned())) {
+        let has_stopped = self.stop_writing(Role::Failed(reason.to_owned()));
+        if has_stopped {
             tracing::error!(partition = ?self, reason, "partition is offline: nothing more is written to it");
         }
     }

@@ -8,7 +8,7 @@ use openraft::{Instant, ReadPolicy, async_runtime::WatchReceiver, type_config::a
 use tokio::{sync::oneshot, time::timeout};
 
 use super::{
-    Health, Offsets, Partition,
+    Health, Offsets, Partition, RaftHandle,
     marks::{Role, epoch_of},
 };
 use crate::{
@@ -54,8 +54,12 @@ impl Partition {
     /// # Errors
     /// The replica has no leader, or is still catching up after a snapshot.
     pub fn follower_offsets(&self) -> Result<Offsets, ReplicationError> {
-        let applied = self.applied_offsets()?.filter(|_| self.has_remote_leader());
-        let (applied, (_, epoch)) = applied.zip(self.leader()).ok_or(ReplicationError::NotLeader)?;
+        let applied = self.applied_offsets()?.ok_or(ReplicationError::NotLeader)?;
+        if !self.has_remote_leader() {
+            return Err(ReplicationError::NotLeader);
+        }
+        let (_, epoch) = self.leader().ok_or(ReplicationError::NotLeader)?;
+
         let marks = lock(&self.marks);
         Ok(Offsets {
             log_start: applied.start,
@@ -70,12 +74,15 @@ impl Partition {
 
     /// On the leader: the ISR size, including the leader and excluding replicas that a reassignment is adding.
     pub fn replicas_in_sync(&self, topic: &TopicInfo) -> usize {
-        let in_sync = self.in_sync();
-        let counts = |(place, replica): &(usize, &ReplicaId)| {
-            **replica == self.id.replica
-                || in_sync >> place & 1 == 1 && !topic.moves.joining.contains(replica)
-        };
-        topic.replicas_of(self.id.index).iter().enumerate().filter(counts).count()
+        let isr_mask = self.in_sync();
+        let mut count = 0;
+        for (place, replica) in topic.replicas_of(self.id.index).iter().enumerate() {
+            let is_leader = *replica == self.id.replica;
+            if is_leader || ((isr_mask >> place) & 1 == 1 && !topic.moves.joining.contains(replica)) {
+                count += 1;
+            }
+        }
+        count
     }
 
     /// Confirms leadership with a quorum (Raft ReadIndex). On success, this replica has every committed entry.
@@ -90,14 +97,13 @@ impl Partition {
             if !self.is_elected() {
                 return Err(ReplicationError::NotLeader);
             }
+
             let raft_handle = self.awake().await.ok_or(ReplicationError::NotLeader)?;
-            let confirmed =
-                timeout(READ_INDEX_TIMEOUT, raft_handle.ensure_linearizable(ReadPolicy::ReadIndex)).await;
             // Without the timeout, unresponsive replicas could block this forever.
-            confirmed
-                .is_ok_and(|confirmed| confirmed.is_ok())
-                .then_some(())
-                .ok_or(ReplicationError::NotLeader)
+            match timeout(READ_INDEX_TIMEOUT, raft_handle.ensure_linearizable(ReadPolicy::ReadIndex)).await {
+                Ok(Ok(_)) => Ok(()),
+                Ok(Err(_)) | Err(_) => Err(ReplicationError::NotLeader),
+            }
         })
     }
 
@@ -112,9 +118,13 @@ impl Partition {
             Role::Serving | Role::Waiting => {}
             role => return Err(role.error().unwrap_or(ReplicationError::NotLeader)),
         }
+
         let is_installing = self.open_log().is_some_and(|log| log.floor() > marks.applied);
-        let is_whole = !is_installing && marks.trimmed_to <= marks.local_start;
-        Ok(is_whole.then_some(marks.log_start()..marks.high_watermark))
+        let is_below_log_start = marks.local_start < marks.trimmed_to;
+        if is_installing || is_below_log_start {
+            return Ok(None);
+        }
+        Ok(Some(marks.log_start()..marks.high_watermark))
     }
 
     /// For the metadata log: the offset at which the rewrite that begins at `log_start` ends. An image that is built
@@ -129,6 +139,7 @@ impl Partition {
         if log_start == 0 || log.floor().is_some_and(|floor| floor.index <= 1) {
             return Some(log_start);
         }
+
         let marks_the_end = |control: &ControlEntry| {
             let payload = Payload::decode_control(&control.payload);
             matches!(payload, Ok(Payload::Trim { log_start: to }) if to >= log_start)
@@ -152,15 +163,21 @@ impl Partition {
 
     /// Appends a batch if this replica still leads in `epoch`, and waits until it is committed.
     pub(crate) async fn append_in(self: &Arc<Self>, epoch: i32, batch: RecordBatch) -> AppendResult {
-        if self.offsets().map_err(|_| self.reject())?.epoch != epoch {
+        let offsets = self.offsets().map_err(|_| self.reject())?;
+        if offsets.epoch != epoch {
             return Err(ReplicationError::NotLeader);
         }
         let raft_handle = self.raft_handle().ok_or(ReplicationError::NotLeader)?;
+
         let (sender, receiver) = oneshot::channel();
         let ticket = Ticket::new(Completion::Once(sender), Acks::All);
-        let responder = Responder::new(ticket, finish_write);
-        let write = raft_handle.write(Proposal::Batch { batch, ticket: None }).responder(responder);
-        if write.with_leader(Committed::new(u64::from(epoch.unsigned_abs()))).await.is_err() {
+        // openraft checks the term again, because it may change while the proposal is queued.
+        let sent = raft_handle
+            .write(Proposal::Batch { batch, ticket: None })
+            .responder(Responder::new(ticket, finish_write))
+            .with_leader(Committed::new(u64::from(epoch.unsigned_abs())))
+            .await;
+        if sent.is_err() {
             self.check(&raft_handle);
         }
         receiver.await.unwrap_or(Err(ReplicationError::Stopping))
@@ -171,9 +188,12 @@ impl Partition {
     /// `None`.
     pub(crate) fn awaits_commit_after(&self) -> Option<Option<LogId>> {
         let marks = lock(&self.marks);
-        let leads = marks.leading.is_some() && !marks.alone;
-        (leads && (marks.applied < self.log().last_log_id() || self.hibernation.is_waking()))
-            .then_some(marks.applied)
+        if marks.leading.is_none() || marks.alone {
+            return None;
+        }
+
+        let awaits_commit = marks.applied < self.log().last_log_id() || self.hibernation.is_waking();
+        awaits_commit.then_some(marks.applied)
     }
 
     /// Whether the log has entries that are not yet durable locally.
@@ -190,16 +210,20 @@ impl Partition {
         committed: LogId,
         mut named: impl Iterator<Item = LogId>,
     ) -> Result<(), Violation> {
-        let own = self.vote();
-        // a deposed leader may have other entries
-        if leader.term < own.map_or(0, |own| own.term).max(committed.term) {
+        // A deposed leader may have other entries.
+        let own_vote = self.vote();
+        let current_term = own_vote.map_or(0, |own| own.term).max(committed.term);
+        if leader.term < current_term {
             return Ok(());
         }
-        if leader.term == committed.term
-            && own.is_some_and(|own| own.term == leader.term && own.committed && own.node != leader.node)
-        {
+
+        let knows_other_leader =
+            own_vote.is_some_and(|own| own.term == leader.term && own.committed && own.node != leader.node);
+        if leader.term == committed.term && knows_other_leader {
             return Err(Violation::SecondLeader { committed, leader: leader.node });
         }
+
+        // Terms never decrease along a log.
         let contradicts = |entry: &LogId| match entry.term.cmp(&committed.term) {
             cmp::Ordering::Equal => false,
             cmp::Ordering::Greater => entry.index <= committed.index,
@@ -211,22 +235,30 @@ impl Partition {
                     && self.term_at(entry.index).is_some_and(|own| own != entry.term)
             }
         };
-        named.find(contradicts).map_or(Ok(()), |leaders| Err(Violation::Diverged { committed, leaders }))
+        match named.find(contradicts) {
+            Some(entry) => Err(Violation::Diverged { committed, leaders: entry }),
+            None => Ok(()),
+        }
     }
 
     /// The term of an entry, if the log has it.
     pub(crate) fn term_at(&self, index: u64) -> Option<u64> {
         let log = self.open_log()?;
-        let is_held =
-            log.floor().is_none_or(|floor| floor.index < index) && index <= log.last_log_id()?.index;
-        log.terms().iter().rfind(|it| is_held && it.first_index <= index).map(|it| it.term)
+        let is_purged = log.floor().is_some_and(|floor| index <= floor.index);
+        if is_purged || index > log.last_log_id()?.index {
+            return None;
+        }
+        log.terms().iter().rfind(|start| start.first_index <= index).map(|start| start.term)
     }
 
     /// On the leader: each follower's approximate lag in bytes.
     pub(crate) fn bytes_behind(&self) -> Vec<(ReplicaId, u64)> {
-        let (progress, _) = self.progress().unwrap_or_default();
-        let others = progress.into_iter().filter(|(replica, _)| *replica != self.id.replica);
-        others.map(|(replica, index)| (replica, self.log().bytes_after(index))).collect()
+        let (match_indexes, _) = self.progress().unwrap_or_default();
+        match_indexes
+            .into_iter()
+            .filter(|(replica, _)| *replica != self.id.replica)
+            .map(|(replica, match_index)| (replica, self.log().bytes_after(match_index)))
+            .collect()
     }
 
     /// All voters and learners as of the last applied entry.
@@ -245,9 +277,9 @@ impl Partition {
 
     /// (base offset, size in bytes) of each closed segment.
     pub(crate) fn closed_segments(&self) -> Vec<(i64, u64)> {
-        let log = self.log.load();
-        let segments = log.iter().flat_map(|log| log.segments());
-        segments
+        let Some(log) = self.open_log() else { return Vec::new() };
+        log.segments()
+            .into_iter()
             .filter(|segment| !segment.active)
             .map(|segment| (segment.base_offset, segment.size))
             .collect()
@@ -264,6 +296,7 @@ impl Partition {
             // A hibernating replica has applied its whole log, so the applied membership is current.
             return lock(&self.marks).membership.membership().get_joint_config().clone();
         };
+
         let metrics = raft_handle.metrics();
         let metrics = metrics.borrow_watched();
         metrics.membership_config.membership().get_joint_config().clone()
@@ -271,10 +304,12 @@ impl Partition {
 
     /// On the leader: the followers that have not responded within `time`.
     pub(crate) fn silent_for(&self, time: Duration) -> Vec<ReplicaId> {
-        let followers = self.followers().into_iter().flatten().filter(|it| it.replica != self.id.replica);
+        let followers = self.followers().unwrap_or_default();
         followers
-            .filter(|it| it.responded.is_none_or(|at| at.elapsed() > time))
-            .map(|it| it.replica)
+            .into_iter()
+            .filter(|follower| follower.replica != self.id.replica)
+            .filter(|follower| follower.responded.is_none_or(|at| at.elapsed() > time))
+            .map(|follower| follower.replica)
             .collect()
     }
 
@@ -282,35 +317,32 @@ impl Partition {
     /// stricter than ISR membership, because a new leader starts with all followers in the ISR.
     pub(crate) fn is_followed_by(&self, follower: ReplicaId) -> bool {
         let term = lock(&self.marks).leading;
-        let mut followers = self.followers().into_iter().flatten();
-        followers.any(|it| it.replica == follower && it.matched.is_some_and(|last| Some(last.term) == term))
+        let has_entry_of_term = |known: &Follower| known.matched.is_some_and(|last| Some(last.term) == term);
+        let followers = self.followers().unwrap_or_default();
+        followers.iter().any(|known| known.replica == follower && has_entry_of_term(known))
     }
 
     /// On the leader: each replica's match index, and the commit index.
     pub(crate) fn progress(&self) -> Option<(Vec<(ReplicaId, u64)>, u64)> {
         // Read the commit index first, so that it is not newer than the match indexes.
         let committed = self.committed().map_or(0, |last| last.index);
-        let replicas = self.followers()?.into_iter();
-        Some((replicas.map(|it| (it.replica, it.matched.map_or(0, |last| last.index))).collect(), committed))
+        let match_indexes = self
+            .followers()?
+            .into_iter()
+            .map(|follower| (follower.replica, follower.matched.map_or(0, |last| last.index)))
+            .collect();
+        Some((match_indexes, committed))
     }
 
     /// On the leader: the progress of all replicas, including this one. A leader that has woken from hibernation starts
     /// from what it knew before.
     pub(super) fn followers(&self) -> Option<Vec<Follower>> {
-        let current = self.raft_handle().and_then(|raft_handle| {
-            let metrics = raft_handle.metrics();
-            let metrics = metrics.borrow_watched();
-            let followers = metrics.replication.as_ref()?.iter().map(|(id, matched)| Follower {
-                replica: ReplicaId(*id),
-                matched: matched.as_ref().map(from_raft),
-                responded: metrics.heartbeat.as_ref().and_then(|all| Some(**all.get(id)?.as_ref()?)),
-            });
-            Some(followers.collect::<Vec<_>>())
-        });
+        let current = self.raft_handle().and_then(|raft_handle| Follower::all_of(&raft_handle));
         let remembered = self.hibernation.followers();
         let Some(mut current) = current else { return (!remembered.is_empty()).then(|| remembered.clone()) };
+
         for follower in &mut current {
-            if let Some(before) = remembered.iter().find(|it| it.replica == follower.replica) {
+            if let Some(before) = remembered.iter().find(|before| before.replica == follower.replica) {
                 follower.matched = follower.matched.max(before.matched);
                 follower.responded = follower.responded.or(before.responded);
             }
@@ -342,4 +374,23 @@ pub(super) struct Follower {
     pub(super) matched: Option<LogId>,
     /// When the last request that it acknowledged was sent.
     responded: Option<InstantOf<TypeConfig>>,
+}
+
+impl Follower {
+    /// What a Raft task knows of each replica. `None` unless it leads.
+    fn all_of(raft_handle: &RaftHandle) -> Option<Vec<Self>> {
+        let metrics = raft_handle.metrics();
+        let metrics = metrics.borrow_watched();
+        let last_response = |id: &u64| {
+            let sent_at = metrics.heartbeat.as_ref()?.get(id)?.as_ref()?;
+            Some(**sent_at)
+        };
+
+        let followers = metrics.replication.as_ref()?.iter().map(|(id, matched)| Self {
+            replica: ReplicaId(*id),
+            matched: matched.as_ref().map(from_raft),
+            responded: last_response(id),
+        });
+        Some(followers.collect())
+    }
 }

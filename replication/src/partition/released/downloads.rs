@@ -2,6 +2,7 @@
 
 use std::{
     ops::Range,
+    slice,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -21,8 +22,10 @@ use crate::{
     lock, tasks,
 };
 
-/// The size of one request for blocks. Two of them run ahead of a reader.
+/// The size of one request for blocks.
 const DOWNLOAD_BYTES: Threshold<usize> = Threshold::new("download", 1..=8 << 20);
+/// How many such requests run ahead of a reader.
+const REQUESTS_AHEAD: usize = 2;
 /// How many small objects are downloaded ahead of a reader.
 const OBJECTS_AHEAD: usize = 16;
 /// Readers get the error of a download for this long. Then it is tried again.
@@ -38,28 +41,50 @@ pub(crate) struct Remote {
 
 #[derive(Default)]
 struct Known {
-    /// With the leader epoch in which it was read or written.
-    manifest: Option<(i32, Arc<Manifest>)>,
+    manifest: Option<CachedManifest>,
     /// Counts the uploader's manifests, which a slow download must not replace.
     published: u64,
+    /// Whether a download of the manifest is running.
     is_loading: bool,
-    /// The result of a download of the manifest, for `RETRY_DELAY`.
-    loaded: Option<(Instant, Result<(), ReplicationError>)>,
+    last_load: Option<ManifestLoad>,
     failure: Option<Failure>,
 }
 
+struct CachedManifest {
+    /// The leader epoch in which it was read or written.
+    epoch: i32,
+    manifest: Arc<Manifest>,
+}
+
+/// A finished download of the manifest. Readers get its result for `RETRY_DELAY`.
+struct ManifestLoad {
+    ended: Instant,
+    result: Result<(), ReplicationError>,
+}
+
+/// A series of failed downloads. It ends when a download from the object that failed last succeeds.
 struct Failure {
+    /// The random part of the name of the object that failed last.
     object: u128,
     error: ReplicationError,
-    times: Range<Instant>,
+    first: Instant,
+    last: Instant,
+}
+
+impl Known {
+    fn manifest_of(&self, epoch: i32) -> Option<&Arc<Manifest>> {
+        let cached = self.manifest.as_ref()?;
+        (cached.epoch == epoch).then_some(&cached.manifest)
+    }
 }
 
 impl Remote {
+    /// Gives readers the manifest that the uploader has read or written.
     pub(crate) fn publish(&self, epoch: i32, manifest: &Arc<Manifest>) {
         let mut known = lock(&self.known);
-        known.manifest = Some((epoch, Arc::clone(manifest)));
+        known.manifest = Some(CachedManifest { epoch, manifest: Arc::clone(manifest) });
         known.published += 1;
-        known.loaded = None;
+        known.last_load = None;
     }
 
     pub(crate) fn forget(&self) {
@@ -68,20 +93,23 @@ impl Remote {
         known.failure = None;
     }
 
+    /// The manifest in memory, if it is of this leader epoch.
     pub(crate) fn manifest(&self, epoch: i32) -> Option<Arc<Manifest>> {
-        lock(&self.known).manifest.clone().filter(|it| it.0 == epoch).map(|it| it.1)
+        lock(&self.known).manifest_of(epoch).cloned()
     }
 
-    /// The error of a download that failed `within` this time, and for how long downloads had failed then.
+    /// The error of a download that failed `within` this time, and for how long downloads had failed then. An older
+    /// failure is forgotten.
     pub(crate) fn failure(&self, within: Duration) -> Option<(String, Duration)> {
         let mut known = lock(&self.known);
-        known.failure.take_if(|it| it.times.end.elapsed() > within);
-        known.failure.as_ref().map(|it| (it.error.to_string(), it.times.end - it.times.start))
+        known.failure.take_if(|failure| failure.last.elapsed() > within);
+        let failure = known.failure.as_ref()?;
+        Some((failure.error.to_string(), failure.last - failure.first))
     }
 }
 
 impl Partition {
-    /// A manifest that covers `range`.
+    /// A manifest that covers `range`. Downloads the current one if the one in memory does not.
     pub(super) fn manifest(
         self: &Arc<Self>,
         epoch: i32,
@@ -89,69 +117,64 @@ impl Partition {
     ) -> Result<Arc<Manifest>, ReplicationError> {
         let archive = self.archive()?;
         let mut known = lock(&self.remote.known);
-        let manifest = known.manifest.as_ref().filter(|it| it.0 == epoch).map(|it| &it.1);
-        if let Some(manifest) =
-            manifest.filter(|it| range.is_empty() || it.log_start <= range.start && range.end <= it.end)
+        let cached = known.manifest_of(epoch);
+        if let Some(manifest) = cached
+            && (range.is_empty() || (manifest.log_start <= range.start && range.end <= manifest.end))
         {
             return Ok(Arc::clone(manifest));
         }
-        if let Some((_, result)) = known.loaded.as_ref().filter(|(at, _)| at.elapsed() < RETRY_DELAY) {
-            result.clone()?;
-            if manifest.is_some() {
+
+        // A download has just ended, and another would have the same result.
+        if let Some(load) = &known.last_load
+            && load.ended.elapsed() < RETRY_DELAY
+        {
+            load.result.clone()?;
+            if cached.is_some() {
                 let key = self.prefix().manifest();
                 return Err(ReplicationError::Bucket(format!("{key} lacks the released offsets {range:?}")));
             }
         }
-        if !std::mem::replace(&mut known.is_loading, true) {
+
+        if !known.is_loading {
+            known.is_loading = true;
             let this = Arc::clone(self);
             self.runtime().spawn(tasks::boxed(async move { this.load_manifest(&archive, epoch).await }));
         }
         Err(ReplicationError::Downloading)
     }
 
+    /// Downloads the manifest, and wakes the readers. The caller has set `is_loading`.
     async fn load_manifest(&self, archive: &Archive, epoch: i32) {
-        let published = lock(&self.remote.known).published;
+        let published_before = lock(&self.remote.known).published;
         let result = archive.manifest(self.prefix()).await;
+
         let mut known = lock(&self.remote.known);
         known.is_loading = false;
-        if known.published == published {
+        if known.published == published_before {
             // If the manifest is lost, the objects can still be read with the one in memory.
-            let keeps_own = known.manifest.as_ref().is_some_and(|it| it.0 == epoch);
-            if let Some(stored) = result.as_ref().ok().filter(|it| it.exists() || !keeps_own) {
-                known.manifest = Some((epoch, Arc::clone(&stored.manifest)));
+            if let Ok(stored) = &result
+                && (stored.exists() || known.manifest_of(epoch).is_none())
+            {
+                known.manifest = Some(CachedManifest { epoch, manifest: Arc::clone(&stored.manifest) });
             }
-            known.loaded = Some((Instant::now(), result.map(drop)));
+            known.last_load = Some(ManifestLoad { ended: Instant::now(), result: result.map(drop) });
         }
         drop(known);
+
         self.readers.wake();
     }
 
+    /// The index of an object. Starts its download if it is not cached.
     pub(super) fn object_index(
         self: &Arc<Self>,
         archive: &Archive,
         row: &Row,
     ) -> Result<Index, ReplicationError> {
         if let Some(bytes) = archive.store.indexes.get(row.index_key()) {
-            return Index::decode(bytes?).map_err(|it| it.of(&self.prefix().object(row.name)));
+            return Index::decode(bytes?).map_err(|corrupt| corrupt.of(&self.prefix().object(row.name)));
         }
-        self.download_index(archive, row, None);
+        Download::new(self, archive, row).spawn_index(None);
         Err(ReplicationError::Downloading)
-    }
-
-    fn download_index(self: &Arc<Self>, archive: &Archive, row: &Row, charge: Option<Charge>) {
-        let download = self.download(archive, row);
-        self.runtime().spawn(tasks::boxed(async move {
-            let Download { partition, archive, row } = &download;
-            let cache = &archive.store.indexes;
-            let result = async {
-                let charge = match charge {
-                    Some(charge) => charge,
-                    None => cache.reserve(row.index_bytes as usize).await?,
-                };
-                Ok((Bytes::copy_from_slice(&archive.index_bytes(partition.prefix(), row).await?), charge))
-            };
-            download.complete(cache, vec![(row.index_key(), result.await)]).await;
-        }));
     }
 
     /// The first of `blocks`. If it must be downloaded, some of the others are too.
@@ -161,114 +184,178 @@ impl Partition {
         row: &Row,
         blocks: &[Block],
     ) -> Result<Bytes, ReplicationError> {
-        let key = (row.name.random, blocks[0].position);
-        if let Some(bytes) = archive.store.blocks.get(key) {
+        if let Some(bytes) = archive.store.blocks.get(block_key(row, &blocks[0])) {
             return bytes;
         }
-        let download = self.download(archive, row);
-        let mut blocks = blocks[..download.request_length(blocks)].to_vec();
-        self.runtime().spawn(tasks::boxed(async move {
-            let cache = &download.archive.store.blocks;
-            let mut charges = match cache.reserve(blocks[0].bytes).await {
-                Ok(charge) => vec![charge],
-                Err(error) => return download.complete(cache, vec![(key, Err(error))]).await,
-            };
-            charges.extend(blocks[1..].chunks(1).map_while(|it| download.reserve_ahead(it)).flatten());
-            blocks.truncate(charges.len());
-            download.blocks(blocks, charges).await;
-        }));
+        Download::new(self, archive, row).spawn_for_reader(blocks);
         Err(ReplicationError::Downloading)
     }
 
     /// Starts the downloads that a reader at the start of `range` needs next, as far as the cache has room.
     pub(super) fn read_ahead(self: &Arc<Self>, archive: &Archive, manifest: &Manifest, range: Range<i64>) {
-        let mut left = 2 * DOWNLOAD_BYTES.get();
+        let indexes = &archive.store.indexes;
+        let mut bytes_left = REQUESTS_AHEAD * DOWNLOAD_BYTES.get();
         for row in manifest.rows_in(range.clone()).iter().take(OBJECTS_AHEAD) {
-            if left == 0 {
+            if bytes_left == 0 {
                 return;
             }
-            let indexes = &archive.store.indexes;
+
+            // The blocks are not known without the index. A later call downloads them.
             let Some(Ok(index)) = indexes.peek(row.index_key()).map(Index::decode) else {
                 if let Some(mut charges) =
                     indexes.reserve_ahead(&[(row.index_key(), row.index_bytes as usize)])
                 {
-                    self.download_index(archive, row, charges.pop());
+                    Download::new(self, archive, row).spawn_index(charges.pop());
                 }
-                left = left.saturating_sub(row.bytes as usize);
+                bytes_left = bytes_left.saturating_sub(row.bytes as usize);
                 continue;
             };
-            let mut blocks = index.blocks_in(&(range.start.max(row.base)..range.end.min(row.end)));
-            while let Some(block) = blocks.first().filter(|_| left > 0) {
-                if !archive.store.blocks.contains((row.name.random, block.position)) {
-                    let download = self.download(archive, row);
-                    let wanted = blocks[..download.request_length(blocks)].to_vec();
-                    let Some(charges) = download.reserve_ahead(&wanted) else { return };
-                    coverage::mark("blocks are downloaded ahead of a reader");
-                    self.runtime().spawn(tasks::boxed(async move { download.blocks(wanted, charges).await }));
+
+            let blocks = index.blocks_in(&(range.start.max(row.base)..range.end.min(row.end)));
+            for (number, block) in blocks.iter().enumerate() {
+                if bytes_left == 0 {
+                    return;
                 }
-                left = left.saturating_sub(block.bytes);
-                blocks = &blocks[1..];
+                if !archive.store.blocks.contains(block_key(row, block)) {
+                    let has_started = Download::new(self, archive, row).spawn_ahead(&blocks[number..]);
+                    if !has_started {
+                        return;
+                    }
+                }
+                bytes_left = bytes_left.saturating_sub(block.bytes);
             }
         }
     }
-
-    fn download(self: &Arc<Self>, archive: &Archive, row: &Row) -> Download {
-        Download { partition: Arc::clone(self), archive: archive.clone(), row: *row }
-    }
 }
 
+pub(super) fn block_key(row: &Row, block: &Block) -> Key {
+    (row.name.random, block.position)
+}
+
+/// One request for a part of an object. It runs as a task on the partition's runtime.
 struct Download {
     partition: Arc<Partition>,
     archive: Archive,
     row: Row,
 }
 
-type Downloaded = (Key, Result<(Bytes, Charge), ReplicationError>);
+/// The result of a download for one cache entry.
+struct Downloaded {
+    key: Key,
+    result: Result<(Bytes, Charge), ReplicationError>,
+}
 
 impl Download {
-    fn key(&self, block: &Block) -> Key {
-        (self.row.name.random, block.position)
+    fn new(partition: &Arc<Partition>, archive: &Archive, row: &Row) -> Self {
+        Self { partition: Arc::clone(partition), archive: archive.clone(), row: *row }
     }
 
-    /// How many of `blocks` one request gets.
-    fn request_length(&self, blocks: &[Block]) -> usize {
+    /// Downloads the object's index. Without a `charge`, waits for memory first.
+    fn spawn_index(self, charge: Option<Charge>) {
+        let partition = Arc::clone(&self.partition);
+        partition.runtime().spawn(tasks::boxed(async move {
+            let downloaded = Downloaded { key: self.row.index_key(), result: self.get_index(charge).await };
+            self.complete(&self.archive.store.indexes, vec![downloaded]).await;
+        }));
+    }
+
+    async fn get_index(&self, charge: Option<Charge>) -> Result<(Bytes, Charge), ReplicationError> {
+        let charge = match charge {
+            Some(charge) => charge,
+            None => self.archive.store.indexes.reserve(self.row.index_bytes as usize).await?,
+        };
+        let bytes = self.archive.index_bytes(self.partition.prefix(), &self.row).await?;
+        Ok((Bytes::copy_from_slice(&bytes), charge))
+    }
+
+    /// Waits for memory for the first of `blocks`, and downloads it with as many of the others as the cache has room for.
+    fn spawn_for_reader(self, blocks: &[Block]) {
+        let mut blocks = self.one_request(blocks);
+        let partition = Arc::clone(&self.partition);
+        partition.runtime().spawn(tasks::boxed(async move {
+            let cache = &self.archive.store.blocks;
+            let mut charges = match cache.reserve(blocks[0].bytes).await {
+                Ok(charge) => vec![charge],
+                Err(error) => {
+                    let failed = Downloaded { key: block_key(&self.row, &blocks[0]), result: Err(error) };
+                    return self.complete(cache, vec![failed]).await;
+                }
+            };
+            for block in &blocks[1..] {
+                let Some(charge) = self.reserve_ahead(slice::from_ref(block)) else { break };
+                charges.extend(charge);
+            }
+
+            blocks.truncate(charges.len());
+            self.get_blocks(blocks, charges).await;
+        }));
+    }
+
+    /// Downloads as many of `blocks` as one request gets. Returns `false` if the cache does not take them all.
+    fn spawn_ahead(self, blocks: &[Block]) -> bool {
+        let blocks = self.one_request(blocks);
+        let Some(charges) = self.reserve_ahead(&blocks) else { return false };
+
+        coverage::mark("blocks are downloaded ahead of a reader");
+        let partition = Arc::clone(&self.partition);
+        partition.runtime().spawn(tasks::boxed(async move { self.get_blocks(blocks, charges).await }));
+        true
+    }
+
+    /// The first of `blocks`, and those after it that begin within `DOWNLOAD_BYTES`, up to one that the cache has.
+    fn one_request(&self, blocks: &[Block]) -> Vec<Block> {
+        let cache = &self.archive.store.blocks;
         let end = blocks[0].position + DOWNLOAD_BYTES.get() as u64;
-        let is_wanted = |it: &&Block| it.position < end && !self.archive.store.blocks.contains(self.key(it));
-        1 + blocks[1..].iter().take_while(is_wanted).count()
+        let following = blocks[1..]
+            .iter()
+            .take_while(|block| block.position < end && !cache.contains(block_key(&self.row, block)))
+            .count();
+        blocks[..1 + following].to_vec()
     }
 
     fn reserve_ahead(&self, blocks: &[Block]) -> Option<Vec<Charge>> {
-        self.archive
-            .store
-            .blocks
-            .reserve_ahead(&Vec::from_iter(blocks.iter().map(|it| (self.key(it), it.bytes))))
+        let wanted: Vec<_> = blocks.iter().map(|block| (block_key(&self.row, block), block.bytes)).collect();
+        self.archive.store.blocks.reserve_ahead(&wanted)
     }
 
-    async fn blocks(&self, blocks: Vec<Block>, charges: Vec<Charge>) {
-        let results =
-            self.archive.blocks(self.partition.prefix().object(self.row.name), blocks.clone()).await;
-        let results = results.into_iter().zip(charges).map(|(bytes, charge)| Ok((bytes?, charge)));
-        let results = blocks.iter().map(|it| self.key(it)).zip(results).collect();
-        self.complete(&self.archive.store.blocks, results).await;
+    /// Downloads consecutive blocks into the cache. Each has its charge.
+    async fn get_blocks(&self, blocks: Vec<Block>, charges: Vec<Charge>) {
+        let object_key = self.partition.prefix().object(self.row.name);
+        let results = self.archive.blocks(object_key, blocks.clone()).await;
+
+        let mut downloaded = Vec::with_capacity(blocks.len());
+        for ((block, result), charge) in blocks.iter().zip(results).zip(charges) {
+            let key = block_key(&self.row, block);
+            downloaded.push(Downloaded { key, result: result.map(|bytes| (bytes, charge)) });
+        }
+        self.complete(&self.archive.store.blocks, downloaded).await;
     }
 
-    async fn complete(&self, cache: &Cache, results: Vec<Downloaded>) {
-        let partition = &self.partition;
-        let error = results.iter().find_map(|(_, result)| result.as_ref().err().cloned());
-        let mut failed = Vec::new();
-        for (key, result) in results {
-            failed.extend(result.is_err().then_some(key));
+    /// Puts the results into the cache, and wakes the readers. Failures stay there for `RETRY_DELAY`.
+    async fn complete(&self, cache: &Cache, downloaded: Vec<Downloaded>) {
+        let mut first_error = None;
+        let mut failed_keys = Vec::new();
+        for Downloaded { key, result } in downloaded {
+            if let Err(error) = &result {
+                first_error.get_or_insert_with(|| error.clone());
+                failed_keys.push(key);
+            }
             cache.complete(key, result);
         }
-        partition.readers.wake();
-        let Some(error) = error else {
-            lock(&partition.remote.known).failure.take_if(|it| it.object == self.row.name.random);
-            return;
-        };
+        self.partition.readers.wake();
+
+        let Some(error) = first_error else { return self.note_success() };
         coverage::mark("a download fails");
         self.note_failure(error);
+
         sleep(RETRY_DELAY).await;
-        failed.into_iter().for_each(|key| cache.forget_failure(key));
+        for key in failed_keys {
+            cache.forget_failure(key);
+        }
+    }
+
+    fn note_success(&self) {
+        lock(&self.partition.remote.known).failure.take_if(|failure| failure.object == self.row.name.random);
     }
 
     fn note_failure(&self, error: ReplicationError) {
@@ -278,11 +365,14 @@ impl Download {
             tracing::warn!(partition = ?self.partition, %error, "released records cannot be read; will retry");
         }
         let now = Instant::now();
-        let times = known.failure.as_ref().map_or(now, |it| it.times.start)..now;
-        known.failure = Some(Failure { object: self.row.name.random, error, times });
+        let first = known.failure.as_ref().map_or(now, |failure| failure.first);
+        known.failure = Some(Failure { object: self.row.name.random, error, first, last: now });
+
         // Another writer may have replaced the object: a deposed leader, or the owner of a clone's archive.
-        if !std::mem::replace(&mut known.is_loading, true) {
-            let Self { partition, archive, .. } = self.partition.download(&self.archive, &self.row);
+        if !known.is_loading {
+            known.is_loading = true;
+            let partition = Arc::clone(&self.partition);
+            let archive = self.archive.clone();
             tasks::spawn(async move { partition.load_manifest(&archive, offsets.epoch).await });
         }
     }

@@ -1,6 +1,6 @@
 //! Lookups by time and by leader epoch, in the released and the local records as one log.
 
-use std::{cmp::Reverse, ops::Range, sync::Arc};
+use std::{ops::Range, sync::Arc};
 
 use log_store::{
     RecordBatch, TermStart, coverage,
@@ -19,6 +19,26 @@ use crate::{
 /// A record's offset, timestamp and leader epoch.
 type Found = (i64, i64, i32);
 
+/// A record that a search by time has visited.
+#[derive(Clone, Copy)]
+struct TimedRecord {
+    offset: i64,
+    timestamp: i64,
+    leader_epoch: i32,
+}
+
+impl From<Found> for TimedRecord {
+    fn from((offset, timestamp, leader_epoch): Found) -> Self {
+        Self { offset, timestamp, leader_epoch }
+    }
+}
+
+impl From<TimedRecord> for Found {
+    fn from(record: TimedRecord) -> Self {
+        (record.offset, record.timestamp, record.leader_epoch)
+    }
+}
+
 impl Partition {
     /// The first record at or above `timestamp`: (offset, its timestamp, its leader epoch). Reads files: call it from a
     /// blocking thread.
@@ -31,16 +51,21 @@ impl Partition {
         isolation: Isolation,
     ) -> Result<Option<Found>, ReplicationError> {
         let offsets = self.offsets()?;
-        for row in self.released_rows(offsets)?.iter().filter(|it| it.largest_timestamp >= timestamp) {
-            for block in self.blocks_of(row)?.iter().filter(|it| it.largest_timestamp >= timestamp) {
-                let mut found = None;
-                self.visit_times(row, block, timestamp, &mut |record| _ = found.get_or_insert(record))?;
-                if found.is_some() {
+        let rows = self.released_rows(offsets)?;
+        for row in rows.iter().filter(|row| row.largest_timestamp >= timestamp) {
+            let blocks = self.blocks_of(row)?;
+            for block in blocks.iter().filter(|block| block.largest_timestamp >= timestamp) {
+                let mut first = None;
+                self.visit_times(row, block, timestamp, &mut |record| {
+                    first.get_or_insert(record);
+                })?;
+                if let Some(record) = first {
                     coverage::mark("a released record is found by its time");
-                    return Ok(found);
+                    return Ok(Some(record.into()));
                 }
             }
         }
+
         let found = self.log().offset_for_time(timestamp, offsets.visible_to(isolation));
         self.require_no_release_since(offsets)?;
         found.map_err(|error| self.read_failed(error))
@@ -54,27 +79,27 @@ impl Partition {
         let offsets = self.offsets()?;
         let found = self.log().offset_of_max_timestamp(offsets.high_watermark);
         self.require_no_release_since(offsets)?;
-        let mut best = found.map_err(|error| self.read_failed(error))?;
-        let beats = |best: Option<Found>, timestamp: i64, offset: i64| {
-            best.map_or(timestamp >= 0, |best| (timestamp, Reverse(offset)) > (best.1, Reverse(best.0)))
-        };
-        // The largest timestamp of an object or a block is only a bound, because its record may have been deleted.
+        let mut best = found.map_err(|error| self.read_failed(error))?.map(TimedRecord::from);
+
+        // The largest timestamp of an object or a block is only a bound, because its record may have been deleted. So
+        // search them in the order of their bounds, for as long as one can still have a better record.
         let mut rows = self.released_rows(offsets)?;
-        while let Some(row) = take_largest(&mut rows, |it| it.largest_timestamp)
+        while let Some(row) = take_largest(&mut rows, |row| row.largest_timestamp)
             && beats(best, row.largest_timestamp, row.base)
         {
             let mut blocks = self.blocks_of(&row)?;
-            while let Some(block) = take_largest(&mut blocks, |it| it.largest_timestamp)
+            while let Some(block) = take_largest(&mut blocks, |block| block.largest_timestamp)
                 && beats(best, block.largest_timestamp, block.end.min(row.end) - 1)
             {
-                self.visit_times(&row, &block, best.map_or(0, |it| it.1), &mut |record| {
-                    if beats(best, record.1, record.0) {
+                let min_timestamp = best.map_or(0, |best| best.timestamp);
+                self.visit_times(&row, &block, min_timestamp, &mut |record| {
+                    if beats(best, record.timestamp, record.offset) {
                         best = Some(record);
                     }
                 })?;
             }
         }
-        Ok(best)
+        Ok(best.map(Found::from))
     }
 
     /// KIP-101: the largest epoch at or below `epoch` and its end offset; `None` if no such epoch is known.
@@ -96,11 +121,13 @@ impl Partition {
 
     /// The leader epochs that have records in `range`, with their first offsets.
     pub(crate) fn epochs_in(&self, range: Range<i64>) -> Vec<(i32, i64)> {
-        self.open_log().map(|log| lock(&self.marks).epochs_in(&log, range)).unwrap_or_default()
+        let Some(log) = self.open_log() else { return Vec::new() };
+        lock(&self.marks).epochs_in(&log, range)
     }
 
     fn all_terms(&self) -> Vec<TermStart> {
-        self.open_log().map(|log| lock(&self.marks).all_terms(&log)).unwrap_or_default()
+        let Some(log) = self.open_log() else { return Vec::new() };
+        lock(&self.marks).all_terms(&log)
     }
 
     /// A search of the local log misses the records that were released meanwhile.
@@ -116,7 +143,9 @@ impl Partition {
         if range.is_empty() {
             return Ok(Vec::new());
         }
-        let mut rows = self.manifest(offsets.epoch, range.clone())?.rows_in(range.clone()).to_vec();
+
+        let manifest = self.manifest(offsets.epoch, range.clone())?;
+        let mut rows = manifest.rows_in(range.clone()).to_vec();
         for row in &mut rows {
             row.base = row.base.max(range.start);
             row.end = row.end.min(range.end);
@@ -134,7 +163,7 @@ impl Partition {
         row: &Row,
         block: &Block,
         timestamp: i64,
-        visit: &mut dyn FnMut(Found),
+        visit: &mut dyn FnMut(TimedRecord),
     ) -> Result<(), ReplicationError> {
         let corrupt = || Corrupt("a batch cannot be decoded").of(&self.prefix().object(row.name));
         let mut bytes = self.block(&self.archive()?, row, &[*block])?;
@@ -145,7 +174,8 @@ impl Partition {
             let mut records = batch.stream().map_err(|_| corrupt())?;
             while let Some(record) = records.next_offset_and_timestamp().transpose().map_err(|_| corrupt())? {
                 if record.timestamp >= timestamp && (row.base..row.end).contains(&record.offset) {
-                    visit((record.offset, record.timestamp, batch.leader_epoch()));
+                    let leader_epoch = batch.leader_epoch();
+                    visit(TimedRecord { offset: record.offset, timestamp: record.timestamp, leader_epoch });
                 }
             }
         }
@@ -153,8 +183,18 @@ impl Partition {
     }
 }
 
+/// Whether a record has a larger timestamp than `best`, or the same one at a lower offset. A negative timestamp means
+/// that the record has none.
+fn beats(best: Option<TimedRecord>, timestamp: i64, offset: i64) -> bool {
+    match best {
+        Some(best) => timestamp > best.timestamp || (timestamp == best.timestamp && offset < best.offset),
+        None => timestamp >= 0,
+    }
+}
+
 /// Removes the first of the items with the largest key.
 fn take_largest<T>(items: &mut Vec<T>, key: fn(&T) -> i64) -> Option<T> {
+    // `max_by_key` returns the last of equal items.
     let at = (0..items.len()).rev().max_by_key(|at| key(&items[*at]))?;
     Some(items.remove(at))
 }

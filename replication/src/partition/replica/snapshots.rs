@@ -1,6 +1,6 @@
 //! Takes, sends and installs Raft snapshots, with the producer state that belongs to them.
 
-use std::sync::Arc;
+use std::{io, sync::Arc};
 
 use bytes::Bytes;
 use log_store::{Log, coverage, producer_state::ProducerState, wal::WalRecord};
@@ -31,6 +31,7 @@ impl Partition {
     pub(crate) fn take_snapshot(&self) -> Option<SnapshotContents> {
         let mut marks = lock(&self.marks);
         let (Boundary { log_id, next_offset }, members) = marks.boundary.take()?;
+
         let is_newer = marks.snapshot.as_ref().and_then(|snapshot| snapshot.log_id) < Some(log_id);
         is_newer.then(|| marks.take_snapshot(&self.log(), Some(log_id), next_offset, members))
     }
@@ -39,7 +40,8 @@ impl Partition {
     /// snapshot. In production every purge also persists a snapshot, so only openraft's storage test suite gets here.
     pub(crate) fn take_snapshot_now(&self) -> SnapshotContents {
         let mut marks = lock(&self.marks);
-        let (applied, high_watermark) = (marks.applied, marks.high_watermark);
+        let applied = marks.applied;
+        let high_watermark = marks.high_watermark;
         let members = marks.membership.clone();
         marks.take_snapshot(&self.log(), applied, high_watermark, members)
     }
@@ -57,25 +59,16 @@ impl Partition {
                 return Ok(());
             }
         }
-        let (sender, kept) = oneshot::channel();
+
         let this = Arc::clone(self);
-        let keep = move |log: &Log| {
-            let bytes = match received_producers {
-                Some(bytes) => bytes,
-                None => producers_at(at, &this.directory(), log, &this.host.files, this.now_ms())?
-                    .to_snapshot()
-                    .into(),
-            };
-            let kept = this.host.files.keep_producer_snapshot(&this.directory(), at.next_offset, &bytes);
-            kept.map_err(|error| ReplicationError::Storage(error.to_string()))
-        };
-        let this = Arc::clone(self);
+        let (sender, written) = oneshot::channel();
         // Run on the background worker, because this blocks on the disk.
         self.host.files.add(Job::Run(Box::new(move |_| {
+            let result = this.in_directory(|log: &Log| write_producers(&this, log, at, received_producers));
             // The receiver may have been dropped.
-            let _ = sender.send(this.in_directory(keep).unwrap_or(Err(ReplicationError::TopicDeleted)));
+            let _ = sender.send(result.unwrap_or(Err(ReplicationError::TopicDeleted)));
         })));
-        kept.await.unwrap_or(Err(ReplicationError::Stopping))
+        written.await.unwrap_or(Err(ReplicationError::Stopping))
     }
 
     /// The last snapshot with the producer state attached, for sending to a follower.
@@ -86,6 +79,7 @@ impl Partition {
                 return Ok(Some(snapshot));
             }
         }
+
         if let Some(log_id) = snapshot.log_id {
             let at = Boundary { log_id, next_offset: snapshot.next_offset };
             let mut producers =
@@ -103,65 +97,110 @@ impl Partition {
     }
 
     /// Installs a snapshot from a leader, which replaces everything up to its end.
-    pub(crate) async fn install(self: &Arc<Self>, mut contents: SnapshotContents) -> std::io::Result<()> {
+    pub(crate) async fn install(self: &Arc<Self>, mut contents: SnapshotContents) -> io::Result<()> {
         let Some(last) = contents.log_id else { return Ok(()) };
-        let at = Boundary { log_id: last, next_offset: contents.next_offset };
-        let known = match std::mem::take(&mut contents.producers) {
-            none if none.is_empty() => ProducerState::default(),
-            received_producers => ProducerState::from_snapshot(&received_producers, self.now_ms())
-                .map_err(std::io::Error::other)?,
-        };
-        self.persist_producers(at, Some(known.to_snapshot().into())).await.map_err(std::io::Error::other)?;
+        let end = Boundary { log_id: last, next_offset: contents.next_offset };
+
+        // The producer state goes into a file of its own, and not into the WAL with the rest of the snapshot.
+        let producers = decode_producers(std::mem::take(&mut contents.producers), self.now_ms())?;
+        self.persist_producers(end, Some(producers.to_snapshot().into())).await.map_err(io::Error::other)?;
         self.end_caching().await?;
-        let replica = self.id.replica;
+
         coverage::mark_if("a snapshot replaces a replica's log", || !self.id.internal && !self.is_blank());
         coverage::mark_if("a new replica starts from a snapshot", || self.is_blank());
-        coverage::mark_if("a snapshot has an open transaction", || known.first_unstable_offset().is_some());
-        let (sender, durable) = oneshot::channel();
-        let snapshot = contents.encode();
-        let work = if self.log().last_log_id().is_some_and(|end| end.index >= last.index) {
-            // The log already reaches the snapshot's last entry, so keep it and only record the snapshot.
-            Work::record(WalRecord::Snapshot { replica, snapshot }, AfterDurable::Signal(sender))
-        } else {
-            let next_offset = contents.next_offset;
-            let mut files = self.log().install(last, next_offset).map_err(std::io::Error::other)?;
-            let kept = self.host.files.snapshot_path(&self.directory(), next_offset);
-            files.retain(|file| *file != kept);
-            Work::record(
-                WalRecord::Installed { replica, log_id: last, snapshot, next_offset },
-                AfterDurable::Remove(files, sender),
-            )
-        };
-        self.host.lane.push(work);
-        durable.await.map_err(|_| std::io::Error::other("the flusher stopped"))?;
+        coverage::mark_if("a snapshot has an open transaction", || {
+            producers.first_unstable_offset().is_some()
+        });
+        let durable = install_in_log(self, &contents, end)?;
+        durable.await.map_err(|_| io::Error::other("the flusher stopped"))?;
+
         // Hold the lock, so that no fetch combines the new transaction state with the old offsets.
         let mut marks = lock(&self.marks);
-        marks.unstable = known.first_unstable_offset();
+        marks.unstable = producers.first_unstable_offset();
         self.segment_ends.restart_at(contents.next_offset);
-        *lock(&self.producers) = Producers::from_committed(known);
-
-        self.installed(&mut marks, contents);
+        *lock(&self.producers) = Producers::from_committed(producers);
+        install_in_marks(&mut marks, contents, &self.log());
         Ok(())
     }
+}
 
-    fn installed(&self, marks: &mut Marks, contents: SnapshotContents) {
-        marks.applied = contents.log_id;
-        marks.durable = marks.durable.max(contents.log_id);
-        if let Some(last) = contents.log_id {
-            marks.note_synced(last, contents.next_offset);
-        }
-        marks.committed = marks.committed.max(contents.log_id);
-        marks.membership = contents.membership.clone();
-        marks.high_watermark = marks.high_watermark.max(contents.next_offset);
-        // The snapshot may skip the start of a term; see `Marks::begin_term`.
-        marks.cancel_trim_above(0);
-        marks.follow_snapshot(&contents);
-        coverage::mark_if("a snapshot has released records", || marks.has_released());
-        match marks.has_released() {
-            true => marks.release_to(self.log().log_start()),
-            false => marks.trim_to(self.log().log_start()),
-        }
-        marks.invariants.installed(contents.log_id);
-        marks.snapshot = Some(contents);
+/// Writes the producer state as of `at` to its file. Unless it was received, it is rebuilt from the log.
+fn write_producers(
+    partition: &Partition,
+    log: &Log,
+    at: Boundary,
+    received: Option<Bytes>,
+) -> Result<(), ReplicationError> {
+    let files = &partition.host.files;
+    let directory = partition.directory();
+    let encoded = match received {
+        Some(encoded) => encoded,
+        None => producers_at(at, &directory, log, files, partition.now_ms())?.to_snapshot().into(),
+    };
+    files
+        .keep_producer_snapshot(&directory, at.next_offset, &encoded)
+        .map_err(|error| ReplicationError::Storage(error.to_string()))
+}
+
+fn decode_producers(encoded: Bytes, now_ms: i64) -> io::Result<ProducerState> {
+    if encoded.is_empty() {
+        return Ok(ProducerState::default());
     }
+    ProducerState::from_snapshot(&encoded, now_ms).map_err(io::Error::other)
+}
+
+/// Queues the WAL record of a received snapshot, and empties the log if it ends before the snapshot does. The receiver
+/// is signalled when the record is durable.
+fn install_in_log(
+    partition: &Partition,
+    contents: &SnapshotContents,
+    end: Boundary,
+) -> io::Result<oneshot::Receiver<()>> {
+    let Boundary { log_id, next_offset } = end;
+    let replica = partition.id.replica;
+    let snapshot = contents.encode();
+    let log = partition.log();
+    let (sender, durable) = oneshot::channel();
+
+    let keeps_log = log.last_log_id().is_some_and(|last| last.index >= log_id.index);
+    let work = if keeps_log {
+        Work::record(WalRecord::Snapshot { replica, snapshot }, AfterDurable::Signal(sender))
+    } else {
+        let mut obsolete_files = log.install(log_id, next_offset).map_err(io::Error::other)?;
+        let producers_file = partition.host.files.snapshot_path(&partition.directory(), next_offset);
+        obsolete_files.retain(|file| *file != producers_file);
+        Work::record(
+            WalRecord::Installed { replica, log_id, snapshot, next_offset },
+            AfterDurable::Remove(obsolete_files, sender),
+        )
+    };
+    partition.host.lane.push(work);
+    Ok(durable)
+}
+
+/// Moves the Raft state and the watermarks to the end of a received snapshot.
+fn install_in_marks(marks: &mut Marks, contents: SnapshotContents, log: &Log) {
+    marks.applied = contents.log_id;
+    marks.durable = marks.durable.max(contents.log_id);
+    if let Some(last) = contents.log_id {
+        marks.note_synced(last, contents.next_offset);
+    }
+    marks.committed = marks.committed.max(contents.log_id);
+    marks.membership = contents.membership.clone();
+    marks.high_watermark = marks.high_watermark.max(contents.next_offset);
+
+    // The snapshot may skip the start of a term; see `Marks::begin_term`.
+    marks.cancel_trim_above(0);
+    marks.follow_snapshot(&contents);
+    coverage::mark_if("a snapshot has released records", || marks.has_released());
+
+    // The local log may begin even later. That must not delete released records from the bucket.
+    if marks.has_released() {
+        marks.release_to(log.log_start());
+    } else {
+        marks.trim_to(log.log_start());
+    }
+
+    marks.invariants.installed(contents.log_id);
+    marks.snapshot = Some(contents);
 }
