@@ -56,9 +56,6 @@ pub enum ReplicationError {
     /// The partition's storage failed, is full, or is corrupt.
     #[error("storage: {0}")]
     Storage(String),
-    /// The records are being downloaded from the bucket. The partition wakes its waiters when that has ended.
-    #[error("the records are being downloaded from the bucket")]
-    Downloading,
     /// A fault of tiered storage. It says nothing about the replica.
     #[error("bucket: {0}")]
     Bucket(String),

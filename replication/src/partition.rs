@@ -74,7 +74,7 @@ use openraft::{Raft, async_runtime::WatchReceiver};
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
-pub use self::read::ReadOutcome;
+pub use self::read::{ReadOutcome, Readiness};
 use self::{
     aborted::SegmentEnds,
     adapters::state_machine::StateMachine,

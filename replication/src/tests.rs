@@ -181,7 +181,11 @@ pub(crate) fn values(partition: &Arc<Partition>, from: i64) -> Vec<(i64, String)
     let mut values = Vec::new();
     let mut next = from;
     loop {
-        let read = partition.read(next, 1 << 20, true, Isolation::ReadUncommitted, Waiting::ForDisk).unwrap();
+        let read = partition
+            .read(next, 1 << 20, true, Isolation::ReadUncommitted, Waiting::ForDisk)
+            .unwrap()
+            .ready()
+            .unwrap();
         if read.slices.is_empty() {
             return values;
         }

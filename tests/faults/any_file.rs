@@ -283,7 +283,7 @@ fn read(partition: &Arc<Partition>) -> Result<Vec<String>, String> {
     loop {
         let from = values.len() as i64;
         let read = partition.read(from, 1 << 20, true, Isolation::ReadUncommitted, Waiting::ForDisk);
-        let read = read.map_err(|error| error.to_string())?;
+        let read = read.map_err(|error| error.to_string())?.ready().expect("nothing is released");
         if read.slices.is_empty() {
             return Ok(values);
         }

@@ -39,6 +39,12 @@ impl ServiceError {
         Self::new(ErrorCode::InvalidRequest, reason)
     }
 
+    /// The retriable error for a read that cannot wait, or wait any longer, for a download from the bucket.
+    pub(crate) fn downloading() -> Self {
+        let reason = "the records are being downloaded from the bucket";
+        Self { is_downloading: true, ..Self::new(ErrorCode::KafkaStorageError, reason) }
+    }
+
     /// Converts the `error_code` and `error_message` fields of a response to a `Result`.
     pub fn check(code: i16, message: Option<&str>) -> Result<(), Self> {
         let error = ErrorCode::from_number(code).unwrap_or(ErrorCode::UnknownServerError);
@@ -75,17 +81,10 @@ macro_rules! from_errors {
         }
     )*};
 }
-from_errors!(GroupError, MetadataError);
+from_errors!(GroupError, MetadataError, ReplicationError);
 
 impl From<InvalidChange> for ServiceError {
     fn from(error: InvalidChange) -> Self {
         MetadataError::from(error).into()
-    }
-}
-
-impl From<ReplicationError> for ServiceError {
-    fn from(error: ReplicationError) -> Self {
-        let is_downloading = matches!(error, ReplicationError::Downloading);
-        Self { is_downloading, ..Self::new(error.code(), error.to_string()) }
     }
 }

@@ -106,6 +106,17 @@ impl AsRef<[u8]> for Charged {
     }
 }
 
+/// What the cache has for a reader.
+pub(crate) enum Lookup {
+    Ready(Bytes),
+    /// The entry is being downloaded, or too many others are.
+    Pending,
+    /// The download has just failed.
+    Failed(ReplicationError),
+    /// The caller is to download the entry, and then to call [`Cache::complete`].
+    MustDownload,
+}
+
 pub(crate) struct Cache {
     capacity: usize,
     used: Arc<AtomicUsize>,
@@ -128,23 +139,25 @@ impl Cache {
         self.used.load(Relaxed)
     }
 
-    /// Returns `None` if the caller is to download the entry, and then to call [`Cache::complete`].
-    pub(crate) fn get(&self, key: Key) -> Option<Result<Bytes, ReplicationError>> {
+    /// Looks up an entry for a reader, who comes back for it unless it is ready.
+    pub(crate) fn get(&self, key: Key) -> Lookup {
         let mut entries = lock(&self.entries);
         entries.set_rank(key, Rank::Unfinished);
 
         let downloads = entries.all.len() - entries.ready.len();
         match entries.all.get_mut(&key) {
-            Some(Entry::Ready { bytes, .. }) => return Some(Ok(bytes.clone())),
-            Some(Entry::Failed(error)) => return Some(Err(error.clone())),
-            Some(Entry::Downloading { is_awaited }) => *is_awaited = true,
-            None if downloads >= MAX_DOWNLOADS => {}
+            Some(Entry::Ready { bytes, .. }) => Lookup::Ready(bytes.clone()),
+            Some(Entry::Failed(error)) => Lookup::Failed(error.clone()),
+            Some(Entry::Downloading { is_awaited }) => {
+                *is_awaited = true;
+                Lookup::Pending
+            }
+            None if downloads >= MAX_DOWNLOADS => Lookup::Pending,
             None => {
                 entries.all.insert(key, Entry::Downloading { is_awaited: true });
-                return None;
+                Lookup::MustDownload
             }
         }
-        Some(Err(ReplicationError::Downloading))
     }
 
     /// Like `get`, for someone who does not wait.
@@ -275,8 +288,13 @@ mod tests {
 
     const BLOCK: usize = 1000;
 
+    fn read(cache: &Cache, number: u64) -> Bytes {
+        let Lookup::Ready(bytes) = cache.get((0, number)) else { panic!("entry {number} is not ready") };
+        bytes
+    }
+
     async fn download(cache: &Cache, number: u64) -> Result<(), ReplicationError> {
-        assert!(cache.get((0, number)).is_none());
+        assert!(matches!(cache.get((0, number)), Lookup::MustDownload));
         cache.complete((0, number), Ok((vec![0; BLOCK].into(), cache.reserve(BLOCK).await?)));
         Ok(())
     }
@@ -289,7 +307,7 @@ mod tests {
         download(&cache, 2).await.unwrap();
         assert!(begun.elapsed() >= PIN_TIME && !cache.contains((0, 1)));
 
-        let response = cache.get((0, 2)).unwrap().unwrap().slice(..1);
+        let response = read(&cache, 2).slice(..1);
         assert!(matches!(download(&cache, 3).await, Err(ReplicationError::Bucket(_))));
         drop(response);
         assert_eq!(cache.used(), 0);
@@ -307,7 +325,7 @@ mod tests {
     async fn reading_ahead_evicts_only_what_was_read_to_its_end() {
         let cache = Cache::new(2 * (BLOCK + ENTRY_BYTES));
         download(&cache, 1).await.unwrap();
-        cache.get((0, 1)).unwrap().unwrap();
+        read(&cache, 1);
         assert!(cache.reserve_ahead(&[((0, 2), BLOCK)]).is_none());
         cache.finish((0, 1));
         assert!(cache.reserve_ahead(&[((0, 2), BLOCK)]).is_some());

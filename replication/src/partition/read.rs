@@ -7,6 +7,26 @@ use log_store::{LogSlice, log::Waiting};
 use super::{Isolation, Offsets, Partition, released};
 use crate::{ReplicationError, lock};
 
+/// The result of a read or lookup that may need the bucket. Neither waits for a download.
+#[derive(Debug)]
+#[must_use]
+pub enum Readiness<T> {
+    Ready(T),
+    /// Repeat the call later. Usually a download is running, and its end wakes the waiters of [`Partition::wait`].
+    /// Nothing wakes them if too many downloads were running, or if a release overtook a lookup, so poll as well.
+    Pending,
+}
+
+impl<T> Readiness<T> {
+    /// `None` if the result is pending.
+    pub fn ready(self) -> Option<T> {
+        match self {
+            Self::Ready(value) => Some(value),
+            Self::Pending => None,
+        }
+    }
+}
+
 #[derive(Debug)]
 pub struct ReadOutcome {
     /// The partition's offsets at the time of the read.
@@ -58,11 +78,11 @@ pub(super) struct ReadRequest {
 impl Partition {
     /// Reads up to `max_bytes` of whole batches, starting at `offset`. Returns only batches that are visible at the
     /// `isolation` level. With `at_least_one`, the first batch is returned even if it exceeds `max_bytes`. A read at
-    /// the end of the log returns no slices.
+    /// the end of the log returns no slices. Only a read of released records can be pending.
     ///
     /// # Errors
     /// [`ReplicationError::OffsetOutOfRange`], [`ReplicationError::NotLeader`], [`ReplicationError::Storage`].
-    /// For released records, [`ReplicationError::Downloading`] and [`ReplicationError::Bucket`].
+    /// For released records, [`ReplicationError::Bucket`].
     pub fn read(
         self: &Arc<Self>,
         offset: i64,
@@ -70,7 +90,7 @@ impl Partition {
         at_least_one: bool,
         isolation: Isolation,
         waiting: Waiting,
-    ) -> Result<ReadOutcome, ReplicationError> {
+    ) -> Result<Readiness<ReadOutcome>, ReplicationError> {
         let request = ReadRequest { offset, max_bytes, at_least_one, isolation, waiting };
         self.read_within(self.offsets()?, request)
     }
@@ -86,7 +106,7 @@ impl Partition {
         at_least_one: bool,
         isolation: Isolation,
         waiting: Waiting,
-    ) -> Result<ReadOutcome, ReplicationError> {
+    ) -> Result<Readiness<ReadOutcome>, ReplicationError> {
         self.readers.note_follower_read(self.now_ms());
         let request = ReadRequest { offset, max_bytes, at_least_one, isolation, waiting };
         self.read_within(self.follower_offsets()?, request)
@@ -97,7 +117,7 @@ impl Partition {
         self: &Arc<Self>,
         offsets: Offsets,
         request: ReadRequest,
-    ) -> Result<ReadOutcome, ReplicationError> {
+    ) -> Result<Readiness<ReadOutcome>, ReplicationError> {
         let offset = request.offset;
         if offset < offsets.log_start || offset > offsets.log_end {
             return Err(ReplicationError::OffsetOutOfRange {
@@ -115,7 +135,7 @@ impl Partition {
             };
             match self.read_local(offsets, request) {
                 Err(_) if is_released_now() => {}
-                result => return result,
+                result => return result.map(Readiness::Ready),
             }
         }
         released::read(self, request)

@@ -1,6 +1,6 @@
 //! Reads the records between the log start offset and the local start offset, which only the bucket has.
 //!
-//! No read waits. It is served from the cache, or starts a download and fails with `Downloading`; the end of the
+//! No read waits. It is served from the cache, or starts a download and returns `Pending`; the end of the
 //! download wakes the partition's readers. A fault of the bucket is always `Bucket`, and never counts against the replica.
 //!
 //! `downloads` gets manifests, indexes and blocks, and `lookups` searches by time and by leader epoch.
@@ -17,6 +17,7 @@ pub(crate) use self::downloads::Remote;
 use self::downloads::block_key;
 use super::{Offsets, Partition, ReadOutcome, read::ReadRequest};
 use crate::{
+    Readiness::{self, Pending, Ready},
     ReplicationError,
     archive::{
         Corrupt, Prefix,
@@ -46,18 +47,18 @@ impl Partition {
     ///
     /// # Errors
     /// As [`Partition::read`].
-    pub fn uploaded_end(self: &Arc<Self>) -> Result<Option<i64>, ReplicationError> {
+    pub fn uploaded_end(self: &Arc<Self>) -> Result<Readiness<Option<i64>>, ReplicationError> {
         let offsets = self.offsets()?;
         let is_tiered =
             self.has_released() || (self.archive().is_ok() && self.log().config().remote.is_enabled);
         if !is_tiered {
-            return Ok(None);
+            return Ok(Ready(None));
         }
 
         // Any manifest covers an empty range.
-        let manifest = self.manifest(offsets.epoch, 0..0)?;
+        let Ready(manifest) = self.manifest(offsets.epoch, 0..0)? else { return Ok(Pending) };
         let end = manifest.rows.last().map(|row| row.end.min(offsets.high_watermark));
-        Ok(end.filter(|end| *end > offsets.log_start))
+        Ok(Ready(end.filter(|end| *end > offsets.log_start)))
     }
 
     pub(crate) fn prefix(&self) -> Prefix {
@@ -73,7 +74,7 @@ impl Partition {
 pub(super) fn read(
     partition: &Arc<Partition>,
     request: ReadRequest,
-) -> Result<ReadOutcome, ReplicationError> {
+) -> Result<Readiness<ReadOutcome>, ReplicationError> {
     let offset = request.offset;
     let offsets = partition.offsets()?;
     let Offsets { log_start, local_start, high_watermark, epoch, .. } = offsets;
@@ -81,16 +82,19 @@ pub(super) fn read(
         return Err(ReplicationError::OffsetOutOfRange { offset, start: log_start, end: high_watermark });
     }
     if request.max_bytes == 0 && !request.at_least_one {
-        return Ok(ReadOutcome { is_cut_short: true, ..ReadOutcome::empty(offsets, request.isolation) });
+        return Ok(Ready(ReadOutcome {
+            is_cut_short: true,
+            ..ReadOutcome::empty(offsets, request.isolation)
+        }));
     }
 
     let archive = partition.archive()?;
-    let manifest = partition.manifest(epoch, offset..offset + 1)?;
+    let Ready(manifest) = partition.manifest(epoch, offset..offset + 1)? else { return Ok(Pending) };
     if partition.has_lost_start(&manifest) {
         return Err(ReplicationError::Bucket(format!("{partition:?}: {LOST_START}")));
     }
     let row = manifest.rows_in(offset..local_start).first().ok_or(ReplicationError::NotLeader)?;
-    let index = partition.object_index(&archive, row)?;
+    let Ready(index) = partition.object_index(&archive, row)? else { return Ok(Pending) };
 
     let mut read = ObjectRead {
         request,
@@ -102,7 +106,8 @@ pub(super) fn read(
     for (number, block) in blocks.iter().enumerate() {
         let key = block_key(row, block);
         let bytes = if read.outcome.bytes == 0 {
-            partition.block(&archive, row, &blocks[number..])?
+            let Ready(bytes) = partition.block(&archive, row, &blocks[number..])? else { return Ok(Pending) };
+            bytes
         } else {
             // Ask for no later block: the reader may not come back for it, and it would stay pinned for nobody.
             let Some(cached) = archive.store.blocks.peek(key) else { break };
@@ -129,7 +134,7 @@ pub(super) fn read(
         let object_key = partition.prefix().object(row.name);
         return Err(Corrupt("it lacks offsets that the manifest lists").of(&object_key));
     }
-    Ok(read.finish(&index))
+    Ok(Ready(read.finish(&index)))
 }
 
 /// Collects the batches of one read from the blocks of an object.

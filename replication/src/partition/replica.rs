@@ -430,7 +430,9 @@ mod tests {
         }
         let read = |partition: &Arc<Partition>, offset| {
             let isolation = Isolation::ReadUncommitted;
-            partition.read(offset, 1 << 20, true, isolation, Waiting::ForDisk).map(|read| read.bytes)
+            partition
+                .read(offset, 1 << 20, true, isolation, Waiting::ForDisk)
+                .map(|read| read.ready().unwrap().bytes)
         };
         assert!(read(&bad, 1).unwrap() > 0);
         assert_eq!(bad.corruption(), None);

@@ -52,7 +52,11 @@ fn aborted(partition: &Arc<Partition>, offset: i64) -> Vec<(i64, i64)> {
     let mut aborted = Vec::new();
     let mut next = offset;
     while next < partition.offsets().unwrap().last_stable {
-        let read = partition.read(next, 1, true, Isolation::ReadCommitted, Waiting::ForDisk).unwrap();
+        let read = partition
+            .read(next, 1, true, Isolation::ReadCommitted, Waiting::ForDisk)
+            .unwrap()
+            .ready()
+            .unwrap();
         aborted.extend(read.aborted.unwrap());
         next += 1;
     }
@@ -74,7 +78,8 @@ async fn read_committed_fetches_list_aborted_transactions() {
     orders.append_committed(batch(&["plain"])).await.unwrap();
     assert_eq!(write(&orders, 8, 0, 0).await, 2);
     assert_eq!(stable(&orders), 0);
-    let hidden = orders.read(0, 1 << 20, true, Isolation::ReadCommitted, Waiting::ForDisk).unwrap();
+    let hidden =
+        orders.read(0, 1 << 20, true, Isolation::ReadCommitted, Waiting::ForDisk).unwrap().ready().unwrap();
     assert_eq!(hidden.bytes, 0);
     assert_eq!(end(&orders, (PRODUCER, 0), false, false).await.unwrap().base_offset, 3);
     assert_eq!(stable(&orders), 2, "the other one is open");

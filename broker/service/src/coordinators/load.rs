@@ -42,6 +42,11 @@ impl<M: StateMachine> Host<M> {
                 Isolation::ReadUncommitted,
                 Waiting::ForDisk,
             )?;
+            // An internal topic releases nothing, so its reads are always ready.
+            let Some(read) = read.ready() else {
+                return Err(ReplicationError::Bucket(format!("offset {offset} is released")));
+            };
+
             let read_from = offset;
             let corrupt = |reason: String| {
                 self.partition.check_read(read_from, read.bytes);

@@ -26,9 +26,7 @@ impl HasErrorCode for ReplicationError {
             Self::ProducerFenced { .. } => ErrorCode::InvalidProducerEpoch,
             Self::NotInTransaction { .. } => ErrorCode::InvalidTxnState,
             Self::CoordinatorFenced { .. } => ErrorCode::TransactionCoordinatorFenced,
-            Self::Storage(_) | Self::DiskFull { .. } | Self::Bucket(_) | Self::Downloading => {
-                ErrorCode::KafkaStorageError
-            }
+            Self::Storage(_) | Self::DiskFull { .. } | Self::Bucket(_) => ErrorCode::KafkaStorageError,
             Self::TopicDeleted => ErrorCode::UnknownTopicOrPartition,
             Self::BatchTooLarge { .. } => ErrorCode::MessageTooLarge,
             Self::Precondition { code, .. } => {

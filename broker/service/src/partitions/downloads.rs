@@ -2,8 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use replication::{FetchWaiter, Partition};
+use replication::{FetchWaiter, Partition, Readiness};
 use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::error::ServiceError;
 
 /// How long a read waits for one download before it fails with a retriable error. A call between nodes may take twice
 /// as long.
@@ -11,7 +13,12 @@ pub(crate) const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Nothing wakes a reader whose download could not start because the cache was full.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Tells a reader that got `ReplicationError::Downloading` when to read again.
+/// Turns a pending read into `ServiceError::downloading`, which the client gets unless a caller reads again.
+pub(crate) fn require_ready<T>(read: Readiness<T>) -> Result<T, ServiceError> {
+    read.ready().ok_or_else(ServiceError::downloading)
+}
+
+/// Tells a reader whose read was pending when to read again.
 pub(crate) struct DownloadWait {
     /// Set by the first wait, with its time.
     waiter: Option<(Arc<FetchWaiter>, Instant)>,

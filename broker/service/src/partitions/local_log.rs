@@ -10,7 +10,7 @@ use alluvium_protocol::ErrorCode;
 use log_store::{LogSlice, RecordBatch, log::Waiting};
 use replication::{Isolation, Partition, ReplicationError};
 
-use super::downloads::DownloadWait;
+use super::downloads::{DownloadWait, require_ready};
 use crate::{error::ServiceError, tasks::blocking::run_cancellable};
 
 /// The size of one log read.
@@ -90,7 +90,7 @@ pub(crate) fn read_as(
         Err(ReplicationError::OffsetOutOfRange { start, .. }) if offset < start => {
             return Ok((Vec::new(), start));
         }
-        read => read?,
+        read => require_ready(read?)?,
     };
 
     let is_in_memory = !read.would_wait

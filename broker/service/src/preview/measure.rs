@@ -6,7 +6,7 @@ use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
 use futures_util::future::join_all;
 use log_store::log::share_of;
-use replication::{Isolation, Partition, ReplicationError};
+use replication::{Isolation, Partition, Readiness};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
@@ -189,10 +189,15 @@ async fn measure(
 async fn load_manifest(partition: &Arc<Partition>) -> bool {
     let mut wait = DownloadWait::new(BUCKET_WAIT);
     loop {
-        let result = partition.uploaded_end();
-        let is_loading = matches!(result, Err(ReplicationError::Downloading));
-        if !is_loading || !wait.next(std::slice::from_ref(partition)).await {
-            return result.is_ok();
+        match partition.uploaded_end() {
+            Ok(Readiness::Ready(_)) => return true,
+            Ok(Readiness::Pending) => {}
+            Err(_) => return false,
+        }
+
+        let has_time_left = wait.next(std::slice::from_ref(partition)).await;
+        if !has_time_left {
+            return false;
         }
     }
 }
@@ -201,5 +206,6 @@ async fn load_manifest(partition: &Arc<Partition>) -> bool {
 async fn offset_for_time(partition: &Arc<Partition>, timestamp_ms: i64) -> Option<i64> {
     let partition = Arc::clone(partition);
     let found = run_cancellable(move || partition.offset_for_time(timestamp_ms, Isolation::ReadUncommitted));
-    found.await?.ok()?.map(|(offset, ..)| offset)
+    let (offset, ..) = found.await?.ok()?.ready()??;
+    Some(offset)
 }

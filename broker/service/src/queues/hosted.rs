@@ -24,7 +24,7 @@ use consumer_groups::{
     },
 };
 use futures_util::future::OptionFuture;
-use replication::{FetchWaiter, Isolation, Offsets, Partition, ReplicationError};
+use replication::{FetchWaiter, Isolation, Offsets, Partition};
 use tokio::{
     sync::{Notify, watch},
     time::{Instant, sleep, timeout, timeout_at},
@@ -340,7 +340,7 @@ impl HostedQueue {
             let State { scans_released, postponed_until_ms, .. } = *lock(&self.state);
             let awaits_bucket = scans_released && matches!(availability, Availability::Unknown)
                 || postponed_until_ms > broker.clock.now_ms();
-            return if awaits_bucket { Err(ReplicationError::Downloading.into()) } else { Ok(None) };
+            return if awaits_bucket { Err(ServiceError::downloading()) } else { Ok(None) };
         }
         match budget.for_records() {
             0 => {

@@ -19,7 +19,7 @@ use crate::{
     broker::Broker,
     error::ServiceError,
     partitions::{
-        downloads::DOWNLOAD_TIMEOUT,
+        downloads::{DOWNLOAD_TIMEOUT, require_ready},
         local_log::{self, READ_BYTES, corrupt, run_blocking, run_downloading},
     },
 };
@@ -115,9 +115,14 @@ impl LeaderLog {
         let is_released = unread.start < self.offsets.local_start;
         run_downloading(&self.partition, DOWNLOAD_TIMEOUT, move |partition| {
             let slices = if is_released {
-                partition
-                    .read(unread.start, max_bytes, true, Isolation::ReadUncommitted, Waiting::ForDisk)?
-                    .slices
+                let read = partition.read(
+                    unread.start,
+                    max_bytes,
+                    true,
+                    Isolation::ReadUncommitted,
+                    Waiting::ForDisk,
+                )?;
+                require_ready(read)?.slices
             } else {
                 partition.read_applied(unread.start, max_bytes, unread.end)?
             };

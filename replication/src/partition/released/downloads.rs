@@ -12,9 +12,11 @@ use log_store::{Threshold, coverage};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    Partition, ReplicationError,
+    Partition,
+    Readiness::{self, Pending, Ready},
+    ReplicationError,
     archive::{
-        cache::{Cache, Charge, Key},
+        cache::{Cache, Charge, Key, Lookup},
         manifest::Manifest,
         object::{Block, Index, Row},
         store::Archive,
@@ -114,14 +116,14 @@ impl Partition {
         self: &Arc<Self>,
         epoch: i32,
         range: Range<i64>,
-    ) -> Result<Arc<Manifest>, ReplicationError> {
+    ) -> Result<Readiness<Arc<Manifest>>, ReplicationError> {
         let archive = self.archive()?;
         let mut known = lock(&self.remote.known);
         let cached = known.manifest_of(epoch);
         if let Some(manifest) = cached
             && (range.is_empty() || (manifest.log_start <= range.start && range.end <= manifest.end))
         {
-            return Ok(Arc::clone(manifest));
+            return Ok(Ready(Arc::clone(manifest)));
         }
 
         // A download has just ended, and another would have the same result.
@@ -140,7 +142,7 @@ impl Partition {
             let this = Arc::clone(self);
             self.runtime().spawn(tasks::boxed(async move { this.load_manifest(&archive, epoch).await }));
         }
-        Err(ReplicationError::Downloading)
+        Ok(Pending)
     }
 
     /// Downloads the manifest, and wakes the readers. The caller has set `is_loading`.
@@ -169,12 +171,20 @@ impl Partition {
         self: &Arc<Self>,
         archive: &Archive,
         row: &Row,
-    ) -> Result<Index, ReplicationError> {
-        if let Some(bytes) = archive.store.indexes.get(row.index_key()) {
-            return Index::decode(bytes?).map_err(|corrupt| corrupt.of(&self.prefix().object(row.name)));
+    ) -> Result<Readiness<Index>, ReplicationError> {
+        match archive.store.indexes.get(row.index_key()) {
+            Lookup::Ready(bytes) => {
+                let index =
+                    Index::decode(bytes).map_err(|corrupt| corrupt.of(&self.prefix().object(row.name)))?;
+                Ok(Ready(index))
+            }
+            Lookup::Pending => Ok(Pending),
+            Lookup::Failed(error) => Err(error),
+            Lookup::MustDownload => {
+                Download::new(self, archive, row).spawn_index(None);
+                Ok(Pending)
+            }
         }
-        Download::new(self, archive, row).spawn_index(None);
-        Err(ReplicationError::Downloading)
     }
 
     /// The first of `blocks`. If it must be downloaded, some of the others are too.
@@ -183,12 +193,16 @@ impl Partition {
         archive: &Archive,
         row: &Row,
         blocks: &[Block],
-    ) -> Result<Bytes, ReplicationError> {
-        if let Some(bytes) = archive.store.blocks.get(block_key(row, &blocks[0])) {
-            return bytes;
+    ) -> Result<Readiness<Bytes>, ReplicationError> {
+        match archive.store.blocks.get(block_key(row, &blocks[0])) {
+            Lookup::Ready(bytes) => Ok(Ready(bytes)),
+            Lookup::Pending => Ok(Pending),
+            Lookup::Failed(error) => Err(error),
+            Lookup::MustDownload => {
+                Download::new(self, archive, row).spawn_for_reader(blocks);
+                Ok(Pending)
+            }
         }
-        Download::new(self, archive, row).spawn_for_reader(blocks);
-        Err(ReplicationError::Downloading)
     }
 
     /// Starts the downloads that a reader at the start of `range` needs next, as far as the cache has room.

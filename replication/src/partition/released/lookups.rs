@@ -2,13 +2,16 @@
 
 use std::{ops::Range, sync::Arc};
 
+use bytes::Bytes;
 use log_store::{
     RecordBatch, TermStart, coverage,
     leader_epochs::{self, end_offset_for},
 };
 
 use crate::{
-    Isolation, Offsets, Partition, ReplicationError,
+    Isolation, Offsets, Partition,
+    Readiness::{self, Pending, Ready},
+    ReplicationError,
     archive::{
         Corrupt,
         object::{Block, Row},
@@ -49,57 +52,63 @@ impl Partition {
         self: &Arc<Self>,
         timestamp: i64,
         isolation: Isolation,
-    ) -> Result<Option<Found>, ReplicationError> {
+    ) -> Result<Readiness<Option<Found>>, ReplicationError> {
         let offsets = self.offsets()?;
-        let rows = self.released_rows(offsets)?;
+        let Ready(rows) = self.released_rows(offsets)? else { return Ok(Pending) };
         for row in rows.iter().filter(|row| row.largest_timestamp >= timestamp) {
-            let blocks = self.blocks_of(row)?;
+            let Ready(blocks) = self.blocks_of(row)? else { return Ok(Pending) };
             for block in blocks.iter().filter(|block| block.largest_timestamp >= timestamp) {
+                let Ready(bytes) = self.bytes_of(row, block)? else { return Ok(Pending) };
                 let mut first = None;
-                self.visit_times(row, block, timestamp, &mut |record| {
+                self.visit_times(row, bytes, timestamp, &mut |record| {
                     first.get_or_insert(record);
                 })?;
                 if let Some(record) = first {
                     coverage::mark("a released record is found by its time");
-                    return Ok(Some(record.into()));
+                    return Ok(Ready(Some(record.into())));
                 }
             }
         }
 
         let found = self.log().offset_for_time(timestamp, offsets.visible_to(isolation));
-        self.require_no_release_since(offsets)?;
-        found.map_err(|error| self.read_failed(error))
+        if self.has_released_since(offsets) {
+            return Ok(Pending);
+        }
+        found.map(Ready).map_err(|error| self.read_failed(error))
     }
 
     /// The first record with the largest timestamp: (offset, timestamp, leader epoch). Reads files.
     ///
     /// # Errors
     /// As [`Partition::read`].
-    pub fn offset_of_max_timestamp(self: &Arc<Self>) -> Result<Option<Found>, ReplicationError> {
+    pub fn offset_of_max_timestamp(self: &Arc<Self>) -> Result<Readiness<Option<Found>>, ReplicationError> {
         let offsets = self.offsets()?;
         let found = self.log().offset_of_max_timestamp(offsets.high_watermark);
-        self.require_no_release_since(offsets)?;
+        if self.has_released_since(offsets) {
+            return Ok(Pending);
+        }
         let mut best = found.map_err(|error| self.read_failed(error))?.map(TimedRecord::from);
 
         // The largest timestamp of an object or a block is only a bound, because its record may have been deleted. So
         // search them in the order of their bounds, for as long as one can still have a better record.
-        let mut rows = self.released_rows(offsets)?;
+        let Ready(mut rows) = self.released_rows(offsets)? else { return Ok(Pending) };
         while let Some(row) = take_largest(&mut rows, |row| row.largest_timestamp)
             && beats(best, row.largest_timestamp, row.base)
         {
-            let mut blocks = self.blocks_of(&row)?;
+            let Ready(mut blocks) = self.blocks_of(&row)? else { return Ok(Pending) };
             while let Some(block) = take_largest(&mut blocks, |block| block.largest_timestamp)
                 && beats(best, block.largest_timestamp, block.end.min(row.end) - 1)
             {
+                let Ready(bytes) = self.bytes_of(&row, &block)? else { return Ok(Pending) };
                 let min_timestamp = best.map_or(0, |best| best.timestamp);
-                self.visit_times(&row, &block, min_timestamp, &mut |record| {
+                self.visit_times(&row, bytes, min_timestamp, &mut |record| {
                     if beats(best, record.timestamp, record.offset) {
                         best = Some(record);
                     }
                 })?;
             }
         }
-        Ok(best.map(Found::from))
+        Ok(Ready(best.map(Found::from)))
     }
 
     /// KIP-101: the largest epoch at or below `epoch` and its end offset; `None` if no such epoch is known.
@@ -130,43 +139,46 @@ impl Partition {
         lock(&self.marks).all_terms(&log)
     }
 
-    /// A search of the local log misses the records that were released meanwhile.
-    fn require_no_release_since(&self, before: Offsets) -> Result<(), ReplicationError> {
+    /// A search of the local log misses the records that were released meanwhile, and must then be repeated.
+    fn has_released_since(&self, before: Offsets) -> bool {
         let marks = lock(&self.marks);
-        let is_overtaken = marks.has_released() && marks.local_start > before.local_start;
-        if is_overtaken { Err(ReplicationError::Downloading) } else { Ok(()) }
+        marks.has_released() && marks.local_start > before.local_start
     }
 
     /// The objects with released records, cut to those.
-    fn released_rows(self: &Arc<Self>, offsets: Offsets) -> Result<Vec<Row>, ReplicationError> {
+    fn released_rows(self: &Arc<Self>, offsets: Offsets) -> Result<Readiness<Vec<Row>>, ReplicationError> {
         let range = offsets.log_start..offsets.local_start;
         if range.is_empty() {
-            return Ok(Vec::new());
+            return Ok(Ready(Vec::new()));
         }
 
-        let manifest = self.manifest(offsets.epoch, range.clone())?;
+        let Ready(manifest) = self.manifest(offsets.epoch, range.clone())? else { return Ok(Pending) };
         let mut rows = manifest.rows_in(range.clone()).to_vec();
         for row in &mut rows {
             row.base = row.base.max(range.start);
             row.end = row.end.min(range.end);
         }
-        Ok(rows)
+        Ok(Ready(rows))
     }
 
-    fn blocks_of(self: &Arc<Self>, row: &Row) -> Result<Vec<Block>, ReplicationError> {
-        Ok(self.object_index(&self.archive()?, row)?.blocks_in(&(row.base..row.end)).to_vec())
+    fn blocks_of(self: &Arc<Self>, row: &Row) -> Result<Readiness<Vec<Block>>, ReplicationError> {
+        let Ready(index) = self.object_index(&self.archive()?, row)? else { return Ok(Pending) };
+        Ok(Ready(index.blocks_in(&(row.base..row.end)).to_vec()))
+    }
+
+    fn bytes_of(self: &Arc<Self>, row: &Row, block: &Block) -> Result<Readiness<Bytes>, ReplicationError> {
+        self.block(&self.archive()?, row, &[*block])
     }
 
     /// Visits the records of a block that have at least this timestamp.
     fn visit_times(
-        self: &Arc<Self>,
+        &self,
         row: &Row,
-        block: &Block,
+        mut bytes: Bytes,
         timestamp: i64,
         visit: &mut dyn FnMut(TimedRecord),
     ) -> Result<(), ReplicationError> {
         let corrupt = || Corrupt("a batch cannot be decoded").of(&self.prefix().object(row.name));
-        let mut bytes = self.block(&self.archive()?, row, &[*block])?;
         while let Some(batch) = RecordBatch::take_first(&mut bytes).map_err(|_| corrupt())? {
             if batch.max_timestamp() < timestamp {
                 continue;

@@ -212,7 +212,11 @@ fn a_follower_with_consumers_learns_of_commits_promptly() {
         };
         let lag = median_lag().await;
         assert!((100..400).contains(&lag), "{lag} ms");
-        follower.read_as_follower(0, 1, true, Isolation::ReadUncommitted, Waiting::ForDisk).unwrap();
+        follower
+            .read_as_follower(0, 1, true, Isolation::ReadUncommitted, Waiting::ForDisk)
+            .unwrap()
+            .ready()
+            .unwrap();
         assert!(median_lag().await < 20);
         drop((leader, follower));
         cluster.end().await;

@@ -24,7 +24,7 @@ use crate::{
     },
     partitions::{
         Topic, TopicCounters,
-        downloads::DOWNLOAD_TIMEOUT,
+        downloads::{DOWNLOAD_TIMEOUT, require_ready},
         local_log::{corrupt, run_downloading},
     },
     rpc::{Call, routing::RouteTarget},
@@ -62,7 +62,7 @@ impl LocalLog {
 
 fn read(partition: &Arc<Partition>, offset: i64, max_bytes: usize) -> Result<Bytes, ServiceError> {
     let read = partition.read(offset, max_bytes, true, Isolation::ReadUncommitted, Waiting::ForDisk)?;
-    records::joined(&read.slices).map_err(corrupt)
+    records::joined(&require_ready(read)?.slices).map_err(corrupt)
 }
 
 /// Valid for one leader epoch.

@@ -7,21 +7,20 @@
 //! A client that sends a rack ID may be redirected to a follower, which serves records up to its own high watermark
 //! (KIP-392). The leader validates the client's position first, because clients reset it only on the leader's word.
 //!
-//! A partition whose records are being downloaded from the bucket has an empty result. A fetch without other records
-//! waits for the download, for at least `remote.fetch.max.wait.ms`. Downloaded records complete a fetch regardless of
-//! `min_bytes`. They are copied out of the cache, within the memory budget, so that a slow client cannot occupy the cache.
+//! `released` reads the records that only the bucket has.
 //!
 //! Fetched bytes count against `consumer_byte_rate`. If they would exceed the quota, the client gets an empty response
 //! with a throttle time.
 
+mod released;
+
 use std::{sync::Arc, time::Duration};
 
 use alluvium_protocol::ErrorCode;
-use bytes::Bytes;
 use futures_util::future::join_all;
 use log_store::{LogSlice, log::Waiting};
 use replication::{
-    FetchWaiter, Isolation, Offsets, Partition, ReadOutcome, ReplicationError,
+    FetchWaiter, Isolation, Offsets, Partition, ReadOutcome, Readiness, ReplicationError,
     metadata::access::{
         Quota,
         acl::{Operation, ResourceType},
@@ -444,7 +443,7 @@ impl Read {
         &self,
         partition: &Arc<Partition>,
         reads: &Reads,
-        mut byte_limit: usize,
+        byte_limit: usize,
         waiting: Waiting,
         pass: &mut ReadPass,
     ) -> Result<PartitionRead, ErrorCode> {
@@ -458,59 +457,49 @@ impl Read {
             return Ok(PartitionRead::empty(diverged));
         }
 
-        // Released records are read from the bucket, within the memory budget.
-        let at_least_one = pass.bytes == 0;
-        let is_released = !is_follower && (offsets.log_start..offsets.local_start).contains(&offset);
-        let room = match &reads.budget {
-            Some(budget) if is_released => budget.for_records(),
-            _ => usize::MAX,
-        };
-        byte_limit = byte_limit.min(room.saturating_sub(pass.bytes));
-        // The last part of the budget, which allows single batches, is left to other readers.
-        let lacks_room = room <= 1 || (byte_limit == 0 && !at_least_one);
-        if is_released && lacks_room {
-            pass.downloading += 1;
-            return Ok(PartitionRead::empty(FetchedPartition::without_records(&offsets)));
+        if !is_follower && (offsets.log_start..offsets.local_start).contains(&offset) {
+            return match released::read(partition, offset, reads, byte_limit, waiting, pass) {
+                Ok(read) => Ok(released::result(read, &offsets, reads, pass)),
+                Err(error) => self.failure(&error, &offsets, is_follower, pass),
+            };
         }
 
-        let outcome = if is_follower {
+        let at_least_one = pass.bytes == 0;
+        let read = if is_follower {
             partition.read_as_follower(offset, byte_limit, at_least_one, reads.isolation, waiting)
         } else {
             partition.read(offset, byte_limit, at_least_one, reads.isolation, waiting)
         };
-        let mut outcome = match outcome {
-            Ok(outcome) => outcome,
-            Err(ReplicationError::OffsetOutOfRange { .. }) => {
-                return Ok(PartitionRead::empty(self.out_of_range(&offsets, is_follower)));
-            }
-            Err(ReplicationError::Downloading) => {
-                pass.downloading += 1;
-                return Ok(PartitionRead::empty(FetchedPartition::without_records(&offsets)));
-            }
-            Err(error) => {
-                pass.has_bucket_fault |= matches!(error, ReplicationError::Bucket(_));
-                return Err(error.code());
-            }
+        let outcome = match read {
+            Ok(Readiness::Ready(outcome)) if offset >= outcome.offsets.local_start => outcome,
+            // The records have been released since `offsets` was read.
+            Ok(overtaken) => return Ok(released::result(overtaken, &offsets, reads, pass)),
+            Err(error) => return self.failure(&error, &offsets, is_follower, pass),
         };
 
-        let is_local = offset >= outcome.offsets.local_start;
-        if is_local {
-            if let Some(followers) = &self.rack_followers
-                && let Some(follower) = followers.select(partition, outcome.bytes)
-            {
-                return Ok(PartitionRead::empty(self.redirect(follower, &offsets)));
-            }
-        } else if outcome.bytes > 0 {
-            pass.urgent = true;
-            if !reads.is_forwarded {
-                for slice in &mut outcome.slices {
-                    copy_out_of_cache(slice);
-                }
-            }
+        if let Some(followers) = &self.rack_followers
+            && let Some(follower) = followers.select(partition, outcome.bytes)
+        {
+            return Ok(PartitionRead::empty(self.redirect(follower, &offsets)));
         }
 
         pass.would_wait |= outcome.would_wait;
         Ok(PartitionRead::of(outcome))
+    }
+
+    /// The result of a read that failed.
+    fn failure(
+        &self,
+        error: &ReplicationError,
+        offsets: &Offsets,
+        is_follower: bool,
+        pass: &mut ReadPass,
+    ) -> Result<PartitionRead, ErrorCode> {
+        if matches!(error, ReplicationError::OffsetOutOfRange { .. }) {
+            return Ok(PartitionRead::empty(self.out_of_range(offsets, is_follower)));
+        }
+        pass.has_bucket_fault |= matches!(error, ReplicationError::Bucket(_));
+        Err(error.code())
     }
 
     /// On the leader, compares the client's last fetched epoch with the log. Returns the result for a client whose
@@ -592,11 +581,5 @@ impl Read {
         if leader_hints && matches!(code, ErrorCode::NotLeaderOrFollower | ErrorCode::FencedLeaderEpoch) {
             result.leader = broker.partitions.leader(topic, self.wanted.partition);
         }
-    }
-}
-
-fn copy_out_of_cache(slice: &mut LogSlice) {
-    if let LogSlice::Bytes(bytes) = slice {
-        *bytes = Bytes::copy_from_slice(bytes);
     }
 }

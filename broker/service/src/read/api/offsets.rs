@@ -27,7 +27,11 @@ use crate::{
     broker::Broker,
     context::Context,
     error::{HasErrorCode, ServiceError},
-    partitions::{Topic, downloads::DOWNLOAD_TIMEOUT, local_log::run_downloading},
+    partitions::{
+        Topic,
+        downloads::{DOWNLOAD_TIMEOUT, require_ready},
+        local_log::run_downloading,
+    },
 };
 
 /// Maximum number of concurrent partition lookups per topic.
@@ -221,16 +225,16 @@ fn search(
     isolation: Isolation,
 ) -> Result<ListedOffset, ServiceError> {
     let found = match query {
-        OffsetQuery::Timestamp(timestamp) => partition.offset_for_time(timestamp, isolation)?,
+        OffsetQuery::Timestamp(timestamp) => require_ready(partition.offset_for_time(timestamp, isolation)?)?,
         OffsetQuery::MaxTimestamp => {
             // As in Kafka, a read_committed consumer gets no offset if the record is at or beyond the last stable
             // offset.
-            let found = partition.offset_of_max_timestamp()?;
+            let found = require_ready(partition.offset_of_max_timestamp()?)?;
             let end = partition.offsets()?.visible_to(isolation);
             found.filter(|(offset, ..)| *offset < end)
         }
         // `LatestTiered`
-        _ => partition.uploaded_end()?.map(|end| {
+        _ => require_ready(partition.uploaded_end()?)?.map(|end| {
             let last_offset = end - 1;
             (last_offset, ListedOffset::NONE.timestamp, epoch_at(partition, last_offset))
         }),

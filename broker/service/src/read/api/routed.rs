@@ -115,7 +115,7 @@ pub(super) async fn fetch(
     if has_bucket && loaded.iter().all(|partition| partition.batches.is_empty()) {
         for (partition, offset) in loaded.iter_mut().zip(offsets) {
             if offset < partition.end && partition.error.is_none() {
-                partition.error = Some(ReplicationError::Downloading.into());
+                partition.error = Some(ServiceError::downloading());
             }
         }
     }

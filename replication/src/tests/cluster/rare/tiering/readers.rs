@@ -16,7 +16,7 @@ use super::{
     tier_options,
 };
 use crate::{
-    Isolation, Node, NodeOptions, Partition, ReplicationError, Waiting, lock,
+    Isolation, Node, NodeOptions, Partition, Readiness, ReplicationError, Waiting, lock,
     restore::{Restore, restore},
     tests::{
         Clock, batches_of,
@@ -25,11 +25,13 @@ use crate::{
     },
 };
 
-async fn downloaded<T>(read: impl Fn() -> Result<T, ReplicationError>) -> Result<T, ReplicationError> {
+async fn downloaded<T>(
+    read: impl Fn() -> Result<Readiness<T>, ReplicationError>,
+) -> Result<T, ReplicationError> {
     loop {
-        match read() {
-            Err(ReplicationError::Downloading) => sleep_ms(5).await,
-            result => return result,
+        match read()? {
+            Readiness::Ready(value) => return Ok(value),
+            Readiness::Pending => sleep_ms(5).await,
         }
     }
 }
@@ -53,12 +55,12 @@ async fn replay(
         let mut first = read();
         // A bucket without latency needs no time, which is real in a drill.
         for _ in 0..20 {
-            if matches!(first, Err(ReplicationError::Downloading)) {
+            if matches!(first, Ok(Readiness::Pending)) {
                 tokio::task::yield_now().await;
                 first = read();
             }
         }
-        let read = if first.is_ok() { first } else { downloaded(read).await }?;
+        let read = if let Ok(Readiness::Ready(read)) = first { read } else { downloaded(read).await? };
         // Copies, because slices would keep the cache full.
         let copy = |it: RecordBatch| RecordBatch::from_bytes(it.to_bytes()).unwrap();
         let batches = Vec::from_iter(batches_of(read.slices).into_iter().map(copy));
