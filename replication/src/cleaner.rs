@@ -121,7 +121,7 @@ pub(crate) async fn compact_logs(cleaner: Weak<Cleaner>) {
         }
 
         while let Some(Candidate { partition, dirty_range }) = next_log(&cleaner).await {
-            let Ok(_no_upload) = partition.remote.cleaning.try_lock() else { break };
+            let Ok(_no_upload) = partition.remote.try_lock_cleaning() else { break };
             let job = {
                 let Some(cleaner) = cleaner.upgrade() else { return };
                 let limits = cleaner.limits();
@@ -278,7 +278,7 @@ impl Cleaner {
 
         // Compaction would remove the tombstones of released records.
         partitions
-            .retain(|partition| !partition.has_released() && partition.remote.cleaning.try_lock().is_ok());
+            .retain(|partition| !partition.has_released() && partition.remote.try_lock_cleaning().is_ok());
         partitions
     }
 

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use log_store::{LogSlice, coverage};
 
+use self::downloads::Objects;
 pub(crate) use self::downloads::Remote;
-use self::downloads::block_key;
 use super::{Offsets, Partition, ReadOutcome, read::ReadRequest};
 use crate::{
     Readiness::{self, Pending, Ready},
@@ -56,7 +56,9 @@ impl Partition {
         }
 
         // Any manifest covers an empty range.
-        let Ready(manifest) = self.manifest(offsets.epoch, 0..0)? else { return Ok(Pending) };
+        let Ready(manifest) = self.remote.manifest_covering(self, offsets.epoch, 0..0)? else {
+            return Ok(Pending);
+        };
         let end = manifest.rows.last().map(|row| row.end.min(offsets.high_watermark));
         Ok(Ready(end.filter(|end| *end > offsets.log_start)))
     }
@@ -88,13 +90,15 @@ pub(super) fn read(
         }));
     }
 
-    let archive = partition.archive()?;
-    let Ready(manifest) = partition.manifest(epoch, offset..offset + 1)? else { return Ok(Pending) };
+    let objects = Objects::of(partition)?;
+    let Ready(manifest) = partition.remote.manifest_covering(partition, epoch, offset..offset + 1)? else {
+        return Ok(Pending);
+    };
     if partition.has_lost_start(&manifest) {
         return Err(ReplicationError::Bucket(format!("{partition:?}: {LOST_START}")));
     }
     let row = manifest.rows_in(offset..local_start).first().ok_or(ReplicationError::NotLeader)?;
-    let Ready(index) = partition.object_index(&archive, row)? else { return Ok(Pending) };
+    let Ready(index) = objects.index(row)? else { return Ok(Pending) };
 
     let mut read = ObjectRead {
         request,
@@ -104,13 +108,12 @@ pub(super) fn read(
     };
     let blocks = index.blocks_in(&(offset..read.end));
     for (number, block) in blocks.iter().enumerate() {
-        let key = block_key(row, block);
         let bytes = if read.outcome.bytes == 0 {
-            let Ready(bytes) = partition.block(&archive, row, &blocks[number..])? else { return Ok(Pending) };
+            let Ready(bytes) = objects.block(row, &blocks[number..])? else { return Ok(Pending) };
             bytes
         } else {
             // Ask for no later block: the reader may not come back for it, and it would stay pinned for nobody.
-            let Some(cached) = archive.store.blocks.peek(key) else { break };
+            let Some(cached) = objects.cached_block(row, block) else { break };
             cached
         };
 
@@ -120,11 +123,11 @@ pub(super) fn read(
             break;
         }
 
-        archive.store.blocks.finish(key);
+        objects.finish_block(row, block);
         if read.next >= read.end {
-            archive.store.indexes.finish(row.index_key());
+            objects.finish_object(row);
         }
-        partition.read_ahead(&archive, &manifest, read.next..local_start);
+        objects.read_ahead(&manifest, read.next..local_start);
         if read.outcome.bytes >= request.max_bytes.min(MAX_READ_BYTES) {
             break;
         }

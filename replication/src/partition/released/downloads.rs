@@ -33,12 +33,12 @@ const OBJECTS_AHEAD: usize = 16;
 /// Readers get the error of a download for this long. Then it is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// What a leader knows of its objects.
+/// What a leader knows of its objects: the manifest, and whether downloads fail.
 #[derive(Default)]
 pub(crate) struct Remote {
     known: Mutex<Known>,
     /// Held by a compaction and by an upload. A tombstone must not go between the uploads of two objects.
-    pub(crate) cleaning: tokio::sync::Mutex<()>,
+    cleaning: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
@@ -108,17 +108,16 @@ impl Remote {
         let failure = known.failure.as_ref()?;
         Some((failure.error.to_string(), failure.last - failure.first))
     }
-}
 
-impl Partition {
     /// A manifest that covers `range`. Downloads the current one if the one in memory does not.
-    pub(super) fn manifest(
-        self: &Arc<Self>,
+    pub(super) fn manifest_covering(
+        &self,
+        partition: &Arc<Partition>,
         epoch: i32,
         range: Range<i64>,
     ) -> Result<Readiness<Arc<Manifest>>, ReplicationError> {
-        let archive = self.archive()?;
-        let mut known = lock(&self.remote.known);
+        let archive = partition.archive()?;
+        let mut known = lock(&self.known);
         let cached = known.manifest_of(epoch);
         if let Some(manifest) = cached
             && (range.is_empty() || (manifest.log_start <= range.start && range.end <= manifest.end))
@@ -132,25 +131,25 @@ impl Partition {
         {
             load.result.clone()?;
             if cached.is_some() {
-                let key = self.prefix().manifest();
+                let key = partition.prefix().manifest();
                 return Err(ReplicationError::Bucket(format!("{key} lacks the released offsets {range:?}")));
             }
         }
 
         if !known.is_loading {
             known.is_loading = true;
-            let this = Arc::clone(self);
-            self.runtime().spawn(tasks::boxed(async move { this.load_manifest(&archive, epoch).await }));
+            let task = Self::load_manifest(Arc::clone(partition), archive, epoch);
+            partition.runtime().spawn(tasks::boxed(task));
         }
         Ok(Pending)
     }
 
     /// Downloads the manifest, and wakes the readers. The caller has set `is_loading`.
-    async fn load_manifest(&self, archive: &Archive, epoch: i32) {
-        let published_before = lock(&self.remote.known).published;
-        let result = archive.manifest(self.prefix()).await;
+    async fn load_manifest(partition: Arc<Partition>, archive: Archive, epoch: i32) {
+        let published_before = lock(&partition.remote.known).published;
+        let result = archive.manifest(partition.prefix()).await;
 
-        let mut known = lock(&self.remote.known);
+        let mut known = lock(&partition.remote.known);
         known.is_loading = false;
         if known.published == published_before {
             // If the manifest is lost, the objects can still be read with the one in memory.
@@ -163,51 +162,110 @@ impl Partition {
         }
         drop(known);
 
-        self.readers.wake();
+        partition.readers.wake();
+    }
+
+    /// Called when a download from the object in `row` has succeeded.
+    pub(super) fn note_success(&self, row: &Row) {
+        lock(&self.known).failure.take_if(|failure| failure.object == row.name.random);
+    }
+
+    /// Called when a download from the object in `row` has failed. Does nothing unless this replica leads.
+    pub(super) fn note_failure(
+        &self,
+        partition: &Arc<Partition>,
+        archive: &Archive,
+        row: &Row,
+        error: ReplicationError,
+    ) {
+        let Ok(offsets) = partition.offsets() else { return };
+        let mut known = lock(&self.known);
+        if known.failure.is_none() {
+            tracing::warn!(?partition, %error, "released records cannot be read; will retry");
+        }
+        let now = Instant::now();
+        let first = known.failure.as_ref().map_or(now, |failure| failure.first);
+        known.failure = Some(Failure { object: row.name.random, error, first, last: now });
+
+        // Another writer may have replaced the object: a deposed leader, or the owner of a clone's archive.
+        if !known.is_loading {
+            known.is_loading = true;
+            tasks::spawn(Self::load_manifest(Arc::clone(partition), archive.clone(), offsets.epoch));
+        }
+    }
+
+    /// Waits until no compaction or upload is running, and keeps others from starting.
+    pub(crate) async fn lock_cleaning(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.cleaning.lock().await
+    }
+
+    /// Like [`Remote::lock_cleaning`], but fails instead of waiting.
+    pub(crate) fn try_lock_cleaning(
+        &self,
+    ) -> Result<tokio::sync::MutexGuard<'_, ()>, tokio::sync::TryLockError> {
+        self.cleaning.try_lock()
+    }
+}
+
+/// A partition's objects, as a reader sees them through the node's caches.
+pub(super) struct Objects<'a> {
+    partition: &'a Arc<Partition>,
+    archive: Archive,
+}
+
+impl<'a> Objects<'a> {
+    pub(super) fn of(partition: &'a Arc<Partition>) -> Result<Self, ReplicationError> {
+        Ok(Self { partition, archive: partition.archive()? })
     }
 
     /// The index of an object. Starts its download if it is not cached.
-    pub(super) fn object_index(
-        self: &Arc<Self>,
-        archive: &Archive,
-        row: &Row,
-    ) -> Result<Readiness<Index>, ReplicationError> {
-        match archive.store.indexes.get(row.index_key()) {
+    pub(super) fn index(&self, row: &Row) -> Result<Readiness<Index>, ReplicationError> {
+        match self.archive.store.indexes.get(row.index_key()) {
             Lookup::Ready(bytes) => {
-                let index =
-                    Index::decode(bytes).map_err(|corrupt| corrupt.of(&self.prefix().object(row.name)))?;
+                let index = Index::decode(bytes)
+                    .map_err(|corrupt| corrupt.of(&self.partition.prefix().object(row.name)))?;
                 Ok(Ready(index))
             }
             Lookup::Pending => Ok(Pending),
             Lookup::Failed(error) => Err(error),
             Lookup::MustDownload => {
-                Download::new(self, archive, row).spawn_index(None);
+                self.download(row).spawn_index(None);
                 Ok(Pending)
             }
         }
     }
 
     /// The first of `blocks`. If it must be downloaded, some of the others are too.
-    pub(super) fn block(
-        self: &Arc<Self>,
-        archive: &Archive,
-        row: &Row,
-        blocks: &[Block],
-    ) -> Result<Readiness<Bytes>, ReplicationError> {
-        match archive.store.blocks.get(block_key(row, &blocks[0])) {
+    pub(super) fn block(&self, row: &Row, blocks: &[Block]) -> Result<Readiness<Bytes>, ReplicationError> {
+        match self.archive.store.blocks.get(block_key(row, &blocks[0])) {
             Lookup::Ready(bytes) => Ok(Ready(bytes)),
             Lookup::Pending => Ok(Pending),
             Lookup::Failed(error) => Err(error),
             Lookup::MustDownload => {
-                Download::new(self, archive, row).spawn_for_reader(blocks);
+                self.download(row).spawn_for_reader(blocks);
                 Ok(Pending)
             }
         }
     }
 
+    /// A block, if it is cached. Starts no download.
+    pub(super) fn cached_block(&self, row: &Row, block: &Block) -> Option<Bytes> {
+        self.archive.store.blocks.peek(block_key(row, block))
+    }
+
+    /// Notes that a reader has reached the end of a block, so that it is among the first to be evicted.
+    pub(super) fn finish_block(&self, row: &Row, block: &Block) {
+        self.archive.store.blocks.finish(block_key(row, block));
+    }
+
+    /// Like `finish_block`, for the index of an object.
+    pub(super) fn finish_object(&self, row: &Row) {
+        self.archive.store.indexes.finish(row.index_key());
+    }
+
     /// Starts the downloads that a reader at the start of `range` needs next, as far as the cache has room.
-    pub(super) fn read_ahead(self: &Arc<Self>, archive: &Archive, manifest: &Manifest, range: Range<i64>) {
-        let indexes = &archive.store.indexes;
+    pub(super) fn read_ahead(&self, manifest: &Manifest, range: Range<i64>) {
+        let indexes = &self.archive.store.indexes;
         let mut bytes_left = REQUESTS_AHEAD * DOWNLOAD_BYTES.get();
         for row in manifest.rows_in(range.clone()).iter().take(OBJECTS_AHEAD) {
             if bytes_left == 0 {
@@ -219,7 +277,7 @@ impl Partition {
                 if let Some(mut charges) =
                     indexes.reserve_ahead(&[(row.index_key(), row.index_bytes as usize)])
                 {
-                    Download::new(self, archive, row).spawn_index(charges.pop());
+                    self.download(row).spawn_index(charges.pop());
                 }
                 bytes_left = bytes_left.saturating_sub(row.bytes as usize);
                 continue;
@@ -230,8 +288,8 @@ impl Partition {
                 if bytes_left == 0 {
                     return;
                 }
-                if !archive.store.blocks.contains(block_key(row, block)) {
-                    let has_started = Download::new(self, archive, row).spawn_ahead(&blocks[number..]);
+                if !self.archive.store.blocks.contains(block_key(row, block)) {
+                    let has_started = self.download(row).spawn_ahead(&blocks[number..]);
                     if !has_started {
                         return;
                     }
@@ -240,9 +298,13 @@ impl Partition {
             }
         }
     }
+
+    fn download(&self, row: &Row) -> Download {
+        Download { partition: Arc::clone(self.partition), archive: self.archive.clone(), row: *row }
+    }
 }
 
-pub(super) fn block_key(row: &Row, block: &Block) -> Key {
+fn block_key(row: &Row, block: &Block) -> Key {
     (row.name.random, block.position)
 }
 
@@ -260,10 +322,6 @@ struct Downloaded {
 }
 
 impl Download {
-    fn new(partition: &Arc<Partition>, archive: &Archive, row: &Row) -> Self {
-        Self { partition: Arc::clone(partition), archive: archive.clone(), row: *row }
-    }
-
     /// Downloads the object's index. Without a `charge`, waits for memory first.
     fn spawn_index(self, charge: Option<Charge>) {
         let partition = Arc::clone(&self.partition);
@@ -358,36 +416,14 @@ impl Download {
         }
         self.partition.readers.wake();
 
-        let Some(error) = first_error else { return self.note_success() };
+        let remote = &self.partition.remote;
+        let Some(error) = first_error else { return remote.note_success(&self.row) };
         coverage::mark("a download fails");
-        self.note_failure(error);
+        remote.note_failure(&self.partition, &self.archive, &self.row, error);
 
         sleep(RETRY_DELAY).await;
         for key in failed_keys {
             cache.forget_failure(key);
-        }
-    }
-
-    fn note_success(&self) {
-        lock(&self.partition.remote.known).failure.take_if(|failure| failure.object == self.row.name.random);
-    }
-
-    fn note_failure(&self, error: ReplicationError) {
-        let Ok(offsets) = self.partition.offsets() else { return };
-        let mut known = lock(&self.partition.remote.known);
-        if known.failure.is_none() {
-            tracing::warn!(partition = ?self.partition, %error, "released records cannot be read; will retry");
-        }
-        let now = Instant::now();
-        let first = known.failure.as_ref().map_or(now, |failure| failure.first);
-        known.failure = Some(Failure { object: self.row.name.random, error, first, last: now });
-
-        // Another writer may have replaced the object: a deposed leader, or the owner of a clone's archive.
-        if !known.is_loading {
-            known.is_loading = true;
-            let partition = Arc::clone(&self.partition);
-            let archive = self.archive.clone();
-            tasks::spawn(async move { partition.load_manifest(&archive, offsets.epoch).await });
         }
     }
 }

@@ -8,6 +8,7 @@ use log_store::{
     leader_epochs::{self, end_offset_for},
 };
 
+use super::downloads::Objects;
 use crate::{
     Isolation, Offsets, Partition,
     Readiness::{self, Pending, Ready},
@@ -54,13 +55,13 @@ impl Partition {
         isolation: Isolation,
     ) -> Result<Readiness<Option<Found>>, ReplicationError> {
         let offsets = self.offsets()?;
-        let Ready(rows) = self.released_rows(offsets)? else { return Ok(Pending) };
+        let Ready(rows) = released_rows(self, offsets)? else { return Ok(Pending) };
         for row in rows.iter().filter(|row| row.largest_timestamp >= timestamp) {
-            let Ready(blocks) = self.blocks_of(row)? else { return Ok(Pending) };
+            let Ready(blocks) = blocks_of(self, row)? else { return Ok(Pending) };
             for block in blocks.iter().filter(|block| block.largest_timestamp >= timestamp) {
-                let Ready(bytes) = self.bytes_of(row, block)? else { return Ok(Pending) };
+                let Ready(bytes) = Objects::of(self)?.block(row, &[*block])? else { return Ok(Pending) };
                 let mut first = None;
-                self.visit_times(row, bytes, timestamp, &mut |record| {
+                visit_times(self, row, bytes, timestamp, &mut |record| {
                     first.get_or_insert(record);
                 })?;
                 if let Some(record) = first {
@@ -91,17 +92,17 @@ impl Partition {
 
         // The largest timestamp of an object or a block is only a bound, because its record may have been deleted. So
         // search them in the order of their bounds, for as long as one can still have a better record.
-        let Ready(mut rows) = self.released_rows(offsets)? else { return Ok(Pending) };
+        let Ready(mut rows) = released_rows(self, offsets)? else { return Ok(Pending) };
         while let Some(row) = take_largest(&mut rows, |row| row.largest_timestamp)
             && beats(best, row.largest_timestamp, row.base)
         {
-            let Ready(mut blocks) = self.blocks_of(&row)? else { return Ok(Pending) };
+            let Ready(mut blocks) = blocks_of(self, &row)? else { return Ok(Pending) };
             while let Some(block) = take_largest(&mut blocks, |block| block.largest_timestamp)
                 && beats(best, block.largest_timestamp, block.end.min(row.end) - 1)
             {
-                let Ready(bytes) = self.bytes_of(&row, &block)? else { return Ok(Pending) };
+                let Ready(bytes) = Objects::of(self)?.block(&row, &[block])? else { return Ok(Pending) };
                 let min_timestamp = best.map_or(0, |best| best.timestamp);
-                self.visit_times(&row, bytes, min_timestamp, &mut |record| {
+                visit_times(self, &row, bytes, min_timestamp, &mut |record| {
                     if beats(best, record.timestamp, record.offset) {
                         best = Some(record);
                     }
@@ -144,55 +145,56 @@ impl Partition {
         let marks = lock(&self.marks);
         marks.has_released() && marks.local_start > before.local_start
     }
+}
 
-    /// The objects with released records, cut to those.
-    fn released_rows(self: &Arc<Self>, offsets: Offsets) -> Result<Readiness<Vec<Row>>, ReplicationError> {
-        let range = offsets.log_start..offsets.local_start;
-        if range.is_empty() {
-            return Ok(Ready(Vec::new()));
+/// The objects with released records, cut to those.
+fn released_rows(
+    partition: &Arc<Partition>,
+    offsets: Offsets,
+) -> Result<Readiness<Vec<Row>>, ReplicationError> {
+    let range = offsets.log_start..offsets.local_start;
+    if range.is_empty() {
+        return Ok(Ready(Vec::new()));
+    }
+
+    let Ready(manifest) = partition.remote.manifest_covering(partition, offsets.epoch, range.clone())? else {
+        return Ok(Pending);
+    };
+    let mut rows = manifest.rows_in(range.clone()).to_vec();
+    for row in &mut rows {
+        row.base = row.base.max(range.start);
+        row.end = row.end.min(range.end);
+    }
+    Ok(Ready(rows))
+}
+
+fn blocks_of(partition: &Arc<Partition>, row: &Row) -> Result<Readiness<Vec<Block>>, ReplicationError> {
+    let Ready(index) = Objects::of(partition)?.index(row)? else { return Ok(Pending) };
+    Ok(Ready(index.blocks_in(&(row.base..row.end)).to_vec()))
+}
+
+/// Visits the records of a block that have at least this timestamp.
+fn visit_times(
+    partition: &Partition,
+    row: &Row,
+    mut bytes: Bytes,
+    timestamp: i64,
+    visit: &mut dyn FnMut(TimedRecord),
+) -> Result<(), ReplicationError> {
+    let corrupt = || Corrupt("a batch cannot be decoded").of(&partition.prefix().object(row.name));
+    while let Some(batch) = RecordBatch::take_first(&mut bytes).map_err(|_| corrupt())? {
+        if batch.max_timestamp() < timestamp {
+            continue;
         }
-
-        let Ready(manifest) = self.manifest(offsets.epoch, range.clone())? else { return Ok(Pending) };
-        let mut rows = manifest.rows_in(range.clone()).to_vec();
-        for row in &mut rows {
-            row.base = row.base.max(range.start);
-            row.end = row.end.min(range.end);
-        }
-        Ok(Ready(rows))
-    }
-
-    fn blocks_of(self: &Arc<Self>, row: &Row) -> Result<Readiness<Vec<Block>>, ReplicationError> {
-        let Ready(index) = self.object_index(&self.archive()?, row)? else { return Ok(Pending) };
-        Ok(Ready(index.blocks_in(&(row.base..row.end)).to_vec()))
-    }
-
-    fn bytes_of(self: &Arc<Self>, row: &Row, block: &Block) -> Result<Readiness<Bytes>, ReplicationError> {
-        self.block(&self.archive()?, row, &[*block])
-    }
-
-    /// Visits the records of a block that have at least this timestamp.
-    fn visit_times(
-        &self,
-        row: &Row,
-        mut bytes: Bytes,
-        timestamp: i64,
-        visit: &mut dyn FnMut(TimedRecord),
-    ) -> Result<(), ReplicationError> {
-        let corrupt = || Corrupt("a batch cannot be decoded").of(&self.prefix().object(row.name));
-        while let Some(batch) = RecordBatch::take_first(&mut bytes).map_err(|_| corrupt())? {
-            if batch.max_timestamp() < timestamp {
-                continue;
+        let mut records = batch.stream().map_err(|_| corrupt())?;
+        while let Some(record) = records.next_offset_and_timestamp().transpose().map_err(|_| corrupt())? {
+            if record.timestamp >= timestamp && (row.base..row.end).contains(&record.offset) {
+                let leader_epoch = batch.leader_epoch();
+                visit(TimedRecord { offset: record.offset, timestamp: record.timestamp, leader_epoch });
             }
-            let mut records = batch.stream().map_err(|_| corrupt())?;
-            while let Some(record) = records.next_offset_and_timestamp().transpose().map_err(|_| corrupt())? {
-                if record.timestamp >= timestamp && (row.base..row.end).contains(&record.offset) {
-                    let leader_epoch = batch.leader_epoch();
-                    visit(TimedRecord { offset: record.offset, timestamp: record.timestamp, leader_epoch });
-                }
-            }
         }
-        Ok(())
     }
+    Ok(())
 }
 
 /// Whether a record has a larger timestamp than `best`, or the same one at a lower offset. A negative timestamp means

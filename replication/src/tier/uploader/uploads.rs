@@ -59,7 +59,7 @@ impl Handle {
         mut upload: Upload,
         is_awaited: bool,
     ) -> Result<(), ReplicationError> {
-        let _no_compaction = self.partition.remote.cleaning.lock().await;
+        let _no_compaction = self.partition.remote.lock_cleaning().await;
         let begun = Instant::now();
         let log = self.partition.log();
         if log.cleaned_upto() > upload.stable {
@@ -164,7 +164,7 @@ impl Handle {
         tracing::warn!(partition = ?self.partition, object = %row.name, "an object is missing or corrupt, and is uploaded again if the log has its records");
 
         // A compacted log can only replace all its objects.
-        let no_compaction = self.partition.remote.cleaning.lock().await;
+        let no_compaction = self.partition.remote.lock_cleaning().await;
         if self.may_be_compacted(from) && !self.partition.is_internal() {
             drop(no_compaction);
             let stable = offsets.last_stable;
