@@ -207,7 +207,7 @@ pub struct Partition {
     leader_status: LeaderStatus,
     election: Election,
     readers: Readers,
-    hibernation: Hibernation,
+    pub(crate) hibernation: Hibernation,
     damage: Damage,
     restart: Restart,
     mirroring: Mirroring,

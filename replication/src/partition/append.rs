@@ -306,7 +306,7 @@ impl Partition {
                 waiting.push(WaitingWrite { write, ticket });
                 if waiting.len() == 1 {
                     coverage::mark("an append wakes a hibernating leader");
-                    self.start_waking();
+                    self.hibernation.start_waking(self);
                 }
             }
         }

@@ -42,7 +42,7 @@ impl Partition {
         self.wait_until_idle(&request).await;
 
         // Stop the Raft task, unless it is stopped already. `next_task` is set for as long as it is stopped.
-        let mut next_task = self.hibernation.next.lock().await;
+        let mut next_task = self.hibernation.lock_next_task().await;
         let is_ready = || self.is_continued_by(&request) && self.is_settled();
         if next_task.is_none() && is_ready() {
             let detached = self.detach_if(|| self.hibernation.is_unused());

@@ -33,7 +33,7 @@ impl Partition {
 
         // Take the Raft task once no request uses it. The lock is held to the end, so that nothing else starts a task.
         let (_next_task, raft_handle) = loop {
-            let next_task = self.hibernation.next.lock().await;
+            let next_task = self.hibernation.lock_next_task().await;
             if !is_needed() {
                 return Ok(());
             }

@@ -559,13 +559,16 @@ impl Replicas {
         let mut idle = awake;
         // A group that relies on openraft's timers must keep running.
         idle.retain(|partition| {
-            partition.was_idle() && (self.is_watched(partition.replica()) || partition.is_alone())
+            partition.hibernation.was_idle(partition)
+                && (self.is_watched(partition.replica()) || partition.is_alone())
         });
 
         let mut count = 0;
         for turn in idle.chunks(HIBERNATIONS_PER_TURN) {
             let hibernating = turn.iter().map(|partition| {
-                let hibernate = Arc::clone(partition).hibernate(self.raft_setup(partition));
+                let setup = self.raft_setup(partition);
+                let idle = Arc::clone(partition);
+                let hibernate = async move { idle.hibernation.hibernate(&idle, setup).await };
                 partition.lane().runtime().spawn(tasks::boxed(hibernate))
             });
             let results = join_all(hibernating).await;

@@ -302,7 +302,7 @@ impl<'a, S: Stream<Item = Request> + Unpin> Pipeline<'a, S> {
             if pipelined.is_some() {
                 return None;
             }
-            own.forget_followers();
+            own.hibernation.forget_followers();
         }
 
         Some(match response {
