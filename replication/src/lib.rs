@@ -108,7 +108,7 @@ pub use partition::key_files::SealedSegment;
 pub use partition::readers::FetchWaiter;
 pub use partition::storage::flusher::FlusherStats;
 pub use partition::storage::space::{DiskExcess, DiskSpace};
-pub use partition::{Isolation, Offsets, Partition, ReadOutcome, Readiness};
+pub use partition::{Isolation, MirrorWriter, Mirroring, Offsets, Partition, ReadOutcome, Readiness};
 pub use peers::cancellation::Cancellation;
 pub use supervisor::supervise;
 pub use workers::Worker;

@@ -74,7 +74,6 @@ use openraft::{Raft, async_runtime::WatchReceiver};
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
-pub use self::read::{ReadOutcome, Readiness};
 use self::{
     aborted::SegmentEnds,
     adapters::state_machine::StateMachine,
@@ -89,12 +88,15 @@ use self::{
     local_acks::LocalAcks,
     lost_tail::LostTail,
     marks::{Marks, Role},
-    mirroring::Mirroring,
     readers::{FetchWaiter, Readers},
     released::Remote,
     restart::Restart,
     storage::{background::Files, lane::Lane, space::Space, write_behind::Backlog},
     unsent::Unsent,
+};
+pub use self::{
+    mirroring::{MirrorWriter, Mirroring},
+    read::{ReadOutcome, Readiness},
 };
 use crate::{
     ReplicationError,
@@ -384,7 +386,7 @@ impl Partition {
 
     /// Replaces the log's settings.
     pub(crate) fn configure(self: &Arc<Self>, config: LogConfig) {
-        self.set_mirror_state(config.mirror);
+        self.mirroring.set_state(&self.submit, config.mirror);
         self.configure_caching(&config);
         if let Some(log) = &*self.log.load() {
             log.set_config(config);

@@ -194,7 +194,7 @@ impl Partition {
             self.note_rejection(&header);
             return ticket.fail(&self.reject());
         };
-        if let Err(error) = self.require_unmirrored() {
+        if let Err(error) = self.mirroring.require_unmirrored() {
             self.note_rejection(&header);
             return ticket.fail(&error);
         }
@@ -252,7 +252,7 @@ impl Partition {
         completion: Completion,
     ) -> Result<(), ReplicationError> {
         let mut submit = self.lock_submit(leader_epoch).ok_or_else(|| self.reject())?;
-        if let Some(state) = self.mirror_state() {
+        if let Some(state) = self.mirroring.state() {
             // Only an operator's request names a position.
             if position.is_some() {
                 return Err(ReplicationError::Mirrored(state));

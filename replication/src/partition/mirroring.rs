@@ -13,7 +13,10 @@ use futures_util::future::BoxFuture;
 use log_store::{Marker, RecordBatch, config::MirrorState, coverage, mirror::Continuation};
 use tokio::sync::oneshot;
 
-use super::{Offsets, Partition, append::Write};
+use super::{
+    Offsets, Partition,
+    append::{Submit, Write},
+};
 use crate::{
     ReplicationError,
     appends::completion::{Acks, Completion, Ticket},
@@ -21,8 +24,9 @@ use crate::{
     raft::entry::Mirrored,
 };
 
+/// Whether a partition is a copy, and what it knows of its source.
 #[derive(Default)]
-pub(super) struct Mirroring {
+pub struct Mirroring {
     /// Whether `state` is set. It keeps the lock off the append path of other topics.
     is_mirrored: AtomicBool,
     state: Mutex<Option<MirrorState>>,
@@ -33,6 +37,41 @@ pub(super) struct Mirroring {
 impl Mirroring {
     pub(super) fn new(state: Option<MirrorState>) -> Self {
         Self { is_mirrored: AtomicBool::new(state.is_some()), state: Mutex::new(state), ..Self::default() }
+    }
+
+    /// `None` for an ordinary topic.
+    pub fn state(&self) -> Option<MirrorState> {
+        if !self.is_mirrored.load(Ordering::Acquire) {
+            return None;
+        }
+        *lock(&self.state)
+    }
+
+    /// Changes the state under the partition's `submit` lock.
+    pub(super) fn set_state(&self, submit: &Mutex<Submit>, state: Option<MirrorState>) {
+        if self.state() != state {
+            let _submit = lock(submit);
+            *lock(&self.state) = state;
+            self.is_mirrored.store(state.is_some(), Ordering::Release);
+        }
+    }
+
+    /// Fails on a mirrored topic.
+    pub fn require_unmirrored(&self) -> Result<(), ReplicationError> {
+        match self.state() {
+            Some(state) => Err(ReplicationError::Mirrored(state)),
+            None => Ok(()),
+        }
+    }
+
+    /// Lets the next retention check delete the records below the source's log start offset.
+    pub fn note_source_start(&self, offset: i64) {
+        self.source_start.fetch_max(offset, Ordering::Relaxed);
+    }
+
+    /// The highest offset that [`Mirroring::note_source_start`] got.
+    pub fn source_start(&self) -> i64 {
+        self.source_start.load(Ordering::Relaxed)
     }
 }
 
@@ -51,28 +90,12 @@ impl Phase {
 }
 
 impl Partition {
-    /// `None` for an ordinary topic.
-    pub fn mirror_state(&self) -> Option<MirrorState> {
-        if !self.mirroring.is_mirrored.load(Ordering::Acquire) {
-            return None;
-        }
-        *lock(&self.mirroring.state)
+    pub fn mirroring(&self) -> &Mirroring {
+        &self.mirroring
     }
 
-    pub(super) fn set_mirror_state(&self, state: Option<MirrorState>) {
-        if self.mirror_state() != state {
-            let _submit = lock(&self.submit);
-            *lock(&self.mirroring.state) = state;
-            self.mirroring.is_mirrored.store(state.is_some(), Ordering::Release);
-        }
-    }
-
-    /// Fails on a mirrored topic.
-    pub fn require_unmirrored(&self) -> Result<(), ReplicationError> {
-        match self.mirror_state() {
-            Some(state) => Err(ReplicationError::Mirrored(state)),
-            None => Ok(()),
-        }
+    pub fn mirror_writer(self: &Arc<Self>, leader_epoch: i32) -> MirrorWriter<'_> {
+        MirrorWriter { partition: self, leader_epoch }
     }
 
     /// The largest batch that fits into the write-ahead log.
@@ -83,116 +106,6 @@ impl Partition {
     /// Whether this node has no room for a mirror's batches.
     pub fn is_disk_full(&self) -> bool {
         self.host.space.admit().is_err()
-    }
-
-    /// Lets the next retention check delete the records below the source's log start offset.
-    pub fn note_source_start(&self, offset: i64) {
-        self.mirroring.source_start.fetch_max(offset, Ordering::Relaxed);
-    }
-
-    /// The highest offset that [`Partition::note_source_start`] got.
-    pub fn source_start(&self) -> i64 {
-        self.mirroring.source_start.load(Ordering::Relaxed)
-    }
-
-    /// Appends the batches of a [`Continuation`] at their own offsets, without checking sequences. `completion` gets
-    /// the result of the last one, which succeeds only if all are committed.
-    ///
-    /// The caller must have confirmed the metadata since `leader_epoch` began. A leader that missed the end of the
-    /// mirroring could otherwise append after a client.
-    pub fn append_mirrored(
-        self: &Arc<Self>,
-        leader_epoch: i32,
-        batches: Vec<RecordBatch>,
-        completion: Completion,
-    ) {
-        let writes = batches.into_iter().map(Mirrored::Batch).collect();
-        self.submit_mirrored(leader_epoch, Phase::Copying, writes, completion);
-    }
-
-    /// Moves the log end to `target`, the source's log start offset. The markers of open transactions may have been
-    /// among the missed offsets, so their records are deleted with all before them, unless the topic is protected.
-    ///
-    /// # Errors
-    /// As [`Partition::append_mirrored`]. A repeated call continues the work.
-    pub fn skip_mirrored(
-        self: &Arc<Self>,
-        leader_epoch: i32,
-        target: i64,
-    ) -> BoxFuture<'_, Result<(), ReplicationError>> {
-        Box::pin(async move {
-            let mut offsets = self.settled_offsets(leader_epoch)?;
-            if offsets.log_end < target && !self.open_transactions().is_empty() {
-                coverage::mark("a mirror misses the end of a transaction");
-                if self.log().config().is_protected {
-                    let reason = "the source has deleted the end of an open transaction, and the topic is protected here";
-                    return Err(ReplicationError::Storage(reason.to_owned()));
-                }
-
-                self.trim_unguarded(offsets.log_end).await?;
-                let reset = vec![Mirrored::ResetProducers { next_offset: offsets.log_end }];
-                self.commit_mirrored(leader_epoch, Phase::Copying, reset).await?;
-                offsets = self.settled_offsets(leader_epoch)?;
-            }
-
-            // Empty batches fill the gap. An empty log stays empty, so its start follows.
-            let is_empty = offsets.log_start == offsets.log_end;
-            let mut end = offsets.log_end;
-            while end < target {
-                let gaps = Continuation::toward(end, target);
-                if let Some(error) = gaps.error {
-                    return Err(ReplicationError::Storage(error.to_string()));
-                }
-                let writes = gaps.batches.into_iter().map(Mirrored::Batch).collect();
-                self.commit_mirrored(leader_epoch, Phase::Copying, writes).await?;
-                end = gaps.next_offset;
-                if is_empty {
-                    self.trim_unguarded(end).await?;
-                }
-            }
-            Ok(())
-        })
-    }
-
-    /// Prepares a partition in [`MirrorState::Stopping`] for clients: aborts the open transactions, and forgets the copied
-    /// producers, whose IDs a client may have too. Returns where the copy ends.
-    ///
-    /// # Errors
-    /// As [`Partition::append_mirrored`]. A repeated call continues the work.
-    pub fn stop_mirroring(
-        self: &Arc<Self>,
-        leader_epoch: i32,
-    ) -> BoxFuture<'_, Result<i64, ReplicationError>> {
-        Box::pin(async move {
-            let end = self.settled_offsets(leader_epoch)?.log_end;
-            let mut next_offset = end;
-
-            let open = self.open_transactions();
-            if !open.is_empty() {
-                coverage::mark("a failover aborts a transaction");
-                let markers = (end..).zip(open).map(|(offset, (id, producer))| {
-                    let marker =
-                        Marker { commits: false, coordinator_epoch: producer.coordinator_epoch.max(0) };
-                    let mut batch = marker.into_batch(id, producer.epoch, self.now_ms());
-                    batch.set_base_offset(offset);
-                    Mirrored::Batch(batch)
-                });
-                self.commit_mirrored(leader_epoch, Phase::Stopping, markers.collect()).await?;
-
-                next_offset = self.settled_offsets(leader_epoch)?.log_end;
-                // A batch that was still queued may have taken the offset of a marker.
-                if !self.open_transactions().is_empty() {
-                    return Err(ReplicationError::NotLeader);
-                }
-            }
-
-            let reset = vec![Mirrored::ResetProducers { next_offset }];
-            self.commit_mirrored(leader_epoch, Phase::Stopping, reset).await?;
-            if self.log().config().follows_source_start() {
-                self.trim_unguarded(self.source_start().min(end)).await?;
-            }
-            Ok(end)
-        })
     }
 
     /// The offsets, if this replica leads in `leader_epoch` and has committed all its batches.
@@ -215,45 +128,138 @@ impl Partition {
         producers.retain(|(_, producer)| producer.transaction_start.is_some());
         producers
     }
+}
 
-    async fn commit_mirrored(
-        self: &Arc<Self>,
-        leader_epoch: i32,
-        phase: Phase,
-        writes: Vec<Mirrored>,
-    ) -> Result<(), ReplicationError> {
+/// The mirror's writes to a partition. They fail unless this replica leads in the writer's leader epoch.
+#[derive(Clone, Copy)]
+pub struct MirrorWriter<'a> {
+    partition: &'a Arc<Partition>,
+    leader_epoch: i32,
+}
+
+impl<'a> MirrorWriter<'a> {
+    /// Appends the batches of a [`Continuation`] at their own offsets, without checking sequences. `completion` gets
+    /// the result of the last one, which succeeds only if all are committed.
+    ///
+    /// The caller must have confirmed the metadata since `leader_epoch` began. A leader that missed the end of the
+    /// mirroring could otherwise append after a client.
+    pub fn append(self, batches: Vec<RecordBatch>, completion: Completion) {
+        let writes = batches.into_iter().map(Mirrored::Batch).collect();
+        self.submit(Phase::Copying, writes, completion);
+    }
+
+    /// Moves the log end to `target`, the source's log start offset. The markers of open transactions may have been
+    /// among the missed offsets, so their records are deleted with all before them, unless the topic is protected.
+    ///
+    /// # Errors
+    /// As [`MirrorWriter::append`]. A repeated call continues the work.
+    pub fn skip_to(self, target: i64) -> BoxFuture<'a, Result<(), ReplicationError>> {
+        let partition = self.partition;
+        Box::pin(async move {
+            let mut offsets = partition.settled_offsets(self.leader_epoch)?;
+            if offsets.log_end < target && !partition.open_transactions().is_empty() {
+                coverage::mark("a mirror misses the end of a transaction");
+                if partition.log().config().is_protected {
+                    let reason = "the source has deleted the end of an open transaction, and the topic is protected here";
+                    return Err(ReplicationError::Storage(reason.to_owned()));
+                }
+
+                partition.trim_unguarded(offsets.log_end).await?;
+                let reset = vec![Mirrored::ResetProducers { next_offset: offsets.log_end }];
+                self.commit(Phase::Copying, reset).await?;
+                offsets = partition.settled_offsets(self.leader_epoch)?;
+            }
+
+            // Empty batches fill the gap. An empty log stays empty, so its start follows.
+            let is_empty = offsets.log_start == offsets.log_end;
+            let mut end = offsets.log_end;
+            while end < target {
+                let gaps = Continuation::toward(end, target);
+                if let Some(error) = gaps.error {
+                    return Err(ReplicationError::Storage(error.to_string()));
+                }
+                let writes = gaps.batches.into_iter().map(Mirrored::Batch).collect();
+                self.commit(Phase::Copying, writes).await?;
+                end = gaps.next_offset;
+                if is_empty {
+                    partition.trim_unguarded(end).await?;
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Prepares a partition in [`MirrorState::Stopping`] for clients: aborts the open transactions, and forgets the copied
+    /// producers, whose IDs a client may have too. Returns where the copy ends.
+    ///
+    /// # Errors
+    /// As [`MirrorWriter::append`]. A repeated call continues the work.
+    pub fn stop(self) -> BoxFuture<'a, Result<i64, ReplicationError>> {
+        let partition = self.partition;
+        Box::pin(async move {
+            let end = partition.settled_offsets(self.leader_epoch)?.log_end;
+            let mut next_offset = end;
+
+            let open = partition.open_transactions();
+            if !open.is_empty() {
+                coverage::mark("a failover aborts a transaction");
+                let markers = (end..).zip(open).map(|(offset, (id, producer))| {
+                    let marker =
+                        Marker { commits: false, coordinator_epoch: producer.coordinator_epoch.max(0) };
+                    let mut batch = marker.into_batch(id, producer.epoch, partition.now_ms());
+                    batch.set_base_offset(offset);
+                    Mirrored::Batch(batch)
+                });
+                self.commit(Phase::Stopping, markers.collect()).await?;
+
+                next_offset = partition.settled_offsets(self.leader_epoch)?.log_end;
+                // A batch that was still queued may have taken the offset of a marker.
+                if !partition.open_transactions().is_empty() {
+                    return Err(ReplicationError::NotLeader);
+                }
+            }
+
+            let reset = vec![Mirrored::ResetProducers { next_offset }];
+            self.commit(Phase::Stopping, reset).await?;
+            if partition.log().config().follows_source_start() {
+                partition.trim_unguarded(partition.mirroring.source_start().min(end)).await?;
+            }
+            Ok(end)
+        })
+    }
+
+    async fn commit(self, phase: Phase, writes: Vec<Mirrored>) -> Result<(), ReplicationError> {
         let (sender, committed) = oneshot::channel();
-        self.submit_mirrored(leader_epoch, phase, writes, Completion::Once(sender));
+        self.submit(phase, writes, Completion::Once(sender));
         committed.await.unwrap_or(Err(ReplicationError::Stopping)).map(drop)
     }
 
-    fn submit_mirrored(
-        self: &Arc<Self>,
-        leader_epoch: i32,
-        phase: Phase,
-        mut writes: Vec<Mirrored>,
-        completion: Completion,
-    ) {
+    fn submit(self, phase: Phase, mut writes: Vec<Mirrored>, completion: Completion) {
+        let partition = self.partition;
         let ticket = Ticket::new(completion, Acks::All);
         // A failover must work on a full disk, so its markers may use the reserved space.
         if phase == Phase::Copying
-            && let Err(error) = self.host.space.admit()
+            && let Err(error) = partition.host.space.admit()
         {
             return ticket.fail(&error);
         }
 
-        let submit = self.lock_submit(Some(leader_epoch));
+        let submit = partition.lock_submit(Some(self.leader_epoch));
         let (Some(mut submit), Some(last)) = (submit, writes.pop()) else {
-            return ticket.fail(&self.reject());
+            return ticket.fail(&partition.reject());
         };
-        if self.mirror_state().map(Phase::of) != Some(phase) {
+        if partition.mirroring.state().map(Phase::of) != Some(phase) {
             return ticket.fail(&ReplicationError::NotLeader);
         }
 
         // The last write succeeds only if all before it did, so only its result is reported.
         for write in writes {
-            self.submit(&mut submit, Write::Mirrored(write), Ticket::new(Completion::Discard, Acks::All));
+            partition.submit(
+                &mut submit,
+                Write::Mirrored(write),
+                Ticket::new(Completion::Discard, Acks::All),
+            );
         }
-        self.submit(&mut submit, Write::Mirrored(last), ticket);
+        partition.submit(&mut submit, Write::Mirrored(last), ticket);
     }
 }

@@ -46,7 +46,7 @@ impl Partition {
     ///
     /// Source: KIP-107 (DeleteRecords).
     pub fn trim(self: &Arc<Self>, offset: i64) -> BoxFuture<'_, Result<i64, ReplicationError>> {
-        match self.offsets().and_then(|_| self.require_unmirrored()) {
+        match self.offsets().and_then(|_| self.mirroring.require_unmirrored()) {
             Ok(()) => self.trim_unguarded(offset),
             Err(error) => Box::pin(std::future::ready(Err(error))),
         }
@@ -210,7 +210,7 @@ impl Partition {
     /// The log start offset after deleting whole segments and objects.
     fn start_by_segments(&self, config: &LogConfig, scope: &RetentionScope) -> Option<i64> {
         if config.follows_source_start() {
-            return Some(self.source_start().min(scope.end));
+            return Some(self.mirroring.source_start().min(scope.end));
         }
         retention_start(&scope.segments, config, scope.end, scope.now_ms)
     }

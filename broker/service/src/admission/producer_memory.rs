@@ -64,7 +64,7 @@ fn pools(broker: &Broker) -> Vec<Pool> {
     let (limit, nodes) =
         (broker.state::<ProducerMemory>().0.limit() / ENTRY_BYTES, broker.node.metadata().brokers.len());
     let mut partitions = broker.node.partitions();
-    partitions.retain(|(.., it)| it.producer_count() > 0 && it.mirror_state().is_none());
+    partitions.retain(|(.., it)| it.producer_count() > 0 && it.mirroring().state().is_none());
     let mut placed: BTreeMap<(i32, i32), Vec<Arc<Partition>>> = BTreeMap::new();
     if nodes > 1 {
         for (topic, index, partition) in &partitions {
@@ -160,7 +160,7 @@ fn expire_marker_only(broker: &Broker) {
 
 /// A mirror copies producers without admission, and only their open transactions matter here.
 async fn expire_mirrored(broker: &Broker) {
-    let is_copying = |it: &Partition| it.mirror_state().is_some_and(MirrorState::is_copying);
+    let is_copying = |it: &Partition| it.mirroring().state().is_some_and(MirrorState::is_copying);
     let mut replicas = broker.node.partitions();
     replicas.retain(|(.., it)| is_copying(it) && it.producer_count() + it.marker_only_producers() > 0);
     // A follower with stale metadata may already have the batches of clients. It had none before a confirmed image in which

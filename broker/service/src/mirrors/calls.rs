@@ -93,7 +93,7 @@ impl Call for PullProgress {
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
         for ((topic, index), start) in self.starts {
-            broker.node.partition(topic, index).inspect(|it| it.note_source_start(start));
+            broker.node.partition(topic, index).inspect(|it| it.mirroring().note_source_start(start));
         }
         let mut all = Vec::new();
         for topic in view::current(broker).mirror(&self.mirror)?.topics.values() {

@@ -124,7 +124,7 @@ pub(super) fn forget_unused(broker: &Broker) {
     lock(&state.progress).retain(|(topic, index), progress| {
         let replica = || broker.node.partition(*topic, *index);
         Arc::strong_count(progress) > 1
-            || replica().is_some_and(|it| it.mirror_state().is_some() && it.offsets().is_ok())
+            || replica().is_some_and(|it| it.mirroring().state().is_some() && it.offsets().is_ok())
     });
     let view = view::current(broker);
     lock(&state.copied_bytes).retain(|name, _| view.mirrors.contains_key(name));
@@ -154,7 +154,7 @@ pub(crate) fn local(broker: &Broker, topic: &MirroredTopic) -> Vec<(i32, Partiti
                 .as_ref()
                 .is_some_and(|(_, severity, _)| *severity >= Severity::Failed),
             new_start: Some(known.source_start)
-                .filter(|it| *it > replica.source_start().max(offsets.log_start)),
+                .filter(|it| *it > replica.mirroring().source_start().max(offsets.log_start)),
         };
         Some((index, progress))
     });

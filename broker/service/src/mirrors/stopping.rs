@@ -109,7 +109,7 @@ pub(super) async fn stop(
         .iter()
         .filter(|(id, ..)| is_stopping(id))
         .map(|(id, epoch, replica)| async move {
-            Some((*id, timeout(STOP_TIMEOUT, replica.stop_mirroring(*epoch)).await.ok()?.ok()?))
+            Some((*id, timeout(STOP_TIMEOUT, replica.mirror_writer(*epoch).stop()).await.ok()?.ok()?))
         })
         .collect();
     Ok(join_all(stops).await.into_iter().flatten().collect())

@@ -99,7 +99,7 @@ impl Replica {
     /// Whether this node still leads in the epoch, and the topic is being copied.
     pub fn is_current(&self) -> bool {
         self.partition.offsets().is_ok_and(|it| it.epoch == self.epoch)
-            && self.partition.mirror_state().is_some_and(|it| it.is_copying())
+            && self.partition.mirroring().state().is_some_and(|it| it.is_copying())
     }
 
     /// `None` while appends are in flight.
@@ -121,7 +121,7 @@ impl Replica {
         Ok(self.broker.partitions.topic_by_id(self.partition.topic_id()).ok_or(ErrorCode::UnknownTopicId)?)
     }
 
-    /// See [`Partition::append_mirrored`].
+    /// See [`replication::MirrorWriter::append`].
     pub fn append(&self, batches: Vec<RecordBatch>, completion: Completion) -> Result<(), ServiceError> {
         let topic = self.local_topic()?;
         check_writable(&self.broker, &topic, &self.partition, Acks::All)?;
@@ -130,7 +130,7 @@ impl Replica {
             batches.iter().map(|it| it.record_count() as u64).sum(),
         );
         TopicCounters::add(&topic.counters.bytes_in, batches.iter().map(|it| it.size() as u64).sum());
-        self.partition.append_mirrored(self.epoch, batches, completion);
+        self.partition.mirror_writer(self.epoch).append(batches, completion);
         Ok(())
     }
 
@@ -140,10 +140,11 @@ impl Replica {
     pub fn limit_start_delay(&self) {
         let is_full = self.partition.is_disk_full() || self.broker.node.followers_are_full(&self.partition);
         let mut progress = self.progress();
-        let overdue = progress.overdue_start(self.partition.source_start(), tokio::time::Instant::now());
-        let is_urgent = is_full && progress.source_start > self.partition.source_start();
+        let overdue =
+            progress.overdue_start(self.partition.mirroring().source_start(), tokio::time::Instant::now());
+        let is_urgent = is_full && progress.source_start > self.partition.mirroring().source_start();
         if let Some(start) = if is_urgent { Some(progress.source_start) } else { overdue } {
-            self.partition.note_source_start(start);
+            self.partition.mirroring().note_source_start(start);
         }
     }
 
@@ -160,7 +161,7 @@ impl Replica {
         // The skip is an append, for which retention may have to make room first.
         self.progress().source_start = start;
         self.limit_start_delay();
-        Ok(self.partition.skip_mirrored(self.epoch, start).await?)
+        Ok(self.partition.mirror_writer(self.epoch).skip_to(start).await?)
     }
 
     /// Whether [`Replica::skip_to`] fails until an operator acts, because it would have to delete protected records.

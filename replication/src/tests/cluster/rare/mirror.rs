@@ -175,9 +175,9 @@ impl Mirror {
         let start = lock(&self.source).start;
         if next < start {
             lock(&self.source).skipped.push(next..start);
-            return leader.skip_mirrored(epoch, start).await.ok();
+            return leader.mirror_writer(epoch).skip_to(start).await.ok();
         }
-        leader.note_source_start(start);
+        leader.mirroring().note_source_start(start);
         let mut commits = Vec::new();
         for _ in 0..=chance.below(3) {
             let fetched = lock(&self.source).fetch(next, 1 + chance.below(12) as usize);
@@ -187,7 +187,7 @@ impl Mirror {
             // As if the disk were full for a moment.
             if !copy.batches.is_empty() && !chance.one_in(30) {
                 let (sender, commit) = oneshot::channel();
-                leader.append_mirrored(epoch, copy.batches, Completion::Once(sender));
+                leader.mirror_writer(epoch).append(copy.batches, Completion::Once(sender));
                 commits.push((next, commit));
             }
         }
@@ -227,7 +227,7 @@ impl Mirror {
         self.set_state(Some(MirrorState::Stopping)).await;
         loop {
             if let Some((leader, epoch)) = self.leader_in(MirrorState::Stopping).await
-                && matches!(timeout(REQUEST_TIMEOUT, leader.stop_mirroring(epoch)).await, Ok(Ok(_)))
+                && matches!(timeout(REQUEST_TIMEOUT, leader.mirror_writer(epoch).stop()).await, Ok(Ok(_)))
             {
                 break;
             }
