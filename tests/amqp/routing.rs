@@ -1,5 +1,10 @@
 //! Exchanges, bindings and the life of queues.
 
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
+
 use alluvium_formats::amqp::{
     properties::Properties,
     table::{Table, Value},
@@ -13,7 +18,7 @@ use super::{
 };
 use crate::support::{
     http::{ok, send_json},
-    wait::eventually,
+    wait::{eventually, with_lifetime},
 };
 
 fn with_headers(headers: impl Into<Table>) -> Properties {
@@ -137,13 +142,25 @@ fn temporary_queues_end_with_their_users_and_leave_nothing() {
 
 #[test]
 fn a_queue_does_not_expire_while_short_lived_consumers_use_it() {
-    let broker = start();
-    let mut client = Client::open(&broker.amqp);
-    client.queue("q", [("x-expires", 3000.into())]);
-    for _ in 0..5 {
-        std::thread::sleep(std::time::Duration::from_millis(900));
-        client.consume("q", 0).and(client.call((60, 30), &[Text("q"), Bits(0)])).unwrap();
-    }
+    with_lifetime(3, |seconds| {
+        let lifetime = Duration::from_secs(seconds.into());
+        let broker = start();
+        let mut client = Client::open(&broker.amqp);
+        let mut last_use = Instant::now();
+        client.queue("q", [("x-expires", (i64::from(seconds) * 1000).into())]);
+
+        for _ in 0..5 {
+            thread::sleep(lifetime * 3 / 10);
+            let this_use = Instant::now();
+            let used = client.consume("q", 0).and_then(|()| client.call((60, 30), &[Text("q"), Bits(0)]));
+            if last_use.elapsed() >= lifetime {
+                return false;
+            }
+            used.unwrap();
+            last_use = this_use;
+        }
+        true
+    });
 }
 
 #[test]

@@ -88,11 +88,11 @@ fn delay_admin_requests(broker: String, hold: Duration) -> String {
 
 /// Creating or deleting a topic may take longer than the normal request timeout.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn waits_for_slow_topic_changes() {
     let broker = Broker::ephemeral();
-    // The default request timeout is 4 s.
-    let slow = delay_admin_requests(broker.bootstrap.clone(), Duration::from_secs(5));
-    let ran = run_with(&slow, "bench produce --duration 1s --rate 100 -O json", "");
+    let slow = delay_admin_requests(broker.bootstrap.clone(), Duration::from_secs(11));
+    let ran = run_with(&slow, "bench produce --duration 1s --rate 100 --timeout 10s -O json", "");
     assert_eq!(ran.code, 0, "{ran:?}");
     assert_eq!(rows(&ran)[0]["records"], 100);
     let left = run_with(&broker.bootstrap, "topic list -O json", "");

@@ -240,11 +240,10 @@ fn a_member_reports_a_blocked_join() {
     first.line();
     first.signal(rustix::process::Signal::STOP);
     let second = Running::start(shared(), "consume stuck -g stuck --jsonl");
-    std::thread::sleep(std::time::Duration::from_secs(8));
+    second.wait_for_stderr("waiting for group 'stuck'");
     second.interrupt();
     first.signal(rustix::process::Signal::CONT);
-    let ran = second.end();
-    assert!(ran.stderr.contains("waiting for group 'stuck'"), "{ran:?}");
+    second.end();
 }
 
 /// A group member resumes at its position after the broker restarts.

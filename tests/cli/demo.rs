@@ -12,7 +12,7 @@ use std::{
 use serde_json::Value;
 
 use super::{Running, rows, run_with};
-use crate::support::wait::eventually;
+use crate::support::{broker::COMMAND_TIMEOUT, wait::eventually};
 
 /// Spawns a demo that keeps its temporary directories in `folder`. `folder/bin` may contain the `alluvium` binary.
 fn spawn(folder: &Path, arguments: &[&str]) -> Running {
@@ -27,6 +27,7 @@ fn spawn_in(folder: &Path, command: &mut Command) -> Running {
         .env("HOME", folder)
         .env("PATH", format!("{}/bin:{path}", folder.display()))
         .env_remove("ALLUVIUM_BROKERS")
+        .envs([COMMAND_TIMEOUT])
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

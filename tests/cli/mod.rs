@@ -32,7 +32,7 @@ mod units;
 use std::{
     io::{BufRead, BufReader, Read, Write},
     process::{Child, ChildStdin, Command, Stdio},
-    sync::{OnceLock, mpsc},
+    sync::{Arc, Mutex, OnceLock, mpsc},
     thread::JoinHandle,
     time::{Duration, Instant},
 };
@@ -41,7 +41,10 @@ use json::document;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::support::broker::{Broker, without_test_variables};
+use crate::support::{
+    broker::{Broker, COMMAND_TIMEOUT, client_command, without_test_variables},
+    wait::{DEADLINE, eventually},
+};
 
 /// The address of a broker shared by tests that only touch their own topics.
 fn shared() -> &'static str {
@@ -62,6 +65,7 @@ fn command(mut program: Command, broker: &str, line: &str) -> Child {
     program
         .args(line.split_whitespace())
         .env("ALLUVIUM_BROKERS", broker)
+        .envs([COMMAND_TIMEOUT])
         .env_remove("NO_COLOR")
         .env("HOME", env!("CARGO_TARGET_TMPDIR"))
         .env_remove("XDG_CONFIG_HOME")
@@ -93,7 +97,9 @@ struct Running {
     child: Child,
     stdin: Option<ChildStdin>,
     lines: mpsc::Receiver<String>,
-    stderr: Option<JoinHandle<String>>,
+    /// What the command has written to stderr so far.
+    stderr: Arc<Mutex<String>>,
+    stderr_reader: Option<JoinHandle<()>>,
 }
 
 impl Running {
@@ -103,7 +109,7 @@ impl Running {
 
     fn of(mut child: Child) -> Self {
         let stdout = BufReader::new(child.stdout.take().expect("a pipe"));
-        let mut stderr = child.stderr.take().expect("a pipe");
+        let mut stderr_pipe = BufReader::new(child.stderr.take().expect("a pipe"));
         let (sender, lines) = mpsc::channel();
         std::thread::spawn(move || {
             for line in stdout.lines().map_while(Result::ok) {
@@ -111,17 +117,28 @@ impl Running {
                 drop(sender.send(line));
             }
         });
-        let stderr = std::thread::spawn(move || {
-            let mut text = String::new();
-            drop(stderr.read_to_string(&mut text));
-            text
+
+        let stderr = Arc::new(Mutex::new(String::new()));
+        let written = Arc::clone(&stderr);
+        let stderr_reader = std::thread::spawn(move || {
+            let mut line = String::new();
+            while stderr_pipe.read_line(&mut line).is_ok_and(|length| length > 0) {
+                written.lock().expect("the text").push_str(&line);
+                line.clear();
+            }
         });
-        Self { stdin: child.stdin.take(), child, lines, stderr: Some(stderr) }
+        Self { stdin: child.stdin.take(), child, lines, stderr, stderr_reader: Some(stderr_reader) }
     }
 
-    /// Returns the next line of stdout. Panics if none arrives within a minute.
+    /// Waits for the next line of stdout.
     fn line(&mut self) -> String {
-        self.lines.recv_timeout(Duration::from_secs(60)).expect("another line within a minute")
+        self.lines.recv_timeout(DEADLINE).expect("another line")
+    }
+
+    /// Waits until the command has written a line with `text` to stderr.
+    #[track_caller]
+    fn wait_for_stderr(&self, text: &str) {
+        eventually(text, || self.stderr.lock().expect("the text").contains(text));
     }
 
     fn interrupt(&self) {
@@ -143,10 +160,13 @@ impl Running {
             }
             std::thread::sleep(Duration::from_millis(20));
         };
+
+        self.stderr_reader.take().expect("the reader thread").join().expect("the end of stderr");
+        let stderr = self.stderr.lock().expect("the text").clone();
         CliOutput {
             code: status.code().expect("an exit code"),
             stdout: self.lines.iter().map(|line| line + "\n").collect(),
-            stderr: self.stderr.take().expect("the reader thread").join().expect("its text"),
+            stderr,
         }
     }
 }
@@ -382,11 +402,10 @@ fn unknown_resources_exit_with_status_3() {
         "group delete-offsets no-such-group --topics every --yes",
         "group delete no-such-group --yes",
     ] {
-        let started = Instant::now();
-        let table = run(line);
+        // A command that waits for its timeout is killed, and has another status.
+        let table = run(&format!("{line} --timeout 600s"));
         assert_eq!(table.code, 3, "{line}: {table:?}");
         assert!(!table.stderr.is_empty(), "{line}: no output");
-        assert!(started.elapsed() < Duration::from_secs(20), "{line} waited");
         assert_eq!(run(&format!("{line} -O json")).code, 3, "{line} -O json");
     }
 }
@@ -567,7 +586,7 @@ fn group_seek_stays_within_the_log() {
 /// `--config` option (for topic settings).
 #[test]
 fn config_variable_applies_only_to_the_server() {
-    let output = Command::new(env!("CARGO_BIN_EXE_alluvium"))
+    let output = client_command()
         .args(["topic", "create", "variables"])
         .envs([("ALLUVIUM_BROKERS", shared()), ("ALLUVIUM_CONFIG", "/etc/alluvium/alluvium.toml")])
         .output()
@@ -686,8 +705,12 @@ fn a_closed_pipe_is_no_error() {
         "{} consume piped -o start -e --jsonl | head -n 1; echo ${{PIPESTATUS[0]}}",
         env!("CARGO_BIN_EXE_alluvium")
     );
-    let output =
-        Command::new("bash").args(["-c", &script]).env("ALLUVIUM_BROKERS", shared()).output().expect("bash");
+    let output = Command::new("bash")
+        .args(["-c", &script])
+        .env("ALLUVIUM_BROKERS", shared())
+        .envs([COMMAND_TIMEOUT])
+        .output()
+        .expect("bash");
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert_eq!(text.lines().last(), Some("0"), "{text}");

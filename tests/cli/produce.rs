@@ -8,7 +8,10 @@ use std::{
 use rustix::process::Signal;
 
 use super::{Running, document, records_in, run, run_ok, run_with, shared};
-use crate::support::{broker::Broker, wait::eventually};
+use crate::support::{
+    broker::Broker,
+    wait::{DEADLINE, eventually},
+};
 
 /// A malformed JSONL line is reported by number. Only the lines before it are sent.
 #[test]
@@ -59,7 +62,7 @@ fn without_acknowledgements_each_record_is_written_once() {
     let ran = run_with(shared(), "produce fire-and-forget --acks 0 -O json", &lines);
     assert_eq!(ran.code, 0, "{ran:?}");
     assert_eq!(document(&ran)["data"][0]["records"], RECORDS);
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + DEADLINE;
     while records_in("fire-and-forget") < RECORDS {
         assert!(Instant::now() < deadline, "{} of {RECORDS} arrived", records_in("fire-and-forget"));
     }
@@ -93,14 +96,17 @@ fn an_unresponsive_broker_is_reported_and_interruptible() {
         });
         broker.signal(Signal::STOP);
         produce.stdin.as_mut().expect("a pipe").write_all(b"two\n").expect("writing");
-        std::thread::sleep(Duration::from_secs(7));
-        for _ in 0..interrupts {
-            produce.interrupt();
-            std::thread::sleep(Duration::from_millis(200));
+        produce.wait_for_stderr("no record has been acknowledged");
+        produce.interrupt();
+        if interrupts == 2 {
+            // Two signals count as one if the command does not run between them.
+            while produce.child.try_wait().expect("waiting").is_none() {
+                produce.interrupt();
+                std::thread::sleep(Duration::from_millis(200));
+            }
         }
         let ran = produce.end();
         assert_eq!(ran.code, 130, "{ran:?}");
-        assert!(ran.stderr.contains("no record has been acknowledged"), "{ran:?}");
         assert_eq!(ran.stderr.contains("1 of 2 records may not be written"), interrupts == 1, "{ran:?}");
         broker.signal(Signal::CONT);
         if interrupts == 1 {

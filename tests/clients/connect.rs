@@ -18,6 +18,7 @@ use super::{
 };
 use crate::support::{
     broker::program,
+    machine::heavy_test,
     ports::free_addresses,
     toolchain::{kafka_broker_jars, run_checked},
     wait::eventually,
@@ -51,6 +52,7 @@ fn start(address: &str, settings: &Path) -> BackgroundProgram {
 #[test]
 #[ignore = ".ci/run interop"]
 fn file_connectors_survive_a_worker_kill() {
+    let _turn = heavy_test();
     let (target, name) = (Target::start(), fresh("connect"));
     let folder = tempfile::tempdir().expect("a directory");
     let [settings, source, sink] =

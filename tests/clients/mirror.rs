@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, fs, process::Command};
 use super::{background::BackgroundProgram, java::java_with, target::Target};
 use crate::support::{
     broker::{Broker, program},
+    machine::heavy_test,
     toolchain::{self, kafka_broker_jars, run, run_checked},
     wait::eventually,
 };
@@ -18,6 +19,7 @@ fn run_cli(bootstrap: &str, arguments: &[&str], input: &str) -> String {
 #[test]
 #[ignore = ".ci/run interop"]
 fn a_migration_by_the_guide_brings_definitions_records_and_groups() {
+    let _turn = heavy_test();
     let kafka = toolchain::kafka_with(|_| {
         let authorizer = "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer";
         [authorizer, "super.users=User:ANONYMOUS", "log.retention.hours=-1", "offsets.topic.num.partitions=1"]
@@ -119,6 +121,7 @@ fn a_migration_by_the_guide_brings_definitions_records_and_groups() {
 #[test]
 #[ignore = ".ci/run interop"]
 fn topics_and_groups_are_mirrored_both_ways() {
+    let _turn = heavy_test();
     let other = toolchain::kafka();
     let target = Target::start();
     let clusters = [("east", target.bootstrap.as_str()), ("west", other.bootstrap.as_str())];

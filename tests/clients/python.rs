@@ -3,7 +3,10 @@
 use std::{path::PathBuf, process::Command};
 
 use super::target::{Target, fresh};
-use crate::support::toolchain::{self, run_checked};
+use crate::support::{
+    machine::heavy_test,
+    toolchain::{self, run_checked},
+};
 
 /// Runs a test script with the given Python interpreter and returns its stdout.
 pub(crate) fn script(target: &Target, python: PathBuf, name: &str, arguments: &[&str]) -> String {
@@ -28,6 +31,7 @@ fn idempotent_producer_and_group() {
 #[test]
 #[ignore = ".ci/run interop"]
 fn a_storm_of_rebalances_moves_no_offset_back() {
+    let _turn = heavy_test();
     let target = Target::start();
     let arguments = [&*fresh("python-storm"), &*fresh("python-storm-group")];
     let printed = script(&target, toolchain::python(), "storm.py", &arguments);

@@ -7,7 +7,7 @@ use super::{
     java::program,
     target::{Target, fresh},
 };
-use crate::support::toolchain::run_checked;
+use crate::support::{machine::heavy_test, toolchain::run_checked};
 
 /// A Kafka Streams word count uses a plain and a windowed state store. After losing its state directory, it restores
 /// both stores from their changelog topics and continues.
@@ -26,6 +26,7 @@ fn word_count_restores_its_state_from_changelogs() {
 #[test]
 #[ignore = ".ci/run interop"]
 fn each_number_is_counted_once_across_a_kill() {
+    let _turn = heavy_test();
     let (target, name) = (Target::start(), fresh("sums"));
     let state = tempfile::tempdir().expect("a directory");
     let state = state.path().to_str().expect("its name");

@@ -7,6 +7,7 @@ use rustix::process::Signal;
 use super::{background::BackgroundProgram, java::program};
 use crate::support::{
     cluster::{Cluster, StopMode},
+    machine::heavy_test,
     peer, toolchain,
 };
 
@@ -44,6 +45,7 @@ fn inject_faults(cluster: &mut Cluster, topics: &[&str]) {
 #[test]
 #[ignore = ".ci/run interop"]
 fn each_record_is_copied_once_through_faults() {
+    let _turn = heavy_test();
     let mut seed = 0;
     let mut power_cuts = || {
         seed += 1;
@@ -69,6 +71,7 @@ fn each_record_is_copied_once_through_faults() {
 #[test]
 #[ignore = ".ci/run interop"]
 fn clients_survive_broker_faults() {
+    let _turn = heavy_test();
     let python = toolchain::python();
     let mut seed = 0;
     let mut power_cuts = || {

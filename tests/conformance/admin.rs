@@ -14,6 +14,7 @@ use alluvium::protocol::{
         delete_topics::{DeleteTopicState, DeleteTopicsRequest},
         describe_cluster::DescribeClusterRequest,
         describe_configs::{DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResult},
+        fetch::FetchRequest,
         metadata::MetadataTopic,
     },
 };
@@ -21,10 +22,9 @@ use log_store::disk::overlay::SLOW_SYNC;
 use uuid::Uuid;
 
 use super::requests::{
-    LONG_POLL_MS, batch, create, describe, fetch_from, fresh, named, new_topic, produce, produce_to,
-    receive_early_fetch, shared,
+    LONG_POLL_MS, batch, create, describe, fetch_from, fresh, named, new_topic, produce, produce_to, shared,
 };
-use crate::support::{broker::Broker, wire::Wire};
+use crate::support::{broker::Broker, wait::DEADLINE, wire::Wire};
 
 fn creating(topics: Vec<CreatableTopic>, validate_only: bool) -> CreateTopicsRequest {
     CreateTopicsRequest { topics, timeout_ms: 30_000, validate_only }
@@ -98,7 +98,7 @@ fn a_creation_that_takes_too_long_is_a_timeout() {
     };
     let response = wire.call(&request, 7).topics.remove(0);
     assert_eq!(response.error_code, 7, "{:?}", response.error_message);
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + DEADLINE;
     let has_leaders = |topic: &MetadataTopic| {
         topic.error_code == 0 && topic.partitions.iter().all(|partition| partition.leader_id == 1)
     };
@@ -215,7 +215,6 @@ fn delete_topics_by_name_and_id() {
         ..DeleteTopicsRequest::default()
     };
     let response = wire.call(&request, 6);
-    let deleted = Instant::now();
     let mut codes: Vec<i16> = response.responses.iter().map(|topic| topic.error_code).collect();
     codes.sort();
     assert_eq!(codes, [0, 0, 3, 42, 42, 100]);
@@ -223,7 +222,7 @@ fn delete_topics_by_name_and_id() {
     assert_eq!(describe(&mut wire, &by_id).error_code, 3);
     assert_eq!(describe(&mut wire, &both).error_code, 0);
 
-    let ended = receive_early_fetch(&mut waiting, 16, polling, deleted);
+    let ended = waiting.receive::<FetchRequest>(16, polling);
     let code = ended.responses[0].partitions[0].error_code;
     assert!([3, 6, 100].contains(&code), "a pending fetch failed with {code}");
     let fetched = wire.call(&fetch_from(id, 0, 0, 0), 16);
@@ -259,7 +258,7 @@ fn a_deletion_outlives_its_request() {
         let code = wire.call(&request, 5).responses[0].error_code;
         if code == 7 {
             assert!(begun.elapsed() < SLOW_SYNC, "{:?}", begun.elapsed());
-            let deadline = Instant::now() + Duration::from_secs(30);
+            let deadline = Instant::now() + DEADLINE;
             while describe(&mut wire, name).error_code != 3 {
                 assert!(Instant::now() < deadline, "the topic still exists");
                 std::thread::sleep(Duration::from_millis(10));

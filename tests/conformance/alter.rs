@@ -1,6 +1,6 @@
 //! Altering topic configs, broker configs and partition counts.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use alluvium::protocol::{
     Str,
@@ -20,7 +20,7 @@ use super::{
     groups::find_coordinator,
     requests::{batch, batch_at, create, describe, fetch_all, fetch_from, fresh, produce, shared},
 };
-use crate::support::{broker::Broker, wire::Wire};
+use crate::support::{broker::Broker, wait::DEADLINE, wire::Wire};
 
 /// Kafka's codes for config resource types and operations.
 pub(crate) const TOPIC: i8 = 2;
@@ -196,7 +196,7 @@ fn a_running_read_outlives_its_segments() {
     let correlation = reader.send(&request, 13);
     while !reader.is_readable() {}
     assert_eq!(alter(&mut wire, TOPIC, "expiring", &[("retention.ms", SET, Some("1"))]), 0);
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + DEADLINE;
     let mut left = i64::MAX;
     while left > 0 {
         assert!(Instant::now() < deadline, "{left} bytes are still there");

@@ -1,6 +1,6 @@
 //! Client-visible behaviour of a three-broker cluster.
 
-use std::{process::Command, thread, time::Duration};
+use std::{thread, time::Duration};
 
 use alluvium::protocol::{
     ErrorCode, Str,
@@ -20,7 +20,7 @@ use super::{
     requests::{batch, describe, fetch_from, new_topic, produce},
 };
 use crate::support::{
-    broker::{Broker, http_get, program},
+    broker::{Broker, client_command, http_get},
     cluster::{Cluster, StopMode},
     peer::{self, Connection},
     ports::free_addresses,
@@ -249,8 +249,7 @@ fn a_broker_is_replaced() {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let fourth = Broker::restart(&cluster.folder.path().join("4"), &address[1], &arguments);
     let run = |line: &str| {
-        let ran =
-            Command::new(program()).args(line.split(' ')).args(["--brokers", &fourth.bootstrap]).output();
+        let ran = client_command().args(line.split(' ')).args(["--brokers", &fourth.bootstrap]).output();
         let ran = ran.expect("the binary");
         assert!(ran.status.success(), "{line}: {}", String::from_utf8_lossy(&ran.stderr));
         String::from_utf8_lossy(&ran.stdout).into_owned()

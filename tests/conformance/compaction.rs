@@ -25,7 +25,7 @@ use super::{
 use crate::support::{
     broker::{Broker, http_get},
     cluster::{Cluster, StopMode},
-    wait::eventually,
+    wait::{DEADLINE, eventually},
     wire::Wire,
 };
 
@@ -85,7 +85,7 @@ fn wait_for_compaction(wire: &mut Wire, id: Uuid, newest: &BTreeMap<String, Reta
         if count <= max {
             return;
         }
-        assert!(begun.elapsed() < Duration::from_secs(60), "{count} records in {batches} batches are left");
+        assert!(begun.elapsed() < DEADLINE, "{count} records in {batches} batches are left");
         sleep(Duration::from_millis(100));
     }
 }
@@ -207,7 +207,7 @@ fn read_with(wire: &mut Wire, request: &FetchRequest) -> (Vec<(String, String)>,
         if response.last_stable_offset == response.high_watermark {
             break response;
         }
-        assert!(begun.elapsed() < Duration::from_secs(30), "a transaction never completes");
+        assert!(begun.elapsed() < DEADLINE, "a transaction never completes");
     };
     let mut pending_aborts = response.aborted_transactions.clone().unwrap_or_default();
     pending_aborts.sort_by_key(|it| it.first_offset);
@@ -270,7 +270,7 @@ fn aborted_records_are_never_seen() {
             let begun = Instant::now();
             // Allow for a few uncompacted records in the active segment.
             while check(&mut wire, &newest) > 12 + 60 {
-                assert!(begun.elapsed() < Duration::from_secs(60), "the log is not compacted");
+                assert!(begun.elapsed() < DEADLINE, "the log is not compacted");
                 sleep(Duration::from_millis(100));
             }
             broker.kill();

@@ -13,7 +13,7 @@ use super::{
     groups::find_coordinator,
     requests::{batch, batch_at, create, end_of, fetch_from, fresh, produce, shared},
 };
-use crate::support::wire::Wire;
+use crate::support::{wait::DEADLINE, wire::Wire};
 
 fn deleting(topic: &str, partition_index: i32, offset: i64) -> DeleteRecordsRequest {
     let partitions = vec![DeleteRecordsPartition { partition_index, offset }];
@@ -109,7 +109,7 @@ fn a_deletion_that_takes_too_long_is_a_timeout() {
     let mut wire = Wire::open(shared());
     let topic = fresh("late");
     let id = create(&mut wire, &topic, 1, &[]);
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + DEADLINE;
     // Repeat, because the deletion sometimes finishes before the broker checks the deadline.
     for end in (2..).step_by(2) {
         assert_eq!(produce(&mut wire, 9, &topic, id, 0, batch(&["x", "y"])).error_code, 0);
@@ -161,7 +161,7 @@ fn segments_below_the_log_start_are_deleted() {
     assert!((2_400_000..2_410_000).contains(&before), "{before}");
     let mut other = Wire::open(shared());
     assert_eq!(delete_before(&mut other, &topic, 0, 3), (3, 0));
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + DEADLINE;
     while size() > before - 800_000 {
         assert!(Instant::now() < deadline, "the first segment stays");
         std::thread::sleep(Duration::from_millis(20));

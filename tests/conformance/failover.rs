@@ -1,9 +1,6 @@
 //! Responses that clients get while a leader or coordinator fails over, shuts down or is unreachable.
 
-use std::{
-    process::Command,
-    sync::atomic::{AtomicBool, Ordering},
-};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use alluvium::protocol::messages::{
     create_topics::{CreatableReplicaAssignment, CreatableTopic, CreateTopicsRequest},
@@ -28,7 +25,7 @@ use super::{
     transactions::{Transactional, commit_offset, retry_coordinator_errors, settled},
 };
 use crate::support::{
-    broker::program,
+    broker::client_command,
     cluster::{Cluster, StopMode},
     gate::Gate,
     peer::{self, Connection},
@@ -315,7 +312,7 @@ fn a_coordinator_serves_again_when_its_partition_comes_back() {
     let mut first = Connection::open(&cluster.bootstrap[0]).expect("a connection");
     eventually("there is a coordinator", || peer::coordinator(&mut first, "readers").is_ok());
     let run = |line: &str| {
-        let ran = Command::new(program()).args(line.split(' ')).args(["-B", &cluster.brokers()]).output();
+        let ran = client_command().args(line.split(' ')).args(["-B", &cluster.brokers()]).output();
         assert!(ran.as_ref().is_ok_and(|ran| ran.status.success()), "{line}: {ran:?}");
     };
     let reassign = |nodes: [i32; 2]| {
@@ -347,7 +344,7 @@ fn leaders_are_elected_and_brokers_unregistered() {
     create_on(&cluster, "orders", &[2, 0]);
     let mut wire = Wire::open(&cluster.bootstrap[1]);
     let state = |line: &str| {
-        let ran = Command::new(program()).args(line.split(' ')).args(["-B", &cluster.bootstrap[1]]).output();
+        let ran = client_command().args(line.split(' ')).args(["-B", &cluster.bootstrap[1]]).output();
         assert!(ran.as_ref().is_ok_and(|ran| ran.status.success()), "{line}: {ran:?}");
     };
     let partitions = vec![TopicPartitions { topic: "orders".into(), partitions: vec![0] }];
@@ -473,7 +470,7 @@ fn a_sole_replica_restarts_after_a_reassignment() {
         assert_eq!(produce(&mut wire, 9, "moved", id, 0, batch(&["x"])).error_code, 0);
     }
     let reassign = ["cluster", "reassign", "moved", "0:3", "-B", &cluster.brokers()].map(str::to_owned);
-    assert!(Command::new(program()).args(reassign).output().expect("the command").status.success());
+    assert!(client_command().args(reassign).output().expect("the command").status.success());
     eventually("the reassignment completes", || {
         describe(&mut wire, "moved").partitions.iter().any(|it| it.replica_nodes == [3] && it.leader_id == 3)
     });

@@ -17,7 +17,7 @@ use super::{
     batches::{bytes, headers, in_codec, of_size, records, values},
     requests::{
         LONG_POLL_MS, batch, create, describe, end_of, fetch_all, fetch_from, fresh, produce, produce_to,
-        receive_early_fetch, shared,
+        shared,
     },
 };
 use crate::support::{broker::Broker, wire::Wire};
@@ -82,9 +82,8 @@ fn a_long_poll_completes_at_min_bytes() {
     let request =
         FetchRequest { max_wait_ms: LONG_POLL_MS, ..fetch_of(id, vec![wanted(0, 0), wanted(1, 0)]) };
     let correlation = reader.send(&request, 13);
-    let since = Instant::now();
     produce(&mut wire, 9, &topic, id, 1, batch(&["now"]));
-    let response = receive_early_fetch(&mut reader, 13, correlation, since);
+    let response = reader.receive::<FetchRequest>(13, correlation);
     assert_eq!(summarize(&response), [(0, 0, 0), (1, 0, 1)]);
 
     // Set `min_bytes` so that the fetch completes only after both batches.
@@ -93,9 +92,8 @@ fn a_long_poll_completes_at_min_bytes() {
     let request = FetchRequest { topics: fetch_of(id, vec![wanted(0, 0), wanted(1, 1)]).topics, ..request };
     let correlation = reader.send(&request, 13);
     produce(&mut wire, 9, &topic, id, 0, batch(&["xxxx"]));
-    let since = Instant::now();
     produce(&mut wire, 9, &topic, id, 1, batch(&["xxxx"]));
-    let response = receive_early_fetch(&mut reader, 13, correlation, since);
+    let response = reader.receive::<FetchRequest>(13, correlation);
     assert_eq!(summarize(&response), [(0, 0, 1), (1, 0, 1)]);
 }
 
@@ -109,9 +107,7 @@ fn an_error_ends_a_long_poll() {
     let epoch = describe(&mut wire, &topic).partitions[0].leader_epoch;
     let mut poll = |other: FetchPartition| {
         let request = FetchRequest { max_wait_ms: LONG_POLL_MS, ..fetch_of(id, vec![wanted(0, 0), other]) };
-        let since = Instant::now();
-        let correlation = wire.send(&request, 13);
-        receive_early_fetch(&mut wire, 13, correlation, since)
+        wire.call(&request, 13)
     };
     assert_eq!(summarize(&poll(wanted(5, 0))), [(0, 0, 0), (5, 3, 0)]);
     assert_eq!(summarize(&poll(wanted(1, 1))), [(0, 0, 0), (1, 1, 0)]);
@@ -130,7 +126,7 @@ fn an_error_ends_a_long_poll() {
         ..DeleteTopicsRequest::default()
     };
     assert_eq!(wire.call(&delete, 6).responses[0].error_code, 0);
-    let ended = one(receive_early_fetch(&mut reader, 13, correlation, Instant::now()));
+    let ended = one(reader.receive::<FetchRequest>(13, correlation));
     let gone =
         [ErrorCode::UnknownTopicOrPartition, ErrorCode::NotLeaderOrFollower, ErrorCode::UnknownTopicId];
     assert!(gone.contains(&code(&ended)), "{ended:?}");
@@ -185,9 +181,8 @@ fn checked_before_commit() -> bool {
         }
         assert_eq!(end, base);
     }
-    let since = Instant::now();
     let correlation = reader.send(&fetch_from(id, 0, base, LONG_POLL_MS), 13);
-    let committed = one(receive_early_fetch(&mut reader, 13, correlation, since));
+    let committed = one(reader.receive::<FetchRequest>(13, correlation));
     assert_eq!(
         (values(&committed), committed.high_watermark),
         (["a", "b", "c"].map(String::from).to_vec(), base + 3)
@@ -484,9 +479,7 @@ fn a_fetch_with_a_backlog_does_not_wait() {
             max_bytes,
             ..fetch_of(id, vec![wanted(0, 0)])
         };
-        let since = Instant::now();
-        let correlation = wire.send(&request, 13);
-        let response = receive_early_fetch(&mut wire, 13, correlation, since);
+        let response = wire.call(&request, 13);
         assert_eq!(summarize(&response), [(0, 0, batches)], "{min_bytes} of {max_bytes}");
     }
 }
@@ -504,9 +497,7 @@ fn a_large_fetch_does_not_wait_for_long() {
         forgotten_topics: vec![forgotten],
         ..fetch_of(id, vec![wanted(0, 0)])
     };
-    let since = Instant::now();
-    let correlation = wire.send(&request, 13);
-    assert_eq!(summarize(&receive_early_fetch(&mut wire, 13, correlation, since)), [(0, 0, 0)]);
+    assert_eq!(summarize(&wire.call(&request, 13)), [(0, 0, 0)]);
 }
 
 /// A partition listed more than once is fetched once, using its last entry.

@@ -21,7 +21,12 @@ use super::{
     batches::of_size,
     requests::{batch, create, fresh, named, produce_to, shared},
 };
-use crate::support::{broker::Broker, wire::Wire};
+use crate::support::{
+    broker::Broker,
+    peer,
+    wait::{DEADLINE, eventually, wait_for},
+    wire::Wire,
+};
 
 /// A request header v1.
 fn header(key: i16, version: i16, correlation: i32, client_id: Option<&str>) -> Vec<u8> {
@@ -345,7 +350,7 @@ fn other_protocols_are_named_in_the_log() {
     let kept_back =
         || broker.log().lines().any(|line| line.contains("suppressed=") && !line.contains("suppressed=0"));
     while !kept_back() {
-        assert!(began.elapsed() < Duration::from_secs(60), "suppressed log lines are not counted");
+        assert!(began.elapsed() < DEADLINE, "suppressed log lines are not counted");
         stranger();
         thread::sleep(Duration::from_millis(50));
     }
@@ -385,13 +390,19 @@ fn is_timeout(read: &std::io::Result<usize>) -> bool {
 #[test]
 fn idle_connections_are_closed() {
     let broker = Broker::ephemeral_with(&["--set", "connections.max.idle.ms=500"]);
-    let mut polling = Wire::open(&broker.bootstrap);
-    let id = create(&mut polling, "idle", 1, &[]);
-    let correlation = polling.send(&super::requests::fetch_from(id, 0, 0, 2500), 16);
-    let mut idle = Wire::open(&broker.bootstrap);
-    assert_eq!(idle.call(&ApiVersionsRequest::default(), 0).error_code, 0);
+    let connect = || peer::Connection::open(&broker.bootstrap).expect("a connection");
+
+    // Each step is repeated, because a slow test loses its connection before it has sent the request.
+    eventually("the topic is created", || peer::create_topic(&mut connect(), "idle", 1).is_ok());
+    let mut idle = wait_for(|| {
+        let mut wire = Wire::open(&broker.bootstrap);
+        wire.try_call(&ApiVersionsRequest::default(), 0)?;
+        Some(wire)
+    });
+    eventually("a long poll keeps its connection", || {
+        peer::fetch(&mut connect(), "idle", 0, 0, 2500).is_ok_and(|fetched| fetched.error_code == 0)
+    });
     idle.assert_closed();
-    polling.receive::<FetchRequest>(16, correlation);
 }
 
 /// Records have a 32-bit length in non-flexible versions and a compact length in flexible ones. Records produced with

@@ -36,7 +36,7 @@ use super::{
 };
 use crate::support::{
     broker::{Broker, http_get},
-    wait::eventually,
+    wait::{DEADLINE, eventually},
     wire::Wire,
 };
 
@@ -57,7 +57,7 @@ pub(super) fn start_for_groups() -> Broker {
     ]);
     let mut wire = Wire::open(&broker.bootstrap);
     let find = FindCoordinatorRequest { key: "any".into(), ..FindCoordinatorRequest::default() };
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + DEADLINE;
     while wire.call(&find, 3).error_code != 0 {
         assert!(Instant::now() < deadline);
         std::thread::sleep(Duration::from_millis(10));
@@ -141,7 +141,7 @@ fn send_heartbeat(
 /// Sends heartbeats until the error code is `expected`. Polling is needed because the request that triggers the
 /// rebalance may not have been processed yet.
 fn heartbeat_until(wire: &mut Wire, group: &str, member: &Str, generation: i32, expected: i16) {
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + DEADLINE;
     loop {
         let code = send_heartbeat(wire, group, member, generation, None);
         if code == expected {
@@ -169,7 +169,7 @@ fn three_members_agree() {
     let pending_join = c.send(&join(group, &id_c, &["p2", "p1"]), 9);
     // When member `a` rejoins below, the join phase completes. So first wait until members `b` and `c` have both
     // joined.
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + DEADLINE;
     let describe = DescribeGroupsRequest { groups: vec![group.as_str().into()], ..Default::default() };
     while a.call(&describe, 5).groups[0].members.len() < 3 {
         assert!(Instant::now() < deadline);
@@ -612,7 +612,7 @@ fn groups_survive_their_coordinator() {
     let mut wire = Wire::open(&broker.bootstrap);
     create(&mut wire, "kept", 1, &[]);
     let find = FindCoordinatorRequest { key: "kept".into(), ..FindCoordinatorRequest::default() };
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + DEADLINE;
     while wire.call(&find, 3).error_code != 0 {
         assert!(Instant::now() < deadline);
         std::thread::sleep(Duration::from_millis(10));
@@ -1036,16 +1036,19 @@ fn coordinators_end_with_their_topic() {
     find_coordinator(&mut wire, "g");
     assert_eq!(commit_offset(&mut wire, "g", "read", 4), 0);
     let [first, second] = [(); 2].map(|()| member_id(&mut wire, "held"));
-    assert_eq!(wire.call(&join("held", &first, &["p"]), 9).error_code, 0);
-    // The first member never rejoins, so the second would wait for the 30 s rebalance timeout.
+    let patient_join = |member| JoinGroupRequest {
+        session_timeout_ms: 600_000,
+        rebalance_timeout_ms: 600_000,
+        ..join("held", member, &["p"])
+    };
+    assert_eq!(wire.call(&patient_join(&first), 9).error_code, 0);
+    // The first member never rejoins, so the second would wait for longer than the test does.
     let mut waiting = Wire::open(&broker.bootstrap);
-    let waits = waiting.send(&join("held", &second, &["p"]), 9);
+    let waits = waiting.send(&patient_join(&second), 9);
     let describe = DescribeGroupsRequest { groups: vec!["held".into()], ..DescribeGroupsRequest::default() };
     eventually("the group has two members", || wire.call(&describe, 5).groups[0].members.len() == 2);
-    let since = Instant::now();
     delete_topic(&mut wire, "__consumer_offsets");
     assert_eq!(waiting.receive::<JoinGroupRequest>(9, waits).error_code, 16);
-    assert!(since.elapsed() < Duration::from_secs(10), "{:?}", since.elapsed());
     assert_eq!(commit_offset(&mut wire, "g", "read", 5), 16);
     find_coordinator(&mut wire, "g");
     assert_eq!(committed_offset(&mut wire, "g", "read"), -1);

@@ -27,6 +27,8 @@ use super::{
 };
 use crate::support::{
     broker::{Broker, http_get},
+    machine::heavy_test,
+    wait::DEADLINE,
     wire::Wire,
 };
 
@@ -77,6 +79,7 @@ fn a_client_that_never_reads_is_not_read_from() {
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_long_name_of_many_partitions_costs_little_memory() {
+    let _turn = heavy_test();
     let broker = Broker::ephemeral();
     assert_still_serving(&broker);
     let before = broker.peak_resident_bytes();
@@ -458,7 +461,7 @@ fn held_joins_leave_the_byte_budget_to_others() {
         })
         .collect();
     let describe = DescribeGroupsRequest { groups: vec!["held".into()], ..DescribeGroupsRequest::default() };
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + DEADLINE;
     while wire.call(&describe, 5).groups[0].members.len() < 25 {
         assert!(Instant::now() < deadline, "not all JoinGroup requests were read");
         std::thread::sleep(Duration::from_millis(10));

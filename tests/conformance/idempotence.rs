@@ -14,7 +14,7 @@ use super::{
     batches::{of_producer, values},
     requests::{create, end_of, fetch_all, fresh, produce, shared},
 };
-use crate::support::{broker::Broker, wire::Wire};
+use crate::support::{broker::Broker, wait::DEADLINE, wire::Wire};
 
 fn init(wire: &mut Wire, version: i16, id: i64, epoch: i16) -> InitProducerIdResponse {
     let request = InitProducerIdRequest {
@@ -252,7 +252,7 @@ fn idle_producer_state_expires() {
     let id = fresh_id(&mut wire);
     assert_eq!(produce(&mut wire, 9, &topic, topic_id, 0, of_producer(id, 0, 0, 1)).error_code, 0);
     // A sequence gap is rejected until the producer's state expires.
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + DEADLINE;
     loop {
         let response = produce(&mut wire, 9, &topic, topic_id, 0, of_producer(id, 0, 17, 1));
         match code(&response) {

@@ -20,7 +20,7 @@ use super::{
     batches::of_producer,
     requests::{batch, create, describe, fetch_from, fresh, named, new_topic, produce, produce_to, shared},
 };
-use crate::support::{broker::Broker, wire::Wire};
+use crate::support::{broker::Broker, wait::DEADLINE, wire::Wire};
 
 /// Responses contain the advertised address, never the bind address.
 #[test]
@@ -117,7 +117,7 @@ fn metadata_auto_creates_topics() {
         let name = fresh("auto");
         let mut topic = wire.call(&named(&[&name]), version).topics.remove(0);
         // Retry on UNKNOWN_TOPIC_OR_PARTITION until the topic is ready.
-        let deadline = Instant::now() + Duration::from_secs(30);
+        let deadline = Instant::now() + DEADLINE;
         while topic.error_code == 3 && Instant::now() < deadline {
             topic = wire.call(&named(&[&name]), version).topics.remove(0);
         }
@@ -215,7 +215,7 @@ fn internal_topics_are_marked() {
     let mut wire = Wire::open(&broker.bootstrap);
     assert_eq!(describe(&mut wire, "__consumer_offsets").error_code, 3);
     let find = FindCoordinatorRequest { key: Str::from("a group"), ..FindCoordinatorRequest::default() };
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + DEADLINE;
     while wire.call(&find, 3).error_code == 15 {
         assert!(Instant::now() < deadline);
         std::thread::sleep(Duration::from_millis(10));

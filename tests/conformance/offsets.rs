@@ -21,6 +21,7 @@ use super::{
 };
 use crate::support::{
     broker::{Broker, http_get},
+    wait::DEADLINE,
     wire::Wire,
 };
 
@@ -284,7 +285,7 @@ fn the_log_start_moves_forward_and_stays() {
     for _ in 0..6 {
         assert_eq!(produce(&mut wire, 9, "trimmed", id, 0, super::batches::of_size(600_000)).error_code, 0);
     }
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + DEADLINE;
     let start = loop {
         let start = list(&mut wire, 5, "trimmed", wanted(-2)).offset;
         if start >= 4 {

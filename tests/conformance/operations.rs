@@ -27,7 +27,7 @@ use super::{
 };
 use crate::support::{
     broker::{Broker, http_get, try_http_get},
-    wait::eventually,
+    wait::{DEADLINE, eventually},
     wire::Wire,
 };
 
@@ -246,7 +246,7 @@ fn lag_metric_is_never_negative() {
     assert_eq!(reported(&scrape()), [590, 10, 590, 10, 10, 10]);
     let begun = Instant::now();
     while scrape()["alluvium_consumer_group_lag_seconds{group=\"readers\"}"] < 1 {
-        assert!(begun.elapsed() < Duration::from_secs(30), "the lag in seconds does not grow");
+        assert!(begun.elapsed() < DEADLINE, "the lag in seconds does not grow");
         std::thread::sleep(Duration::from_millis(100));
     }
     let members = || scrape().get("kafka_consumergroup_members{consumergroup=\"readers\"}").copied();
@@ -281,7 +281,7 @@ fn a_starting_broker_is_live_but_not_ready() {
     std::fs::remove_file(&meta).expect("removing the identity");
     assert!(Command::new("mkfifo").arg(&meta).status().expect("mkfifo").success());
     let starting = Starting::on(data.path());
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + DEADLINE;
     while TcpStream::connect(&starting.admin).is_err() {
         assert!(Instant::now() < deadline, "the admin port is not served");
         std::thread::sleep(Duration::from_millis(5));

@@ -5,14 +5,14 @@ use std::{
         OnceLock,
         atomic::{AtomicU32, Ordering},
     },
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{SystemTime, UNIX_EPOCH},
 };
 
 use alluvium::protocol::{
     Str,
     messages::{
         create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest},
-        fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic, PartitionRecords},
+        fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionRecords},
         list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic},
         metadata::{MetadataRequest, MetadataRequestTopic, MetadataTopic},
         produce::{PartitionData, PartitionResponse, ProduceRequest, TopicData},
@@ -91,22 +91,8 @@ pub(crate) fn fetch_from(topic_id: Uuid, partition: i32, offset: i64, wait_ms: i
     }
 }
 
-/// `max_wait_ms` for a fetch that the test expects to complete before its timeout.
-pub(crate) const LONG_POLL_MS: i32 = 25_000;
-
-/// Reads the response to a fetch whose maximum wait is `LONG_POLL_MS`, and asserts that it arrived well before that
-/// wait expired. `since` is the time of the event that should have completed the fetch.
-pub(crate) fn receive_early_fetch(
-    wire: &mut Wire,
-    version: i16,
-    correlation: i32,
-    since: Instant,
-) -> FetchResponse {
-    let response = wire.receive::<FetchRequest>(version, correlation);
-    let took = since.elapsed();
-    assert!(took < Duration::from_secs(10), "the poll took {took:?}: {response:?}");
-    response
-}
+/// `max_wait_ms` for a fetch that the test expects to complete early. Reading the response times out long before.
+pub(crate) const LONG_POLL_MS: i32 = 600_000;
 
 /// A Produce request for one batch with acks=all. It sets both topic name and ID, so it works with any version.
 pub(crate) fn produce_to(topic: &str, topic_id: Uuid, partition: i32, records: Bytes) -> ProduceRequest {

@@ -34,12 +34,16 @@ use super::{
     batches::{now, values},
     requests::{begin_slow_sync, create, fetch_from, fresh, produce_to, shared},
 };
-use crate::support::{broker::Broker, wait::eventually, wire::Wire};
+use crate::support::{
+    broker::Broker,
+    wait::{DEADLINE, eventually},
+    wire::Wire,
+};
 
 /// Retries `call` on COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, NOT_COORDINATOR and
 /// CONCURRENT_TRANSACTIONS.
 pub(crate) fn retry_coordinator_errors<T>(mut call: impl FnMut() -> (i16, T)) -> (i16, T) {
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + DEADLINE;
     loop {
         let (code, response) = call();
         if ![14, 15, 16, 51].contains(&code) {
@@ -220,7 +224,7 @@ fn committed(wire: &mut Wire, id: Uuid) -> (Vec<String>, i64, i64) {
 }
 
 pub(crate) fn settled(wire: &mut Wire, id: Uuid) -> Vec<String> {
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + DEADLINE;
     loop {
         let (values, stable, end) = committed(wire, id);
         if stable == end {
@@ -521,7 +525,7 @@ fn offsets_are_stored_with_the_transaction() {
         assert_eq!(stored_offset(&mut wire, &topic, false), before);
         assert_eq!(stored_offset(&mut wire, &topic, true), (88, -1));
         assert_eq!(producer.end(&mut wire, version, commits), 0);
-        let deadline = Instant::now() + Duration::from_secs(30);
+        let deadline = Instant::now() + DEADLINE;
         while stored_offset(&mut wire, &topic, true).0 != 0 {
             assert!(Instant::now() < deadline, "the offset never becomes stable");
         }

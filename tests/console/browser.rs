@@ -19,6 +19,7 @@ use crate::{
     support::{
         broker::{Broker, program},
         cluster::{Cluster, StopMode},
+        machine::heavy_test,
         ports::free_addresses,
         tokens::Issuer,
         toolchain::{self, run_within},
@@ -76,6 +77,7 @@ impl Drop for Demo {
 #[test]
 #[ignore = ".ci/run interop"]
 fn the_demo_shows_traffic_lag_and_replicas_and_every_page_is_accessible() {
+    let _turn = heavy_test();
     let demo = Demo::start(&["--rate", "50"]);
     browse("firstLook", &demo.base, &[]);
     browse("tour", &demo.base, &["healthy"]);
@@ -84,6 +86,7 @@ fn the_demo_shows_traffic_lag_and_replicas_and_every_page_is_accessible() {
 #[test]
 #[ignore = ".ci/run interop"]
 fn the_page_outlives_its_broker_under_chaos() {
+    let _turn = heavy_test();
     let demo = Demo::start(&["--rate", "50", "--chaos"]);
     browse("chaos", &demo.base, &[]);
 }
@@ -121,6 +124,7 @@ fn searches_buttons_and_counts_fit_what_the_broker_has() {
 #[test]
 #[ignore = ".ci/run interop"]
 fn one_order_is_found_among_a_million() {
+    let _turn = heavy_test();
     let broker = start(&[]);
     run(&broker.bootstrap, "topic create orders -p 4", "");
     let order = |n: u32| match n {

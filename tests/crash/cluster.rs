@@ -17,6 +17,7 @@ use super::{Disk, clients, history::History, print_outages, random::Random, roun
 use crate::support::{
     broker::{earlier, program},
     cluster::{Cluster, StopMode},
+    machine::heavy_test,
     peer,
     seed::seed,
     wait::wait_for,
@@ -217,6 +218,7 @@ fn a_cluster_survives_node_crashes() {
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_cluster_survives_power_cuts() {
+    let _turn = heavy_test();
     cluster_run(Disk::PowerCuts, Scenario::Crashes);
 }
 

@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeMap,
-    process::Command,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -16,11 +15,12 @@ use log_store::{RecordBatch, batch::BatchBuilder, batch::compression::Codec};
 
 use super::{Disk, random::Random, rounds, router};
 use crate::support::{
-    broker::{http_get, program},
+    broker::{client_command, http_get},
     cluster::{Cluster, StopMode},
     peer,
     ports::free_addresses,
     seed::seed,
+    wait::DEADLINE,
 };
 
 pub(super) const TOPIC: &str = "state";
@@ -30,7 +30,7 @@ const KEYS: u64 = 40;
 type Newest = BTreeMap<u64, (u64, Option<i64>)>;
 
 fn alluvium(line: &str, brokers: &str) {
-    let output = Command::new(program()).args(line.split(' ')).args(["--brokers", brokers]).output();
+    let output = client_command().args(line.split(' ')).args(["--brokers", brokers]).output();
     let output = output.expect("the command");
     assert!(output.status.success(), "{line}: {output:?}");
 }
@@ -126,7 +126,7 @@ pub(super) fn verify(broker: &str, written: &Newest) {
             }
             break;
         }
-        assert!(begun.elapsed() < Duration::from_secs(60), "the replicas have {read:?}");
+        assert!(begun.elapsed() < DEADLINE, "the replicas have {read:?}");
         thread::sleep(Duration::from_millis(200));
     }
 }

@@ -3,7 +3,6 @@
 
 use std::{
     collections::BTreeSet,
-    process::Command,
     thread,
     time::{Duration, Instant},
 };
@@ -17,7 +16,7 @@ use super::{
     random::Random,
 };
 use crate::support::{
-    broker::program,
+    broker::client_command,
     cluster::{Cluster, StopMode},
     peer,
     ports::free_addresses,
@@ -124,7 +123,7 @@ fn a_cluster_grows_and_shrinks() {
         // Decommission both nodes at once. Each process exits when it has no replicas left.
         for node in ["4", "5"] {
             let arguments = ["cluster", "decommission", node, "--brokers", &brokers];
-            let output = Command::new(program()).args(arguments).output().expect("the command");
+            let output = client_command().args(arguments).output().expect("the command");
             assert!(output.status.success(), "{output:?}");
         }
         let leaving = cluster.nodes.split_off(3);

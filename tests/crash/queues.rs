@@ -25,6 +25,7 @@ use crate::support::{
     broker::program,
     cluster::{Cluster, StopMode},
     http::{each, ok, send_json, send_within},
+    machine::heavy_test,
     ports::free_addresses,
     seed::seed,
     wait::{DEADLINE, eventually},
@@ -416,6 +417,7 @@ impl Drop for StopOnDrop<'_> {
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_queue_loses_nothing() {
+    let _turn = heavy_test();
     let mut random = Random::new(seed());
     let addresses = free_addresses(3);
     let arguments = |at: usize| {

@@ -17,6 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use crate::support::wait::DEADLINE;
 use log_store::{
     LogSlice, RecordBatch, batch::BatchBuilder, batch::compression::RecordDecompressor, config::LogConfig,
     disk::RealDisk,
@@ -215,7 +216,7 @@ async fn build_directory(data: &Path, owner: &str) -> Directory {
     acknowledged.remove(&("leaving".to_owned(), 0));
     fill(&node, "late", 1, owner, &mut acknowledged).await;
     let dying = |image: &Image| image.0.keys().any(|path| path.to_string_lossy().contains("-delete"));
-    let end = Instant::now() + Duration::from_secs(30);
+    let end = Instant::now() + DEADLINE;
     let killed = loop {
         let image = Image::read(data);
         if !dying(&image) {

@@ -12,7 +12,11 @@ use std::{
 use serde_json::Value;
 
 use super::{connect, files, fill, read, stop, values};
-use crate::support::{broker::Broker, peer, wait::eventually};
+use crate::support::{
+    broker::{Broker, client_command},
+    peer,
+    wait::eventually,
+};
 
 /// Small segments, so that a partition has several, and small WAL files.
 const SMALL: [&str; 4] = ["--set", "log.segment.bytes=1048576", "--set", "wal.file.bytes=4194304"];
@@ -59,7 +63,7 @@ pub(super) fn contents(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 /// Consumes a topic from its earliest offset and returns the values.
 fn consumed(broker: &Broker, topic: &str) -> Vec<String> {
-    let output = Command::new(env!("CARGO_BIN_EXE_alluvium"))
+    let output = client_command()
         .args(["consume", topic, "-o", "start", "-e", "--jsonl", "--brokers", &broker.bootstrap])
         .env("HOME", env!("CARGO_TARGET_TMPDIR"))
         .output()

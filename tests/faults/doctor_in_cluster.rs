@@ -1,14 +1,14 @@
 //! `alluvium doctor --repair` on a cluster node. A repair makes the replica the only voter of its Raft group, so
 //! replicas with peers must not be repaired.
 
-use std::{fs, os::unix::fs::FileExt, path::Path, process::Command};
+use std::{fs, os::unix::fs::FileExt, path::Path};
 
 use super::{
     doctor::{command, contents},
     files, fill, values,
 };
 use crate::support::{
-    broker::program,
+    broker::client_command,
     cluster::{Cluster, StopMode},
     peer,
     wait::eventually,
@@ -26,7 +26,7 @@ fn repair(data: &Path) -> (Option<i32>, String) {
 }
 
 fn run(cluster: &Cluster, line: &str) -> String {
-    let ran = Command::new(program()).args(line.split(' ')).args(["-B", &cluster.brokers()]).output();
+    let ran = client_command().args(line.split(' ')).args(["-B", &cluster.brokers()]).output();
     let ran = ran.expect("the command");
     assert!(ran.status.success(), "{line}: {ran:?}");
     String::from_utf8_lossy(&ran.stdout).into_owned()

@@ -13,6 +13,7 @@ use serde_json::Value;
 
 use crate::support::{
     broker::{Broker, http_get},
+    machine::heavy_test,
     toolchain::{self, run_checked},
 };
 
@@ -76,6 +77,7 @@ fn create(broker: &Broker) {
 #[test]
 #[ignore = ".ci/run interop"]
 fn three_groups_and_a_kill() {
+    let _turn = heavy_test();
     let flights = Flights::fetch();
     let totals = flights.json(&["totals", flights.csv()]);
     let records = totals["records"].to_string();

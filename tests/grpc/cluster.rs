@@ -1,7 +1,6 @@
 //! gRPC through failures.
 
 use std::{
-    process::Command,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     thread,
     time::{Duration, Instant},
@@ -16,7 +15,7 @@ use super::{
     work::{assert_old_stream_is_fenced, finished, submit},
 };
 use crate::support::{
-    broker::program,
+    broker::client_command,
     cluster::StopMode,
     http::ok,
     nodes::{Nodes, leader_of, random},
@@ -76,6 +75,18 @@ fn repeated_requests_and_resumed_reads_give_each_record_once_through_faults() {
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_worker_keeps_its_locks_and_gets_records_beside_an_offline_partition() {
+    work_beside_an_offline_partition();
+}
+
+#[test]
+#[ignore = ".ci/run timing"]
+fn an_offline_partition_does_not_delay_the_report_of_a_lost_lock() {
+    let delay = work_beside_an_offline_partition();
+    assert!(delay < Duration::from_secs(12), "{delay:?}");
+}
+
+/// Returns how long it took until the worker learned of a lock that it had lost on an online partition.
+fn work_beside_an_offline_partition() -> Duration {
     let (mut nodes, urls) = Nodes::start("http");
     ok(&urls[0], "POST /v1/topics", json!({"name": "q", "partitions": 3, "replicas": 1}));
     let partitions = ok(&urls[0], "GET /v1/topics/q", Value::Null)["partitions"].take();
@@ -102,7 +113,7 @@ fn a_worker_keeps_its_locks_and_gets_records_beside_an_offline_partition() {
     client.call("Queues/Settle", json!({"queue": "q", "verdicts": [verdict(&lost, "ACK")]})).unwrap();
     let settled = Instant::now();
     assert_eq!(worker.until("failures")[0]["receipt"], lost["receipt"]);
-    assert!(settled.elapsed() < Duration::from_secs(12), "{:?}", settled.elapsed());
+    let report_delay = settled.elapsed();
     // A lock lasts for 30 s.
     thread::sleep(Duration::from_secs(33).saturating_sub(killed.elapsed()));
     for delivery in &held {
@@ -111,6 +122,7 @@ fn a_worker_keeps_its_locks_and_gets_records_beside_an_offline_partition() {
         produce(&delivery["record"]["partition"], "late");
         assert_eq!(text(&worker.until("deliveries")[0]["record"]["value"]), "late");
     }
+    report_delay
 }
 
 #[test]
@@ -160,7 +172,7 @@ fn a_node_with_stale_metadata_does_not_reject_an_existing_topic_by_quota() {
     let (nodes, urls) = Nodes::start("http");
     let connect = |at: usize| Client::open(&urls[at]);
     let quota = "quota set --for-client grpc controller_mutation_rate=0.001 --brokers".split(' ');
-    let ran = toolchain::run(Command::new(program()).args(quota).arg(nodes.cluster.brokers()), "");
+    let ran = toolchain::run(client_command().args(quota).arg(nodes.cluster.brokers()), "");
     assert!(ran.success, "{}", ran.stderr);
     let mut names = (0..).map(|it| format!("t{it}"));
     wait_for(|| connect(0).call("Topics/Produce", produce(&names.next()?, "a")).err().filter(|it| it.0 == 8));

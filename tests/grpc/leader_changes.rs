@@ -1,7 +1,6 @@
 //! Deliveries through planned changes of leader, and through a lost connection to it.
 
 use std::{
-    process::Command,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     thread,
     time::Duration,
@@ -12,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{bytes, client::Client, produce, text};
 use crate::support::{
-    broker::program,
+    broker::client_command,
     http::ok,
     nodes::{Nodes, leader_of},
     wait::{eventually, poll},
@@ -115,7 +114,7 @@ fn a_job_returns_if_its_request_is_lost_while_the_attempt_is_committed() {
 
 fn run(nodes: &Nodes, line: &str) {
     let arguments = line.split_whitespace();
-    let ran = Command::new(program()).args(arguments).args(["-B", &nodes.cluster.brokers()]).output();
+    let ran = client_command().args(arguments).args(["-B", &nodes.cluster.brokers()]).output();
     let ran = ran.expect("a command");
     assert!(ran.status.success(), "{line}: {ran:?}");
 }

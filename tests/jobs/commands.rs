@@ -19,7 +19,7 @@ use crate::support::{
     http::{each, ok},
     ports::free_addresses,
     toolchain::run_checked,
-    wait::{eventually, wait_for},
+    wait::{eventually, wait_for, with_lifetime},
 };
 
 const MANUAL: &str = include_str!("../../deploy/manual/guides/jobs.md");
@@ -119,13 +119,13 @@ fn a_running_command_keeps_its_lock_and_is_stopped_when_it_must() {
     let (base, at, folder) = (&broker.http, &broker.bootstrap, folder.path());
     let script = "echo \"attempt $ALLUVIUM_JOB_ATTEMPT\" >&3; echo $$ >$ALLUVIUM_JOB_ID; until [ -e go ]; do sleep 0.05; done";
     ok(base, "PUT /v1/queues/q", json!({"jobs": true, "backoff": 0}));
-    let worker = Worker::start(at, "q -j 2 --lock 4s", folder, script);
+    let worker = Worker::start(at, "q -j 2 --lock 10s", folder, script);
     ["id=cancelled", "id=orphan"].into_iter().for_each(|query| _ = submit(base, query, ""));
     let (is_cancelled, is_orphan_gone) = (started(folder, "cancelled"), started(folder, "orphan"));
     ok(base, "DELETE /v1/jobs/q/cancelled", Value::Null);
     eventually("the cancelled command ends", is_cancelled);
     eventually("progress is reported", || get(base, "jobs/q/orphan")["progress"] == "attempt 1");
-    assert_eq!(get(base, "jobs/q/orphan?wait=5")["state"], "running", "the lock is renewed");
+    assert_eq!(get(base, "jobs/q/orphan?wait=11")["state"], "running", "the lock is renewed");
     drop(worker);
     eventually("the command dies with its worker", is_orphan_gone);
     let mut worker = Worker::start(at, "q", folder, script);
@@ -163,13 +163,17 @@ fn a_worker_that_stops_runs_every_job_that_it_was_given() {
 
 #[test]
 fn a_blocked_standard_error_does_not_stop_renewals() {
-    let broker = start();
-    submit(&broker.http, "id=a", "");
-    let mut command =
-        command(&broker.bootstrap, "work q --lock 3s", &["--", "sh", "-c", "exec seq 999999 >&2"]);
-    let _worker = Worker(command.stderr(Stdio::piped()).spawn().expect("a worker"));
-    when(&broker.http, "a", "running");
-    assert_eq!(get(&broker.http, "jobs/q/a?wait=4")["state"], "running");
+    // A slow machine may miss the renewal of a short lock. A worker that does not renew loses a lock of any length.
+    with_lifetime(3, |seconds| {
+        let broker = start();
+        submit(&broker.http, "id=a", "");
+        let work = format!("work q --lock {seconds}s");
+        let mut command = command(&broker.bootstrap, &work, &["--", "sh", "-c", "exec seq 999999 >&2"]);
+        let _worker = Worker(command.stderr(Stdio::piped()).spawn().expect("a worker"));
+
+        when(&broker.http, "a", "running");
+        get(&broker.http, &format!("jobs/q/a?wait={}", seconds + 1))["state"] == "running"
+    });
 }
 
 /// Forwards connections to `base`, and delays each `ack` request. Returns its own URL.
@@ -198,12 +202,19 @@ fn delay_acks(base: &str, delay: Duration) -> String {
 
 #[test]
 fn a_lock_is_renewed_until_the_outcome_is_stored() {
-    let broker = start();
-    ok(&broker.http, "PUT /v1/queues/q", json!({"jobs": true, "lock": "4s", "attempts": 1}));
-    submit(&broker.http, "id=a", "");
-    let url = delay_acks(&broker.http, Duration::from_secs(6));
-    let _worker = Worker::start(&broker.bootstrap, &format!("q --url {url}"), Path::new("/"), "true");
-    assert_eq!(get(&broker.http, "jobs/q/a?wait=60")["state"], "completed");
+    with_lifetime(4, |seconds| {
+        let broker = start();
+        ok(
+            &broker.http,
+            "PUT /v1/queues/q",
+            json!({"jobs": true, "lock": format!("{seconds}s"), "attempts": 1}),
+        );
+        submit(&broker.http, "id=a", "");
+
+        let url = delay_acks(&broker.http, Duration::from_secs(u64::from(seconds) + 2));
+        let _worker = Worker::start(&broker.bootstrap, &format!("q --url {url}"), Path::new("/"), "true");
+        get(&broker.http, "jobs/q/a?wait=60")["state"] == "completed"
+    });
 }
 
 #[test]

@@ -12,6 +12,7 @@ use super::{open, run_ok, status};
 use crate::support::{
     broker::Broker,
     http::{each, ok, send},
+    machine::heavy_test,
     wait::eventually,
 };
 
@@ -61,6 +62,7 @@ fn requests_that_wait_for_one_large_job_stay_within_the_budget() {
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_flood_of_large_jobs_is_slowed_down_and_none_is_lost() {
+    let _turn = heavy_test();
     let broker = start();
     let (base, payload) = (&broker.http, vec![b'x'; 400_000]);
     ok(base, "PUT /v1/queues/q", json!({"jobs": true, "lock": "10m"}));

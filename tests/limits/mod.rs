@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use crate::support::{
     broker::{Broker, http_get, program},
     http::{each, ok, send, send_json},
+    machine::heavy_test,
     toolchain,
     wait::eventually,
 };
@@ -73,6 +74,7 @@ fn json_bodies_are_parsed_in_bounded_memory() {
 #[test]
 #[ignore = ".ci/run cluster"]
 fn clients_that_stall_hold_a_part_of_the_budget_for_a_while() {
+    let _turn = heavy_test();
     let broker = Broker::ephemeral_with(&[
         "--set=queued.max.request.bytes=134217728",
         "--set=connections.max.idle.ms=8000",

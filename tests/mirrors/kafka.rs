@@ -9,6 +9,7 @@ use super::{
 use crate::support::{
     broker::program,
     cluster::StopMode,
+    machine::heavy_test,
     nodes::leader_of,
     peer::{self, Connection},
     toolchain::{self, Kafka, run_checked},
@@ -77,6 +78,7 @@ fn follow(commands: &str, folder: &Path, source: &Site, target: &Site) {
 #[test]
 #[ignore = ".ci/run interop"]
 fn a_streams_application_and_a_group_move_by_the_guide_while_a_node_is_killed() {
+    let _turn = heavy_test();
     const TOPICS: [&str; 3] = ["sums-in", "sums-out", "sums-sums-changelog"];
     let kafka = toolchain::kafka_with(settings);
     let source = Site::at(&kafka.bootstrap);

@@ -1,16 +1,20 @@
 //! Persistent sessions, takeovers and wills.
 
-use std::{process::Command, thread, time::Duration};
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
 
 use super::{SETTINGS, client::*, start};
 use crate::support::{
-    broker::{Broker, program},
+    broker::{Broker, client_command},
     toolchain::run_checked,
+    wait::{eventually, with_lifetime},
 };
 
 #[test]
 fn a_session_gets_what_it_has_missed_until_it_is_cleaned_or_expires() {
-    let (broker, mut publisher) = start(&["--set=mqtt.max.session.expiry.seconds=5"]);
+    let (broker, mut publisher) = start(&["--set=mqtt.max.session.expiry.seconds=600"]);
     let connect = Connect { id: "device", is_v3: true, expiry: 1, ..Connect::default() };
     let mut device = Client::with(&broker.mqtt, &connect);
     device.subscribe("t", 1);
@@ -24,28 +28,40 @@ fn a_session_gets_what_it_has_missed_until_it_is_cleaned_or_expires() {
 
     assert!(!Client::open(&broker.mqtt, "device").is_resumed);
     let brief = Connect { is_v3: false, ..connect };
-    Client::with(&broker.mqtt, &brief).disconnect();
-    thread::sleep(Duration::from_secs(2));
-    assert!(!Client::with(&broker.mqtt, &brief).is_resumed);
+    // A slow broker starts the second late, and each look at the session renews it.
+    eventually("the session expires", || {
+        Client::with(&broker.mqtt, &brief).disconnect();
+        thread::sleep(Duration::from_secs(2));
+        !Client::with(&broker.mqtt, &brief).is_resumed
+    });
 }
 
 #[test]
 fn a_will_is_published_unless_its_client_leaves_in_order_or_is_back_in_time() {
-    let (broker, mut watcher) = start(&[]);
-    watcher.subscribe("#", 1);
-    let with_will = |id, delay| Connect { id, will: Some((id, delay)), expiry: 60, ..Connect::default() };
-    Client::with(&broker.mqtt, &with_will("polite", 0)).disconnect();
-    drop(Client::with(&broker.mqtt, &with_will("back", 2)));
-    let _back = Client::persistent(&broker.mqtt, "back");
-    let replaced = Client::with(&broker.mqtt, &with_will("replaced", 0));
-    Client::persistent(&broker.mqtt, "replaced").publish(QOS_1, "t", "successor");
-    assert_eq!((replaced.ending(), watcher.payloads(2)), (0x8e, "replaced successor".into()));
-    assert_eq!(
-        Client::with(&broker.mqtt, &Connect { keep_alive: 1, ..with_will("silent", 0) }).ending(),
-        0x8d
-    );
-    drop(Client::with(&broker.mqtt, &with_will("delayed", 1)));
-    assert_eq!(watcher.payloads(2), "silent delayed");
+    with_lifetime(2, |seconds| {
+        let (broker, mut watcher) = start(&[]);
+        watcher.subscribe("#", 1);
+        let with_will = |id, delay| Connect { id, will: Some((id, delay)), expiry: 60, ..Connect::default() };
+        Client::with(&broker.mqtt, &with_will("polite", 0)).disconnect();
+
+        let begun = Instant::now();
+        drop(Client::with(&broker.mqtt, &with_will("back", seconds)));
+        let _back = Client::persistent(&broker.mqtt, "back");
+        if begun.elapsed() >= Duration::from_secs(seconds.into()) {
+            return false;
+        }
+
+        let replaced = Client::with(&broker.mqtt, &with_will("replaced", 0));
+        Client::persistent(&broker.mqtt, "replaced").publish(QOS_1, "t", "successor");
+        assert_eq!((replaced.ending(), watcher.payloads(2)), (0x8e, "replaced successor".into()));
+        assert_eq!(
+            Client::with(&broker.mqtt, &Connect { keep_alive: 1, ..with_will("silent", 0) }).ending(),
+            0x8d
+        );
+        drop(Client::with(&broker.mqtt, &with_will("delayed", seconds - 1)));
+        assert_eq!(watcher.payloads(2), "silent delayed");
+        true
+    });
 }
 
 #[test]
@@ -97,13 +113,21 @@ fn a_quick_reconnect_loses_nothing_that_the_earlier_connection_has_sent() {
 
 #[test]
 fn a_message_that_was_sent_no_longer_expires() {
-    let (broker, mut publisher) = start(&[]);
-    let mut device = Client::persistent(&broker.mqtt, "device");
-    device.subscribe("t", 2);
-    publisher.publish_with(QOS_2, "t", &number(2, 2), "brief").unwrap();
-    device.peek();
-    thread::sleep(Duration::from_secs(2));
-    assert_eq!(Client::persistent(&broker.mqtt, "device").payloads(1), "brief");
+    with_lifetime(2, |seconds| {
+        let (broker, mut publisher) = start(&[]);
+        let mut device = Client::persistent(&broker.mqtt, "device");
+        device.subscribe("t", 2);
+        publisher.publish_with(QOS_2, "t", &number(2, seconds), "brief").unwrap();
+        publisher.publish(QOS_2, "t", "lasting");
+        if device.peek().payload == "lasting" {
+            // The first message expired before it was sent.
+            return false;
+        }
+
+        thread::sleep(Duration::from_secs(seconds.into()));
+        assert_eq!(Client::persistent(&broker.mqtt, "device").payloads(1), "brief");
+        true
+    });
 }
 
 #[test]
@@ -117,7 +141,7 @@ fn messages_that_are_deleted_before_a_session_resumes_are_counted_once() {
     display.disconnect();
     ["a", "b", "c", "d", "e"].into_iter().for_each(|it| publisher.publish(QOS_1, "t", it));
     run_checked(
-        Command::new(program()).args(["topic", "trim", "mqtt", "--before=3", "-y", "-B", &broker.bootstrap]),
+        client_command().args(["topic", "trim", "mqtt", "--before=3", "-y", "-B", &broker.bootstrap]),
         "",
     );
     assert_eq!(Client::persistent(&broker.mqtt, "device").payloads(2), "d e");

@@ -90,6 +90,8 @@ fn run(brokers: &str, line: &str, input: &str) -> CliOutput {
         .arg(program())
         .args(line.split_whitespace())
         .env("ALLUVIUM_BROKERS", brokers)
+        // Shorter than in other suites, because many commands here wait it out for a node that is down.
+        .env("ALLUVIUM_TIMEOUT", "10s")
         .env("HOME", env!("CARGO_TARGET_TMPDIR"))
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

@@ -18,6 +18,7 @@ use super::{MANUAL, Site, files, run};
 use crate::support::{
     broker::{Broker, program},
     cluster::{StopMode, copy},
+    machine::heavy_test,
     peer::{Connection, leader},
     terminal::answer_prompt,
     wait::{eventually, poll},
@@ -462,6 +463,7 @@ fn each_of_three_disks_dies_in_turn() {
 #[test]
 #[ignore = ".ci/run cluster"]
 fn backups_under_load_keep_transactions_atomic() {
+    let _turn = heavy_test();
     let production = Site::of(3);
     production.fill();
     production.run("topic create stream -p 6 -r 3").succeeds();

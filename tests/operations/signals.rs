@@ -212,6 +212,40 @@ const NODE_3_IS_DOWN: State = State {
     log: "node 3 is down",
 };
 
+/// Runs commands with a limit of 1 s against a cluster that has no controller.
+fn assert_commands_need_a_controller(site: &Site) {
+    for line in [
+        "topic create late",
+        "cluster config set replica.absence.max.ms=900000",
+        "cluster recover --all --yes",
+    ] {
+        // On a busy machine, the second may pass before the node has given its reason.
+        eventually(line, || {
+            let ran = site.run(&format!("{line} --timeout 1s"));
+            assert_eq!(ran.code, 4, "{line}: {ran:?}");
+            ran.stderr.contains("no active controller")
+        });
+    }
+
+    assert_ne!(site.run("cluster quorum --timeout 1s").code, 0);
+    for limit in ["--timeout", "--max-wait"] {
+        assert_ne!(site.run(&format!("cluster health --wait {limit} 1s")).code, 0);
+    }
+}
+
+#[test]
+#[ignore = ".ci/run timing"]
+fn commands_keep_their_timeout_without_a_controller() {
+    let mut site = Site::new().started(3);
+    site.run("topic create orders -p 3 -r 3").succeeds();
+    site.end(&[2, 3], StopMode::Killed);
+    site.nodes[&1].wait_for_log("the metadata quorum is lost");
+
+    let begun = Instant::now();
+    assert_commands_need_a_controller(&site);
+    assert!(begun.elapsed() < Duration::from_secs(25), "the broker's own limit is 30 s");
+}
+
 #[test]
 #[ignore = ".ci/run cluster"]
 fn all_signals_agree_about_nodes_and_links() {
@@ -270,16 +304,7 @@ fn all_signals_agree_about_nodes_and_links() {
             name: "two of three are down",
             enter: |site| _ = site.end(&[2, 3], StopMode::Killed),
             leave: |site| {
-                let begun = Instant::now();
-                site.run("topic create late --timeout 1s").fails(4, "no active controller");
-                site.run("cluster config set replica.absence.max.ms=900000 --timeout 1s")
-                    .fails(4, "no active controller");
-                site.run("cluster recover --all --yes --timeout 1s").fails(4, "no active controller");
-                assert_ne!(site.run("cluster quorum --timeout 1s").code, 0);
-                for limit in ["--timeout", "--max-wait"] {
-                    assert_ne!(site.run(&format!("cluster health --wait {limit} 1s")).code, 0);
-                }
-                assert!(begun.elapsed() < Duration::from_secs(25), "the broker's own limit is 30 s");
+                assert_commands_need_a_controller(site);
                 site.start(&[2, 3]);
             },
             witnesses: &[1],

@@ -3,7 +3,6 @@
 use std::{
     io::{Read, Write},
     net::TcpStream,
-    process::Command,
 };
 
 use serde_json::{Value, json};
@@ -16,7 +15,7 @@ use crate::{
     mqtt::client::{self as mqtt, QOS_1},
     sqs,
     support::{
-        broker::{Broker, program},
+        broker::{Broker, client_command},
         cluster::StopMode,
         http::{ok, send_json},
         nodes::Nodes,
@@ -77,7 +76,7 @@ fn the_commands_list_and_close_a_kafka_consumer() {
     assert_eq!(send_json(&broker.http, "GET /v1/clients?protocol=smtp", Value::Null).0, 400);
 
     let run = |line: String| {
-        toolchain::run(Command::new(program()).args(line.split(' ')).args(["--url", &broker.http]), "")
+        toolchain::run(client_command().args(line.split(' ')).args(["--url", &broker.http]), "")
     };
     let id = client["id"].as_str().unwrap();
     for (format, words) in

@@ -19,8 +19,9 @@ use crate::{
         broker::Broker,
         cluster::StopMode,
         http::ok,
+        machine::heavy_test,
         nodes::{Nodes, leader_of},
-        wait::eventually,
+        wait::{eventually, with_lifetime},
     },
 };
 
@@ -158,19 +159,34 @@ fn a_message_reaches_more_mqtt_subscribers_than_the_budget_has_copies_for_beside
 
 #[test]
 fn idle_mqtt_clients_hold_nothing_and_one_that_waits_for_memory_is_not_silent() {
-    let broker = start();
-    let mut idle = [(); 20].map(|()| mqtt::Client::open(&broker.mqtt, ""));
-    idle.iter_mut().for_each(|it| it.publish(QOS_1, "t", &"x".repeat(60_000)));
-    eventually("they keep no buffers", || broker.budgeted_bytes() < 100_000);
-    idle.iter().for_each(|it| leave_unfinished(&it.socket, LARGE_PUBLISH, 1000));
-    eventually("uploads take their share", || broker.budgeted_bytes() >= BUDGET / 8 * 3);
-    let mut waiting =
-        mqtt::Client::with(&broker.mqtt, &mqtt::Connect { keep_alive: 1, ..mqtt::Connect::default() });
-    waiting.start_publish((QOS_1, 1), "t", &[], &"x".repeat(100_000)).unwrap();
-    thread::sleep(Duration::from_secs(2));
-    ok(&broker.http, "POST /v1/topics/other/records", json!([{"value": "small"}]));
-    drop(idle);
-    assert_eq!(waiting.code_of(mqtt::PUBACK).unwrap(), 0);
+    with_lifetime(1, |seconds| {
+        let broker = start();
+        let mut idle = [(); 20].map(|()| mqtt::Client::open(&broker.mqtt, ""));
+        for client in &mut idle {
+            client.publish(QOS_1, "t", &"x".repeat(60_000));
+        }
+        eventually("they keep no buffers", || broker.budgeted_bytes() < 100_000);
+        for client in &idle {
+            leave_unfinished(&client.socket, LARGE_PUBLISH, 1000);
+        }
+        eventually("uploads take their share", || broker.budgeted_bytes() >= BUDGET / 8 * 3);
+
+        let keep_alive = Duration::from_secs(seconds.into());
+        let connect = mqtt::Connect { keep_alive: seconds as u16, ..mqtt::Connect::default() };
+        let begun = Instant::now();
+        let mut waiting = mqtt::Client::with(&broker.mqtt, &connect);
+        let sent = waiting.start_publish((QOS_1, 1), "t", &[], &"x".repeat(100_000));
+        if begun.elapsed() >= keep_alive {
+            return false;
+        }
+        sent.unwrap();
+
+        thread::sleep(2 * keep_alive);
+        ok(&broker.http, "POST /v1/topics/other/records", json!([{"value": "small"}]));
+        drop(idle);
+        assert_eq!(waiting.code_of(mqtt::PUBACK).unwrap(), 0);
+        true
+    });
 }
 
 #[test]
@@ -330,7 +346,20 @@ fn sqs_clients_that_do_not_finish_stay_within_the_budget() {
 
 #[test]
 #[ignore = ".ci/run cluster"]
-fn without_a_majority_each_protocol_fails_in_time_with_its_own_error() {
+fn without_a_majority_each_protocol_fails_with_its_own_error() {
+    write_without_a_majority();
+}
+
+#[test]
+#[ignore = ".ci/run timing"]
+fn without_a_majority_each_protocol_fails_in_time() {
+    let took = write_without_a_majority();
+    // The retries last for 15 s, and the last attempt for up to 10 s.
+    assert!(took < Duration::from_secs(35), "{took:?}");
+}
+
+/// Checks the errors of SQS, gRPC and MQTT, and returns how long the last of them took.
+fn write_without_a_majority() -> Duration {
     let (mut nodes, urls) = Nodes::start("mqtt");
     let base = nodes.cluster.nodes[0].as_ref().unwrap().http.clone();
     let (queue, mut device) = (sqs::Queue::create(&base, "q", json!({})), mqtt::Client::open(&urls[0], ""));
@@ -350,13 +379,13 @@ fn without_a_majority_each_protocol_fails_in_time_with_its_own_error() {
         device.start_publish((QOS_1, 1), "t", &[], "a").unwrap();
         assert_eq!(device.ending(), 0x89);
     });
-    // The retries last for 15 s, and the last attempt for up to 10 s.
-    assert!(begun.elapsed() < Duration::from_secs(35), "{:?}", begun.elapsed());
+    begun.elapsed()
 }
 
 #[test]
 #[ignore = ".ci/run cluster"]
 fn long_polls_that_are_abandoned_on_a_follower_do_not_pile_up_on_the_leader() {
+    let _turn = heavy_test();
     let (nodes, bases) = Nodes::start("http");
     sqs::Queue::create(&bases[0], "q", json!({}));
     ok(&bases[0], "POST /v1/jobs/j?id=1", json!("payload"));
@@ -429,7 +458,8 @@ fn an_mqtt_message_that_waits_until_its_session_is_stored_counts_against_the_bud
     [1, 2].into_iter().for_each(|at| nodes.cluster.end(at, StopMode::Killed));
     device.ack(mqtt::PUBCOMP, id).unwrap();
     thread::sleep(Duration::from_secs(1));
-    assert!(nodes.cluster.nodes[0].as_ref().unwrap().budgeted_bytes() >= 900_000);
+    let node = nodes.cluster.nodes[0].as_ref().unwrap();
+    eventually("the message is counted", || node.budgeted_bytes() >= 900_000);
 }
 
 #[test]

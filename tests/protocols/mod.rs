@@ -6,8 +6,6 @@ mod limits;
 mod threads;
 mod traces;
 
-use std::process::Command;
-
 use alluvium_formats::amqp::{properties::Properties, table::Table};
 use log_store::batch::BatchBuilder;
 use serde_json::{Value, json};
@@ -20,7 +18,7 @@ use crate::{
     mqtt::client::{self as mqtt, QOS_1, user_property},
     sqs,
     support::{
-        broker::{Broker, program},
+        broker::{Broker, client_command},
         http::ok,
         toolchain::run_checked,
         wire::Wire,
@@ -102,7 +100,7 @@ fn each_protocol_reads_what_each_other_sent_before_a_kill() {
 
     let broker = Broker::on(data.path(), &SETTINGS);
     let by_kafka = run_checked(
-        Command::new(program()).args(["consume", "mqtt", "-e", "--jsonl", "--brokers", &broker.bootstrap]),
+        client_command().args(["consume", "mqtt", "-e", "--jsonl", "--brokers", &broker.bootstrap]),
         "",
     )
     .stdout;

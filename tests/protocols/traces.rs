@@ -3,10 +3,8 @@
 use std::{
     io::{BufRead, BufReader, Read, Write},
     net::{TcpListener, TcpStream},
-    process::Command,
     sync::mpsc,
     thread,
-    time::Duration,
 };
 
 use prost::encoding::decode_varint;
@@ -18,10 +16,10 @@ use crate::{
     mqtt::client::Client,
     sqs::{Queue, redrive_to},
     support::{
-        broker::{Broker, http_get, program},
+        broker::{Broker, client_command, http_get},
         http::{self, each, ok},
         toolchain::run_checked,
-        wait::eventually,
+        wait::{DEADLINE, eventually},
     },
 };
 
@@ -110,7 +108,7 @@ fn start() -> (Broker, impl Fn(usize, &[&str]) -> Vec<String>) {
             assert_eq!(span["parent"], PARENT);
             Vec::from_iter(["name"].iter().chain(names).filter_map(|name| span[name].as_str())).join(" ")
         };
-        (0..count).map(|_| describe(spans.recv_timeout(Duration::from_secs(30)).expect("a span"))).collect()
+        (0..count).map(|_| describe(spans.recv_timeout(DEADLINE).expect("a span"))).collect()
     };
     (broker, next)
 }
@@ -166,7 +164,7 @@ fn a_job_gets_the_context_of_its_call_and_a_record_keeps_its_own() {
     client.metadata.push(("traceparent", PARENT.to_owned()));
     client.call("Jobs/Submit", json!({"queue": "jobs", "id": "one"})).unwrap();
     let work = ["work", "jobs", "--exit", "--brokers", &broker.bootstrap, "--", "printenv", "TRACEPARENT"];
-    run_checked(Command::new(program()).args(work), "");
+    run_checked(client_command().args(work), "");
     assert_eq!(ok(&broker.http, "GET /v1/jobs/jobs/one", Value::Null)["result"], format!("{PARENT}\n"));
     assert_eq!(spans(2, &DELIVERY), ["append jobs", "deliver jobs 1 accepted"]);
 

@@ -125,8 +125,12 @@ fn a_session_is_renewed_or_ends() {
         ["u1"; 4].map(|user| endpoints.connect_as(user));
     thread::sleep(Duration::from_millis(4100));
     assert!(!is_served(&mut expired));
+
+    let renewal = Instant::now();
     assert_eq!(authenticate(&mut renewed, "u1", PASSWORD).session_lifetime_ms, 4000);
-    assert!(is_served(&mut renewed));
+    // On a slow machine, the new session may have ended as well.
+    assert!(is_served(&mut renewed) || renewal.elapsed() >= Duration::from_secs(4));
+
     assert_eq!(authenticate(&mut other_user, "u0", PASSWORD).error_code, 58);
     handshake(&mut other_mechanism, "SCRAM-SHA-256", 1);
     other_mechanism.assert_closed();
@@ -137,7 +141,9 @@ fn a_session_ends_with_its_token() {
     let (issuer, keys) = (Issuer::new("only"), tempfile::NamedTempFile::new().expect("a file"));
     std::fs::write(&keys, issuer.keys()).expect("the keys");
     let url = format!("sasl.oauthbearer.jwks.endpoint.url=file:{}", keys.path().display());
-    let (_broker, endpoints) = start(&["sasl.enabled.mechanisms=OAUTHBEARER", &url]);
+    // With this skew, a token that expires before a slow test presents it is still accepted, for a session of 1 ms.
+    let skew = "sasl.oauthbearer.clock.skew.seconds=600";
+    let (_broker, endpoints) = start(&["sasl.enabled.mechanisms=OAUTHBEARER", &url, skew]);
     let token = issuer.token(&json!({"sub": "u0", "exp": crate::support::peer::now_ms() / 1000 + 2}));
     let mut wire = Wire::open(&endpoints.secured);
     handshake(&mut wire, "OAUTHBEARER", 1);

@@ -1,11 +1,16 @@
 //! Sending, receiving and deleting.
 
+use std::time::{Duration, Instant};
+
 use std::{io::Write, net::TcpStream, thread};
 
 use serde_json::json;
 
 use super::{Queue, assert_fails, bodies, call_with, ids, start};
-use crate::support::http::{each, ok};
+use crate::support::{
+    http::{each, ok},
+    wait::with_lifetime,
+};
 
 #[test]
 fn a_message_keeps_its_id_body_and_attributes() {
@@ -45,25 +50,35 @@ fn a_message_keeps_its_id_body_and_attributes() {
 
 #[test]
 fn visibility_timeouts_delays_and_late_deletes() {
-    let (_broker, queue) = start();
-    queue.send("a b");
-    queue.ok("SendMessage", json!({"MessageBody": "later", "DelaySeconds": 900}));
-    let peeked = queue.receive_with(json!({"VisibilityTimeout": 0}));
-    assert_fails(queue.hide(&peeked[0], 5), "MessageNotInflight");
-    let first = queue.receive_with(json!({"VisibilityTimeout": 3}));
-    queue.hide(&first[1], 43_200).unwrap();
-    let second = queue.poll();
-    assert_eq!((bodies(&first), bodies(&second)), ("a b".into(), "a".into()));
-    assert_eq!(
-        (second[0]["Attributes"]["ApproximateReceiveCount"].as_str(), queue.counts()),
-        (Some("3"), [0, 2, 1])
-    );
-    queue.delete(&peeked[0]).and_then(|_| queue.hide(&first[1], 0)).unwrap();
-    assert_eq!(queue.counts(), [1, 0, 1]);
-    queue.send("c");
-    assert_eq!(bodies(&queue.receive_with(json!({"MaxNumberOfMessages": 1}))), "b");
-    queue.ok("PurgeQueue", json!({}));
-    assert_eq!(queue.counts(), [0, 0, 0]);
+    with_lifetime(2, |seconds| {
+        let (_broker, queue) = start();
+        queue.send("a b");
+        queue.ok("SendMessage", json!({"MessageBody": "later", "DelaySeconds": 900}));
+        let peeked = queue.receive_with(json!({"VisibilityTimeout": 0}));
+        assert_fails(queue.hide(&peeked[0], 5), "MessageNotInflight");
+
+        let begun = Instant::now();
+        let first = queue.receive_with(json!({"VisibilityTimeout": seconds}));
+        let extended = queue.hide(&first[1], 43_200);
+        if begun.elapsed() >= Duration::from_secs(seconds.into()) {
+            return false;
+        }
+        extended.unwrap();
+
+        let second = queue.poll();
+        assert_eq!((bodies(&first), bodies(&second)), ("a b".into(), "a".into()));
+        assert_eq!(
+            (second[0]["Attributes"]["ApproximateReceiveCount"].as_str(), queue.counts()),
+            (Some("3"), [0, 2, 1])
+        );
+        queue.delete(&peeked[0]).and_then(|_| queue.hide(&first[1], 0)).unwrap();
+        assert_eq!(queue.counts(), [1, 0, 1]);
+        queue.send("c");
+        assert_eq!(bodies(&queue.receive_with(json!({"MaxNumberOfMessages": 1}))), "b");
+        queue.ok("PurgeQueue", json!({}));
+        assert_eq!(queue.counts(), [0, 0, 0]);
+        true
+    });
 }
 
 #[test]

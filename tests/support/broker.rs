@@ -31,6 +31,16 @@ pub(crate) fn program() -> PathBuf {
     std::env::var_os("ALLUVIUM_TEST_PROGRAM").map_or_else(built, PathBuf::from)
 }
 
+/// The request timeout of commands. The default of 4 s is too short for a busy machine.
+pub(crate) const COMMAND_TIMEOUT: (&str, &str) = ("ALLUVIUM_TIMEOUT", "30s");
+
+/// The binary under test as a client, with [`COMMAND_TIMEOUT`].
+pub(crate) fn client_command() -> Command {
+    let mut command = Command::new(program());
+    command.envs([COMMAND_TIMEOUT]);
+    command
+}
+
 /// Builds an older broker with the script `tests/upgrade/earlier` and returns the binary's path. If `commit` is `None`,
 /// the script chooses the Git commit.
 pub(crate) fn earlier(commit: Option<&str>) -> PathBuf {

@@ -9,6 +9,7 @@ pub(crate) mod cluster;
 pub(crate) mod gate;
 pub(crate) mod home;
 pub(crate) mod http;
+pub(crate) mod machine;
 pub(crate) mod minio;
 pub(crate) mod nodes;
 pub(crate) mod peer;

@@ -33,3 +33,14 @@ pub(crate) fn wait_for<T>(find: impl FnMut() -> Option<T>) -> T {
     let Some(found) = poll(find) else { panic!("nothing within {DEADLINE:?}") };
     found
 }
+
+/// Runs a scenario that must act before some lifetime ends, and must also outwait it. No single lifetime is both safe on
+/// a slow machine and quick on a fast one.
+///
+/// `scenario` gets the lifetime in seconds. It returns false if it lost the race, and is then repeated with three and
+/// nine times as long.
+#[track_caller]
+pub(crate) fn with_lifetime(seconds: u32, scenario: impl FnMut(u32) -> bool) {
+    let lifetimes = [seconds, 3 * seconds, 9 * seconds];
+    assert!(lifetimes.into_iter().any(scenario), "failed with each lifetime of {lifetimes:?} s");
+}

@@ -22,6 +22,7 @@ use crate::{
     support::{
         broker::program,
         cluster::{Cluster, StopMode},
+        machine::heavy_test,
         minio::{BUCKET, Minio},
         toolchain::{run, run_checked},
         wait::eventually,
@@ -63,6 +64,7 @@ fn minio_keeps_the_contract_over_tls() {
 #[test]
 #[ignore = ".ci/run interop"]
 fn the_flights_are_released_replayed_and_restored_as_the_manual_says() {
+    let _turn = heavy_test();
     let flights = Flights::fetch();
     let totals = flights.json(&["totals", flights.csv()]);
     let records = totals["records"].to_string();

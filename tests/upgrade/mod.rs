@@ -24,12 +24,12 @@ use log_store::{Marker, RecordBatch, batch::compression::RecordDecompressor, bat
 use serde_json::{Value, json};
 
 use crate::support::{
-    broker::{Broker, program},
+    broker::{Broker, client_command, program},
     cluster::{Cluster, StopMode},
     http::{each, ok, send_json},
     peer::{self, Connection},
     toolchain::run_checked,
-    wait::eventually,
+    wait::{DEADLINE, eventually},
 };
 use crate::{amqp::client::Client, mqtt, sqs::Queue};
 
@@ -182,7 +182,7 @@ fn compare_groups(connection: &mut Connection, expected: &Value) {
                 }
             }
             // Just after startup, the coordinator may not be elected or loaded yet.
-            assert!(begun.elapsed() < Duration::from_secs(20), "{group} has no coordinator");
+            assert!(begun.elapsed() < DEADLINE, "{group} has no coordinator");
             thread::sleep(Duration::from_millis(50));
         };
         let mut found = serde_json::Map::new();
@@ -304,11 +304,8 @@ fn format_7_of_a_stopped_node_opens_intact() {
         ("quota", &["ann,*,,producer_byte_rate,1000"]),
     ] {
         let line = format!("{what} list -O csv -X user=ann -X password=secret -B {}", broker.bootstrap);
-        let listed = crate::support::toolchain::run_checked(
-            Command::new(crate::support::broker::program()).args(line.split(' ')),
-            "",
-        )
-        .stdout;
+        let listed =
+            crate::support::toolchain::run_checked(client_command().args(line.split(' ')), "").stdout;
         assert!(
             listed.lines().count() == 1 + rows.len() && rows.iter().all(|row| listed.contains(row)),
             "{listed}"
@@ -538,7 +535,7 @@ fn assert_cluster_opens_intact(format: &str) {
     let mut settings = || settings.map(str::to_owned).to_vec();
     let mut cluster = Cluster::on(temporary, "data".as_ref(), &mut settings);
     for _ in 0..2 {
-        let waited = Command::new(env!("CARGO_BIN_EXE_alluvium"))
+        let waited = client_command()
             .args(["cluster", "health", "--wait", "--brokers", &cluster.brokers()])
             .output()
             .expect("the binary");
