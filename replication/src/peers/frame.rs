@@ -534,9 +534,12 @@ mod tests {
         }
         let error = read_hello(&mut &b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"[..]).await.unwrap_err();
         assert!(error.to_string().contains("node of Alluvium"), "{error}");
-        let mut later = bytes.to_vec();
+
+        // A later version appends its fields inside the frame, where the length and the checksum cover them.
+        let (preamble, frame) = bytes.split_at(8);
+        let mut later = BytesMut::from(preamble);
         later[5] = 2;
-        later.extend(b"more than this version knows");
+        put_handshake_frame(&mut later, &[&frame[PREFIX_BYTES..], b"more than this version knows"].concat());
         assert_eq!(read_hello(&mut &later[..]).await.unwrap(), hello(), "it still speaks this version");
         later[7] = 2;
         let error = read_hello(&mut &later[..]).await.unwrap_err();
