@@ -112,6 +112,10 @@ pub(super) struct ServerArgs {
     /// For tests: lowers internal thresholds at random; has no effect in a release build
     #[arg(long, hide = true, value_name = "SEED")]
     draw_thresholds: Option<u64>,
+    /// For tests: supports a feature only up to this level, like an older version
+    #[cfg(debug_assertions)]
+    #[arg(long, hide = true, value_name = "FEATURE=LEVEL", value_parser = parse_feature_level)]
+    support_level: Vec<(String, i16)>,
     /// For tests: simulates a system clock that is this far ahead
     #[arg(long, hide = true, value_name = "MS")]
     simulate_clock_offset: Option<i64>,
@@ -195,6 +199,13 @@ fn check_config(config: &Config) -> Result<(), ConfigError> {
     config.check_certificates()
 }
 
+#[cfg(debug_assertions)]
+fn parse_feature_level(text: &str) -> Result<(String, i16), &'static str> {
+    let (feature, level) = text.split_once('=').ok_or("expected FEATURE=LEVEL")?;
+    let level = level.parse().or(Err("the level is not a number"))?;
+    Ok((feature.to_owned(), level))
+}
+
 fn start(server: Server, arguments: ServerArgs, terminal: &Terminal) -> Result<Exit, CommandError> {
     let config = load(&arguments, Sources::from_environment().map_err(|error| reject(&error))?)?;
     if arguments.check_config {
@@ -206,6 +217,8 @@ fn start(server: Server, arguments: ServerArgs, terminal: &Terminal) -> Result<E
         Failure::usage("--sockets-from-stdin", format!("no sockets on standard input: {error}"))
     })?;
     arguments.draw_thresholds.into_iter().for_each(log_store::threshold::draw_for_process);
+    #[cfg(debug_assertions)]
+    replication::metadata::features::lower_for_process(arguments.support_level.iter().cloned().collect());
     SYSTEM_OFFSET_MS.store(arguments.simulate_clock_offset.unwrap_or(0), Ordering::Relaxed);
     let fault_switch = arguments.simulate_power_cuts.as_ref().and_then(|it| it.switch.clone());
     let options = ServerOptions {

@@ -172,9 +172,28 @@ pub enum Cause {
     FirstUse,
 }
 
+/// The levels that [`lower_for_process`] has set.
+#[cfg(debug_assertions)]
+static LOWERED: std::sync::OnceLock<Levels> = std::sync::OnceLock::new();
+
+/// For tests: makes this process report lower levels to other nodes and to its own controller, as an older version
+/// would. Only the first call has an effect.
+#[cfg(debug_assertions)]
+pub fn lower_for_process(levels: Levels) {
+    LOWERED.get_or_init(|| levels);
+}
+
 /// The highest levels that this version supports.
 pub fn known() -> Levels {
-    FEATURES.iter().map(|feature| (feature.name.to_owned(), feature.newest)).collect()
+    FEATURES.iter().map(|feature| (feature.name.to_owned(), supported_level(feature))).collect()
+}
+
+fn supported_level(feature: &Feature) -> i16 {
+    #[cfg(debug_assertions)]
+    if let Some(lowered) = LOWERED.get().and_then(|levels| levels.get(feature.name)) {
+        return feature.newest.min(*lowered);
+    }
+    feature.newest
 }
 
 impl FeatureLevels {
