@@ -22,7 +22,7 @@ use super::{
 };
 use crate::sqs;
 use crate::support::{
-    broker::{earlier, program},
+    broker::{OLDEST_RELEASE, earlier, program},
     cluster::{Cluster, StopMode},
     http::ok,
     nodes::{Nodes, random},
@@ -166,12 +166,14 @@ fn a_node_that_is_cut_off_confirms_nothing_and_closes_its_connections() {
 #[ignore = ".ci/run system"]
 fn nodes_of_two_versions_serve_the_same_queues() {
     let (mut nodes, urls) = start();
-    let mut change_version = |at, program| {
+    let change_version = |nodes: &mut Nodes, at, program| {
         nodes.cluster.program = program;
         nodes.restart(at, StopMode::Stopped, Duration::ZERO);
         run_ok(&nodes.cluster.brokers(), "cluster health --wait", "");
     };
-    [0, 1].into_iter().for_each(|at| change_version(at, earlier(Some("72b73904"))));
+    for at in [0, 1] {
+        change_version(&mut nodes, at, earlier(OLDEST_RELEASE));
+    }
     let mut clients = [0, 1, 2].map(|at| connect(&urls, at));
     // Each node leads some of the queues.
     for step in 0..9 {
@@ -187,11 +189,15 @@ fn nodes_of_two_versions_serve_the_same_queues() {
         publish_delayed(&mut clients[2], &queue);
         assert_closed(clients[2].call((50, 40), &[Short(0), Text(&queue), Bits(2)]), 406, "not empty");
     }
-    // The last commit with only level 1 of amqp.version.
-    change_version(0, earlier(Some("9a3df3f")));
+
+    nodes.cluster.program = program();
+    nodes.downgrade_feature(0, "amqp.version", 1);
+    run_ok(&nodes.cluster.brokers(), "cluster health --wait", "");
     let newer = || connect(&urls, 2).declare("bytes", DURABLE, [("x-max-length-bytes", 9.into())]);
     assert_closed(newer(), 406, "amqp.version");
-    [0, 1].into_iter().for_each(|at| change_version(at, program()));
+    for at in [0, 1] {
+        change_version(&mut nodes, at, program());
+    }
     eventually("the level is raised", || newer().is_ok());
 }
 

@@ -15,12 +15,13 @@ use rustix::process::Signal;
 
 use super::{Disk, clients, history::History, print_outages, random::Random, rounds, router, verify};
 use crate::support::{
-    broker::{earlier, program},
+    broker::{LAST_RELEASE, OLDEST_RELEASE, client_command, earlier, program},
     cluster::{Cluster, StopMode},
     machine::heavy_test,
     peer,
     seed::seed,
-    wait::wait_for,
+    toolchain,
+    wait::{eventually, wait_for},
 };
 
 /// Each partition has its own producers and consumer, which follow leader changes.
@@ -35,14 +36,11 @@ enum Scenario {
     Silence,
     /// Nodes shut down gracefully.
     Stops,
-    /// Nodes shut down gracefully and restart with a different version: the given commit, or else the last landed one.
-    Upgrades(Option<&'static str>),
+    /// Nodes shut down gracefully and restart with a different version: this one or the given commit.
+    Upgrades(&'static str),
     /// The leader of a partition is killed.
     Leaders,
 }
-
-/// The last Git commit without support for feature levels.
-const BEFORE_LEVELS: &str = "3cb94c7";
 
 /// Kills or stops a random node, then restarts it. Every sixth iteration kills all nodes.
 fn crash(cluster: &mut Cluster, round: u64, disk: Disk, random: &mut Random) {
@@ -263,13 +261,13 @@ fn rolling_restart_transfers_leadership() {
 #[test]
 #[ignore = ".ci/run system"]
 fn nodes_of_two_versions_work_together() {
-    cluster_run(Disk::Real, Scenario::Upgrades(None));
+    cluster_run(Disk::Real, Scenario::Upgrades(LAST_RELEASE));
 }
 
 #[test]
 #[ignore = ".ci/run system"]
 fn nodes_of_two_versions_work_together_since_72b73904() {
-    cluster_run(Disk::Real, Scenario::Upgrades(Some("72b73904")));
+    cluster_run(Disk::Real, Scenario::Upgrades(OLDEST_RELEASE));
 }
 
 /// A feature level can be raised once all nodes support it. A node that runs an older release can rejoin until the
@@ -277,12 +275,13 @@ fn nodes_of_two_versions_work_together_since_72b73904() {
 #[test]
 #[ignore = ".ci/run system"]
 fn nodes_of_two_versions_until_a_level_is_raised() {
-    let earlier = earlier(Some(BEFORE_LEVELS));
+    // That release has no write.caching.version.
+    let earlier = earlier(LAST_RELEASE);
     let mut cluster = Cluster::start_as(earlier.clone());
     let brokers = cluster.brokers();
     let raise = || {
-        let mut command = Command::new(program());
-        command.args(["cluster", "features", "alluvium.version=1", "--brokers", &brokers]);
+        let mut command = client_command();
+        command.args(["cluster", "features", "write.caching.version=1", "--brokers", &brokers]);
         command.output().expect("the command")
     };
     cluster.program = program();
@@ -292,24 +291,18 @@ fn nodes_of_two_versions_until_a_level_is_raised() {
         cluster.end(at, StopMode::Stopped);
         cluster.start_all(&mut Vec::new);
     }
-    let begun = Instant::now();
-    loop {
-        let raised = raise();
-        if raised.status.success() {
-            break;
-        }
-        assert!(begun.elapsed() < Duration::from_secs(30), "{raised:?}");
-        thread::sleep(Duration::from_millis(200));
-    }
+    eventually("the level is raised", || raise().status.success());
+
     cluster.end(0, StopMode::Stopped);
     cluster.program = earlier.clone();
-    let rejected = Command::new(earlier)
+    let mut older_node = Command::new(earlier);
+    older_node
         .args(["server", "--port", "0", "--admin-listen", "127.0.0.1:0", "--data-dir"])
         .arg(cluster.folder.path().join("1"))
-        .args(cluster.arguments(0))
-        .output()
-        .expect("the older version");
-    assert_eq!(rejected.status.code(), Some(1), "{rejected:?}");
+        .args(cluster.arguments(0));
+    let rejected = toolchain::run(&mut older_node, "");
+    assert!(!rejected.success && rejected.stderr.contains("upgrade that node"), "{}", rejected.stderr);
+
     cluster.program = program();
     cluster.start_all(&mut Vec::new);
     assert!(raise().status.success(), "raising the feature level is idempotent");

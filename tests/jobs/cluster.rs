@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::{Worker, append, get, keys::CREATE, run_ok, when};
 use crate::support::{
-    broker::{earlier, program},
+    broker::{OLDEST_RELEASE, earlier, program},
     cluster::StopMode,
     http::{ok, send_within},
     nodes::{Nodes, random},
@@ -224,7 +224,8 @@ fn a_pattern_that_an_older_node_would_ignore_waits_for_the_upgrade() {
     };
     let set =
         |cron| insist(&bases[1..], 0, "PUT /v1/jobs/q/schedules/s", &[], &json!({"cron": cron}).to_string());
-    change_version(earlier(Some("da8a6fb3")));
+    // That release has only level 1 of jobs.version.
+    change_version(earlier(OLDEST_RELEASE));
     assert_eq!(set("*/15 * * * *").0, 200);
     let (_, refusal) = set("0/15 * * * *");
     assert!(refusal.to_string().contains("upgrade it first"), "{refusal}");

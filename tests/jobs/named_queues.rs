@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{append, assert_rejected, get, receive, run, run_ok, settle, start, start_on, take};
 use crate::support::{
-    broker::{Broker, earlier, http_get},
+    broker::http_get,
     http::{each, ok, send_json},
     wait::{eventually, wait_for},
 };
@@ -186,19 +186,6 @@ fn a_purge_that_is_repeated_or_delayed_spares_newer_records() {
         assert_eq!(purge("7:0-1").0, 404);
         assert_eq!(values(&receive(base, "limit=9&wait=20")), json!(["newer"]));
     }
-}
-
-#[test]
-#[ignore = ".ci/run system"]
-fn the_command_purges_a_queue_of_a_version_without_cursors() {
-    let data = tempfile::tempdir().expect("a directory");
-    let broker = Broker::restart_as(&earlier(Some("10816c4")), data.path(), "0", &super::SETTINGS);
-    create(&broker.http, json!({}));
-    append(&broker.http, "q", json!([{"value": "a"}, {"value": "b"}]));
-    assert_eq!(
-        run_ok(&broker.bootstrap, "queue purge q --yes -O csv", ""),
-        "queue,purged,result\nq,2,purged\n"
-    );
 }
 
 #[test]

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     faults::full_disk::SmallDisk,
     support::{
-        broker::{earlier, program},
+        broker::{OLDEST_RELEASE, earlier, program},
         cluster::{Cluster, StopMode},
         http::ok,
         nodes::{leader_of, random},
@@ -224,8 +224,8 @@ fn nodes_of_two_versions_mirror_only_after_the_upgrade() {
         target.ok("cluster health --wait");
     };
     let create = || target.run(&format!("mirror create m --from {}", source.bootstrap()));
-    // The last commit without mirror.version.
-    change_version(earlier(Some("b738a9e8")));
+    // That release has no mirror.version.
+    change_version(earlier(OLDEST_RELEASE));
     let rejected = create();
     assert!(!rejected.success && rejected.stderr.contains("upgrade"), "{}", rejected.stderr);
     change_version(program());

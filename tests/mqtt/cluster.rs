@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::{SETTINGS, client::*, subscriptions::subscribe_all};
 use crate::support::{
-    broker::{earlier, program},
+    broker::{OLDEST_RELEASE, earlier, program},
     cluster::{Cluster, StopMode},
     http::{each, ok},
     nodes::{Nodes, leader_of, random},
@@ -171,13 +171,9 @@ fn a_paused_node_acts_on_nothing_that_a_client_sent_before_it_moved_and_a_slow_m
 #[ignore = ".ci/run system"]
 fn nodes_of_two_versions_use_mqtt_only_after_the_upgrade() {
     let (mut nodes, urls) = Nodes::start("mqtt");
-    // The last commit without mqtt.version. It does not know mqtt.listen.
-    nodes.cluster.program = earlier(Some("723b34f"));
-    nodes.cluster.end(0, StopMode::Stopped);
-    nodes.cluster.start_all(&mut || vec!["--set=offsets.topic.num.partitions=3".to_owned()]);
+    nodes.downgrade_feature(0, "mqtt.version", 0);
     assert!(Client::try_with(&urls[1], &Connect::default()).is_err());
     nodes.cluster.nodes[1].as_ref().unwrap().wait_for_log("upgrade it first");
-    nodes.cluster.program = program();
     nodes.restart(0, StopMode::Stopped, Duration::ZERO);
     wait_for(|| Client::try_with(&urls[1], &Connect::default()).ok());
 }
@@ -186,8 +182,8 @@ fn nodes_of_two_versions_use_mqtt_only_after_the_upgrade() {
 #[ignore = ".ci/run system"]
 fn a_persistent_session_exceeds_a_thousand_subscriptions_only_after_the_upgrade() {
     let (mut nodes, urls) = Nodes::start("mqtt");
-    // The first is a commit with mqtt.version 1.
-    for (version, expected) in [(earlier(Some("da8a6fb3")), 1000), (program(), 1500)] {
+    // The oldest release has only level 1 of mqtt.version.
+    for (version, expected) in [(earlier(OLDEST_RELEASE), 1000), (program(), 1500)] {
         nodes.cluster.program = version;
         nodes.restart(0, StopMode::Stopped, Duration::ZERO);
         let connect = Connect { id: "home", expiry: 3600, ..Connect::default() };

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::run;
 use crate::support::{
-    broker::{Broker, earlier, program},
+    broker::{Broker, OLDEST_RELEASE, earlier, program},
     cluster::{Cluster, StopMode},
     http::{each, ok, send_json},
     wait::eventually,
@@ -38,8 +38,8 @@ fn held_levels_rise_only_at_an_operators_request() {
 #[test]
 #[ignore = ".ci/run system"]
 fn an_upgrade_with_held_levels_can_be_taken_back() {
-    // The last commit of version 0.1.0.
-    let older = earlier(Some("b65c2fac"));
+    // That release is version 0.1.0, and has no retention.version.
+    let older = earlier(OLDEST_RELEASE);
     let mut cluster = Cluster::start_as(older.clone());
     let upgrade = |cluster: &mut Cluster, at| {
         cluster.program = program();

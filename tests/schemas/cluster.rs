@@ -14,7 +14,6 @@ use super::{
     ORDER, VALIDATED, append, avro, code, framed, get, register, run_ok, try_register, validation::send,
 };
 use crate::support::{
-    broker::{earlier, program},
     cluster::StopMode,
     http::{ok, send_within},
     nodes::{Nodes, leader_of, random},
@@ -181,17 +180,14 @@ fn an_id_means_one_schema_through_kills_pauses_and_partitions() {
 fn nodes_of_two_versions_use_the_registry_only_after_the_upgrade() {
     let (mut nodes, bases) = Nodes::start("http");
     let at = nodes.cluster.brokers();
-    let mut change_version = |program| {
-        nodes.cluster.program = program;
-        nodes.restart(0, StopMode::Stopped, Duration::ZERO);
-        run_ok(&at, "cluster health --wait", "");
-    };
-    // The last commit without schema.version.
-    change_version(earlier(Some("9635cc3")));
+    nodes.downgrade_feature(0, "schema.version", 0);
+    run_ok(&at, "cluster health --wait", "");
     let rejected = try_register(&bases[1], "s", ORDER).1;
     assert!(rejected["message"].as_str().unwrap().contains("upgrade it first"), "{rejected}");
     assert!(!super::run(&at, &format!("topic create t {VALIDATED}"), "").success);
     assert_eq!(get(&bases[2], "subjects"), json!([]));
-    change_version(program());
+
+    nodes.restart(0, StopMode::Stopped, Duration::ZERO);
+    run_ok(&at, "cluster health --wait", "");
     eventually("the level is raised", || try_register(&bases[1], "s", ORDER).0 == 200);
 }

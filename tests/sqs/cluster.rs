@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::{Queue, SETTINGS, assert_fails, bodies, redrive_to};
 use crate::support::{
-    broker::{Broker, earlier, program},
+    broker::Broker,
     cluster::StopMode,
     nodes::{Nodes, random},
     seed::seed,
@@ -107,14 +107,10 @@ fn a_fifo_queue_keeps_the_order_of_its_groups_through_faults() {
 #[ignore = ".ci/run system"]
 fn nodes_of_two_versions_use_sqs_only_after_the_upgrade() {
     let (mut nodes, bases) = Nodes::start("http");
-    let mut change_version = |program| {
-        nodes.cluster.program = program;
-        nodes.restart(0, StopMode::Stopped, Duration::ZERO);
-    };
-    // The last commit without sqs.version.
-    change_version(earlier(Some("723b34f")));
+    nodes.downgrade_feature(0, "sqs.version", 0);
     let create = || Queue::at(&bases[1], "q").call("CreateQueue", json!({"QueueName": "q"}));
     assert_fails(create(), "upgrade it first");
-    change_version(program());
+
+    nodes.restart(0, StopMode::Stopped, Duration::ZERO);
     wait_for(|| create().ok());
 }

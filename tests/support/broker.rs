@@ -41,11 +41,17 @@ pub(crate) fn client_command() -> Command {
     command
 }
 
-/// Builds an older broker with the script `tests/upgrade/earlier` and returns the binary's path. If `commit` is `None`,
-/// the script chooses the Git commit.
-pub(crate) fn earlier(commit: Option<&str>) -> PathBuf {
+/// The Git commit of the last release.
+pub(crate) const LAST_RELEASE: &str = "742ef0a3";
+/// The Git commit of the oldest release that can share a cluster with this version.
+pub(crate) const OLDEST_RELEASE: &str = "72b73904";
+
+/// Builds an older broker with the script `tests/upgrade/earlier` and returns the binary's path. Each commit costs
+/// minutes, so tests use only the two releases, which `.ci/run` builds ahead. For a feature level that both have, see
+/// `Nodes::downgrade_feature`.
+pub(crate) fn earlier(commit: &str) -> PathBuf {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/upgrade/earlier");
-    let built = Command::new(script).args(commit).output().expect("tests/upgrade/earlier");
+    let built = Command::new(script).arg(commit).output().expect("tests/upgrade/earlier");
     assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
     String::from_utf8(built.stdout).expect("a path in UTF-8").trim_end().into()
 }

@@ -235,8 +235,7 @@ const MIXED: &str = "ALLUVIUM_TEST_MIXED";
 
 fn start(program: &Path, folder: &Path, at: usize, bootstrap: &str, arguments: &[String]) -> Broker {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let older =
-        std::env::var(MIXED).ok().filter(|_| at == 1).map(|commit| super::broker::earlier(Some(&commit)));
+    let older = std::env::var(MIXED).ok().filter(|_| at == 1).map(|commit| super::broker::earlier(&commit));
     Broker::restart_as(
         older.as_deref().unwrap_or(program),
         &folder.join((at + 1).to_string()),

@@ -19,7 +19,7 @@ use crate::{
     conformance::requests::{describe, fetch_from},
     mirrors::site::Site,
     support::{
-        broker::{earlier, program},
+        broker::{OLDEST_RELEASE, earlier, program},
         cluster::StopMode,
         nodes::random,
         peer,
@@ -176,8 +176,8 @@ fn only_the_leader_serves_released_records_to_another_rack() {
 #[test]
 #[ignore = ".ci/run system"]
 fn nodes_of_two_versions_upload_only_after_the_upgrade() {
-    // The last commit without tier.version.
-    let mut tiered = Tiered::before_upgrade(earlier(Some("27af1673")));
+    // That release has no tier.version.
+    let mut tiered = Tiered::before_upgrade(earlier(OLDEST_RELEASE));
     tiered.ok("cluster health --wait");
     tiered.ok(&format!("topic create t -p 1 {RELEASING}"));
     tiered.cluster.program = program();

@@ -7,7 +7,7 @@ use crate::{
     mqtt,
     operations::run,
     support::{
-        broker::{Broker, earlier, program},
+        broker::{Broker, LAST_RELEASE, earlier, program},
         cluster::{Cluster, StopMode},
         http::{ok, send_json},
         wait::eventually,
@@ -138,8 +138,8 @@ fn creating_a_caching_topic_says_what_a_power_cut_can_take() {
 #[test]
 #[ignore = ".ci/run system"]
 fn nodes_of_two_versions_cache_writes_only_after_the_upgrade() {
-    // The last release without write.caching.version.
-    let mut cluster = Cluster::start_as(earlier(Some("742ef0a3")));
+    // That release has no write.caching.version.
+    let mut cluster = Cluster::start_as(earlier(LAST_RELEASE));
     run(&cluster.brokers(), "topic create t -p 1 -c flush.ms=3600000 -c flush.messages=1000", "").succeeds();
 
     let set = "topic config set t write.caching=true";
