@@ -243,15 +243,17 @@ impl Client {
     ) -> Outcome<()> {
         let mut bytes = method((60, 40), &[Short(0), Text(exchange), Text(key), Bits(1)]);
         bytes.extend(header(body.len() as u64, properties));
-        body.as_bytes().chunks(100_000).for_each(|part| bytes.extend(frame(3, 1, part)));
+        for part in body.as_bytes().chunks(100_000) {
+            bytes.extend(frame(3, 1, part));
+        }
         self.write(&bytes)
     }
 
     /// Publishes each word of `bodies`.
     pub(crate) fn publish(&mut self, route: [&str; 2], bodies: &str) {
-        bodies
-            .split(' ')
-            .for_each(|body| self.try_publish(route, &Properties::default(), body).expect("publishing"));
+        for body in bodies.split(' ') {
+            self.try_publish(route, &Properties::default(), body).expect("publishing");
+        }
     }
 
     pub(crate) fn select_confirms(&mut self) -> Outcome<()> {

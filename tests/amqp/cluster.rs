@@ -136,7 +136,9 @@ fn a_held_message_is_not_delivered_again_while_the_other_nodes_restart() {
         run_ok(&nodes.cluster.brokers(), "cluster health --wait", "");
     }
     holder.ack(0, true).unwrap();
-    queues.into_iter().for_each(|queue| holder.publish(["", queue], "next"));
+    for queue in queues {
+        holder.publish(["", queue], "next");
+    }
     holder.close().unwrap();
     assert_eq!(queues.map(|_| other.receive().body), ["next"; 3]);
 }
@@ -219,8 +221,11 @@ fn publish(
         while first + answered < *next {
             let confirm = client.next()?;
             assert!(confirm.flag || confirm.tag == answered + 1, "{confirm:?} after {answered}");
-            let stored = (answered + 1..=confirm.tag).filter(|_| confirm.id == (60, 80));
-            confirmed.extend(stored.map(|tag| format!("{publisher}-{}", first + tag)));
+            let is_ack = confirm.id == (60, 80);
+            if is_ack {
+                let stored = answered + 1..=confirm.tag;
+                confirmed.extend(stored.map(|tag| format!("{publisher}-{}", first + tag)));
+            }
             answered = confirm.tag;
         }
         thread::sleep(Duration::from_millis(50));
@@ -272,7 +277,9 @@ fn confirmed_messages_survive_faults_once_and_in_order() {
         for (at, (queue, deliveries)) in queues.into_iter().zip(&deliveries).enumerate() {
             scope.spawn(move || while consume(&mut connect(urls, at), queue, deliveries).is_err() {});
         }
-        (0..rounds).for_each(|round| nodes.inject(random((seed, round))));
+        for round in 0..rounds {
+            nodes.inject(random((seed, round)));
+        }
         is_done.store(true, Relaxed);
         let confirmed = Vec::from_iter(publishers.into_iter().flat_map(|it| it.join().expect("a publisher")));
         let is_complete =

@@ -65,8 +65,12 @@ fn a_message_that_is_not_acknowledged_returns_to_its_place_as_redelivered() {
 fn consumers_share_a_queue_and_a_global_prefetch() {
     let broker = start();
     let mut clients = [(); 2].map(|()| Client::open(&broker.amqp));
-    ["q", "other"].into_iter().for_each(|queue| clients[0].queue(queue, []));
-    clients.iter_mut().for_each(|it| it.prefetch(1, true).and(it.consume("q", 0)).unwrap());
+    for queue in ["q", "other"] {
+        clients[0].queue(queue, []);
+    }
+    for client in clients.iter_mut() {
+        client.prefetch(1, true).and(client.consume("q", 0)).unwrap();
+    }
     clients[0].publish(["", "q"], "a b c");
     let held = clients.each_mut().map(Client::receive);
     let [first, _] = &mut clients;

@@ -69,7 +69,9 @@ fn delayed_messages_do_not_count_against_a_length_limit() {
     bind_delayed(&mut client, "q");
     for body in ["first", "a", "b", "c"] {
         client.publish(["", "q"], body);
-        (0..1000).for_each(|_| publish_delayed(&mut client, "q"));
+        for _ in 0..1000 {
+            publish_delayed(&mut client, "q");
+        }
     }
     assert_eq!(client.count("q"), 4);
     // An acknowledgement stores the queue, which the restart then has to read again.

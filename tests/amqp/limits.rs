@@ -81,12 +81,16 @@ fn a_flood_and_consumers_that_do_not_read_stay_within_the_budget() {
     let used = || broker.budgeted_bytes();
     let mut stalled = [(); 3].map(|()| Client::open(&broker.amqp));
     stalled[0].queue("q", []);
-    stalled.iter_mut().for_each(|it| it.consume("q", 0).unwrap());
+    for client in stalled.iter_mut() {
+        client.consume("q", 0).unwrap();
+    }
     let (body, before) = ("x".repeat(100_000), broker.anonymous_bytes());
     thread::scope(|scope| {
         let flood = || {
             let mut client = Client::open(&broker.amqp);
-            (0..250).for_each(|_| client.publish(["", "q"], &body));
+            for _ in 0..250 {
+                client.publish(["", "q"], &body);
+            }
             client.close().unwrap();
         };
         let publishers = [(); 8].map(|()| scope.spawn(flood));
@@ -105,7 +109,9 @@ fn acknowledged_messages_free_their_space_before_the_next_retention_check() {
     let mut client = Client::open(&broker.amqp);
     client.queue("q", []);
     super::run_ok(&broker.bootstrap, "topic config set q segment.bytes=1048576 retention.bytes=1048576", "");
-    (0..8).for_each(|_| client.publish(["", "q"], &"x".repeat(700_000)));
+    for _ in 0..8 {
+        client.publish(["", "q"], &"x".repeat(700_000));
+    }
     let held = [(); 3].map(|()| client.get("q"));
     client.ack(held[1].tag, true).and(client.sync()).unwrap();
     let first = || super::run_ok(&broker.bootstrap, "consume q -o start -n 1 -f %o", "");

@@ -47,6 +47,8 @@ fn describe(broker: &Broker, queue: &str) -> serde_json::Value {
 fn dead_letters_to(target: &str, more: &[(&'static str, Value)]) -> Table {
     let mut all =
         Table::from([("x-dead-letter-exchange", "".into()), ("x-dead-letter-routing-key", target.into())]);
-    more.iter().for_each(|(name, value)| all.set(name, value.clone()));
+    for (name, value) in more.iter() {
+        all.set(name, value.clone());
+    }
     all
 }

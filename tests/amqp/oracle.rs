@@ -76,7 +76,9 @@ fn routing(url: &str) -> Vec<String> {
     for subset in 0..8 {
         let mut headers = Table::default();
         let chosen = fields.iter().enumerate().filter(|(at, _)| subset >> at & 1 == 1);
-        chosen.for_each(|(_, (name, value))| headers.set(name, value.clone()));
+        for (_, (name, value)) in chosen {
+            headers.set(name, value.clone());
+        }
         let properties = Properties { headers: Some(headers), ..Properties::default() };
         client.try_publish(["amq.headers", ""], &properties, &subset.to_string()).expect("publishing");
     }

@@ -26,7 +26,9 @@ fn http(nodes: &Nodes, at: usize) -> String {
 }
 
 fn fill(client: &mut Client, queue: &str, count: usize) {
-    (0..count).for_each(|it| client.publish(["", queue], &it.to_string()));
+    for number in 0..count {
+        client.publish(["", queue], &number.to_string());
+    }
     client.sync().expect("an open channel");
 }
 
@@ -93,7 +95,11 @@ fn a_delivery_that_no_client_saw_uses_no_attempt() {
                 }
             }
         };
-        thread::scope(|scope| (0..6).for_each(|_| drop(scope.spawn(work))));
+        thread::scope(|scope| {
+            for _ in 0..6 {
+                scope.spawn(work);
+            }
+        });
         let seen = seen.into_inner();
         eventually("only what was seen is locked", || {
             ok(&base, &format!("GET /v1/groups/{queue}"), Value::Null)["counts"]["in_flight"] == seen
@@ -113,12 +119,16 @@ fn the_next_single_active_consumer_begins_with_the_first_message() {
         first.prefetch(10, false).and_then(|()| first.consume(queue, 0)).unwrap();
         second.consume(queue, 2).unwrap();
         fill(&mut second, queue, 40);
-        (0..10).for_each(|_| drop(first.receive()));
+        for _ in 0..10 {
+            first.receive();
+        }
         match mode {
             Some(mode) => nodes.restart(0, mode, Duration::from_secs(1)),
             None => drop(first),
         }
-        (0..40).for_each(|it| assert_eq!(second.receive().body, it.to_string(), "{queue}"));
+        for number in 0..40 {
+            assert_eq!(second.receive().body, number.to_string(), "{queue}");
+        }
         run_ok(&nodes.cluster.brokers(), "cluster health --wait", "");
     }
 }
@@ -143,6 +153,8 @@ fn with_a_node_down_a_crowd_gets_its_queues_and_a_stranded_consumer_an_error() {
     }));
     let mut crowd = Vec::from_iter(crowd.into_iter().map(|it| it.join().unwrap()));
     crowd[0].publish(["amq.fanout", ""], "hello");
-    crowd.iter_mut().for_each(|it| assert_eq!(it.receive().body, "hello"));
+    for client in crowd.iter_mut() {
+        assert_eq!(client.receive().body, "hello");
+    }
     assert_closed(stranded.next(), 320, "cannot be consumed");
 }

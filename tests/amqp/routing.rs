@@ -29,7 +29,9 @@ fn with_headers(headers: impl Into<Table>) -> Properties {
 fn each_type_of_exchange_routes_one_copy_to_each_queue() {
     let broker = start();
     let mut client = Client::open(&broker.amqp);
-    ["a", "b", "rest"].into_iter().for_each(|queue| client.queue(queue, []));
+    for queue in ["a", "b", "rest"] {
+        client.queue(queue, []);
+    }
     client.exchange("front", "topic", 0, [("alternate-exchange", "amq.fanout".into())]).unwrap();
     for (queue, exchange, key) in [
         ("a", "front", "eu.#"),
@@ -129,7 +131,9 @@ fn temporary_queues_end_with_their_users_and_leave_nothing() {
     owner.exchange("short-lived", "fanout", 4, []).unwrap();
     owner.bind(&private, "short-lived", "", []).unwrap();
     assert_closed(other.consume(&private, 0), 405, "exclusive access");
-    [&mut owner, &mut other].into_iter().for_each(|it| it.consume("shared", 0).unwrap());
+    for client in [&mut owner, &mut other] {
+        client.consume("shared", 0).unwrap();
+    }
     drop(owner);
     eventually("the exclusive queue is deleted", || other.exchange("short-lived", "", PASSIVE, []).is_err());
     // The error has closed the channel of the last consumer.
@@ -176,9 +180,10 @@ fn consumers_are_cancelled_when_their_queue_or_its_topic_is_deleted() {
         consumer.consume("q", 0).unwrap();
         other.publish(["", "q"], "held");
         let held = consumer.receive();
-        match by_amqp {
-            true => drop(other.call((50, 40), &[Short(0), Text("q"), Bits(0)]).unwrap()),
-            false => drop(run_ok(&broker.bootstrap, "topic delete q --yes", "")),
+        if by_amqp {
+            other.call((50, 40), &[Short(0), Text("q"), Bits(0)]).unwrap();
+        } else {
+            run_ok(&broker.bootstrap, "topic delete q --yes", "");
         }
         assert_eq!(consumer.next().unwrap().id, (60, 30));
         consumer.ack(held.tag, false).and(consumer.sync()).unwrap();

@@ -163,9 +163,10 @@ fn names_of_burst(bootstrap: &str) -> Vec<String> {
 
 /// The size of a file, or of all files below a directory.
 fn bytes_below(path: &Path) -> io::Result<u64> {
-    match path.is_dir() {
-        true => std::fs::read_dir(path)?.map(|entry| bytes_below(&entry?.path())).sum(),
-        false => Ok(path.metadata()?.len()),
+    if path.is_dir() {
+        std::fs::read_dir(path)?.map(|entry| bytes_below(&entry?.path())).sum()
+    } else {
+        Ok(path.metadata()?.len())
     }
 }
 
@@ -389,7 +390,9 @@ fn two_demos_start_at_the_same_time() {
         addresses.extend([list("http_urls"), list("brokers")].concat().into_iter().map(str::to_owned));
     }
     assert_eq!(addresses.len(), 2 * 6, "{addresses:?}");
-    demos.into_iter().for_each(stop);
+    for demo in demos {
+        stop(demo);
+    }
 }
 
 #[test]

@@ -42,7 +42,9 @@ fn repeat_in_a_rack(tests: &[&str]) {
         ];
         settings.map(|it| format!("--set={it}")).into()
     });
-    tests.iter().for_each(|test| repeat(test, Some(&cluster.bootstrap[0])));
+    for test in tests.iter() {
+        repeat(test, Some(&cluster.bootstrap[0]));
+    }
     let served = Vec::from_iter(cluster.nodes.iter().flatten().map(|node| bytes_served(&node.admin)));
     println!("bytes served: {served:?}");
     assert!(served[2] > served[0] + served[1], "the consumers did not read in their rack");

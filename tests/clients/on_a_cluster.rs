@@ -215,7 +215,9 @@ fn case(transactions: u32, write: impl FnOnce(&str), read: impl Fn(&str, &str, &
     }
     // Roll the segments now and append nothing while waiting. The cleaner picks the dirtiest log first, so continued
     // appends could starve a mostly clean log.
-    (0..2).for_each(|_| last.append("end of a segment"));
+    for _ in 0..2 {
+        last.append("end of a segment");
+    }
     eventually("compaction removes the producers' records", || {
         last.batches().iter().all(|batch| batch.records == 0)
     });

@@ -31,10 +31,16 @@ fn inject_faults(cluster: &mut Cluster, topics: &[&str]) {
                 node.signal(Signal::CONT);
             }
             4 => cluster.gates[at].shut(true),
-            _ => (0..3).filter(|gate| *gate != at).for_each(|gate| cluster.gates[gate].shut(true)),
+            _ => {
+                for gate in (0..3).filter(|gate| *gate != at) {
+                    cluster.gates[gate].shut(true);
+                }
+            }
         }
         thread::sleep(Duration::from_secs(2));
-        cluster.gates.iter().for_each(|gate| gate.shut(false));
+        for gate in cluster.gates.iter() {
+            gate.shut(false);
+        }
         // Restart stopped nodes without power-cut simulation.
         cluster.start_all(&mut Vec::new);
     }

@@ -1221,10 +1221,11 @@ impl Prober {
             let mut wire = Wire::open(&self.bootstrap);
             wire.raw_frame(&[&header(key, version), body].concat());
             let decoded = wire.frame().map(|frame| {
-                let code = frame
-                    .get(4..6)
-                    .filter(|_| key == 18)
-                    .map(|bytes| i16::from_be_bytes([bytes[0], bytes[1]]));
+                let code = if key == 18 {
+                    frame.get(4..6).map(|bytes| i16::from_be_bytes([bytes[0], bytes[1]]))
+                } else {
+                    None
+                };
                 let count = frame.len() > 24;
                 (code, count)
             });

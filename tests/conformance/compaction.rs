@@ -174,10 +174,14 @@ fn a_log_is_compacted_when_it_is_due() {
     let by_age = create(wire, "by-age", 1, &[COMPACTED[0], (ratio, "1"), ("max.compaction.lag.ms", "100")]);
     let [by_ratio, eager] = ["by-ratio", "eager"].map(|name| create(wire, name, 1, &COMPACTED));
     write(wire, by_age, 0);
-    (0..=10).for_each(|key| write(wire, by_ratio, key));
+    for key in 0..=10 {
+        write(wire, by_ratio, key);
+    }
     eventually("ten segments are compacted to half their size", || is_compacted(wire, by_ratio, 9));
     assert_eq!(alter(wire, TOPIC, "by-ratio", &[(ratio, SET, Some("0.5"))]), 0);
-    (11..=14).for_each(|key| write(wire, by_ratio, key));
+    for key in 11..=14 {
+        write(wire, by_ratio, key);
+    }
     // Wait until the topic `eager` has been compacted twice. By then the cleaner must also have considered `by_ratio`
     // and `by_age`.
     write(wire, eager, 0);
@@ -187,7 +191,9 @@ fn a_log_is_compacted_when_it_is_due() {
     }
     assert!(!is_compacted(wire, by_ratio, 10), "the dirty ratio is 4/9");
     assert!(!is_compacted(wire, by_age, 0), "its only segment is not closed");
-    (15..=16).for_each(|key| write(wire, by_ratio, key));
+    for key in 15..=16 {
+        write(wire, by_ratio, key);
+    }
     write(wire, by_age, 1);
     eventually("a dirty ratio of 6/11 is enough", || is_compacted(wire, by_ratio, 10));
     eventually("an old segment is enough", || is_compacted(wire, by_age, 0));

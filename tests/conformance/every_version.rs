@@ -265,7 +265,7 @@ fn joins(wire: &mut Wire, version: i16) {
         let group = fresh("joined");
         let mut request = JoinGroupRequest { group_instance_id: instance.map(Str::from), ..joining(&group) };
         let mut joined = wire.call(&request, version);
-        let reported = instance.filter(|_| version >= 5);
+        let reported = if version >= 5 { instance } else { None };
         if version >= 4 && reported.is_none() {
             assert_eq!((joined.error_code, joined.generation_id), (79, -1), "MEMBER_ID_REQUIRED comes first");
             request.member_id = joined.member_id;

@@ -258,7 +258,9 @@ fn a_coordinator_is_killed_in_each_state() {
         cluster.end(leader, StopMode::Killed);
         assert_eq!(retry_coordinator_errors(|| (producer.end(&mut wire, 5, commits), ())).0, 0);
         assert!(producer.describe(&mut wire).transaction_state.starts_with("Prepare"));
-        [at, other].into_iter().for_each(|node| cluster.end(node, StopMode::Killed));
+        for node in [at, other] {
+            cluster.end(node, StopMode::Killed);
+        }
         cluster.start_all(&mut one_coordinator);
         let mut wire = open(&cluster, coordinator(&cluster, 1));
         retry_coordinator_errors(|| (producer.verify(&mut wire, 5, "orders", 0), ()));
@@ -282,7 +284,9 @@ fn isolated_coordinators_return_coordinator_errors() {
     let (mut wire, mut group_wire) = (Wire::open(transactions), Wire::open(groups));
     let mut producer = Transactional::begin(&mut wire, "writer");
     assert_eq!(commit_offset(&mut group_wire, 5, &producer, "orders", 1), 0);
-    cluster.gates.iter().for_each(|gate| gate.shut(true));
+    for gate in cluster.gates.iter() {
+        gate.shut(true);
+    }
     let init = InitProducerIdRequest {
         transactional_id: Some("other".into()),
         transaction_timeout_ms: 60_000,
@@ -402,7 +406,9 @@ fn changes_wait_for_the_next_controller() {
             }
         };
         std::thread::scope(|scope| {
-            (0..3).for_each(|_| _ = scope.spawn(change));
+            for _ in 0..3 {
+                scope.spawn(change);
+            }
             let request = UnregisterBrokerRequest { broker_id: response.controller_id };
             let code = Wire::open(&other).call(&request, 0).error_code;
             let left = code == 0 && cluster.nodes[leads].take().expect("the leader").wait().success();

@@ -341,7 +341,9 @@ fn other_protocols_are_named_in_the_log() {
         wire.assert_closed();
     };
     let began = Instant::now();
-    (0..200).for_each(|_| stranger());
+    for _ in 0..200 {
+        stranger();
+    }
     // The rate limit allows five log lines per wall-clock second. Add two seconds, because the test starts and ends
     // partway through a second.
     let max = 5 * (began.elapsed().as_secs() as usize + 2);

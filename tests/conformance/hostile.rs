@@ -321,7 +321,9 @@ fn beside_slow_consumers() -> Duration {
     fetch.max_bytes = 24 << 20;
     fetch.topics[0].partitions[0].partition_max_bytes = 24 << 20;
     let mut slow: Vec<Wire> = (0..200).map(|_| Wire::open(&broker.bootstrap)).collect();
-    slow.iter_mut().for_each(|wire| _ = wire.send(&fetch, 13));
+    for wire in slow.iter_mut() {
+        wire.send(&fetch, 13);
+    }
     let mut longest = Duration::ZERO;
     for _ in 0..5 {
         for wire in &mut slow {
@@ -358,12 +360,18 @@ fn beside_idle_and_slow_connections() -> Duration {
     let frame = encode_request(&produce_to("x", Uuid::nil(), 0, batch(&["x"])), 9, 1, &"slow".into());
     let mut longest = Duration::ZERO;
     for at in 0..20 {
-        slow.iter_mut().for_each(|wire| wire.raw(&frame[..=at]));
-        (0..50).for_each(|_| drop(Wire::open(&broker.bootstrap)));
+        for wire in slow.iter_mut() {
+            wire.raw(&frame[..=at]);
+        }
+        for _ in 0..50 {
+            Wire::open(&broker.bootstrap);
+        }
         longest = longest.max(longest_produce(&broker));
         // The broker closes a connection if one frame takes 10 s to arrive. The whole loop may take longer than that,
         // so complete the frame in each iteration.
-        slow.iter_mut().for_each(|wire| wire.raw(&frame[at + 1..]));
+        for wire in slow.iter_mut() {
+            wire.raw(&frame[at + 1..]);
+        }
     }
     await_open_connections(&broker, (idle.len() + slow.len()) as u64);
     let grown = broker.peak_resident_bytes() - before;

@@ -118,7 +118,9 @@ fn a_producer_that_counts_from_zero_again_sends_no_duplicates() {
     let id = fresh_id(&mut wire);
     let mut send =
         |sequence| code(&produce(&mut wire, 9, &topic, topic_id, 0, of_producer(id, 0, sequence, 1)));
-    (0..10).for_each(|sequence| assert_eq!(send(sequence), ErrorCode::None));
+    for sequence in 0..10 {
+        assert_eq!(send(sequence), ErrorCode::None);
+    }
     assert_eq!([0, 1, 2].map(send), [ErrorCode::OutOfOrderSequenceNumber; 3]);
 }
 
@@ -130,7 +132,9 @@ fn a_batch_from_before_a_producers_first_is_no_duplicate() {
     let id = fresh_id(&mut wire);
     let mut send =
         |sequence| code(&produce(&mut wire, 9, &topic, topic_id, 0, of_producer(id, 0, sequence, 1)));
-    (2..9).for_each(|sequence| assert_eq!(send(sequence), ErrorCode::None));
+    for sequence in 2..9 {
+        assert_eq!(send(sequence), ErrorCode::None);
+    }
     assert_eq!([1, 2].map(send), [ErrorCode::OutOfOrderSequenceNumber, ErrorCode::DuplicateSequenceNumber]);
 }
 

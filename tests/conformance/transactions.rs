@@ -601,11 +601,17 @@ pub(crate) fn call_in(wire: &mut Wire, key: i16, version: i16) {
             let listed: Vec<_> = response.transaction_states.iter().map(|it| &*it.transactional_id).collect();
             assert_eq!(listed, [&*topic]);
             let patterns = [(".+", (0, 1)), ("", (0, 1)), (&topic[1..], (0, 0)), ("(", (128, 0))];
-            for (pattern, expected) in patterns.into_iter().filter(|_| version >= 2) {
-                let transactional_id_pattern = Some(Str::from(pattern));
-                let response =
-                    wire.call(&ListTransactionsRequest { transactional_id_pattern, ..request.clone() }, 2);
-                assert_eq!((response.error_code, response.transaction_states.len()), expected, "{pattern}");
+            if version >= 2 {
+                for (pattern, expected) in patterns {
+                    let transactional_id_pattern = Some(Str::from(pattern));
+                    let response = wire
+                        .call(&ListTransactionsRequest { transactional_id_pattern, ..request.clone() }, 2);
+                    assert_eq!(
+                        (response.error_code, response.transaction_states.len()),
+                        expected,
+                        "{pattern}"
+                    );
+                }
             }
         }
     }

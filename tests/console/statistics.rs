@@ -220,7 +220,9 @@ fn history_and_events_outlive_the_node_that_measured_them() {
 fn a_paused_broker_does_not_report_the_others_as_down() {
     let cluster = Cluster::start(&mut with_http);
     let bases = [0, 1, 2].map(|at| base_of(&cluster, at));
-    bases.iter().for_each(|it| wait_for_first_samples(it));
+    for base in bases.iter() {
+        wait_for_first_samples(base);
+    }
     let reports = |base: &str, kind: &str| {
         let events = get(base, "events");
         Vec::from_iter(items(&events["events"]).iter().filter(|it| it["kind"] == kind).cloned())

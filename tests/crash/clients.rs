@@ -41,9 +41,10 @@ fn topic() -> TopicName {
 
 /// Connects to a partition's leader. With a single broker, the metadata lookup is skipped.
 fn open(bootstrap: &str, partition: i32) -> io::Result<Connection> {
-    match bootstrap.contains(',') {
-        true => Connection::open(&peer::leader(bootstrap, TOPIC, partition)?),
-        false => Connection::open(bootstrap),
+    if bootstrap.contains(',') {
+        Connection::open(&peer::leader(bootstrap, TOPIC, partition)?)
+    } else {
+        Connection::open(bootstrap)
     }
 }
 
@@ -117,7 +118,9 @@ pub(crate) fn produce(
     let mut stopped = None;
     while deadline_after_stop(stopped) {
         let finished = retry_on_leader(bootstrap, first, |connection| {
-            queues.iter_mut().for_each(|queue| queue.sent = 0);
+            for queue in queues.iter_mut() {
+                queue.sent = 0;
+            }
             Ok(produce_on_connection(
                 connection,
                 (producer, identity),

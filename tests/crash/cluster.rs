@@ -48,7 +48,9 @@ fn crash(cluster: &mut Cluster, round: u64, disk: Disk, random: &mut Random) {
     let at = random.below(3) as usize;
     cluster.end(at, crash);
     if round % 6 == 5 {
-        (0..3).for_each(|at| cluster.end(at, StopMode::Killed));
+        for at in 0..3 {
+            cluster.end(at, StopMode::Killed);
+        }
     } else {
         // Randomize the downtime. The other nodes then detect the failure before some restarts, but not before others.
         thread::sleep(Duration::from_millis(random.below(3000)));
@@ -64,7 +66,9 @@ pub(crate) fn silence(cluster: &mut Cluster, more: &mut dyn FnMut() -> Vec<Strin
     let time = Duration::from_millis(random.below(4000));
     let signal = |cluster: &Cluster, paused: &dyn Fn(usize) -> bool, signal: Signal| {
         let nodes = cluster.nodes.iter().enumerate().filter(|(node, _)| paused(*node));
-        nodes.for_each(|(_, node)| node.as_ref().expect("a node").signal(signal));
+        for (_, node) in nodes {
+            node.as_ref().expect("a node").signal(signal);
+        }
     };
     let kind = random.below(5);
     if kind == 0 {
@@ -82,9 +86,13 @@ pub(crate) fn silence(cluster: &mut Cluster, more: &mut dyn FnMut() -> Vec<Strin
         return cluster.start_all(more);
     }
     let is_cut = |gate: usize| if gate == at { kind & 1 == 1 } else { kind & 2 == 2 };
-    (0..count).filter(|gate| is_cut(*gate)).for_each(|gate| cluster.gates[gate].shut(true));
+    for gate in (0..count).filter(|gate| is_cut(*gate)) {
+        cluster.gates[gate].shut(true);
+    }
     thread::sleep(time);
-    cluster.gates.iter().for_each(|gate| gate.shut(false));
+    for gate in cluster.gates.iter() {
+        gate.shut(false);
+    }
 }
 
 /// The background workload: producers, consumers and groups that commit offsets.
@@ -134,7 +142,9 @@ impl Load {
     pub(crate) fn verify(self, fault_times: &[(Instant, Instant)], restart: impl FnOnce()) -> usize {
         thread::sleep(Duration::from_millis(200));
         self.stop.store(true, Ordering::Relaxed);
-        self.running.into_iter().for_each(|client| client.join().expect("a client"));
+        for client in self.running {
+            client.join().expect("a client");
+        }
         restart();
         let acked = verify(self.history, &self.brokers, (200, PARTITIONS), self.seed);
         for acks in self.acks {
@@ -201,7 +211,9 @@ fn cluster_run(disk: Disk, scenario: Scenario) {
         fault_times.push((fault_start, Instant::now()));
     }
     let acked = load.verify(&fault_times, || {
-        (0..3).for_each(|at| cluster.end(at, StopMode::Killed));
+        for at in 0..3 {
+            cluster.end(at, StopMode::Killed);
+        }
         cluster.start_all(&mut || disk.arguments(&mut random));
     });
     println!("{acked} records acknowledged during {rounds} node faults");

@@ -132,7 +132,9 @@ impl Nodes {
     }
 
     pub(super) fn restart_all(&mut self) {
-        (0..self.cluster.nodes.len()).for_each(|at| self.cluster.end(at, StopMode::Killed));
+        for at in 0..self.cluster.nodes.len() {
+            self.cluster.end(at, StopMode::Killed);
+        }
         self.start_all();
     }
 
@@ -180,14 +182,28 @@ impl Nodes {
         let count = self.cluster.nodes.len();
         let (next, others) = ((at + 1) % count, (0..count).filter(move |other| *other != at));
         match fault {
-            Fault::Bridge => [(at, next), (next, at)].into_iter().for_each(|(from, to)| self.cut(from, to)),
+            Fault::Bridge => {
+                for (from, to) in [(at, next), (next, at)] {
+                    self.cut(from, to);
+                }
+            }
             Fault::PowerCut => self.cluster.end(at, StopMode::Killed),
             Fault::Paused => self.node(at).signal(Signal::STOP),
             Fault::Isolated => {
-                [Fault::NoOutbound, Fault::NoInbound].into_iter().for_each(|it| self.inject(it, at))
+                for part in [Fault::NoOutbound, Fault::NoInbound] {
+                    self.inject(part, at);
+                }
             }
-            Fault::NoOutbound => others.for_each(|other| self.cut(at, other)),
-            Fault::NoInbound => others.for_each(|other| self.cut(other, at)),
+            Fault::NoOutbound => {
+                for other in others {
+                    self.cut(at, other);
+                }
+            }
+            Fault::NoInbound => {
+                for other in others {
+                    self.cut(other, at);
+                }
+            }
             Fault::StaleName => {
                 self.cluster.end(at, StopMode::Killed);
                 self.cluster.gates[at].misdirect(&self.cluster.gates[next], Duration::from_secs(3));
@@ -270,9 +286,13 @@ impl Nodes {
     /// Removes the injected fault and waits until every replica is intact and in sync. Occasionally also adds a fourth
     /// node to the cluster.
     pub(super) fn heal(&mut self, faulty: usize) {
-        self.cluster.gates.iter().for_each(|gate| gate.unblock());
+        for gate in self.cluster.gates.iter() {
+            gate.unblock();
+        }
         self.switch_disk(faulty, "");
-        self.cluster.nodes.iter().flatten().for_each(|node| node.signal(Signal::CONT));
+        for node in self.cluster.nodes.iter().flatten() {
+            node.signal(Signal::CONT);
+        }
         self.start_all();
         if let Some((segment, bytes)) = self.corrupt.take() {
             let number =

@@ -143,7 +143,9 @@ fn a_cluster_grows_and_shrinks() {
         cluster.remove_decommissioned();
     }
     let acked = load.verify(&fault_times, || {
-        (0..3).for_each(|at| cluster.end(at, StopMode::Killed));
+        for at in 0..3 {
+            cluster.end(at, StopMode::Killed);
+        }
         cluster.start_all(&mut more);
     });
     println!(

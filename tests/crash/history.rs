@@ -307,7 +307,9 @@ mod tests {
             for number in 0..5 {
                 history.sent(value(1, number), Outcome::Acked(number as i64));
             }
-            polls.iter().for_each(|records| history.polled(poll(9, records)));
+            for records in polls.iter() {
+                history.polled(poll(9, records));
+            }
             history
         };
         let finds = |history: &History, anomaly| {

@@ -91,7 +91,9 @@ struct Stopping<'a>(&'a Workloads);
 
 impl Drop for Stopping<'_> {
     fn drop(&mut self) {
-        self.0.all().for_each(Progress::stop);
+        for progress in self.0.all() {
+            progress.stop();
+        }
         self.0.is_stopped.store(true, Ordering::Relaxed);
     }
 }

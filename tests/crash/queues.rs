@@ -390,11 +390,10 @@ impl Queue {
         while !self.is_over.load(Relaxed) {
             let mut epochs = vec![0; 3];
             for topic in self.brokers.iter().flat_map(|it| router::metadata(it)).flat_map(|it| it.topics) {
-                for partition in topic
-                    .partitions
-                    .iter()
-                    .filter(|_| topic.name.as_ref().is_some_and(|it| it.as_str() == "jobs"))
-                {
+                if topic.name.as_ref().is_none_or(|name| name.as_str() != "jobs") {
+                    continue;
+                }
+                for partition in &topic.partitions {
                     let epoch = &mut epochs[partition.partition_index as usize];
                     *epoch = partition.leader_epoch.max(*epoch);
                 }
@@ -410,7 +409,9 @@ struct StopOnDrop<'a>(&'a Queue);
 
 impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
-        [&self.0.is_draining, &self.0.is_over].into_iter().for_each(|flag| flag.store(true, Relaxed));
+        for flag in [&self.0.is_draining, &self.0.is_over] {
+            flag.store(true, Relaxed);
+        }
     }
 }
 
@@ -457,9 +458,13 @@ fn a_queue_loses_nothing() {
                 sleep(Duration::from_millis(500 + random.below(2500)));
                 if round % 3 == 2 {
                     // Pause the node, so that it resumes as a stale leader.
-                    cluster.nodes[at].iter().for_each(|node| node.signal(Signal::STOP));
+                    if let Some(node) = &cluster.nodes[at] {
+                        node.signal(Signal::STOP);
+                    }
                     sleep(Duration::from_millis(1500 + random.below(1500)));
-                    cluster.nodes[at].iter().for_each(|node| node.signal(Signal::CONT));
+                    if let Some(node) = &cluster.nodes[at] {
+                        node.signal(Signal::CONT);
+                    }
                     continue;
                 }
                 cluster.end(at, StopMode::Killed);

@@ -166,7 +166,9 @@ impl Run<'_> {
 
     fn kill(&mut self, nodes: impl IntoIterator<Item = usize>) {
         self.marks.collect(&self.cluster);
-        nodes.into_iter().for_each(|at| self.cluster.end(at, StopMode::Killed));
+        for at in nodes {
+            self.cluster.end(at, StopMode::Killed);
+        }
     }
 
     fn heal(&mut self) {
@@ -283,15 +285,23 @@ impl Run<'_> {
         let folder = self.cluster.folder.path().to_owned();
         let paths = |at: usize| [format!("{}", at + 1), format!("backup-{at}")].map(|name| folder.join(name));
         let nodes = 0..self.cluster.nodes.len();
-        self.cluster.nodes.iter().flatten().for_each(|node| node.signal(Signal::STOP));
+        for node in self.cluster.nodes.iter().flatten() {
+            node.signal(Signal::STOP);
+        }
         // A thread stops only after its system call.
         sleep(Duration::from_millis(300));
-        nodes.clone().map(paths).for_each(|[data, backup]| copy(&data, &backup));
-        self.cluster.nodes.iter().flatten().for_each(|node| node.signal(Signal::CONT));
+        for [data, backup] in nodes.clone().map(paths) {
+            copy(&data, &backup);
+        }
+        for node in self.cluster.nodes.iter().flatten() {
+            node.signal(Signal::CONT);
+        }
         self.commit("application");
         sleep(Duration::from_secs(1));
         self.kill(nodes.clone());
-        nodes.map(paths).for_each(|[data, backup]| copy(&backup, &data));
+        for [data, backup] in nodes.map(paths) {
+            copy(&backup, &data);
+        }
     }
 
     /// Continues the transaction log from a replica that has missed a transaction.

@@ -375,9 +375,10 @@ impl Seen {
         if let Some((name, numbers)) = self.balances.iter().find(|(_, numbers)| is_wrong(numbers)) {
             return Err(format!("{name} was compacted to {numbers:?}, not {:?}", latest(visible).values()));
         }
-        match visible.last().is_some_and(|last| *last as i64 == self.offset) {
-            true => Ok(visible.len()),
-            false => Err(format!("the group's offset is {}, not {:?}", self.offset, visible.last())),
+        if visible.last().is_some_and(|last| *last as i64 == self.offset) {
+            Ok(visible.len())
+        } else {
+            Err(format!("the group's offset is {}, not {:?}", self.offset, visible.last()))
         }
     }
 }

@@ -396,9 +396,10 @@ async fn run(case: &Case<'_>, acknowledged: &Acknowledged) -> Result<&'static st
     let rejected =
         verify(&node, &mut acknowledged).await.map_err(|error| format!("{outcome}, then {error}"))?;
     node.shutdown().await;
-    match rejected.is_empty() {
-        true => Ok(outcome),
-        false => Err(format!("{outcome}, even after restoring the file: {rejected:?}")),
+    if rejected.is_empty() {
+        Ok(outcome)
+    } else {
+        Err(format!("{outcome}, even after restoring the file: {rejected:?}"))
     }
 }
 

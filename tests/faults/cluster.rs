@@ -166,7 +166,9 @@ fn a_slow_link_does_not_block_writes() {
     }
     let peak = cluster.nodes[leads].as_ref().expect("the leader").peak_resident_bytes();
     assert!(peak < 250 << 20, "{} MiB for 300 MB, of which a follower has little", peak >> 20);
-    cluster.gates.iter().for_each(|gate| gate.limit_bandwidth(0));
+    for gate in cluster.gates.iter() {
+        gate.limit_bandwidth(0);
+    }
     eventually("the slow node has caught up", || {
         let metrics = http_get(&cluster.nodes[leads].as_ref().expect("the leader").admin, "/metrics");
         let behind = metrics.lines().filter(|line| line.starts_with("alluvium_replication_bytes_behind{"));
@@ -190,13 +192,17 @@ fn an_isolated_leader_acknowledges_nothing() {
     assert_eq!(peer::end_offset(&mut connection, "orders").expect("a response"), (0, 1));
     // Pause both followers, so that nothing can commit.
     let others: Vec<usize> = (0..3).filter(|node| *node != leads).collect();
-    others.iter().for_each(|node| cluster.nodes[*node].as_ref().expect("a node").signal(Signal::STOP));
+    for node in others.iter() {
+        cluster.nodes[*node].as_ref().expect("a node").signal(Signal::STOP);
+    }
     // Reading the response times out long before the request does.
     let (code, _) = peer::produce_within(&mut connection, "orders", 0, batch(), 600_000).expect("a response");
     assert!([6, 19, 20].contains(&code), "error {code}");
     let (code, _) = peer::end_offset(&mut connection, "orders").expect("a response");
     assert_eq!(code, 6);
-    others.iter().for_each(|node| cluster.nodes[*node].as_ref().expect("a node").signal(Signal::CONT));
+    for node in others.iter() {
+        cluster.nodes[*node].as_ref().expect("a node").signal(Signal::CONT);
+    }
     eventually("the partition is repaired", || {
         let Ok(leader) = peer::leader(&cluster.brokers(), "orders", 0) else { return false };
         let mut connection = peer::Connection::open(&leader).expect("a connection");
@@ -206,7 +212,9 @@ fn an_isolated_leader_acknowledges_nothing() {
     // Now isolate the leader by cutting the peer links.
     let leader = settled_leader(&cluster.brokers());
     let leads = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("the leader's index");
-    cluster.gates.iter().for_each(|gate| gate.shut(true));
+    for gate in cluster.gates.iter() {
+        gate.shut(true);
+    }
     thread::sleep(Duration::from_secs(2));
     let mut connection = wait_for(|| {
         let mut connection = peer::Connection::open(&leader).expect("a connection");
@@ -231,7 +239,9 @@ fn an_isolated_leader_acknowledges_nothing() {
     });
     let health = http_get(&cluster.nodes[leads].as_ref().expect("a node").admin, "/healthz");
     assert!(health.starts_with("HTTP/1.1 503") && health.contains("cut off"), "{health}");
-    cluster.gates.iter().for_each(|gate| gate.shut(false));
+    for gate in cluster.gates.iter() {
+        gate.shut(false);
+    }
     cluster.end(leads, StopMode::Killed);
 }
 
@@ -415,7 +425,9 @@ fn a_node_that_learns_late_of_lost_writes_rejoins() {
     let kept = make_stale_backup(&mut cluster);
     // Once a second, each node saves a record of the writes that its peers have acknowledged. Wait for that to happen.
     thread::sleep(Duration::from_secs(2));
-    (0..3).for_each(|at| cluster.end(at, StopMode::Killed));
+    for at in 0..3 {
+        cluster.end(at, StopMode::Killed);
+    }
     copy(&kept, &cluster.folder.path().join("3"));
     let start = |at: usize, after: u64| {
         thread::sleep(Duration::from_secs(after));
@@ -436,7 +448,9 @@ fn a_node_that_learns_late_of_lost_writes_rejoins() {
 fn notify_ready_node_of_lost_writes(cluster: &mut Cluster, kept: &Path) {
     // Once a second, each node saves to disk what its peers have acknowledged. Wait until that has happened.
     thread::sleep(Duration::from_secs(2));
-    (0..3).for_each(|at| cluster.end(at, StopMode::Killed));
+    for at in 0..3 {
+        cluster.end(at, StopMode::Killed);
+    }
     copy(kept, &cluster.folder.path().join("3"));
     remove_promises_file(cluster, 2);
     cluster.start_from(1, &mut Vec::new);
@@ -473,8 +487,12 @@ fn a_node_remembers_its_loss_across_a_restart() {
     cluster.nodes[2].as_ref().expect("the third node").wait_for_log("waiting until this node's replicas");
     cluster.end(2, StopMode::Killed);
     run(&cluster, "cluster balance on");
-    (0..2).for_each(|at| cluster.end(at, StopMode::Killed));
-    (1..=2).for_each(|node| remove_promises_file(&cluster, node));
+    for at in 0..2 {
+        cluster.end(at, StopMode::Killed);
+    }
+    for node in 1..=2 {
+        remove_promises_file(&cluster, node);
+    }
     cluster.start_all(&mut Vec::new);
     assert_rejoined(&mut cluster);
     assert!(!cluster.folder.path().join("3/rejoining").exists());
@@ -547,7 +565,9 @@ fn produce_without_a_quorum() -> Duration {
     let leader = settled_leader(&brokers);
     let leads = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("the leader's index");
     let others: Vec<usize> = (0..3).filter(|node| *node != leads).collect();
-    others.iter().for_each(|node| cluster.end(*node, StopMode::Killed));
+    for node in others.iter() {
+        cluster.end(*node, StopMode::Killed);
+    }
 
     let produce = || {
         let mut connection = peer::Connection::open_with_timeout(&leader, DEADLINE).expect("a connection");

@@ -416,9 +416,10 @@ fn a_lost_file_of_the_write_ahead_log_is_rejected() {
         .expect("a non-empty WAL file");
     let bytes = fs::read(&last).expect("a file");
     for is_empty in [true, false] {
-        match is_empty {
-            true => fs::write(&last, b"").expect("emptying"),
-            false => fs::remove_file(&last).expect("removing"),
+        if is_empty {
+            fs::write(&last, b"").expect("emptying");
+        } else {
+            fs::remove_file(&last).expect("removing");
         }
         let before = contents(data.path());
         let output = rejected(data.path(), &[]);

@@ -53,9 +53,10 @@ pub(super) fn contents(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut contents = BTreeMap::new();
     for entry in fs::read_dir(folder).expect("a directory") {
         let path = entry.expect("an entry").path();
-        match path.is_dir() {
-            true => contents.extend(self::contents(&path)),
-            false => _ = contents.insert(path.clone(), fs::read(&path).expect("a file")),
+        if path.is_dir() {
+            contents.extend(self::contents(&path));
+        } else {
+            contents.insert(path.clone(), fs::read(&path).expect("a file"));
         }
     }
     contents
@@ -149,9 +150,10 @@ fn repair_recreates_a_missing_wal() {
             peer::find_coordinator(&mut connection, "group").expect("a response") == 0
                 && peer::commit(&mut connection, "group", "kept", 77).expect("a response") == 0
         });
-        match clean {
-            true => stop(broker),
-            false => broker.kill(),
+        if clean {
+            stop(broker);
+        } else {
+            broker.kill();
         }
         fs::remove_dir_all(data.path().join("wal")).expect("removing it");
         assert_eq!(doctor(data.path(), &[]).0, Some(6), "clean: {clean}");
@@ -264,7 +266,9 @@ fn repair_restores_wal_records_of_a_truncated_partition() {
             .open(segment)
             .and_then(|it| it.set_len(50_000))
             .expect("truncating the file");
-        (0..starts).for_each(|_| stop(Broker::on(data.path(), &SMALL)));
+        for _ in 0..starts {
+            stop(Broker::on(data.path(), &SMALL));
+        }
         let lost = row(&doctor(data.path(), &[]).1, "cut-0")["lost_records"].as_i64().expect("a number");
         let (code, document) = doctor(data.path(), &["--repair", "--yes"]);
         assert_eq!(code, Some(0), "{document}");

@@ -64,7 +64,9 @@ fn repeated_requests_and_resumed_reads_give_each_record_once_through_faults() {
             });
             all
         });
-        (0..4).for_each(|round| nodes.inject(random((seed, round))));
+        for round in 0..4 {
+            nodes.inject(random((seed, round)));
+        }
         is_done.store(true, Relaxed);
         (producer.join().expect("the producer"), reader.join().expect("the reader"))
     });
@@ -96,7 +98,9 @@ fn work_beside_an_offline_partition() -> Duration {
         let records = json!([{"partition": partition, "value": bytes(value)}]);
         client.call("Topics/Produce", json!({"topic": "q", "records": records})).unwrap();
     };
-    (0..3).for_each(|partition| produce(&partition.into(), "early"));
+    for partition in 0..3 {
+        produce(&partition.into(), "early");
+    }
     let (mut worker, mut held) = (client.start("Queues/Work").unwrap(), Vec::new());
     worker.send(json!({"queue": "q", "credit": 10}));
     while held.len() < 3 {
@@ -131,7 +135,11 @@ fn an_old_stream_stays_fenced_after_a_failover() {
     for are_jobs in [false, true] {
         let (mut nodes, urls) = Nodes::start("http");
         match Client::open(&urls[0]) {
-            client if are_jobs => ["a", "b"].into_iter().for_each(|id| submit(&client, id)),
+            client if are_jobs => {
+                for id in ["a", "b"] {
+                    submit(&client, id);
+                }
+            }
             client => _ = client.call("Topics/Produce", produce("q", "a b")).unwrap(),
         }
         let leader = leader_of(&urls[0], "q");

@@ -66,9 +66,11 @@ fn a_delivery_that_a_leader_change_interrupts_uses_no_attempt() {
             (received.len() >= sent.len()).then_some(())
         });
         let missing = Vec::from_iter(sent.iter().filter(|it| !received.contains(it)).take(20));
-        for id in missing.iter().filter(|_| are_jobs) {
-            println!("{}", ok(&urls[0], &format!("GET /v1/jobs/q/{id}"), Value::Null));
-            println!("{}", ok(&urls[0], "GET /v1/queues/q", Value::Null)["counts"]);
+        if are_jobs {
+            for id in &missing {
+                println!("{}", ok(&urls[0], &format!("GET /v1/jobs/q/{id}"), Value::Null));
+                println!("{}", ok(&urls[0], "GET /v1/queues/q", Value::Null)["counts"]);
+            }
         }
         assert_eq!((missing, received.len()), (Vec::new(), sent.len()), "jobs: {are_jobs}");
     }
@@ -93,7 +95,9 @@ fn a_job_returns_if_its_request_is_lost_while_the_attempt_is_committed() {
         // A connection is closed if its first call takes 10 s to come, so none is opened before a wait.
         let client = Client::open(&urls[2]);
         assert!(receive(&client).is_empty());
-        ids.iter().for_each(|id| send(&client, id, true));
+        for id in ids.iter() {
+            send(&client, id, true);
+        }
         let workers = Vec::from_iter(ids.iter().map(|_| Client::open(&urls[2])));
         follower.signal(Signal::STOP);
         let mut received = thread::scope(|scope| {
@@ -122,11 +126,12 @@ fn run(nodes: &Nodes, line: &str) {
 fn send(client: &Client, value: &str, is_job: bool) {
     let mut record = produce("q", value);
     record["idempotency_key"] = value.into();
-    match is_job {
-        true => client.call("Jobs/Submit", json!({"queue": "q", "id": value, "payload": bytes(value)})),
-        false => client.call("Topics/Produce", record),
-    }
-    .expect("a stored record");
+    let stored = if is_job {
+        client.call("Jobs/Submit", json!({"queue": "q", "id": value, "payload": bytes(value)}))
+    } else {
+        client.call("Topics/Produce", record)
+    };
+    stored.expect("a stored record");
 }
 
 fn receive(client: &Client) -> Vec<String> {

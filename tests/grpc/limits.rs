@@ -58,7 +58,9 @@ fn clients_that_do_not_read_or_finish_stay_within_the_budget() {
     );
     let used = || broker.budgeted_bytes();
     let client = Client::open(&broker.http);
-    (0..8).for_each(|_| drop(client.call("Topics/Produce", produce("t", &"x".repeat(900_000))).unwrap()));
+    for _ in 0..8 {
+        client.call("Topics/Produce", produce("t", &"x".repeat(900_000))).unwrap();
+    }
     let before = broker.peak_resident_bytes();
     let stalled = Vec::from_iter((0..60).map(|_| {
         let client = Client::open(&broker.http);
@@ -68,7 +70,9 @@ fn clients_that_do_not_read_or_finish_stay_within_the_budget() {
         Some((reader, writer))
     }));
     eventually("they hold memory", || used() > BUDGET / 4);
-    (0..20).for_each(|_| assert!(used() < BUDGET + (8 << 20)));
+    for _ in 0..20 {
+        assert!(used() < BUDGET + (8 << 20));
+    }
     assert!(
         broker.peak_resident_bytes() < before + 4 * BUDGET,
         "{} after {before}",
@@ -85,7 +89,9 @@ fn a_burst_beyond_the_budget_fails_calls_but_no_connection() {
     let broker = Broker::ephemeral_with(&[SETTINGS, limits].concat());
     let clients = Vec::from_iter((0..16).map(|_| Client::open(&broker.http)));
     // A connection without a call is closed after 10 s, which the burst can take to send.
-    clients.iter().for_each(|it| drop(it.call("Topics/Produce", produce("t", "first")).unwrap()));
+    for client in clients.iter() {
+        client.call("Topics/Produce", produce("t", "first")).unwrap();
+    }
     let request = produce("t", &"x".repeat(200_000));
     let calls = clients.iter().flat_map(|it| [it; 12]).map(|it| it.stream("Topics/Produce", request.clone()));
     let mut stored = 0;
@@ -96,7 +102,9 @@ fn a_burst_beyond_the_budget_fails_calls_but_no_connection() {
         }
     }
     assert!(stored > 0);
-    clients.iter().for_each(|it| drop(it.call("Topics/Produce", produce("t", "last")).unwrap()));
+    for client in clients.iter() {
+        client.call("Topics/Produce", produce("t", "last")).unwrap();
+    }
 }
 
 #[test]

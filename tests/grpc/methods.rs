@@ -18,7 +18,9 @@ fn records_keep_their_parts_and_a_repeated_request_is_stored_once() {
         );
     }
     let mut expected = records;
-    (0..2).for_each(|at| (expected[at]["partition"], expected[at]["offset"]) = (0.into(), at.into()));
+    for at in 0..2 {
+        (expected[at]["partition"], expected[at]["offset"]) = (0.into(), at.into());
+    }
     assert_eq!(read(&client, json!({"topic": "t"})).map(Value::from), Ok(expected));
     assert_fails(
         client.call("Topics/Produce", json!({"topic": "t", "records": [{}, {"partition": 1}]})),
@@ -33,7 +35,9 @@ fn records_keep_their_parts_and_a_repeated_request_is_stored_once() {
 fn streams_produce_in_order_and_reads_follow_filter_and_resume() {
     let (broker, client) = start();
     let mut producer = client.start("Topics/ProduceStream").unwrap();
-    ["a b", "ab", "c"].into_iter().for_each(|it| producer.send(produce("t", it)));
+    for value in ["a b", "ab", "c"] {
+        producer.send(produce("t", value));
+    }
     assert_eq!([(); 3].map(|()| producer.until("offsets")), [json!([0, 1]), json!([2]), json!([3])]);
     let page = client.call("Topics/Read", json!({"topic": "t", "limit": 2, "filter": "b"})).unwrap();
     assert_eq!(values(page["records"].as_array().unwrap()), "b ab");

@@ -80,7 +80,9 @@ pub(super) fn submit(client: &Client, id: &str) {
 #[test]
 fn a_verdict_that_fails_spares_the_others_and_the_stream_keeps_its_record() {
     let (_broker, client) = start();
-    ["large", "small"].into_iter().for_each(|id| submit(&client, id));
+    for id in ["large", "small"] {
+        submit(&client, id);
+    }
     let mut worker = client.start("Queues/Work").unwrap();
     worker.send(json!({"queue": "q", "credit": 2}));
     let held = worker.until("deliveries");
@@ -154,7 +156,9 @@ pub(super) fn assert_old_stream_is_fenced(old: &Client, new: &Client, meanwhile:
 #[ignore = ".ci/run cluster"]
 fn the_end_of_a_stream_does_not_release_what_another_has_resumed() {
     let (_broker, client) = start();
-    ["a", "b"].into_iter().for_each(|id| submit(&client, id));
+    for id in ["a", "b"] {
+        submit(&client, id);
+    }
     assert_old_stream_is_fenced(&client, &client, || {});
 }
 

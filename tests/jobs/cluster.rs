@@ -205,7 +205,9 @@ fn a_rolling_restart_starts_no_running_job_again() {
         run_ok(brokers, "cluster health --wait", "");
     }
     fs::write(folder.path().join("go"), "").expect("writing");
-    (0..6).for_each(|id| assert_eq!(when(base, &id.to_string(), "completed")["attempts"], 1));
+    for id in 0..6 {
+        assert_eq!(when(base, &id.to_string(), "completed")["attempts"], 1);
+    }
     eventually("the plain queue is finished", || {
         let counts = &get(base, "groups/plain")["counts"];
         counts["in_flight"] == 0 && counts["ready"] == 0

@@ -120,7 +120,9 @@ fn a_running_command_keeps_its_lock_and_is_stopped_when_it_must() {
     let script = "echo \"attempt $ALLUVIUM_JOB_ATTEMPT\" >&3; echo $$ >$ALLUVIUM_JOB_ID; until [ -e go ]; do sleep 0.05; done";
     ok(base, "PUT /v1/queues/q", json!({"jobs": true, "backoff": 0}));
     let worker = Worker::start(at, "q -j 2 --lock 10s", folder, script);
-    ["id=cancelled", "id=orphan"].into_iter().for_each(|query| _ = submit(base, query, ""));
+    for query in ["id=cancelled", "id=orphan"] {
+        submit(base, query, "");
+    }
     let (is_cancelled, is_orphan_gone) = (started(folder, "cancelled"), started(folder, "orphan"));
     ok(base, "DELETE /v1/jobs/q/cancelled", Value::Null);
     eventually("the cancelled command ends", is_cancelled);

@@ -93,7 +93,9 @@ fn a_redrive_that_finds_a_partition_full_does_not_repeat_the_others() {
     let redrive = || send_json(base, "POST /v1/queues/q/redrive", Value::Null);
     assert_rejected(redrive(), 429, "is full");
     let taken = [take(base, ""), take(base, "")];
-    taken.iter().for_each(|record| _ = settle(base, "ack", record, json!({})));
+    for record in taken.iter() {
+        settle(base, "ack", record, json!({}));
+    }
     assert_eq!((redrive().1["sent"].take(), take(base, "")["value"].take()), (json!(1), json!("1")));
 }
 
@@ -111,10 +113,16 @@ fn retention_waits_for_share_groups_and_consumer_groups() {
         append(base, "control", json!([{"value": "x"}]));
         eventually("retention runs", || start_of("control").is_none());
     };
-    (0..3).for_each(|_| _ = append(base, "q", json!([{"value": "x".repeat(700_000)}])));
+    for _ in 0..3 {
+        append(base, "q", json!([{"value": "x".repeat(700_000)}]));
+    }
     let records = [(); 3].map(|()| take(base, ""));
-    [0, 2].into_iter().for_each(|at| assert_eq!(settle(base, "ack", &records[at], json!({})).0, 200));
-    (0..2).for_each(|_| retention_runs());
+    for at in [0, 2] {
+        assert_eq!(settle(base, "ack", &records[at], json!({})).0, 200);
+    }
+    for _ in 0..2 {
+        retention_runs();
+    }
     assert_eq!(start_of("q"), Some(0), "the group audit has no offsets");
     assert!(
         http_get(&broker.admin, "/metrics").contains("alluvium_topic_unfinished_bytes{topic=\"q\"} 2100")
@@ -216,7 +224,9 @@ fn each_waiting_consumer_gets_a_record_within_its_one_request() {
     ok(base, "PUT /v1/queues/q", json!({"partitions": 2}));
     let mut offsets: Vec<_> = thread::scope(|scope| {
         let waiting = [(); 8].map(|()| scope.spawn(|| receive(base, "wait=60")));
-        (0..8).for_each(|at| _ = append(base, "q", json!([{"value": at.to_string(), "partition": at % 2}])));
+        for at in 0..8 {
+            append(base, "q", json!([{"value": at.to_string(), "partition": at % 2}]));
+        }
         waiting
             .into_iter()
             .flat_map(|it| it.join().expect("a response"))

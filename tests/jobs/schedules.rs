@@ -49,7 +49,11 @@ fn a_single_broker_lists_schedules_while_they_change() {
     set(0);
     std::thread::scope(|scope| {
         for _ in 0..3 {
-            scope.spawn(|| (1..200).for_each(|minute| _ = set(minute)));
+            scope.spawn(|| {
+                for minute in 1..200 {
+                    set(minute);
+                }
+            });
         }
         for _ in 0..400 {
             assert_eq!(get(base, "jobs/q/schedules")["schedules"][0]["name"], "s");

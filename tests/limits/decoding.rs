@@ -38,7 +38,9 @@ fn amqp_tables_in_a_transaction_take_no_more_than_their_charge() {
     client.call((90, 10), &[]).unwrap();
     let before = broker.anonymous_bytes();
     let properties = with_headers(nulls(127_000));
-    (0..16).for_each(|_| client.try_publish(["", "q"], &properties, "").unwrap());
+    for _ in 0..16 {
+        client.try_publish(["", "q"], &properties, "").unwrap();
+    }
     client.sync().unwrap();
     let grown = broker.anonymous_bytes().saturating_sub(before);
     assert!(grown < broker.budgeted_bytes() + (16 << 20), "{grown}");
@@ -222,8 +224,12 @@ fn mqtt_sessions_that_catch_up_on_many_properties_take_no_more_than_their_charge
     }
     let mut sender = mqtt::Client::open(&broker.mqtt, "sender");
     let properties = mqtt::user_property("", "").repeat(256);
-    (1..=1500).for_each(|id| sender.start_publish((mqtt::QOS_1, id), "t", &properties, "").unwrap());
-    (1..=1500).for_each(|_| assert_eq!(sender.code_of(mqtt::PUBACK).unwrap(), 0));
+    for id in 1..=1500 {
+        sender.start_publish((mqtt::QOS_1, id), "t", &properties, "").unwrap();
+    }
+    for _ in 1..=1500 {
+        assert_eq!(sender.code_of(mqtt::PUBACK).unwrap(), 0);
+    }
     let before = broker.anonymous_bytes();
     let _slow = Vec::from_iter(ids.iter().map(|id| {
         let receives_one =
@@ -249,7 +255,9 @@ fn kafka_requests_that_grow_after_their_admission_wait_for_memory() {
     let (most, last) = request.split_at(request.len() - 1);
     let mut streams = [(); 40].map(|()| open(&broker.bootstrap, most));
     eventually("all frames are admitted", || broker.budgeted_bytes() >= 40 * 54_000);
-    streams.iter_mut().for_each(|it| it.write_all(last).unwrap());
+    for stream in streams.iter_mut() {
+        stream.write_all(last).unwrap();
+    }
     eventually("the user's share is used up", || broker.budgeted_bytes() >= 12 << 20);
     for _ in 0..20 {
         std::thread::sleep(std::time::Duration::from_millis(50));

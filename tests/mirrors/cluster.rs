@@ -56,7 +56,9 @@ fn no_record_shifts_while_nodes_are_killed_frozen_and_isolated() {
     target.wait_for_copy(&source, "t", 6);
     under_load(&source, 6, || {
         nodes.restart(leader_of(&target.urls[0], "t"), StopMode::Killed, Duration::from_secs(2));
-        (0..6).for_each(|round| nodes.inject(random((seed, round))));
+        for round in 0..6 {
+            nodes.inject(random((seed, round)));
+        }
     });
     source.commit("g", "t", 4);
     target.wait_for_copy(&source, "t", 6);
@@ -96,7 +98,9 @@ fn no_record_shifts_when_a_hibernating_leader_cannot_wake_its_followers() {
     let leader = leader_of(&target.urls[0], "t");
     let signal_followers = |signal| {
         let followers = nodes.cluster.nodes.iter().flatten().enumerate().filter(|(at, _)| *at != leader);
-        followers.for_each(|(_, node)| node.signal(signal));
+        for (_, node) in followers {
+            node.signal(signal);
+        }
     };
     signal_followers(Signal::STOP);
     under_load(&source, 1, || {
@@ -169,7 +173,9 @@ fn a_failover_completes_after_every_node_was_killed_during_it() {
     target.mirror(&source);
     target.wait_for_copy(&source, "t", 12);
     ok(&target.urls[0], "POST /v1/mirrors/m/failover", json!({"topics": []}));
-    (0..3).for_each(|node| nodes.cluster.end(node, StopMode::Killed));
+    for node in 0..3 {
+        nodes.cluster.end(node, StopMode::Killed);
+    }
     let mut urls = target.urls.iter();
     nodes.cluster.start_all(&mut || {
         let address = urls.next().expect("a URL").trim_start_matches("http://");
@@ -239,7 +245,9 @@ fn copy_until_full(source: &Site, target: &Site) -> i64 {
     target.mirror(source);
     target.wait_for_copy(source, "t", 1);
     target.wait_for_topic("t", |it| {
-        (0..4).for_each(|_| _ = source.write("t", &"x".repeat(900_000)));
+        for _ in 0..4 {
+            source.write("t", &"x".repeat(900_000));
+        }
         it["problems"][0]["reason"].as_str().is_some_and(|it| it.contains("full"))
     });
     // The round of offsets waits for records that have no room.

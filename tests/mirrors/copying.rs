@@ -82,7 +82,9 @@ fn high_start_offsets_and_holes_survive_a_restart_and_a_chain_of_mirrors() {
         }
         if round == 0 {
             middle.restart();
-            ["high", "empty", "holes"].into_iter().for_each(|it| _ = source.script().topic(it).write("e=5"));
+            for topic in ["high", "empty", "holes"] {
+                source.script().topic(topic).write("e=5");
+            }
         }
     }
     assert_eq!(last.read("empty").listing(), "700:5");
@@ -129,7 +131,9 @@ fn the_log_start_follows_the_source_and_not_the_local_retention() {
     let source = Node::start(&["log.retention.check.interval.ms=3600000"]);
     let target = Node::start(&["log.retention.check.interval.ms=100"]);
     source.ok("topic create t -c retention.ms=1 -c retention.bytes=1");
-    ["a", "b", "c"].into_iter().for_each(|it| _ = source.write("t", it));
+    for value in ["a", "b", "c"] {
+        source.write("t", value);
+    }
     target.mirror(&source);
     target.wait_for_copy(&source, "t", 1);
     for start in 1..3 {
@@ -146,7 +150,9 @@ fn copying_keeps_to_its_byte_rate() {
     let source = Node::start(&[]);
     let target = Node::start(&[]);
     source.ok("topic create t");
-    (0..100).for_each(|_| _ = source.write("t", &"x".repeat(100_000)));
+    for _ in 0..100 {
+        source.write("t", &"x".repeat(100_000));
+    }
     let started = Instant::now();
     target.ok(&format!("mirror create m --from {} --set max.bytes.per.second=1000000", source.bootstrap()));
     target.wait_for_topic("t", |it| it["lag"] == 0);

@@ -12,14 +12,20 @@ fn a_truncated_or_recreated_topic_stops_and_the_others_continue() {
     let mut target = Node::start(&[]);
     let changed = ["regrown", "shorter", "recreated", "deleted"];
     source.ok("topic create regrown shorter recreated deleted intact");
-    changed.into_iter().for_each(|topic| _ = source.write(topic, "a"));
+    for topic in changed {
+        source.write(topic, "a");
+    }
     let backup = source.folder.path().join("backup");
     source.broker.kill();
     copy(&source.data, &backup);
     source.restart();
-    changed.into_iter().for_each(|topic| _ = source.write(topic, "b"));
+    for topic in changed {
+        source.write(topic, "b");
+    }
     target.mirror(&source);
-    changed.into_iter().for_each(|topic| target.wait_for_copy(&source, topic, 1));
+    for topic in changed {
+        target.wait_for_copy(&source, topic, 1);
+    }
 
     target.pause();
     source.broker.kill();
@@ -43,7 +49,9 @@ fn a_truncated_or_recreated_topic_stops_and_the_others_continue() {
     source.write("shorter", "b c");
     target.restart();
     target.wait_for_problem("shorter", "diverged", "ends at");
-    changed.into_iter().for_each(|topic| assert_eq!(target.read(topic).listing(), "0:a 1:b", "{topic}"));
+    for topic in changed {
+        assert_eq!(target.read(topic).listing(), "0:a 1:b", "{topic}");
+    }
     target.ok("topic delete regrown --yes");
     target.wait_for_copy(&source, "regrown", 1);
     target.fail_over();
@@ -83,13 +91,19 @@ fn a_missing_last_record_is_divergence_unless_compaction_explains_it() {
     let target = Node::start(&[]);
     let topics = ["plain", "compacted"];
     source.script().topic("compacted").settings.push(("cleanup.policy", "compact"));
-    topics.into_iter().for_each(|it| _ = source.script().topic(it).write("a=1").write("b=2"));
+    for topic in topics {
+        source.script().topic(topic).write("a=1").write("b=2");
+    }
     target.mirror(&source);
-    topics.into_iter().for_each(|it| target.wait_for_copy(&source, it, 1));
+    for topic in topics {
+        target.wait_for_copy(&source, topic, 1);
+    }
     {
         let mut script = source.script();
         script.restarts += 1;
-        topics.into_iter().for_each(|it| _ = script.topic(it).write("b=3").batches.remove(1));
+        for topic in topics {
+            script.topic(topic).write("b=3").batches.remove(1);
+        }
     }
     target.wait_for_problem("plain", "diverged", "is missing");
     eventually("the compacted topic continues", || target.read("compacted").listing() == "0:1 1:2 2:3");
@@ -162,10 +176,14 @@ fn a_hole_after_a_pause_longer_than_the_tombstones_retention_fails() {
             vec![("cleanup.policy", "compact"), ("delete.retention.ms", retention)];
     }
     target.mirror(&source);
-    ["brief", "lasting"].into_iter().for_each(|it| target.wait_for_copy(&source, it, 1));
+    for topic in ["brief", "lasting"] {
+        target.wait_for_copy(&source, topic, 1);
+    }
     target.ok("mirror pause m");
     thread::sleep(Duration::from_secs(4));
-    ["brief", "lasting"].into_iter().for_each(|it| _ = source.script().topic(it).skip(1).write("b=2"));
+    for topic in ["brief", "lasting"] {
+        source.script().topic(topic).skip(1).write("b=2");
+    }
     target.ok("mirror resume m");
     target.wait_for_problem("brief", "failed", "tombstones");
     target.wait_for_copy(&source, "lasting", 1);

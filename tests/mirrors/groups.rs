@@ -131,7 +131,9 @@ fn a_group_with_members_here_or_outside_the_pattern_gets_no_offsets() {
     target.ok("topic create local");
     let _member = Running::start(&mut target.command("consume local -g joined"));
     eventually("the group has a member", || target.ok("group list").contains("Stable"));
-    ["joined", "other", "witness"].into_iter().for_each(|group| source.commit(group, "t", 1));
+    for group in ["joined", "other", "witness"] {
+        source.commit(group, "t", 1);
+    }
     target.ok(&format!("mirror create m --from {} --groups joined,witness", source.bootstrap()));
     target.wait_for_offset("witness", "t", 1);
     source.commit("witness", "t", 2);

@@ -29,7 +29,9 @@ fn other_writers_are_rejected_and_secrets_are_hidden() {
     source.write(TOPIC, "k=a k=b");
     assert!(!source.run(&format!("mirror create m --from {}", source.bootstrap())).success, "its own source");
     target.mirror(&source);
-    [TOPIC, "plain"].into_iter().for_each(|it| target.wait_for_copy(&source, it, 1));
+    for topic in [TOPIC, "plain"] {
+        target.wait_for_copy(&source, topic, 1);
+    }
 
     assert_eq!(target.produce(TOPIC, 0, &batch("kafka")).0, POLICY_VIOLATION);
     let mut producer = target.producer("local");

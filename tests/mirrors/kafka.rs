@@ -128,7 +128,9 @@ fn a_streams_application_and_a_group_move_by_the_guide_while_a_node_is_killed() 
             feed(&source, 20);
         }
     });
-    clients.into_iter().for_each(Running::finish);
+    for client in clients {
+        client.finish();
+    }
     feed(&source, 50);
     follow(&switch, folder, &source, &target);
     for topic in TOPICS {
@@ -145,7 +147,9 @@ fn a_streams_application_and_a_group_move_by_the_guide_while_a_node_is_killed() 
     let clients = start_clients(&target, "new-state");
     let count = feed(&target, 100);
     wait_for_clients(&target, count);
-    clients.into_iter().for_each(Running::finish);
+    for client in clients {
+        client.finish();
+    }
     let mut numbers = Vec::from_iter(audited().lines().map(|it| it.parse::<i32>().expect("a number")));
     numbers.sort_unstable();
     assert_eq!(numbers, Vec::from_iter(0..count));

@@ -55,12 +55,16 @@ fn a_bad_partition_fails_with_its_reason_and_stops_no_other() {
     target.wait_for_offset("g", "healthy", 1);
     eventually("the mirror has fetched again", || source.script().throttled_fetches > 5);
     assert_eq!(target.read("throttled").end, 0, "an empty response is no hole");
-    ["corrupt", "old", "oversized"].into_iter().for_each(|it| assert!(target.read(it).end <= 1, "{it}"));
+    for topic in ["corrupt", "old", "oversized"] {
+        assert!(target.read(topic).end <= 1, "{topic}");
+    }
 
     source.script().topic("corrupt").batches[1].1 = intact;
     source.script().topic("denied").error_code = 0;
     source.script().topic("throttled").is_throttled = false;
-    ["corrupt", "denied", "throttled"].into_iter().for_each(|it| target.wait_for_copy(&source, it, 1));
+    for topic in ["corrupt", "denied", "throttled"] {
+        target.wait_for_copy(&source, topic, 1);
+    }
 }
 
 #[test]
@@ -97,7 +101,9 @@ fn copied_producer_ids_do_not_lock_out_local_producers() {
     let source = Scripted::start();
     let target = Node::start(&["queued.max.request.bytes=16777216", "socket.request.max.bytes=4194304"]);
     let first_batch = |producer| batch_with(BatchBuilder::default().producer(producer, 0, 0), "x");
-    (0..PRODUCERS).for_each(|producer| _ = source.script().topic("t").append(first_batch(producer)));
+    for producer in 0..PRODUCERS {
+        source.script().topic("t").append(first_batch(producer));
+    }
     target.ok("topic create local");
     target.mirror(&source);
     for left in [PRODUCERS / 3 * 2, PRODUCERS / 3, 0] {

@@ -22,7 +22,9 @@ fn a_promotion_waits_for_transactions_consumers_and_producers() {
     eventually("the group has a member", || source.ok("group list").contains("Stable"));
     target.mirror(&source);
     let blocked = ["open", "consumed", "written"];
-    blocked.into_iter().for_each(|topic| target.wait_for_copy(&source, topic, 1));
+    for topic in blocked {
+        target.wait_for_copy(&source, topic, 1);
+    }
 
     for topic in blocked {
         let body = json!({"topics": [topic], "timeout_ms": 8000});
@@ -58,9 +60,13 @@ fn a_copied_producer_id_starts_again_at_sequence_0_after_a_failover() {
     let first_batch = |value| batch_with(BatchBuilder::default().producer(7, 0, 0), value);
     let topics = ["running", "killed", "stopped"];
     source.ok("topic create running killed stopped");
-    topics.into_iter().for_each(|topic| assert_eq!(source.produce(topic, 0, &first_batch("theirs")), (0, 0)));
+    for topic in topics {
+        assert_eq!(source.produce(topic, 0, &first_batch("theirs")), (0, 0));
+    }
     target.mirror(&source);
-    topics.into_iter().for_each(|topic| target.wait_for_copy(&source, topic, 1));
+    for topic in topics {
+        target.wait_for_copy(&source, topic, 1);
+    }
     assert!(target.producer("new").producer_id >= 1 << 40);
     source.broker.kill();
     target.ok("mirror failover m --dry-run");
@@ -93,14 +99,18 @@ fn a_thousand_partitions_fail_over() {
     let target = Node::start(&[]);
     let sample = || (0..1000).step_by(37);
     source.ok("topic create t -p 1000");
-    sample().for_each(|partition| assert_eq!(source.produce("t", partition, &batch("theirs")), (0, 0)));
+    for partition in sample() {
+        assert_eq!(source.produce("t", partition, &batch("theirs")), (0, 0));
+    }
     target.mirror(&source);
     target.wait_for_topic("t", |it| it["partitions"] == 1000 && it["lag"] == 0);
     source.broker.kill();
     let started = Instant::now();
     target.fail_over();
     println!("1,000 partitions failed over in {:?}", started.elapsed());
-    sample().for_each(|partition| assert_eq!(target.produce("t", partition, &batch("ours")), (0, 1)));
+    for partition in sample() {
+        assert_eq!(target.produce("t", partition, &batch("ours")), (0, 1));
+    }
 }
 
 #[test]

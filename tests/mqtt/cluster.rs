@@ -83,7 +83,9 @@ fn qos_2_is_exactly_once_and_in_order_through_faults() {
     };
     let (count, received) = thread::scope(|scope| {
         let (publisher, device) = (scope.spawn(publish), scope.spawn(receive));
-        (0..4).for_each(|round| nodes.inject(random((seed, round))));
+        for round in 0..4 {
+            nodes.inject(random((seed, round)));
+        }
         is_done.store(true, Relaxed);
         (publisher.join().unwrap(), device.join().unwrap())
     });
@@ -159,7 +161,9 @@ fn a_paused_node_acts_on_nothing_that_a_client_sent_before_it_moved_and_a_slow_m
 
     let mut worker = Client::with(&urls[2], &Connect { properties: vec![33, 0, 1], ..Connect::default() });
     worker.subscribe("$share/g/jobs", 1);
-    ["a", "b", "c", "d"].into_iter().for_each(|it| device.publish(QOS_1, "jobs", it));
+    for payload in ["a", "b", "c", "d"] {
+        device.publish(QOS_1, "jobs", payload);
+    }
     let first = worker.peek();
     // Longer than a lock.
     thread::sleep(Duration::from_secs(11));

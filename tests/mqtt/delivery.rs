@@ -30,7 +30,9 @@ fn each_message_comes_once_with_the_highest_qos_of_its_filters() {
             [(QOS_2, "a/b"), (QOS_1, "a/c"), (0, "a/b"), (0, "z")].map(|(flags, it)| (flags, it.to_owned()))
         );
         client.unsubscribe("a/+");
-        ["a/c", "z"].into_iter().for_each(|topic| publisher.publish(QOS_1, topic, topic));
+        for topic in ["a/c", "z"] {
+            publisher.publish(QOS_1, topic, topic);
+        }
         assert_eq!(client.payloads(1), "z");
     }
 }
@@ -139,10 +141,18 @@ fn members_that_acknowledge_nothing_do_not_stop_the_others() {
     const SHARED: &str = "$share/g/jobs";
     let (broker, mut publisher) = start(&[]);
     let mut stalled = [(); 8].map(|()| Client::open(&broker.mqtt, ""));
-    stalled.iter_mut().for_each(|it| _ = it.subscribe(SHARED, 1));
+    for client in stalled.iter_mut() {
+        client.subscribe(SHARED, 1);
+    }
     // Together, they hold more than an ordinary share group's 2,000 locks, and less than all.
-    (1..=3000).for_each(|id| publisher.start_publish((QOS_1, id), "jobs", &[], "job").unwrap());
-    stalled.iter_mut().for_each(|it| (0..256).for_each(|_| _ = it.peek()));
+    for id in 1..=3000 {
+        publisher.start_publish((QOS_1, id), "jobs", &[], "job").unwrap();
+    }
+    for client in stalled.iter_mut() {
+        for _ in 0..256 {
+            client.peek();
+        }
+    }
     publisher.subscribe(SHARED, 1);
     assert_eq!(publisher.payloads(1), "job");
 }
@@ -151,7 +161,9 @@ fn members_that_acknowledge_nothing_do_not_stop_the_others() {
 fn offline_worker(url: &str, filters: &[&str]) -> Connect<'static> {
     let connect = Connect { id: "w", expiry: 3600, properties: vec![33, 0, 1], ..Connect::default() };
     let mut worker = Client::with(url, &connect);
-    filters.iter().for_each(|it| _ = worker.subscribe(it, 1));
+    for filter in filters.iter() {
+        worker.subscribe(filter, 1);
+    }
     worker.disconnect();
     connect
 }
@@ -183,8 +195,12 @@ fn the_backlogs_of_a_clients_subscriptions_take_turns() {
 fn messages_that_are_skipped_do_not_use_up_a_subscriptions_turns() {
     let (broker, mut publisher) = start(&[]);
     let connect = offline_worker(&broker.mqtt, &["control", "$share/g/jobs"]);
-    (0..500).for_each(|_| publisher.publish(0, "control", "missed"));
-    (0..300).for_each(|_| publisher.publish(QOS_1, "jobs", "job"));
+    for _ in 0..500 {
+        publisher.publish(0, "control", "missed");
+    }
+    for _ in 0..300 {
+        publisher.publish(QOS_1, "jobs", "job");
+    }
     publisher.publish(QOS_1, "control", "stop");
     assert_stops(&broker.mqtt, &connect, 300, Duration::from_millis(100));
 }
@@ -195,9 +211,13 @@ fn messages_that_are_skipped_do_not_use_up_a_subscriptions_turns() {
 fn a_scan_of_the_log_goes_on_while_the_client_works() {
     let (broker, mut publisher) = start(&[]);
     let connect = offline_worker(&broker.mqtt, &["control", "$share/g/jobs"]);
-    (0..8).for_each(|_| publisher.publish(QOS_1, "jobs", "job"));
+    for _ in 0..8 {
+        publisher.publish(QOS_1, "jobs", "job");
+    }
     // A read covers 8 MiB.
-    (0..72).for_each(|_| publisher.publish(QOS_1, "other", &"x".repeat(1_000_000)));
+    for _ in 0..72 {
+        publisher.publish(QOS_1, "other", &"x".repeat(1_000_000));
+    }
     publisher.publish(QOS_1, "control", "stop");
     assert_stops(&broker.mqtt, &connect, 8, Duration::from_secs(1));
 }
@@ -208,7 +228,9 @@ fn a_session_catches_up_while_it_adds_subscriptions_and_misses_none_of_their_mes
     let mut client = Client::persistent(&broker.mqtt, "c");
     client.subscribe("own", 1);
     client.disconnect();
-    (0..72).for_each(|_| publisher.publish(QOS_1, "other", &"x".repeat(1_000_000)));
+    for _ in 0..72 {
+        publisher.publish(QOS_1, "other", &"x".repeat(1_000_000));
+    }
     publisher.publish(QOS_1, "own", "old");
     let (mut client, mut expected) = (Client::persistent(&broker.mqtt, "c"), vec!["old".to_owned()]);
     while !client.has_message() {

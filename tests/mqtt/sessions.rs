@@ -18,10 +18,14 @@ fn a_session_gets_what_it_has_missed_until_it_is_cleaned_or_expires() {
     let connect = Connect { id: "device", is_v3: true, expiry: 1, ..Connect::default() };
     let mut device = Client::with(&broker.mqtt, &connect);
     device.subscribe("t", 1);
-    ["taken", "unacknowledged"].into_iter().for_each(|it| publisher.publish(QOS_1, "t", it));
+    for payload in ["taken", "unacknowledged"] {
+        publisher.publish(QOS_1, "t", payload);
+    }
     let (_, unacknowledged) = (device.take(), device.peek());
     device.disconnect();
-    [(0, "stale"), (QOS_1, "missed")].into_iter().for_each(|(flags, it)| publisher.publish(flags, "t", it));
+    for (flags, payload) in [(0, "stale"), (QOS_1, "missed")] {
+        publisher.publish(flags, "t", payload);
+    }
     let mut device = Client::with(&broker.mqtt, &connect);
     assert_eq!((device.is_resumed, device.take()), (true, Publish { flags: QOS_1 | DUP, ..unacknowledged }));
     assert_eq!(device.payloads(1), "missed");
@@ -104,7 +108,9 @@ fn a_quick_reconnect_loses_nothing_that_the_earlier_connection_has_sent() {
     watcher.subscribe("#", 0);
     let mut earlier =
         Client::with(&broker.mqtt, &Connect { id: "device", will: Some(("will", 0)), ..Connect::default() });
-    (0..500).for_each(|it| earlier.publish(0, "t", &format!("{it:200}")));
+    for number in 0..500 {
+        earlier.publish(0, "t", &format!("{number:200}"));
+    }
     earlier.send(DISCONNECT, &[]).unwrap();
     Client::open(&broker.mqtt, "device").publish(QOS_1, "t", "end");
     assert!((0..500).all(|it| watcher.take().payload == format!("{it:200}")));
@@ -139,7 +145,9 @@ fn messages_that_are_deleted_before_a_session_resumes_are_counted_once() {
     let mut display = Client::persistent(&broker.mqtt, "display");
     display.subscribe("t", 0);
     display.disconnect();
-    ["a", "b", "c", "d", "e"].into_iter().for_each(|it| publisher.publish(QOS_1, "t", it));
+    for payload in ["a", "b", "c", "d", "e"] {
+        publisher.publish(QOS_1, "t", payload);
+    }
     run_checked(
         client_command().args(["topic", "trim", "mqtt", "--before=3", "-y", "-B", &broker.bootstrap]),
         "",

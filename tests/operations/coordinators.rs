@@ -37,7 +37,9 @@ impl Site {
         let list = nodes.map(|it| it.to_string()).join(",");
         let assignments: String = (0..5).map(|partition| format!(" {partition}:{list}")).collect();
         self.run(&format!("cluster reassign __transaction_state{assignments}")).succeeds();
-        (0..5).for_each(|partition| self.wait_for_leader("__transaction_state", partition, nodes[0]));
+        for partition in 0..5 {
+            self.wait_for_leader("__transaction_state", partition, nodes[0]);
+        }
     }
 
     fn write(&self, producer: &mut Transactional, value: &str) {
@@ -51,7 +53,9 @@ impl Site {
 #[ignore = ".ci/run cluster"]
 fn a_former_coordinator_times_out_a_transaction_without_a_request() {
     let mut site = Site::with_a_ledger();
-    [[3, 1, 2], [1, 3, 2], [2, 1, 3]].into_iter().for_each(|nodes| site.move_coordinators(nodes));
+    for nodes in [[3, 1, 2], [1, 3, 2], [2, 1, 3]] {
+        site.move_coordinators(nodes);
+    }
     let mut producer = Transactional::with_timeout(&mut site.wire(2), "silent", 5000);
     site.write(&mut producer, "aborted");
     site.end(&[2], StopMode::Killed);
@@ -96,7 +100,9 @@ fn a_node_whose_clock_is_ahead_expires_nothing_early() {
     site.run(&format!("topic create table -p 1 -r 3 {lag}")).succeeds();
     site.run("cluster reassign table 0:3,2,1").succeeds();
     site.wait_for_leader("table", 0, 3);
-    (0..5).for_each(|number| _ = site.run(&format!("produce table -k key {number:0600}")).succeeds());
+    for number in 0..5 {
+        site.run(&format!("produce table -k key {number:0600}")).succeeds();
+    }
     sleep(Duration::from_secs(2));
     let compactions = site.nodes[&2].metric("alluvium_compaction_runs_total");
     let codes = [idle.add(&mut site.wire(2), 3, "ledger", 0), open.end(&mut site.wire(2), 5, true)];

@@ -51,7 +51,9 @@ fn consumers_get_past_a_corrupt_batch_of_a_running_leader() {
         eventually(line, || site.run(&format!("{line} -n 1 -f%v")).stdout == "first");
     }
 
-    (0..5).for_each(|partition| site.wait_for_leader("__consumer_offsets", partition, 2));
+    for partition in 0..5 {
+        site.wait_for_leader("__consumer_offsets", partition, 2);
+    }
     site.corrupt(1, "__consumer_offsets", "billing");
     site.prefer_coordinators("1,2,3");
     eventually("each corrupt replica is reported", || {

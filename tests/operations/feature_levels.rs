@@ -64,7 +64,9 @@ fn an_upgrade_with_held_levels_can_be_taken_back() {
     run(&upgraded.bootstrap, "cluster features retention.version=1", "").fails(1, "upgrade");
     run(&upgraded.bootstrap, protect, "").fails(1, "upgrade node");
 
-    [0, 1].into_iter().for_each(|at| upgrade(&mut cluster, at));
+    for at in [0, 1] {
+        upgrade(&mut cluster, at);
+    }
     for node in &cluster.bootstrap {
         run(node, protect, "").fails(1, "feature.levels.hold");
     }

@@ -50,7 +50,9 @@ fn nodes_change_their_addresses() {
     // nodes move. Finally all nodes move and get a new seed list.
     for (round, ids) in [&[3][..], &[2, 3], &[1, 2, 3]].into_iter().enumerate() {
         site.end(ids, StopMode::Stopped);
-        ids.iter().for_each(|id| _ = site.hosts.insert(*id, Host::new()));
+        for id in ids.iter() {
+            site.hosts.insert(*id, Host::new());
+        }
         if ids.len() == 3 {
             site.seeds = site.hosts.values().take(3).map(|it| &*it.peer).collect::<Vec<_>>().join(",");
         }
@@ -105,7 +107,9 @@ fn empty_nodes_do_not_bootstrap_a_second_cluster() {
 fn the_only_seed_rejoins_after_losing_its_disk() {
     let mut site = Site::new();
     site.seeds = site.hosts[&1].peer.clone();
-    [1, 2, 3].into_iter().for_each(|id| site.start(&[id]));
+    for id in [1, 2, 3] {
+        site.start(&[id]);
+    }
     site.fill();
     eventually("the quorum has three voters", || {
         site.run("cluster quorum").stdout.matches("voter").count() == 2

@@ -22,7 +22,9 @@ fn a_delayed_marker_does_not_end_the_next_transaction() {
     site.create_on("ledger", &[2, 3, 1]);
     site.run("produce ledger first --tx=other").succeeds();
     site.run("cluster reassign __transaction_state 0:1,3 1:1,3 2:1,3 3:1,3 4:1,3").succeeds();
-    (0..5).for_each(|partition| site.wait_for_leader("__transaction_state", partition, 1));
+    for partition in 0..5 {
+        site.wait_for_leader("__transaction_state", partition, 1);
+    }
     site.wait_for_leader("ledger", 0, 2);
     site.wait_until_healthy();
     let [mut coordinator, mut leader] = [1, 2].map(|id| Wire::open(&site.hosts[&id].client));
@@ -60,7 +62,9 @@ fn a_topic_that_the_coordinator_does_not_know_yet_gets_its_marker() {
     let mut producer = Transactional::begin(&mut open(), "writer");
     site.gate(3).shut(true);
     site.block_outbound(3);
-    [1, 2].iter().for_each(|id| site.nodes[id].wait_for_log("node 3 is down"));
+    for id in [1, 2].iter() {
+        site.nodes[id].wait_for_log("node 3 is down");
+    }
     let first = site.hosts[&1].client.clone();
     let leader = || peer::leader(&first, "ledger", 0).and_then(|it| Connection::open(&it));
     eventually("the topic is created", || {

@@ -247,7 +247,9 @@ impl Site {
     /// Kills nodes, and removes their directories.
     fn lose(&mut self, ids: &[usize]) {
         self.end(ids, StopMode::Killed);
-        ids.iter().for_each(|id| fs::remove_dir_all(self.data(*id)).expect("removing a directory"));
+        for id in ids.iter() {
+            fs::remove_dir_all(self.data(*id)).expect("removing a directory");
+        }
     }
 
     fn brokers(&self) -> String {
@@ -304,9 +306,12 @@ impl Site {
 /// The contents of all files under `dir`, except the lock file.
 fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let paths = fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry").path());
-    let contents = |path: PathBuf| match path.is_dir() {
-        true => files(&path),
-        false => BTreeMap::from([(path.clone(), fs::read(path).expect("a file"))]),
+    let contents = |path: PathBuf| {
+        if path.is_dir() {
+            files(&path)
+        } else {
+            BTreeMap::from([(path.clone(), fs::read(path).expect("a file"))])
+        }
     };
     paths.filter(|path| !path.ends_with(".lock")).flat_map(contents).collect()
 }

@@ -107,9 +107,15 @@ impl Site {
                 && MANUAL.contains("once all are paused")
                 && MANUAL.contains("once all are copied")
         );
-        self.nodes.values().for_each(|node| node.signal(Signal::STOP));
-        self.nodes.keys().for_each(|id| copy(&self.data(*id), &other.data(*id)));
-        self.nodes.values().for_each(|node| node.signal(Signal::CONT));
+        for node in self.nodes.values() {
+            node.signal(Signal::STOP);
+        }
+        for id in self.nodes.keys() {
+            copy(&self.data(*id), &other.data(*id));
+        }
+        for node in self.nodes.values() {
+            node.signal(Signal::CONT);
+        }
     }
 }
 
@@ -505,7 +511,9 @@ fn backups_under_load_keep_transactions_atomic() {
         assert_eq!(site.cluster_id() == production.cluster_id(), is_same_cluster);
         site.wait_until_healthy();
         // Restart each producer, to end the transaction that was open at backup time.
-        (0..3).for_each(|writer| _ = site.run(&format!("produce stream -p 0 end --tx=w{writer}")).succeeds());
+        for writer in 0..3 {
+            site.run(&format!("produce stream -p 0 end --tx=w{writer}")).succeeds();
+        }
         let mut values = site.committed("stream");
         values.retain(|it| it != "end");
         let different: BTreeSet<_> = values.iter().collect();
@@ -626,7 +634,9 @@ fn a_start_sets_segments_aside_that_are_newer_than_its_backup() {
     };
     serve("topic create orders -p 1 -c segment.bytes=1048576", "");
     copy(&data, &backup);
-    (0..2).for_each(|_| serve("produce orders -z none", &"x".repeat(600_000)));
+    for _ in 0..2 {
+        serve("produce orders -z none", &"x".repeat(600_000));
+    }
     copy(&data.join("orders-0"), &backup.join("orders-0"));
     // Truncate the last segment's `.raft` file to its header, so that the segment looks unsealed, as it would after a
     // kill.

@@ -66,7 +66,9 @@ fn nodes_that_wait_for_the_same_node_stop_one_at_a_time() {
     site.wait_until_healthy();
     site.nodes[&1].terminate();
     assert_eq!(next_exit(&mut site), 1);
-    site.nodes.values().for_each(Broker::terminate);
+    for node in site.nodes.values() {
+        node.terminate();
+    }
     assert_eq!(next_exit(&mut site) + next_exit(&mut site), 2 + 3);
 }
 

@@ -131,9 +131,9 @@ impl Site {
         fs::write(self.switch(id), format!("panic {topic}")).expect("writing the fault switch file");
         let produce = || {
             let request = peer::produce_request(topic, 0, peer::batch(&["x".to_owned()]), 100).with_acks(1);
-            self.nodes
-                .values()
-                .for_each(|it| _ = Connection::open(&it.bootstrap).and_then(|mut it| it.call(&request, 9)));
+            for node in self.nodes.values() {
+                _ = Connection::open(&node.bootstrap).and_then(|mut connection| connection.call(&request, 9));
+            }
         };
         eventually("the replica is offline", || {
             produce();
@@ -150,7 +150,9 @@ impl Site {
     }
 
     pub(super) fn block_outbound(&self, id: usize) {
-        (1..=3).filter(|it| *it != id).for_each(|it| self.gate(it).block(self.nodes[&id].pid()));
+        for other in (1..=3).filter(|it| *it != id) {
+            self.gate(other).block(self.nodes[&id].pid());
+        }
     }
 
     #[track_caller]
@@ -191,10 +193,12 @@ impl Site {
             let logged: Vec<usize> = witnesses.iter().map(|id| self.nodes[id].log().len()).collect();
             enter(self);
             self.assert_signals(name, witnesses, failed, down);
-            for (id, from) in witnesses.iter().zip(logged).filter(|_| !log.is_empty()) {
-                eventually(&format!("{name}: node {id} logs '{log}'"), || {
-                    self.nodes[id].log()[from..].contains(log)
-                });
+            if !log.is_empty() {
+                for (id, from) in witnesses.iter().zip(logged) {
+                    eventually(&format!("{name}: node {id} logs '{log}'"), || {
+                        self.nodes[id].log()[from..].contains(log)
+                    });
+                }
             }
             leave(self);
         }
@@ -289,10 +293,12 @@ fn all_signals_agree_about_nodes_and_links() {
         State {
             name: "one link is cut, and the third node relays",
             enter: |site| {
-                [(1, 3), (3, 1)]
-                    .into_iter()
-                    .for_each(|(from, to)| site.gate(to).block(site.nodes[&from].pid()));
-                [1, 3].iter().for_each(|id| site.nodes[id].wait_for_log("connecting through another"));
+                for (from, to) in [(1, 3), (3, 1)] {
+                    site.gate(to).block(site.nodes[&from].pid());
+                }
+                for id in [1, 3].iter() {
+                    site.nodes[id].wait_for_log("connecting through another");
+                }
             },
             leave: Site::open_gates,
             witnesses: &[1, 3],

@@ -56,7 +56,9 @@ fn assert_stays_below(broker: &Broker, bytes: u64) {
 fn assert_bounded<T>(broker: &Broker, stall: impl FnOnce() -> T) {
     let (before, stalled) = (broker.peak_resident_bytes(), stall());
     eventually("they hold memory", || broker.budgeted_bytes() > BUDGET / 4);
-    (0..20).for_each(|_| assert!(broker.budgeted_bytes() < BUDGET + (8 << 20)));
+    for _ in 0..20 {
+        assert!(broker.budgeted_bytes() < BUDGET + (8 << 20));
+    }
     let peak = broker.peak_resident_bytes();
     assert!(peak < before + 4 * BUDGET, "{peak} after {before}");
     drop(stalled);
@@ -68,7 +70,9 @@ fn assert_bounded<T>(broker: &Broker, stall: impl FnOnce() -> T) {
 fn mqtt_clients_that_do_not_read_or_finish_stay_within_the_budget() {
     let broker = start();
     let mut publisher = mqtt::Client::open(&broker.mqtt, "");
-    (0..8).for_each(|at| publisher.publish(QOS_1 | mqtt::RETAIN, &format!("t/{at}"), &"x".repeat(900_000)));
+    for at in 0..8 {
+        publisher.publish(QOS_1 | mqtt::RETAIN, &format!("t/{at}"), &"x".repeat(900_000));
+    }
     let stall = |at: usize| {
         let mut client = mqtt::Client::open(&broker.mqtt, "");
         match at % 2 {
@@ -89,14 +93,20 @@ fn mqtt_sessions_that_resume_with_unacknowledged_messages_stay_within_the_budget
     let connect = |at: usize| mqtt::Client::persistent(&broker.mqtt, &at.to_string());
     let (mut clients, mut publisher) =
         (Vec::from_iter((0..40).map(connect)), mqtt::Client::open(&broker.mqtt, ""));
-    clients.iter_mut().for_each(|it| _ = it.subscribe("t", 1));
+    for client in clients.iter_mut() {
+        client.subscribe("t", 1);
+    }
     // More than a socket's buffers take.
-    (0..7).for_each(|_| publisher.publish(QOS_1, "t", &"x".repeat(900_000)));
+    for _ in 0..7 {
+        publisher.publish(QOS_1, "t", &"x".repeat(900_000));
+    }
     let receive_all = |clients: Vec<mqtt::Client>, flags| {
         thread::scope(|scope| {
             for mut client in clients {
                 scope.spawn(move || {
-                    (0..7).for_each(|_| assert_eq!(client.peek().flags, flags));
+                    for _ in 0..7 {
+                        assert_eq!(client.peek().flags, flags);
+                    }
                     client.disconnect();
                 });
             }
@@ -143,7 +153,9 @@ fn a_message_reaches_more_mqtt_subscribers_than_the_budget_has_copies_for_beside
     let (mut prompt, mut publisher) =
         (Vec::from_iter((0..100).map(|_| subscriber(&[]))), mqtt::Client::open(&broker.mqtt, ""));
     let payloads = ["a".to_owned(), "b".repeat(200_000), "c".repeat(200_000), "d".to_owned()];
-    payloads.iter().for_each(|it| publisher.publish(QOS_1, "t", it));
+    for payload in payloads.iter() {
+        publisher.publish(QOS_1, "t", payload);
+    }
     let take_all = |clients: &mut [mqtt::Client]| {
         thread::scope(|scope| {
             for client in clients {
@@ -196,13 +208,21 @@ fn mqtt_clients_that_unsubscribe_or_stall_in_a_shared_subscription_give_their_me
     let mut publisher = mqtt::Client::open(&broker.mqtt, "");
     let mut stall = |filter: &str, topic: &str, messages: usize| {
         let mut clients = [(); 40].map(|()| mqtt::Client::with(&broker.mqtt, &connect));
-        clients.iter_mut().for_each(|it| _ = it.subscribe(filter, 1));
-        (0..messages).for_each(|_| publisher.publish(QOS_1, topic, &"x".repeat(400_000)));
-        clients.iter_mut().for_each(|it| _ = it.peek());
+        for client in clients.iter_mut() {
+            client.subscribe(filter, 1);
+        }
+        for _ in 0..messages {
+            publisher.publish(QOS_1, topic, &"x".repeat(400_000));
+        }
+        for client in clients.iter_mut() {
+            client.peek();
+        }
         clients
     };
     let mut leaving = stall("t", "t", 3);
-    leaving.iter_mut().for_each(|it| it.unsubscribe("t"));
+    for client in leaving.iter_mut() {
+        client.unsubscribe("t");
+    }
     eventually("the memory is released", || broker.budgeted_bytes() < 1 << 20);
     let _members = stall("$share/g/jobs", "jobs", 130);
     thread::sleep(Duration::from_secs(3));
@@ -220,7 +240,9 @@ fn a_waiting_member_of_a_shared_subscription_loads_nothing_while_its_user_holds_
     let mut member = mqtt::Client::open(&broker.mqtt, "");
     member.subscribe("$share/g/t", 1);
     let slow = Vec::from_iter((0..280).map(|_| mqtt::Client::open(&broker.mqtt, "")));
-    slow.iter().for_each(|it| leave_unfinished(&it.socket, SMALL_PUBLISH, 1000));
+    for client in slow.iter() {
+        leave_unfinished(&client.socket, SMALL_PUBLISH, 1000);
+    }
     eventually("uploads hold more than half", || broker.budgeted_bytes() >= 280 * 64_000);
     member.publish(QOS_1, "t", "later");
     member.socket.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
@@ -266,7 +288,9 @@ fn a_session_that_resumes_often_counts_its_shared_subscriptions_once() {
 /// Uploads that keep their user under memory pressure for a minute.
 fn cause_pressure(broker: &Broker) -> Vec<mqtt::Client> {
     let uploads = Vec::from_iter((0..14).map(|_| mqtt::Client::open(&broker.mqtt, "")));
-    uploads.iter().for_each(|it| leave_unfinished(&it.socket, LARGE_PUBLISH, 1000));
+    for client in uploads.iter() {
+        leave_unfinished(&client.socket, LARGE_PUBLISH, 1000);
+    }
     eventually("uploads take their share", || broker.budgeted_bytes() >= BUDGET / 8 * 3);
     uploads
 }
@@ -277,9 +301,13 @@ fn the_subscriptions_of_a_slow_mqtt_client_take_turns_under_memory_pressure() {
     let connect = mqtt::Connect { properties: vec![33, 0, 1], ..mqtt::Connect::default() };
     let (mut worker, mut publisher) =
         (mqtt::Client::with(&broker.mqtt, &connect), mqtt::Client::open(&broker.mqtt, ""));
-    ["own", "$share/g/jobs"].into_iter().for_each(|it| _ = worker.subscribe(it, 1));
+    for filter in ["own", "$share/g/jobs"] {
+        worker.subscribe(filter, 1);
+    }
     let _uploads = cause_pressure(&broker);
-    ["own", "jobs"].repeat(8).into_iter().for_each(|it| publisher.publish(QOS_1, it, "x"));
+    for topic in ["own", "jobs"].repeat(8) {
+        publisher.publish(QOS_1, topic, "x");
+    }
     // It loses the messages that are loaded for it each time.
     worker.assert_takes_turns(&["own", "jobs"], 8, Duration::from_millis(1200));
 }
@@ -302,9 +330,13 @@ fn an_mqtt_packet_that_waits_for_memory_times_out_after_a_minute() {
 fn slow_mqtt_uploads_of_small_packets_leave_room_for_other_requests() {
     let broker = start();
     let slow = Vec::from_iter((0..400).map(|_| mqtt::Client::open(&broker.mqtt, "")));
-    slow.iter().for_each(|it| leave_unfinished(&it.socket, SMALL_PUBLISH, 1000));
+    for client in slow.iter() {
+        leave_unfinished(&client.socket, SMALL_PUBLISH, 1000);
+    }
     eventually("they take their user's share", || broker.budgeted_bytes() >= BUDGET / 8 * 5);
-    (0..20).for_each(|_| assert!(broker.budgeted_bytes() < BUDGET / 8 * 5 + (1 << 20)));
+    for _ in 0..20 {
+        assert!(broker.budgeted_bytes() < BUDGET / 8 * 5 + (1 << 20));
+    }
 }
 
 #[test]
@@ -315,9 +347,9 @@ fn a_grpc_stream_waits_for_memory() {
     let mut reader = client.stream("Topics/Read", json!({"topic": "t", "follow": true})).unwrap();
     reader.until("records");
     let requests = [(); 30].map(|()| TcpStream::connect(&broker.bootstrap).unwrap());
-    requests
-        .iter()
-        .for_each(|it| leave_unfinished(it, &[&900_000_u32.to_be_bytes()[..], &[0, 0, 0, 9]].concat(), 1000));
+    for request in requests.iter() {
+        leave_unfinished(request, &[&900_000_u32.to_be_bytes()[..], &[0, 0, 0, 9]].concat(), 1000);
+    }
     eventually("Kafka requests take the user's share", || broker.budgeted_bytes() > BUDGET / 8 * 5);
     // Longer than a fetch, and than an HTTP request waits for memory.
     thread::sleep(Duration::from_secs(5));
@@ -363,7 +395,9 @@ fn write_without_a_majority() -> Duration {
     let (mut nodes, urls) = Nodes::start("mqtt");
     let base = nodes.cluster.nodes[0].as_ref().unwrap().http.clone();
     let (queue, mut device) = (sqs::Queue::create(&base, "q", json!({})), mqtt::Client::open(&urls[0], ""));
-    [1, 2].into_iter().for_each(|at| nodes.cluster.end(at, StopMode::Killed));
+    for at in [1, 2] {
+        nodes.cluster.end(at, StopMode::Killed);
+    }
     let begun = Instant::now();
     thread::scope(|scope| {
         scope.spawn(|| {
@@ -404,7 +438,9 @@ fn long_polls_that_are_abandoned_on_a_follower_do_not_pile_up_on_the_leader() {
         );
         let abandon = |_| {
             let mut polls = [(); 100].map(|()| TcpStream::connect(follower).unwrap());
-            polls.iter_mut().for_each(|it| it.write_all(request.as_bytes()).unwrap());
+            for poll in polls.iter_mut() {
+                poll.write_all(request.as_bytes()).unwrap();
+            }
             thread::sleep(Duration::from_millis(100));
             assert!(
                 polls[0].set_nonblocking(true).is_ok() && polls[0].peek(&mut [0]).is_err(),
@@ -451,11 +487,15 @@ fn an_mqtt_message_that_waits_until_its_session_is_stored_counts_against_the_bud
         (mqtt::Client::with(&urls[0], &connect), mqtt::Client::open(&urls[0], ""));
     device.subscribe("t", 2);
     publisher.subscribe("t", 0);
-    ["a".to_owned(), "b".repeat(900_000)].iter().for_each(|it| publisher.publish(mqtt::QOS_2, "t", it));
+    for payload in ["a".to_owned(), "b".repeat(900_000)].iter() {
+        publisher.publish(mqtt::QOS_2, "t", payload);
+    }
     publisher.payloads(2);
     let id = device.peek().id;
     device.ack(mqtt::PUBREC, id).and_then(|()| device.expect(mqtt::PUBREL)).unwrap();
-    [1, 2].into_iter().for_each(|at| nodes.cluster.end(at, StopMode::Killed));
+    for at in [1, 2] {
+        nodes.cluster.end(at, StopMode::Killed);
+    }
     device.ack(mqtt::PUBCOMP, id).unwrap();
     thread::sleep(Duration::from_secs(1));
     let node = nodes.cluster.nodes[0].as_ref().unwrap();

@@ -95,7 +95,9 @@ fn each_protocol_reads_what_each_other_sent_before_a_kill() {
     mqtt::Client::persistent(&broker.mqtt, "reader").subscribe("#", 1);
     sqs::Queue::create(&broker.http, "mqtt", json!({}));
     amqp::client::Client::open(&broker.amqp).queue("mqtt", []);
-    PROTOCOLS.into_iter().for_each(|protocol| send(&broker, protocol, "mqtt", ("from", protocol)));
+    for protocol in PROTOCOLS {
+        send(&broker, protocol, "mqtt", ("from", protocol));
+    }
     broker.kill();
 
     let broker = Broker::on(data.path(), &SETTINGS);

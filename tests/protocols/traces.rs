@@ -89,7 +89,9 @@ fn collect(socket: TcpStream, spans: &mpsc::Sender<Value>) {
         let all = [1, 2, 2]
             .into_iter()
             .fold(vec![body], |messages, number| messages.iter().flat_map(|it| fields(it, number)).collect());
-        all.iter().for_each(|span| _ = spans.send(decode(span)));
+        for span in all.iter() {
+            _ = spans.send(decode(span));
+        }
     }
 }
 
@@ -102,7 +104,11 @@ fn start_at(collector: &TcpListener, more: &[&str]) -> Broker {
 fn start() -> (Broker, impl Fn(usize, &[&str]) -> Vec<String>) {
     let (collector, (sender, spans)) = (TcpListener::bind("127.0.0.1:0").expect("a port"), mpsc::channel());
     let broker = start_at(&collector, &[]);
-    thread::spawn(move || collector.incoming().flatten().for_each(|socket| collect(socket, &sender)));
+    thread::spawn(move || {
+        for socket in collector.incoming().flatten() {
+            collect(socket, &sender);
+        }
+    });
     let next = move |count, names: &[&str]| {
         let describe = |span: Value| {
             assert_eq!(span["parent"], PARENT);
@@ -122,7 +128,9 @@ fn each_protocol_but_kafkas_makes_a_span_for_a_sampled_record() {
     Queue::create(&broker.http, "mqtt", json!({}));
     amqp::client::Client::open(&broker.amqp).queue("mqtt", []);
     for parent in [&format!("{}0", &PARENT[..54]), PARENT] {
-        PROTOCOLS.into_iter().for_each(|protocol| send(&broker, protocol, "mqtt", ("traceparent", parent)));
+        for protocol in PROTOCOLS {
+            send(&broker, protocol, "mqtt", ("traceparent", parent));
+        }
     }
     let expected = ["AMQP 6", "gRPC 7", "HTTP 8", "MQTT 10", "SQS 11"].map(|it| format!("append mqtt {it}"));
     assert_eq!(spans(5, &["alluvium.protocol", "messaging.kafka.offset"]), expected);

@@ -92,7 +92,11 @@ const CHECKS: [fn(&str); 16] = [
 ];
 
 fn check_all(at: &str) {
-    std::thread::scope(|scope| CHECKS.into_iter().for_each(|check| _ = scope.spawn(move || check(at))));
+    std::thread::scope(|scope| {
+        for check in CHECKS {
+            scope.spawn(move || check(at));
+        }
+    });
 }
 
 #[test]

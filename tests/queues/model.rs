@@ -279,7 +279,9 @@ fn check_every_kind(cluster: Cluster, seed: u64, repeats: usize, restarts: usize
 pub(crate) fn check_over_amqp(url: &str, seed: u64) {
     println!("over {url}");
     let mut run = Run::new(Target::Amqp(url.to_owned()), seed);
-    (0..2).for_each(|_| run.exercise(Kind::Amqp, 5, false));
+    for _ in 0..2 {
+        run.exercise(Kind::Amqp, 5, false);
+    }
 }
 
 #[test]

@@ -54,7 +54,9 @@ pub(super) fn append(at: &str, name: &str, count: usize) {
 pub(super) fn begin(at: &str, name: &str, batches: &[usize]) -> Member {
     topic(at, name, 1);
     configure(at, name, "share.auto.offset.reset=earliest");
-    batches.iter().for_each(|count| append(at, name, *count));
+    for count in batches.iter() {
+        append(at, name, *count);
+    }
     Member::join(at, name)
 }
 
@@ -223,9 +225,9 @@ pub(crate) fn acknowledgements(at: &str) {
         (&[(50, 50, &[1])], 42),
         (&[(0, 0, &[1]), (5, 5, &[1])], 121),
     ];
-    wrong
-        .into_iter()
-        .for_each(|(ack_batches, code)| assert_eq!(a.send_acks(ack_batches, false), code, "{ack_batches:?}"));
+    for (ack_batches, code) in wrong {
+        assert_eq!(a.send_acks(ack_batches, false), code, "{ack_batches:?}");
+    }
     assert_eq!(a.send_acks(&[(0, 4, &[4])], true), 0);
     assert_eq!(a.send_acks(&[(0, 4, &[1, 3, 2, 0, 1])], false), 0);
     assert_eq!([a.send_acks(&[(0, 0, &[1])], false), a.send_acks(&[(4, 4, &[1])], false)], [0, 121]);
@@ -373,7 +375,11 @@ fn the_last_acknowledgement_of_a_session_completes_its_job() {
             assert_eq!((member.send_acks(&[(offset, offset, &[1])], false), deliveries), (0, 1));
         }
     };
-    std::thread::scope(|scope| (0..CONSUMERS).for_each(|it| _ = scope.spawn(move || consume(it))));
+    std::thread::scope(|scope| {
+        for consumer in 0..CONSUMERS {
+            scope.spawn(move || consume(consumer));
+        }
+    });
 }
 
 #[test]

@@ -26,7 +26,9 @@ pub(super) fn send(
     values: &[Option<&[u8]>],
     headers: &[Header<'_>],
 ) -> PartitionResponse {
-    values.iter().for_each(|value| _ = batch.append(-1, Some(b"key"), *value, headers));
+    for value in values.iter() {
+        batch.append(-1, Some(b"key"), *value, headers);
+    }
     produce(wire, 9, topic, Uuid::nil(), 0, batch.build().to_bytes())
 }
 

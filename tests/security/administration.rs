@@ -136,7 +136,9 @@ fn quotas(wire: &mut Wire) {
 }
 
 pub(crate) fn check(endpoints: &Endpoints) {
-    [acls, users, quotas].iter().for_each(|check| check(&mut Wire::open(&endpoints.open)));
+    for check in [acls, users, quotas].iter() {
+        check(&mut Wire::open(&endpoints.open));
+    }
 }
 
 #[test]

@@ -40,9 +40,9 @@ fn calls_are_authenticated_and_authorized_and_streams_end_with_their_user() {
         ("read group:t", "Queues/Receive", json!({"queue": "t"})),
     ];
     for (at, (right, method, request)) in steps.iter().enumerate() {
-        steps[at..]
-            .iter()
-            .for_each(|(_, method, request)| assert_fails(ann.call(method, request.clone()), 7, ""));
+        for (_, method, request) in steps[at..].iter() {
+            assert_fails(ann.call(method, request.clone()), 7, "");
+        }
         run_ok(&endpoints.open, &format!("acl create ann {right}"));
         ann.call(method, request.clone()).unwrap();
     }
@@ -95,7 +95,9 @@ fn the_mutation_quota_limits_auto_creation() {
         let client = open_as(&broker.http, "u0", PASSWORD);
         // Concurrent first writes create one topic.
         let mut calls = Vec::from_iter((0..30).map(|_| client.stream(method, request("first")).unwrap()));
-        calls.iter_mut().for_each(|it| _ = it.next().unwrap().expect("a response"));
+        for call in calls.iter_mut() {
+            call.next().unwrap().expect("a response");
+        }
         assert_fails(client.call(method, request("second")), 8, "quota exceeded");
         client.call(method, request("first")).unwrap();
     }

@@ -267,7 +267,9 @@ fn jobs_and_keys_respect_acls() {
             assert_eq!(call(line, body(line)).0, 403, "{line}");
         }
         run_ok(&endpoints.open, &format!("acl create ann {right}"));
-        lines.iter().for_each(|line| assert!([200, 201].contains(&call(line, body(line)).0), "{line}"));
+        for line in lines.iter() {
+            assert!([200, 201].contains(&call(line, body(line)).0), "{line}");
+        }
         if at == 0 {
             assert_eq!(
                 call("POST /v1/jobs/q?id=a", ""),

@@ -625,9 +625,9 @@ pub(crate) fn check(endpoints: &Endpoints) -> BTreeSet<String> {
     admin.call(&make!(create_acls::CreateAclsRequest { creations: creations.collect() }), 3);
     let id = admin.call(&create("t", 1), 7).topics[0].topic_id;
     eventually("there are a group and a transactional id", || {
-        (0..2).for_each(|key_type| {
+        for key_type in 0..2 {
             _ = admin.call(&make!(find_coordinator::FindCoordinatorRequest { key_type, key: "x".into() }), 3)
-        });
+        }
         let begin = make!(init_producer_id::InitProducerIdRequest {
             transactional_id: Some("x".into()),
             transaction_timeout_ms: 60_000

@@ -107,7 +107,9 @@ impl Case {
         let case = Self { target: Arc::clone(target), user: user.to_owned(), received: Arc::default() };
         case.run("user create @");
         case.run("acl create @ create,describe,alter-configs topic:@-* topic:exchange/@-* group:@-*");
-        rights.iter().for_each(|it| case.run(&format!("acl create @ {it}")));
+        for right in rights.iter() {
+            case.run(&format!("acl create @ {right}"));
+        }
         case
     }
 
@@ -179,7 +181,9 @@ impl Case {
             Revocation::Removed(right) => self.run(&format!("acl delete @ {right} --yes")),
             Revocation::Denied(right) => self.run(&format!("acl create @ {right} --deny")),
             Revocation::UserReplaced => {
-                ["user delete @ --yes", "user create @"].into_iter().for_each(|it| self.run(it))
+                for line in ["user delete @ --yes", "user create @"] {
+                    self.run(line);
+                }
             }
         }
     }
@@ -250,7 +254,9 @@ fn each_effect_ends_with_a_permission() {
 #[ignore = ".ci/run long"]
 fn each_effect_ends_with_each_of_its_permissions() {
     let (_broker, target) = start();
-    (0..ROUNDS).for_each(|round| check_all(&target, EFFECTS, round));
+    for round in 0..ROUNDS {
+        check_all(&target, EFFECTS, round);
+    }
 }
 
 /// At least one of the two nodes is not the controller, and most queues have their leader on another.
@@ -261,7 +267,9 @@ fn routes_and_wills_end_on_every_node() {
     let open = nodes.bootstrap.clone();
     let secured = free_addresses(3);
     let mut listeners = (0..3).map(|at| format!("PLAINTEXT://{},SASL_PLAINTEXT://{}", open[at], secured[at]));
-    (0..3).for_each(|at| nodes.end(at, StopMode::Killed));
+    for at in 0..3 {
+        nodes.end(at, StopMode::Killed);
+    }
     nodes.start_all(&mut || {
         let settings = super::settings().into_iter().chain(PORTS.map(str::to_owned));
         settings

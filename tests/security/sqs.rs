@@ -99,10 +99,12 @@ fn requests_need_a_valid_signature_and_keys_end_with_their_user() {
         "{listed}"
     );
     run_ok(&endpoints.secured, &format!("user key delete {} --yes {ADMIN}", bob.id));
-    ["user delete ann --yes", "user create ann"]
-        .into_iter()
-        .for_each(|line| _ = run_ok(&endpoints.open, line));
-    [ann, bob].into_iter().for_each(|it| assert_fails(it.call("ListQueues", &empty), "InvalidClientTokenId"));
+    for line in ["user delete ann --yes", "user create ann"] {
+        run_ok(&endpoints.open, line);
+    }
+    for signer in [ann, bob] {
+        assert_fails(signer.call("ListQueues", &empty), "InvalidClientTokenId");
+    }
 }
 
 #[test]
@@ -134,7 +136,9 @@ fn each_action_needs_its_permission_and_quotas_apply() {
     // The allowance for a burst is 10,000 bytes.
     run_ok(&endpoints.open, "quota set --for-user ann producer_byte_rate=1000");
     let begun = Instant::now();
-    (0..2).for_each(|_| _ = ann.call("SendMessage", &request).unwrap());
+    for _ in 0..2 {
+        ann.call("SendMessage", &request).unwrap();
+    }
     assert!(begun.elapsed() >= Duration::from_secs(1));
 }
 

@@ -86,7 +86,12 @@ fn replies_that_are_consumed_never_reach_the_cap() {
         assert!(stores(&mut client, ["", &replies]), "{round}");
         assert_eq!(client.drain(&replies).len(), 100_000);
     }
-    let waiting = (0..12).filter(|_| stores(&mut client, ["", &replies])).count();
+    let mut waiting = 0;
+    for _ in 0..12 {
+        if stores(&mut client, ["", &replies]) {
+            waiting += 1;
+        }
+    }
     assert!(waiting <= 10, "{waiting}");
     run_ok(&endpoints.open, "acl create u1 write topic:amq.gen-*");
     assert!(stores(&mut client, ["", &replies]));
@@ -141,7 +146,9 @@ fn definitions_and_sessions_count_against_quotas() {
         for (name, step) in steps {
             scope.spawn(move || {
                 let begun = Instant::now();
-                (0..4).for_each(step);
+                for round in 0..4 {
+                    step(round);
+                }
                 assert!(begun.elapsed() >= Duration::from_millis(600), "{name} were not throttled");
             });
         }
@@ -150,7 +157,9 @@ fn definitions_and_sessions_count_against_quotas() {
     run_ok(&endpoints.open, "quota set --for-user * controller_mutation_rate=0.001");
     run_ok(&endpoints.open, "quota set --for-user u4 producer_byte_rate=1");
     for (_, step) in [steps[0], steps[1], steps[3]] {
-        (0..4).for_each(step);
+        for round in 0..4 {
+            step(round);
+        }
     }
 }
 
@@ -175,7 +184,11 @@ fn queues_and_consumers_are_capped_but_each_connection_may_have_a_few() {
     let mut consumers = Vec::from_iter((0..20).map(|_| Client::open(&broker.amqp)));
     std::thread::scope(|scope| {
         for client in &mut consumers {
-            scope.spawn(|| (0..500).for_each(|_| consume(client, &queue).unwrap()));
+            scope.spawn(|| {
+                for _ in 0..500 {
+                    consume(client, &queue).unwrap();
+                }
+            });
         }
     });
     let mut other = Client::open(&broker.amqp);
@@ -190,7 +203,9 @@ fn idle_consumers_take_no_cpu_time_and_each_gets_its_message() {
     let mut client = open(&broker, "u0");
     let queue = unnamed(&mut client);
     client.prefetch(1, false).unwrap();
-    (0..1000).for_each(|_| consume(&mut client, &queue).unwrap());
+    for _ in 0..1000 {
+        consume(&mut client, &queue).unwrap();
+    }
     let before = broker.cpu_time();
     std::thread::sleep(Duration::from_secs(6));
     let idle = broker.cpu_time() - before;
@@ -219,7 +234,11 @@ fn the_nodes_of_a_cluster_share_a_cap() {
     for node in cluster.nodes.iter().flatten() {
         let mut client = open(node, "guest");
         let queue = unnamed(&mut client);
-        messages += (0..6).filter(|_| stores(&mut client, ["", &queue])).count();
+        for _ in 0..6 {
+            if stores(&mut client, ["", &queue]) {
+                messages += 1;
+            }
+        }
         filters += subscribe(node, &device("guest", &queue), 600);
     }
     assert!((9..=11).contains(&messages) && (1000..1200).contains(&filters), "{messages} {filters}");

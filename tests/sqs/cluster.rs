@@ -90,7 +90,9 @@ fn a_fifo_queue_keeps_the_order_of_its_groups_through_faults() {
                 }
             });
         }
-        (0..3).for_each(|round| nodes.inject(random((seed, round))));
+        for round in 0..3 {
+            nodes.inject(random((seed, round)));
+        }
         is_done.store(true, Relaxed);
         producers.map(|(group, producer)| (group, producer.join().unwrap()))
     });

@@ -25,7 +25,9 @@ fn creating_is_idempotent_and_deleting_removes_the_messages() {
     ] {
         assert_fails(create(name, attributes), error);
     }
-    ["r1", "r2"].into_iter().for_each(|name| _ = Queue::create(&broker.http, name, json!({})));
+    for name in ["r1", "r2"] {
+        Queue::create(&broker.http, name, json!({}));
+    }
     let list = |request| queue.ok("ListQueues", request);
     let first = list(json!({"QueueNamePrefix": "r", "MaxResults": 1}));
     assert_eq!(first["QueueUrls"], json!([Queue::at(&broker.http, "r1").url()]));

@@ -23,7 +23,9 @@ fn messages_move_in_order_with_their_ids_and_can_be_redriven() {
     );
     assert_eq!(dead.ok("ListDeadLetterSourceQueues", json!({})), json!({"queueUrls": [queue.url()]}));
     let sent = queue.send("a1 a2 a3");
-    queue.receive().iter().rev().for_each(|it| _ = queue.hide(it, 0).unwrap());
+    for message in queue.receive().iter().rev() {
+        queue.hide(message, 0).unwrap();
+    }
     eventually("all have moved", || dead.counts() == [3, 0, 0]);
     let letters = dead.receive();
     assert_eq!((bodies(&letters), ids(&letters)), ("a1 a2 a3".into(), each(&sent, "MessageId")));

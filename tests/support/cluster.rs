@@ -187,7 +187,7 @@ impl Cluster {
         // The nodes have one, two and four workers. Older versions have no such setting.
         let threads = (self.program == program() && std::env::var_os(THREADS).is_none())
             .then(|| ("--set", format!("node.threads={}", 1 << (at % 3))));
-        let rack = std::env::var(CLIENT_RACK).ok().filter(|_| at == 2);
+        let rack = if at == 2 { std::env::var(CLIENT_RACK).ok() } else { None };
         let rack = rack.map(|rack| ("--set", format!("broker.rack={rack}")));
         own.into_iter()
             .chain(threads)
@@ -235,7 +235,8 @@ const MIXED: &str = "ALLUVIUM_TEST_MIXED";
 
 fn start(program: &Path, folder: &Path, at: usize, bootstrap: &str, arguments: &[String]) -> Broker {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let older = std::env::var(MIXED).ok().filter(|_| at == 1).map(|commit| super::broker::earlier(&commit));
+    let older_commit = if at == 1 { std::env::var(MIXED).ok() } else { None };
+    let older = older_commit.map(|commit| super::broker::earlier(&commit));
     Broker::restart_as(
         older.as_deref().unwrap_or(program),
         &folder.join((at + 1).to_string()),

@@ -72,9 +72,13 @@ impl Nodes {
     pub(crate) fn isolate(&self, at: usize, meanwhile: impl FnOnce()) {
         let pid = self.cluster.nodes[at].as_ref().expect("a node").pid();
         self.cluster.gates[at].shut(true);
-        self.cluster.gates.iter().for_each(|gate| gate.block(pid));
+        for gate in self.cluster.gates.iter() {
+            gate.block(pid);
+        }
         meanwhile();
-        self.cluster.gates.iter().for_each(|gate| gate.unblock());
+        for gate in self.cluster.gates.iter() {
+            gate.unblock();
+        }
         self.cluster.gates[at].shut(false);
     }
 }

@@ -26,7 +26,10 @@ fn by_sock_diag((own, peer): (u16, u16)) -> Option<u32> {
     // The response is an `nlmsghdr` followed by an `inet_diag_msg`, whose last field is the inode.
     let mut response = [0; 88];
     rustix::io::read(&kernel, &mut response).ok()?;
-    response.last_chunk().filter(|_| response[4..6] == BY_FAMILY).map(|inode| u32::from_ne_bytes(*inode))
+    if response[4..6] != BY_FAMILY {
+        return None;
+    }
+    response.last_chunk().map(|inode| u32::from_ne_bytes(*inode))
 }
 
 /// Fallback that scans `/proc/net/tcp`. With thousands of sockets in TIME_WAIT, it is slow enough to delay proxied

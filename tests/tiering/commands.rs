@@ -131,7 +131,9 @@ fn a_flush_outlasts_its_requests_and_its_leader() {
         Tiered::three_nodes(&[MANUAL_UPLOADS, "remote.log.manager.copy.max.bytes.per.second=100000"]);
     tiered.ok("topic create t u v w x y -p 1");
     tiered.ok("tier flush");
-    ["t", "u", "v", "w", "x", "y"].into_iter().for_each(|it| tiered.append(it, 0..60, 10_000));
+    for topic in ["t", "u", "v", "w", "x", "y"] {
+        tiered.append(topic, 0..60, 10_000);
+    }
     let first = ok(&tiered.urls[0], "POST /v1/tier/flush", json!({}));
     assert_eq!(first["done"], false, "{first}");
     tiered.stop(0, StopMode::Killed);

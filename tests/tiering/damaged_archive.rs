@@ -77,7 +77,9 @@ fn recover_does_not_read_the_objects_of_released_records() {
     tiered.wait_until_first_segment_is_deleted(0, "t");
     let released = tiered.objects("t");
     let recover = fall_behind(&mut tiered, &[]);
-    released.iter().for_each(|it| fs::write(it, "corrupt").unwrap());
+    for object in released.iter() {
+        fs::write(object, "corrupt").unwrap();
+    }
     assert_eq!(row(&offline(&tiered), &recover, "t")["end_offset"], 11);
 }
 
@@ -187,7 +189,9 @@ fn damage_of_a_partition_that_is_not_behind_does_not_fail_a_recovery() {
     tiered.write("other", "a=1");
     let other = tiered.prefix("other");
     let recover = fall_behind(&mut tiered, &[]);
-    entries(&other).iter().for_each(|it| fs::write(it, "corrupt").unwrap());
+    for object in entries(&other).iter() {
+        fs::write(object, "corrupt").unwrap();
+    }
     offline(&tiered).ok(&recover);
     tiered.start_all();
     assert_eq!(["t", "other"].map(|it| tiered.read(it).listing()), ["0:1 1:2", "0:1"]);

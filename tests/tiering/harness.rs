@@ -118,7 +118,9 @@ impl Tiered {
 
     /// Kills and starts all nodes, which empties their caches.
     pub(super) fn restart(&mut self) {
-        (0..self.cluster.nodes.len()).for_each(|at| self.stop(at, StopMode::Killed));
+        for at in 0..self.cluster.nodes.len() {
+            self.stop(at, StopMode::Killed);
+        }
         self.start_all();
     }
 

@@ -60,10 +60,14 @@ fn assert_room_for_three(site: &Site, queue: &str) {
 fn lost_jobs_do_not_fill_their_queue() {
     let mut tiered = start();
     let queues = [("start", 0), ("before-event", 0), ("middle", 1), ("end", 2)];
-    queues.iter().for_each(|(queue, _)| create(&tiered, queue, 3, &["a", "b", "c"]));
+    for (queue, _) in queues.iter() {
+        create(&tiered, queue, 3, &["a", "b", "c"]);
+    }
     tiered.ok("job cancel before-event c");
     tiered.stop(0, StopMode::Stopped);
-    queues.iter().for_each(|(queue, lost)| corrupt_batch(&tiered, queue, *lost));
+    for (queue, lost) in queues.iter() {
+        corrupt_batch(&tiered, queue, *lost);
+    }
     repair_and_start(&mut tiered, 0);
     tiered.ok("tier flush");
     let clone = start_clone(&tiered, "clone");
@@ -73,7 +77,9 @@ fn lost_jobs_do_not_fill_their_queue() {
     }
     // The totals now come from the last event.
     tiered.restart();
-    queues.iter().for_each(|(queue, _)| assert_room_for_three(&tiered, queue));
+    for (queue, _) in queues.iter() {
+        assert_room_for_three(&tiered, queue);
+    }
 }
 
 #[test]

@@ -118,7 +118,9 @@ fn a_hung_download_is_not_the_end_of_the_log_on_any_node() {
     assert_eq!(Vec::from_iter(results), [(0, 10, false), (0, 10, true)]);
 
     assert_readers_fail(&tiered.urls[..2]);
-    hung.into_iter().for_each(Hung::end);
+    for request in hung {
+        request.end();
+    }
     tiered.assert_log("t", 0..10);
     assert_eq!(read_over_http(&tiered.urls[1]), Vec::from_iter(0..10));
     assert_drains(&tiered.urls[1], 0..10);
@@ -137,7 +139,9 @@ fn a_store_fault_does_not_count_as_a_delivery() {
     tiered.wait_until_released("t", 10);
     let hung = Vec::from_iter(tiered.objects("t").into_iter().map(Hung::begin));
     assert_eq!(send_json(base, "POST /v1/queues/q/receive?topic=t&lock=1s", Value::Null).0, 503);
-    hung.into_iter().for_each(Hung::end);
+    for request in hung {
+        request.end();
+    }
     assert_drains(base, 1..10);
 }
 

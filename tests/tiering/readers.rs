@@ -218,7 +218,9 @@ fn clients_that_stop_reading_do_not_occupy_the_cache() {
     tiered.create_released("t", 1200, 50_000);
     let mut stalled = Vec::from_iter((0..50).map(|_| Connection::open_from("127.0.0.2", &tiered.brokers[0])));
     for (number, connection) in (0..).zip(&mut stalled) {
-        (0..30).for_each(|_| connection.send(&peer::fetch_request("t", 0, 20 * number, 10_000), 11).unwrap());
+        for _ in 0..30 {
+            connection.send(&peer::fetch_request("t", 0, 20 * number, 10_000), 11).unwrap();
+        }
     }
     eventually("unread responses exceed the cache", || tiered.node(0).budgeted_bytes() > 64 << 20);
     fetch_until_served(&mut Connection::open(&tiered.brokers[0]).unwrap(), 1190);

@@ -38,7 +38,9 @@ fn leave_behind(tiered: &mut Tiered, [first, second]: [i32; 2]) {
     tiered.append("absent", 0..20, 10);
     tiered.write("table", "b=2");
     tiered.ok("tier flush");
-    [first, second].into_iter().for_each(|node| tiered.stop(node as usize - 1, StopMode::Killed));
+    for node in [first, second] {
+        tiered.stop(node as usize - 1, StopMode::Killed);
+    }
 }
 
 fn start_node(tiered: &mut Tiered, at: usize) -> Site {
@@ -148,8 +150,12 @@ fn recover_does_not_check_the_objects_of_another_survivor() {
     tiered.write("table", "a=1");
     tiered.ok("tier flush");
     let objects = tiered.objects("table");
-    (0..3).for_each(|at| tiered.stop(at, StopMode::Killed));
-    objects.iter().for_each(|it| fs::write(it, "corrupt").unwrap());
+    for at in 0..3 {
+        tiered.stop(at, StopMode::Killed);
+    }
+    for object in objects.iter() {
+        fs::write(object, "corrupt").unwrap();
+    }
     let recovered =
         row(&offline(&tiered), &format!("{} --survivors 3,2 --yes", recover_command(&tiered)), "table");
     assert_eq!((&recovered["partition"], &recovered["end_offset"]), (&json!(0), &json!(null)));
@@ -157,7 +163,9 @@ fn recover_does_not_check_the_objects_of_another_survivor() {
 
 fn five_nodes() -> Tiered {
     let mut tiered = Tiered::one_node(&[]);
-    (1..5).for_each(|_| tiered.add_node());
+    for _ in 1..5 {
+        tiered.add_node();
+    }
     tiered
 }
 
@@ -195,16 +203,22 @@ fn an_unclean_election_checks_the_objects_and_stores_a_rebuilt_manifest() {
     tiered.ok("tier flush");
     let prefix = tiered.prefix("kept");
     let objects = tiered.objects("kept");
-    (3..5).for_each(|at| tiered.stop(at, StopMode::Killed));
+    for at in 3..5 {
+        tiered.stop(at, StopMode::Killed);
+    }
     let site = start_node(&mut tiered, 2);
     eventually("an election is possible", || site.run("cluster recover kept --dry-run").success);
 
     let good = files(&prefix);
-    objects.iter().for_each(|it| fs::write(it, "corrupt").unwrap());
+    for object in objects.iter() {
+        fs::write(object, "corrupt").unwrap();
+    }
     for flag in ["--dry-run", "--yes"] {
         fails(&site, &format!("cluster recover kept {flag}"), 1, "kept-0 cannot be downloaded");
     }
-    objects.iter().for_each(|it| fs::write(it, &good[it]).unwrap());
+    for object in objects.iter() {
+        fs::write(object, &good[object]).unwrap();
+    }
     fs::remove_file(prefix.join("manifest")).unwrap();
     site.ok("cluster recover kept --yes");
     assert_eq!(site.write("kept", "next"), 20);
@@ -225,7 +239,9 @@ fn an_unclean_election_without_a_manifest_waits_for_a_released_object() {
     tiered.stop(2, StopMode::Stopped);
     tiered.append("t", 10..20, 10);
     tiered.ok("tier flush");
-    (3..5).for_each(|at| tiered.stop(at, StopMode::Killed));
+    for at in 3..5 {
+        tiered.stop(at, StopMode::Killed);
+    }
     let site = start_node(&mut tiered, 2);
     eventually("an election is possible", || site.run("cluster recover t --dry-run").success);
 
@@ -258,11 +274,17 @@ fn recover_takes_later_topics_and_settings_from_the_bucket() {
     tiered.stop(2, StopMode::Stopped);
     tiered.ok("topic config set kept retention.ms=-1");
     // Until then, the controller may place one of the two replicas there.
-    (0..2).for_each(|at| tiered.node(at).wait_for_log("node 3 is down"));
+    for at in 0..2 {
+        tiered.node(at).wait_for_log("node 3 is down");
+    }
     tiered.ok("topic create late -p 1 -r 2 -c retention.ms=-1");
-    ["late", "kept"].into_iter().for_each(|it| tiered.append(it, 0..20, 10));
+    for topic in ["late", "kept"] {
+        tiered.append(topic, 0..20, 10);
+    }
     tiered.ok("tier flush");
-    (0..2).for_each(|at| tiered.stop(at, StopMode::Killed));
+    for at in 0..2 {
+        tiered.stop(at, StopMode::Killed);
+    }
     offline(&tiered).ok(&format!("{} --yes", recover_command(&tiered)));
     let site = start_node(&mut tiered, 2);
     assert!(site.ok("topic config get kept retention.ms").contains("-1"));

@@ -98,14 +98,18 @@ fn a_repair_without_a_checkpoint_keeps_the_released_records() {
     tiered.stop(0, StopMode::Stopped);
     repair_without_checkpoint(&tiered);
     tiered.start_all();
-    ["frozen", "waits"].into_iter().for_each(|it| tiered.assert_log(it, 0..25));
+    for topic in ["frozen", "waits"] {
+        tiered.assert_log(topic, 0..25);
+    }
     // No local batch tells where this log ended.
     wait_for_state(&tiered, "quiet", "conflict");
     tiered.stop(0, StopMode::Stopped);
     recover(&tiered);
     tiered.start_all();
     tiered.ok("tier flush");
-    ["frozen", "waits", "quiet"].into_iter().for_each(|it| tiered.assert_log(it, 0..25));
+    for topic in ["frozen", "waits", "quiet"] {
+        tiered.assert_log(topic, 0..25);
+    }
 }
 
 pub(super) const EAGER_CLEANER: [&str; 2] = [MANUAL_UPLOADS, "log.cleaner.backoff.ms=100"];
@@ -117,7 +121,9 @@ pub(super) fn create_two_segments(tiered: &Tiered, topic: &str, policy: &str) {
         "topic create {topic} -p 1 -r 1 -c cleanup.policy={policy} -c segment.bytes=1048576 {eager}"
     ));
     tiered.write(topic, "deleted=secret kept=1");
-    ["a", "b"].into_iter().for_each(|key| write_large(tiered, topic, key));
+    for key in ["a", "b"] {
+        write_large(tiered, topic, key);
+    }
     tiered.ok("tier flush");
 }
 
@@ -161,7 +167,9 @@ fn a_compacted_topic_gets_its_lost_first_segment_back_and_no_deleted_key() {
     }
     let last = tiered.write("t", "last=2");
     tiered.stop(0, StopMode::Killed);
-    topics.into_iter().for_each(|it| lose_segment(&tiered, 0, it, 0));
+    for topic in topics {
+        lose_segment(&tiered, 0, topic, 0);
+    }
     repair_without_checkpoint(&tiered);
     recover(&tiered);
     tiered.start_all();
@@ -222,7 +230,9 @@ fn a_conflict_with_a_lost_start_stays_until_a_trim_and_a_reset() {
     write_large(&tiered, "t", "c");
     tiered.ok("tier flush");
     tiered.stop(0, StopMode::Stopped);
-    [0, 4].into_iter().for_each(|base| lose_segment(&tiered, 0, "t", base));
+    for base in [0, 4] {
+        lose_segment(&tiered, 0, "t", base);
+    }
     repair_without_checkpoint(&tiered);
     tiered.start_all();
     assert_eq!(tiered.write("t", "new=2"), 4);
@@ -246,7 +256,9 @@ fn a_repair_in_a_cluster_reads_a_lost_start_from_the_bucket() {
     let mut tiered = Tiered::three_nodes(&[]);
     create_two_segments(&tiered, "t", "delete");
     let at = tiered.leader_at("t");
-    (0..3).for_each(|at| tiered.stop(at, StopMode::Stopped));
+    for at in 0..3 {
+        tiered.stop(at, StopMode::Stopped);
+    }
     lose_segment(&tiered, at, "t", 0);
     offline(&tiered).ok(&format!("doctor --data-dir {} --repair --yes", tiered.data(at).display()));
     tiered.start_all();

@@ -46,7 +46,9 @@ fn a_release_brings_back_a_lost_middle_segment() {
     let mut tiered = Tiered::three_nodes(&[MANUAL_UPLOADS]);
     create(&tiered, "t");
     let at = tiered.leader_at("t");
-    (0..3).for_each(|at| tiered.stop(at, StopMode::Stopped));
+    for at in 0..3 {
+        tiered.stop(at, StopMode::Stopped);
+    }
     lose_segment(&tiered, at, "t", 10);
     repair_and_start(&mut tiered, at);
     assert_eq!(tiered.read("t").records().len(), 20);
@@ -61,7 +63,9 @@ fn a_release_brings_back_the_uploaded_part_of_a_lost_end() {
     create(&tiered, "t");
     tiered.append("t", 30..40, VALUE_BYTES);
     tiered.stop(0, StopMode::Stopped);
-    [20, 30].into_iter().for_each(|base| lose_segment(&tiered, 0, "t", base));
+    for base in [20, 30] {
+        lose_segment(&tiered, 0, "t", base);
+    }
     repair_and_start(&mut tiered, 0);
     tiered.append("t", 40..50, 10);
     release(&tiered, "t", 50);
@@ -108,7 +112,9 @@ fn failed_requests_do_not_replace_the_objects_of_lost_segments() {
     let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
     create(&tiered, "t");
     tiered.stop(0, StopMode::Stopped);
-    [10, 20].into_iter().for_each(|base| lose_segment(&tiered, 0, "t", base));
+    for base in [10, 20] {
+        lose_segment(&tiered, 0, "t", base);
+    }
     repair_and_start(&mut tiered, 0);
     tiered.append("t", 30..40, 10);
     tiered.ok("tier flush t");
@@ -136,7 +142,9 @@ fn failed_requests_do_not_replace_the_objects_of_lost_segments() {
 fn a_bad_object_is_rebuilt_from_its_intact_blocks_and_the_log() {
     let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
     tiered.ok("topic create t -p 1 -c retention.ms=-1 -c segment.bytes=1048576");
-    [0, 10, 20].into_iter().for_each(|first| tiered.append("t", first..first + 10, VALUE_BYTES));
+    for first in [0, 10, 20] {
+        tiered.append("t", first..first + 10, VALUE_BYTES);
+    }
     tiered.ok("tier flush t");
     let object = File::options().write(true).open(&tiered.objects("t")[0]).unwrap();
     tiered.stop(0, StopMode::Stopped);
@@ -160,7 +168,9 @@ fn records_that_are_lost_twice_do_not_block_releases() {
     tiered.ok("tier flush t");
     tiered.stop(0, StopMode::Stopped);
     File::options().write(true).open(&lost).unwrap().write_all_at(b"index", 90).unwrap();
-    [20, 30, 40].into_iter().for_each(|base| lose_segment(&tiered, 0, "t", base));
+    for base in [20, 30, 40] {
+        lose_segment(&tiered, 0, "t", base);
+    }
     repair_and_start(&mut tiered, 0);
     assert!(tiered.run("tier verify t").stderr.contains("offsets 30..40"));
     fs::remove_file(lost).expect("an object with intact blocks stays until the operator removes it");
@@ -178,7 +188,9 @@ fn a_topic_with_a_key_index_keeps_the_backup_of_its_lost_start() {
         let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
         tiered.ok("topic create t -p 1 -c key.index.enable=true -c segment.bytes=1048576");
         tiered.write("t", "trimmed=1");
-        ["a", "b"].into_iter().for_each(|key| write_large(&tiered, "t", key));
+        for key in ["a", "b"] {
+            write_large(&tiered, "t", key);
+        }
         tiered.ok("topic trim t --before 1 --yes");
         tiered.ok("tier flush");
         if has_checkpoint {
@@ -213,7 +225,9 @@ fn a_take_over_continues_the_uploads_of_a_log_that_ends_in_a_gap() {
     tiered.ok("tier flush");
     write_large(&tiered, "t", "c");
     tiered.stop(0, StopMode::Stopped);
-    [1, 2].into_iter().for_each(|base| lose_segment(&tiered, 0, "t", base));
+    for base in [1, 2] {
+        lose_segment(&tiered, 0, "t", base);
+    }
     repair_and_start(&mut tiered, 0);
     tiered.ok("tier flush");
     tiered.stop(0, StopMode::Stopped);
@@ -242,7 +256,9 @@ fn a_corrupt_block_keeps_its_intact_batches_that_the_log_has_lost() {
             File::options().write(true).open(path).unwrap().write_all_at(b"corrupt", at).unwrap()
         };
         corrupt_at(&object, object.metadata().unwrap().len() - (5 - corrupt) * size + 100);
-        (1..4).for_each(|batch| corrupt_at(&tiered.segments(0, "t")[0], batch * size + 100));
+        for batch in 1..4 {
+            corrupt_at(&tiered.segments(0, "t")[0], batch * size + 100);
+        }
         repair_and_start(&mut tiered, 0);
         assert!(tiered.run("tier verify t --records").stderr.contains("uploaded again"));
         release(&tiered, "t", 50);
@@ -258,8 +274,11 @@ fn a_corrupt_block_keeps_its_intact_batches_that_the_log_has_lost() {
 #[ignore = ".ci/run long"]
 fn a_lost_end_does_not_hide_a_conflict_before_it() {
     let mut tiered = Tiered::one_node(&[MANUAL_UPLOADS]);
-    let append =
-        |tiered: &Tiered| [30..40, 40..50].into_iter().for_each(|it| tiered.append("t", it, VALUE_BYTES));
+    let append = |tiered: &Tiered| {
+        for offsets in [30..40, 40..50] {
+            tiered.append("t", offsets, VALUE_BYTES);
+        }
+    };
     let backup = tiered.folder.path().join("backup");
     create(&tiered, "t");
     tiered.stop(0, StopMode::Stopped);
@@ -300,7 +319,9 @@ fn a_compaction_on_another_node_does_not_replace_the_object_of_a_lost_segment() 
     write_large(&tiered, "t", "a");
     tiered.ok("tier flush");
     let at = tiered.leader_at("t");
-    (0..3).for_each(|at| tiered.stop(at, StopMode::Stopped));
+    for at in 0..3 {
+        tiered.stop(at, StopMode::Stopped);
+    }
     lose_segment(&tiered, at, "t", 3);
     repair_and_start(&mut tiered, at);
     let other = (at + 1) % 3;
@@ -322,10 +343,16 @@ fn a_compaction_on_another_node_does_not_replace_the_object_of_a_lost_segment() 
 fn the_lost_end_of_a_compacted_topic_is_a_conflict_only_if_it_was_uploaded() {
     let mut tiered = Tiered::one_node(&EAGER_CLEANER);
     let topics = ["t", "local"];
-    topics.into_iter().for_each(|it| create_two_segments(&tiered, it, "compact"));
-    topics.into_iter().for_each(|it| write_large(&tiered, it, "c"));
+    for topic in topics {
+        create_two_segments(&tiered, topic, "compact");
+    }
+    for topic in topics {
+        write_large(&tiered, topic, "c");
+    }
     tiered.stop(0, StopMode::Stopped);
-    topics.into_iter().for_each(|it| lose_segment(&tiered, 0, it, 4));
+    for topic in topics {
+        lose_segment(&tiered, 0, topic, 4);
+    }
     lose_segment(&tiered, 0, "t", 3);
     repair_and_start(&mut tiered, 0);
     tiered.ok("tier flush local");

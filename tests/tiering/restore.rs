@@ -163,7 +163,9 @@ fn nodes_join_a_restored_node_and_topics_regain_their_replicas() {
 fn a_drill_changes_no_byte_of_the_bucket() {
     let mut tiered = Tiered::one_node(&["remote.log.delete.delay.ms=0"]);
     let topics = ["trimmed", "deleted", "expired", "disabled"];
-    topics.into_iter().for_each(|it| tiered.create_released(it, 20, 100));
+    for topic in topics {
+        tiered.create_released(topic, 20, 100);
+    }
     tiered.ok("tier flush");
     tiered.stop(0, StopMode::Stopped);
     let before = files(&tiered.bucket);
@@ -187,7 +189,9 @@ fn a_drill_changes_no_byte_of_the_bucket() {
     drop(clone);
     assert!(files(&tiered.bucket) == before);
     tiered.start_all();
-    topics.into_iter().for_each(|it| tiered.assert_log(it, 0..20));
+    for topic in topics {
+        tiered.assert_log(topic, 0..20);
+    }
 }
 
 #[test]

@@ -108,8 +108,12 @@ fn the_flights_are_released_replayed_and_restored_as_the_manual_says() {
     site.ok("tier flush");
 
     let data = ["1", "2", "3"].map(|node| cluster.folder.path().join(node));
-    (0..3).for_each(|at| cluster.end(at, StopMode::Killed));
-    data.iter().for_each(|it| fs::remove_dir_all(it).unwrap());
+    for at in 0..3 {
+        cluster.end(at, StopMode::Killed);
+    }
+    for folder in data.iter() {
+        fs::remove_dir_all(folder).unwrap();
+    }
     let mut restore = Command::new(alluvium);
     let words = commands("# Template for the first node")[0].split(' ').chain(["--yes"]);
     restore.args(words.map(|it| it.replace("/var/lib/alluvium", data[0].to_str().unwrap())));

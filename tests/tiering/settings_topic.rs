@@ -68,9 +68,13 @@ fn enabling_a_topic_needs_a_bucket_and_the_feature_level() {
     site.ok("cluster config set feature.levels.hold=true");
     site.arguments = arguments(&site.bucket, &[]);
     site.restart();
-    enabling.iter().for_each(|command| assert_rejected(&site, command, "tier.version"));
+    for command in enabling.iter() {
+        assert_rejected(&site, command, "tier.version");
+    }
     site.ok("cluster config unset feature.levels.hold");
-    enabling.iter().for_each(|command| drop(site.ok(command)));
+    for command in enabling.iter() {
+        site.ok(command);
+    }
 }
 
 #[test]

@@ -355,7 +355,9 @@ fn base64(bytes: &[u8]) -> String {
     let mut text = String::new();
     for three in bytes.chunks(3) {
         let bits = three.iter().chain([&0, &0]).take(3).fold(0, |bits, byte| bits << 8 | usize::from(*byte));
-        (0..=three.len()).for_each(|digit| text.push(char::from(DIGITS[bits >> (18 - 6 * digit) & 63])));
+        for digit in 0..=three.len() {
+            text.push(char::from(DIGITS[bits >> (18 - 6 * digit) & 63]));
+        }
     }
     text
 }
@@ -541,7 +543,9 @@ fn assert_cluster_opens_intact(format: &str) {
             .expect("the binary");
         assert!(waited.status.success(), "{waited:?}");
         compare(&cluster.bootstrap[0], &expected);
-        (0..3).for_each(|at| cluster.end(at, StopMode::Killed));
+        for at in 0..3 {
+            cluster.end(at, StopMode::Killed);
+        }
         cluster.start_all(&mut settings);
     }
 }

@@ -93,7 +93,9 @@ impl Prober {
                     .iter()
                     .map(|result| {
                         let mut topics = result.topics.clone();
-                        topics.iter_mut().for_each(|t| t.partitions.sort_by_key(|p| p.partition_index));
+                        for t in topics.iter_mut() {
+                            t.partitions.sort_by_key(|p| p.partition_index);
+                        }
                         topics.retain(|topic| !topic.partitions.is_empty());
                         let disk = (result.total_bytes > result.usable_bytes, result.usable_bytes > 0);
                         (result.error_code, result.log_dir.starts_with('/'), topics, disk)
@@ -113,9 +115,9 @@ impl Prober {
                 .flat_map(|topic| &topic.partitions)
                 .map(|partition| {
                     let mut producers = partition.active_producers.clone();
-                    producers
-                        .iter_mut()
-                        .for_each(|producer| producer.last_timestamp = producer.last_timestamp.signum());
+                    for producer in producers.iter_mut() {
+                        producer.last_timestamp = producer.last_timestamp.signum();
+                    }
                     (partition.partition_index, partition.error_code, producers)
                 })
                 .collect();
@@ -160,7 +162,9 @@ impl Prober {
                 .iter()
                 .map(|topic| {
                     let mut partitions = topic.partitions.clone();
-                    partitions.iter_mut().for_each(|partition| partition.leader_epoch = 0);
+                    for partition in partitions.iter_mut() {
+                        partition.leader_epoch = 0;
+                    }
                     (
                         topic.error_code,
                         topic.name.clone(),

@@ -100,7 +100,9 @@ impl Flood<'_> {
         self.coordinators();
         let mut writer = self.connect(50);
         self.reach("key_indexes", 70, |_, at| write_keys(&mut writer, &format!("keyed{}", at % 4), at));
-        (0..30).for_each(|at| write_keys(&mut writer, "compacted", at));
+        for at in 0..30 {
+            write_keys(&mut writer, "compacted", at);
+        }
         // The frames come last, because the broker soon closes their connections.
         let senders = Vec::from_iter((0..400).map(|_| open(&self.broker.bootstrap, &[])));
         self.connections();
@@ -192,7 +194,9 @@ impl Flood<'_> {
     /// Reaches `percent`, which is about what the users of `step` may take, and then asks for 150 % of the pool.
     fn fill(&mut self, pool: &'static str, percent: u64, mut step: impl FnMut(&mut Self, usize)) {
         let steps = self.reach(pool, percent, &mut step);
-        (steps..steps * 150 / percent as usize).for_each(|at| step(self, at));
+        for at in steps..steps * 150 / percent as usize {
+            step(self, at);
+        }
         // Some pools learn of their usage with a delay.
         let [used, limit] = ["used", "limit"].map(|kind| pools(self.broker, kind)[pool]);
         assert!(used <= limit / 3 * 4, "{pool}: {used} of {limit}");
@@ -212,7 +216,9 @@ impl Flood<'_> {
         self.fill("mqtt_retained", 90, |_, at| _ = retain(&mut publisher, at));
         self.fill("mqtt_subscriptions", 70, |flood, at| {
             let mut client = Client::open(url, "");
-            (0..32).for_each(|it| _ = client.subscribe(&deep_filter(32 * at + it), 0));
+            for number in 0..32 {
+                client.subscribe(&deep_filter(32 * at + number), 0);
+            }
             flood.held.push(client.socket);
         });
     }
@@ -221,7 +227,9 @@ impl Flood<'_> {
         let url = &self.broker.mqtt;
         self.fill("mqtt_shared", 60, |flood, _| {
             let mut client = Client::open(url, "");
-            (0..32).for_each(|it| _ = client.subscribe(&format!("$share/g{it}/none"), 1));
+            for group in 0..32 {
+                client.subscribe(&format!("$share/g{group}/none"), 1);
+            }
             flood.held.push(client.socket);
         });
     }
@@ -270,7 +278,9 @@ impl Flood<'_> {
         let first = fetch.topics[0].partitions[0].clone();
         fetch.topics[0].partitions.extend((2..100).map(|it| first.clone().with_partition(it)));
         self.fill("fetch_sessions", 90, |_, _| {
-            (0..50).for_each(|_| drop(users[0].call(&fetch, 11).expect("a response")))
+            for _ in 0..50 {
+                users[0].call(&fetch, 11).expect("a response");
+            }
         });
     }
 
@@ -333,7 +343,11 @@ fn in_parallel(count: usize, work: impl Fn(usize) + Sync) {
     thread::scope(|scope| {
         for first in 0..16 {
             let work = &work;
-            scope.spawn(move || (first..count).step_by(16).for_each(work));
+            scope.spawn(move || {
+                for index in (first..count).step_by(16) {
+                    work(index);
+                }
+            });
         }
     });
 }

@@ -182,7 +182,9 @@ fn a_shared_subscription_keeps_what_a_member_may_not_read() {
     subscribe(&case, "ann", "$share/g/ann/#");
     case.revoke(Revocation::Denied("read topic:mqtt/ann/secret"));
     let mut operator = case.mqtt(OPERATOR, Connect::default());
-    ["ann/secret", "ann/public"].into_iter().for_each(|it| operator.publish(QOS_1, it, it));
+    for topic in ["ann/secret", "ann/public"] {
+        operator.publish(QOS_1, topic, topic);
+    }
     eventually("the member gets what it may read", || case.has_passed("ann/public"));
     case.revoke(Revocation::Removed(SHARES[0]));
     operator.publish(QOS_1, "ann/public", "later");

@@ -69,8 +69,12 @@ fn a_binding_works_while_one_of_the_last_four_users_who_declared_it_may_use_it()
     case.revoke(Revocation::Denied(BINDS[0]));
     send(&case, "revoked");
     assert_eq!(broker.metric("alluvium_amqp_suspended_total"), 1);
-    BINDS.iter().for_each(|it| case.run(&format!("acl create * {it}")));
-    ["u1", "u2", "u3", "u4", "u5", "u3"].into_iter().for_each(|it| drop(bind(&case, it)));
+    for right in BINDS.iter() {
+        case.run(&format!("acl create * {right}"));
+    }
+    for user in ["u1", "u2", "u3", "u4", "u5", "u3"] {
+        bind(&case, user);
+    }
     let routes = case.http(OPERATOR, "GET /v1/routes?kind=binding", Value::Null);
     assert_eq!(each(&routes["routes"], "users"), json!([["u5", "u4", "u3", "u2"]]));
     case.run("acl create u5 all topic:* --deny");
@@ -84,7 +88,9 @@ fn publishers_get_nacks_only_if_others_depend_on_a_suspended_binding() {
     let case = Case::new(&target, "ann", &["read topic:exchange/orders", "all topic:@-* topic:exchange/@-*"]);
     let mut operator = case.amqp(OPERATOR);
     operator.exchange("orders", "direct", 0, [("alternate-exchange", "amq.fanout".into())]).unwrap();
-    ["billing", "other", "unrouted"].into_iter().for_each(|it| operator.queue(it, []));
+    for queue in ["billing", "other", "unrouted"] {
+        operator.queue(queue, []);
+    }
     operator.bind("unrouted", "amq.fanout", "", []).unwrap();
     operator.bind("other", "orders", "both", []).unwrap();
 
@@ -193,7 +199,9 @@ fn routes_to_the_default_exchange_obey_a_denial_on_the_queue_that_a_message_name
     let (broker, target) = start();
     let case = Case::new(&target, "ann", &["read,write topic:exchange/* topic:@-*"]);
     let mut operator = case.amqp(OPERATOR);
-    ["open", "closed"].into_iter().for_each(|it| operator.queue(it, []));
+    for queue in ["open", "closed"] {
+        operator.queue(queue, []);
+    }
     let mut ann = case.amqp("ann");
     ann.queue("ann-from", [("x-message-ttl", 1.into()), ("x-dead-letter-exchange", "".into())]);
     ann.bind("ann-from", "amq.fanout", "", []).unwrap();
