@@ -96,15 +96,15 @@ fn work_beside_an_offline_partition() -> Duration {
     let client = Client::open(&urls[0]);
     let produce = |partition: &Value, value| {
         let records = json!([{"partition": partition, "value": bytes(value)}]);
-        client.call("Topics/Produce", json!({"topic": "q", "records": records})).unwrap();
+        client.call("Topics/Produce", json!({"topic": "q", "records": records})).expect("a stored record");
     };
     for partition in 0..3 {
         produce(&partition.into(), "early");
     }
-    let (mut worker, mut held) = (client.start("Queues/Work").unwrap(), Vec::new());
+    let (mut worker, mut held) = (client.start("Queues/Work").expect("a call"), Vec::new());
     worker.send(json!({"queue": "q", "credit": 10}));
     while held.len() < 3 {
-        held.extend(worker.until("deliveries").as_array().unwrap().iter().cloned());
+        held.extend(worker.until("deliveries").as_array().expect("deliveries").iter().cloned());
     }
     held.retain(|it| is_online(&it["record"]["partition"]));
     assert_eq!(held.len(), 2, "{partitions}");
@@ -114,7 +114,9 @@ fn work_beside_an_offline_partition() -> Duration {
     // By now, a renewal has failed on the offline partition. That must not delay the report of a lost lock on another.
     thread::sleep(Duration::from_secs(4));
     let lost = held.remove(0);
-    client.call("Queues/Settle", json!({"queue": "q", "verdicts": [verdict(&lost, "ACK")]})).unwrap();
+    client
+        .call("Queues/Settle", json!({"queue": "q", "verdicts": [verdict(&lost, "ACK")]}))
+        .expect("a response");
     let settled = Instant::now();
     assert_eq!(worker.until("failures")[0]["receipt"], lost["receipt"]);
     let report_delay = settled.elapsed();

@@ -393,7 +393,7 @@ fn without_a_majority_each_protocol_fails_in_time() {
 /// Checks the errors of SQS, gRPC and MQTT, and returns how long the last of them took.
 fn write_without_a_majority() -> Duration {
     let (mut nodes, urls) = Nodes::start("mqtt");
-    let base = nodes.cluster.nodes[0].as_ref().unwrap().http.clone();
+    let base = nodes.cluster.nodes[0].as_ref().expect("a node").http.clone();
     let (queue, mut device) = (sqs::Queue::create(&base, "q", json!({})), mqtt::Client::open(&urls[0], ""));
     for at in [1, 2] {
         nodes.cluster.end(at, StopMode::Killed);
@@ -410,7 +410,7 @@ fn write_without_a_majority() -> Duration {
                 "",
             )
         });
-        device.start_publish((QOS_1, 1), "t", &[], "a").unwrap();
+        device.start_publish((QOS_1, 1), "t", &[], "a").expect("publishing");
         assert_eq!(device.ending(), 0x89);
     });
     begun.elapsed()
