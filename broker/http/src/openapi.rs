@@ -96,7 +96,7 @@ pub(crate) mod tests {
         } else {
             assert!(
                 generated == super::DOCUMENT,
-                "run: ALLUVIUM_BLESS=1 cargo test --lib the_openapi_document"
+                "run: ALLUVIUM_BLESS=1 cargo test-units the_openapi_document"
             );
         }
     }
