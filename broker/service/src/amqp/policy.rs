@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use alluvium_formats::amqp::table::Table;
 use consumer_groups::share::queue::length::Length;
+use log_store::config::SettingKind;
 use replication::metadata::{Configs, features::OVERRIDES_DECLARATION};
 
 use super::{
@@ -12,9 +13,9 @@ use super::{
 };
 use crate::configs::{
     group_settings::{
-        DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY, DEAD_LETTERS, DELIVERY_LIMIT, LOOKAHEAD, TIME_TO_LIVE,
+        self, DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY, DEAD_LETTERS, DELIVERY_LIMIT, LOOKAHEAD, TIME_TO_LIVE,
     },
-    queue_policy::{Declared, UNLIMITED, Values},
+    queue_policy::{Declared, Protocol, UNLIMITED, Values},
 };
 
 /// The name of the default exchange where an empty name means none.
@@ -84,10 +85,20 @@ pub(super) fn declared(Queue { declaration, storage, options, .. }: &Queue) -> D
         ));
     }
     Declared {
-        protocol: "amqp",
+        protocol: Protocol::Amqp,
         values: values(&declaration.arguments),
         defaults,
         is_adopted: storage.is_adopted,
+    }
+}
+
+/// Whether a stored value has the type of its setting. Otherwise the argument or the default applies.
+fn is_parsable(name: &str, text: &str) -> bool {
+    match group_settings::find(name).map(|setting| setting.kind) {
+        Ok(SettingKind::Int { .. } | SettingKind::Long { .. }) => text.parse::<i64>().is_ok(),
+        Ok(SettingKind::Boolean) => text.parse::<bool>().is_ok(),
+        Ok(SettingKind::OneOf(words)) => words.contains(&text),
+        _ => true,
     }
 }
 
@@ -99,7 +110,11 @@ pub(super) fn options(arguments: &Table, settings: Option<&Configs>) -> QueueOpt
     let mut max = options.max_length.unwrap_or(unlimited);
     for (argument, name) in SETTINGS {
         let applies = settings.contains_key(OVERRIDES_DECLARATION) || arguments.get(argument).is_none();
-        let Some(text) = settings.get(name).filter(|_| applies) else { continue };
+        let Some(text) = settings.get(name) else { continue };
+        if !applies || !is_parsable(name, text) {
+            continue;
+        }
+
         let positive = text.parse().ok().filter(|it| *it > 0).map(|it: i64| it.min(MAX_TTL_MS));
         let name = Some(text.clone()).filter(|it| !it.is_empty());
         match argument {
@@ -120,9 +135,26 @@ pub(super) fn options(arguments: &Table, settings: Option<&Configs>) -> QueueOpt
             "x-consumer-timeout" => {
                 options.consumer_timeout = positive.map(|ms| Duration::from_millis(ms.unsigned_abs()))
             }
-            "x-max-priority" => options.max_priority = text.parse().unwrap_or(0),
+            "x-max-priority" => options.max_priority = text.parse().unwrap_or(options.max_priority),
             _ => options.has_single_active_consumer = text == "true",
         }
     }
     QueueOptions { max_length: Some(max).filter(|it| *it != unlimited), ..options }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unparsable_setting_leaves_the_argument_in_effect() {
+        let mut arguments = Table::default();
+        arguments.set("x-overflow", "reject-publish");
+
+        for (stored, rejects) in [("drop-head", false), ("drop-tail", true)] {
+            let settings = [("amqp.overflow", stored), (OVERRIDES_DECLARATION, "true")];
+            let settings = Configs::from(settings.map(|(name, value)| (name.to_owned(), value.to_owned())));
+            assert_eq!(options(&arguments, Some(&settings)).rejects_overflow, rejects, "{stored}");
+        }
+    }
 }

@@ -7,7 +7,7 @@ use replication::metadata::{
 };
 
 use super::{
-    group_settings::{COPIES_RECORDS, DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY, DEAD_LETTERS},
+    group_settings::{DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY, DEAD_LETTERS},
     queue_policy::{Origin, PolicySource, QueuePolicy},
 };
 use crate::{
@@ -38,18 +38,20 @@ impl DeadLetterRoute {
         topic: Option<&str>,
     ) -> Option<Self> {
         let policy = QueuePolicy::on_topic(broker, image, group, topic.unwrap_or_default());
-        let mut sources = broker.extensions::<dyn PolicySource>().iter().filter(|_| topic == Some(group));
-        let mut route =
-            sources.find_map(|it| it.dead_letter_route(broker, image, group, &policy)).or_else(|| {
-                let destination = Some(policy.text(DEAD_LETTERS)).filter(|it| !it.is_empty())?;
-                Some(Self::to_topic(
-                    group,
-                    topic.filter(|_| policy.text(COPIES_RECORDS) == "true"),
-                    destination,
-                ))
-            })?;
+        let declared = if topic == Some(group) {
+            let sources = broker.extensions::<dyn PolicySource>();
+            sources.iter().find_map(|source| source.dead_letter_route(broker, image, group, &policy))
+        } else {
+            None
+        };
+        let mut route = declared.or_else(|| {
+            let destination = policy.dead_letter_topic()?;
+            let copied_topic = if policy.copies_records() { topic } else { None };
+            Some(Self::to_topic(group, copied_topic, destination))
+        })?;
+
         if route.own_setting(&policy).is_some() {
-            route.authors = Vec::from_iter(policy.group.own.and_then(author_in));
+            route.authors = policy.group.own.and_then(author_in).into_iter().collect();
         }
         Some(route)
     }

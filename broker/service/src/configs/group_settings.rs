@@ -264,26 +264,33 @@ impl<'a> GroupSettings<'a> {
     }
 
     pub(crate) fn text(self, name: &str) -> &'a str {
-        if name == DELIVERY_LIMIT
-            && self.is_set(LACKS_DEAD_LETTERS)
-            && !self.is_set(name)
-            && !self.is_set(DEAD_LETTERS)
-        {
+        self.own_text(name).unwrap_or_else(|| self.default_text(name))
+    }
+
+    pub(super) fn own_text(self, name: &str) -> Option<&'a str> {
+        self.own?.get(name).map(String::as_str)
+    }
+
+    /// The value that applies unless the group has its own.
+    pub(super) fn default_text(self, name: &str) -> &'a str {
+        if name == DELIVERY_LIMIT && self.is_set(LACKS_DEAD_LETTERS) && !self.is_set(DEAD_LETTERS) {
             return UNLIMITED_DELIVERIES;
         }
+        if let Some((of_broker, _)) = self.config.values.get(format!("group.{name}").as_str()) {
+            return of_broker;
+        }
 
-        let of_broker = || self.config.values.get(format!("group.{name}").as_str()).map(|(value, _)| value);
-        let value = self.own.and_then(|own| own.get(name)).or_else(of_broker);
-        value.map(String::as_str).unwrap_or_else(|| match (name, self.kind) {
+        match (name, self.kind) {
             (RESET, QueueKind::Named | QueueKind::Jobs) => "earliest",
             ("share.retry.backoff.ms", QueueKind::Jobs) => "1000",
             _ => find(name).map_or("", |setting| setting.default),
-        })
+        }
     }
 
-    /// Parses a setting that has already been validated as a number.
+    /// The default applies if the group's own value does not parse.
     pub(crate) fn number<T: std::str::FromStr + Default>(self, name: &str) -> T {
-        self.text(name).trim().parse().unwrap_or_default()
+        let parse = |text: &str| text.trim().parse().ok();
+        self.own_text(name).and_then(parse).or_else(|| parse(self.default_text(name))).unwrap_or_default()
     }
 }
 
@@ -370,9 +377,10 @@ impl Reset {
             other => {
                 let duration = other.strip_prefix("by_duration:p")?;
                 let (days, time) = duration.split_once('t').unwrap_or((duration, ""));
-                parse_duration(&format!("{days}{time}"))
-                    .filter(|_| !days.contains(['h', 'm', 's']))
-                    .map(Self::Back)
+                if days.contains(['h', 'm', 's']) {
+                    return None;
+                }
+                parse_duration(&format!("{days}{time}")).map(Self::Back)
             }
         }
     }

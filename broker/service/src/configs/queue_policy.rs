@@ -7,6 +7,15 @@
 //!
 //! In a group without the mark `OVERRIDES_DECLARATION`, the declaration comes first. Older versions stored settings beside
 //! a declaration and ignored them, and an upgrade must not put those into effect.
+//!
+//! [`QueuePolicy`] holds these layers as text, which is how they are stored and shown. Code that acts on a value reads it
+//! from [`ResolvedPolicy`].
+
+mod resolved;
+#[cfg(test)]
+mod tests;
+
+use std::iter::once_with;
 
 use alluvium_protocol::ErrorCode;
 use log_store::config::TopicSetting;
@@ -16,6 +25,7 @@ use replication::metadata::{
     features::OVERRIDES_DECLARATION,
 };
 
+pub(crate) use self::resolved::{DeadLetterStrategy, Order, Overflow, ResolvedPolicy};
 use super::dead_letter_route::DeadLetterRoute;
 use super::group_settings::{
     self, AMQP_SETTINGS, DEAD_LETTER_EXCHANGE, DEAD_LETTERS, DELAY, DELIVERY_LIMIT, GROUP_SETTINGS,
@@ -40,16 +50,52 @@ const DECLARED_DEFAULTS: [(&str, &str); 3] = [
 
 pub(crate) type Values = Vec<(&'static str, String)>;
 
+/// A protocol whose clients declare queues.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Protocol {
+    Amqp,
+    Sqs,
+}
+
+impl Protocol {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Amqp => "amqp",
+            Self::Sqs => "sqs",
+        }
+    }
+}
+
+/// What has created a queue.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Share,
+    Named,
+    Jobs,
+    Declared(Protocol),
+}
+
+impl Kind {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Share => "share",
+            Self::Named => "named",
+            Self::Jobs => "jobs",
+            Self::Declared(protocol) => protocol.name(),
+        }
+    }
+}
+
 /// What a protocol says about a queue, as settings.
 pub(crate) struct Declared {
-    pub(crate) protocol: &'static str,
+    pub(crate) protocol: Protocol,
     pub(crate) values: Values,
     pub(crate) defaults: Values,
     /// Whether the topic existed before the declaration.
     pub(crate) is_adopted: bool,
 }
 
-/// A protocol whose clients declare queues.
+/// Supplies the declarations of a [`Protocol`].
 pub(crate) trait PolicySource: Sync {
     fn declared(&self, broker: &Broker, image: &MetadataImage, queue: &str) -> Option<Declared>;
 
@@ -68,10 +114,11 @@ pub(crate) trait PolicySource: Sync {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// The layer that a value comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
     Queue,
-    Declaration(&'static str),
+    Declaration(Protocol),
     Default,
 }
 
@@ -82,7 +129,7 @@ pub(crate) struct QueuePolicy<'a> {
 }
 
 fn find<'a>(values: &'a Values, name: &str) -> Option<&'a str> {
-    values.iter().find(|it| it.0 == name).map(|it| &*it.1)
+    values.iter().find(|(setting, _)| *setting == name).map(|(_, value)| value.as_str())
 }
 
 fn invalid(reason: String) -> ServiceError {
@@ -97,11 +144,13 @@ impl<'a> QueuePolicy<'a> {
 
     /// A declaration does not apply to other topics that the group consumes.
     pub(crate) fn on_topic(broker: &'a Broker, image: &'a MetadataImage, group: &str, topic: &str) -> Self {
-        let sources = broker.extensions::<dyn PolicySource>().iter().filter(|_| group == topic);
-        Self {
-            group: GroupSettings::of(&broker.config, image, group),
-            declarations: sources.filter_map(|it| it.declared(broker, image, group)).collect(),
-        }
+        let declarations = if group == topic {
+            let sources = broker.extensions::<dyn PolicySource>();
+            sources.iter().filter_map(|source| source.declared(broker, image, group)).collect()
+        } else {
+            Vec::new()
+        };
+        Self { group: GroupSettings::of(&broker.config, image, group), declarations }
     }
 
     /// False for a plain share group.
@@ -111,62 +160,91 @@ impl<'a> QueuePolicy<'a> {
 
     /// The declaration that has created the queue's topic.
     pub(crate) fn creator(&self) -> Option<&Declared> {
-        self.declarations.iter().find(|it| !it.is_adopted)
+        self.declarations.iter().find(|declared| !declared.is_adopted)
     }
 
-    /// What has created the queue.
-    pub(crate) fn kind(&self) -> &'static str {
+    pub(crate) fn kind(&self) -> Kind {
         match (self.creator(), self.group.kind) {
-            (Some(creator), _) => creator.protocol,
-            (None, QueueKind::Jobs) => "jobs",
-            (None, QueueKind::Named) => "named",
-            (None, QueueKind::Plain) => self.declarations.first().map_or("share", |it| it.protocol),
+            (Some(creator), _) => Kind::Declared(creator.protocol),
+            (None, QueueKind::Jobs) => Kind::Jobs,
+            (None, QueueKind::Named) => Kind::Named,
+            (None, QueueKind::Plain) => {
+                self.declarations.first().map_or(Kind::Share, |first| Kind::Declared(first.protocol))
+            }
         }
     }
 
-    pub(crate) fn has_protocol(&self, protocol: &str) -> bool {
-        self.declarations.iter().any(|it| it.protocol == protocol)
+    pub(crate) fn is_declared_by(&self, protocol: Protocol) -> bool {
+        self.declarations.iter().any(|declared| declared.protocol == protocol)
     }
 
     pub(crate) fn settings(&self) -> impl Iterator<Item = &'static TopicSetting> + use<> {
-        GROUP_SETTINGS.iter().chain(if self.has_protocol("amqp") { AMQP_SETTINGS } else { &[] })
+        GROUP_SETTINGS.iter().chain(if self.is_declared_by(Protocol::Amqp) { AMQP_SETTINGS } else { &[] })
     }
 
     /// The declared value and its protocol, even if it is overridden.
-    pub(crate) fn declared(&self, name: &str) -> Option<(&str, &'static str)> {
-        self.declarations.iter().rev().find_map(|it| Some((find(&it.values, name)?, it.protocol)))
+    pub(crate) fn declared(&self, name: &str) -> Option<(&str, Protocol)> {
+        let mut latest_first = self.declarations.iter().rev();
+        latest_first.find_map(|declared| Some((find(&declared.values, name)?, declared.protocol)))
     }
 
-    pub(crate) fn get(&self, name: &str) -> (&str, Origin) {
-        let is_set = self.group.is_set(name);
-        // Older versions applied both locks and both delays, each to some clients. The longer one is safe for all.
-        let is_longer = |declared: &str| {
-            [LOCK, DELAY].contains(&name)
-                && declared.parse().is_ok_and(|ms| self.group.number::<i64>(name) > ms)
+    /// The values that the layers have for a setting, in the order of their precedence.
+    fn layers(&self, name: &str) -> impl Iterator<Item = (&str, Origin)> {
+        let own = self.group.own_text(name).map(|value| (value, Origin::Queue));
+        let declared = self.declared(name).map(|(value, protocol)| (value, Origin::Declaration(protocol)));
+        let chosen = match (own, declared) {
+            (Some((own_value, _)), Some((declared_value, _)))
+                if self.overrides(name, own_value, declared_value) =>
+            {
+                [own, declared]
+            }
+            _ => [declared, own],
         };
-        let is_overridden =
-            |declared| is_set && (self.group.is_set(OVERRIDES_DECLARATION) || is_longer(declared));
-        match self.declared(name).filter(|(value, _)| !is_overridden(value)) {
-            Some((value, protocol)) => (value, Origin::Declaration(protocol)),
-            None if is_set => (self.group.text(name), Origin::Queue),
-            None => (self.protocol_default(name).unwrap_or_else(|| self.group.text(name)), Origin::Default),
+
+        let protocol_default = once_with(move || self.protocol_default(name)).flatten();
+        let broker_default = once_with(move || self.group.default_text(name));
+        let defaults = protocol_default.chain(broker_default).map(|value| (value, Origin::Default));
+        chosen.into_iter().flatten().chain(defaults)
+    }
+
+    /// Whether the group's own value of a setting comes before the declared one.
+    fn overrides(&self, name: &str, own: &str, declared: &str) -> bool {
+        if self.group.is_set(OVERRIDES_DECLARATION) {
+            return true;
+        }
+
+        // Older versions applied both locks and both delays, each to some clients. The longer one is safe for all.
+        match (name, own.trim().parse::<i64>(), declared.parse::<i64>()) {
+            (LOCK | DELAY, Ok(own_ms), Ok(declared_ms)) => own_ms > declared_ms,
+            _ => false,
         }
     }
 
     fn protocol_default(&self, name: &str) -> Option<&str> {
+        if self.declarations.is_empty() {
+            return None;
+        }
+        if let Some(value) = self.creator().and_then(|creator| find(&creator.defaults, name)) {
+            return Some(value);
+        }
+
         // A queue with a dead-letter topic keeps its limit when a protocol declares it.
-        let keeps_limit = name == DELIVERY_LIMIT && !self.group.text(DEAD_LETTERS).is_empty();
-        let mut all = self.creator().into_iter().chain(self.declarations.iter().filter(|_| !keeps_limit));
-        let common = || DECLARED_DEFAULTS.iter().find(|it| it.0 == name && !self.declarations.is_empty());
-        all.find_map(|it| find(&it.defaults, name)).or_else(|| Some(common()?.1))
+        if name == DELIVERY_LIMIT && !self.group.text(DEAD_LETTERS).is_empty() {
+            return None;
+        }
+
+        let common =
+            || DECLARED_DEFAULTS.iter().find(|(setting, _)| *setting == name).map(|(_, value)| *value);
+        self.declarations.iter().find_map(|declared| find(&declared.defaults, name)).or_else(common)
+    }
+
+    /// The value of the first layer that has one, as operators see it. It may be unparsable.
+    pub(crate) fn get(&self, name: &str) -> (&str, Origin) {
+        self.layers(name).next().unwrap_or(("", Origin::Default))
     }
 
     pub(crate) fn text(&self, name: &str) -> &str {
         self.get(name).0
-    }
-
-    pub(crate) fn number<T: std::str::FromStr + Default>(&self, name: &str) -> T {
-        self.text(name).trim().parse().unwrap_or_default()
     }
 
     pub(crate) fn origin(&self, name: &str) -> Origin {
@@ -175,10 +253,14 @@ impl<'a> QueuePolicy<'a> {
 
     /// Fails if a further declaration would void a value that is in effect.
     pub(crate) fn check_declaration(&self, values: &Values) -> Result<(), ServiceError> {
-        for (name, value) in values.iter().filter(|_| self.is_queue()) {
+        if !self.is_queue() {
+            return Ok(());
+        }
+
+        for (name, value) in values {
             let (current, origin) = self.get(name);
             let by = if let Origin::Declaration(protocol) = origin {
-                format!(" by its {} declaration", protocol.to_uppercase())
+                format!(" by its {} declaration", protocol.name().to_uppercase())
             } else {
                 String::new()
             };
@@ -194,7 +276,9 @@ impl<'a> QueuePolicy<'a> {
     /// The group's own settings that are in effect.
     pub(crate) fn own(&self) -> Configs {
         let mut own = self.group.own.cloned().unwrap_or_default();
-        own.retain(|name, _| self.settings().any(|it| it.name == name) && self.origin(name) == Origin::Queue);
+        own.retain(|name, _| {
+            self.settings().any(|setting| setting.name == name) && self.origin(name) == Origin::Queue
+        });
         own
     }
 
@@ -206,7 +290,9 @@ impl<'a> QueuePolicy<'a> {
         next: Configs,
     ) -> Result<Configs, ServiceError> {
         let is_amqp = |name: &&String| name.starts_with("amqp.");
-        if let Some(name) = next.keys().find(is_amqp).filter(|_| !self.has_protocol("amqp")) {
+        if let Some(name) = next.keys().find(is_amqp)
+            && !self.is_declared_by(Protocol::Amqp)
+        {
             return Err(invalid(format!(
                 "'{name:.100}' is a setting of AMQP queues, and this group is none"
             )));

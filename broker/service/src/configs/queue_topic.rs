@@ -5,7 +5,7 @@ use replication::metadata::{Configs, MetadataImage, TopicInfo};
 
 use super::{
     group_settings::{DEAD_LETTERS, QueueKind},
-    queue_policy::QueuePolicy,
+    queue_policy::{Kind, QueuePolicy},
 };
 use crate::{broker::Broker, error::ServiceError};
 
@@ -60,7 +60,7 @@ pub(super) async fn mark_owner(
     topic: &TopicInfo,
 ) -> Result<(), ServiceError> {
     let policy = QueuePolicy::of(broker, image, &topic.name);
-    if policy.kind() != "named" || !is_owned(&policy, topic) {
+    if policy.kind() != Kind::Named || !is_owned(&policy, topic) {
         return Ok(());
     }
     let mark = (OWN_TOPIC.to_owned(), topic.id.to_string());

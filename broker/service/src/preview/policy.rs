@@ -1,14 +1,13 @@
 //! The parts of a queue's policy that decide which records it gives up.
 
+use std::time::Duration;
+
 use replication::metadata::features::OVERRIDES_DECLARATION;
 
 use super::settings::{Edits, edited};
 use crate::{
     broker::Broker,
-    configs::{
-        group_settings::{COPIES_RECORDS, DEAD_LETTER_EXCHANGE, DEAD_LETTERS, DELIVERY_LIMIT, TIME_TO_LIVE},
-        queue_policy::QueuePolicy,
-    },
+    configs::queue_policy::{DeadLetterStrategy, Overflow, QueuePolicy, ResolvedPolicy},
 };
 
 /// A queue's policy before and after some edits.
@@ -21,13 +20,13 @@ impl Edited {
     pub(super) fn new(broker: &Broker, group: &str, edits: &Edits) -> Self {
         let image = broker.node.metadata();
         let current = QueuePolicy::of(broker, &image, group);
-        let before = Policy::of(&current);
+        let before = Policy::of(&current.resolve());
 
         let mut own = edited(&current.own(), edits);
         own.insert(OVERRIDES_DECLARATION.to_owned(), true.to_string());
         let proposed =
             QueuePolicy { group: current.group.with_own(Some(&own)), declarations: current.declarations };
-        Self { before, after: Policy::of(&proposed) }
+        Self { before, after: Policy::of(&proposed.resolve()) }
     }
 }
 
@@ -37,24 +36,25 @@ pub(super) struct Policy {
 }
 
 impl Policy {
-    fn of(policy: &QueuePolicy<'_>) -> Self {
-        let number = |name: &str| policy.text(name).trim().parse::<u64>().ok();
-        let is_amqp = policy.has_protocol("amqp");
-        let drops_head = is_amqp && policy.text("amqp.overflow") == "drop-head";
-        let has_exchange = is_amqp && !policy.text(DEAD_LETTER_EXCHANGE).is_empty();
-        let has_topic = !policy.text(DEAD_LETTERS).is_empty();
+    fn of(policy: &ResolvedPolicy<'_>) -> Self {
+        let millis = |duration: Duration| duration.as_millis() as u64;
+        let amqp = policy.amqp.as_ref();
+        let dropping_head = amqp.filter(|amqp| amqp.overflow == Overflow::DropHead);
+        let with_exchange = amqp.filter(|amqp| amqp.dead_letter_exchange.is_some());
+        let has_topic = policy.dead_letter_topic.is_some();
 
         let limits = Limits {
-            time_to_live_ms: number(TIME_TO_LIVE).filter(|ms| *ms > 0),
-            max_records: if drops_head { number("amqp.max.length") } else { None },
-            max_bytes: if drops_head { number("amqp.max.length.bytes") } else { None },
-            expires_ms: if is_amqp { number("amqp.expires.ms") } else { None },
+            time_to_live_ms: policy.time_to_live.map(millis),
+            max_records: dropping_head.and_then(|amqp| amqp.max_records),
+            max_bytes: dropping_head.and_then(|amqp| amqp.max_bytes),
+            expires_ms: amqp.and_then(|amqp| amqp.expires_after).map(millis),
         };
         let failures = FailureHandling {
-            delivery_limit: number(DELIVERY_LIMIT).unwrap_or(u64::MAX),
-            has_dead_letters: has_exchange || has_topic,
-            omits_contents: has_topic && policy.text(COPIES_RECORDS).eq_ignore_ascii_case("false"),
-            drops_refused: has_exchange && policy.text("amqp.dead.letter.strategy") == "at-most-once",
+            delivery_limit: u64::try_from(policy.delivery_limit).unwrap_or(u64::MAX),
+            has_dead_letters: with_exchange.is_some() || has_topic,
+            omits_contents: has_topic && !policy.copies_records,
+            drops_refused: with_exchange
+                .is_some_and(|amqp| amqp.dead_letter_strategy == DeadLetterStrategy::AtMostOnce),
         };
         Self { limits, failures }
     }

@@ -113,7 +113,7 @@ pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
             owners(&broker).any(|it| it.has_work(&broker, &image, topic, round))
                 || policy.is_queue()
                     && policy.origin(TIME_TO_LIVE) == Origin::Queue
-                    && policy.number::<i64>(TIME_TO_LIVE) > 0
+                    && policy.resolve().time_to_live.is_some()
                 || topic.has_queue() && queue_length::limit(&broker, topic.name()).is_some()
         };
         for (topic, indexes) in led(&broker, has_work) {

@@ -1,6 +1,6 @@
 //! The settings that a loaded queue works with.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use consumer_groups::share::{
     Cause,
@@ -17,8 +17,8 @@ use crate::{
     broker::Broker,
     configs::{
         dead_letter_route::DeadLetterRoute,
-        group_settings::{COPIES_RECORDS, DEAD_LETTERS, LOCK, QueueKind, Reset},
-        queue_policy::QueuePolicy,
+        group_settings::{QueueKind, Reset},
+        queue_policy::{Order, QueuePolicy},
     },
 };
 
@@ -69,10 +69,10 @@ pub(crate) struct KeyFilter {
 impl Settings {
     pub(crate) fn of(broker: &Broker, group: &str, topic: &str) -> Self {
         let image = broker.node.metadata();
-        let settings = QueuePolicy::on_topic(broker, &image, group, topic);
+        let layers = QueuePolicy::on_topic(broker, &image, group, topic);
+        let resolved = layers.resolve();
 
         let of_topic = || image.topics.get(topic)?.configs.get("delivery.delay.ms")?.parse().ok();
-        let reads_committed = settings.text("share.isolation.level") == "read_committed";
         let route = broker
             .config
             .security
@@ -93,33 +93,32 @@ impl Settings {
             cancelled_by: |_| None,
             is_traced: broker.exporter.is_some(),
             policy: Policy {
-                reads_committed,
-                lock_ms: lock_ms(&settings),
-                delivery_limit: settings.number("share.delivery.count.limit"),
-                max_locks: settings.number("share.partition.max.record.locks"),
-                lookahead: settings.number("share.lookahead.records"),
-                backoff_ms: settings.number("share.retry.backoff.ms"),
-                max_backoff_ms: settings.number("share.retry.backoff.max.ms"),
-                delay_ms: Some(settings.number("share.delivery.delay.ms"))
-                    .filter(|ms| *ms >= 0)
-                    .or_else(of_topic)
-                    .unwrap_or(0),
-                has_dead_letters: !settings.text(DEAD_LETTERS).is_empty(),
-                ttl_ms: settings.number("share.record.ttl.ms"),
-                orders_by_key: settings.text("share.order") == "key",
+                reads_committed: resolved.isolation == Isolation::ReadCommitted,
+                lock_ms: lock_ms(resolved.lock),
+                delivery_limit: resolved.delivery_limit,
+                max_locks: resolved.max_locks,
+                lookahead: resolved.lookahead,
+                backoff_ms: millis(resolved.backoff),
+                max_backoff_ms: millis(resolved.max_backoff),
+                delay_ms: resolved.delay.map(millis).or_else(of_topic).unwrap_or(0),
+                has_dead_letters: resolved.dead_letter_topic.is_some(),
+                ttl_ms: resolved.time_to_live.map_or(0, millis),
+                orders_by_key: resolved.order == Order::ByKey,
                 batches_keys: false,
                 runs_jobs: false,
                 reads_backlog: false,
             },
-            is_named: settings.group.kind != QueueKind::Plain,
+            is_named: layers.group.kind != QueueKind::Plain,
 
-            isolation: if reads_committed { Isolation::ReadCommitted } else { Isolation::ReadUncommitted },
-            may_renew: settings.text("share.renew.acknowledge.enable") == "true",
-            dead_letters: settings.text(DEAD_LETTERS).to_owned(),
-            copies_records: settings.text(COPIES_RECORDS) == "true",
+            isolation: resolved.isolation,
+            may_renew: resolved.may_renew,
+            dead_letters: resolved.dead_letter_topic.unwrap_or_default().to_owned(),
+            copies_records: resolved.copies_records,
         };
-        owners(broker)
-            .for_each(|it| it.configure(broker, &image, QueueName { group, topic }, &settings, &mut own));
+
+        for owner in owners(broker) {
+            owner.configure(broker, &image, QueueName { group, topic }, &layers, &mut own);
+        }
         own
     }
 
@@ -153,6 +152,10 @@ impl Settings {
 }
 
 /// A visibility timeout of 0 is for SQS's receivers only.
-pub(super) fn lock_ms(policy: &QueuePolicy<'_>) -> i64 {
-    Some(policy.number(LOCK)).filter(|ms| *ms > 0).unwrap_or(1000)
+pub(super) fn lock_ms(lock: Duration) -> i64 {
+    if lock.is_zero() { 1000 } else { millis(lock) }
+}
+
+fn millis(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }

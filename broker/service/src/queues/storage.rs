@@ -16,7 +16,7 @@ use crate::{
     configs::{
         api::{self as configs, ConfigValues, GROUP, TOPIC},
         group_settings::{DEAD_LETTERS, TIME_TO_LIVE},
-        queue_policy::QueuePolicy,
+        queue_policy::{Kind, Protocol, QueuePolicy},
         queue_topic::{self, AWAITED_GROUPS, NOT_COMPACTED},
         topic_settings::{default_factor, internal_factor},
     },
@@ -130,10 +130,12 @@ pub(crate) async fn forget_predecessor(broker: &Arc<Broker>, queue: &str) -> Res
             .await?;
         Caller::of(broker).confirm_metadata().await?;
     }
-    let left: &[&str] = match policy.is_queue() {
-        true if policy.has_protocol("amqp") => &[],
-        true => &["amqp."],
-        false => &["amqp.", "internal."],
+    let left: &[&str] = if policy.is_declared_by(Protocol::Amqp) {
+        &[]
+    } else if policy.is_queue() {
+        &["amqp."]
+    } else {
+        &["amqp.", "internal."]
     };
     reset_settings(broker, queue, left).await
 }
@@ -160,7 +162,7 @@ pub(super) async fn repair(broker: Weak<Broker>) {
             image.topics.values().filter(|it| !it.has_queue() || !it.configs.contains_key(NOT_COMPACTED.0))
         {
             let policy = QueuePolicy::of(&broker, &image, &info.name);
-            let is_owned = policy.kind() != "jobs" && queue_topic::is_owned(&policy, info);
+            let is_owned = policy.kind() != Kind::Jobs && queue_topic::is_owned(&policy, info);
             let Some(topic) = is_owned.then(|| broker.partitions.topic_by_id(info.id)).flatten() else {
                 continue;
             };

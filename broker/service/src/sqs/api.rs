@@ -45,7 +45,8 @@ impl Queue {
         let topic = caller.broker.partitions.topic(name)?;
         let image = caller.broker.node.metadata();
         let definition = Definition::of(&image, topic.id())?;
-        let attributes = policy::attributes(&definition, &QueuePolicy::of(&caller.broker, &image, name));
+        let attributes =
+            policy::attributes(&definition, &QueuePolicy::of(&caller.broker, &image, name).resolve());
         Some(Self { topic, definition, attributes })
     }
 }

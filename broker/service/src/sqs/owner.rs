@@ -16,8 +16,8 @@ use crate::{
     caller::Caller,
     configs::{
         dead_letter_route::DeadLetterRoute,
-        group_settings::{DEAD_LETTERS, DELAY, TIME_TO_LIVE},
-        queue_policy::{Declared, Origin, PolicySource, QueuePolicy, UNLIMITED},
+        group_settings::{DELAY, TIME_TO_LIVE},
+        queue_policy::{Declared, Origin, PolicySource, Protocol, QueuePolicy, UNLIMITED},
     },
     groups::GroupUser,
     partitions::Topic,
@@ -46,7 +46,8 @@ impl QueueOwner for SqsQueues {
     ) {
         let Some(definition) = queue.shared().and_then(|name| Definition::named(image, name)) else { return };
         let Attributes { redrive, fifo, .. } = &definition.attributes;
-        let target = redrive.as_ref().map(|it| it.queue.clone()).filter(|it| it == policy.text(DEAD_LETTERS));
+        let target = redrive.as_ref().map(|redrive| redrive.queue.clone());
+        let target = target.filter(|target| policy.dead_letter_topic() == Some(target));
         if target
             .as_ref()
             .is_some_and(|it| Definition::named(image, it).is_none() || settings.suspension.is_some())
@@ -56,12 +57,12 @@ impl QueueOwner for SqsQueues {
         }
         // SQS deletes expired messages, but another destination gets them unless SQS has set the period.
         settings.drops_expired = target.is_some() && definition.retention().is_some()
-            || policy.origin(TIME_TO_LIVE) == Origin::Declaration("sqs");
+            || policy.origin(TIME_TO_LIVE) == Origin::Declaration(Protocol::Sqs);
         if target.is_some() || !settings.policy.has_dead_letters {
             settings.destination = Some(Arc::new(DeadLetterQueue(target)));
         }
         settings.policy.batches_keys = fifo.is_some();
-        if fifo.is_none() && policy.origin(DELAY) == Origin::Declaration("sqs") {
+        if fifo.is_none() && policy.origin(DELAY) == Origin::Declaration(Protocol::Sqs) {
             settings.undelayed_header = Some(b"sqs");
         }
     }
@@ -86,7 +87,7 @@ impl QueueOwner for SqsQueues {
             attribute.has_effect =
                 policy::settings_of(&attribute.name).iter().all(|it| in_effect.origin(it) != Origin::Queue);
         }
-        description.declarations.push(("sqs", all));
+        description.declarations.push((Protocol::Sqs.name(), all));
     }
 
     fn undeclare<'a>(&self, broker: &'a Arc<Broker>, queue: &'a str) -> Option<Driven<'a, ()>> {
@@ -138,7 +139,7 @@ impl PolicySource for SqsQueues {
         in_effect: &QueuePolicy<'_>,
     ) -> Option<DeadLetterRoute> {
         policy::dead_letter_route(queue, &Definition::named(image, queue)?)
-            .filter(|it| it.destination == in_effect.text(DEAD_LETTERS))
+            .filter(|route| in_effect.dead_letter_topic() == Some(&route.destination))
     }
 }
 

@@ -1,5 +1,7 @@
 //! Converts between a queue's attributes and the settings of its policy.
 
+use std::time::Duration;
+
 use replication::metadata::MetadataImage;
 
 use super::definition::{Attributes, Definition, Redrive};
@@ -7,7 +9,7 @@ use crate::{
     configs::{
         dead_letter_route::DeadLetterRoute,
         group_settings::{DEAD_LETTERS, DELAY, DELIVERY_LIMIT, LOCK, LOOKAHEAD, ORDER, TIME_TO_LIVE},
-        queue_policy::{Declared, QueuePolicy, UNLIMITED, Values},
+        queue_policy::{Declared, Protocol, ResolvedPolicy, UNLIMITED, Values},
     },
     queues::settings::MAX_LOCKS,
 };
@@ -47,12 +49,14 @@ pub(super) fn declared(image: &MetadataImage, queue: &str) -> Option<Declared> {
     let definition = Definition::named(image, queue)?;
     let has_dead_letters =
         image.group_configs.get(queue).and_then(|it| it.get(DEAD_LETTERS)).is_some_and(|it| !it.is_empty());
-    let mut defaults =
-        Values::from_iter((!has_dead_letters).then(|| (DELIVERY_LIMIT, UNLIMITED.to_string())));
+    let mut defaults = Values::new();
+    if !has_dead_letters {
+        defaults.push((DELIVERY_LIMIT, UNLIMITED.to_string()));
+    }
     // The queue looks this far for a message group that is not blocked.
     defaults.extend(definition.attributes.fifo.map(|_| (LOOKAHEAD, MAX_LOCKS.to_string())));
     Some(Declared {
-        protocol: "sqs",
+        protocol: Protocol::Sqs,
         values: values(&definition),
         defaults,
         is_adopted: definition.is_adopted,
@@ -61,18 +65,19 @@ pub(super) fn declared(image: &MetadataImage, queue: &str) -> Option<Declared> {
 
 pub(super) fn dead_letter_route(queue: &str, definition: &Definition) -> Option<DeadLetterRoute> {
     let route = DeadLetterRoute::to_topic(queue, Some(queue), &definition.attributes.redrive.as_ref()?.queue);
-    Some(DeadLetterRoute { authors: Vec::from_iter(definition.author.clone()), ..route })
+    Some(DeadLetterRoute { authors: definition.author.iter().cloned().collect(), ..route })
 }
 
 /// The attributes that are in effect, rounded up to seconds.
-pub(super) fn attributes(declared: &Definition, policy: &QueuePolicy<'_>) -> Attributes {
-    let seconds = |name| u32::try_from(policy.number::<u64>(name).div_ceil(1000)).unwrap_or(u32::MAX);
-    let redrive = declared.attributes.redrive.clone().filter(|it| it.queue == policy.text(DEAD_LETTERS));
+pub(super) fn attributes(declared: &Definition, policy: &ResolvedPolicy<'_>) -> Attributes {
+    let seconds = |duration: Duration| u32::try_from(duration.as_millis().div_ceil(1000)).unwrap_or(u32::MAX);
+    let redrive = declared.attributes.redrive.clone();
+    let redrive = redrive.filter(|redrive| policy.dead_letter_topic == Some(&redrive.queue));
     Attributes {
-        redrive: redrive.map(|it| Redrive { max_receives: policy.number(DELIVERY_LIMIT), ..it }),
-        visibility_timeout: seconds(LOCK),
-        delay: seconds(DELAY),
-        retention: Some(seconds(TIME_TO_LIVE)).filter(|it| *it > 0),
+        redrive: redrive.map(|redrive| Redrive { max_receives: policy.delivery_limit, ..redrive }),
+        visibility_timeout: seconds(policy.lock),
+        delay: policy.delay.map_or(0, seconds),
+        retention: policy.time_to_live.map(seconds),
         ..declared.attributes.clone()
     }
 }

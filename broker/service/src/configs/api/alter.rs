@@ -232,7 +232,7 @@ pub(crate) fn authorize_changes<'a>(
                 access.reads(resource.1)?;
             }
         }
-        if name == COPIES_RECORDS && now.text(name) == "false" && !value.eq_ignore_ascii_case("false") {
+        if name == COPIES_RECORDS && !now.copies_records() && !value.eq_ignore_ascii_case("false") {
             access.require(Operation::Read, resource)?;
         }
     }

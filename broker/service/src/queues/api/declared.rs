@@ -12,8 +12,8 @@ use crate::{
     access::{AccessCheck, CLUSTER},
     caller::Caller,
     configs::{
-        group_settings::{self, DEAD_LETTER_EXCHANGE, DEAD_LETTERS},
-        queue_policy::QueuePolicy,
+        group_settings::{self, DEAD_LETTERS},
+        queue_policy::{Kind, Protocol, QueuePolicy},
         queue_topic::{self, NOT_COMPACTED},
     },
     error::ServiceError,
@@ -49,23 +49,28 @@ pub async fn list(caller: &Caller) -> Result<(Vec<DeclaredQueue>, BTreeMap<Strin
         let is_owned = queue_topic::is_owned(&policy, topic);
         // Otherwise, the topic at most waits for a group of its own name.
         let is_created = policy.is_queue() && (is_owned || policy.group.is_set(DEAD_LETTERS));
-        let kind =
-            if is_created { Some(policy.kind()) } else { policy.declarations.first().map(|it| it.protocol) };
+        let kind = if is_created {
+            Some(policy.kind())
+        } else {
+            policy.declarations.first().map(|first| Kind::Declared(first.protocol))
+        };
         let Some(kind) = kind else { continue };
         access.require(DescribeConfigs, (ResourceType::Topic, &topic.name))?;
         let mut initial = vec![NOT_COMPACTED, ("jobs.enable", "true")];
-        initial.extend(queue_topic::settings(&topic.name).filter(|_| kind != "jobs"));
+        if kind != Kind::Jobs {
+            initial.extend(queue_topic::settings(&topic.name));
+        }
         let mut settings = topic.configs.clone();
         settings.retain(|name, value| {
             !name.starts_with("internal.") && !initial.iter().any(|it| it.0 == name && it.1 == value)
         });
         queues.push(DeclaredQueue {
             topic: topic.name.to_string(),
-            kind,
-            is_sqs: policy.has_protocol("sqs"),
+            kind: kind.name(),
+            is_sqs: policy.is_declared_by(Protocol::Sqs),
             topic_settings: is_owned.then_some(settings),
-            dead_letter_topic: policy.text(DEAD_LETTERS).to_owned(),
-            dead_letter_exchange: policy.text(DEAD_LETTER_EXCHANGE).to_owned(),
+            dead_letter_topic: policy.dead_letter_topic().unwrap_or_default().to_owned(),
+            dead_letter_exchange: policy.dead_letter_exchange().unwrap_or_default().to_owned(),
         });
     }
     Ok((queues, groups))

@@ -36,7 +36,7 @@ pub(super) fn owned_topics(broker: &Broker, image: &MetadataImage, name: &str) -
     let own = image.topics.get(name).filter(|it| queue_topic::is_owned(&policy, it)).map(|_| name.to_owned());
     let dead = format!("{name}.dead");
     let owns_dead = policy.is_queue()
-        && policy.text(DEAD_LETTERS) == dead
+        && policy.dead_letter_topic() == Some(&dead)
         && takes_dead_letters(image, &dead)
         && !QueuePolicy::of(broker, image, &dead).is_queue()
         && image.group_configs.iter().all(|(group, it)| group == name || it.get(DEAD_LETTERS) != Some(&dead));

@@ -12,7 +12,7 @@ use crate::{
     caller::Caller,
     clients::{self, api::Client},
     configs::{
-        group_settings::{DEAD_LETTERS, DELAY},
+        group_settings::DELAY,
         queue_policy::{Origin, QueuePolicy},
         topic_settings::{internal_factor, replicas},
     },
@@ -27,7 +27,7 @@ use crate::{
 
 /// The `QueueDescription::kind` of a share group that the caller may describe.
 pub fn kind_of(Caller { broker, .. }: &Caller, name: &str) -> &'static str {
-    QueuePolicy::of(broker, &broker.node.metadata(), name).kind()
+    QueuePolicy::of(broker, &broker.node.metadata(), name).kind().name()
 }
 
 /// The connections of all protocols that consume a queue. Requires DESCRIBE on its group. Their users, rates and other
@@ -56,9 +56,9 @@ pub async fn describe(caller: &Caller, name: &str) -> Result<QueueDescription, S
     let image = broker.node.confirmed_metadata().await.unwrap_or_else(|_| broker.node.metadata());
     let policy = QueuePolicy::of(broker, &image, name);
     let mut queue =
-        QueueDescription { name: name.to_owned(), kind: policy.kind(), dropped, ..Default::default() };
+        QueueDescription { name: name.to_owned(), kind: policy.kind().name(), dropped, ..Default::default() };
     queue.owned_topics = owned_topics(broker, &image, name);
-    queue.dead_letters.topic = Some(policy.text(DEAD_LETTERS).to_owned()).filter(|it| !it.is_empty());
+    queue.dead_letters.topic = policy.dead_letter_topic().map(str::to_owned);
     if let Some(topic) = queue.dead_letters.topic.as_deref().filter(|it| !image.topics.contains_key(*it)) {
         queue.warnings.push(format!(
             "The dead-letter topic '{topic}' does not exist, so failed records stay in the queue."
@@ -92,7 +92,7 @@ fn settings(policy: &QueuePolicy<'_>, topic_delay: Option<&String>) -> Vec<Queue
             }
             let (source, declared) = match origin {
                 Origin::Queue => ("queue", policy.declared(name).map(|(value, _)| value.to_owned())),
-                Origin::Declaration(protocol) => (protocol, None),
+                Origin::Declaration(protocol) => (protocol.name(), None),
                 Origin::Default => ("default", None),
             };
             QueueSetting { name, value: value.to_owned(), source, declared }

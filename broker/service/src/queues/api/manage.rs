@@ -19,7 +19,7 @@ use crate::{
     caller::{Caller, END},
     configs::{
         api::{self as configs, GROUP, TOPIC},
-        group_settings::{self as settings, DEAD_LETTER_EXCHANGE, DEAD_LETTERS, DELIVERY_LIMIT, QueueKind},
+        group_settings::{self as settings, DEAD_LETTERS, DELIVERY_LIMIT, QueueKind},
         protection::confirm_unprotected,
         queue_policy::{Origin, QueuePolicy},
         queue_topic::{self, AWAITED_GROUPS},
@@ -73,7 +73,7 @@ pub async fn create(caller: &Caller, name: &str, mut spec: QueueSpec) -> Result<
     let mut policy = QueuePolicy::of(broker, &image, name);
     let has_own = spec.settings.contains_key(DEAD_LETTERS)
         || policy.origin(DEAD_LETTERS) != Origin::Default
-        || !policy.text(DEAD_LETTER_EXCHANGE).is_empty();
+        || policy.dead_letter_exchange().is_some();
     let current_dead_letters = policy.text(DEAD_LETTERS).to_owned();
     let attempts = policy.text(DELIVERY_LIMIT).to_owned();
     let is_declared = !policy.declarations.is_empty();

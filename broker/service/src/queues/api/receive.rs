@@ -187,7 +187,7 @@ pub async fn receive(
     }
     let image = caller.broker.node.metadata();
     let settings = QueuePolicy::on_topic(&caller.broker, &image, &consumer.group, topic);
-    let lock_ms = options.lock_ms.unwrap_or(lock_ms(&settings));
+    let lock_ms = options.lock_ms.unwrap_or(lock_ms(settings.lock()));
     Ok(Received {
         records,
         memory,

@@ -18,7 +18,7 @@ pub use crate::queues::{
 use crate::{
     append::api::{WithinQuota, append_moved, validate_record, wait_for_quota},
     caller::Caller,
-    configs::{group_settings::DEAD_LETTER_EXCHANGE, queue_policy::QueuePolicy},
+    configs::queue_policy::QueuePolicy,
     error::ServiceError,
     groups::api::{
         authorize_join,
@@ -34,9 +34,9 @@ use crate::{
 /// Sends dead-lettered records back to their queue (a redrive). Progress is stored as the committed offsets of the
 /// group `GROUP.redrive`, so the caller needs READ on that group. A node runs at most one redrive per queue at a time.
 pub async fn redrive(caller: &Caller, group: String, selection: Selection) -> Result<Totals, ServiceError> {
-    let has_exchange = !QueuePolicy::of(&caller.broker, &caller.broker.node.metadata(), &group)
-        .text(DEAD_LETTER_EXCHANGE)
-        .is_empty();
+    let has_exchange = QueuePolicy::of(&caller.broker, &caller.broker.node.metadata(), &group)
+        .dead_letter_exchange()
+        .is_some();
     authorize_join(caller, &if has_exchange { group.clone() } else { redrive_group(&group) })?;
     let (broker, caller) = (Arc::clone(&caller.broker), caller.clone());
     if !lock(&broker.state::<Queues>().redrives).insert(group.clone()) {

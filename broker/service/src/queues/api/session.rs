@@ -134,7 +134,8 @@ pub async fn share_fetch(
     Ok(SessionResponse {
         leaders: add_current_leaders(broker, context, &mut results),
         partitions: results,
-        lock_timeout_ms: lock_ms(&QueuePolicy::of(broker, &broker.node.metadata(), &member.group)) as i32,
+        lock_timeout_ms: lock_ms(QueuePolicy::of(broker, &broker.node.metadata(), &member.group).lock())
+            as i32,
         throttle_time_ms: throttle_time_ms(delay),
     })
 }

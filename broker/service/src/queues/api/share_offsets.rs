@@ -24,11 +24,7 @@ use crate::{
     },
     broker::Broker,
     caller::Caller,
-    configs::{
-        group_settings::{DEAD_LETTERS, QueueKind},
-        protection::confirm_unprotected,
-        queue_policy::QueuePolicy,
-    },
+    configs::{group_settings::QueueKind, protection::confirm_unprotected, queue_policy::QueuePolicy},
     context::Context,
     error::ServiceError,
     feature_levels,
@@ -89,9 +85,8 @@ pub fn dead_letter_topic(caller: &Caller, group_id: &str) -> Option<String> {
     let Caller { broker, context } = caller;
     let image = broker.node.metadata();
     let policy = QueuePolicy::of(broker, &image, group_id);
-    let topic = policy.text(DEAD_LETTERS);
-    (!topic.is_empty() && AccessCheck::new(broker, context).is_allowed(Describe, (Group, group_id)))
-        .then(|| topic.to_owned())
+    let topic = policy.dead_letter_topic()?;
+    AccessCheck::new(broker, context).is_allowed(Describe, (Group, group_id)).then(|| topic.to_owned())
 }
 
 /// Sets the start offsets of an empty share group, and creates the group if necessary. Requires READ on each topic.

@@ -22,7 +22,7 @@ use crate::{
     caller::Caller,
     configs::{
         group_settings::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS},
-        queue_policy::{self, QueuePolicy, Values},
+        queue_policy::{self, Protocol, QueuePolicy, Values},
         queue_topic,
     },
     error::ServiceError,
@@ -225,7 +225,7 @@ fn check_policy(
     own.retain(|name, _| !replaced.contains(&&**name));
     let mut others = QueuePolicy::of(broker, &image, name);
     others.group = others.group.with_own(Some(&own));
-    others.declarations.retain(|it| it.protocol != "sqs");
+    others.declarations.retain(|declared| declared.protocol != Protocol::Sqs);
     let no_exchange =
         values.iter().any(|it| it.0 == DEAD_LETTERS).then(|| (DEAD_LETTER_EXCHANGE, String::new()));
     others.check_declaration(&no_exchange.into_iter().chain(values).collect())
