@@ -238,10 +238,11 @@ impl Queues {
             if Instant::now() >= deadline || partitions.iter().any(is_turn) {
                 return;
             }
-            let queues = Vec::from_iter(
-                partitions.iter().filter_map(|id| self.open(broker, group, *id, Absent::Leave).ok()?),
-            );
-            let changes = Vec::from_iter(queues.iter().map(|queue| Box::pin(queue.readers.notified())));
+            let queues: Vec<_> = partitions
+                .iter()
+                .filter_map(|id| self.open(broker, group, *id, Absent::Leave).ok()?)
+                .collect();
+            let changes: Vec<_> = queues.iter().map(|queue| Box::pin(queue.readers.notified())).collect();
             if !changes.is_empty() {
                 let _ = timeout_at(deadline.min(Instant::now() + turns::TURN), select_all(changes)).await;
             }
@@ -279,7 +280,7 @@ impl Queues {
             {
                 return all;
             }
-            let replicas = Vec::from_iter(partitions.iter().filter_map(replica));
+            let replicas: Vec<_> = partitions.iter().filter_map(replica).collect();
             if !download.next(&replicas).await {
                 return all;
             }
@@ -333,11 +334,12 @@ impl Queues {
         if let Some(driver) = &queue.driver {
             return Ok(Either::Left(driver.acknowledge(broker, &queue, &consumer.member, acks)));
         }
-        let applied =
-            queue.change(broker, |queue, settings, now_ms| match renewals > 0 && !settings.may_renew {
-                true => Err(no_renewals()),
-                false => Ok(queue.acknowledge(&consumer.member, acks, now_ms)?),
-            });
+        let applied = queue.change(broker, |queue, settings, now_ms| {
+            if renewals > 0 && !settings.may_renew {
+                return Err(no_renewals());
+            }
+            Ok(queue.acknowledge(&consumer.member, acks, now_ms)?)
+        });
         applied?.ok_or(GroupError::NotLocked)??;
         let stores = renewals < acks.len();
         Ok(Either::Right(async move { if stores { queue.stored().await } else { Ok(()) } }))
@@ -362,12 +364,12 @@ impl Queues {
         }
         let terms = LockTerms { duration_ms: settlement.delay_ms, is_stored: true };
         let renews = settlement.ack_type == Some(AckType::Renew);
-        let settled = queue.change(broker, |queue, settings, now_ms| match renews && !settings.may_renew {
-            true => Err(no_renewals()),
-            false => Ok((
-                queue.settle(&consumer.member, &offsets, settlement, now_ms),
-                settings.waits_for_store(terms),
-            )),
+        let settled = queue.change(broker, |queue, settings, now_ms| {
+            if renews && !settings.may_renew {
+                return Err(no_renewals());
+            }
+            let ended = queue.settle(&consumer.member, &offsets, settlement, now_ms);
+            Ok((ended, settings.waits_for_store(terms)))
         });
         let Some((ended, is_long)) = settled?.transpose()? else { return Ok(offsets) };
         if ended.len() < offsets.len() && (!renews || is_long) {
@@ -412,7 +414,10 @@ impl Queues {
     ) -> Result<(i32, Vec<u32>), ServiceError> {
         let hosted = self.load(broker, group, id).await?.ok_or(GroupError::NotLocked)?;
         let counts = hosted.with(broker, |queue, _, _| {
-            Vec::from_iter(locks.iter().map(|(member, offset)| queue.count_notes(member, *offset, is_note)))
+            locks
+                .iter()
+                .map(|(member, offset)| queue.count_notes(member, *offset, is_note))
+                .collect::<Vec<_>>()
         });
         // A deposed leader misses the notes that its successor has counted.
         hosted.confirm_leadership().await?;

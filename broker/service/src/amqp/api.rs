@@ -58,12 +58,10 @@ impl Session {
     /// Deletes the connection's exclusive queues. If this is not called or fails, that happens in the background.
     pub async fn close(&self) -> Result<(), AmqpError> {
         let topology = known_topology(&self.caller.broker);
-        let names = topology.owned.get(&self.token.owner).map_or_else(Vec::new, Vec::from_iter);
-        let waits = Vec::from_iter(
-            names
-                .into_iter()
-                .filter_map(|it| Some(wait_for_dead_letters(&self.caller.broker, topology.queues.get(it)?))),
-        );
+        let names = topology.owned.get(&self.token.owner).into_iter().flatten();
+        let waits: Vec<_> = names
+            .filter_map(|name| Some(wait_for_dead_letters(&self.caller.broker, topology.queues.get(name)?)))
+            .collect();
         futures_util::future::join_all(waits).await;
         sessions::change(&self.caller.broker, Change::Release(vec![self.token.owner])).await
     }

@@ -110,10 +110,10 @@ impl QueueOptions {
                 }
             },
         };
-        match options.dead_letter_key.is_some() && options.dead_letter_exchange.is_none() {
-            true => Err(("x-dead-letter-routing-key", "it needs x-dead-letter-exchange".to_owned())),
-            false => Ok(options),
+        if options.dead_letter_key.is_some() && options.dead_letter_exchange.is_none() {
+            return Err(("x-dead-letter-routing-key", "it needs x-dead-letter-exchange".to_owned()));
         }
+        Ok(options)
     }
 
     /// Whether messages may leave the queue while it has no consumer.
@@ -146,10 +146,10 @@ impl Exchange {
 
     pub(crate) fn check_arguments(&self) -> Result<(), Invalid> {
         text(&self.arguments, ALTERNATE_EXCHANGE)?;
-        match ROUTING_TYPES.contains(&self.routing_type()) {
-            true => Ok(()),
-            false => Err((DELAYED_TYPE, format!("expected one of {}", ROUTING_TYPES.join(", ")))),
+        if !ROUTING_TYPES.contains(&self.routing_type()) {
+            return Err((DELAYED_TYPE, format!("expected one of {}", ROUTING_TYPES.join(", "))));
         }
+        Ok(())
     }
 }
 

@@ -165,7 +165,7 @@ pub(super) fn may_relay(broker: &Broker, authors: &[Author], queue: &Name) -> bo
         Need::topic(Write, exchange_resource(&queue.sibling(""))),
         Need::topic(Write, queue.qualified()).waivable(),
     ];
-    let exempt = Vec::from_iter(authors.iter().map(|it| Author { is_exempt: true, ..it.clone() }));
+    let exempt: Vec<_> = authors.iter().map(|author| Author { is_exempt: true, ..author.clone() }).collect();
     let Some(reason) = suspension(broker, &exempt, &needs) else { return true };
     if let Some(suppressed) = LINES.allow(broker.clock.now_ms()) {
         tracing::warn!(reason, suppressed, "a route to the default exchange may not forward a message");
@@ -208,8 +208,8 @@ pub(super) fn add(broker: &Broker, plan: &mut Plan, AddAuthor { key, author, is_
     let topology = plan.topology.clone();
     let Some((earlier, needs)) = route_of(&topology, &key) else { return };
     let stays = |it: &&Author| !is_alone && it.name != author.name && it.denial(broker, &needs).is_none();
-    let authors =
-        Vec::from_iter([&author].into_iter().chain(earlier.iter().filter(stays)).take(MAX_AUTHORS).cloned());
+    let authors: Vec<_> =
+        [&author].into_iter().chain(earlier.iter().filter(stays)).take(MAX_AUTHORS).cloned().collect();
     match &key {
         Key::Queue(name) => {
             let queue = &topology.queues[name];

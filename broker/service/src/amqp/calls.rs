@@ -145,7 +145,7 @@ impl Call for ReleaseIfGone {
     const ID: CallId = CallId::Nested(24, 7);
 
     async fn handle(self, broker: &Arc<Broker>, user: &Principal) -> Result<Self::Response, ServiceError> {
-        let gone = Vec::from_iter(sessions::is_gone(broker, self.0).then_some(self.0));
+        let gone = if sessions::is_gone(broker, self.0) { vec![self.0] } else { Vec::new() };
         Change::Release(gone).handle(broker, user).await
     }
 }

@@ -200,7 +200,8 @@ fn measure(broker: Arc<Broker>, creator: String, cap: u64) -> Measurement {
         !topology.inbound.contains_key(&Destination::Queue(it.name.clone()))
             || lock(&broker.state::<Amqp>().caps.addressed).topics.contains(&it.storage.topic_id)
     };
-    let topics = Vec::from_iter(created_by(&topology, &creator).filter(counts).map(|it| it.storage.topic_id));
+    let topics: Vec<_> =
+        created_by(&topology, &creator).filter(counts).map(|queue| queue.storage.topic_id).collect();
     Box::pin(async move {
         let bytes = disk_use::measure(&broker, &topics, false).await;
         Some(if bytes > cap / 4 { disk_use::measure(&broker, &topics, true).await } else { bytes })

@@ -70,17 +70,17 @@ pub(crate) fn invalid_argument(kind: &str, name: &Name, (argument, reason): Inva
 }
 
 pub(crate) fn check_not_reserved(kind: &str, Name { name, .. }: &Name) -> Result<(), AmqpError> {
-    match name.starts_with("amq.") {
-        true => Err(AccessRefused.because(format!("{kind} name '{name}' contains reserved prefix 'amq.*'"))),
-        false => Ok(()),
+    if name.starts_with("amq.") {
+        return Err(AccessRefused.because(format!("{kind} name '{name}' contains reserved prefix 'amq.*'")));
     }
+    Ok(())
 }
 
 fn check_not_default(exchange: &Name) -> Result<(), AmqpError> {
-    match exchange.name.is_empty() {
-        true => Err(AccessRefused.because("operation not permitted on the default exchange")),
-        false => Ok(()),
+    if exchange.name.is_empty() {
+        return Err(AccessRefused.because("operation not permitted on the default exchange"));
     }
+    Ok(())
 }
 
 /// Compares two declarations. Each has its flags, and arguments of which those in `names` count.
@@ -217,8 +217,8 @@ impl Plan {
             Change::Bind(binding) => self.bind(binding)?,
             Change::Unbind(binding) => {
                 self.check_ends(&binding)?;
-                let unused =
-                    self.unbind(Vec::from_iter(self.has_binding(&binding).then(|| Arc::new(binding))));
+                let existing = if self.has_binding(&binding) { vec![Arc::new(binding)] } else { Vec::new() };
+                let unused = self.unbind(existing);
                 self.delete_exchanges(unused);
             }
             Change::DeleteQueue { name, topic_id, if_unused } => {
@@ -241,7 +241,11 @@ impl Plan {
                     }
                 }
             }
-            Change::Release(owners) => owners.into_iter().for_each(|owner| self.release(owner)),
+            Change::Release(owners) => {
+                for owner in owners {
+                    self.release(owner);
+                }
+            }
         }
         Ok(())
     }
@@ -307,7 +311,10 @@ impl Plan {
 
     /// Removes bindings. Returns the auto-delete exchanges that have lost their last one.
     fn unbind(&mut self, bindings: Vec<Arc<Binding>>) -> Vec<Name> {
-        bindings.iter().for_each(|binding| self.remove(Key::Binding((**binding).clone())));
+        for binding in &bindings {
+            self.remove(Key::Binding((**binding).clone()));
+        }
+
         let Topology { exchanges, outbound, .. } = &self.topology;
         let is_unused = |name: &Name| {
             exchanges.get(name).is_some_and(|it| it.is_auto_delete) && !outbound.contains_key(name)
@@ -426,7 +433,7 @@ mod tests {
             let (mut follower, mut followed) = (Topology::default(), Definitions::default());
             for (change, follows) in steps {
                 let mut plan = Plan::new(&topology, 0);
-                plan.author = Author::from_text("::1 7 false ann").filter(|_| change.1 % 2 == 0);
+                plan.author = if change.1 % 2 == 0 { Author::from_text("::1 7 false ann") } else { None };
                 if step(&mut plan, change).is_err() {
                     continue;
                 }

@@ -70,7 +70,7 @@ async fn clean(broker: &Arc<Broker>, silent_since: &mut HashMap<i32, Instant>) {
 
 fn of_dead_nodes(broker: &Broker, silent_since: &mut HashMap<i32, Instant>) -> Option<Change> {
     let topology = known_topology(broker);
-    let mut silent = BTreeSet::from_iter(topology.owned.keys().map(|it| it.node));
+    let mut silent: BTreeSet<_> = topology.owned.keys().map(|owner| owner.node).collect();
     silent.retain(|node| !broker.node.is_alive(*node));
     silent_since.retain(|node, _| silent.contains(node));
     silent.retain(|node| {
@@ -91,7 +91,7 @@ async fn deletions(broker: &Arc<Broker>) -> Vec<Change> {
         .into_iter()
         .take(MAX_CHECKS)
         .map(|queue| async move { Some((queue.storage.topic_id, messages_to_drop(broker, &queue).await?)) });
-    let finished = HashMap::<_, _>::from_iter(join_all(Vec::from_iter(checks)).await.into_iter().flatten());
+    let finished: HashMap<_, _> = join_all(checks.collect::<Vec<_>>()).await.into_iter().flatten().collect();
     if finished.is_empty() {
         return Vec::new();
     }

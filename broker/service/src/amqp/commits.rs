@@ -48,16 +48,19 @@ async fn commit_all(broker: Arc<Broker>, requests: Vec<Request>) {
     let own = Arc::clone(&broker);
     let committed = broker.node.change_definitions(move |image| {
         let mut all = Plan::new(&own.state::<Amqp>().topology_of(image), image.next_offset);
-        let results = Vec::from_iter(steps.into_iter().map(|step| {
-            let mut plan = Plan::new(&all.topology, image.next_offset + all.edits.len() as i64);
-            step(&mut plan, image)?;
-            check_limits(&plan, image.definitions.len() + all.edits.len())?;
-            all.topology = plan.topology;
-            all.edits.extend(plan.edits);
-            // Before the commit, because the topic may be deleted right after it.
-            own.state::<Amqp>().controller.ended.add(plan.ended);
-            Ok(())
-        }));
+        let results: Vec<_> = steps
+            .into_iter()
+            .map(|step| {
+                let mut plan = Plan::new(&all.topology, image.next_offset + all.edits.len() as i64);
+                step(&mut plan, image)?;
+                check_limits(&plan, image.definitions.len() + all.edits.len())?;
+                all.topology = plan.topology;
+                all.edits.extend(plan.edits);
+                // Before the commit, because the topic may be deleted right after it.
+                own.state::<Amqp>().controller.ended.add(plan.ended);
+                Ok(())
+            })
+            .collect();
         (all.edits, results)
     });
     let results = committed.await.map_err(feature_levels::error_for_broker);
@@ -68,15 +71,15 @@ async fn commit_all(broker: Arc<Broker>, requests: Vec<Request>) {
 }
 
 fn check_limits(plan: &Plan, definitions: usize) -> Result<(), AmqpError> {
-    let sizes =
-        Vec::from_iter(plan.edits.iter().filter_map(|(key, value)| Some(key.len() + value.as_ref()?.len())));
+    let sizes: Vec<_> =
+        plan.edits.iter().filter_map(|(key, value)| Some(key.len() + value.as_ref()?.len())).collect();
     if sizes.iter().any(|size| *size > MAX_DEFINITION_BYTES + plan.user_bytes) {
         return Err(PreconditionFailed.because("the names and arguments take more than 4 KiB"));
     }
-    match 2 * sizes.len() > plan.edits.len() && definitions >= MAX_DEFINITIONS {
-        true => Err(PreconditionFailed.because(format!(
+    if 2 * sizes.len() > plan.edits.len() && definitions >= MAX_DEFINITIONS {
+        return Err(PreconditionFailed.because(format!(
             "the cluster has its maximum of {MAX_DEFINITIONS} exchanges, queues, bindings and consumers"
-        ))),
-        false => Ok(()),
+        )));
     }
+    Ok(())
 }

@@ -186,7 +186,7 @@ fn topic_configs(topic: &str) -> impl Iterator<Item = (&str, &str)> {
 
 async fn create_topic(broker: &Arc<Broker>, name: &str) -> Result<Uuid, ServiceError> {
     storage::forget_predecessor(broker, name).await?;
-    storage::create(&Caller::of(broker), name, 1, &Vec::from_iter(topic_configs(name))).await
+    storage::create(&Caller::of(broker), name, 1, &topic_configs(name).collect::<Vec<_>>()).await
 }
 
 /// Makes a queue of an existing topic.
@@ -203,7 +203,7 @@ async fn adopt(broker: &Arc<Broker>, new: &NewQueue, topic_id: Uuid) -> Changed<
     let is_temporary = owner.is_some() || *is_auto_delete || arguments.get("x-expires").is_some();
     let is_own = new.may_create
         && !is_temporary
-        && storage::claim_if_unused(broker, &topic, &Vec::from_iter(topic_configs(name))).await?;
+        && storage::claim_if_unused(broker, &topic, &topic_configs(name).collect::<Vec<_>>()).await?;
     if !is_own && !new.may_adopt {
         return Ok(Err(refused(new, TO_ADOPT)));
     }
@@ -226,9 +226,9 @@ fn refused(new: &NewQueue, missing: &str) -> AmqpError {
 /// Deletes some of the loose topics whose lock no declaration holds.
 pub(super) async fn try_delete_loose_topics(broker: &Arc<Broker>) -> Result<(), ServiceError> {
     let state = &broker.state::<Amqp>().controller;
-    let names = rotate_randomly(Vec::from_iter(known_topology(broker).loose_topics.keys().cloned()));
-    let locked =
-        Vec::from_iter(names.into_iter().filter_map(|it| state.try_lock_topic(&it)).take(MAX_DELETIONS));
+    let names = rotate_randomly(known_topology(broker).loose_topics.keys().cloned().collect());
+    let locked: Vec<_> =
+        names.into_iter().filter_map(|name| state.try_lock_topic(&name)).take(MAX_DELETIONS).collect();
     delete_loose_topics(broker, &locked).await
 }
 

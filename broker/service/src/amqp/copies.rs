@@ -95,8 +95,8 @@ pub(crate) fn append(
             ms => ms.max(1),
         });
         // Without a header the queue's time to live applies, also after a change.
-        let ttl_ms =
-            ttl_ms.filter(|_| expiration_ms.is_some() || delay_ms > 0 || queue.options.ttl_ms == Some(0));
+        let needs_header = expiration_ms.is_some() || delay_ms > 0 || queue.options.ttl_ms == Some(0);
+        let ttl_ms = if needs_header { ttl_ms } else { None };
         let priority = message.properties.priority.unwrap_or(0).min(queue.options.max_priority);
         let options = [
             (DELAY, delay_ms),

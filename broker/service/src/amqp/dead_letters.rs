@@ -80,7 +80,10 @@ impl Destination for Queue {
                 };
             }
             broker.metrics.dead_letters.inc_by(fates.iter().filter(|it| **it == Fate::Moved).count() as u64);
-            failure.filter(|_| fates.iter().all(|it| matches!(it, Fate::Waiting(_)))).map_or(Ok(fates), Err)
+            match failure {
+                Some(error) if fates.iter().all(|fate| matches!(fate, Fate::Waiting(_))) => Err(error),
+                _ => Ok(fates),
+            }
         })
     }
 }
@@ -183,7 +186,9 @@ fn dead_letter(
     });
     let (name, exchange) = (Value::from(&*queue.name.name), Value::from(&*message.exchange));
     // A publish removes this header, so only a Kafka producer can have stored it. It would bypass the ACLs of its queues.
-    message.properties.headers.iter_mut().for_each(|it| _ = it.remove("BCC"));
+    if let Some(headers) = &mut message.properties.headers {
+        headers.remove("BCC");
+    }
     let keys = Value::Array(routing_keys(&message).map(Value::from).collect());
     let mut headers = message.properties.headers.take().unwrap_or_default();
     let deaths =

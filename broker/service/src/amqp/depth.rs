@@ -28,7 +28,7 @@ pub(crate) async fn depth(broker: &Arc<Broker>, queue: &Queue) -> Result<Depth, 
         },
         others: sum.others + it.others,
     };
-    Ok(try_join_all(Vec::from_iter(each)).await?.into_iter().fold(Depth::default(), sum))
+    Ok(try_join_all(each.collect::<Vec<_>>()).await?.into_iter().fold(Depth::default(), sum))
 }
 
 /// Gives the dead letters of a queue that is about to be deleted a moment to leave.

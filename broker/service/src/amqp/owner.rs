@@ -51,7 +51,11 @@ fn find(broker: &Broker, topic: &str) -> Option<Arc<Queue>> {
 
 impl PolicySource for AmqpQueues {
     fn declared(&self, broker: &Broker, image: &MetadataImage, queue: &str) -> Option<Declared> {
-        let topic_id = image.topics.get(queue).filter(|_| !image.definitions.is_empty())?.id;
+        if image.definitions.is_empty() {
+            return None;
+        }
+
+        let topic_id = image.topics.get(queue)?.id;
         // Not the topology of `image`: a caller with an old image would make the shared one go back and forth.
         find(broker, queue).filter(|it| it.storage.topic_id == topic_id).map(|it| policy::declared(&it))
     }
@@ -89,7 +93,10 @@ impl PolicySource for AmqpQueues {
                 Operation::Delete,
             )?;
         }
-        let Some(target) = dead_letter_resource(&queue.name, &next).filter(|_| before != after) else {
+        if before == after {
+            return Ok(());
+        }
+        let Some(target) = dead_letter_resource(&queue.name, &next) else {
             return Ok(());
         };
         access.reads(&queue.name.qualified())?;
@@ -118,7 +125,7 @@ impl QueueOwner for AmqpQueues {
             settings.destination = Some(declared.clone());
         }
         settings.length_limit = options.max_length;
-        settings.max_ready = options.max_length.filter(|_| !options.rejects_overflow);
+        settings.max_ready = if options.rejects_overflow { None } else { options.max_length };
     }
 
     fn describe(&self, caller: &Caller, description: &mut QueueDescription) {
@@ -149,13 +156,18 @@ impl QueueOwner for AmqpQueues {
         let topology = known_topology(broker);
         let describe = |hop: Hop| hop.describe(broker, &topology);
         let Some(queue) = queue else {
-            return topology.authors.keys().cloned().filter_map(describe).for_each(visit);
+            for route in topology.authors.keys().cloned().filter_map(describe) {
+                visit(route);
+            }
+            return;
         };
         let bindings = topology
             .by_topic
             .get(queue)
             .and_then(|it| topology.inbound.get(&Destination::Queue(it.name.clone())));
-        bindings.into_iter().flatten().cloned().map(Hop::Binding).filter_map(describe).for_each(visit);
+        for route in bindings.into_iter().flatten().cloned().map(Hop::Binding).filter_map(describe) {
+            visit(route);
+        }
     }
 
     fn queues_with_authors(&self, broker: &Broker) -> Vec<String> {

@@ -177,7 +177,7 @@ impl Member {
                 indexes.into_iter().map(|index| (topic.id(), index)).collect(),
             )
         });
-        Ok(rotate_randomly(Vec::from_iter(leaders)).into_iter().collect())
+        Ok(rotate_randomly(leaders.collect()).into_iter().collect())
     }
 
     /// Waits for its turn, and then for a few seconds or until the queue may have a message for this reader. Cancel-safe.
@@ -194,7 +194,7 @@ impl Member {
                 Wait { group: self.queue.storage.topic.clone(), partitions, wait: REQUEST_TIMEOUT / 2 };
             wait.send_as(broker, RouteTarget::Node(node), &context.principal)
         });
-        let waits = Vec::from_iter(waits);
+        let waits: Vec<_> = waits.collect();
         if !waits.is_empty() {
             let _ = select_all(waits).await;
         }
@@ -245,7 +245,9 @@ impl Member {
                 taken.deliveries.extend(decoded.into_iter().map(|it| delivery(&queue, it)));
             }
             if !taken.deliveries.is_empty() {
-                taken.deliveries.iter().for_each(|it| _ = self.locks.hold(it.lock.clone()));
+                for delivery in &taken.deliveries {
+                    self.locks.hold(delivery.lock.clone());
+                }
                 return Ok(taken);
             }
         }

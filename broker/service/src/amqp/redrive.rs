@@ -50,7 +50,9 @@ pub(super) async fn run(
     let locks = LockHolder::start(Caller::of(&caller.broker), holder.storage.topic.clone(), TERMS);
     let moved = move_back(caller, (&holder, &queue), selection, &locks).await;
     let accepted = locks.flush().await;
-    locks.forget_all().into_iter().for_each(|it| locks.settle(it, Disposition::Unsent));
+    for lock in locks.forget_all() {
+        locks.settle(lock, Disposition::Unsent);
+    }
     accepted.and(locks.flush().await).and(moved)
 }
 
@@ -58,9 +60,10 @@ pub(super) async fn run(
 fn holder(caller: &Caller, queue: &Queue, from: Option<&str>) -> Result<Arc<Queue>, ServiceError> {
     let topology = known_topology(&caller.broker);
     let mut all = match from {
-        Some(name) => Vec::from_iter(
-            topology.by_topic.get(name).filter(|it| it.name.vhost == queue.name.vhost).cloned(),
-        ),
+        Some(name) => {
+            let holder = topology.by_topic.get(name).filter(|holder| holder.name.vhost == queue.name.vhost);
+            holder.into_iter().cloned().collect()
+        }
         None => dead_letter_queues(&topology, queue),
     };
     all.retain(|it| it.name != queue.name && it.declaration.owner.is_none());

@@ -70,7 +70,7 @@ fn follow<'a>(
     at_blocked: AtBlockedRoute,
 ) -> Routed<'a> {
     let ignores_blocks = at_blocked == AtBlockedRoute::Continue;
-    let mut keys = Vec::from_iter(routing_keys(message));
+    let mut keys: Vec<_> = routing_keys(message).collect();
     keys.sort_unstable();
     keys.dedup();
     let offset = (!topology.authors.is_empty()).then(|| broker.node.metadata().next_offset);
@@ -103,9 +103,12 @@ fn follow<'a>(
                 own == HopState::Open
             });
             if !is_matched {
-                let alternate = definition
-                    .alternate()
-                    .filter(|_| check(&|| Hop::Alternate(Name::clone(&name))) == HopState::Open);
+                let alternate = match definition.alternate() {
+                    Some(alternate) if check(&|| Hop::Alternate(Name::clone(&name))) == HopState::Open => {
+                        Some(alternate)
+                    }
+                    _ => None,
+                };
                 if alternate == Some("") {
                     let authors = topology.authors.get(&Hop::Alternate(Name::clone(&name)));
                     relaying = authors.map(|it| it.all.as_slice()).unwrap_or_default();
@@ -133,15 +136,20 @@ fn follow<'a>(
 /// The queues that a dead letter of this queue may reach, whatever its headers.
 pub(super) fn dead_letter_queues(topology: &Topology, queue: &Queue) -> Vec<Arc<Queue>> {
     let key = queue.options.dead_letter_key.as_deref();
-    let mut unvisited =
-        Vec::from_iter(queue.options.dead_letter_exchange.iter().map(|it| queue.name.sibling(it)));
+    let mut unvisited: Vec<_> =
+        queue.options.dead_letter_exchange.iter().map(|exchange| queue.name.sibling(exchange)).collect();
     let mut visited = BTreeSet::new();
     let mut queues = BTreeSet::new();
     while let Some(name) = unvisited.pop() {
-        let Some(exchange) = topology.exchange(&name).filter(|_| visited.insert(name.clone())) else {
+        let Some(exchange) = topology.exchange(&name) else { continue };
+        let is_first_visit = visited.insert(name.clone());
+        if !is_first_visit {
             continue;
-        };
-        queues.extend(key.filter(|_| name.name.is_empty()).map(|it| name.sibling(it)));
+        }
+
+        if name.name.is_empty() {
+            queues.extend(key.map(|key| name.sibling(key)));
+        }
         let is_exact = key.is_some() && exchange.routing_type() != "headers";
         let kind = if is_exact { exchange.routing_type() } else { "fanout" };
         let matches = topology
@@ -149,9 +157,9 @@ pub(super) fn dead_letter_queues(topology: &Topology, queue: &Queue) -> Vec<Arc<
             .get(&name)
             .map(|it| matching(it, kind, key.as_slice(), &Message::default()))
             .unwrap_or_default();
-        unvisited.extend(
-            exchange.alternate().filter(|_| matches.is_empty() || !is_exact).map(|it| name.sibling(it)),
-        );
+        if matches.is_empty() || !is_exact {
+            unvisited.extend(exchange.alternate().map(|alternate| name.sibling(alternate)));
+        }
         for binding in matches {
             match &binding.destination {
                 Destination::Queue(queue) => _ = queues.insert(queue.clone()),
@@ -196,8 +204,11 @@ fn matching_patterns<'a, T: Clone>(patterns: &'a OrdMap<String, T>, key: &str) -
     if key.len() > 255 {
         return Vec::new();
     }
-    let words = if key.is_empty() { Vec::new() } else { Vec::from_iter(key.split('.')) };
-    let mut found = Vec::from_iter(patterns.get("").filter(|_| key.is_empty()));
+    let words = if key.is_empty() { Vec::new() } else { key.split('.').collect() };
+    let mut found = Vec::new();
+    if key.is_empty() {
+        found.extend(patterns.get(""));
+    }
     // A prefix is empty or ends with a dot.
     let (mut states, mut visited) = (vec![(String::new(), 0)], HashSet::new());
     while let Some((prefix, at)) = states.pop() {
@@ -207,7 +218,9 @@ fn matching_patterns<'a, T: Clone>(patterns: &'a OrdMap<String, T>, key: &str) -
             next.into_iter().flatten().filter(|(word, _)| *word != "#").chain([("#", at..words.len() + 1)])
         {
             let mut longer = [&prefix, word].concat();
-            found.extend(patterns.get(&longer).filter(|_| ends.end > words.len() && !longer.is_empty()));
+            if ends.end > words.len() && !longer.is_empty() {
+                found.extend(patterns.get(&longer));
+            }
             longer.push('.');
             let following = patterns.range::<_, str>((Bound::Included(&*longer), Bound::Unbounded)).next();
             if following.is_some_and(|(pattern, _)| pattern.starts_with(&longer)) {
@@ -249,7 +262,7 @@ mod tests {
     }
 
     fn words(text: &str) -> Vec<&str> {
-        text.split('.').filter(|_| !text.is_empty()).collect()
+        if text.is_empty() { Vec::new() } else { text.split('.').collect() }
     }
 
     proptest! {

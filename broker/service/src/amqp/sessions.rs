@@ -78,12 +78,11 @@ impl Drop for Token {
 /// Whether a connection or a consumer has ended, or its node has exited or been silent for a while. For another node,
 /// only the controller's opinion counts: this node may itself be cut off, or have been paused.
 pub(crate) fn is_gone(broker: &Broker, Owner { node, id }: Owner) -> bool {
-    match node == broker.config.node_id {
-        true => !lock(&broker.state::<Amqp>().sessions.alive).contains(&id),
-        false => {
-            broker.node.ended_ago(node).is_some()
-                || broker.node.last_heard_ago(node).is_some_and(|it| it > NODE_TIMEOUT)
-        }
+    if node == broker.config.node_id {
+        !lock(&broker.state::<Amqp>().sessions.alive).contains(&id)
+    } else {
+        broker.node.ended_ago(node).is_some()
+            || broker.node.last_heard_ago(node).is_some_and(|silence| silence > NODE_TIMEOUT)
     }
 }
 
@@ -164,7 +163,7 @@ pub(super) async fn request(
             sleep(RENEW_INTERVAL / 10).await;
         }
     });
-    let _ = timeout_at(deadline, join_all(Vec::from_iter(others))).await;
+    let _ = timeout_at(deadline, join_all(others.collect::<Vec<_>>())).await;
     apply(broker, offset).await?;
     changed
 }
@@ -203,7 +202,7 @@ pub(crate) async fn watch(broker: Weak<Broker>) {
             sessions.changes.send_replace(());
         }
         let own = topology.owned.range(Owner { node, id: 0 }..=Owner { node, id: u64::MAX });
-        let ended = Vec::from_iter(own.map(|(owner, _)| *owner).filter(|it| is_gone(&broker, *it)));
+        let ended: Vec<_> = own.map(|(owner, _)| *owner).filter(|owner| is_gone(&broker, *owner)).collect();
         releasing.try_join_next();
         if !ended.is_empty() && releasing.is_empty() {
             // After a failure, the next round finds them again.

@@ -110,9 +110,10 @@ pub(super) fn mark_author(
     let only_provisions = |author: &Author| {
         let Some(destination) = next.get(DEAD_LETTERS).filter(|it| !it.is_empty()) else { return false };
         let may_read = |topic: &str| author.denial(broker, &[Need::topic(Read, topic)]).is_none();
-        match policy.is_queue() {
-            true => !may_read(group) && !may_read(destination),
-            false => !author.may_read_any_topic(broker),
+        if policy.is_queue() {
+            !may_read(group) && !may_read(destination)
+        } else {
+            !author.may_read_any_topic(broker)
         }
     };
     let author = match editor {
@@ -131,7 +132,7 @@ pub(super) fn mark_author(
 fn set_author(settings: &mut Configs, author: Option<Author>) {
     settings.retain(|name, _| !name.starts_with(AUTHOR));
     let Some(author) = author else { return };
-    let marks = Vec::from_iter(authored_values(settings));
+    let marks: Vec<_> = authored_values(settings).collect();
     settings.extend(marks);
     settings.insert(AUTHOR.to_owned(), author.to_text());
 }

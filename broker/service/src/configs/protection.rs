@@ -17,9 +17,10 @@ const BRIEF_WAIT: Duration = Duration::from_secs(2);
 pub(crate) async fn is_known(broker: &Broker) -> bool {
     let is_unused = || broker.node.metadata().topics.values().all(|it| it.require_unprotected().is_ok());
     let confirmed = broker.node.confirmed_metadata();
-    match is_unused() {
-        true => matches!(tokio::time::timeout(BRIEF_WAIT, confirmed).await, Ok(Ok(_))) || is_unused(),
-        false => confirmed.await.is_ok(),
+    if is_unused() {
+        matches!(tokio::time::timeout(BRIEF_WAIT, confirmed).await, Ok(Ok(_))) || is_unused()
+    } else {
+        confirmed.await.is_ok()
     }
 }
 
@@ -77,7 +78,11 @@ fn compare(
 ) -> Result<(), ServiceError> {
     let configs = [before, after].map(|(own, defaults)| LogConfig::from_settings(own, defaults));
     let [Ok(before), Ok(after)] = configs else { return Ok(()) };
-    match after.keeps_less_than(&before).filter(|_| before.is_protected && after.is_protected) {
+    if !before.is_protected || !after.is_protected {
+        return Ok(());
+    }
+
+    match after.keeps_less_than(&before) {
         Some(setting) => Err(ServiceError::new(
             ErrorCode::PolicyViolation,
             format!(

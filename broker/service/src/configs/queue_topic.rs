@@ -76,9 +76,11 @@ pub(super) async fn mark_owner(
 pub(super) fn check(broker: &Broker, name: &str, next: &mut Configs) -> Result<(), ServiceError> {
     let image = broker.node.metadata();
     let policy = QueuePolicy::of(broker, &image, name);
-    let Some(topic) = image.topics.get(name).filter(|_| policy.group.kind == QueueKind::Named) else {
+    if policy.group.kind != QueueKind::Named {
         return Ok(());
-    };
+    }
+    let Some(topic) = image.topics.get(name) else { return Ok(()) };
+
     let (cleanup, delete) = NOT_COMPACTED;
     if is_owned(&policy, topic) {
         next.entry(cleanup.to_owned()).or_insert_with(|| delete.to_owned());

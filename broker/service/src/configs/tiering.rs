@@ -66,10 +66,10 @@ pub(crate) fn log_defaults(broker: &Broker, image: &MetadataImage, node: i32) ->
 }
 
 fn require_bucket(broker: &Broker) -> Result<(), ServiceError> {
-    match has_bucket(broker) {
-        true => Ok(()),
-        false => reject(format!("{REMOTE_STORAGE}=true needs a bucket: set {URL} on every broker")),
+    if !has_bucket(broker) {
+        return reject(format!("{REMOTE_STORAGE}=true needs a bucket: set {URL} on every broker"));
     }
+    Ok(())
 }
 
 fn check_change(name: &str, before: &LogConfig, after: &LogConfig) -> Result<(), ServiceError> {

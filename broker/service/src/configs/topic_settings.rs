@@ -93,7 +93,7 @@ pub(crate) fn coordinator_factor(broker: &Broker) -> i16 {
     }
     let image = broker.node.metadata();
     let eligible = image.eligible_nodes();
-    let live = Vec::from_iter(eligible.iter().copied().filter(|node| broker.node.is_alive(*node)));
+    let live: Vec<_> = eligible.iter().copied().filter(|node| broker.node.is_alive(*node)).collect();
     eligible.len().clamp(1, image.coordinator_factor(&live)) as i16
 }
 

@@ -54,7 +54,7 @@ fn sessionless(user: &Principal) -> Consumer<'_> {
 }
 
 fn sole(partitions: &[PartitionId]) -> Option<PartitionId> {
-    partitions.first().copied().filter(|_| partitions.len() == 1)
+    if let [only] = partitions { Some(*only) } else { None }
 }
 
 /// Long-polls until one of the partitions has records available.

@@ -72,7 +72,8 @@ pub(super) async fn local(
             .is_none()
     });
     let open = |id: &PartitionId| broker.state::<Queues>().open(broker, group, *id, Absent::Count).ok()?;
-    let (queues, end) = (Vec::from_iter(partitions.iter().filter_map(open)), Instant::now() + LOAD_TIMEOUT);
+    let queues: Vec<_> = partitions.iter().filter_map(open).collect();
+    let end = Instant::now() + LOAD_TIMEOUT;
     for queue in &queues {
         while queue.is_behind(broker) && Instant::now() < end {
             sleep(Duration::from_millis(5)).await;
@@ -137,11 +138,11 @@ pub(super) async fn depth(
 /// counted, so a backlog that begins with them counts as ready.
 async fn scan_backlog(broker: &Arc<Broker>, hosted: &Arc<HostedQueue>) -> Option<()> {
     let next = || {
-        let offsets = hosted
-            .partition
-            .offsets()
-            .ok()
-            .filter(|_| broker.state::<Queues>().memory.is_usage_low(broker))?;
+        let offsets = hosted.partition.offsets().ok()?;
+        if !broker.state::<Queues>().memory.is_usage_low(broker) {
+            return None;
+        }
+
         let scan = hosted.change(broker, |queue, settings, now_ms| {
             let range = queue.uncounted(offsets.log_start..offsets.visible_to(settings.isolation), now_ms)?;
             (range.start >= offsets.local_start).then(|| reading::Scan {

@@ -79,7 +79,9 @@ pub(super) async fn write(
     settings: &Settings,
     dead: &[Dead],
 ) -> Result<Vec<Fate>, ServiceError> {
-    if let Some(reason) = settings.suspension.as_deref().filter(|_| !settings.drops(dead[0].cause)) {
+    if let Some(reason) = settings.suspension.as_deref()
+        && !settings.drops(dead[0].cause)
+    {
         return Err(ServiceError::new(ErrorCode::TopicAuthorizationFailed, reason));
     }
     let written = match &settings.destination {
@@ -121,7 +123,8 @@ async fn write_to_topic(
     };
     let (mut found, max_bytes) = (found.into_iter().peekable(), topic.config.max_message_bytes as usize);
     let dead_letters = dead.iter().take_while(|it| it.offset < next).map(|dead| {
-        let record = found.next_if(|record| record.offset == dead.offset).filter(|_| settings.copies_records);
+        let record = found.next_if(|record| record.offset == dead.offset);
+        let record = if settings.copies_records { record } else { None };
         Some(dead_letter(queue, dead, record, reuse.get(&dead.offset)))
             .filter(|dead_letter| dead_letter.batch_bytes() <= max_bytes)
             .unwrap_or_else(|| dead_letter(queue, dead, None, None))
@@ -237,7 +240,10 @@ pub(crate) fn redrive_action(
             .rfind(|(name, _)| name.strip_prefix(PREFIX.as_bytes()) == Some(fact.as_bytes()))?;
         str::from_utf8(value.as_deref()?).ok()
     };
-    let Some(topic) = fact("topic").filter(|_| fact("group") == Some(group)).map(str::to_owned) else {
+    if fact("group") != Some(group) {
+        return RedriveAction::Foreign;
+    }
+    let Some(topic) = fact("topic").map(str::to_owned) else {
         return RedriveAction::Foreign;
     };
     if fact(OMITTED).is_some() {

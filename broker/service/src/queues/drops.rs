@@ -172,8 +172,8 @@ pub(crate) fn local(broker: &Broker, group: Option<&str>) -> Vec<(DropKey, u64)>
 pub(super) async fn of(broker: &Arc<Broker>, group: &str) -> BTreeMap<String, u64> {
     let image = broker.node.metadata();
     let nodes = image.brokers.keys().filter(|node| broker.node.is_alive(**node));
-    let calls =
-        Vec::from_iter(nodes.map(|node| CountDrops(group.to_owned()).send(broker, RouteTarget::Node(*node))));
+    let calls: Vec<_> =
+        nodes.map(|node| CountDrops(group.to_owned()).send(broker, RouteTarget::Node(*node))).collect();
     let mut sums = BTreeMap::new();
     for (reason, count) in join_all(calls).await.into_iter().flatten().flatten() {
         *sums.entry(reason).or_default() += count;

@@ -363,10 +363,12 @@ impl HostedQueue {
         let waits = lock(&self.state).settings.waits_for_store(terms);
         let stored = async { if waits { self.stored().await } else { Ok(()) } };
         let confirmed = async { tokio::try_join!(stored, self.confirm_leadership()) };
-        let read = match self.offsets().is_ok_and(|it| records[0].0.offset < it.local_start) {
+        let is_released = self.offsets().is_ok_and(|offsets| records[0].0.offset < offsets.local_start);
+        let read = if is_released {
             // Only the locks of the records that are in the cache are to be stored.
-            true => async { Ok((read.await?, confirmed.await?)) }.await,
-            false => tokio::try_join!(confirmed, read).map(|(confirmed, read)| (read, confirmed)),
+            async { Ok((read.await?, confirmed.await?)) }.await
+        } else {
+            tokio::try_join!(confirmed, read).map(|(confirmed, read)| (read, confirmed))
         };
         let reading::Batches { bytes: batches, gone: missing, unread } = match read {
             Ok((read, _)) => read,
@@ -375,7 +377,7 @@ impl HostedQueue {
                 *limit = before;
                 // After a download the member acquires the records again, and a late call would end those locks.
                 if !error.is_downloading {
-                    let offsets = Vec::from_iter(records.iter().map(|(it, _)| it.offset));
+                    let offsets: Vec<_> = records.iter().map(|(record, _)| record.offset).collect();
                     self.give_back_stored(broker, (member, terms), offsets);
                 }
                 return unlocked.and(Err(error));
@@ -467,7 +469,7 @@ impl HostedQueue {
             if records.is_empty() {
                 return Ok(None);
             }
-            let offsets = Vec::from_iter(records.iter().map(|(it, _)| it.offset));
+            let offsets: Vec<_> = records.iter().map(|(record, _)| record.offset).collect();
             let started = driver.deliver(broker, self, records, member, terms.duration_ms).await;
             let started = started.inspect_err(|_| self.give_back_stored(broker, (member, terms), offsets))?;
             if !started.records.is_empty() && self.is_fenced(member) {
@@ -568,7 +570,9 @@ impl HostedQueue {
         unset: Option<Reset>,
     ) -> Result<Infallible, ServiceError> {
         let log_end = self.offsets()?.log_end;
-        self.driver.iter().for_each(|it| it.begin(log_end));
+        if let Some(driver) = &self.driver {
+            driver.begin(log_end);
+        }
         let lease = Lease { leader_epoch: self.epoch, id: entropy() | 1, sequence: 0 };
         // Clients do not expect coordinator errors in a fetch response, so map them to NOT_LEADER_OR_FOLLOWER.
         let for_consumers = |error: ServiceError| match error.error {
@@ -611,8 +615,8 @@ impl HostedQueue {
                 }
                 let log = offsets.log_start..offsets.visible_to(settings.isolation);
                 // Records that are about to be read may turn out to be delayed, and then do not count.
-                if let Some(max) =
-                    settings.max_ready.filter(|_| !will_scan(broker, (queue, settings), log.end, now_ms))
+                if let Some(max) = settings.max_ready
+                    && !will_scan(broker, (queue, settings), log.end, now_ms)
                 {
                     queue.drop_head(queue.ready_length(log, |it| self.partition.size_from(it), now_ms), max);
                 }
@@ -692,7 +696,9 @@ impl HostedQueue {
                     is_current.then(|| queue.seen(range, &records, now_ms));
                     settings.max_ready.inspect(|max| queue.drop_head(queue.known_length(), *max));
                     // An earlier leader may not have stored that a delayed job is finished.
-                    cancelled.into_iter().for_each(|job| queue.resolve(job, Outcome::Finished, now_ms));
+                    for job in cancelled {
+                        queue.resolve(job, Outcome::Finished, now_ms);
+                    }
                 })?
             }
             // The store's own deadlines end a download that hangs.
@@ -714,7 +720,9 @@ impl HostedQueue {
             }
             (Err(_), None) => sleep(STORE_DELAY).await,
         }
-        self.driver.iter().for_each(|it| it.end_scan(broker, self));
+        if let Some(driver) = &self.driver {
+            driver.end_scan(broker, self);
+        }
         Ok(())
     }
 
@@ -750,13 +758,10 @@ impl HostedQueue {
         let partition = self.id();
         let change = change.clone();
         let coordinator = coordinator_of(&self.group);
-        match change.has_locks() {
-            true => {
-                StoreWithLocks { group, partition, lease, change: change.into() }
-                    .send(broker, coordinator)
-                    .await
-            }
-            false => Store { group, partition, lease, change }.send(broker, coordinator).await,
+        if change.has_locks() {
+            StoreWithLocks { group, partition, lease, change: change.into() }.send(broker, coordinator).await
+        } else {
+            Store { group, partition, lease, change }.send(broker, coordinator).await
         }
     }
 }

@@ -128,9 +128,17 @@ pub(super) async fn unload(broker: Weak<Broker>) {
             continue;
         }
         let min_idle = if queues.memory.is_below(&broker, 3) { MIN_IDLE } else { MIN_IDLE_WHEN_FULL };
-        let mut loaded = Vec::from_iter(lock(&queues.by_group).values().flat_map(HashMap::values).cloned());
+        let mut loaded: Vec<_> = lock(&queues.by_group).values().flat_map(HashMap::values).cloned().collect();
         loaded.sort_by_cached_key(|it| it.last_active());
         let quarter = loaded.len().div_ceil(4);
-        loaded.iter().filter(|it| it.unload_if_idle(&broker, min_idle)).take(quarter).for_each(drop);
+        let mut unloaded = 0;
+        for queue in &loaded {
+            if unloaded == quarter {
+                break;
+            }
+            if queue.unload_if_idle(&broker, min_idle) {
+                unloaded += 1;
+            }
+        }
     }
 }

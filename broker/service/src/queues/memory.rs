@@ -116,10 +116,13 @@ impl Memory {
         wanted: Option<Range<i64>>,
     ) -> Option<Range<i64>> {
         let is_short = !self.is_below(broker, 2);
-        let allowed =
-            wanted.filter(|_| self.may_scan(broker, queue, settings)).map(|Range { start, end }| {
-                start..if is_short && queue.is_new(start) { end.min(start + SHORT_SCAN) } else { end }
-            });
+        let allowed = match wanted {
+            Some(Range { start, end }) if self.may_scan(broker, queue, settings) => {
+                let end = if is_short && queue.is_new(start) { end.min(start + SHORT_SCAN) } else { end };
+                Some(start..end)
+            }
+            _ => None,
+        };
         let expected = allowed.as_ref().map_or(0, |it| (it.end - it.start).clamp(0, SCAN_OFFSETS) as usize);
         self.set(held, QUEUE_BYTES + queue.memory() + expected * RECORD_BYTES);
         allowed

@@ -68,7 +68,8 @@ pub(crate) async fn change<T>(
 /// Creates the share group of a named queue, so that no consumer group can take its ID.
 pub(crate) async fn reserve_group(broker: &Arc<Broker>, topic: &Topic) -> Result<(), ServiceError> {
     feature_levels::raise(broker, (QUEUES, 1)).await?;
-    let (group, indexes) = (topic.name(), Vec::from_iter(0..topic.partition_count() as i32));
+    let group = topic.name();
+    let indexes: Vec<_> = (0..topic.partition_count() as i32).collect();
     // A partition that is missing from `starts` begins at its first record too.
     let mut starts = leader_offsets(&Caller::of(broker), &topic.info, indexes, START, false).await;
     starts.entry(0).or_insert(0);
@@ -90,7 +91,7 @@ pub(super) fn led(broker: &Broker, is_selected: impl Fn(&Topic) -> bool) -> Vec<
     let topics = broker.partitions.topics().into_iter().filter(|topic| is_selected(topic)).map(|topic| {
         let leads =
             |index: &i32| broker.partitions.replica(&topic, *index).is_ok_and(|it| it.offsets().is_ok());
-        let indexes = Vec::from_iter((0..topic.partition_count() as i32).filter(leads));
+        let indexes: Vec<_> = (0..topic.partition_count() as i32).filter(leads).collect();
         (topic, indexes)
     });
     topics.filter(|(_, indexes)| !indexes.is_empty()).collect()

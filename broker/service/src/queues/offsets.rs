@@ -53,8 +53,9 @@ pub(crate) async fn describe(
 ) -> Result<Vec<ShareTopic>, ServiceError> {
     let stored = broker.state::<Groups>().execute(broker, group, |groups, _, _| {
         let (ledger, states) = (groups.ledger(), groups.ledger().progress_by_partition(group));
-        let topics = BTreeSet::from_iter(states.keys().map(|(topic, _)| *topic));
-        Ok((states, BTreeSet::from_iter(topics.into_iter().filter(|it| ledger.has_begun(group, *it)))))
+        let topics: BTreeSet<_> = states.keys().map(|(topic, _)| *topic).collect();
+        let begun: BTreeSet<_> = topics.into_iter().filter(|topic| ledger.has_begun(group, *topic)).collect();
+        Ok((states, begun))
     });
     let ((mut states, initialized), image, caller) =
         (stored.await?, broker.node.metadata(), Caller::of(broker));
@@ -68,7 +69,7 @@ pub(crate) async fn describe(
         }
     }
     let requested = requested.unwrap_or_else(|| {
-        let partitions = Vec::from_iter(states.keys().copied());
+        let partitions: Vec<_> = states.keys().copied().collect();
         let topics = partitions.chunk_by(|one, next| one.0 == next.0).filter_map(|chunk| {
             let name = Str::from(&*image.topics_by_id.get(&chunk[0].0)?.name);
             Some((name, chunk.iter().map(|(_, index)| *index).collect()))

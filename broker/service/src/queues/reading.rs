@@ -165,7 +165,8 @@ impl Scan {
         let mut at_ms = None;
         let mut priority = 0;
         let (policy, mut ttl_ms) = (&self.settings.policy, self.settings.policy.ttl_ms);
-        let key = record.as_ref().ok().and_then(|it| it.key).filter(|_| policy.orders_by_key);
+        let key =
+            if policy.orders_by_key { record.as_ref().ok().and_then(|record| record.key) } else { None };
         let value_bytes = record.as_ref().map_or(batch.size(), |it| it.value.map_or(0, <[u8]>::len)) as u32;
         if let Some(KeyFilter { pattern, matches }) = &self.settings.key_filter
             && !matches(pattern, record.as_ref().ok().and_then(|it| it.key))

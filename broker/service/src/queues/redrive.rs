@@ -221,13 +221,13 @@ impl Sent {
             return Ok(());
         }
         self.add(dead_letters.iter().map(|it| it.offset));
-        match self.metadata().len() <= METADATA_BYTES {
-            true => Ok(()),
-            false => Err(
+        if self.metadata().len() > METADATA_BYTES {
+            return Err(
                 "too many non-contiguous dead-letter records to track: select fewer, or redrive all of them"
                     .to_owned(),
-            ),
+            );
         }
+        Ok(())
     }
 
     fn add(&mut self, offsets: impl IntoIterator<Item = i64>) {

@@ -61,8 +61,10 @@ impl EarlyRetention {
         if !is_short && self.lowered.is_empty() || broker.node.confirmed_metadata().await.is_err() {
             return;
         }
-        let mut topics = HashSet::from_iter(self.lowered.keys().copied());
-        self.lowered.values_mut().for_each(|checks| *checks += 1);
+        let mut topics: HashSet<_> = self.lowered.keys().copied().collect();
+        for checks in self.lowered.values_mut() {
+            *checks += 1;
+        }
         self.lowered.retain(|_, checks| *checks < Self::PERIOD);
         if is_short {
             broker.node.follow_log_starts().await;
@@ -97,10 +99,7 @@ async fn trim_large_queues(broker: &Arc<Broker>, now_ms: i64) {
     });
     if !topics.is_empty() {
         let held = keep_unfinished(broker, topics).await;
-        broker
-            .node
-            .retention_of(&HashSet::from_iter(held.iter().map(|(topic, _)| topic.id())), now_ms, false)
-            .await;
+        broker.node.retention_of(&held.iter().map(|(topic, _)| topic.id()).collect(), now_ms, false).await;
     }
 }
 

@@ -102,7 +102,9 @@ pub(super) async fn find(broker: &Arc<Broker>, filter: RouteFilter) -> Vec<Route
     // There can be 100,000 bindings.
     let all = run_cancellable(move || {
         let mut visit = |route| routes.extend(Some(route).filter(|it| filter.matches(it)));
-        owners(&broker).for_each(|it| it.visit_routes(&broker, filter.queue.as_deref(), &mut visit));
+        for owner in owners(&broker) {
+            owner.visit_routes(&broker, filter.queue.as_deref(), &mut visit);
+        }
         routes
     });
     all.await.unwrap_or_default()
@@ -126,7 +128,10 @@ async fn topics_of(
 ) -> BTreeSet<String> {
     let image = broker.node.metadata();
     let is_queue = QueuePolicy::of(broker, &image, group).is_queue();
-    let mut topics = BTreeSet::from_iter(is_queue.then(|| group.to_owned()));
+    let mut topics = BTreeSet::new();
+    if is_queue {
+        topics.insert(group.to_owned());
+    }
     if (is_thorough || !is_queue) && image.group_configs.get(group).and_then(author_in).is_some() {
         let consumed = timeout_at(deadline, Box::pin(share_offsets(&Caller::of(broker), group))).await;
         topics.extend(consumed.into_iter().flatten().flatten().map(|it| it.name.to_string()));

@@ -73,14 +73,9 @@ pub(crate) async fn claim_if_unused(
     let caller = Caller::of(broker);
     let retries = RetryBackoff::new();
     loop {
-        let ends = leader_offsets(
-            &caller,
-            &topic.info,
-            Vec::from_iter(0..topic.partition_count() as i32),
-            END,
-            false,
-        )
-        .await;
+        let ends =
+            leader_offsets(&caller, &topic.info, (0..topic.partition_count() as i32).collect(), END, false)
+                .await;
         if ends.values().any(|end| *end > 0) {
             replicas::add_missing(broker, &topic.info).await?;
             return Ok(false);
@@ -102,11 +97,10 @@ pub(crate) async fn reset_settings(
 ) -> Result<(), ServiceError> {
     let image = broker.node.metadata();
     let names = image.group_configs.get(queue).into_iter().flat_map(|it| it.keys());
-    let resets = Vec::from_iter(
-        names
-            .filter(|name| prefixes.iter().any(|it| name.starts_with(it)))
-            .map(|it| (it.as_str().into(), None)),
-    );
+    let resets: Vec<_> = names
+        .filter(|name| prefixes.iter().any(|prefix| name.starts_with(prefix)))
+        .map(|name| (name.as_str().into(), None))
+        .collect();
     if resets.is_empty() { Ok(()) } else { configs::alter(&Caller::of(broker), GROUP, queue, resets).await }
 }
 

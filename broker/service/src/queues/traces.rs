@@ -33,9 +33,12 @@ pub(super) struct Traces {
 
 /// The context and the timestamp of each traced record, by offset.
 fn parents(taken: &AcquiredBatches) -> BTreeMap<i64, (Parent, i64)> {
-    let traced = BTreeMap::from_iter(
-        taken.records.iter().filter(|it| it.0.is_traced).map(|(it, _)| (it.offset, it.batch)),
-    );
+    let traced: BTreeMap<_, _> = taken
+        .records
+        .iter()
+        .filter(|(record, _)| record.is_traced)
+        .map(|(record, _)| (record.offset, record.batch))
+        .collect();
     let mut parents = BTreeMap::new();
     for (batch, _) in records::batches(taken.batches.clone(), Vec::new()).unwrap_or_default() {
         let Some((last, _)) = traced.range(batch.base_offset()..batch.next_offset()).next_back() else {
@@ -58,27 +61,28 @@ fn parents(taken: &AcquiredBatches) -> BTreeMap<i64, (Parent, i64)> {
 impl HostedQueue {
     /// Begins the spans of the records that are about to be sent to `member`.
     pub(super) fn begin_deliveries(&self, broker: &Broker, member: &str, taken: &AcquiredBatches) {
-        let Some(exporter) =
-            broker.exporter.as_ref().filter(|_| taken.records.iter().any(|it| it.0.is_traced))
-        else {
+        let Some(exporter) = &broker.exporter else { return };
+        if !taken.records.iter().any(|(record, _)| record.is_traced) {
             return;
-        };
+        }
+
         let (mut parents, delivered_ns) = (parents(taken), now_ns());
         let _ = self.with(broker, |queue, _, _| {
             let traces = &mut *lock(&self.traces);
             for (record, attempt) in
                 taken.records.iter().filter(|(it, _)| queue.is_locked_by(it.offset, member))
             {
-                let Some((parent, timestamp)) = parents.remove(&record.offset).filter(|_| exporter.admit())
-                else {
+                let Some((parent, timestamp)) = parents.remove(&record.offset) else { continue };
+                if !exporter.admit() {
                     continue;
-                };
+                }
                 if traces.open.len() >= MAX_TRACKED {
                     exporter.count_overflow();
                     continue;
                 }
-                let due_ns = u64::try_from(record.due_ms.max(timestamp)).ok().filter(|_| timestamp > 0);
-                let due_ns = due_ns.map_or(delivered_ns, |ms| ms.saturating_mul(NS_PER_MS));
+                let due_ms =
+                    if timestamp > 0 { u64::try_from(record.due_ms.max(timestamp)).ok() } else { None };
+                let due_ns = due_ms.map_or(delivered_ns, |ms| ms.saturating_mul(NS_PER_MS));
                 let due_ns =
                     due_ns.max(traces.failed_ns.remove(&record.offset).unwrap_or(0)).min(delivered_ns);
                 traces

@@ -35,7 +35,9 @@ impl Turns {
 
     pub(super) fn arrive(&mut self) {
         (self.missing, self.is_answered) = (0, true);
-        self.promised.iter_mut().for_each(|(count, _)| *count = count.saturating_sub(1));
+        if let Some((count, _)) = &mut self.promised {
+            *count = count.saturating_sub(1);
+        }
     }
 }
 
@@ -56,7 +58,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn twice_as_many_are_woken_after_each_turn_in_which_none_came() {
         let mut turns = Turns::default();
-        let woken = |turns: &mut Turns| (0..100).filter(|_| turns.claim(1)).count();
+        let woken = |turns: &mut Turns| {
+            let mut woken = 0;
+            for _ in 0..100 {
+                if turns.claim(1) {
+                    woken += 1;
+                }
+            }
+            woken
+        };
         for expected in [1, 2, 4, 8] {
             assert_eq!(woken(&mut turns), expected);
             tokio::time::advance(TURN).await;

@@ -62,7 +62,7 @@ impl Call for EndLocks {
                 .locks()
                 .filter(|(_, owner)| *owner == member || owner.is_empty())
                 .map(|(offset, _)| offset);
-            let offsets = Vec::from_iter(own.filter(|it| except.binary_search(it).is_err()));
+            let offsets: Vec<_> = own.filter(|offset| except.binary_search(offset).is_err()).collect();
             if hosted.driver.is_none() {
                 queue.settle(&member, &offsets, &settlement, now_ms);
             }
@@ -95,10 +95,8 @@ impl Call for LockOwners {
             return Ok(Vec::new());
         };
         let owners = hosted.with(broker, |queue, _, _| {
-            BTreeSet::from_iter(queue.locks().map(|(_, owner)| owner))
-                .into_iter()
-                .map(str::to_owned)
-                .collect()
+            let distinct: BTreeSet<_> = queue.locks().map(|(_, owner)| owner).collect();
+            distinct.into_iter().map(str::to_owned).collect()
         });
         Ok(owners?.unwrap_or_default())
     }

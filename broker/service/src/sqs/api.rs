@@ -72,8 +72,8 @@ pub async fn list(caller: &Caller, target: Option<&str>) -> Result<Vec<Arc<str>>
     caller.confirm_metadata().await?;
     let (image, access) = (caller.broker.node.metadata(), AccessCheck::new(&caller.broker, &caller.context));
     let entries = image.catalog.iter().filter(|(_, name, _)| *name == ENTRY);
-    let mut names =
-        Vec::from_iter(entries.filter_map(|(id, ..)| Some(Arc::clone(&image.topics_by_id.get(&id)?.name))));
+    let mut names: Vec<_> =
+        entries.filter_map(|(id, ..)| Some(Arc::clone(&image.topics_by_id.get(&id)?.name))).collect();
     names.retain(|name| {
         access.may_describe_topic(name)
             && (target.is_none() || super::definition::dead_letter_queue(&image, name) == target)

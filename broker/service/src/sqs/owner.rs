@@ -110,7 +110,10 @@ impl QueueOwner for SqsQueues {
     }
 
     fn take_over<'a>(&self, caller: &'a Caller, route: &'a Route) -> Option<Driven<'a, ()>> {
-        let queue = route.queue.as_deref().filter(|_| route.kind == RouteKind::DeadLetters)?;
+        if route.kind != RouteKind::DeadLetters {
+            return None;
+        }
+        let queue = route.queue.as_deref()?;
         dead_letter_queue(&caller.broker.node.metadata(), queue).filter(|it| *it == route.destination)?;
         Some(Box::pin(api::alter(caller, queue, &[], |definition| {
             if definition.attributes.redrive.as_ref().is_some_and(|it| it.queue == route.destination) {

@@ -55,18 +55,18 @@ pub(crate) fn may_describe(access: &AccessCheck<'_>, destination: &Destination) 
 }
 
 pub(crate) fn require_user(Caller { broker, context }: &Caller) -> Result<(), AmqpError> {
-    match broker.has_deleted(context) {
-        true => Err(ReplyCode::ConnectionForced.because("the user was deleted")),
-        false => Ok(()),
+    if broker.has_deleted(context) {
+        return Err(ReplyCode::ConnectionForced.because("the user was deleted"));
     }
+    Ok(())
 }
 
 pub(super) fn require_exchange(caller: &Caller, operation: Operation, name: &Name) -> Result<(), AmqpError> {
     let access = AccessCheck::new(&caller.broker, &caller.context);
-    match !access.is_checked() || require(&access, operation, &exchange_resource(name)) {
-        true => Ok(()),
-        false => Err(refused(caller, operation, "exchange", name)),
+    if access.is_checked() && !require(&access, operation, &exchange_resource(name)) {
+        return Err(refused(caller, operation, "exchange", name));
     }
+    Ok(())
 }
 
 /// Whether the caller has declared this server-named queue.
@@ -83,10 +83,11 @@ pub(super) fn require_not_denied(
 ) -> Result<(), AmqpError> {
     let access = AccessCheck::new(&caller.broker, &caller.context);
     let may = |kind| access.require_not_denied(operation, (kind, &name.qualified())).is_ok();
-    match !access.is_checked() || may(Topic) && (operation != Operation::Read || may(Group)) {
-        true => Ok(()),
-        false => Err(refused(caller, operation, "queue", name)),
+    let is_allowed = !access.is_checked() || may(Topic) && (operation != Operation::Read || may(Group));
+    if !is_allowed {
+        return Err(refused(caller, operation, "queue", name));
     }
+    Ok(())
 }
 
 pub(crate) fn require_queue(

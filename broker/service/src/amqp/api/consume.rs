@@ -171,10 +171,7 @@ impl Subscription {
         };
         let has_one_active =
             topology.queues.get(&queue.name).is_some_and(|it| it.options.has_single_active_consumer);
-        match has_one_active && has_earlier() {
-            true => SubscriptionState::Standby,
-            false => SubscriptionState::Active,
-        }
+        if has_one_active && has_earlier() { SubscriptionState::Standby } else { SubscriptionState::Active }
     }
 }
 

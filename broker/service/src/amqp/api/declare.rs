@@ -91,7 +91,7 @@ impl Session {
     pub async fn declare_exchange(&self, name: &str, exchange: Option<Exchange>) -> Result<(), AmqpError> {
         let name = self.name(name);
         let exists = self.topology().await?.exchange(&name).is_some();
-        let creates = exchange.as_ref().filter(|_| !exists);
+        let creates = if exists { None } else { exchange.as_ref() };
         require_exchange(
             &self.caller,
             if creates.is_some() { Operation::Create } else { Operation::Describe },
@@ -215,12 +215,14 @@ impl Session {
         }
         let author = self.new_author(needs.as_deref().unwrap_or_default());
         let author = Author::storable(&self.caller.broker, author).await?;
-        Ok(author.map(|it| QueueUsers {
-            creator: is_server_named.then(|| it.clone()),
-            authors: Vec::from_iter(
-                needs.map(|_| Author { is_exempt: it.is_exempt || is_server_named, ..it }),
-            ),
-        }))
+        let Some(author) = author else { return Ok(None) };
+
+        let creator = is_server_named.then(|| author.clone());
+        let mut authors = Vec::new();
+        if needs.is_some() {
+            authors.push(Author { is_exempt: author.is_exempt || is_server_named, ..author });
+        }
+        Ok(Some(QueueUsers { creator, authors }))
     }
 
     /// Does at once what the cleanup would do soon. A client that reconnects declares its exclusive queues again.
@@ -252,10 +254,10 @@ impl Session {
     /// For a reply address, checks that its consumer still exists.
     pub async fn describe_queue(&self, name: &str) -> Result<QueueState, AmqpError> {
         if name.starts_with(REPLY_QUEUE) {
-            return match name == REPLY_QUEUE || replies::exists(&self.caller.broker, name).await {
-                true => Ok(QueueState { name: name.to_owned(), messages: 0, consumers: 1 }),
-                false => Err(not_found("queue", &self.name(name))),
-            };
+            if name != REPLY_QUEUE && !replies::exists(&self.caller.broker, name).await {
+                return Err(not_found("queue", &self.name(name)));
+            }
+            return Ok(QueueState { name: name.to_owned(), messages: 0, consumers: 1 });
         }
         self.state_of(&*self.queue(name, Operation::Describe).await?).await
     }

@@ -48,7 +48,7 @@ async fn rates<K: Ord + 'static>(
         .filter(|node| broker.node.is_alive(**node))
         .map(|node| call.clone().send(broker, RouteTarget::Node(*node)));
     let mut rates = BTreeMap::new();
-    for (key, rate) in join_all(Vec::from_iter(calls)).await.into_iter().flatten().flatten() {
+    for (key, rate) in join_all(calls.collect::<Vec<_>>()).await.into_iter().flatten().flatten() {
         *rates.entry(key).or_insert(0.0) += rate;
     }
     rates
@@ -65,8 +65,9 @@ pub async fn list_exchanges(Caller { broker, context }: &Caller) -> Vec<ListedEx
         .keys()
         .chain(rates.keys())
         .filter(|name| BUILT_IN.iter().any(|it| it.0 == name.name));
-    let names = BTreeSet::from_iter(topology.exchanges.keys().chain(used)).into_iter();
+    let names: BTreeSet<_> = topology.exchanges.keys().chain(used).collect();
     let listed = names
+        .into_iter()
         .filter(|name| may_describe(&access, &Destination::Exchange((*name).clone())))
         .filter_map(|name| {
             let bindings = topology.outbound.get(name).into_iter().flat_map(|it| it.values().flatten());

@@ -131,7 +131,9 @@ impl Session {
         let Routed { mut queues, bindings, state } = route(broker, &topology, &name, message, &[]);
         let missed = (state == HopState::Blocked)
             .then(|| behind_blocked_routes(broker, &topology, &name, message, &queues));
-        message.properties.headers.iter_mut().for_each(|it| _ = it.remove("BCC"));
+        if let Some(headers) = &mut message.properties.headers {
+            headers.remove("BCC");
+        }
         byte_rate::charge(&self.caller, Quota::Produce, bytes * queues.len().max(1));
         let mut is_routed = !queues.is_empty();
         if name.name.is_empty() {
@@ -155,13 +157,14 @@ impl Session {
             }
         }
         let routed = queues.len();
-        let reservations = match name.name.is_empty() && caps::apply_to(&self.caller, &queues) {
-            true => self.holdings.admit_message(&self.caller, &mut queues, bytes).boxed().await,
-            false => Vec::new(),
+        let reservations = if name.name.is_empty() && caps::apply_to(&self.caller, &queues) {
+            self.holdings.admit_message(&self.caller, &mut queues, bytes).boxed().await
+        } else {
+            Vec::new()
         };
         let is_admitted = queues.len() == routed && state != HopState::Blocked;
         let is_delayed = topology.exchanges.get(&name).is_some_and(|it| it.kind == DELAYED);
-        let delay = message.properties.header("x-delay").filter(|_| is_delayed);
+        let delay = if is_delayed { message.properties.header("x-delay") } else { None };
         let delay_ms = delay.and_then(|it| it.as_integer().or_else(|| it.as_str()?.parse().ok()));
         let copies = match (queues.len() > 1).then(|| Demand::of(&broker.budget, message, queues.len())) {
             None => None,

@@ -157,7 +157,8 @@ fn safeguards(current: &Configs) -> Configs {
 }
 
 fn new_value(change: &ConfigChange) -> (&str, Option<&str>) {
-    (&change.name, change.value.as_deref().filter(|_| change.kind != DELETE))
+    let value = if change.kind == DELETE { None } else { change.value.as_deref() };
+    (&change.name, value)
 }
 
 /// Applies each resource's config changes. `base` receives the resource's current overrides, and the changes are
@@ -214,9 +215,10 @@ pub(crate) fn authorize_changes<'a>(
     }
     let image = access.broker.node.metadata();
     let now = QueuePolicy::of(access.broker, &image, resource.1);
-    match now.is_queue() {
-        true => queue_policy::authorize(access, resource.1, Group)?,
-        false => access.require(AlterConfigs, resource)?,
+    if now.is_queue() {
+        queue_policy::authorize(access, resource.1, Group)?;
+    } else {
+        access.require(AlterConfigs, resource)?;
     }
     let mut next = now.own();
     for (name, value) in changes {

@@ -160,10 +160,10 @@ pub(super) fn group_entries(broker: &Broker, group: &str, keys: Option<&HashSet<
     let entry = |setting: &TopicSetting| {
         let (name, value) = (Str::from_static(setting.name), Str::from(settings.text(setting.name)));
         let of_broker = config::find(&format!("group.{name}"));
-        let mut synonyms = Vec::from_iter(
-            (settings.origin(setting.name) != queue_policy::Origin::Default)
-                .then(|| (name.clone(), value.clone(), Source::Group)),
-        );
+        let mut synonyms = Vec::new();
+        if settings.origin(setting.name) != queue_policy::Origin::Default {
+            synonyms.push((name.clone(), value.clone(), Source::Group));
+        }
         if let Some(of_broker) = of_broker {
             let (name, (value, origin)) =
                 (Str::from_static(of_broker.name), &broker.config.values[of_broker.name]);
@@ -268,7 +268,7 @@ fn broker_entry(
         Some((value, origin)) => (value.as_str(), *origin == Origin::Default),
         None => (setting.default, true),
     };
-    let derived = defaults::in_effect(broker, name).filter(|_| is_default || default.is_empty());
+    let derived = if is_default || default.is_empty() { defaults::in_effect(broker, name) } else { None };
     // An empty value selects the derived default.
     let is_default = is_default || value.is_empty() && derived.is_some();
     let default = derived.as_deref().unwrap_or(default);

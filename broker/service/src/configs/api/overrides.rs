@@ -105,7 +105,7 @@ pub(super) async fn update(
                 // The resource names another broker, which forwarded the request to this controller.
                 name if image.brokers.keys().any(|id| id.to_string() == name) => name.parse().ok(),
                 _ => {
-                    let known = Vec::from_iter(image.brokers.keys());
+                    let known: Vec<_> = image.brokers.keys().collect();
                     let reason = format!("there is no broker '{name}'; the brokers are {known:?}");
                     return Err(ServiceError::invalid(reason));
                 }

@@ -93,7 +93,8 @@ pub async fn acknowledge(
         batches.entry((member, partition)).or_default().insert(offset, (position, report));
     }
     let (mut failed, mut cancelled, mut first_error) = (Vec::new(), Vec::new(), None);
-    for chunk in Vec::from_iter(batches).chunks(MAX_CONCURRENT_CALLS) {
+    let batches: Vec<_> = batches.into_iter().collect();
+    for chunk in batches.chunks(MAX_CONCURRENT_CALLS) {
         let calls = chunk.iter().map(|((member, partition), positions)| {
             acknowledge_partition(
                 caller,
@@ -156,7 +157,7 @@ async fn validate(
         // `receive` applies the throttle time, because a lock would expire during a wait here.
         byte_rate::charge(caller, Quota::Produce, bytes);
     }
-    let lock_ms = settlement.delay_ms.filter(|_| settlement.ack_type == Some(AckType::Renew));
+    let lock_ms = if settlement.ack_type == Some(AckType::Renew) { settlement.delay_ms } else { None };
     if lock_ms.is_some() {
         authorize(caller, group, receipts[0].partition.0).await?;
     }
@@ -182,8 +183,8 @@ pub(super) async fn acknowledge_partition(
     let is_unseen = settlement.ack_type.is_none() && !runs_jobs(caller, &consumer.group, partition);
     let unseen = is_unseen.then(|| (consumer.clone(), reports.iter().map(|(offset, _)| *offset).collect()));
     let settled = settle_at_leader(caller, consumer, partition, reports, settlement).await;
-    if let Some((consumer, offsets)) =
-        unseen.filter(|_| settled.as_ref().is_err_and(|it| it.error.is_retriable()))
+    if let Some((consumer, offsets)) = unseen
+        && settled.as_ref().is_err_and(|failure| failure.error.is_retriable())
     {
         unseen::give_back(&caller.broker, consumer, partition, offsets);
     }
@@ -207,7 +208,7 @@ pub(super) async fn settle_at_leader(
             SettleWithReports { member: consumer.member, partition, reports, settlement: settlement.clone() };
         return settle.send_with_retries(&caller.broker, leader).await;
     }
-    let offsets = Vec::from_iter(reports.into_iter().map(|(offset, _)| offset));
+    let offsets: Vec<_> = reports.into_iter().map(|(offset, _)| offset).collect();
     let settle = Settle { consumer, partition, offsets, settlement: settlement.clone() };
     Ok(settle.send(&caller.broker, leader).await?.into_iter().map(|it| (it, Rejection::LockLost)).collect())
 }

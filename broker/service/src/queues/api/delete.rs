@@ -73,9 +73,9 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<Vec<String>, ServiceE
     }
     check_group(&own, name, is_queue).await?;
 
-    let declarations = Vec::from_iter(owners(broker).filter_map(|it| it.undeclare(broker, name)));
+    let declarations: Vec<_> = owners(broker).filter_map(|owner| owner.undeclare(broker, name)).collect();
     // The queue's own topic goes last, because the queue is gone with it.
-    let topic = broker.partitions.topic(name).filter(|_| is_queue);
+    let topic = if is_queue { broker.partitions.topic(name) } else { None };
     for topic in owned.iter().rev() {
         topics::delete(caller, topic).await?;
     }
@@ -88,8 +88,8 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<Vec<String>, ServiceE
     if let Some(topic) = topic.as_ref().filter(|it| !owns_topic && it.has_queue()) {
         // Until then, the topic counts as a queue's, and rejects the change.
         storage::reset_settings(broker, name, &[DEAD_LETTERS]).await?;
-        let others =
-            Vec::from_iter(topic.config.awaited_groups.iter().map(String::as_str).filter(|it| *it != name));
+        let others: Vec<_> =
+            topic.config.awaited_groups.iter().map(String::as_str).filter(|group| *group != name).collect();
         let others = (!others.is_empty()).then(|| others.join(",").into());
         configs::alter(&own, TOPIC, name, vec![(AWAITED_GROUPS.into(), others)]).await?;
     }

@@ -64,21 +64,26 @@ pub async fn describe(caller: &Caller, name: &str) -> Result<QueueDescription, S
             "The dead-letter topic '{topic}' does not exist, so failed records stay in the queue."
         ));
     }
-    if let Some(topic) = broker.partitions.topic(name).filter(|_| policy.is_queue()) {
+    if policy.is_queue()
+        && let Some(topic) = broker.partitions.topic(name)
+    {
         queue.warnings.extend(topic_warnings(broker, &topic));
     }
-    owners(broker).for_each(|it| it.describe(caller, &mut queue));
+    for owner in owners(broker) {
+        owner.describe(caller, &mut queue);
+    }
     queue.routes =
         routes::find(broker, RouteFilter { queue: Some(name.to_owned()), ..Default::default() }).await;
     queue.warnings.extend(route_warnings(&access, &queue.routes));
     queue.routes.retain(|it| is_visible(&access, it));
     let may_see = |kind| access.is_allowed(DescribeConfigs, (kind, name));
-    match may_see(ResourceType::Group) || policy.is_queue() && may_see(ResourceType::Topic) {
-        true => {
-            queue.settings =
-                settings(&policy, image.topics.get(name).and_then(|it| it.configs.get("delivery.delay.ms")))
+    if may_see(ResourceType::Group) || policy.is_queue() && may_see(ResourceType::Topic) {
+        let topic_delay = image.topics.get(name).and_then(|topic| topic.configs.get("delivery.delay.ms"));
+        queue.settings = settings(&policy, topic_delay);
+    } else {
+        for (_, attributes) in &mut queue.declarations {
+            attributes.clear();
         }
-        false => queue.declarations.iter_mut().for_each(|(_, attributes)| attributes.clear()),
     }
     Ok(queue)
 }
@@ -87,7 +92,10 @@ fn settings(policy: &QueuePolicy<'_>, topic_delay: Option<&String>) -> Vec<Queue
     let settings =
         policy.settings().map(|it| it.name).filter(|name| !name.starts_with("consumer.")).map(|name| {
             let (value, origin) = policy.get(name);
-            if let Some(delay) = topic_delay.filter(|_| name == DELAY && value == "-1") {
+            if name == DELAY
+                && value == "-1"
+                && let Some(delay) = topic_delay
+            {
                 return QueueSetting { name, value: delay.clone(), source: "topic", declared: None };
             }
             let (source, declared) = match origin {
@@ -104,7 +112,7 @@ fn settings(policy: &QueuePolicy<'_>, topic_delay: Option<&String>) -> Vec<Queue
 fn route_warnings(access: &AccessCheck<'_>, routes: &[Route]) -> impl Iterator<Item = String> {
     routes.chunk_by(|one, next| one.kind == next.kind).filter_map(move |same| {
         let route = same.iter().find(|it| it.suspension.is_some())?;
-        let reason = route.suspension.as_deref().filter(|_| is_visible(access, route));
+        let reason = if is_visible(access, route) { route.suspension.as_deref() } else { None };
         let reason = reason.unwrap_or("its user lacks a permission");
         Some(format!("{}: {reason}. 'alluvium queue take-over' resumes it.", route.kind.consequence()))
     })

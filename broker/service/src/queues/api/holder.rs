@@ -283,9 +283,14 @@ impl Shared {
     }
 
     async fn renew_batches(&self) -> Vec<Batch> {
-        let mut batches = Vec::from_iter(lock(&self.state).held.counts.iter().map(|(owner, counts)| {
-            Batch::new(owner.clone(), counts.keys().copied().collect(), Some(AckType::Renew))
-        }));
+        let mut batches: Vec<_> = lock(&self.state)
+            .held
+            .counts
+            .iter()
+            .map(|(owner, counts)| {
+                Batch::new(owner.clone(), counts.keys().copied().collect(), Some(AckType::Renew))
+            })
+            .collect();
         self.send_all(&mut batches, Some(Instant::now() + self.terms.renewal_timeout)).await;
         batches
     }
@@ -318,8 +323,9 @@ impl Shared {
                 let mut state = lock(&self.state);
                 (std::mem::take(&mut state.unsent), state.dispositions, state.is_closed)
             };
-            let mut batches =
-                Vec::from_iter(unsent.into_iter().map(|((owner, disposition), mut offsets)| {
+            let mut batches: Vec<_> = unsent
+                .into_iter()
+                .map(|((owner, disposition), mut offsets)| {
                     offsets.sort_unstable();
                     let ack_type = match disposition {
                         Disposition::Accept => Some(AckType::Accept),
@@ -328,13 +334,20 @@ impl Shared {
                         Disposition::Unsent => None,
                     };
                     Batch::new(owner, offsets, ack_type)
-                }));
+                })
+                .collect();
             self.send_all(&mut batches, None).await;
             let mut failure = None;
             for Batch { owner, offsets, rejected, .. } in batches {
-                failure = failure.or(rejected.err().filter(|_| self.has_topic(&owner)));
+                if let Err(error) = rejected
+                    && self.has_topic(&owner)
+                {
+                    failure = failure.or(Some(error));
+                }
                 let held = &mut lock(&self.state).held;
-                offsets.into_iter().for_each(|offset| _ = held.remove(&owner, offset, 1));
+                for offset in offsets {
+                    held.remove(&owner, offset, 1);
+                }
             }
             self.handled.send_modify(|handled| *handled = (count, handled.1.take().or(failure)));
             if is_closed {
@@ -357,7 +370,7 @@ impl Shared {
                     batch.rejected = within(deadline, Box::pin(self.send(batch, retries))).await;
                 }));
             }
-            let calls = Vec::from_iter(partitions.into_values().map(run_limited));
+            let calls: Vec<_> = partitions.into_values().map(run_limited).collect();
             join_all(calls).await;
             if self.terms.is_consumer && batches.iter().any(|it| it.rejected.is_ok()) {
                 report_consumer(&self.caller, &self.group).await;
@@ -373,7 +386,7 @@ impl Shared {
     ) -> Result<Vec<(i64, Rejection)>, ServiceError> {
         let is_renewal = *ack_type == Some(AckType::Renew);
         let may_retry = !is_renewal || self.terms.retries_renewal;
-        let delay_ms = self.terms.renewal_ms.filter(|_| is_renewal);
+        let delay_ms = if is_renewal { self.terms.renewal_ms } else { None };
         let settlement = Settlement { ack_type: *ack_type, delay_ms, reason: None };
         loop {
             let consumer = ShareConsumer { group: self.group.clone(), member: owner.member.to_string() };

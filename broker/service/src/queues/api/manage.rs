@@ -121,7 +121,7 @@ pub async fn create(caller: &Caller, name: &str, mut spec: QueueSpec) -> Result<
         )?;
     }
 
-    let own_settings = Vec::from_iter(queue_topic::settings(name));
+    let own_settings: Vec<_> = queue_topic::settings(name).collect();
     match &existing {
         Some(topic)
             if topic.has_queue() || storage::claim_if_unused(broker, topic, &own_settings).await? => {}
@@ -196,7 +196,7 @@ pub type PurgeRanges = BTreeMap<i32, Range<i64>>;
 pub async fn purge_ranges(caller: &Caller, group: &str, topic: &str) -> Result<PurgeRanges, ServiceError> {
     let (topic, retries) = (authorize_purge(caller, group, topic).await?, RetryBackoff::new());
     loop {
-        let indexes = Vec::from_iter(0..topic.partition_count() as i32);
+        let indexes: Vec<_> = (0..topic.partition_count() as i32).collect();
         let ends = leader_offsets(&Caller::of(&caller.broker), &topic.info, indexes, END, false).await;
         if ends.len() == topic.partition_count() {
             return Ok(ends.into_iter().map(|(index, end)| (index, 0..end)).collect());

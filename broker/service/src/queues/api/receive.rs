@@ -110,11 +110,9 @@ pub async fn receive(
         caller.context.connection.polls(SourceKind::Queue, &consumer.group);
         check_lock(caller, options.lock_ms).await?;
         let (mut waits, mut failed) = (Vec::new(), None);
-        let leaders = Vec::from_iter(
-            by_leader(&caller.broker, &topic.info, 0..topic.info.partitions.len() as i32).await,
-        );
+        let leaders = by_leader(&caller.broker, &topic.info, 0..topic.info.partitions.len() as i32).await;
         // Start at a random leader, so that none is starved.
-        for (node, indexes) in rotate_randomly(leaders) {
+        for (node, indexes) in rotate_randomly(leaders.into_iter().collect()) {
             // Treat leaderless partitions as local, so that the local call returns the appropriate error for them.
             let node = node.unwrap_or(caller.broker.config.node_id);
             let partitions: Vec<_> = indexes.into_iter().map(|index| (topic.info.id, index)).collect();
@@ -264,7 +262,9 @@ pub(crate) async fn deliveries(
         record,
     });
     let deliveries = deliveries.collect();
-    picked.too_large.iter().for_each(|offset| _ = counts.remove(offset));
+    for offset in &picked.too_large {
+        counts.remove(offset);
+    }
     let rest = counts.split_off(&picked.rest.unwrap_or(i64::MAX));
     let too_large =
         format!("records of more than {} MiB cannot be delivered over HTTP", MAX_RECORD_BYTES >> 20);

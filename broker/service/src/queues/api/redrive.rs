@@ -71,7 +71,8 @@ async fn run_in_broker(caller: Caller, group: String, selection: Selection) -> R
     let topics = super::routed::share_offsets(&caller, &group).await?.into_iter();
     let sources: BTreeSet<_> =
         topics.filter(|it| !it.partitions.is_empty()).map(|it| it.name.to_string()).collect();
-    let name = dead_letter_topic(&caller, &group).filter(|_| !sources.is_empty()).ok_or_else(|| {
+    let name = if sources.is_empty() { None } else { dead_letter_topic(&caller, &group) };
+    let name = name.ok_or_else(|| {
         ServiceError::new(
             ErrorCode::GroupIdNotFound,
             format!("there is no queue '{group:.200}' with dead letters"),

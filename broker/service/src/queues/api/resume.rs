@@ -36,7 +36,7 @@ pub async fn note_resumed(caller: &Caller, queue: &str, receipts: Vec<Receipt>) 
     let notes = by_partition(receipts).into_iter().map(|(partition, receipts)| async move {
         drop(timeout(NOTE_INTERVAL, count_notes(caller, queue, partition, &receipts, true)).await);
     });
-    join_all(Vec::from_iter(notes)).await;
+    join_all(notes.collect::<Vec<_>>()).await;
 }
 
 /// Returns the records that a stream has resumed, and those of a leader that does not say so in time.
@@ -49,7 +49,7 @@ pub async fn find_resumed(caller: &Caller, queue: &str, receipts: Vec<Receipt>) 
             _ => receipts,
         }
     });
-    join_all(Vec::from_iter(found)).await.into_iter().flatten().collect()
+    join_all(found.collect::<Vec<_>>()).await.into_iter().flatten().collect()
 }
 
 /// Releases the records of a stream that has ended, unless another holds them. If that fails, their locks expire.
@@ -84,12 +84,14 @@ pub async fn release_unless_resumed(caller: Caller, queue: String, receipts: Vec
             sleep(COUNT_INTERVAL).await;
         }
     });
-    join_all(Vec::from_iter(releases)).await;
+    join_all(releases.collect::<Vec<_>>()).await;
 }
 
 fn by_partition(receipts: Vec<Receipt>) -> BTreeMap<PartitionId, Vec<Receipt>> {
     let mut all = BTreeMap::<_, Vec<_>>::new();
-    receipts.into_iter().for_each(|it| all.entry(it.partition).or_default().push(it));
+    for receipt in receipts {
+        all.entry(receipt.partition).or_default().push(receipt);
+    }
     all
 }
 

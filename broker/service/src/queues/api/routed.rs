@@ -27,7 +27,8 @@ pub async fn alter_share_offsets(
     topic: &str,
     offsets: &BTreeMap<i32, i64>,
 ) -> Result<(), ServiceError> {
-    let (group_id, topics) = (truncated(group), vec![(topic.into(), Vec::from_iter(offsets.clone()))]);
+    let group_id = truncated(group);
+    let topics = vec![(topic.into(), offsets.clone().into_iter().collect())];
     let local = move |Caller { broker, context }| async move {
         let changes = super::alter_share_offsets(&broker, &context, &group_id, topics).await?;
         changes.result?;

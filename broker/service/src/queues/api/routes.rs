@@ -37,7 +37,7 @@ pub(super) fn is_visible(access: &AccessCheck<'_>, route: &Route) -> bool {
 }
 
 fn dead_letter_group(route: &Route) -> Option<&str> {
-    route.queue.as_deref().filter(|_| route.kind == RouteKind::DeadLetters)
+    if route.kind == RouteKind::DeadLetters { route.queue.as_deref() } else { None }
 }
 
 /// Makes the caller the only user of the routes that `list` returns, and returns them as they were. Requires what each route

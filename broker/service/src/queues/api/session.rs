@@ -101,9 +101,13 @@ pub async fn share_fetch(
     let SessionRequest { member, epoch, partitions, forgotten, fetch, .. } = request;
     let limits = fetch.unwrap_or_default();
     let session = broker.state::<Queues>().sessions.advance(broker, context, &member, epoch, |session| {
-        session.extend(partitions.keys().filter(|_| fetch.is_some()));
+        if fetch.is_some() {
+            session.extend(partitions.keys());
+        }
         for (topic, indexes) in &forgotten {
-            indexes.iter().for_each(|index| _ = session.remove(&(*topic, *index)));
+            for index in indexes {
+                session.remove(&(*topic, *index));
+            }
         }
     });
     if session == Err(ErrorCode::ShareSessionLimitReached) {

@@ -69,7 +69,9 @@ pub async fn describe_share_offsets(
             for topic in topics {
                 let Err(code) = access.describes(&topic.name) else { continue };
                 (topic.topic_id, topic.error) = (Uuid::nil(), code);
-                topic.partitions.iter_mut().for_each(|it| *it = SharePartition::unknown(it.partition));
+                for partition in &mut topic.partitions {
+                    *partition = SharePartition::unknown(partition.partition);
+                }
             }
         }
         results.push((group_id, result));
@@ -148,7 +150,7 @@ pub async fn delete_share_offsets(
     let (allowed, denied) = authorize_each(topics, |name| access.require(Read, (Topic, name)));
     let image = broker.node.metadata();
     let mut topics = Vec::new();
-    let ids = Vec::from_iter(allowed.iter().filter_map(|name| Some(image.topics.get(&**name)?.id)));
+    let ids: Vec<_> = allowed.iter().filter_map(|name| Some(image.topics.get(&**name)?.id)).collect();
     if let Err(error) = confirm_skippable(broker, group_id, ids).await {
         return Ok(ShareOffsetChanges { result: Err(error), topics });
     }
@@ -156,12 +158,14 @@ pub async fn delete_share_offsets(
         let ledger = groups.ledger_for(group_id, true)?;
         for name in allowed {
             let topic_id = image.topics.get(&*name).map(|topic| topic.id).unwrap_or_default();
-            let result = match ledger.forget(group_id, |id| id == topic_id, &mut outcome.records) {
-                true => Ok(()),
-                false => Err(ServiceError::new(
+            let had_read = ledger.forget(group_id, |id| id == topic_id, &mut outcome.records);
+            let result = if had_read {
+                Ok(())
+            } else {
+                Err(ServiceError::new(
                     ErrorCode::UnknownTopicOrPartition,
                     "the group has not read this topic",
-                )),
+                ))
             };
             topics.push((name, topic_id, result));
         }
@@ -212,7 +216,7 @@ async fn reset(
         let forward = starts.iter().filter(|((topic, _), starts)| {
             starts.iter().any(|(index, to)| *to > progress.get(&(*topic, *index)).map_or(0, |it| it.start))
         });
-        Ok(Vec::from_iter(forward.map(|((topic, _), _)| *topic)))
+        Ok(forward.map(|((topic, _), _)| *topic).collect::<Vec<_>>())
     });
     confirm_skippable(broker, &group, skipped.await?).await?;
     broker.state::<Groups>().admit_queue(
@@ -233,9 +237,9 @@ async fn reset(
             });
             moved.push((topic, moves.collect::<Vec<_>>()));
 
-            starts.iter().for_each(|(index, start)| {
-                ledger.reset(&group, (topic, *index), *start, &mut outcome.records)
-            });
+            for (index, start) in &starts {
+                ledger.reset(&group, (topic, *index), *start, &mut outcome.records);
+            }
             if starts.len() == count as usize {
                 ledger.begin(&group, topic, &starts, &mut outcome.records);
             }

@@ -43,8 +43,10 @@ impl Drop for Undelivered {
 
 /// Returns records to the queue in the background, without a delivery attempt. If that fails, their locks expire.
 pub fn give_back(caller: &Caller, queue: &str, receipts: impl Iterator<Item = Receipt>) {
-    let receipts = Vec::from_iter(receipts);
-    if let Some(runtime) = Handle::try_current().ok().filter(|_| !receipts.is_empty()) {
+    let receipts: Vec<_> = receipts.collect();
+    if !receipts.is_empty()
+        && let Ok(runtime) = Handle::try_current()
+    {
         let (caller, queue) = (caller.clone(), queue.to_owned());
         let settlement = Settlement { ack_type: None, delay_ms: None, reason: None };
         runtime.spawn(async move { drop(acknowledge(&caller, &queue, receipts, settlement).await) });

@@ -176,9 +176,11 @@ pub fn describe(attributes: &Attributes, arn: &dyn Fn(&str) -> String) -> BTreeM
         );
     }
     if let Some(sources) = &attributes.allowed_sources {
-        let policy = match Vec::from_iter(sources.iter().map(|it| arn(it))) {
-            arns if arns.is_empty() => json!({"redrivePermission": "denyAll"}),
-            arns => json!({"redrivePermission": "byQueue", "sourceQueueArns": arns}),
+        let arns: Vec<_> = sources.iter().map(|source| arn(source)).collect();
+        let policy = if arns.is_empty() {
+            json!({"redrivePermission": "denyAll"})
+        } else {
+            json!({"redrivePermission": "byQueue", "sourceQueueArns": arns})
         };
         all.insert("RedriveAllowPolicy", policy.to_string());
     }

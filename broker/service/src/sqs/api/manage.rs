@@ -149,7 +149,8 @@ pub async fn create(
         broker.partitions.topic(name).filter(|it| it.info.is_automatic() && attributes.fifo.is_none())
         && AccessCheck::new(broker, context).creates(name).is_ok()
     {
-        storage::claim_if_unused(broker, &topic, &Vec::from_iter(topic_configs(name, attributes))).await?;
+        storage::claim_if_unused(broker, &topic, &topic_configs(name, attributes).collect::<Vec<_>>())
+            .await?;
     }
     match broker.partitions.topic(name) {
         Some(topic) => check_adoption(caller, &topic, attributes)?,
@@ -181,7 +182,7 @@ pub async fn create(
 
 /// Returns false if a concurrent call has created the topic.
 async fn create_topic(caller: &Caller, name: &str, attributes: &Attributes) -> Result<bool, ServiceError> {
-    match storage::create(caller, name, 1, &Vec::from_iter(topic_configs(name, attributes))).await {
+    match storage::create(caller, name, 1, &topic_configs(name, attributes).collect::<Vec<_>>()).await {
         Err(error) if error.error == ErrorCode::TopicAlreadyExists => {
             caller.confirm_metadata().await.map(|()| false)
         }
@@ -256,13 +257,12 @@ pub async fn alter<E: From<ServiceError>>(
         }
         check(caller, name, Some(&definition.attributes), &next)?;
         let has_redrive = definition.attributes.redrive.is_some() || next.attributes.redrive.is_some();
-        let replaced = Vec::from_iter(
-            given
-                .iter()
-                .filter(|it| has_redrive || **it != "RedrivePolicy")
-                .flat_map(|it| policy::settings_of(it))
-                .copied(),
-        );
+        let replaced: Vec<_> = given
+            .iter()
+            .filter(|attribute| has_redrive || **attribute != "RedrivePolicy")
+            .flat_map(|attribute| policy::settings_of(attribute))
+            .copied()
+            .collect();
         check_policy(
             caller,
             name,

@@ -50,7 +50,7 @@ async fn settle<C: Call<Response = Vec<i64>>>(
         }
     }
     let calls = groups.iter().map(|((member, partition, value), positions)| {
-        let mut offsets = Vec::from_iter(positions.iter().map(|at| receipts[*at].0.offset));
+        let mut offsets: Vec<_> = positions.iter().map(|at| receipts[*at].0.offset).collect();
         offsets.sort_unstable();
         offsets.dedup();
         call(member.to_string(), *partition, offsets, *value)
@@ -58,7 +58,7 @@ async fn settle<C: Call<Response = Vec<i64>>>(
     });
     let mut results =
         vec![Err(ServiceError::invalid("the receipt handle is not of this queue")); receipts.len()];
-    for (positions, failed) in groups.values().zip(join_all(Vec::from_iter(calls)).await) {
+    for (positions, failed) in groups.values().zip(join_all(calls.collect::<Vec<_>>()).await) {
         for &at in positions {
             results[at] = match &failed {
                 Ok(failed) if failed.contains(&receipts[at].0.offset) => {
@@ -77,7 +77,7 @@ pub async fn delete_messages(
     queue: &Queue,
     receipts: Vec<Receipt>,
 ) -> Result<Results, ServiceError> {
-    let receipts = Vec::from_iter(receipts.into_iter().map(|it| (it, 0)));
+    let receipts: Vec<_> = receipts.into_iter().map(|receipt| (receipt, 0)).collect();
     settle(caller, queue, &receipts, |member, partition, offsets, _| DeleteMessages {
         partition,
         member,
@@ -114,7 +114,7 @@ pub async fn purge(caller: &Caller, queue: &Queue) -> Result<(), ServiceError> {
         PurgeMessages { partition: (queue.id(), index), end: range.end }
             .send_with_retries(&caller.broker, RouteTarget::Leader(&queue.topic.info, index))
     });
-    try_join_all(Vec::from_iter(calls)).await?;
+    try_join_all(calls.collect::<Vec<_>>()).await?;
 
     let name = queue.name();
     let change = Change::of_queue("queue_purged", name, name, format!("purged SQS queue '{name}'"));
@@ -127,7 +127,7 @@ pub async fn count(caller: &Caller, queue: &Queue) -> Result<Counts, ServiceErro
     let (partitions, retries) = (queue.topic.partition_count(), RetryBackoff::new());
     loop {
         let counted =
-            counts::of(&caller.broker, queue.name(), &queue.topic.info, Vec::from_iter(0..partitions as i32))
+            counts::of(&caller.broker, queue.name(), &queue.topic.info, (0..partitions as i32).collect())
                 .await;
         if counted.len() == partitions {
             let sum = |part: fn(&Counts) -> u64| counted.values().map(|it| part(&it.counts)).sum();
