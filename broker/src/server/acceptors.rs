@@ -1,4 +1,4 @@
-//! The periodic tasks of the admin thread.
+//! The tasks that accept clients on each port.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 

@@ -1,4 +1,4 @@
-//! The periodic tasks of the admin thread.
+//! Binds the ports, and serves the admin port.
 
 use std::{
     net::{IpAddr, SocketAddr},
