@@ -58,10 +58,10 @@ impl Probe {
         require_rejected(put("2", Condition::Absent).await, "If-None-Match")?;
         let last = put("3", Condition::Matches(first.clone())).await?;
         require_rejected(put("4", Condition::Matches(first)).await, "If-Match")?;
-        match store.get(&self.key).await? == (Bytes::from("3"), last) {
-            true => Ok(()),
-            false => Err(unusable("does not return the object and ETag that were last written")),
+        if store.get(&self.key).await? != (Bytes::from("3"), last) {
+            return Err(unusable("does not return the object and ETag that were last written"));
         }
+        Ok(())
     }
 }
 

@@ -127,10 +127,12 @@ impl Drop for Requests {
 }
 
 fn unanswered(deadline: &Deadline) -> BucketError {
-    BucketError::Failed(match deadline.has_passed() {
-        true => format!("the request timed out after {} s", deadline.allowed().as_secs()),
-        false => "the request panicked".to_owned(),
-    })
+    let reason = if deadline.has_passed() {
+        format!("the request timed out after {} s", deadline.allowed().as_secs())
+    } else {
+        "the request panicked".to_owned()
+    };
+    BucketError::Failed(reason)
 }
 
 /// A task that is cancelled when this is dropped.

@@ -130,7 +130,7 @@ impl Store for S3 {
             let (client, path) = prepared.await?;
             let found = client.list_with_delimiter(Some(&path)).await.map_err(errors::failed)?;
             // A folder that was made in a store's console is an empty object, which is listed within itself.
-            let name = |it: &Path| it.filename().filter(|_| *it != path).map(str::to_owned);
+            let name = |entry: &Path| if *entry == path { None } else { entry.filename().map(str::to_owned) };
             Ok(Listing {
                 objects: found.objects.iter().filter_map(|it| name(&it.location)).collect(),
                 directories: found.common_prefixes.iter().filter_map(name).collect(),

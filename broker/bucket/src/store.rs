@@ -23,8 +23,9 @@ pub(crate) trait Store: Send + Sync {
 
 /// Rejects a key that could lead out of the store. The empty key is its root.
 pub(crate) fn check_key(key: &str) -> Result<(), BucketError> {
-    match key.is_empty() || key.split('/').all(|part| !["", ".", ".."].contains(&part)) {
-        true => Ok(()),
-        false => Err(BucketError::Failed(format!("'{key}' is not a valid key"))),
+    let is_valid = key.is_empty() || key.split('/').all(|part| !["", ".", ".."].contains(&part));
+    if !is_valid {
+        return Err(BucketError::Failed(format!("'{key}' is not a valid key")));
     }
+    Ok(())
 }

@@ -53,10 +53,10 @@ impl<'a> Files<'a> {
 
     /// Fails if the root was removed or replaced during the request.
     pub(super) fn require_at(&self, root: &Path) -> io::Result<()> {
-        match is_same(&self.root.metadata()?, &root.metadata()?) {
-            true => Ok(()),
-            false => Err(io::Error::other("the directory was replaced")),
+        if !is_same(&self.root.metadata()?, &root.metadata()?) {
+            return Err(io::Error::other("the directory was replaced"));
         }
+        Ok(())
     }
 
     /// `None` if the condition does not hold.
@@ -165,7 +165,8 @@ impl<'a> Files<'a> {
     }
 
     fn link(&self, temporary: &Path, key: &Path) -> Result<(), Errno> {
-        for parent in Vec::from_iter(parents(key)).into_iter().rev() {
+        let parents: Vec<_> = parents(key).collect();
+        for parent in parents.into_iter().rev() {
             match mkdirat(&self.root, parent, DIRECTORY_MODE) {
                 Err(Errno::EXIST) => {}
                 result => result?,
@@ -240,6 +241,8 @@ fn is_same(one: &Metadata, other: &Metadata) -> bool {
 
 fn version(parts: &[Bytes]) -> Version {
     let mut digest = Context::new(&SHA256);
-    parts.iter().for_each(|part| digest.update(part));
+    for part in parts {
+        digest.update(part);
+    }
     Version(format!("{:x}", Bytes::copy_from_slice(digest.finish().as_ref())))
 }

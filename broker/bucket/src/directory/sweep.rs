@@ -52,7 +52,9 @@ impl Sweeper {
 fn remove_empty(entry: &DirEntry, depth: usize) {
     if entry.file_type().is_ok_and(|it| it.is_dir()) {
         if depth > 0 {
-            entries(&entry.path()).for_each(|it| remove_empty(&it, depth - 1));
+            for child in entries(&entry.path()) {
+                remove_empty(&child, depth - 1);
+            }
         }
         _ = fs::remove_dir(entry.path());
     }

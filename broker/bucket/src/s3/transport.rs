@@ -130,9 +130,10 @@ impl Transport {
         let socket = dial(&server.address).await.map_err(|error| format!("could not connect: {error}"))?;
         let (deadline, current) = watch::channel(Weak::new());
         let socket = Socket::new(socket, current);
-        let stream: Box<dyn Stream> = match server.uses_tls {
-            true => Box::new(tls::call(self.tls()?, socket, &server.address).await?),
-            false => Box::new(socket),
+        let stream: Box<dyn Stream> = if server.uses_tls {
+            Box::new(tls::call(self.tls()?, socket, &server.address).await?)
+        } else {
+            Box::new(socket)
         };
         let (sender, driver) = http1::handshake(TokioIo::new(stream)).await.map_err(|error| cause(&error))?;
         // The request gets the connection's error too.
@@ -145,7 +146,7 @@ impl Transport {
             return Ok(Arc::clone(loaded));
         }
         let files =
-            ClientTls { trusted: Vec::from_iter(self.ca_bundle.clone().map(Pem::File)), own: Vec::new() };
+            ClientTls { trusted: self.ca_bundle.iter().cloned().map(Pem::File).collect(), own: Vec::new() };
         let loaded = files.load().map_err(|reason| match self.ca_bundle {
             Some(_) => format!("AWS_CA_BUNDLE: {reason}"),
             None => {
@@ -202,10 +203,10 @@ async fn receive(mut body: Incoming) -> Result<Bytes, String> {
 
 fn reserve(buffer: &mut Vec<u8>, bytes: u64) -> Result<(), String> {
     let total = bytes.saturating_add(buffer.len() as u64);
-    match total <= MAX_READ_BYTES && buffer.try_reserve(bytes as usize).is_ok() {
-        true => Ok(()),
-        false => Err(format!("a response of {total} bytes is too large")),
+    if total > MAX_READ_BYTES || buffer.try_reserve(bytes as usize).is_err() {
+        return Err(format!("a response of {total} bytes is too large"));
     }
+    Ok(())
 }
 
 fn cause(error: &hyper::Error) -> String {
