@@ -108,7 +108,7 @@ impl Message {
             (CONTENT_TYPE, self.content_type.map(Bytes::from)),
             (RESPONSE_TOPIC, self.response_topic.map(Bytes::from)),
             (CORRELATION, self.correlation),
-            (ENVELOPE, Some(String::from_iter(words.into_iter().flatten()).into())),
+            (ENVELOPE, Some(words.into_iter().flatten().collect::<String>().into())),
         ];
         let escaped = |name: String| if is_reserved(&name) { format!("{ESCAPE}{name}") } else { name };
         let own =
@@ -146,7 +146,11 @@ impl Message {
                 (RESPONSE_TOPIC, value) => {
                     message.response_topic = value.filter(|it| is_subject(it)).map(str::to_owned)
                 }
-                (ENVELOPE, Some(words)) => words.split(' ').for_each(|word| message.read_word(word)),
+                (ENVELOPE, Some(words)) => {
+                    for word in words.split(' ') {
+                        message.read_word(word);
+                    }
+                }
                 (name, Some(value)) => {
                     let name = name.strip_prefix(ESCAPE).or((!is_reserved(name)).then_some(name));
                     message.user_properties.extend(name.map(|name| (name.to_owned(), value.to_owned())));

@@ -187,10 +187,7 @@ impl SeekTarget {
     /// Parses `start`, `end`, `@TIME` (or a bare time), an offset, or `+N` and `-N` relative to the committed offset.
     /// The returned flag is true if a time had no zone and UTC was assumed.
     pub fn parse(text: &str, now_ms: i64) -> Result<(Self, bool), String> {
-        let position = match text.starts_with('@') {
-            true => None,
-            false => parse_bound(text),
-        };
+        let position = if text.starts_with('@') { None } else { parse_bound(text) };
         if let Some(position) = position {
             return Ok(match position {
                 Bound::AfterStart(count) => (Self::Shift(count), false),

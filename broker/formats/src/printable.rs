@@ -14,9 +14,13 @@ fn escaped<'a>(text: &'a str, kept: &[char], escape: fn(char, &mut String)) -> C
         return text.into();
     }
     let mut out = String::with_capacity(text.len() + 8);
-    text.chars().for_each(|character| {
-        if is_escaped(character) { escape(character, &mut out) } else { out.push(character) }
-    });
+    for character in text.chars() {
+        if is_escaped(character) {
+            escape(character, &mut out);
+        } else {
+            out.push(character);
+        }
+    }
     out.into()
 }
 

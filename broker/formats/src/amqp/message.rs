@@ -106,7 +106,13 @@ impl Message {
         let mut room = if envelope.is_none() { MAX_FOREIGN_BYTES } else { MAX_HEADER_BYTES };
         headers.retain(|(name, value)| {
             let left = room.checked_sub(FIELD_BYTES + name.len() + value.as_ref().map_or(0, Bytes::len));
-            left.filter(|_| name.len() <= 255).map(|left| room = left).is_some()
+            match left {
+                Some(left) if name.len() <= 255 => {
+                    room = left;
+                    true
+                }
+                _ => false,
+            }
         });
         headers.retain_mut(|(name, value)| match COMMON_PROPERTIES.iter().position(|it| *name == *it) {
             Some(at) if value.as_ref().is_some_and(|it| it.len() <= 255) => {
@@ -151,7 +157,9 @@ mod tests {
             let mut record = message.to_record();
             record.headers.push(("alluvium-ttl".into(), Some("5".into())));
             let mut both = [Message::of_parts(record.key, record.value, record.headers, "q"), message];
-            both.iter_mut().flat_map(|it| &mut it.properties.headers).for_each(Table::sort);
+            for headers in both.iter_mut().filter_map(|message| message.properties.headers.as_mut()) {
+                headers.sort();
+            }
             prop_assert_eq!(&both[0], &both[1]);
         }
     }

@@ -70,7 +70,9 @@ macro_rules! properties {
 
             pub fn encode(&self, out: &mut Vec<u8>) {
                 out.put_u16(0 $(| u16::from(self.$name.is_some()) << $bit)*);
-                $(self.$name.iter().for_each(|value| Field::put(value, out));)*
+                $(if let Some(value) = &self.$name {
+                    Field::put(value, out);
+                })*
             }
         }
     };

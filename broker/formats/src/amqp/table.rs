@@ -171,7 +171,9 @@ impl Array {
 impl FromIterator<Value> for Array {
     fn from_iter<I: IntoIterator<Item = Value>>(values: I) -> Self {
         let mut out = Vec::new();
-        values.into_iter().for_each(|it| it.encode(&mut out));
+        for value in values {
+            value.encode(&mut out);
+        }
         Self(out.into_boxed_slice().into())
     }
 }
@@ -226,7 +228,10 @@ impl Table {
         mut take: impl FnMut(Bytes, Bytes),
     ) -> Self {
         self.rebuilt(encoded::fields(&self.0).filter(|(name, value)| {
-            let Some(text) = encoded::text(value).filter(|_| is_wanted(name)) else { return true };
+            let Some(text) = encoded::text(value) else { return true };
+            if !is_wanted(name) {
+                return true;
+            }
             take(self.0.slice_ref(name), self.0.slice_ref(text));
             false
         }))

@@ -45,9 +45,12 @@ pub fn for_each(
 ) -> Result<(), String> {
     let limit = MAX_RECORD_BYTES.max(batch.size() + (1 << 20));
     let mut visit_within = |record: Bounded<'_>| {
-        visit(record.and_then(|it| match memory_of(&it) <= limit {
-            true => Ok(it),
-            false => Err(OffsetAndTimestamp { offset: it.offset, timestamp: it.timestamp }),
+        visit(record.and_then(|record| {
+            if memory_of(&record) <= limit {
+                Ok(record)
+            } else {
+                Err(OffsetAndTimestamp { offset: record.offset, timestamp: record.timestamp })
+            }
         }))
     };
     if batch.header().codec().is_ok_and(|codec| codec == Codec::None) {
@@ -60,9 +63,10 @@ pub fn for_each(
     }
     let mut records = batch.stream().map_err(|error| error.to_string())?;
     while let Some(length) = records.next_length().map_err(|error| error.to_string())? {
-        let record = match length <= limit {
-            true => records.next_record().map(|it| it.map(Ok)),
-            false => records.next_offset_and_timestamp().map(|it| it.map(Err)),
+        let record = if length <= limit {
+            records.next_record().map(|record| record.map(Ok))
+        } else {
+            records.next_offset_and_timestamp().map(|record| record.map(Err))
         };
         let Some(record) = record.transpose().map_err(|error| error.to_string())? else { break };
         if visit_within(record).is_break() {
@@ -95,9 +99,12 @@ pub fn pick(
     let mut picked = DecodedRecords::default();
     // Slices keep all of `bytes` in memory, so they are used only if that is little.
     let shared = if bytes.len() <= MAX_SHARED_BYTES { bytes.clone() } else { Bytes::new() };
-    let keep = |part: &[u8]| match shared.as_ptr_range().contains(&part.as_ptr()) {
-        true => shared.slice_ref(part),
-        false => Bytes::copy_from_slice(part),
+    let keep = |part: &[u8]| {
+        if shared.as_ptr_range().contains(&part.as_ptr()) {
+            shared.slice_ref(part)
+        } else {
+            Bytes::copy_from_slice(part)
+        }
     };
     for (batch, _) in super::batches(bytes, Vec::new())?.into_iter().filter(|(_, is_visible)| *is_visible) {
         for_each(&batch, |record| {

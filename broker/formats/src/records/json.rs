@@ -184,7 +184,9 @@ impl JsonReader {
             Ok(Some((number, _))) => (number, None),
             Err(InputError { number, reason, .. }) => (number, Some(reason)),
         };
-        if let Some(reason) = reason.filter(|_| *number <= self.number) {
+        if let Some(reason) = reason
+            && *number <= self.number
+        {
             reason.insert_str(0, "counting each record as a line: ");
         }
         self.number = (self.number + 1).max(*number);
@@ -204,17 +206,18 @@ impl JsonReader {
         };
         self.layout = Some(layout);
         let number = match layout {
-            Layout::Lines => match self.next_line(text)? {
-                false => return Ok(None),
-                // A lone `{` on the first line means that the input has multi-line objects.
-                true if self.record.trim_ascii() == b"{" && first => {
-                    self.layout = Some(Layout::Objects);
-                    let number = text.number();
-                    self.next_object(text, number)?;
-                    number
+            Layout::Lines => {
+                if !self.next_line(text)? {
+                    return Ok(None);
                 }
-                true => text.number(),
-            },
+                let number = text.number();
+                // A lone `{` on the first line means that the input has multi-line objects.
+                if self.record.trim_ascii() == b"{" && first {
+                    self.layout = Some(Layout::Objects);
+                    self.next_object(text, number)?;
+                }
+                number
+            }
             Layout::Objects => {
                 let Some(first) = first_byte(text)? else { return Ok(None) };
                 let number = text.number() + 1;

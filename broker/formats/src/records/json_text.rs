@@ -26,9 +26,10 @@ impl<'a> Visitor<'a> for Fields<'a> {
     fn visit_map<A: MapAccess<'a>>(mut self, mut fields: A) -> Result<Self, A::Error> {
         while let Some(name) = fields.next_key::<String>()? {
             self.0.retain(|(earlier, _)| *earlier != name);
-            match self.0.len() < MAX_FIELDS {
-                true => self.0.push((name, fields.next_value()?)),
-                false => _ = fields.next_value::<IgnoredAny>()?,
+            if self.0.len() < MAX_FIELDS {
+                self.0.push((name, fields.next_value()?));
+            } else {
+                fields.next_value::<IgnoredAny>()?;
             }
         }
         Ok(self)
@@ -40,7 +41,10 @@ const PUNCTUATION: [char; 6] = ['[', ']', '{', '}', ':', ','];
 /// Normalizes a number that has a fraction or exponent to its shortest decimal form. Returns `None` if that could lose
 /// precision.
 fn decimal(word: &str) -> Option<String> {
-    let mantissa = word.split(['e', 'E']).next().filter(|_| word.contains(['.', 'e', 'E']))?;
+    if !word.contains(['.', 'e', 'E']) {
+        return None;
+    }
+    let mantissa = word.split(['e', 'E']).next()?;
     let digits = mantissa.trim_matches(['-', '0', '.']).bytes().filter(u8::is_ascii_digit).count();
     let number: f64 = word.parse().ok()?;
     let is_exact = digits == 0 || digits <= f64::DIGITS as usize && (1e-15..1e15).contains(&number.abs());

@@ -61,7 +61,9 @@ impl Matcher {
 
     fn alternatives(&self, text: &str) -> Result<Alternatives, String> {
         let mut alternatives = comparison::parse(text)?;
-        alternatives.iter_mut().flatten().for_each(|it| it.operand = self.fold(&it.operand).into_owned());
+        for comparison in alternatives.iter_mut().flatten() {
+            comparison.operand = self.fold(&comparison.operand).into_owned();
+        }
         Ok(alternatives)
     }
 
@@ -212,9 +214,10 @@ impl<'de> Visitor<'de> for Descent<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<bool, A::Error> {
         let mut holds = false;
         while let Some(is_named) = fields.next_key_seed(IsNamed(&self.path[0]))? {
-            match is_named {
-                true => holds |= fields.next_value_seed(self.below())?,
-                false => drop(fields.next_value::<IgnoredAny>()?),
+            if is_named {
+                holds |= fields.next_value_seed(self.below())?;
+            } else {
+                fields.next_value::<IgnoredAny>()?;
             }
         }
         Ok(holds)

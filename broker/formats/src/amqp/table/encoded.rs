@@ -41,7 +41,8 @@ pub(super) fn fields(mut rest: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
 
 /// The contents of a value that is a long string.
 pub(super) fn text(value: &[u8]) -> Option<&[u8]> {
-    value.get(PREFIX_BYTES..).filter(|_| value[0] == b'S')
+    let contents = value.get(PREFIX_BYTES..)?;
+    (value[0] == b'S').then_some(contents)
 }
 
 /// Validates a table's contents. In the result, true is always 1, so that equal tables have equal bytes.

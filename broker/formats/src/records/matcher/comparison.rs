@@ -101,9 +101,8 @@ impl Comparison {
             .find_map(|(it, orders)| Some((rest.strip_prefix(it)?.trim(), *orders)))
             .ok_or_else(invalid)?;
         let path = path.trim().replace('[', ".").replace(']', "");
-        let path = Vec::from_iter(
-            path.trim_start_matches("$.").trim_start_matches('.').split('.').map(str::to_owned),
-        );
+        let path: Vec<_> =
+            path.trim_start_matches("$.").trim_start_matches('.').split('.').map(str::to_owned).collect();
         if operand.is_empty() || path.iter().any(String::is_empty) {
             return Err(invalid());
         }
@@ -121,8 +120,11 @@ pub(super) struct Number(Option<i128>, f64);
 
 impl Number {
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let is_numeric = text.starts_with(|it: char| it == '-' || it.is_ascii_digit());
-        Some(Self(text.parse().ok(), text.parse().ok().filter(|_| is_numeric)?))
+        let is_numeric = text.starts_with(|first: char| first == '-' || first.is_ascii_digit());
+        if !is_numeric {
+            return None;
+        }
+        Some(Self(text.parse().ok(), text.parse().ok()?))
     }
 
     pub(super) fn compare(self, other: Self) -> Option<Ordering> {
