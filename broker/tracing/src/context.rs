@@ -16,7 +16,10 @@ pub struct Parent {
 
 fn hex(digits: &[u8]) -> Option<u128> {
     digits.iter().try_fold(0, |number, digit| {
-        let value = char::from(*digit).to_digit(16).filter(|_| !digit.is_ascii_uppercase())?;
+        if digit.is_ascii_uppercase() {
+            return None;
+        }
+        let value = char::from(*digit).to_digit(16)?;
         Some(number << 4 | u128::from(value))
     })
 }

@@ -48,7 +48,7 @@ impl Collector {
             let (name, value) = pair.split_once('=')?;
             Some((
                 name.trim().parse().ok()?,
-                Vec::from_iter(percent_decode_str(value.trim())).try_into().ok()?,
+                percent_decode_str(value.trim()).collect::<Vec<_>>().try_into().ok()?,
             ))
         };
         let headers =
@@ -189,7 +189,7 @@ fn export(shared: &Shared, collector: &Collector, agent: &Agent, resource: &[(&s
         drop(shared.wait(Duration::from_secs(3600), |it| it.is_stopping || !it.spans.is_empty()));
         let mut state = shared.wait(LINGER, |it| it.is_stopping || it.spans.len() >= MAX_REQUEST_SPANS);
         let (count, is_stopping) = (state.spans.len().min(MAX_REQUEST_SPANS), state.is_stopping);
-        let spans = Vec::from_iter(state.spans.drain(..count));
+        let spans: Vec<_> = state.spans.drain(..count).collect();
         drop(state);
         match count {
             0 if is_stopping => return,
@@ -207,7 +207,7 @@ fn export(shared: &Shared, collector: &Collector, agent: &Agent, resource: &[(&s
             if !std::mem::replace(&mut is_failing, true) {
                 tracing::warn!(url = %collector.url, "failed to export spans (otlp.endpoint needs OTLP over HTTP, usually on port 4318): {reason}");
             }
-            let backoff = backoffs.next().filter(|_| is_retriable);
+            let backoff = if is_retriable { backoffs.next() } else { None };
             if shared.wait(backoff.unwrap_or_default(), |it| it.is_stopping).is_stopping {
                 return;
             }
