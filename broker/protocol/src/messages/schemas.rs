@@ -154,8 +154,10 @@ fn compare(
     shared: &[Value],
     found: &mut Vec<String>,
 ) {
-    let tag =
-        |field: &Value| field["tag"].as_u64().filter(|_| in_range(field.get("taggedVersions"), version));
+    let tag = |field: &Value| {
+        let tag = field["tag"].as_u64()?;
+        in_range(field.get("taggedVersions"), version).then_some(tag)
+    };
     let is_kafkas = |row: &&Row| row.tag.is_none_or(|tag| tag < 10_000);
     let mut ours: Vec<&Row> = rows.iter().filter(|row| (row.carried)(version)).filter(is_kafkas).collect();
     let mut theirs: Vec<&Value> =
