@@ -204,8 +204,9 @@ impl Fetcher {
                         }
                         Err(stopped) => stopped,
                     };
-                if let Some(partition) =
-                    partition.filter(|_| options.skip_unavailable && is_offline(&failure))
+                if let Some(partition) = partition
+                    && options.skip_unavailable
+                    && is_offline(&failure)
                 {
                     let position = Some(shared.position(&partition).offset);
                     if let Some(failure) =
@@ -347,10 +348,11 @@ async fn reset_if_out_of_range(
     options: FetchOptions,
     stopped: Stopped,
 ) -> Result<Fetched, Stopped> {
-    let Some(partition) = stopped.partition.clone().filter(|_| {
-        options.skip_unavailable && stopped.failure.error_code() == Some(ErrorCode::OffsetOutOfRange)
-    }) else {
-        return Err(stopped);
+    let may_skip =
+        options.skip_unavailable && stopped.failure.error_code() == Some(ErrorCode::OffsetOutOfRange);
+    let partition = match &stopped.partition {
+        Some(partition) if may_skip => partition.clone(),
+        _ => return Err(stopped),
     };
     let position = shared.position(&partition).offset;
     match client.watermarks(std::slice::from_ref(&partition)).await {

@@ -140,10 +140,8 @@ impl GroupMember {
         self.check(joined.error_code)?;
         self.member = joined.member_id.clone();
         self.generation = joined.generation_id;
-        let assignments = match joined.leader == joined.member_id {
-            true => self.assign(&joined).await?,
-            false => Vec::new(),
-        };
+        let assignments =
+            if joined.leader == joined.member_id { self.assign(&joined).await? } else { Vec::new() };
         let request = SyncGroupRequest {
             group_id: Str::from(self.group.as_str()),
             generation_id: self.generation,

@@ -393,10 +393,7 @@ pub fn millis(duration: Duration) -> i32 {
 
 /// Wraps an IPv6 address in brackets, for use in `HOST:PORT`.
 pub fn bracketed(host: &str) -> String {
-    match host.contains(':') && !host.starts_with('[') {
-        true => format!("[{host}]"),
-        false => host.to_owned(),
-    }
+    if host.contains(':') && !host.starts_with('[') { format!("[{host}]") } else { host.to_owned() }
 }
 
 pub fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {

@@ -210,9 +210,10 @@ impl Producer {
             Some(key) => partition_of_key(key, count),
             None => {
                 let (index, sent) = self.sticky;
-                self.sticky = match sent + bytes >= STICKY_BYTES {
-                    true => ((index + 1) % count.max(1), 0),
-                    false => (index, sent + bytes),
+                self.sticky = if sent + bytes >= STICKY_BYTES {
+                    ((index + 1) % count.max(1), 0)
+                } else {
+                    (index, sent + bytes)
                 };
                 index
             }
@@ -370,7 +371,9 @@ impl PartitionSender {
 
     /// Builds a batch with the next sequence numbers. Fails the records if no producer ID can be obtained.
     async fn build(&mut self, records: Vec<Queued>) -> Option<Batch> {
-        if let Some(failure) = self.last_timeout.clone().filter(|_| self.gives_up()) {
+        if self.gives_up()
+            && let Some(failure) = self.last_timeout.clone()
+        {
             self.fail(records, &failure);
             return None;
         }
@@ -723,9 +726,10 @@ impl PartitionSender {
 
     /// Fails a batch permanently.
     fn give_up(&self, batch: Batch, failure: &Failure) {
-        match batch.in_doubt {
-            true => self.leave_in_doubt(batch, &failure.to_string()),
-            false => self.fail(batch.records, failure),
+        if batch.in_doubt {
+            self.leave_in_doubt(batch, &failure.to_string());
+        } else {
+            self.fail(batch.records, failure);
         }
     }
 

@@ -58,10 +58,11 @@ impl Credentials {
         let response = send_auth_bytes(connection, last.into()).await?;
         if response.auth_bytes == expected {
             let half = Duration::from_millis(response.session_lifetime_ms.unsigned_abs() / 2);
+            if half.is_zero() {
+                return Ok(None);
+            }
             // Brokers allow at most one re-authentication per second.
-            return Ok(Instant::now()
-                .checked_add(half.max(Duration::from_secs(1)))
-                .filter(|_| !half.is_zero()));
+            return Ok(Instant::now().checked_add(half.max(Duration::from_secs(1))));
         }
         if *mechanism == Mechanism::OauthBearer {
             // In OAUTHBEARER, the broker reports an error as a challenge. It fails the exchange only after the client
