@@ -126,7 +126,7 @@ fn parse_url(url: &str) -> Result<(String, Location), &'static str> {
     const EXPECTED: &str = "expected s3://BUCKET, s3://BUCKET/PREFIX or file:///DIRECTORY";
     let (scheme, rest) = url.split_once("://").ok_or(EXPECTED)?;
     let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
-    let parts = Vec::from_iter(path.split('/').filter(|it| !it.is_empty()));
+    let parts: Vec<_> = path.split('/').filter(|part| !part.is_empty()).collect();
     let path = parts.join("/");
     match scheme.to_ascii_lowercase().as_str() {
         "gs" | "gcs" => Err("Google Cloud Storage is not supported: use s3:// or file://"),

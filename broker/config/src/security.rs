@@ -59,7 +59,10 @@ pub(super) fn parse_listener_override(name: &str) -> Option<(String, &'static st
         };
     let is_per_listener =
         ["ssl.", "sasl.", "connections.max.reauth."].iter().any(|start| setting.starts_with(start));
-    Some((listener.to_ascii_uppercase(), find(setting).filter(|_| is_per_listener)?.name))
+    if !is_per_listener {
+        return None;
+    }
+    Some((listener.to_ascii_uppercase(), find(setting)?.name))
 }
 
 /// Typed access to values that have already passed type validation.

@@ -56,7 +56,9 @@ pub fn annotated() -> String {
     );
     for setting in NODE_SETTINGS.iter().filter(|it| find(it.name).is_none()) {
         let _ = writeln!(text, "# - {} (default: {})", setting.name, setting.default);
-        wrap(setting.meaning, 116).iter().for_each(|line| _ = writeln!(text, "#   {line}"));
+        for line in wrap(setting.meaning, 116) {
+            _ = writeln!(text, "#   {line}");
+        }
     }
     text.push_str("\n#[client]\n");
     for setting in CLIENT_SETTINGS {

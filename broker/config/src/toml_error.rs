@@ -9,9 +9,10 @@ pub fn toml_error(text: &str, error: &toml::de::Error) -> String {
     let (line, column) =
         (text[start..].lines().next().unwrap_or_default(), 1 + before[start..].chars().count());
     let place = format!("line {number}, column {column} is not valid TOML: {}", cause(text, start, line));
-    match line.is_empty() || ["password", "token", "jaas"].iter().any(|word| text.contains(word)) {
-        true => place,
-        false => format!("{place}\n{line:.200}"),
+    if line.is_empty() || ["password", "token", "jaas"].iter().any(|word| text.contains(word)) {
+        place
+    } else {
+        format!("{place}\n{line:.200}")
     }
 }
 
@@ -41,11 +42,11 @@ fn cause(text: &str, start: usize, line: &str) -> &'static str {
     let Some((name, value)) = assignment(first) else { return "a line has the form name = \"value\"" };
     if error_at(&format!("{earlier}{name} = 0")).is_some() {
         let table = earlier.rfind("\n[").map_or(earlier, |at| &earlier[at..]);
-        return match table.lines().filter_map(assignment).any(|(other, _)| parts(other) == parts(name)) {
-            true => "this name is set twice",
-            false => {
-                "this name begins with that of another setting, or the reverse: put both names in quotes"
-            }
+        let is_set_twice = table.lines().filter_map(assignment).any(|(other, _)| parts(other) == parts(name));
+        return if is_set_twice {
+            "this name is set twice"
+        } else {
+            "this name begins with that of another setting, or the reverse: put both names in quotes"
         };
     }
     let digits = value.split('#').next().unwrap_or_default().trim().replace('_', "");
