@@ -238,9 +238,10 @@ impl ClientTls {
     /// As [`Tls::start`].
     pub fn load(&self) -> Result<Arc<ClientConfig>, String> {
         let (mut roots, mut listed) = (RootCertStore::empty(), Vec::new());
-        match self.trusted.is_empty() {
-            true => _ = roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs),
-            false => (roots, listed) = trusted(&self.trusted)?,
+        if self.trusted.is_empty() {
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        } else {
+            (roots, listed) = trusted(&self.trusted)?;
         }
         let by_issuer: Arc<dyn ServerCertVerifier> =
             WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())

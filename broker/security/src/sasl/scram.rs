@@ -156,15 +156,15 @@ impl Challenge {
         let (Credential { stored_key, server_key, .. }, is_known) = look_up(access, &self.user, self.scram);
         let transcript = [&*self.transcript, signed].join(",");
         let client_key = xor(&proof, &sign(self.scram, &stored_key.0, &transcript));
-        match constant_time_eq(&hash(self.scram, &client_key), &stored_key.0)
+        let is_proven = constant_time_eq(&hash(self.scram, &client_key), &stored_key.0)
             && proof.len() == client_key.len()
-            && is_known
-        {
-            true => {
-                Ok((format!("v={}", BASE64.encode(sign(self.scram, &server_key.0, &transcript))), self.user))
-            }
-            false => Err(wrong_password(&self.user, is_known)),
+            && is_known;
+        if !is_proven {
+            return Err(wrong_password(&self.user, is_known));
         }
+
+        let server_signature = sign(self.scram, &server_key.0, &transcript);
+        Ok((format!("v={}", BASE64.encode(server_signature)), self.user))
     }
 }
 

@@ -87,11 +87,20 @@ impl Key {
                 jsonwebtoken::decode(token, key, &validation).ok().map(|it| it.claims)
             }
             Self::P521(point) => {
-                let (signed, signature) = token.rsplit_once('.').filter(|_| token.split('.').count() == 3)?;
+                if token.split('.').count() != 3 {
+                    return None;
+                }
+                let (signed, signature) = token.rsplit_once('.')?;
                 UnparsedPublicKey::new(&ECDSA_P521_SHA512_FIXED, point)
                     .verify(signed.as_bytes(), &decode(signature)?)
                     .ok()?;
-                part_of(token, 1).filter(|_| part_of(token, 0).is_some_and(|header| header["alg"] == "ES512"))
+
+                let claims = part_of(token, 1)?;
+                let header = part_of(token, 0)?;
+                if header["alg"] != "ES512" {
+                    return None;
+                }
+                Some(claims)
             }
         }
     }
