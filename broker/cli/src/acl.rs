@@ -191,7 +191,9 @@ pub(super) async fn run(context: &Context, command: AclCommand) -> Result<Exit, 
         AclCommand::List { user } => {
             let mut report = Report::new(command.name(), &COLUMNS[..7]);
             let is_wanted = |acl: &&Acl| user.as_ref().is_none_or(|user| acl.principal == *user);
-            all(&client).await?.iter().filter(is_wanted).for_each(|acl| report.row(row(acl)));
+            for acl in all(&client).await?.iter().filter(is_wanted) {
+                report.row(row(acl));
+            }
             return report.print(&context.terminal);
         }
         AclCommand::Create { rules, consent } => {
@@ -265,7 +267,9 @@ pub(crate) fn exact_filter(acl: &Acl) -> DescribeAclsRequest {
 
 async fn all(client: &Client) -> Result<Acls, Failure> {
     let mut acls = Acls::default();
-    bindings(client).await?.iter().flat_map(AclBinding::parse).for_each(|acl| acls.add(acl));
+    for acl in bindings(client).await?.iter().flat_map(AclBinding::parse) {
+        acls.add(acl);
+    }
     Ok(acls)
 }
 

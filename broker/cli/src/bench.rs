@@ -347,9 +347,12 @@ type Measured = Result<(Value, Option<Failure>), Failure>;
 #[expect(clippy::cast_precision_loss, reason = "for display only")]
 fn result_row(stats: &Stats, size: u32, seconds: f64) -> Value {
     let round = |value: f64| (value * 1000.0).round() / 1000.0;
-    let at = |quantile: f64| match stats.latency.is_empty() {
-        true => Value::Null,
-        false => json!(stats.latency.value_at_quantile(quantile) as f64 / 1000.0),
+    let at = |quantile: f64| {
+        if stats.latency.is_empty() {
+            Value::Null
+        } else {
+            json!(stats.latency.value_at_quantile(quantile) as f64 / 1000.0)
+        }
     };
     json!({
         "records": stats.records,

@@ -132,9 +132,12 @@ pub(super) async fn run(context: &Context, arguments: BundleArgs) -> Result<Exit
         .stdin(Stdio::null())
         .output();
     let journal = journal.map_err(|error| format!("journalctl: {error}"));
-    let log = journal.and_then(|journal| match journal.stdout.is_empty() {
-        true => Err(format!("the journal has no entries for unit {}", arguments.unit)),
-        false => Ok(without_passwords(&journal.stdout)),
+    let log = journal.and_then(|journal| {
+        if journal.stdout.is_empty() {
+            Err(format!("the journal has no entries for unit {}", arguments.unit))
+        } else {
+            Ok(without_passwords(&journal.stdout))
+        }
     });
     parts.push(Part { name: "log.txt".to_owned(), content: log });
 
@@ -182,14 +185,15 @@ fn output_of(line: &str, settings: &Settings) -> Result<Vec<u8>, String> {
         );
     }
     let ran = command.stdin(Stdio::null()).output().map_err(|error| error.to_string())?;
-    match ran.stdout.is_empty() {
-        true => Err(String::from_utf8_lossy(&ran.stderr)
+    if ran.stdout.is_empty() {
+        let stderr = String::from_utf8_lossy(&ran.stderr);
+        let reason = stderr
             .lines()
             .find(|line| !line.starts_with("warning: "))
-            .unwrap_or("the command printed nothing")
-            .to_owned()),
-        false => Ok(ran.stdout),
+            .unwrap_or("the command printed nothing");
+        return Err(reason.to_owned());
     }
+    Ok(ran.stdout)
 }
 
 /// Sends a GET to a broker's admin endpoint and returns the raw response, including headers.

@@ -147,9 +147,11 @@ impl Sink<'_> {
                     row["value"] = Value::from(digits(record.value.as_deref()));
                 }
                 // Show an empty string as `""` to distinguish it from null, which tables show as a dash.
-                for field in ["key", "value"].into_iter().filter(|_| human) {
-                    if row[field] == "" {
-                        row[field] = Value::from("\"\"");
+                if human {
+                    for field in ["key", "value"] {
+                        if row[field] == "" {
+                            row[field] = Value::from("\"\"");
+                        }
                     }
                 }
                 rows.row(&row)
@@ -180,9 +182,10 @@ impl Sink<'_> {
             Sink::Rows(rows, _) => rows.flush(),
             Sink::Format(_, out) | Sink::Jsonl(out) => {
                 let mut stdout = io::stdout().lock();
-                match io::IsTerminal::is_terminal(&stdout) {
-                    true => stdout.write_all(shown(&String::from_utf8_lossy(out)).as_bytes())?,
-                    false => stdout.write_all(out)?,
+                if io::IsTerminal::is_terminal(&stdout) {
+                    stdout.write_all(shown(&String::from_utf8_lossy(out)).as_bytes())?;
+                } else {
+                    stdout.write_all(out)?;
                 }
                 stdout.flush()?;
                 out.clear();
@@ -277,10 +280,8 @@ pub(super) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
         };
         return Err(Failure::kafka(ErrorCode::OffsetOutOfRange.number(), name, message).hint(hint).into());
     }
-    let decoding = match arguments.decode {
-        true => Some(Decoding::connect(context, &arguments.urls).await?),
-        false => None,
-    };
+    let decoding =
+        if arguments.decode { Some(Decoding::connect(context, &arguments.urls).await?) } else { None };
     let sink = match (format, arguments.jsonl) {
         (Some(format), _) => Sink::Format(format, Vec::new()),
         (None, true) => Sink::Jsonl(Vec::new()),
@@ -358,8 +359,9 @@ pub(super) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
 
 /// Parses `--offset` and `--from-beginning` into the range to read.
 fn spec_of(context: &Context, arguments: &ConsumeArgs) -> Result<OffsetSpec, Failure> {
-    let Some(text) = arguments.offset.as_ref().filter(|_| !arguments.from_beginning) else {
-        return Ok(OffsetSpec { from: Bound::Start, to: None });
+    let text = match &arguments.offset {
+        Some(text) if !arguments.from_beginning => text,
+        _ => return Ok(OffsetSpec { from: Bound::Start, to: None }),
     };
     let (spec, utc_assumed) = OffsetSpec::parse(text, context.clock.now_ms()).map_err(|reason| {
         Failure::usage("--offset", format!("--offset {text}: {reason}"))

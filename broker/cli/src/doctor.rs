@@ -223,7 +223,9 @@ fn report(found: &Found, corrupt: &str, with_faults: bool) -> Report {
         report.row(row_of_file(&path.to_string_lossy(), "not a file of Alluvium"));
     }
     if with_faults {
-        faults(found).into_iter().for_each(|failure| report.fail(failure));
+        for failure in faults(found) {
+            report.fail(failure);
+        }
     }
     report
 }

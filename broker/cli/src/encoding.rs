@@ -51,12 +51,13 @@ impl Read for Decoding {
                 return Ok(written);
             }
         }
-        match self.is_malformed {
-            true => Err(io::Error::other(format!(
+        if self.is_malformed {
+            Err(io::Error::other(format!(
                 "it is not valid {}; check --encoding",
                 self.decoder.encoding().name()
-            ))),
-            false => Ok(0),
+            )))
+        } else {
+            Ok(0)
         }
     }
 }

@@ -64,7 +64,9 @@ pub(super) async fn run(context: &Context, command: ExchangeCommand) -> Result<E
         return report.print(&context.terminal);
     };
     exchanges.retain(|it| wanted.as_ref().is_none_or(|name| it["name"] == **name));
-    if let Some(name) = wanted.as_ref().filter(|_| exchanges.is_empty()) {
+    if let Some(name) = &wanted
+        && exchanges.is_empty()
+    {
         return Err(Failure::local(
             Exit::NotFound,
             "NOT_FOUND",

@@ -106,7 +106,9 @@ async fn list(context: &Context) -> Result<Exit, CommandError> {
         ],
     );
     let (groups, failures) = client.groups().await?;
-    failures.into_iter().for_each(|failure| report.fail(failure));
+    for failure in failures {
+        report.fail(failure);
+    }
     for (id, (coordinator, group)) in groups {
         report.row(json!({
             "group": id,
@@ -141,14 +143,14 @@ pub(super) async fn known(client: &Client, group: &str) -> Result<GroupDetails, 
     if &*described.group_state == "Dead" && committed.is_empty() {
         let missing =
             kafka_failure(ErrorCode::GroupIdNotFound.number(), group, &format!("group '{group}'"), None);
-        return Err(
-            match client.share_group_offsets(group, false).await.is_ok_and(|queues| !queues.is_empty()) {
-                true => missing
-                    .with_message(format!("'{group}' is a share group"))
-                    .hint(format!("alluvium queue describe {group}")),
-                false => missing,
-            },
-        );
+        let is_share_group =
+            client.share_group_offsets(group, false).await.is_ok_and(|queues| !queues.is_empty());
+        if is_share_group {
+            return Err(missing
+                .with_message(format!("'{group}' is a share group"))
+                .hint(format!("alluvium queue describe {group}")));
+        }
+        return Err(missing);
     }
     Ok(GroupDetails { described, committed })
 }

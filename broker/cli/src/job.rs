@@ -244,11 +244,10 @@ async fn submit(context: &Context, arguments: SubmitArgs) -> Result<Exit, Comman
         .with("ttl", ttl);
     let api = Api::connect(context, &urls).await?;
     let job = call_creating(&api, &queue, &queue, request).await?;
-    match waits {
-        true => {
-            wait(context, "job submit", &api, (&queue, job["id"].as_str().unwrap_or_default()), None).await
-        }
-        false => report("job submit", [job]).print(&context.terminal),
+    if waits {
+        wait(context, "job submit", &api, (&queue, job["id"].as_str().unwrap_or_default()), None).await
+    } else {
+        report("job submit", [job]).print(&context.terminal)
     }
 }
 
@@ -259,9 +258,12 @@ async fn call_creating(api: &Api, queue: &str, item: &str, request: Request) -> 
     let listed =
         tokio::time::timeout(LISTING_TIMEOUT, listing).await.ok().and_then(Result::ok).unwrap_or_default();
     let response = api.call(item, request).await?;
-    let names = Vec::from_iter(
-        listed["topics"].as_array().into_iter().flatten().filter_map(|it| it["name"].as_str()),
-    );
+    let names: Vec<_> = listed["topics"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|topic| topic["name"].as_str())
+        .collect();
     if listed["topics"].is_array() && !names.contains(&queue) {
         let similar = closest(queue, names).map(|it| format!("; did you mean '{it}'?"));
         note(format!("created the job queue '{queue}'{}", similar.unwrap_or_default()));
@@ -295,15 +297,18 @@ async fn wait(
     };
     if is_for_people(context) {
         let result = json_to_bytes(&job["result"]).flatten().unwrap_or_default();
-        match context.terminal.stdout_is_terminal {
-            true => write!(io::stdout(), "{}", printable::lines(&String::from_utf8_lossy(&result)))?,
-            false => io::stdout().write_all(&result)?,
+        if context.terminal.stdout_is_terminal {
+            write!(io::stdout(), "{}", printable::lines(&String::from_utf8_lossy(&result)))?;
+        } else {
+            io::stdout().write_all(&result)?;
         }
         io::stdout().flush()?;
         return failure.map_or(Ok(Exit::Success), |it| Err(it.into()));
     }
     let mut report = report(name, [job]);
-    failure.into_iter().for_each(|it| report.fail(it));
+    if let Some(failure) = failure {
+        report.fail(failure);
+    }
     report.print(&context.terminal)
 }
 
@@ -329,14 +334,17 @@ async fn list_queues(context: &Context, api: &Api) -> Result<Exit, CommandError>
     let columns = [Column::left("QUEUE", "queue")]
         .into_iter()
         .chain(counts.map(|(header, field)| Column::right(header, field)));
-    let mut report = Report::new("job list", &Vec::from_iter(columns));
+    let columns: Vec<_> = columns.collect();
+    let mut report = Report::new("job list", &columns);
     for queue in api.call("jobs", Request::new(Method::GET, "jobs".to_owned())).await?["queues"]
         .as_array()
         .into_iter()
         .flatten()
     {
         let mut row = json!({"queue": queue["name"]});
-        STATES.into_iter().for_each(|state| row[state] = queue["counts"][state].clone());
+        for state in STATES {
+            row[state] = queue["counts"][state].clone();
+        }
         report.row(row);
     }
     report.print(&context.terminal)

@@ -277,7 +277,9 @@ fn run(arguments: impl IntoIterator<Item = OsString>, server: Server) -> Exit {
         sources.known_variables.extend(work::VARIABLES.map(str::to_owned));
         // Warn about misspelled environment variables, which could send the command to the wrong broker.
         let misspelt = unknown_variables(&sources).into_iter().filter(|it| it.suggestion.is_some());
-        misspelt.for_each(notice::warn);
+        for variable in misspelt {
+            notice::warn(variable);
+        }
     }
     // The server does not read client settings from configuration files.
     let files = match parsed.command {
@@ -464,7 +466,9 @@ mod tests {
             let path = format!("{path} {}", command.get_name());
             let own = command.get_arguments().filter(|arg| !arg.is_global_set() && arg.get_long().is_some());
             options.extend(own.map(|arg| (path.clone(), arg.clone())));
-            command.get_subcommands().for_each(|command| walk(command, &path, options));
+            for command in command.get_subcommands() {
+                walk(command, &path, options);
+            }
         }
         let mut options = Vec::new();
         walk(&command_line(), "", &mut options);

@@ -128,7 +128,8 @@ pub(super) struct CreateArgs {
 }
 
 fn addresses(text: &str) -> Result<String, String> {
-    let bare = Vec::from_iter(text.split(',').map(|it| it.rsplit("://").next().unwrap_or(it)));
+    let bare: Vec<_> =
+        text.split(',').map(|address| address.rsplit("://").next().unwrap_or(address)).collect();
     Ok(parse_brokers(&bare.join(","))?.join(","))
 }
 
@@ -307,7 +308,9 @@ async fn create(context: &Context, arguments: CreateArgs) -> Result<Report, Fail
             Some(reason) => warn(not_copied(name, reason)),
         }
     }
-    items(&plan["warnings"]).iter().map(text).for_each(warn);
+    for warning in items(&plan["warnings"]).iter().map(text) {
+        warn(warning);
+    }
     note(format!(
         "mirror '{}' {} {} and the offsets of {} from cluster {}",
         mirror.name,

@@ -338,9 +338,12 @@ fn table_cell(row: &Value, column: &Column) -> String {
 /// Writes one line of CSV (RFC 4180, but lines end in LF).
 fn write_csv(out: &mut dyn Write, cells: impl Iterator<Item = String>) -> io::Result<()> {
     let line: Vec<String> = cells
-        .map(|cell| match cell.contains([',', '"', '\n', '\r']) {
-            true => format!("\"{}\"", cell.replace('"', "\"\"")),
-            false => cell,
+        .map(|cell| {
+            if cell.contains([',', '"', '\n', '\r']) {
+                format!("\"{}\"", cell.replace('"', "\"\""))
+            } else {
+                cell
+            }
         })
         .collect();
     writeln!(out, "{}", line.join(","))
@@ -505,9 +508,10 @@ impl Terminal {
     }
 
     fn write_json(&self, out: &mut dyn Write, value: &impl Serialize) -> io::Result<()> {
-        match self.stdout_is_terminal {
-            true => out.write_all(printable::json(&serde_json::to_string(value)?).as_bytes()),
-            false => Ok(serde_json::to_writer(out, value)?),
+        if self.stdout_is_terminal {
+            out.write_all(printable::json(&serde_json::to_string(value)?).as_bytes())
+        } else {
+            Ok(serde_json::to_writer(out, value)?)
         }
     }
 
@@ -528,9 +532,10 @@ impl Terminal {
     pub(crate) fn print_failure(&self, failure: &Failure) {
         let message = failure.to_string();
         let message = printable::message(&message);
-        let mut text = match self.error_color {
-            true => format!("\x1b[1;31merror:\x1b[0m {message}\n"),
-            false => format!("error: {message}\n"),
+        let mut text = if self.error_color {
+            format!("\x1b[1;31merror:\x1b[0m {message}\n")
+        } else {
+            format!("error: {message}\n")
         };
         if let Some(hint) = &failure.hint {
             text.push_str("  try: ");

@@ -156,18 +156,16 @@ pub(super) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
         ));
     }
     let from_arguments = !arguments.values.is_empty() || arguments.tombstone;
-    let opened = match from_arguments {
-        true => None,
-        false => Some(open_input(&arguments)?),
-    };
+    let opened = if from_arguments { None } else { Some(open_input(&arguments)?) };
     let usual = ProducerOptions::default();
     let delivery_timeout = arguments.delivery_timeout.unwrap_or(usual.delivery_timeout);
     let options =
         ProducerOptions { acks: arguments.acks, codec: arguments.compression, delivery_timeout, ..usual };
-    let options = match from_arguments {
-        true => options,
+    let options = if from_arguments {
+        options
+    } else {
         // Streamed input benefits from larger batches, and per-record latency does not matter.
-        false => ProducerOptions { batch_bytes: 64 << 10, linger: Duration::from_millis(5), ..options },
+        ProducerOptions { batch_bytes: 64 << 10, linger: Duration::from_millis(5), ..options }
     };
     if arguments.tx.is_some() && arguments.acks != -1 {
         return Err(Failure::usage("--tx", "--tx needs --acks all").into());

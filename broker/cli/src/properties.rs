@@ -136,9 +136,10 @@ fn convert(text: &str, folder: &Path, purpose: Purpose) -> Result<(Settings, Vec
             continue;
         }
         let is_indirect = properties.contains_key("config.providers") && value.contains("${");
-        let warning = match is_indirect && (name.contains("ssl.") || name.starts_with("sasl.")) {
-            true => Err("config providers are not supported: write the value itself".to_owned()),
-            false => add(&mut settings, name, value, folder, purpose),
+        let warning = if is_indirect && (name.contains("ssl.") || name.starts_with("sasl.")) {
+            Err("config providers are not supported: write the value itself".to_owned())
+        } else {
+            add(&mut settings, name, value, folder, purpose)
         };
         warnings.extend(
             warning
@@ -289,11 +290,11 @@ pub(super) fn insert(settings: &mut Settings, name: &str, value: &str) -> Result
             _ => KEY,
         };
         // The continuation lines of a properties file leave spaces, or nothing, in place of the line breaks.
-        let base64 = String::from_iter(body.split_whitespace());
+        let base64: String = body.split_whitespace().collect();
         if !base64.bytes().all(|it| it.is_ascii_alphanumeric() || b"+/=".contains(&it)) {
             return Err(malformed.to_owned());
         }
-        let lines = Vec::from_iter(base64.as_bytes().chunks(64).map(String::from_utf8_lossy)).join("\n");
+        let lines = base64.as_bytes().chunks(64).map(String::from_utf8_lossy).collect::<Vec<_>>().join("\n");
         let block = format!("-----BEGIN {label}-----\n{lines}\n-----END {label}-----\n");
         let all = settings.entry(target.to_owned()).or_default();
         // librdkafka's settings for the key and the certificate often name the same file.

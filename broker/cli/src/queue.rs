@@ -149,7 +149,9 @@ pub(super) async fn run(context: &Context, command: QueueCommand) -> Result<Exit
         Column::right("BACKLOG", "unfinished").in_csv("unfinished"),
     ];
     // Omit the `COUNTS` columns from CSV, because scripts depend on its column count.
-    columns.extend(COUNTS.into_iter().filter(|_| context.terminal.mode != OutputMode::Csv));
+    if context.terminal.mode != OutputMode::Csv {
+        columns.extend(COUNTS);
+    }
     let mut report = Report::new(command.name(), &columns);
     let details = match &command {
         QueueCommand::Describe { urls, .. } => details::fetch(context, urls, group).await,
@@ -157,11 +159,16 @@ pub(super) async fn run(context: &Context, command: QueueCommand) -> Result<Exit
     };
     for (TopicPartition { topic, partition }, it) in queues {
         let mut row = json!({"topic": *topic, "partition": partition, "start": it.start_offset});
-        details.iter().for_each(|queue| row["queue"] = queue.clone());
+        if let Some(queue) = &details {
+            row["queue"] = queue.clone();
+        }
         report.row(with_counts(row, &[&it]));
     }
     let exit = report.print(&context.terminal)?;
-    details.iter().try_for_each(|queue| details::print(context, queue)).map(|()| exit)
+    if let Some(queue) = &details {
+        details::print(context, queue)?;
+    }
+    Ok(exit)
 }
 
 fn not_found(group: &str) -> Failure {
@@ -184,16 +191,20 @@ async fn list(context: &Context, client: &Client) -> Result<Exit, CommandError> 
         [Column::left("GROUP", "group"), Column::left("TOPIC", "topic"), Column::left("STATE", "state")];
     let mut report = Report::new("queue list", &[&names[..], &COUNTS].concat());
     let (groups, failures) = client.groups().await?;
-    failures.into_iter().for_each(|failure| report.fail(failure));
+    for failure in failures {
+        report.fail(failure);
+    }
     for (group, (_, listed)) in groups.into_iter().filter(|(_, (_, it))| *it.protocol_type == *"share") {
         let queues = client
             .share_group_offsets(&group, true)
             .await
             .map_err(|failure| report.fail(failure))
             .unwrap_or_default();
-        for of_topic in Vec::from_iter(&queues).chunk_by(|one, next| one.0.topic == next.0.topic) {
+        let queues: Vec<_> = queues.iter().collect();
+        for of_topic in queues.chunk_by(|one, next| one.0.topic == next.0.topic) {
             let row = json!({"group": group, "topic": *of_topic[0].0.topic, "state": &*listed.group_state});
-            report.row(with_counts(row, &Vec::from_iter(of_topic.iter().map(|it| it.1))));
+            let partitions: Vec<_> = of_topic.iter().map(|(_, partition)| *partition).collect();
+            report.row(with_counts(row, &partitions));
         }
     }
     report.print(&context.terminal)

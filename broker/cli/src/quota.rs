@@ -112,7 +112,9 @@ pub(super) async fn run(context: &Context, command: QuotaCommand) -> Result<Exit
             let response = client.request(&DescribeClientQuotasRequest::default()).await?;
             succeeded(response.error_code, "quotas", response.error_message.as_deref())?;
             for entry in response.entries.iter().flatten() {
-                entry.values.iter().for_each(|it| report.row(row(&entry.entity, &it.key, Some(it.value))));
+                for quota in &entry.values {
+                    report.row(row(&entry.entity, &quota.key, Some(quota.value)));
+                }
             }
             return report.print(&context.terminal);
         }
@@ -126,7 +128,9 @@ pub(super) async fn run(context: &Context, command: QuotaCommand) -> Result<Exit
         },
     );
     let entity: Vec<_> = parts.collect();
-    ops.iter().for_each(|it| report.row(row(&entity, &it.key, (!it.remove).then_some(it.value))));
+    for op in &ops {
+        report.row(row(&entity, &op.key, (!op.remove).then_some(op.value)));
+    }
 
     let alteration = QuotaAlteration { entity, ops };
     let lockouts = lockout::preview(&context.settings, &client, &lockout::quota_changes(&alteration)).await;

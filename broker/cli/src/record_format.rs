@@ -708,10 +708,10 @@ fn read_sized(input: &mut dyn BufRead, length: i64) -> Result<Option<Vec<u8>>, S
     }
     let mut text = Vec::new();
     input.take(length).read_to_end(&mut text).map_err(|error| format!("cannot be read: {error}"))?;
-    match u64::try_from(text.len()) == Ok(length) {
-        true => Ok(Some(text)),
-        false => Err("ends inside a record".to_owned()),
+    if u64::try_from(text.len()) != Ok(length) {
+        return Err("ends inside a record".to_owned());
     }
+    Ok(Some(text))
 }
 
 /// Reinterprets a signed integer of `width` bytes as a length. 8-bit and 16-bit lengths are unsigned, except that all

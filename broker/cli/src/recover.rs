@@ -111,9 +111,14 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
     }
     if !result.is_new_cluster {
         let tls = peer_tls(&config).map_err(|error| failed(&error))?;
-        result.check_others_are_down(tls).await.map_err(|error| failed(&error))?.into_iter().for_each(warn);
+        let warnings = result.check_others_are_down(tls).await.map_err(|error| failed(&error))?;
+        for warning in warnings {
+            warn(warning);
+        }
     }
-    preview(meta.node_id, config.has_bucket(), &recovery, &result).into_iter().for_each(note);
+    for line in preview(meta.node_id, config.has_bucket(), &recovery, &result) {
+        note(line);
+    }
     if let Some(loss) = &result.known_loss {
         warn(format!(
             "{loss}. Any partition with a replica here may lack acknowledged records, even if a preview on another node or of 'cluster recover' \

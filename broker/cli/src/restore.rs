@@ -83,7 +83,11 @@ pub(super) async fn run(context: &Context, arguments: &RestoreArgs) -> Result<Ex
         };
         restore(options, &request)
             .await
-            .inspect(|it| it.losses.iter().for_each(warn))
+            .inspect(|restored| {
+                for loss in &restored.losses {
+                    warn(loss);
+                }
+            })
             .map_err(|it| failed(&it))
     };
     let previews = arguments.take_over || arguments.consent.is_dry_run();
@@ -110,7 +114,7 @@ pub(super) async fn run(context: &Context, arguments: &RestoreArgs) -> Result<Ex
 
 fn describe(restored: &Restored) {
     let partitions = || restored.partitions.iter().filter(|it| !is_internal(&it.topic));
-    let topics = BTreeSet::from_iter(partitions().map(|it| &*it.topic));
+    let topics: BTreeSet<_> = partitions().map(|partition| &*partition.topic).collect();
     note(format!(
         "archive {} of cluster {} has {} and {}, as of {}",
         restored.archive,
@@ -119,8 +123,9 @@ fn describe(restored: &Restored) {
         count_of(restored.users, "user"),
         Rfc3339(restored.metadata_uploaded_ms)
     ));
-    let uploaded = BTreeSet::from_iter(partitions().filter(|it| it.has_manifest).map(|it| &*it.topic));
-    let mut empty = Vec::from_iter(topics.difference(&uploaded).copied());
+    let uploaded: BTreeSet<_> =
+        partitions().filter(|partition| partition.has_manifest).map(|partition| &*partition.topic).collect();
+    let mut empty: Vec<_> = topics.difference(&uploaded).copied().collect();
     let count = empty.len();
     if count > MAX_NAMED_TOPICS {
         empty.truncate(MAX_NAMED_TOPICS);
@@ -132,10 +137,11 @@ fn describe(restored: &Restored) {
 }
 
 fn print_next_steps(config: &Config, restored: &Restored, takes_over: bool) {
-    note(match takes_over {
-        true => format!("restored cluster {}. Its old nodes must stay off", restored.cluster_id),
-        false => format!("restored a clone, cluster {}, which uploads nothing", restored.cluster_id),
-    });
+    if takes_over {
+        note(format!("restored cluster {}. Its old nodes must stay off", restored.cluster_id));
+    } else {
+        note(format!("restored a clone, cluster {}, which uploads nothing", restored.cluster_id));
+    }
     note(format!(
         "start it with the same keys, endpoint and security settings: alluvium server --data-dir {} --node-id {} --set {URL}={}",
         config.data_dir.display(),

@@ -195,9 +195,10 @@ pub(super) async fn run(context: &Context, command: SchemaCommand) -> Result<Exi
         SchemaCommand::Delete(arguments) => delete(name, api, arguments).await?,
         SchemaCommand::Config(ConfigArgs { subject, compatibility, policy, unset, .. }) => {
             let fields = [("compatibility", compatibility), ("compatibilityPolicy", policy)];
-            let set = Map::from_iter(
-                fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?.into()))),
-            );
+            let set: Map<_, _> = fields
+                .into_iter()
+                .filter_map(|(name, value)| Some((name.to_owned(), value?.into())))
+                .collect();
             let now = setting(api, "config", subject.as_deref(), (set, false), unset).await?;
             let mut report = Report::new(
                 name,
@@ -211,7 +212,7 @@ pub(super) async fn run(context: &Context, command: SchemaCommand) -> Result<Exi
             report
         }
         SchemaCommand::Mode(ModeArgs { subject, mode, force, unset, .. }) => {
-            let set = Map::from_iter(mode.map(|it| ("mode".to_owned(), it.into())));
+            let set = mode.into_iter().map(|mode| ("mode".to_owned(), mode.into())).collect();
             let now = setting(api, "mode", subject.as_deref(), (set, force), unset).await?;
             let mut report =
                 Report::new(name, &[Column::left("SUBJECT", "subject"), Column::left("MODE", "mode")]);
@@ -235,7 +236,9 @@ pub(super) async fn run(context: &Context, command: SchemaCommand) -> Result<Exi
 fn subjects(name: &'static str, mut listed: Value) -> Report {
     let more = [Column::right("VERSIONS", "versions"), Column::left("COMPATIBILITY", "compatibility")];
     let mut report = Report::new(name, &[&VERSION_COLUMNS[..], &more].concat());
-    items(listed["subjects"].take()).into_iter().for_each(|it| report.row(it));
+    for subject in items(listed["subjects"].take()) {
+        report.row(subject);
+    }
     report
 }
 
@@ -341,9 +344,9 @@ async fn delete(
             Column::left("RESULT", "result"),
         ],
     );
-    numbers
-        .into_iter()
-        .for_each(|it| report.row(json!({"subject": subject, "version": it, "result": consent.result()})));
+    for version in numbers {
+        report.row(json!({"subject": subject, "version": version, "result": consent.result()}));
+    }
     Ok(report)
 }
 

@@ -216,7 +216,9 @@ fn start(server: Server, arguments: ServerArgs, terminal: &Terminal) -> Result<E
     let sockets = sockets.map_err(|error| {
         Failure::usage("--sockets-from-stdin", format!("no sockets on standard input: {error}"))
     })?;
-    arguments.draw_thresholds.into_iter().for_each(log_store::threshold::draw_for_process);
+    if let Some(seed) = arguments.draw_thresholds {
+        log_store::threshold::draw_for_process(seed);
+    }
     #[cfg(debug_assertions)]
     replication::metadata::features::lower_for_process(arguments.support_level.iter().cloned().collect());
     SYSTEM_OFFSET_MS.store(arguments.simulate_clock_offset.unwrap_or(0), Ordering::Relaxed);

@@ -298,10 +298,10 @@ pub(super) fn parse_brokers(text: &str) -> Result<Vec<String>, String> {
         }
         brokers.push(format!("{host}:{port}"));
     }
-    match brokers.is_empty() {
-        true => Err("no broker was specified".to_owned()),
-        false => Ok(brokers),
+    if brokers.is_empty() {
+        return Err("no broker was specified".to_owned());
     }
+    Ok(brokers)
 }
 
 pub(crate) fn known(key: &str, origin: &str) -> Result<&'static ClientSetting, Failure> {

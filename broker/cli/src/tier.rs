@@ -131,7 +131,9 @@ async fn flush(tasks: &Tasks) -> Result<Report, Failure> {
     if results.failures.is_empty() {
         note("the bucket has these partitions and the metadata");
     }
-    results.failures.into_iter().for_each(|it| report.fail(it));
+    for failure in results.failures {
+        report.fail(failure);
+    }
     Ok(report)
 }
 
@@ -140,10 +142,14 @@ async fn verify(tasks: &Tasks, reads_records: bool) -> Result<Report, Failure> {
     let results = tasks.run("verify", json!({"records": reads_records})).await?;
     for mut row in results.rows {
         let problems = items(&row["problems"]);
-        problems.iter().for_each(|it| report.fail(unhealthy("BAD_OBJECT", &subject(&row), text(it))));
+        for problem in problems {
+            report.fail(unhealthy("BAD_OBJECT", &subject(&row), text(problem)));
+        }
         row["result"] = if problems.is_empty() { "ok" } else { "failed" }.into();
         report.row(row);
     }
-    results.failures.into_iter().for_each(|it| report.fail(it));
+    for failure in results.failures {
+        report.fail(failure);
+    }
     Ok(report)
 }

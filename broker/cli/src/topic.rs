@@ -174,9 +174,12 @@ async fn list(context: &Context, arguments: &ListArgs) -> Result<Exit, CommandEr
     };
     let is_internal =
         |topic: &MetadataTopic| topic.is_internal || topic.name.as_deref().is_some_and(is_listed_as_internal);
-    let shown = |topic: &MetadataTopic| match arguments.topics.is_empty() {
-        true => arguments.internal || !is_internal(topic),
-        false => arguments.topics.iter().any(|text| meant(text, topic)),
+    let shown = |topic: &MetadataTopic| {
+        if arguments.topics.is_empty() {
+            arguments.internal || !is_internal(topic)
+        } else {
+            arguments.topics.iter().any(|text| meant(text, topic))
+        }
     };
     for text in &arguments.topics {
         if !topics.iter().any(|topic| meant(text, topic)) {
@@ -316,7 +319,9 @@ async fn describe(context: &Context, arguments: &DescribeArgs) -> Result<Exit, C
             Column::left("WRITE-CACHING", "write_caching").optional(),
         ],
     );
-    missing.into_iter().for_each(|failure| report.fail(failure));
+    for failure in missing {
+        report.fail(failure);
+    }
     let disk = client.disk_usage().await;
     let caching = config::caching_topics(&client, &topics).await;
     for topic in &response.topics {
@@ -408,7 +413,9 @@ async fn offsets(context: &Context, arguments: &OffsetsArgs) -> Result<Exit, Com
     }
     let mut report = Report::new("topic offsets", &columns);
     let (topics, missing) = resolve_topics(&client, &arguments.topics).await?;
-    missing.into_iter().for_each(|failure| report.fail(failure));
+    for failure in missing {
+        report.fail(failure);
+    }
     for name in topics {
         let partitions = match client.partitions(&[Arc::clone(&name)]).await {
             Ok(partitions) => partitions,

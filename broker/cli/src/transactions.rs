@@ -110,11 +110,14 @@ async fn list(client: &Client, command: &'static str, arguments: &ListArgs) -> R
     let request = ListTransactionsRequest { state_filters, ..Default::default() };
     let (responses, failures) =
         client.request_all_brokers(&request, "transactions", |it| it.error_code).await?;
-    failures.into_iter().for_each(|failure| report.fail(failure));
+    for failure in failures {
+        report.fail(failure);
+    }
     let listed = responses.iter().flat_map(|(node, response)| {
         response.transaction_states.iter().map(move |it| (&*it.transactional_id, (it, node)))
     });
-    for (id, (transaction, node)) in BTreeMap::from_iter(listed) {
+    let by_id: BTreeMap<_, _> = listed.collect();
+    for (id, (transaction, node)) in by_id {
         if arguments.ids.is_empty() || arguments.ids.iter().any(|text| matches_pattern(text, id)) {
             report.row(json!({
                 "transactional_id": id,
@@ -143,7 +146,8 @@ async fn descriptions(client: &Client, ids: &[String], report: &mut Report) -> V
         metadata.topics.iter().any(|it| it.error_code == ErrorCode::UnknownTopicOrPartition.number())
     });
     let mut described = Vec::new();
-    for id in BTreeSet::from_iter(ids) {
+    let distinct_ids: BTreeSet<_> = ids.iter().collect();
+    for id in distinct_ids {
         if is_unused {
             let code = ErrorCode::TransactionalIdNotFound.number();
             report.fail(kafka_failure(code, id, &format!("transactional id '{id}'"), None));
@@ -220,17 +224,19 @@ async fn abort(client: &Client, command: &'static str, arguments: &AbortArgs) ->
     let ongoing = ongoing.map(|it| format!("{}, in {}", it.transactional_id, partitions(it).join(", ")));
     let should_apply = arguments.consent.allows("Abort", ongoing.collect(), "transaction").await?;
     for transaction in &described {
-        let result = match is_ongoing(&transaction) {
-            false => "not ongoing",
-            true if !should_apply => "would be aborted",
-            true => match fence(client, transaction).await {
+        let result = if !is_ongoing(&transaction) {
+            "not ongoing"
+        } else if !should_apply {
+            "would be aborted"
+        } else {
+            match fence(client, transaction).await {
                 Ok(true) => "aborted",
                 Ok(false) => "not ongoing",
                 Err(failure) => {
                     report.fail(failure);
                     continue;
                 }
-            },
+            }
         };
         report.row(json!({
             "transactional_id": &*transaction.transactional_id,

@@ -209,8 +209,8 @@ impl Worker<'_> {
             }
             Ending::Retry(error) => ("release", json!({"reason": error}), format!("failed: {error}")),
         };
-        (body["receipts"], body["progress"]) =
-            (json!([record["receipt"]]), json!(reported.borrow().as_ref().filter(|_| is_job)));
+        body["receipts"] = json!([record["receipt"]]);
+        body["progress"] = if is_job { json!(*reported.borrow()) } else { Value::Null };
         let reason = lost.borrow().clone();
         let outcome = match reason {
             Some(reason) => format!("stopped: {reason}"),
@@ -240,7 +240,8 @@ impl Worker<'_> {
         loop {
             sleep(RENEW_INTERVAL.min(lock / 4)).await;
             let latest = progress.and_then(|it| it.borrow().clone());
-            let body = json!({"receipts": [record["receipt"]], "progress": latest.as_ref().filter(|_| latest != stored)});
+            let new_progress = if latest == stored { None } else { latest.as_ref() };
+            let body = json!({"receipts": [record["receipt"]], "progress": new_progress});
             let mut request = self.request("renew").body(body.to_string());
             request.timeout = request.timeout.min(lock / 4).max(RENEW_INTERVAL);
             match self.api.send(&request).await {

@@ -103,9 +103,10 @@ pub(super) async fn run(context: &Context, arguments: &CompareArgs) -> Result<Ex
         let all = all_topics(&source).await?;
         failures.extend(check_all_visible(&source, &all).await.err());
         for name in all.into_keys() {
-            match MIRROR_TOPICS.iter().any(|it| matches_pattern(it, &name)) {
-                true => note(format!("topic '{name}' is taken for MirrorMaker's own; name it to compare it")),
-                false => topics.push(name.into()),
+            if MIRROR_TOPICS.iter().any(|pattern| matches_pattern(pattern, &name)) {
+                note(format!("topic '{name}' is taken for MirrorMaker's own; name it to compare it"));
+            } else {
+                topics.push(name.into());
             }
         }
     }
@@ -139,7 +140,9 @@ pub(super) async fn run(context: &Context, arguments: &CompareArgs) -> Result<Ex
         }
     }
     drop(progress);
-    failures.into_iter().chain(unlisted).for_each(|it| report.fail(it));
+    for failure in failures.into_iter().chain(unlisted) {
+        report.fail(failure);
+    }
     report.print(&context.terminal)
 }
 
@@ -292,9 +295,10 @@ impl Comparison {
 
 /// The partitions in which a group has an offset, sorted.
 async fn positions(client: &Client, group: &str, is_shared: bool) -> Result<Vec<TopicPartition>, Failure> {
-    let found = match is_shared {
-        true => client.share_group_offsets(group, false).await.map(|it| it.into_keys().collect()),
-        false => client.committed(group).await.map(|it| it.into_keys().collect()),
+    let found = if is_shared {
+        client.share_group_offsets(group, false).await.map(|offsets| offsets.into_keys().collect())
+    } else {
+        client.committed(group).await.map(|offsets| offsets.into_keys().collect())
     };
     found.or_else(|it| if it.exit() == Exit::NotFound { Ok(Vec::new()) } else { Err(it) })
 }

@@ -71,14 +71,19 @@ pub(super) async fn export(context: &Context, scope: &Scope) -> Result<Exit, Com
     definitions.skip(&scope.skip);
     gaps.retain(|gap| gap.kinds.iter().any(|it| !scope.skip.contains(it)));
     omissions.retain(|(kind, _)| !scope.skip.contains(kind));
-    let failures = Vec::from_iter(gaps.into_iter().map(|it| it.failure));
-    let mut remarks = Vec::from_iter(omissions.into_iter().map(|(_, it)| format!("left out: {it}")));
+    let failures: Vec<_> = gaps.into_iter().map(|gap| gap.failure).collect();
+    let mut remarks: Vec<_> =
+        omissions.into_iter().map(|(_, omission)| format!("left out: {omission}")).collect();
     remarks.sort();
-    remarks.iter().for_each(warn);
+    for remark in &remarks {
+        warn(remark);
+    }
     if matches!(context.terminal.mode, OutputMode::Table | OutputMode::Wide) {
         remarks.extend(failures.iter().map(|it| format!("INCOMPLETE: {}", it.message)));
         io::stdout().write_all(file::write(&definitions, &remarks).as_bytes())?;
-        failures.iter().for_each(|it| context.terminal.print_failure(it));
+        for failure in &failures {
+            context.terminal.print_failure(failure);
+        }
         return Ok(exit_of(&failures));
     }
     let columns = [
@@ -90,7 +95,9 @@ pub(super) async fn export(context: &Context, scope: &Scope) -> Result<Exit, Com
     for entry in definitions.entries.values() {
         report.row(json!({"name": entry.label(), "kind": entry.kind.name(), "definition": entry.fields}));
     }
-    failures.into_iter().for_each(|it| report.fail(it));
+    for failure in failures {
+        report.fail(failure);
+    }
     report.print(&context.terminal)
 }
 
@@ -110,7 +117,9 @@ pub(super) async fn apply(context: &Context, arguments: &ApplyArgs) -> Result<Ex
     let client = Client::connect(&context.settings).await?;
     let live = Live::read(context, &client, &scope.urls).await?;
     let Plan { mut changes, warnings, mut failures, .. } = Plan::new(&wanted, &live, &context.settings);
-    warnings.iter().for_each(|it| warn(printable::line(it)));
+    for warning in &warnings {
+        warn(printable::line(warning));
+    }
     let needs_http = changes.iter().flat_map(|it| &it.steps).any(|(_, step)| step.needs_http());
     let api =
         if needs_http { Some(live_queues::connect(context, &client, &scope.urls).await?) } else { None };
@@ -142,6 +151,8 @@ pub(super) async fn apply(context: &Context, arguments: &ApplyArgs) -> Result<Ex
             "deletes_records": it.deletes_records, "details": it.details.join(", "),
         }));
     }
-    failures.into_iter().for_each(|it| report.fail(it));
+    for failure in failures {
+        report.fail(failure);
+    }
     report.print(&context.terminal)
 }

@@ -88,7 +88,7 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
     let named = selected(&client.metadata(None).await?, &arguments.partitions)?.into_iter();
     let named = named.map(|(topic, indexes)| TopicPartitions {
         topic: Str::from(topic),
-        partitions: Vec::from_iter(indexes),
+        partitions: indexes.into_iter().collect(),
     });
     let elect = |kind, partitions| elect(&client, kind, arguments.ignore_bucket, partitions);
     let previewed = elect(UNCLEAN_PREVIEW, (!arguments.all).then(|| named.collect())).await?;

@@ -92,7 +92,7 @@ fn obstacle(checked: &Result<Vec<HealthCheck>, Failure>) -> String {
         Err(failure) => failure.message.clone(),
         Ok(checks) => {
             let failed = checks.iter().filter(|it| it.failures > 0).map(|it| &*it.name);
-            let mut obstacle = format!("these checks fail: {}", Vec::from_iter(failed).join(", "));
+            let mut obstacle = format!("these checks fail: {}", failed.collect::<Vec<_>>().join(", "));
             for warning in checks.iter().filter(|check| check.failures > 0).flat_map(|check| &check.warnings)
             {
                 obstacle.push_str(&format!("; {warning}"));

@@ -195,12 +195,12 @@ impl Member<'_> {
     async fn connect(&mut self) -> Result<Vec<Session>, Failure> {
         let mut by_leader: BTreeMap<i32, Vec<_>> = BTreeMap::new();
         for topic in self.client.metadata(Some(self.topics)).await?.topics {
-            let assigned = topic
-                .partitions
-                .iter()
-                .map(|it| (it.leader_id, (topic.topic_id, it.partition_index)))
-                .filter(|(_, id)| self.assigned.contains(id));
-            assigned.for_each(|(leader, id)| by_leader.entry(leader).or_default().push(id));
+            for partition in &topic.partitions {
+                let id = (topic.topic_id, partition.partition_index);
+                if self.assigned.contains(&id) {
+                    by_leader.entry(partition.leader_id).or_default().push(id);
+                }
+            }
             self.names.insert(topic.topic_id, topic.name.as_deref().unwrap_or_default().into());
         }
         let mut sessions = Vec::new();

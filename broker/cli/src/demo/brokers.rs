@@ -121,9 +121,10 @@ impl Brokers {
             if arguments.keep.is_none() || arguments.has_burst() {
                 set.push(("wal.file.bytes", WAL_FILE_BYTES.to_owned()));
             }
-            let (handle, ready_receiver) = match arguments.chaos {
-                true => process(&set, Arc::new(sockets))?,
-                false => thread(server, &set, Arc::new(sockets))?,
+            let (handle, ready_receiver) = if arguments.chaos {
+                process(&set, Arc::new(sockets))?
+            } else {
+                thread(server, &set, Arc::new(sockets))?
             };
             ready.push(ready_receiver);
             brokers.members.push(Member { set, handle });
@@ -301,7 +302,7 @@ fn process(
                 let _ = ready_sender.send(addresses);
             }
             // The pipe closes when the child exits, whoever killed it.
-            lines.for_each(drop);
+            for _line in lines {}
             drop(alive);
         });
     }

@@ -143,9 +143,10 @@ fn commands(program: &str, is_default: bool, first: &Addresses) -> String {
 
 fn footer(arguments: &DemoArgs) -> String {
     let seconds = KILL_INTERVAL.as_secs();
-    let chaos = match arguments.chaos {
-        true => format!("--chaos kills a broker every {seconds} seconds; lost records are counted below."),
-        false => format!("Run with --chaos to kill a broker every {seconds} seconds and count lost records."),
+    let chaos = if arguments.chaos {
+        format!("--chaos kills a broker every {seconds} seconds; lost records are counted below.")
+    } else {
+        format!("Run with --chaos to kill a broker every {seconds} seconds and count lost records.")
     };
     format!("  {chaos}\n  Ctrl-C stops the demo.\n")
 }
@@ -186,10 +187,7 @@ fn program(executable: &Path, path: &str, folder: &Path) -> String {
         None => executable.display().to_string(),
     };
     let plain = |character: char| character.is_alphanumeric() || "/._-+@".contains(character);
-    match name.chars().all(plain) {
-        true => name,
-        false => format!("'{}'", name.replace('\'', "'\\''")),
-    }
+    if name.chars().all(plain) { name } else { format!("'{}'", name.replace('\'', "'\\''")) }
 }
 
 #[cfg(test)]

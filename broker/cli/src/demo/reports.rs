@@ -43,9 +43,10 @@ async fn work(api: &Api, counters: &Counters) -> anyhow::Result<()> {
     for job in received["records"].as_array().into_iter().flatten() {
         let receipts = [&job["receipt"]];
         let attempt = counters.reports.load(Ordering::Relaxed) + 1;
-        let (verb, body) = match attempt.is_multiple_of(FAILS_EVERY) {
-            true => ("release", json!({"receipts": receipts, "error": "the sales database is busy"})),
-            false => ("ack", json!({"receipts": receipts, "result": format!("report-{attempt}.pdf")})),
+        let (verb, body) = if attempt.is_multiple_of(FAILS_EVERY) {
+            ("release", json!({"receipts": receipts, "error": "the sales database is busy"}))
+        } else {
+            ("ack", json!({"receipts": receipts, "result": format!("report-{attempt}.pdf")}))
         };
         api.send("POST", &format!("/v1/queues/{QUEUE}/{verb}"), &body).await?;
         counters.reports.store(attempt, Ordering::Relaxed);

@@ -51,13 +51,12 @@ pub(super) async fn show(
         let rates = [0, 1, 2].map(|index| ((now[index] - before[index]) as f64 / elapsed).round());
         before = now;
         let event = lock(&counters.event).clone();
-        let line = match arguments.chaos {
-            true => {
-                let tally = lock(&counters.tally).summary();
-                let line = format!("  {tally}   {}/s   {event}", rates[0]);
-                line.chars().take(columns().map_or(usize::MAX, |columns| columns.saturating_sub(1))).collect()
-            }
-            false => live_line(now, rates, lag, counters.replays.load(Ordering::Relaxed), columns()),
+        let line = if arguments.chaos {
+            let tally = lock(&counters.tally).summary();
+            let line = format!("  {tally}   {}/s   {event}", rates[0]);
+            line.chars().take(columns().map_or(usize::MAX, |columns| columns.saturating_sub(1))).collect()
+        } else {
+            live_line(now, rates, lag, counters.replays.load(Ordering::Relaxed), columns())
         };
         let mut out = io::stdout().lock();
         match (shown, terminal) {

@@ -92,9 +92,10 @@ pub(super) async fn run(context: &Context, arguments: &DeleteOffsetsArgs) -> Res
         let question = format!("Delete {offsets} of group '{group}'?");
         confirm(list.collect(), question, "offsets").await?;
     }
-    let codes = match to_delete.is_empty() || arguments.dry_run {
-        true => BTreeMap::new(),
-        false => delete(&client, group, &to_delete).await?,
+    let codes = if to_delete.is_empty() || arguments.dry_run {
+        BTreeMap::new()
+    } else {
+        delete(&client, group, &to_delete).await?
     };
     for (partition, offset) in to_delete {
         if let Some(code) = codes.get(&partition).copied().filter(|code| *code != 0) {

@@ -36,10 +36,7 @@ pub(crate) struct LagArgs {
 
 impl LagArgs {
     fn columns(&self) -> &'static [Column] {
-        match self.groups.is_empty() {
-            true => &GROUP_COLUMNS,
-            false => &PARTITION_COLUMNS,
-        }
+        if self.groups.is_empty() { &GROUP_COLUMNS } else { &PARTITION_COLUMNS }
     }
 
     /// Returns a failure if `lag` exceeds `--max`.
@@ -178,9 +175,10 @@ async fn watch_rounds(
 
 async fn report(client: &Client, arguments: &LagArgs) -> Result<Report, Failure> {
     let mut report = Report::new("group lag", arguments.columns());
-    match arguments.groups.is_empty() {
-        true => all_groups(client, arguments, &mut report).await?,
-        false => partitions(client, arguments, &mut report).await?,
+    if arguments.groups.is_empty() {
+        all_groups(client, arguments, &mut report).await?;
+    } else {
+        partitions(client, arguments, &mut report).await?;
     }
     Ok(report)
 }
@@ -208,7 +206,9 @@ async fn partitions(client: &Client, arguments: &LagArgs, report: &mut Report) -
                 "lag": lag.lag,
             }));
         }
-        arguments.check(group, behind).into_iter().for_each(|failure| report.fail(failure));
+        if let Some(failure) = arguments.check(group, behind) {
+            report.fail(failure);
+        }
     }
     Ok(())
 }
@@ -216,7 +216,9 @@ async fn partitions(client: &Client, arguments: &LagArgs, report: &mut Report) -
 /// Adds one row per group, and a total. End offsets for all groups are fetched together.
 async fn all_groups(client: &Client, arguments: &LagArgs, report: &mut Report) -> Result<(), Failure> {
     let (listed, failures) = client.groups().await?;
-    failures.into_iter().for_each(|failure| report.fail(failure));
+    for failure in failures {
+        report.fail(failure);
+    }
     let mut groups = Vec::new();
     for id in listed.into_keys() {
         match known(client, &id).await {
@@ -245,7 +247,9 @@ async fn all_groups(client: &Client, arguments: &LagArgs, report: &mut Report) -
             "partitions": partitions.len(),
             "lag": behind,
         }));
-        arguments.check(&id, behind).into_iter().for_each(|failure| report.fail(failure));
+        if let Some(failure) = arguments.check(&id, behind) {
+            report.fail(failure);
+        }
     }
     report.total(json!({"partitions": all_partitions, "lag": all_behind}));
     Ok(())

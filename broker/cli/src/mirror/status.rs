@@ -49,8 +49,12 @@ pub(super) async fn run(context: &Context, name: Option<String>, urls: UrlArgs) 
     let mut report = Report::new("mirror status", &COLUMNS);
     for mirror in mirrors {
         let (rows, failures) = assess(mirror);
-        rows.into_iter().for_each(|it| report.row(it));
-        failures.into_iter().for_each(|it| report.fail(it));
+        for row in rows {
+            report.row(row);
+        }
+        for failure in failures {
+            report.fail(failure);
+        }
         if let Some(problem) = mirror["offsets_problem"].as_str() {
             warn(format!("the group offsets of mirror '{}': {problem}", text(&mirror["name"])));
         }
@@ -63,7 +67,7 @@ fn assess(mirror: &Value) -> (Vec<Value>, Vec<Failure>) {
     let name = text(&mirror["name"]);
     let topics = items(&mirror["topics"]);
     let is_paused = mirror["paused"] == true;
-    let source_error = mirror["source_error"].as_str().filter(|_| !is_paused);
+    let source_error = if is_paused { None } else { mirror["source_error"].as_str() };
     let standstill = match source_error {
         Some(error) => Some(format!("the source is unavailable: {error}")),
         None => is_paused.then(|| "the mirror is paused".to_owned()),
@@ -72,7 +76,7 @@ fn assess(mirror: &Value) -> (Vec<Value>, Vec<Failure>) {
     let mut failures = Vec::new();
     let needs_source = topics.iter().any(|it| it["state"] != "stopped")
         || topics.is_empty() && mirror["adds_topics"] == true;
-    if let Some(error) = source_error.filter(|_| needs_source) {
+    if needs_source && let Some(error) = source_error {
         failures.push(unhealthy(
             "SOURCE_UNAVAILABLE",
             name,
@@ -80,8 +84,9 @@ fn assess(mirror: &Value) -> (Vec<Value>, Vec<Failure>) {
         ));
     }
     let are_offsets_stale = mirror["offsets_stale"] == true;
-    if let Some(problem) =
-        mirror["offsets_problem"].as_str().filter(|_| are_offsets_stale && standstill.is_none())
+    if are_offsets_stale
+        && standstill.is_none()
+        && let Some(problem) = mirror["offsets_problem"].as_str()
     {
         failures.push(unhealthy(
             "OFFSETS_STALE",
@@ -93,7 +98,9 @@ fn assess(mirror: &Value) -> (Vec<Value>, Vec<Failure>) {
         let problems = items(&topic["problems"]);
         let failed = problems.iter().filter(|it| it["severity"] != "retrying").count();
         let problem = worst_problem(problems);
-        if let Some(problem) = problem.as_ref().filter(|_| failed > 0) {
+        if failed > 0
+            && let Some(problem) = &problem
+        {
             let topic = text(&topic["name"]);
             failures.push(unhealthy("PARTITION_FAILED", topic, format!("topic '{topic}': {problem}")));
         }
@@ -104,7 +111,7 @@ fn assess(mirror: &Value) -> (Vec<Value>, Vec<Failure>) {
             ("stopped", _) => None,
             _ => problem.or_else(|| standstill.clone()),
         };
-        let reasons = Vec::from_iter(cause.as_deref().into_iter().chain(topic["note"].as_str()));
+        let reasons: Vec<_> = cause.as_deref().into_iter().chain(topic["note"].as_str()).collect();
         let mut row = topic.clone();
         row["topic"] = row.as_object_mut().and_then(|it| it.remove("name")).into();
         row["failed_partitions"] = failed.into();
@@ -121,7 +128,9 @@ fn assess(mirror: &Value) -> (Vec<Value>, Vec<Failure>) {
     for row in &mut rows {
         row["mirror"] = name.into();
         row["source"] = mirror["settings"]["bootstrap.servers"].clone();
-        MIRROR_FIELDS.into_iter().for_each(|field| row[field] = mirror[field].clone());
+        for field in MIRROR_FIELDS {
+            row[field] = mirror[field].clone();
+        }
     }
     (rows, failures)
 }

@@ -40,7 +40,9 @@ pub(super) async fn promote(mirror: &Mirror, names: &[String], wait: Duration) -
     for topic in mirror.select(&status, names)? {
         report.row(json!({"topic": topic["name"], "state": topic["state"], "missed": topic["missed"]}));
     }
-    unfinished(mirror, &status, &started).into_iter().for_each(|it| report.fail(it));
+    for failure in unfinished(mirror, &status, &started) {
+        report.fail(failure);
+    }
     Ok(report)
 }
 
@@ -54,7 +56,8 @@ pub(super) async fn fail_over(
     if names.is_empty() {
         warn_of_skipped(&before);
     }
-    let preview = Vec::from_iter(topics.iter().filter(|it| it["state"] != "stopped").map(|it| loss(it)));
+    let preview: Vec<_> =
+        topics.iter().filter(|topic| topic["state"] != "stopped").map(|topic| loss(topic)).collect();
     let should_apply = if preview.is_empty() {
         // A mirror without such topics may still be looking for new ones.
         !consent.is_dry_run()
@@ -87,7 +90,9 @@ pub(super) async fn fail_over(
     if should_apply {
         let started = mirror.send(Method::POST, "/failover", json!({"topics": names})).await?;
         after = wait_for_stop(mirror, items(&started["topics"]), STOP_TIMEOUT).await?;
-        unfinished(mirror, &after, items(&started["topics"])).into_iter().for_each(|it| report.fail(it));
+        for failure in unfinished(mirror, &after, items(&started["topics"])) {
+            report.fail(failure);
+        }
     } else {
         note(
             "nothing was changed; whatever the source has received since the last contact would be lost too",
@@ -147,9 +152,9 @@ async fn wait_for_stop(mirror: &Mirror, names: &[Value], timeout: Duration) -> R
             Ok(status) => {
                 let topics = by_name(&status);
                 let started = names.iter().filter_map(|name| topics.get(text(name)).copied());
-                let pending = Vec::from_iter(
-                    started.filter(|it| matches!(text(&it["state"]), "promoting" | "stopping")),
-                );
+                let pending: Vec<_> = started
+                    .filter(|topic| matches!(text(&topic["state"]), "promoting" | "stopping"))
+                    .collect();
                 if pending.is_empty() || is_late {
                     return Ok(status);
                 }
@@ -181,7 +186,7 @@ fn unfinished(mirror: &Mirror, status: &Value, names: &[Value]) -> Vec<Failure> 
                 let problems = items(&topic["problems"]).iter();
                 let problems =
                     problems.map(|it| format!("; partition {}: {}", it["partition"], text(&it["reason"])));
-                format!("still stopping, until every partition has a leader{}", String::from_iter(problems))
+                format!("still stopping, until every partition has a leader{}", problems.collect::<String>())
             }
             _ => "deleted, or not visible to this user".to_owned(),
         };

@@ -34,8 +34,12 @@ struct Tally {
 pub(super) async fn run(mirror: &Mirror, names: &[String]) -> Result<Report, Failure> {
     let status = mirror.status().await?;
     let topics = mirror.select(&status, names)?;
-    for (topic, reason) in status["skipped"].as_object().into_iter().flatten().filter(|_| names.is_empty()) {
-        warn(not_copied(topic, text(reason)));
+    if names.is_empty()
+        && let Some(skipped) = status["skipped"].as_object()
+    {
+        for (topic, reason) in skipped {
+            warn(not_copied(topic, text(reason)));
+        }
     }
     let mut partitions = Vec::new();
     for (index, topic) in topics.iter().enumerate() {
@@ -57,7 +61,9 @@ pub(super) async fn run(mirror: &Mirror, names: &[String]) -> Result<Report, Fai
         tally.lag += part.lag;
         tally.is_different |= part.is_different;
         tally.error = tally.error.take().or(part.error);
-        difference.into_iter().for_each(|it| report.fail(it));
+        if let Some(failure) = difference {
+            report.fail(failure);
+        }
     }
     let has_difference = tallies.iter().any(|it| it.is_different);
     for (topic, Tally { equal, compacted, lag, is_different, error }) in topics.iter().zip(tallies) {
@@ -70,7 +76,9 @@ pub(super) async fn run(mirror: &Mirror, names: &[String]) -> Result<Report, Fai
         // Failures with different exit codes would hide that of a difference.
         let error =
             error.map(|it| if has_difference { unhealthy("NOT_COMPARED", &it.item, it.message) } else { it });
-        error.into_iter().for_each(|it| report.fail(it));
+        if let Some(failure) = error {
+            report.fail(failure);
+        }
     }
     Ok(report)
 }

@@ -36,13 +36,16 @@ impl StreamedTable {
         let Self { widths: earlier, held, .. } = std::mem::take(self);
         let width = |(at, column): (usize, &Column)| {
             let least = earlier.get(at).copied().unwrap_or(column.width.max(column.header.len()));
-            let rows = held.iter().filter(|_| column.right || at + 1 < columns.len());
-            rows.map(|it| it[at].width()).filter(|it| *it <= MAX_WIDTH).fold(least, usize::max)
+            let is_padded = column.right || at + 1 < columns.len();
+            if !is_padded {
+                return least;
+            }
+            held.iter().map(|row| row[at].width()).filter(|width| *width <= MAX_WIDTH).fold(least, usize::max)
         };
         self.widths = columns.iter().enumerate().map(width).collect();
-        let columns = Vec::from_iter(columns);
+        let columns: Vec<_> = columns.iter().collect();
         if earlier.is_empty() || terminal.stdout_is_terminal && earlier != self.widths {
-            let headers = Vec::from_iter(columns.iter().map(|it| it.header.to_owned()));
+            let headers: Vec<_> = columns.iter().map(|column| column.header.to_owned()).collect();
             write_line(out, &columns, &self.widths, &headers, terminal.color)?;
         }
         held.iter().try_for_each(|cells| write_line(out, &columns, &self.widths, cells, false))

@@ -38,7 +38,9 @@ pub(super) async fn fetch(context: &Context, urls: &UrlArgs, name: &str) -> Opti
     let fetched = tokio::time::timeout(TIMEOUT, fetched)
         .await
         .unwrap_or_else(|_| Err("the HTTP API does not respond".to_owned()));
-    if let Some(reason) = fetched.as_ref().err().filter(|_| is_table(context)) {
+    if let Err(reason) = &fetched
+        && is_table(context)
+    {
         context.terminal.warn(&format!("the policy, bindings and consumers are not shown: {reason}"));
     }
     fetched.ok()
@@ -57,7 +59,7 @@ fn dead_letters(target: &Value) -> String {
         return target["topic"].as_str().map_or("none".to_owned(), |it| format!("topic {it}"));
     };
     let key = target["routing_key"].as_str().map(|it| format!(" with the key {it}")).unwrap_or_default();
-    let queues = Vec::from_iter(items(&target["queues"]).iter().map(text)).join(", ");
+    let queues = items(&target["queues"]).iter().map(text).collect::<Vec<_>>().join(", ");
     format!("exchange {exchange}{key}{}{queues}", if queues.is_empty() { "" } else { ", to " })
 }
 
@@ -67,11 +69,11 @@ pub(super) fn print(context: &Context, queue: &Value) -> Result<(), CommandError
     }
     let table = |columns: &[(&'static str, &'static str)], rows: Vec<Value>| -> Result<(), CommandError> {
         if !rows.is_empty() {
-            let mut report = Report::new(
-                "queue describe",
-                &Vec::from_iter(columns.iter().map(|(header, field)| Column::left(header, field))),
-            );
-            rows.into_iter().for_each(|row| report.row(row));
+            let columns: Vec<_> = columns.iter().map(|(header, field)| Column::left(header, field)).collect();
+            let mut report = Report::new("queue describe", &columns);
+            for row in rows {
+                report.row(row);
+            }
             writeln!(std::io::stdout())?;
             report.print(&context.terminal)?;
         }
@@ -135,6 +137,8 @@ pub(super) fn print(context: &Context, queue: &Value) -> Result<(), CommandError
         .flatten()
         .map(|(reason, count)| json!({"reason": reason, "count": count}));
     table(&[("DROPPED", "reason"), ("RECORDS", "count")], dropped.collect())?;
-    items(&queue["warnings"]).iter().for_each(|it| context.terminal.warn(text(it)));
+    for warning in &items(&queue["warnings"]) {
+        context.terminal.warn(text(warning));
+    }
     Ok(())
 }

@@ -72,20 +72,25 @@ pub(super) async fn run(context: &Context, arguments: ImportArgs) -> Result<Exit
     let summary = format!("{}: {}", printable::line(&file), counts.join(", "));
     let should_apply = arguments.consent.allows("Import", vec![summary], "file").await?;
     let pending = if should_apply { "unconfirmed" } else { "would be imported" };
-    let mut rows = Vec::from_iter(items.iter().map(|it| row(it, pending)));
+    let mut rows: Vec<_> = items.iter().map(|item| row(item, pending)).collect();
     let mut report = Report::new("queue import", &COLUMNS);
     if should_apply {
         declare_all(&api, &items, &mut rows, &mut report).await;
     }
-    rows.into_iter().for_each(|row| report.row(row));
+    for row in rows {
+        report.row(row);
+    }
     report.print(&context.terminal)
 }
 
 async fn note_existing_topics(api: &Api, items: &mut [Item]) -> Result<(), Failure> {
     let listed = api.call("topics", Request::new(Method::GET, "topics".to_owned())).await?;
-    let mut topics = BTreeSet::from_iter(
-        listed["topics"].as_array().into_iter().flatten().filter_map(|it| it["name"].as_str()),
-    );
+    let mut topics: BTreeSet<_> = listed["topics"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|topic| topic["name"].as_str())
+        .collect();
     let queues = api.call("queues", Request::new(Method::GET, "queues".to_owned())).await?;
     for queue in queues["queues"].as_array().into_iter().flatten().filter(|it| it["kind"] == "amqp") {
         topics.remove(queue["name"].as_str().unwrap_or_default());
@@ -109,7 +114,7 @@ fn preview(items: &[Item]) {
         }
     }
     for ((kind, note), concerned) in by_note {
-        let names = Vec::from_iter(concerned.iter().take(3).map(|it| it.label()));
+        let names: Vec<_> = concerned.iter().take(3).map(|item| item.label()).collect();
         let others = match concerned.len() - names.len() {
             0 => String::new(),
             count => format!(" and {count} more"),
@@ -119,7 +124,7 @@ fn preview(items: &[Item]) {
 }
 
 fn row(item: &Item, pending: &str) -> Value {
-    let settings = Vec::from_iter(item.settings.iter().map(|(name, value)| format!("{name}={value}")));
+    let settings: Vec<_> = item.settings.iter().map(|(name, value)| format!("{name}={value}")).collect();
     let result = match item.declaration {
         Some(_) => pending,
         None if item.is_used_policy => "resolved",
@@ -137,8 +142,8 @@ async fn declare_all(api: &Api, items: &[Item], rows: &mut [Value], report: &mut
     let mut done = 0;
     for kind in KINDS {
         let failed = items.iter().zip(&*rows).filter(|(_, row)| row["result"] == "failed");
-        let failed = BTreeSet::from_iter(failed.map(|(it, _)| (&*it.kind, &*it.vhost, &*it.name)));
-        let mut requests = Vec::from_iter(items.iter().enumerate().filter(|(_, item)| item.declares(kind)));
+        let failed: BTreeSet<_> = failed.map(|(item, _)| (&*item.kind, &*item.vhost, &*item.name)).collect();
+        let mut requests: Vec<_> = items.iter().enumerate().filter(|(_, item)| item.declares(kind)).collect();
         for (at, _) in requests.extract_if(.., |(_, item)| binds_any(item, &failed)) {
             rows[at]["result"] = "skipped".into();
         }
@@ -177,7 +182,9 @@ async fn declare(api: &Api, item: &Item) -> Result<Value, Failure> {
     let mut request = Request::new(Method::POST, format!("amqp/{}s", item.kind)).body(body);
     request.timeout = DECLARE_TIMEOUT;
     let declared = api.call(&item.name, request).await?;
-    if let Some(topic) = declared["topic"].as_str().filter(|_| !item.settings.is_empty()) {
+    if !item.settings.is_empty()
+        && let Some(topic) = declared["topic"].as_str()
+    {
         let mut settings = item.settings.clone();
         let (_, queue) = api.send(&Request::new(Method::GET, format!("queues/{}", encoded(topic)))).await?;
         // An operator may have changed them since an earlier import.

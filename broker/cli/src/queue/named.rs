@@ -62,7 +62,9 @@ pub(super) async fn create(context: &Context, it: CreateArgs) -> Result<Exit, Co
         "backoff": it.backoff, "lock": it.lock, "ttl": it.ttl, "max_records": it.max_records, "order": it.order,
     });
     // An older broker rejects this field.
-    it.protocol.into_iter().for_each(|protocol| body["protocol"] = protocol.into());
+    if let Some(protocol) = it.protocol {
+        body["protocol"] = protocol.into();
+    }
     let request = Request::new(Method::PUT, format!("queues/{}", encoded(&it.name))).body(body.to_string());
     let columns = [
         Column::left("QUEUE", "name").in_csv("name"),

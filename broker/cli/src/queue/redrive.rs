@@ -43,7 +43,8 @@ pub(super) async fn run(
     mut read: BTreeSet<Arc<str>>,
     selection: &Selection,
 ) -> Result<Exit, CommandError> {
-    for topic in client.settings_of(&Vec::from_iter(read.iter().cloned())).await? {
+    let names: Vec<_> = read.iter().cloned().collect();
+    for topic in client.settings_of(&names).await? {
         if topic.error_code != 0 {
             warn(format!("'{}' may be compacted: its settings cannot be read", topic.resource_name));
         }

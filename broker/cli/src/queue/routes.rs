@@ -65,7 +65,9 @@ pub(super) async fn list(context: &Context, routes: RoutesArgs) -> Result<Exit, 
     let api = Api::connect(context, &routes.urls).await?;
     let mut report =
         Report::new("queue routes", &[&COLUMNS[..], &[Column::left("SUSPENDED", "suspended")]].concat());
-    routes.call(&api, Method::GET, "routes").await?.into_iter().for_each(|it| report.row(it));
+    for route in routes.call(&api, Method::GET, "routes").await? {
+        report.row(route);
+    }
     report.print(&context.terminal)
 }
 

@@ -71,7 +71,9 @@ pub(super) async fn parse(
         Err(reason) => return Ok(Err(reason)),
     };
     let (mut open, mut sources) = (source.references.clone(), HashMap::new());
-    while let Some(reference) = open.pop().filter(|_| sources.len() <= REFERENCES) {
+    while let Some(reference) = open.pop()
+        && sources.len() <= REFERENCES
+    {
         if !sources.contains_key(&reference) {
             let request =
                 get(format!("{}/{}?deleted=true", versions_path(&reference.subject), reference.version));
@@ -144,7 +146,9 @@ impl Decoding {
     /// Fetches the schemas of these records. Fails if the registry is unavailable, so that a group commits no record undecoded.
     pub(crate) async fn prepare(&mut self, records: &[ConsumedRecord]) -> Result<(), Failure> {
         self.decoder.trim();
-        for key in BTreeSet::from_iter(records.iter().flat_map(|it| self.decoder.missing(it.into()))) {
+        let missing: BTreeSet<_> =
+            records.iter().flat_map(|record| self.decoder.missing(record.into())).collect();
+        for key in missing {
             let path = match key {
                 SchemaKey::Id(id) => format!("schemas/ids/{id}"),
                 SchemaKey::Guid(guid) => format!("schemas/guids/{guid}"),
@@ -165,7 +169,9 @@ impl Decoding {
         let mut record = record.clone();
         let notes = self.decoder.replace(&mut record);
         for (part, reason) in Part::BOTH.into_iter().zip([&notes.key_error, &notes.value_error]) {
-            if let Some(reason) = reason.as_ref().filter(|_| self.warnings < MAX_WARNINGS) {
+            if let Some(reason) = reason
+                && self.warnings < MAX_WARNINGS
+            {
                 self.warnings += 1;
                 let more = if self.warnings == MAX_WARNINGS {
                     "; only JSON output reports further ones"

@@ -114,11 +114,8 @@ impl Other {
                 continue;
             }
             let numbers = |query: &str| {
-                Ok::<_, Failure>(BTreeSet::from_iter(
-                    items(self.get(&(versions_path(subject) + query))?.unwrap_or_default())
-                        .iter()
-                        .filter_map(Value::as_i64),
-                ))
+                let listed = items(self.get(&(versions_path(subject) + query))?.unwrap_or_default());
+                Ok::<BTreeSet<_>, Failure>(listed.iter().filter_map(Value::as_i64).collect())
             };
             let (all, live) = (numbers("?deleted=true")?, numbers("")?);
             for number in all {
@@ -160,7 +157,8 @@ fn in_order(mut open: BTreeMap<Place, Value>) -> Vec<(Place, Value)> {
                 ))
             })
         };
-        let ready = Vec::from_iter(open.iter().filter(|it| !waits(it.1)).map(|it| it.0.clone()));
+        let ready: Vec<_> =
+            open.iter().filter(|(_, version)| !waits(version)).map(|(key, _)| key.clone()).collect();
         if ready.is_empty() {
             return ordered.into_iter().chain(open).collect();
         }

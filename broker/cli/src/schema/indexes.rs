@@ -28,12 +28,15 @@ pub(super) async fn run(name: &'static str, api: &Api) -> Result<Report, Failure
                 continue;
             }
             match codecs::parse(api, version).await? {
-                Ok((id, schema)) => schema.moved_messages().into_iter().for_each(|it| {
-                    report.row(json!({
-                        "subject": subject, "version": number, "id": id, "message": it.name,
-                        "indexes": it.indexes, "old_indexes": it.old_indexes, "old_read_as": it.old_read_as,
-                    }))
-                }),
+                Ok((id, schema)) => {
+                    for moved in schema.moved_messages() {
+                        report.row(json!({
+                            "subject": subject, "version": number, "id": id, "message": moved.name,
+                            "indexes": moved.indexes, "old_indexes": moved.old_indexes,
+                            "old_read_as": moved.old_read_as,
+                        }));
+                    }
+                }
                 Err(reason) => report.fail(Failure::local(Exit::Failed, "INVALID_SCHEMA", subject, reason)),
             }
         }

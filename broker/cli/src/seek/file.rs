@@ -144,8 +144,8 @@ fn filled(fields: &[String]) -> usize {
 
 /// A line's separator and its fields. The header's separator is tried first, because a cell's text may contain the others.
 fn split(line: &str, header_separator: Option<u8>) -> Result<(u8, Vec<String>), String> {
-    let bare = Vec::from_iter(line.split('"').step_by(2)).join("\"").into_bytes();
-    let words = Vec::from_iter(line.split_ascii_whitespace().map(str::to_owned));
+    let bare = line.split('"').step_by(2).collect::<Vec<_>>().join("\"").into_bytes();
+    let words: Vec<_> = line.split_ascii_whitespace().map(str::to_owned).collect();
     let in_numbers = bare.windows(3).filter(|it| matches!(it, [b'0'..=b'9', b',', b'0'..=b'9'])).count();
     let separates = |separator: &u8| {
         if *separator == b' ' {

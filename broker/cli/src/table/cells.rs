@@ -169,7 +169,7 @@ impl Cell<'_> {
             Kind::UuidBytes => text
                 .parse::<uuid::Uuid>()
                 .ok()
-                .map(|it| quoted(&String::from_iter(it.into_bytes().map(char::from)))),
+                .map(|uuid| quoted(&uuid.into_bytes().into_iter().map(char::from).collect::<String>())),
             Kind::Nested => (text.starts_with(['[', '{']) && serde_json::from_str::<&RawValue>(text).is_ok())
                 .then(|| text.to_owned()),
             _ if numeric::is_numeric(kind) => self.numeric(kind)?,
@@ -254,12 +254,16 @@ impl Cell<'_> {
 
     fn mismatch(&self) -> CellError {
         const NULLS: [&str; 8] = ["NA", "N/A", "#N/A", "NULL", "None", "NaN", "\\N", "-"];
-        let expected = Vec::from_iter(self.of.branches.iter().map(|it| self.expected(&it.kind))).join(" or ");
-        self.invalid(&match NULLS.iter().any(|it| it.eq_ignore_ascii_case(self.text)) {
-            _ if expected.is_empty() => "but its field's type cannot be filled from text".to_owned(),
-            true => format!("which is not {expected}; --null '{}' reads it as null", self.text),
-            false => format!("which is not {expected}"),
-        })
+        let kinds: Vec<_> = self.of.branches.iter().map(|branch| self.expected(&branch.kind)).collect();
+        let expected = kinds.join(" or ");
+        let reason = if expected.is_empty() {
+            "but its field's type cannot be filled from text".to_owned()
+        } else if NULLS.iter().any(|null| null.eq_ignore_ascii_case(self.text)) {
+            format!("which is not {expected}; --null '{}' reads it as null", self.text)
+        } else {
+            format!("which is not {expected}")
+        };
+        self.invalid(&reason)
     }
 
     fn expected(&self, kind: &Kind) -> String {
@@ -302,7 +306,11 @@ pub(super) fn quoted(text: &str) -> String {
 /// The symbol that is equal to the text, or the only one that differs in case.
 fn symbol<'a>(text: &str, symbols: &'a [String]) -> Option<&'a str> {
     let exact = |text: &str| symbols.iter().find(|it| *it == text);
-    let mut similar = symbols.iter().filter(|it| it.eq_ignore_ascii_case(text.trim()));
-    let found = exact(text).or_else(|| exact(text.trim()));
-    found.or_else(|| similar.next().filter(|_| similar.next().is_none())).map(String::as_str)
+    if let Some(found) = exact(text).or_else(|| exact(text.trim())) {
+        return Some(found);
+    }
+
+    let mut similar = symbols.iter().filter(|symbol| symbol.eq_ignore_ascii_case(text.trim()));
+    let first = similar.next()?;
+    if similar.next().is_some() { None } else { Some(first) }
 }

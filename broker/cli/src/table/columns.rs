@@ -180,7 +180,7 @@ struct SchemaFields<'a> {
 impl<'a> SchemaFields<'a> {
     fn new(encoder: &'a Encoder, columns: &[String]) -> Self {
         let declared = encoder.field_names();
-        let unfilled = Vec::from_iter(declared.iter().filter(|it| !columns.contains(it)).cloned());
+        let unfilled: Vec<_> = declared.iter().filter(|name| !columns.contains(name)).cloned().collect();
         let is_required = |name: &String| {
             encoder.field_type(Some(name)).is_some_and(|it| it.presence == Presence::Required)
         };
@@ -216,7 +216,8 @@ fn similar(wanted: &str, names: &[String]) -> Option<usize> {
     names.iter().position(|it| it == wanted).or_else(|| {
         let wanted = folded(wanted);
         let mut all = (0..names.len()).filter(|at| folded(&names[*at]) == wanted);
-        all.next().filter(|_| all.next().is_none())
+        let first = all.next()?;
+        if all.next().is_some() { None } else { Some(first) }
     })
 }
 

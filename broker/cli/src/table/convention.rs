@@ -55,6 +55,9 @@ impl<C: Convention> Evidence<C> {
     }
 
     pub(super) fn unanimous(&self) -> Option<C> {
-        self.shown.first().filter(|_| self.shown.len() == 1).map(|it| it.0)
+        match self.shown[..] {
+            [(convention, ..)] => Some(convention),
+            _ => None,
+        }
     }
 }

@@ -295,13 +295,17 @@ fn first_row(text: &mut TextInput) -> io::Result<Vec<u8>> {
 /// The text outside quotes of the rows that show the separator. With `--columns`, the rows that `--from-line` skips may be
 /// titles, so these are the first and the last row up to there that have enough cells. Further rows are appended to `read`.
 fn sample_rows(read: &mut Vec<u8>, text: &mut TextInput, options: &Options) -> io::Result<[Vec<u8>; 2]> {
-    let bare = |row: &[u8]| Vec::from_iter(row.split(|it| *it == b'"').step_by(2)).join(&b'"');
+    let bare = |row: &[u8]| row.split(|byte| *byte == b'"').step_by(2).collect::<Vec<_>>().join(&b'"');
     let columns = options.arguments.columns.len();
     let mut rows = vec![bare(read)];
-    for _ in (1..options.from_line.min(MAX_TITLE_ROWS)).filter(|_| columns > 0) {
-        let row = first_row(text)?;
-        rows.extend((!row.trim_ascii().is_empty()).then(|| bare(&row)));
-        read.extend(row);
+    if columns > 0 {
+        for _ in 1..options.from_line.min(MAX_TITLE_ROWS) {
+            let row = first_row(text)?;
+            if !row.trim_ascii().is_empty() {
+                rows.push(bare(&row));
+            }
+            read.extend(row);
+        }
     }
     let fits = |row: &&Vec<u8>| {
         let mut separators = SEPARATORS.into_iter().chain(options.arguments.separator);

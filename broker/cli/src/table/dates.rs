@@ -82,7 +82,7 @@ impl Written {
         });
         let is_iso = text.find('-') == Some(4)
             && !formats.iter().any(|it| matches!(it, DateFormat::Pattern(it) if it.starts_with("%Y-%d")));
-        stated.or_else(|| Self::parse(text, Order::DayFirst).filter(|_| is_iso))
+        if stated.is_none() && is_iso { Self::parse(text, Order::DayFirst) } else { stated }
     }
 
     /// A time may follow a pattern that has only a date.
@@ -103,7 +103,10 @@ impl Written {
         if rest.is_empty() {
             return Some(Self { civil, offset, has_short_year: false });
         }
-        let clock = rest.strip_prefix([' ', 'T']).filter(|_| parsed.hour().is_none() && offset.is_none())?;
+        let clock = rest.strip_prefix([' ', 'T'])?;
+        if parsed.hour().is_some() || offset.is_some() {
+            return None;
+        }
         Self::on(civil.date(), clock.trim_start())
     }
 
@@ -125,7 +128,7 @@ fn split_at_clock(text: &str) -> (&str, &str) {
 }
 
 fn number(text: &str) -> Option<i8> {
-    text.parse().ok().filter(|_| are_digits(text) && text.len() <= 2)
+    if are_digits(text) && text.len() <= 2 { text.parse().ok() } else { None }
 }
 
 /// The position of an English name or its abbreviation, from 1.
@@ -139,7 +142,7 @@ fn position_in(names: &str, word: &str) -> Option<i8> {
 /// The date, and whether its year has two digits.
 fn date(text: &str, order: Order) -> Option<(Date, bool)> {
     let words = text.split([' ', ',', '.', '/', '-']).filter(|it| !it.is_empty());
-    let words = Vec::from_iter(words.skip_while(|it| position_in(WEEKDAYS, it).is_some()).take(4));
+    let words: Vec<_> = words.skip_while(|word| position_in(WEEKDAYS, word).is_some()).take(4).collect();
     let (year, month, day) = match words[..] {
         _ if text.starts_with('-') => return None,
         [all] if all.len() == 8 && are_digits(all) && ("19".."22").contains(&all) => {
@@ -151,7 +154,10 @@ fn date(text: &str, order: Order) -> Option<(Date, bool)> {
         [month, day, year] => (year, month, day),
         _ => return None,
     };
-    let full_year = match (year.len(), year.parse::<i16>().ok().filter(|_| are_digits(year))?) {
+    if !are_digits(year) {
+        return None;
+    }
+    let full_year = match (year.len(), year.parse::<i16>().ok()?) {
         (4, year) => year,
         // The same century as POSIX chooses.
         (2, year @ 69..) => 1900 + year,
@@ -170,7 +176,10 @@ pub(super) fn clock(text: &str) -> Option<(Time, Option<Offset>)> {
     let minute = number(parts.next()?)?;
     let seconds = parts.next().unwrap_or("0");
     let (second, fraction) = seconds.split_once(['.', ',']).unwrap_or((seconds, "0"));
-    let nanosecond = format!("{fraction:0<9.9}").parse().ok().filter(|_| are_digits(fraction))?;
+    if !are_digits(fraction) {
+        return None;
+    }
+    let nanosecond = format!("{fraction:0<9.9}").parse().ok()?;
     // Times since 1970 do not count leap seconds.
     let second = number(second).filter(|it| *it <= 60)?.min(59);
     let suffix = text[end..].to_ascii_lowercase();

@@ -103,7 +103,8 @@ impl Number {
     pub(crate) fn whole(&self) -> Option<i128> {
         let plain = self.plain();
         let (whole, fraction) = plain.split_once('.').unwrap_or((&plain, ""));
-        whole.parse().ok().filter(|_| fraction.bytes().all(|it| it == b'0'))
+        let is_whole = fraction.bytes().all(|digit| digit == b'0');
+        if is_whole { whole.parse().ok() } else { None }
     }
 
     pub(super) fn is_zero(&self) -> bool {
@@ -124,7 +125,7 @@ pub(crate) fn are_digits(text: &str) -> bool {
 
 /// Joins groups of three digits, or India's groups of two and a last one of three.
 fn ungrouped(text: &str, separator: char) -> Option<String> {
-    let groups = Vec::from_iter(text.split(separator));
+    let groups: Vec<_> = text.split(separator).collect();
     let [first, middle @ .., last] = &groups[..] else { return None };
     let have = |size: usize| (1..=size).contains(&first.len()) && middle.iter().all(|it| it.len() == size);
     (last.len() == 3 && !first.starts_with('0') && (have(3) || separator == ',' && have(2)))

@@ -51,7 +51,7 @@ impl Objects {
                     )
                 }),
                 None => {
-                    let names = Vec::from_iter(object.into_keys());
+                    let names: Vec<_> = object.into_keys().collect();
                     return Err(format!(
                         "no field is named '{name}'; {}",
                         suggestion(name, "object", &names)
@@ -73,10 +73,9 @@ fn find<'a>(object: &Object<'a>, name: &str) -> Option<&'a RawValue> {
 }
 
 fn text_of(json: &RawValue) -> Result<Option<String>, &'static str> {
-    match json.get().starts_with(['"', 'n']) {
-        true => {
-            serde_json::from_str(json.get()).map_err(|_| "a field contains an unpaired Unicode surrogate")
-        }
-        false => Ok(Some(canonical(json))),
+    if json.get().starts_with(['"', 'n']) {
+        serde_json::from_str(json.get()).map_err(|_| "a field contains an unpaired Unicode surrogate")
+    } else {
+        Ok(Some(canonical(json)))
     }
 }

@@ -42,11 +42,14 @@ impl Widths {
         let is_wide = cells.len() > names.len();
         let is_shifted = self.is_shifted(cells, separator);
         if has_text_from(names.len()) || is_wide && is_shifted {
-            return Err(match cells.iter().any(|it| it.starts_with(" \"")) {
-                true => format!("{}; a quote counts only right after the separator", counts()),
-                false if cuts(cells, separator).next().is_some() => format!("{}; {CUT_NUMBER}", counts()),
-                false => counts(),
-            });
+            let reason = if cells.iter().any(|cell| cell.starts_with(" \"")) {
+                format!("{}; a quote counts only right after the separator", counts())
+            } else if cuts(cells, separator).next().is_some() {
+                format!("{}; {CUT_NUMBER}", counts())
+            } else {
+                counts()
+            };
+            return Err(reason);
         }
         if (is_wide || is_shifted || has_text_from(*named))
             && let Some(at) = cuts(cells, separator).last()

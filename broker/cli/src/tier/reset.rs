@@ -61,7 +61,9 @@ pub(super) async fn run(tasks: &Tasks, consent: &Consent) -> Result<Report, Fail
         row["result"] = if applies { "reset" } else { "would be reset" }.into();
         report.row(row);
     }
-    results.failures.into_iter().for_each(|it| report.fail(it));
+    for failure in results.failures {
+        report.fail(failure);
+    }
     Ok(report)
 }
 

@@ -57,9 +57,11 @@ pub(super) async fn run(context: &Context, Selection { topics, urls }: Selection
     for name in topics.iter().filter(|name| partitions.iter().all(|it| it["topic"] != **name)) {
         note(format!("topic '{name}' is not uploaded"));
     }
-    partitions.iter().for_each(|it| report.row(it.clone()));
+    for partition in partitions {
+        report.row(partition.clone());
+    }
     let sum = |field: &str| partitions.iter().map(|it| number(&it[field])).sum::<i64>();
-    report.total(Value::from_iter(TOTALS.map(|field| (field, sum(field)))));
+    report.total(TOTALS.into_iter().map(|field| (field, sum(field))).collect());
     Ok(report)
 }
 
@@ -71,7 +73,7 @@ fn describe_archive(status: &Value, now_ms: i64) {
         None => "the controller has not reported an upload of the metadata".to_owned(),
     };
     note(format!("archive {archive} in {}: {state}", text(&status["url"])));
-    let unknown = Vec::from_iter(items(&status["unknown_directories"]).iter().map(text));
+    let unknown: Vec<_> = items(&status["unknown_directories"]).iter().map(text).collect();
     if !unknown.is_empty() {
         warn(format!(
             "these directories belong to no known topic, and are never deleted: {}",

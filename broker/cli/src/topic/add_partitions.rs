@@ -57,7 +57,9 @@ pub(super) async fn run(context: &Context, arguments: &AddPartitionsArgs) -> Res
         ],
     );
     let (topics, missing) = resolve_topics(&client, &arguments.topics).await?;
-    missing.into_iter().for_each(|failure| report.fail(failure));
+    for failure in missing {
+        report.fail(failure);
+    }
     let (mut now, mut wanted) = (Vec::new(), Vec::new());
     for topic in client.metadata(Some(&topics)).await?.topics {
         let name: Arc<str> = topic.name.as_deref().unwrap_or_default().into();
@@ -73,9 +75,10 @@ pub(super) async fn run(context: &Context, arguments: &AddPartitionsArgs) -> Res
             Count::More(more) => (name, partitions.saturating_add(more)),
         });
     }
-    let responses = match wanted.is_empty() {
-        true => Vec::new(),
-        false => client.add_partitions(&wanted, arguments.dry_run).await?,
+    let responses = if wanted.is_empty() {
+        Vec::new()
+    } else {
+        client.add_partitions(&wanted, arguments.dry_run).await?
     };
     for ((name, then), now) in wanted.into_iter().zip(now) {
         let response = responses.iter().find(|response| *response.name == *name);

@@ -134,9 +134,8 @@ async fn show(
             Column::left("SOURCE", "source"),
         ],
     );
-    for (topic, settings) in
-        settings_of(&client, topics, &Vec::from_iter(keys.iter().map(String::as_str)), &mut report).await?
-    {
+    let names: Vec<_> = keys.iter().map(String::as_str).collect();
+    for (topic, settings) in settings_of(&client, topics, &names, &mut report).await? {
         for key in keys {
             if !settings.iter().any(|setting| *setting.name == **key) {
                 report.fail(unknown(&topic, key, &settings));
@@ -181,7 +180,9 @@ async fn settings_of(
     report: &mut Report,
 ) -> Result<Vec<(Arc<str>, Vec<DescribeConfigsResourceResult>)>, Failure> {
     let (topics, missing) = resolve_topics(client, topics).await?;
-    missing.into_iter().for_each(|failure| report.fail(failure));
+    for failure in missing {
+        report.fail(failure);
+    }
     let mut found = Vec::new();
     for DescribeConfigsResult { error_code, error_message, resource_name: topic, mut configs, .. } in
         client.settings_of(&topics).await?
@@ -304,12 +305,14 @@ async fn change(
             freed::COLUMN,
         ],
     );
-    let keys = Vec::from_iter(changes.iter().map(|(key, _)| &**key));
+    let keys: Vec<_> = changes.iter().map(|(key, _)| &**key).collect();
     let mut before = settings_of(&client, std::slice::from_ref(topic), &keys, &mut report).await?;
     // Reject unknown settings here: they are probably typos, and a broker may accept them silently.
     before.retain(|(topic, settings)| {
         let invalid = changes.iter().find(|(key, _)| !settings.iter().any(|setting| *setting.name == **key));
-        invalid.into_iter().for_each(|(key, _)| report.fail(unknown(topic, key, settings)));
+        if let Some((key, _)) = invalid {
+            report.fail(unknown(topic, key, settings));
+        }
         invalid.is_none()
     });
     let dry_run = !accept_losses(context, consent, &before, changes).await?;
@@ -319,18 +322,20 @@ async fn change(
         !dry_run
             && settings.iter().any(|setting| changes.iter().any(|change| lowers_retention(setting, *change)))
     });
-    let lowered = Vec::from_iter(lowered.map(|(topic, _)| Arc::clone(topic)));
+    let lowered: Vec<_> = lowered.map(|(topic, _)| Arc::clone(topic)).collect();
     let watch = SpaceWatch::begin(&client, &lowered).await;
-    let responses = match topics.is_empty() {
-        true => Vec::new(),
-        false => client.change_settings(&topics, changes, dry_run).await?,
+    let responses = if topics.is_empty() {
+        Vec::new()
+    } else {
+        client.change_settings(&topics, changes, dry_run).await?
     };
     let is_changed =
         |topic: &str| responses.iter().any(|it| *it.resource_name == *topic && it.error_code == 0);
     let freed = watch.finish(&|it| is_changed(&it.topic)).await;
-    let after = match dry_run || changes.iter().all(|(_, value)| value.is_some()) {
-        true => Vec::new(),
-        false => client.settings_of(&topics).await?,
+    let after = if dry_run || changes.iter().all(|(_, value)| value.is_some()) {
+        Vec::new()
+    } else {
+        client.settings_of(&topics).await?
     };
     let effective = |topic: &str, key: &str| {
         let settings = &after.iter().find(|result| *result.resource_name == *topic)?.configs;

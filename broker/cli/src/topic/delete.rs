@@ -98,7 +98,9 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
         ],
     );
     let (mut topics, missing) = resolve_topics(&client, &arguments.topics).await?;
-    missing.into_iter().for_each(|failure| report.fail(failure));
+    for failure in missing {
+        report.fail(failure);
+    }
     // Deleting does not need the permission to read settings, and the broker checks again.
     for settings in client.settings_of(&topics).await.unwrap_or_default() {
         if let Some(failure) = protection(&settings, "deleted") {

@@ -136,7 +136,7 @@ impl<'a> SpaceWatch<'a> {
     async fn poll(&mut self) -> bool {
         let requests =
             self.brokers.iter().map(|it| timeout(QUIET, self.client.replica_sizes(*it, &self.partitions)));
-        let responses = join_all(Vec::from_iter(requests)).await;
+        let responses = join_all(requests.collect::<Vec<_>>()).await;
         let mut has_shrunk = false;
         for (broker, sizes) in self.brokers.iter().zip(responses) {
             for (partition, size) in sizes.ok().flatten().unwrap_or_default() {

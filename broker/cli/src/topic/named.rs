@@ -33,9 +33,10 @@ pub(super) fn matches_topic(text: &str, topic: &MetadataTopic) -> bool {
 
 /// The error for a name or pattern that matches no topic.
 pub(super) fn no_matching_topic(text: &str) -> Failure {
-    let message = match text.contains('*') {
-        true => format!("no topic matches '{text}'"),
-        false => format!("topic '{text}': no such topic"),
+    let message = if text.contains('*') {
+        format!("no topic matches '{text}'")
+    } else {
+        format!("topic '{text}': no such topic")
     };
     Failure::local(Exit::NotFound, "NO_SUCH_TOPIC", text, message).hint("alluvium topic list")
 }
@@ -48,19 +49,20 @@ pub(in super::super) async fn resolve_topics(
     client: &Client,
     given: &[String],
 ) -> Result<(Vec<Arc<str>>, Vec<Failure>), Failure> {
-    let all = match given.iter().any(|text| text.contains('*')) {
-        true => client.metadata(None).await?.topics,
-        false => Vec::new(),
+    let all = if given.iter().any(|text| text.contains('*')) {
+        client.metadata(None).await?.topics
+    } else {
+        Vec::new()
     };
     let (mut names, mut failures): (Vec<Arc<str>>, _) = (Vec::new(), Vec::new());
     for text in given {
-        let mut matched: Vec<Arc<str>> = match text.contains('*') {
-            true => all
-                .iter()
+        let mut matched: Vec<Arc<str>> = if text.contains('*') {
+            all.iter()
                 .filter(|topic| matches_topic(text, topic))
                 .filter_map(|topic| topic.name.as_deref().map(Arc::from))
-                .collect(),
-            false => vec![text.as_str().into()],
+                .collect()
+        } else {
+            vec![text.as_str().into()]
         };
         if matched.is_empty() {
             failures.push(no_matching_topic(text));

@@ -170,8 +170,11 @@ async fn submit(
         let topic = &of_topic[0].partition.topic;
         let moves: Vec<_> =
             of_topic.iter().map(|it| (it.partition.partition, Some(it.new.clone()))).collect();
-        let real =
-            BTreeSet::from_iter(of_topic.iter().filter(|it| it.is_due()).map(|it| it.partition.partition));
+        let real: BTreeSet<_> = of_topic
+            .iter()
+            .filter(|change| change.is_due())
+            .map(|change| change.partition.partition)
+            .collect();
         let is_retriable = |code| ErrorCode::from_number(code).is_some_and(|it| it.is_retriable());
         for (index, code, message) in client
             .reassign(topic, &moves, alluvium_protocol::messages::alter_partition_reassignments::KEEP_PINNING)
@@ -196,7 +199,8 @@ async fn submit(
 /// Waits until each partition has `factor` replicas, and is not being reassigned.
 async fn wait_for(client: &Client, changes: &[Change], factor: usize) -> Result<(), Failure> {
     let wanted: BTreeSet<_> = changes.iter().map(|it| &it.partition).collect();
-    let topics = Vec::from_iter(BTreeSet::from_iter(wanted.iter().map(|it| Arc::clone(&it.topic))));
+    let topics: BTreeSet<_> = wanted.iter().map(|partition| Arc::clone(&partition.topic)).collect();
+    let topics: Vec<_> = topics.into_iter().collect();
     let mut reported = Instant::now();
     loop {
         // Metadata lists the new replicas as soon as a reassignment starts, so it cannot prove that the reassignment is
@@ -236,10 +240,13 @@ pub(super) async fn run(context: &Context, arguments: &ReplicationArgs) -> Resul
     ];
     let mut report = Report::new("topic set-replication", &columns);
     let (topics, missing) = resolve_topics(&client, &arguments.topics).await?;
-    missing.into_iter().for_each(|failure| report.fail(failure));
+    for failure in missing {
+        report.fail(failure);
+    }
     let factor = usize::from(arguments.replication_factor.unsigned_abs());
     let mut changes = plan(&client, &topics, factor, &mut report).await?;
-    for topic in BTreeSet::from_iter(changes.iter().map(|it| &it.partition.topic)) {
+    let changed_topics: BTreeSet<_> = changes.iter().map(|change| &change.partition.topic).collect();
+    for topic in changed_topics {
         warn_if_two_replicas(context, topic, arguments.replication_factor);
     }
 

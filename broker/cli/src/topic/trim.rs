@@ -101,8 +101,9 @@ pub(super) async fn run(context: &Context, arguments: &TrimArgs) -> Result<Exit,
     let mut responses = BTreeMap::new();
     let mut freed = BTreeMap::new();
     if !to_delete.is_empty() && !arguments.dry_run {
-        let topics = BTreeSet::from_iter(to_delete.keys().map(|it| it.topic.clone()));
-        let watch = SpaceWatch::begin(&client, &Vec::from_iter(topics)).await;
+        let topics: BTreeSet<_> = to_delete.keys().map(|partition| partition.topic.clone()).collect();
+        let topics: Vec<_> = topics.into_iter().collect();
+        let watch = SpaceWatch::begin(&client, &topics).await;
         responses = client.delete_records(&to_delete).await?;
         freed = watch.finish(&|it| responses.get(it).is_some_and(Result::is_ok)).await;
     }
@@ -151,7 +152,9 @@ async fn partitions(
     report: &mut Report,
 ) -> Result<BTreeMap<TopicPartition, (i64, i64)>, Failure> {
     let (mut topics, missing) = resolve_topics(client, &arguments.topics).await?;
-    missing.into_iter().for_each(|failure| report.fail(failure));
+    for failure in missing {
+        report.fail(failure);
+    }
     let mut partitions = Vec::new();
     let mut rejected = BTreeSet::new();
     for settings in client.settings_of(&topics).await? {

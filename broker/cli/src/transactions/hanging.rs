@@ -50,7 +50,7 @@ impl Open {
 
 /// The transactions of `later` that are also in `earlier`. Their partitions may have other leaders by now.
 fn in_both(earlier: &BTreeSet<Open>, later: &BTreeSet<Open>) -> BTreeSet<Open> {
-    let known = BTreeSet::from_iter(earlier.iter().map(Open::identity));
+    let known: BTreeSet<_> = earlier.iter().map(Open::identity).collect();
     later.iter().filter(|it| known.contains(&it.identity())).cloned().collect()
 }
 

@@ -74,7 +74,7 @@ pub(super) fn entry_of(acls: &[Acl]) -> Entry {
     let fields = json!({
         "principal": *acl.principal, "permission": acl.permission.name(), "resource_type": acl.resource_type.name(),
         "name": *acl.name, "pattern": acl.pattern.name(), "host": *acl.host,
-        "operations": Vec::from_iter(acls.iter().map(|it| it.operation.name())),
+        "operations": acls.iter().map(|acl| acl.operation.name()).collect::<Vec<_>>(),
     });
     Entry::new(Kind::Acl, &fields)
 }
@@ -87,13 +87,15 @@ impl Plan<'_> {
     pub(super) fn converge_quota(&mut self, entry: &Entry, current: Option<&Entry>, change: &mut Change) {
         let before = current.map(|it| it.configs("limits")).unwrap_or_default();
         let after = self.merged(entry, ("limits", Family::Quota), &before);
-        let ops = Vec::from_iter(change.edits(Family::Quota, &before, &after, None).into_iter().map(
-            |(key, value)| OpData {
+        let ops: Vec<_> = change
+            .edits(Family::Quota, &before, &after, None)
+            .into_iter()
+            .map(|(key, value)| OpData {
                 key: key.into(),
                 remove: value.is_none(),
-                value: value.and_then(|it| it.parse().ok()).unwrap_or_default(),
-            },
-        ));
+                value: value.and_then(|text| text.parse().ok()).unwrap_or_default(),
+            })
+            .collect();
         if after.is_empty() {
             change.action = "delete";
         }

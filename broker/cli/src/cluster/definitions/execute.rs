@@ -161,18 +161,22 @@ impl Target<'_> {
         let mut done = 0;
         let mut failures: Vec<Failure> = Vec::new();
         for phase in phases {
-            let mut due = Vec::from_iter(changes.iter_mut().filter(|it| {
-                let is_held = !failures.is_empty() && (it.deletes_records || it.action == "delete");
-                !is_held && it.result != Some("failed") && it.steps.iter().any(|it| it.0 == phase)
-            }));
+            let is_due = |change: &Change| {
+                let is_held = !failures.is_empty() && (change.deletes_records || change.action == "delete");
+                !is_held
+                    && change.result != Some("failed")
+                    && change.steps.iter().any(|(step_phase, _)| *step_phase == phase)
+            };
+            let mut due: Vec<_> = changes.iter_mut().filter(|change| is_due(change)).collect();
             // One request is authorized once, so no ACL in it can prevent the others.
             let has_acls = phase >= Phase::Grant;
             for batch in due.chunks_mut(if has_acls { usize::MAX } else { CONCURRENT_REQUESTS }) {
-                let mut outcomes = match has_acls {
-                    true => {
-                        self.send_acls(phase, batch).await.unwrap_or_else(|it| vec![Err(it); batch.len()])
-                    }
-                    false => join_all(batch.iter().map(|it| self.send_steps(phase, it, validate_only))).await,
+                let mut outcomes = if has_acls {
+                    self.send_acls(phase, batch)
+                        .await
+                        .unwrap_or_else(|failure| vec![Err(failure); batch.len()])
+                } else {
+                    join_all(batch.iter().map(|change| self.send_steps(phase, change, validate_only))).await
                 };
                 outcomes.resize_with(batch.len(), no_result);
                 for (change, outcome) in batch.iter_mut().zip(outcomes) {
@@ -232,11 +236,14 @@ impl Target<'_> {
                 results.pop().map(|it| (it.error_code, it.error_message))
             }
             Step::Alter(family, edits) => {
-                let configs = Vec::from_iter(edits.iter().map(|(name, value)| AlterableConfig {
-                    name: name.as_str().into(),
-                    config_operation: value.is_none().into(),
-                    value: value.as_deref().map(Str::from),
-                }));
+                let configs: Vec<_> = edits
+                    .iter()
+                    .map(|(name, value)| AlterableConfig {
+                        name: name.as_str().into(),
+                        config_operation: value.is_none().into(),
+                        value: value.as_deref().map(Str::from),
+                    })
+                    .collect();
                 let resource = AlterConfigsResource {
                     resource_type: family.resource_type(),
                     resource_name: name.into(),

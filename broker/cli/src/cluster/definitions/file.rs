@@ -108,7 +108,7 @@ fn parse_entry(kind: Kind, table: &toml::Value) -> Result<Entry, String> {
     let mut fields = json!({});
     for (name, value) in table.as_table().ok_or("expected a table")? {
         let Some((_, of_type)) = kind.fields().iter().find(|it| it.0 == name) else {
-            let known = Vec::from_iter(kind.fields().iter().map(|it| it.0));
+            let known: Vec<_> = kind.fields().iter().map(|(name, _)| *name).collect();
             return Err(format!("the field '{name}' is not one of {}", known.join(", ")));
         };
         fields[name] = parse_field(*of_type, value).map_err(|it| format!("{name}: {it}"))?;
@@ -154,7 +154,7 @@ fn flatten(family: Family, prefix: &str, table: &Value, settings: &mut Configs) 
                 flatten(family, &format!("{name}."), value, settings)?;
                 continue;
             }
-            Value::Array(items) => Vec::from_iter(items.iter().map(text_of)).join(","),
+            Value::Array(items) => items.iter().map(text_of).collect::<Vec<_>>().join(","),
             _ => text_of(value),
         };
         let (normal_name, text) = family.normalize(&name, &text)?;
@@ -215,7 +215,7 @@ pub(super) fn write(definitions: &Definitions, remarks: &[String]) -> String {
             }
         }
     }
-    let complete = Vec::from_iter(definitions.complete.iter().map(|it| quoted(it.name()))).join(", ");
+    let complete = definitions.complete.iter().map(|kind| quoted(kind.name())).collect::<Vec<_>>().join(", ");
     text + &format!(
         "\n[file]\nversion = {VERSION}\n# --delete applies only to these sections.\ncomplete = [{complete}]\n"
     )

@@ -94,12 +94,13 @@ pub(crate) async fn check_all_visible(
     let mut names =
         list(client, Family::Topic).await.unwrap_or_else(|_| vec![uuid::Uuid::new_v4().to_string()]);
     names.retain(|it| !visible.contains_key(it) && !is_listed_as_internal(it));
-    let others = client.metadata(Some(&Vec::from_iter(names.into_iter().map(Arc::from)))).await?.topics;
+    let names: Vec<_> = names.into_iter().map(Arc::from).collect();
+    let others = client.metadata(Some(&names)).await?.topics;
     let denied = ErrorCode::TopicAuthorizationFailed.number();
-    match others.iter().any(|it| it.error_code == denied) {
-        true => Err(Failure::kafka(denied, "topics", "the user may not describe every topic")),
-        false => Ok(()),
+    if others.iter().any(|topic| topic.error_code == denied) {
+        return Err(Failure::kafka(denied, "topics", "the user may not describe every topic"));
     }
+    Ok(())
 }
 
 async fn list(client: &Client, family: Family) -> Result<Vec<String>, Failure> {
@@ -130,9 +131,10 @@ impl Live {
         let queue_kinds = [&[Kind::Group], &live_queues::KINDS[..]].concat();
         let results = [
             (vec![Kind::Cluster], live.read_cluster(client).await),
-            match has_queues {
-                true => (queue_kinds, live.read_queues(context, client, urls).await),
-                false => (vec![Kind::Group], live.read_groups(client, is_used(GROUPS)).await),
+            if has_queues {
+                (queue_kinds, live.read_queues(context, client, urls).await)
+            } else {
+                (vec![Kind::Group], live.read_groups(client, is_used(GROUPS)).await)
             },
             (vec![Kind::User], live.read_users(client).await),
             (vec![Kind::Quota], live.read_quotas(client).await),
@@ -149,7 +151,7 @@ impl Live {
 
     pub(super) fn add_gap(&mut self, kinds: Vec<Kind>, failure: Failure, is_partial: bool) {
         self.definitions.complete.retain(|it| !kinds.contains(it));
-        let names = Vec::from_iter(kinds.iter().map(|it| it.name())).join(",");
+        let names = kinds.iter().map(|kind| kind.name()).collect::<Vec<_>>().join(",");
         let message = format!("cannot read all of {names}: {}", failure.message);
         let hint = failure.hint.as_ref().map(|it| format!("{it}; ")).unwrap_or_default();
         let failure = failure.with_message(message).hint(format!("{hint}to do without: --skip {names}"));
@@ -208,11 +210,14 @@ impl Live {
             _ => (Kind::Topic, Source::Topic),
         };
         for names in names.chunks(RESOURCES_PER_REQUEST) {
-            let resources = Vec::from_iter(names.iter().map(|name| DescribeConfigsResource {
-                resource_type: family.resource_type(),
-                resource_name: name.as_str().into(),
-                configuration_keys: None,
-            }));
+            let resources: Vec<_> = names
+                .iter()
+                .map(|name| DescribeConfigsResource {
+                    resource_type: family.resource_type(),
+                    resource_name: name.as_str().into(),
+                    configuration_keys: None,
+                })
+                .collect();
             for result in
                 client.request(&DescribeConfigsRequest { resources, ..Default::default() }).await?.results
             {
@@ -257,14 +262,15 @@ impl Live {
             let factor = factor.or_else(|| topic.partitions.iter().map(|it| it.replica_nodes.len()).max());
             self.topics.insert(name, (topic.partitions.len() as i32, factor.unwrap_or(1) as i32));
         }
-        self.describe(client, Family::Topic, &Vec::from_iter(self.topics.keys().cloned())).await
+        let names: Vec<_> = self.topics.keys().cloned().collect();
+        self.describe(client, Family::Topic, &names).await
     }
 
     /// A topic default in a broker's file counts as a cluster-wide setting. Otherwise, topics that rely on a long retention
     /// would get the shorter default of another cluster.
     async fn read_cluster(&mut self, client: &Client) -> Result<(), Failure> {
-        let nodes =
-            BTreeSet::from_iter(client.metadata(Some(&[])).await?.brokers.iter().map(|it| it.node_id));
+        let nodes: BTreeSet<_> =
+            client.metadata(Some(&[])).await?.brokers.iter().map(|broker| broker.node_id).collect();
         self.describe(client, Family::Cluster, &[String::new()]).await?;
         let Some(mut cluster) = self.resources.remove(&(Family::Cluster, String::new())) else {
             return Ok(());

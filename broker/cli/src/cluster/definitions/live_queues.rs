@@ -57,9 +57,15 @@ impl Live {
                 self.portable(Kind::Group, &format!("group '{name}'"), Family::Group, &configs_of(settings));
             self.resources.insert((Family::Group, name.clone()), Resource { in_effect: own.clone(), own });
         }
-        items_of(&all["queues"]).iter().for_each(|it| self.add_queue(it));
-        items_of(&all["exchanges"]).iter().for_each(|it| self.add_declared(Kind::Exchange, it));
-        items_of(&all["bindings"]).iter().for_each(|it| self.add_declared(Kind::Binding, it));
+        for queue in items_of(&all["queues"]) {
+            self.add_queue(queue);
+        }
+        for exchange in items_of(&all["exchanges"]) {
+            self.add_declared(Kind::Exchange, exchange);
+        }
+        for binding in items_of(&all["bindings"]) {
+            self.add_declared(Kind::Binding, binding);
+        }
         Ok(())
     }
 

@@ -232,11 +232,13 @@ impl Entry {
 
     pub(super) fn label(&self) -> String {
         let given = self.identity().iter().filter(|(name, of_type)| self.fields[name] != of_type.default());
-        let parts = Vec::from_iter(given.map(|&(name, _)| match name {
-            "name" | "source" => self.text(name).to_owned(),
-            "destination" => format!("-> {}", self.text(name)),
-            _ => format!("{name}={}", text_of(&self.fields[name])),
-        }));
+        let parts: Vec<_> = given
+            .map(|&(name, _)| match name {
+                "name" | "source" => self.text(name).to_owned(),
+                "destination" => format!("-> {}", self.text(name)),
+                _ => format!("{name}={}", text_of(&self.fields[name])),
+            })
+            .collect();
         if parts.is_empty() { "settings".to_owned() } else { parts.join(" ") }
     }
 
@@ -259,7 +261,8 @@ impl Definitions {
         if entry.kind == Kind::Acl {
             let earlier = self.entries.remove(&key);
             let all = earlier.iter().chain([&entry]).flat_map(|it| items_of(&it.fields["operations"]));
-            entry.fields["operations"] = Value::from_iter(BTreeSet::from_iter(all.map(text_of)));
+            let operations: BTreeSet<_> = all.map(text_of).collect();
+            entry.fields["operations"] = operations.into_iter().collect();
         }
         self.entries.insert(key, entry).is_none()
     }

@@ -68,7 +68,7 @@ impl Change {
         if edits.get(PROTECTION).is_some_and(|it| it.as_deref() == Some("true")) {
             self.steps.push((
                 Phase::Protect,
-                Step::Alter(Family::Topic, Edits::from_iter(edits.remove_entry(PROTECTION))),
+                Step::Alter(Family::Topic, edits.remove_entry(PROTECTION).into_iter().collect()),
             ));
         }
     }
@@ -146,8 +146,12 @@ impl<'a> Plan<'a> {
             plan.failures.extend(gap.kinds.iter().any(is_needed).then(|| gap.failure.clone()));
         }
         if plan.failures.is_empty() {
-            wanted.entries.values().for_each(|it| plan.collect_settings(it));
-            wanted.entries.values().for_each(|it| plan.converge(it));
+            for entry in wanted.entries.values() {
+                plan.collect_settings(entry);
+            }
+            for entry in wanted.entries.values() {
+                plan.converge(entry);
+            }
             plan.remove_others(client);
             plan.converge_acls();
             plan.check_lockouts(client);
@@ -156,9 +160,9 @@ impl<'a> Plan<'a> {
                 .iter()
                 .flat_map(|it| &it.steps)
                 .any(|it| matches!(it, (Phase::Topics, Step::Alter(..))));
-            plan.changes
-                .iter_mut()
-                .for_each(|it| it.awaits_overrides = has_overrides && it.kind == Kind::Cluster);
+            for change in &mut plan.changes {
+                change.awaits_overrides = has_overrides && change.kind == Kind::Cluster;
+            }
         }
         plan
     }
@@ -340,7 +344,9 @@ impl<'a> Plan<'a> {
             }
             let before = resource.map_or(&none, |it| &it.own);
             let mut after = self.merged(entry, (field, family), before);
-            if let Some(current) = current.filter(|_| family == Family::Cluster) {
+            if family == Family::Cluster
+                && let Some(current) = current
+            {
                 // The brokers' files have the others.
                 after.retain(|name, value| {
                     before.contains_key(name) || current.fields[field][name] != **value

@@ -116,7 +116,9 @@ impl Plan<'_> {
         for name in live.topics.keys().filter(|it| live.setting(Family::Topic, it, PROTECTION) == "true") {
             needed.insert(topic_key(name), format!("it has {PROTECTION}=true"));
         }
-        self.wanted.entries.values().for_each(|it| self.add_dependencies(it, &mut needed));
+        for entry in self.wanted.entries.values() {
+            self.add_dependencies(entry, &mut needed);
+        }
         loop {
             let known = needed.len();
             for (key, entry) in &live.definitions.entries {
@@ -141,8 +143,10 @@ impl Plan<'_> {
             // Dead letters that find no route are dropped.
             let staying =
                 live.queues.values().filter(|it| it.keys.iter().any(|key| needed.contains_key(key)));
-            let mut unrouted = BTreeSet::from_iter(staying.map(|it| &it.dead_letter_exchange));
-            self.wanted.of(Kind::Binding).for_each(|it| _ = unrouted.remove(&ends_of(it)[0]));
+            let mut unrouted: BTreeSet<_> = staying.map(|queue| &queue.dead_letter_exchange).collect();
+            for binding in self.wanted.of(Kind::Binding) {
+                unrouted.remove(&ends_of(binding)[0]);
+            }
             for binding in live.definitions.of(Kind::Binding).filter(|it| unrouted.contains(&ends_of(it)[0]))
             {
                 needed.insert(
@@ -188,8 +192,8 @@ impl Plan<'_> {
         let policy = |setting: &str, argument: &str| {
             fields["settings"].get(setting).unwrap_or(&fields["arguments"][argument])
         };
-        let mut keys =
-            Vec::from_iter(fields["settings"][DEAD_LETTERS].as_str().map(|it| self.dead_letter_key(it)));
+        let dead_letters = fields["settings"][DEAD_LETTERS].as_str();
+        let mut keys: Vec<_> = dead_letters.map(|name| self.dead_letter_key(name)).into_iter().collect();
         keys.extend(kind.is_queue().then(|| topic_key(&self.resource_of(entry))));
         match kind {
             Kind::Topic => {

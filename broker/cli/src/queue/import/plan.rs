@@ -264,7 +264,9 @@ impl Plan {
         }
         let target = format!("{kind}_queues");
         let selected = policies::select(&self.policies, &item.vhost, name, &target, &mut item.notes)?;
-        selected.iter().for_each(|it| it.is_used.set(true));
+        for policy in &selected {
+            policy.is_used.set(true);
+        }
         item.settings = policies::settings(&selected, &arguments, kind == "quorum");
         if kind == "quorum" {
             let declared_attempts = if omitted_type == Some(kind) {

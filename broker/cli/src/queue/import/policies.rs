@@ -78,11 +78,14 @@ impl Policy {
 
     /// What does not carry over.
     pub(super) fn notes(&self) -> Vec<String> {
-        let mut notes = vec![match self.is_used.get() {
-            true => "applies to the imported queues, but not to those that are declared later".to_owned(),
-            false if TARGETS.contains(&self.apply_to.as_str()) => "applies to no imported queue".to_owned(),
-            false => format!("apply-to={} has no counterpart", self.apply_to),
-        }];
+        let note = if self.is_used.get() {
+            "applies to the imported queues, but not to those that are declared later".to_owned()
+        } else if TARGETS.contains(&self.apply_to.as_str()) {
+            "applies to no imported queue".to_owned()
+        } else {
+            format!("apply-to={} has no counterpart", self.apply_to)
+        };
+        let mut notes = vec![note];
         for (key, value) in &self.definition.fields {
             if !LIMITS.iter().chain(&TEXTS).any(|it| it.0 == key.as_str()) {
                 notes.push(format!("the key {key} has no counterpart"));

@@ -19,7 +19,7 @@ impl Cell<'_> {
     pub(super) fn numeric(&mut self, kind: &Kind) -> Converted {
         let is_float = matches!(kind, Kind::Float | Kind::Double);
         let Some(number) = self.number()? else {
-            return Ok(special(self.text).filter(|_| is_float).map(quoted));
+            return Ok(if is_float { special(self.text).map(quoted) } else { None });
         };
         Ok(match kind {
             _ if is_float => return self.float(&number, kind),

@@ -106,9 +106,10 @@ impl Cell<'_> {
         range.contains(&nanos).then_some(())?;
         self.note("count", || {
             let shown = Rfc3339(nanos.div_euclid(MILLISECOND) as i64).to_string();
-            match has_date(kind) {
-                true => format!("which is counted from 1970, and means {shown}"),
-                false => format!("which is counted from midnight, and means {}", &shown[11..23]),
+            if has_date(kind) {
+                format!("which is counted from 1970, and means {shown}")
+            } else {
+                format!("which is counted from midnight, and means {}", &shown[11..23])
             }
         });
         Some(if *kind == Kind::TimestampText { rfc3339(nanos) } else { count.to_string() })
@@ -119,9 +120,10 @@ impl Cell<'_> {
         let formats = &self.context.arguments.date_format;
         let is_detected = formats.is_empty();
         let written = if is_detected {
-            let fallback = match dates::has_points(text) {
-                true => Fallback::Customary(Order::DayFirst),
-                false => Fallback::ReadAhead(self.context.orders.unanimous()),
+            let fallback = if dates::has_points(text) {
+                Fallback::Customary(Order::DayFirst)
+            } else {
+                Fallback::ReadAhead(self.context.orders.unanimous())
             };
             self.settle(
                 |it| [&mut it.orders[usize::from(dates::has_points(it.text))], &mut it.context.orders],

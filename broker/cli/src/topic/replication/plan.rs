@@ -22,13 +22,17 @@ impl Planner {
         let racks = metadata.brokers.iter().map(|it| (it.node_id, it.rack.clone())).collect();
         let mut planner = Self { eligible, racks, load: BTreeMap::new() };
         let partitions = metadata.topics.iter().filter(|it| !it.is_internal).flat_map(|it| &it.partitions);
-        partitions.flat_map(|it| &it.replica_nodes).for_each(|node| planner.count(*node, 1));
+        for node in partitions.flat_map(|partition| &partition.replica_nodes) {
+            planner.count(*node, 1);
+        }
         planner
     }
 
     /// Called once per topic, before its partitions' new replicas are chosen.
     pub(super) fn begin(&mut self, topic: &MetadataTopic) {
-        self.load.values_mut().for_each(|(of_topic, _)| *of_topic = 0);
+        for (of_topic, _) in self.load.values_mut() {
+            *of_topic = 0;
+        }
         for node in topic.partitions.iter().flat_map(|it| &it.replica_nodes) {
             self.load.entry(*node).or_default().0 += 1;
         }
