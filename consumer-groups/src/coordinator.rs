@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 pub(crate) use self::group::Group;
 use crate::{
-    State,
+    Producer, ProducerId, State,
     assigned::{Catalog, NoTopics},
     classic::{ClassicGroup, GroupContext},
     deadlines::{Deadline, Deadlines},
@@ -182,7 +182,7 @@ impl Coordinator {
 
     /// Ends a producer's transaction: applies its pending offsets on commit, or discards them on abort. The caller
     /// writes the transaction marker.
-    pub fn end_transaction(&mut self, producer_id: i64, commits: bool, now_ms: i64) {
+    pub fn end_transaction(&mut self, producer_id: ProducerId, commits: bool, now_ms: i64) {
         let ended = self.pending.take(producer_id);
         self.live_bytes -= ended.freed_bytes;
 
@@ -195,7 +195,7 @@ impl Coordinator {
         self.schedule_expiry(now_ms);
     }
 
-    fn put_pending(&mut self, producer: (i64, i16), offset_key: OffsetKey, committed: CommittedOffset) {
+    fn put_pending(&mut self, producer: Producer, offset_key: OffsetKey, committed: CommittedOffset) {
         let change = self.pending.put(producer, offset_key, committed);
         self.live_bytes = self.live_bytes + change.added_bytes - change.freed_bytes;
     }

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 
-use crate::{offsets, record::Key, request::CommittedOffset};
+use crate::{Producer, ProducerId, offsets, record::Key, request::CommittedOffset};
 
 /// Identifies a committed offset.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -48,8 +48,7 @@ pub(crate) struct PendingOffset {
 
 /// A pending offset with its key and its producer.
 pub(crate) struct PendingEntry<'a> {
-    /// Producer ID and epoch.
-    pub(crate) producer: (i64, i16),
+    pub(crate) producer: Producer,
     pub(crate) key: &'a OffsetKey,
     pub(crate) offset: &'a PendingOffset,
 }
@@ -79,8 +78,7 @@ struct OpenTransaction {
 /// The pending transactional offsets of one `__consumer_offsets` partition.
 #[derive(Debug, Default)]
 pub(crate) struct Pending {
-    /// Keyed by producer ID.
-    transactions: BTreeMap<i64, OpenTransaction>,
+    transactions: BTreeMap<ProducerId, OpenTransaction>,
     /// Number of open transactions with a pending offset for each key.
     offset_keys: HashMap<OffsetKey, u32>,
     /// The write sequence number of the newest offset.
@@ -91,13 +89,13 @@ impl Pending {
     /// Adds a pending offset, replacing any that this producer has for the same key.
     pub(crate) fn put(
         &mut self,
-        (producer_id, producer_epoch): (i64, i16),
+        producer: Producer,
         offset_key: OffsetKey,
         committed: CommittedOffset,
     ) -> SizeChange {
         self.last_order += 1;
-        let transaction = self.transactions.entry(producer_id).or_default();
-        transaction.producer_epoch = producer_epoch;
+        let transaction = self.transactions.entry(producer.id).or_default();
+        transaction.producer_epoch = producer.epoch;
 
         let added_bytes = offset_key.record_bytes(&committed);
         let pending = PendingOffset { committed, is_superseded: false, order: self.last_order };
@@ -114,12 +112,12 @@ impl Pending {
     /// Whether this producer has exactly this offset pending.
     pub(crate) fn contains(
         &self,
-        (producer_id, producer_epoch): (i64, i16),
+        producer: Producer,
         offset_key: &OffsetKey,
         committed: &CommittedOffset,
     ) -> bool {
-        let Some(transaction) = self.transactions.get(&producer_id) else { return false };
-        transaction.producer_epoch == producer_epoch
+        let Some(transaction) = self.transactions.get(&producer.id) else { return false };
+        transaction.producer_epoch == producer.epoch
             && transaction.offsets.get(offset_key).is_some_and(|pending| pending.committed == *committed)
     }
 
@@ -162,7 +160,7 @@ impl Pending {
     }
 
     /// Removes the pending offsets of an ended transaction.
-    pub(crate) fn take(&mut self, producer_id: i64) -> EndedTransaction {
+    pub(crate) fn take(&mut self, producer_id: ProducerId) -> EndedTransaction {
         let Some(transaction) = self.transactions.remove(&producer_id) else {
             return EndedTransaction::default();
         };
@@ -202,7 +200,7 @@ impl Pending {
     fn select(&self, is_wanted: impl Fn(&PendingOffset) -> bool) -> Vec<PendingEntry<'_>> {
         let mut selected = Vec::new();
         for (&producer_id, transaction) in &self.transactions {
-            let producer = (producer_id, transaction.producer_epoch);
+            let producer = Producer { id: producer_id, epoch: transaction.producer_epoch };
             for (key, offset) in &transaction.offsets {
                 if is_wanted(offset) {
                     selected.push(PendingEntry { producer, key, offset });

@@ -25,7 +25,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use bytes::{BufMut, Bytes, BytesMut};
 use uuid::Uuid;
 
-use crate::{error::RecordError, request::CommittedOffset};
+use crate::{Producer, error::RecordError, request::CommittedOffset};
 
 /// A record to append to `__consumer_offsets`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,8 +33,8 @@ pub struct Record {
     pub key: Bytes,
     /// `None` is a tombstone.
     pub value: Option<Bytes>,
-    /// Producer ID and epoch if the record is transactional. It then takes effect only when the transaction commits.
-    pub transaction: Option<(i64, i16)>,
+    /// The producer, if the record is transactional. It then takes effect only when the transaction commits.
+    pub transaction: Option<Producer>,
 }
 
 impl Record {

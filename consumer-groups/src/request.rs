@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use uuid::Uuid;
 
-use crate::{GroupError, State, transactions::Partitions};
+use crate::{GroupError, Producer, State, transactions::Partitions};
 
 /// Correlates a response with its request. Chosen by the caller; unique among pending requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -25,8 +25,8 @@ pub enum Request {
     Heartbeat(Heartbeat),
     LeaveGroup(LeaveGroup),
     OffsetCommit(OffsetCommit),
-    /// TxnOffsetCommit, with the producer ID and epoch. The offsets take effect when the transaction commits.
-    TransactionalCommit(OffsetCommit, (i64, i16)),
+    /// TxnOffsetCommit. The offsets take effect when the transaction commits.
+    TransactionalCommit(OffsetCommit, Producer),
     OffsetFetch(OffsetFetch),
     DescribeGroup(Arc<str>),
     ListGroups(ListGroups),

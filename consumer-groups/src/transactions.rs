@@ -28,12 +28,9 @@ use std::{
     sync::Arc,
 };
 
-use crate::{Outcome, Record, RecordError, Token, deadlines::Deadlines};
+use crate::{Outcome, Producer, ProducerId, Record, RecordError, Token, deadlines::Deadlines};
 
 pub use stored::Transaction;
-
-/// A producer's id and epoch.
-pub type Producer = (i64, i16);
 
 /// Topics and partitions.
 pub type Partitions = BTreeMap<Arc<str>, BTreeSet<i32>>;
@@ -41,7 +38,6 @@ pub type Partitions = BTreeMap<Arc<str>, BTreeSet<i32>>;
 /// The highest epoch that a producer is given. A producer that exhausts its epochs gets a new producer ID. `i16::MAX`
 /// is reserved for fencing.
 const LAST_EPOCH: i16 = i16::MAX - 1;
-const NO_PRODUCER_ID: i64 = -1;
 const NO_EPOCH: i16 = -1;
 /// `Transaction::started_ms` before the first transaction of an epoch that InitProducerId has granted.
 const NOT_STARTED: i64 = -1;
@@ -120,7 +116,7 @@ pub enum Request {
         /// The producer's current ID and epoch, if it is recovering from an error (KIP-360).
         producer: Option<Producer>,
         /// An unused producer ID, in case a new one is needed.
-        new_id: i64,
+        new_id: ProducerId,
     },
     /// Adds partitions to the transaction, starting one if none is ongoing.
     Add {
@@ -141,7 +137,7 @@ pub enum Request {
         /// Whether to bump the producer epoch (KIP-890).
         bumps: bool,
         /// An unused producer ID, in case the epoch is exhausted.
-        new_id: i64,
+        new_id: ProducerId,
     },
     /// Lists the transactions in PrepareCommit or PrepareAbort, whose markers may still need to be written.
     Decided,
@@ -425,7 +421,7 @@ impl Transactions {
     fn transaction_of(
         &self,
         id: &str,
-        (producer_id, epoch): Producer,
+        Producer { id: producer_id, epoch }: Producer,
     ) -> Result<&Transaction, TransactionError> {
         let transaction = self.ids.get(id).ok_or(TransactionError::OtherProducer)?;
 
@@ -450,7 +446,7 @@ impl Transactions {
         id: &Arc<str>,
         timeout_ms: i32,
         producer: Option<Producer>,
-        new_id: i64,
+        new_id: ProducerId,
         now_ms: i64,
         outcome: &mut Outcome<Response>,
     ) -> Result<Producer, TransactionError> {
@@ -460,9 +456,10 @@ impl Transactions {
         }
 
         let Some(known) = self.ids.get(id) else {
-            let begun = Transaction::new((new_id, 0), timeout_ms, now_ms);
+            let granted = Producer { id: new_id, epoch: 0 };
+            let begun = Transaction::new(granted, timeout_ms, now_ms);
             self.store(id, begun, outcome);
-            return Ok((new_id, 0));
+            return Ok(granted);
         };
 
         if producer.is_some_and(|producer| !known.recognizes(producer)) {
@@ -479,7 +476,7 @@ impl Transactions {
         }
 
         // A producer at `last_epoch` has not learned yet that its epoch was bumped, so it gets no further bump.
-        let other_epoch = producer.map(|(_, epoch)| epoch).filter(|epoch| *epoch != known.epoch);
+        let other_epoch = producer.map(|producer| producer.epoch).filter(|epoch| *epoch != known.epoch);
         let mut begun = known.clone();
         match other_epoch {
             Some(epoch) if epoch == known.last_epoch => {}
@@ -495,13 +492,14 @@ impl Transactions {
             begun.producer_id = new_id;
         }
 
-        (begun.last_id, begun.last_epoch) = producer.unwrap_or((NO_PRODUCER_ID, NO_EPOCH));
+        begun.last_id = producer.map_or(ProducerId::NONE, |producer| producer.id);
+        begun.last_epoch = producer.map_or(NO_EPOCH, |producer| producer.epoch);
         begun.state = TransactionState::Empty;
         begun.timeout_ms = timeout_ms;
         begun.started_ms = NOT_STARTED;
         begun.updated_ms = now_ms;
 
-        let granted = (begun.producer_id, begun.epoch);
+        let granted = begun.producer();
         self.store(id, begun, outcome);
         Ok(granted)
     }
@@ -555,13 +553,13 @@ impl Transactions {
                 known.renew(end_request.new_id);
                 self.store(id, known.clone(), outcome);
             }
-            return Ok(((known.producer_id, known.epoch), None));
+            return Ok((known.producer(), None));
         }
 
         let mut decided = known.clone().decided(end_request, now_ms);
         let producer = match decided.next_id {
-            NO_PRODUCER_ID => (decided.producer_id, decided.epoch),
-            next_id => (next_id, 0),
+            ProducerId::NONE => decided.producer(),
+            next_id => Producer { id: next_id, epoch: 0 },
         };
 
         // A transaction without partitions needs no markers, so it completes at once.
@@ -615,7 +613,7 @@ struct End {
     producer: Producer,
     commits: bool,
     bumps: bool,
-    new_id: i64,
+    new_id: ProducerId,
 }
 
 /// What a valid EndTxn request amounts to.
@@ -629,8 +627,8 @@ enum EndAction {
 impl End {
     /// Validates the request against the state of its transactional ID.
     fn check(&self, known: &Transaction) -> Result<EndAction, TransactionError> {
-        let (producer_id, epoch) = self.producer;
-        let is_current = self.producer == (known.producer_id, known.epoch);
+        let Producer { id: producer_id, epoch } = self.producer;
+        let is_current = self.producer == known.producer();
         let is_preparing = known.state.is_preparing();
 
         // The producer is already in its next transaction, but the previous one's markers are still being written.
@@ -670,8 +668,12 @@ impl End {
 }
 
 impl Transaction {
+    fn producer(&self) -> Producer {
+        Producer { id: self.producer_id, epoch: self.epoch }
+    }
+
     /// Whether an InitProducerId request that names this producer may come from the owner of the transactional ID.
-    fn recognizes(&self, (producer_id, epoch): Producer) -> bool {
+    fn recognizes(&self, Producer { id: producer_id, epoch }: Producer) -> bool {
         if producer_id == self.producer_id || self.is_next_id(producer_id) {
             return true;
         }
@@ -684,7 +686,7 @@ impl Transaction {
     }
 
     /// Whether one epoch bump leads from this producer to the current one. A bump from `LAST_EPOCH` changes the ID.
-    fn was_bumped_from(&self, (producer_id, epoch): Producer) -> bool {
+    fn was_bumped_from(&self, Producer { id: producer_id, epoch }: Producer) -> bool {
         let has_previous_epoch = producer_id == self.producer_id && epoch == self.epoch - 1;
         let has_previous_id = producer_id == self.previous_id && epoch == LAST_EPOCH && self.epoch == 0;
         has_previous_epoch || has_previous_id
@@ -714,14 +716,14 @@ impl Transaction {
 
     /// Whether `producer_id` is the new ID that EndTxn returned. The new ID takes effect only after the transaction
     /// markers are written.
-    fn is_next_id(&self, producer_id: i64) -> bool {
-        self.next_id != NO_PRODUCER_ID && self.next_id == producer_id
+    fn is_next_id(&self, producer_id: ProducerId) -> bool {
+        self.next_id != ProducerId::NONE && self.next_id == producer_id
     }
 
     /// The error for a request with another producer ID. If the ID has ever changed, the request is from an earlier instance
     /// of the producer, unless that ran out of epochs.
     fn error_for(&self, epoch: i16) -> TransactionError {
-        if self.previous_id != NO_PRODUCER_ID && epoch < LAST_EPOCH {
+        if self.previous_id != ProducerId::NONE && epoch < LAST_EPOCH {
             TransactionError::Fenced
         } else {
             TransactionError::OtherProducer
@@ -729,7 +731,7 @@ impl Transaction {
     }
 
     /// Switches to a new producer ID because the epoch is exhausted.
-    fn renew(&mut self, new_id: i64) {
+    fn renew(&mut self, new_id: ProducerId) {
         self.previous_id = self.producer_id;
         self.producer_id = new_id;
         self.epoch = 0;
@@ -780,8 +782,8 @@ impl Transaction {
         self.partitions.clear();
         self.updated_ms = now_ms;
 
-        if self.next_id != NO_PRODUCER_ID {
-            let next_id = std::mem::replace(&mut self.next_id, NO_PRODUCER_ID);
+        if self.next_id != ProducerId::NONE {
+            let next_id = std::mem::replace(&mut self.next_id, ProducerId::NONE);
             self.renew(next_id);
         }
         self
@@ -795,7 +797,7 @@ impl Transaction {
 
         Some(Decision {
             id: Arc::clone(id),
-            producer: (self.producer_id, self.epoch),
+            producer: self.producer(),
             commits: self.state == TransactionState::PrepareCommit,
             bumps: self.bumps,
             partitions: self.partitions.clone(),

@@ -22,7 +22,7 @@ use std::{
 use alluvium_config::{Config, topic_names::CONSUMER_OFFSETS};
 use alluvium_protocol::ErrorCode;
 use consumer_groups::{
-    Coordinator, GroupConfig, GroupError, Outcome, Record, Request, Response, Token,
+    Coordinator, GroupConfig, GroupError, Outcome, Producer, ProducerId, Record, Request, Response, Token,
     request::{OffsetCommit, Rebalance},
 };
 use futures_util::future::BoxFuture;
@@ -222,7 +222,7 @@ impl Groups {
         broker: &Broker,
         context: &Context,
         commit: OffsetCommit,
-        producer: (i64, i16),
+        producer: Producer,
         join: impl AsyncFnOnce(i32) -> Result<(), ErrorCode>,
     ) -> Result<Vec<Result<(), GroupError>>, ErrorCode> {
         let code = |rejection: Rejection| GroupError::from(rejection).code();
@@ -238,8 +238,7 @@ impl Groups {
         self.coordinators
             .admit(broker, context, &group_id, |groups| groups.coordinator.growth(&request))
             .map_err(code)?;
-        let (producer_id, _) = producer;
-        if !crate::admission::producer_memory::admits(broker, context, &host.partition, producer_id) {
+        if !crate::admission::producer_memory::admits(broker, context, &host.partition, producer.id.get()) {
             return Err(ErrorCode::CoordinatorNotAvailable);
         }
 
@@ -544,14 +543,14 @@ impl StateMachine for PartitionGroups {
 
     fn replay_in_transaction(
         &mut self,
-        producer: (i64, i16),
+        producer: Producer,
         key: &[u8],
         value: Option<&[u8]>,
     ) -> Result<(), String> {
         self.coordinator.replay_in_transaction(producer, key, value).map_err(|error| error.to_string())
     }
 
-    fn end_transaction(&mut self, producer_id: i64, commits: bool, now_ms: i64) {
+    fn end_transaction(&mut self, producer_id: ProducerId, commits: bool, now_ms: i64) {
         self.coordinator.end_transaction(producer_id, commits, now_ms);
     }
 

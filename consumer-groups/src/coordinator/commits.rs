@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Coordinator, Group, MAX_COMMIT_BYTES, MAX_STRING_BYTES, Outcome, offset_record};
 use crate::{
+    Producer,
     deadlines::Deadline,
     error::GroupError,
     offsets,
@@ -41,7 +42,7 @@ impl Coordinator {
     pub(super) fn commit_in_transaction(
         &mut self,
         commit: &OffsetCommit,
-        producer: (i64, i16),
+        producer: Producer,
         now_ms: i64,
         outcome: &mut Outcome,
     ) -> Result<Vec<Result<(), GroupError>>, GroupError> {
@@ -65,7 +66,7 @@ impl Coordinator {
     fn write_offsets(
         &mut self,
         commit: &OffsetCommit,
-        transaction: Option<(i64, i16)>,
+        transaction: Option<Producer>,
         now_ms: i64,
         outcome: &mut Outcome,
     ) -> Result<Vec<Result<(), GroupError>>, GroupError> {

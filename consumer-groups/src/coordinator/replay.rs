@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::{Coordinator, Outcome, offset_record};
 use crate::{
+    Producer,
     classic::{ClassicGroup, GroupContext},
     error::RecordError,
     own_record::KEY_VERSION,
@@ -67,7 +68,7 @@ impl Coordinator {
     /// As [`Coordinator::replay`].
     pub fn replay_in_transaction(
         &mut self,
-        producer: (i64, i16),
+        producer: Producer,
         key: &[u8],
         value: Option<&[u8]>,
     ) -> Result<(), RecordError> {

@@ -68,9 +68,9 @@ fn offsets_of_a_transaction_are_stored_with_its_commit() {
         offsets.iter().map(|(topic, offset)| ((*topic).to_owned(), *offset)).collect::<Vec<_>>()
     };
     for (producer, topic, offset) in [(7, "a", 5), (8, "a", 6), (7, "b", 1), (8, "c", 3), (9, "d", 4)] {
-        let request = Request::TransactionalCommit(commit(topic, offset), (producer, 0));
+        let request = Request::TransactionalCommit(commit(topic, offset), Producer::from_wire(producer, 0));
         let outcome = coordinator.handle(request, Token(1), 0, 0);
-        assert_eq!(outcome.records[0].transaction, Some((producer, 0)));
+        assert_eq!(outcome.records[0].transaction, Some(Producer::from_wire(producer, 0)));
     }
     coordinator.handle(Request::OffsetCommit(commit("c", 9)), Token(1), 0, 0);
     assert_eq!(stored(&coordinator), expected(&[("c", 9)]));
@@ -89,18 +89,23 @@ fn offsets_of_a_transaction_are_stored_with_its_commit() {
     }
     assert_eq!(replayed.live_bytes(), coordinator.live_bytes());
     assert_eq!(replayed.unstable(&fetch), coordinator.unstable(&fetch));
-    coordinator.end_transaction(8, true, 0);
+    coordinator.end_transaction(ProducerId(8), true, 0);
     assert_eq!(stored(&coordinator), expected(&[("a", 6), ("c", 9)]), "9 was committed later than 3");
-    coordinator.end_transaction(7, true, 0);
+    coordinator.end_transaction(ProducerId(7), true, 0);
     assert_eq!(stored(&coordinator), expected(&[("a", 6), ("b", 1), ("c", 9)]), "6 was written after 5");
-    coordinator.end_transaction(9, false, 0);
+    coordinator.end_transaction(ProducerId(9), false, 0);
     assert!(coordinator.unstable(&fetch).is_empty());
     assert_eq!(stored(&coordinator).len(), 3);
     coordinator.check_invariants();
     // Committing a transaction does not resurrect a deleted group.
-    coordinator.handle(Request::TransactionalCommit(commit("e", 1), (7, 1)), Token(1), 0, 0);
+    coordinator.handle(
+        Request::TransactionalCommit(commit("e", 1), Producer::from_wire(7, 1)),
+        Token(1),
+        0,
+        0,
+    );
     coordinator.handle(Request::DeleteGroup("g".into()), Token(1), 0, 0);
-    coordinator.end_transaction(7, true, 0);
+    coordinator.end_transaction(ProducerId(7), true, 0);
     assert_eq!((stored(&coordinator), coordinator.live_bytes()), (Vec::new(), 0));
 }
 
@@ -131,7 +136,7 @@ fn a_log_rewrite_never_rewinds_an_offset() {
             offsets: vec![PartitionCommit { topic, topic_id, partition, offset, leader_epoch: -1, metadata }],
         };
         let request = match producer {
-            Some(producer) => Request::TransactionalCommit(commit, (producer, 0)),
+            Some(producer) => Request::TransactionalCommit(commit, Producer::from_wire(producer, 0)),
             None => Request::OffsetCommit(commit),
         };
         log.extend(coordinator.handle(request, Token(1), 0, now_ms).records);
@@ -146,8 +151,8 @@ fn a_log_rewrite_never_rewinds_an_offset() {
                 None => next.replay(key, value.as_deref()).unwrap(),
             }
         }
-        next.end_transaction(7, true, 9);
-        next.end_transaction(8, true, 9);
+        next.end_transaction(ProducerId(7), true, 9);
+        next.end_transaction(ProducerId(8), true, 9);
         let offsets: Vec<_> = next.offsets().map(|stored| stored.committed.offset).collect();
         assert_eq!(offsets, [20; 3], "after {} records", records.len());
     }

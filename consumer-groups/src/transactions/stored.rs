@@ -13,9 +13,9 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{NO_EPOCH, NO_PRODUCER_ID, NOT_STARTED, Partitions, Producer, TransactionState};
+use super::{NO_EPOCH, NOT_STARTED, Partitions, TransactionState};
 use crate::{
-    RecordError,
+    Producer, ProducerId, RecordError,
     record::{Reader, put_compact_length, put_compact_string, put_string, put_tagged_field, put_varint},
 };
 
@@ -33,18 +33,18 @@ const TRANSACTION_VERSION_TAG: u32 = 2;
 /// The coordinator's metadata for one transactional ID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transaction {
-    pub producer_id: i64,
+    pub producer_id: ProducerId,
     /// The previous producer ID, or -1.
-    pub(super) previous_id: i64,
+    pub(super) previous_id: ProducerId,
     /// The producer ID to switch to when this transaction completes, or -1.
-    pub(super) next_id: i64,
+    pub(super) next_id: ProducerId,
     /// The producer epoch. During a commit or abort, the epoch to write in the markers.
     pub epoch: i16,
     /// The epoch before the last bump, kept while the producer may not know its new epoch. Otherwise -1. This field is
     /// not persisted.
     pub(super) last_epoch: i16,
     /// The producer ID that the last InitProducerId request named, or -1. This field is not persisted.
-    pub(super) last_id: i64,
+    pub(super) last_id: ProducerId,
     /// The producer's `transaction.timeout.ms`.
     pub timeout_ms: i32,
     pub state: TransactionState,
@@ -58,14 +58,14 @@ pub struct Transaction {
 }
 
 impl Transaction {
-    pub(super) fn new((producer_id, epoch): Producer, timeout_ms: i32, now_ms: i64) -> Self {
+    pub(super) fn new(producer: Producer, timeout_ms: i32, now_ms: i64) -> Self {
         Self {
-            producer_id,
-            previous_id: NO_PRODUCER_ID,
-            next_id: NO_PRODUCER_ID,
-            epoch,
+            producer_id: producer.id,
+            previous_id: ProducerId::NONE,
+            next_id: ProducerId::NONE,
+            epoch: producer.epoch,
             last_epoch: NO_EPOCH,
-            last_id: NO_PRODUCER_ID,
+            last_id: ProducerId::NONE,
             timeout_ms,
             state: TransactionState::Empty,
             partitions: Partitions::new(),
@@ -78,7 +78,7 @@ impl Transaction {
     pub(super) fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(64);
         out.put_i16(VALUE_VERSION);
-        out.put_i64(self.producer_id);
+        out.put_i64(self.producer_id.get());
         out.put_i16(self.epoch);
         out.put_i32(self.timeout_ms);
         out.put_i8(self.state as i8);
@@ -104,16 +104,16 @@ impl Transaction {
     }
 
     fn put_tagged_fields(&self, out: &mut BytesMut) {
-        let has_previous_id = self.previous_id != NO_PRODUCER_ID;
-        let has_next_id = self.next_id != NO_PRODUCER_ID;
+        let has_previous_id = self.previous_id != ProducerId::NONE;
+        let has_next_id = self.next_id != ProducerId::NONE;
         let field_count = u8::from(has_previous_id) + u8::from(has_next_id) + u8::from(self.bumps);
 
         out.put_u8(field_count);
         if has_previous_id {
-            put_tagged_field(out, PREVIOUS_ID_TAG, &self.previous_id.to_be_bytes());
+            put_tagged_field(out, PREVIOUS_ID_TAG, &self.previous_id.get().to_be_bytes());
         }
         if has_next_id {
-            put_tagged_field(out, NEXT_ID_TAG, &self.next_id.to_be_bytes());
+            put_tagged_field(out, NEXT_ID_TAG, &self.next_id.get().to_be_bytes());
         }
         if self.bumps {
             put_tagged_field(out, TRANSACTION_VERSION_TAG, &EPOCH_BUMP_VERSION.to_be_bytes());
@@ -129,8 +129,7 @@ impl Transaction {
         }
         reader.flexible = version >= 1;
 
-        let producer_id = reader.int64()?;
-        let epoch = reader.int16()?;
+        let producer = Producer { id: ProducerId(reader.int64()?), epoch: reader.int16()? };
         let timeout_ms = reader.int32()?;
         let state = read_state(&mut reader)?;
         let partitions = read_partitions(&mut reader)?;
@@ -138,7 +137,7 @@ impl Transaction {
         let started_ms = reader.int64()?;
 
         let mut transaction =
-            Self { state, partitions, started_ms, ..Self::new((producer_id, epoch), timeout_ms, updated_ms) };
+            Self { state, partitions, started_ms, ..Self::new(producer, timeout_ms, updated_ms) };
         if reader.flexible {
             reader.tagged_fields(|tag, field| transaction.apply_tagged_field(tag, field))?;
         }
@@ -150,11 +149,11 @@ impl Transaction {
         if tag == PREVIOUS_ID_TAG
             && let Ok(id) = field.try_into()
         {
-            self.previous_id = i64::from_be_bytes(id);
+            self.previous_id = ProducerId(i64::from_be_bytes(id));
         } else if tag == NEXT_ID_TAG
             && let Ok(id) = field.try_into()
         {
-            self.next_id = i64::from_be_bytes(id);
+            self.next_id = ProducerId(i64::from_be_bytes(id));
         } else if tag == TRANSACTION_VERSION_TAG
             && let Ok(version) = field.try_into()
         {

@@ -4,6 +4,10 @@ use super::*;
 
 const NOW: i64 = 1_000_000;
 
+fn at(id: ProducerId, epoch: i16) -> Producer {
+    Producer { id, epoch }
+}
+
 struct Run {
     transactions: Transactions,
     log: Vec<Record>,
@@ -26,7 +30,7 @@ impl Run {
 
     fn begin(&mut self, producer: Option<Producer>) -> Result<Producer, TransactionError> {
         self.next_id += 1;
-        let (timeout_ms, new_id) = (60_000, self.next_id);
+        let (timeout_ms, new_id) = (60_000, ProducerId(self.next_id));
         match self.send_request(Request::Begin { id: "id".into(), timeout_ms, producer, new_id }) {
             Response::Begin(begun) => begun,
             other => panic!("{other:?}"),
@@ -48,7 +52,7 @@ impl Run {
         bumps: bool,
     ) -> Result<(Producer, Option<Decision>), TransactionError> {
         self.next_id += 1;
-        let new_id = self.next_id;
+        let new_id = ProducerId(self.next_id);
         match self.send_request(Request::End { id: "id".into(), producer, commits, bumps, new_id }) {
             Response::End(ended) => ended,
             other => panic!("{other:?}"),
@@ -92,19 +96,19 @@ fn a_log_that_lost_its_end_repeats_no_epoch() {
         run.fail_over();
         let current = resumes.then_some(first);
         let second = run.begin(current).unwrap();
-        assert!(second.0 != first.0 && second.1 == first.1 + 1, "{second:?}");
+        assert!(second.id != first.id && second.epoch == first.epoch + 1, "{second:?}");
         assert_eq!(run.add(first, "a", false), Err(TransactionError::Fenced));
         assert_eq!(run.end(first, true, true), Err(TransactionError::Fenced));
         assert_eq!(
-            run.add((second.0 + 1, 0), "a", false),
+            run.add(Producer::from_wire(second.id.get() + 1, 0), "a", false),
             Err(TransactionError::Fenced),
             "from another node's block"
         );
         let retried = if resumes { Ok(second) } else { Err(TransactionError::Fenced) };
         assert_eq!(run.begin(Some(first)), retried);
-        assert_eq!(run.begin(Some(second)), Ok((second.0, second.1 + 1)));
+        assert_eq!(run.begin(Some(second)), Ok(at(second.id, second.epoch + 1)));
         assert_eq!(
-            run.begin(Some((first.0, second.1))),
+            run.begin(Some(at(first.id, second.epoch))),
             Err(TransactionError::Fenced),
             "a producer that the log lost"
         );
@@ -139,10 +143,10 @@ fn an_id_outlives_a_clock_that_is_set_back() {
 fn a_pre_kafka_4_producer_keeps_its_epoch() {
     let mut run = Run::new();
     let producer = run.begin(None).unwrap();
-    assert_eq!(producer, (101, 0));
+    assert_eq!(producer, Producer::from_wire(101, 0));
     assert_eq!(run.end(producer, true, false), Err(TransactionError::InvalidState));
-    assert_eq!(run.add((1, 0), "a", false), Err(TransactionError::OtherProducer));
-    assert_eq!(run.add((101, 1), "a", false), Err(TransactionError::Fenced));
+    assert_eq!(run.add(Producer::from_wire(1, 0), "a", false), Err(TransactionError::OtherProducer));
+    assert_eq!(run.add(Producer::from_wire(101, 1), "a", false), Err(TransactionError::Fenced));
     for commits in [true, false] {
         run.add(producer, "a", false).unwrap();
         let records = run.log.len();
@@ -162,116 +166,128 @@ fn a_pre_kafka_4_producer_keeps_its_epoch() {
     // Another producer takes over the transactional ID in the middle of a transaction.
     run.add(producer, "a", false).unwrap();
     assert_eq!(run.begin(None), Err(TransactionError::Ending));
-    assert_eq!(run.complete(), [((101, 1), false)]);
+    assert_eq!(run.complete(), [(Producer::from_wire(101, 1), false)]);
     // It gets a new producer ID, because the coordinator has changed.
-    let id = run.next_id + 1;
-    assert_eq!(run.begin(None), Ok((id, 2)));
+    let id = ProducerId(run.next_id + 1);
+    assert_eq!(run.begin(None), Ok(at(id, 2)));
     assert_eq!(run.end(producer, true, false), Err(TransactionError::Fenced));
     // A producer recovers from an error, then retries because the response was lost.
-    assert_eq!(run.begin(Some((id, 2))), Ok((id, 3)));
-    assert_eq!(run.begin(Some((id, 2))), Ok((id, 3)));
-    assert_eq!(run.begin(Some((id, 1))), Err(TransactionError::Fenced));
-    assert_eq!(run.begin(Some((7, 3))), Err(TransactionError::Fenced));
+    assert_eq!(run.begin(Some(at(id, 2))), Ok(at(id, 3)));
+    assert_eq!(run.begin(Some(at(id, 2))), Ok(at(id, 3)));
+    assert_eq!(run.begin(Some(at(id, 1))), Err(TransactionError::Fenced));
+    assert_eq!(run.begin(Some(Producer::from_wire(7, 3))), Err(TransactionError::Fenced));
 }
 
 #[test]
 fn a_kafka_4_producer_gets_an_epoch_bump_per_transaction() {
     let mut run = Run::new();
-    let (id, _) = run.begin(None).unwrap();
-    assert_eq!(run.end((id, 0), true, true), Err(TransactionError::InvalidState));
-    assert_eq!(run.end((id, -1), false, true), Err(TransactionError::Fenced));
+    let id = run.begin(None).unwrap().id;
+    assert_eq!(run.end(at(id, 0), true, true), Err(TransactionError::InvalidState));
+    assert_eq!(run.end(at(id, -1), false, true), Err(TransactionError::Fenced));
     assert_eq!(
-        run.end((id, 0), false, true),
-        Ok(((id, 1), None)),
+        run.end(at(id, 0), false, true),
+        Ok((at(id, 1), None)),
         "the epoch is bumped even with nothing to abort"
     );
-    run.add((id, 1), "a", true).unwrap();
-    let (next, decision) = run.end((id, 1), true, true).unwrap();
-    assert_eq!((next, decision.unwrap().producer), ((id, 2), (id, 2)), "markers have the next epoch");
+    run.add(at(id, 1), "a", true).unwrap();
+    let (next, decision) = run.end(at(id, 1), true, true).unwrap();
+    assert_eq!((next, decision.unwrap().producer), (at(id, 2), at(id, 2)), "markers have the next epoch");
     run.fail_over();
-    assert_eq!(run.end((id, 1), true, true), Err(TransactionError::Ending));
-    assert_eq!(run.end((id, 1), false, true), Err(TransactionError::InvalidState));
-    assert_eq!(run.end((id, 2), false, true), Err(TransactionError::Ending), "the next one is aborted");
-    assert_eq!(run.complete(), [((id, 2), true)]);
-    assert_eq!(run.end((id, 1), true, true), Ok(((id, 2), None)), "a retry after a lost response");
-    assert_eq!(run.end((id, 1), false, true), Err(TransactionError::InvalidState));
-    assert_eq!(run.end((id, 0), true, true), Err(TransactionError::Fenced));
-    assert_eq!(run.end((id, 2), true, true), Err(TransactionError::InvalidState));
+    assert_eq!(run.end(at(id, 1), true, true), Err(TransactionError::Ending));
+    assert_eq!(run.end(at(id, 1), false, true), Err(TransactionError::InvalidState));
+    assert_eq!(run.end(at(id, 2), false, true), Err(TransactionError::Ending), "the next one is aborted");
+    assert_eq!(run.complete(), [(at(id, 2), true)]);
+    assert_eq!(run.end(at(id, 1), true, true), Ok((at(id, 2), None)), "a retry after a lost response");
+    assert_eq!(run.end(at(id, 1), false, true), Err(TransactionError::InvalidState));
+    assert_eq!(run.end(at(id, 0), true, true), Err(TransactionError::Fenced));
+    assert_eq!(run.end(at(id, 2), true, true), Err(TransactionError::InvalidState));
     // Another producer takes over the transactional ID. The open transaction has epoch 2, its abort marker gets epoch
     // 3, and the new producer gets epoch 4.
-    run.add((id, 2), "a", true).unwrap();
+    run.add(at(id, 2), "a", true).unwrap();
     assert_eq!(run.begin(None), Err(TransactionError::Ending));
-    assert_eq!(run.complete(), [((id, 3), false)]);
-    assert_eq!(run.begin(None), Ok((run.next_id, 4)), "the first InitProducerId after a failover");
+    assert_eq!(run.complete(), [(at(id, 3), false)]);
+    assert_eq!(
+        run.begin(None),
+        Ok(Producer::from_wire(run.next_id, 4)),
+        "the first InitProducerId after a failover"
+    );
 }
 
 /// No producer gets the highest epoch, which is reserved for fencing.
 #[test]
 fn a_new_producer_id_follows_the_last_epoch() {
     let mut run = Run::new();
-    let (id, _) = run.begin(None).unwrap();
+    let id = run.begin(None).unwrap().id;
     for epoch in 0..LAST_EPOCH {
-        assert_eq!(run.end((id, epoch), false, true), Ok(((id, epoch + 1), None)));
+        assert_eq!(run.end(at(id, epoch), false, true), Ok((at(id, epoch + 1), None)));
     }
-    run.add((id, LAST_EPOCH), "a", true).unwrap();
-    let ((new, epoch), decision) = run.end((id, LAST_EPOCH), true, true).unwrap();
-    assert_eq!((epoch, decision.unwrap().producer), (0, (id, i16::MAX)));
+    run.add(at(id, LAST_EPOCH), "a", true).unwrap();
+    let (Producer { id: new, epoch }, decision) = run.end(at(id, LAST_EPOCH), true, true).unwrap();
+    assert_eq!((epoch, decision.unwrap().producer), (0, at(id, i16::MAX)));
     assert_ne!(new, id);
     run.fail_over();
     // The producer uses its new ID before the markers are written.
-    assert_eq!(run.add((new, 0), "a", true), Err(TransactionError::Ending));
-    assert_eq!(run.end((new, 0), false, true), Err(TransactionError::Ending));
-    assert_eq!(run.begin(Some((new, 0))), Err(TransactionError::Ending));
-    assert_eq!(run.complete(), [((id, i16::MAX), true)]);
-    assert_eq!(run.end((id, LAST_EPOCH), true, true), Ok(((new, 0), None)), "a retry after a lost response");
-    run.add((new, 0), "a", true).unwrap();
+    assert_eq!(run.add(at(new, 0), "a", true), Err(TransactionError::Ending));
+    assert_eq!(run.end(at(new, 0), false, true), Err(TransactionError::Ending));
+    assert_eq!(run.begin(Some(at(new, 0))), Err(TransactionError::Ending));
+    assert_eq!(run.complete(), [(at(id, i16::MAX), true)]);
+    assert_eq!(
+        run.end(at(id, LAST_EPOCH), true, true),
+        Ok((at(new, 0), None)),
+        "a retry after a lost response"
+    );
+    run.add(at(new, 0), "a", true).unwrap();
     // Repeated InitProducerId requests also exhaust the epoch.
     let mut run = Run::new();
-    let (id, _) = run.begin(None).unwrap();
+    let id = run.begin(None).unwrap().id;
     for epoch in 1..=LAST_EPOCH {
-        assert_eq!(run.begin(None), Ok((id, epoch)));
+        assert_eq!(run.begin(None), Ok(at(id, epoch)));
     }
-    let (new, epoch) = run.begin(Some((id, LAST_EPOCH))).unwrap();
+    let Producer { id: new, epoch } = run.begin(Some(at(id, LAST_EPOCH))).unwrap();
     assert!(new != id && epoch == 0);
-    assert_eq!(run.begin(Some((id, LAST_EPOCH))), Ok((new, 0)), "a retry after a lost response");
+    assert_eq!(run.begin(Some(at(id, LAST_EPOCH))), Ok(at(new, 0)), "a retry after a lost response");
 }
 
 #[test]
 fn a_time_out_in_the_last_epoch_leads_to_a_new_producer_id() {
     let mut run = Run::new();
-    let (id, _) = run.begin(None).unwrap();
-    (0..LAST_EPOCH).for_each(|epoch| _ = run.end((id, epoch), false, true).unwrap());
-    run.add((id, LAST_EPOCH), "a", true).unwrap();
+    let id = run.begin(None).unwrap().id;
+    (0..LAST_EPOCH).for_each(|epoch| _ = run.end(at(id, epoch), false, true).unwrap());
+    run.add(at(id, LAST_EPOCH), "a", true).unwrap();
     let outcome = run.transactions.tick(run.now_ms + 60_000);
     run.log.extend(outcome.records);
-    assert_eq!(run.complete(), [((id, i16::MAX), false)]);
-    let ((new, epoch), _) = run.end((id, LAST_EPOCH), false, true).unwrap();
+    assert_eq!(run.complete(), [(at(id, i16::MAX), false)]);
+    let (Producer { id: new, epoch }, _) = run.end(at(id, LAST_EPOCH), false, true).unwrap();
     assert!(new != id && epoch == 0);
     run.fail_over();
-    assert_eq!(run.end((id, LAST_EPOCH), false, true), Ok(((new, 0), None)), "a retry after a lost response");
-    run.add((new, 0), "a", true).unwrap();
+    assert_eq!(
+        run.end(at(id, LAST_EPOCH), false, true),
+        Ok((at(new, 0), None)),
+        "a retry after a lost response"
+    );
+    run.add(at(new, 0), "a", true).unwrap();
 }
 
 #[test]
 fn only_another_producer_fences_a_producer() {
     let mut run = Run::new();
-    let (id, _) = run.begin(None).unwrap();
+    let id = run.begin(None).unwrap().id;
     // The producer requests an epoch bump in the middle of a transaction.
-    run.add((id, 0), "a", false).unwrap();
-    assert_eq!(run.begin(Some((id, 0))), Err(TransactionError::Ending));
+    run.add(at(id, 0), "a", false).unwrap();
+    assert_eq!(run.begin(Some(at(id, 0))), Err(TransactionError::Ending));
     run.complete();
-    assert_eq!(run.begin(Some((id, 0))), Ok((id, 1)));
+    assert_eq!(run.begin(Some(at(id, 0))), Ok(at(id, 1)));
     // The transaction times out.
-    run.add((id, 1), "a", false).unwrap();
+    run.add(at(id, 1), "a", false).unwrap();
     let outcome = run.transactions.tick(run.now_ms + 60_000);
     run.log.extend(outcome.records);
     run.complete();
-    assert_eq!(run.begin(Some((id, 1))), Ok((id, 2)));
+    assert_eq!(run.begin(Some(at(id, 1))), Ok(at(id, 2)));
     // Another producer starts to take over the transactional ID.
-    run.add((id, 2), "a", false).unwrap();
+    run.add(at(id, 2), "a", false).unwrap();
     assert_eq!(run.begin(None), Err(TransactionError::Ending));
     run.complete();
-    assert_eq!(run.begin(Some((id, 2))), Err(TransactionError::Fenced));
+    assert_eq!(run.begin(Some(at(id, 2))), Err(TransactionError::Fenced));
 }
 
 #[test]
@@ -285,21 +301,21 @@ fn transactions_time_out_and_ids_expire() {
     assert!(run.transactions.tick(run.now_ms).records.is_empty());
     let outcome = run.transactions.tick(run.now_ms + 1);
     run.log.extend(outcome.records);
-    assert_eq!(run.complete(), [((producer.0, 1), false)]);
+    assert_eq!(run.complete(), [(at(producer.id, 1), false)]);
     assert_eq!(run.end(producer, true, false), Err(TransactionError::Fenced));
     run.now_ms += 7 * 24 * 3_600_000;
     let outcome = run.transactions.tick(run.now_ms);
     run.log.extend(outcome.records);
-    assert_eq!(run.add((producer.0, 1), "a", false), Err(TransactionError::OtherProducer));
+    assert_eq!(run.add(at(producer.id, 1), "a", false), Err(TransactionError::OtherProducer));
     run.fail_over();
     assert_eq!(run.transactions.live_bytes(), 0);
-    assert_eq!(run.begin(Some(producer)).unwrap().1, 0);
+    assert_eq!(run.begin(Some(producer)).unwrap().epoch, 0);
 }
 
 /// The encoding matches Kafka's schema, field by field.
 #[test]
 fn records_match_kafkas_encoding() {
-    let mut transaction = Transaction::new((1000, 3), 60_000, 9);
+    let mut transaction = Transaction::new(Producer::from_wire(1000, 3), 60_000, 9);
     transaction.state = TransactionState::Ongoing;
     transaction.partitions = Partitions::from([("to".into(), BTreeSet::from([7]))]);
     transaction.started_ms = 8;
@@ -321,7 +337,7 @@ proptest! {
         let mut run = Run::new();
         let mut producer = run.begin(None).unwrap();
         for (step, back, flag) in steps {
-            let some = (producer.0, producer.1.saturating_sub(back).max(0));
+            let some = at(producer.id, producer.epoch.saturating_sub(back).max(0));
             match step {
                 0 => producer = run.begin(flag.then_some(some)).unwrap_or(producer),
                 1 => _ = run.add(some, "a", flag),

@@ -13,6 +13,7 @@ use alluvium_service::{
     broker::{Broker, Context},
     operations::transactions,
 };
+use consumer_groups::Producer;
 
 use super::{error_response::ErrorResponse, init_producer_id::compatible_error_code};
 
@@ -22,7 +23,7 @@ pub(crate) async fn handle(
     request: AddOffsetsToTxnRequest,
 ) -> AddOffsetsToTxnResponse {
     let id = &request.transactional_id;
-    let producer = (request.producer_id, request.producer_epoch);
+    let producer = Producer::from_wire(request.producer_id, request.producer_epoch);
     match transactions::add_offsets(broker, context, id, producer, &request.group_id).await {
         Ok(()) => AddOffsetsToTxnResponse::default(),
         Err(code) => request.error_response(compatible_error_code(code, context.version >= 2)),

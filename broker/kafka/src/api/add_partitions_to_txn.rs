@@ -23,6 +23,7 @@ use alluvium_service::{
     broker::{Broker, Context},
     operations::transactions::{self, LeaderCheck, TopicResults, VerificationMode},
 };
+use consumer_groups::Producer;
 
 use super::{error_response::ErrorResponse, init_producer_id::compatible_error_code};
 
@@ -44,7 +45,7 @@ async fn from_producer(
     request: &AddPartitionsToTxnRequest,
 ) -> Result<AddPartitionsToTxnResponse, ErrorCode> {
     let id = &request.v3_and_below_transactional_id;
-    let producer = (request.v3_and_below_producer_id, request.v3_and_below_producer_epoch);
+    let producer = Producer::from_wire(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch);
     let topics = decode(&request.v3_and_below_topics);
     let results = transactions::add_partitions(broker, context, id, producer, &topics).await?;
     Ok(AddPartitionsToTxnResponse {
@@ -60,7 +61,7 @@ async fn from_leader(
 ) -> Result<AddPartitionsToTxnResponse, ErrorCode> {
     let checks = request.transactions.iter().map(|transaction| LeaderCheck {
         transactional_id: &transaction.transactional_id,
-        producer: (transaction.producer_id, transaction.producer_epoch),
+        producer: Producer::from_wire(transaction.producer_id, transaction.producer_epoch),
         topics: decode(&transaction.topics),
         mode: if transaction.verify_only { VerificationMode::VerifyOnly } else { VerificationMode::Add },
     });

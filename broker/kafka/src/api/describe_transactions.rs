@@ -42,7 +42,7 @@ fn describe(transactional_id: Str, transaction: &Transaction) -> TransactionDesc
         transaction_state: Str::from_static(transaction.state.name()),
         transaction_timeout_ms: transaction.timeout_ms,
         transaction_start_time_ms: transaction.started_ms,
-        producer_id: transaction.producer_id,
+        producer_id: transaction.producer_id.get(),
         producer_epoch: transaction.epoch,
         topics: topics.collect(),
     }

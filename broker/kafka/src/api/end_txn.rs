@@ -17,6 +17,7 @@ use alluvium_service::{
     broker::{Broker, Context},
     operations::transactions::{self, EndOptions},
 };
+use consumer_groups::Producer;
 
 use super::{error_response::ErrorResponse, init_producer_id::compatible_error_code};
 
@@ -25,12 +26,14 @@ pub(crate) async fn handle(
     context: &Context,
     request: EndTxnRequest,
 ) -> EndTxnResponse {
-    let producer = (request.producer_id, request.producer_epoch);
+    let producer = Producer::from_wire(request.producer_id, request.producer_epoch);
     let options = EndOptions { commits: request.committed, bumps_epoch: context.version >= 5 };
     match transactions::end(broker, context, &request.transactional_id, producer, options).await {
-        Ok((producer_id, producer_epoch)) if context.version >= 5 => {
-            EndTxnResponse { producer_id, producer_epoch, ..EndTxnResponse::default() }
-        }
+        Ok(producer) if context.version >= 5 => EndTxnResponse {
+            producer_id: producer.id.get(),
+            producer_epoch: producer.epoch,
+            ..EndTxnResponse::default()
+        },
         Ok(_) => EndTxnResponse::default(),
         Err(code) => request.error_response(compatible_error_code(code, context.version >= 2)),
     }

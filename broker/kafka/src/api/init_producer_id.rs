@@ -21,6 +21,7 @@ use alluvium_service::{
     broker::{Broker, Context},
     operations::transactions,
 };
+use consumer_groups::Producer;
 
 use super::error_response::ErrorResponse;
 
@@ -30,13 +31,15 @@ pub async fn handle(
     request: InitProducerIdRequest,
 ) -> InitProducerIdResponse {
     let has_producer = request.producer_id != -1 || request.producer_epoch != -1;
-    let current = has_producer.then_some((request.producer_id, request.producer_epoch));
+    let current = has_producer.then_some(Producer::from_wire(request.producer_id, request.producer_epoch));
     let id = request.transactional_id.as_deref();
 
     match transactions::init_producer(broker, context, id, request.transaction_timeout_ms, current).await {
-        Ok((producer_id, producer_epoch)) => {
-            InitProducerIdResponse { producer_id, producer_epoch, ..InitProducerIdResponse::default() }
-        }
+        Ok(producer) => InitProducerIdResponse {
+            producer_id: producer.id.get(),
+            producer_epoch: producer.epoch,
+            ..InitProducerIdResponse::default()
+        },
         Err(code) => request.error_response(compatible_error_code(code, context.version >= 4)),
     }
 }

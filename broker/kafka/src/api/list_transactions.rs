@@ -41,7 +41,7 @@ pub(crate) async fn handle(
 
     let states = listings.into_iter().map(|listing| ListedTransaction {
         transactional_id: Str::from(&*listing.transactional_id),
-        producer_id: listing.producer_id,
+        producer_id: listing.producer_id.get(),
         transaction_state: Str::from_static(listing.state.name()),
     });
     let unknown =

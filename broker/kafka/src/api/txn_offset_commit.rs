@@ -23,6 +23,7 @@ use alluvium_service::{
         transactions::{self, TransactionalCommit, VerificationMode},
     },
 };
+use consumer_groups::Producer;
 
 use super::error_response::ErrorResponse;
 
@@ -50,7 +51,7 @@ fn decode(request: &TxnOffsetCommitRequest, version: i16) -> TransactionalCommit
 
     TransactionalCommit {
         transactional_id: &request.transactional_id,
-        producer: (request.producer_id, request.producer_epoch),
+        producer: Producer::from_wire(request.producer_id, request.producer_epoch),
         group_id: &request.group_id,
         member_id: &request.member_id,
         instance_id: request.group_instance_id.as_deref(),

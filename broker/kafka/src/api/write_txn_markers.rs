@@ -18,6 +18,7 @@ use alluvium_service::{
     broker::{Broker, Context},
     operations::transactions::{self, End, Targets},
 };
+use consumer_groups::Producer;
 use log_store::Marker;
 
 use super::error_response::ErrorResponse;
@@ -39,7 +40,7 @@ pub(crate) async fn handle(
 
 fn decode(marker: &WritableTxnMarker) -> (End, Targets) {
     let end = End {
-        producer: (marker.producer_id, marker.producer_epoch),
+        producer: Producer::from_wire(marker.producer_id, marker.producer_epoch),
         marker: Marker { commits: marker.transaction_result, coordinator_epoch: marker.coordinator_epoch },
         bumped: marker.transaction_version >= 2,
         number: marker.decision_number,

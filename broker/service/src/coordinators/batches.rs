@@ -28,9 +28,9 @@ pub(crate) fn batches(records: &[Record], now_ms: i64) -> Vec<RecordBatch> {
 
         if builder.is_empty() {
             transaction = record.transaction;
-            if let Some((producer_id, epoch)) = transaction {
+            if let Some(producer) = transaction {
                 builder = BatchBuilder::default()
-                    .producer(producer_id, epoch, NO_SEQUENCE)
+                    .producer(producer.id.get(), producer.epoch, NO_SEQUENCE)
                     .attributes(TRANSACTIONAL_BIT);
             }
         }
@@ -57,7 +57,10 @@ mod tests {
         let made = batches(&[record(10), record(BATCH_BYTES.get()), record(20), record(30)], 7);
         assert_eq!(made.iter().map(RecordBatch::record_count).collect::<Vec<_>>(), [1, 1, 2]);
         assert!(made.iter().all(|batch| batch.is_crc_valid() && batch.max_timestamp() == 7));
-        let of = |producer| Record { transaction: Some((producer, 3)), ..record(1) };
+        let of = |producer| Record {
+            transaction: Some(consumer_groups::Producer::from_wire(producer, 3)),
+            ..record(1)
+        };
         let made = batches(&[record(1), of(5), of(5), of(6), record(1)], 7);
         let producers = made.iter().map(|batch| (batch.producer_id(), batch.record_count()));
         assert_eq!(producers.collect::<Vec<_>>(), [(-1, 1), (5, 2), (6, 1), (-1, 1)]);

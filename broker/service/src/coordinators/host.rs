@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use consumer_groups::Outcome;
+use consumer_groups::{Outcome, Producer};
 use log_store::{Marker, coverage};
 use replication::{
     Completion, CompletionQueue, Node, Partition, ProducerPosition, ReplicationError, VerificationGuard,
@@ -232,8 +232,8 @@ impl<M: StateMachine> Host<M> {
     }
 
     /// See [`Partition::start_verification`].
-    pub(crate) fn start_verification(&self, (producer_id, epoch): (i64, i16)) -> Option<VerificationGuard> {
-        self.partition.start_verification(producer_id, epoch)
+    pub(crate) fn start_verification(&self, producer: Producer) -> Option<VerificationGuard> {
+        self.partition.start_verification(producer.id.get(), producer.epoch)
     }
 
     /// The leader epoch in which the state was loaded. `None` if it is not loaded or leadership has been lost.
@@ -249,7 +249,7 @@ impl<M: StateMachine> Host<M> {
     /// [`Partition::end_transaction`].
     pub(crate) fn end_transaction(
         &self,
-        producer: (i64, i16),
+        producer: Producer,
         marker: Marker,
         bumped: bool,
         position: Option<&ProducerPosition>,
@@ -258,14 +258,21 @@ impl<M: StateMachine> Host<M> {
         let active = state.active().ok_or(ReplicationError::NotLeader)?;
 
         let (token, completion) = self.next_completion();
-        self.partition.end_transaction(producer, marker, bumped, Some(active.epoch), position, completion)?;
+        let id_and_epoch = (producer.id.get(), producer.epoch);
+        self.partition.end_transaction(
+            id_and_epoch,
+            marker,
+            bumped,
+            Some(active.epoch),
+            position,
+            completion,
+        )?;
         let (sender, ended) = oneshot::channel();
         active.track_append(token);
         active.notify_when_committed(sender);
 
-        let (producer_id, _) = producer;
         let now_ms = active.now_ms(&self.clock);
-        active.machine.end_transaction(producer_id, marker.commits, now_ms);
+        active.machine.end_transaction(producer.id, marker.commits, now_ms);
         drop(state);
 
         self.changed.notify_one();

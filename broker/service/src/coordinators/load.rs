@@ -1,6 +1,7 @@
 //! Rebuilds a coordinator's state from its partition.
 
 use alluvium_formats::records::joined;
+use consumer_groups::{Producer, ProducerId};
 use log_store::{
     Marker, RecordBatch, Threshold, batch::compression::RecordDecompressor, coverage, log::Waiting,
 };
@@ -77,12 +78,14 @@ impl<M: StateMachine> Host<M> {
         let header = batch.header();
         if header.is_control() {
             if let Ok(marker) = Marker::read(batch) {
-                machine.end_transaction(header.producer_id, marker.commits, self.clock.now_ms());
+                machine.end_transaction(ProducerId(header.producer_id), marker.commits, self.clock.now_ms());
             }
             return;
         }
 
-        let producer = header.is_transactional().then_some((header.producer_id, header.producer_epoch));
+        let producer = header
+            .is_transactional()
+            .then_some(Producer::from_wire(header.producer_id, header.producer_epoch));
         let records = match batch.records_in(decompressor) {
             Ok(records) => records,
             Err(error) => {

@@ -1,6 +1,6 @@
 //! What the coordinator runtime needs from the state that it replicates.
 
-use consumer_groups::{Outcome, Record, Token};
+use consumer_groups::{Outcome, Producer, ProducerId, Record, Token};
 
 /// The coordinator state of one partition. Implementations are synchronous, read no clock and only modify memory. They
 /// return records that describe their changes, which the coordinator runtime (`Host`) appends to the log. Replaying
@@ -21,7 +21,7 @@ pub(crate) trait StateMachine: Send + 'static {
     /// As [`StateMachine::replay`].
     fn replay_in_transaction(
         &mut self,
-        _producer: (i64, i16),
+        _producer: Producer,
         _key: &[u8],
         _value: Option<&[u8]>,
     ) -> Result<(), String> {
@@ -29,7 +29,7 @@ pub(crate) trait StateMachine: Send + 'static {
     }
 
     /// Called when a producer's transaction commits or aborts, including during replay.
-    fn end_transaction(&mut self, _producer_id: i64, _commits: bool, _now_ms: i64) {}
+    fn end_transaction(&mut self, _producer_id: ProducerId, _commits: bool, _now_ms: i64) {}
 
     /// Called after the whole partition has been replayed, before any request or tick.
     fn loaded(&mut self, now_ms: i64) -> Outcome<Self::Response>;

@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use consumer_groups::{Coordinator, GroupConfig};
+use consumer_groups::{Coordinator, GroupConfig, Producer, ProducerId};
 use log_store::{Marker, RecordBatch, batch::compression::RecordDecompressor};
 use replication::restore::RestoredPartition;
 
@@ -52,12 +52,12 @@ fn replay(
     let header = batch.header();
     if header.is_control() {
         if let Ok(marker) = Marker::read(batch) {
-            coordinator.end_transaction(header.producer_id, marker.commits, now_ms);
+            coordinator.end_transaction(ProducerId(header.producer_id), marker.commits, now_ms);
         }
         return Ok(());
     }
 
-    let producer = (header.producer_id, header.producer_epoch);
+    let producer = Producer::from_wire(header.producer_id, header.producer_epoch);
     for record in batch.records_in(decompressor).map_err(|error| error.to_string())? {
         let record = record.map_err(|error| error.to_string())?;
         let key = record.key.unwrap_or_default();

@@ -20,7 +20,7 @@ use std::{
 };
 
 use alluvium_protocol::ErrorCode;
-use consumer_groups::assigned::PartitionId;
+use consumer_groups::{ProducerId, assigned::PartitionId};
 use replication::{Partition, ReplicationError};
 use tokio::time::Instant;
 
@@ -39,7 +39,7 @@ struct Order {
 }
 
 /// A partition and a producer ID.
-type Key = (PartitionId, i64);
+type Key = (PartitionId, ProducerId);
 
 #[derive(Debug, Default)]
 pub(super) struct Fence {
@@ -51,8 +51,7 @@ pub(super) struct Fence {
 
 /// Returns a marker's key in `Fence::committed` and its order, or `None` if the marker has no sequence number.
 fn entry(partition: &Partition, end: End) -> Option<(Key, Order)> {
-    let (producer_id, _) = end.producer;
-    let key = ((partition.topic_id(), partition.index()), producer_id);
+    let key = ((partition.topic_id(), partition.index()), end.producer.id);
     let order = Order { coordinator_epoch: end.marker.coordinator_epoch, number: end.number };
     (end.number > 0).then_some((key, order))
 }

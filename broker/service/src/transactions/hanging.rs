@@ -16,7 +16,10 @@ use alluvium_protocol::{
         },
     },
 };
-use consumer_groups::transactions::{Request, Response};
+use consumer_groups::{
+    ProducerId,
+    transactions::{Request, Response},
+};
 use replication::{Partition, ProducerPosition};
 use tokio::time::Instant;
 
@@ -46,8 +49,8 @@ pub(super) async fn check(
     end: End,
 ) -> Result<ProducerPosition, ErrorCode> {
     partition.offsets().map_err(|error| error.code())?;
-    let (producer_id, _) = end.producer;
-    let position = partition.producer_position(producer_id);
+    let producer_id = end.producer.id;
+    let position = partition.producer_position(producer_id.get());
 
     let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
@@ -61,7 +64,7 @@ pub(super) async fn check(
 }
 
 /// Whether a coordinator has the partition in a transaction of this producer. `None` unless all coordinators respond.
-async fn is_live(broker: &Broker, partition: &Partition, producer_id: i64) -> Option<bool> {
+async fn is_live(broker: &Broker, partition: &Partition, producer_id: ProducerId) -> Option<bool> {
     let image = broker.node.confirmed_metadata().await.ok()?;
     let Some(topic) = image.topics.get(TRANSACTION_STATE) else { return Some(false) };
 
@@ -82,7 +85,12 @@ async fn is_live(broker: &Broker, partition: &Partition, producer_id: i64) -> Op
     Some(is_live)
 }
 
-async fn is_live_here(broker: &Broker, led: Led, partition: &Partition, producer_id: i64) -> Option<bool> {
+async fn is_live_here(
+    broker: &Broker,
+    led: Led,
+    partition: &Partition,
+    producer_id: ProducerId,
+) -> Option<bool> {
     let mut is_live = false;
     for LedPartition { index, .. } in led {
         let host = broker.state::<Transactions>().coordinators.at(broker, index).ok()?;
@@ -104,9 +112,9 @@ async fn is_live_at(
     node: i32,
     led: Led,
     partition: &Partition,
-    producer_id: i64,
+    producer_id: ProducerId,
 ) -> Option<bool> {
-    let list = ListTransactionsRequest { producer_id_filters: vec![producer_id], ..Default::default() };
+    let list = ListTransactionsRequest { producer_id_filters: vec![producer_id.get()], ..Default::default() };
     let listed = forward_to_node(broker, node, &list, 0, TIMEOUT).await.ok()?;
     if listed.error_code != 0 {
         return None;

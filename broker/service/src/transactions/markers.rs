@@ -7,7 +7,10 @@ use alluvium_protocol::{
     ErrorCode, Str,
     messages::write_txn_markers::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest},
 };
-use consumer_groups::transactions::{Decision, Partitions, Producer};
+use consumer_groups::{
+    Producer,
+    transactions::{Decision, Partitions},
+};
 use futures_util::future::join_all;
 use log_store::Marker;
 use replication::{Completion, metadata::MetadataImage};
@@ -152,10 +155,9 @@ async fn write_at(
         partition_indexes: indexes.keys().copied().collect(),
         leader_epochs: indexes.values().copied().collect(),
     });
-    let (producer_id, producer_epoch) = end.producer;
     let marker = WritableTxnMarker {
-        producer_id,
-        producer_epoch,
+        producer_id: end.producer.id.get(),
+        producer_epoch: end.producer.epoch,
         transaction_result: end.marker.commits,
         topics: topics.collect(),
         coordinator_epoch: end.marker.coordinator_epoch,
@@ -238,7 +240,8 @@ async fn write(
         let (sender, written) = oneshot::channel();
         fence.unless_stale(&partition, leader_epoch, end, |epoch| {
             let completion = Completion::Once(sender);
-            partition.end_transaction(end.producer, end.marker, end.bumped, epoch, position, completion)
+            let producer = (end.producer.id.get(), end.producer.epoch);
+            partition.end_transaction(producer, end.marker, end.bumped, epoch, position, completion)
         })?;
         written.await.map_err(|_| ErrorCode::NotLeaderOrFollower)?.map_err(|error| error.code())?;
     }

@@ -13,8 +13,8 @@ use alluvium_protocol::{
     },
 };
 use consumer_groups::{
-    partition_for,
-    transactions::{Partitions, Producer, Request, Response, TransactionError},
+    Producer, partition_for,
+    transactions::{Partitions, Request, Response, TransactionError},
 };
 use tokio::time::Instant;
 
@@ -90,15 +90,14 @@ async fn join_at(
     partitions: &Partitions,
     mode: VerificationMode,
 ) -> Result<(), ErrorCode> {
-    let (producer_id, producer_epoch) = producer;
     let topics = partitions.iter().map(|(name, indexes)| AddPartitionsToTxnTopic {
         name: Str::from(&**name),
         partitions: indexes.iter().copied().collect(),
     });
     let transaction = AddPartitionsToTxnTransaction {
         transactional_id: Str::from(id),
-        producer_id,
-        producer_epoch,
+        producer_id: producer.id.get(),
+        producer_epoch: producer.epoch,
         verify_only: mode == VerificationMode::VerifyOnly,
         topics: topics.collect(),
     };

@@ -12,6 +12,7 @@ use std::{sync::Arc, time::Duration};
 
 use alluvium_protocol::ErrorCode;
 use bytes::Bytes;
+use consumer_groups::Producer;
 use log_store::batch::{self, BatchHeader, ProduceRules, Validated};
 use replication::{
     Acks, Completion, CompletionQueue, Partition, VerificationGuard,
@@ -347,7 +348,7 @@ impl<'a> Submission<'a> {
                 self.unverified.push(UnverifiedBatch {
                     topic: Arc::clone(&topic.info.name),
                     partition: index,
-                    producer: (header.producer_id, header.producer_epoch),
+                    producer: Producer::from_wire(header.producer_id, header.producer_epoch),
                     batch,
                     verification,
                     check_result: sender,

@@ -5,7 +5,7 @@
 use std::{collections::HashMap, sync::Arc};
 
 use alluvium_protocol::{ErrorCode, Str};
-use consumer_groups::transactions::{Partitions, Producer};
+use consumer_groups::{Producer, transactions::Partitions};
 use log_store::batch::Validated;
 use replication::VerificationGuard;
 use tokio::sync::oneshot;

@@ -5,7 +5,10 @@ use std::{collections::HashSet, sync::Arc};
 use alluvium_config::topic_names;
 use alluvium_formats::patterns;
 use alluvium_protocol::{ErrorCode, Str};
-use consumer_groups::transactions::{Request, Response, Transaction, TransactionState};
+use consumer_groups::{
+    ProducerId,
+    transactions::{Request, Response, Transaction, TransactionState},
+};
 use log_store::producer_state::Producer;
 use replication::metadata::access::acl::{
     Operation::{Describe, Read},
@@ -67,14 +70,14 @@ impl ListFilter<'_> {
         let &Transaction { producer_id, started_ms, .. } = transaction;
         let has_run_longer = |limit_ms: i64| started_ms >= 0 && now_ms - started_ms > limit_ms;
         self.states.as_ref().is_none_or(|states| states.contains(&transaction.state))
-            && self.producer_ids.is_none_or(|ids| ids.contains(&producer_id))
+            && self.producer_ids.is_none_or(|ids| ids.contains(&producer_id.get()))
             && self.running_longer_than_ms.is_none_or(has_run_longer)
     }
 }
 
 pub struct Listing {
     pub transactional_id: Arc<str>,
-    pub producer_id: i64,
+    pub producer_id: ProducerId,
     pub state: TransactionState,
 }
 

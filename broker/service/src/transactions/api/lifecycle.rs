@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use alluvium_protocol::ErrorCode;
-use consumer_groups::transactions::{Producer, Request, Response, TransactionError};
+use consumer_groups::{
+    Producer, ProducerId,
+    transactions::{Request, Response, TransactionError},
+};
 use replication::metadata::access::acl::{
     Operation::{Alter, ClusterAction, IdempotentWrite, Write},
     ResourceType::{Topic, TransactionalId},
@@ -42,12 +45,14 @@ pub async fn init_producer(
         None => access.require(IdempotentWrite, CLUSTER)?,
     }
 
-    let is_invalid_producer = current.is_some_and(|(id, epoch)| id < 0 || epoch < 0);
+    let is_invalid_producer = current.is_some_and(|producer| producer.id.get() < 0 || producer.epoch < 0);
     if is_invalid_producer || transactional_id == Some("") {
         return Err(ErrorCode::InvalidRequest);
     }
 
-    let Some(id) = transactional_id else { return Ok((next_producer_id(broker).await?, 0)) };
+    let Some(id) = transactional_id else {
+        return Ok(Producer { id: next_producer_id(broker).await?, epoch: 0 });
+    };
     broker.state::<Transactions>().admit(broker, context, id).map_err(|error| error.code())?;
     let new_id = next_producer_id(broker).await?;
 
@@ -91,9 +96,8 @@ pub async fn end(
     AccessCheck::new(broker, context).require(Write, (TransactionalId, id))?;
 
     let EndOptions { commits, bumps_epoch: bumps } = options;
-    let (_, producer_epoch) = producer;
-    let exhausts_epochs = bumps && producer_epoch >= i16::MAX - 1;
-    let new_id = if exhausts_epochs { next_producer_id(broker).await? } else { -1 };
+    let exhausts_epochs = bumps && producer.epoch >= i16::MAX - 1;
+    let new_id = if exhausts_epochs { next_producer_id(broker).await? } else { ProducerId::NONE };
 
     let end = Request::End { id: Arc::from(id), producer, commits, bumps, new_id };
     let ended = match broker.state::<Transactions>().submit(broker, id, end).await {
@@ -124,7 +128,7 @@ pub async fn write_markers(
         let written = write_locally(broker, sender, end, partitions).await;
         for (topic, index, code) in &written {
             if *code == ErrorCode::None && sender == Sender::Operator {
-                let (producer_id, _) = end.producer;
+                let producer_id = end.producer.id;
                 let what =
                     format!("ended the hanging transaction of producer {producer_id} in {topic}-{index}");
                 let change = Change::new("hanging_transaction_ended", (Topic, topic), what);
@@ -136,9 +140,9 @@ pub async fn write_markers(
     Ok(results)
 }
 
-async fn next_producer_id(broker: &Broker) -> Result<i64, ErrorCode> {
+async fn next_producer_id(broker: &Broker) -> Result<ProducerId, ErrorCode> {
     match broker.node.next_producer_id().await {
-        Ok(id) => Ok(id),
+        Ok(id) => Ok(ProducerId(id)),
         Err(error) => match error.code() {
             // Kafka returns COORDINATOR_LOAD_IN_PROGRESS while it has no producer IDs, and clients simply retry. Other
             // codes would trigger a coordinator lookup.

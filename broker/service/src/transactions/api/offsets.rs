@@ -5,9 +5,9 @@ use std::{collections::BTreeSet, sync::Arc};
 use alluvium_config::topic_names::CONSUMER_OFFSETS;
 use alluvium_protocol::ErrorCode;
 use consumer_groups::{
-    GroupError, partition_for,
+    GroupError, Producer, partition_for,
     request::{OffsetCommit, PartitionCommit},
-    transactions::{Partitions, Producer},
+    transactions::Partitions,
 };
 use replication::metadata::access::acl::{Operation::Write, ResourceType::TransactionalId};
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use alluvium_config::topic_names;
 use alluvium_protocol::{ErrorCode, Str};
-use consumer_groups::transactions::{Partitions, Producer};
+use consumer_groups::{Producer, ProducerId, transactions::Partitions};
 use replication::metadata::access::acl::{
     Operation::{ClusterAction, Write},
     ResourceType::TransactionalId,
@@ -60,8 +60,7 @@ pub async fn add_partitions(
         }));
     }
 
-    let (producer_id, _) = producer;
-    let added = if has_memory(broker, context, topics, producer_id) {
+    let added = if has_memory(broker, context, topics, producer.id) {
         add(broker, id, producer, partitions(topics)).await
     } else {
         Err(ErrorCode::CoordinatorNotAvailable)
@@ -104,7 +103,12 @@ pub async fn add_or_verify_partitions(
 
 /// Whether the memory limits allow a client to add these partitions. Each partition will get a transaction marker,
 /// which creates producer state there even if the producer writes no records.
-fn has_memory(broker: &Broker, context: &Context, topics: &[(&Str, &[i32])], producer_id: i64) -> bool {
+fn has_memory(
+    broker: &Broker,
+    context: &Context,
+    topics: &[(&Str, &[i32])],
+    producer_id: ProducerId,
+) -> bool {
     let bytes =
         topics.iter().map(|(name, indexes)| TOPIC_BYTES + name.len() + PARTITION_BYTES * indexes.len());
     if memory::admit(broker, context, bytes.sum()).is_err() {
@@ -115,7 +119,7 @@ fn has_memory(broker: &Broker, context: &Context, topics: &[(&Str, &[i32])], pro
         let Some(topic) = broker.partitions.topic(name) else { continue };
         for &index in indexes {
             if let Lookup::Here(partition) = broker.partitions.partition(&topic, index)
-                && !producer_memory::admits(broker, context, &partition, producer_id)
+                && !producer_memory::admits(broker, context, &partition, producer_id.get())
             {
                 return false;
             }
