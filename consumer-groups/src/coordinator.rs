@@ -528,11 +528,21 @@ impl Coordinator {
     }
 
     /// Removes the given offsets, and the share group state of deleted topics.
+    ///
+    /// A tombstone names the topic, and removes both the committed and the pending offsets of its key. So a key is left
+    /// alone if one of them belongs to a recreated topic. OffsetFetch does not return the old topic's offset.
     fn remove_offsets(&mut self, offset_keys: Vec<OffsetKey>, is_deleted: impl Fn(Uuid) -> bool) -> Outcome {
         let mut outcome = Outcome::default();
-        self.ledger.forget_topics(is_deleted, &mut outcome.records);
+        self.ledger.forget_topics(&is_deleted, &mut outcome.records);
+
+        let is_live = |offset: &CommittedOffset| offset.topic_id.is_nil() || !is_deleted(offset.topic_id);
         for offset_key in offset_keys {
-            self.remove_offset(offset_key, &mut outcome);
+            let committed = self.find_offset(&offset_key.group_id, &offset_key.topic, offset_key.partition);
+            let has_live_offset =
+                committed.is_some_and(is_live) || self.pending.offsets_of(&offset_key).any(is_live);
+            if !has_live_offset {
+                self.remove_offset(offset_key, &mut outcome);
+            }
         }
         outcome
     }

@@ -126,6 +126,13 @@ impl Pending {
         !self.offset_keys.is_empty() && self.offset_keys.contains_key(offset_key)
     }
 
+    /// The pending offsets of all open transactions for this key.
+    pub(crate) fn offsets_of(&self, offset_key: &OffsetKey) -> impl Iterator<Item = &CommittedOffset> {
+        let pending =
+            self.transactions.values().filter_map(|transaction| transaction.offsets.get(offset_key));
+        pending.map(|pending| &pending.committed)
+    }
+
     /// Called when an offset commit takes effect for this key. Marks the pending offsets that were written before that
     /// commit as superseded. `order` is the commit's write sequence number, or `None` if the commit is the latest
     /// write.

@@ -109,6 +109,60 @@ fn offsets_of_a_transaction_are_stored_with_its_commit() {
     assert_eq!((stored(&coordinator), coordinator.live_bytes()), (Vec::new(), 0));
 }
 
+/// The old and the new topic share the key of an offset. One has the committed offset, the other a pending one.
+#[test]
+fn a_deleted_topic_does_not_take_the_offsets_of_its_successor() {
+    let old_id = Uuid::from_u128(1);
+    let new_id = Uuid::from_u128(2);
+    let producer = Producer::from_wire(7, 0);
+    let commit = |topic_id, offset| OffsetCommit {
+        group_id: "g".into(),
+        member_id: "".into(),
+        instance_id: None,
+        generation: -1,
+        supports_group_not_found: true,
+        retention_ms: None,
+        offsets: vec![PartitionCommit {
+            topic: "t".into(),
+            topic_id,
+            partition: 0,
+            offset,
+            leader_epoch: -1,
+            metadata: "".into(),
+        }],
+    };
+    let histories = [
+        [
+            Request::TransactionalCommit(commit(old_id, 90), producer),
+            Request::OffsetCommit(commit(new_id, 5)),
+        ],
+        [
+            Request::OffsetCommit(commit(old_id, 90)),
+            Request::TransactionalCommit(commit(new_id, 5), producer),
+        ],
+    ];
+
+    for requests in histories {
+        for by_name in [true, false] {
+            let mut coordinator = Coordinator::new(GroupConfig::default());
+            for request in requests.clone() {
+                coordinator.handle(request, Token(1), 0, 0);
+            }
+
+            let outcome = if by_name {
+                coordinator.remove_topic("t", old_id)
+            } else {
+                coordinator.remove_topics(|id| id == old_id)
+            };
+            assert_eq!(outcome.records, [], "a tombstone would remove the new offset on replay");
+
+            coordinator.end_transaction(producer.id, true, 0);
+            assert_eq!(coordinator.committed_offset("g", "t", 0), Some(5));
+            coordinator.check_invariants();
+        }
+    }
+}
+
 /// The coordinator compacts its log by appending a snapshot. At that time, open transactions hold offsets both older
 /// and newer than the committed ones. The next coordinator replays either the snapshot alone, or the old log followed
 /// by any prefix of the snapshot. In neither case may an offset move backwards.
