@@ -29,7 +29,7 @@ pub use self::{
     stored::{Member, Subscription},
     types::{
         Caching, Catalog, Description, Kind, MemberHeartbeat, MemberHeartbeatResponse, NoTopics, PartitionId,
-        Rules,
+        Rules, SizedTopic,
     },
 };
 use crate::{
@@ -233,7 +233,7 @@ impl AssignedGroup {
             return Ok(());
         }
         let is_still_owned = |offset: &PartitionCommit| {
-            member.has_owned_since((offset.topic_id, offset.partition), generation)
+            member.has_owned_since(PartitionId::new(offset.topic_id, offset.partition), generation)
         };
         if generation < member.epoch && commit.offsets.iter().all(is_still_owned) {
             return Ok(());

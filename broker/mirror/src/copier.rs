@@ -8,10 +8,9 @@ use std::{
 
 use alluvium_client::lock;
 use alluvium_protocol::ErrorCode;
-use alluvium_service::operations::mirrors::{Divergence, Severity, replica::Replica};
+use alluvium_service::operations::mirrors::{Divergence, PartitionId, Severity, replica::Replica};
 use futures_util::{FutureExt, StreamExt, stream};
 use tokio::{sync::mpsc, time::Instant};
-use uuid::Uuid;
 
 use crate::{
     Context, TICK, Task,
@@ -59,7 +58,7 @@ impl Lease {
         retry.failures += 1;
         let replica = self.replica();
         if replica.progress().fail(severity, reason.clone()) && severity != Severity::Retrying {
-            tracing::warn!(topic = %replica.topic(), partition = replica.id().1, "the partition is not being mirrored: {reason}");
+            tracing::warn!(topic = %replica.topic(), partition = replica.id().index, "the partition is not being mirrored: {reason}");
         }
     }
 }
@@ -73,7 +72,7 @@ pub(crate) struct Shared {
 
 struct Copier {
     shared: Arc<Shared>,
-    slots: HashMap<(Uuid, i32), Arc<Slot>>,
+    slots: HashMap<PartitionId, Arc<Slot>>,
     /// By the address of the source's broker.
     sessions: HashMap<String, (mpsc::UnboundedSender<Follower>, Task)>,
 }
@@ -93,9 +92,9 @@ impl Copier {
     async fn follow_leadership(&mut self) {
         let Context { host, name, .. } = &*self.shared.context;
         let mirror = host.mirror(name);
-        self.slots.retain(|(_, index), slot| {
+        self.slots.retain(|partition, slot| {
             let topic = mirror.as_ref().and_then(|it| it.topics.get(slot.replica.topic()));
-            slot.replica.is_current() && topic.is_some_and(|it| it.divergence(*index).is_none())
+            slot.replica.is_current() && topic.is_some_and(|it| it.divergence(partition.index).is_none())
         });
         self.sessions.retain(|_, (sender, _)| !sender.is_closed());
         let slots = &self.slots;
@@ -133,7 +132,7 @@ impl Copier {
         };
         let mut openings = Vec::new();
         for lease in leases {
-            let (id, index) = lease.replica().id();
+            let PartitionId { topic_id: id, index } = lease.replica().id();
             let Some(topic) = mirror.topics.get(lease.replica().topic()).filter(|it| it.id() == id).cloned()
             else {
                 continue;

@@ -111,7 +111,7 @@ impl Follower {
     }
 
     pub(crate) fn key(&self) -> Key {
-        (Arc::clone(self.topic.name()), self.replica().id().1)
+        (Arc::clone(self.topic.name()), self.replica().id().index)
     }
 
     /// A source whose high watermark is below the last local record may only have a new leader. Fetching at the local log

@@ -20,7 +20,7 @@ use std::{
 };
 
 use alluvium_service::operations::mirrors::{
-    GroupKind, GroupOffset, GroupOffsets, Mirror, MirroredTopic, PartitionProgress,
+    GroupKind, GroupOffset, GroupOffsets, Mirror, MirroredTopic, PartitionId, PartitionProgress,
 };
 use futures_util::{FutureExt, StreamExt, stream};
 use tokio::time::{Instant, sleep};
@@ -44,7 +44,7 @@ const OFFSETS_PER_COMMIT: usize = 1000;
 /// Kafka's ID of the source of a value that is set on a group.
 const GROUP_OVERRIDE: i8 = 8;
 
-pub(crate) type Progress = HashMap<(Uuid, i32), PartitionProgress>;
+pub(crate) type Progress = HashMap<PartitionId, PartitionProgress>;
 
 /// What one pass has read from the source.
 pub(crate) struct SourceState {
@@ -81,7 +81,7 @@ struct OffsetCopier<'a> {
     /// The share groups whose settings have been copied.
     configured: HashSet<String>,
     /// The source's new log start offsets, as of the last pass.
-    starts: Vec<((Uuid, i32), i64)>,
+    starts: Vec<(PartitionId, i64)>,
 }
 
 pub(crate) async fn run(context: &Context) {
@@ -218,7 +218,7 @@ impl OffsetCopier<'_> {
         let times = mirror.copied().filter_map(|topic| {
             let live = topic.indexes().filter(|index| topic.divergence(*index).is_none());
             let behind = live
-                .map(|index| progress.get(&(topic.id(), index))?.behind_ms)
+                .map(|index| progress.get(&PartitionId::new(topic.id(), index))?.behind_ms)
                 .collect::<Option<Vec<_>>>()?;
             Some((&**topic, now_ms - behind.into_iter().max()?))
         });
@@ -247,7 +247,7 @@ impl OffsetCopier<'_> {
                         offsets: offsets.to_vec(),
                     };
                     host.commit(part).await.map_err(|it| Problem {
-                        topics: Some(copy.offsets.iter().map(|it| it.partition.0).collect()),
+                        topics: Some(copy.offsets.iter().map(|it| it.partition.topic_id).collect()),
                         reason: format!(
                             "the offsets of group '{}' cannot be stored here: {}",
                             copy.group, it.reason
@@ -319,7 +319,7 @@ fn first_wait(
             return Err(format!("{name} was stopped or deleted before its records had arrived"));
         }
         for index in topic.indexes() {
-            let local = progress.get(&(topic.id(), index));
+            let local = progress.get(&PartitionId::new(topic.id(), index));
             if !is_awaited(&current.topics[name], index, local) {
                 continue;
             }
@@ -367,11 +367,15 @@ fn copy_of(group: &Group, source_state: &SourceState, progress: &Progress) -> Op
         if is_recreated || topic.divergence(*index).is_some() {
             return None;
         }
-        let local = progress.get(&(topic.id(), *index))?;
+        let local = progress.get(&PartitionId::new(topic.id(), *index))?;
         let is_complete =
             source_state.ends.get(&(Arc::clone(name), *index)).is_some_and(|end| local.last_stable >= *end);
         let offset = if is_complete { *offset } else { local.last_stable.min(*offset) };
-        Some(GroupOffset { partition: (topic.id(), *index), offset, metadata: metadata.to_string() })
+        Some(GroupOffset {
+            partition: PartitionId::new(topic.id(), *index),
+            offset,
+            metadata: metadata.to_string(),
+        })
     });
     let mut offsets: Vec<_> = offsets.collect();
     offsets.sort_unstable_by_key(|it| it.partition);

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use alluvium_service::operations::mirrors::{MirroredTopic, PartitionProgress};
+use alluvium_service::operations::mirrors::{MirroredTopic, PartitionId, PartitionProgress};
 use tokio::time::Instant;
 
 use crate::{
@@ -123,7 +123,7 @@ impl Promotions {
                 return Err(format!("the source has added partitions to {name}"));
             }
             for index in topic.indexes() {
-                let local = progress.get(&(topic.id(), index));
+                let local = progress.get(&PartitionId::new(topic.id(), index));
                 self.check_partition(&(Arc::clone(name), index), source_state, local)
                     .map_err(|reason| format!("{name}-{index}: {reason}"))?;
             }

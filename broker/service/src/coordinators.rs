@@ -42,7 +42,7 @@ use std::{
     time::Duration,
 };
 
-use consumer_groups::partition_for;
+use consumer_groups::{assigned::PartitionId, partition_for};
 use replication::Partition;
 use uuid::Uuid;
 
@@ -80,7 +80,7 @@ pub(crate) struct Coordinators<M: StateMachine> {
 
 /// The running coordinators, keyed by topic ID and partition index. The topic ID is needed because a topic may be
 /// deleted and recreated.
-type Hosts<M> = HashMap<(Uuid, i32), Arc<Host<M>>>;
+type Hosts<M> = HashMap<PartitionId, Arc<Host<M>>>;
 
 impl<M: StateMachine> Coordinators<M> {
     /// Each coordinator starts lazily, on its first request or on a call to `Coordinators::all`. The `empty` closure
@@ -162,7 +162,7 @@ impl<M: StateMachine> Coordinators<M> {
     pub(crate) fn end_of(&self, topic: Uuid) {
         let hosts = lock(&self.hosts);
         let ending: Vec<_> =
-            hosts.iter().filter(|((id, _), _)| *id == topic).map(|(_, host)| Arc::clone(host)).collect();
+            hosts.iter().filter(|(id, _)| id.topic_id == topic).map(|(_, host)| Arc::clone(host)).collect();
         drop(hosts);
         for host in ending {
             host.end();
@@ -183,11 +183,12 @@ impl<M: StateMachine> Coordinators<M> {
         index: i32,
         partition: Arc<Partition>,
     ) -> Option<Arc<Host<M>>> {
+        let id = PartitionId::new(topic, index);
         let mut hosts = lock(&self.hosts);
 
         // If the partition was reassigned away from this node and then back, the node has a new replica. The old
         // replica's coordinator can no longer serve requests, so remove that coordinator.
-        if let Entry::Occupied(old) = hosts.entry((topic, index))
+        if let Entry::Occupied(old) = hosts.entry(id)
             && !Arc::ptr_eq(&old.get().partition, &partition)
         {
             // The caller may be the one that holds the old replica.
@@ -198,7 +199,7 @@ impl<M: StateMachine> Coordinators<M> {
             old.remove().end();
         }
 
-        let host = hosts.entry((topic, index)).or_insert_with(|| self.start_host(broker, partition));
+        let host = hosts.entry(id).or_insert_with(|| self.start_host(broker, partition));
         Some(Arc::clone(host))
     }
 

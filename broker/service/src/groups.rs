@@ -23,6 +23,7 @@ use alluvium_config::{Config, topic_names::CONSUMER_OFFSETS};
 use alluvium_protocol::ErrorCode;
 use consumer_groups::{
     Coordinator, GroupConfig, GroupError, Outcome, Producer, ProducerId, Record, Request, Response, Token,
+    assigned::PartitionId,
     request::{OffsetCommit, Rebalance},
 };
 use futures_util::future::BoxFuture;
@@ -338,7 +339,9 @@ impl Groups {
 
                 let ledger = groups.coordinator.ledger();
                 for group in ledger.groups() {
-                    for ((topic_id, partition), progress) in ledger.progress_by_partition(group) {
+                    for (PartitionId { topic_id, index: partition }, progress) in
+                        ledger.progress_by_partition(group)
+                    {
                         let Some(topic) = image.topics_by_id.get(&topic_id) else { continue };
                         commits.push(GroupLag {
                             group: Arc::clone(group),

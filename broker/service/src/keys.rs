@@ -63,9 +63,9 @@ impl Keys {
         broker: &Arc<Broker>,
         id: PartitionId,
     ) -> Result<Arc<IndexedPartition>, ServiceError> {
-        let topic = broker.partitions.topic_by_id(id.0).ok_or(ErrorCode::UnknownTopicId)?;
+        let topic = broker.partitions.topic_by_id(id.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
         require_index(&topic)?;
-        let partition = broker.partitions.replica(&topic, id.1)?;
+        let partition = broker.partitions.replica(&topic, id.index)?;
         // Read the epoch under the lock, so that an index is never replaced by one of an older epoch.
         let mut loaded = lock(&self.loaded);
         let epoch = partition.offsets()?.epoch;
@@ -110,8 +110,8 @@ pub(crate) async fn build_files(broker: Weak<Broker>) {
         broker.metrics.key_index_bytes.set(broker.state::<Keys>().memory.used() as i64);
         let mut replicas = Vec::new();
         for topic in broker.partitions.topics().iter().filter(|it| it.config.has_key_index) {
-            let indexes =
-                (0..topic.partition_count() as i32).filter(|it| !loaded.contains_key(&(topic.id(), *it)));
+            let indexes = (0..topic.partition_count() as i32)
+                .filter(|it| !loaded.contains_key(&PartitionId::new(topic.id(), *it)));
             let local = indexes.filter_map(|index| broker.partitions.replica(topic, index).ok());
             replicas.extend(local.map(|replica| (replica, lifecycle_of(&broker, topic))));
         }

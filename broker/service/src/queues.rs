@@ -269,7 +269,7 @@ impl Queues {
         // Start at a random partition, so that none is starved.
         let first = entropy() as usize % partitions.len().max(1);
         partitions.rotate_left(first);
-        let replica = |(topic, index): &PartitionId| {
+        let replica = |PartitionId { topic_id: topic, index }: &PartitionId| {
             broker.partitions.replica(&*broker.partitions.topic_by_id(*topic)?, *index).ok()
         };
         let mut download = DownloadWait::new(CATCH_UP_TIMEOUT);
@@ -312,7 +312,7 @@ impl Queues {
                 Ok(None) => self.memory.check(broker, Some(user)).map(|()| None),
                 Err(error) => Err(error),
             };
-            if let (Ok(Some(taken)), Some(topic)) = (&taken, broker.partitions.topic_by_id(id.0)) {
+            if let (Ok(Some(taken)), Some(topic)) = (&taken, broker.partitions.topic_by_id(id.topic_id)) {
                 TopicCounters::add(&topic.counters.bytes_out, taken.batches.len() as u64);
                 TopicCounters::add(&topic.counters.messages_out, taken.records.len() as u64);
             }
@@ -392,10 +392,10 @@ impl Queues {
     ) -> Result<Vec<(i64, Rejection)>, ServiceError> {
         let topic = broker
             .partitions
-            .topic_by_id(id.0)
+            .topic_by_id(id.topic_id)
             .filter(|it| it.config.has_jobs)
             .ok_or(ErrorCode::UnknownTopicId)?;
-        let queue = named::open(broker, &topic, id.1)?;
+        let queue = named::open(broker, &topic, id.index)?;
         queue
             .driver
             .as_ref()
@@ -490,8 +490,8 @@ impl Queues {
         id: PartitionId,
         absent: Absent<'_>,
     ) -> Result<Option<Arc<HostedQueue>>, ServiceError> {
-        let topic = broker.partitions.topic_by_id(id.0).ok_or(ErrorCode::UnknownTopicId)?;
-        let partition = match broker.partitions.partition(&topic, id.1) {
+        let topic = broker.partitions.topic_by_id(id.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
+        let partition = match broker.partitions.partition(&topic, id.index) {
             Lookup::Here(partition) if !broker.node.may_be_replaced(&partition) => partition,
             Lookup::Here(_) | Lookup::Remote => return Err(ErrorCode::NotLeaderOrFollower.into()),
             Lookup::Unknown => return Err(ErrorCode::UnknownTopicOrPartition.into()),

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::PartitionId;
+use super::{PartitionId, SizedTopic};
 
 /// A member's subscribed topics and their partition counts.
 type SubscribedTopics = BTreeMap<Uuid, i32>;
-/// The subscribers of each (topic ID, partition count), as indexes into the list of members.
-type Subscribers = BTreeMap<(Uuid, i32), Vec<usize>>;
+/// The subscribers of each topic, as indexes into the list of members.
+type Subscribers = BTreeMap<SizedTopic, Vec<usize>>;
 type Target = BTreeSet<PartitionId>;
 
 /// Minimum number of share group members to assign to each partition. If a partition's only member crashed, the
@@ -45,7 +45,7 @@ impl Assignor {
         let mut subscribers = Subscribers::new();
         for (member, subscribed) in subscriptions.iter().enumerate() {
             for (&topic, &partition_count) in subscribed {
-                subscribers.entry((topic, partition_count)).or_default().push(member);
+                subscribers.entry(SizedTopic { id: topic, partition_count }).or_default().push(member);
             }
         }
 
@@ -59,11 +59,11 @@ impl Assignor {
 
 fn range(member_count: usize, subscribers: &Subscribers) -> Vec<Target> {
     let mut targets = vec![Target::new(); member_count];
-    for (&(topic, partition_count), members) in subscribers {
+    for (&SizedTopic { id: topic, partition_count }, members) in subscribers {
         let partition_count = partition_count as usize;
         for partition in 0..partition_count {
             let member = members[partition * members.len() / partition_count];
-            targets[member].insert((topic, partition as i32));
+            targets[member].insert(PartitionId::new(topic, partition as i32));
         }
     }
     targets
@@ -72,7 +72,7 @@ fn range(member_count: usize, subscribers: &Subscribers) -> Vec<Target> {
 /// Divides each topic's partitions into slots, and deals the slots to its subscribers in turn.
 fn simple(member_count: usize, subscribers: &Subscribers) -> Vec<Target> {
     let mut targets = vec![Target::new(); member_count];
-    for (&(topic, partition_count), members) in subscribers {
+    for (&SizedTopic { id: topic, partition_count }, members) in subscribers {
         let partition_count = partition_count as usize;
         let members_per_partition = members.len().min(MIN_MEMBERS_PER_PARTITION);
         let slot_count = members.len().max(partition_count * members_per_partition);
@@ -80,7 +80,7 @@ fn simple(member_count: usize, subscribers: &Subscribers) -> Vec<Target> {
         for slot in 0..slot_count {
             let member = members[slot % members.len()];
             let partition = slot * partition_count / slot_count;
-            targets[member].insert((topic, partition as i32));
+            targets[member].insert(PartitionId::new(topic, partition as i32));
         }
     }
     targets
@@ -92,27 +92,29 @@ fn uniform(subscriptions: &[SubscribedTopics], before: &[&Target], subscribers: 
     let mut targets = Vec::with_capacity(subscriptions.len());
     for (subscribed, old_target) in subscriptions.iter().zip(before) {
         let mut kept = Vec::new();
-        for &(topic, index) in *old_target {
-            let is_subscribed =
-                subscribed.get(&topic).is_some_and(|&partition_count| index < partition_count);
-            if is_subscribed && taken.insert((topic, index)) {
-                kept.push((topic, index));
+        for &partition in *old_target {
+            let is_subscribed = subscribed
+                .get(&partition.topic_id)
+                .is_some_and(|&partition_count| partition.index < partition_count);
+            if is_subscribed && taken.insert(partition) {
+                kept.push(partition);
             }
         }
         targets.push(kept.into_iter().collect::<Target>());
     }
 
     // Each remaining partition goes to the least loaded of its topic's subscribers.
-    for (&(topic, partition_count), members) in subscribers {
+    for (&SizedTopic { id: topic, partition_count }, members) in subscribers {
         let mut by_load: BTreeSet<_> =
             members.iter().map(|&member| Load { partitions: targets[member].len(), member }).collect();
         for index in 0..partition_count {
-            let was_free = taken.insert((topic, index));
+            let partition = PartitionId::new(topic, index);
+            let was_free = taken.insert(partition);
             if !was_free {
                 continue;
             }
             let Some(least) = by_load.pop_first() else { break };
-            targets[least.member].insert((topic, index));
+            targets[least.member].insert(partition);
             by_load.insert(Load { partitions: least.partitions + 1, ..least });
         }
     }
@@ -143,8 +145,9 @@ fn even_out(subscriptions: &[SubscribedTopics], targets: &mut [Target]) -> bool 
             by_load.iter().take_while(|recipient| recipient.partitions + 1 < donor.partitions);
         let transfer = recipients.find_map(|&recipient| {
             let subscribed = &subscriptions[recipient.member];
-            let partition =
-                targets[donor.member].iter().rfind(|(topic, _)| subscribed.contains_key(topic))?;
+            let partition = targets[donor.member]
+                .iter()
+                .rfind(|partition| subscribed.contains_key(&partition.topic_id))?;
             Some((recipient, *partition))
         });
         let Some((recipient, partition)) = transfer else { continue };
@@ -175,14 +178,14 @@ mod tests {
                 let targets = assignor.assign(&subscriptions, &vec![&Target::new(); subscriptions.len()]);
                 for (topic, index) in topics().flat_map(|(topic, count)| (0..count).map(move |index| (topic, index))) {
                     let subscribers = subscriptions.iter().filter(|subscribed| subscribed.contains_key(&topic)).count();
-                    let consumers = targets.iter().filter(|target| target.contains(&(topic, index))).count();
+                    let consumers = targets.iter().filter(|target| target.contains(&PartitionId::new(topic, index))).count();
                     match assignor {
                         Assignor::Simple => prop_assert!(consumers >= subscribers.min(MIN_MEMBERS_PER_PARTITION)),
                         _ => prop_assert_eq!(consumers, subscribers.min(1)),
                     }
                 }
                 for (subscribed, target) in subscriptions.iter().zip(&targets) {
-                    prop_assert!(target.iter().all(|(topic, _)| subscribed.contains_key(topic)));
+                    prop_assert!(target.iter().all(|partition| subscribed.contains_key(&partition.topic_id)));
                     prop_assert!(assignor != Assignor::Simple || target.len() >= subscribed.len());
                 }
             }

@@ -288,10 +288,10 @@ fn read_plain_assignment(bytes: &[u8], catalog: &dyn Catalog) -> Option<BTreeSet
 fn existing_partitions(topics: TopicPartitions, catalog: &dyn Catalog) -> BTreeSet<PartitionId> {
     let mut existing = BTreeSet::new();
     for (name, partitions) in topics {
-        let Some((topic_id, partition_count)) = catalog.topic(&name) else { continue };
+        let Some(topic) = catalog.topic(&name) else { continue };
         for index in partitions {
-            if (0..partition_count).contains(&index) {
-                existing.insert((topic_id, index));
+            if (0..topic.partition_count).contains(&index) {
+                existing.insert(PartitionId::new(topic.id, index));
             }
         }
     }
@@ -303,10 +303,9 @@ fn write_assignment(member: &Member, catalog: &dyn Catalog) -> Bytes {
     let assigned: Vec<_> = member.assigned.keys().collect();
 
     let mut topics = TopicPartitions::new();
-    for partitions in assigned.chunk_by(|(topic_id, _), (next_topic_id, _)| topic_id == next_topic_id) {
-        let (topic_id, _) = partitions[0];
-        if let Some(name) = catalog.name(*topic_id) {
-            topics.push((name, partitions.iter().map(|(_, index)| *index).collect()));
+    for partitions in assigned.chunk_by(|one, next| one.topic_id == next.topic_id) {
+        if let Some(name) = catalog.name(partitions[0].topic_id) {
+            topics.push((name, partitions.iter().map(|partition| partition.index).collect()));
         }
     }
     encode_assignment(&topics, Some(&[]))

@@ -85,7 +85,8 @@ pub struct Subscription {
 impl Subscription {
     /// The IDs and partition counts of the subscribed topics that exist.
     pub(super) fn resolve(&self, catalog: &dyn Catalog) -> BTreeMap<Uuid, i32> {
-        self.names.union(&self.matched).filter_map(|name| catalog.topic(name)).collect()
+        let topics = self.names.union(&self.matched).filter_map(|name| catalog.topic(name));
+        topics.map(|topic| (topic.id, topic.partition_count)).collect()
     }
 }
 

@@ -15,8 +15,8 @@ impl Catalog for OneTopic {
         0
     }
 
-    fn topic(&self, _: &str) -> Option<(Uuid, i32)> {
-        Some((Uuid::max(), 7))
+    fn topic(&self, _: &str) -> Option<SizedTopic> {
+        Some(SizedTopic { id: Uuid::max(), partition_count: 7 })
     }
 
     fn name(&self, _: Uuid) -> Option<Arc<str>> {
@@ -111,7 +111,7 @@ fn a_partition_that_a_classic_member_is_revoking_is_not_reassigned() {
     };
     coordinator.heartbeat(heartbeat, 5000, &mut Outcome::default()).unwrap();
     let members = coordinator.describe("g", Kind::Consumer).unwrap().members;
-    assert_eq!(["old", "new"].map(|id| members[id].owned().any(|it| it.1 == 6)), [true, false]);
+    assert_eq!(["old", "new"].map(|id| members[id].owned().any(|it| it.index == 6)), [true, false]);
 }
 
 #[test]

@@ -12,8 +12,25 @@ use uuid::Uuid;
 use super::{Assignor, Member};
 use crate::State;
 
-/// (topic ID, partition index).
-pub type PartitionId = (Uuid, i32);
+/// Identifies a partition. Sorts by topic, then by index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct PartitionId {
+    pub topic_id: Uuid,
+    pub index: i32,
+}
+
+impl PartitionId {
+    pub const fn new(topic_id: Uuid, index: i32) -> Self {
+        Self { topic_id, index }
+    }
+}
+
+/// A topic's ID and its number of partitions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SizedTopic {
+    pub id: Uuid,
+    pub partition_count: i32,
+}
 
 /// The group type.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,8 +66,7 @@ pub enum Caching {
 pub trait Catalog: Debug + Send + Sync {
     /// A number that changes whenever topic metadata changes.
     fn version(&self) -> i64;
-    /// Looks up a topic's ID and partition count.
-    fn topic(&self, name: &str) -> Option<(Uuid, i32)>;
+    fn topic(&self, name: &str) -> Option<SizedTopic>;
     fn name(&self, topic: Uuid) -> Option<Arc<str>>;
     fn caching(&self, _: PartitionId) -> Caching {
         Caching::Off
@@ -80,7 +96,7 @@ impl Catalog for NoTopics {
         0
     }
 
-    fn topic(&self, _: &str) -> Option<(Uuid, i32)> {
+    fn topic(&self, _: &str) -> Option<SizedTopic> {
         None
     }
 

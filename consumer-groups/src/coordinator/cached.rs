@@ -9,6 +9,7 @@ use std::{
     sync::Arc,
 };
 
+use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{Coordinator, Outcome, offset_record};
@@ -18,14 +19,14 @@ use crate::{
 };
 
 /// A partition, and the leader epoch in which an offset in it was stored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CachedPosition {
     pub partition: PartitionId,
     pub leader_epoch: i32,
 }
 
 /// What a loss has left of the log of a `CachedPosition`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survivors {
     /// The offsets from here on belong to new records.
     pub end_offset: i64,
@@ -54,7 +55,9 @@ impl CommittedOffset {
 impl Coordinator {
     /// The epoch to store with a commit. A node that has just started may know none.
     pub(super) fn caching_epoch(&self, group_id: &str, commit: &PartitionCommit) -> Option<i32> {
-        let Caching::On { leader_epoch } = self.catalog.caching((commit.topic_id, commit.partition)) else {
+        let Caching::On { leader_epoch } =
+            self.catalog.caching(PartitionId::new(commit.topic_id, commit.partition))
+        else {
             return None;
         };
 
@@ -75,8 +78,7 @@ impl Coordinator {
     pub fn note_start_epochs(&mut self, group_id: &str, topic: Uuid, outcome: &mut Outcome) {
         let stored: Vec<_> = self.ledger.leader_epochs(group_id).collect();
         for (partition, stored_epoch) in stored {
-            let (topic_id, _) = partition;
-            if topic_id == topic
+            if partition.topic_id == topic
                 && stored_epoch.is_none()
                 && let Caching::On { leader_epoch: Some(epoch) } = self.catalog.caching(partition)
             {
@@ -180,8 +182,8 @@ impl Coordinator {
         let leader_epoch = committed.caching_epoch?;
         // The record of an offset with an expiry time has no topic ID.
         let topic_id =
-            if committed.topic_id.is_nil() { self.catalog.topic(topic)?.0 } else { committed.topic_id };
-        Some(CachedPosition { partition: (topic_id, index), leader_epoch })
+            if committed.topic_id.is_nil() { self.catalog.topic(topic)?.id } else { committed.topic_id };
+        Some(CachedPosition { partition: PartitionId::new(topic_id, index), leader_epoch })
     }
 
     fn positions_of_queue(&self, group_id: &str) -> Vec<CachedPosition> {

@@ -99,7 +99,7 @@ impl Coordinator {
         let progress = self.ledger.progress_by_partition(group_id);
         let mut moved: BTreeMap<_, BTreeMap<i32, i64>> = BTreeMap::new();
         for offset in offsets {
-            let partition: PartitionId = (offset.topic_id, offset.partition);
+            let partition = PartitionId::new(offset.topic_id, offset.partition);
             if progress.get(&partition).is_none_or(|current| current.start < offset.offset) {
                 self.ledger.reset(group_id, partition, offset.offset, &mut outcome.records);
                 moved.entry(offset.topic_id).or_default().insert(offset.partition, offset.offset);
@@ -171,7 +171,10 @@ mod tests {
             coordinator.advance_mirrored(&"q".into(), &at(&[(0, start)]), 0, &mut Outcome::default()).unwrap()
         });
         assert_eq!(moved, [true, false, true]);
-        assert_eq!(coordinator.ledger().progress_by_partition("q")[&(Uuid::from_u128(1), 0)].start, 50);
+        assert_eq!(
+            coordinator.ledger().progress_by_partition("q")[&PartitionId::new(Uuid::from_u128(1), 0)].start,
+            50
+        );
         assert!(coordinator.ledger().has_begun("q", Uuid::from_u128(1)));
     }
 }

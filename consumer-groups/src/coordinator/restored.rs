@@ -22,7 +22,7 @@ impl Coordinator {
         let mut records = Vec::new();
         for stored in self.offsets() {
             let Some(&topic_id) = topic_ids.get(&**stored.topic) else { continue };
-            let Some(&end_offset) = ends.get(&(topic_id, stored.partition)) else { continue };
+            let Some(&end_offset) = ends.get(&PartitionId::new(topic_id, stored.partition)) else { continue };
             if stored.committed.offset > end_offset {
                 // The committed epoch is that of a lost record.
                 let lowered =
@@ -48,15 +48,26 @@ mod tests {
         let mut lost = Coordinator::new(GroupConfig::default());
         let mut records = Vec::new();
         for (index, start) in [(0, 9), (1, 3)] {
-            lost.ledger.load("q", (topic, index), lease(70_000), start, &mut records).unwrap();
+            lost.ledger
+                .load("q", PartitionId::new(topic, index), lease(70_000), start, &mut records)
+                .unwrap();
         }
-        records.extend(lost.lower_offsets(&HashMap::new(), &[((topic, 0), 5), ((topic, 1), 5)].into()));
+        records.extend(lost.lower_offsets(
+            &HashMap::new(),
+            &[(PartitionId::new(topic, 0), 5), (PartitionId::new(topic, 1), 5)].into(),
+        ));
         let mut restored = Coordinator::new(GroupConfig::default());
         records.iter().for_each(|it| restored.replay(&it.key, it.value.as_deref()).unwrap());
         assert!(restored.ledger.has_begun("q", topic));
         for (index, start) in [(0, 5), (1, 3)] {
-            restored.ledger.load("q", (topic, index), lease(65_537), 0, &mut records).unwrap();
-            assert_eq!(restored.ledger.progress_by_partition("q")[&(topic, index)].start, start);
+            restored
+                .ledger
+                .load("q", PartitionId::new(topic, index), lease(65_537), 0, &mut records)
+                .unwrap();
+            assert_eq!(
+                restored.ledger.progress_by_partition("q")[&PartitionId::new(topic, index)].start,
+                start
+            );
         }
     }
 }

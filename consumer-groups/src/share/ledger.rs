@@ -137,7 +137,7 @@ impl Ledger {
     /// Whether the group's start offsets for this topic are initialized.
     pub fn has_begun(&self, group: &str, topic: Uuid) -> bool {
         let Some(entries) = self.groups.get(group) else { return false };
-        let of_topic = entries.range((topic, 0)..=(topic, i32::MAX));
+        let of_topic = entries.range(PartitionId::new(topic, 0)..=PartitionId::new(topic, i32::MAX));
         of_topic.filter_map(|(_, entry)| entry.head).any(|head| head.has_begun())
     }
 
@@ -155,7 +155,7 @@ impl Ledger {
         }
 
         for (index, start) in starts {
-            let partition = (topic, *index);
+            let partition = PartitionId::new(topic, *index);
             let head = self.head(group, partition).unwrap_or(Head { end: *start, ..Head::default() });
             records.push(self.put_head(group, partition, Some(Head { has_begun: true, ..head })));
         }
@@ -346,7 +346,7 @@ impl Ledger {
         records: &mut Vec<Record>,
     ) -> bool {
         let all = self.groups.get(group).into_iter().flat_map(BTreeMap::keys);
-        let selected: Vec<_> = all.copied().filter(|(topic, _)| is_selected(*topic)).collect();
+        let selected: Vec<_> = all.copied().filter(|partition| is_selected(partition.topic_id)).collect();
 
         for partition in &selected {
             self.replace(group, *partition, None, records);
@@ -366,7 +366,7 @@ impl Ledger {
     }
 
     pub(crate) fn topic_ids(&self) -> impl Iterator<Item = Uuid> {
-        self.groups.values().flat_map(|queues| queues.keys()).map(|(topic, _)| *topic)
+        self.groups.values().flat_map(|queues| queues.keys()).map(|partition| partition.topic_id)
     }
 
     pub(crate) fn forget_topics(&mut self, is_deleted: impl Fn(Uuid) -> bool, records: &mut Vec<Record>) {

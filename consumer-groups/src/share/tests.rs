@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{Coordinator, GroupConfig, GroupError, Record, assigned::PartitionId, own_record::Part};
 
-const PARTITION: PartitionId = (Uuid::max(), 0);
+const PARTITION: PartitionId = PartitionId::new(Uuid::max(), 0);
 const POLICY: Policy = Policy {
     lock_ms: 100,
     delivery_limit: 5,

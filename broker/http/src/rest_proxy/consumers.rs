@@ -29,6 +29,7 @@ use axum::{
     routing::{delete, get, post},
 };
 use bytes::Bytes;
+use consumer_groups::assigned::PartitionId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json, value::RawValue};
 use tokio::{sync::OwnedMutexGuard, time::Instant};
@@ -270,7 +271,7 @@ async fn assign(LockedInstance(mut instance, _): LockedInstance, Sent(entries): 
     let mut wanted = BTreeSet::new();
     for entry in entries.partitions.into_iter().flatten() {
         let topic = find(&instance.caller, &entry.topic, false).await?;
-        wanted.insert((topic.id(), topic.check_partition(entry.partition.0)?));
+        wanted.insert(PartitionId::new(topic.id(), topic.check_partition(entry.partition.0)?));
     }
     instance.auto_commit().await;
     instance.assign(wanted).await.map(|()| StatusCode::NO_CONTENT).map_err(HttpError)

@@ -108,13 +108,13 @@ impl Instance {
     /// those records.
     pub(super) async fn assign(&mut self, mut wanted: BTreeSet<PartitionId>) -> Result<(), ServiceError> {
         self.cursors.retain(|id, cursor| {
-            cursor.positions.retain(|index, _| wanted.remove(&(*id, *index)));
+            cursor.positions.retain(|index, _| wanted.remove(&PartitionId::new(*id, *index)));
             !cursor.positions.is_empty()
         });
         let stored =
             if wanted.is_empty() { BTreeMap::new() } else { committed(&self.caller, &self.group).await? };
         let mut by_topic = BTreeMap::<_, Vec<_>>::new();
-        for (topic_id, index) in wanted {
+        for PartitionId { topic_id, index } in wanted {
             by_topic.entry(topic_id).or_default().push(index);
         }
         for (topic_id, partitions) in by_topic {

@@ -119,7 +119,8 @@ fn member(names: &HashMap<Uuid, Str>, id: &str, member: assigned::Member) -> Mem
 
 /// Omits the topics that are missing from `names`.
 fn assignment(names: &HashMap<Uuid, Str>, partitions: impl IntoIterator<Item = PartitionId>) -> Assignment {
-    let by_topic = consumer_group_heartbeat::TopicPartitions::group(partitions);
+    let pairs = partitions.into_iter().map(|partition| (partition.topic_id, partition.index));
+    let by_topic = consumer_group_heartbeat::TopicPartitions::group(pairs);
     let topics = by_topic.into_iter().filter_map(|topic| {
         let topic_name = names.get(&topic.topic_id)?.clone();
         Some(TopicPartitions { topic_id: topic.topic_id, topic_name, partitions: topic.partitions })

@@ -83,9 +83,10 @@ async fn heartbeat(
             member_id: Some(request.member_id),
             member_epoch: member.epoch,
             heartbeat_interval_ms: member.interval_ms,
-            assignment: member
-                .assignment
-                .map(|partitions| Assignment { topic_partitions: TopicPartitions::group(partitions) }),
+            assignment: member.assignment.map(|partitions| {
+                let pairs = partitions.into_iter().map(|partition| (partition.topic_id, partition.index));
+                Assignment { topic_partitions: TopicPartitions::group(pairs) }
+            }),
             ..Default::default()
         },
         Err(error) => {

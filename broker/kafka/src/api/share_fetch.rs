@@ -25,7 +25,10 @@ use alluvium_service::{
         queues::{self, AckRanges, FetchLimits, SessionRequest, SessionResponse, ShareConsumer},
     },
 };
-use consumer_groups::share::queue::{AckType, RecordMeta};
+use consumer_groups::{
+    assigned::PartitionId,
+    share::queue::{AckType, RecordMeta},
+};
 use log_store::LogSlice;
 
 pub(super) async fn fetch(
@@ -88,7 +91,7 @@ async fn serve(
     let mut batches: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for topic in request.topics {
         for partition in topic.partitions {
-            let id = (topic.topic_id, partition.partition_index);
+            let id = PartitionId::new(topic.topic_id, partition.partition_index);
             batches.entry(id).or_default().extend(partition.acknowledgement_batches);
         }
     }
@@ -173,7 +176,7 @@ fn decode_ack_type(kind: i8, may_renew: bool) -> Result<AckType, ServiceError> {
 
 fn encode(response: SessionResponse, batch_size: i32) -> ShareFetchResponse {
     let mut responses = Vec::<TopicResponse>::new();
-    for ((topic_id, partition_index), result) in response.partitions {
+    for (PartitionId { topic_id, index: partition_index }, result) in response.partitions {
         let mut data = PartitionData { partition_index, ..Default::default() };
         (data.error_code, data.error_message) =
             result.fetch_error.map(ServiceError::fields).unwrap_or_default();

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use consumer_groups::share::queue::length::Length;
+use consumer_groups::{assigned::PartitionId, share::queue::length::Length};
 use futures_util::future::try_join_all;
 
 use super::topology::Queue;
@@ -18,7 +18,8 @@ pub(crate) async fn depth(broker: &Arc<Broker>, queue: &Queue) -> Result<Depth, 
         return Ok(Depth::default());
     };
     let each = (0..topic.partition_count() as i32).map(|index| {
-        let measure = Measure { group: queue.storage.topic.clone(), partition: (topic.id(), index) };
+        let measure =
+            Measure { group: queue.storage.topic.clone(), partition: PartitionId::new(topic.id(), index) };
         measure.send_with_retries(broker, RouteTarget::Leader(&topic.info, index))
     });
     let sum = |sum: Depth, it: Depth| Depth {

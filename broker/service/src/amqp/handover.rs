@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
+use consumer_groups::assigned::PartitionId;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -49,7 +50,7 @@ pub(super) async fn take_over(
     }
     let leader = RouteTarget::Leader(&topic.info, index);
     let group = &queue.storage.topic;
-    let partition = (topic.id(), index);
+    let partition = PartitionId::new(topic.id(), index);
     for member in
         unless_unsupported(LockOwners { group: group.clone(), partition }.send(broker, leader).await)?
     {

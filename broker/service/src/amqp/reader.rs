@@ -14,7 +14,6 @@ use consumer_groups::{
 };
 use futures_util::future::select_all;
 use replication::metadata::access::Quota;
-use uuid::Uuid;
 
 use super::{
     Amqp,
@@ -98,7 +97,7 @@ impl Takes {
     fn notice_losses(&mut self, broker: &Broker, partitions: &[PartitionId]) {
         for partition in partitions {
             if let Caching::On { leader_epoch: Some(epoch) } = caching::of(&broker.node, *partition)
-                && let Some(earlier) = self.epochs.insert(partition.1, epoch)
+                && let Some(earlier) = self.epochs.insert(partition.index, epoch)
                 && caching::has_jumped(earlier, epoch)
             {
                 self.generation += 1;
@@ -146,7 +145,7 @@ impl Member {
     ) -> Result<bool, ServiceError> {
         let broker = &self.caller.broker;
         if let Some(member) = takes.in_doubt.get(&index) {
-            let partition = (topic.id(), index);
+            let partition = PartitionId::new(topic.id(), index);
             let consumer = ShareConsumer { group: queue.storage.topic.clone(), member: member.clone() };
             let call = EndLocks {
                 consumer,
@@ -166,7 +165,7 @@ impl Member {
     }
 
     /// The leaders of the queue's partitions, in random order. The local node stands in for a missing leader.
-    async fn leaders(&self) -> Result<Vec<(i32, Vec<(Uuid, i32)>)>, ServiceError> {
+    async fn leaders(&self) -> Result<Vec<(i32, Vec<PartitionId>)>, ServiceError> {
         let broker = &self.caller.broker;
         let topic =
             broker.partitions.topic_by_id(self.queue.storage.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
@@ -174,7 +173,7 @@ impl Member {
         let leaders = leaders.map(|(node, indexes)| {
             (
                 node.unwrap_or(broker.config.node_id),
-                indexes.into_iter().map(|index| (topic.id(), index)).collect(),
+                indexes.into_iter().map(|index| PartitionId::new(topic.id(), index)).collect(),
             )
         });
         Ok(rotate_randomly(leaders.collect()).into_iter().collect())
@@ -214,7 +213,7 @@ impl Member {
         let mut failure = None;
         let limit = FetchLimit { records: limit, bytes, whole_batches: false, is_empty: true };
         'leaders: for (node, partitions) in self.leaders().await? {
-            for (_, index) in &partitions {
+            for PartitionId { index, .. } in &partitions {
                 if takes.in_doubt.contains_key(index) || takes.not_taken_over.contains(index) {
                     let restored = Box::pin(self.restore_order(&mut takes, &queue, &topic, *index)).await;
                     if restored.map_err(|error| failure = Some(error)) != Ok(true) {
@@ -235,7 +234,9 @@ impl Member {
             let all = take.send_as(broker, RouteTarget::Node(node), &context.principal).await;
             if all.is_err() {
                 takes.generation += 1;
-                takes.in_doubt.extend(partitions.iter().map(|(_, index)| (*index, consumer.member.clone())));
+                takes
+                    .in_doubt
+                    .extend(partitions.iter().map(|partition| (partition.index, consumer.member.clone())));
             }
             let mut bytes_left = 8 * MAX_TAKE_BYTES;
             for (index, batches) in all.map_err(|error| failure = Some(error)).unwrap_or_default() {

@@ -135,7 +135,7 @@ pub(crate) fn append(
 ) -> Vec<Ticket> {
     let mut writers = lock(&broker.state::<Batcher>().writers);
     let tickets = records.into_iter().map(|(topic, index, record)| {
-        let id = (topic.id(), index);
+        let id = PartitionId::new(topic.id(), index);
         let writer = writers.entry(id).or_insert_with(|| {
             let writer = Writer::default();
             // On the thread of a local replica, an append needs no wakeup.
@@ -198,7 +198,7 @@ async fn serve(broker: Arc<Broker>, id: PartitionId, arrived: Arc<Notify>) {
     let mut synced_producer = Producer::new(Durability::Synced);
     let mut is_idle = false;
     let writers = &broker.state::<Batcher>().writers;
-    let (topic_id, _) = id;
+    let topic_id = id.topic_id;
 
     loop {
         let next = {
@@ -249,14 +249,14 @@ async fn serve(broker: Arc<Broker>, id: PartitionId, arrived: Arc<Notify>) {
 /// Returns the positions of the records that the queue has no room for.
 async fn write(
     broker: &Arc<Broker>,
-    (topic_id, index): PartitionId,
+    PartitionId { topic_id, index }: PartitionId,
     producer: &mut Producer,
     records: &[ProducedRecord],
     appending: Option<Appending>,
     outcome: &Outcome,
 ) -> Result<Vec<usize>, ServiceError> {
     let Some(topic) = broker.partitions.topic_by_id(topic_id) else { return Ok(Vec::new()) };
-    wait_for_space(broker, (topic_id, index), outcome).await?;
+    wait_for_space(broker, PartitionId::new(topic_id, index), outcome).await?;
     let mut permit = broker.state::<Batcher>().admit(records).await;
 
     let mut rejected = Vec::new();
@@ -301,7 +301,7 @@ async fn write(
             None => {
                 // A full disk must not hold up the partitions on other nodes.
                 drop(permit.take());
-                wait_for_space(broker, (topic_id, index), outcome).await?;
+                wait_for_space(broker, PartitionId::new(topic_id, index), outcome).await?;
             }
         }
     };
@@ -317,7 +317,7 @@ async fn write(
 
 /// Messages wait for disk space only while they do not take the memory that consumers need.
 async fn wait_for_space(broker: &Broker, id: PartitionId, outcome: &Outcome) -> Result<(), ServiceError> {
-    let (topic_id, index) = id;
+    let PartitionId { topic_id, index } = id;
     while broker.node.lacks_space(topic_id, index) {
         if broker.budget.is_under_pressure() || broker.stopping.is_set() {
             return Err(ServiceError::new(

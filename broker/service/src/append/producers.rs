@@ -81,7 +81,7 @@ pub(super) fn give_back(broker: &Broker, partition: PartitionId, producer: Produ
 
     // Before the map grows, forget the producers of deleted topics.
     if idle.len() == idle.capacity() && !idle.contains_key(&key) {
-        idle.retain(|((topic, _), _), _| broker.partitions.topic_by_id(*topic).is_some());
+        idle.retain(|(partition, _), _| broker.partitions.topic_by_id(partition.topic_id).is_some());
     }
     idle.entry(key).or_default().push(producer);
 }

@@ -83,7 +83,7 @@ pub(super) async fn append(
     }
 
     let source = Source {
-        partition: (topic.id(), index),
+        partition: PartitionId::new(topic.id(), index),
         principal: context.principal.clone(),
         address: context.peer.ip(),
         thread: std::thread::current().id(),
@@ -115,7 +115,7 @@ async fn send(caller: Caller, topic: Arc<TopicInfo>, source: Source, turn: Arc<t
         .unwrap_or_default();
     waiting.retain(|request| !request.first_offset.is_closed());
 
-    let (_, index) = source.partition;
+    let index = source.partition.index;
     let mut waiting = waiting.into_iter();
     let mut batches = Vec::new();
     while waiting.len() > 0 {

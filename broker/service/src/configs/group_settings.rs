@@ -7,7 +7,7 @@ use alluvium_config::Config;
 use alluvium_formats::time::parse_duration;
 use alluvium_protocol::ErrorCode;
 use consumer_groups::{
-    assigned::{Caching, Catalog, Kind, PartitionId, Rules},
+    assigned::{Caching, Catalog, Kind, PartitionId, Rules, SizedTopic},
     share::queue::locks::MAX_LOCK_MS,
 };
 use log_store::config::{SettingKind, TopicSetting, closest};
@@ -404,8 +404,11 @@ impl Catalog for NodeCatalog {
         self.image().next_offset
     }
 
-    fn topic(&self, name: &str) -> Option<(Uuid, i32)> {
-        self.image().topics.get(name).map(|topic| (topic.id, topic.partitions.len() as i32))
+    fn topic(&self, name: &str) -> Option<SizedTopic> {
+        self.image()
+            .topics
+            .get(name)
+            .map(|topic| SizedTopic { id: topic.id, partition_count: topic.partitions.len() as i32 })
     }
 
     fn name(&self, topic: Uuid) -> Option<Arc<str>> {

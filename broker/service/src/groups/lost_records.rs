@@ -43,21 +43,21 @@ pub(super) fn register(broker: &mut Broker) {
 /// epoch of each, or `None` if the node does not lead it after a loss.
 #[derive(Clone, Serialize, Deserialize)]
 struct FindSurvivors {
-    positions: Vec<(PartitionId, i32)>,
+    positions: Vec<CachedPosition>,
 }
 
 impl Call for FindSurvivors {
-    type Response = Vec<Option<(i64, i32)>>;
+    type Response = Vec<Option<Survivors>>;
     const ID: CallId = CallId::Plain(56);
     const TIMEOUT: Option<Duration> = Some(Duration::from_secs(2));
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
-        let find = |((topic_id, index), epoch): (PartitionId, i32)| {
-            let topic = broker.partitions.topic_by_id(topic_id)?;
-            let leader = broker.partitions.replica(&topic, index).ok()?;
+        let find = |CachedPosition { partition, leader_epoch: epoch }| {
+            let topic = broker.partitions.topic_by_id(partition.topic_id)?;
+            let leader = broker.partitions.replica(&topic, partition.index).ok()?;
             let current = leader.offsets().ok()?.epoch;
             let end_offset = caching::surviving_end(&leader, epoch).ok()??;
-            caching::has_jumped(epoch, current).then_some((end_offset, current))
+            caching::has_jumped(epoch, current).then_some(Survivors { end_offset, leader_epoch: current })
         };
         Ok(self.positions.into_iter().map(find).collect())
     }
@@ -76,7 +76,7 @@ async fn find_losses(broker: &Arc<Broker>, positions: BTreeSet<CachedPosition>) 
     let mut findings = Findings::default();
     let mut by_leader: BTreeMap<i32, Vec<CachedPosition>> = BTreeMap::new();
     for position in positions {
-        let (topic_id, index) = position.partition;
+        let PartitionId { topic_id, index } = position.partition;
         let Some(topic) = broker.partitions.topic_by_id(topic_id) else { continue };
         match broker.partitions.leader(&topic, index) {
             Some((node, epoch)) if caching::has_jumped(position.leader_epoch, epoch) => {
@@ -91,17 +91,15 @@ async fn find_losses(broker: &Arc<Broker>, positions: BTreeSet<CachedPosition>) 
 
     let mut calls = Vec::new();
     for (node, positions) in &by_leader {
-        let positions =
-            positions.iter().map(|position| (position.partition, position.leader_epoch)).collect();
-        calls.push(FindSurvivors { positions }.send(broker, RouteTarget::Node(*node)));
+        calls.push(FindSurvivors { positions: positions.clone() }.send(broker, RouteTarget::Node(*node)));
     }
     let responses = join_all(calls).await;
 
     for (positions, response) in by_leader.into_values().zip(responses) {
         let mut found = response.unwrap_or_default().into_iter();
         for position in positions {
-            if let Some((end_offset, leader_epoch)) = found.next().flatten() {
-                findings.losses.insert(position, Survivors { end_offset, leader_epoch });
+            if let Some(survivors) = found.next().flatten() {
+                findings.losses.insert(position, survivors);
             } else {
                 findings.unknown.insert(position);
             }
@@ -124,7 +122,10 @@ pub(super) async fn lower_fetched(
             if let Some(leader_epoch) = committed.caching_epoch
                 && let Some(topic) = broker.partitions.topic(name)
             {
-                cached.push((CachedPosition { partition: (topic.id(), *index), leader_epoch }, committed));
+                cached.push((
+                    CachedPosition { partition: PartitionId::new(topic.id(), *index), leader_epoch },
+                    committed,
+                ));
             }
         }
     }
@@ -182,7 +183,7 @@ async fn lower_stored_offsets(broker: Weak<Broker>) {
 
 fn record(broker: &Broker, lowered: Vec<Lowered>) {
     let mut moves: BTreeMap<_, Vec<String>> = BTreeMap::new();
-    for Lowered { group_id, partition: (topic_id, index), from, to } in lowered {
+    for Lowered { group_id, partition: PartitionId { topic_id, index }, from, to } in lowered {
         moves.entry((group_id, topic_id)).or_default().push(format!("partition {index} from {from} to {to}"));
     }
 

@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use consumer_groups::{Coordinator, GroupConfig, Producer, ProducerId};
+use consumer_groups::{Coordinator, GroupConfig, Producer, ProducerId, assigned::PartitionId};
 use log_store::{Marker, RecordBatch, batch::compression::RecordDecompressor};
 use replication::restore::RestoredPartition;
 
@@ -28,7 +28,7 @@ pub fn lower_offsets(
 
     let mut records = Vec::new();
     for restored in ends {
-        let partition_id = (restored.topic_id, restored.partition);
+        let partition_id = PartitionId::new(restored.topic_id, restored.partition);
         records.extend(coordinator.reopen(&restored.topic, partition_id, &restored.unfinished_jobs));
     }
 
@@ -36,7 +36,7 @@ pub fn lower_offsets(
     let mut end_offsets = HashMap::new();
     for restored in ends {
         topic_ids.insert(&*restored.topic, restored.topic_id);
-        end_offsets.insert((restored.topic_id, restored.partition), restored.offsets.end);
+        end_offsets.insert(PartitionId::new(restored.topic_id, restored.partition), restored.offsets.end);
     }
     records.extend(coordinator.lower_offsets(&topic_ids, &end_offsets));
 

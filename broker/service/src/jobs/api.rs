@@ -147,7 +147,8 @@ async fn read_within_budget(
     let index = partition_of_key(&id, topic.partition_count()) as i32;
     let (mut max_bytes, mut memory) = (SMALL_JOB_BYTES, None);
     loop {
-        let read = ReadJob { partition: (topic.id(), index), id: id.clone(), action, max_bytes };
+        let read =
+            ReadJob { partition: PartitionId::new(topic.id(), index), id: id.clone(), action, max_bytes };
         match read.send_with_retries(&caller.broker, RouteTarget::Leader(&topic.info, index)).await? {
             None => return Ok(None),
             Some(Ok(job)) => return Ok(Some(Job { memory, ..job })),
@@ -269,7 +270,7 @@ async fn list_partitions(
 ) -> Result<Vec<Listed>, ServiceError> {
     let calls: Vec<_> = (0..topic.partition_count() as i32)
         .map(|index| {
-            request((topic.id(), index))
+            request(PartitionId::new(topic.id(), index))
                 .send_with_retries(&caller.broker, RouteTarget::Leader(&topic.info, index))
         })
         .collect();
@@ -304,7 +305,7 @@ pub async fn list(
     let listed = list_partitions(caller, topic, |partition| ListJobs {
         partition,
         state,
-        before: before(partition.1),
+        before: before(partition.index),
         limit: each,
     })
     .await?;

@@ -2,6 +2,7 @@
 
 use alluvium_formats::records::{json::ConsumedRecord, partition_of_key};
 use bytes::Bytes;
+use consumer_groups::assigned::PartitionId;
 use replication::metadata::access::Quota;
 
 use super::{
@@ -49,7 +50,7 @@ pub async fn read_key(
     let max_bytes = MAX_BYTES.min(budget.for_records()).max(1);
     let mut memory =
         budget.reserve(max_bytes.min(limit.saturating_mul(topic.config.max_message_bytes as usize))).await?;
-    let call = ReadKey { partition: (topic.id(), partition), key, from, limit, max_bytes };
+    let call = ReadKey { partition: PartitionId::new(topic.id(), partition), key, from, limit, max_bytes };
     let Page { records, last, next } =
         call.send_with_retries(&caller.broker, RouteTarget::Leader(&topic.info, partition)).await?;
     let bytes = records.iter().map(WireRecord::size).sum();

@@ -44,9 +44,10 @@ impl Call for AppendKeyed {
     const ID: CallId = CallId::AroundPartition(19, 0);
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
-        let topic = broker.partitions.topic_by_id(self.partition.0).ok_or(ErrorCode::UnknownTopicId)?;
+        let topic =
+            broker.partitions.topic_by_id(self.partition.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
         let records: Vec<_> = self.records.into_iter().map(ProducedRecord::from).collect();
-        append_records(broker, (&topic, self.partition.1), &records).await
+        append_records(broker, (&topic, self.partition.index), &records).await
     }
 
     fn affinity(&self, _: &Broker) -> Option<PartitionId> {

@@ -4,6 +4,7 @@ use std::{collections::HashMap, sync::Arc};
 
 use alluvium_formats::records::{json::ProducedRecord, pack};
 use alluvium_protocol::ErrorCode;
+use consumer_groups::assigned::PartitionId;
 use futures_util::future::try_join_all;
 use log_store::{
     RecordBatch,
@@ -50,7 +51,7 @@ pub(crate) fn admit(
     let Validated::Whole(batch) = batch else { return Err(too_large()) };
     Ok(Admitted {
         checks: checks::of_batch(broker, topic, index, batch)?,
-        indexed: broker.state::<Keys>().open(broker, (topic.id(), index))?,
+        indexed: broker.state::<Keys>().open(broker, PartitionId::new(topic.id(), index))?,
     })
 }
 
@@ -153,7 +154,8 @@ pub(super) async fn append_records(
         return Err(ServiceError::new(ErrorCode::MessageTooLarge, reason));
     }
     queue_length::admit(broker, topic, index, unique.len() as u64)?;
-    let (indexed, mut placed) = (broker.state::<Keys>().open(broker, (topic.id(), index))?, Vec::new());
+    let indexed = broker.state::<Keys>().open(broker, PartitionId::new(topic.id(), index))?;
+    let mut placed = Vec::new();
     for together in chunks.chunks(if in_parallel { 64 } else { 1 }) {
         let appends: Vec<_> =
             together.iter().map(|chunk| append_chunk(broker, topic, &indexed, chunk)).collect();

@@ -18,6 +18,9 @@ use super::{
     changes::{self, Change},
     topics, view,
 };
+
+pub use consumer_groups::assigned::PartitionId;
+
 pub use super::{
     groups::{GroupKind, GroupOffset, GroupOffsets},
     progress::{PartitionProgress, Progress, SourceReport},

@@ -92,13 +92,15 @@ impl Call for PullProgress {
     const TIMEOUT: Option<Duration> = Some(Duration::from_secs(2));
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
-        for ((topic, index), start) in self.starts {
+        for (PartitionId { topic_id: topic, index }, start) in self.starts {
             broker.node.partition(topic, index).inspect(|it| it.mirroring().note_source_start(start));
         }
         let mut all = Vec::new();
         for topic in view::current(broker).mirror(&self.mirror)?.topics.values() {
             all.extend(
-                progress::local(broker, topic).into_iter().map(|(index, it)| ((topic.id(), index), it)),
+                progress::local(broker, topic)
+                    .into_iter()
+                    .map(|(index, it)| (PartitionId::new(topic.id(), index), it)),
             );
         }
         Ok(all)
@@ -173,7 +175,7 @@ async fn store_losses(broker: Arc<Broker>, noted: Vec<Noted>) {
         &broker,
         Box::new(move |image, _, edits| {
             let mut changed = std::collections::BTreeMap::new();
-            for NoteLoss { partition: (topic, index), loss } in losses {
+            for NoteLoss { partition: PartitionId { topic_id: topic, index }, loss } in losses {
                 let key = format!("{}{index}", stored::partitions_key(topic));
                 let entry: &mut StoredPartition =
                     changed.entry(key).or_insert_with_key(|key| stored::decode(image.mirrors.get(key)));

@@ -52,7 +52,7 @@ pub struct GroupOffsets {
 /// Serves `CommitMirrored` on the coordinator.
 pub(super) async fn commit(broker: &Arc<Broker>, copied: GroupOffsets) -> Result<(), ServiceError> {
     let offsets = copied.offsets.into_iter().filter_map(|source| {
-        let topic = broker.partitions.topic_by_id(source.partition.0);
+        let topic = broker.partitions.topic_by_id(source.partition.topic_id);
         let Some(topic) = topic else { return Some(Err(GroupError::NotAvailable)) };
         if !topic.config.mirror.is_some_and(MirrorState::is_copying) {
             return None;
@@ -60,7 +60,7 @@ pub(super) async fn commit(broker: &Arc<Broker>, copied: GroupOffsets) -> Result
         Some(Ok(PartitionCommit {
             topic: Arc::clone(topic.name()),
             topic_id: topic.id(),
-            partition: source.partition.1,
+            partition: source.partition.index,
             offset: source.offset,
             leader_epoch: -1,
             metadata: source.metadata.into(),

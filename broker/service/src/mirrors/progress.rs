@@ -121,7 +121,7 @@ pub(super) fn of(broker: &Broker, partition: PartitionId) -> Arc<Mutex<Progress>
 /// Forgets the partitions that no copier works on. What a paused mirror last knew stays while this node leads.
 pub(super) fn forget_unused(broker: &Broker) {
     let state = broker.state::<Mirrors>();
-    lock(&state.progress).retain(|(topic, index), progress| {
+    lock(&state.progress).retain(|PartitionId { topic_id: topic, index }, progress| {
         let replica = || broker.node.partition(*topic, *index);
         Arc::strong_count(progress) > 1
             || replica().is_some_and(|it| it.mirroring().state().is_some() && it.offsets().is_ok())
@@ -139,7 +139,8 @@ pub(crate) fn local(broker: &Broker, topic: &MirroredTopic) -> Vec<(i32, Partiti
     let led = topic.indexes().filter_map(|index| {
         let replica = broker.partitions.replica(&local, index).ok()?;
         let offsets = replica.offsets().ok()?;
-        let known = lock(&broker.state::<Mirrors>().progress).get(&(topic.id(), index)).cloned();
+        let known =
+            lock(&broker.state::<Mirrors>().progress).get(&PartitionId::new(topic.id(), index)).cloned();
         let known = known.map(|it| lock(&it).clone()).unwrap_or_default();
         let diverged = topic.divergence(index).map(|reason| (Severity::Diverged, reason.to_owned()));
         let progress = PartitionProgress {

@@ -65,7 +65,7 @@ fn mirrored(
     report: &SourceReport,
     now_ms: i64,
 ) -> TopicStatus {
-    let partitions = || topic.indexes().map(|index| progress.get(&(topic.id(), index)));
+    let partitions = || topic.indexes().map(|index| progress.get(&PartitionId::new(topic.id(), index)));
     let stored_behind_ms = topic.caught_up_ms().map(|it| (now_ms - it).max(0));
     let behind_ms = partitions().map(|it| it.and_then(|it| it.behind_ms).or(stored_behind_ms));
     let problems = topic.indexes().zip(partitions()).filter_map(|(partition, progress)| {

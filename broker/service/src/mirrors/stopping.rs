@@ -72,7 +72,7 @@ async fn stop_at_leaders(broker: &Arc<Broker>, view: &View, stopped: &mut Stoppe
     let mut by_leader: BTreeMap<i32, Vec<PartitionId>> = BTreeMap::new();
     for topic in view.mirrors.values().flat_map(|it| it.topics.values()).filter(|it| !it.state.is_copying()) {
         for index in topic.indexes() {
-            let id = (topic.id(), index);
+            let id = PartitionId::new(topic.id(), index);
             if let Some(end) = earlier.get(&id) {
                 stopped.insert(id, *end);
             } else if let Ok(node) = RouteTarget::Leader(&topic.info, index).node(broker).await {
@@ -95,14 +95,15 @@ pub(super) async fn stop(
     let led: Vec<_> = partitions
         .into_iter()
         .filter_map(|id| {
-            let replica = broker.partitions.replica(&*broker.partitions.topic_by_id(id.0)?, id.1).ok()?;
+            let replica =
+                broker.partitions.replica(&*broker.partitions.topic_by_id(id.topic_id)?, id.index).ok()?;
             Some((id, replica.offsets().ok()?.epoch, replica))
         })
         .collect();
     // After reading the epochs. A leader that has missed the end of the mirroring would abort a client's transaction.
     let image = broker.node.confirmed_metadata().await?;
     let is_stopping = |id: &PartitionId| {
-        let state = image.topics_by_id.get(&id.0).and_then(|it| it.configs.get(MIRROR_STATE));
+        let state = image.topics_by_id.get(&id.topic_id).and_then(|it| it.configs.get(MIRROR_STATE));
         state.is_some_and(|it| it == MirrorState::Stopping.name())
     };
     let stops: Vec<_> = led
@@ -178,7 +179,8 @@ impl Step {
                 store_topic(topic, edits, |it| it.note = Some(note));
                 set_state(topic, MirrorState::Mirroring, edits);
             }
-            let ends = topic.indexes().map(|index| self.stopped.get(&(topic.id(), index)).copied());
+            let ends =
+                topic.indexes().map(|index| self.stopped.get(&PartitionId::new(topic.id(), index)).copied());
             if let Some(ends) = ends.collect::<Option<Vec<_>>>()
                 && !topic.state.is_copying()
             {

@@ -140,7 +140,7 @@ fn assemble(
             .map(|index| {
                 let name = (Arc::clone(topic.name()), index);
                 PartitionStatus {
-                    remote_bytes: in_bucket.get(&(topic.id(), index)).copied(),
+                    remote_bytes: in_bucket.get(&PartitionId::new(topic.id(), index)).copied(),
                     is_offline: offline.contains(&name),
                     is_under_replicated: under_replicated.contains(&name),
                     ..placement(broker, &topic, index, &assessment.down_nodes)

@@ -10,6 +10,7 @@ use alluvium_formats::{mqtt::Message, records::json::ProducedRecord};
 use alluvium_protocol::ErrorCode;
 use alluvium_security::log_limit::LineLimit;
 use bytes::Bytes;
+use consumer_groups::assigned::PartitionId;
 use replication::metadata::access::Quota;
 use replication::metadata::access::acl::Operation;
 use serde::{Deserialize, Serialize};
@@ -204,7 +205,13 @@ impl Record {
     /// The offset and the value of a key's last record.
     async fn read_key(&self, broker: &Arc<Broker>, key: Bytes) -> Result<(i64, Option<Bytes>), ServiceError> {
         self.check_topic(broker)?;
-        let call = ReadKey { partition: (self.topic.id(), 0), key, from: None, limit: 1, max_bytes: 1 };
+        let call = ReadKey {
+            partition: PartitionId::new(self.topic.id(), 0),
+            key,
+            from: None,
+            limit: 1,
+            max_bytes: 1,
+        };
         let mut read = call.send_with_retries(broker, RouteTarget::Leader(&self.topic.info, 0)).await?;
         Ok((read.last, read.records.pop().and_then(|it| it.value)))
     }

@@ -16,7 +16,7 @@ pub(crate) const DEFAULT_FLUSH_MS: u64 = 100;
 pub(crate) const UNSET_FLUSH_MS: u64 = i64::MAX.cast_unsigned();
 
 /// A topic with `write.caching=false` counts as caching, because it may have been switched a moment ago.
-pub(crate) fn of(node: &Node, (topic_id, index): PartitionId) -> Caching {
+pub(crate) fn of(node: &Node, PartitionId { topic_id, index }: PartitionId) -> Caching {
     match node.metadata().topics_by_id.get(&topic_id) {
         Some(topic) if topic.configs.contains_key(WRITE_CACHING) => {
             Caching::On { leader_epoch: node.last_leader_epoch(topic, index) }

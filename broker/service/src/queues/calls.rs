@@ -109,7 +109,7 @@ impl Call for Take {
         if all.iter().any(|(_, taken)| taken.is_ok()) {
             all.retain(|(_, taken)| taken.is_ok());
         }
-        all.into_iter().map(|((_, index), taken)| Ok((index, taken?))).collect()
+        all.into_iter().map(|(partition, taken)| Ok((partition.index, taken?))).collect()
     }
 }
 

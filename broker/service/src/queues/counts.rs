@@ -50,7 +50,7 @@ pub(crate) async fn of(
     indexes: Vec<i32>,
 ) -> BTreeMap<i32, Counted> {
     let calls = by_leader(broker, topic, indexes).await.into_iter().map(async |(node, indexes)| {
-        let partitions = indexes.into_iter().map(|index| (topic.id, index)).collect();
+        let partitions = indexes.into_iter().map(|index| PartitionId::new(topic.id, index)).collect();
         let count = Count { group: group.to_owned(), partitions };
         count.send(broker, RouteTarget::Node(node?)).await.ok()
     });
@@ -68,7 +68,7 @@ pub(super) async fn local(
         let unchanged = broker.state::<Queues>().unloaded.unchanged(broker, group, *id);
         let empty = unchanged.map(|it| it.0).filter(|it| it.ready + it.delayed == 0);
         empty
-            .inspect(|counts| counted.push((id.1, Counted { counts: *counts, oldest_age_ms: None })))
+            .inspect(|counts| counted.push((id.index, Counted { counts: *counts, oldest_age_ms: None })))
             .is_none()
     });
     let open = |id: &PartitionId| broker.state::<Queues>().open(broker, group, *id, Absent::Count).ok()?;
@@ -88,7 +88,7 @@ pub(super) async fn local(
     let _ = timeout(SCAN_TIMEOUT, scans).await;
 
     for queue in queues {
-        counted.extend(queue.count(broker).await.map(|it| (queue.id().1, it)));
+        counted.extend(queue.count(broker).await.map(|it| (queue.id().index, it)));
     }
     counted
 }

@@ -113,7 +113,7 @@ async fn write_to_topic(
         "the topic is missing, is compacted, or lacks errors.deadletterqueue.group.enable=true",
     ))?;
     // Write no dead-letter records if the group is consuming its own dead-letter topic. The records would loop forever.
-    if topic.info.id == queue.id().0 {
+    if topic.info.id == queue.id().topic_id {
         return Ok(None);
     }
     let (found, next) = read(queue, dead).await?;
@@ -130,7 +130,7 @@ async fn write_to_topic(
             .unwrap_or_else(|| dead_letter(queue, dead, None, None))
     });
     let dead_letters: Vec<_> = dead_letters.collect();
-    let index = queue.id().1 % topic.info.partitions.len() as i32;
+    let index = queue.id().index % topic.info.partitions.len() as i32;
     let mut written = 0;
     for batch in records::pack(dead_letters.iter(), max_bytes, None, broker.clock.now_ms()) {
         match produce(&Caller::of(broker), &topic.info, index, &batch, Durability::Synced).await {
@@ -176,7 +176,7 @@ pub(crate) fn dead_letter(
     };
     let facts = [
         ("topic", queue.partition.topic().to_string()),
-        ("partition", queue.id().1.to_string()),
+        ("partition", queue.id().index.to_string()),
         ("offset", offset.to_string()),
         ("group", queue.group.clone()),
         ("delivery.count", count.to_string()),

@@ -240,7 +240,7 @@ async fn plan(broker: &Arc<Broker>, candidates: Vec<Candidate>, mut excess: u64)
         }
 
         let index = replica.index();
-        let partition = (topic.id(), index);
+        let partition = PartitionId::new(topic.id(), index);
         if exhausted.contains(&partition) || broker.node.leader(&topic.info, index).is_none() {
             continue;
         }
@@ -271,7 +271,7 @@ async fn delete(broker: &Arc<Broker>, trim: &Trim) -> Result<(), ServiceError> {
     let starts = leader_offsets(&Caller::of(broker), &topic.info, vec![index], START, false).await;
     let records = starts.get(&index).and_then(|start| u64::try_from(offset - start).ok());
 
-    let call = TrimForTarget { partition: (topic.id(), index), offset: *offset };
+    let call = TrimForTarget { partition: PartitionId::new(topic.id(), index), offset: *offset };
     let has_deleted = call.send(broker, RouteTarget::Leader(&topic.info, index)).await?;
     if has_deleted {
         broker.metrics.disk_target_bytes.inc_by(*bytes);
@@ -299,7 +299,7 @@ impl Call for TrimForTarget {
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<bool, ServiceError> {
         broker.node.confirmed_metadata().await?;
-        let (topic, index) = self.partition;
+        let PartitionId { topic_id: topic, index } = self.partition;
         let topic = broker.partitions.topic_by_id(topic).ok_or(ErrorCode::PolicyViolation)?;
         let partition = broker.partitions.replica(&topic, index)?;
         if !may_trim(&topic, &partition) {

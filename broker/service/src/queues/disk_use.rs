@@ -30,7 +30,7 @@ pub(crate) async fn measure(broker: &Arc<Broker>, topics: &[Uuid], trims: bool) 
         let Some(topic) = broker.partitions.topic_by_id(*id) else { continue };
         for (node, indexes) in by_leader(broker, &topic.info, 0..topic.partition_count() as i32).await {
             let partitions = nodes.entry(node.unwrap_or(broker.config.node_id)).or_default();
-            partitions.extend(indexes.into_iter().map(|index| (*id, index)));
+            partitions.extend(indexes.into_iter().map(|index| PartitionId::new(*id, index)));
         }
     }
     let mut calls = Vec::new();
@@ -62,13 +62,16 @@ impl Call for MeasureDisk {
     }
 }
 
-fn size(broker: &Broker, (topic, index): PartitionId) -> Option<u64> {
+fn size(broker: &Broker, PartitionId { topic_id: topic, index }: PartitionId) -> Option<u64> {
     let topic = broker.partitions.topic_by_id(topic)?;
     let partition = broker.partitions.replica(&topic, index).ok()?;
     Some(partition.size_from(partition.offsets().map_or(0, |it| it.log_start)).min(partition.size()))
 }
 
-async fn trim_finished(broker: &Arc<Broker>, (topic, index): PartitionId) -> Option<i64> {
+async fn trim_finished(
+    broker: &Arc<Broker>,
+    PartitionId { topic_id: topic, index }: PartitionId,
+) -> Option<i64> {
     let topic = broker.partitions.topic_by_id(topic).filter(|it| !it.config.is_protected)?;
     let partition = broker.partitions.replica(&topic, index).ok()?;
     let offsets = partition.offsets().ok().filter(|it| it.log_start < it.high_watermark)?;

@@ -123,7 +123,7 @@ pub(super) fn report(broker: &Broker, queue: &HostedQueue, reason: DropReason, r
     let key = DropKey {
         group: queue.group.clone(),
         topic: Arc::clone(queue.partition.topic()),
-        topic_id: queue.id().0,
+        topic_id: queue.id().topic_id,
         reason,
     };
     add(broker, &key, records);

@@ -193,7 +193,7 @@ impl HostedQueue {
     }
 
     pub(crate) fn id(&self) -> PartitionId {
-        (self.partition.topic_id(), self.partition.index())
+        PartitionId::new(self.partition.topic_id(), self.partition.index())
     }
 
     pub(crate) fn policy(&self) -> Policy {

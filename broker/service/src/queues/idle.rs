@@ -71,7 +71,8 @@ impl Unloaded {
         id: PartitionId,
     ) -> Option<(Counts, Instant, Arc<Partition>)> {
         let (idle, until) = *lock(&self.0).get(group)?.get(&id)?;
-        let partition = broker.partitions.replica(&*broker.partitions.topic_by_id(id.0)?, id.1).ok()?;
+        let partition =
+            broker.partitions.replica(&*broker.partitions.topic_by_id(id.topic_id)?, id.index).ok()?;
         let offsets = partition.offsets().ok()?;
         let is_same = (offsets.epoch, offsets.high_watermark) == (idle.epoch, idle.high_watermark);
         (is_same && Instant::now() < until).then_some((idle.counts, until, partition))

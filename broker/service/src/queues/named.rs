@@ -42,8 +42,12 @@ pub(super) fn open(
     index: i32,
 ) -> Result<Arc<HostedQueue>, ServiceError> {
     let consumer = Consumer { user: &Principal::anonymous(), unset: Reset::Earliest };
-    let queue =
-        broker.state::<Queues>().open(broker, topic.name(), (topic.id(), index), Absent::Begin(consumer))?;
+    let queue = broker.state::<Queues>().open(
+        broker,
+        topic.name(),
+        PartitionId::new(topic.id(), index),
+        Absent::Begin(consumer),
+    )?;
     Ok(queue.inspect(|it| it.touch()).ok_or(ErrorCode::NotLeaderOrFollower)?)
 }
 
@@ -51,7 +55,7 @@ pub(super) fn open(
 /// the queue can read, and the time.
 pub(crate) async fn change<T>(
     broker: &Arc<Broker>,
-    (topic, index): PartitionId,
+    PartitionId { topic_id: topic, index }: PartitionId,
     change: impl FnOnce(&mut Queue, Range<i64>, i64) -> T,
 ) -> Result<T, ServiceError> {
     let topic = broker.partitions.topic_by_id(topic).ok_or(ErrorCode::UnknownTopicId)?;
@@ -120,7 +124,7 @@ pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
         for (topic, indexes) in led(&broker, has_work) {
             let queues = broker.state::<Queues>();
             for index in indexes {
-                let id = (topic.id(), index);
+                let id = PartitionId::new(topic.id(), index);
                 let is_loaded =
                     || matches!(queues.open(&broker, topic.name(), id, Absent::Leave), Ok(Some(_)));
                 if queues.unloaded.unchanged(&broker, topic.name(), id).is_none()
@@ -137,5 +141,8 @@ pub(crate) async fn keep_loaded(broker: Weak<Broker>) {
 /// The partition's named queue, if it is loaded.
 pub(crate) fn loaded(broker: &Broker, partition: &Partition) -> Option<Arc<HostedQueue>> {
     let by_group = lock(&broker.state::<Queues>().by_group);
-    by_group.get(&**partition.topic())?.get(&(partition.topic_id(), partition.index())).cloned()
+    by_group
+        .get(&**partition.topic())?
+        .get(&PartitionId::new(partition.topic_id(), partition.index()))
+        .cloned()
 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use alluvium_protocol::{ErrorCode, Str};
-use consumer_groups::share::ledger::ShareProgressSummary;
+use consumer_groups::{assigned::PartitionId, share::ledger::ShareProgressSummary};
 use futures_util::{StreamExt, stream};
 use uuid::Uuid;
 
@@ -53,26 +53,27 @@ pub(crate) async fn describe(
 ) -> Result<Vec<ShareTopic>, ServiceError> {
     let stored = broker.state::<Groups>().execute(broker, group, |groups, _, _| {
         let (ledger, states) = (groups.ledger(), groups.ledger().progress_by_partition(group));
-        let topics: BTreeSet<_> = states.keys().map(|(topic, _)| *topic).collect();
+        let topics: BTreeSet<_> = states.keys().map(|partition| partition.topic_id).collect();
         let begun: BTreeSet<_> = topics.into_iter().filter(|topic| ledger.has_begun(group, *topic)).collect();
         Ok((states, begun))
     });
     let ((mut states, initialized), image, caller) =
         (stored.await?, broker.node.metadata(), Caller::of(broker));
     for topic in initialized.iter().filter_map(|id| image.topics_by_id.get(id)) {
-        let added = (0..topic.partitions.len() as i32).filter(|it| !states.contains_key(&(topic.id, *it)));
+        let added = (0..topic.partitions.len() as i32)
+            .filter(|it| !states.contains_key(&PartitionId::new(topic.id, *it)));
         for (index, start) in leader_offsets(&caller, topic, added.collect(), START, false).await {
             states.insert(
-                (topic.id, index),
+                PartitionId::new(topic.id, index),
                 ShareProgressSummary { start, finished: 0, leader_epoch: 0, dead_lettered: 0 },
             );
         }
     }
     let requested = requested.unwrap_or_else(|| {
         let partitions: Vec<_> = states.keys().copied().collect();
-        let topics = partitions.chunk_by(|one, next| one.0 == next.0).filter_map(|chunk| {
-            let name = Str::from(&*image.topics_by_id.get(&chunk[0].0)?.name);
-            Some((name, chunk.iter().map(|(_, index)| *index).collect()))
+        let topics = partitions.chunk_by(|one, next| one.topic_id == next.topic_id).filter_map(|chunk| {
+            let name = Str::from(&*image.topics_by_id.get(&chunk[0].topic_id)?.name);
+            Some((name, chunk.iter().map(|partition| partition.index).collect()))
         });
         topics.collect()
     });
@@ -86,10 +87,11 @@ pub(crate) async fn describe(
                 counted = counts::of(broker, group, topic, partitions.clone()).await;
             }
         }
-        let partitions = partitions.into_iter().map(|index| match states.get(&(topic_id, index)) {
-            Some(state) => described(index, state, &ends, &counted),
-            None => SharePartition::unknown(index),
-        });
+        let partitions =
+            partitions.into_iter().map(|index| match states.get(&PartitionId::new(topic_id, index)) {
+                Some(state) => described(index, state, &ends, &counted),
+                None => SharePartition::unknown(index),
+            });
         ShareTopic { name, topic_id, error: ErrorCode::None, partitions: partitions.collect() }
     });
     Ok(topics.buffered(CONCURRENT_TOPICS).collect().await)

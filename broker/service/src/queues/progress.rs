@@ -73,7 +73,7 @@ impl Call for Open {
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
         let Self { group, partition, lease, log_start } = self;
         let opened = broker.state::<Groups>().execute(broker, &group, |groups, _, outcome| {
-            if !groups.ledger().has_begun(&group, partition.0) {
+            if !groups.ledger().has_begun(&group, partition.topic_id) {
                 return Ok(None);
             }
             groups
@@ -149,8 +149,8 @@ impl Call for Starts {
         let all = broker
             .state::<Groups>()
             .execute(broker, &group, |groups, _, _| Ok(groups.ledger().progress_by_partition(&group)));
-        let of_topic = all.await?.into_iter().filter(|((id, _), _)| *id == topic);
-        Ok(of_topic.map(|((_, index), it)| (index, it.start)).collect())
+        let of_topic = all.await?.into_iter().filter(|(partition, _)| partition.topic_id == topic);
+        Ok(of_topic.map(|(partition, summary)| (partition.index, summary.start)).collect())
     }
 }
 
@@ -235,7 +235,9 @@ impl Call for DeleteGroup {
             let progress = groups.ledger().progress_by_partition(&group);
             Ok((
                 is_share,
-                progress.keys().all(|(id, _)| *id == topic_id || !image.topics_by_id.contains_key(id)),
+                progress.keys().all(|PartitionId { topic_id: id, .. }| {
+                    *id == topic_id || !image.topics_by_id.contains_key(id)
+                }),
             ))
         });
         let (is_share, is_unused) = found.await?;

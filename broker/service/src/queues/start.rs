@@ -4,7 +4,10 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use alluvium_protocol::ErrorCode;
-use consumer_groups::share::{Progress, ledger::Lease};
+use consumer_groups::{
+    assigned::PartitionId,
+    share::{Progress, ledger::Lease},
+};
 use replication::Partition;
 
 use super::progress::{Begin, LeaderEpoch, Open, Truncate};
@@ -32,7 +35,8 @@ pub(super) async fn load(
     lease: Lease,
     unset: Option<Reset>,
 ) -> Result<Progress, ServiceError> {
-    let (partition, coordinator) = ((replica.topic_id(), replica.index()), coordinator_of(group));
+    let partition = PartitionId::new(replica.topic_id(), replica.index());
+    let coordinator = coordinator_of(group);
     if replica.had_unclean_election() {
         truncate(broker, group, replica).await?;
     }
@@ -45,7 +49,7 @@ pub(super) async fn load(
         let unset =
             unset.ok_or_else(|| ServiceError::new(ErrorCode::NotLeaderOrFollower, NOT_INITIALIZED))?;
         let starts = starts(broker, group, replica, unset).await?;
-        Begin { group: group.to_owned(), topic: partition.0, starts }
+        Begin { group: group.to_owned(), topic: partition.topic_id, starts }
             .send_with_retries(broker, coordinator)
             .await?;
     }
@@ -54,7 +58,8 @@ pub(super) async fn load(
 /// If an unclean election or a power cut truncated the log, rewinds the queue to the truncation offset, as consumers do under KIP-320.
 /// New records reuse the truncated offsets, so the queue would otherwise skip those records.
 async fn truncate(broker: &Arc<Broker>, group: &str, replica: &Partition) -> Result<(), ServiceError> {
-    let (partition, coordinator) = ((replica.topic_id(), replica.index()), coordinator_of(group));
+    let partition = PartitionId::new(replica.topic_id(), replica.index());
+    let coordinator = coordinator_of(group);
     let epoch: Option<i32> =
         LeaderEpoch { group: group.to_owned(), partition }.send_with_retries(broker, coordinator).await?;
     let current = replica.offsets()?.epoch;

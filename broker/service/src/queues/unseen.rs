@@ -114,7 +114,7 @@ pub(super) fn give_back_unknown(
         for partition in partitions {
             let call =
                 EndLocks { consumer: consumer.clone(), partition, except: Vec::new(), is_attempt: false };
-            let _ = call.send_with_retries(&broker, RouteTarget::Leader(&topic.info, partition.1)).await;
+            let _ = call.send_with_retries(&broker, RouteTarget::Leader(&topic.info, partition.index)).await;
         }
     });
 }
@@ -127,10 +127,10 @@ pub(crate) fn give_back(
     partition: PartitionId,
     offsets: Vec<i64>,
 ) {
-    let Some(topic) = broker.partitions.topic_by_id(partition.0) else { return };
+    let Some(topic) = broker.partitions.topic_by_id(partition.topic_id) else { return };
     let (own, call) = (Arc::clone(broker), GiveBack { consumer, partition, offsets });
     tasks::spawn_on(broker.worker(), async move {
-        let _ = call.send_with_retries(&own, RouteTarget::Leader(&topic.info, partition.1)).await;
+        let _ = call.send_with_retries(&own, RouteTarget::Leader(&topic.info, partition.index)).await;
     });
 }
 

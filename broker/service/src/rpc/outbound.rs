@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
+use consumer_groups::assigned::PartitionId;
 use futures_util::future::BoxFuture;
 use tokio::time::timeout;
 
@@ -76,7 +77,7 @@ async fn attempt(
 
 /// Fails with the same errors as a call to another node.
 async fn run_locally(broker: &Arc<Broker>, call: Box<dyn AnyCall>, user: Principal) -> AnyResult {
-    let replica = call.affinity(broker).and_then(|(topic, index)| {
+    let replica = call.affinity(broker).and_then(|PartitionId { topic_id: topic, index }| {
         broker.partitions.replica(&*broker.partitions.topic_by_id(topic)?, index).ok()
     });
     let worker = replica.as_ref().map_or_else(|| broker.worker(), |replica| replica.runtime());

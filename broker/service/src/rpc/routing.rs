@@ -87,7 +87,7 @@ impl RouteTarget<'_> {
             Self::Controller => {
                 return Ok(broker.node.active_controller().ok_or(ErrorCode::NotController)?);
             }
-            Self::Leader(topic, index) => Some((topic.id, index)),
+            Self::Leader(topic, index) => Some(PartitionId::new(topic.id, index)),
             Self::Coordinator { topic, key, create_topic } => match partition_of(broker, topic, key) {
                 None => {
                     create_topic(broker).await?;
@@ -97,7 +97,7 @@ impl RouteTarget<'_> {
             },
         };
 
-        let leader = partition.and_then(|(topic, index)| {
+        let leader = partition.and_then(|PartitionId { topic_id: topic, index }| {
             broker.partitions.leader(&*broker.partitions.topic_by_id(topic)?, index)
         });
         match leader {
@@ -110,7 +110,7 @@ impl RouteTarget<'_> {
 /// The partition of an internal topic that holds the state of a group or a transactional ID.
 pub(crate) fn partition_of(broker: &Broker, topic: &str, key: &str) -> Option<PartitionId> {
     let topic = broker.partitions.topic(topic)?;
-    Some((topic.id(), partition_for(key, topic.partition_count() as i32)))
+    Some(PartitionId::new(topic.id(), partition_for(key, topic.partition_count() as i32)))
 }
 
 /// Groups partitions by leader node ID. Leaderless partitions are grouped under `None`.

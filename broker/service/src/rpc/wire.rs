@@ -175,7 +175,7 @@ mod tests {
     proptest! {
         #[test]
         fn a_call_with_or_without_a_user_is_read_by_both_versions(topic: u128, index: i32, text: String) {
-            let partition = (Uuid::from_u128(topic), index);
+            let partition = PartitionId::new(Uuid::from_u128(topic), index);
             let earlier = [
                 (KEY, Earlier::Plain(partition, &text)),
                 (KEY, Earlier::Nested(Some((partition, &text)))),
@@ -195,7 +195,7 @@ mod tests {
 
         #[test]
         fn a_damaged_frame_is_rejected_or_read_as_a_whole_call(at in 0..26_usize, byte: u8, length in 0..40_usize) {
-            let mut frame = encode_call(&Echo::<2>((Uuid::max(), 300), "text".into()), &Principal::user("ann")).to_vec();
+            let mut frame = encode_call(&Echo::<2>(PartitionId::new(Uuid::max(), 300), "text".into()), &Principal::user("ann")).to_vec();
             frame[at] = byte;
             frame.truncate(length);
             if let Some((call, user)) = decode_call(&known(), &frame) {

@@ -62,8 +62,8 @@ impl Call for DeleteMessages {
 
         let mut surviving_end = i64::MAX;
         if let Some(epoch) = leader_epoch {
-            let topic = broker.partitions.topic_by_id(partition.0).ok_or(ErrorCode::UnknownTopicId)?;
-            let leader = broker.partitions.replica(&topic, partition.1)?;
+            let topic = broker.partitions.topic_by_id(partition.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
+            let leader = broker.partitions.replica(&topic, partition.index)?;
             surviving_end = caching::surviving_end(&leader, epoch)?.unwrap_or(i64::MAX);
         }
 

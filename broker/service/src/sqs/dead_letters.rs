@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use alluvium_formats::sqs;
 use alluvium_security::log_limit::LineLimit;
-use consumer_groups::share::Cause;
+use consumer_groups::{assigned::PartitionId, share::Cause};
 use futures_util::future::BoxFuture;
 
 use super::definition::Definition;
@@ -66,7 +66,8 @@ async fn write_to_queue(
         .topic(target)
         .filter(|it| Definition::of(&broker.node.metadata(), it.id()).is_some());
     let Some(target) = target else { return Ok((dead.len(), Vec::new())) };
-    let ((found, next), (topic, index)) = (read(queue, dead).await?, queue.id());
+    let (found, next) = read(queue, dead).await?;
+    let PartitionId { topic_id: topic, index } = queue.id();
     let (mut offsets, mut letters) = (Vec::new(), Vec::new());
     for mut record in found {
         let dead = &dead[dead.partition_point(|it| it.offset < record.offset)];

@@ -156,7 +156,7 @@ pub(crate) async fn remote_sizes(broker: &Arc<Broker>, limit: Duration) -> HashM
         let Ok(Ok(report)) = report else { continue };
         for (topic, index, storage) in report.partitions {
             if storage.uploaded_end.is_some() {
-                sizes.insert((topic, index), storage.remote_bytes);
+                sizes.insert(PartitionId::new(topic, index), storage.remote_bytes);
             }
         }
     }

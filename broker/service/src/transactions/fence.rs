@@ -51,7 +51,7 @@ pub(super) struct Fence {
 
 /// Returns a marker's key in `Fence::committed` and its order, or `None` if the marker has no sequence number.
 fn entry(partition: &Partition, end: End) -> Option<(Key, Order)> {
-    let key = ((partition.topic_id(), partition.index()), end.producer.id);
+    let key = (PartitionId::new(partition.topic_id(), partition.index()), end.producer.id);
     let order = Order { coordinator_epoch: end.marker.coordinator_epoch, number: end.number };
     (end.number > 0).then_some((key, order))
 }

@@ -2,6 +2,7 @@
 
 use alluvium_protocol::ErrorCode;
 use bytes::Bytes;
+use consumer_groups::assigned::PartitionId;
 use log_store::{RecordBatch, config::WRITE_CACHING};
 use replication::metadata::TopicInfo;
 
@@ -45,7 +46,8 @@ impl<'a> Delivery<'a> {
         durability: Durability,
     ) -> Self {
         let (identity, bytes) = if batch.producer_id() < 0 {
-            let mut producer = producers::borrow(&caller.broker, (topic.id, index), durability);
+            let mut producer =
+                producers::borrow(&caller.broker, PartitionId::new(topic.id, index), durability);
             let bytes = producer.adopt(batch).to_bytes();
             (Identity::Borrowed(producer), bytes)
         } else {
@@ -74,7 +76,7 @@ impl<'a> Delivery<'a> {
                 if let Identity::Borrowed(producer) | Identity::Renewed(producer) =
                     std::mem::replace(&mut self.identity, Identity::None)
                 {
-                    producers::give_back(broker, (self.topic.id, self.index), producer);
+                    producers::give_back(broker, PartitionId::new(self.topic.id, self.index), producer);
                 }
                 return Ok(Some(offset));
             }

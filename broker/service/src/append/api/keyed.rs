@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use alluvium_formats::records::{HEADER_MEMORY, json::ProducedRecord, partition_of_key};
 use bytes::Bytes;
+use consumer_groups::assigned::PartitionId;
 use futures_util::future::join_all;
 use replication::metadata::access::Quota;
 use siphasher::sip128::SipHasher13;
@@ -154,7 +155,7 @@ async fn send(
         let count = fitting.count().max(1);
 
         let call = AppendKeyed {
-            partition: (topic.id(), index),
+            partition: PartitionId::new(topic.id(), index),
             records: records.split_off(..count).unwrap_or_default().to_vec(),
         };
         match call.send_with_retries(&caller.broker, RouteTarget::Leader(&topic.info, index)).await {

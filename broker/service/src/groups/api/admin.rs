@@ -220,8 +220,8 @@ fn authorize_assignments(
 
     let partitions =
         description.members.values().flat_map(|member| member.assigned.keys().chain(&member.target));
-    let topic_ids: BTreeSet<_> = partitions.map(|(topic_id, _)| topic_id).collect();
-    let topics = topic_ids.into_iter().filter_map(|id| image.topics_by_id.get(id));
+    let topic_ids: BTreeSet<_> = partitions.map(|partition| partition.topic_id).collect();
+    let topics = topic_ids.into_iter().filter_map(|id| image.topics_by_id.get(&id));
     let topic_names: HashMap<_, _> = topics.map(|topic| (topic.id, Str::from(&*topic.name))).collect();
 
     if !topic_names.values().all(|name| access.may_describe_topic(name)) {

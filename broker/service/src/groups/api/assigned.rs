@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use alluvium_protocol::{ErrorCode, Str};
 use consumer_groups::assigned::{
-    Assignor, Kind, MemberHeartbeat, MemberHeartbeatResponse, STATIC_LEAVE_EPOCH,
+    Assignor, Kind, MemberHeartbeat, MemberHeartbeatResponse, PartitionId, STATIC_LEAVE_EPOCH,
 };
 use regex::Regex;
 use replication::metadata::features::{GROUPS, QUEUES};
@@ -114,7 +114,10 @@ async fn apply(
         matched,
         assignor,
         owned: update.owned.map(|topics| {
-            topics.iter().flat_map(|(id, indexes)| indexes.iter().map(|index| (*id, *index))).collect()
+            topics
+                .iter()
+                .flat_map(|(id, indexes)| indexes.iter().map(|index| PartitionId::new(*id, *index)))
+                .collect()
         }),
     };
 

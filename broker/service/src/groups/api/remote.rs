@@ -12,7 +12,7 @@ use alluvium_protocol::messages::{
     offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup},
     share_group_describe::{Member as ShareMember, ShareGroupDescribeRequest},
 };
-use consumer_groups::assigned::{Kind, MemberHeartbeatResponse};
+use consumer_groups::assigned::{Kind, MemberHeartbeatResponse, PartitionId};
 
 use super::{
     Commit, MemberUpdate,
@@ -103,9 +103,10 @@ pub(super) async fn consumer_heartbeat(
 
     let response = caller.send(node, &request, 1).await?;
     ServiceError::check(response.error_code, response.error_message.as_deref())?;
-    let assignment = response
-        .assignment
-        .map(|assigned| assigned.topic_partitions.iter().flat_map(TopicPartitions::each).collect());
+    let assignment = response.assignment.map(|assigned| {
+        let pairs = assigned.topic_partitions.iter().flat_map(TopicPartitions::each);
+        pairs.map(|(topic_id, index)| PartitionId { topic_id, index }).collect()
+    });
     Ok(MemberHeartbeatResponse {
         epoch: response.member_epoch,
         interval_ms: response.heartbeat_interval_ms,

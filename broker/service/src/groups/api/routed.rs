@@ -152,10 +152,9 @@ fn named_assignment<'a>(
 ) -> TopicPartitions {
     let partitions: Vec<_> = partitions.collect();
     let mut assignment = TopicPartitions::new();
-    for of_topic in partitions.chunk_by(|(topic_id, _), (next_topic_id, _)| topic_id == next_topic_id) {
-        let (topic_id, _) = of_topic[0];
-        if let Some(name) = topic_names.get(topic_id) {
-            let indexes = of_topic.iter().map(|(_, index)| *index).collect();
+    for of_topic in partitions.chunk_by(|one, next| one.topic_id == next.topic_id) {
+        if let Some(name) = topic_names.get(&of_topic[0].topic_id) {
+            let indexes = of_topic.iter().map(|partition| partition.index).collect();
             assignment.push((name.as_str().into(), indexes));
         }
     }

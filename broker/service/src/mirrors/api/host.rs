@@ -85,9 +85,9 @@ impl Host {
         let mut led = Vec::new();
         for topic in self.view().mirror(mirror)?.copied() {
             let Some(local) = broker.partitions.topic_by_id(topic.id()) else { continue };
-            let new = topic
-                .indexes()
-                .filter(|index| !is_open((topic.id(), *index)) && topic.divergence(*index).is_none());
+            let new = topic.indexes().filter(|index| {
+                !is_open(PartitionId::new(topic.id(), *index)) && topic.divergence(*index).is_none()
+            });
             let replicas = new.filter_map(|index| broker.partitions.replica(&local, index).ok());
             led.extend(replicas.filter_map(|it| Some((it.offsets().ok()?.epoch, it))));
         }

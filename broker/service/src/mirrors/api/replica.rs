@@ -76,12 +76,12 @@ pub struct Replica {
 impl Replica {
     /// The caller must have confirmed the metadata since `epoch` began, and found the topic still mirrored.
     pub(super) fn new(broker: &Arc<Broker>, partition: Arc<Partition>, epoch: i32) -> Self {
-        let progress = progress::of(broker, (partition.topic_id(), partition.index()));
+        let progress = progress::of(broker, PartitionId::new(partition.topic_id(), partition.index()));
         Self { broker: Arc::clone(broker), partition, epoch, progress }
     }
 
     pub fn id(&self) -> PartitionId {
-        (self.partition.topic_id(), self.partition.index())
+        PartitionId::new(self.partition.topic_id(), self.partition.index())
     }
 
     pub fn topic(&self) -> &Arc<str> {

@@ -47,7 +47,7 @@ impl Receipt {
             return None;
         }
         let [member, topic, index, offset] = text.splitn(4, '.').collect::<Vec<_>>()[..] else { return None };
-        let partition = (topic.parse().ok()?, index.parse().ok()?);
+        let partition = PartitionId::new(topic.parse().ok()?, index.parse().ok()?);
         let receipt = Self {
             member: member.into(),
             partition,
@@ -60,7 +60,7 @@ impl Receipt {
 
 impl fmt::Display for Receipt {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { member, partition: (topic, index), offset, .. } = self;
+        let Self { member, partition: PartitionId { topic_id: topic, index }, offset, .. } = self;
         write!(formatter, "{member}.{}.{index}.{offset}", topic.simple())
     }
 }
@@ -135,7 +135,7 @@ async fn validate(
 ) -> Result<(), ServiceError> {
     let mut bytes = 0;
     for Receipt { partition, report, .. } in receipts.iter().filter(|it| it.report != Report::default()) {
-        authorize(caller, group, partition.0).await?;
+        authorize(caller, group, partition.topic_id).await?;
         if !runs_jobs(caller, group, *partition) {
             return Err(ServiceError::invalid(format!(
                 "'{group:.200}' is not a job queue, so it takes no result or progress"
@@ -159,7 +159,7 @@ async fn validate(
     }
     let lock_ms = if settlement.ack_type == Some(AckType::Renew) { settlement.delay_ms } else { None };
     if lock_ms.is_some() {
-        authorize(caller, group, receipts[0].partition.0).await?;
+        authorize(caller, group, receipts[0].partition.topic_id).await?;
     }
     check_lock(caller, lock_ms).await
 }
@@ -168,7 +168,7 @@ fn runs_jobs(caller: &Caller, group: &str, partition: PartitionId) -> bool {
     caller
         .broker
         .partitions
-        .topic_by_id(partition.0)
+        .topic_by_id(partition.topic_id)
         .is_some_and(|it| it.config.has_jobs && **it.name() == *group)
 }
 
@@ -199,9 +199,9 @@ pub(super) async fn settle_at_leader(
     reports: Vec<(i64, Report)>,
     settlement: &Settlement,
 ) -> Result<Vec<(i64, Rejection)>, ServiceError> {
-    authorize(caller, &consumer.group, partition.0).await?;
-    let topic = caller.broker.partitions.topic_by_id(partition.0).ok_or(ErrorCode::UnknownTopicId)?;
-    let index = topic.check_partition(partition.1)?;
+    authorize(caller, &consumer.group, partition.topic_id).await?;
+    let topic = caller.broker.partitions.topic_by_id(partition.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
+    let index = topic.check_partition(partition.index)?;
     let leader = RouteTarget::Leader(&topic.info, index);
     if runs_jobs(caller, &consumer.group, partition) {
         let settle =

@@ -357,7 +357,7 @@ impl Shared {
     }
 
     fn has_topic(&self, owner: &Owner) -> bool {
-        self.caller.broker.partitions.topic_by_id(owner.partition.0).is_some()
+        self.caller.broker.partitions.topic_by_id(owner.partition.topic_id).is_some()
     }
 
     /// A partition that has no leader does not delay the calls to the others.
@@ -420,7 +420,7 @@ mod tests {
 
     #[test]
     fn a_record_that_is_taken_again_stays_held_after_its_first_release() {
-        let owner = Owner { partition: Default::default(), member: "m".into() };
+        let owner = Owner { partition: PartitionId::new(uuid::Uuid::nil(), 0), member: "m".into() };
         let mut held = Held::default();
         let added = [7, 7, 8, 8].map(|offset| held.add(Lock { owner: owner.clone(), offset }));
         assert_eq!(added, [true, false, true, false]);

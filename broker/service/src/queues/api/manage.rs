@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use alluvium_protocol::{ErrorCode, Str};
+use consumer_groups::assigned::PartitionId;
 use replication::metadata::{
     Configs,
     access::acl::{Operation, ResourceType},
@@ -222,7 +223,11 @@ pub async fn purge(
     let mut total = 0;
     let mut result = Ok(());
     while let Some((index, range)) = ranges.pop_first() {
-        let call = Purge { group: group.to_owned(), partition: (topic.id(), index), rest: Some(range) };
+        let call = Purge {
+            group: group.to_owned(),
+            partition: PartitionId::new(topic.id(), index),
+            rest: Some(range),
+        };
         let (purged, rest): (u64, Range<i64>) =
             match call.send_with_retries(&caller.broker, RouteTarget::Leader(&topic.info, index)).await {
                 Ok(progress) => progress,

@@ -7,7 +7,10 @@ use alluvium_formats::records::{
     json::ConsumedRecord,
 };
 use alluvium_protocol::ErrorCode;
-use consumer_groups::share::queue::{AckType, FetchLimit, receipts::Settlement};
+use consumer_groups::{
+    assigned::PartitionId,
+    share::queue::{AckType, FetchLimit, receipts::Settlement},
+};
 use futures_util::future::select_all;
 use replication::metadata::access::Quota;
 use tokio::time::{Duration, Instant};
@@ -115,7 +118,8 @@ pub async fn receive(
         for (node, indexes) in rotate_randomly(leaders.into_iter().collect()) {
             // Treat leaderless partitions as local, so that the local call returns the appropriate error for them.
             let node = node.unwrap_or(caller.broker.config.node_id);
-            let partitions: Vec<_> = indexes.into_iter().map(|index| (topic.info.id, index)).collect();
+            let partitions: Vec<_> =
+                indexes.into_iter().map(|index| PartitionId::new(topic.info.id, index)).collect();
             // Reserve memory for the batches before acquiring any record locks.
             let bytes = (options.max_bytes / 2)
                 .min(budget.for_records())
@@ -255,7 +259,7 @@ pub(crate) async fn deliveries(
         delivery_count: counts.remove(&record.offset).unwrap_or(1),
         receipt: Receipt {
             member: Arc::clone(&member),
-            partition: (topic.info.id, index),
+            partition: PartitionId::new(topic.info.id, index),
             offset: record.offset,
             report: Report::default(),
         },
@@ -279,9 +283,14 @@ pub(crate) async fn deliveries(
             // If this fails, the records are redelivered when their locks expire.
             let settlement = Settlement { ack_type, delay_ms: None, reason };
             let reports = offsets.into_iter().map(|offset| (offset, Report::default())).collect();
-            let _ =
-                acknowledge_partition(caller, consumer.clone(), (topic.info.id, index), reports, &settlement)
-                    .await;
+            let _ = acknowledge_partition(
+                caller,
+                consumer.clone(),
+                PartitionId::new(topic.info.id, index),
+                reports,
+                &settlement,
+            )
+            .await;
         }
     }
     Ok(deliveries)

@@ -98,7 +98,7 @@ fn by_partition(receipts: Vec<Receipt>) -> BTreeMap<PartitionId, Vec<Receipt>> {
 async fn count_notes(
     caller: &Caller,
     queue: &str,
-    partition @ (id, index): PartitionId,
+    partition @ PartitionId { topic_id: id, index }: PartitionId,
     receipts: &[Receipt],
     is_note: bool,
 ) -> Result<(i32, Vec<u32>), ServiceError> {

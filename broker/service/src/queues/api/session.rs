@@ -106,7 +106,7 @@ pub async fn share_fetch(
         }
         for (topic, indexes) in &forgotten {
             for index in indexes {
-                session.remove(&(*topic, *index));
+                session.remove(&PartitionId::new(*topic, *index));
             }
         }
     });
@@ -120,7 +120,7 @@ pub async fn share_fetch(
     for (id, decode) in partitions {
         let Some(decode) = decode else { continue };
         let applied = access
-            .shares(id.0)
+            .shares(id.topic_id)
             .map_err(ServiceError::from)
             .and_then(|()| broker.state::<Queues>().acknowledge(broker, &member, id, &decode()?));
         writes.push(async move { (id, async { applied?.await }.await) });
@@ -187,7 +187,7 @@ async fn acquire(
     let mut remove_denied = |access: &AccessCheck<'_>, partitions: &mut Vec<PartitionId>| {
         partitions.retain(|id| {
             access
-                .shares(id.0)
+                .shares(id.topic_id)
                 .map_err(|code| {
                     results.entry(*id).or_default().fetch_error = Some(ServiceError::code_only(code))
                 })
@@ -244,7 +244,7 @@ async fn acquire(
 /// Adds the current leader to NOT_LEADER_OR_FOLLOWER errors, and returns the endpoints of those leaders.
 fn add_current_leaders(broker: &Broker, context: &Context, results: &mut Results) -> Vec<BrokerAddress> {
     let (image, mut leaders) = (broker.node.metadata(), BTreeSet::new());
-    for (&(topic, index), result) in results {
+    for (&PartitionId { topic_id: topic, index }, result) in results {
         let mut errors = result.fetch_error.iter().chain(&result.acknowledge_error);
         if errors.any(|it| it.error == ErrorCode::NotLeaderOrFollower) {
             let topic = broker.partitions.topic_by_id(topic);

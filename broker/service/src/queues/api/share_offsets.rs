@@ -6,7 +6,10 @@ use std::{
 };
 
 use alluvium_protocol::{ErrorCode, Str};
-use consumer_groups::assigned::Kind;
+use consumer_groups::{
+    assigned::Kind,
+    assigned::{PartitionId, SizedTopic},
+};
 use replication::metadata::{
     access::acl::{
         Operation::{Delete, Describe, Read},
@@ -117,7 +120,10 @@ pub async fn alter_share_offsets(
             } else if start_offset < 0 {
                 Err(ServiceError::invalid("the offset is negative"))
             } else {
-                starts.entry((topic_id, count)).or_default().insert(index, start_offset);
+                starts
+                    .entry(SizedTopic { id: topic_id, partition_count: count })
+                    .or_default()
+                    .insert(index, start_offset);
                 Ok(())
             };
             (index, result)
@@ -187,8 +193,8 @@ pub async fn delete_share_offsets(
     Ok(ShareOffsetChanges { result, topics })
 }
 
-/// Start offsets, keyed by (topic ID, the topic's partition count) and then by partition index.
-type StartOffsets = BTreeMap<(Uuid, i32), BTreeMap<i32, i64>>;
+/// Start offsets, keyed by topic and then by partition index.
+type StartOffsets = BTreeMap<SizedTopic, BTreeMap<i32, i64>>;
 
 /// Fails if one of the topics is protected and keeps records for the group. Retention would delete what the group skips.
 async fn confirm_skippable(broker: &Arc<Broker>, group: &str, topics: Vec<Uuid>) -> Result<(), ServiceError> {
@@ -213,10 +219,12 @@ async fn reset(
     feature_levels::raise_for(broker, context, (QUEUES, 1)).await?;
     let skipped = broker.state::<Groups>().execute(broker, &group, |groups, _, _| {
         let progress = groups.ledger().progress_by_partition(&group);
-        let forward = starts.iter().filter(|((topic, _), starts)| {
-            starts.iter().any(|(index, to)| *to > progress.get(&(*topic, *index)).map_or(0, |it| it.start))
+        let forward = starts.iter().filter(|(topic, starts)| {
+            starts.iter().any(|(index, to)| {
+                *to > progress.get(&PartitionId::new(topic.id, *index)).map_or(0, |it| it.start)
+            })
         });
-        Ok(forward.map(|((topic, _), _)| *topic).collect::<Vec<_>>())
+        Ok(forward.map(|(topic, _)| topic.id).collect::<Vec<_>>())
     });
     confirm_skippable(broker, &group, skipped.await?).await?;
     broker.state::<Groups>().admit_queue(
@@ -230,17 +238,17 @@ async fn reset(
         let progress = groups.ledger().progress_by_partition(&group);
         let ledger = groups.ledger_for(&group, true)?;
         let mut moved = Vec::new();
-        for ((topic, count), starts) in starts {
+        for (SizedTopic { id: topic, partition_count }, starts) in starts {
             let moves = starts.iter().map(|(&partition, &to)| {
-                let from = progress.get(&(topic, partition)).map(|summary| summary.start);
+                let from = progress.get(&PartitionId::new(topic, partition)).map(|summary| summary.start);
                 OffsetMove { partition, from, to }
             });
             moved.push((topic, moves.collect::<Vec<_>>()));
 
             for (index, start) in &starts {
-                ledger.reset(&group, (topic, *index), *start, &mut outcome.records);
+                ledger.reset(&group, PartitionId::new(topic, *index), *start, &mut outcome.records);
             }
-            if starts.len() == count as usize {
+            if starts.len() == partition_count as usize {
                 ledger.begin(&group, topic, &starts, &mut outcome.records);
             }
         }

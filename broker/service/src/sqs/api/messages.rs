@@ -45,7 +45,7 @@ async fn settle<C: Call<Response = Vec<i64>>>(
     authorize(caller, queue.name(), queue.id()).await?;
     let mut groups = BTreeMap::<_, Vec<usize>>::new();
     for (at, (Receipt { member, partition, .. }, value)) in receipts.iter().enumerate() {
-        if partition.0 == queue.id() && queue.topic.check_partition(partition.1).is_ok() {
+        if partition.topic_id == queue.id() && queue.topic.check_partition(partition.index).is_ok() {
             groups.entry((member, *partition, *value)).or_default().push(at);
         }
     }
@@ -54,7 +54,7 @@ async fn settle<C: Call<Response = Vec<i64>>>(
         offsets.sort_unstable();
         offsets.dedup();
         call(member.to_string(), *partition, offsets, *value)
-            .send_with_retries(&caller.broker, RouteTarget::Leader(&queue.topic.info, partition.1))
+            .send_with_retries(&caller.broker, RouteTarget::Leader(&queue.topic.info, partition.index))
     });
     let mut results =
         vec![Err(ServiceError::invalid("the receipt handle is not of this queue")); receipts.len()];
@@ -111,7 +111,7 @@ pub async fn purge(caller: &Caller, queue: &Queue) -> Result<(), ServiceError> {
     let ranges = purge_ranges(caller, queue.name(), queue.name()).await?;
     confirm_unprotected(caller, queue.id()).await?;
     let calls = ranges.into_iter().map(|(index, range)| {
-        PurgeMessages { partition: (queue.id(), index), end: range.end }
+        PurgeMessages { partition: PartitionId::new(queue.id(), index), end: range.end }
             .send_with_retries(&caller.broker, RouteTarget::Leader(&queue.topic.info, index))
     });
     try_join_all(calls.collect::<Vec<_>>()).await?;
