@@ -103,6 +103,15 @@ impl Policy {
     }
 }
 
+/// A record that is ready to be dead-lettered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DeadRecord {
+    pub offset: i64,
+    pub delivery_count: i16,
+    /// The cause of the last failure.
+    pub cause: Cause,
+}
+
 /// A queue's record counts by state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counts {
@@ -544,12 +553,12 @@ impl Queue {
         let ready = open.total.saturating_sub(in_flight + delayed + dead);
 
         let unread = log.start.max(self.end)..log.end;
-        let (unread_ready, unread_delayed) = self.backlog.count(unread, now_ms);
+        let backlog = self.backlog.count(unread, now_ms);
 
         Counts {
-            ready: ready + unread_ready,
+            ready: ready + backlog.ready,
             in_flight,
-            delayed: delayed + unread_delayed,
+            delayed: delayed + backlog.delayed,
             dead_lettered: self.dead_lettered + dead,
         }
     }
@@ -720,11 +729,11 @@ impl Queue {
         self.expiry_ms = self.expiry_ms.saturating_add(by_ms);
     }
 
-    /// The records that can be dead-lettered now, as (offset, delivery count, cause of the last failure).
-    pub fn dead(&self) -> impl Iterator<Item = (i64, i16, Cause)> {
+    /// The records that can be dead-lettered now.
+    pub fn dead(&self) -> impl Iterator<Item = DeadRecord> {
         self.dead.iter().filter(|offset| !self.would_overtake(**offset)).filter_map(|offset| {
             let tried = self.tried.get(offset)?;
-            Some((*offset, tried.count, tried.final_cause()?))
+            Some(DeadRecord { offset: *offset, delivery_count: tried.count, cause: tried.final_cause()? })
         })
     }
 

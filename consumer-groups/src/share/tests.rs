@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::{
     ledger::{Lease, Ledger},
-    queue::{AckType, FetchLimit, Policy, Queue, RecordMeta, locks::LockTerms},
+    queue::{AckType, DeadRecord, FetchLimit, Policy, Queue, RecordMeta, locks::LockTerms},
 };
 use crate::{Coordinator, GroupConfig, GroupError, Record, assigned::PartitionId, own_record::Part};
 
@@ -181,7 +181,7 @@ proptest! {
                 ever.extend(taken);
             }
         }
-        for (offset, ..) in world.queue.dead().collect::<Vec<_>>() {
+        for DeadRecord { offset, .. } in world.queue.dead().collect::<Vec<_>>() {
             ever.insert(offset);
             world.queue.finish(offset);
         }
@@ -215,7 +215,10 @@ fn a_poison_record_harms_no_neighbour() {
                 false => world.acknowledge_offsets("a", &taken, AckType::Accept).unwrap(),
             }
         }
-        assert_eq!(world.queue.dead().collect::<Vec<_>>(), [(7, delivery_limit, super::Cause::Abandoned)]);
+        assert_eq!(
+            world.queue.dead().collect::<Vec<_>>(),
+            [DeadRecord { offset: 7, delivery_count: delivery_limit, cause: super::Cause::Abandoned }]
+        );
     }
 }
 
@@ -347,5 +350,8 @@ fn an_evicted_record_expires() {
     world.take("a", 0);
     world.now_ms = 2000;
     world.take("a", 0);
-    assert_eq!(Vec::from_iter(world.queue.dead()), [(8000, 0, super::Cause::TimeToLive)]);
+    assert_eq!(
+        Vec::from_iter(world.queue.dead()),
+        [DeadRecord { offset: 8000, delivery_count: 0, cause: super::Cause::TimeToLive }]
+    );
 }

@@ -60,6 +60,14 @@ const RETRY_MS: i64 = 1000;
 /// The number of offsets that a purge handles in one step.
 const PURGE_STEP: i64 = 4096;
 
+/// An attempt whose lock has expired.
+struct ExpiredAttempt {
+    /// The job's offset.
+    offset: i64,
+    attempt: i16,
+    cause: Cause,
+}
+
 struct Attempt {
     id: Bytes,
     /// The last event, with the latest progress even if that is not stored yet.
@@ -522,14 +530,14 @@ impl JobQueue {
                 continue;
             }
             let decide = |at: usize, status: &Status| {
-                let (offset, attempt, cause) = expired[at];
+                let ExpiredAttempt { offset, attempt, cause } = expired[at];
                 let is_same = (status.event.state, status.event.job, status.event.attempt)
                     == (State::Running, offset, attempt);
                 is_same.then(|| (failure(status, &policy, cause, None, now_ms), None))
             };
             match async { store::update(broker, &self.indexed(broker)?, &mut jobs, decide).await }.await {
                 Ok(()) => {
-                    for ((offset, ..), job) in expired.iter().zip(&jobs) {
+                    for (ExpiredAttempt { offset, .. }, job) in expired.iter().zip(&jobs) {
                         self.follow(broker, *offset, job);
                     }
                 }
@@ -562,8 +570,8 @@ impl JobQueue {
         due.map(|it| (it.status.clone(), Tracked::new(it.id.clone(), Some(it.status.clone())))).unzip()
     }
 
-    /// The job offset, number and cause of each attempt whose lock has expired, and its job.
-    fn expired_attempts(&self) -> (Vec<(i64, i16, Cause)>, Vec<Tracked>) {
+    /// Each attempt whose lock has expired, and its job.
+    fn expired_attempts(&self) -> (Vec<ExpiredAttempt>, Vec<Tracked>) {
         let (mut attempts, now) = (lock(&self.attempts), Instant::now());
         if attempts.next_expiry.is_none_or(|it| it > now) {
             return Default::default();
@@ -574,7 +582,8 @@ impl JobQueue {
             |(offset, it): &(&i64, &Attempt)| it.has_expired(now) && !attempts.ending.contains_key(offset);
         let expired = attempts.running.iter().filter(is_expired).map(|(offset, it)| {
             let cause = if it.until.is_some() { Cause::Expired } else { Cause::Abandoned };
-            ((*offset, it.status.event.attempt, cause), Tracked::new(it.id.clone(), Some(it.status.clone())))
+            let expired = ExpiredAttempt { offset: *offset, attempt: it.status.event.attempt, cause };
+            (expired, Tracked::new(it.id.clone(), Some(it.status.clone())))
         });
         expired.unzip()
     }

@@ -96,10 +96,22 @@ struct State {
     used: Instant,
     /// When the queue was loaded, or last delivered or read a record.
     active: Instant,
-    /// The sequence number of the last change sent to the coordinator, and when it was sent.
-    taken: (u64, Instant),
-    /// The offset and timestamp of the oldest record in the backlog, cached from the last call to `count`.
-    oldest: (i64, i64),
+    last_sent: SentChange,
+    /// The oldest record in the backlog, cached from the last call to `count`.
+    oldest: OldestRecord,
+}
+
+/// A change that was sent to the coordinator.
+#[derive(Clone, Copy)]
+struct SentChange {
+    sequence: u64,
+    at: Instant,
+}
+
+#[derive(Clone, Copy)]
+struct OldestRecord {
+    offset: i64,
+    timestamp_ms: i64,
 }
 
 pub(crate) struct HostedQueue {
@@ -146,8 +158,8 @@ impl HostedQueue {
             postponed_until_ms: 0,
             used: Instant::now(),
             active: Instant::now(),
-            taken: (0, Instant::now()),
-            oldest: (-1, 0),
+            last_sent: SentChange { sequence: 0, at: Instant::now() },
+            oldest: OldestRecord { offset: -1, timestamp_ms: 0 },
         };
         let hosted = Arc::new(Self {
             group: group.to_owned(),
@@ -218,8 +230,8 @@ impl HostedQueue {
         let log = offsets.log_start..offsets.visible_to(state.settings.isolation);
         let next_event =
             Duration::from_millis(queue.next_deadline().saturating_sub(now_ms).max(0).unsigned_abs());
-        let is_stored =
-            !queue.is_changed() && matches!(*self.stored.borrow(), Ok(last) if last == state.taken.0);
+        let is_stored = !queue.is_changed()
+            && matches!(*self.stored.borrow(), Ok(last) if last == state.last_sent.sequence);
         let has_work = queue.is_busy() || will_scan(broker, (queue, &state.settings), log.end, now_ms);
         if has_work || !is_stored || state.active.elapsed().min(next_event) < min_idle {
             return false;
@@ -305,15 +317,15 @@ impl HostedQueue {
     /// The maximum timestamp of the batch that contains `offset`.
     async fn timestamp_at(&self, offset: i64) -> Option<i64> {
         let known = lock(&self.state).oldest;
-        if known.0 == offset {
-            return Some(known.1);
+        if known.offset == offset {
+            return Some(known.timestamp_ms);
         }
         let read = local_log::run_blocking(&self.partition, move |partition| {
             let (batches, _) = local_log::read(partition, offset, 1, Isolation::ReadUncommitted)?;
             Ok(batches.first().map(|batch| batch.max_timestamp()))
         });
         let timestamp = read.await.ok()?.filter(|ms| *ms >= 0)?;
-        lock(&self.state).oldest = (offset, timestamp);
+        lock(&self.state).oldest = OldestRecord { offset, timestamp_ms: timestamp };
         Some(timestamp)
     }
 
@@ -328,7 +340,7 @@ impl HostedQueue {
         memory: &mut Share,
     ) -> Result<Option<AcquiredBatches>, ServiceError> {
         // A queue that is still loading looks empty to consumers. If loading takes too long, return an error instead.
-        if matches!(*lock(&self.state), State { queue: Ok(None), taken: (_, begun), .. } if begun.elapsed() >= CATCH_UP_TIMEOUT)
+        if matches!(*lock(&self.state), State { queue: Ok(None), last_sent, .. } if last_sent.at.elapsed() >= CATCH_UP_TIMEOUT)
         {
             return Err(stopped_error());
         }
@@ -519,12 +531,12 @@ impl HostedQueue {
 
     /// Waits until all changes so far are persisted.
     pub(super) async fn stored(&self) -> Result<(), ServiceError> {
-        let (taken, _) = lock(&self.state).taken;
+        let last_sent = lock(&self.state).last_sent;
         self.storing.notify_one();
         let mut stored = self.stored.subscribe();
         match timeout(
             REQUEST_TIMEOUT / 2,
-            stored.wait_for(|stored| !matches!(stored, Ok(last) if *last <= taken)),
+            stored.wait_for(|stored| !matches!(stored, Ok(last) if *last <= last_sent.sequence)),
         )
         .await
         {
@@ -607,7 +619,7 @@ impl HostedQueue {
         let (mut log_start, mut has_read) = (0, true);
         loop {
             let (offsets, has_just_read) = (self.offsets()?, has_read);
-            let State { used, taken: (_, taken), .. } = *lock(&self.state);
+            let State { used, last_sent, .. } = *lock(&self.state);
             let next = self.with(broker, |queue, settings, now_ms| {
                 if offsets.log_start > log_start {
                     let removed = std::mem::replace(&mut log_start, offsets.log_start)..offsets.log_start;
@@ -630,7 +642,7 @@ impl HostedQueue {
                     self.dead_lettering.notify_one();
                 }
                 let interval = if queue.is_changed() { STORE_DELAY } else { LEASE_CHECK_INTERVAL };
-                let pause = interval.checked_sub(taken.elapsed()).unwrap_or_else(|| {
+                let pause = interval.checked_sub(last_sent.at.elapsed()).unwrap_or_else(|| {
                     self.storing.notify_one();
                     interval
                 });
@@ -732,7 +744,7 @@ impl HostedQueue {
         loop {
             self.storing.notified().await;
             lease.sequence += 1;
-            lock(&self.state).taken = (lease.sequence, Instant::now());
+            lock(&self.state).last_sent = SentChange { sequence: lease.sequence, at: Instant::now() };
             let change = self.with(broker, |queue, _, _| queue.take_change())?.ok_or_else(stopped_error)?;
             match self.send_change(broker, lease, &change).await {
                 Ok(()) => self.stored.send_modify(|stored| *stored = Ok(lease.sequence)),

@@ -110,11 +110,27 @@ pub async fn run<T: Transport>(
     Ok(totals)
 }
 
+/// Where a record is in the dead-letter topic.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    partition: i32,
+    offset: i64,
+}
+
+impl Position {
+    /// Parses `PARTITION:OFFSET`.
+    fn parse(text: &str) -> Option<Self> {
+        let (partition, offset) = text.split_once(':')?;
+        let position = Self { partition: partition.parse().ok()?, offset: offset.parse().ok()? };
+        let is_valid = position.partition >= 0 && (0..i64::MAX).contains(&position.offset);
+        is_valid.then_some(position)
+    }
+}
+
 /// The dead-letter records to redrive. An empty selection means all of them.
 #[derive(Debug, Default)]
 pub struct Selection {
-    /// Partitions and offsets in the dead-letter topic.
-    dead_letters: BTreeSet<(i32, i64)>,
+    dead_letters: BTreeSet<Position>,
     /// A substring that must occur in the key, the value or a header value.
     filter: Option<String>,
     /// The queue that holds them, if a dead-letter exchange routes to several.
@@ -125,10 +141,7 @@ impl Selection {
     /// Parses a selection. Each listed record has the form `PARTITION:OFFSET`.
     pub fn parse(dead_letters: &[String], filter: Option<String>) -> Result<Self, String> {
         let position = |text: &String| {
-            let position = text
-                .split_once(':')
-                .and_then(|(index, offset)| Some((index.parse().ok()?, offset.parse().ok()?)));
-            position.filter(|(index, offset)| *index >= 0 && (0..i64::MAX).contains(offset)).ok_or_else(|| {
+            Position::parse(text).ok_or_else(|| {
                 format!("'{text:.100}' is not a valid position: expected PARTITION:OFFSET in the dead-letter topic, such as 0:12")
             })
         };
@@ -148,9 +161,12 @@ impl Selection {
 
     /// Fails if a selected record does not exist yet. `ends` has the end offset of each partition.
     fn check(&self, ends: &BTreeMap<i32, i64>) -> Result<(), String> {
-        match self.dead_letters.iter().find(|(index, offset)| ends.get(index).is_none_or(|end| offset >= end))
-        {
-            Some((index, offset)) => Err(format!("there is no dead-letter record at {index}:{offset}")),
+        let is_missing =
+            |position: &&Position| ends.get(&position.partition).is_none_or(|end| position.offset >= *end);
+        match self.dead_letters.iter().find(is_missing) {
+            Some(Position { partition, offset }) => {
+                Err(format!("there is no dead-letter record at {partition}:{offset}"))
+            }
             None => Ok(()),
         }
     }
@@ -161,9 +177,11 @@ impl Selection {
         if self.dead_letters.is_empty() {
             return unsent;
         }
-        let named =
-            self.dead_letters.iter().filter(|(index, offset)| *index == partition && unsent.contains(offset));
-        let named: Vec<i64> = named.map(|(_, offset)| *offset).collect();
+        let named = self
+            .dead_letters
+            .iter()
+            .filter(|position| position.partition == partition && unsent.contains(&position.offset));
+        let named: Vec<i64> = named.map(|position| position.offset).collect();
         named.first().zip(named.last()).map_or(0..0, |(first, last)| *first..last + 1)
     }
 
@@ -171,7 +189,9 @@ impl Selection {
         let headers = dead_letter.headers.iter().map(|(_, value)| value);
         let mut parts = headers.chain([&dead_letter.key, &dead_letter.value]).flatten();
         (self.dead_letters.is_empty()
-            || self.dead_letters.contains(&(dead_letter.partition, dead_letter.offset)))
+            || self
+                .dead_letters
+                .contains(&Position { partition: dead_letter.partition, offset: dead_letter.offset }))
             && self
                 .filter
                 .as_ref()

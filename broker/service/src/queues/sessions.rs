@@ -21,9 +21,10 @@ pub(crate) const INITIAL_EPOCH: i32 = 0;
 pub(crate) const FINAL_EPOCH: i32 = -1;
 /// Maximum number of partitions in a session.
 const MAX_PARTITIONS: usize = 20_000;
-/// Two limits on partition counts. A session may have more partitions than the first limit only while the total over
-/// all sessions stays within the second.
-const LARGE_SESSIONS: (usize, usize) = (250, 500_000);
+/// A session with more partitions than this is large.
+const LARGE_SESSION_PARTITIONS: usize = 250;
+/// A large session may grow only while all sessions together have at most this many partitions.
+const MAX_TOTAL_PARTITIONS: usize = 500_000;
 
 struct Session {
     epoch: i32,
@@ -79,7 +80,7 @@ impl Sessions {
         let total = || sessions.values().map(|it| it.partitions.len()).sum::<usize>();
         let error = match partitions.len() {
             count if count > MAX_PARTITIONS => ErrorCode::InvalidRequest,
-            count if count > before.max(LARGE_SESSIONS.0) && total() > LARGE_SESSIONS.1 => {
+            count if count > before.max(LARGE_SESSION_PARTITIONS) && total() > MAX_TOTAL_PARTITIONS => {
                 ErrorCode::ShareSessionLimitReached
             }
             _ => return Ok(partitions),

@@ -22,6 +22,12 @@ struct Run {
     due_ms: Option<i64>,
 }
 
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct BacklogCounts {
+    pub(super) ready: u64,
+    pub(super) delayed: u64,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     /// The first offset that was not scanned.
@@ -41,8 +47,8 @@ impl Backlog {
         }
     }
 
-    /// Returns the (ready, delayed) record counts in this range. Offsets not yet scanned count as ready.
-    pub(super) fn count(&self, offsets: Range<i64>, now_ms: i64) -> (u64, u64) {
+    /// Counts the records in this range. Offsets not yet scanned count as ready.
+    pub(super) fn count(&self, offsets: Range<i64>, now_ms: i64) -> BacklogCounts {
         let overlap = |range: &Range<i64>| {
             let start = range.start.max(offsets.start);
             let end = range.end.min(offsets.end);
@@ -62,7 +68,7 @@ impl Backlog {
                 Some(_) => {}
             }
         }
-        (ready, delayed)
+        BacklogCounts { ready, delayed }
     }
 
     /// The due time of `offset`, if the scan found a delayed record there.
@@ -146,14 +152,18 @@ mod tests {
 
     #[test]
     fn runs_count_until_they_are_due_or_read() {
+        let counts = |ready, delayed| BacklogCounts { ready, delayed };
         let mut backlog = Backlog::default();
         for (run, due_ms) in [(2..3, Some(5100)), (3..5, Some(5000)), (5..6, None), (8..9, Some(9000))] {
             backlog.push(run, due_ms);
         }
         assert_eq!(backlog.runs.len(), 3);
-        assert_eq!([0, 5100, 9000].map(|now_ms| backlog.count(0..10, now_ms)), [(5, 4), (8, 1), (9, 0)]);
+        assert_eq!(
+            [0, 5100, 9000].map(|now_ms| backlog.count(0..10, now_ms)),
+            [counts(5, 4), counts(8, 1), counts(9, 0)]
+        );
         backlog.forget_below(4);
-        assert_eq!(backlog.count(4..10, 0), (3, 2));
+        assert_eq!(backlog.count(4..10, 0), counts(3, 2));
         backlog.forget_below(9);
         assert_eq!(backlog.memory(), 0);
     }

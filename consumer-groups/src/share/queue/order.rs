@@ -19,10 +19,17 @@ const MAX_KEYED_RECORDS: usize = 250_000;
 /// The most records of one key in a response.
 const MAX_RUN: usize = 10;
 
+/// Sorts by key, then by offset.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct KeyedRecord {
+    key_hash: u64,
+    offset: i64,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct KeyOrder {
-    /// (key hash, offset) of each unfinished record with a key.
-    by_key: BTreeSet<(u64, i64)>,
+    /// The unfinished records with a key.
+    by_key: BTreeSet<KeyedRecord>,
     /// The key hash of the same records, by offset.
     key_of: BTreeMap<i64, u64>,
     /// The records that are due, but must wait for an earlier record.
@@ -49,7 +56,7 @@ impl KeyOrder {
 
     pub(super) fn add(&mut self, record: &RecordMeta) {
         if record.key_hash != 0 {
-            self.by_key.insert((record.key_hash, record.offset));
+            self.by_key.insert(KeyedRecord { key_hash: record.key_hash, offset: record.offset });
             self.key_of.insert(record.offset, record.key_hash);
         }
     }
@@ -58,7 +65,7 @@ impl KeyOrder {
     pub(super) fn remove(&mut self, offset: i64) -> Option<RecordMeta> {
         self.blocked.remove(&offset);
         let key = self.key_of.remove(&offset)?;
-        self.by_key.remove(&(key, offset));
+        self.by_key.remove(&KeyedRecord { key_hash: key, offset });
 
         let next = self.first_of(key)?;
         self.blocked.remove(&next)
@@ -86,7 +93,8 @@ impl KeyOrder {
 
     /// The offsets of a key that one response could hold.
     fn run_of(&self, key: u64) -> impl Iterator<Item = i64> {
-        self.by_key.range((key, i64::MIN)..=(key, i64::MAX)).map(|(_, offset)| *offset).take(MAX_RUN)
+        let at = |offset| KeyedRecord { key_hash: key, offset };
+        self.by_key.range(at(i64::MIN)..=at(i64::MAX)).map(|record| record.offset).take(MAX_RUN)
     }
 
     fn first_of(&self, key: u64) -> Option<i64> {

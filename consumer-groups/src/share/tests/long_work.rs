@@ -87,7 +87,11 @@ fn records_expire_whether_ready_delayed_or_released() {
     assert_eq!(world.take("a", 9), [3]);
     world.store();
     world.fail_over();
-    let expired = [(0, 1), (1, 0), (2, 0)].map(|(offset, count)| (offset, count, Cause::TimeToLive));
+    let expired = [(0, 1), (1, 0), (2, 0)].map(|(offset, delivery_count)| DeadRecord {
+        offset,
+        delivery_count,
+        cause: Cause::TimeToLive,
+    });
     assert_eq!(Vec::from_iter(world.queue.dead()), expired);
 }
 
@@ -255,7 +259,7 @@ fn the_dead_letters_of_a_run_keep_their_order_and_can_be_revived() {
     assert_eq!(world.take("a", 9), [0, 1, 2, 3, 4]);
     let mut dead_after = |offset| {
         world.acknowledge_offsets("a", &[offset], AckType::Release).unwrap();
-        Vec::from_iter(world.queue.dead().map(|it| it.0))
+        Vec::from_iter(world.queue.dead().map(|dead| dead.offset))
     };
     assert_eq!([4, 2, 0].map(&mut dead_after), [vec![], vec![], vec![0, 2, 4]]);
     world.queue.configure(FIFO);

@@ -64,15 +64,15 @@ impl HostedQueue {
 
     fn next_dead(&self, broker: &Broker, from: i64) -> Result<Option<(Vec<Dead>, Settings)>, ServiceError> {
         let next = self.with(broker, |queue, settings, _| {
-            let mut dead = queue.dead().skip_while(|(offset, ..)| *offset < from).peekable();
+            let mut dead = queue.dead().skip_while(|record| record.offset < from).peekable();
             // The records of one write are either all dropped, or none is.
-            let drops = settings.drops(dead.peek()?.2);
-            let dead = dead.filter(|(.., cause)| settings.drops(*cause) == drops).take(MAX_DEAD_LETTERS);
-            let dead = dead.map(|(offset, count, cause)| Dead {
-                offset,
-                count,
-                cause,
-                reason: queue.reason(offset),
+            let drops = settings.drops(dead.peek()?.cause);
+            let dead = dead.filter(|record| settings.drops(record.cause) == drops).take(MAX_DEAD_LETTERS);
+            let dead = dead.map(|record| Dead {
+                offset: record.offset,
+                count: record.delivery_count,
+                cause: record.cause,
+                reason: queue.reason(record.offset),
             });
             Some((dead.collect(), settings.clone()))
         });
