@@ -22,14 +22,12 @@ use crate::{
     NodeOptions, Partition, ReplicationError,
     archive::store::Archive,
     metadata::{MetadataImage, TopicInfo},
-    partition::{
-        replicas::Replicas,
-        storage::{
-            flusher::Flusher,
-            space::{DiskSpace, Space},
-        },
-    },
     peers::{PeerTransport, registry::PeerVersion},
+    replicas::Replicas,
+    storage::{
+        flusher::Flusher,
+        space::{DiskSpace, Space},
+    },
     supervise, tasks,
 };
 

@@ -40,7 +40,7 @@ use crate::{
         Configs, MetadataError, MetadataImage, MetadataRecord, Moves, NewTopic, QUEUE_ENDED,
         STANDARD_REPLICATION_FACTOR, TopicInfo, features,
     },
-    partition::replicas::Confirmation::Confirmed,
+    replicas::Confirmation::Confirmed,
     tasks,
 };
 

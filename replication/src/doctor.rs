@@ -13,11 +13,11 @@ use crate::{
     metadata::{
         METADATA_REPLICA, METADATA_TOPIC, METADATA_TOPIC_ID, MetadataImage, MetadataRecord, TopicInfo,
     },
-    partition::replicas::log_config,
     raft::{
         entry::{Payload, to_raft},
         snapshot::{Released, SnapshotContents},
     },
+    replicas::log_config,
 };
 
 /// The initial state of the metadata replica.

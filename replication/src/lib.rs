@@ -20,7 +20,8 @@
 //! | [`workers`], `net` | the threads that run the partitions; TCP and TLS |
 //! | [`metadata`], `appends`, [`raft`] | replicated cluster state, from the crate `metadata`; producer state and append results; Raft's types |
 //! | [`bucket`], `archive` | the object store of tiered storage; its objects and their cache |
-//! | [`partition`] | local replicas: appends, reads, group commit |
+//! | [`partition`], [`storage`] | one local replica: appends and reads; group commit and checkpoints for all of them |
+//! | `replicas` | the set of local replicas |
 //! | `peers` | connections between nodes |
 //! | `context`, `membership` | shared state: this node's resources, and its view of the cluster |
 //! | `controller` | changes of the metadata, from any node |
@@ -68,8 +69,10 @@ pub mod partition;
 mod peers;
 pub mod raft;
 pub mod recover;
+mod replicas;
 pub mod restore;
 mod retention;
+pub mod storage;
 mod supervisor;
 mod tasks;
 #[cfg(test)]
@@ -106,10 +109,10 @@ pub use options::{CacheBytes, ClusterOptions, NodeOptions, Tuning};
 pub use partition::election::UNCLEAN_EPOCH_STEP;
 pub use partition::key_files::SealedSegment;
 pub use partition::readers::FetchWaiter;
-pub use partition::storage::flusher::FlusherStats;
-pub use partition::storage::space::{DiskExcess, DiskSpace};
 pub use partition::{Isolation, MirrorWriter, Mirroring, Offsets, Partition, ReadOutcome, Readiness};
 pub use peers::cancellation::Cancellation;
+pub use storage::flusher::FlusherStats;
+pub use storage::space::{DiskExcess, DiskSpace};
 pub use supervisor::supervise;
 pub use workers::Worker;
 

@@ -55,13 +55,13 @@ use crate::{
         features::{Cause, FeatureChange},
         mirrors::MirrorPlan,
     },
-    partition::storage::{
+    peers::known_loss,
+    retention::Retention,
+    storage::{
         flusher::Flusher,
         freeing::Freeing,
         space::{DiskExcess, DiskSpace},
     },
-    peers::known_loss,
-    retention::Retention,
     tasks,
     tier::Tier,
 };

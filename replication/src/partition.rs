@@ -14,14 +14,13 @@
 //!
 //! | modules | subject |
 //! | --- | --- |
-//! | `replicas` | the set of local replicas |
 //! | `append` | the leader's append path |
 //! | `read` | reads for consumers |
 //! | `trim` | moves the log start offset and the local start offset |
 //! | `released`, `from_bucket` | tiered storage: reads from the bucket, and replicas that begin from it |
 //! | `mirroring` | copies of another cluster's partitions |
 //! | `adapters`, `replica` | openraft's traits, and their callbacks into the partition |
-//! | `storage`, `files` | group commit, segment writes and checkpoints, for all replicas of the node |
+//! | `files` | this replica's part in the node's [`storage`](crate::storage) |
 //! | `caching`, `lost_tail` | write caching; a replica that may have lost cached entries |
 //! | `marks`, `status`, `leader_status`, `election` | role and watermarks; queries that also work on a follower |
 //! | `local_acks`, `readers`, `unsent` | who waits: producers, consumers and followers |
@@ -29,7 +28,7 @@
 //! | `changes` | which replicas have changed their leadership or ISR |
 //! | `key_files` | storage for the broker's key index |
 //! | `compacted` | how a follower copies compacted entries |
-//! | `recover`, `restart`, `hibernation`, `corruption` | lifecycle and failures |
+//! | `recover`, `raft_task`, `restart`, `hibernation`, `corruption` | lifecycle and failures |
 
 mod aborted;
 pub(crate) mod adapters;
@@ -50,6 +49,7 @@ mod lost_tail;
 mod marks;
 mod measure;
 mod mirroring;
+pub(crate) mod raft_task;
 mod read;
 pub(crate) mod readers;
 #[cfg(test)]
@@ -58,11 +58,9 @@ pub(crate) mod reclaim;
 mod recover;
 mod released;
 mod replica;
-pub(crate) mod replicas;
 mod restart;
 mod saved_producers;
 mod status;
-pub mod storage;
 mod trim;
 pub(crate) mod unsent;
 
@@ -91,7 +89,6 @@ use self::{
     readers::{FetchWaiter, Readers},
     released::Remote,
     restart::Restart,
-    storage::{background::Files, lane::Lane, space::Space, write_behind::Backlog},
     unsent::Unsent,
 };
 pub use self::{
@@ -104,6 +101,7 @@ use crate::{
     archive::{object::Row, store::Store},
     lock,
     raft::entry::TypeConfig,
+    storage::{background::Files, lane::Lane, space::Space, write_behind::Backlog},
 };
 
 /// Which records consumers can see.

@@ -65,14 +65,15 @@ use crate::{
     NodeOptions, Partition, Worker, lock,
     metadata::{METADATA_TOPIC_ID, MetadataImage},
     net::Net,
-    partition::replicas::Replicas,
     raft::{
         entry::TypeConfig,
         merged::has_merged,
         snapshot::SnapshotContents,
         transport::{AppendReply, Channel, RpcFuture, Target, Transport},
     },
-    read, tasks, write,
+    read,
+    replicas::Replicas,
+    tasks, write,
 };
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -43,12 +43,12 @@ use crate::{
         Unopened,
         markers::{self, is_interrupted, is_superseded},
     },
-    partition::replicas::Confirmation::Confirmed,
     peers::{
         known_loss,
         lost_writes::former_incarnation,
         probe::{probe, responds_to_tls},
     },
+    replicas::Confirmation::Confirmed,
 };
 
 /// How many replica IDs and producer IDs to skip, because the lost nodes may have allocated some that the survivor does

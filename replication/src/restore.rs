@@ -31,8 +31,8 @@ use crate::{
         record::UNKNOWN_DIRECTORIES, slice_bytes,
     },
     node::{Unopened, markers},
-    partition::replicas::{Confirmation::Confirmed, log_config},
     recover::{SKIPPED_IDS, SKIPPED_METADATA_REPLICAS, new_cluster_id},
+    replicas::{Confirmation::Confirmed, log_config},
 };
 
 /// How often the download of one partition may start over.

@@ -16,7 +16,8 @@ use crate::{
     lock,
     membership::Membership,
     metadata::features::RETENTION,
-    partition::{Expired, reclaim::Awaited, replicas::log_config},
+    partition::{Expired, reclaim::Awaited},
+    replicas::log_config,
     tasks,
 };
 

@@ -45,10 +45,10 @@ use crate::{
     partition::{
         Host, PartitionSetup,
         adapters::{log::RaftLog, state_machine::StateMachine},
-        replicas::FileDisposition,
-        storage::flusher::{AfterDurable, Work},
     },
     raft::entry::TypeConfig,
+    replicas::FileDisposition,
+    storage::flusher::{AfterDurable, Work},
 };
 
 /// A directory in memory, unless `TMPDIR` is set or the system has none. The random tests simulate their crashes, and would
@@ -1009,7 +1009,7 @@ async fn a_late_checkpoint_leaves_the_next_topic_alone() {
         entries.map(|path| (path.clone(), std::fs::read(path).unwrap())).collect()
     };
     let before = files();
-    crate::partition::storage::background::write_indexes(&former);
+    crate::storage::background::write_indexes(&former);
     assert_eq!(files(), before);
     node.abandon();
     drop((former, again, node));

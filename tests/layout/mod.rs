@@ -15,12 +15,20 @@ fn diagram(title: &str) -> &'static str {
     rest.split("```").next().expect("its lines")
 }
 
-/// Each line, after its label, and each `>` begins a lower level. A module may import only lower ones.
+/// Each line, after its label, and each `>` begins a lower level. A module may import only lower ones, and
+/// those that a `+` joins it to.
 fn violations(diagram: &str, sources: &[Source]) -> Vec<String> {
     let levels = diagram.lines().filter_map(|line| line.rsplit('│').next()).flat_map(|row| row.split('>'));
-    let depths = BTreeMap::from_iter(
-        levels.enumerate().flat_map(|(depth, it)| it.split_whitespace().map(move |name| (name, depth))),
-    );
+    let mut depths = BTreeMap::new();
+    let mut layers = BTreeMap::new();
+    for (depth, level) in levels.enumerate() {
+        for layer in level.split_whitespace() {
+            for name in layer.split('+') {
+                depths.insert(name, depth);
+                layers.insert(name, layer);
+            }
+        }
+    }
     // What the crate's root re-exports belongs to the module that defines it.
     let exports = sources.iter().filter(|it| it.module.is_empty()).flat_map(Source::paths);
     let exports =
@@ -44,7 +52,7 @@ fn violations(diagram: &str, sources: &[Source]) -> Vec<String> {
                 found.push(format!("{file} imports every module"));
             }
             let Some((other, depth)) = owner(&path).filter(|(other, _)| *other != own) else { continue };
-            if depth <= own_depth {
+            if depth <= own_depth && layers[other] != layers[own] {
                 found.push(format!("{file} imports {other}, which is not below {own}"));
             }
             // Any module could call such a method without an import.
@@ -67,6 +75,21 @@ fn imports_point_down() {
             found.join("\n")
         );
     }
+}
+
+/// `partition` and `storage` need this: a partition queues its writes in `storage`, which calls it back.
+#[test]
+fn only_joined_modules_may_import_each_other() {
+    let source = |module: &str, text| Source::new(vec![module.to_owned()], text);
+    let sources = [
+        source("left", "use crate::right;"),
+        source("right", "use crate::left;"),
+        source("apart", "use crate::left;"),
+    ];
+    assert_eq!(
+        violations("label │ left+right apart", &sources),
+        ["apart imports left, which is not below apart"]
+    );
 }
 
 #[test]

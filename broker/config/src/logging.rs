@@ -70,8 +70,8 @@ const TARGET_ALIASES: &[(&str, &str)] = &[
     ("replication::elections", "replication::cluster::elections"),
     ("replication::events", "replication::context::events"),
     ("replication::features", "replication::controller::feature_levels"),
-    ("replication::files", "replication::partition::storage::background"),
-    ("replication::flusher", "replication::partition::storage::flusher"),
+    ("replication::files", "replication::storage::background"),
+    ("replication::flusher", "replication::storage::flusher"),
     ("replication::members", "replication::cluster::reconfiguration"),
     ("replication::mending", "replication::cluster::repair"),
     ("replication::metadata::controller", "replication::controller"),
@@ -79,14 +79,16 @@ const TARGET_ALIASES: &[(&str, &str)] = &[
     ("replication::metadata::features", "replication::controller::feature_levels"),
     ("replication::metadata::store", "replication::context::metadata_store"),
     ("replication::partition::replica", "replication::partition::corruption"),
+    ("replication::partition::replicas", "replication::replicas"),
+    ("replication::partition::replicas::raft_task", "replication::partition::raft_task"),
     ("replication::partition::rest", "replication::partition::hibernation"),
+    ("replication::partition::storage", "replication::storage"),
     ("replication::peers::book", "replication::peers::registry"),
     ("replication::peers::promises", "replication::peers::lost_writes"),
     ("replication::placement", "replication::cluster::placement"),
     ("replication::progress", "replication::membership::progress"),
-    ("replication::replicas", "replication::partition::replicas"),
-    ("replication::space", "replication::partition::storage::space"),
-    ("replication::storage", "replication::partition::storage"),
+    ("replication::replicas::raft_task", "replication::partition::raft_task"),
+    ("replication::space", "replication::storage::space"),
 ];
 
 /// Rewrites the `target=level` directives whose target is in `TARGET_ALIASES` to use the real module path. Each output
@@ -114,7 +116,13 @@ mod tests {
     fn aliases_select_their_modules() {
         for (filter, added) in [
             ("warn,alluvium=info,replication=off,replication::membership=info", ""),
-            ("replication::storage::space=off", "replication::partition::storage::space=off,"),
+            ("replication::storage::space=off", ""),
+            ("replication::partition::storage::space=off", "replication::storage::space=off,"),
+            (
+                "replication::partition::replicas=off",
+                "replication::replicas=off,replication::partition::raft_task=off,",
+            ),
+            ("replication::partition=off", "replication::replicas=off,replication::storage=off,"),
             ("alluvium::connection=off", "alluvium_service::access::connections=off,"),
             (
                 "alluvium::queues::hosted=info,alluvium::gateway=off",

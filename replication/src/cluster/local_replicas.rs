@@ -11,7 +11,7 @@ use crate::{
     FetchWaiter, ReplicationError,
     context::{CATCH_UP, NodeContext, selection::Subset},
     controller::client::ControllerClient,
-    partition::replicas::Confirmation,
+    replicas::Confirmation,
     tasks,
 };
 

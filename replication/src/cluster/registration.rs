@@ -18,8 +18,8 @@ use crate::{
     controller::{Controller, client::ControllerClient},
     membership::Membership,
     metadata::{BrokerInfo, MetadataImage, MetadataRecord, NO_REPLICA, PeerInfo, cluster_id},
-    partition::replicas::Confirmation::Confirmed,
     peers::{Failure, NodeRequest, PeerTransport, RETRY, TIMEOUT, cannot_return, frame::Hello, unreachable},
+    replicas::Confirmation::Confirmed,
 };
 
 /// Returns an error message if a new node's listeners conflict with another node's. Two nodes may advertise the same

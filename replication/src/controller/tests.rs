@@ -13,11 +13,9 @@ use uuid::Uuid;
 use crate::{
     Node, ReplicationError,
     metadata::{Configs, MetadataError, MetadataRecord, NewTopic, TopicInfo},
-    partition::{
-        replicas::Confirmation::Confirmed,
-        storage::{background::Job, flusher::Faults},
-    },
     raft::transport::NoPeers,
+    replicas::Confirmation::Confirmed,
+    storage::{background::Job, flusher::Faults},
     tasks,
     tests::{
         Clock, batch, disk::TestDisk, one_record_batch, options, options_on, partition, reopened, until,

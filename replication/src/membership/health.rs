@@ -11,7 +11,8 @@ use super::{Membership, is_majority};
 use crate::{
     Partition, lock,
     metadata::{MetadataImage, STANDARD_REPLICATION_FACTOR, TopicInfo},
-    partition::{Health, replicas::log_config},
+    partition::Health,
+    replicas::log_config,
 };
 
 /// A fault on a live node.

@@ -38,10 +38,11 @@ use crate::{
     },
     metadata::{BrokerInfo, MetadataRecord, PeerInfo, cluster_id},
     options::NodeOptions,
-    partition::{replicas::Confirmation::Confirmed, storage::flusher::Faults},
     peers::cannot_return,
     raft::transport::{NoPeers, Transport},
+    replicas::Confirmation::Confirmed,
     retention::{Retention, reclaim_space},
+    storage::flusher::Faults,
     supervise, tasks,
     tier::{Tier, run_uploads},
 };

@@ -16,13 +16,14 @@ use std::{
 use log_store::{Caching, LogId, QueuedWrite, Segment, Threshold, config::LogConfig, coverage};
 use tokio::{sync::oneshot, time::Instant};
 
-use super::{
-    Offsets, Partition,
-    storage::flusher::{Append, Switch, Work},
-};
+use super::{Offsets, Partition};
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
-use crate::{lock, tasks};
+use crate::{
+    lock,
+    storage::flusher::{Append, Switch, Work},
+    tasks,
+};
 
 /// How long a batch may stay unsynced if `flush.ms` is unset.
 const DEFAULT_INTERVAL: Duration = Duration::from_millis(100);
@@ -205,7 +206,7 @@ impl Partition {
     ///
     /// # Errors
     /// The flusher has stopped, or has dropped the replica's work after a failed write.
-    pub(super) async fn end_caching(self: &Arc<Self>) -> io::Result<()> {
+    pub(crate) async fn end_caching(self: &Arc<Self>) -> io::Result<()> {
         if !self.uses_caching() {
             return Ok(());
         }
@@ -236,7 +237,7 @@ impl Partition {
     }
 
     /// The last entry that is committed, and that this replica would still have after a power cut.
-    pub(super) fn synced_commit(&self) -> Option<LogId> {
+    pub(crate) fn synced_commit(&self) -> Option<LogId> {
         let marks = lock(&self.marks);
         test_hook! { if planted::has(Bug::CachedCommitSaved) { return marks.committed; } }
         marks.applied.min(marks.synced)

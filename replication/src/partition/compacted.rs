@@ -13,8 +13,8 @@ use super::{
     Partition,
     adapters::log::{RaftLog, applied_entry},
     marks::Role,
+    raft_task::RaftSetup,
     recover::HEADS_AT_A_TIME,
-    replicas::RaftSetup,
 };
 use crate::{
     ReplicationError, lock,

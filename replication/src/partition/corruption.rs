@@ -17,8 +17,8 @@ use std::{
 use log_store::LogStoreError;
 use tokio::time::Instant;
 
-use super::{Partition, storage::background::Check};
-use crate::{ReplicationError, lock, raft::invariants::Violation};
+use super::Partition;
+use crate::{ReplicationError, lock, raft::invariants::Violation, storage::background::Check};
 
 /// If an offset is read again after at least this long, the CRCs of the second read are checked. Quicker repeats are
 /// normal when several consumers tail the log.

@@ -75,7 +75,7 @@ impl Partition {
     /// Whether to grant a pre-vote to a candidate whose log ends at `last`. The candidate's log must be at least as up
     /// to date as this replica's. If the logs are equal, this replica must not be campaigning itself. Nothing else is
     /// checked here.
-    pub(super) fn grants_pre_vote(&self, last: Option<LogId>) -> bool {
+    pub(crate) fn grants_pre_vote(&self, last: Option<LogId>) -> bool {
         if !self.covers_lost_tail(last) {
             return false;
         }

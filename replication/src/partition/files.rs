@@ -27,7 +27,7 @@ impl Default for FileState {
 }
 
 impl Partition {
-    pub(super) fn directory(&self) -> String {
+    pub(crate) fn directory(&self) -> String {
         format!("{}-{}", self.id.topic, self.id.index)
     }
 

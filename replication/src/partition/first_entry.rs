@@ -10,7 +10,7 @@ use std::{sync::Arc, time::Duration};
 use log_store::LogId;
 use openraft::{EmptyNode, Membership};
 
-use super::{Partition, adapters::log::RaftLog, replicas::RaftSetup};
+use super::{Partition, adapters::log::RaftLog, raft_task::RaftSetup};
 use crate::{
     ReplicationError,
     raft::entry::{Payload, RaftEntry, to_raft},

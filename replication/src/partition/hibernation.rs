@@ -28,11 +28,10 @@ use super::{
     Partition, RaftHandle,
     append::{Submit, WaitingWrite},
     marks::Role,
-    replicas::RaftSetup,
+    raft_task::RaftSetup,
     status::Follower,
-    storage::flusher::Work,
 };
-use crate::{ReplicationError, lock, tasks};
+use crate::{ReplicationError, lock, storage::flusher::Work, tasks};
 
 /// Batches fail after waiting this long for a waking leader to reach a majority.
 const WAKE_TIMEOUT: Duration = Duration::from_secs(5);

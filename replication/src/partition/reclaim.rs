@@ -60,7 +60,7 @@ impl Backlog {
     }
 
     /// The space that the running copy of a segment needs.
-    pub(super) fn copying(&self) -> u64 {
+    pub(crate) fn copying(&self) -> u64 {
         self.copying.load(Ordering::SeqCst)
     }
 }

@@ -16,7 +16,6 @@ use super::{
     marks::{Boundary, Marks, Role},
     mirroring::Mirroring,
     saved_producers::{self, Saved},
-    storage::background::Files,
 };
 use crate::{
     ReplicationError,
@@ -26,6 +25,7 @@ use crate::{
         entry::{Payload, to_raft},
         snapshot::SnapshotContents,
     },
+    storage::background::Files,
 };
 
 impl Partition {

@@ -14,7 +14,6 @@ use super::{
     append::Submit,
     changes::Changed,
     marks::{Role, epoch_of},
-    storage::lane::Lane,
 };
 use crate::{
     ReplicationError,
@@ -24,6 +23,7 @@ use crate::{
     },
     lock,
     raft::{invariants::Violation, snapshot::Members},
+    storage::lane::Lane,
     tasks,
 };
 

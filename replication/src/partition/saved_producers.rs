@@ -18,11 +18,13 @@ use super::{
     Partition,
     marks::{Boundary, Role},
     recover::boundary_at,
-    storage::background::{Files, Job},
 };
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
-use crate::{Tuning, lock};
+use crate::{
+    Tuning, lock,
+    storage::background::{Files, Job},
+};
 
 /// The contents of the file.
 pub(super) struct Saved {

@@ -36,7 +36,7 @@ use log_store::{
 use uuid::Uuid;
 
 use super::frame::Hello;
-use crate::{lock, partition::replicas::LastCommits};
+use crate::{lock, replicas::LastCommits};
 
 const MAGIC: &[u8] = b"ALVMPROM";
 const VERSION: u16 = 1;

@@ -22,7 +22,7 @@ use crate::{
     context::NodeContext,
     metadata::{MetadataImage, MetadataRecord, TopicInfo},
     node::Unopened,
-    partition::replicas::log_config,
+    replicas::log_config,
 };
 
 #[derive(Default)]

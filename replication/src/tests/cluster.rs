@@ -77,11 +77,9 @@ use crate::{
     cluster::placement::{Move, Pinning},
     lock,
     metadata::{BrokerInfo, Configs, MetadataRecord, NewTopic, TopicInfo},
-    partition::{
-        replicas::Confirmation::Confirmed,
-        storage::flusher::{Faults, Mutation},
-    },
     raft::runtime::chance,
+    replicas::Confirmation::Confirmed,
+    storage::flusher::{Faults, Mutation},
     tasks,
 };
 
@@ -387,7 +385,7 @@ impl Cluster {
         // nothing more reaches the disk from here on
         partitions.iter().for_each(|it| *lock(it.directory_owner()) = false);
         node.abandon();
-        crate::partition::replicas::stop_raft_tasks(&partitions).await;
+        crate::partition::raft_task::stop_raft_tasks(&partitions).await;
         let gone = Arc::downgrade(&node.context);
         let replicas: Vec<_> = partitions.iter().map(Arc::downgrade).collect();
         drop((partitions, node));

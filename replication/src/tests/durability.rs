@@ -38,17 +38,15 @@ use crate::{
     appends::completion::Ticket,
     metadata::{MetadataError, MetadataRecord, NewTopic, REWRITE_BATCH, REWRITE_RECORDS, TopicInfo},
     node::Opened,
-    partition::{
-        adapters::{log::RaftLog, state_machine::StateMachine},
-        storage::{
-            background::{Files, Job},
-            flusher::{Fatal, Faults, Mutation, Work},
-        },
-    },
+    partition::adapters::{log::RaftLog, state_machine::StateMachine},
     raft::{
         entry::{to_raft, vote_to_raft},
         snapshot::SnapshotContents,
         transport::NoPeers,
+    },
+    storage::{
+        background::{Files, Job},
+        flusher::{Fatal, Faults, Mutation, Work},
     },
     tasks,
 };
@@ -930,7 +928,7 @@ fn is_log_of_orders(path: &Path) -> bool {
 #[test]
 fn writeback_follows_the_write_rate() {
     let dir = tempfile::tempdir().unwrap();
-    let fatal: crate::partition::storage::flusher::Fatal = Arc::new(|error| panic!("{error}"));
+    let fatal: crate::storage::flusher::Fatal = Arc::new(|error| panic!("{error}"));
     let files = Files::start(
         Arc::new(TestDisk::default()),
         dir.path().to_owned(),

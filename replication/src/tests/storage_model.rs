@@ -24,16 +24,13 @@ use crate::{
     Partition,
     node::Opened,
     options::NodeOptions,
-    partition::{
-        Host, PartitionSetup,
-        adapters::log::RaftLog,
-        storage::{
-            flusher::{AfterDurable, Faults, Flusher, FlusherSetup, Work},
-            lane::Lane,
-            space::Space,
-        },
-    },
+    partition::{Host, PartitionSetup, adapters::log::RaftLog},
     raft::entry::{Payload, RaftEntry, from_raft, to_raft, vote_from_raft, vote_to_raft},
+    storage::{
+        flusher::{AfterDurable, Faults, Flusher, FlusherSetup, Work},
+        lane::Lane,
+        space::Space,
+    },
     tasks,
 };
 
@@ -122,7 +119,7 @@ impl Storage {
         let Opened { directory, pool, recovered } = Opened::recover(options).unwrap();
         let space = Arc::new(Space::new(
             Arc::clone(&options.disk),
-            crate::partition::storage::freeing::Freeing::new(0, Arc::new(|error| panic!("{error}"))),
+            crate::storage::freeing::Freeing::new(0, Arc::new(|error| panic!("{error}"))),
             options.data_dir.clone(),
             0,
             Arc::clone(&options.now),

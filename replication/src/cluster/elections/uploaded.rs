@@ -15,7 +15,7 @@ use crate::{
         store::{Archive, Stored},
     },
     metadata::{MetadataImage, TopicInfo},
-    partition::replicas::log_config,
+    replicas::log_config,
 };
 
 /// How many replicas of a node are filled from the bucket at once.

@@ -27,8 +27,8 @@ use crate::{
         placement::Plan,
     },
     metadata::{BrokerInfo, Gone, METADATA_REPLICAS, MetadataImage, MetadataRecord, PeerInfo},
-    partition::replicas::{FileDisposition, Replicas},
     peers::{Failure, NodeRequest, RETRY, TIMEOUT, lost_writes::former_incarnation, unreachable},
+    replicas::{FileDisposition, Replicas},
 };
 
 /// A rejoin request or response. In a request, `others` lists the replicas that consider themselves the only voter of

@@ -13,8 +13,9 @@ use tokio::time::Instant;
 use super::{DISK_IS_FULL, HEARTBEAT_INTERVAL, Heartbeat, LIVENESS_TIMEOUT, PeerStatus};
 use crate::{
     membership::{ClusterView, Membership, leaders::Report, routing::Router},
-    partition::{replicas::CHANGES_PER_START_MS, storage::background::Job},
     peers::{Failure, NodeRequest, TIMEOUT, unreachable},
+    replicas::CHANGES_PER_START_MS,
+    storage::background::Job,
     supervise, tasks,
 };
 

@@ -21,14 +21,7 @@ use crate::{
     },
     node::{Node, markers, stop_storage},
     options::NodeOptions,
-    partition::{
-        replicas::{FileDisposition, Replicas, stop_raft_tasks},
-        storage::{
-            flusher::{Faults, Flusher, FlusherSetup},
-            freeing::{Freeing, PacedDisk},
-            space::Space,
-        },
-    },
+    partition::raft_task::stop_raft_tasks,
     peers::{
         PeerRuntimes, PeerTransport,
         frame::Hello,
@@ -36,6 +29,12 @@ use crate::{
         lost_writes::{LostWriteDetector, Run},
     },
     raft::transport::{NoPeers, Transport},
+    replicas::{FileDisposition, Replicas},
+    storage::{
+        flusher::{Faults, Flusher, FlusherSetup},
+        freeing::{Freeing, PacedDisk},
+        space::Space,
+    },
 };
 
 /// The removed files that wait to be freed may take one descriptor for this many segments that are open for reading.

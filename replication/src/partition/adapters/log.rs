@@ -38,12 +38,12 @@ use crate::tests::planted::{self, Bug};
 use crate::{
     Partition,
     appends::completion::Ticket,
-    partition::storage::flusher::{AfterDurable, Append, Work},
     raft::{
         entry::{Payload, RaftEntry, TypeConfig, from_raft, to_raft, vote_from_raft, vote_to_raft},
         invariants::{Invariants, Violation},
         merged::{last_of, skipped},
     },
+    storage::flusher::{AfterDurable, Append, Work},
     tasks,
 };
 

@@ -15,12 +15,12 @@ use crate::{
     partition::{
         marks::{Boundary, Marks},
         recover::producers_at,
-        storage::{
-            background::Job,
-            flusher::{AfterDurable, Work},
-        },
     },
     raft::snapshot::SnapshotContents,
+    storage::{
+        background::Job,
+        flusher::{AfterDurable, Work},
+    },
 };
 
 impl Partition {

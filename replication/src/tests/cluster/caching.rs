@@ -30,7 +30,8 @@ use super::{
 use crate::{
     Acks, Completion, Partition, UNCLEAN_EPOCH_STEP, lock,
     metadata::{Configs, MetadataError},
-    partition::{Health, storage::flusher::Mutation},
+    partition::Health,
+    storage::flusher::Mutation,
     tasks,
     tests::{
         batch,

@@ -11,7 +11,7 @@ use crate::{
     cluster::placement::{Move, Pinning},
     lock,
     metadata::{Configs, MetadataError},
-    partition::storage::flusher::Mutation,
+    storage::flusher::Mutation,
     tests::{batch, disk::Event, sequenced},
 };
 

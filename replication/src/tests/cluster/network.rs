@@ -21,12 +21,12 @@ use uuid::Uuid;
 use super::{SeededRng, wires::IncomingConnections};
 use crate::{
     Partition, lock,
-    partition::replicas::Replicas,
     raft::{
         entry::{Payload, RaftEntry, TypeConfig},
         snapshot::SnapshotContents,
         transport::{AppendReply, Channel, RpcFuture, Target, Transport},
     },
+    replicas::Replicas,
     tasks,
 };
 

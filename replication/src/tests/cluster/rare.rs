@@ -28,7 +28,7 @@ use super::{Cluster, TOPICS, on_virtual_time, seeds, simulate_all, sleep_ms};
 use crate::{
     NodeOptions, Tuning,
     metadata::{Configs, NewTopic},
-    partition::storage::flusher::Mutation,
+    storage::flusher::Mutation,
     tests::planted::{self, Bug},
 };
 

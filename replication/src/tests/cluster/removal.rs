@@ -5,10 +5,8 @@ use std::sync::Arc;
 use super::{Cluster, CrashKind, contents, on_virtual_time, sleep_ms};
 use crate::{
     metadata::{MetadataImage, MetadataRecord, REWRITE_BATCH, REWRITE_RECORDS},
-    partition::{
-        replicas::Confirmation::{Confirmed, Unconfirmed},
-        storage::flusher::Mutation,
-    },
+    replicas::Confirmation::{Confirmed, Unconfirmed},
+    storage::flusher::Mutation,
     tests::batch,
 };
 

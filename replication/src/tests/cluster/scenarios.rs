@@ -18,11 +18,9 @@ use crate::{
     Partition, ReplicationError,
     cluster::placement::{Move, Pinning},
     metadata::{Configs, MetadataError, NewTopic},
-    partition::{
-        adapters::log::RaftLog,
-        storage::flusher::{AfterDurable, Work},
-    },
+    partition::adapters::log::RaftLog,
     raft::entry::{to_raft, vote_to_raft},
+    storage::flusher::{AfterDurable, Work},
     tests::{batch, sequenced},
 };
 

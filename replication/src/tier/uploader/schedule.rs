@@ -9,7 +9,7 @@ use super::{Handle, session::Session};
 use crate::tests::planted::{self, Bug};
 use crate::{
     Offsets, ReplicationError, archive::manifest::Manifest, lock, metadata::MetadataImage,
-    partition::replicas::log_config, tier::resources::Resources,
+    replicas::log_config, tier::resources::Resources,
 };
 
 /// A full disk does not close an active segment below one part in this many of an object.

@@ -11,7 +11,8 @@ use super::{
 };
 use crate::{
     UNCLEAN_EPOCH_STEP,
-    partition::{Health, storage::flusher::Mutation},
+    partition::Health,
+    storage::flusher::Mutation,
     tests::planted::{self, Bug},
 };
 

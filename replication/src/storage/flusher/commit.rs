@@ -19,11 +19,11 @@ use super::{
 };
 use crate::{
     Partition, lock,
-    partition::storage::{
+    raft::entry::TypeConfig,
+    storage::{
         background::{Job, Urgency},
         lane::Lane,
     },
-    raft::entry::TypeConfig,
     wait_for,
 };
 

@@ -9,9 +9,9 @@ use log_store::{GroupStates, Log, ReplicaId, Threshold, log::Checkpointed, wal::
 
 use super::{Durable, Flusher, RETRY_BACKOFF};
 use crate::{
-    Partition, SeedlessMap, lock,
-    partition::storage::background::{CheckpointPlan, Files, Job, Urgency},
-    read, wait,
+    Partition, SeedlessMap, lock, read,
+    storage::background::{CheckpointPlan, Files, Job, Urgency},
+    wait,
 };
 
 /// Unless the node is busy, a checkpoint starts once recovery would have to replay this many bytes, even if the WAL has

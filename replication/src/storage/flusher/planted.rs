@@ -7,7 +7,7 @@ use log_store::LogStoreError;
 use tokio::sync::oneshot;
 
 use super::{Flusher, commit::Finished, queue::AfterDurable, round::Round};
-use crate::{lock, partition::storage::background::Job, wait};
+use crate::{lock, storage::background::Job, wait};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mutation {

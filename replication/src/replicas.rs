@@ -13,10 +13,9 @@
 //!
 //! `FileDisposition::of` decides what happens to a removed replica's files.
 //!
-//! Submodules: `reconcile` applies an image, `raft_task` starts a replica's Raft task, `requests` passes Raft requests to
-//! that task, and `removal` removes the replica.
+//! Submodules: `reconcile` applies an image, `requests` passes Raft requests to a replica's Raft task, and `removal`
+//! removes the replica.
 
-mod raft_task;
 mod reconcile;
 mod removal;
 mod requests;
@@ -35,32 +34,28 @@ use log_store::{
 use tokio::sync::{mpsc, oneshot};
 use uuid::Uuid;
 
-pub(crate) use self::{
-    raft_task::{RaftSetup, stop_raft_tasks},
-    removal::{Confirmation, FileDisposition, Removal},
-};
-use self::{
-    raft_task::{Timers, initialize_in_turn, wait_until_ready},
-    removal::Removals,
-};
-use super::{
-    Host, PartitionKey, PartitionSetup,
-    adapters::{network::Peers, throttle::Throttle},
-    changes::{ChangeLog, Changes},
-    storage::{
-        flusher::{AfterDurable, Flusher, Work},
-        lane::Lane,
-        space::Space,
-    },
-};
+use self::removal::Removals;
+pub(crate) use self::removal::{Confirmation, FileDisposition, Removal};
 use crate::{
     NodeOptions, Partition, ReplicationError, Worker,
     archive::store::Store,
     lock,
     metadata::{METADATA_REPLICAS, METADATA_TOPIC, METADATA_TOPIC_ID, MetadataImage, TopicInfo},
     node_progress::NodeProgress,
+    partition::{
+        Host, PartitionKey, PartitionSetup,
+        adapters::{network::Peers, throttle::Throttle},
+        changes::{ChangeLog, Changes},
+        raft_task::{RaftSetup, Timers, initialize_in_turn, stop_raft_tasks, wait_until_ready},
+    },
     raft::transport::Transport,
-    read, tasks, write,
+    read,
+    storage::{
+        flusher::{AfterDurable, Flusher, Work},
+        lane::Lane,
+        space::Space,
+    },
+    tasks, write,
 };
 
 /// The counter of leadership changes must never repeat a value, even across restarts. Its initial value is therefore

@@ -28,11 +28,11 @@ use log_store::{
 use tokio::{sync::oneshot, task::JoinHandle};
 use uuid::Uuid;
 
-use super::raft_task::stop_raft_tasks;
 use crate::{
     NodeOptions, Partition, ReplicationError, lock,
     metadata::{METADATA_TOPIC_ID, MetadataImage},
-    partition::storage::{
+    partition::raft_task::stop_raft_tasks,
+    storage::{
         background::{DiskWork, Job},
         flusher::{AfterDurable, Flusher, Work},
     },

@@ -15,7 +15,7 @@ use super::{
     faults::{Fatal, FatalOnPanic},
     queue::write_bytes,
 };
-use crate::{Partition, partition::storage::write_behind::WriteBehind};
+use crate::{Partition, storage::write_behind::WriteBehind};
 
 /// A thread is given at least this much work. Less would not be worth waking it.
 const SHARE_BYTES: Threshold<usize> = Threshold::new("share of a segment writer", 4096..=256 << 10);

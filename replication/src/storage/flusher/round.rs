@@ -20,7 +20,7 @@ use super::{
     segment_write::Writes,
     slow::Steps,
 };
-use crate::partition::storage::{background::Job, write_behind::stop_after};
+use crate::storage::{background::Job, write_behind::stop_after};
 
 /// Minimum disk space preallocated past the log end of each internal partition.
 const PREALLOCATED_BYTES: u64 = 64 << 10;

@@ -13,15 +13,12 @@ use openraft::{
     errors::{InitializeError, RaftError},
 };
 
-use crate::{
-    Partition, ReplicationError,
-    partition::{
-        RaftHandle,
-        adapters::{log::RaftLog, network::Peers, state_machine::StateMachine},
-        ended,
-    },
-    tasks,
+use super::{
+    RaftHandle,
+    adapters::{log::RaftLog, network::Peers, state_machine::StateMachine},
+    ended,
 };
+use crate::{Partition, ReplicationError, tasks};
 
 /// The initial voters of a new Raft group take turns to initialize it. If the group is still uninitialized after this
 /// long, the next voter tries.
@@ -31,7 +28,7 @@ const ELECTION_RETRY: Duration = Duration::from_secs(1);
 
 /// Election timer settings for Raft groups with several voters.
 #[derive(Clone, Debug)]
-pub(super) struct Timers {
+pub(crate) struct Timers {
     config: Arc<Config>,
     /// The same settings for a leader that wakes from hibernation.
     resuming: Arc<Config>,
@@ -42,8 +39,8 @@ pub(super) struct Timers {
 /// Everything needed to start a Raft task.
 #[derive(Clone, Debug)]
 pub(crate) struct RaftSetup {
-    pub(super) timers: Timers,
-    pub(super) peers: Peers,
+    pub(crate) timers: Timers,
+    pub(crate) peers: Peers,
 }
 
 impl RaftSetup {
@@ -90,7 +87,7 @@ impl RaftSetup {
 /// Initializes a Raft group by writing its first entry, the membership. Every voter would write the same entry, so
 /// concurrent initialization is harmless. The first voter writes the entry immediately. The other voters write it only
 /// if they receive no entries from a leader in time.
-pub(super) async fn initialize_in_turn(
+pub(crate) async fn initialize_in_turn(
     partition: &Arc<Partition>,
     voters: Vec<ReplicaId>,
     setup: RaftSetup,
@@ -144,7 +141,7 @@ async fn initialize(
 ///
 /// Even the only voter can lose an election: its learners may have a membership that makes them voters, and that a
 /// crash has cut from its own log. No control loop would start another election before the node has started.
-pub(super) async fn wait_until_ready(partition: &Partition, timers: &Timers) -> Result<(), ReplicationError> {
+pub(crate) async fn wait_until_ready(partition: &Partition, timers: &Timers) -> Result<(), ReplicationError> {
     let Some(raft_handle) = partition.raft_handle() else { return partition.serving().await };
     if !partition.is_alone() {
         return Ok(());
@@ -195,7 +192,7 @@ const FOR_EVER_MS: u64 = 100 * 365 * 24 * 3_600_000;
 
 impl Timers {
     /// For data partitions in a cluster. Their elections are driven by node heartbeats, not by openraft's timers.
-    pub(super) fn for_data() -> Result<Self, ReplicationError> {
+    pub(crate) fn for_data() -> Result<Self, ReplicationError> {
         Self::new(Timing {
             heartbeat_ms: 1000,
             election_timeout_ms: FOR_EVER_MS..FOR_EVER_MS + 1,
@@ -205,12 +202,12 @@ impl Timers {
 
     /// For the metadata Raft group, which must elect a leader before node heartbeats start. The timeouts are long
     /// enough to tolerate Raft heartbeats that a busy disk has delayed.
-    pub(super) fn for_metadata() -> Result<Self, ReplicationError> {
+    pub(crate) fn for_metadata() -> Result<Self, ReplicationError> {
         Self::new(Timing { heartbeat_ms: 300, election_timeout_ms: 1000..1500, uses_ticks: true })
     }
 
     /// For a node without cluster options, where openraft drives all elections.
-    pub(super) fn standalone() -> Result<Self, ReplicationError> {
+    pub(crate) fn standalone() -> Result<Self, ReplicationError> {
         Self::new(Timing { heartbeat_ms: 300, election_timeout_ms: 400..500, uses_ticks: true })
     }
 

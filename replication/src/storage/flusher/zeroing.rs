@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{Durable, Flusher};
-use crate::{lock, partition::storage::background::Urgency};
+use crate::{lock, storage::background::Urgency};
 
 /// Pause after each wiped chunk, to let WAL writes proceed.
 const WIPE_PAUSE: Duration = Duration::from_millis(5);

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{Durable, Flusher, Mutation, round::Round};
-use crate::{lock, partition::storage::background::Urgency, tasks, tests::cluster::rare::is_in_lockstep};
+use crate::{lock, storage::background::Urgency, tasks, tests::cluster::rare::is_in_lockstep};
 
 impl Flusher {
     /// Writes a checkpoint that covers the whole WAL. This call blocks, because the thread that writes checkpoints does

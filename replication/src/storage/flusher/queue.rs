@@ -19,7 +19,7 @@ use log_store::{ReplicaId, Threshold, log::QueuedWrite, wal::WalRecord};
 use tokio::sync::oneshot;
 
 use super::cache::{Append, Cache};
-use crate::{Partition, lock, partition::storage::background::DiskWork, wait, wait_for};
+use crate::{Partition, lock, storage::background::DiskWork, wait, wait_for};
 
 /// A work item from a Raft group.
 pub(crate) struct Work {
