@@ -92,7 +92,7 @@ impl Controller {
     /// Gives up after `LEADER_WAIT_TIMEOUT`. Do not hold the change lock: a node with replicas of these topics may need it
     /// to register.
     pub(crate) async fn wait_for_leaders(&self, topics: Vec<Arc<TopicInfo>>) {
-        self.membership.led(&topics, LEADER_WAIT_TIMEOUT).await;
+        self.membership.wait_for_leaders(&topics, LEADER_WAIT_TIMEOUT).await;
     }
 
     /// Like `create_topics`, but does not wait for leaders.
@@ -240,8 +240,10 @@ impl Controller {
         }
 
         // The removals are looked up under the lock, and awaited without it.
-        let removals: Vec<_> =
-            topics.into_iter().map(|topic| topic.map(|topic| self.context.replicas.left(&topic))).collect();
+        let removals: Vec<_> = topics
+            .into_iter()
+            .map(|topic| topic.map(|topic| self.context.replicas.wait_until_removed(&topic)))
+            .collect();
         drop(change_lock);
         let results = removals.into_iter().map(|removal| async move { Ok(removal?.await?) });
         Ok(join_all(results).await)
@@ -408,7 +410,7 @@ impl Controller {
             drop(change_lock);
 
             let larger = Arc::new(larger);
-            controller.membership.led(std::slice::from_ref(&larger), LEADER_WAIT_TIMEOUT).await;
+            controller.membership.wait_for_leaders(std::slice::from_ref(&larger), LEADER_WAIT_TIMEOUT).await;
             tracing::info!(topic = %topic.name, before, now = total, "partitions added");
             Ok(larger)
         })

@@ -139,7 +139,7 @@ impl Node {
     /// returned error is `ReplicationError::Suspect`, the caller must also restart the node.
     pub async fn disowned(&self) -> ReplicationError {
         let Some(peer_transport) = &self.context.peer_transport else { return std::future::pending().await };
-        let reason = peer_transport.registry.disowned().await;
+        let reason = peer_transport.registry.wait_for_reported_loss().await;
         self.remember_loss(&reason);
         reason
     }
@@ -593,7 +593,7 @@ impl Node {
 
     /// The topics whose retention was lowered on a local replica since the last call.
     pub fn take_lowered_retention(&self) -> HashSet<Uuid> {
-        self.context.space.backlog.take_lowered()
+        self.context.space.reclaim_queue.take_lowered()
     }
 
     pub fn follow_log_starts(&self) -> BoxFuture<'_, ()> {

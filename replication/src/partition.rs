@@ -101,7 +101,7 @@ use crate::{
     archive::{object::Row, store::Store},
     lock,
     raft::entry::TypeConfig,
-    storage::{background::Files, lane::Lane, space::Space, write_behind::Backlog},
+    storage::{background::Files, lane::Lane, space::Space, write_behind::DelayedWrites},
 };
 
 /// Which records consumers can see.
@@ -189,7 +189,7 @@ pub struct Partition {
     host: Host,
     /// `None` if recovery found the log corrupt. Replaced when the replica restarts after a full disk.
     log: ArcSwapOption<Log>,
-    backlog: Backlog,
+    delayed_writes: DelayedWrites,
     cache: WriteCache,
     lost_tail: LostTail,
     files: FileState,
@@ -258,8 +258,8 @@ impl Partition {
         self.id.index
     }
 
-    pub(crate) fn backlog(&self) -> &Backlog {
-        &self.backlog
+    pub(crate) fn delayed_writes(&self) -> &DelayedWrites {
+        &self.delayed_writes
     }
 
     /// Whether this is a follower whose records no consumer, cleaner or new coordinator is likely to read.
@@ -397,7 +397,7 @@ impl Partition {
         let lowers_retention =
             self.open_log().is_some_and(|log| config.keeps_less_than(&log.config()).is_some());
         if lowers_retention {
-            self.host.space.backlog.note_lowered(self.id.topic_id);
+            self.host.space.reclaim_queue.note_lowered(self.id.topic_id);
         }
         self.configure(config);
     }

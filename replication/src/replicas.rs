@@ -596,7 +596,7 @@ impl Replicas {
         if !partition.flushed().await {
             return Err(ReplicationError::Stopping);
         }
-        if !partition.backlog().resume() {
+        if !partition.delayed_writes().resume() {
             return Err(ReplicationError::Storage(
                 "its last batches cannot be written to their segment".to_owned(),
             ));
@@ -658,7 +658,7 @@ impl Replicas {
     }
 
     /// Waits until the directories of a deleted topic were renamed.
-    pub(crate) fn left(
+    pub(crate) fn wait_until_removed(
         &self,
         topic: &TopicInfo,
     ) -> impl Future<Output = Result<(), ReplicationError>> + Send + use<> {

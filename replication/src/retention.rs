@@ -142,7 +142,7 @@ impl Retention {
 
 /// Frees the space of trimmed records within segments, until the node is dropped. It copies one segment at a time.
 pub(crate) async fn reclaim_space(context: Weak<NodeContext>) {
-    let Some(added) = context.upgrade().map(|context| Arc::clone(&context.space.backlog.added)) else {
+    let Some(added) = context.upgrade().map(|context| Arc::clone(&context.space.reclaim_queue.added)) else {
         return;
     };
     let mut steps_left = BTreeMap::new();
@@ -153,8 +153,10 @@ pub(crate) async fn reclaim_space(context: Weak<NodeContext>) {
         }
         tokio::time::sleep(RECLAIM_INTERVAL).await;
 
-        let Some(backlog) = context.upgrade().map(|context| context.space.backlog.take()) else { return };
-        steps_left.extend(backlog.into_iter().map(|replica| (replica, RECLAIM_STEPS)));
+        let Some(queued) = context.upgrade().map(|context| context.space.reclaim_queue.take()) else {
+            return;
+        };
+        steps_left.extend(queued.into_iter().map(|replica| (replica, RECLAIM_STEPS)));
 
         let is_enabled =
             context.upgrade().is_some_and(|context| context.metadata().features.level(RETENTION) > 0);

@@ -710,7 +710,7 @@ async fn only_what_is_released_is_purged() {
     let (first, second) = tokio::join!(orders.trim(10), orders.trim(10));
     assert_eq!((first.unwrap(), second.unwrap()), (10, 10));
     for _ in 0..3 {
-        tokio::join!(orders.release(), orders.release());
+        tokio::join!(orders.purge_trimmed(), orders.purge_trimmed());
         orders.raft_handle().unwrap().trigger().snapshot().await.unwrap();
         orders.append_committed(batch(&[&value])).await.unwrap();
     }

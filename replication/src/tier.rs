@@ -142,7 +142,7 @@ impl Tier {
 
         match &context.metadata().archive {
             Some(archive) if archive.url == options.url => Ok(()),
-            Some(_) => context.archive()?.marker().await.map(drop),
+            Some(_) => context.archive()?.marker_generation().await.map(drop),
             None => options.bucket.check().await.map_err(|error| {
                 ReplicationError::Rejected(format!(
                     "remote.log.storage.url={} cannot be used: {error}",

@@ -83,7 +83,7 @@ impl Archive {
                 Err(error @ ReplicationError::Bucket(_)) => failure = Some(error),
                 result => return result,
             }
-            self.marker().await?;
+            self.marker_generation().await?;
         }
         Ok(failure)
     }
@@ -184,7 +184,7 @@ impl Archive {
             }
         }
 
-        self.marker().await?;
+        self.marker_generation().await?;
         let last_reading = read().await?;
         match failure {
             // Not all readings have found the fault.

@@ -73,7 +73,7 @@ impl Archive {
         }
 
         // Nothing is written if the archive itself is gone.
-        self.marker().await?;
+        self.marker_generation().await?;
         let document = Document { writer: stored.writer, written_ms: now_ms, body: stored.manifest.encode() };
         let condition = self.put_document(&prefix.manifest(), &document, stored.condition).await?;
         Ok(Stored { condition, is_rebuilt: false, ..stored })

@@ -285,7 +285,7 @@ impl Archive {
     }
 
     /// The generation in the archive's marker. Without the marker, a missing object proves nothing.
-    pub(crate) async fn marker(&self) -> Result<u32, ReplicationError> {
+    pub(crate) async fn marker_generation(&self) -> Result<u32, ReplicationError> {
         let (marker, _) = self.document(MARKER).await?;
         marker.map(|marker| marker.writer.generation).ok_or_else(|| {
             ReplicationError::Bucket(format!(

@@ -135,7 +135,7 @@ impl Bootstrap<'_> {
 
         // Two nodes that were force-recovered separately cannot share a cluster. The node that is already running
         // continues, and the node that is starting fails here.
-        match registry.split() {
+        match registry.split_brain_advice() {
             Some(reason) if acceptances == 0 => Err(ReplicationError::Rejected(reason)),
             _ => Ok(()),
         }
@@ -192,7 +192,7 @@ async fn poll_seed(
         // that case, so that the split is reported for as long as the peer responds.
         let is_done = match &response {
             Ok(_) => true,
-            Err(Failure::Rejected(_)) => peer_transport.registry.split().is_none(),
+            Err(Failure::Rejected(_)) => peer_transport.registry.split_brain_advice().is_none(),
             Err(_) => false,
         };
 

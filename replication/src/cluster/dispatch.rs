@@ -52,7 +52,7 @@ impl Dispatcher {
                 Ok(Bytes::new())
             }
             NodeRequest::Leaders => {
-                let leads = self.membership.leads(body);
+                let leads = self.membership.encode_leaders(body);
                 test_hook! {
                     crate::tests::cluster::scale::count_leader_bytes(leads.len());
                 }

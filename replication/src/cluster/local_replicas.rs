@@ -75,7 +75,7 @@ async fn apply_changes(client: &ControllerClient) -> Result<ApplyOutcome, Replic
     if let Some(peer_transport) = &context.peer_transport
         && image.gone.contains_key(&context.directory.meta().directory_id)
     {
-        peer_transport.registry.leaves();
+        peer_transport.registry.mark_decommissioned();
     }
     Ok(ApplyOutcome::Applied)
 }

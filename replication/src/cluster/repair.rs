@@ -328,7 +328,7 @@ pub(crate) async fn repair_replicas(repair: Weak<Repair>) {
         // An idle partition gets no requests that would reveal a crash of its Raft task, so poll for crashed tasks.
         for partition in awake.members(&repair.context).iter().chain([&repair.context.metadata]) {
             if let Some(raft_handle) = partition.raft_handle() {
-                partition.check(&raft_handle);
+                partition.restart_if_crashed(&raft_handle);
             }
         }
         repair.request_repairs().await;

@@ -131,7 +131,7 @@ impl Report {
 
 impl Membership {
     /// Responds to `NodeRequest::Leaders`.
-    pub(crate) fn leads(&self, mut request: Bytes) -> Bytes {
+    pub(crate) fn encode_leaders(&self, mut request: Bytes) -> Bytes {
         let replicas = &self.context.replicas;
         let metadata = &self.context.metadata;
 

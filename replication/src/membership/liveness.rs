@@ -174,7 +174,7 @@ impl Watch {
         let long_silent = self.silent.iter().filter(|(_, silence)| silence.since.elapsed() >= ELECTION_TIME);
         let silent: BTreeSet<i32> = long_silent.map(|(id, _)| *id).collect();
         let is_reachable_by_others =
-            |id: &i32| membership.views().values().any(|reaches| reaches.contains(id));
+            |id: &i32| membership.reachability().values().any(|reaches| reaches.contains(id));
         let down: BTreeSet<i32> = silent.iter().copied().filter(|id| !is_reachable_by_others(id)).collect();
 
         *lock(&cluster.liveness.silent) = silent;
@@ -216,7 +216,10 @@ impl Watch {
 
         liveness.set_fault(NodeFault::StalledDisk, membership.disk_stall().is_some());
         liveness.set_fault(NodeFault::CutOff, membership.has_stale_view());
-        liveness.set_fault(NodeFault::RecoveredApart, cluster.peer_transport.registry.split().is_some());
+        liveness.set_fault(
+            NodeFault::RecoveredApart,
+            cluster.peer_transport.registry.split_brain_advice().is_some(),
+        );
 
         self.metadata_lag = self.oldest_metadata_lag(membership);
         let lags = self.metadata_lag.is_some_and(|lag| lag.since.elapsed() >= METADATA_LAG);

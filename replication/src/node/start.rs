@@ -245,7 +245,7 @@ impl Node {
         let broker = BrokerInfo { peer: Some(peer), ..context.options.broker.clone() };
         let joined = tokio::select! {
             biased;
-            reason = peer_transport.registry.disowned() => Err(reason),
+            reason = peer_transport.registry.wait_for_reported_loss() => Err(reason),
             () = peer_transport.registry.wait_until_decommissioned() => Err(decommissioned()),
             never = peer_transport.admit_own_cluster(&context.metadata) => match never {},
             joined = self.registration.join(peer_transport, broker) => joined,

@@ -108,7 +108,7 @@ impl Proposals {
                 // dropped, which fails the append.
                 let sent = unconstrained(raft_handle.client_write_ff(proposal, responder)).await;
                 if sent.is_err() {
-                    partition.check(&raft_handle);
+                    partition.restart_if_crashed(&raft_handle);
                 }
             }
             self.arrived.notified().await;

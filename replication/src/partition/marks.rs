@@ -82,7 +82,7 @@ pub(super) struct Marks {
     pub(super) durable_end: i64,
     /// Where to take the next snapshot. No snapshot is taken while this is `None`.
     pub(super) boundary: Option<(Boundary, Members)>,
-    /// The index up to which `Partition::release` last asked openraft to purge.
+    /// The index up to which `Partition::purge_trimmed` last asked openraft to purge.
     pub(super) purge_target: u64,
     /// openraft does not purge entries that it may need to send, so a lagging follower can block a purge. This is the
     /// index of the previously requested purge if that purge is still blocked, and 0 otherwise.

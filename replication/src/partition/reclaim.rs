@@ -30,7 +30,7 @@ const MIN_SHARE: u64 = 16;
 
 /// A node's pending work that frees space.
 #[derive(Default)]
-pub(crate) struct Backlog {
+pub(crate) struct ReclaimQueue {
     /// The replicas whose log may start within a segment.
     replicas: Mutex<BTreeSet<ReplicaId>>,
     /// Notified when a replica is added.
@@ -41,7 +41,7 @@ pub(crate) struct Backlog {
     copying: AtomicU64,
 }
 
-impl Backlog {
+impl ReclaimQueue {
     pub(crate) fn add(&self, replica: ReplicaId) {
         lock(&self.replicas).insert(replica);
         self.added.notify_one();
@@ -144,7 +144,7 @@ impl Partition {
             log.hollow(this.directory_owner(), &should_continue)
         };
 
-        let copying = &self.host.space.backlog.copying;
+        let copying = &self.host.space.reclaim_queue.copying;
         copying.store(prefix.kept_bytes, Ordering::SeqCst);
         let hollowed = tasks::spawn_blocking(hollow).await;
         copying.store(0, Ordering::SeqCst);

@@ -66,7 +66,7 @@ impl Partition {
             log: ArcSwapOption::new(log),
             marks: Mutex::new(marks),
             producers: Arc::new(Mutex::new(producers)),
-            backlog: Default::default(),
+            delayed_writes: Default::default(),
             files: Default::default(),
             submit: Default::default(),
             raft_handle: Default::default(),

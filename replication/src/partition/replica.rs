@@ -336,7 +336,7 @@ impl Partition {
         let this = Arc::clone(self);
         self.host.lane.runtime().spawn(tasks::boxed(async move {
             this.close_below(this.log().log_start());
-            this.release().await;
+            this.purge_trimmed().await;
         }));
     }
 

@@ -59,7 +59,7 @@ impl Partition {
     }
 
     /// Restarts the partition if its Raft task has panicked or exited with an error.
-    pub(crate) fn check(&self, raft_handle: &RaftHandle) {
+    pub(crate) fn restart_if_crashed(&self, raft_handle: &RaftHandle) {
         let has_ended = |raft_handle: &RaftHandle| ended(raft_handle).now_or_never().is_some();
         // The caller's handle may be that of an earlier Raft task, so look at the current one too.
         let has_crashed =

@@ -178,7 +178,7 @@ impl Partition {
             .with_leader(Committed::new(u64::from(epoch.unsigned_abs())))
             .await;
         if sent.is_err() {
-            self.check(&raft_handle);
+            self.restart_if_crashed(&raft_handle);
         }
         receiver.await.unwrap_or(Err(ReplicationError::Stopping))
     }

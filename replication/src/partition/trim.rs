@@ -106,12 +106,12 @@ impl Partition {
                 return Err(ReplicationError::Storage(format!("a trim was applied as {other:?}")));
             }
             Err(_) => {
-                self.check(&raft_handle);
+                self.restart_if_crashed(&raft_handle);
                 return Err(self.rejection());
             }
         };
 
-        self.release().await;
+        self.purge_trimmed().await;
         Ok(log_start)
     }
 
@@ -134,7 +134,7 @@ impl Partition {
                 // Only the leader applies retention. After a restart, a follower may still have segments below the log
                 // start offset. The follower removes only those segments.
                 self.close_below(self.log().log_start());
-                self.release().await;
+                self.purge_trimmed().await;
                 return Ok(None);
             }
             offsets => offsets?,
@@ -145,7 +145,7 @@ impl Partition {
         let log_start = self.retained_start(config, &scope, is_urgent).await;
         if log_start <= offsets.log_start {
             // Retry removing any segments that are already below the log start offset.
-            self.release().await;
+            self.purge_trimmed().await;
             return Ok(None);
         }
 
@@ -258,12 +258,12 @@ impl Partition {
 
     /// Removes the segments that lie entirely below the log start offset. Takes a Raft snapshot at the end of those
     /// segments, so that openraft purges their entries. A worker then unlinks the files.
-    pub(crate) async fn release(self: &Arc<Self>) {
+    pub(crate) async fn purge_trimmed(self: &Arc<Self>) {
         if !self.is_online() {
             return;
         }
         if self.starts_within_segment() {
-            self.host.space.backlog.add(self.replica());
+            self.host.space.reclaim_queue.add(self.replica());
         }
 
         let Some((boundary, members)) = self.releasable(&lock(&self.marks)) else { return };
@@ -302,7 +302,7 @@ impl Partition {
     }
 
     /// Whether a follower whose log ends at index `last` is blocking a log purge that has been pending since the
-    /// previous call to `Partition::release`. The leader sends such a follower a snapshot instead of the entries that
+    /// previous call to `Partition::purge_trimmed`. The leader sends such a follower a snapshot instead of the entries that
     /// are due to be purged.
     pub(crate) fn is_purge_blocked_by(&self, last: u64) -> bool {
         let blocked_purge_target = lock(&self.marks).blocked_purge_target;

@@ -377,7 +377,7 @@ impl Dialer {
         if other.is_gone {
             // The peer reports that this node has left the cluster. Accept that: a node that was decommissioned
             // while offline has no other way to find out.
-            self.registry.leaves();
+            self.registry.mark_decommissioned();
         }
         if reports_loss {
             self.registry.record_reported_loss(own, &rejection, other);

@@ -286,7 +286,7 @@ impl PeerRegistry {
         );
 
         // Log only the first of a series of contacts.
-        if self.split().is_none() {
+        if self.split_brain_advice().is_none() {
             tracing::error!("{advice}");
         }
         *lock(&self.split) = Some(SplitBrain { seen_at: Instant::now(), advice: advice.clone() });
@@ -294,7 +294,7 @@ impl PeerRegistry {
     }
 
     /// The latest split-brain advice from [`PeerRegistry::note_split`], if it is younger than `SPLIT_BRAIN_TTL`.
-    pub(crate) fn split(&self) -> Option<String> {
+    pub(crate) fn split_brain_advice(&self) -> Option<String> {
         let split = lock(&self.split);
         let split = split.as_ref()?;
         (split.seen_at.elapsed() < SPLIT_BRAIN_TTL).then(|| split.advice.clone())
@@ -540,7 +540,7 @@ impl PeerRegistry {
     }
 
     /// Waits for [`PeerRegistry::reported_loss`].
-    pub(crate) async fn disowned(&self) -> ReplicationError {
+    pub(crate) async fn wait_for_reported_loss(&self) -> ReplicationError {
         let mut reports = self.disowned.subscribe();
         // Cannot fail: `self` owns the sender.
         let reason = reports.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
@@ -548,7 +548,7 @@ impl PeerRegistry {
     }
 
     /// Marks this node as decommissioned.
-    pub(crate) fn leaves(&self) {
+    pub(crate) fn mark_decommissioned(&self) {
         self.is_gone.send_replace(true);
     }
 

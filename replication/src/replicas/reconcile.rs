@@ -66,7 +66,7 @@ impl Replicas {
         if let Some(store) = &self.store {
             store.learn(image);
         }
-        self.throttle.set(image.move_rate(node));
+        self.throttle.set_rate(image.move_rate(node));
         self.throttle.pause(image.moves_are_paused());
 
         self.remove_unassigned(image, confirmation);

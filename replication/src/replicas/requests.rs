@@ -110,7 +110,7 @@ impl Replicas {
 
         let response =
             if is_pre_vote { raft_handle.pre_vote(request).await } else { raft_handle.vote(request).await };
-        response.inspect_err(|_| partition.check(&raft_handle)).map_err(rejected)
+        response.inspect_err(|_| partition.restart_if_crashed(&raft_handle)).map_err(rejected)
     }
 
     /// For a group whose elections are driven by node heartbeats: answers the vote requests that openraft must not see.
@@ -228,7 +228,11 @@ async fn append_entries(
     request: AppendEntriesRequest<TypeConfig>,
 ) -> Reply<AppendEntriesResponse<TypeConfig>> {
     let raft_handle = raft_handle(partition).await?;
-    raft_handle.append_entries(request).await.inspect_err(|_| partition.check(&raft_handle)).map_err(rejected)
+    raft_handle
+        .append_entries(request)
+        .await
+        .inspect_err(|_| partition.restart_if_crashed(&raft_handle))
+        .map_err(rejected)
 }
 
 async fn raft_handle(partition: &Arc<Partition>) -> Reply<Awake<'_>> {

@@ -17,7 +17,7 @@ use std::{
 use log_store::{disk::Disk, sys};
 
 use super::freeing::Freeing;
-use crate::{ReplicationError, partition::reclaim::Backlog};
+use crate::{ReplicationError, partition::reclaim::ReclaimQueue};
 
 /// How often free space is checked under light load.
 const INTERVAL_MS: i64 = 1_000;
@@ -87,7 +87,7 @@ pub(crate) struct Space {
     /// Like `is_above_target`, but counts the files in `freeing` as used.
     needs_freeing: AtomicBool,
     pub(crate) freeing: Arc<Freeing>,
-    pub(crate) backlog: Backlog,
+    pub(crate) reclaim_queue: ReclaimQueue,
 }
 
 impl fmt::Debug for Space {
@@ -120,7 +120,7 @@ impl Space {
             is_above_target: AtomicBool::new(false),
             needs_freeing: AtomicBool::new(false),
             freeing,
-            backlog: Backlog::default(),
+            reclaim_queue: ReclaimQueue::default(),
         };
         space.refresh();
         space
@@ -208,7 +208,7 @@ impl Space {
     /// away from rejecting appends.
     pub(crate) fn excess(&self, target_percent: Option<u64>) -> DiskExcess {
         // The copy of a segment takes space only for a moment. It may begin or end during the measurement.
-        let copying_before = self.backlog.copying();
+        let copying_before = self.reclaim_queue.copying();
         let disk = if target_percent.is_some() { self.state().ok() } else { None };
         let (Some(percent), Some(DiskSpace { free_bytes, used_bytes, .. })) = (target_percent, disk) else {
             self.is_above_target.store(false, Ordering::Relaxed);
@@ -228,7 +228,7 @@ impl Space {
         self.needs_freeing.store(free_now < free_at_target, Ordering::Relaxed);
         self.set_pace(self.full.load(Ordering::Relaxed));
 
-        excess.without(copying_before.max(self.backlog.copying()))
+        excess.without(copying_before.max(self.reclaim_queue.copying()))
     }
 
     /// The space for the copy of a segment, once a running one has ended. It includes most of the reserve only if
@@ -236,7 +236,7 @@ impl Space {
     pub(crate) fn room_for_copy(&self) -> u64 {
         let kept_bytes = if self.is_short() { self.reserve / 8 } else { self.reserve };
         let free_bytes = self.disk.free_bytes(&self.dir).unwrap_or(0);
-        free_bytes.saturating_add(self.backlog.copying()).saturating_sub(kept_bytes)
+        free_bytes.saturating_add(self.reclaim_queue.copying()).saturating_sub(kept_bytes)
     }
 
     /// Whether the disk was full or above its target at the last check.

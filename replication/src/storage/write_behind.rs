@@ -53,9 +53,6 @@ pub(crate) struct DelayedWrites {
     drops_records: AtomicBool,
 }
 
-/// The name under which `Partition` holds its [`DelayedWrites`].
-pub(crate) type Backlog = DelayedWrites;
-
 /// The state of the `.rescued` file, which holds delayed writes that their segment could not take.
 #[derive(Debug, Default)]
 struct Rescue {
@@ -169,7 +166,7 @@ impl WriteBehind {
         now: Duration,
     ) -> bool {
         let bytes = memory_of(writes);
-        let mut queued = lock(&partition.backlog().queued);
+        let mut queued = lock(&partition.delayed_writes().queued);
         queued.note_write(now);
         let may_delay = queued.writes_in_a_row >= BUSY_WRITES.get()
             && queued.bytes + bytes <= MAX_PIECES * PIECE_BYTES.get()
@@ -196,7 +193,7 @@ impl WriteBehind {
 
     /// Adds `writes`, which take `bytes` of memory, and tells the writer thread if that changes its work.
     fn enqueue(&self, partition: &Arc<Partition>, writes: &[QueuedWrite], bytes: usize) {
-        let mut queued = lock(&partition.backlog().queued);
+        let mut queued = lock(&partition.delayed_writes().queued);
         queued.writes.extend_from_slice(writes);
         let partition_bytes_before = queued.bytes;
         let node_bytes_before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -233,7 +230,7 @@ impl WriteBehind {
         partition: &Arc<Partition>,
         writes: &[QueuedWrite],
     ) -> Result<(), LogStoreError> {
-        let delayed_writes = partition.backlog();
+        let delayed_writes = partition.delayed_writes();
         let mut rescue = lock(&delayed_writes.writing);
 
         let delayed = std::mem::take(&mut lock(&delayed_writes.queued).writes);
@@ -290,7 +287,7 @@ impl WriteBehind {
         let bytes = memory_of(writes);
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
 
-        let mut queued = lock(&partition.backlog().queued);
+        let mut queued = lock(&partition.delayed_writes().queued);
         queued.bytes -= bytes;
         queued.is_swept = false;
         if queued.bytes == 0 {
@@ -320,7 +317,7 @@ impl WriteBehind {
             self.pending(partition.replica()).is_some()
         });
 
-        let drops_records = &partition.backlog().drops_records;
+        let drops_records = &partition.delayed_writes().drops_records;
         let is_written = self.write_replica(partition.replica());
         if !is_written {
             drops_records.store(true, Ordering::Relaxed);
@@ -336,8 +333,8 @@ impl WriteBehind {
         let written = self.write(&partition, &[]);
         if written.is_err() {
             // No retry will follow, so free the memory.
-            let _writing = lock(&partition.backlog().writing);
-            let dropped = std::mem::take(&mut lock(&partition.backlog().queued).writes);
+            let _writing = lock(&partition.delayed_writes().writing);
+            let dropped = std::mem::take(&mut lock(&partition.delayed_writes().queued).writes);
             self.release(&partition, &dropped);
         }
     }
@@ -351,8 +348,8 @@ impl WriteBehind {
             return Ok(());
         }
 
-        let mut rescue = lock(&partition.backlog().writing);
-        let writes = lock(&partition.backlog().queued).writes.clone();
+        let mut rescue = lock(&partition.delayed_writes().writing);
+        let writes = lock(&partition.delayed_writes().queued).writes.clone();
         if writes.len() > rescue.saved_writes {
             let (disk, data_dir) = self.files.directory();
             rescue.is_begun = true;
@@ -376,7 +373,7 @@ impl WriteBehind {
         if is_sweep {
             let is_crowded = self.bytes() >= self.max_bytes / 2;
             for partition in self.all_pending() {
-                let is_due = is_crowded || partition.backlog().mark_swept();
+                let is_due = is_crowded || partition.delayed_writes().mark_swept();
                 if is_due {
                     due.push(partition);
                 }

@@ -134,7 +134,7 @@ impl Storage {
             data_dir: options.data_dir.clone(),
             space: Arc::clone(&space),
             monotonic: Arc::clone(&options.monotonic),
-            synced: Arc::clone(&options.synced),
+            on_sync: Arc::clone(&options.synced),
             tuning: options.tuning,
             threads: 2,
             faults: Faults::new(Arc::new(|error| panic!("{error}"))),

@@ -60,7 +60,7 @@ impl Succession {
     /// Reads the marker. Fails if that does, or if this node knows of a take-over.
     pub(super) async fn check(&self, archive: &Archive) -> Result<(), ReplicationError> {
         if !self.knows_take_over() {
-            let generation = archive.marker().await?;
+            let generation = archive.marker_generation().await?;
             let image = self.context.metadata();
             let is_taken_over =
                 image.owns_archive() && image.archive.as_ref().is_some_and(|own| generation > own.generation);

@@ -50,7 +50,7 @@ impl Scan {
         let changed_locally = self.local.changed(context);
         let (version, reported) = elections.membership.reported_since(self.reported);
         self.reported = version;
-        let views_before = std::mem::replace(&mut self.views, elections.membership.views());
+        let views_before = std::mem::replace(&mut self.views, elections.membership.reachability());
 
         // A full scan is also needed if either list of changes is unknown.
         let is_full_scan_due = self.full_scan_at.is_some_and(|at| at <= Instant::now());

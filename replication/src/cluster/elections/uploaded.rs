@@ -46,7 +46,7 @@ pub(crate) async fn manifests(
 
     let load = async {
         let archive = &archive?;
-        archive.marker().await?;
+        archive.marker_generation().await?;
 
         for chunk in partitions.chunks(CONCURRENT_FILLS) {
             let prefixes = chunk.iter().map(|&(topic, partition)| Prefix { topic, partition });

@@ -14,7 +14,7 @@ use crate::{
     metadata::TopicInfo,
 };
 
-/// How often `Membership::led` checks a partition.
+/// How often `Membership::wait_for_leaders` checks a partition.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A partition's leader.
@@ -144,7 +144,7 @@ impl Membership {
 
     /// Waits until every partition of `topics` has a leader that is ready to serve, or until `timeout` expires. Deleted
     /// topics are skipped.
-    pub(crate) async fn led(&self, topics: &[Arc<TopicInfo>], timeout: Duration) {
+    pub(crate) async fn wait_for_leaders(&self, topics: &[Arc<TopicInfo>], timeout: Duration) {
         let all_led = async {
             for topic in topics {
                 for partition in 0..i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX) {

@@ -127,7 +127,7 @@ impl Membership {
 
     /// Maps each live peer to the nodes that the peer can reach, followed by its heartbeat flags. The results of
     /// `Self::is_gone` cannot change unless this map changes.
-    pub(crate) fn views(&self) -> BTreeMap<i32, Vec<i32>> {
+    pub(crate) fn reachability(&self) -> BTreeMap<i32, Vec<i32>> {
         let Some(cluster) = &self.cluster else { return BTreeMap::new() };
         let peers = cluster.peer_status();
         let live = peers.iter().filter(|(_, peer)| peer.is_alive());

@@ -132,7 +132,7 @@ impl Unopened {
             data_dir: options.data_dir.clone(),
             space: Arc::clone(&space),
             monotonic: Arc::clone(&options.monotonic),
-            synced: Arc::clone(&options.synced),
+            on_sync: Arc::clone(&options.synced),
             tuning: options.tuning,
             threads: options.runtimes.len(),
             faults,

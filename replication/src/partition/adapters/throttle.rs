@@ -50,7 +50,7 @@ impl Default for Throttle {
 
 impl Throttle {
     /// Sets the rate, in bytes per second.
-    pub(crate) fn set(&self, rate: u64) {
+    pub(crate) fn set_rate(&self, rate: u64) {
         self.debt().rate = rate.max(1) as f64;
     }
 

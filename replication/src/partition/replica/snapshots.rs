@@ -25,7 +25,7 @@ use crate::{
 
 impl Partition {
     /// Takes a Raft snapshot at the entry stored in `marks.boundary`, or returns `None` if no entry is stored.
-    /// Concurrent `Partition::release` calls each request a snapshot, but the first request clears the boundary. The
+    /// Concurrent `Partition::purge_trimmed` calls each request a snapshot, but the first request clears the boundary. The
     /// other requests must not take a snapshot at a later entry instead, because openraft would then purge the log up
     /// to that later entry.
     pub(crate) fn take_snapshot(&self) -> Option<SnapshotContents> {

@@ -37,7 +37,7 @@ fn one_wrong_image_neither_deletes_a_replica_nor_empties_it() {
                 wrong.apply(MetadataRecord::TopicDeleted { id: topic.id });
             }
             node.context.replicas.reconcile(&Arc::new(wrong), confirmation).await;
-            node.context.replicas.left(&topic).await.unwrap();
+            node.context.replicas.wait_until_removed(&topic).await.unwrap();
             assert_eq!(cluster.set_aside(at).len(), 1, "the files are kept");
 
             node.context.replicas.reconcile(&node.metadata(), confirmation).await;
@@ -74,7 +74,7 @@ fn a_node_that_missed_a_deletion_and_a_rewrite_deletes_the_replica() {
         drop(controller);
         sleep_ms(15_000).await;
         cluster.heal().await;
-        cluster.node(at).context.replicas.left(&topic).await.unwrap();
+        cluster.node(at).context.replicas.wait_until_removed(&topic).await.unwrap();
         assert!(cluster.node(at).partition(topic.id, 0).is_none());
         assert_eq!(cluster.set_aside(at), [""; 0]);
         cluster.end().await;

@@ -636,7 +636,7 @@ fn a_long_log_does_not_delay_a_new_leader() {
             .members
             .iter()
             .flat_map(|it| &it.node)
-            .for_each(|node| node.context.replicas.throttle().set(1000));
+            .for_each(|node| node.context.replicas.throttle().set_rate(1000));
         let at = cluster.node_of(&leader);
         drop(leader);
         cluster.crash_node(at, CrashKind::Killed).await;
