@@ -55,6 +55,7 @@ use crate::{
         features::{Cause, FeatureChange},
         mirrors::MirrorPlan,
     },
+    partition::PartitionKey,
     peers::known_loss,
     retention::Retention,
     storage::{
@@ -548,7 +549,7 @@ impl Node {
 
     pub fn elect_unclean(
         &self,
-        partitions: Vec<(Uuid, i32)>,
+        partitions: Vec<PartitionKey>,
         preview: bool,
     ) -> BoxFuture<'_, Vec<Result<UncleanElection, NotElected>>> {
         Box::pin(self.unclean.elect_unclean(partitions, Mode { is_preview: preview, ignores_bucket: false }))
@@ -557,7 +558,7 @@ impl Node {
     /// Like [`Node::elect_unclean`], for a bucket that cannot be reached. The winner may reuse uploaded offsets.
     pub fn elect_unclean_ignoring_bucket(
         &self,
-        partitions: Vec<(Uuid, i32)>,
+        partitions: Vec<PartitionKey>,
         preview: bool,
     ) -> BoxFuture<'_, Vec<Result<UncleanElection, NotElected>>> {
         Box::pin(self.unclean.elect_unclean(partitions, Mode { is_preview: preview, ignores_bucket: true }))

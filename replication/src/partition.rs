@@ -95,6 +95,10 @@ pub use self::{
     mirroring::{MirrorWriter, Mirroring},
     read::{ReadOutcome, Readiness},
 };
+pub(crate) use self::{
+    replica::CheckpointMarks,
+    status::{AwaitedCommit, ClosedSegment, ReplicationProgress},
+};
 use crate::{
     ReplicationError,
     appends::producers::Producers,

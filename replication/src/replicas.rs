@@ -43,7 +43,7 @@ use crate::{
     metadata::{METADATA_REPLICAS, METADATA_TOPIC, METADATA_TOPIC_ID, MetadataImage, TopicInfo},
     node_progress::NodeProgress,
     partition::{
-        Host, PartitionKey, PartitionSetup,
+        CheckpointMarks, Host, PartitionKey, PartitionSetup,
         adapters::{network::Peers, throttle::Throttle},
         changes::{ChangeLog, Changes},
         raft_task::{RaftSetup, Timers, initialize_in_turn, stop_raft_tasks, wait_until_ready},
@@ -64,6 +64,20 @@ pub(crate) const CHANGES_PER_START_MS: u64 = 1 << 20;
 
 /// How many replicas are hibernated at a time. Clients are served in between.
 const HIBERNATIONS_PER_TURN: usize = 32;
+
+/// Everything that [`Replicas::new`] needs.
+pub(crate) struct ReplicasSetup {
+    pub(crate) options: NodeOptions,
+    pub(crate) workers: Vec<Worker>,
+    pub(crate) pool: Arc<SegmentPool>,
+    pub(crate) flusher: Arc<Flusher>,
+    pub(crate) space: Arc<Space>,
+    pub(crate) transport: Arc<dyn Transport>,
+    /// Requests the restart of a replica that was stopped, for example by a full disk.
+    pub(crate) restart_requests: mpsc::UnboundedSender<ReplicaId>,
+    /// What was known to be committed before the node restarted.
+    pub(crate) committed_before: LastCommits,
+}
 
 pub(crate) struct Replicas {
     /// `None` without tiered storage.
@@ -179,15 +193,17 @@ impl Replicas {
         self.flusher.durable_round()
     }
 
-    pub(crate) fn new(
-        (options, workers): (NodeOptions, Vec<Worker>),
-        pool: Arc<SegmentPool>,
-        flusher: Arc<Flusher>,
-        space: Arc<Space>,
-        transport: Arc<dyn Transport>,
-        restart_requests: mpsc::UnboundedSender<ReplicaId>,
-        committed_before: LastCommits,
-    ) -> Result<Arc<Self>, ReplicationError> {
+    pub(crate) fn new(setup: ReplicasSetup) -> Result<Arc<Self>, ReplicationError> {
+        let ReplicasSetup {
+            options,
+            workers,
+            pool,
+            flusher,
+            space,
+            transport,
+            restart_requests,
+            committed_before,
+        } = setup;
         if options.runtimes.is_empty() {
             return Err(ReplicationError::Storage("a node needs a runtime".to_owned()));
         }
@@ -603,7 +619,7 @@ impl Replicas {
         }
 
         let Some(mut state) = self.flusher.durable_state(partition.replica()) else { return Ok(()) };
-        let (committed, log_start) = partition.checkpoint_marks();
+        let CheckpointMarks { committed, log_start } = partition.checkpoint_marks();
         state.clamp(committed, log_start);
 
         let defaults = self.log_defaults(image);
@@ -647,7 +663,11 @@ impl Replicas {
 
     /// When a replica is replaced, its old files are kept. This deletes those files in two cases: the metadata in
     /// `image` shows that they are no longer needed, or `dispensable` lists their partition.
-    pub(crate) async fn delete_replaced(&self, image: Arc<MetadataImage>, dispensable: HashSet<(Uuid, i32)>) {
+    pub(crate) async fn delete_replaced(
+        &self,
+        image: Arc<MetadataImage>,
+        dispensable: HashSet<PartitionKey>,
+    ) {
         self.removals.delete_replaced(image, dispensable).await;
     }
 

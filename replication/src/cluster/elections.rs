@@ -217,7 +217,7 @@ impl Elections {
     /// nodes that are not about to stop. Returns `None` if this node is not the controller.
     fn metadata_successor(&self) -> Option<(i32, ReplicaId)> {
         let metadata = &self.context.metadata;
-        let (progress, _) = metadata.progress()?;
+        let progress = metadata.progress()?.match_indexes;
         if !self.context.is_metadata_leader() {
             return None;
         }

@@ -17,7 +17,7 @@ use crate::{
     },
     membership::Membership,
     metadata::{MetadataImage, TopicInfo},
-    partition::PartitionKey,
+    partition::{PartitionKey, ReplicationProgress},
     tasks,
 };
 
@@ -192,7 +192,9 @@ impl IsrTracker {
 
         let is_moving = topic.is_moving(partition.index());
         let is_unreplicated = is_only_replica(partition, topic);
-        let Some((progress, commit_index)) = partition.progress() else { return };
+        let Some(ReplicationProgress { match_indexes: progress, commit_index }) = partition.progress() else {
+            return;
+        };
         let previous_commit_index = state.committed.map(|committed| committed.index);
 
         let is_all_committed = log_end.is_some_and(|end| end.index == commit_index);
@@ -297,7 +299,7 @@ impl IsrTracker {
     /// On the controller: takes the next step toward the target membership of the metadata Raft group. Returns the
     /// group's commit index, or `None` on any other node.
     fn check_metadata(&self, image: &MetadataImage, previous_commit_index: Option<u64>) -> Option<u64> {
-        let (_, commit_index) = self.context.metadata.progress()?;
+        let commit_index = self.context.metadata.progress()?.commit_index;
         if !self.context.is_metadata_leader() {
             return None;
         }

@@ -65,7 +65,7 @@ async fn apply_changes(client: &ControllerClient) -> Result<ApplyOutcome, Replic
     if has_unassigned && !is_confirmed {
         coverage::mark("the controller does not confirm a removal");
         let mut unassigned = context.replicas.unassigned_in(&image).into_iter();
-        if !unassigned.all(|(topic, partition, replica)| image.has_removed(topic, partition, replica)) {
+        if !unassigned.all(|local| image.has_removed(local.topic_id, local.partition, local.replica)) {
             return Ok(ApplyOutcome::RemovalUnconfirmed);
         }
     }

@@ -175,19 +175,29 @@ pub struct QuorumReplica {
     pub log_end: i64,
 }
 
-/// A completed reassignment: (topic ID, partition, voters).
-pub(crate) type Settled = (Uuid, i32, BTreeSet<u64>);
+/// A completed reassignment.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Settled {
+    pub(crate) topic: Uuid,
+    pub(crate) partition: i32,
+    /// The voters of the partition's Raft group.
+    pub(crate) voters: BTreeSet<u64>,
+}
 
 /// Encodes completed reassignments. They were checked against a metadata image, and `as_of` is that image's next
 /// offset. `as_of` is encoded as an extra entry with a nil topic ID. Older versions ignore that entry.
 pub(crate) fn report(mut settled: Vec<Settled>, as_of: i64) -> Bytes {
-    settled.push((Uuid::nil(), -1, BTreeSet::from([as_of.unsigned_abs()])));
+    settled.push(Settled {
+        topic: Uuid::nil(),
+        partition: -1,
+        voters: BTreeSet::from([as_of.unsigned_abs()]),
+    });
     put_settled(&settled)
 }
 
 fn put_settled(settled: &[Settled]) -> Bytes {
     let mut out = BytesMut::new();
-    for (topic, partition, voters) in settled {
+    for Settled { topic, partition, voters } in settled {
         out.put_slice(topic.as_bytes());
         out.put_i32(*partition);
         out.put_u32(voters.len() as u32);
@@ -205,7 +215,7 @@ fn get_settled(mut bytes: Bytes) -> std::io::Result<Vec<Settled>> {
         let partition = bytes.try_get_i32()?;
         let voter_count = bytes.try_get_u32()?;
         let voters = (0..voter_count).map(|_| bytes.try_get_u64()).collect::<Result<_, _>>()?;
-        settled.push((topic, partition, voters));
+        settled.push(Settled { topic, partition, voters });
     }
     Ok(settled)
 }
@@ -215,7 +225,7 @@ fn get_settled(mut bytes: Bytes) -> std::io::Result<Vec<Settled>> {
 fn settled_record(image: &MetadataImage, topic: Uuid, groups: &[&Settled]) -> Option<MetadataRecord> {
     let topic = image.topics_by_id.get(&topic)?;
     let mut settled = (**topic).clone();
-    for (_, partition, voters) in groups {
+    for Settled { partition, voters, .. } in groups {
         let wanted: BTreeSet<u64> = topic.wanted(*partition).map(|replica| replica.0).collect();
         if *voters == wanted {
             complete_move(&mut settled, usize::try_from(*partition).ok()?);
@@ -362,7 +372,7 @@ impl Reconfiguration {
             unfit: BTreeSet::new(),
         };
 
-        let (progress, _) = partition.progress().unwrap_or_default();
+        let progress = partition.progress().unwrap_or_default().match_indexes;
         for (replica, matched) in progress {
             if matched >= committed {
                 members.up_to_date.insert(replica.0);
@@ -534,7 +544,7 @@ impl Reconfiguration {
         let image = self.context.metadata();
         let voters = self.context.metadata.voters();
         let log = self.context.metadata.log();
-        let (progress, _) = self.context.metadata.progress().unwrap_or_default();
+        let progress = self.context.metadata.progress().unwrap_or_default().match_indexes;
         let end_of = |replica: ReplicaId| {
             let (_, matched) = *progress.iter().find(|(member, _)| *member == replica)?;
             // The replica's log end offset is the offset of the first entry that it lacks.
@@ -566,7 +576,11 @@ impl Reconfiguration {
         // Confirm leadership first: a deposed leader may have a stale voter set.
         let confirmed = settled.into_iter().map(|(partition, voters)| async move {
             partition.confirm_leadership().await.ok()?;
-            (partition.voters() == voters).then(|| (partition.topic_id(), partition.index(), voters))
+            (partition.voters() == voters).then(|| Settled {
+                topic: partition.topic_id(),
+                partition: partition.index(),
+                voters,
+            })
         });
         let settled = report(join_all(confirmed).await.into_iter().flatten().collect(), as_of);
 
@@ -593,7 +607,7 @@ impl Reconfiguration {
 
         // `report` puts the metadata offset in an entry with a nil topic ID.
         let seen = self.context.metadata();
-        let as_of = settled.iter().find(|(topic, ..)| topic.is_nil()).and_then(|(.., as_of)| as_of.first());
+        let as_of = settled.iter().find(|entry| entry.topic.is_nil()).and_then(|entry| entry.voters.first());
         if as_of.is_some_and(|as_of| *as_of < seen.next_offset.unsigned_abs()) {
             return Ok(());
         }
@@ -601,21 +615,20 @@ impl Reconfiguration {
         // Skip the topics that changed during the wait for the lock.
         let change_lock = self.controller.change_lock().await?;
         let image = self.context.metadata();
-        settled.retain(|(topic, ..)| {
+        settled.retain(|Settled { topic, .. }| {
             let both = seen.topics_by_id.get(topic).zip(image.topics_by_id.get(topic));
             both.is_some_and(|(seen, now)| Arc::ptr_eq(seen, now))
         });
 
         let mut topics: BTreeMap<Uuid, Vec<&Settled>> = BTreeMap::new();
         for group in &settled {
-            let (topic, ..) = group;
-            topics.entry(*topic).or_default().push(group);
+            topics.entry(group.topic).or_default().push(group);
         }
         let records: Vec<_> =
             topics.iter().filter_map(|(topic, groups)| settled_record(&image, *topic, groups)).collect();
         if !records.is_empty() {
             self.controller.commit_and_reconcile(&change_lock, &records).await?;
-            let name = |(topic, partition, _): &Settled| {
+            let name = |Settled { topic, partition, .. }: &Settled| {
                 image.topics_by_id.get(topic).map(|topic| format!("{}-{partition}", topic.name))
             };
             self.context.note("replicas have moved", settled.iter().filter_map(name).collect());
@@ -688,7 +701,7 @@ mod tests {
             noise in proptest::collection::vec(any::<u8>(), 0..60),
         ) {
             let settled: Vec<Settled> =
-                settled.into_iter().map(|(id, partition, voters)| (Uuid::from_u128(id), partition, voters)).collect();
+                settled.into_iter().map(|(id, partition, voters)| Settled { topic: Uuid::from_u128(id), partition, voters }).collect();
             prop_assert_eq!(&get_settled(put_settled(&settled)).unwrap(), &settled);
             let _ = get_settled(noise.into());
         }

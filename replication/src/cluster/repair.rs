@@ -32,7 +32,7 @@ use crate::{
     lock,
     membership::{Membership, replica_stats::Survey},
     metadata::{MetadataImage, TopicInfo},
-    partition::Health,
+    partition::{Health, PartitionKey},
     peers::{NodeRequest, TIMEOUT},
 };
 
@@ -172,7 +172,7 @@ impl Repair {
     /// On a disk that is full, or has no room for a replacement, the files of replaced replicas occupy the space that it
     /// needs. Returns the partitions for which those files can be deleted early. For that, the leader and a majority of
     /// the replicas must be on other nodes, and must confirm that they are intact.
-    async fn dispensable_on_full_disk(&self, image: &MetadataImage) -> HashSet<(Uuid, i32)> {
+    async fn dispensable_on_full_disk(&self, image: &MetadataImage) -> HashSet<PartitionKey> {
         let mut partitions = self.context.replicas.partitions();
         if self.context.space.admit().is_ok() {
             let room = self.membership.room().await;

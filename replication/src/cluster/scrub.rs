@@ -9,7 +9,7 @@ use log_store::ReplicaId;
 use tokio::time::Instant;
 
 use super::repair::REPAIR_CHECK_INTERVAL;
-use crate::{Partition, context::NodeContext};
+use crate::{Partition, context::NodeContext, partition::ClosedSegment};
 
 /// Maximum delay between startup and the first scrub.
 const FIRST_SCRUB_DELAY: Duration = Duration::from_secs(3600);
@@ -42,9 +42,9 @@ pub(crate) async fn scrub_segments(context: Weak<NodeContext>) {
         for partition in partitions.into_values() {
             let segments =
                 partition.upgrade().map(|partition| partition.closed_segments()).unwrap_or_default();
-            for (segment, bytes) in segments {
+            for ClosedSegment { base_offset, bytes } in segments {
                 let Some(partition) = partition.upgrade() else { break };
-                partition.schedule_segment_check(segment);
+                partition.schedule_segment_check(base_offset);
                 drop(partition);
 
                 tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / SCRUB_RATE as f64)).await;

@@ -15,7 +15,7 @@ use log_store::ReplicaId;
 use tokio::time::Instant;
 
 use super::{ClusterView, Membership, heartbeat::LIVENESS_TIMEOUT, is_majority};
-use crate::{NodeFault, lock};
+use crate::{NodeFault, lock, partition::ReplicationProgress};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A node that has been silent for this long is reported as down. A partition that has needed an election for this long
@@ -228,7 +228,8 @@ impl Watch {
 
     /// Returns the known lag while it lasts, and otherwise a new one if a live node lacks the latest commit.
     fn oldest_metadata_lag(&self, membership: &Membership) -> Option<MetadataLag> {
-        let (match_indexes, committed) = membership.context.metadata.progress()?;
+        let ReplicationProgress { match_indexes, commit_index: committed } =
+            membership.context.metadata.progress()?;
         if !membership.context.is_metadata_leader() {
             return None;
         }

@@ -30,7 +30,7 @@ use crate::{
     context::selection::Subset,
     metadata::NO_REPLICA,
     node_progress::STALLED_CHECKS,
-    partition::{Health, leader_status::Commits},
+    partition::{AwaitedCommit, Health, ReplicationProgress, leader_status::Commits},
     tasks,
 };
 
@@ -135,7 +135,7 @@ impl Membership {
         for partition in awake {
             let applied = match partition.awaits_commit_after() {
                 // Skip leaders that are not serving yet: they are not advertised to peers anyway.
-                Some(applied) if !partition.is_waiting() => applied,
+                Some(awaited) if !partition.is_waiting() => awaited.applied,
                 _ => {
                     partition.set_commits(Commits::Timely);
                     continue;
@@ -187,7 +187,9 @@ impl Membership {
         }
 
         // Only a Raft leader knows its followers' progress.
-        let (Some(raft_handle), Some((match_indexes, _))) = (raft_handle, metadata.progress()) else {
+        let (Some(raft_handle), Some(ReplicationProgress { match_indexes, .. })) =
+            (raft_handle, metadata.progress())
+        else {
             return;
         };
         let voters = metadata.voters();
@@ -239,7 +241,7 @@ struct WalState {
 #[derive(Default)]
 struct ControllerCommits {
     /// The result of `Partition::awaits_commit_after` at the last check.
-    awaits_commit_after: Option<Option<LogId>>,
+    awaits_commit_after: Option<AwaitedCommit>,
     /// The number of checks at which the controller could have committed but did not.
     checks: u32,
 }

@@ -227,7 +227,7 @@ impl Filling<'_> {
         loop {
             // This fails if the replica has stopped, and so will apply nothing more.
             partition.applied_offsets()?;
-            let (applied, _) = partition.applied();
+            let applied = partition.applied().last;
             if applied >= Some(self.last) {
                 break;
             }

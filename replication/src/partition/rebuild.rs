@@ -17,7 +17,7 @@ impl Partition {
     /// The applied producer state, rebuilt from several starting points: the snapshot that a new replica would get,
     /// and those of a few later segments. Each state comes with the offset that it was rebuilt from.
     pub(crate) fn rebuild_producers(&self) -> Vec<(i64, ProducerState)> {
-        let Some(applied) = self.applied().0 else { return Vec::new() };
+        let Some(applied) = self.applied().last else { return Vec::new() };
         let log = self.log();
         let decode = |bytes: &[u8]| ProducerState::from_snapshot(bytes, 0).ok();
 

@@ -72,6 +72,12 @@ pub(crate) enum Awaited {
     Checkpoint,
 }
 
+/// A log, and the offsets of it that a checkpoint records.
+pub(crate) struct CheckpointedLog {
+    pub(crate) log: Arc<Log>,
+    pub(crate) offsets: Checkpointed,
+}
+
 impl Partition {
     /// Takes the next step. Returns `None` if there is nothing more to do until the next trim or retention check.
     pub(crate) async fn reclaim(self: &Arc<Self>) -> Option<Awaited> {
@@ -169,11 +175,11 @@ impl Partition {
     }
 
     /// What a checkpoint of `state` that begins now allows [`Log::hollow`], if the log has been purged.
-    pub(crate) fn hollowable(&self, state: &GroupState) -> Option<(Arc<Log>, Checkpointed)> {
+    pub(crate) fn hollowable(&self, state: &GroupState) -> Option<CheckpointedLog> {
         let (_, purged) = state.floor?;
         let log = self.open_log()?;
         let committed = lock(&self.marks).high_watermark.min(state.end.next_offset);
-        Some((log, Checkpointed { purged, committed }))
+        Some(CheckpointedLog { log, offsets: Checkpointed { purged, committed } })
     }
 
     /// The log in portions that can be freed one by one. Segments above `max_bytes` are divided, if the disk has room

@@ -27,6 +27,21 @@ use crate::{
     tasks,
 };
 
+/// How far a replica has applied its log.
+pub(crate) struct AppliedState {
+    /// The last applied entry.
+    pub(crate) last: Option<LogId>,
+    /// The Raft membership in effect at that entry.
+    pub(crate) membership: Members,
+}
+
+/// The marks that a checkpoint stores.
+pub(crate) struct CheckpointMarks {
+    /// The last applied entry, which the checkpoint stores as the last committed one.
+    pub(crate) committed: Option<LogId>,
+    pub(crate) log_start: i64,
+}
+
 impl Partition {
     pub(crate) fn replica(&self) -> ReplicaId {
         self.id.replica
@@ -124,15 +139,15 @@ impl Partition {
     }
 
     /// The last applied entry, and the Raft membership in effect at that entry.
-    pub(crate) fn applied(&self) -> (Option<LogId>, Members) {
+    pub(crate) fn applied(&self) -> AppliedState {
         let marks = lock(&self.marks);
-        (marks.applied, marks.membership.clone())
+        AppliedState { last: marks.applied, membership: marks.membership.clone() }
     }
 
     /// The last applied entry and the log start, as a checkpoint stores them.
-    pub(crate) fn checkpoint_marks(&self) -> (Option<LogId>, i64) {
+    pub(crate) fn checkpoint_marks(&self) -> CheckpointMarks {
         let marks = lock(&self.marks);
-        (marks.applied, marks.log_start())
+        CheckpointMarks { committed: marks.applied, log_start: marks.log_start() }
     }
 
     /// Called before a vote is saved. If the vote ends this replica's leadership, the replica stops serving now,

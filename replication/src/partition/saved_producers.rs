@@ -137,7 +137,7 @@ mod tests {
         for sequence in 0..20 {
             send(&first, 1, sequence).await;
         }
-        let (topic, saved) = (first.topic_id(), first.applied().0.unwrap().index);
+        let (topic, saved) = (first.topic_id(), first.applied().last.unwrap().index);
         node.shutdown().await;
         drop((first, node));
         let path = dir.path().join("orders-0").join(SAVED_PRODUCERS);

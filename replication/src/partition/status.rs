@@ -26,6 +26,27 @@ use crate::{
 /// Timeout for confirming leadership with a quorum.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_millis(1500);
 
+/// How far a leader has replicated its log.
+#[derive(Default)]
+pub(crate) struct ReplicationProgress {
+    /// Each replica's match index, including the leader's own.
+    pub(crate) match_indexes: Vec<(ReplicaId, u64)>,
+    pub(crate) commit_index: u64,
+}
+
+/// A commit that a leader waits for. Two equal values mean that the leader has applied nothing in between.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct AwaitedCommit {
+    /// The last entry that the leader has applied.
+    pub(crate) applied: Option<LogId>,
+}
+
+/// A segment that is no longer appended to.
+pub(crate) struct ClosedSegment {
+    pub(crate) base_offset: i64,
+    pub(crate) bytes: u64,
+}
+
 impl Partition {
     /// The last known leader replica and its epoch.
     pub(crate) fn leader(&self) -> Option<(ReplicaId, i32)> {
@@ -186,14 +207,14 @@ impl Partition {
     /// Returns the last applied entry if this replica leads a group of several voters and has uncommitted entries. The
     /// leader's initial no-op counts as an entry, and so does a waking leader's wait for a majority. Otherwise returns
     /// `None`.
-    pub(crate) fn awaits_commit_after(&self) -> Option<Option<LogId>> {
+    pub(crate) fn awaits_commit_after(&self) -> Option<AwaitedCommit> {
         let marks = lock(&self.marks);
         if marks.leading.is_none() || marks.alone {
             return None;
         }
 
         let awaits_commit = marks.applied < self.log().last_log_id() || self.hibernation.is_waking();
-        awaits_commit.then_some(marks.applied)
+        awaits_commit.then_some(AwaitedCommit { applied: marks.applied })
     }
 
     /// Whether the log has entries that are not yet durable locally.
@@ -253,7 +274,7 @@ impl Partition {
 
     /// On the leader: each follower's approximate lag in bytes.
     pub(crate) fn bytes_behind(&self) -> Vec<(ReplicaId, u64)> {
-        let (match_indexes, _) = self.progress().unwrap_or_default();
+        let match_indexes = self.progress().unwrap_or_default().match_indexes;
         match_indexes
             .into_iter()
             .filter(|(replica, _)| *replica != self.id.replica)
@@ -275,13 +296,12 @@ impl Partition {
         }
     }
 
-    /// (base offset, size in bytes) of each closed segment.
-    pub(crate) fn closed_segments(&self) -> Vec<(i64, u64)> {
+    pub(crate) fn closed_segments(&self) -> Vec<ClosedSegment> {
         let Some(log) = self.open_log() else { return Vec::new() };
         log.segments()
             .into_iter()
             .filter(|segment| !segment.active)
-            .map(|segment| (segment.base_offset, segment.size))
+            .map(|segment| ClosedSegment { base_offset: segment.base_offset, bytes: segment.size })
             .collect()
     }
 
@@ -323,15 +343,15 @@ impl Partition {
     }
 
     /// On the leader: each replica's match index, and the commit index.
-    pub(crate) fn progress(&self) -> Option<(Vec<(ReplicaId, u64)>, u64)> {
+    pub(crate) fn progress(&self) -> Option<ReplicationProgress> {
         // Read the commit index first, so that it is not newer than the match indexes.
-        let committed = self.committed().map_or(0, |last| last.index);
+        let commit_index = self.committed().map_or(0, |last| last.index);
         let match_indexes = self
             .followers()?
             .into_iter()
             .map(|follower| (follower.replica, follower.matched.map_or(0, |last| last.index)))
             .collect();
-        Some((match_indexes, committed))
+        Some(ReplicationProgress { match_indexes, commit_index })
     }
 
     /// On the leader: the progress of all replicas, including this one. A leader that has woken from hibernation starts

@@ -7,7 +7,6 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use log_store::{ReplicaId, config::LogConfig};
-use uuid::Uuid;
 
 use super::survivor::Survivor;
 use crate::{
@@ -22,6 +21,7 @@ use crate::{
     context::NodeContext,
     metadata::{MetadataImage, MetadataRecord, TopicInfo},
     node::Unopened,
+    partition::PartitionKey,
     replicas::log_config,
 };
 
@@ -29,9 +29,9 @@ use crate::{
 pub(super) struct Uploaded {
     /// Changes of the metadata that the survivor has missed.
     pub(super) records: Vec<MetadataRecord>,
-    pub(super) manifests: HashMap<(Uuid, i32), Stored>,
+    pub(super) manifests: HashMap<PartitionKey, Stored>,
     /// The compacted partitions that have lost their first segments, and of which the bucket has everything.
-    incomplete: HashSet<(Uuid, i32)>,
+    incomplete: HashSet<PartitionKey>,
     /// A node that needs no other may still be behind: it is an old backup, or has been repaired.
     pub(super) is_ahead: bool,
 }
@@ -88,8 +88,8 @@ impl Uploaded {
     fn find_behind(
         &mut self,
         image: &MetadataImage,
-        partitions: &[(Uuid, i32)],
-        mut replicas: HashMap<(Uuid, i32), Survivor>,
+        partitions: &[PartitionKey],
+        mut replicas: HashMap<PartitionKey, Survivor>,
         survivors: &[i32],
         defaults: &LogConfig,
     ) -> Vec<Behind> {

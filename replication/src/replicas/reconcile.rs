@@ -33,9 +33,16 @@ impl Assigned<'_> {
     }
 }
 
+/// A local replica that the metadata no longer assigns to this node.
+pub(crate) struct Unassigned {
+    pub(crate) topic_id: Uuid,
+    pub(crate) partition: i32,
+    pub(crate) replica: ReplicaId,
+}
+
 impl Replicas {
-    /// The local replicas that `image` no longer assigns to this node, as (topic ID, partition, replica ID).
-    pub(crate) fn unassigned_in(&self, image: &MetadataImage) -> Vec<(Uuid, i32, ReplicaId)> {
+    /// The local replicas that `image` no longer assigns to this node.
+    pub(crate) fn unassigned_in(&self, image: &MetadataImage) -> Vec<Unassigned> {
         let before = Arc::clone(&lock(&self.image));
         let node = self.options.broker.id;
 
@@ -48,7 +55,7 @@ impl Replicas {
             for (partition, replica) in former.placed_on(node) {
                 let assigned_now = topic.and_then(|topic| topic.replica(partition, node));
                 if assigned_now != Some(replica) {
-                    unassigned.push((former.id, partition, replica));
+                    unassigned.push(Unassigned { topic_id: former.id, partition, replica });
                 }
             }
         }
@@ -169,8 +176,8 @@ impl Replicas {
     }
 
     fn remove_unassigned(&self, image: &MetadataImage, confirmation: Confirmation) {
-        for (topic, index, _) in self.unassigned_in(image) {
-            let taken = write(&self.partitions).remove(&(topic, index));
+        for Unassigned { topic_id, partition: index, .. } in self.unassigned_in(image) {
+            let taken = write(&self.partitions).remove(&(topic_id, index));
             if let Some(partition) = taken {
                 let disposition = FileDisposition::of(image, confirmation, &partition);
                 drop(self.remove_replica(partition, disposition));

@@ -31,7 +31,7 @@ use uuid::Uuid;
 use crate::{
     NodeOptions, Partition, ReplicationError, lock,
     metadata::{METADATA_TOPIC_ID, MetadataImage},
-    partition::raft_task::stop_raft_tasks,
+    partition::{PartitionKey, raft_task::stop_raft_tasks},
     storage::{
         background::{DiskWork, Job},
         flusher::{AfterDurable, Flusher, Work},
@@ -258,7 +258,11 @@ impl Removals {
     /// Deletes the kept files of replaced replicas. A replica's files are deleted if its topic was deleted, if its
     /// replacement is complete, or if its partition is in `dispensable`. The files of a replaced metadata replica are
     /// always deleted. The controller must have confirmed `image`.
-    pub(super) async fn delete_replaced(&self, image: Arc<MetadataImage>, dispensable: HashSet<(Uuid, i32)>) {
+    pub(super) async fn delete_replaced(
+        &self,
+        image: Arc<MetadataImage>,
+        dispensable: HashSet<PartitionKey>,
+    ) {
         let data_dir = self.options.data_dir.clone();
         let released = self.on_worker(move |disk| {
             unclaimed::release(disk, &data_dir, |old| {

@@ -573,7 +573,7 @@ impl Cluster {
             let states: Vec<Vec<_>> = (0..self.topics.len())
                 .map(|topic| {
                     let replicas = self.network.replicas(self.topics[topic].id);
-                    replicas.iter().map(|it| (it.log().last_log_id(), it.applied().0)).collect()
+                    replicas.iter().map(|it| (it.log().last_log_id(), it.applied().last)).collect()
                 })
                 .collect();
             let placed = |topic: usize| match self.controller() {

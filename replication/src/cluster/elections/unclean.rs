@@ -38,7 +38,6 @@ use openraft::{
     raft::{AppendEntriesRequest, AppendEntriesResponse},
 };
 use tokio::sync::Semaphore;
-use uuid::Uuid;
 
 use super::uploaded::{Behind, CONCURRENT_FILLS, check_all, is_bucket_ahead, manifests};
 use crate::{
@@ -50,7 +49,7 @@ use crate::{
     lock,
     membership::Membership,
     metadata::{MetadataError, NO_REPLICA, TopicInfo},
-    partition::{Health, election::UNCLEAN_EPOCH_STEP},
+    partition::{Health, PartitionKey, election::UNCLEAN_EPOCH_STEP},
     peers::{Failure, NodeRequest, TIMEOUT, unreachable},
     raft::entry::{Payload, RaftEntry, to_raft, vote_to_raft},
     tasks,
@@ -71,7 +70,7 @@ const LOST_TAIL: u8 = 2;
 const LEADER: u8 = 4;
 
 /// Each partition's manifest, or why the bucket cannot be a candidate.
-type Uploaded = HashMap<(Uuid, i32), Result<Stored, ReplicationError>>;
+type Uploaded = HashMap<PartitionKey, Result<Stored, ReplicationError>>;
 
 /// The outcome of `UncleanElections::elect`.
 struct Elected {
@@ -82,7 +81,7 @@ struct Elected {
 }
 
 /// The offsets of each partition whose objects were checked.
-type Checked = HashMap<(Uuid, i32), Range<i64>>;
+type Checked = HashMap<PartitionKey, Range<i64>>;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Mode {
@@ -264,7 +263,7 @@ pub(crate) async fn lead_alone(partition: &Arc<Partition>) -> Result<(), Replica
     }
 
     let is_applied = || {
-        let (last_applied, _) = partition.applied();
+        let last_applied = partition.applied().last;
         last_applied.is_some_and(|applied| applied.term >= term)
     };
     while partition.is_online() && !is_applied() {
@@ -326,10 +325,7 @@ impl UncleanElections {
 
             let offset = match asked {
                 LOCAL_START => log.log_start(),
-                LOG_START => {
-                    let (_, log_start) = partition.checkpoint_marks();
-                    log_start
-                }
+                LOG_START => partition.checkpoint_marks().log_start,
                 _ => log.next_offset(),
             };
             // A leader's log is complete only from its election on, so it is read afterwards.
@@ -433,7 +429,7 @@ impl UncleanElections {
     /// Runs an unclean election for each given partition that has lost its majority.
     pub(crate) async fn elect_unclean(
         self: &Arc<Self>,
-        partitions: Vec<(Uuid, i32)>,
+        partitions: Vec<PartitionKey>,
         mode: Mode,
     ) -> Vec<Result<UncleanElection, NotElected>> {
         let unclean = Arc::clone(self);
@@ -447,7 +443,7 @@ impl UncleanElections {
 
     async fn hold_unclean_elections(
         &self,
-        partitions: Vec<(Uuid, i32)>,
+        partitions: Vec<PartitionKey>,
         mode: Mode,
     ) -> Result<Vec<Result<UncleanElection, NotElected>>, MetadataError> {
         // The bucket is read without the metadata's lock, so that one that hangs holds up no other change.
@@ -481,14 +477,14 @@ impl UncleanElections {
     /// this is a preview, which only chooses.
     async fn elect(
         &self,
-        partitions: &[(Uuid, i32)],
+        partitions: &[PartitionKey],
         uploaded: &Uploaded,
         checked: Option<&Checked>,
     ) -> Result<Elected, MetadataError> {
         let change_lock = self.controller.change_lock().await?;
         let image = self.context.metadata();
         let down = BTreeSet::clone(&self.membership.down_nodes());
-        let look_up = |(topic, index): (Uuid, i32)| {
+        let look_up = |(topic, index): PartitionKey| {
             let topic = image.topics_by_id.get(&topic).filter(|topic| topic.indexes().contains(&index));
             Ok::<_, NotElected>((topic.ok_or(MetadataError::UnknownTopic)?, index))
         };

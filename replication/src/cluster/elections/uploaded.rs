@@ -4,7 +4,6 @@ use std::{collections::HashMap, ops::Range, sync::Arc};
 
 use futures_util::{StreamExt, future::join_all, stream};
 use log_store::{LogId, config::LogConfig};
-use uuid::Uuid;
 
 use crate::{
     ReplicationError, UNCLEAN_EPOCH_STEP,
@@ -15,6 +14,7 @@ use crate::{
         store::{Archive, Stored},
     },
     metadata::{MetadataImage, TopicInfo},
+    partition::PartitionKey,
     replicas::log_config,
 };
 
@@ -37,8 +37,8 @@ pub(crate) fn is_bucket_ahead(stored: &Stored, last: Option<LogId>, end_offset: 
 pub(crate) async fn manifests(
     image: &MetadataImage,
     archive: Result<Archive, ReplicationError>,
-    partitions: &[(Uuid, i32)],
-) -> Result<HashMap<(Uuid, i32), Stored>, ReplicationError> {
+    partitions: &[PartitionKey],
+) -> Result<HashMap<PartitionKey, Stored>, ReplicationError> {
     let mut found = HashMap::new();
     if !image.owns_archive() || partitions.is_empty() {
         return Ok(found);

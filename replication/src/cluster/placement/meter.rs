@@ -10,6 +10,7 @@ use uuid::Uuid;
 use crate::{
     membership::replica_stats::Survey,
     metadata::{MetadataImage, TopicInfo},
+    partition::PartitionKey,
 };
 
 /// The polling interval if there are at most `PARTITIONS_PER_INTERVAL` partitions. With more partitions, the interval
@@ -46,7 +47,7 @@ struct Reading {
 #[derive(Debug, Default)]
 pub(super) struct Meter {
     internal_topics: &'static [&'static str],
-    readings: HashMap<(Uuid, i32), Reading>,
+    readings: HashMap<PartitionKey, Reading>,
     updated: Option<Instant>,
 }
 

@@ -29,7 +29,7 @@ use crate::{
         lost_writes::{LostWriteDetector, Run},
     },
     raft::transport::{NoPeers, Transport},
-    replicas::{FileDisposition, Replicas},
+    replicas::{FileDisposition, Replicas, ReplicasSetup},
     storage::{
         flusher::{Faults, Flusher, FlusherSetup},
         freeing::{Freeing, PacedDisk},
@@ -143,15 +143,16 @@ impl Unopened {
 
         let (restart_sender, restart_requests) = mpsc::unbounded_channel();
         let saved_commits = peer_transport.as_ref().map(|peers| peers.registry.lost_writes.saved_commits());
-        let replicas = Replicas::new(
-            (options.clone(), workers),
+        let replicas = Replicas::new(ReplicasSetup {
+            options: options.clone(),
+            workers,
             pool,
-            Arc::clone(&flusher),
-            Arc::clone(&space),
+            flusher: Arc::clone(&flusher),
+            space: Arc::clone(&space),
             transport,
-            restart_sender,
-            saved_commits.unwrap_or_default(),
-        )?;
+            restart_requests: restart_sender,
+            committed_before: saved_commits.unwrap_or_default(),
+        })?;
 
         Ok(Self {
             options,

@@ -64,8 +64,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn applied_state(
         &mut self,
     ) -> Result<(Option<LogIdOf<TypeConfig>>, StoredMembershipOf<TypeConfig>), io::Error> {
-        let (applied, membership) = self.partition.applied();
-        Ok((applied.map(to_raft), membership))
+        let applied = self.partition.applied();
+        Ok((applied.last.map(to_raft), applied.membership))
     }
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>

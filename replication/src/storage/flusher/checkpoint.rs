@@ -5,11 +5,13 @@ use std::{
     sync::{Arc, MutexGuard, atomic::Ordering},
 };
 
-use log_store::{GroupStates, Log, ReplicaId, Threshold, log::Checkpointed, wal::WalPosition};
+use log_store::{GroupStates, ReplicaId, Threshold, wal::WalPosition};
 
 use super::{Durable, Flusher, RETRY_BACKOFF};
 use crate::{
-    Partition, SeedlessMap, lock, read,
+    Partition, SeedlessMap, lock,
+    partition::{CheckpointMarks, reclaim::CheckpointedLog},
+    read,
     storage::background::{CheckpointPlan, Files, Job, Urgency},
     wait,
 };
@@ -46,12 +48,6 @@ struct AfterCheckpoint {
 struct CoveredOffset {
     partition: Arc<Partition>,
     offset: i64,
-}
-
-/// The offsets of a log that the checkpoint records.
-struct CheckpointedLog {
-    log: Arc<Log>,
-    offsets: Checkpointed,
 }
 
 impl AfterCheckpoint {
@@ -261,14 +257,14 @@ impl Flusher {
             // Capture these first, so that they are not ahead of the checkpoint's commit index.
             let offset = partition.coverable(state.end.segment);
             after.covered.push(CoveredOffset { partition: Arc::clone(partition), offset });
-            if let Some((log, offsets)) = partition.hollowable(state) {
-                after.checkpointed.push(CheckpointedLog { log, offsets });
+            if let Some(log) = partition.hollowable(state) {
+                after.checkpointed.push(log);
             }
             if let Some(job) = partition.save_producers(state.end.last, &self.tuning) {
                 after.producer_saves.push(job);
             }
 
-            let (committed, log_start) = partition.checkpoint_marks();
+            let CheckpointMarks { committed, log_start } = partition.checkpoint_marks();
             test_hook! {
                 if self.faults.mutation == super::Mutation::CheckpointUnclamped {
                     state.committed = committed;

@@ -124,7 +124,7 @@ impl Cluster {
             partition
                 .closed_segments()
                 .into_iter()
-                .for_each(|(segment, _)| partition.check_segment(segment, |_| true));
+                .for_each(|segment| partition.check_segment(segment.base_offset, |_| true));
         }
     }
 

@@ -234,7 +234,7 @@ impl Network {
         let replicas = self.replicas(topic).into_iter();
         let serving = replicas.filter_map(|it| {
             let epoch = it.offsets().ok()?.epoch;
-            let applied = it.applied().0.map_or(0, |applied| applied.term);
+            let applied = it.applied().last.map_or(0, |applied| applied.term);
             assert!(applied >= u64::from(epoch.unsigned_abs()), "{it:?} serves in epoch {epoch} too early");
             Some((epoch, it))
         });

@@ -136,7 +136,7 @@ impl Drop for History {
                 "{it:?} {}: {:?}, log {log:?}, applied {:?}, voters {:?}, {:?}",
                 it.replica(),
                 it.vote(),
-                it.applied().0,
+                it.applied().last,
                 it.voter_sets(),
                 it.offsets()
             );

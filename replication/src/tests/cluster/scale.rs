@@ -286,7 +286,7 @@ fn merged_entries_are_copied_as_one_batch() {
         let response = replicas.append(follower.replica(), request(prev, 3), |_| false).await.unwrap();
         let last = Some(LogId { index: prev.index + u64::from(ENTRIES), ..prev });
         assert_eq!(
-            (response, follower.applied().0, follower.size() - size),
+            (response, follower.applied().last, follower.size() - size),
             (AppendEntriesResponse::Success, last, 61)
         );
         assert_eq!(follower.follower_offsets().unwrap().high_watermark, 3 + i64::from(ENTRIES));

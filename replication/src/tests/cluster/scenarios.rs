@@ -16,7 +16,10 @@ use tokio::time::Instant;
 use super::{Cluster, CrashKind, Member, Mutation, contents, copy, on_virtual_time, send, sleep_ms};
 use crate::{
     Partition, ReplicationError,
-    cluster::placement::{Move, Pinning},
+    cluster::{
+        placement::{Move, Pinning},
+        reconfiguration::{self, Settled},
+    },
     metadata::{Configs, MetadataError, NewTopic},
     partition::adapters::log::RaftLog,
     raft::entry::{to_raft, vote_to_raft},
@@ -679,7 +682,10 @@ fn a_stale_report_does_not_complete_a_newer_reassignment() {
             .unwrap();
         let voters = node.metadata().topics_by_id[&topic].wanted(0).map(|it| it.0).collect();
         node.reconfiguration
-            .complete_reassignments(crate::cluster::reconfiguration::report(vec![(topic, 0, voters)], before))
+            .complete_reassignments(reconfiguration::report(
+                vec![Settled { topic, partition: 0, voters }],
+                before,
+            ))
             .await
             .unwrap();
         assert_eq!(node.metadata().topics_by_id[&topic].partitions[0].len(), 3);

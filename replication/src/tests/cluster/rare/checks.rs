@@ -18,7 +18,7 @@ pub(super) fn offsets_of(replica: &Partition) -> Option<Offsets> {
         last_stable: offsets.last_stable.max(offsets.local_start),
         ..offsets
     };
-    (replica.log().log_start() == offsets.log_start && replica.log().floor() <= replica.applied().0)
+    (replica.log().log_start() == offsets.log_start && replica.log().floor() <= replica.applied().last)
         .then_some(offsets)
 }
 
