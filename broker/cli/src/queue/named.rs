@@ -123,18 +123,10 @@ pub(super) async fn purge(context: &Context, it: PurgeArgs) -> Result<Exit, Comm
 }
 
 async fn purge_step(api: &Api, it: &PurgeArgs, cursor: &str) -> Result<Value, Failure> {
-    let request = || {
-        Request::new(Method::POST, format!("queues/{}/purge", encoded(&it.group)))
-            .with("topic", it.topic.as_ref())
-    };
-    let lacks_cursors =
-        |body: &Value| body["message"].as_str().is_some_and(|it| it.contains("unknown field"));
-    match api.send(&request().with("cursor", Some(cursor))).await? {
-        (200..300, body) => Ok(body),
-        // An older broker purges everything in one request.
-        (400, body) if lacks_cursors(&body) => api.call(&it.group, request()).await,
-        (status, body) => Err(failure(&it.group, status, &body)),
-    }
+    let request = Request::new(Method::POST, format!("queues/{}/purge", encoded(&it.group)))
+        .with("topic", it.topic.as_ref())
+        .with("cursor", Some(cursor));
+    api.call(&it.group, request).await
 }
 
 #[derive(Args)]
