@@ -21,8 +21,6 @@
 //! Reading order: [`request`], [`coordinator`], [`classic`], [`offsets`], `pending`, [`record`], `deadlines`, [`error`];
 //! [`assigned`], [`share`]; [`transactions`].
 
-#![cfg_attr(not(test), warn(clippy::match_bool, clippy::needless_for_each))]
-
 pub mod assigned;
 pub mod classic;
 pub mod consumer_protocol;

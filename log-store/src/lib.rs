@@ -35,8 +35,6 @@
 //! | [`disk`], [`sys`] | file system interface and system calls |
 //! | [`threshold`], [`coverage`] | how randomized tests reach the rare paths, of the crates above this one too |
 
-#![cfg_attr(not(test), warn(clippy::match_bool, clippy::needless_for_each))]
-
 pub mod batch;
 pub mod caching;
 pub mod compaction;

@@ -3,8 +3,6 @@
 //! Responses leave a connection in the order of its requests. No allocation is sized by a number that a client sent, and a malformed
 //! request closes only its own connection.
 
-#![cfg_attr(not(test), warn(clippy::match_bool, clippy::needless_for_each))]
-
 pub mod api;
 pub mod connection;
 pub mod output;

@@ -19,8 +19,6 @@
 //! [`access`] has users, ACLs and quotas, [`catalog`] schedules,
 //! [`definitions`] the objects of AMQP, [`mirrors`] the state of mirrors, and [`features`] the feature levels.
 
-#![cfg_attr(not(test), warn(clippy::match_bool, clippy::needless_for_each))]
-
 pub mod access;
 mod archive;
 mod broker;
