@@ -313,7 +313,8 @@ fn nodes_of_two_versions_until_a_level_is_raised() {
         .arg(cluster.folder.path().join("1"))
         .args(cluster.arguments(0));
     let rejected = toolchain::run(&mut older_node, "");
-    assert!(!rejected.success && rejected.stderr.contains("upgrade that node"), "{}", rejected.stderr);
+    assert_eq!(rejected.code, Some(1), "{}", rejected.stderr);
+    assert!(rejected.stderr.contains("upgrade that node"), "{}", rejected.stderr);
 
     cluster.program = program();
     cluster.start_all(&mut Vec::new);

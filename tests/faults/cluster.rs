@@ -181,6 +181,17 @@ fn a_slow_link_does_not_block_writes() {
 #[test]
 #[ignore = ".ci/run cluster"]
 fn an_isolated_leader_acknowledges_nothing() {
+    isolate_a_leader();
+}
+
+#[test]
+#[ignore = ".ci/run timing"]
+fn an_isolated_leader_notices_within_two_seconds() {
+    assert_eq!(isolate_a_leader(), 0);
+}
+
+/// Returns how often the leader still gave its end offset, two seconds or more after its links were cut.
+fn isolate_a_leader() -> usize {
     let mut cluster = Cluster::behind_gates(&mut Vec::new);
     let mut connection = peer::Connection::open(&cluster.bootstrap[0]).expect("a connection");
     assert_eq!(peer::create_topic(&mut connection, "orders", 1).expect("a response"), 0);
@@ -216,10 +227,15 @@ fn an_isolated_leader_acknowledges_nothing() {
         gate.shut(true);
     }
     thread::sleep(Duration::from_secs(2));
+    let mut late_answers = 0;
     let mut connection = wait_for(|| {
         let mut connection = peer::Connection::open(&leader).expect("a connection");
         let (code, _) = peer::end_offset(&mut connection, "orders").expect("a response");
-        (code == 6).then_some(connection)
+        if code != 6 {
+            late_answers += 1;
+            return None;
+        }
+        Some(connection)
     });
     // NOT_LEADER_OR_FOLLOWER makes clients refresh their metadata. The isolated node's Metadata response still lists
     // all brokers, so clients can find one that knows the new leader.
@@ -243,6 +259,7 @@ fn an_isolated_leader_acknowledges_nothing() {
         gate.shut(false);
     }
     cluster.end(leads, StopMode::Killed);
+    late_answers
 }
 
 /// Changes one byte in the middle of a closed segment of `orders-0` on a node; returns its path.
