@@ -1,4 +1,4 @@
-//! Commits, fetches, deletes and expires offsets.
+//! Checks a request against the limits before the coordinator takes it.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Commits, fetches, deletes and expires offsets.
+//! Hands the requests of the classic protocol to their group.
 
 use std::sync::Arc;
 

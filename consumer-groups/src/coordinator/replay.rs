@@ -1,4 +1,4 @@
-//! Commits, fetches, deletes and expires offsets.
+//! Rebuilds the coordinator from its log, and writes its state as a snapshot.
 
 use std::sync::Arc;
 

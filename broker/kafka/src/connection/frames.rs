@@ -1,4 +1,4 @@
-//! A connection's deadlines: for idle and slow clients, for produce requests, and for shutdown.
+//! Reads request frames from the socket, within the memory budget.
 
 use std::{
     pin::pin,

@@ -1,4 +1,4 @@
-//! A connection's deadlines: for idle and slow clients, for produce requests, and for shutdown.
+//! Starts the requests of a connection in order, and collects their responses.
 
 use std::{
     task::{Context, Poll},
