@@ -153,9 +153,16 @@ pub struct Rules<'a> {
     /// Whether the batch is the last one of a producer that may still be active, so its sequence number must be
     /// retained.
     pub is_last_of_active_producer: &'a dyn Fn(&BatchHeader) -> bool,
-    /// The transactions that are open in the log's producer snapshots, as (offset of the snapshot, producer ID), sorted.
-    /// Their markers are retained, because state that is rebuilt from such a snapshot would hold them open for ever.
-    pub open_in_snapshots: &'a [(i64, i64)],
+    /// The transactions that are open in the log's producer snapshots, sorted. Their markers are retained, because state
+    /// that is rebuilt from such a snapshot would hold them open for ever.
+    pub open_in_snapshots: &'a [OpenInSnapshot],
+}
+
+/// A transaction that is open in a producer snapshot. Ordered by the snapshot's offset first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct OpenInSnapshot {
+    pub snapshot_offset: i64,
+    pub producer_id: i64,
 }
 
 /// The part of a batch that compaction retains.
@@ -217,9 +224,9 @@ impl Filter<'_> {
     /// Adds the transactions that are open in a producer snapshot at one of the batch's offsets to `in_transactions`.
     fn note_open_transactions(&mut self, header: &BatchHeader) {
         let open = self.rules.open_in_snapshots;
-        let first = open.partition_point(|(offset, _)| *offset < header.base_offset);
-        for &(offset, producer_id) in &open[first..] {
-            if offset > header.last_offset() {
+        let first = open.partition_point(|transaction| transaction.snapshot_offset < header.base_offset);
+        for &OpenInSnapshot { snapshot_offset, producer_id } in &open[first..] {
+            if snapshot_offset > header.last_offset() {
                 break;
             }
             self.in_transactions.insert(producer_id);
@@ -638,7 +645,8 @@ mod tests {
         assert_eq!(Marker::read(&dated), Marker::read(&marker));
         assert_eq!(filter.apply(&dated), Ok(Retained::All));
         assert_eq!(filtered(&keys, &Rules { now_ms: 1100, ..RULES }, &dated), Retained::Nothing);
-        let in_snapshot = Rules { now_ms: 1100, open_in_snapshots: &[(dated.base_offset(), 7)], ..RULES };
+        let open = OpenInSnapshot { snapshot_offset: dated.base_offset(), producer_id: 7 };
+        let in_snapshot = Rules { now_ms: 1100, open_in_snapshots: &[open], ..RULES };
         assert_eq!(filtered(&keys, &in_snapshot, &dated), Retained::All);
         let lagging = Rules { now_ms: 1100, peers_compacted_upto: 3, ..RULES };
         assert_eq!(

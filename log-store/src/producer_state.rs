@@ -146,6 +146,10 @@ impl Producer {
         self.batches().last().map_or(-1, |batch| batch.last_sequence)
     }
 
+    pub fn newest_sequence(&self) -> NewestSequence {
+        NewestSequence { epoch: self.epoch, last_sequence: self.last_sequence() }
+    }
+
     /// Finds a recent batch with this epoch and sequence range. A match means the incoming batch is a duplicate and
     /// must not be appended.
     pub fn find(&self, epoch: i16, first_sequence: i32, last_sequence: i32) -> Option<RecentBatch> {
@@ -257,11 +261,21 @@ pub enum SequenceCheck {
     },
 }
 
-/// Checks a batch's epoch and first sequence number. `newest` is the producer's latest (epoch, last sequence), where a
-/// sequence of -1 means none yet. A producer becomes unknown when it expires or its records are deleted. An unknown
-/// producer may begin with any sequence. A new epoch must begin at sequence 0.
-pub fn check_sequence(newest: Option<(i16, i32)>, epoch: i16, first_sequence: i32) -> SequenceCheck {
-    let Some((current, last_sequence)) = newest else { return SequenceCheck::InOrder };
+/// Where a producer's newest batch ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NewestSequence {
+    pub epoch: i16,
+    /// -1 if the epoch has no batch yet.
+    pub last_sequence: i32,
+}
+
+/// Checks a batch's epoch and first sequence number. `newest` is `None` for an unknown producer, which may begin with
+/// any sequence. A producer becomes unknown when it expires or its records are deleted. A new epoch must begin at
+/// sequence 0.
+pub fn check_sequence(newest: Option<NewestSequence>, epoch: i16, first_sequence: i32) -> SequenceCheck {
+    let Some(NewestSequence { epoch: current, last_sequence }) = newest else {
+        return SequenceCheck::InOrder;
+    };
     if epoch < current {
         return SequenceCheck::Fenced { current };
     }
@@ -278,6 +292,20 @@ pub struct EndedTransaction {
     pub first_offset: i64,
     /// Offset of the marker.
     pub last_offset: i64,
+}
+
+/// An aborted transaction as a fetch reports it. A consumer skips the producer's batches from `first_offset` up to its
+/// next marker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AbortedTransaction {
+    pub producer_id: i64,
+    pub first_offset: i64,
+}
+
+impl From<EndedTransaction> for AbortedTransaction {
+    fn from(aborted: EndedTransaction) -> Self {
+        Self { producer_id: aborted.producer_id, first_offset: aborted.first_offset }
+    }
 }
 
 /// A producer with an offset at which it wrote. Ordered by offset first.
@@ -707,8 +735,8 @@ mod tests {
         batch.header()
     }
 
-    fn newest(state: &ProducerState, producer: i64) -> Option<(i16, i32)> {
-        state.get(producer).map(|producer| (producer.epoch, producer.last_sequence()))
+    fn newest(state: &ProducerState, producer: i64) -> Option<NewestSequence> {
+        state.get(producer).map(Producer::newest_sequence)
     }
 
     #[test]
@@ -739,6 +767,7 @@ mod tests {
             (Some((1, -1)), 1, 0, InOrder),
             (Some((1, -1)), 1, 5, OutOfOrder { expected: 0 }),
         ] {
+            let newest = newest.map(|(epoch, last_sequence)| NewestSequence { epoch, last_sequence });
             assert_eq!(check_sequence(newest, epoch, first), expected, "{newest:?} {epoch} {first}");
         }
     }

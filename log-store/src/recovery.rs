@@ -93,12 +93,12 @@ pub use crate::unclaimed::{UNCLAIMED, unclaimed};
 pub enum Progress {
     /// Reading the write-ahead log: bytes so far.
     Reading(u64),
-    /// Comparing the WAL's batches with the segments: (bytes done, total bytes).
-    Comparing(u64, u64),
-    /// Writing missing batches to the segments: (bytes done, upper bound of the total).
-    Writing(u64, u64),
-    /// Opening logs: (logs done, total logs).
-    Opening(usize, usize),
+    /// Comparing the WAL's batches with the segments.
+    Comparing { done_bytes: u64, total_bytes: u64 },
+    /// Writing missing batches to the segments. `total_bytes` is an upper bound.
+    Writing { done_bytes: u64, total_bytes: u64 },
+    /// Opening logs.
+    Opening { done_logs: usize, total_logs: usize },
     /// Making everything durable.
     Syncing,
 }

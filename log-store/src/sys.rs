@@ -30,6 +30,13 @@ use memmap2::{Advice, Mmap, MmapMut, MmapOptions};
 
 pub use self::platform::*;
 
+/// What a process has read from and written to disks.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskBytes {
+    pub read: u64,
+    pub written: u64,
+}
+
 /// The machine's memory in bytes, if known.
 pub fn physical_memory() -> Option<u64> {
     // SAFETY: the call takes no pointers.

@@ -8,13 +8,13 @@ use log_store::BatchHeader;
 
 /// One epoch of a producer. Sorted by ID first, so that a producer's epochs form a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-struct ProducerKey {
-    id: i64,
-    epoch: i16,
+pub struct ProducerKey {
+    pub id: i64,
+    pub epoch: i16,
 }
 
 impl ProducerKey {
-    fn of(header: &BatchHeader) -> Self {
+    pub(crate) fn of(header: &BatchHeader) -> Self {
         Self { id: header.producer_id, epoch: header.producer_epoch }
     }
 }

@@ -85,6 +85,7 @@ use std::{
     time::Duration,
 };
 
+pub use appends::ProducerKey;
 pub use appends::completion::{Acks, AppendResult, Appended, Completion, CompletionQueue};
 pub use appends::producers::{ProducerPosition, VerificationGuard};
 pub use bucket::TierOptions;

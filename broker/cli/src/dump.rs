@@ -16,7 +16,9 @@ use alluvium_formats::records::json::{bytes_to_json, headers_to_json};
 use clap::{Args, Subcommand};
 use log_store::{
     producer_state::SnapshotRow,
-    repair::inspect::{BatchReader, StoredBatch, offset_entries, time_entries},
+    repair::inspect::{
+        BatchReader, OffsetIndexEntry, StoredBatch, TimeIndexEntry, offset_entries, time_entries,
+    },
 };
 use serde_json::{Value, json};
 use unicode_width::UnicodeWidthStr;
@@ -127,7 +129,7 @@ pub(super) fn run(context: &Context, command: DumpCommand) -> Result<Exit, Comma
             DumpCommand::Index(_) => {
                 let Some(bytes) = read(file, &mut rows) else { continue };
                 let (entries, rest) = offset_entries(&bytes, base_offset);
-                for (offset, position) in entries {
+                for OffsetIndexEntry { offset, position } in entries {
                     rows.row(
                         &json!({ "file": file.to_string_lossy(), "offset": offset, "position": position }),
                     )?;
@@ -137,7 +139,7 @@ pub(super) fn run(context: &Context, command: DumpCommand) -> Result<Exit, Comma
             DumpCommand::Timeindex(_) => {
                 let Some(bytes) = read(file, &mut rows) else { continue };
                 let (entries, rest) = time_entries(&bytes, base_offset);
-                for (timestamp, offset) in entries {
+                for TimeIndexEntry { timestamp, offset } in entries {
                     rows.row(
                         &json!({ "file": file.to_string_lossy(), "timestamp": timestamp, "offset": offset }),
                     )?;

@@ -11,7 +11,7 @@ use alluvium_protocol::{
     ErrorCode, Str,
     messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionRecords},
 };
-use log_store::RecordBatch;
+use log_store::{RecordBatch, producer_state::AbortedTransaction};
 use tokio::{sync::mpsc, task::JoinHandle, time::Instant};
 
 use super::{
@@ -609,8 +609,15 @@ fn take(
         )
     };
     let bytes = response.records.into_bytes();
-    let aborted =
-        response.aborted_transactions.iter().flatten().map(|it| (it.producer_id, it.first_offset)).collect();
+    let aborted = response
+        .aborted_transactions
+        .iter()
+        .flatten()
+        .map(|aborted| AbortedTransaction {
+            producer_id: aborted.producer_id,
+            first_offset: aborted.first_offset,
+        })
+        .collect();
     let mut fetched = Fetched { bytes: bytes.len(), ..Fetched::empty(partition, position) };
     for (batch, is_visible) in records::batches(bytes, aborted).map_err(corrupt)? {
         let Fetched { partition: place, records, batches, count, next_offset, .. } = &mut fetched;

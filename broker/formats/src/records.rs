@@ -17,6 +17,7 @@ use log_store::{
         compression::{Codec, with_decompressor},
         record::Record,
     },
+    producer_state::AbortedTransaction,
     sys::copy_mapped,
 };
 
@@ -60,17 +61,21 @@ pub fn joined(slices: &[LogSlice]) -> io::Result<Bytes> {
 }
 
 /// Splits fetched bytes into batches, each with a flag for whether consumers should see it. Control batches and aborted
-/// transactions are hidden. `aborted` lists (producer ID, first offset).
-pub fn batches(mut bytes: Bytes, mut aborted: Vec<(i64, i64)>) -> Result<Vec<(RecordBatch, bool)>, String> {
-    aborted.sort_by_key(|(_, first)| -first);
+/// transactions are hidden.
+pub fn batches(
+    mut bytes: Bytes,
+    mut aborted: Vec<AbortedTransaction>,
+) -> Result<Vec<(RecordBatch, bool)>, String> {
+    aborted.sort_by_key(|transaction| -transaction.first_offset);
     let (mut batches, mut open) = (Vec::new(), Vec::new());
     while let Some(batch) = RecordBatch::take_first(&mut bytes).map_err(|error| error.to_string())? {
         if !batch.is_crc_valid() {
             return Err("checksum mismatch".to_owned());
         }
         let header = batch.header();
-        while let Some((producer, _)) = aborted.pop_if(|(_, first)| *first <= header.last_offset()) {
-            open.push(producer);
+        while let Some(begun) = aborted.pop_if(|transaction| transaction.first_offset <= header.last_offset())
+        {
+            open.push(begun.producer_id);
         }
         if header.is_control() {
             open.retain(|producer| *producer != header.producer_id);

@@ -104,9 +104,15 @@ impl Admin {
         match *self.recovery.lock().unwrap_or_else(PoisonError::into_inner) {
             None => "not begun".to_owned(),
             Some(Progress::Reading(bytes)) => format!("read {bytes} bytes of the write-ahead log"),
-            Some(Progress::Comparing(bytes, of)) => format!("compared {bytes} of {of} bytes with segments"),
-            Some(Progress::Writing(bytes, of)) => format!("wrote {bytes} of {of} bytes into segments"),
-            Some(Progress::Opening(logs, of)) => format!("opened {logs} of {of} logs"),
+            Some(Progress::Comparing { done_bytes, total_bytes }) => {
+                format!("compared {done_bytes} of {total_bytes} bytes with segments")
+            }
+            Some(Progress::Writing { done_bytes, total_bytes }) => {
+                format!("wrote {done_bytes} of {total_bytes} bytes into segments")
+            }
+            Some(Progress::Opening { done_logs, total_logs }) => {
+                format!("opened {done_logs} of {total_logs} logs")
+            }
             Some(Progress::Syncing) => "making it durable".to_owned(),
         }
     }
@@ -259,9 +265,12 @@ mod tests {
         for (progress, message) in [
             (None, "not begun"),
             (Some(Progress::Reading(7)), "read 7 bytes of the write-ahead log"),
-            (Some(Progress::Comparing(7, 9)), "compared 7 of 9 bytes with segments"),
-            (Some(Progress::Writing(8, 9)), "wrote 8 of 9 bytes into segments"),
-            (Some(Progress::Opening(1, 2)), "opened 1 of 2 logs"),
+            (
+                Some(Progress::Comparing { done_bytes: 7, total_bytes: 9 }),
+                "compared 7 of 9 bytes with segments",
+            ),
+            (Some(Progress::Writing { done_bytes: 8, total_bytes: 9 }), "wrote 8 of 9 bytes into segments"),
+            (Some(Progress::Opening { done_logs: 1, total_logs: 2 }), "opened 1 of 2 logs"),
             (Some(Progress::Syncing), "making it durable"),
         ] {
             if let Some(progress) = progress {

@@ -93,6 +93,14 @@ const UNCHECKED: i64 = i64::MAX;
 #[doc(hidden)]
 pub static SYSTEM_OFFSET_MS: AtomicI64 = AtomicI64::new(0);
 
+/// The wall time and its correction at one instant.
+#[derive(Clone, Copy, Debug)]
+pub struct ClockReading {
+    pub now_ms: i64,
+    /// How far wall time has drifted from monotonic time since startup. `now_ms` includes it.
+    pub correction_ms: i64,
+}
+
 impl Clock {
     /// [`Self::now_ms`] as a function, for crates that do not depend on this one.
     pub fn timestamps(&self) -> impl Fn() -> i64 + Send + Sync + use<> {
@@ -130,15 +138,14 @@ impl Clock {
 
     /// Wall time in milliseconds since the epoch.
     pub fn now_ms(&self) -> i64 {
-        self.now_and_correction_ms().0
+        self.read().now_ms
     }
 
-    /// Returns `now_ms` and the total correction that it includes. The correction is how far wall time has drifted from
-    /// monotonic time since startup.
-    pub fn now_and_correction_ms(&self) -> (i64, i64) {
+    /// Returns `now_ms` together with the correction that it includes.
+    pub fn read(&self) -> ClockReading {
         let elapsed = i64::try_from(self.shared.start.elapsed().as_millis()).unwrap_or(i64::MAX);
-        let correction = self.shared.correction_ms.load(Ordering::Relaxed);
-        (self.shared.start_ms + elapsed + correction, correction)
+        let correction_ms = self.shared.correction_ms.load(Ordering::Relaxed);
+        ClockReading { now_ms: self.shared.start_ms + elapsed + correction_ms, correction_ms }
     }
 
     /// Retention uses a time that ignores recent large forward jumps of the system clock. Returns how far `now_ms` is

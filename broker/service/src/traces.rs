@@ -1,6 +1,6 @@
 //! Makes the spans of appends. Those of deliveries are in `queues::traces`.
 
-use std::time::SystemTime;
+use std::{ops::Range, time::SystemTime};
 
 use alluvium_formats::records::json::ProducedRecord;
 use alluvium_tracing::{Kind, Parent, Span};
@@ -18,9 +18,10 @@ pub(crate) fn span(
     parent: Parent,
     (operation, kind): (&str, Kind),
     (topic, partition): (&str, i32),
-    times: (u64, u64),
+    time_ns: Range<u64>,
 ) -> Span {
-    let mut span = Span::new(parent, entropy(), (format!("{operation} {topic}"), kind), times);
+    let mut span =
+        Span::new(parent, entropy(), (format!("{operation} {topic}"), kind), (time_ns.start, time_ns.end));
     span.set("messaging.system", "alluvium");
     span.set("messaging.operation.name", operation);
     span.set("messaging.destination.name", topic);
@@ -60,8 +61,7 @@ impl Appending {
                 continue;
             }
 
-            let mut span =
-                span(parent, ("append", Kind::Server), (topic, partition), (self.start_ns, end_ns));
+            let mut span = span(parent, ("append", Kind::Server), (topic, partition), self.start_ns..end_ns);
             span.set("alluvium.protocol", self.protocol);
             match result {
                 Ok(offset) => span.set(OFFSET, offset),

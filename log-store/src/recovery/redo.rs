@@ -289,7 +289,10 @@ impl<'a> Redo<'a> {
                 rewrite_from.insert(replica, previous_run_start);
             }
 
-            progress(Progress::Comparing(compared_bytes, redo.history.batch_bytes));
+            progress(Progress::Comparing {
+                done_bytes: compared_bytes,
+                total_bytes: redo.history.batch_bytes,
+            });
             Ok(())
         })?;
         Ok(rewrite_from)
@@ -422,7 +425,7 @@ impl<'a> Redo<'a> {
                 Err(error) => redo.fail(run.replica, error),
                 Ok(()) => {}
             }
-            progress(Progress::Writing(written_bytes, redo.history.batch_bytes));
+            progress(Progress::Writing { done_bytes: written_bytes, total_bytes: redo.history.batch_bytes });
             Ok(())
         })?;
         self.open.clear();
@@ -858,7 +861,7 @@ impl<'a> Redo<'a> {
         let mut groups = Vec::with_capacity(total);
         for state in self.history.states.iter() {
             groups.push(self.open_group(pool, state, options));
-            (options.progress)(Progress::Opening(groups.len(), total));
+            (options.progress)(Progress::Opening { done_logs: groups.len(), total_logs: total });
         }
         groups
     }

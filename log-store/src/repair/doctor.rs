@@ -24,7 +24,7 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    inspect::{offset_entries, time_entries},
+    inspect::{OffsetIndexEntry, offset_entries, time_entries},
     salvage::{Bounds, Corruption, SegmentScan, log_name},
 };
 use crate::{
@@ -436,7 +436,7 @@ fn bad_indexes(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, LogStoreErro
 
 /// Whether each entry points to the batch in `log` that contains the entry's offset.
 fn is_offset_index_valid(index: &[u8], base_offset: i64, log: &dyn DiskFile) -> bool {
-    let points_to_its_batch = |&(offset, position): &(i64, u32)| {
+    let points_to_its_batch = |&OffsetIndexEntry { offset, position }: &OffsetIndexEntry| {
         let mut head = [0; HEADER_BYTES];
         if log.read_exact_at(&mut head, u64::from(position)).is_err() {
             return false;
@@ -451,7 +451,7 @@ fn is_offset_index_valid(index: &[u8], base_offset: i64, log: &dyn DiskFile) -> 
 
 fn is_time_index_valid(index: &[u8], base_offset: i64) -> bool {
     let (entries, trailing_bytes) = time_entries(index, base_offset);
-    trailing_bytes == 0 && entries.is_sorted() && entries.iter().all(|(_, offset)| *offset >= base_offset)
+    trailing_bytes == 0 && entries.is_sorted() && entries.iter().all(|entry| entry.offset >= base_offset)
 }
 
 /// Repairs the data directory so that a node can start and serve all surviving batches. Files that are changed or

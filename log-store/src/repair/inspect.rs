@@ -130,29 +130,44 @@ impl<R: Read> Iterator for BatchReader<R> {
     }
 }
 
-/// Parses an `.index` file. Returns the (offset, position) entries and the number of trailing bytes.
-pub fn offset_entries(bytes: &[u8], base_offset: i64) -> (Vec<(i64, u32)>, usize) {
+/// An entry of an `.index` file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OffsetIndexEntry {
+    pub offset: i64,
+    /// Where the batch that contains `offset` begins in the segment.
+    pub position: u32,
+}
+
+/// An entry of a `.timeindex` file. Ordered by timestamp first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TimeIndexEntry {
+    pub timestamp: i64,
+    pub offset: i64,
+}
+
+/// Parses an `.index` file. Returns the entries and the number of trailing bytes.
+pub fn offset_entries(bytes: &[u8], base_offset: i64) -> (Vec<OffsetIndexEntry>, usize) {
     let (entries, rest) = bytes.as_chunks();
     let entries = entries
         .iter()
         .map(|&[a, b, c, d, e, f, g, h]| {
             let relative = i32::from_be_bytes([a, b, c, d]);
             let position = u32::from_be_bytes([e, f, g, h]);
-            (base_offset.wrapping_add(i64::from(relative)), position)
+            OffsetIndexEntry { offset: base_offset.wrapping_add(i64::from(relative)), position }
         })
         .collect();
     (entries, rest.len())
 }
 
-/// Parses a `.timeindex` file. Returns the (timestamp, offset) entries and the number of trailing bytes.
-pub fn time_entries(bytes: &[u8], base_offset: i64) -> (Vec<(i64, i64)>, usize) {
+/// Parses a `.timeindex` file. Returns the entries and the number of trailing bytes.
+pub fn time_entries(bytes: &[u8], base_offset: i64) -> (Vec<TimeIndexEntry>, usize) {
     let (entries, rest) = bytes.as_chunks();
     let entries = entries
         .iter()
         .map(|&[a, b, c, d, e, f, g, h, i, j, k, l]| {
             let timestamp = i64::from_be_bytes([a, b, c, d, e, f, g, h]);
             let relative = i32::from_be_bytes([i, j, k, l]);
-            (timestamp, base_offset.wrapping_add(i64::from(relative)))
+            TimeIndexEntry { timestamp, offset: base_offset.wrapping_add(i64::from(relative)) }
         })
         .collect();
     (entries, rest.len())
@@ -239,8 +254,9 @@ mod tests {
     #[test]
     fn index_entries_are_those_of_kafka() {
         let bytes = [0, 0, 0, 9, 0, 0, 0x10, 0, 0, 0, 0, 19, 0, 0, 0x20, 0, 7];
-        assert_eq!(offset_entries(&bytes, 100), (vec![(109, 4096), (119, 8192)], 1));
+        let entry = |offset, position| OffsetIndexEntry { offset, position };
+        assert_eq!(offset_entries(&bytes, 100), (vec![entry(109, 4096), entry(119, 8192)], 1));
         let bytes = [0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 5, 1, 2];
-        assert_eq!(time_entries(&bytes, 100), (vec![(256, 105)], 2));
+        assert_eq!(time_entries(&bytes, 100), (vec![TimeIndexEntry { timestamp: 256, offset: 105 }], 2));
     }
 }

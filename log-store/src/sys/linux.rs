@@ -19,6 +19,7 @@ use rustix::{
     process::Rlimit,
 };
 
+use super::DiskBytes;
 use crate::disk::Advice;
 
 /// Whether the portable fallbacks are in use.
@@ -282,10 +283,10 @@ pub fn max_map_count() -> Option<u64> {
 }
 
 /// Bytes that this process has read from and written to disks, if known.
-pub fn disk_bytes() -> Option<(u64, u64)> {
+pub fn disk_bytes() -> Option<DiskBytes> {
     let text = fs::read_to_string("/proc/self/io").ok()?;
     let value = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
-    Some((value("read_bytes:")?, value("write_bytes:")?))
+    Some(DiskBytes { read: value("read_bytes:")?, written: value("write_bytes:")? })
 }
 
 /// Whether the host has an IPv6 address.

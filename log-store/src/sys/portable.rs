@@ -13,6 +13,7 @@ use std::{
 use memmap2::{MmapMut, MmapOptions};
 use rustix::{io::Errno, process::Rlimit};
 
+use super::DiskBytes;
 use crate::disk::Advice;
 
 /// The portable fallbacks are in use.
@@ -164,7 +165,7 @@ pub fn max_map_count() -> Option<u64> {
 }
 
 /// Not available on this platform.
-pub fn disk_bytes() -> Option<(u64, u64)> {
+pub fn disk_bytes() -> Option<DiskBytes> {
     None
 }
 

@@ -25,7 +25,9 @@ use std::{
 
 use log_store::{
     BatchHeader, Marker,
-    producer_state::{EndedTransaction, Producer, ProducerState, SequenceCheck, check_sequence},
+    producer_state::{
+        EndedTransaction, NewestSequence, Producer, ProducerState, SequenceCheck, check_sequence,
+    },
 };
 use tokio::time::Instant;
 
@@ -66,6 +68,10 @@ struct Sequences {
 impl Sequences {
     fn of(header: &BatchHeader) -> Self {
         Self { epoch: header.producer_epoch, first: header.base_sequence, last: header.last_sequence() }
+    }
+
+    fn as_newest(self) -> NewestSequence {
+        NewestSequence { epoch: self.epoch, last_sequence: self.last }
     }
 }
 
@@ -238,8 +244,8 @@ pub(crate) struct Producers {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProducerPosition {
     committed: Option<Producer>,
-    /// The epoch and the last sequence number of the newest batch in flight.
-    in_flight: Option<(i16, i32)>,
+    /// Where the newest batch in flight ends.
+    in_flight: Option<NewestSequence>,
     unsequenced: Option<i16>,
 }
 
@@ -250,18 +256,18 @@ impl Producers {
     }
 
     /// Records that a batch was rejected with a retriable error.
-    pub(crate) fn rejected(&mut self, (id, epoch): (i64, i16), sequence: i32) {
+    pub(crate) fn rejected(&mut self, producer: ProducerKey, sequence: i32) {
         if sequence == 0 {
-            self.committed.note_restart(id, epoch);
+            self.committed.note_restart(producer.id, producer.epoch);
         }
-        self.rejections.insert(ProducerKey { id, epoch }, sequence);
+        self.rejections.insert(producer, sequence);
     }
 
     pub(crate) fn position(&self, producer: i64) -> ProducerPosition {
         let newest = self.in_flight.get(&producer).and_then(VecDeque::back);
         ProducerPosition {
             committed: self.committed.get(producer).copied(),
-            in_flight: newest.map(|batch| (batch.sequences.epoch, batch.sequences.last)),
+            in_flight: newest.map(|batch| batch.sequences.as_newest()),
             unsequenced: self.verifications.unsequenced.get(&producer).copied(),
         }
     }
@@ -294,7 +300,7 @@ impl Producers {
     /// [`ReplicationError::CoordinatorFenced`], [`ReplicationError::ProducerFenced`].
     pub(crate) fn admit_marker(
         &mut self,
-        (producer, epoch): (i64, i16),
+        ProducerKey { id: producer, epoch }: ProducerKey,
         marker: Marker,
         bumped: bool,
     ) -> Result<(), ReplicationError> {
@@ -526,7 +532,7 @@ impl BatchCheck<'_> {
         let newest = self.newest();
 
         // A batch of an older epoch is fenced, even if it is a duplicate.
-        let is_newest_epoch = newest.is_some_and(|(epoch, _)| epoch == self.sequences.epoch);
+        let is_newest_epoch = newest.is_some_and(|newest| newest.epoch == self.sequences.epoch);
         if is_newest_epoch && let Some(duplicate) = self.check_duplicate(completion)? {
             return Ok(duplicate);
         }
@@ -544,11 +550,11 @@ impl BatchCheck<'_> {
         Ok(Admission::New)
     }
 
-    /// The epoch and the last sequence number of the producer's newest batch. `None` for an unknown producer.
-    fn newest(&self) -> Option<(i16, i32)> {
+    /// Where the producer's newest batch ends. `None` for an unknown producer.
+    fn newest(&self) -> Option<NewestSequence> {
         match self.in_flight.back() {
-            Some(batch) => Some((batch.sequences.epoch, batch.sequences.last)),
-            None => self.committed.map(|state| (state.epoch, state.last_sequence())),
+            Some(batch) => Some(batch.sequences.as_newest()),
+            None => self.committed.map(Producer::newest_sequence),
         }
     }
 
@@ -586,7 +592,7 @@ impl BatchCheck<'_> {
     }
 
     /// Checks that the batch follows `newest`. One that is only ahead of a retry gets a retriable error.
-    fn check_order(&mut self, newest: Option<(i16, i32)>) -> Result<(), ReplicationError> {
+    fn check_order(&mut self, newest: Option<NewestSequence>) -> Result<(), ReplicationError> {
         let producer = self.header.producer_id;
         let Sequences { epoch, first, .. } = self.sequences;
         if newest.is_none() && self.rejections.overtakes(self.header, None) {
@@ -678,9 +684,9 @@ mod tests {
         for sequence in 0..7 {
             producers.apply(&header(sequence), 0);
         }
-        producers.rejected((7, 0), 0);
+        producers.rejected(ProducerKey { id: 7, epoch: 0 }, 0);
         assert!(producers.is_duplicate(&header(1)));
-        producers.rejected((7, 1), 0);
+        producers.rejected(ProducerKey { id: 7, epoch: 1 }, 0);
         assert!(!producers.is_duplicate(&header(1)));
     }
 
@@ -729,7 +735,7 @@ mod tests {
     fn no_batch_overtakes_a_rejected_one_when_a_marker_only_entry_expires() {
         let (mut producers, marker) = (Producers::default(), Marker { commits: false, coordinator_epoch: 0 });
         producers.end_transaction(&marker.into_batch(7, 1, 0).header(), marker, 0);
-        producers.rejected((7, 1), 0);
+        producers.rejected(ProducerKey { id: 7, epoch: 1 }, 0);
         producers.expire_marker_only();
         assert_eq!(producers.marker_only_count(), 0);
         let mut admit = |sequence| {

@@ -10,9 +10,11 @@ use std::{
 };
 
 use log_store::{
-    Entry, Log, LogId, Marker, coverage,
+    Entry, Log, LogId, Marker,
+    compaction::OpenInSnapshot,
+    coverage,
     log::Waiting,
-    producer_state::{EndedTransaction, ProducerState},
+    producer_state::{AbortedTransaction, EndedTransaction, ProducerState},
 };
 
 use super::{Partition, marks::Boundary, recover::producers_at};
@@ -71,16 +73,15 @@ impl SegmentEnds {
 }
 
 impl Partition {
-    /// Returns the aborted transactions that overlap `range`, as (producer ID, first offset), sorted by offset. The
-    /// offsets in `range` must already be applied. Returns `None` if a disk read is needed and `waiting` does not allow
-    /// one.
+    /// Returns the aborted transactions that overlap `range`, sorted by offset. The offsets in `range` must already be
+    /// applied. Returns `None` if a disk read is needed and `waiting` does not allow one.
     pub(super) fn aborted_in(
         &self,
         range: Range<i64>,
         waiting: Waiting,
-    ) -> Result<Option<Vec<(i64, i64)>>, ReplicationError> {
+    ) -> Result<Option<Vec<AbortedTransaction>>, ReplicationError> {
         let Some(ended) = self.ended_in(range, waiting)? else { return Ok(None) };
-        Ok(Some(ended.into_iter().map(|aborted| (aborted.producer_id, aborted.first_offset)).collect()))
+        Ok(Some(ended.into_iter().map(AbortedTransaction::from).collect()))
     }
 
     /// Like `Partition::aborted_in`, but includes each abort marker's offset.
@@ -122,7 +123,7 @@ impl Partition {
     }
 
     /// See [`log_store::compaction::Rules::open_in_snapshots`]. Reads the snapshots below offset `end`.
-    pub(crate) fn open_in_snapshots(&self, end: i64) -> Vec<(i64, i64)> {
+    pub(crate) fn open_in_snapshots(&self, end: i64) -> Vec<OpenInSnapshot> {
         test_hook! { if planted::has(Bug::SnapshotsIgnored) { return Vec::new(); } }
         let log = self.log();
         let base_offsets = log.segments().into_iter().map(|segment| segment.base_offset);
@@ -135,7 +136,7 @@ impl Partition {
             let state = ProducerState::from_snapshot(&bytes, 0).unwrap_or_default();
             for (producer_id, producer) in state.iter() {
                 if producer.transaction_start.is_some() {
-                    open.push((offset, producer_id));
+                    open.push(OpenInSnapshot { snapshot_offset: offset, producer_id });
                 }
             }
         }

@@ -17,7 +17,7 @@ use super::{Offsets, Partition, RaftHandle};
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
-    ProducerPosition, ReplicationError,
+    ProducerKey, ProducerPosition, ReplicationError,
     appends::{
         completion::{Acks, AppendResult, Appended, Completion, InFlightKey, Ticket},
         producers::{Admission, VerificationGuard},
@@ -129,7 +129,7 @@ impl Partition {
     /// Records that a batch was rejected with a retriable error, so that its producer's later batches cannot overtake
     /// the retry.
     pub fn note_rejection(&self, header: &BatchHeader) {
-        lock(&self.producers).rejected((header.producer_id, header.producer_epoch), header.base_sequence);
+        lock(&self.producers).rejected(ProducerKey::of(header), header.base_sequence);
     }
 
     /// Call this before asking the transaction coordinator to verify a transactional batch, and pass the returned guard
@@ -244,7 +244,7 @@ impl Partition {
     /// Source: KIP-98, KIP-890, KIP-1228.
     pub fn end_transaction(
         self: &Arc<Self>,
-        (producer_id, producer_epoch): (i64, i16),
+        producer: ProducerKey,
         marker: Marker,
         bumped: bool,
         leader_epoch: Option<i32>,
@@ -257,15 +257,15 @@ impl Partition {
             if position.is_some() {
                 return Err(ReplicationError::Mirrored(state));
             }
-            return self.skip_marker(producer_id, completion);
+            return self.skip_marker(producer.id, completion);
         }
 
-        if position.is_some_and(|expected| *expected != self.producer_position(producer_id)) {
-            return Err(ReplicationError::NotInTransaction { producer: producer_id });
+        if position.is_some_and(|expected| *expected != self.producer_position(producer.id)) {
+            return Err(ReplicationError::NotInTransaction { producer: producer.id });
         }
-        lock(&self.producers).admit_marker((producer_id, producer_epoch), marker, bumped)?;
+        lock(&self.producers).admit_marker(producer, marker, bumped)?;
 
-        let batch = marker.into_batch(producer_id, producer_epoch, self.now_ms());
+        let batch = marker.into_batch(producer.id, producer.epoch, self.now_ms());
         self.submit(&mut submit, Write::Batch(batch), Ticket::new(completion, Acks::All));
         Ok(())
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use log_store::{LogSlice, log::Waiting};
+use log_store::{LogSlice, log::Waiting, producer_state::AbortedTransaction};
 
 use super::{Isolation, Offsets, Partition, released};
 use crate::{ReplicationError, lock};
@@ -41,9 +41,8 @@ pub struct ReadOutcome {
     pub would_wait: bool,
     /// See [`log_store::LogRead::is_cut_short`].
     pub is_cut_short: bool,
-    /// For `Isolation::ReadCommitted`: (producer ID, first offset) of each aborted transaction that overlaps the
-    /// returned batches.
-    pub aborted: Option<Vec<(i64, i64)>>,
+    /// For `Isolation::ReadCommitted`: the aborted transactions that overlap the returned batches.
+    pub aborted: Option<Vec<AbortedTransaction>>,
 }
 
 impl ReadOutcome {

@@ -11,7 +11,7 @@ mod lookups;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use log_store::{LogSlice, coverage};
+use log_store::{LogSlice, coverage, producer_state::AbortedTransaction};
 
 use self::downloads::Objects;
 pub(crate) use self::downloads::Remote;
@@ -187,8 +187,7 @@ impl ObjectRead {
             && let Some(aborted) = &mut outcome.aborted
         {
             let transactions = index.aborted_in(request.offset..next);
-            aborted
-                .extend(transactions.map(|transaction| (transaction.producer_id, transaction.first_offset)));
+            aborted.extend(transactions.map(AbortedTransaction::from));
             coverage::mark_if("a released transaction was aborted", || !aborted.is_empty());
         }
 

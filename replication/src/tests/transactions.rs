@@ -11,7 +11,8 @@ use tokio::sync::oneshot;
 
 use super::{Clock, batch, options, partition, reopened, sequenced};
 use crate::{
-    Acks, AppendResult, Completion, Isolation, Node, Partition, ReplicationError, VerificationGuard, Waiting,
+    Acks, AppendResult, Completion, Isolation, Node, Partition, ProducerKey, ReplicationError,
+    VerificationGuard, Waiting,
     appends::producers::{Admission, Producers},
 };
 
@@ -40,10 +41,22 @@ async fn write(partition: &Arc<Partition>, producer: i64, epoch: i16, sequence: 
     append(partition, in_transaction(producer, epoch, sequence), requested).await.unwrap().base_offset
 }
 
-async fn end(partition: &Arc<Partition>, producer: (i64, i16), commits: bool, bumped: bool) -> AppendResult {
+async fn end(
+    partition: &Arc<Partition>,
+    (id, epoch): (i64, i16),
+    commits: bool,
+    bumped: bool,
+) -> AppendResult {
     let (sender, appended) = oneshot::channel();
     let marker = Marker { commits, coordinator_epoch: 3 };
-    partition.end_transaction(producer, marker, bumped, None, None, Completion::Once(sender))?;
+    partition.end_transaction(
+        ProducerKey { id, epoch },
+        marker,
+        bumped,
+        None,
+        None,
+        Completion::Once(sender),
+    )?;
     appended.await.unwrap()
 }
 
@@ -57,7 +70,8 @@ fn aborted(partition: &Arc<Partition>, offset: i64) -> Vec<(i64, i64)> {
             .unwrap()
             .ready()
             .unwrap();
-        aborted.extend(read.aborted.unwrap());
+        aborted
+            .extend(read.aborted.unwrap().iter().map(|aborted| (aborted.producer_id, aborted.first_offset)));
         next += 1;
     }
     aborted.sort_unstable();

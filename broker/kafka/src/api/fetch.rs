@@ -25,6 +25,7 @@ use alluvium_service::{
     broker::Context,
     operations::read::{self, FetchOptions, FetchedPartition, Throttled, TopicKey},
 };
+use log_store::producer_state;
 
 use super::produce::{current_leader, node_endpoints, topic_fields};
 
@@ -109,7 +110,10 @@ fn encode(version: i16, result: FetchedPartition) -> PartitionRecords {
     };
 
     let (epoch, end_offset) = result.diverging_epoch.unwrap_or((-1, -1));
-    let aborted = |(producer_id, first_offset)| AbortedTransaction { producer_id, first_offset };
+    let aborted = |producer_state::AbortedTransaction { producer_id, first_offset }| AbortedTransaction {
+        producer_id,
+        first_offset,
+    };
     PartitionRecords {
         partition_index: result.partition,
         error_code: error.number(),

@@ -121,12 +121,6 @@ pub struct PendingProduce {
 }
 
 impl PendingProduce {
-    /// Splits the token of a completed append into two numbers. The first is the request's sequence number on the
-    /// connection. The second is the append's index within that request.
-    pub fn split(token: u64) -> (u64, usize) {
-        PendingAppend::split(token)
-    }
-
     /// The memory of the response, which has replaced the decoded request.
     pub(crate) fn memory(&self) -> usize {
         let mut bytes = 0;

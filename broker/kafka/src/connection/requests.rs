@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use alluvium_service::{memory::Share, operations::cluster::status};
+use alluvium_service::{memory::Share, operations::append::TokenParts, operations::cluster::status};
 use tokio::time::Instant;
 
 use super::{Close, Connection, EXEMPT_CLIENT_ID_BYTES, Frame, Running};
@@ -217,9 +217,10 @@ impl Connection {
         let mut finished = std::mem::take(&mut self.finished);
         self.completions.drain(&mut finished);
         for (token, result) in finished.drain(..) {
-            let (number, slot) = PendingProduce::split(token);
+            let TokenParts { request_number, slot } = TokenParts::of(token);
             // A request that timed out is no longer queued: its sequence number is below `first_produce`.
-            let index = number.checked_sub(self.first_produce).and_then(|index| usize::try_from(index).ok());
+            let index =
+                request_number.checked_sub(self.first_produce).and_then(|index| usize::try_from(index).ok());
             if let Some(produce) = index.and_then(|index| self.produces.get_mut(index)) {
                 produce.finish(slot, result);
             }

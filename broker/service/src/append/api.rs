@@ -22,7 +22,7 @@ use std::sync::Arc;
 use alluvium_protocol::ErrorCode;
 use bytes::Bytes;
 use log_store::RecordBatch;
-pub use pending::PendingAppend;
+pub use pending::{PendingAppend, TokenParts};
 pub(crate) use records::append_moved;
 pub use records::{AppendedRecords, MAX_RECORDS, RecordResults, append, single_use_producer_id};
 use replication::{

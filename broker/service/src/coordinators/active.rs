@@ -11,7 +11,7 @@ use replication::VerificationGuard;
 use tokio::{sync::oneshot, time::Instant};
 
 use super::{Host, StateMachine, batches};
-use crate::clock::Clock;
+use crate::clock::{Clock, ClockReading};
 
 /// A coordinator log below this size is not replaced by a snapshot of its state. A new coordinator may therefore have
 /// to replay this much per partition, even if the state is small.
@@ -89,7 +89,7 @@ struct Rewrite {
 
 impl<M: StateMachine> Active<M> {
     pub(super) fn new(machine: M, epoch: i32, log_bytes: u64, clock: &Clock) -> Self {
-        let (_, correction_ms) = clock.now_and_correction_ms();
+        let correction_ms = clock.read().correction_ms;
         Self {
             machine,
             epoch,
@@ -105,7 +105,7 @@ impl<M: StateMachine> Active<M> {
     /// Returns the current time for the state machine. First shifts its deadlines by any new clock correction, so that
     /// clock adjustments do not affect timeouts.
     pub(super) fn now_ms(&mut self, clock: &Clock) -> i64 {
-        let (now_ms, correction_ms) = clock.now_and_correction_ms();
+        let ClockReading { now_ms, correction_ms } = clock.read();
         let moved_ms = correction_ms - self.correction_ms;
         if moved_ms.abs() >= CLOCK_STEP_MS {
             self.machine.on_clock_jump(moved_ms);

@@ -11,7 +11,8 @@ use std::{
 use consumer_groups::{Outcome, Producer};
 use log_store::{Marker, coverage};
 use replication::{
-    Completion, CompletionQueue, Node, Partition, ProducerPosition, ReplicationError, VerificationGuard,
+    Completion, CompletionQueue, Node, Partition, ProducerKey, ProducerPosition, ReplicationError,
+    VerificationGuard,
 };
 use tokio::{
     sync::{Notify, oneshot},
@@ -258,15 +259,8 @@ impl<M: StateMachine> Host<M> {
         let active = state.active().ok_or(ReplicationError::NotLeader)?;
 
         let (token, completion) = self.next_completion();
-        let id_and_epoch = (producer.id.get(), producer.epoch);
-        self.partition.end_transaction(
-            id_and_epoch,
-            marker,
-            bumped,
-            Some(active.epoch),
-            position,
-            completion,
-        )?;
+        let key = ProducerKey { id: producer.id.get(), epoch: producer.epoch };
+        self.partition.end_transaction(key, marker, bumped, Some(active.epoch), position, completion)?;
         let (sender, ended) = oneshot::channel();
         active.track_append(token);
         active.notify_when_committed(sender);

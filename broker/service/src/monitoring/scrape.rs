@@ -152,11 +152,11 @@ fn storage(broker: &Broker, families: &mut Families) {
     }
     let name = "kafka_log_logmanager_offlinelogdirectorycount";
     families.add(name, "gauge", "Offline data directories", &[], u8::from(space.is_err()));
-    if let Some((read, written)) = log_store::sys::disk_bytes() {
+    if let Some(disk) = log_store::sys::disk_bytes() {
         let name = "kafka_server_kafkaserver_linux_disk_read_bytes";
-        families.add(name, "gauge", "Bytes read from disks by this process", &[], read);
+        families.add(name, "gauge", "Bytes read from disks by this process", &[], disk.read);
         let name = "kafka_server_kafkaserver_linux_disk_write_bytes";
-        families.add(name, "gauge", "Bytes written to disks by this process", &[], written);
+        families.add(name, "gauge", "Bytes written to disks by this process", &[], disk.written);
     }
 }
 

@@ -51,6 +51,7 @@ use super::{
 };
 use crate::{
     broker::Broker,
+    clock::ClockReading,
     clock::entropy,
     configs::group_settings::Reset,
     error::ServiceError,
@@ -560,7 +561,7 @@ impl HostedQueue {
             state.settings = Settings::of(broker, &self.group, self.partition.topic());
             queue.configure(state.settings.policy);
         }
-        let (now_ms, correction_ms) = broker.clock.now_and_correction_ms();
+        let ClockReading { now_ms, correction_ms } = broker.clock.read();
         if correction_ms != state.correction_ms {
             queue.on_clock_jump(correction_ms - std::mem::replace(&mut state.correction_ms, correction_ms));
         }
@@ -593,8 +594,8 @@ impl HostedQueue {
         };
         let progress =
             start::load(&broker, &self.group, &self.partition, lease, unset).await.map_err(for_consumers)?;
-        let (mut queue, (now_ms, correction_ms)) =
-            (Queue::new(progress, self.policy()), broker.clock.now_and_correction_ms());
+        let mut queue = Queue::new(progress, self.policy());
+        let ClockReading { now_ms, correction_ms } = broker.clock.read();
         queue.resume_locks(now_ms);
         {
             let state = &mut *lock(&self.state);

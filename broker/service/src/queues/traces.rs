@@ -134,7 +134,7 @@ impl HostedQueue {
             parent,
             ("deliver", Kind::Producer),
             (self.partition.topic(), self.partition.index()),
-            (due_ns, now_ns()),
+            due_ns..now_ns(),
         );
         span.set(OFFSET, offset);
         span.set("messaging.consumer.group.name", &*self.group);

@@ -13,7 +13,7 @@ use consumer_groups::{
 };
 use futures_util::future::join_all;
 use log_store::Marker;
-use replication::{Completion, metadata::MetadataImage};
+use replication::{Completion, ProducerKey, metadata::MetadataImage};
 use tokio::sync::oneshot;
 
 use super::{Transactions, hanging};
@@ -240,7 +240,7 @@ async fn write(
         let (sender, written) = oneshot::channel();
         fence.unless_stale(&partition, leader_epoch, end, |epoch| {
             let completion = Completion::Once(sender);
-            let producer = (end.producer.id.get(), end.producer.epoch);
+            let producer = ProducerKey { id: end.producer.id.get(), epoch: end.producer.epoch };
             partition.end_transaction(producer, end.marker, end.bumped, epoch, position, completion)
         })?;
         written.await.map_err(|_| ErrorCode::NotLeaderOrFollower)?.map_err(|error| error.code())?;

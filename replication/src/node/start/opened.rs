@@ -76,13 +76,13 @@ fn open_directory(options: &NodeOptions) -> Result<DataDirectory, ReplicationErr
 fn describe_phase(progress: &Progress) -> String {
     match progress {
         Progress::Reading(_) => "reading the write-ahead log".to_owned(),
-        Progress::Comparing(_, bytes) => {
-            format!("comparing {bytes} bytes of the write-ahead log with the segment files")
+        Progress::Comparing { total_bytes, .. } => {
+            format!("comparing {total_bytes} bytes of the write-ahead log with the segment files")
         }
-        Progress::Writing(_, bytes) => {
-            format!("restoring missing segment data from {bytes} bytes of the write-ahead log")
+        Progress::Writing { total_bytes, .. } => {
+            format!("restoring missing segment data from {total_bytes} bytes of the write-ahead log")
         }
-        Progress::Opening(_, logs) => format!("opening the logs of {logs} partitions"),
+        Progress::Opening { total_logs, .. } => format!("opening the logs of {total_logs} partitions"),
         Progress::Syncing => "syncing the recovered data".to_owned(),
     }
 }

@@ -28,7 +28,7 @@ use super::{
     sleep_ms,
 };
 use crate::{
-    Acks, Completion, Partition, UNCLEAN_EPOCH_STEP, lock,
+    Acks, Completion, Partition, ProducerKey, UNCLEAN_EPOCH_STEP, lock,
     metadata::{Configs, MetadataError},
     partition::Health,
     storage::flusher::Mutation,
@@ -123,7 +123,16 @@ async fn transact(leader: &Arc<Partition>, producer: i64, value: &str) -> Option
 
     let (sender, committed) = oneshot::channel();
     let marker = Marker { commits: true, coordinator_epoch: 0 };
-    leader.end_transaction((producer, 0), marker, false, None, None, Completion::Once(sender)).ok()?;
+    leader
+        .end_transaction(
+            ProducerKey { id: producer, epoch: 0 },
+            marker,
+            false,
+            None,
+            None,
+            Completion::Once(sender),
+        )
+        .ok()?;
     committed.await.ok()?.ok()?;
     Some(offset)
 }

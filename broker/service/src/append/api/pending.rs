@@ -31,6 +31,22 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of low bits in a completion token that hold the slot index. The remaining bits hold the request number.
 const SLOT_BITS: u32 = 24;
 
+/// The batch that a completion token stands for.
+#[derive(Clone, Copy, Debug)]
+pub struct TokenParts {
+    /// The request's sequence number on its connection. It wraps at 2^40.
+    pub request_number: u64,
+    /// The batch's index within that request.
+    pub slot: usize,
+}
+
+impl TokenParts {
+    /// The inverse of `PendingAppend::token`.
+    pub fn of(token: u64) -> Self {
+        Self { request_number: token >> SLOT_BITS, slot: (token & ((1 << SLOT_BITS) - 1)) as usize }
+    }
+}
+
 /// A submitted request. Its owner either awaits `complete`, or drives it with `poll_checks`, `finish` and
 /// `fail_expired`.
 #[derive(Debug)]
@@ -81,11 +97,6 @@ impl PendingAppend {
     pub(super) fn token(number: u64, slot: usize) -> u64 {
         assert!(slot < 1 << SLOT_BITS, "more batches than a frame can hold");
         number << SLOT_BITS | slot as u64
-    }
-
-    /// Unpacks a completion token into the request number and the slot index. Request numbers wrap at 2^40.
-    pub fn split(token: u64) -> (u64, usize) {
-        (token >> SLOT_BITS, (token & ((1 << SLOT_BITS) - 1)) as usize)
     }
 
     /// Whether every batch has a result.
@@ -192,7 +203,7 @@ impl PendingAppend {
                 Err(_) => self.fail_expired(Instant::now()),
             }
             for (token, result) in finished.drain(..) {
-                let (_request, slot) = Self::split(token);
+                let slot = TokenParts::of(token).slot;
                 self.finish(slot, result);
             }
         }

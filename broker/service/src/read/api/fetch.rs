@@ -18,7 +18,7 @@ use std::{sync::Arc, time::Duration};
 
 use alluvium_protocol::ErrorCode;
 use futures_util::future::join_all;
-use log_store::{LogSlice, log::Waiting};
+use log_store::{LogSlice, log::Waiting, producer_state::AbortedTransaction};
 use replication::{
     FetchWaiter, Isolation, Offsets, Partition, ReadOutcome, Readiness, ReplicationError,
     metadata::access::{
@@ -93,8 +93,7 @@ pub struct FetchedPartition {
     pub preferred_replica: Option<i32>,
     /// The current leader's node ID and epoch; see `FetchOptions::leader_hints`.
     pub leader: Option<(i32, i32)>,
-    /// The producer ID and first offset of each aborted transaction.
-    pub aborted_transactions: Option<Vec<(i64, i64)>>,
+    pub aborted_transactions: Option<Vec<AbortedTransaction>>,
     /// Whole batches. The first may begin before the requested offset.
     pub records: Vec<LogSlice>,
     /// The approximate number of records, for statistics.

@@ -28,7 +28,7 @@ pub(super) enum Position {
 
 impl Position {
     pub(super) fn parse(caller: &Caller, topic: &Topic, text: &str) -> Result<Self, ServiceError> {
-        if let Some(positions) = text.split(',').map(parse_pair).collect::<Option<Positions>>() {
+        if let Some(positions) = parse_cursor(text) {
             for index in positions.keys() {
                 topic.check_partition(*index)?;
             }
@@ -44,12 +44,15 @@ impl Position {
     }
 }
 
-/// Parses `partition:offset`.
-fn parse_pair(pair: &str) -> Option<(i32, i64)> {
-    let (index, offset) = pair.split_once(':')?;
-    let index = index.parse().ok()?;
-    let offset = offset.parse().ok()?;
-    (offset >= 0).then_some((index, offset))
+/// The inverse of [`format_cursor`].
+fn parse_cursor(text: &str) -> Option<Positions> {
+    let mut positions = Positions::new();
+    for pair in text.split(',') {
+        let (index, offset) = pair.split_once(':')?;
+        let offset = offset.parse().ok().filter(|offset| *offset >= 0)?;
+        positions.insert(index.parse().ok()?, offset);
+    }
+    Some(positions)
 }
 
 /// Resolves `text` to offsets, in one partition or in all. `text` is either partition:offset pairs such as `0:12,1:40`,

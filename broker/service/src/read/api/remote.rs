@@ -7,9 +7,10 @@ use alluvium_protocol::{
         list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic},
     },
 };
+use log_store::producer_state::AbortedTransaction;
 
 use super::{
-    PartitionFetch,
+    PartitionFetch, Positions,
     routed::{LoadedPartition, NodeFetch},
 };
 use crate::{
@@ -54,7 +55,10 @@ pub(super) async fn fetch(
             error: ServiceError::check(result.error_code, None).err().map(|error| error.error.into()),
             end: if reads_committed { result.last_stable_offset } else { result.high_watermark },
             aborted_transactions: aborted
-                .map(|aborted| (aborted.producer_id, aborted.first_offset))
+                .map(|aborted| AbortedTransaction {
+                    producer_id: aborted.producer_id,
+                    first_offset: aborted.first_offset,
+                })
                 .collect(),
             batches: result.records.into_bytes(),
         }
@@ -69,7 +73,7 @@ pub(super) async fn offsets(
     partitions: Vec<i32>,
     timestamp: i64,
     reads_committed: bool,
-) -> Result<Vec<(i32, i64)>, ServiceError> {
+) -> Result<Positions, ServiceError> {
     let wanted =
         |partition_index| ListOffsetsPartition { partition_index, timestamp, current_leader_epoch: -1 };
     let topics = vec![ListOffsetsTopic { name, partitions: partitions.into_iter().map(wanted).collect() }];

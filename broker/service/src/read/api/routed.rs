@@ -1,16 +1,17 @@
 //! Runs fetches and offset lookups on the leader, whether that is this node or another.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use alluvium_formats::records;
 use alluvium_protocol::{ErrorCode, Str};
 use bytes::Bytes;
+use log_store::producer_state::AbortedTransaction;
 use replication::{ReplicationError, metadata::TopicInfo};
 use uuid::Uuid;
 
 use super::{
-    FetchOptions, FetchTarget, FetchedPartition, OffsetQuery, PartitionFetch, PartitionQuery, TopicKey,
-    isolation, list_offsets, remote,
+    FetchOptions, FetchTarget, FetchedPartition, OffsetQuery, PartitionFetch, PartitionQuery, Positions,
+    TopicKey, isolation, list_offsets, remote,
 };
 use crate::{
     caller::{Caller, END, START},
@@ -22,12 +23,7 @@ use crate::{
 
 /// Looks up each partition's offset for `timestamp`, which may also be `START` or `END`. Partitions whose lookup
 /// fails are omitted.
-pub async fn offsets(
-    caller: &Caller,
-    topic: &Topic,
-    partitions: Vec<i32>,
-    timestamp: i64,
-) -> BTreeMap<i32, i64> {
+pub async fn offsets(caller: &Caller, topic: &Topic, partitions: Vec<i32>, timestamp: i64) -> Positions {
     leader_offsets(caller, &topic.info, partitions, timestamp, false).await
 }
 
@@ -38,8 +34,8 @@ pub(crate) async fn leader_offsets(
     partitions: Vec<i32>,
     timestamp: i64,
     reads_committed: bool,
-) -> BTreeMap<i32, i64> {
-    let mut offsets = BTreeMap::new();
+) -> Positions {
+    let mut offsets = Positions::new();
     for (node, indexes) in by_leader(&caller.broker, topic, partitions).await {
         let name = Str::from(&*topic.name);
         let found = match node {
@@ -59,7 +55,7 @@ async fn local_offsets(
     partitions: Vec<i32>,
     timestamp: i64,
     reads_committed: bool,
-) -> Result<Vec<(i32, i64)>, ServiceError> {
+) -> Result<Positions, ServiceError> {
     caller.context.api = "ListOffsets";
     let query = match timestamp {
         START => OffsetQuery::Earliest,
@@ -91,7 +87,7 @@ pub(super) struct LoadedPartition {
     pub(super) error: Option<ServiceError>,
     /// The high watermark, or with `reads_committed` the last stable offset.
     pub(super) end: i64,
-    pub(super) aborted_transactions: Vec<(i64, i64)>,
+    pub(super) aborted_transactions: Vec<AbortedTransaction>,
     pub(super) batches: Bytes,
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use log_store::{Marker, RecordBatch, producer_state::Producer};
+use log_store::{Marker, RecordBatch, producer_state::AbortedTransaction, producer_state::Producer};
 
 use super::{
     COMPACTED, History, images,
@@ -37,16 +37,19 @@ pub(super) fn batches(replica: &Partition, mut from: i64, end: i64) -> Vec<Recor
 pub(super) fn read_committed(replica: &Partition, offsets: Offsets) -> BTreeMap<i64, Record> {
     let range = offsets.log_start..offsets.last_stable;
     let aborted = replica.ended_in(range.clone(), Waiting::ForDisk).unwrap().unwrap();
-    let aborted = aborted.iter().map(|it| (it.producer_id, it.first_offset)).collect();
+    let aborted = aborted.into_iter().map(AbortedTransaction::from).collect();
     visible_in(&batches(replica, range.start, range.end), aborted).split_off(&range.start)
 }
 
-/// `aborted` has the producer ID and the first offset of each aborted transaction.
-pub(super) fn visible_in(batches: &[RecordBatch], mut aborted: Vec<(i64, i64)>) -> BTreeMap<i64, Record> {
+pub(super) fn visible_in(
+    batches: &[RecordBatch],
+    mut aborted: Vec<AbortedTransaction>,
+) -> BTreeMap<i64, Record> {
     let mut aborting = BTreeSet::new();
     let mut visible = BTreeMap::new();
     for batch in batches {
-        aborting.extend(aborted.extract_if(.., |it| it.1 < batch.next_offset()).map(|it| it.0));
+        let begun = aborted.extract_if(.., |transaction| transaction.first_offset < batch.next_offset());
+        aborting.extend(begun.map(|transaction| transaction.producer_id));
         if batch.header().is_control() {
             aborting.retain(|it| *it != batch.producer_id() || Marker::read(batch).unwrap().commits);
         } else if !aborting.contains(&batch.producer_id()) {

@@ -22,7 +22,7 @@ use super::{
     COMPACTED,
 };
 use crate::{
-    Acks, Completion, Node, ReplicationError, lock,
+    Acks, Completion, Node, ProducerKey, ReplicationError, lock,
     metadata::{Configs, MetadataError, MetadataRecord, NewTopic},
     tasks,
     tests::batch,
@@ -248,7 +248,14 @@ impl Workload {
             let (sender, response) = oneshot::channel();
             let marker = Marker { commits, coordinator_epoch: 0 };
             let sent = self.network.leader(self.topics[topic]).map(|leader| {
-                leader.end_transaction((producer, 0), marker, false, None, None, Completion::Once(sender))
+                leader.end_transaction(
+                    ProducerKey { id: producer, epoch: 0 },
+                    marker,
+                    false,
+                    None,
+                    None,
+                    Completion::Once(sender),
+                )
             });
             if matches!(sent, Some(Ok(())))
                 && matches!(timeout(REQUEST_TIMEOUT, response).await, Ok(Ok(Ok(_))))
