@@ -37,6 +37,7 @@ use self::{
     compression::{Codec, CompressionError, MAX_DECOMPRESSED, RecordDecompressor},
     record::{Header, MalformedRecord, Records},
 };
+use crate::LeaderEpoch;
 pub use stream::{OffsetAndTimestamp, RecordStream};
 pub use validate::{LongBatch, ProduceRules, Validated, validate, validate_short};
 
@@ -176,6 +177,11 @@ impl BatchHeader {
         self.base_offset.wrapping_add(i64::from(self.last_offset_delta))
     }
 
+    /// The Raft term in which the leader appended the batch.
+    pub fn leader_epoch(&self) -> LeaderEpoch {
+        LeaderEpoch::new(self.partition_leader_epoch)
+    }
+
     /// Offset after the batch.
     pub fn next_offset(&self) -> i64 {
         self.last_offset().wrapping_add(1)
@@ -304,8 +310,8 @@ impl RecordBatch {
     }
 
     /// The Raft term in which the leader appended the batch.
-    pub fn leader_epoch(&self) -> i32 {
-        i32::from_be_bytes(field(&self.head, EPOCH_AT))
+    pub fn leader_epoch(&self) -> LeaderEpoch {
+        LeaderEpoch::new(i32::from_be_bytes(field(&self.head, EPOCH_AT)))
     }
 
     /// Offset of the last record minus the base offset.
@@ -348,8 +354,8 @@ impl RecordBatch {
     }
 
     /// Writes the leader epoch. The CRC does not cover it.
-    pub fn set_leader_epoch(&mut self, epoch: i32) {
-        self.head[EPOCH_AT..MAGIC_AT].copy_from_slice(&epoch.to_be_bytes());
+    pub fn set_leader_epoch(&mut self, epoch: LeaderEpoch) {
+        self.head[EPOCH_AT..MAGIC_AT].copy_from_slice(&epoch.get().to_be_bytes());
     }
 
     /// The CRC-32C that the header should carry.

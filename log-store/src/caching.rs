@@ -189,7 +189,7 @@ mod tests {
         builder.append(0, None, Some(&[7; 100]), &[]);
         let mut batch = builder.build();
         batch.set_base_offset(offset);
-        batch.set_leader_epoch(epoch);
+        batch.set_leader_epoch(crate::LeaderEpoch::new(epoch));
         [&batch.head[..], &batch.records[..]].concat()
     }
 

@@ -29,7 +29,7 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
-    BatchHeader, LogId, Marker, RecordBatch,
+    BatchHeader, LeaderEpoch, LogId, Marker, RecordBatch,
     batch::{
         BatchError, CODEC_MASK, DELETE_HORIZON_BIT, HEADER_BYTES, LENGTH_OVERHEAD,
         compression::{self, Codec},
@@ -404,7 +404,7 @@ const LOSS_TIMESTAMP: i64 = -2;
 pub(crate) struct Gap {
     base_offset: i64,
     next_offset: i64,
-    epoch: i32,
+    epoch: LeaderEpoch,
     entries: u32,
     is_loss: bool,
 }
@@ -412,11 +412,11 @@ pub(crate) struct Gap {
 impl Gap {
     /// One entry without records, which covers at most `i32::MAX` offsets.
     pub(crate) fn between(base_offset: i64, next_offset: i64) -> Self {
-        Self { base_offset, next_offset, epoch: -1, entries: 1, is_loss: false }
+        Self { base_offset, next_offset, epoch: LeaderEpoch::NONE, entries: 1, is_loss: false }
     }
 
     /// Like `between`, for records that a repair did not find.
-    pub(crate) fn loss(base_offset: i64, next_offset: i64, epoch: i32) -> Self {
+    pub(crate) fn loss(base_offset: i64, next_offset: i64, epoch: LeaderEpoch) -> Self {
         Self { base_offset, next_offset, epoch, entries: 1, is_loss: true }
     }
 
@@ -424,7 +424,7 @@ impl Gap {
         Self {
             base_offset: header.base_offset,
             next_offset: header.next_offset(),
-            epoch: header.partition_leader_epoch,
+            epoch: header.leader_epoch(),
             entries: header.entries(),
             is_loss: header.is_loss(),
         }
@@ -449,7 +449,7 @@ impl Gap {
         let header = BatchHeader {
             base_offset: self.base_offset,
             batch_length: 0,
-            partition_leader_epoch: self.epoch,
+            partition_leader_epoch: self.epoch.get(),
             crc: 0,
             attributes: 0,
             last_offset_delta: (self.next_offset - self.base_offset - 1) as i32,
@@ -546,7 +546,7 @@ mod tests {
         }
         let mut batch = builder.build();
         batch.set_base_offset(base);
-        batch.set_leader_epoch(3);
+        batch.set_leader_epoch(LeaderEpoch::new(3));
         batch
     }
 
@@ -619,7 +619,7 @@ mod tests {
         let mut marker = Marker { commits: true, coordinator_epoch: 1 }.into_batch(7, 1, 0);
         marker.set_base_offset(2);
         let mut later = batch(3, Codec::None, &[("a", Some("2"))]);
-        later.set_leader_epoch(0);
+        later.set_leader_epoch(LeaderEpoch::new(0));
         let mut keys = OffsetMap::with_key_capacity(5, 1 << 20);
         assert!(keys.insert_batch(&later, 0).unwrap());
 
@@ -708,14 +708,17 @@ mod tests {
             entries.map(|it| (it.entries(), it.base_offset, it.next_offset())),
             [(1, 10, 11), (1, 11, 15)]
         );
-        assert!(first.and(Gap { epoch: 4, ..second }).is_none(), "batches of different terms are not merged");
+        assert!(
+            first.and(Gap { epoch: LeaderEpoch::new(4), ..second }).is_none(),
+            "batches of different terms are not merged"
+        );
     }
 
     #[test]
     fn a_loss_stays_apart_from_emptied_batches() {
-        let loss = Gap::of(&Gap::loss(10, 20, -1).into_batch().header());
+        let loss = Gap::of(&Gap::loss(10, 20, LeaderEpoch::NONE).into_batch().header());
         assert!(Gap::between(5, 10).and(loss).or(loss.and(Gap::between(20, 25))).is_none());
-        let merged = loss.and(Gap::loss(20, 25, -1)).unwrap().into_batch();
+        let merged = loss.and(Gap::loss(20, 25, LeaderEpoch::NONE)).unwrap().into_batch();
         assert!(merged.header().part(1, 1).header().is_loss());
         assert!(follow(merged, 8).unwrap().header().is_loss());
         assert!(!Gap::between(5, 10).into_batch().header().is_loss());

@@ -55,7 +55,8 @@ pub use self::{
 };
 pub use crate::disk::Waiting;
 use crate::{
-    BatchHeader, ControlEntry, GroupState, LogEnd, LogId, LogStoreError, TermStart, Threshold,
+    BatchHeader, ControlEntry, EpochStart, GroupState, LeaderEpoch, LogEnd, LogId, LogStoreError, TermStart,
+    Threshold,
     batch::HEADER_BYTES,
     config::{INDEXED_SEGMENT_OFFSETS, LogConfig},
     disk::{Disk, DiskFile},
@@ -82,6 +83,14 @@ pub enum LogSlice {
         position: u64,
         len: usize,
     },
+}
+
+/// A record that a lookup by time has found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TimedRecord {
+    pub offset: i64,
+    pub timestamp: i64,
+    pub leader_epoch: LeaderEpoch,
 }
 
 /// The result of [`Log::read`].
@@ -158,7 +167,7 @@ struct State {
     /// The active segment was shortened by a truncation, and its file still has to be truncated.
     shortened: bool,
     /// `leader-epoch-checkpoint` as it was last written.
-    epochs: Option<Vec<(i32, i64)>>,
+    epochs: Option<Vec<EpochStart>>,
     /// The offset up to which the log is compacted; loaded lazily.
     cleaned: Option<i64>,
     /// Bytes removed by compaction since the log was opened.

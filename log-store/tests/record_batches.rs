@@ -13,7 +13,7 @@ use kafka_protocol::{
     records::{Compression, Record as OracleRecord, TimestampType},
 };
 use log_store::{
-    RecordBatch,
+    LeaderEpoch, RecordBatch,
     batch::{
         BatchBuilder, ProduceRules,
         compression::{Codec, RecordDecompressor},
@@ -191,7 +191,7 @@ fn every_flipped_bit_of_a_segment_is_found() {
         builder.append(NOW, Some(b"key"), Some(&value), &[]).append(NOW + 1, None, Some(&value), &[]);
         let mut batch = builder.build();
         batch.set_base_offset(number as i64 * 2);
-        batch.set_leader_epoch(3);
+        batch.set_leader_epoch(LeaderEpoch::new(3));
         starts.push(file.len());
         file.extend_from_slice(&batch.to_bytes());
         if file.len() >= 64 << 10 {
@@ -218,7 +218,7 @@ fn every_flipped_bit_of_a_segment_is_found() {
                     // to expect. The test therefore checks those fields itself.
                     Ok(stored)
                         if stored.batch.base_offset() == at as i64 * 2
-                            && stored.batch.leader_epoch() != 3 =>
+                            && stored.batch.leader_epoch().get() != 3 =>
                     {
                         1
                     }

@@ -147,10 +147,10 @@ fn released_before(state: &GroupState, named: &GroupState, local_start: i64) -> 
     }
 
     // Add the leader epochs that began after the snapshot, and before the local log.
-    let last_epoch = released.epochs.last().map(|(epoch, _)| *epoch);
-    for (epoch, start_offset) in leader_epochs::rows(&state.terms, released.log_start, local_start) {
-        if Some(epoch) > last_epoch && start_offset < local_start {
-            released.epochs.push((epoch, start_offset));
+    let last_epoch = released.epochs.last().map(|start| start.epoch);
+    for start in leader_epochs::rows(&state.terms, released.log_start, local_start) {
+        if Some(start.epoch) > last_epoch && start.start_offset < local_start {
+            released.epochs.push(start);
         }
     }
 

@@ -26,6 +26,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use log_store::LeaderEpoch;
 use uuid::Uuid;
 
 #[cfg(test)]
@@ -318,7 +319,7 @@ impl Node {
         self.membership.leader(topic, partition)
     }
 
-    pub fn last_leader_epoch(&self, topic: &TopicInfo, partition: i32) -> Option<i32> {
+    pub fn last_leader_epoch(&self, topic: &TopicInfo, partition: i32) -> Option<LeaderEpoch> {
         self.membership.last_leader_epoch(topic, partition)
     }
 

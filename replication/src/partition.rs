@@ -67,7 +67,9 @@ pub(crate) mod unsent;
 use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwapOption;
-use log_store::{GroupState, Log, ReplicaId, config::LogConfig, log::Compacted, producer_state::Producer};
+use log_store::{
+    GroupState, LeaderEpoch, Log, ReplicaId, config::LogConfig, log::Compacted, producer_state::Producer,
+};
 use openraft::{Raft, async_runtime::WatchReceiver};
 use tokio::sync::mpsc;
 use uuid::Uuid;
@@ -133,7 +135,7 @@ pub struct Offsets {
     /// Offset after the last appended record.
     pub log_end: i64,
     /// The current leader epoch (= Raft term).
-    pub epoch: i32,
+    pub epoch: LeaderEpoch,
 }
 
 /// What retention removed from a partition.

@@ -23,7 +23,7 @@ use std::{
 
 use bytes::Bytes;
 use log_store::{
-    GroupState, Log, LogSlice, RecordBatch, ReplicaId,
+    EpochEnd, GroupState, Log, LogSlice, RecordBatch, ReplicaId,
     batch::{BatchBuilder, compression::Codec},
     config::LogConfig,
     disk::{Disk, RealDisk},
@@ -367,9 +367,12 @@ async fn records_survive_a_restart_and_the_epoch_rises() {
         assert_eq!(values(&orders, 0), expected);
         let again = orders.offsets().unwrap();
         assert_eq!(again.high_watermark, 3);
-        assert!(again.epoch >= before.epoch + start, "{again:?} after {before:?}");
+        assert!(again.epoch.get() >= before.epoch.get() + start, "{again:?} after {before:?}");
         // The end offset of the earlier leader epoch is unchanged.
-        assert_eq!(orders.end_offset_for_epoch(before.epoch).unwrap(), Some((before.epoch, 3)));
+        assert_eq!(
+            orders.end_offset_for_epoch(before.epoch).unwrap(),
+            Some(EpochEnd { epoch: before.epoch, end_offset: 3 })
+        );
         node.shutdown().await;
     }
 }
@@ -821,7 +824,7 @@ async fn a_replica_serves_only_with_an_entry_of_its_own_term() {
     bare.apply(&mut vec![entry(3, 0)], &mut results).unwrap();
     assert!(matches!(bare.offsets(), Err(ReplicationError::NotLeader)), "an entry of an earlier term");
     bare.apply(&mut vec![entry(4, 1)], &mut results).unwrap();
-    assert_eq!(bare.offsets().unwrap().epoch, 4);
+    assert_eq!(bare.offsets().unwrap().epoch.get(), 4);
     // A vote in a higher term ends leadership immediately.
     bare.before_save_vote(log_store::Vote { term: 5, node: 9, committed: false }).unwrap();
     assert!(matches!(bare.offsets(), Err(ReplicationError::NotLeader)));

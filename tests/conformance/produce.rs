@@ -214,7 +214,7 @@ fn stored_bytes_are_those_sent_but_for_offset_and_epoch() {
         assert_eq!(bytes[16..], sent[16..]);
         assert_eq!(bytes[8..12], sent[8..12]);
         assert_eq!(stored.base_offset(), offset);
-        assert!(stored.leader_epoch() >= 0);
+        assert!(stored.leader_epoch().get() >= 0);
         offset = stored.next_offset();
     }
     assert_eq!(offset, 53);

@@ -28,7 +28,7 @@ use kafka_protocol::{
     },
     protocol::{Decodable, Encodable, decode_request_header_from_buffer},
 };
-use log_store::{RecordBatch, batch::BatchBuilder};
+use log_store::{LeaderEpoch, RecordBatch, batch::BatchBuilder};
 use uuid::Uuid;
 
 use super::{
@@ -87,7 +87,7 @@ impl Topic {
 
     pub(super) fn append(&mut self, mut batch: RecordBatch) -> &mut Self {
         batch.set_base_offset(self.end);
-        batch.set_leader_epoch(EPOCH);
+        batch.set_leader_epoch(LeaderEpoch::new(EPOCH));
         self.end = batch.next_offset();
         self.batches.push((self.end, batch.to_bytes()));
         self

@@ -12,7 +12,7 @@ use kafka_protocol::{
     },
     protocol::StrBytes,
 };
-use log_store::RecordBatch;
+use log_store::{LeaderEpoch, RecordBatch};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -262,7 +262,7 @@ impl Site {
             let asked = next;
             while let Some(mut batch) = RecordBatch::take_first(&mut bytes).expect("a batch") {
                 next = batch.next_offset();
-                batch.set_leader_epoch(0);
+                batch.set_leader_epoch(LeaderEpoch::ZERO);
                 log.batches.extend((batch.record_count() > 0).then(|| batch.to_bytes()));
             }
             if next >= if isolation == 0 { log.end } else { log.stable } {

@@ -634,7 +634,7 @@ fn take(
             batches.push(batch.clone());
         }
         *next_offset = batch.next_offset().max(*next_offset);
-        fetched.batch_ends.push(Position::in_epoch(batch.next_offset(), batch.leader_epoch()));
+        fetched.batch_ends.push(Position::in_epoch(batch.next_offset(), batch.leader_epoch().get()));
     }
     Ok(fetched)
 }

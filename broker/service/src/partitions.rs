@@ -20,7 +20,7 @@ use alluvium_config::topic_names::{self, MAX_NAME};
 use alluvium_protocol::{ErrorCode, Str};
 use arc_swap::ArcSwap;
 use imbl::{HashMap, ordmap::DiffItem};
-use log_store::config::LogConfig;
+use log_store::{LeaderEpoch, config::LogConfig};
 use replication::{
     Node, Partition, ReplicationError,
     metadata::{MetadataImage, TopicInfo},
@@ -30,6 +30,18 @@ use uuid::Uuid;
 use crate::error::ServiceError;
 
 const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The node that leads a partition, and since which epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CurrentLeader {
+    pub node: i32,
+    pub epoch: LeaderEpoch,
+}
+
+impl CurrentLeader {
+    /// What a response says if it names no leader.
+    pub const UNKNOWN: Self = Self { node: -1, epoch: LeaderEpoch::NONE };
+}
 
 /// How a request identifies a topic.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -244,9 +256,11 @@ impl Partitions {
         }
     }
 
-    /// The partition's leader node ID and leader epoch, if known.
-    pub(crate) fn leader(&self, topic: &Topic, index: i32) -> Option<(i32, i32)> {
-        self.node.leader(&topic.info, index).map(|leader| (leader.node, leader.epoch))
+    /// The partition's leader, if known.
+    pub(crate) fn leader(&self, topic: &Topic, index: i32) -> Option<CurrentLeader> {
+        self.node
+            .leader(&topic.info, index)
+            .map(|leader| CurrentLeader { node: leader.node, epoch: leader.epoch })
     }
 
     /// All topics, in no particular order.

@@ -58,6 +58,7 @@ use consumer_groups::{
     share::queue::{AckType, FetchLimit, RecordMeta, locks::LockTerms, receipts::Settlement},
 };
 use futures_util::future::{BoxFuture, Either, select_all};
+use log_store::LeaderEpoch;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
@@ -411,7 +412,7 @@ impl Queues {
         (group, id): (&str, PartitionId),
         locks: &[(String, i64)],
         is_note: bool,
-    ) -> Result<(i32, Vec<u32>), ServiceError> {
+    ) -> Result<(LeaderEpoch, Vec<u32>), ServiceError> {
         let hosted = self.load(broker, group, id).await?.ok_or(GroupError::NotLocked)?;
         let counts = hosted.with(broker, |queue, _, _| {
             locks

@@ -305,7 +305,7 @@ async fn end(broker: &Arc<Broker>, host: &Arc<Host<Machine>>, decision: Decision
     }
 
     let still_coordinates = || host.epoch() == Some(epoch);
-    if !markers::write_all(broker, &decision, epoch, is_inherited, still_coordinates).await {
+    if !markers::write_all(broker, &decision, epoch.get(), is_inherited, still_coordinates).await {
         return;
     }
 

@@ -3,7 +3,10 @@ use super::{
     validate::MAX_REJECTED,
     *,
 };
-use crate::config::{LogConfig, TimestampType};
+use crate::{
+    LeaderEpoch,
+    config::{LogConfig, TimestampType},
+};
 
 const NOW: i64 = 1_700_000_000_000;
 
@@ -100,13 +103,13 @@ fn offset_and_epoch_are_written_in_place_outside_of_the_crc() {
     let mut batch = check(&before, &rules()).unwrap();
     assert_eq!(batch, before);
     batch.set_base_offset(1 << 40);
-    batch.set_leader_epoch(77);
+    batch.set_leader_epoch(LeaderEpoch::new(77));
     assert!(batch.is_crc_valid());
     assert_eq!(
         (batch.base_offset(), batch.last_offset(), batch.next_offset()),
         (1 << 40, (1 << 40) + 2, (1 << 40) + 3)
     );
-    assert_eq!(batch.leader_epoch(), 77);
+    assert_eq!(batch.leader_epoch().get(), 77);
     assert_eq!(batch.to_bytes()[16..], before.to_bytes()[16..]);
 }
 

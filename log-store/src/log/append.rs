@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{Anchor, Log, Place, State, TailBatch, entry::Entry, write::QueuedWrite};
-use crate::{ControlEntry, LogId, RecordBatch};
+use crate::{ControlEntry, LeaderEpoch, LogId, RecordBatch};
 
 /// A batch of this size is a fair share of its receive buffer, and copying it would cost more than it saves.
 const SHARED_BYTES: usize = 8 << 10;
@@ -67,7 +67,8 @@ impl Log {
         mut batch: RecordBatch,
         now_ms: i64,
     ) -> QueuedWrite {
-        let epoch = i32::try_from(log_id.term).expect("votes for terms above i32::MAX are rejected");
+        let epoch =
+            LeaderEpoch::checked_of_term(log_id.term).expect("votes for terms above i32::MAX are rejected");
         batch.set_base_offset(state.next_offset);
         batch.set_leader_epoch(epoch);
         let header = batch.header();

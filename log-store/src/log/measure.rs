@@ -84,7 +84,7 @@ impl Log {
             let oldest_kept_ms = now_ms.saturating_sub(retention_ms);
             if view.stats.first_append_ms < oldest_kept_ms {
                 let kept = self.offset_for_time(oldest_kept_ms, segment_end)?;
-                end = end.max(kept.map_or(segment_end, |(offset, ..)| offset));
+                end = end.max(kept.map_or(segment_end, |record| record.offset));
             }
         }
         Ok(end)

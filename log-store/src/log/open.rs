@@ -274,7 +274,7 @@ impl Log {
                 walk = walk.reading(VERIFY_CHUNK_BYTES.get());
             }
 
-            let epoch = found.header.partition_leader_epoch;
+            let epoch = found.header.leader_epoch();
             let expected = leader_epochs::epoch_of(&state.terms, found.header.base_offset);
             if expected.is_some_and(|expected| expected != epoch) {
                 let reason = format!("a batch of epoch {epoch}, expected {expected:?}");

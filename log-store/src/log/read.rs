@@ -11,7 +11,7 @@ use std::{ops::Range, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
 
-use super::{Anchor, Boundary, Hint, Log, LogRead, LogSlice, Place, Slot, State, TailBatch};
+use super::{Anchor, Boundary, Hint, Log, LogRead, LogSlice, Place, Slot, State, TailBatch, TimedRecord};
 use crate::{
     BatchHeader, ControlEntry, LogId, LogStoreError, RecordBatch, Threshold,
     batch::HEADER_BYTES,
@@ -606,8 +606,7 @@ impl Log {
         Ok(())
     }
 
-    /// The first record below `upper_bound` whose timestamp is at or above `timestamp`: (offset, its timestamp, its
-    /// leader epoch). Reads files.
+    /// The first record below `upper_bound` whose timestamp is at or above `timestamp`. Reads files.
     ///
     /// # Errors
     /// [`LogStoreError::Corrupt`]; I/O errors.
@@ -615,11 +614,11 @@ impl Log {
         &self,
         timestamp: i64,
         upper_bound: i64,
-    ) -> Result<Option<(i64, i64, i32)>, LogStoreError> {
+    ) -> Result<Option<TimedRecord>, LogStoreError> {
         retry_if_deleted(|| self.find_time(timestamp, upper_bound))
     }
 
-    fn find_time(&self, timestamp: i64, upper_bound: i64) -> Result<Option<(i64, i64, i32)>, LogStoreError> {
+    fn find_time(&self, timestamp: i64, upper_bound: i64) -> Result<Option<TimedRecord>, LogStoreError> {
         let (views, log_start) = self.views();
         for view in views.iter().filter(|view| view.stats.largest_timestamp >= timestamp) {
             let index = view.index()?;
@@ -640,18 +639,15 @@ impl Log {
         Ok(None)
     }
 
-    /// The first record below `upper_bound` with the largest timestamp: (offset, timestamp, leader epoch). Reads files.
+    /// The first record below `upper_bound` with the largest timestamp. Reads files.
     ///
     /// # Errors
     /// [`LogStoreError::Corrupt`]; I/O errors.
-    pub fn offset_of_max_timestamp(
-        &self,
-        upper_bound: i64,
-    ) -> Result<Option<(i64, i64, i32)>, LogStoreError> {
+    pub fn offset_of_max_timestamp(&self, upper_bound: i64) -> Result<Option<TimedRecord>, LogStoreError> {
         retry_if_deleted(|| self.find_max_timestamp(upper_bound))
     }
 
-    fn find_max_timestamp(&self, upper_bound: i64) -> Result<Option<(i64, i64, i32)>, LogStoreError> {
+    fn find_max_timestamp(&self, upper_bound: i64) -> Result<Option<TimedRecord>, LogStoreError> {
         let (views, log_start) = self.views();
         let mut largest: Option<(LargestTimestamp, &View)> = None;
         for view in &views {
@@ -883,14 +879,14 @@ fn file_slice(
 }
 
 /// Finds the batch's first record that has an offset in `log_start..upper_bound` and a timestamp that satisfies
-/// `wanted`. Returns its (offset, timestamp, leader epoch).
+/// `wanted`.
 fn first_record(
     view: &View,
     batch: &RecordBatch,
     log_start: i64,
     upper_bound: i64,
     wanted: impl Fn(i64) -> bool,
-) -> Result<Option<(i64, i64, i32)>, LogStoreError> {
+) -> Result<Option<TimedRecord>, LogStoreError> {
     let corrupt = |reason: String| LogStoreError::Corrupt {
         path: view.segment.path(),
         position: 0,
@@ -904,7 +900,12 @@ fn first_record(
             return Ok(None);
         }
         if record.offset >= log_start && wanted(record.timestamp) {
-            return Ok(Some((record.offset, record.timestamp, batch.leader_epoch())));
+            let leader_epoch = batch.leader_epoch();
+            return Ok(Some(TimedRecord {
+                offset: record.offset,
+                timestamp: record.timestamp,
+                leader_epoch,
+            }));
         }
     }
     Ok(None)

@@ -332,21 +332,26 @@ impl Node {
     }
 
     fn compare_times(&self) {
-        let records: Vec<(i64, i64, i32)> = self
+        let records: Vec<TimedRecord> = self
             .entries
             .iter()
             .flat_map(|entry| {
-                let epoch = entry.log_id.term as i32;
-                (entry.offset..).zip(&entry.records).map(move |(offset, time)| (offset, *time, epoch))
+                let leader_epoch = LeaderEpoch::of_term(entry.log_id.term);
+                (entry.offset..).zip(&entry.records).map(move |(offset, &timestamp)| TimedRecord {
+                    offset,
+                    timestamp,
+                    leader_epoch,
+                })
             })
-            .filter(|(offset, ..)| *offset >= self.log.log_start())
+            .filter(|record| record.offset >= self.log.log_start())
             .collect();
-        let mut times: Vec<i64> = records.iter().map(|(_, time, _)| *time).chain([0, i64::MAX]).collect();
+        let mut times: Vec<i64> =
+            records.iter().map(|record| record.timestamp).chain([0, i64::MAX]).collect();
         times.dedup();
         for upper in [self.next_offset(), (self.floor_offset + self.next_offset()) / 2] {
-            let visible = || records.iter().filter(|(offset, ..)| *offset < upper);
+            let visible = || records.iter().filter(|record| record.offset < upper);
             for time in &times {
-                let expected = visible().find(|(_, at, _)| at >= time).copied();
+                let expected = visible().find(|record| record.timestamp >= *time).copied();
                 assert_eq!(
                     self.log.offset_for_time(*time, upper).unwrap(),
                     expected,
@@ -354,9 +359,9 @@ impl Node {
                 );
             }
         }
-        let largest = records.iter().map(|(_, time, _)| *time).max();
+        let largest = records.iter().map(|record| record.timestamp).max();
         let expected =
-            largest.and_then(|largest| records.iter().find(|(_, time, _)| *time == largest).copied());
+            largest.and_then(|largest| records.iter().find(|record| record.timestamp == largest).copied());
         assert_eq!(self.log.offset_of_max_timestamp(self.next_offset()).unwrap(), expected);
     }
 }
@@ -608,7 +613,7 @@ fn an_older_content_of_a_sealed_segment_is_found() {
     node.log.scrub(0, |_| true).unwrap();
     let mut other = batch_of(&[99], 200, Codec::None);
     other.set_base_offset(1);
-    other.set_leader_epoch(1);
+    other.set_leader_epoch(LeaderEpoch::new(1));
     let segment = node.dir.join("00000000000000000000.log");
     let file = std::fs::File::options().write(true).open(&segment).unwrap();
     let position = std::fs::metadata(&segment).unwrap().len() - other.size() as u64;

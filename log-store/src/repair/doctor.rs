@@ -28,7 +28,8 @@ use super::{
     salvage::{Bounds, Corruption, SegmentScan, log_name},
 };
 use crate::{
-    BatchHeader, GroupState, GroupStates, Log, LogId, LogStoreError, RecordBatch, ReplicaId, SegmentPool,
+    BatchHeader, GroupState, GroupStates, LeaderEpoch, Log, LogId, LogStoreError, RecordBatch, ReplicaId,
+    SegmentPool,
     batch::HEADER_BYTES,
     config::LogConfig,
     data_directory::{
@@ -630,7 +631,7 @@ fn append_topic_records(
 
     let mut batch = (target.rebuild_topic_records)(replicas);
     batch.set_base_offset(offset);
-    batch.set_leader_epoch(i32::try_from(term).unwrap_or(i32::MAX));
+    batch.set_leader_epoch(LeaderEpoch::of_term(term));
 
     let path = target.data.join(metadata.directory()).join(log_name(offset));
     write_file_atomically(&*target.disk, &path, &batch.to_bytes()).map_err(LogStoreError::io("write", &path))
@@ -659,7 +660,7 @@ fn rebuild(
     let bounds = Bounds {
         start: keeps_start.then(|| state.local_start()),
         end: state.end.next_offset,
-        epoch: state.end.last.map_or(0, |last| i32::try_from(last.term).unwrap_or(i32::MAX)),
+        epoch: state.end.last.map_or(LeaderEpoch::ZERO, |last| LeaderEpoch::of_term(last.term)),
     };
     let repaired = scan.rebuild(disk, &dir, &backup_dir, bounds)?;
 

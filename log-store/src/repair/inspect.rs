@@ -6,7 +6,7 @@ use std::io::{self, Read};
 use bytes::Bytes;
 
 use crate::{
-    RecordBatch,
+    LeaderEpoch, RecordBatch,
     batch::{BatchError, BatchHeader, HEADER_BYTES},
 };
 
@@ -37,8 +37,8 @@ pub enum BatchFault {
     #[error("leader epoch {found} is lower than the previous epoch {before}")]
     Epoch {
         /// The previous batch's epoch.
-        before: i32,
-        found: i32,
+        before: LeaderEpoch,
+        found: LeaderEpoch,
     },
 }
 
@@ -65,14 +65,14 @@ pub struct BatchReader<R> {
     position: u64,
     size: u64,
     next_offset: i64,
-    epoch: i32,
+    epoch: LeaderEpoch,
     ended: bool,
 }
 
 impl<R: Read> BatchReader<R> {
     /// A reader of the segment that begins at `base_offset` and has `size` bytes.
     pub fn new(reader: R, base_offset: i64, size: u64) -> Self {
-        Self { reader, position: 0, size, next_offset: base_offset, epoch: -1, ended: false }
+        Self { reader, position: 0, size, next_offset: base_offset, epoch: LeaderEpoch::NONE, ended: false }
     }
 
     fn read(&mut self) -> Result<StoredBatch, SegmentFault> {
@@ -97,7 +97,7 @@ impl<R: Read> BatchReader<R> {
 
         self.position += size;
         self.next_offset = self.next_offset.max(header.next_offset());
-        self.epoch = self.epoch.max(header.partition_leader_epoch);
+        self.epoch = self.epoch.max(header.leader_epoch());
         Ok(StoredBatch { position, batch, faults })
     }
 
@@ -109,8 +109,8 @@ impl<R: Read> BatchReader<R> {
         if header.base_offset < self.next_offset || header.last_offset_delta < 0 {
             faults.push(BatchFault::Offset { expected: self.next_offset, found: header.base_offset });
         }
-        if header.partition_leader_epoch < self.epoch {
-            faults.push(BatchFault::Epoch { before: self.epoch, found: header.partition_leader_epoch });
+        if header.leader_epoch() < self.epoch {
+            faults.push(BatchFault::Epoch { before: self.epoch, found: header.leader_epoch() });
         }
         faults
     }
@@ -185,7 +185,7 @@ mod tests {
             builder.append(1000, Some(b"key"), Some(&[at as u8; 100]), &[]).append(1001, None, None, &[]);
             let mut batch = builder.build();
             batch.set_base_offset(base_offset + at as i64 * 2);
-            batch.set_leader_epoch(*epoch);
+            batch.set_leader_epoch(LeaderEpoch::new(*epoch));
             bytes.extend_from_slice(&batch.to_bytes());
         }
         bytes
@@ -226,7 +226,10 @@ mod tests {
             batches[0].faults[..],
             [BatchFault::Crc { .. }, BatchFault::Offset { expected: 101, found: 100 }]
         ));
-        assert_eq!(batches[1].faults, [BatchFault::Epoch { before: 2, found: 1 }]);
+        assert_eq!(
+            batches[1].faults,
+            [BatchFault::Epoch { before: LeaderEpoch::new(2), found: LeaderEpoch::new(1) }]
+        );
         assert!(batches[2].faults.is_empty());
     }
 

@@ -23,7 +23,7 @@ use std::{
 };
 
 use crate::{
-    BatchHeader, GroupState, LogEnd, LogId, LogStoreError, TermStart, Vote,
+    BatchHeader, GroupState, LeaderEpoch, LogEnd, LogId, LogStoreError, TermStart, Vote,
     batch::{self, HEADER_BYTES},
     compaction::Gap,
     data_directory::SAVED_PRODUCERS,
@@ -48,7 +48,7 @@ pub struct Run {
     pub offsets: Range<i64>,
     pub batches: u64,
     /// One entry for each leader epoch in these batches.
-    epochs: Vec<EpochStart>,
+    epochs: Vec<EpochBoundary>,
 }
 
 impl Run {
@@ -64,16 +64,10 @@ impl Run {
 
 /// Where a leader epoch begins, in a run or in a repaired log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct EpochStart {
-    epoch: i32,
+struct EpochBoundary {
+    epoch: LeaderEpoch,
     batches_before: u64,
     offset: i64,
-}
-
-impl EpochStart {
-    fn term(&self) -> u64 {
-        self.epoch.unsigned_abs().into()
-    }
 }
 
 /// A corrupt byte range in a segment file.
@@ -94,7 +88,7 @@ pub struct Bounds {
     pub start: Option<i64>,
     pub end: i64,
     /// The leader epoch of the gap, if no batch is intact.
-    pub epoch: i32,
+    pub epoch: LeaderEpoch,
 }
 
 /// The result of scanning a partition's `.log` files.
@@ -180,15 +174,13 @@ impl SegmentScan {
     fn accepts(&self, header: &BatchHeader, file_offsets: &Range<i64>, expected_offset: Option<i64>) -> bool {
         let last_run = self.runs.last();
         let last_end = last_run.map_or(i64::MIN, |run| run.offsets.end);
-        let last_epoch = last_run.and_then(|run| run.epochs.last()).map_or(0, |start| start.epoch);
+        let last_epoch =
+            last_run.and_then(|run| run.epochs.last()).map_or(LeaderEpoch::ZERO, |start| start.epoch);
 
         let is_expected = expected_offset.is_none_or(|offset| header.base_offset == offset);
         let is_in_range = header.base_offset >= last_end.max(file_offsets.start)
             && header.next_offset() <= file_offsets.end;
-        is_expected
-            && is_in_range
-            && header.last_offset_delta >= 0
-            && header.partition_leader_epoch >= last_epoch
+        is_expected && is_in_range && header.last_offset_delta >= 0 && header.leader_epoch() >= last_epoch
     }
 
     fn add_corruption(&mut self, file: i64, path: &Path, positions: Range<u64>) {
@@ -212,9 +204,9 @@ impl SegmentScan {
         }
         let Some(run) = self.runs.last_mut() else { return };
 
-        let epoch = header.partition_leader_epoch;
+        let epoch = header.leader_epoch();
         if run.epochs.last().is_none_or(|last| last.epoch != epoch) {
-            run.epochs.push(EpochStart { epoch, batches_before: run.batches, offset: header.base_offset });
+            run.epochs.push(EpochBoundary { epoch, batches_before: run.batches, offset: header.base_offset });
         }
 
         run.positions.end = positions.end;
@@ -342,7 +334,7 @@ impl SegmentScan {
         let mut gap_epoch =
             first_run.and_then(|run| run.epochs.first()).map_or(bounds.epoch, |first| first.epoch);
         if start < first_intact {
-            repaired.epochs.push(EpochStart { epoch: gap_epoch, batches_before: 0, offset: start });
+            repaired.epochs.push(EpochBoundary { epoch: gap_epoch, batches_before: 0, offset: start });
         }
 
         for run in &self.runs {
@@ -364,7 +356,7 @@ pub struct RepairedLog {
     pub start: i64,
     end: LogEnd,
     batches: u64,
-    epochs: Vec<EpochStart>,
+    epochs: Vec<EpochBoundary>,
 }
 
 impl RepairedLog {
@@ -375,7 +367,7 @@ impl RepairedLog {
         disk: &dyn Disk,
         dir: &Path,
         end_offset: i64,
-        epoch: i32,
+        epoch: LeaderEpoch,
         lengths: &mut BTreeMap<i64, u64>,
     ) -> Result<(), LogStoreError> {
         while self.end.next_offset < end_offset {
@@ -400,7 +392,7 @@ impl RepairedLog {
         for start in &run.epochs {
             if self.epochs.last().is_none_or(|last| last.epoch != start.epoch) {
                 self.epochs
-                    .push(EpochStart { batches_before: self.batches + start.batches_before, ..*start });
+                    .push(EpochBoundary { batches_before: self.batches + start.batches_before, ..*start });
             }
         }
 
@@ -416,13 +408,13 @@ impl RepairedLog {
     /// The log ID just before the repaired log's first entry. The caller creates a Raft snapshot at this ID.
     pub fn floor(&self, before: &GroupState) -> LogId {
         let last_term = before.end.last.map_or(0, |last| last.term);
-        LogId { term: self.epochs.first().map_or(last_term, EpochStart::term), index: 1 }
+        LogId { term: self.epochs.first().map_or(last_term, |start| start.epoch.term()), index: 1 }
     }
 
     /// The replica's new state: entries are renumbered, and all of them count as committed.
     pub fn state(&self, before: &GroupState, snapshot: bytes::Bytes) -> GroupState {
         let floor = self.floor(before);
-        let term = self.epochs.last().map_or(floor.term, EpochStart::term);
+        let term = self.epochs.last().map_or(floor.term, |start| start.epoch.term());
         let last = LogId { term, index: floor.index + self.batches };
 
         let mut terms = Vec::new();
@@ -431,7 +423,7 @@ impl RepairedLog {
             // of the first term.
             let is_first = terms.is_empty();
             terms.push(TermStart {
-                term: start.term(),
+                term: start.epoch.term(),
                 first_index: if is_first { floor.index + 1 } else { floor.index + 1 + start.batches_before },
                 start_offset: if is_first { self.start } else { start.offset },
             });
@@ -627,7 +619,7 @@ mod tests {
                     }
                     let mut batch = builder.build();
                     batch.set_base_offset(base + 3 * number);
-                    batch.set_leader_epoch(4 + segment as i32);
+                    batch.set_leader_epoch(LeaderEpoch::new(4 + segment as i32));
                     batch_bytes = batch.size() as u64;
                     bytes.extend_from_slice(&batch.to_bytes());
                 }
@@ -650,7 +642,12 @@ mod tests {
             fs::create_dir_all(&backup_dir).unwrap();
             let scan = SegmentScan::read(&RealDisk, &self.dir()).unwrap();
             let repaired = scan
-                .rebuild(&RealDisk, &self.dir(), &backup_dir, Bounds { start: None, end: END, epoch: 0 })
+                .rebuild(
+                    &RealDisk,
+                    &self.dir(),
+                    &backup_dir,
+                    Bounds { start: None, end: END, epoch: LeaderEpoch::ZERO },
+                )
                 .unwrap();
             let before = GroupState::new(ReplicaId(3), Uuid::from_u128(1), "t".to_owned(), 0);
             let state = repaired.state(&before, Bytes::new());

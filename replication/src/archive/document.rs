@@ -6,6 +6,7 @@
 //! The random number gives each write an ETag of its own, so a delayed write never finds its condition true again.
 
 use bytes::{Buf, BufMut, Bytes};
+use log_store::LeaderEpoch;
 
 use super::{Corrupt, seal, unseal};
 
@@ -20,14 +21,14 @@ pub(crate) struct Writer {
     /// See `ArchiveInfo::generation`.
     pub(crate) generation: u32,
     /// The leader epoch of the partition, or of the metadata.
-    pub(crate) epoch: i32,
+    pub(crate) epoch: LeaderEpoch,
     /// Random for each start of a node, because the copy of a data directory can lead in the same epoch.
     pub(crate) token: u64,
 }
 
 impl Writer {
     /// The epoch with which a take-over rewrites the lost cluster's documents. No leader has it.
-    pub(crate) const RESTORE_EPOCH: i32 = 0;
+    pub(crate) const RESTORE_EPOCH: LeaderEpoch = LeaderEpoch::ZERO;
 
     /// Why this writer must not replace what `other` has written.
     pub(crate) fn fenced_by(self, other: Self) -> Option<String> {
@@ -60,7 +61,7 @@ impl Document {
         let mut out = Vec::with_capacity(self.body.len() + ENVELOPE_BYTES);
         out.put_u16(VERSION);
         out.put_u32(self.writer.generation);
-        out.put_i32(self.writer.epoch);
+        out.put_i32(self.writer.epoch.get());
         out.put_u64(self.writer.token);
         out.put_i64(self.written_ms);
         out.put_u64(random);
@@ -76,7 +77,7 @@ impl Document {
 
         let writer = Writer {
             generation: bytes.try_get_u32()?,
-            epoch: bytes.try_get_i32()?,
+            epoch: LeaderEpoch::new(bytes.try_get_i32()?),
             token: bytes.try_get_u64()?,
         };
         let written_ms = bytes.try_get_i64()?;

@@ -10,7 +10,10 @@
 use std::{collections::BTreeMap, ops::Range};
 
 use bytes::{Buf, BufMut, Bytes};
-use log_store::{BatchHeader, batch::DELETE_HORIZON_BIT, config::LogConfig, segment::SegmentSummary};
+use log_store::{
+    BatchHeader, EpochStart, LeaderEpoch, batch::DELETE_HORIZON_BIT, config::LogConfig,
+    segment::SegmentSummary,
+};
 
 use super::{Corrupt, get_list, object::Row};
 
@@ -32,8 +35,7 @@ pub(crate) struct Manifest {
     pub(crate) refreshed_ms: i64,
     pub(crate) compacted_upto: i64,
     pub(crate) rows: Vec<Row>,
-    /// Each leader epoch with its first offset.
-    pub(crate) epochs: Vec<(i32, i64)>,
+    pub(crate) epochs: Vec<EpochStart>,
     /// By producer ID, the transactions whose markers come after `end`.
     pub(crate) cut: BTreeMap<i64, CutTransaction>,
     /// Whether records are released, or may be before the next write. The log then need not fit on a disk.
@@ -79,13 +81,13 @@ impl Manifest {
         config.cleanup_policy.compact && !self.may_be_released && self.log_start < local_start.min(self.end)
     }
 
-    pub(crate) fn last_epoch(&self) -> Option<i32> {
-        self.epochs.last().map(|(epoch, _)| *epoch)
+    pub(crate) fn last_epoch(&self) -> Option<LeaderEpoch> {
+        self.epochs.last().map(|start| start.epoch)
     }
 
-    pub(crate) fn epoch_at(&self, offset: i64) -> Option<i32> {
-        let begun = self.epochs.partition_point(|(_, start)| *start <= offset);
-        self.epochs[..begun].last().map(|(epoch, _)| *epoch)
+    pub(crate) fn epoch_at(&self, offset: i64) -> Option<LeaderEpoch> {
+        let begun = self.epochs.partition_point(|start| start.start_offset <= offset);
+        self.epochs[..begun].last().map(|start| start.epoch)
     }
 
     /// The rows that overlap `range`.
@@ -147,9 +149,9 @@ impl Manifest {
         }
 
         out.put_u32(self.epochs.len() as u32);
-        for (epoch, offset) in &self.epochs {
-            out.put_i32(*epoch);
-            out.put_i64(*offset);
+        for start in &self.epochs {
+            out.put_i32(start.epoch.get());
+            out.put_i64(start.start_offset);
         }
 
         out.put_u32(self.cut.len() as u32);
@@ -172,7 +174,12 @@ impl Manifest {
             refreshed_ms: bytes.try_get_i64()?,
             compacted_upto: bytes.try_get_i64()?,
             rows: get_list(&mut bytes, Row::get)?,
-            epochs: get_list(&mut bytes, |entry| Ok((entry.try_get_i32()?, entry.try_get_i64()?)))?,
+            epochs: get_list(&mut bytes, |entry| {
+                Ok(EpochStart {
+                    epoch: LeaderEpoch::new(entry.try_get_i32()?),
+                    start_offset: entry.try_get_i64()?,
+                })
+            })?,
             ..Self::default()
         };
         for _ in 0..bytes.try_get_u32()? {

@@ -14,7 +14,7 @@
 use std::{fmt, ops::Range};
 
 use bytes::{Buf, BufMut, Bytes};
-use log_store::{BatchHeader, RecordBatch, batch::crc32c, producer_state::EndedTransaction};
+use log_store::{BatchHeader, LeaderEpoch, RecordBatch, batch::crc32c, producer_state::EndedTransaction};
 
 use super::{Corrupt, Prefix, get_list, seal, unseal};
 
@@ -28,7 +28,7 @@ const ABORTED_BYTES: usize = 24;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Name {
     pub(crate) generation: u32,
-    pub(crate) epoch: i32,
+    pub(crate) epoch: LeaderEpoch,
     pub(crate) random: u128,
 }
 
@@ -37,7 +37,7 @@ impl Name {
         let mut parts = text.split('-');
         let name = Self {
             generation: parts.next()?.parse().ok()?,
-            epoch: parts.next()?.parse().ok()?,
+            epoch: LeaderEpoch::new(parts.next()?.parse().ok()?),
             random: u128::from_str_radix(parts.next()?, 16).ok()?,
         };
 
@@ -75,7 +75,7 @@ impl Row {
 
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         out.put_u32(self.name.generation);
-        out.put_i32(self.name.epoch);
+        out.put_i32(self.name.epoch.get());
         out.put_u128(self.name.random);
         out.put_i64(self.base);
         out.put_i64(self.end);
@@ -89,7 +89,7 @@ impl Row {
         let row = Self {
             name: Name {
                 generation: bytes.try_get_u32()?,
-                epoch: bytes.try_get_i32()?,
+                epoch: LeaderEpoch::new(bytes.try_get_i32()?),
                 random: bytes.try_get_u128()?,
             },
             base: bytes.try_get_i64()?,

@@ -24,7 +24,7 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::future::join_all;
-use log_store::{EntryHead, ReplicaId, Threshold};
+use log_store::{EntryHead, LeaderEpoch, ReplicaId, Threshold};
 use openraft::{ChangeMembers, EmptyNode, async_runtime::WatchReceiver};
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -156,7 +156,7 @@ fn is_majority(voters: &BTreeSet<u64>, counts: impl Fn(&u64) -> bool) -> bool {
 /// The state of the metadata quorum.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Quorum {
-    pub epoch: i32,
+    pub epoch: LeaderEpoch,
     /// Offset after the last committed record.
     pub high_watermark: i64,
     /// One replica per node.

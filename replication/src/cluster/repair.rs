@@ -20,7 +20,7 @@ use std::{
 };
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use log_store::{ReplicaId, coverage};
+use log_store::{LeaderEpoch, ReplicaId, coverage};
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -76,7 +76,7 @@ pub(crate) struct Repair {
     controller_client: Arc<ControllerClient>,
     elections: Arc<Elections>,
     /// Corrupt replicas whose replacement was requested, with the partition's leader epoch at the time.
-    repair_requests: Mutex<HashMap<ReplicaId, i32>>,
+    repair_requests: Mutex<HashMap<ReplicaId, LeaderEpoch>>,
     /// The number of corrupt replicas that this node has replaced as controller.
     repairs: AtomicU64,
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use log_store::{Threshold, coverage};
+use log_store::{LeaderEpoch, Threshold, coverage};
 use tokio::time::Instant;
 
 #[cfg(test)]
@@ -28,12 +28,12 @@ const REWRITE_GROWTH: u64 = 4;
 /// The moving average of the commit latency covers about this many commits.
 const LATENCY_SAMPLES: u64 = 10;
 /// The value of a [`ChangeGuard`] that was acquired while this node was not the controller.
-pub(crate) const NOT_LEADER_EPOCH: i32 = -1;
+pub(crate) const NOT_LEADER_EPOCH: LeaderEpoch = LeaderEpoch::NONE;
 
 /// Guard of the metadata change lock. Without the lock, two changes planned on the same image could pick the same names
 /// and IDs. The guard is valid only in the leader epoch in which it was acquired. After that epoch, another controller
 /// may have changed the metadata.
-pub(crate) type ChangeGuard<'a> = tokio::sync::MutexGuard<'a, i32>;
+pub(crate) type ChangeGuard<'a> = tokio::sync::MutexGuard<'a, LeaderEpoch>;
 
 /// This node's metadata replica and the image built from its applied records. Only the active controller writes
 /// records.
@@ -44,7 +44,7 @@ pub(crate) struct MetadataStore {
     advancing: Mutex<()>,
     /// The mutex that serializes metadata changes. Its value is this node's metadata leader epoch at the time of
     /// locking, or [`NOT_LEADER_EPOCH`] if this node was not the leader.
-    changing: tokio::sync::Mutex<i32>,
+    changing: tokio::sync::Mutex<LeaderEpoch>,
     taking_producer_ids: tokio::sync::Mutex<ProducerIdAllocator>,
     /// Moving average of the commit latency, in microseconds.
     commit_micros: AtomicU64,
@@ -145,7 +145,7 @@ impl MetadataStore {
 
     async fn append(
         &self,
-        epoch: i32,
+        epoch: LeaderEpoch,
         records: &[MetadataRecord],
     ) -> Result<Arc<MetadataImage>, ReplicationError> {
         let begun = Instant::now();
@@ -206,7 +206,7 @@ impl MetadataStore {
         }
     }
 
-    async fn rewrite_if_long(&self, epoch: i32) -> Result<(), ReplicationError> {
+    async fn rewrite_if_long(&self, epoch: LeaderEpoch) -> Result<(), ReplicationError> {
         let image = self.image();
         let log_bytes = self.log_bytes()?;
         let compacted_bytes = self.compacted_bytes.load(Ordering::Relaxed);

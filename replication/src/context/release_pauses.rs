@@ -10,6 +10,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use log_store::LeaderEpoch;
 use tokio::time::timeout;
 
 use super::NodeContext;
@@ -30,7 +31,7 @@ pub(crate) struct ReleasePauses {
 pub struct ReleasePause {
     _token: Arc<()>,
     /// Another controller does not know of the pause.
-    controller_epoch: Option<i32>,
+    controller_epoch: Option<LeaderEpoch>,
 }
 
 impl NodeContext {
@@ -53,7 +54,7 @@ impl NodeContext {
         timeout(LOCK_TIMEOUT, self.store.change_lock()).await.is_ok()
     }
 
-    fn controller_epoch(&self) -> Option<i32> {
+    fn controller_epoch(&self) -> Option<LeaderEpoch> {
         self.metadata.offsets().ok().map(|offsets| offsets.epoch)
     }
 }

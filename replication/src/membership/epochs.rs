@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use log_store::ReplicaId;
+use log_store::{LeaderEpoch, ReplicaId};
 
 use super::Membership;
 use crate::{
@@ -13,13 +13,13 @@ use crate::{
 /// The last epoch in which each remote replica was reported as the leader.
 #[derive(Default)]
 pub(super) struct ReportedEpochs {
-    epochs: HashMap<ReplicaId, i32>,
+    epochs: HashMap<ReplicaId, LeaderEpoch>,
     /// The number of entries after deleted replicas were last removed. They are removed whenever it has doubled.
     pruned_len: usize,
 }
 
 impl ReportedEpochs {
-    pub(super) fn record(&mut self, reported: Vec<(ReplicaId, i32)>, image: &MetadataImage) {
+    pub(super) fn record(&mut self, reported: Vec<(ReplicaId, LeaderEpoch)>, image: &MetadataImage) {
         if self.epochs.len() > 2 * self.pruned_len {
             self.remove_deleted_replicas(image);
         }
@@ -48,7 +48,7 @@ impl ReportedEpochs {
 impl Membership {
     /// The latest epoch in which this node knows the partition to have had a leader. A candidate's term does not count:
     /// the next leader's may be lower, and clients ignore metadata whose epoch goes back.
-    pub(crate) fn last_leader_epoch(&self, topic: &TopicInfo, partition: i32) -> Option<i32> {
+    pub(crate) fn last_leader_epoch(&self, topic: &TopicInfo, partition: i32) -> Option<LeaderEpoch> {
         let reported = self.cluster.as_ref().and_then(|cluster| {
             let reported = lock(&cluster.reported_epochs);
             topic
@@ -60,8 +60,9 @@ impl Membership {
 
         let local = self.context.replicas.partition(topic.id, partition);
         let followed = local.as_ref().and_then(|local| local.leader()).map(|(_, epoch)| epoch);
-        let logged = local.and_then(|local| i32::try_from(local.open_log()?.last_log_id()?.term).ok());
+        let logged =
+            local.and_then(|local| LeaderEpoch::checked_of_term(local.open_log()?.last_log_id()?.term));
 
-        reported.max(followed).max(logged).filter(|epoch| *epoch > 0)
+        reported.max(followed).max(logged).filter(|epoch| *epoch > LeaderEpoch::ZERO)
     }
 }

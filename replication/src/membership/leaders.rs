@@ -15,7 +15,7 @@ use std::{
 };
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use log_store::ReplicaId;
+use log_store::{LeaderEpoch, ReplicaId};
 use uuid::Uuid;
 
 use super::Membership;
@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// The epoch that says that a replica does not lead.
-const NOT_LEADER: i32 = -1;
+const NOT_LEADER: LeaderEpoch = LeaderEpoch::NONE;
 /// The last byte of a list of changes.
 const END_OF_CHANGES: u8 = 1;
 
@@ -35,7 +35,7 @@ pub(super) type LedPartitions = HashMap<ReplicaId, Lead>;
 /// What a node announces about a replica that leads.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Lead {
-    pub(super) epoch: i32,
+    pub(super) epoch: LeaderEpoch,
     /// The ISR, as a bit for each position in the partition's list of nodes.
     pub(super) in_sync: u32,
 }
@@ -55,7 +55,7 @@ impl Lead {
 
     fn encode(self, replica: ReplicaId, out: &mut BytesMut) {
         out.put_u64(replica.0);
-        out.put_i32(self.epoch);
+        out.put_i32(self.epoch.get());
         out.put_u32(self.in_sync);
     }
 }
@@ -80,7 +80,7 @@ impl Report {
         let mut changes = Vec::new();
         while bytes.len() > size_of_val(&END_OF_CHANGES) {
             let replica = ReplicaId(bytes.try_get_u64()?);
-            let lead = Lead { epoch: bytes.try_get_i32()?, in_sync: bytes.try_get_u32()? };
+            let lead = Lead { epoch: LeaderEpoch::new(bytes.try_get_i32()?), in_sync: bytes.try_get_u32()? };
             if is_whole {
                 all.insert(replica, lead);
             } else {
@@ -95,7 +95,7 @@ impl Report {
     }
 
     /// The replicas that are reported as leaders, and their epochs.
-    pub(super) fn epochs(&self) -> Vec<(ReplicaId, i32)> {
+    pub(super) fn epochs(&self) -> Vec<(ReplicaId, LeaderEpoch)> {
         match &self.contents {
             Contents::All(all) => all.iter().map(|(replica, lead)| (*replica, lead.epoch)).collect(),
             Contents::Changes(changes) => changes

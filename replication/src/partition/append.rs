@@ -7,7 +7,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
 };
 
-use log_store::{BatchHeader, RecordBatch, batch::marker::Marker, coverage};
+use log_store::{BatchHeader, LeaderEpoch, RecordBatch, batch::marker::Marker, coverage};
 use tokio::{
     sync::{Notify, oneshot},
     task::unconstrained,
@@ -156,7 +156,7 @@ impl Partition {
     /// `leader_epoch`. Use this for a batch that was derived from the partition's own records.
     pub fn append_in_epoch(
         self: &Arc<Self>,
-        leader_epoch: i32,
+        leader_epoch: LeaderEpoch,
         batch: RecordBatch,
         completion: Completion,
         verification: Option<VerificationGuard>,
@@ -170,7 +170,7 @@ impl Partition {
         acks: Acks,
         completion: Completion,
         verification: Option<VerificationGuard>,
-        leader_epoch: Option<i32>,
+        leader_epoch: Option<LeaderEpoch>,
     ) {
         // A sole voter commits a batch as soon as it is durable. Wait for that commit, so that the producer's next
         // request sees the batch.
@@ -247,7 +247,7 @@ impl Partition {
         producer: ProducerKey,
         marker: Marker,
         bumped: bool,
-        leader_epoch: Option<i32>,
+        leader_epoch: Option<LeaderEpoch>,
         position: Option<&ProducerPosition>,
         completion: Completion,
     ) -> Result<(), ReplicationError> {
@@ -285,7 +285,7 @@ impl Partition {
     }
 
     /// Locks `submit`, if this replica serves as leader, and does so in `leader_epoch` if that is given.
-    pub(super) fn lock_submit(&self, leader_epoch: Option<i32>) -> Option<MutexGuard<'_, Submit>> {
+    pub(super) fn lock_submit(&self, leader_epoch: Option<LeaderEpoch>) -> Option<MutexGuard<'_, Submit>> {
         let submit = lock(&self.submit);
         if matches!(*submit, Submit::Closed) {
             return None;

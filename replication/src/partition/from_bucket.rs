@@ -6,13 +6,13 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use log_store::{LogId, Marker, RecordBatch, Vote, coverage, mirror::Continuation};
+use log_store::{LeaderEpoch, LogId, Marker, RecordBatch, Vote, coverage, mirror::Continuation};
 use openraft::{
     raft::{AppendEntriesRequest, AppendEntriesResponse},
     type_config::alias::{SnapshotOf, VoteOf},
 };
 
-use super::{Partition, RaftHandle, election::UNCLEAN_EPOCH_STEP, marks::epoch_of};
+use super::{Partition, RaftHandle, election::UNCLEAN_EPOCH_STEP};
 use crate::{
     ReplicationError,
     archive::{
@@ -84,7 +84,7 @@ impl Partition {
         let raft_handle = self.awake().await.ok_or_else(|| self.reject())?;
 
         let stays_local = self.is_internal() || manifest.is_downloaded(&self.log().config());
-        let writer_term = u64::from(stored.writer.epoch.unsigned_abs());
+        let writer_term = stored.writer.epoch.term();
         let own_term = self.vote().map_or(0, |vote| vote.term);
         let term = writer_term.max(own_term) + 1;
         let mut filling = Filling {
@@ -253,7 +253,7 @@ impl Filling<'_> {
             let marker = Marker { commits: cut.commits, coordinator_epoch: 0 };
             let mut batch = marker.into_batch(producer, cut.producer_epoch, now_ms);
             batch.set_base_offset(offset);
-            batch.set_leader_epoch(epoch_of(term));
+            batch.set_leader_epoch(LeaderEpoch::of_term(term));
             markers.push(batch);
         }
         self.append(markers, now_ms).await
@@ -308,7 +308,7 @@ impl Filling<'_> {
             next = copy.next_offset;
 
             // Where a repair has guessed the epochs, the objects differ from the manifest, with which the log must agree.
-            let epoch = manifest.epoch_at(header.last_offset()).unwrap_or(header.partition_leader_epoch);
+            let epoch = manifest.epoch_at(header.last_offset()).unwrap_or(header.leader_epoch());
             for mut batch in copy.batches {
                 batch.set_leader_epoch(epoch);
                 batches.push(batch);
@@ -325,9 +325,9 @@ impl Filling<'_> {
         let mut entries = Vec::new();
         for mut batch in batches {
             // Raft requires that terms never decrease, and that none exceeds the leader's.
-            let original_term = u64::from(batch.leader_epoch().unsigned_abs());
+            let original_term = batch.leader_epoch().term();
             let term = original_term.max(self.last.term).min(self.vote.leader_id.term);
-            batch.set_leader_epoch(epoch_of(term));
+            batch.set_leader_epoch(LeaderEpoch::of_term(term));
             self.last = LogId { term, index: self.last.index + 1 };
             entries.push(RaftEntry {
                 log_id: to_raft(self.last),

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use log_store::{GroupState, Log, LogId, TermStart, Vote, leader_epochs};
+use log_store::{EpochStart, GroupState, LeaderEpoch, Log, LogId, TermStart, Vote, leader_epochs};
 use uuid::Uuid;
 
 use crate::{
@@ -58,7 +58,7 @@ pub(super) struct Marks {
     /// The term that this replica leads, set as soon as its vote is committed.
     pub(super) leading: Option<u64>,
     /// The leader epoch in which this replica serves. Valid only in `Role::Serving`.
-    pub(super) epoch: i32,
+    pub(super) epoch: LeaderEpoch,
     pub(super) committed: Option<LogId>,
     pub(super) applied: Option<LogId>,
     pub(super) membership: Members,
@@ -99,7 +99,7 @@ impl Marks {
             role: Role::Waiting,
             vote: state.vote,
             leading: None,
-            epoch: state.vote.map_or(0, |vote| epoch_of(vote.term)),
+            epoch: state.vote.map_or(LeaderEpoch::ZERO, |vote| LeaderEpoch::of_term(vote.term)),
             committed: applied,
             applied,
             membership: Members::default(),
@@ -168,19 +168,19 @@ impl Marks {
         };
 
         // For a term that both have, the snapshot counts: the log may lack its first records.
-        let as_term = |&(epoch, start_offset): &(i32, i64)| TermStart {
-            term: epoch.unsigned_abs().into(),
+        let as_term = |&EpochStart { epoch, start_offset }: &EpochStart| TermStart {
+            term: epoch.term(),
             first_index: 0,
             start_offset,
         };
-        let last_released = released.epochs.last().map(|epoch| as_term(epoch).term);
+        let last_released = released.epochs.last().map(|start| start.epoch.term());
         let replaced = terms.partition_point(|start| Some(start.term) <= last_released);
         terms.splice(..replaced, released.epochs.iter().map(as_term));
         terms
     }
 
     /// The leader epochs that have records in `range`, with their first offsets.
-    pub(super) fn epochs_in(&self, log: &Log, range: Range<i64>) -> Vec<(i32, i64)> {
+    pub(super) fn epochs_in(&self, log: &Log, range: Range<i64>) -> Vec<EpochStart> {
         let mut terms = self.all_terms(log);
         terms.retain(|term| term.start_offset < range.end);
         leader_epochs::rows(&terms, range.start, range.end)
@@ -233,9 +233,4 @@ pub(super) struct Boundary {
     pub(super) log_id: LogId,
     /// Offset of the first record that is kept.
     pub(super) next_offset: i64,
-}
-
-/// Converts a Raft term to a leader epoch. It always fits, because votes with terms above `i32::MAX` are rejected.
-pub(super) fn epoch_of(term: u64) -> i32 {
-    i32::try_from(term).unwrap_or(i32::MAX)
 }

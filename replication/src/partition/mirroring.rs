@@ -10,7 +10,7 @@ use std::sync::{
 };
 
 use futures_util::future::BoxFuture;
-use log_store::{Marker, RecordBatch, config::MirrorState, coverage, mirror::Continuation};
+use log_store::{LeaderEpoch, Marker, RecordBatch, config::MirrorState, coverage, mirror::Continuation};
 use tokio::sync::oneshot;
 
 use super::{
@@ -94,7 +94,7 @@ impl Partition {
         &self.mirroring
     }
 
-    pub fn mirror_writer(self: &Arc<Self>, leader_epoch: i32) -> MirrorWriter<'_> {
+    pub fn mirror_writer(self: &Arc<Self>, leader_epoch: LeaderEpoch) -> MirrorWriter<'_> {
         MirrorWriter { partition: self, leader_epoch }
     }
 
@@ -112,7 +112,7 @@ impl Partition {
     ///
     /// # Errors
     /// [`ReplicationError::NotLeader`] otherwise.
-    pub fn settled_offsets(&self, leader_epoch: i32) -> Result<Offsets, ReplicationError> {
+    pub fn settled_offsets(&self, leader_epoch: LeaderEpoch) -> Result<Offsets, ReplicationError> {
         let offsets = self.offsets()?;
         let is_settled = offsets.epoch == leader_epoch && offsets.high_watermark == offsets.log_end;
         if is_settled { Ok(offsets) } else { Err(ReplicationError::NotLeader) }
@@ -134,7 +134,7 @@ impl Partition {
 #[derive(Clone, Copy)]
 pub struct MirrorWriter<'a> {
     partition: &'a Arc<Partition>,
-    leader_epoch: i32,
+    leader_epoch: LeaderEpoch,
 }
 
 impl<'a> MirrorWriter<'a> {

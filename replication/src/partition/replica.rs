@@ -6,15 +6,10 @@ mod snapshots;
 
 use std::{ops::Range, sync::Arc, task::Waker};
 
-use log_store::{Log, LogId, RecordBatch, ReplicaId, Vote, batch::crc32c, coverage};
+use log_store::{LeaderEpoch, Log, LogId, RecordBatch, ReplicaId, Vote, batch::crc32c, coverage};
 use openraft::{EmptyNode, Membership};
 
-use super::{
-    Partition, PartitionKey, RaftHandle,
-    append::Submit,
-    changes::Changed,
-    marks::{Role, epoch_of},
-};
+use super::{Partition, PartitionKey, RaftHandle, append::Submit, changes::Changed, marks::Role};
 use crate::{
     ReplicationError,
     appends::{
@@ -319,7 +314,7 @@ impl Partition {
             *submit = self.raft_handle().map_or(Submit::Closed, Submit::Open);
             coverage::mark_if("a leader inherits an open transaction", || marks.unstable.is_some());
             marks.role = Role::Serving;
-            marks.epoch = epoch_of(term);
+            marks.epoch = LeaderEpoch::of_term(term);
         }
 
         tracing::debug!(partition = ?self, replica = %self.id.replica, end = ?self.log().last_log_id(), "serves");

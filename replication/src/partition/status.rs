@@ -3,14 +3,11 @@
 use std::{cmp, collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
-use log_store::{ControlEntry, LogId, LogSlice, RecordBatch, ReplicaId, Vote, log::Waiting};
+use log_store::{ControlEntry, LeaderEpoch, LogId, LogSlice, RecordBatch, ReplicaId, Vote, log::Waiting};
 use openraft::{Instant, ReadPolicy, async_runtime::WatchReceiver, type_config::alias::InstantOf};
 use tokio::{sync::oneshot, time::timeout};
 
-use super::{
-    Health, Offsets, Partition, RaftHandle,
-    marks::{Role, epoch_of},
-};
+use super::{Health, Offsets, Partition, RaftHandle, marks::Role};
 use crate::{
     ReplicationError,
     appends::completion::{Acks, AppendResult, Completion, Ticket},
@@ -49,9 +46,9 @@ pub(crate) struct ClosedSegment {
 
 impl Partition {
     /// The last known leader replica and its epoch.
-    pub(crate) fn leader(&self) -> Option<(ReplicaId, i32)> {
+    pub(crate) fn leader(&self) -> Option<(ReplicaId, LeaderEpoch)> {
         let vote = lock(&self.marks).vote.filter(|vote| vote.committed)?;
-        Some((ReplicaId(vote.node), epoch_of(vote.term)))
+        Some((ReplicaId(vote.node), LeaderEpoch::of_term(vote.term)))
     }
 
     /// Whether this replica was elected and has not lost its leadership since.
@@ -183,7 +180,7 @@ impl Partition {
     }
 
     /// Appends a batch if this replica still leads in `epoch`, and waits until it is committed.
-    pub(crate) async fn append_in(self: &Arc<Self>, epoch: i32, batch: RecordBatch) -> AppendResult {
+    pub(crate) async fn append_in(self: &Arc<Self>, epoch: LeaderEpoch, batch: RecordBatch) -> AppendResult {
         let offsets = self.offsets().map_err(|_| self.reject())?;
         if offsets.epoch != epoch {
             return Err(ReplicationError::NotLeader);
@@ -196,7 +193,7 @@ impl Partition {
         let sent = raft_handle
             .write(Proposal::Batch { batch, ticket: None })
             .responder(Responder::new(ticket, finish_write))
-            .with_leader(Committed::new(u64::from(epoch.unsigned_abs())))
+            .with_leader(Committed::new(epoch.term()))
             .await;
         if sent.is_err() {
             self.restart_if_crashed(&raft_handle);

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use log_store::{
-    LogId, Threshold, config::LogConfig, coverage, retention::retention_start, segment::SegmentSummary,
+    LeaderEpoch, LogId, Threshold, config::LogConfig, coverage, retention::retention_start,
+    segment::SegmentSummary,
 };
 
 use super::{
@@ -79,7 +80,7 @@ impl Partition {
     /// them in `epoch`.
     pub(crate) async fn release_uploaded(
         self: &Arc<Self>,
-        epoch: i32,
+        epoch: LeaderEpoch,
         local_start: i64,
     ) -> Result<(), ReplicationError> {
         self.commit_start(Proposal::Release { local_start }, local_start, Some(epoch)).await.map(drop)
@@ -91,7 +92,7 @@ impl Partition {
         self: &Arc<Self>,
         proposal: Proposal,
         offset: i64,
-        epoch: Option<i32>,
+        epoch: Option<LeaderEpoch>,
     ) -> Result<i64, ReplicationError> {
         let Some(raft_handle) = self.writable().await else { return Err(self.rejection()) };
         if epoch.is_some() && epoch != Some(self.offsets()?.epoch) {

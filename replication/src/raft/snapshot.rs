@@ -14,7 +14,7 @@
 use std::io;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use log_store::LogId;
+use log_store::{EpochStart, LeaderEpoch, LogId};
 use openraft::{SnapshotMeta, StoredMembership};
 
 use super::entry::{Committed, decode_membership, encode_membership, from_raft, to_raft};
@@ -31,8 +31,8 @@ const MAX_EPOCHS: usize = 4096;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Released {
     pub(crate) log_start: i64,
-    /// The leader epochs before the snapshot's end, each with its first offset.
-    pub(crate) epochs: Vec<(i32, i64)>,
+    /// The leader epochs before the snapshot's end.
+    pub(crate) epochs: Vec<EpochStart>,
 }
 
 /// A membership with the entry that set it.
@@ -75,9 +75,9 @@ impl SnapshotContents {
             let epochs = &epochs[epochs.len().saturating_sub(MAX_EPOCHS)..];
             out.put_i64(*log_start);
             out.put_u32(epochs.len() as u32);
-            for (epoch, offset) in epochs {
-                out.put_i32(*epoch);
-                out.put_i64(*offset);
+            for start in epochs {
+                out.put_i32(start.epoch.get());
+                out.put_i64(start.start_offset);
             }
         }
         out.freeze()
@@ -112,9 +112,9 @@ fn get_released(bytes: &mut &[u8]) -> io::Result<Released> {
 
     let mut epochs = Vec::new();
     for _ in 0..count {
-        let epoch = get_integer(bytes, Buf::get_i32)?;
-        let first_offset = get_integer(bytes, Buf::get_i64)?;
-        epochs.push((epoch, first_offset));
+        let epoch = LeaderEpoch::new(get_integer(bytes, Buf::get_i32)?);
+        let start_offset = get_integer(bytes, Buf::get_i64)?;
+        epochs.push(EpochStart { epoch, start_offset });
     }
     Ok(Released { log_start, epochs })
 }

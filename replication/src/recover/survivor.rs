@@ -37,7 +37,7 @@ impl Survivor {
     /// Whether this replica has lost its first segments, and the bucket has the same log as a whole.
     pub(super) fn is_completed_by(&self, manifest: &Manifest, config: &LogConfig) -> bool {
         let is_uploaded = |last: &BatchHeader| {
-            manifest.last_epoch().is_none_or(|epoch| epoch == last.partition_leader_epoch)
+            manifest.last_epoch().is_none_or(|epoch| epoch == last.leader_epoch())
                 && comparable_crc(last).is_none_or(|crc| manifest.last_crc == Some(crc))
         };
 

@@ -1,6 +1,7 @@
 //! Finds and reads the archive of a restore, and takes it over.
 
 use futures_util::{StreamExt, TryStreamExt, stream};
+use log_store::LeaderEpoch;
 
 use super::claim::Claim;
 use crate::{
@@ -178,7 +179,7 @@ impl Source {
         }
 
         // A partition without records starts over with its epochs.
-        let epoch = if stored.manifest.end > 0 { stored.writer.epoch } else { 0 };
+        let epoch = if stored.manifest.end > 0 { stored.writer.epoch } else { LeaderEpoch::ZERO };
         let writer = Writer { generation, epoch, token: 0 };
         let document =
             Document { writer, written_ms: self.document.written_ms, body: stored.manifest.encode() };

@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use log_store::coverage;
+use log_store::{LeaderEpoch, coverage};
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -80,7 +80,7 @@ struct Listed {
 
 /// The metadata in the bucket, as this controller last saw it.
 struct Written {
-    epoch: i32,
+    epoch: LeaderEpoch,
     condition: Condition,
     deleted: Vec<DeletedTopic>,
     /// Why it must not be replaced.
@@ -183,7 +183,7 @@ impl Keeper {
         }
 
         // Only a clone has no writer, whatever the epoch.
-        self.resources.writer(0).map(drop)
+        self.resources.writer(LeaderEpoch::ZERO).map(drop)
     }
 
     pub(super) async fn flush(&self) -> Result<(), ReplicationError> {
@@ -324,7 +324,7 @@ impl Keeper {
                 // Offsets do not compare across a recovery or a take-over, which has accepted the loss of the latest changes.
                 let is_same_log = other.generation == writer.generation
                     && other.epoch != Writer::RESTORE_EPOCH
-                    && u64::from(writer.epoch.abs_diff(other.epoch)) < UNCLEAN_EPOCH_STEP / 2;
+                    && u64::from(writer.epoch.get().abs_diff(other.epoch.get())) < UNCLEAN_EPOCH_STEP / 2;
                 let is_newer =
                     is_same_log && backup.next_offset > self.resources.context.store.advance()?.next_offset;
 
@@ -343,7 +343,7 @@ impl Keeper {
     async fn upload(
         &self,
         archive: &Archive,
-        epoch: i32,
+        epoch: LeaderEpoch,
         before: Option<Written>,
     ) -> Result<Written, ReplicationError> {
         let context = &self.resources.context;

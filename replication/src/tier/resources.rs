@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use log_store::Threshold;
+use log_store::{LeaderEpoch, Threshold};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::{Instant, sleep},
@@ -64,7 +64,7 @@ impl Resources {
         (self.context.options.expiry_now)()
     }
 
-    pub(super) fn writer(&self, epoch: i32) -> Result<Writer, ReplicationError> {
+    pub(super) fn writer(&self, epoch: LeaderEpoch) -> Result<Writer, ReplicationError> {
         let image = self.context.metadata();
         match &image.archive {
             Some(archive) if image.owns_archive() => {

@@ -23,6 +23,7 @@ use std::{
     time::Duration,
 };
 
+use log_store::LeaderEpoch;
 use tokio::{sync::MutexGuard, time::Instant};
 
 pub(super) use self::schedule::Circumstances;
@@ -42,7 +43,7 @@ const OVERTAKEN_PAUSE: Duration = Duration::from_millis(100);
 pub(super) struct Handle {
     resources: Arc<Resources>,
     pub(super) partition: Arc<Partition>,
-    pub(super) epoch: i32,
+    pub(super) epoch: LeaderEpoch,
     /// Locked by each run. `None` until the manifest is loaded, and after a failure.
     session: Arc<tokio::sync::Mutex<Option<Session>>>,
     /// Held from before a release asks for the topic's settings until it has ended.
@@ -68,7 +69,11 @@ struct View {
 }
 
 impl Handle {
-    pub(super) fn new(resources: &Arc<Resources>, partition: &Arc<Partition>, epoch: i32) -> Arc<Self> {
+    pub(super) fn new(
+        resources: &Arc<Resources>,
+        partition: &Arc<Partition>,
+        epoch: LeaderEpoch,
+    ) -> Arc<Self> {
         Arc::new(Self {
             resources: Arc::clone(resources),
             partition: Arc::clone(partition),

@@ -35,7 +35,7 @@ pub(crate) async fn handle(
             if is_metadata_partition {
                 QuorumPartition {
                     leader_id: quorum.leader,
-                    leader_epoch: quorum.leader_epoch,
+                    leader_epoch: quorum.leader_epoch.get(),
                     high_watermark: quorum.high_watermark,
                     current_voters: quorum.voters.iter().map(replica_state).collect(),
                     observers: quorum.observers.iter().map(replica_state).collect(),

@@ -49,7 +49,7 @@ fn to_wire(topic: TopicMetadata) -> DescribeTopicPartitionsResponseTopic {
             error_code: ErrorCode::None.number(),
             partition_index: partition.index,
             leader_id: partition.leader.unwrap_or(-1),
-            leader_epoch: partition.leader_epoch,
+            leader_epoch: partition.leader_epoch.get(),
             replica_nodes: partition.replicas,
             isr_nodes: partition.in_sync,
             eligible_leader_replicas: Some(Vec::new()),

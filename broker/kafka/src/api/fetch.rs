@@ -25,7 +25,7 @@ use alluvium_service::{
     broker::Context,
     operations::read::{self, FetchOptions, FetchedPartition, Throttled, TopicKey},
 };
-use log_store::producer_state;
+use log_store::{EpochEnd, producer_state};
 
 use super::produce::{current_leader, node_endpoints, topic_fields};
 
@@ -67,8 +67,8 @@ pub async fn handle(broker: &crate::KafkaBroker, context: &Context, request: Fet
         if !is_included {
             continue;
         }
-        if let Some((node, _epoch)) = result.leader {
-            leaders.insert(node);
+        if let Some(leader) = result.leader {
+            leaders.insert(leader.node);
         }
 
         // Consecutive partitions of a topic share one entry.
@@ -109,7 +109,7 @@ fn encode(version: i16, result: FetchedPartition) -> PartitionRecords {
         error => error.unwrap_or(ErrorCode::None),
     };
 
-    let (epoch, end_offset) = result.diverging_epoch.unwrap_or((-1, -1));
+    let EpochEnd { epoch, end_offset } = result.diverging_epoch.unwrap_or(EpochEnd::NONE);
     let aborted = |producer_state::AbortedTransaction { producer_id, first_offset }| AbortedTransaction {
         producer_id,
         first_offset,
@@ -120,7 +120,7 @@ fn encode(version: i16, result: FetchedPartition) -> PartitionRecords {
         high_watermark: result.high_watermark,
         last_stable_offset: result.last_stable_offset,
         log_start_offset: result.log_start_offset,
-        diverging_epoch: EpochEndOffset { epoch, end_offset },
+        diverging_epoch: EpochEndOffset { epoch: epoch.get(), end_offset },
         current_leader: current_leader(result.leader),
         aborted_transactions: result
             .aborted_transactions

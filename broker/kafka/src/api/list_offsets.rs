@@ -23,6 +23,7 @@ use alluvium_service::{
     broker::{Broker, Context},
     operations::read::{self, ListedOffset, OffsetQuery, PartitionQuery, PartitionResult},
 };
+use log_store::LeaderEpoch;
 
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
@@ -62,7 +63,7 @@ fn decode(version: i16, wanted: &ListOffsetsPartition) -> PartitionQuery<OffsetQ
     };
     PartitionQuery {
         partition: wanted.partition_index,
-        current_leader_epoch: wanted.current_leader_epoch,
+        current_leader_epoch: LeaderEpoch::new(wanted.current_leader_epoch),
         query,
     }
 }
@@ -70,5 +71,11 @@ fn decode(version: i16, wanted: &ListOffsetsPartition) -> PartitionQuery<OffsetQ
 fn encode((partition_index, result): PartitionResult<ListedOffset>) -> ListOffsetsPartitionResponse {
     let ListedOffset { offset, timestamp, leader_epoch } = result.unwrap_or(ListedOffset::NONE);
     let error_code = result.err().map_or(0, ErrorCode::number);
-    ListOffsetsPartitionResponse { partition_index, error_code, timestamp, offset, leader_epoch }
+    ListOffsetsPartitionResponse {
+        partition_index,
+        error_code,
+        timestamp,
+        offset,
+        leader_epoch: leader_epoch.get(),
+    }
 }

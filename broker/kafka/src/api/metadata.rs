@@ -129,7 +129,7 @@ fn to_wire(topic: TopicMetadata) -> MetadataTopic {
         },
         partition_index: partition.index,
         leader_id: partition.leader.unwrap_or(-1),
-        leader_epoch: partition.leader_epoch,
+        leader_epoch: partition.leader_epoch.get(),
         replica_nodes: partition.replicas,
         isr_nodes: partition.in_sync,
         offline_replicas: partition.offline_replicas,

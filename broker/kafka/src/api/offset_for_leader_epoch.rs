@@ -17,6 +17,7 @@ use alluvium_service::{
     broker::{Broker, Context},
     operations::read::{self, PartitionQuery, PartitionResult},
 };
+use log_store::{EpochEnd, LeaderEpoch};
 
 pub async fn handle(
     broker: &Arc<Broker>,
@@ -36,17 +37,21 @@ pub async fn handle(
     OffsetForLeaderEpochResponse { topics: topics.collect(), ..OffsetForLeaderEpochResponse::default() }
 }
 
-fn decode(wanted: OffsetForLeaderPartition) -> PartitionQuery<i32> {
+fn decode(wanted: OffsetForLeaderPartition) -> PartitionQuery<LeaderEpoch> {
     let OffsetForLeaderPartition { partition, current_leader_epoch, leader_epoch } = wanted;
-    PartitionQuery { partition, current_leader_epoch, query: leader_epoch }
+    PartitionQuery {
+        partition,
+        current_leader_epoch: LeaderEpoch::new(current_leader_epoch),
+        query: LeaderEpoch::new(leader_epoch),
+    }
 }
 
-fn encode((partition, result): PartitionResult<Option<(i32, i64)>>) -> EpochEndOffset {
-    let (leader_epoch, end_offset) = result.ok().flatten().unwrap_or((-1, -1));
+fn encode((partition, result): PartitionResult<Option<EpochEnd>>) -> EpochEndOffset {
+    let EpochEnd { epoch, end_offset } = result.ok().flatten().unwrap_or(EpochEnd::NONE);
     EpochEndOffset {
         error_code: result.err().map_or(0, ErrorCode::number),
         partition,
-        leader_epoch,
+        leader_epoch: epoch.get(),
         end_offset,
     }
 }

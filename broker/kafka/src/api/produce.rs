@@ -32,7 +32,7 @@ use alluvium_service::{
     memory::Share,
     operations::{
         append::{AppendError, AppendOptions, PendingAppend, Submission, TopicKey, Transaction},
-        read::node_address,
+        read::{CurrentLeader, node_address},
     },
 };
 use replication::{Acks, CompletionQueue};
@@ -159,8 +159,8 @@ impl PendingProduce {
                     partition.log_start_offset = appended.log_start;
                 }
                 Err(error) => {
-                    if let Some((node, _epoch)) = error.leader {
-                        leaders.insert(node);
+                    if let Some(leader) = error.leader {
+                        leaders.insert(leader.node);
                     }
                     *partition = failed(partition.index, error);
                 }
@@ -232,9 +232,9 @@ pub(super) fn topic_fields(key: TopicKey) -> (Str, Uuid) {
     }
 }
 
-pub(super) fn current_leader(leader: Option<(i32, i32)>) -> LeaderIdAndEpoch {
-    let (leader_id, leader_epoch) = leader.unwrap_or((-1, -1));
-    LeaderIdAndEpoch { leader_id, leader_epoch }
+pub(super) fn current_leader(leader: Option<CurrentLeader>) -> LeaderIdAndEpoch {
+    let CurrentLeader { node, epoch } = leader.unwrap_or(CurrentLeader::UNKNOWN);
+    LeaderIdAndEpoch { leader_id: node, leader_epoch: epoch.get() }
 }
 
 /// Returns the advertised addresses of `nodes` on a listener, for the leader hints sent with NOT_LEADER_OR_FOLLOWER.

@@ -186,8 +186,9 @@ fn encode(response: SessionResponse, batch_size: i32) -> ShareFetchResponse {
             data.acquired_records = ranges(&acquired.records, batch_size);
             data.records = Records(vec![LogSlice::Bytes(acquired.batches)]);
         }
-        if let Some((leader_id, leader_epoch)) = result.current_leader {
-            data.current_leader = LeaderIdAndEpoch { leader_id, leader_epoch };
+        if let Some(leader) = result.current_leader {
+            data.current_leader =
+                LeaderIdAndEpoch { leader_id: leader.node, leader_epoch: leader.epoch.get() };
         }
 
         match responses.last_mut() {

@@ -19,7 +19,7 @@ use alluvium_service::{
     operations::transactions::{self, End, Targets},
 };
 use consumer_groups::Producer;
-use log_store::Marker;
+use log_store::{LeaderEpoch, Marker};
 
 use super::error_response::ErrorResponse;
 
@@ -49,7 +49,12 @@ fn decode(marker: &WritableTxnMarker) -> (End, Targets) {
 
     let mut partitions = Targets::new();
     for topic in &marker.topics {
-        let epochs = topic.leader_epochs.iter().copied().chain(std::iter::repeat(-1));
+        let epochs = topic
+            .leader_epochs
+            .iter()
+            .copied()
+            .map(LeaderEpoch::new)
+            .chain(std::iter::repeat(LeaderEpoch::NONE));
         let targets = topic.partition_indexes.iter().copied().zip(epochs);
         partitions.entry(Arc::from(&*topic.name)).or_default().extend(targets);
     }

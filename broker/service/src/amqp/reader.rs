@@ -13,6 +13,7 @@ use consumer_groups::{
     share::queue::FetchLimit,
 };
 use futures_util::future::select_all;
+use log_store::LeaderEpoch;
 use replication::metadata::access::Quota;
 
 use super::{
@@ -98,7 +99,7 @@ impl Takes {
         for partition in partitions {
             if let Caching::On { leader_epoch: Some(epoch) } = caching::of(&broker.node, *partition)
                 && let Some(earlier) = self.epochs.insert(partition.index, epoch)
-                && caching::has_jumped(earlier, epoch)
+                && caching::has_jumped(LeaderEpoch::new(earlier), LeaderEpoch::new(epoch))
             {
                 self.generation += 1;
             }

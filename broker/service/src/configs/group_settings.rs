@@ -10,7 +10,10 @@ use consumer_groups::{
     assigned::{Caching, Catalog, Kind, PartitionId, Rules, SizedTopic},
     share::queue::locks::MAX_LOCK_MS,
 };
-use log_store::config::{SettingKind, TopicSetting, closest};
+use log_store::{
+    LeaderEpoch,
+    config::{SettingKind, TopicSetting, closest},
+};
 use replication::{
     Node,
     metadata::{Configs, MetadataImage},
@@ -420,7 +423,7 @@ impl Catalog for NodeCatalog {
     }
 
     fn has_jumped(&self, earlier: i32, later: i32) -> bool {
-        caching::has_jumped(earlier, later)
+        caching::has_jumped(LeaderEpoch::new(earlier), LeaderEpoch::new(later))
     }
 
     fn rules(&self, group: &str, kind: Kind) -> Rules {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use consumer_groups::{Outcome, Record, Token};
-use log_store::{Threshold, coverage};
+use log_store::{LeaderEpoch, Threshold, coverage};
 use replication::VerificationGuard;
 use tokio::{sync::oneshot, time::Instant};
 
@@ -31,7 +31,7 @@ const CLOCK_STEP_MS: i64 = 100;
 pub(super) struct Active<M: StateMachine> {
     pub(super) machine: M,
     /// The leader epoch in which the state was loaded.
-    pub(super) epoch: i32,
+    pub(super) epoch: LeaderEpoch,
     /// The requests to which the state machine has not responded yet.
     responders: HashMap<Token, oneshot::Sender<M::Response>>,
     next_token: u64,
@@ -88,7 +88,7 @@ struct Rewrite {
 }
 
 impl<M: StateMachine> Active<M> {
-    pub(super) fn new(machine: M, epoch: i32, log_bytes: u64, clock: &Clock) -> Self {
+    pub(super) fn new(machine: M, epoch: LeaderEpoch, log_bytes: u64, clock: &Clock) -> Self {
         let correction_ms = clock.read().correction_ms;
         Self {
             machine,
@@ -295,7 +295,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn deadlines_follow_the_clock() {
         let clock = Clock::starting_at(0);
-        let mut active = Active::new(Alarm(600_000), 0, 0, &clock);
+        let mut active = Active::new(Alarm(600_000), LeaderEpoch::ZERO, 0, &clock);
         assert_eq!(active.now_ms(&clock), 0);
         clock.correct_to(3_600_000);
         assert_eq!(active.now_ms(&clock), 3_600_000);
@@ -306,7 +306,7 @@ mod tests {
     /// has committed. Otherwise, losing that batch would lose part of the state.
     #[test]
     fn a_log_is_trimmed_only_after_the_whole_rewrite() {
-        let mut active = Active::new(Alarm(0), 0, 0, &Clock::starting_at(0));
+        let mut active = Active::new(Alarm(0), LeaderEpoch::ZERO, 0, &Clock::starting_at(0));
         active.rewrite = Some(Rewrite { first_token: 5, last_token: 7, offset: None, superseded_bytes: 0 });
         let trims = [4, 5, 6, 7, 8].map(|token| active.completes_rewrite(token, token as i64 * 10));
         assert_eq!(trims, [None, None, None, Some(50), None]);

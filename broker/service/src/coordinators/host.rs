@@ -9,7 +9,7 @@ use std::{
 };
 
 use consumer_groups::{Outcome, Producer};
-use log_store::{Marker, coverage};
+use log_store::{LeaderEpoch, Marker, coverage};
 use replication::{
     Completion, CompletionQueue, Node, Partition, ProducerKey, ProducerPosition, ReplicationError,
     VerificationGuard,
@@ -213,7 +213,7 @@ impl<M: StateMachine> Host<M> {
     }
 
     /// The partition's current leader epoch. `None` unless this node serves it as the leader.
-    fn leader_epoch(&self) -> Option<i32> {
+    fn leader_epoch(&self) -> Option<LeaderEpoch> {
         self.partition.offsets().ok().map(|offsets| offsets.epoch)
     }
 
@@ -238,7 +238,7 @@ impl<M: StateMachine> Host<M> {
     }
 
     /// The leader epoch in which the state was loaded. `None` if it is not loaded or leadership has been lost.
-    pub(crate) fn epoch(&self) -> Option<i32> {
+    pub(crate) fn epoch(&self) -> Option<LeaderEpoch> {
         self.current_state().active().map(|active| active.epoch)
     }
 

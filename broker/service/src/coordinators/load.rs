@@ -3,7 +3,8 @@
 use alluvium_formats::records::joined;
 use consumer_groups::{Producer, ProducerId};
 use log_store::{
-    Marker, RecordBatch, Threshold, batch::compression::RecordDecompressor, coverage, log::Waiting,
+    LeaderEpoch, Marker, RecordBatch, Threshold, batch::compression::RecordDecompressor, coverage,
+    log::Waiting,
 };
 use replication::{Isolation, ReplicationError};
 
@@ -16,7 +17,7 @@ const LOAD_BYTES: Threshold<usize> = Threshold::new("coordinator read", 1..=1 <<
 pub(super) struct Loaded<M> {
     pub(super) machine: M,
     /// The leader epoch in which the partition was read.
-    pub(super) epoch: i32,
+    pub(super) epoch: LeaderEpoch,
     pub(super) log_bytes: u64,
 }
 

@@ -4,7 +4,10 @@ use alluvium_formats::time::Rfc3339;
 use alluvium_protocol::{ErrorCode, Str};
 use log_store::batch::{BatchError, RejectionReason};
 
-use crate::error::{HasErrorCode, ServiceError};
+use crate::{
+    error::{HasErrorCode, ServiceError},
+    partitions::CurrentLeader,
+};
 
 /// The error for one batch. A request can list any number of partitions, and the response repeats the error message for
 /// each. To keep responses small, messages therefore omit the topic name, and most are static strings.
@@ -14,8 +17,8 @@ pub struct AppendError {
     pub message: Str,
     /// The invalid records: their index in the batch, and the reason.
     pub records: Vec<(i32, Str)>,
-    /// The current leader's node ID and epoch; see `AppendOptions::leader_hints`.
-    pub leader: Option<(i32, i32)>,
+    /// See `AppendOptions::leader_hints`.
+    pub leader: Option<CurrentLeader>,
 }
 
 impl AppendError {

@@ -16,6 +16,7 @@ use consumer_groups::{
     request::{CommittedOffset, OffsetsByTopic},
 };
 use futures_util::future::join_all;
+use log_store::LeaderEpoch;
 use replication::metadata::{access::acl::ResourceType, features::WRITE_CACHING};
 use serde::{Deserialize, Serialize};
 
@@ -52,12 +53,14 @@ impl Call for FindSurvivors {
     const TIMEOUT: Option<Duration> = Some(Duration::from_secs(2));
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
-        let find = |CachedPosition { partition, leader_epoch: epoch }| {
+        let find = |CachedPosition { partition, leader_epoch }| {
+            let epoch = LeaderEpoch::new(leader_epoch);
             let topic = broker.partitions.topic_by_id(partition.topic_id)?;
             let leader = broker.partitions.replica(&topic, partition.index).ok()?;
             let current = leader.offsets().ok()?.epoch;
             let end_offset = caching::surviving_end(&leader, epoch).ok()??;
-            caching::has_jumped(epoch, current).then_some(Survivors { end_offset, leader_epoch: current })
+            caching::has_jumped(epoch, current)
+                .then_some(Survivors { end_offset, leader_epoch: current.get() })
         };
         Ok(self.positions.into_iter().map(find).collect())
     }
@@ -79,8 +82,8 @@ async fn find_losses(broker: &Arc<Broker>, positions: BTreeSet<CachedPosition>) 
         let PartitionId { topic_id, index } = position.partition;
         let Some(topic) = broker.partitions.topic_by_id(topic_id) else { continue };
         match broker.partitions.leader(&topic, index) {
-            Some((node, epoch)) if caching::has_jumped(position.leader_epoch, epoch) => {
-                by_leader.entry(node).or_default().push(position);
+            Some(leader) if caching::has_jumped(LeaderEpoch::new(position.leader_epoch), leader.epoch) => {
+                by_leader.entry(leader.node).or_default().push(position);
             }
             Some(_) => {}
             None => {

@@ -7,6 +7,7 @@ use std::{
 };
 
 use alluvium_protocol::ErrorCode;
+use log_store::LeaderEpoch;
 use replication::{Offsets, Partition};
 use tokio::{
     sync::{Notify, watch},
@@ -47,7 +48,7 @@ pub(crate) struct Indexed {
 
 pub(crate) struct IndexedPartition {
     pub(crate) partition: Arc<Partition>,
-    pub(crate) epoch: i32,
+    pub(crate) epoch: LeaderEpoch,
     pub(super) lifecycle: Option<&'static dyn Lifecycle>,
     entries: Mutex<Entries>,
     /// Held while the list of files is brought up to date.
@@ -62,7 +63,7 @@ pub(crate) struct IndexedPartition {
 impl IndexedPartition {
     pub(super) fn new(
         partition: Arc<Partition>,
-        epoch: i32,
+        epoch: LeaderEpoch,
         lifecycle: Option<&'static dyn Lifecycle>,
     ) -> Self {
         Self {

@@ -242,7 +242,7 @@ fn metadata(broker: &Broker, families: &mut Families) {
     add(
         "kafka_server_raftmetrics_current_epoch",
         "Leader epoch of the metadata log",
-        i64::from(offsets.epoch),
+        i64::from(offsets.epoch.get()),
     );
     add(
         "kafka_server_raftmetrics_high_watermark",

@@ -12,6 +12,7 @@ use std::{
 use alluvium_formats::mqtt::shared_filter;
 use bytes::Bytes;
 use futures_util::{StreamExt, future::join_all, stream};
+use log_store::LeaderEpoch;
 use tokio::{
     sync::mpsc,
     task::JoinSet,
@@ -86,12 +87,12 @@ pub(crate) async fn run(broker: Weak<Broker>) {
 }
 
 /// The leader epoch, if this node is the coordinator.
-fn epoch_of(broker: &Broker, topic: &Topic) -> Option<i32> {
+fn epoch_of(broker: &Broker, topic: &Topic) -> Option<LeaderEpoch> {
     let offsets = broker.partitions.replica(topic, 0).ok()?.offsets().ok()?;
     (topic.config.has_key_index && !broker.stopping.is_set()).then_some(offsets.epoch)
 }
 
-async fn coordinate(broker: Arc<Broker>, topic: Arc<Topic>, epoch: i32) -> Result<(), ServiceError> {
+async fn coordinate(broker: Arc<Broker>, topic: Arc<Topic>, epoch: LeaderEpoch) -> Result<(), ServiceError> {
     let (mut view, mut dead, mut rolled) = (View::default(), Vec::new(), None);
     let (sender, mut listings) = mpsc::channel(1);
     let _listing = JoinSet::from_iter([list_groups(Caller::of(&broker), sender)]);

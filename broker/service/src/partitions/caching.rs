@@ -4,7 +4,7 @@
 //! records of a topic with `write.caching`. No other election loses a committed record.
 
 use consumer_groups::assigned::{Caching, PartitionId};
-use log_store::config::WRITE_CACHING;
+use log_store::{LeaderEpoch, config::WRITE_CACHING};
 use replication::{Node, Partition, ReplicationError, UNCLEAN_EPOCH_STEP};
 
 /// Ordinary elections stay below this distance, so an epoch that was a few elections out of date still gives the right answer.
@@ -19,25 +19,30 @@ pub(crate) const UNSET_FLUSH_MS: u64 = i64::MAX.cast_unsigned();
 pub(crate) fn of(node: &Node, PartitionId { topic_id, index }: PartitionId) -> Caching {
     match node.metadata().topics_by_id.get(&topic_id) {
         Some(topic) if topic.configs.contains_key(WRITE_CACHING) => {
-            Caching::On { leader_epoch: node.last_leader_epoch(topic, index) }
+            Caching::On { leader_epoch: node.last_leader_epoch(topic, index).map(LeaderEpoch::get) }
         }
         _ => Caching::Off,
     }
 }
 
+/// The highest epoch that ordinary elections reach from `epoch`.
+fn last_before_jump(epoch: LeaderEpoch) -> LeaderEpoch {
+    LeaderEpoch::new(epoch.get().saturating_add(MIN_JUMP))
+}
+
 /// Whether records may have been lost between two leader epochs.
-pub(crate) fn has_jumped(earlier: i32, later: i32) -> bool {
-    later > earlier.saturating_add(MIN_JUMP)
+pub(crate) fn has_jumped(earlier: LeaderEpoch, later: LeaderEpoch) -> bool {
+    later > last_before_jump(earlier)
 }
 
 /// The offset below which the log is still that of `epoch`: where the first loss since then began, or else the log's end.
 /// `None` if this leader is older than `epoch`.
-pub(crate) fn surviving_end(leader: &Partition, epoch: i32) -> Result<Option<i64>, ReplicationError> {
+pub(crate) fn surviving_end(leader: &Partition, epoch: LeaderEpoch) -> Result<Option<i64>, ReplicationError> {
     let current = leader.offsets()?.epoch;
     if epoch > current {
         return Ok(None);
     }
 
-    let before_loss = epoch.saturating_add(MIN_JUMP).min(current);
-    Ok(leader.end_offset_for_epoch(before_loss)?.map(|(_, end)| end))
+    let before_loss = last_before_jump(epoch).min(current);
+    Ok(leader.end_offset_for_epoch(before_loss)?.map(|end| end.end_offset))
 }

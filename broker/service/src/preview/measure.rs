@@ -206,6 +206,6 @@ async fn load_manifest(partition: &Arc<Partition>) -> bool {
 async fn offset_for_time(partition: &Arc<Partition>, timestamp_ms: i64) -> Option<i64> {
     let partition = Arc::clone(partition);
     let found = run_cancellable(move || partition.offset_for_time(timestamp_ms, Isolation::ReadUncommitted));
-    let (offset, ..) = found.await?.ok()?.ready()??;
-    Some(offset)
+    let record = found.await?.ok()?.ready()??;
+    Some(record.offset)
 }

@@ -8,6 +8,7 @@ use consumer_groups::{
     share::queue::{FetchLimit, locks::LockTerms, receipts::Settlement},
 };
 use futures_util::future::join_all;
+use log_store::LeaderEpoch;
 use replication::metadata::features::QUEUES;
 use serde::{Deserialize, Serialize};
 
@@ -235,7 +236,7 @@ pub(crate) struct CountNotes {
 }
 
 impl Call for CountNotes {
-    type Response = (i32, Vec<u32>);
+    type Response = (LeaderEpoch, Vec<u32>);
     const ID: CallId = CallId::Plain(30);
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {

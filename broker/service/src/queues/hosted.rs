@@ -24,6 +24,7 @@ use consumer_groups::{
     },
 };
 use futures_util::future::OptionFuture;
+use log_store::LeaderEpoch;
 use replication::{FetchWaiter, Isolation, Offsets, Partition};
 use tokio::{
     sync::{Notify, watch},
@@ -118,7 +119,7 @@ struct OldestRecord {
 pub(crate) struct HostedQueue {
     pub(crate) group: String,
     pub(crate) partition: Arc<Partition>,
-    pub(crate) epoch: i32,
+    pub(crate) epoch: LeaderEpoch,
     state: Mutex<State>,
     /// Bytes charged to the queue memory limit for this queue.
     held: Mutex<usize>,
@@ -146,7 +147,7 @@ impl HostedQueue {
         broker: &Arc<Broker>,
         group: &str,
         partition: Arc<Partition>,
-        epoch: i32,
+        epoch: LeaderEpoch,
         consumer: Option<Consumer<'_>>,
     ) -> Arc<Self> {
         let state = State {
@@ -586,7 +587,7 @@ impl HostedQueue {
         if let Some(driver) = &self.driver {
             driver.begin(log_end);
         }
-        let lease = Lease { leader_epoch: self.epoch, id: entropy() | 1, sequence: 0 };
+        let lease = Lease { leader_epoch: self.epoch.get(), id: entropy() | 1, sequence: 0 };
         // Clients do not expect coordinator errors in a fetch response, so map them to NOT_LEADER_OR_FOLLOWER.
         let for_consumers = |error: ServiceError| match error.error {
             code if code.is_retriable() && code != ErrorCode::NotLeaderOrFollower => stopped_error(),

@@ -11,6 +11,7 @@ use std::{
 
 use consumer_groups::{assigned::PartitionId, share::queue::Counts};
 use imbl::ordmap::DiffItem;
+use log_store::LeaderEpoch;
 use replication::{FetchWaiter, Partition};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -29,7 +30,7 @@ const MAX_REMEMBERED: usize = 200_000;
 /// A queue at the time when it was unloaded.
 #[derive(Clone, Copy)]
 pub(super) struct Idle {
-    pub(super) epoch: i32,
+    pub(super) epoch: LeaderEpoch,
     pub(super) high_watermark: i64,
     pub(super) counts: Counts,
     /// The time until a record expires or becomes due.

@@ -63,7 +63,10 @@ async fn truncate(broker: &Arc<Broker>, group: &str, replica: &Partition) -> Res
     let epoch: Option<i32> =
         LeaderEpoch { group: group.to_owned(), partition }.send_with_retries(broker, coordinator).await?;
     let current = replica.offsets()?.epoch;
-    let Some(end) = caching::surviving_end(replica, epoch.unwrap_or(current))? else { return Ok(()) };
+    let Some(end) = caching::surviving_end(replica, epoch.map_or(current, log_store::LeaderEpoch::new))?
+    else {
+        return Ok(());
+    };
     let truncate = Truncate { group: group.to_owned(), partition, epoch, end };
     if truncate.send_with_retries(broker, coordinator).await? {
         tracing::warn!(group, partition = ?replica, offset = end, "rewound a queue because recovery truncated its log");

@@ -9,7 +9,7 @@ use std::{
 use alluvium_formats::records::{self, bounded};
 use alluvium_protocol::ErrorCode;
 use bytes::Bytes;
-use log_store::log::Waiting;
+use log_store::{LeaderEpoch, log::Waiting};
 use replication::{FetchWaiter, Isolation, Offsets, Partition};
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -32,7 +32,7 @@ pub(crate) struct ReadFrom {
     pub(crate) topic: Uuid,
     pub(crate) offset: i64,
     /// The leader epoch of its last read. Without it, a truncation is noticed only while the log is shorter than before.
-    pub(crate) epoch: Option<i32>,
+    pub(crate) epoch: Option<LeaderEpoch>,
     /// Whether the read must include every append that has been acknowledged.
     pub(crate) confirms: bool,
     /// Whether to wait a moment if there is nothing to read.
@@ -96,7 +96,7 @@ impl LeaderLog {
             None => None,
         };
         let is_truncated =
-            from.offset > offsets.log_end || epoch_end.is_some_and(|(_, end)| end < from.offset);
+            from.offset > offsets.log_end || epoch_end.is_some_and(|end| end.end_offset < from.offset);
         if !is_truncated && from.offset > offsets.high_watermark {
             return Err(ErrorCode::LeaderNotAvailable.into());
         }

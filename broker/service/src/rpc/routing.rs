@@ -101,7 +101,7 @@ impl RouteTarget<'_> {
             broker.partitions.leader(&*broker.partitions.topic_by_id(topic)?, index)
         });
         match leader {
-            Some((node, _epoch)) if broker.node.is_alive(node) => Ok(node),
+            Some(leader) if broker.node.is_alive(leader.node) => Ok(leader.node),
             _ => Err(ErrorCode::LeaderNotAvailable.into()),
         }
     }

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use alluvium_schemas::registry::{Change, Outcome, RegistryError};
 use alluvium_security::Principal;
+use log_store::LeaderEpoch;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -33,7 +34,7 @@ pub(super) fn register(broker: &mut Broker) {
 pub(super) struct ReadSchemas {
     pub(super) topic: Uuid,
     pub(super) offset: i64,
-    pub(super) epoch: i32,
+    pub(super) epoch: LeaderEpoch,
     pub(super) confirms: bool,
 }
 

@@ -11,6 +11,7 @@ use alluvium_schemas::registry::{Image, MemoryLimits};
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use log_store::LeaderEpoch;
 use replication::{ReplicationError, UNCLEAN_EPOCH_STEP};
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -55,18 +56,17 @@ pub(super) struct Loaded {
     pub(super) topic: Uuid,
     pub(super) offset: i64,
     /// The leader epoch of the last read.
-    epoch: i32,
+    epoch: LeaderEpoch,
     /// Whether another registry wrote the last record.
     has_foreign_tail: bool,
     /// The leader epoch of the last record.
-    tail_epoch: i32,
+    tail_epoch: LeaderEpoch,
 }
 
 impl Loaded {
     /// Whether IDs may have been issued that the topic does not have: by another registry, or before an unclean election.
     pub(super) fn may_lack_ids(&self) -> bool {
-        let [then, now] =
-            [self.tail_epoch, self.epoch].map(|it| u64::from(it.unsigned_abs()) / UNCLEAN_EPOCH_STEP);
+        let [then, now] = [self.tail_epoch, self.epoch].map(|epoch| epoch.term() / UNCLEAN_EPOCH_STEP);
         self.has_foreign_tail || then != now
     }
 }
@@ -75,7 +75,7 @@ impl Loaded {
 pub(super) struct Chunk {
     batches: Bytes,
     end: i64,
-    epoch: i32,
+    epoch: LeaderEpoch,
 }
 
 /// An image with every change that was acknowledged before this call.

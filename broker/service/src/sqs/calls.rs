@@ -6,6 +6,7 @@ use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
 use bytes::Bytes;
 use consumer_groups::assigned::PartitionId;
+use log_store::LeaderEpoch;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -64,7 +65,7 @@ impl Call for DeleteMessages {
         if let Some(epoch) = leader_epoch {
             let topic = broker.partitions.topic_by_id(partition.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
             let leader = broker.partitions.replica(&topic, partition.index)?;
-            surviving_end = caching::surviving_end(&leader, epoch)?.unwrap_or(i64::MAX);
+            surviving_end = caching::surviving_end(&leader, LeaderEpoch::new(epoch))?.unwrap_or(i64::MAX);
         }
 
         let deleted = named::change(broker, partition, |queue, _, now_ms| {

@@ -21,6 +21,7 @@ use std::{
 
 use alluvium_protocol::ErrorCode;
 use consumer_groups::{ProducerId, assigned::PartitionId};
+use log_store::LeaderEpoch;
 use replication::{Partition, ReplicationError};
 use tokio::time::Instant;
 
@@ -67,9 +68,9 @@ impl Fence {
     pub(super) fn unless_stale<T>(
         &self,
         partition: &Partition,
-        leader_epoch: i32,
+        leader_epoch: LeaderEpoch,
         end: End,
-        append: impl FnOnce(Option<i32>) -> Result<T, ReplicationError>,
+        append: impl FnOnce(Option<LeaderEpoch>) -> Result<T, ReplicationError>,
     ) -> Result<T, ErrorCode> {
         let Some((key, order)) = entry(partition, end) else {
             return append(None).map_err(|error| error.code());

@@ -20,6 +20,7 @@ use consumer_groups::{
     ProducerId,
     transactions::{Request, Response},
 };
+use log_store::LeaderEpoch;
 use replication::{Partition, ProducerPosition};
 use tokio::time::Instant;
 
@@ -33,7 +34,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// A partition of `__transaction_state`.
 struct LedPartition {
     index: i32,
-    leader_epoch: i32,
+    leader_epoch: LeaderEpoch,
 }
 
 /// The partitions that one node leads.
@@ -142,8 +143,8 @@ async fn is_live_at(
 async fn confirm_epochs(broker: &Broker, node: i32, led: Led) -> Option<()> {
     let partitions = led.into_iter().map(|LedPartition { index, leader_epoch }| OffsetForLeaderPartition {
         partition: index,
-        current_leader_epoch: leader_epoch,
-        leader_epoch,
+        current_leader_epoch: leader_epoch.get(),
+        leader_epoch: leader_epoch.get(),
     });
     let topic =
         OffsetForLeaderTopic { topic: Str::from_static(TRANSACTION_STATE), partitions: partitions.collect() };

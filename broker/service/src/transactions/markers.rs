@@ -12,7 +12,7 @@ use consumer_groups::{
     transactions::{Decision, Partitions},
 };
 use futures_util::future::join_all;
-use log_store::Marker;
+use log_store::{LeaderEpoch, Marker};
 use replication::{Completion, ProducerKey, metadata::MetadataImage};
 use tokio::sync::oneshot;
 
@@ -46,7 +46,7 @@ pub struct End {
 }
 
 /// The partitions that need a marker: topic, then partition index, then the leader epoch known to the coordinator.
-pub type Targets = BTreeMap<Arc<str>, BTreeMap<i32, i32>>;
+pub type Targets = BTreeMap<Arc<str>, BTreeMap<i32, LeaderEpoch>>;
 
 /// Writes a transaction's marker to all of its partitions, retrying until each has one. Returns false if this node
 /// stops being the coordinator.
@@ -153,7 +153,7 @@ async fn write_at(
     let topics = partitions.iter().map(|(name, indexes)| WritableTxnMarkerTopic {
         name: Str::from(&**name),
         partition_indexes: indexes.keys().copied().collect(),
-        leader_epochs: indexes.values().copied().collect(),
+        leader_epochs: indexes.values().map(|epoch| epoch.get()).collect(),
     });
     let marker = WritableTxnMarker {
         producer_id: end.producer.id.get(),
@@ -214,7 +214,7 @@ async fn write(
     end: End,
     name: &str,
     index: i32,
-    leader_epoch: i32,
+    leader_epoch: LeaderEpoch,
 ) -> Result<(), ErrorCode> {
     let topic = broker.partitions.topic(name).ok_or(ErrorCode::UnknownTopicOrPartition)?;
     let partition = match broker.partitions.partition(&topic, index) {

@@ -25,12 +25,13 @@ pub(crate) const CONCURRENT_FILLS: usize = 32;
 pub(crate) fn is_bucket_ahead(stored: &Stored, last: Option<LogId>, end_offset: i64) -> bool {
     let term = last.map_or(0, |last| last.term.cast_signed());
     // A term this far beyond the bucket's comes from an earlier unclean election, which has ignored the bucket.
-    let is_superseded = term > i64::from(stored.writer.epoch) + UNCLEAN_EPOCH_STEP.cast_signed() / 2;
+    let is_superseded = term > i64::from(stored.writer.epoch.get()) + UNCLEAN_EPOCH_STEP.cast_signed() / 2;
     if is_superseded {
         return false;
     }
 
-    end_offset < stored.manifest.end || stored.manifest.last_epoch().is_some_and(|epoch| term < epoch.into())
+    end_offset < stored.manifest.end
+        || stored.manifest.last_epoch().is_some_and(|epoch| term < epoch.get().into())
 }
 
 /// The manifests of these partitions. None are needed without an archive, or in a clone, whose log is its own.

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use log_store::ReplicaId;
+use log_store::{LeaderEpoch, ReplicaId};
 use tokio::time::Instant;
 
 use crate::{
@@ -21,7 +21,7 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leader {
     pub node: i32,
-    pub epoch: i32,
+    pub epoch: LeaderEpoch,
     /// The node IDs of the ISR, including the leader.
     pub in_sync: Vec<i32>,
 }
@@ -94,7 +94,7 @@ impl Membership {
 
         let index = partition.index();
         // If this node does not lead, no reported epoch counts as later.
-        let own_epoch = partition.offsets().map_or(i32::MAX, |offsets| offsets.epoch);
+        let own_epoch = partition.offsets().map_or(LeaderEpoch::MAX, |offsets| offsets.epoch);
         let own = self.context.node_id();
         let now = Instant::now();
         let peers = cluster.peer_status();
@@ -114,7 +114,7 @@ impl Membership {
     }
 
     /// Whether `node` has reported that `replica` is leader in `epoch` or later.
-    pub(crate) fn is_reported_leader(&self, node: i32, replica: ReplicaId, epoch: i32) -> bool {
+    pub(crate) fn is_reported_leader(&self, node: i32, replica: ReplicaId, epoch: LeaderEpoch) -> bool {
         let Some(cluster) = &self.cluster else { return false };
         let peers = cluster.peer_status();
         let lead = peers.get(&node).and_then(|peer| peer.leads.get(&replica));

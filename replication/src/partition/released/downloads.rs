@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use log_store::LeaderEpoch;
 use tokio::time::Instant;
 
 pub(super) use self::objects::Objects;
@@ -45,7 +46,7 @@ struct Known {
 
 struct CachedManifest {
     /// The leader epoch in which it was read or written.
-    epoch: i32,
+    epoch: LeaderEpoch,
     manifest: Arc<Manifest>,
 }
 
@@ -65,7 +66,7 @@ struct Failure {
 }
 
 impl Known {
-    fn manifest_of(&self, epoch: i32) -> Option<&Arc<Manifest>> {
+    fn manifest_of(&self, epoch: LeaderEpoch) -> Option<&Arc<Manifest>> {
         let cached = self.manifest.as_ref()?;
         (cached.epoch == epoch).then_some(&cached.manifest)
     }
@@ -73,7 +74,7 @@ impl Known {
 
 impl Remote {
     /// Gives readers the manifest that the uploader has read or written.
-    pub(crate) fn publish(&self, epoch: i32, manifest: &Arc<Manifest>) {
+    pub(crate) fn publish(&self, epoch: LeaderEpoch, manifest: &Arc<Manifest>) {
         let mut known = lock(&self.known);
         known.manifest = Some(CachedManifest { epoch, manifest: Arc::clone(manifest) });
         known.published += 1;
@@ -87,7 +88,7 @@ impl Remote {
     }
 
     /// The manifest in memory, if it is of this leader epoch.
-    pub(crate) fn manifest(&self, epoch: i32) -> Option<Arc<Manifest>> {
+    pub(crate) fn manifest(&self, epoch: LeaderEpoch) -> Option<Arc<Manifest>> {
         lock(&self.known).manifest_of(epoch).cloned()
     }
 
@@ -104,7 +105,7 @@ impl Remote {
     pub(super) fn manifest_covering(
         &self,
         partition: &Arc<Partition>,
-        epoch: i32,
+        epoch: LeaderEpoch,
         range: Range<i64>,
     ) -> Result<Readiness<Arc<Manifest>>, ReplicationError> {
         let archive = partition.archive()?;
@@ -136,7 +137,7 @@ impl Remote {
     }
 
     /// Downloads the manifest, and wakes the readers. The caller has set `is_loading`.
-    async fn load_manifest(partition: Arc<Partition>, archive: Archive, epoch: i32) {
+    async fn load_manifest(partition: Arc<Partition>, archive: Archive, epoch: LeaderEpoch) {
         let published_before = lock(&partition.remote.known).published;
         let result = archive.manifest(partition.prefix()).await;
 

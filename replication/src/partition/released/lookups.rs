@@ -4,7 +4,7 @@ use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use log_store::{
-    RecordBatch, TermStart, coverage,
+    EpochEnd, EpochStart, LeaderEpoch, RecordBatch, TermStart, TimedRecord, coverage,
     leader_epochs::{self, end_offset_for},
 };
 
@@ -20,32 +20,8 @@ use crate::{
     lock,
 };
 
-/// A record's offset, timestamp and leader epoch.
-type Found = (i64, i64, i32);
-
-/// A record that a search by time has visited.
-#[derive(Clone, Copy)]
-struct TimedRecord {
-    offset: i64,
-    timestamp: i64,
-    leader_epoch: i32,
-}
-
-impl From<Found> for TimedRecord {
-    fn from((offset, timestamp, leader_epoch): Found) -> Self {
-        Self { offset, timestamp, leader_epoch }
-    }
-}
-
-impl From<TimedRecord> for Found {
-    fn from(record: TimedRecord) -> Self {
-        (record.offset, record.timestamp, record.leader_epoch)
-    }
-}
-
 impl Partition {
-    /// The first record at or above `timestamp`: (offset, its timestamp, its leader epoch). Reads files: call it from a
-    /// blocking thread.
+    /// The first record at or above `timestamp`. Reads files: call it from a blocking thread.
     ///
     /// # Errors
     /// As [`Partition::read`].
@@ -53,7 +29,7 @@ impl Partition {
         self: &Arc<Self>,
         timestamp: i64,
         isolation: Isolation,
-    ) -> Result<Readiness<Option<Found>>, ReplicationError> {
+    ) -> Result<Readiness<Option<TimedRecord>>, ReplicationError> {
         let offsets = self.offsets()?;
         let Ready(rows) = released_rows(self, offsets)? else { return Ok(Pending) };
         for row in rows.iter().filter(|row| row.largest_timestamp >= timestamp) {
@@ -66,7 +42,7 @@ impl Partition {
                 })?;
                 if let Some(record) = first {
                     coverage::mark("a released record is found by its time");
-                    return Ok(Ready(Some(record.into())));
+                    return Ok(Ready(Some(record)));
                 }
             }
         }
@@ -78,17 +54,19 @@ impl Partition {
         found.map(Ready).map_err(|error| self.read_failed(error))
     }
 
-    /// The first record with the largest timestamp: (offset, timestamp, leader epoch). Reads files.
+    /// The first record with the largest timestamp. Reads files.
     ///
     /// # Errors
     /// As [`Partition::read`].
-    pub fn offset_of_max_timestamp(self: &Arc<Self>) -> Result<Readiness<Option<Found>>, ReplicationError> {
+    pub fn offset_of_max_timestamp(
+        self: &Arc<Self>,
+    ) -> Result<Readiness<Option<TimedRecord>>, ReplicationError> {
         let offsets = self.offsets()?;
         let found = self.log().offset_of_max_timestamp(offsets.high_watermark);
         if self.has_released_since(offsets) {
             return Ok(Pending);
         }
-        let mut best = found.map_err(|error| self.read_failed(error))?.map(TimedRecord::from);
+        let mut best = found.map_err(|error| self.read_failed(error))?;
 
         // The largest timestamp of an object or a block is only a bound, because its record may have been deleted. So
         // search them in the order of their bounds, for as long as one can still have a better record.
@@ -109,28 +87,28 @@ impl Partition {
                 })?;
             }
         }
-        Ok(Ready(best.map(Found::from)))
+        Ok(Ready(best))
     }
 
     /// KIP-101: the largest epoch at or below `epoch` and its end offset; `None` if no such epoch is known.
     ///
     /// # Errors
     /// [`ReplicationError::NotLeader`].
-    pub fn end_offset_for_epoch(&self, epoch: i32) -> Result<Option<(i32, i64)>, ReplicationError> {
+    pub fn end_offset_for_epoch(&self, epoch: LeaderEpoch) -> Result<Option<EpochEnd>, ReplicationError> {
         let offsets = self.offsets()?;
         if epoch == offsets.epoch {
-            return Ok(Some((epoch, offsets.log_end)));
+            return Ok(Some(EpochEnd { epoch, end_offset: offsets.log_end }));
         }
         Ok(end_offset_for(&self.all_terms(), offsets.log_end, epoch))
     }
 
     /// The leader epoch in which the record at `offset` was or will be written, if that is known.
-    pub fn epoch_at(&self, offset: i64) -> Option<i32> {
+    pub fn epoch_at(&self, offset: i64) -> Option<LeaderEpoch> {
         leader_epochs::epoch_of(&self.all_terms(), offset)
     }
 
     /// The leader epochs that have records in `range`, with their first offsets.
-    pub(crate) fn epochs_in(&self, range: Range<i64>) -> Vec<(i32, i64)> {
+    pub(crate) fn epochs_in(&self, range: Range<i64>) -> Vec<EpochStart> {
         let Some(log) = self.open_log() else { return Vec::new() };
         lock(&self.marks).epochs_in(&log, range)
     }

@@ -13,7 +13,7 @@ use std::{
 };
 
 use log_store::{
-    Marker,
+    LeaderEpoch, Marker,
     batch::{BatchBuilder, TRANSACTIONAL_BIT},
     threshold,
 };
@@ -53,7 +53,7 @@ struct Acknowledged {
     topic: usize,
     offset: i64,
     value: String,
-    epoch: i32,
+    epoch: LeaderEpoch,
     is_transactional: bool,
     sent_at: Instant,
     at: Instant,
@@ -307,7 +307,7 @@ impl History {
         assert!(self.has_reported_loss, "{name} without a report");
         let terms = replica.log().terms();
         let successor = terms.iter().rfind(|term| term.start_offset <= record.offset).unwrap();
-        let is_new_epoch = successor.term >= u64::from(record.epoch.unsigned_abs()) + UNCLEAN_EPOCH_STEP / 2;
+        let is_new_epoch = successor.term >= record.epoch.term() + UNCLEAN_EPOCH_STEP / 2;
         assert!(
             is_new_epoch,
             "{name} from epoch {}, and its offset is used again in {successor:?}",

@@ -257,7 +257,7 @@ fn an_election_ends_although_all_disks_are_slow() {
             cluster.crash_node(leader, CrashKind::Killed).await;
             let gap = cluster.longest_gap(leader, 20 * SECOND).await;
             let replica = cluster.node(other).partition(cluster.topics[0].id, 0).unwrap();
-            let terms = replica.vote().unwrap().term - u64::from(epoch.unsigned_abs());
+            let terms = replica.vote().unwrap().term - epoch.term();
             assert!(
                 gap < 12 * SECOND && terms < 3,
                 "{terms} terms and no write for {gap:?} with rounds of {round_ms} ms"
@@ -288,7 +288,7 @@ fn a_new_leader_with_a_long_log_is_not_deposed() {
             .elections
             .transfer_leadership(old, (cluster.members[other].id, new.replica()))
             .await;
-        assert_eq!(cluster.wait_for_leader(0).await.offsets().unwrap().epoch, epoch + 1);
+        assert_eq!(cluster.wait_for_leader(0).await.offsets().unwrap().epoch.term(), epoch.term() + 1);
         assert!(begun.elapsed() > SECOND, "the probes took only {:?}", begun.elapsed());
         drop(new);
         cluster.network.delay_transfers(Duration::ZERO);

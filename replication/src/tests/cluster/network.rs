@@ -235,7 +235,7 @@ impl Network {
         let serving = replicas.filter_map(|it| {
             let epoch = it.offsets().ok()?.epoch;
             let applied = it.applied().last.map_or(0, |applied| applied.term);
-            assert!(applied >= u64::from(epoch.unsigned_abs()), "{it:?} serves in epoch {epoch} too early");
+            assert!(applied >= epoch.term(), "{it:?} serves in epoch {epoch} too early");
             Some((epoch, it))
         });
         serving.max_by_key(|(epoch, _)| *epoch).map(|(_, partition)| partition)

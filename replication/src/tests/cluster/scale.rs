@@ -144,7 +144,7 @@ fn a_leader_that_cannot_wake_its_followers_is_replaced() {
         assert!(old.append_committed(batch(&["x"])).await.is_err());
         assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
         sleep_ms(100).await;
-        assert!(old.vote().unwrap().term > epoch as u64);
+        assert!(old.vote().unwrap().term > epoch.term());
         drop(old);
         cluster.end().await;
     });

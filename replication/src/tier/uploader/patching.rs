@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use log_store::RecordBatch;
+use log_store::{LeaderEpoch, RecordBatch};
 
 use super::{Handle, packing::clip_gap};
 use crate::{
@@ -94,7 +94,7 @@ impl Handle {
             let local = self.header_at(batch.base_offset()).await?;
             if local.is_some_and(|header| header.is_loss()) {
                 // A batch's checksum does not cover its leader epoch.
-                batch.set_leader_epoch(batch.leader_epoch().min(self.epoch).max(0));
+                batch.set_leader_epoch(batch.leader_epoch().min(self.epoch).max(LeaderEpoch::ZERO));
                 kept.push(batch);
             }
         }

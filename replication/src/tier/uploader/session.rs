@@ -227,7 +227,7 @@ impl Handle {
         let offsets = self.offsets()?;
 
         // The log forgets the leader epochs of deleted records, so a restore must not bring those back.
-        let epochs_start = manifest.epochs.first().map_or(manifest.end, |(_, start)| *start);
+        let epochs_start = manifest.epochs.first().map_or(manifest.end, |first| first.start_offset);
         let lacks_epochs = epochs_start > manifest.log_start;
         if lacks_epochs && manifest.may_be_released && !self.partition.is_internal() {
             manifest.trim_to(offsets.log_start, self.partition.now_ms());

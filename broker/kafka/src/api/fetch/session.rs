@@ -26,6 +26,7 @@ use alluvium_service::{
     memory::{Budget, Share},
     operations::read::{FetchTarget, FetchedPartition, MAX_NAME, PartitionFetch, TopicKey},
 };
+use log_store::LeaderEpoch;
 
 use crate::api::produce::topic_key;
 
@@ -414,8 +415,8 @@ fn decode(wanted: &FetchPartition) -> PartitionFetch {
         partition: wanted.partition,
         offset: wanted.fetch_offset,
         max_bytes: usize::try_from(wanted.partition_max_bytes).unwrap_or(0),
-        current_leader_epoch: wanted.current_leader_epoch,
-        last_fetched_epoch: wanted.last_fetched_epoch,
+        current_leader_epoch: LeaderEpoch::new(wanted.current_leader_epoch),
+        last_fetched_epoch: LeaderEpoch::new(wanted.last_fetched_epoch),
     }
 }
 

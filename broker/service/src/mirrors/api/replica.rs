@@ -9,7 +9,7 @@ use alluvium_formats::records;
 use alluvium_protocol::ErrorCode;
 use bytes::Bytes;
 use consumer_groups::assigned::PartitionId;
-use log_store::{RecordBatch, log::Waiting};
+use log_store::{LeaderEpoch, RecordBatch, log::Waiting};
 use replication::{Acks, Completion, Isolation, Offsets, Partition};
 
 use super::{Divergence, MirroredTopic, Progress};
@@ -69,13 +69,13 @@ fn read(partition: &Arc<Partition>, offset: i64, max_bytes: usize) -> Result<Byt
 pub struct Replica {
     broker: Arc<Broker>,
     partition: Arc<Partition>,
-    epoch: i32,
+    epoch: LeaderEpoch,
     progress: Arc<Mutex<Progress>>,
 }
 
 impl Replica {
     /// The caller must have confirmed the metadata since `epoch` began, and found the topic still mirrored.
-    pub(super) fn new(broker: &Arc<Broker>, partition: Arc<Partition>, epoch: i32) -> Self {
+    pub(super) fn new(broker: &Arc<Broker>, partition: Arc<Partition>, epoch: LeaderEpoch) -> Self {
         let progress = progress::of(broker, PartitionId::new(partition.topic_id(), partition.index()));
         Self { broker: Arc::clone(broker), partition, epoch, progress }
     }

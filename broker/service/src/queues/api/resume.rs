@@ -12,6 +12,7 @@ use consumer_groups::{
     share::queue::{AckType, receipts::Settlement},
 };
 use futures_util::future::join_all;
+use log_store::LeaderEpoch;
 use tokio::time::{sleep, timeout};
 
 use super::{Receipt, acknowledge, sessionless::authorize};
@@ -101,7 +102,7 @@ async fn count_notes(
     partition @ PartitionId { topic_id: id, index }: PartitionId,
     receipts: &[Receipt],
     is_note: bool,
-) -> Result<(i32, Vec<u32>), ServiceError> {
+) -> Result<(LeaderEpoch, Vec<u32>), ServiceError> {
     authorize(caller, queue, id).await?;
     let topic = caller.broker.partitions.topic_by_id(id).ok_or(ErrorCode::UnknownTopicId)?;
     let locks = receipts.iter().map(|it| (it.member.to_string(), it.offset)).collect();

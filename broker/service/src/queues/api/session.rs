@@ -26,6 +26,7 @@ use crate::{
     error::ServiceError,
     feature_levels,
     groups::api::check_share_member_id,
+    partitions::CurrentLeader,
     queues::{
         AckRanges, AcquiredBatches, Consumer, Queues, ShareConsumer,
         sessions::{FINAL_EPOCH, INITIAL_EPOCH},
@@ -84,7 +85,7 @@ pub struct PartitionResult {
     pub fetch_error: Option<ServiceError>,
     pub acknowledge_error: Option<ServiceError>,
     /// After NOT_LEADER_OR_FOLLOWER: the leader's node ID and epoch, or (-1, -1) if there is no leader.
-    pub current_leader: Option<(i32, i32)>,
+    pub current_leader: Option<CurrentLeader>,
 }
 
 /// Updates the share session, persists the acknowledgements, and then acquires records.
@@ -248,9 +249,11 @@ fn add_current_leaders(broker: &Broker, context: &Context, results: &mut Results
         let mut errors = result.fetch_error.iter().chain(&result.acknowledge_error);
         if errors.any(|it| it.error == ErrorCode::NotLeaderOrFollower) {
             let topic = broker.partitions.topic_by_id(topic);
-            let leader = topic.and_then(|topic| broker.partitions.leader(&topic, index)).unwrap_or((-1, -1));
+            let leader = topic
+                .and_then(|topic| broker.partitions.leader(&topic, index))
+                .unwrap_or(CurrentLeader::UNKNOWN);
             result.current_leader = Some(leader);
-            leaders.insert(leader.0);
+            leaders.insert(leader.node);
         }
     }
     let address = |node| broker.address_of(image.brokers.get(&node)?, context.listener);

@@ -13,7 +13,7 @@ use futures_util::{
     FutureExt,
     future::{join_all, select_all},
 };
-use log_store::{RecordBatch, batch::record::Record};
+use log_store::{LeaderEpoch, RecordBatch, batch::record::Record};
 use replication::metadata::access::Quota;
 use tokio::time::Instant;
 
@@ -217,8 +217,8 @@ impl Cursor {
             partition: *index,
             offset: self.positions[index],
             max_bytes: PARTITION_FETCH_BYTES,
-            current_leader_epoch: -1,
-            last_fetched_epoch: -1,
+            current_leader_epoch: LeaderEpoch::NONE,
+            last_fetched_epoch: LeaderEpoch::NONE,
         };
         NodeFetch {
             topic_id: self.topic.info.id,

@@ -18,7 +18,7 @@ use std::{sync::Arc, time::Duration};
 
 use alluvium_protocol::ErrorCode;
 use futures_util::future::join_all;
-use log_store::{LogSlice, log::Waiting, producer_state::AbortedTransaction};
+use log_store::{EpochEnd, LeaderEpoch, LogSlice, log::Waiting, producer_state::AbortedTransaction};
 use replication::{
     FetchWaiter, Isolation, Offsets, Partition, ReadOutcome, Readiness, ReplicationError,
     metadata::access::{
@@ -29,6 +29,7 @@ use replication::{
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{
+    CurrentLeader,
     epochs::{check_epoch, epoch_end},
     rack::RackFollowers,
 };
@@ -76,8 +77,8 @@ pub struct PartitionFetch {
     pub partition: i32,
     pub offset: i64,
     pub max_bytes: usize,
-    pub current_leader_epoch: i32,
-    pub last_fetched_epoch: i32,
+    pub current_leader_epoch: LeaderEpoch,
+    pub last_fetched_epoch: LeaderEpoch,
 }
 
 /// The result for one partition. Its offsets are -1 if it could not be read.
@@ -89,10 +90,10 @@ pub struct FetchedPartition {
     pub last_stable_offset: i64,
     pub log_start_offset: i64,
     /// If the client's log has diverged: the last common epoch and its end offset.
-    pub diverging_epoch: Option<(i32, i64)>,
+    pub diverging_epoch: Option<EpochEnd>,
     pub preferred_replica: Option<i32>,
-    /// The current leader's node ID and epoch; see `FetchOptions::leader_hints`.
-    pub leader: Option<(i32, i32)>,
+    /// See `FetchOptions::leader_hints`.
+    pub leader: Option<CurrentLeader>,
     pub aborted_transactions: Option<Vec<AbortedTransaction>>,
     /// Whole batches. The first may begin before the requested offset.
     pub records: Vec<LogSlice>,
@@ -100,7 +101,7 @@ pub struct FetchedPartition {
     pub record_count: u64,
     /// If the result says that the leader's log lacks the client's position, or redirects a client that has records to
     /// read: the leader epoch of the read, until a quorum has confirmed it.
-    pub unconfirmed_epoch: Option<i32>,
+    pub unconfirmed_epoch: Option<LeaderEpoch>,
 }
 
 impl Default for FetchedPartition {
@@ -509,17 +510,17 @@ impl Read {
         offsets: &Offsets,
     ) -> Result<Option<FetchedPartition>, ErrorCode> {
         let PartitionFetch { offset, last_fetched_epoch, .. } = self.wanted;
-        if last_fetched_epoch < 0 {
+        if last_fetched_epoch < LeaderEpoch::ZERO {
             return Ok(None);
         }
 
-        let Some((epoch, end_offset)) = epoch_end(partition, last_fetched_epoch)? else {
+        let Some(common) = epoch_end(partition, last_fetched_epoch)? else {
             let is_follower = false;
             return Ok(Some(self.out_of_range(offsets, is_follower)));
         };
-        let has_diverged = epoch < last_fetched_epoch || end_offset < offset;
+        let has_diverged = common.epoch < last_fetched_epoch || common.end_offset < offset;
         Ok(has_diverged.then(|| FetchedPartition {
-            diverging_epoch: Some((epoch, end_offset)),
+            diverging_epoch: Some(common),
             unconfirmed_epoch: Some(offsets.epoch),
             ..FetchedPartition::without_records(offsets)
         }))

@@ -12,6 +12,7 @@ use std::{
 
 use alluvium_protocol::{ErrorCode, Str};
 use futures_util::{StreamExt, stream};
+use log_store::{EpochEnd, LeaderEpoch, TimedRecord};
 use replication::{
     Isolation, Partition,
     metadata::access::acl::{
@@ -48,7 +49,7 @@ pub type PartitionResult<T> = (i32, Result<T, ErrorCode>);
 pub struct PartitionQuery<T> {
     pub partition: i32,
     /// Not checked if -1.
-    pub current_leader_epoch: i32,
+    pub current_leader_epoch: LeaderEpoch,
     pub query: T,
 }
 
@@ -75,11 +76,11 @@ pub enum OffsetQuery {
 pub struct ListedOffset {
     pub offset: i64,
     pub timestamp: i64,
-    pub leader_epoch: i32,
+    pub leader_epoch: LeaderEpoch,
 }
 
 impl ListedOffset {
-    pub const NONE: Self = Self { offset: -1, timestamp: -1, leader_epoch: -1 };
+    pub const NONE: Self = Self { offset: -1, timestamp: -1, leader_epoch: LeaderEpoch::NONE };
 }
 
 /// Requires DESCRIBE on each topic. A partition listed twice gets a single INVALID_REQUEST result. `timeout` limits
@@ -131,8 +132,8 @@ pub async fn list_offsets(
 pub fn epoch_end_offsets(
     broker: &Broker,
     context: &Context,
-    topics: ByTopic<PartitionQuery<i32>>,
-) -> ByTopic<PartitionResult<Option<(i32, i64)>>> {
+    topics: ByTopic<PartitionQuery<LeaderEpoch>>,
+) -> ByTopic<PartitionResult<Option<EpochEnd>>> {
     let access = AccessCheck::new(broker, context);
     let (topics, denied) = authorize_topics(
         topics,
@@ -142,8 +143,9 @@ pub fn epoch_end_offsets(
 
     let results = topics.into_iter().map(|(name, partitions)| {
         let topic = broker.partitions.topic(&name);
-        let look_up =
-            |wanted: PartitionQuery<i32>| (wanted.partition, end_offset(broker, topic.as_deref(), wanted));
+        let look_up = |wanted: PartitionQuery<LeaderEpoch>| {
+            (wanted.partition, end_offset(broker, topic.as_deref(), wanted))
+        };
         (name, partitions.into_iter().map(look_up).collect())
     });
     results.chain(denied).collect()
@@ -205,13 +207,13 @@ async fn offset(
 }
 
 /// The leader epoch in which the record at `offset` was or will be written.
-fn epoch_at(partition: &Partition, offset: i64) -> i32 {
-    let Ok(offsets) = partition.offsets() else { return -1 };
+fn epoch_at(partition: &Partition, offset: i64) -> LeaderEpoch {
+    let Ok(offsets) = partition.offsets() else { return LeaderEpoch::NONE };
     let mut epoch = offsets.epoch;
-    while epoch > 0 {
+    while epoch > LeaderEpoch::ZERO {
         // The previous epoch's end offset is this epoch's start offset.
-        match partition.end_offset_for_epoch(epoch - 1) {
-            Ok(Some((before, end))) if end > offset => epoch = before,
+        match partition.end_offset_for_epoch(LeaderEpoch::new(epoch.get() - 1)) {
+            Ok(Some(before)) if before.end_offset > offset => epoch = before.epoch,
             _ => break,
         }
     }
@@ -231,16 +233,20 @@ fn search(
             // offset.
             let found = require_ready(partition.offset_of_max_timestamp()?)?;
             let end = partition.offsets()?.visible_to(isolation);
-            found.filter(|(offset, ..)| *offset < end)
+            found.filter(|record| record.offset < end)
         }
         // `LatestTiered`
         _ => require_ready(partition.uploaded_end()?)?.map(|end| {
             let last_offset = end - 1;
-            (last_offset, ListedOffset::NONE.timestamp, epoch_at(partition, last_offset))
+            TimedRecord {
+                offset: last_offset,
+                timestamp: ListedOffset::NONE.timestamp,
+                leader_epoch: epoch_at(partition, last_offset),
+            }
         }),
     };
 
-    Ok(found.map_or(ListedOffset::NONE, |(offset, timestamp, leader_epoch)| ListedOffset {
+    Ok(found.map_or(ListedOffset::NONE, |TimedRecord { offset, timestamp, leader_epoch }| ListedOffset {
         offset,
         timestamp,
         leader_epoch,
@@ -250,8 +256,8 @@ fn search(
 fn end_offset(
     broker: &Broker,
     topic: Option<&Topic>,
-    wanted: PartitionQuery<i32>,
-) -> Result<Option<(i32, i64)>, ErrorCode> {
+    wanted: PartitionQuery<LeaderEpoch>,
+) -> Result<Option<EpochEnd>, ErrorCode> {
     let topic = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
     let partition = broker.partitions.replica(topic, wanted.partition)?;
     let offsets = partition.offsets().map_err(|error| error.code())?;

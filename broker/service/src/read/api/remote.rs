@@ -30,8 +30,8 @@ pub(super) async fn fetch(
         partition: wanted.partition,
         fetch_offset: wanted.offset,
         partition_max_bytes: wanted.max_bytes as i32,
-        current_leader_epoch: wanted.current_leader_epoch,
-        last_fetched_epoch: wanted.last_fetched_epoch,
+        current_leader_epoch: wanted.current_leader_epoch.get(),
+        last_fetched_epoch: wanted.last_fetched_epoch.get(),
         ..Default::default()
     };
     let reads_committed = request.reads_committed;

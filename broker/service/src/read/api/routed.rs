@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use alluvium_formats::records;
 use alluvium_protocol::{ErrorCode, Str};
 use bytes::Bytes;
-use log_store::producer_state::AbortedTransaction;
+use log_store::{LeaderEpoch, producer_state::AbortedTransaction};
 use replication::{ReplicationError, metadata::TopicInfo};
 use uuid::Uuid;
 
@@ -63,7 +63,7 @@ async fn local_offsets(
         0.. => OffsetQuery::Timestamp(timestamp),
         _ => OffsetQuery::Unsupported,
     };
-    let wanted = |partition| PartitionQuery { partition, current_leader_epoch: -1, query };
+    let wanted = |partition| PartitionQuery { partition, current_leader_epoch: LeaderEpoch::NONE, query };
     let topics = vec![(topic, partitions.into_iter().map(wanted).collect())];
 
     let results =

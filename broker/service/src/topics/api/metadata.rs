@@ -4,6 +4,7 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use alluvium_config::topic_names;
 use alluvium_protocol::{ErrorCode, Str};
+use log_store::LeaderEpoch;
 use replication::metadata::{MetadataError, MetadataImage, TopicInfo, access::acl::ResourceType};
 use tokio::{
     task::JoinHandle,
@@ -73,7 +74,7 @@ pub struct PartitionMetadata {
     pub index: i32,
     pub leader: Option<i32>,
     /// Without a leader, the last leader's epoch, or -1 if this node does not know it.
-    pub leader_epoch: i32,
+    pub leader_epoch: LeaderEpoch,
     pub replicas: Vec<i32>,
     pub in_sync: Vec<i32>,
     pub offline_replicas: Vec<i32>,
@@ -326,7 +327,7 @@ impl TopicMetadata {
                 None => PartitionMetadata {
                     index,
                     leader: None,
-                    leader_epoch: node.last_leader_epoch(info, index).unwrap_or(-1),
+                    leader_epoch: node.last_leader_epoch(info, index).unwrap_or(LeaderEpoch::NONE),
                     offline_replicas: replicas.clone(),
                     in_sync: Vec::new(),
                     replicas: replicas.clone(),

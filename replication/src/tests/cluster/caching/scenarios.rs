@@ -83,10 +83,7 @@ fn a_majority_with_lost_tails_continues_without_a_node_that_stays_away() {
         sleep_ms(10_000).await;
 
         let offsets = cluster.wait_for_leader(CACHED).await.offsets().unwrap();
-        assert!(
-            offsets.high_watermark < 5 && u64::from(offsets.epoch.unsigned_abs()) > UNCLEAN_EPOCH_STEP,
-            "{offsets:?}"
-        );
+        assert!(offsets.high_watermark < 5 && offsets.epoch.term() > UNCLEAN_EPOCH_STEP, "{offsets:?}");
         assert!(cluster.reported_losses() > 0);
 
         cluster.heal().await;
@@ -126,7 +123,7 @@ fn an_idle_partition_has_nothing_to_lose() {
 
         let offsets = cluster.wait_for_leader(CACHED).await.offsets().unwrap();
         assert_eq!((offsets.high_watermark, cluster.reported_losses()), (5, 0));
-        assert!(u64::from(offsets.epoch.unsigned_abs()) < UNCLEAN_EPOCH_STEP);
+        assert!(offsets.epoch.term() < UNCLEAN_EPOCH_STEP);
         cluster.end().await;
     });
 }

@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use log_store::{
-    Marker, RecordBatch,
+    LeaderEpoch, Marker, RecordBatch,
     batch::{BatchBuilder, TRANSACTIONAL_BIT},
     config::{MIRROR_STATE, MirrorState},
     mirror::Continuation,
@@ -147,7 +147,7 @@ impl Mirror {
     }
 
     /// The leader and its epoch, if the confirmed metadata has the topic in this state.
-    async fn leader_in(&self, state: MirrorState) -> Option<(Arc<Partition>, i32)> {
+    async fn leader_in(&self, state: MirrorState) -> Option<(Arc<Partition>, LeaderEpoch)> {
         let leader = self.network.leader(self.topic)?;
         let epoch = leader.offsets().ok()?.epoch;
         let hosts = |it: &Arc<Node>| it.context.replicas.by_replica(leader.replica()).is_some();
@@ -170,7 +170,12 @@ impl Mirror {
     }
 
     /// Appends several fetches without waiting for the commits.
-    async fn copy_once(&self, leader: &Arc<Partition>, epoch: i32, chance: &mut SeededRng) -> Option<()> {
+    async fn copy_once(
+        &self,
+        leader: &Arc<Partition>,
+        epoch: LeaderEpoch,
+        chance: &mut SeededRng,
+    ) -> Option<()> {
         let mut next = leader.settled_offsets(epoch).ok()?.log_end;
         let start = lock(&self.source).start;
         if next < start {

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use alluvium_protocol::ErrorCode;
+use log_store::LeaderEpoch;
 use replication::{cluster::placement::NodeState, metadata::access::acl::Operation};
 use uuid::Uuid;
 
@@ -20,7 +21,7 @@ use crate::{
 
 pub struct QuorumDescription {
     pub leader: i32,
-    pub leader_epoch: i32,
+    pub leader_epoch: LeaderEpoch,
     pub high_watermark: i64,
     pub voters: Vec<QuorumMember>,
     pub observers: Vec<QuorumMember>,

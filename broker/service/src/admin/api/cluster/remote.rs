@@ -19,6 +19,7 @@ use alluvium_protocol::{
         update_features::{self, UpdateFeaturesRequest, UpdateFeaturesResponse},
     },
 };
+use log_store::LeaderEpoch;
 use replication::{Loss, UncleanElection, cluster::placement::Pinning, metadata::METADATA_TOPIC};
 
 use super::{
@@ -146,7 +147,7 @@ pub(super) async fn describe_quorum(
         });
         Ok(QuorumDescription {
             leader: quorum.leader_id,
-            leader_epoch: quorum.leader_epoch,
+            leader_epoch: LeaderEpoch::new(quorum.leader_epoch),
             high_watermark: quorum.high_watermark,
             voters: quorum.current_voters.into_iter().map(member).collect(),
             observers: quorum.observers.into_iter().map(member).collect(),

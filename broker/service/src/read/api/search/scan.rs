@@ -14,7 +14,7 @@ use alluvium_formats::records::{self, bounded, bounded::Bounded, json::ConsumedR
 use alluvium_protocol::ErrorCode;
 use alluvium_schemas::{Decoder, JsonStyle, Notes};
 use bytes::Bytes;
-use log_store::{RecordBatch, batch::record::Record};
+use log_store::{LeaderEpoch, RecordBatch, batch::record::Record};
 use replication::metadata::access::Quota;
 use tokio::time::Instant;
 
@@ -331,8 +331,8 @@ impl Scan {
             partition: self.index,
             offset,
             max_bytes,
-            current_leader_epoch: -1,
-            last_fetched_epoch: -1,
+            current_leader_epoch: LeaderEpoch::NONE,
+            last_fetched_epoch: LeaderEpoch::NONE,
         }];
         let request = || NodeFetch {
             topic_id: topic.id(),

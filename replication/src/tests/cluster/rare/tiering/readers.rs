@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
-use log_store::{RecordBatch, disk::RealDisk};
+use log_store::{RecordBatch, TimedRecord, disk::RealDisk};
 use uuid::Uuid;
 
 use super::{
@@ -90,7 +90,11 @@ pub(super) async fn read_all(leader: &Arc<Partition>) -> Result<BTreeMap<i64, Re
         // All records of a batch have one timestamp.
         let first_at = |time: i64| {
             let batch = batches.iter().find(|it| it.max_timestamp() >= time)?;
-            Some((batch.base_offset().max(offsets.log_start), batch.max_timestamp(), batch.leader_epoch()))
+            Some(TimedRecord {
+                offset: batch.base_offset().max(offsets.log_start),
+                timestamp: batch.max_timestamp(),
+                leader_epoch: batch.leader_epoch(),
+            })
         };
         let times = Vec::from_iter(batches.iter().map(RecordBatch::max_timestamp).filter(|it| *it > 0));
         for time in times.get(times.len() / 2).copied().into_iter().chain([0]) {
