@@ -63,9 +63,11 @@ impl Admission {
 impl ConnectionSlot {
     /// Acquires a connection slot. The error names the limit that was reached and the setting to change.
     fn take(broker: &Arc<Broker>, by_address: &ByAddress, address: IpAddr) -> Result<Self, String> {
+        // Ports accept on different threads, and share this lock. It also covers the broker-wide count, from its check
+        // to its increment, so that two ports cannot both take the last slot.
+        let mut counts = by_address.lock().unwrap_or_else(PoisonError::into_inner);
         check_broker_limits(broker).inspect_err(|_| count_rejection(broker, "broker"))?;
 
-        let mut counts = by_address.lock().unwrap_or_else(PoisonError::into_inner);
         let count = counts.entry(address).or_default();
         let max = broker.config.max_connections_per_ip;
         if *count >= max {
