@@ -88,6 +88,7 @@ impl<'a> AccessCheck<'a> {
         Requester { principal: self.context.principal.as_str(), host: Some(self.context.peer.ip()) }
     }
 
+    /// `None` if ACLs do not apply to this client, which may then do anything.
     pub(crate) fn decide(&self, operation: Operation, resource: Resource<'_>) -> Option<Decision<'_>> {
         let (authorizer, access) = self.rules.as_ref()?;
         Some(authorizer.decide(&access.acls, self.requester(), operation, resource))
@@ -137,6 +138,7 @@ impl<'a> AccessCheck<'a> {
         self.audit_and_enforce(operation, resource, by_cluster.or_else(|| self.decide(operation, resource)))
     }
 
+    /// Passes `decision` to the audit log, and fails if it is a denial. Without a decision, succeeds and logs nothing.
     pub(crate) fn audit_and_enforce(
         &self,
         operation: Operation,

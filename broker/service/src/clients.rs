@@ -32,7 +32,7 @@ async fn tick(broker: Weak<Broker>) {
     loop {
         tokio::time::sleep(TICK).await;
         let Some(broker) = broker.upgrade() else { return };
-        let ticked = broker.state::<Registry>().all(|state| {
+        let ticked = broker.state::<Registry>().visit_while(|state| {
             state.tick();
             true
         });

@@ -190,7 +190,9 @@ impl Clock {
         }
 
         let was_misled = (is_wrong || is_confirmed) && self.now_ms() - agreed_ms > MIN_STEP_BACK_MS;
-        if was_misled || lead_ms.load(Ordering::Relaxed) == UNCHECKED {
+        let is_first_check = lead_ms.load(Ordering::Relaxed) == UNCHECKED;
+        if was_misled || is_first_check {
+            // Jump to the agreed time, even if that is backward.
             correction_ms.fetch_add(agreed_ms - self.now_ms(), Ordering::Relaxed);
             *trusted.lock().unwrap_or_else(PoisonError::into_inner) =
                 Trusted { at: Instant::now(), ms: agreed_ms, untrusted_since: None };

@@ -11,7 +11,8 @@ use crate::{broker::Broker, tasks::blocking::run_cancellable};
 pub const MAX_LISTED: usize = 5;
 
 pub struct Check {
-    /// Describes the healthy condition. Scripts match on this text in the output of `cluster health`.
+    /// Describes the healthy condition. It must not change: nodes send it to the command line, and scripts find it in
+    /// the machine-readable output of `cluster health`. The table for people may show another label.
     pub name: &'static str,
     /// The check's metric label.
     pub label: &'static str,

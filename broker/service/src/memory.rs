@@ -334,7 +334,9 @@ impl Share {
             self.budget.available_for_large()
         };
         let fits = bytes <= available;
-        self.charge(if fits { bytes } else { 0 });
+        if fits {
+            self.charge(bytes);
+        }
         fits
     }
 

@@ -127,7 +127,8 @@ impl<'a> TokenBucket<'a> {
             |amount: f64| Duration::from_secs_f64((amount / self.rate).min(MAX_THROTTLE.as_secs_f64()));
         let used = (*full_at - now).as_secs_f64() * *rate;
         let debt = time_for(used + amount).saturating_sub(self.quotas.burst);
-        let is_taken = debt <= timeout || used == 0.0;
+        let is_full = used == 0.0;
+        let is_taken = debt <= timeout || is_full;
 
         *full_at = now + time_for(if is_taken { used + amount } else { used });
         *rate = self.rate;

@@ -37,7 +37,7 @@ impl Registry {
     }
 
     /// Visits the connections, the oldest first, while `visit` returns true. Returns whether it always did.
-    pub(crate) async fn all(&self, mut visit: impl FnMut(&State) -> bool) -> bool {
+    pub(crate) async fn visit_while(&self, mut visit: impl FnMut(&State) -> bool) -> bool {
         let mut from = 0;
         loop {
             let page = self.page(from);

@@ -56,7 +56,7 @@ impl AccessCheck<'_> {
         self.require(Read, (Group, group))
     }
 
-    /// Requires READ on the topic, for ShareFetch and ShareAcknowledge.
+    /// Requires READ on the topic with this ID, as queues, cursors and searches do. Fails if there is no such topic.
     pub(crate) fn shares(&self, topic: Uuid) -> Result<(), ErrorCode> {
         let topic = self.broker.partitions.topic_by_id(topic).ok_or(ErrorCode::UnknownTopicId)?;
         self.require(Read, (Topic, &topic.info.name))

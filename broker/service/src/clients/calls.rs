@@ -38,8 +38,8 @@ pub(super) fn nodes(broker: &Broker) -> BTreeSet<i32> {
     broker.node.metadata().brokers.keys().copied().chain([broker.config.node_id]).collect()
 }
 
-/// Adds the client, unless that takes `bytes` beyond `MAX_BYTES`.
-fn add(clients: &mut Vec<Client>, bytes: &mut usize, client: Client) -> bool {
+/// Adds the client's size to `bytes`, and keeps the client if the sum is within `MAX_BYTES`. Returns whether it is.
+fn push_if_fits(clients: &mut Vec<Client>, bytes: &mut usize, client: Client) -> bool {
     *bytes += CLIENT_BYTES + client.user.len() + client.client_id.len() + client.software.len();
     *bytes += client.consumes.iter().map(|source| SOURCE_BYTES + source.name.len()).sum::<usize>();
 
@@ -53,6 +53,8 @@ fn add(clients: &mut Vec<Client>, bytes: &mut usize, client: Client) -> bool {
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct ListClients {
     pub(super) filter: Filter,
+    /// Whether `filter.consumes` must name a queue, and not a group, topic or MQTT filter. It has no effect without
+    /// `filter.consumes`.
     pub(super) only_queues: bool,
 }
 
@@ -66,11 +68,11 @@ impl Call for ListClients {
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
         let mut clients = Vec::new();
         let mut bytes = 0;
-        let visit = |state: &State| match self.select(broker.config.node_id, state) {
-            Some(client) => add(&mut clients, &mut bytes, client),
+        let visit = |state: &State| match self.client_if_matching(broker.config.node_id, state) {
+            Some(client) => push_if_fits(&mut clients, &mut bytes, client),
             None => true,
         };
-        let is_complete = broker.state::<Registry>().all(visit).await;
+        let is_complete = broker.state::<Registry>().visit_while(visit).await;
         Ok((clients, is_complete))
     }
 }
@@ -89,9 +91,10 @@ impl ListClients {
         for (node, response) in asked.into_iter().zip(responses) {
             match response {
                 Ok((clients, is_complete)) => {
-                    let fits =
-                        clients.into_iter().all(|client| add(&mut listing.clients, &mut bytes, client));
-                    listing.is_truncated |= !(fits && is_complete);
+                    let fits = clients
+                        .into_iter()
+                        .all(|client| push_if_fits(&mut listing.clients, &mut bytes, client));
+                    listing.is_truncated |= !fits || !is_complete;
                 }
                 Err(_) => listing.silent_nodes.push(node),
             }
@@ -102,22 +105,23 @@ impl ListClients {
 
     fn matches(&self, details: &Details) -> bool {
         let Filter { protocol, user, consumes } = &self.filter;
-        let counts = |kind: SourceKind| !self.only_queues || matches!(kind, SourceKind::Queue);
-        let has =
-            |wanted: &str| details.sources.iter().any(|(kind, name)| counts(kind) && name == short(wanted));
+        let is_wanted_kind = |kind: SourceKind| !self.only_queues || matches!(kind, SourceKind::Queue);
+        let consumes_source = |wanted: &str| {
+            details.sources.iter().any(|(kind, name)| is_wanted_kind(kind) && name == short(wanted))
+        };
 
         protocol.as_deref().is_none_or(|protocol| protocol == details.protocol)
             && user.as_deref().is_none_or(|user| short(user) == details.user)
-            && consumes.as_deref().is_none_or(has)
+            && consumes.as_deref().is_none_or(consumes_source)
     }
 
-    fn select(&self, node: i32, state: &State) -> Option<Client> {
+    fn client_if_matching(&self, node: i32, state: &State) -> Option<Client> {
         let details = lock(&state.details);
-        if details.protocol.is_empty() || state.is_closed() || !self.matches(&details) {
+        if !details.is_described() || state.is_closed() || !self.matches(&details) {
             return None;
         }
 
-        let [bytes_in_rate, bytes_out_rate] = state.rates();
+        let rates = state.rates();
         let sources = details.sources.iter();
         let consumes =
             sources.map(|(kind, name)| Source { kind: kind.name().into(), name: name.into() }).collect();
@@ -130,8 +134,8 @@ impl ListClients {
             client_id: details.client_id.clone(),
             software: details.software.clone(),
             connected_ms: state.connected_ms,
-            bytes_in_rate,
-            bytes_out_rate,
+            bytes_in_rate: rates.received,
+            bytes_out_rate: rates.sent,
             consumes,
         })
     }

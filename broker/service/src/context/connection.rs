@@ -161,6 +161,19 @@ pub(crate) struct Details {
     pub(crate) sources: Sources,
 }
 
+impl Details {
+    /// Whether `Connection::describe` has been called. Until then, operators can neither see nor close the connection.
+    pub(crate) fn is_described(&self) -> bool {
+        !self.protocol.is_empty()
+    }
+}
+
+/// Bytes per second.
+pub(crate) struct Rates {
+    pub(crate) received: u64,
+    pub(crate) sent: u64,
+}
+
 impl State {
     pub(crate) fn new(number: u64, peer: SocketAddr, connected_ms: i64) -> Self {
         Self {
@@ -190,24 +203,25 @@ impl State {
         *samples = [samples[1], latest];
     }
 
-    /// The bytes received and sent per second, since the tick before the last.
-    pub(crate) fn rates(&self) -> [u64; 2] {
+    /// The averages since the tick before the last.
+    pub(crate) fn rates(&self) -> Rates {
         let older = lock(&self.samples)[0];
         // The handshake of a new connection must not look like a flood.
         let seconds = older.taken.elapsed().as_secs_f64().max(1.0);
 
         let received = self.received.load(Relaxed).saturating_sub(older.received);
         let sent = self.sent.load(Relaxed).saturating_sub(older.sent);
-        [received, sent].map(|bytes| (bytes as f64 / seconds).ceil() as u64)
+        let per_second = |bytes: u64| (bytes as f64 / seconds).ceil() as u64;
+        Rates { received: per_second(received), sent: per_second(sent) }
     }
 
     pub(crate) fn is_closed(&self) -> bool {
         self.closed.initialized()
     }
 
-    /// Returns false if the connection is not listed.
+    /// Tells the front end to close the connection. Returns false if it is not described yet, or was closed before.
     pub(crate) fn close(&self) -> bool {
-        let is_described = !lock(&self.details).protocol.is_empty();
+        let is_described = lock(&self.details).is_described();
         let was_listed = is_described && self.closed.set(()).is_ok();
         if let Some(waker) = self.waker.get() {
             waker.wake();

@@ -126,7 +126,8 @@ pub(crate) async fn on_controller<R: Request, T>(
     read: impl FnOnce(R::Response) -> T,
     local: impl Future<Output = T>,
 ) -> T {
-    // For a forwarded request, `serve_peers` has already acquired the `controller_guard`.
+    // For a forwarded request, `serve_peers` has already acquired the `controller_guard`. Otherwise, getting one
+    // means that this node is the controller, and it is held until `local` ends.
     let guard = if context.is_forwarded { None } else { broker.node.controller_guard().await };
     let must_forward = !context.is_forwarded && guard.is_none();
 

@@ -76,7 +76,7 @@ impl LeaderLog {
 
         // A former leader's log may merely be behind.
         let known = partition.offsets()?;
-        let has_seen_later_epoch = from.offset > 0 && from.epoch > Some(known.epoch);
+        let has_seen_later_epoch = from.offset > 0 && from.epoch.is_some_and(|epoch| epoch > known.epoch);
         let is_reader_ahead = from.offset > known.high_watermark || has_seen_later_epoch;
         if from.confirms || is_reader_ahead {
             partition.confirm_leadership().await?;

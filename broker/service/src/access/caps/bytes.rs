@@ -144,11 +144,12 @@ impl Meter {
     ) -> Option<Reservation> {
         let step = cap / MEASUREMENTS_PER_CAP;
         let usage = self.usage();
+        // Until the first measurement, this node does not know what the user has stored, and admits only one step.
         let limit = if usage.attempted.is_some() { cap } else { step };
         if let Some(reservation) = self.try_reserve(bytes, limit) {
             let is_measurement_due = usage.attempted.is_none() || usage.since_attempt >= step;
             if is_measurement_due && let Ok(turn) = Arc::clone(&self.measuring).try_lock_owned() {
-                self.start(turn, measure(cap));
+                self.spawn_measurement(turn, measure(cap));
             }
             return Some(reservation);
         }
@@ -156,13 +157,19 @@ impl Meter {
         let turn = Arc::clone(&self.measuring).lock_owned().await;
         let usage = self.usage();
         let is_outdated = |at: Instant| usage.since_attempt > 0 || at.elapsed() >= VALIDITY;
-        if usage.attempted.is_none_or(|at| usage.total() + bytes > cap && is_outdated(at)) {
-            let _ = self.start(turn, measure(cap)).await;
+        let needs_measurement =
+            usage.attempted.is_none_or(|at| usage.total() + bytes > cap && is_outdated(at));
+        if needs_measurement {
+            let _ = self.spawn_measurement(turn, measure(cap)).await;
         }
         self.try_reserve(bytes, cap)
     }
 
-    fn start(self: &Arc<Self>, turn: OwnedMutexGuard<()>, measurement: Measurement) -> JoinHandle<()> {
+    fn spawn_measurement(
+        self: &Arc<Self>,
+        turn: OwnedMutexGuard<()>,
+        measurement: Measurement,
+    ) -> JoinHandle<()> {
         let meter = Arc::clone(self);
         let mut usage = lock(&self.usage);
         let included = usage.added;
