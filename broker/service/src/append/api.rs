@@ -35,7 +35,7 @@ use uuid::Uuid;
 pub use validation::validate_record;
 pub(crate) use validation::{validate_delivery_headers, validate_size};
 
-pub(super) use self::delivery::Delivery;
+pub(super) use self::delivery::{Attempt, Delivery};
 use super::Durability;
 pub use crate::error::AppendError;
 pub use crate::partitions::TopicKey;
@@ -73,8 +73,9 @@ pub(crate) async fn produce(
 ) -> Result<i64, ServiceError> {
     let mut delivery = Delivery::new(caller, topic, index, batch, durability);
     loop {
-        if let Some(offset) = delivery.attempt().await? {
-            return Ok(offset);
+        match delivery.attempt().await? {
+            Attempt::Stored { base_offset } => return Ok(base_offset),
+            Attempt::Retry => {}
         }
     }
 }

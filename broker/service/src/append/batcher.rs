@@ -226,7 +226,7 @@ async fn serve(broker: Arc<Broker>, id: PartitionId, arrived: Arc<Notify>) {
         let result = tokio::select! {
             biased;
             result = write(&broker, id, producer, &records, appending, &outcome) => result,
-            // The messages share the fate of the queue's other messages.
+            // No message is rejected: they count as stored, and as deleted with the queue's other messages.
             () = broker.partitions.deleted(topic_id) => Ok(Vec::new()),
         };
 
@@ -246,7 +246,15 @@ async fn serve(broker: Arc<Broker>, id: PartitionId, arrived: Arc<Notify>) {
     }
 }
 
-/// Returns the positions of the records that the queue has no room for.
+/// How one attempt to write a batch ended.
+enum WriteAttempt {
+    /// With the batch's base offset, or an error.
+    Finished(Result<i64, ServiceError>),
+    /// It was given up, because the disks have filled up meanwhile.
+    DiskFull,
+}
+
+/// Stores the records that the queue has room for, and returns the positions of the others. A deleted topic rejects none.
 async fn write(
     broker: &Arc<Broker>,
     PartitionId { topic_id, index }: PartitionId,
@@ -286,19 +294,21 @@ async fn write(
         // An attempt that is given up may still be stored. The next one has the same sequence number.
         let attempt = tokio::select! {
             biased;
-            produced = produce(&caller, &topic.info, index, &batch, producer.durability) => Some(produced),
-            () = disk_fills_up() => None,
+            produced = produce(&caller, &topic.info, index, &batch, producer.durability) => WriteAttempt::Finished(produced),
+            () = disk_fills_up() => WriteAttempt::DiskFull,
         };
 
         match attempt {
             // The partition has lost this producer's last batches, and so does not have this one either.
-            Some(Err(error)) if error.error == ErrorCode::OutOfOrderSequenceNumber && !is_renewed => {
+            WriteAttempt::Finished(Err(error))
+                if error.error == ErrorCode::OutOfOrderSequenceNumber && !is_renewed =>
+            {
                 *producer = Producer::new(producer.durability);
                 batch = producer.pack(&fitting, broker.clock.now_ms());
                 is_renewed = true;
             }
-            Some(produced) => break produced,
-            None => {
+            WriteAttempt::Finished(produced) => break produced,
+            WriteAttempt::DiskFull => {
                 // A full disk must not hold up the partitions on other nodes.
                 drop(permit.take());
                 wait_for_space(broker, PartitionId::new(topic_id, index), outcome).await?;

@@ -21,7 +21,10 @@ use futures_util::{FutureExt, future::join_all};
 use replication::metadata::TopicInfo;
 use tokio::{sync::oneshot, time::timeout};
 
-use super::{Durability, api::Delivery};
+use super::{
+    Durability,
+    api::{Attempt, Delivery},
+};
 use crate::{
     caller::Caller,
     error::ServiceError,
@@ -60,15 +63,22 @@ struct Pipeline {
 #[derive(Default)]
 pub(crate) struct SharedBatches(Mutex<HashMap<Source, Pipeline>>);
 
-/// Appends the validated records at `positions` in a shared batch, and returns the offset of the first. `None` if they
-/// need a batch of their own.
-pub(super) async fn append(
+/// What became of a request's attempt to share a batch.
+pub(super) enum Sharing {
+    /// The offset of the request's first record, or its final error.
+    Done(Result<i64, ServiceError>),
+    /// Nothing was stored, and the caller must send the records itself.
+    NeedsOwnBatch,
+}
+
+/// Appends the validated records at `positions` in a shared batch, if they can share one.
+pub(super) async fn try_append(
     caller: &Caller,
     topic: &Topic,
     index: i32,
     records: &[ProducedRecord],
     positions: &[usize],
-) -> Option<Result<i64, ServiceError>> {
+) -> Sharing {
     let Caller { broker, context } = caller;
     let bytes: usize = positions.iter().map(|at| records[*at].batch_bytes()).sum();
     let may_share = bytes <= REQUEST_BYTES
@@ -79,7 +89,7 @@ pub(super) async fn append(
         && !context.is_broker_request
         && !broker.has_deleted(context);
     if !may_share {
-        return None;
+        return Sharing::NeedsOwnBatch;
     }
 
     let source = Source {
@@ -101,7 +111,12 @@ pub(super) async fn append(
         }
         waiting.push(request);
     }
-    appended.await.ok()
+
+    match appended.await {
+        Ok(result) => Sharing::Done(result),
+        // `send_batch` has dropped the request.
+        Err(_) => Sharing::NeedsOwnBatch,
+    }
 }
 
 /// Appends the waiting requests when it is their turn.
@@ -147,8 +162,8 @@ async fn send_batch(caller: &Caller, topic: &TopicInfo, index: i32, requests: Ve
         }
 
         match delivery.attempt().await {
-            Ok(Some(offset)) => break offset,
-            Ok(None) => {}
+            Ok(Attempt::Stored { base_offset }) => break base_offset,
+            Ok(Attempt::Retry) => {}
             Err(error) => {
                 // Fewer records may still fit into a full queue.
                 let is_unavailable =

@@ -22,7 +22,16 @@ enum Identity {
     /// The leader has rejected the borrowed producer.
     Renewed(Producer),
     /// The leader takes no new producer, so the batch is sent at most once.
-    None,
+    Anonymous,
+}
+
+/// How an attempt ended, unless it failed for good.
+pub(in crate::append) enum Attempt {
+    Stored {
+        base_offset: i64,
+    },
+    /// The backoff, if any, has passed: make the next attempt now.
+    Retry,
 }
 
 pub(in crate::append) struct Delivery<'a> {
@@ -63,39 +72,42 @@ impl<'a> Delivery<'a> {
         self.may_be_stored
     }
 
-    /// Returns the base offset, or `None` once it is time for another attempt. An error is final.
-    pub(in crate::append) async fn attempt(&mut self) -> Result<Option<i64>, ServiceError> {
+    /// Sends the batch once. An error is final.
+    pub(in crate::append) async fn attempt(&mut self) -> Result<Attempt, ServiceError> {
         let broker = &self.caller.broker;
         let node = match RouteTarget::Leader(self.topic, self.index).node(broker).await {
             Ok(node) => node,
-            Err(error) => return self.retries.back_off(error).await.map(|()| None),
+            Err(error) => return self.retries.back_off(error).await.map(|()| Attempt::Retry),
         };
 
         let error = match produce_on(self.caller, node, self.topic.id, self.index, self.bytes.clone()).await {
-            Ok(offset) => {
+            Ok(base_offset) => {
                 if let Identity::Borrowed(producer) | Identity::Renewed(producer) =
-                    std::mem::replace(&mut self.identity, Identity::None)
+                    std::mem::replace(&mut self.identity, Identity::Anonymous)
                 {
                     producers::give_back(broker, PartitionId::new(self.topic.id, self.index), producer);
                 }
-                return Ok(Some(offset));
+                return Ok(Attempt::Stored { base_offset });
             }
             Err(error) => error,
         };
 
-        if producers::is_rejected(&error) && self.change_identity() {
-            return Ok(None);
+        if producers::is_rejected(&error) {
+            let has_new_identity = self.try_change_identity();
+            if has_new_identity {
+                return Ok(Attempt::Retry);
+            }
         }
 
         self.may_be_stored |= leaves_outcome_open(&error);
-        if matches!(self.identity, Identity::None) {
+        if matches!(self.identity, Identity::Anonymous) {
             return Err(error);
         }
-        self.retries.back_off(error).await.map(|()| None)
+        self.retries.back_off(error).await.map(|()| Attempt::Retry)
     }
 
-    /// Replaces a producer that the leader has rejected. Returns whether there is anything left to try.
-    fn change_identity(&mut self) -> bool {
+    /// Replaces a producer that the leader has rejected. Returns false if there is no other identity to try.
+    fn try_change_identity(&mut self) -> bool {
         let is_cached = self.topic.configs.get(WRITE_CACHING).is_some_and(|value| value == "true");
         match &self.identity {
             // A batch without a producer cannot ask for a sync.
@@ -109,9 +121,9 @@ impl<'a> Delivery<'a> {
             }
             Identity::Renewed(_) => {
                 self.bytes = self.batch.to_bytes();
-                self.identity = Identity::None;
+                self.identity = Identity::Anonymous;
             }
-            Identity::Own | Identity::None => return false,
+            Identity::Own | Identity::Anonymous => return false,
         }
         true
     }

@@ -23,7 +23,10 @@ use replication::metadata::access::Quota;
 use super::{WithinQuota, authorize_append, keyed, produce, validation::validate_record};
 use crate::{
     access::byte_rate::charge,
-    append::{Durability, shared_batches},
+    append::{
+        Durability,
+        shared_batches::{self, Sharing},
+    },
     caller::Caller,
     context::trace::inherited_memory,
     error::ServiceError,
@@ -152,18 +155,21 @@ async fn validate_and_append(
     let appends = by_partition.into_iter().zip(batches).map(|((index, positions), batches)| async move {
         let may_share = producer.is_none() && batches.len() == 1 && durability == Durability::OfTopic;
         let mut offsets = Vec::new();
+        // The result of the latest batch. The first batch replaces this value before it is used as an offset.
         let mut base_offset = Ok(0);
         for batch in batches {
             // After a failure, the partition's remaining batches are not sent, and their records get the same error.
             if base_offset.is_ok() {
-                let shared = if may_share {
-                    shared_batches::append(caller, topic, index, records, &positions).await
+                let sharing = if may_share {
+                    shared_batches::try_append(caller, topic, index, records, &positions).await
                 } else {
-                    None
+                    Sharing::NeedsOwnBatch
                 };
-                base_offset = match shared {
-                    Some(result) => result,
-                    None => produce(caller, &topic.info, index, &batch, durability).boxed().await,
+                base_offset = match sharing {
+                    Sharing::Done(result) => result,
+                    Sharing::NeedsOwnBatch => {
+                        produce(caller, &topic.info, index, &batch, durability).boxed().await
+                    }
                 };
             }
 

@@ -231,6 +231,7 @@ impl<'a> Submission<'a> {
             Err(code) => return reject(code, "the topic has no such partition"),
         };
         if let Err(error) = check_writable(self.broker, topic, &partition, acks) {
+            // If the producer retries this batch, its later ones must not overtake the retry.
             if let Ok(header) = BatchHeader::parse(&records) {
                 partition.note_rejection(&header);
             }

@@ -27,7 +27,8 @@ pub fn validate_record(
         topic.check_partition(index)?;
     }
     validate_size(record, topic.config.max_message_bytes)?;
-    ProduceRules::new(&topic.config, false)
+    let allows_zstd = false;
+    ProduceRules::new(&topic.config, allows_zstd)
         .check_record(record.timestamp.unwrap_or(now_ms), record.key.is_none(), now_ms)
         .map_err(error_for)?;
 
