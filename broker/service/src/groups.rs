@@ -297,7 +297,7 @@ impl Groups {
 
     /// Logs that consumer groups are unavailable because the offsets topic cannot be created. Logs only once, because
     /// clients retry several times per second.
-    pub(crate) fn creation_failed(&self, error: &MetadataError) {
+    pub(crate) fn log_creation_failure_once(&self, error: &MetadataError) {
         if !self.creation_failed.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 "consumer groups are unavailable because {CONSUMER_OFFSETS} cannot be created: {error}"
@@ -620,7 +620,7 @@ pub(crate) async fn create_offsets_topic(broker: &Broker) -> Result<(), (ErrorCo
             Ok(())
         }
         Err(error) => {
-            broker.state::<Groups>().creation_failed(&error);
+            broker.state::<Groups>().log_creation_failure_once(&error);
             Err((ErrorCode::CoordinatorNotAvailable, error.to_string()))
         }
     }

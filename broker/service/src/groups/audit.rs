@@ -86,7 +86,8 @@ pub(super) struct PossibleReset {
 impl PossibleReset {
     /// Call this before the commit is submitted. The sender of a forwarded commit knows whether it is a reset.
     pub(super) async fn of(broker: &Broker, context: &Context, commit: &OffsetCommit) -> Option<Self> {
-        if commit.generation >= 0 || context.is_forwarded {
+        let is_from_member = commit.generation >= 0;
+        if is_from_member || context.is_forwarded {
             return None;
         }
 

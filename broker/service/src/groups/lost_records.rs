@@ -74,7 +74,7 @@ struct Findings {
     unknown: BTreeSet<CachedPosition>,
 }
 
-/// Asks only the leaders whose epoch has jumped.
+/// Asks only the leaders whose epoch has jumped, because no other election loses records (`partitions::caching`).
 async fn find_losses(broker: &Arc<Broker>, positions: BTreeSet<CachedPosition>) -> Findings {
     let mut findings = Findings::default();
     let mut by_leader: BTreeMap<i32, Vec<CachedPosition>> = BTreeMap::new();

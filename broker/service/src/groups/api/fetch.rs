@@ -63,10 +63,12 @@ pub async fn fetch_offsets(
     for query in queries {
         // As in Kafka, a group may be listed more than once with different topics.
         let is_first = !seen.contains_key(&query.group_id);
-        let topics = match seen.entry(query.group_id.clone()).or_default().remaining(query.topics) {
-            Some(topics) => topics,
-            None if is_first => Some(Vec::new()),
-            None => continue,
+        let topics = match seen.entry(query.group_id.clone()).or_default().take_unseen(query.topics) {
+            Unseen::AllOffsets => None,
+            Unseen::Partitions(topics) => Some(topics),
+            // Each group gets a result, even if it asks for nothing.
+            Unseen::Nothing if is_first => Some(Vec::new()),
+            Unseen::Nothing => continue,
         };
         groups.push(fetch_group(broker, OffsetQuery { topics, ..query }, options).await);
     }
@@ -175,8 +177,12 @@ pub(super) fn failed_offset(partition: i32, code: ErrorCode) -> (PartitionOffset
     (offset(partition, None), code)
 }
 
-/// The requested topics and their partitions. `None` means all.
-type RequestedTopics = Option<ByTopic<i32>>;
+/// The part of a query that no earlier query for its group has asked for.
+enum Unseen {
+    AllOffsets,
+    Partitions(ByTopic<i32>),
+    Nothing,
+}
 
 /// The partitions of one group seen so far in a request, for deduplication.
 #[derive(Default)]
@@ -187,14 +193,14 @@ struct Seen {
 }
 
 impl Seen {
-    /// Returns the partitions in `requested` that have not been seen yet, or `None` if there are none.
-    fn remaining(&mut self, requested: RequestedTopics) -> Option<RequestedTopics> {
+    /// Marks `requested` as seen, and returns what was new. As in `OffsetQuery`, `None` requests all offsets.
+    fn take_unseen(&mut self, requested: Option<ByTopic<i32>>) -> Unseen {
         let Some(mut topics) = requested else {
             if self.all {
-                return None;
+                return Unseen::Nothing;
             }
             self.all = true;
-            return Some(None);
+            return Unseen::AllOffsets;
         };
 
         topics.retain_mut(|(name, partitions)| {
@@ -203,6 +209,6 @@ impl Seen {
             partitions.retain(|partition| seen.insert(*partition));
             was_empty || !partitions.is_empty()
         });
-        (!topics.is_empty()).then_some(Some(topics))
+        if topics.is_empty() { Unseen::Nothing } else { Unseen::Partitions(topics) }
     }
 }

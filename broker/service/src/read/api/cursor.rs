@@ -387,6 +387,7 @@ impl PartitionReader<'_> {
         let mut is_whole = true;
         bounded::for_each(batch, |record| {
             if !is_visible {
+                // Consumers see none of this batch. `is_whole` stays true, so the position moves past it.
                 return ControlFlow::Break(());
             }
 

@@ -472,7 +472,7 @@ impl Read {
         };
         let outcome = match read {
             Ok(Readiness::Ready(outcome)) if offset >= outcome.offsets.local_start => outcome,
-            // The records have been released since `offsets` was read.
+            // The records have left the disk since `offsets` was read, so they come from the bucket after all.
             Ok(overtaken) => return Ok(released::result(overtaken, &offsets, reads, pass)),
             Err(error) => return self.failure(&error, &offsets, is_follower, pass),
         };

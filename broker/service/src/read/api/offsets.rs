@@ -96,23 +96,25 @@ pub async fn list_offsets(
     let access = AccessCheck::new(broker, context);
     let mut results = Vec::with_capacity(topics.len());
     let (topics, denied) = authorize_topics(topics, |wanted| wanted.partition, |name| access.describes(name));
-    let mut duplicates = duplicate_partitions(&topics);
+    let duplicates = duplicate_partitions(&topics);
+    let mut unreported = duplicates.clone();
 
     for (name, mut partitions) in topics {
         let topic = broker.partitions.topic(&name);
-        if let Some(duplicates) = duplicates.get_mut(&name) {
+        let duplicates = duplicates.get(&name);
+        if let Some(duplicates) = duplicates
+            && let Some(unreported) = unreported.get_mut(&name)
+        {
             // Keep only the first mention of each duplicate.
-            partitions.retain(|wanted| match duplicates.get_mut(&wanted.partition) {
-                Some(is_reported) => !std::mem::replace(is_reported, true),
-                None => true,
+            partitions.retain(|wanted| {
+                let is_first_mention = unreported.remove(&wanted.partition);
+                is_first_mention || !duplicates.contains(&wanted.partition)
             });
         }
 
         let topic = topic.as_deref();
-        let duplicates = duplicates.get(&name);
         let lookups = partitions.into_iter().map(|wanted| async move {
-            let is_duplicate =
-                duplicates.is_some_and(|duplicates| duplicates.contains_key(&wanted.partition));
+            let is_duplicate = duplicates.is_some_and(|duplicates| duplicates.contains(&wanted.partition));
             let result = if is_duplicate {
                 Err(ErrorCode::InvalidRequest)
             } else {
@@ -151,18 +153,17 @@ pub fn epoch_end_offsets(
     results.chain(denied).collect()
 }
 
-/// Finds the partitions that a request lists more than once. The result holds a flag for each, initially false. The
-/// caller sets the flag once it has reported that partition as a duplicate.
-fn duplicate_partitions(topics: &ByTopic<PartitionQuery<OffsetQuery>>) -> HashMap<Str, HashMap<i32, bool>> {
+/// Finds the partitions that a request lists more than once, by topic.
+fn duplicate_partitions(topics: &ByTopic<PartitionQuery<OffsetQuery>>) -> HashMap<Str, HashSet<i32>> {
     let mut once: HashMap<&Str, HashSet<i32>> = HashMap::new();
-    let mut twice: HashMap<Str, HashMap<i32, bool>> = HashMap::new();
+    let mut twice: HashMap<Str, HashSet<i32>> = HashMap::new();
     for (name, partitions) in topics {
         let once = once.entry(name).or_default();
-        let mut again = HashMap::new();
+        let mut again = HashSet::new();
         for wanted in partitions {
             let is_first = once.insert(wanted.partition);
             if !is_first {
-                again.insert(wanted.partition, false);
+                again.insert(wanted.partition);
             }
         }
 

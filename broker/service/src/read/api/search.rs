@@ -271,17 +271,18 @@ async fn open(caller: &Caller, topic: &Topic, search: &Search) -> Result<Opened,
         indexes.retain(|index| positions.contains_key(index));
     }
 
-    let offsets = |at, is_stable| leader_offsets(caller, &topic.info, indexes.clone(), at, is_stable);
+    let offsets = |at| leader_offsets(caller, &topic.info, indexes.clone(), at, false);
     let by_time = |position: &Position| {
         let lookup = match position {
-            Position::Relative(Bound::Time(ms)) => Some(offsets((*ms).max(0), false)),
+            Position::Relative(Bound::Time(ms)) => Some(offsets((*ms).max(0))),
             _ => None,
         };
         async { if let Some(lookup) = lookup { lookup.await } else { Positions::new() } }
     };
     let (starts, ends, from_time, until_time) =
-        tokio::join!(offsets(START, false), offsets(END, false), by_time(&from), by_time(&until));
-    let stable = offsets(END, true).await;
+        tokio::join!(offsets(START), offsets(END), by_time(&from), by_time(&until));
+    let reads_committed = true;
+    let stable = leader_offsets(caller, &topic.info, indexes.clone(), END, reads_committed).await;
 
     let mut opened = Opened {
         scans: Vec::new(),

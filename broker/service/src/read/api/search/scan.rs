@@ -107,7 +107,9 @@ impl Scan {
     /// Where the next page continues.
     pub(super) fn position(&self, search: &Search) -> i64 {
         match (self.found.front(), search.is_backward) {
-            (Some(next), _) => next.record.offset + i64::from(search.is_backward),
+            // A backward search returns the records before its position.
+            (Some(next), true) => next.record.offset + 1,
+            (Some(next), false) => next.record.offset,
             (None, true) => self.unread.end,
             (None, false) => self.unread.start,
         }
@@ -135,7 +137,8 @@ impl Scan {
         })
     }
 
-    /// Reads the next chunk into `found`, which must be empty. Returns the memory that the results use.
+    /// Reads the next chunk into `found`, which must be empty. Returns the memory that the results use. After a
+    /// retriable error, `found` stays empty and the caller tries again, until the scan `is_unavailable`.
     pub(super) async fn advance(
         &mut self,
         caller: &Caller,
