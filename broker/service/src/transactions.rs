@@ -81,12 +81,19 @@ const FEATURE: (&str, i16) = ("transaction.version", 2);
 #[derive(Debug)]
 pub(crate) struct Transactions {
     coordinators: Coordinators<Machine>,
-    /// The transactional IDs whose markers are being written. A value of true means that a newer commit or abort
-    /// decision may have been made, so the ID must be checked again after these markers are written.
-    busy: Mutex<HashMap<Arc<str>, bool>>,
+    /// The transactional IDs whose markers a task is writing.
+    busy: Mutex<HashMap<Arc<str>, Claim>>,
     /// Whether the failure to enable transactions has already been logged.
     creation_failed: AtomicBool,
     fence: fence::Fence,
+}
+
+/// What the task that writes the markers of a transactional ID does after the current ones.
+#[derive(Debug, PartialEq, Eq)]
+enum Claim {
+    Release,
+    /// A newer commit or abort decision may have been made meanwhile.
+    CheckAgain,
 }
 
 impl Transactions {
@@ -123,7 +130,7 @@ impl Transactions {
 
         // Confirm leadership before responding. A deposed coordinator does not know of newer transactions. It would
         // mistake the commit of a newer transaction for a retried commit of the last one it knows.
-        Ok(host.submit_linearizable(request, is_retriable).await?)
+        Ok(host.submit_linearizable(request, may_be_stale).await?)
     }
 
     /// Whether this node coordinates an open transaction with this ID.
@@ -172,7 +179,7 @@ impl Transactions {
     /// Writes the markers for a commit or abort decision in the background.
     pub(crate) fn spawn_marker_writes(&self, broker: &Arc<Broker>, decision: Decision) {
         let id = Arc::clone(&decision.id);
-        if !self.claim(&id) {
+        if !self.try_claim(&id) {
             return;
         }
 
@@ -198,21 +205,21 @@ impl Transactions {
 
     /// Makes the caller the one that writes the markers of `id`. If another task already is, tells that task to check
     /// for a newer decision, and returns false.
-    fn claim(&self, id: &Arc<str>) -> bool {
+    fn try_claim(&self, id: &Arc<str>) -> bool {
         let mut busy = lock(&self.busy);
-        if let Some(check_again) = busy.get_mut(id) {
-            *check_again = true;
+        if let Some(claim) = busy.get_mut(id) {
+            *claim = Claim::CheckAgain;
             return false;
         }
-        busy.insert(Arc::clone(id), false);
+        busy.insert(Arc::clone(id), Claim::Release);
         true
     }
 
     /// Gives up the claim on `id`. If a newer decision may have been made meanwhile, keeps the claim and returns false.
     fn try_release(&self, id: &Arc<str>) -> bool {
         let mut busy = lock(&self.busy);
-        let check_again = busy.insert(Arc::clone(id), false) == Some(true);
-        if check_again {
+        if busy.get(id) == Some(&Claim::CheckAgain) {
+            busy.insert(Arc::clone(id), Claim::Release);
             return false;
         }
         busy.remove(id);
@@ -277,7 +284,7 @@ impl Transactions {
 }
 
 /// Whether the response may be returned without confirming leadership.
-fn is_retriable(response: &Response) -> bool {
+fn may_be_stale(response: &Response) -> bool {
     use TransactionError::Ending;
     matches!(
         response,
@@ -305,7 +312,8 @@ async fn end(broker: &Arc<Broker>, host: &Arc<Host<Machine>>, decision: Decision
     }
 
     let still_coordinates = || host.epoch() == Some(epoch);
-    if !markers::write_all(broker, &decision, epoch.get(), is_inherited, still_coordinates).await {
+    let written = markers::write_all(broker, &decision, epoch.get(), is_inherited, still_coordinates).await;
+    if written == markers::Written::Deposed {
         return;
     }
 

@@ -222,7 +222,7 @@ impl<M: StateMachine> Active<M> {
 
     /// Called when an append has committed. A state snapshot may span several appends. If this append was a snapshot's
     /// last, returns the offset to trim the log to.
-    pub(super) fn completes_rewrite(&mut self, token: u64, base_offset: i64) -> Option<i64> {
+    pub(super) fn advance_rewrite(&mut self, token: u64, base_offset: i64) -> Option<i64> {
         let rewrite = self.rewrite.as_mut()?;
         if token == rewrite.first_token {
             rewrite.offset = Some(base_offset);
@@ -308,7 +308,7 @@ mod tests {
     fn a_log_is_trimmed_only_after_the_whole_rewrite() {
         let mut active = Active::new(Alarm(0), LeaderEpoch::ZERO, 0, &Clock::starting_at(0));
         active.rewrite = Some(Rewrite { first_token: 5, last_token: 7, offset: None, superseded_bytes: 0 });
-        let trims = [4, 5, 6, 7, 8].map(|token| active.completes_rewrite(token, token as i64 * 10));
+        let trims = [4, 5, 6, 7, 8].map(|token| active.advance_rewrite(token, token as i64 * 10));
         assert_eq!(trims, [None, None, None, Some(50), None]);
     }
 

@@ -134,8 +134,8 @@ impl<M: StateMachine> Host<M> {
 
     /// Like `Host::submit`, but guarantees that the response does not come from a deposed coordinator. If the request
     /// appends records, committing them proves that this node is still the leader. Otherwise this node confirms its
-    /// leadership with the other replicas. That confirmation is skipped if `is_retriable` returns true for the
-    /// response.
+    /// leadership with the other replicas. That confirmation is skipped if `may_be_stale` returns true for
+    /// the response.
     ///
     /// # Errors
     /// Returns the same errors as [`Host::submit`]. Also returns [`Rejection::Remote`] if another coordinator may have
@@ -143,7 +143,7 @@ impl<M: StateMachine> Host<M> {
     pub(crate) async fn submit_linearizable(
         &self,
         request: M::Request,
-        is_retriable: fn(&M::Response) -> bool,
+        may_be_stale: fn(&M::Response) -> bool,
     ) -> Result<M::Response, Rejection> {
         let epoch_before = self.leader_epoch();
         let submitted = self.submit_inner(request, None)?;
@@ -151,7 +151,7 @@ impl<M: StateMachine> Host<M> {
         // The channel closes without a response if the coordinator discards its in-memory state, for example after
         // losing leadership.
         let response = submitted.response.await.map_err(|_| Rejection::Remote)?;
-        if submitted.has_appended || is_retriable(&response) {
+        if submitted.has_appended || may_be_stale(&response) {
             return Ok(response);
         }
 

@@ -28,7 +28,8 @@ impl<M: StateMachine> Host<M> {
         let mut decompressor = RecordDecompressor::default();
 
         let offsets = self.partition.offsets()?;
-        // Appends of a state that was discarded in this epoch can still be committed.
+        // Appends of a state that was discarded in this epoch can still be committed, and this load would miss them.
+        // `NotLeader` makes `Host::run` try again, unless another node leads.
         if offsets.log_end > offsets.high_watermark {
             return Err(ReplicationError::NotLeader);
         }
@@ -44,7 +45,7 @@ impl<M: StateMachine> Host<M> {
                 Isolation::ReadUncommitted,
                 Waiting::ForDisk,
             )?;
-            // An internal topic releases nothing, so its reads are always ready.
+            // An internal topic keeps all its records on disk, so no read has to wait for the bucket.
             let Some(read) = read.ready() else {
                 return Err(ReplicationError::Bucket(format!("offset {offset} is released")));
             };

@@ -165,7 +165,8 @@ impl<M: StateMachine> Host<M> {
         let failure = match result {
             Ok(appended) if appends_before == 0 => {
                 active.acknowledge_oldest();
-                match active.completes_rewrite(token, appended.base_offset) {
+                let trim_offset = active.advance_rewrite(token, appended.base_offset);
+                match trim_offset {
                     Some(offset) => drop(tasks::spawn(Arc::clone(self).trim(offset))),
                     None => active.rewrite_if_long(self),
                 }

@@ -49,7 +49,9 @@ pub(super) async fn check(
     partition: &Partition,
     end: End,
 ) -> Result<ProducerPosition, ErrorCode> {
-    partition.offsets().map_err(|error| error.code())?;
+    // Only the leader has offsets, so this rejects the marker on any other replica.
+    let _leader_offsets = partition.offsets().map_err(|error| error.code())?;
+
     let producer_id = end.producer.id;
     let position = partition.producer_position(producer_id.get());
 

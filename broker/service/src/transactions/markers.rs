@@ -28,6 +28,8 @@ const MAX_BACKOFF: Duration = Duration::from_millis(250);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The `transaction_version` sent in WriteTxnMarkers when the marker has a bumped producer epoch.
 const EPOCH_BUMP_VERSION: i8 = 2;
+/// The `End::number` of a marker that `Fence` does not check.
+const UNNUMBERED: i64 = 0;
 
 /// The details of a transaction marker to write.
 #[derive(Clone, Copy, Debug)]
@@ -48,17 +50,26 @@ pub struct End {
 /// The partitions that need a marker: topic, then partition index, then the leader epoch known to the coordinator.
 pub type Targets = BTreeMap<Arc<str>, BTreeMap<i32, LeaderEpoch>>;
 
-/// Writes a transaction's marker to all of its partitions, retrying until each has one. Returns false if this node
-/// stops being the coordinator.
+/// How `write_all` ended.
+#[derive(PartialEq, Eq)]
+pub(crate) enum Written {
+    /// No partition needs the marker any more.
+    All,
+    /// This node has stopped being the coordinator. The next one writes the markers again.
+    Deposed,
+}
+
+/// Writes a transaction's marker to all of its partitions, retrying until each has one. `is_inherited` means that an
+/// earlier coordinator made the decision, so that its markers may still be in flight.
 pub(crate) async fn write_all(
     broker: &Arc<Broker>,
     decision: &Decision,
     coordinator_epoch: i32,
     is_inherited: bool,
     coordinates: impl Fn() -> bool,
-) -> bool {
+) -> Written {
     let marker = Marker { commits: decision.commits, coordinator_epoch };
-    let number = if decision.bumps { 0 } else { broker.state::<Transactions>().fence.next_number() };
+    let number = if decision.bumps { UNNUMBERED } else { broker.state::<Transactions>().fence.next_number() };
     let mut end = End {
         producer: decision.producer,
         marker,
@@ -92,13 +103,13 @@ pub(crate) async fn write_all(
         forget_deleted(broker, &mut left).await;
         left.retain(|_, indexes| !indexes.is_empty());
         if left.is_empty() {
-            return true;
+            return Written::All;
         }
 
         tokio::time::sleep(backoff).await;
         backoff = (backoff * 2).min(MAX_BACKOFF);
         if !coordinates() {
-            return false;
+            return Written::Deposed;
         }
     }
 }

@@ -182,7 +182,8 @@ fn producers(
     let topic = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
     let partition = broker.partitions.replica(topic, index)?;
 
-    // Followers serve this request too.
-    partition.offsets().or_else(|_| partition.follower_offsets()).map_err(|error| error.code())?;
+    // Fail unless the replica serves as the leader or as a follower. The offsets themselves are not needed.
+    let _offsets =
+        partition.offsets().or_else(|_| partition.follower_offsets()).map_err(|error| error.code())?;
     Ok(partition.producers())
 }
