@@ -69,8 +69,8 @@ pub(crate) use self::{
     faults::{Fatal, FatalOnPanic, Faults},
 };
 use self::{
-    queue::RECORD_BYTES, round::Round, segment_sync::SegmentSyncer, segment_write::SegmentWriter,
-    slow::SlowWrites,
+    commit::RoundOutcome, queue::RECORD_BYTES, round::Round, segment_sync::SegmentSyncer,
+    segment_write::SegmentWriter, slow::SlowWrites,
 };
 use super::{
     background::{Files, Urgency},
@@ -468,9 +468,8 @@ impl Flusher {
         while let Some(gathered) = self.queue.gather(self.round_bytes, |work| self.encode(work, &mut round)) {
             let begun = Instant::now();
             match self.sync(&mut round) {
-                Ok(true) => self.queue.synced(&gathered, begun.elapsed()),
-                // The disk is full and the node is stopping.
-                Ok(false) => {
+                Ok(RoundOutcome::Durable) => self.queue.synced(&gathered, begun.elapsed()),
+                Ok(RoundOutcome::Abandoned) => {
                     self.queue.end();
                     return;
                 }

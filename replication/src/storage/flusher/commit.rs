@@ -85,10 +85,17 @@ impl Finished {
     }
 }
 
+/// How a group commit ended, unless with an I/O error.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RoundOutcome {
+    Durable,
+    /// The WAL is full and the node is stopping. Nothing was written or acknowledged.
+    Abandoned,
+}
+
 impl Flusher {
-    /// Writes and fsyncs a group commit (`round`), then runs its callbacks in order. Returns `false` if the WAL is full
-    /// and the node is stopping.
-    pub(super) fn sync(self: &Arc<Self>, round: &mut Round) -> Result<bool, LogStoreError> {
+    /// Writes and fsyncs a group commit (`round`), then runs its callbacks in order.
+    pub(super) fn sync(self: &Arc<Self>, round: &mut Round) -> Result<RoundOutcome, LogStoreError> {
         round.steps.begin();
         self.place(round)?;
         round.steps.end("segment syncs");
@@ -102,22 +109,22 @@ impl Flusher {
             if self.faults.mutation == super::Mutation::FailedSyncIgnored {
                 let _ = self.write(round);
                 self.respond(round);
-                return Ok(true);
+                return Ok(RoundOutcome::Durable);
             }
         }
         test_hook! {
             if self.faults.mutation == super::Mutation::RoundBeforeRound {
-                return self.sync_late(round).map(|()| true);
+                return self.sync_late(round).map(|()| RoundOutcome::Durable);
             }
         }
 
-        let written = self.write(round)?;
-        if written {
+        let outcome = self.write(round)?;
+        if outcome == RoundOutcome::Durable {
             self.respond(round);
             round.steps.end("truncating and removing files");
             self.slow_writes.report("group commit", &mut round.steps);
         }
-        Ok(written)
+        Ok(outcome)
     }
 
     /// Applies a group commit's records to the in-memory copy of the durable state (`shadow`). This is safe to do
@@ -174,10 +181,9 @@ impl Flusher {
     }
 
     /// Makes a group commit (`round`) durable and applies its records to the in-memory copy of the durable state.
-    /// Returns `false` if the WAL is full and the node is stopping.
-    fn write(self: &Arc<Self>, round: &mut Round) -> Result<bool, LogStoreError> {
+    fn write(self: &Arc<Self>, round: &mut Round) -> Result<RoundOutcome, LogStoreError> {
         if round.builder.is_empty() {
-            return Ok(true);
+            return Ok(RoundOutcome::Durable);
         }
 
         let mut durable = lock(&self.durable);
@@ -185,7 +191,9 @@ impl Flusher {
 
         let wal_bytes = round.builder.padded_len();
         if !durable.wal.has_room(wal_bytes) {
-            let Some(with_room) = self.wait_for_room(durable, wal_bytes) else { return Ok(false) };
+            let Some(with_room) = self.wait_for_room(durable, wal_bytes) else {
+                return Ok(RoundOutcome::Abandoned);
+            };
             durable = with_room;
             round.steps.end("a new WAL file or a checkpoint");
         }
@@ -193,7 +201,7 @@ impl Flusher {
         self.fold(&mut durable, round);
         if round.builder.is_empty() {
             // Every record was invalid.
-            return Ok(true);
+            return Ok(RoundOutcome::Durable);
         }
 
         let bytes_with_placed = wal_bytes as u64 + round.builder.placed_bytes();
@@ -218,7 +226,7 @@ impl Flusher {
         if durable.wal.files() > IDLE_WAL_FILES {
             self.files.schedule_idle_check(self.tuning.idle_after);
         }
-        Ok(true)
+        Ok(RoundOutcome::Durable)
     }
 
     /// Waits until a new WAL file or a checkpoint has made room for `bytes`. The lock is released during the wait.
