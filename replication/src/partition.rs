@@ -93,13 +93,14 @@ use self::{
     restart::Restart,
     unsent::Unsent,
 };
+pub(crate) use self::{
+    compacted::CompactedAppend,
+    replica::CheckpointMarks,
+    status::{AwaitedCommit, ClosedSegment, ReplicationProgress},
+};
 pub use self::{
     mirroring::{MirrorWriter, Mirroring},
     read::{ReadOutcome, Readiness},
-};
-pub(crate) use self::{
-    replica::CheckpointMarks,
-    status::{AwaitedCommit, ClosedSegment, ReplicationProgress},
 };
 use crate::{
     ReplicationError,
@@ -446,8 +447,18 @@ impl Partition {
         }
     }
 
-    /// Why the partition does not accept appends at the moment.
-    fn rejection(&self) -> ReplicationError {
+    /// Fails unless this replica is serving as leader.
+    fn require_serving(&self) -> Result<(), ReplicationError> {
+        self.offsets().map(drop)
+    }
+
+    /// Fails if this replica is offline, stopping or deleted. A follower passes.
+    fn require_online(&self) -> Result<(), ReplicationError> {
+        self.applied_offsets().map(drop)
+    }
+
+    /// Why the partition does not accept appends at the moment. Unlike [`Partition::reject`], it requests no restart.
+    fn not_serving_error(&self) -> ReplicationError {
         lock(&self.marks).role.error().unwrap_or(ReplicationError::NotLeader)
     }
 }

@@ -570,8 +570,8 @@ impl Replicas {
         let mut idle = awake;
         // A group that relies on openraft's timers must keep running.
         idle.retain(|partition| {
-            partition.hibernation.was_idle(partition)
-                && (self.is_watched(partition.replica()) || partition.is_alone())
+            partition.hibernation.take_was_idle(partition)
+                && (self.elects_by_node_heartbeats(partition.replica()) || partition.is_alone())
         });
 
         let mut count = 0;
@@ -589,7 +589,7 @@ impl Replicas {
     }
 
     /// Whether this replica's elections are driven by node heartbeats rather than by openraft's timers.
-    fn is_watched(&self, replica: ReplicaId) -> bool {
+    fn elects_by_node_heartbeats(&self, replica: ReplicaId) -> bool {
         self.options.cluster.is_some() && !METADATA_REPLICAS.contains(&replica.0)
     }
 
@@ -600,7 +600,8 @@ impl Replicas {
 
     /// Restarts a replica from its durable log end, after a failed write or a crash of its Raft task.
     pub(crate) async fn restart_replica(&self, partition: Arc<Partition>, image: &MetadataImage) {
-        if partition.restart_begins() {
+        partition.clear_restart_request();
+        if partition.needs_restart() {
             let result = self.reopen(Arc::clone(&partition), image).await;
             partition.restart_ended(result);
         }
@@ -612,7 +613,8 @@ impl Replicas {
         if !partition.flushed().await {
             return Err(ReplicationError::Stopping);
         }
-        if !partition.delayed_writes().resume() {
+        let are_files_complete = partition.delayed_writes().try_resume();
+        if !are_files_complete {
             return Err(ReplicationError::Storage(
                 "its last batches cannot be written to their segment".to_owned(),
             ));

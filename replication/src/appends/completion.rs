@@ -117,7 +117,7 @@ impl Ticket {
     }
 
     /// Records the batch's producer, so that a failure also fails that producer's later in-flight batches.
-    pub(crate) fn in_flight(&mut self, key: InFlightKey) {
+    pub(crate) fn set_in_flight(&mut self, key: InFlightKey) {
         self.in_flight = Some(key);
     }
 

@@ -595,14 +595,14 @@ impl BatchCheck<'_> {
     fn check_order(&mut self, newest: Option<NewestSequence>) -> Result<(), ReplicationError> {
         let producer = self.header.producer_id;
         let Sequences { epoch, first, .. } = self.sequences;
-        if newest.is_none() && self.rejections.overtakes(self.header, None) {
+        if newest.is_none() && self.rejections.check_overtaking(self.header, None) {
             return Err(ReplicationError::NotLeader);
         }
 
         match check_sequence(newest, epoch, first) {
             SequenceCheck::InOrder => Ok(()),
             SequenceCheck::OutOfOrder { expected } => {
-                if self.rejections.overtakes(self.header, Some(expected)) {
+                if self.rejections.check_overtaking(self.header, Some(expected)) {
                     return Err(ReplicationError::NotLeader);
                 }
                 Err(ReplicationError::OutOfOrderSequence { producer, sequence: first, expected })

@@ -88,8 +88,8 @@ impl Rejections {
     }
 
     /// Whether this batch may be ahead of a retry, and so has to be rejected too. `expected` is the producer's next
-    /// sequence number, if the producer is known.
-    pub(super) fn overtakes(&mut self, header: &BatchHeader, expected: Option<i32>) -> bool {
+    /// sequence number, if the producer is known. A batch that is ahead of a tracked rejection is recorded as rejected.
+    pub(super) fn check_overtaking(&mut self, header: &BatchHeader, expected: Option<i32>) -> bool {
         let sequence = header.base_sequence;
         let leaves_a_gap = match expected {
             Some(expected) => precedes(expected, sequence),

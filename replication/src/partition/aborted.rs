@@ -52,8 +52,9 @@ impl SegmentEnds {
         lock(&self.pending).push_back(offset);
     }
 
-    /// Whether the batch at `offset`, which is being applied, begins a segment. `close` must follow then.
-    pub(super) fn reach(&self, offset: i64) -> bool {
+    /// Removes the pending end that the batch at `offset`, which is being applied, has reached. Returns whether there
+    /// was one. `close` must follow then.
+    pub(super) fn take_reached(&self, offset: i64) -> bool {
         lock(&self.pending).pop_front_if(|end| *end <= offset).is_some()
     }
 
@@ -63,6 +64,11 @@ impl SegmentEnds {
 
     pub(super) fn truncate(&self, next_offset: i64) {
         lock(&self.pending).retain(|end| *end < next_offset);
+    }
+
+    pub(super) fn clear(&self) {
+        lock(&self.closed).clear();
+        lock(&self.pending).clear();
     }
 
     /// Forgets what lies below `offset`, because the producer state has been replaced.

@@ -206,7 +206,7 @@ impl Partition {
             let admission = lock(&self.producers).admit(&header, &mut completion, verification);
             ticket = Ticket::new(completion, acks);
             match admission {
-                Ok(Admission::New) => ticket.in_flight(InFlightKey {
+                Ok(Admission::New) => ticket.set_in_flight(InFlightKey {
                     producers: Arc::clone(&self.producers),
                     producer_id: header.producer_id,
                     base_sequence: header.base_sequence,

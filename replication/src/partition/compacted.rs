@@ -28,6 +28,14 @@ use crate::{
 const SETTLE_CHECKS: u32 = 50;
 const SETTLE_INTERVAL: Duration = Duration::from_millis(1);
 
+/// The result of [`Partition::append_compacted`].
+pub(crate) enum CompactedAppend {
+    /// All entries are durable and applied.
+    Appended,
+    /// Nothing was appended. The caller must pass this request to the Raft task.
+    NeedsRaftTask(AppendEntriesRequest<TypeConfig>),
+}
+
 impl Partition {
     /// Appends and applies a leader's committed entries. Gives the request back if it does not simply continue the log,
     /// or if the Raft task is in use.
@@ -38,7 +46,7 @@ impl Partition {
         self: &Arc<Self>,
         request: AppendEntriesRequest<TypeConfig>,
         setup: RaftSetup,
-    ) -> Result<Option<AppendEntriesRequest<TypeConfig>>, ReplicationError> {
+    ) -> Result<CompactedAppend, ReplicationError> {
         self.wait_until_idle(&request).await;
 
         // Stop the Raft task, unless it is stopped already. `next_task` is set for as long as it is stopped.
@@ -54,15 +62,16 @@ impl Partition {
 
         // Check again, because the Raft task may have voted before it stopped.
         if next_task.is_none() || !is_ready() {
-            return Ok(Some(request));
+            return Ok(CompactedAppend::NeedsRaftTask(request));
         }
-        let Some(last) = last_entry(&request) else { return Ok(Some(request)) };
+        let Some(last) = last_entry(&request) else { return Ok(CompactedAppend::NeedsRaftTask(request)) };
 
         RaftLog::new(Arc::clone(self))
             .append_entries(request.entries)
             .map_err(|error| storage_error(&error))?;
-        if !self.flushed().await || self.is_flushing() {
-            return Err(self.rejection());
+        let is_durable = self.flushed().await && !self.is_flushing();
+        if !is_durable {
+            return Err(self.not_serving_error());
         }
         coverage::mark("a follower appends compacted entries without its Raft task");
 
@@ -70,7 +79,7 @@ impl Partition {
             self.fail(&error.to_string());
             return Err(error);
         }
-        Ok(None)
+        Ok(CompactedAppend::Appended)
     }
 
     /// Waits briefly for the Raft task to finish the previous requests. Does not wait if `request` needs the task anyway.
@@ -121,7 +130,7 @@ impl Partition {
         }
 
         if results.iter().any(|result| result.is_trim()) {
-            self.trimmed();
+            self.spawn_purge_unless_serving();
         }
         Ok(())
     }

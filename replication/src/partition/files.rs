@@ -62,7 +62,7 @@ impl Partition {
     }
 
     /// Records that a checkpoint is complete. `offset` comes from [`Partition::coverable`].
-    pub(crate) fn covered(&self, offset: i64) {
+    pub(crate) fn set_covered_upto(&self, offset: i64) {
         self.files.covered.store(offset, Ordering::Release);
     }
 

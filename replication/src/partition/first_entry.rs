@@ -10,7 +10,11 @@ use std::{sync::Arc, time::Duration};
 use log_store::LogId;
 use openraft::{EmptyNode, Membership};
 
-use super::{Partition, adapters::log::RaftLog, raft_task::RaftSetup};
+use super::{
+    Partition,
+    adapters::log::RaftLog,
+    raft_task::{RaftSetup, StartMode},
+};
 use crate::{
     ReplicationError,
     raft::entry::{Payload, RaftEntry, to_raft},
@@ -55,9 +59,13 @@ impl Partition {
         }
 
         // The new task assumes that the whole log is durable.
-        if !self.flushed().await || self.is_flushing() || !self.is_online() {
-            return Err(self.rejection());
+        let is_durable = self.flushed().await && !self.is_flushing();
+        if !is_durable || !self.is_online() {
+            return Err(self.not_serving_error());
         }
-        setup.open(self, false).await.inspect_err(|error| self.stop_after_write_error(&error.to_string()))
+        setup
+            .open(self, StartMode::NeedsElection)
+            .await
+            .inspect_err(|error| self.stop_after_write_error(&error.to_string()))
     }
 }

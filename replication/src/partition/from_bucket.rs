@@ -58,7 +58,8 @@ impl Partition {
     pub(crate) async fn fill_from_own_archive(self: &Arc<Self>) -> Result<(), ReplicationError> {
         let archive = self.archive()?;
         let stored = retried(&|| Box::pin(archive.repaired_manifest(self.prefix(), self.now_ms()))).await?;
-        self.fill_from(&archive, &stored, false).await.map(drop)
+        let accepts_loss = false;
+        self.fill_from(&archive, &stored, accepts_loss).await.map(drop)
     }
 
     /// Makes a blank replica continue where the manifest ends. If the topic stays local, its records are downloaded.
@@ -225,8 +226,8 @@ impl Filling<'_> {
     async fn open_transactions(&self) -> Result<BTreeMap<i64, CutTransaction>, ReplicationError> {
         let partition = self.partition;
         loop {
-            // This fails if the replica has stopped, and so will apply nothing more.
-            partition.applied_offsets()?;
+            // A replica that has stopped applies nothing more, so the wait would never end.
+            partition.require_online()?;
             let applied = partition.applied().last;
             if applied >= Some(self.last) {
                 break;

@@ -28,7 +28,7 @@ use super::{
     Partition, RaftHandle,
     append::{Submit, WaitingWrite},
     marks::Role,
-    raft_task::RaftSetup,
+    raft_task::{RaftSetup, StartMode},
     status::Follower,
 };
 use crate::{ReplicationError, lock, storage::flusher::Work, tasks};
@@ -44,7 +44,7 @@ pub(crate) struct Hibernation {
     next: Mutex<Option<RaftSetup>>,
     /// The number of requests using the Raft task.
     users: AtomicUsize,
-    /// Nothing has used the Raft task since the last call of [`Hibernation::was_idle`].
+    /// Nothing has used the Raft task since the last call of [`Hibernation::take_was_idle`].
     is_idle: AtomicBool,
     /// Whether this replica is a leader that has woken, and has not reached a majority yet.
     is_waking: AtomicBool,
@@ -81,21 +81,23 @@ impl Hibernation {
         self.next.lock().await
     }
 
-    /// Whether this replica is not hibernating and has been idle since the previous call of this method.
-    pub(crate) fn was_idle(&self, partition: &Partition) -> bool {
+    /// Whether this replica is not hibernating and has been idle since the previous call of this method. Each call
+    /// begins a new period.
+    pub(crate) fn take_was_idle(&self, partition: &Partition) -> bool {
         let was_unused = self.is_idle.swap(true, SeqCst);
         was_unused && partition.has_raft_task() && has_nothing_to_do(partition)
     }
 
     /// Hibernates this replica by stopping its Raft task. Does nothing if the task has been used since the last call to
-    /// `Hibernation::was_idle`. Returns whether the task was stopped.
+    /// `Hibernation::take_was_idle`. Returns whether the task was stopped.
     pub(crate) async fn hibernate(&self, partition: &Arc<Partition>, setup: RaftSetup) -> bool {
         let mut next = self.next.lock().await;
         let Some(raft_handle) = self.take_idle_raft_handle(partition) else { return false };
         let is_durable = partition.shut_down(raft_handle).await;
         *next = is_durable.then_some(setup);
 
-        if partition.offsets().is_ok() && !has_nothing_to_do(partition) {
+        let is_serving = partition.require_serving().is_ok();
+        if is_serving && !has_nothing_to_do(partition) {
             // The task appended a batch just before it stopped, and that append has failed. Only a new term keeps the
             // producer's retry from becoming a duplicate.
             partition.leave(Role::Waiting);
@@ -146,7 +148,8 @@ impl Hibernation {
         }
 
         let leads = matches!(*lock(&partition.submit), Submit::Hibernating(_));
-        if let Err(error) = Box::pin(setup.open(partition, leads)).await {
+        let mode = if leads { StartMode::ResumesTerm } else { StartMode::NeedsElection };
+        if let Err(error) = Box::pin(setup.open(partition, mode)).await {
             tracing::warn!(%error, ?partition, "failed to wake the replica from hibernation");
             if leads {
                 partition.stop_after_write_error(&error.to_string());
@@ -292,8 +295,8 @@ impl Partition {
     pub(crate) async fn start_raft_task(self: &Arc<Self>, setup: RaftSetup) -> Result<(), ReplicationError> {
         let _next = self.hibernation.lock_next_task().await;
         // The replica may have been stopped before this task ran, and nothing would stop the new Raft task.
-        self.applied_offsets()?;
-        setup.open(self, false).await
+        self.require_online()?;
+        setup.open(self, StartMode::NeedsElection).await
     }
 }
 

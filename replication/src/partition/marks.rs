@@ -85,8 +85,8 @@ pub(super) struct Marks {
     /// The index up to which `Partition::purge_trimmed` last asked openraft to purge.
     pub(super) purge_target: u64,
     /// openraft does not purge entries that it may need to send, so a lagging follower can block a purge. This is the
-    /// index of the previously requested purge if that purge is still blocked, and 0 otherwise.
-    pub(super) blocked_purge_target: u64,
+    /// index of the previously requested purge if that purge is still blocked.
+    pub(super) blocked_purge_target: Option<u64>,
     pub(super) snapshot: Option<SnapshotContents>,
     /// The index at which the producer state was last saved with a checkpoint.
     pub(super) producers_saved: u64,
@@ -114,7 +114,7 @@ impl Marks {
             durable_end: state.end.next_offset,
             boundary: None,
             purge_target: 0,
-            blocked_purge_target: 0,
+            blocked_purge_target: None,
             snapshot: None,
             producers_saved: 0,
             invariants: Invariants::new(state.vote, applied, applied),
@@ -144,12 +144,15 @@ impl Marks {
         self.deleted_to = self.deleted_to.min(self.trimmed_to);
     }
 
+    /// Forgets all of a trim or release that has not taken effect.
+    pub(super) fn cancel_pending_trim(&mut self) {
+        self.cancel_trim_above(self.local_start);
+    }
+
+    /// Raises both start offsets to those of `snapshot`.
     pub(super) fn follow_snapshot(&mut self, snapshot: &SnapshotContents) {
-        // `SnapshotContents::log_start` is the local start offset. Released records lie before it.
-        let local_start = snapshot.log_start;
-        let log_start = snapshot.released.as_ref().map_or(local_start, |released| released.log_start);
-        self.trim_to(log_start);
-        self.release_to(local_start);
+        self.trim_to(snapshot.partition_start());
+        self.release_to(snapshot.local_start());
     }
 
     pub(super) fn log_start(&self) -> i64 {

@@ -49,7 +49,9 @@ impl Partition {
     ) -> Result<Range<i64>, ReplicationError> {
         let offsets = self.offsets()?;
         let scope = self.retention_scope(config, offsets, unfinished, now_ms);
-        let start = self.retained_start(config, &scope, true).await;
+        // Lowering the retention causes an urgent check, which also deletes a part of a segment.
+        let is_urgent = true;
+        let start = self.retained_start(config, &scope, is_urgent).await;
 
         if config.follows_source_start() {
             return Ok(start..start);

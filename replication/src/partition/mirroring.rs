@@ -245,6 +245,7 @@ impl<'a> MirrorWriter<'a> {
         }
 
         let submit = partition.lock_submit(Some(self.leader_epoch));
+        // An empty list has no result to report, so it is rejected like a write to a follower.
         let (Some(mut submit), Some(last)) = (submit, writes.pop()) else {
             return ticket.fail(&partition.reject());
         };

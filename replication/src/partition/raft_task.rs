@@ -43,17 +43,26 @@ pub(crate) struct RaftSetup {
     pub(crate) peers: Peers,
 }
 
+/// What a new Raft task makes of the replica's last term.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StartMode {
+    /// The replica leads only after an election. A sole voter elects itself immediately.
+    NeedsElection,
+    /// A leader that wakes from hibernation continues its term.
+    ResumesTerm,
+}
+
 impl RaftSetup {
-    /// Starts a replica's Raft task; call this on the partition's runtime. With `resumes`, a leader continues its term.
-    /// Otherwise a sole voter elects itself immediately.
+    /// Starts a replica's Raft task; call this on the partition's runtime.
     pub(crate) async fn open(
         self,
         partition: &Arc<Partition>,
-        resumes: bool,
+        mode: StartMode,
     ) -> Result<(), ReplicationError> {
         let Self { timers, peers } = self;
         let failed = |what: &str, error: String| ReplicationError::Storage(format!("{what}: {error}"));
 
+        let resumes = mode == StartMode::ResumesTerm;
         let config = if resumes { timers.resuming } else { timers.config };
         let log = RaftLog::new(Arc::clone(partition));
         let state_machine = StateMachine::new(Arc::clone(partition));
@@ -125,7 +134,7 @@ async fn initialize(
 ) -> Result<(), ReplicationError> {
     let Some(raft_handle) = partition.raft_handle() else { return Ok(()) };
     let members = voters.iter().map(|ReplicaId(voter)| (*voter, EmptyNode {})).collect::<BTreeMap<_, _>>();
-    partition.starts_with(voters);
+    partition.note_initial_voters(voters);
 
     match raft_handle.initialize(members.clone()).await {
         Ok(()) => Ok(()),

@@ -156,18 +156,19 @@ impl Partition {
             Err(error) => {
                 // The read may have failed only because the topic was deleted and its files are gone. So if the replica
                 // has stopped or been deleted, report that instead of the read error.
-                self.applied_offsets()?;
+                self.require_online()?;
                 return Err(self.read_failed(error));
             }
         };
 
         let mut aborted = None;
         if isolation == Isolation::ReadCommitted {
-            aborted =
+            let known_aborted =
                 if read.bytes > 0 { self.aborted_in(offset..read.below, waiting)? } else { Some(Vec::new()) };
-            if aborted.is_none() {
+            let Some(transactions) = known_aborted else {
                 return Ok(ReadOutcome::needs_disk(offsets, isolation));
-            }
+            };
+            aborted = Some(transactions);
 
             // If the segments were removed meanwhile, their aborted transactions are missing from the list.
             let start = self.log().log_start();

@@ -62,6 +62,7 @@ impl Readers {
         self.unfinished_from.store(offset, Ordering::Relaxed);
     }
 
+    /// Returns 0 unless the offset was set since the last call, so that retention then deletes nothing.
     pub(super) fn take_unfinished(&self) -> i64 {
         self.unfinished_from.swap(0, Ordering::Relaxed)
     }

@@ -156,6 +156,7 @@ impl Partition {
         copying.store(0, Ordering::SeqCst);
 
         match hollowed.ok()? {
+            // Nothing was freed: usually no checkpoint has recorded the purge yet, or else the copy was aborted.
             Ok(None) => Some(Awaited::Checkpoint),
             Ok(Some(bytes)) => {
                 coverage::mark("a segment is hollowed");

@@ -110,7 +110,7 @@ impl Partition {
         drop(current);
 
         *lock(&self.producers) = producers;
-        self.segment_ends.restart_at(i64::MAX);
+        self.segment_ends.clear();
         self.log.store(Some(log));
         self.restart.resume_writing();
         Ok(())
@@ -138,6 +138,7 @@ fn recovered(
     if let Some(snapshot) = &snapshot {
         marks.membership = snapshot.membership.clone();
         // Installing a snapshot raises the stored log start offset to the purge point, although nothing is deleted.
+        // Discard that offset, because `follow_snapshot` cannot lower it, and the released records would be deleted.
         if snapshot.released.is_some() && state.floor.is_some_and(|(_, offset)| state.log_start <= offset) {
             marks.deleted_to = 0;
         }

@@ -17,7 +17,10 @@ use crate::{
         producers::log_append_time,
     },
     lock,
-    raft::{invariants::Violation, snapshot::Members},
+    raft::{
+        invariants::{CommitBasis, Violation},
+        snapshot::Members,
+    },
     storage::lane::Lane,
     tasks,
 };
@@ -102,7 +105,7 @@ impl Partition {
     }
 
     /// Records the initial voters of a new Raft group.
-    pub(crate) fn starts_with(&self, voters: &[ReplicaId]) {
+    pub(crate) fn note_initial_voters(&self, voters: &[ReplicaId]) {
         lock(&self.marks).alone = voters == [self.id.replica];
     }
 
@@ -292,8 +295,9 @@ impl Partition {
         let mut marks = lock(&self.marks);
         // A leader with followers may commit entries that only they have stored so far.
         let leads_alone = marks.alone && marks.leading.is_some();
-        let commit_limit = leads_alone.then_some(marks.durable);
-        marks.invariants.commit(committed, commit_limit)?;
+        let basis =
+            if leads_alone { CommitBasis::OwnDisk { durable: marks.durable } } else { CommitBasis::Quorum };
+        marks.invariants.commit(committed, basis)?;
 
         marks.committed = committed;
         self.host.lane.note_commit();
@@ -338,7 +342,7 @@ impl Partition {
 
     /// Removes obsolete segments on a follower after an entry has advanced the local start offset. On the leader,
     /// `Partition::trim` removes them.
-    pub(crate) fn trimmed(self: &Arc<Self>) {
+    pub(crate) fn spawn_purge_unless_serving(self: &Arc<Self>) {
         if matches!(lock(&self.marks).role, Role::Serving) {
             return;
         }

@@ -108,12 +108,15 @@ impl Partition {
                 let _ = self.host.restart_requests.send(self.id.replica);
             }
         }
-        self.rejection()
+        self.not_serving_error()
     }
 
-    /// Called when a restart is about to be tried. Returns whether it is needed.
-    pub(crate) fn restart_begins(&self) -> bool {
+    /// Lets the next [`Partition::reject`] request a restart again. Call this before each attempt.
+    pub(crate) fn clear_restart_request(&self) {
         self.restart.is_requested.store(false, Ordering::Release);
+    }
+
+    pub(crate) fn needs_restart(&self) -> bool {
         self.is_broken() && !lock(&self.marks).role.is_final()
     }
 

@@ -110,7 +110,7 @@ impl Partition {
     pub fn confirm_leadership(self: &Arc<Self>) -> BoxFuture<'_, Result<(), ReplicationError>> {
         Box::pin(async move {
             if self.is_alone() {
-                return self.offsets().map(drop);
+                return self.require_serving();
             }
             if !self.is_elected() {
                 return Err(ReplicationError::NotLeader);

@@ -47,7 +47,7 @@ impl Partition {
     ///
     /// Source: KIP-107 (DeleteRecords).
     pub fn trim(self: &Arc<Self>, offset: i64) -> BoxFuture<'_, Result<i64, ReplicationError>> {
-        match self.offsets().and_then(|_| self.mirroring.require_unmirrored()) {
+        match self.require_serving().and_then(|()| self.mirroring.require_unmirrored()) {
             Ok(()) => self.trim_unguarded(offset),
             Err(error) => Box::pin(std::future::ready(Err(error))),
         }
@@ -94,7 +94,7 @@ impl Partition {
         offset: i64,
         epoch: Option<LeaderEpoch>,
     ) -> Result<i64, ReplicationError> {
-        let Some(raft_handle) = self.writable().await else { return Err(self.rejection()) };
+        let Some(raft_handle) = self.writable().await else { return Err(self.not_serving_error()) };
         if epoch.is_some() && epoch != Some(self.offsets()?.epoch) {
             return Err(ReplicationError::NotLeader);
         }
@@ -108,7 +108,7 @@ impl Partition {
             }
             Err(_) => {
                 self.restart_if_crashed(&raft_handle);
-                return Err(self.rejection());
+                return Err(self.not_serving_error());
             }
         };
 
@@ -287,9 +287,10 @@ impl Partition {
             }
 
             // If the previous purge has still not happened, a follower is blocking it.
-            marks.blocked_purge_target = if floor < marks.purge_target { marks.purge_target } else { 0 };
+            let previous_target = marks.purge_target;
+            marks.blocked_purge_target = (floor < previous_target).then_some(previous_target);
             marks.purge_target = boundary.log_id.index;
-            coverage::mark_if("a follower blocks a purge", || marks.blocked_purge_target > 0);
+            coverage::mark_if("a follower blocks a purge", || marks.blocked_purge_target.is_some());
         }
 
         // When a replica loses leadership, openraft forgets a purge that was waiting for a follower. So request the
@@ -306,9 +307,8 @@ impl Partition {
     /// previous call to `Partition::purge_trimmed`. The leader sends such a follower a snapshot instead of the entries that
     /// are due to be purged.
     pub(crate) fn is_purge_blocked_by(&self, last: u64) -> bool {
-        let blocked_purge_target = lock(&self.marks).blocked_purge_target;
-        last < blocked_purge_target
-            && self.log().floor().is_none_or(|floor| floor.index < blocked_purge_target)
+        let Some(target) = lock(&self.marks).blocked_purge_target else { return false };
+        last < target && self.log().floor().is_none_or(|floor| floor.index < target)
     }
 
     /// Returns the entry up to which the log can be purged, and the Raft membership at that entry. This is the last

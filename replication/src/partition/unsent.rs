@@ -35,6 +35,7 @@ struct CachedBatch {
 impl Unsent {
     /// Caches a batch until it has been sent to the given number of followers. If the memory budget is exhausted, this
     /// partition's older batches are evicted to make room. If there is still no room, the new batch is not cached.
+    /// Either way, wakes the tasks of [`Unsent::wake_on_batch`].
     pub(crate) fn keep(
         &mut self,
         log_id: LogId,

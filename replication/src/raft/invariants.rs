@@ -99,6 +99,15 @@ struct EntryChecksum {
     checksum: u32,
 }
 
+/// Whose disks a commit relies on.
+#[derive(Clone, Copy)]
+pub(crate) enum CommitBasis {
+    /// This replica leads as the only voter, so it may commit no further than its last `durable` entry.
+    OwnDisk { durable: Option<LogId> },
+    /// Other replicas may have stored entries that this one has not, so its own disk proves nothing.
+    Quorum,
+}
+
 /// Per-Raft-group state for the invariant checks.
 #[derive(Default)]
 pub(crate) struct Invariants {
@@ -234,13 +243,8 @@ impl Invariants {
         self.reported_durable = last;
     }
 
-    /// Checks a new commit index. `durable` is `Some` only if this replica is the only voter, and then holds its last
-    /// durable entry, if it has one.
-    pub(crate) fn commit(
-        &mut self,
-        committed: Option<LogId>,
-        durable: Option<Option<LogId>>,
-    ) -> Result<(), Violation> {
+    /// Checks a new commit index.
+    pub(crate) fn commit(&mut self, committed: Option<LogId>, basis: CommitBasis) -> Result<(), Violation> {
         if committed < self.committed
             && let Some(from) = self.committed
         {
@@ -248,7 +252,7 @@ impl Invariants {
         }
 
         if let Some(committed) = committed
-            && let Some(durable) = durable
+            && let CommitBasis::OwnDisk { durable } = basis
             && durable.is_none_or(|durable| durable < committed)
         {
             return Err(Violation::CommittedNotDurable { committed, durable });
@@ -326,20 +330,20 @@ mod tests {
         let (first, second) = (vote(4, 1, true), vote(4, 2, false));
         assert_eq!(group.vote(second), Err(Violation::TwoVotes { first, second }));
 
-        group.commit(Some(id(4, 6)), Some(Some(id(4, 6)))).unwrap();
+        group.commit(Some(id(4, 6)), CommitBasis::OwnDisk { durable: Some(id(4, 6)) }).unwrap();
         assert_eq!(
-            group.commit(Some(id(3, 5)), None),
+            group.commit(Some(id(3, 5)), CommitBasis::Quorum),
             Err(Violation::CommitDecreased { from: id(4, 6), to: Some(id(3, 5)) })
         );
         assert_eq!(
-            group.commit(Some(id(4, 7)), Some(Some(id(4, 6)))),
+            group.commit(Some(id(4, 7)), CommitBasis::OwnDisk { durable: Some(id(4, 6)) }),
             Err(Violation::CommittedNotDurable { committed: id(4, 7), durable: Some(id(4, 6)) })
         );
         assert_eq!(
-            group.commit(Some(id(4, 7)), Some(None)),
+            group.commit(Some(id(4, 7)), CommitBasis::OwnDisk { durable: None }),
             Err(Violation::CommittedNotDurable { committed: id(4, 7), durable: None })
         );
-        group.commit(Some(id(4, 7)), None).unwrap();
+        group.commit(Some(id(4, 7)), CommitBasis::Quorum).unwrap();
 
         group.apply(id(4, 6)).unwrap();
         assert_eq!(group.apply(id(4, 8)), Err(Violation::ApplyGap { last: id(4, 6), next: id(4, 8) }));

@@ -30,6 +30,7 @@ const MAX_EPOCHS: usize = 4096;
 /// The part of a log that is only in the bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Released {
+    /// The partition's log start offset. The records from here to [`SnapshotContents::local_start`] are released.
     pub(crate) log_start: i64,
     /// The leader epochs before the snapshot's end.
     pub(crate) epochs: Vec<EpochStart>,
@@ -49,7 +50,8 @@ pub(crate) struct SnapshotContents {
     pub(crate) membership: Members,
     /// The first offset after the snapshot.
     pub(crate) next_offset: i64,
-    /// The first readable offset of the local log.
+    /// The *local* start offset: the first readable offset on disk. It is the partition's log start offset only if
+    /// `released` is `None`.
     pub(crate) log_start: i64,
     pub(crate) released: Option<Released>,
     /// The producer state as of `log_id`, in `.snapshot` format. This field is set only when the Raft snapshot is sent
@@ -58,6 +60,16 @@ pub(crate) struct SnapshotContents {
 }
 
 impl SnapshotContents {
+    /// The first readable offset on disk.
+    pub(crate) fn local_start(&self) -> i64 {
+        self.log_start
+    }
+
+    /// The first readable offset, on disk or in the bucket.
+    pub(crate) fn partition_start(&self) -> i64 {
+        self.released.as_ref().map_or(self.local_start(), |released| released.log_start)
+    }
+
     pub(crate) fn meta(&self) -> Meta {
         Meta { last_log_id: self.log_id.map(to_raft), last_membership: self.membership.clone() }
     }
@@ -69,7 +81,7 @@ impl SnapshotContents {
         put_log_id(self.membership.log_id().as_ref().map(from_raft), &mut out);
         encode_membership(self.membership.membership(), &mut out);
         out.put_i64(self.next_offset);
-        out.put_i64(self.log_start);
+        out.put_i64(self.local_start());
 
         if let Some(Released { log_start, epochs }) = &self.released {
             let epochs = &epochs[epochs.len().saturating_sub(MAX_EPOCHS)..];
@@ -99,10 +111,17 @@ impl SnapshotContents {
         let membership_log_id = get_log_id(bytes)?;
         let membership = StoredMembership::new(membership_log_id.map(to_raft), decode_membership(bytes)?);
         let next_offset = get_integer(bytes, Buf::get_i64)?;
-        let log_start = get_integer(bytes, Buf::get_i64)?;
+        let local_start = get_integer(bytes, Buf::get_i64)?;
         let released = if version > BASE_VERSION { Some(get_released(bytes)?) } else { None };
 
-        Ok(Some(Self { log_id, membership, next_offset, log_start, released, producers: Bytes::new() }))
+        Ok(Some(Self {
+            log_id,
+            membership,
+            next_offset,
+            log_start: local_start,
+            released,
+            producers: Bytes::new(),
+        }))
     }
 }
 

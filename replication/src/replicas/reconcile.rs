@@ -96,7 +96,7 @@ impl Replicas {
                 let assigned = Assigned { topic, partition, replica };
                 if let Some(existing) = self.partition(topic.id, partition) {
                     existing.reconfigure(log_config(topic, &defaults));
-                } else if let Some(found) = self.take_found(assigned) {
+                } else if let Some(found) = self.adopt_found(assigned) {
                     found.configure(log_config(topic, &defaults));
                     if found.is_blank() && topic.begins(replica) {
                         // The node stopped after creating the replica but before initializing its Raft group.
@@ -185,8 +185,9 @@ impl Replicas {
         }
     }
 
-    /// Starts serving a replica that recovery found.
-    fn take_found(&self, assigned: Assigned<'_>) -> Option<Arc<Partition>> {
+    /// Moves a replica that recovery found into `partitions`, as offline if its state is lost. Returns `None` if
+    /// recovery did not find it.
+    fn adopt_found(&self, assigned: Assigned<'_>) -> Option<Arc<Partition>> {
         let mut found = lock(&self.found);
         let existing = if let Some(open) = found.open.remove(&assigned.replica) {
             open

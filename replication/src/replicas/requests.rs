@@ -20,7 +20,7 @@ use openraft::{
 use super::Replicas;
 use crate::{
     Partition,
-    partition::hibernation::Awake,
+    partition::{CompactedAppend, hibernation::Awake},
     raft::{
         entry::{TypeConfig, from_raft, to_raft, vote_from_raft, vote_to_raft},
         merged::{expand, has_merged, last_entry},
@@ -77,13 +77,17 @@ impl Replicas {
         partition: &Arc<Partition>,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Reply<AppendEntriesResponse<TypeConfig>> {
-        let appended = partition.append_compacted(request, self.raft_setup(partition)).await;
-        let Some(mut request) = appended.map_err(rejected)? else {
-            return Ok(AppendEntriesResponse::Success);
+        let outcome = partition.append_compacted(request, self.raft_setup(partition)).await;
+        let mut request = match outcome.map_err(rejected)? {
+            CompactedAppend::Appended => return Ok(AppendEntriesResponse::Success),
+            CompactedAppend::NeedsRaftTask(request) => request,
         };
 
         coverage::mark("a follower expands compacted entries");
         expand(&mut request);
+
+        // `expand` may have dropped the end of the request, and `Success` would acknowledge that too. So the response
+        // names the last entry that was appended, and the leader sends the rest again.
         let last = last_entry(&request).map(to_raft);
         Ok(match append_entries(partition, request).await? {
             AppendEntriesResponse::Success => AppendEntriesResponse::PartialSuccess(last),
@@ -102,7 +106,7 @@ impl Replicas {
         let partition = self.target_replica(replica, &request.vote)?;
         let raft_handle = raft_handle(&partition).await?;
 
-        if self.is_watched(replica)
+        if self.elects_by_node_heartbeats(replica)
             && let Some(response) = self.answer_without_raft(&partition, &request, is_pre_vote)
         {
             return Ok(response);

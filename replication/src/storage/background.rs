@@ -234,7 +234,7 @@ impl Files {
     }
 
     /// Creates the next WAL file on a separate thread. If `for_bursts` is true, the file is not filled with zeros (see
-    /// `Files::wants_zeros`).
+    /// `Files::wait_to_zero_fill`).
     ///
     /// # Errors
     /// The thread could not be started; `done` is not called then.
@@ -246,7 +246,7 @@ impl Files {
     ) -> std::io::Result<()> {
         let this = Arc::clone(self);
         self.spawn("wal-file", move || {
-            done(file.make(&*this.disk, &|| !for_bursts && this.wants_zeros()));
+            done(file.make(&*this.disk, &|| !for_bursts && this.wait_to_zero_fill()));
         })
     }
 

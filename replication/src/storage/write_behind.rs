@@ -83,8 +83,9 @@ impl Queued {
 }
 
 impl DelayedWrites {
-    /// Call this before a stopped replica's log is opened again. Returns whether its files are complete.
-    pub(crate) fn resume(&self) -> bool {
+    /// Call this before a stopped replica's log is opened again. If its files are complete, lets its WAL records
+    /// pass again. Returns `false` if writes are still delayed; the log must then stay closed.
+    pub(crate) fn try_resume(&self) -> bool {
         let is_written = lock(&self.queued).bytes == 0;
         if is_written {
             self.drops_records.store(false, Ordering::Relaxed);
@@ -159,7 +160,7 @@ impl WriteBehind {
     }
 
     /// Queues `writes` for later. Returns `false` if the caller must write them now.
-    pub(crate) fn delay(
+    pub(crate) fn try_delay(
         &self,
         partition: &Arc<Partition>,
         writes: &mut [QueuedWrite],
@@ -310,9 +311,9 @@ impl WriteBehind {
         self.pending(replica).is_none_or(|partition| self.write(&partition, &[]).is_ok())
     }
 
-    /// Prepares for a WAL record that changes the partition's log. Returns `false` if the record must be dropped; the
-    /// partition is then stopped, and restarts from its durable state.
-    pub(crate) fn admits_record(&self, partition: &Partition) -> bool {
+    /// Performs the delayed writes that precede a WAL record which changes the partition's log. Returns `false` if the
+    /// record must be dropped; the partition is then stopped, and restarts from its durable state.
+    pub(crate) fn write_before_record(&self, partition: &Partition) -> bool {
         coverage::mark_if("a change of a log waits for delayed writes", || {
             self.pending(partition.replica()).is_some()
         });

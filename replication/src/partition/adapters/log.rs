@@ -522,7 +522,8 @@ impl RaftLog {
         Ok(())
     }
 
-    /// Makes entries readable, and returns the work that stores them and then runs `callback`.
+    /// Makes entries readable, and returns the work that stores them and then runs `callback`. Without entries, there
+    /// is no work, and `callback` runs at once.
     fn append_in_memory(
         &self,
         entries: impl IntoIterator<Item = RaftEntry>,

@@ -121,8 +121,8 @@ impl<'a, S: Stream<Item = Request> + Unpin> Pipeline<'a, S> {
         self.in_flight.clear();
     }
 
-    /// Whether another request may be taken from openraft.
-    fn has_room(&self, own: &Partition, context: &Context<'_>) -> bool {
+    /// Whether another request may be taken from openraft. If only new entries are missing, the next batch wakes the task.
+    fn poll_room(&self, own: &Partition, context: &Context<'_>) -> bool {
         let Some(newest) = self.in_flight.back() else { return true };
 
         self.in_flight.len() < MAX_IN_FLIGHT.get()
@@ -134,7 +134,7 @@ impl<'a, S: Stream<Item = Request> + Unpin> Pipeline<'a, S> {
     /// Takes requests from openraft until one has entries.
     fn poll_input(&mut self, own: &Arc<Partition>, context: &mut Context<'_>) {
         while self.next.as_ref().is_none_or(|next| next.request.entries.is_empty())
-            && self.has_room(own, context)
+            && self.poll_room(own, context)
         {
             let Some(input) = &mut self.input else { return };
             let request = match input.poll_next_unpin(context) {
@@ -285,7 +285,8 @@ impl<'a, S: Stream<Item = Request> + Unpin> Pipeline<'a, S> {
         }
     }
 
-    /// Handles the oldest request's response, if it has arrived. Returns what to report to openraft.
+    /// Handles the oldest request's response, if it has arrived. Returns what to report to openraft: nothing before
+    /// it arrives, or for a pipelined conflict. Any response but a full success ends the stream.
     fn take_response(&mut self, own: &Partition) -> Option<Item> {
         let result = self.in_flight.front_mut()?.result.take()?;
         let InFlight { prev, last, is_shortened, pipelined, .. } = self.in_flight.pop_front()?;

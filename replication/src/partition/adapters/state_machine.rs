@@ -45,7 +45,7 @@ impl StateMachine {
             return Err(io::Error::other(violation));
         }
         if self.results.iter().any(Applied::is_trim) {
-            self.partition.trimmed();
+            self.partition.spawn_purge_unless_serving();
         }
 
         for (responder, result) in self.responders.drain(..).zip(self.results.drain(..)) {

@@ -187,7 +187,7 @@ impl<'a> Applying<'a> {
             log_append_time: log_append_time(header),
         };
 
-        let starts_segment = partition.segment_ends.reach(header.base_offset);
+        let starts_segment = partition.segment_ends.take_reached(header.base_offset);
         if starts_segment {
             self.close_segment_at(header.base_offset);
         }

@@ -189,8 +189,9 @@ fn install_in_marks(marks: &mut Marks, contents: SnapshotContents, log: &Log) {
     marks.membership = contents.membership.clone();
     marks.high_watermark = marks.high_watermark.max(contents.next_offset);
 
-    // The snapshot may skip the start of a term; see `Marks::begin_term`.
-    marks.cancel_trim_above(0);
+    // The snapshot may skip the start of a term. If that followed an unclean election, a pending trim would delete new
+    // records at the same offsets (see `Marks::begin_term`). So only the snapshot's own start offsets count.
+    marks.cancel_pending_trim();
     marks.follow_snapshot(&contents);
     coverage::mark_if("a snapshot has released records", || marks.has_released());
 

@@ -41,7 +41,8 @@ const CHECK_CHUNK_BYTES: usize = 4 << 20;
 const CHECK_PAUSE: Duration = Duration::from_millis(10);
 
 impl Files {
-    /// Queues a background CRC check, either of a whole segment or of the batches that one read covers.
+    /// Queues a background CRC check, either of a whole segment or of the batches that one read covers. The
+    /// check of a read is dropped if [`MAX_QUEUED_READS`] are waiting.
     pub(crate) fn check(self: &Arc<Self>, partition: &Arc<Partition>, check: Check) {
         let mut checks = lock(&self.checks);
         let index = match check {

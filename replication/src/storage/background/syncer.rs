@@ -400,7 +400,7 @@ impl Files {
     /// Waits until the next chunk of a new WAL file may be zero-filled. Returns `false` if zero-filling should stop,
     /// because the node is busy or the flusher is waiting for the file. When the file is first used, the zeros make
     /// small group commits faster to fsync. For large group commits, zero-filling costs more than it saves.
-    pub(super) fn wants_zeros(&self) -> bool {
+    pub(super) fn wait_to_zero_fill(&self) -> bool {
         let mut syncer = lock(&self.syncer);
         let due = Instant::now() + ZERO_FILL_PAUSE;
 

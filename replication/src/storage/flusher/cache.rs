@@ -73,7 +73,7 @@ pub(crate) struct Cache {
 }
 
 impl Cache {
-    /// Adds an append. It may wait until [`Cache::submit`].
+    /// Adds an append. It may wait until [`Cache::submit`]. A stopping node drops it unacknowledged.
     pub(super) fn push(&self, append: Append) {
         let mut inbox = lock(&self.inbox);
         if !inbox.is_stopping {

@@ -53,7 +53,7 @@ struct CoveredOffset {
 impl AfterCheckpoint {
     fn apply(self, files: &Files) {
         for CoveredOffset { partition, offset } in self.covered {
-            partition.covered(offset);
+            partition.set_covered_upto(offset);
         }
         for CheckpointedLog { log, offsets } in self.checkpointed {
             log.set_checkpointed(offsets);

@@ -269,7 +269,7 @@ impl fmt::Debug for Queue {
 }
 
 impl Queue {
-    /// Adds work. It may wait until [`Queue::submit`].
+    /// Adds work. It may wait until [`Queue::submit`]. After [`Queue::end`], it is dropped instead.
     pub(crate) fn push(&self, work: Work) {
         self.queued_bytes.fetch_add(work.bytes as u64, Ordering::Relaxed);
         let mut state = lock(&self.state);

@@ -176,7 +176,7 @@ impl Flusher {
                 && writes.iter().any(|write| write.size() >= LARGE_BATCH.get());
             // A delayed write would overtake the replica's urgent ones.
             if !may_bypass_wal && !urgent.contains_key(&partition.replica()) {
-                let is_delayed = self.write_behind.delay(partition, writes, now);
+                let is_delayed = self.write_behind.try_delay(partition, writes, now);
                 if is_delayed {
                     continue;
                 }
@@ -208,7 +208,7 @@ impl Flusher {
                 true
             }
             _ => match self.partition(record.replica()) {
-                Some(partition) => self.write_behind.admits_record(&partition),
+                Some(partition) => self.write_behind.write_before_record(&partition),
                 None => self.write_behind.write_replica(record.replica()),
             },
         }
@@ -282,9 +282,9 @@ impl Flusher {
         }
 
         let mut placed = HashSet::new();
-        for Synced { index, stays, took } in self.segment_syncer.sync(segments)? {
+        for Synced { index, still_exists, took } in self.segment_syncer.sync(segments)? {
             (self.on_sync)(took);
-            if !stays? {
+            if !still_exists? {
                 continue;
             }
 

@@ -80,7 +80,7 @@ pub(super) struct Synced {
     /// The segment's index in the list being synced.
     pub(super) index: usize,
     /// Whether WAL records may point into the segment: `false` if the segment's files are being removed.
-    pub(super) stays: Result<bool, LogStoreError>,
+    pub(super) still_exists: Result<bool, LogStoreError>,
     pub(super) took: Duration,
 }
 
@@ -100,10 +100,10 @@ impl Syncs {
         let Some(segment) = self.segments.get(index) else { return false };
 
         let begun = Instant::now();
-        let stays = segment.sync_placed();
+        let still_exists = segment.sync_placed();
 
         let mut synced = lock(&self.synced);
-        synced.push(Synced { index, stays, took: begun.elapsed() });
+        synced.push(Synced { index, still_exists, took: begun.elapsed() });
         if synced.len() == self.segments.len() {
             self.done.notify_one();
         }
