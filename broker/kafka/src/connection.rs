@@ -198,8 +198,8 @@ struct Frame {
     body: Bytes,
     share: Share,
     arrived: Instant,
-    /// Whether decoding is known to add more than `SMALL_GROWTH`.
-    grows: bool,
+    /// Whether the request has had to wait because decoding it takes much memory, and the budget was overdrawn.
+    was_postponed: bool,
 }
 
 struct Connection {
@@ -337,7 +337,7 @@ impl Connection {
         }
         self.reading = could_read;
 
-        self.check_stop();
+        self.begin_grace_if_stopping();
         if let Err(close) = self.advance_requests(context) {
             self.close_after_responses(close);
         }
@@ -350,7 +350,7 @@ impl Connection {
             self.timer.as_mut().reset(Instant::now() + BACKPRESSURE_POLL_INTERVAL);
         }
         let unsent = self.output.bytes();
-        self.check_timer(context)?;
+        self.poll_timer(context)?;
         if self.output.bytes() > unsent {
             // Produce requests have just timed out. Send their responses now instead of at the next wakeup.
             self.write(stream, context)?;
@@ -449,8 +449,8 @@ impl Connection {
         }
 
         let mut written = 0;
-        let rounds = status::flusher_stats(&self.broker).rounds;
-        let result = self.output.poll_write(stream, context, rounds, &mut written);
+        let wal_commits = status::flusher_stats(&self.broker).rounds;
+        let result = self.output.poll_write(stream, context, wal_commits, &mut written);
         self.broker.metrics.bytes_sent.inc_by(written);
         if written > 0 {
             self.context.connection.count_sent(written);

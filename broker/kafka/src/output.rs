@@ -94,9 +94,9 @@ struct Receipt {
 #[derive(Debug, Default)]
 pub struct Output {
     /// The node's count of WAL group commits, as of the last time this connection sent file data.
-    rounds: Option<u64>,
-    /// When this connection last saw `rounds` increase.
-    committed: Option<Instant>,
+    wal_commits: Option<u64>,
+    /// When this connection last saw `wal_commits` increase.
+    last_commit_seen: Option<Instant>,
     /// Files for which kernel readahead is enabled.
     read_ahead: Vec<Weak<dyn DiskFile>>,
     pieces: VecDeque<Piece>,
@@ -146,18 +146,18 @@ impl Output {
     }
 
     /// Writes until the queue is empty (`Ready`) or the socket is full. Also yields after writing `TURN_BYTES` from
-    /// memory. Always adds the number of bytes written to `written`. `rounds` is the node's count of WAL group commits.
-    /// While that count is increasing, file reads are limited, so that commits get the disk first.
+    /// memory. Always adds the number of bytes written to `written`. `wal_commits` is the node's count of WAL group
+    /// commits. While that count is increasing, file reads are limited, so that commits get the disk first.
     pub fn poll_write(
         &mut self,
         socket: &mut Socket,
         context: &mut Context<'_>,
-        rounds: u64,
+        wal_commits: u64,
         written: &mut u64,
     ) -> Poll<io::Result<()>> {
         let stream = match socket {
             Socket::Plain(stream) => stream,
-            Socket::Tls(stream) => return self.poll_write_tls(stream, context, rounds, written),
+            Socket::Tls(stream) => return self.poll_write_tls(stream, context, wal_commits, written),
         };
 
         let mut turn = TURN_BYTES;
@@ -174,7 +174,7 @@ impl Output {
                     sent
                 }
                 Some(Piece::Slice(LogSlice::File { .. })) => {
-                    ready!(self.poll_send_file(stream, context, rounds))?
+                    ready!(self.poll_send_file(stream, context, wal_commits))?
                 }
             };
             *written += sent as u64;
@@ -224,7 +224,7 @@ impl Output {
         &mut self,
         stream: &TcpStream,
         context: &mut Context<'_>,
-        rounds: u64,
+        wal_commits: u64,
     ) -> Poll<io::Result<usize>> {
         loop {
             if let Some(sending) = &mut self.sending {
@@ -248,20 +248,20 @@ impl Output {
             let file = Arc::clone(file);
             let position = *position;
             let len = *len;
-            let ahead = self.ahead(&file, rounds);
+            let ahead = self.choose_read_ahead(&file, wal_commits);
             self.sending =
                 Some(tokio::task::spawn_blocking(move || send_file(&socket, &*file, position, len, ahead)));
         }
     }
 
-    /// Chooses the readahead mode for `file`: readahead is off if the node's WAL group commit count (`rounds`) has
+    /// Chooses the readahead mode for `file`: readahead is off if the node's WAL group commit count (`wal_commits`) has
     /// increased recently. A connection's first call has no earlier count to compare with, so it allows readahead.
-    fn ahead(&mut self, file: &Arc<dyn DiskFile>, rounds: u64) -> ReadAhead {
-        let previous_rounds = self.rounds.replace(rounds);
-        if previous_rounds.is_some_and(|previous| previous != rounds) {
-            self.committed = Some(Instant::now());
+    fn choose_read_ahead(&mut self, file: &Arc<dyn DiskFile>, wal_commits: u64) -> ReadAhead {
+        let previous_commits = self.wal_commits.replace(wal_commits);
+        if previous_commits.is_some_and(|previous| previous != wal_commits) {
+            self.last_commit_seen = Some(Instant::now());
         }
-        let is_committing = self.committed.is_some_and(|at| at.elapsed() < READ_AHEAD_COOLDOWN);
+        let is_committing = self.last_commit_seen.is_some_and(|at| at.elapsed() < READ_AHEAD_COOLDOWN);
 
         let enabled_index =
             self.read_ahead.iter().position(|known| std::ptr::addr_eq(known.as_ptr(), Arc::as_ptr(file)));
@@ -372,7 +372,7 @@ fn wait_writable(socket: &OwnedFd, timeout: Timespec) -> io::Result<bool> {
 }
 
 /// Applies the readahead mode to a file. Errors are ignored, since they only affect performance.
-fn prepare(file: &dyn DiskFile, range: Range<u64>, ahead: ReadAhead) {
+fn apply_read_ahead(file: &dyn DiskFile, range: Range<u64>, ahead: ReadAhead) {
     let position = range.start;
     let advice = if ahead == ReadAhead::System { Advice::Normal } else { Advice::Random };
     _ = file.advise(range, advice);
@@ -391,7 +391,7 @@ fn send_file(
 ) -> io::Result<usize> {
     let Some(descriptor) = file.descriptor() else { return copy_file(socket, file, position, len) };
     let end = position + len as u64;
-    prepare(file, position..end, ahead);
+    apply_read_ahead(file, position..end, ahead);
 
     let mut offset = position;
     let mut advised_end = if ahead == ReadAhead::System { end } else { position };
@@ -456,16 +456,16 @@ mod tests {
         };
         let (one, other) = (file("one"), file("other"));
         let mut output = Output::default();
-        assert_eq!(output.ahead(&one, 7), ReadAhead::System, "it cannot tell yet");
-        assert_eq!(output.ahead(&one, 7), ReadAhead::System);
-        assert_eq!(output.ahead(&other, 7), ReadAhead::System);
-        assert_eq!(output.ahead(&one, 8), ReadAhead::Stopped);
-        assert_eq!(output.ahead(&one, 8), ReadAhead::Nothing, "it was a moment ago");
-        assert_eq!(output.ahead(&other, 9), ReadAhead::Stopped, "each file once");
-        assert_eq!(output.ahead(&other, 9), ReadAhead::Nothing);
-        output.committed = output.committed.and_then(|at| at.checked_sub(READ_AHEAD_COOLDOWN));
-        assert_eq!(output.ahead(&other, 9), ReadAhead::System, "it is quiet again");
-        assert_eq!(output.ahead(&other, 10), ReadAhead::Stopped);
+        assert_eq!(output.choose_read_ahead(&one, 7), ReadAhead::System, "it cannot tell yet");
+        assert_eq!(output.choose_read_ahead(&one, 7), ReadAhead::System);
+        assert_eq!(output.choose_read_ahead(&other, 7), ReadAhead::System);
+        assert_eq!(output.choose_read_ahead(&one, 8), ReadAhead::Stopped);
+        assert_eq!(output.choose_read_ahead(&one, 8), ReadAhead::Nothing, "it was a moment ago");
+        assert_eq!(output.choose_read_ahead(&other, 9), ReadAhead::Stopped, "each file once");
+        assert_eq!(output.choose_read_ahead(&other, 9), ReadAhead::Nothing);
+        output.last_commit_seen = output.last_commit_seen.and_then(|at| at.checked_sub(READ_AHEAD_COOLDOWN));
+        assert_eq!(output.choose_read_ahead(&other, 9), ReadAhead::System, "it is quiet again");
+        assert_eq!(output.choose_read_ahead(&other, 10), ReadAhead::Stopped);
     }
 
     /// Tests a race. The `sendfile` thread finds the socket full. Before the connection task receives that result, the

@@ -27,6 +27,7 @@ use alluvium_service::{
 };
 use log_store::{EpochEnd, producer_state};
 
+use self::session::FinishedFetch;
 use super::produce::{current_leader, node_endpoints, topic_fields};
 
 pub mod session;
@@ -57,7 +58,7 @@ pub async fn handle(broker: &crate::KafkaBroker, context: &Context, request: Fet
             };
         }
     };
-    let (included, session_id) =
+    let FinishedFetch { included, session_id } =
         broker.fetch_sessions.finish(&fetch_context, &results, broker.clock.now_ms());
 
     let mut response = FetchResponse { session_id, ..FetchResponse::default() };

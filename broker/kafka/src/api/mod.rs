@@ -127,27 +127,27 @@ use produce::PendingProduce;
 
 macro_rules! apis {
     ($($request:ty => $handler:expr;)*) => {
-        /// Starts the handler of a request other than Produce, and sets `decoded` to the memory of the decoded request.
+        /// Starts the handler of a request other than Produce. `api` is its index into `names`.
         fn start_task(
             broker: &Arc<KafkaBroker>,
             context: &Context,
             header: RequestHeader,
             body: alluvium_protocol::Reader,
-            decoded: &mut usize,
-        ) -> Result<Pin<Box<dyn Future<Output = HandlerResult> + Send>>, DecodeError> {
+            api: usize,
+        ) -> Result<StartedRequest, DecodeError> {
             match header.api_key {
                 $(<$request as Request>::KEY => {
-                    let (request, memory) = decode_counted::<$request>(body)?;
-                    *decoded = memory;
+                    let (request, decoded_bytes) = decode_counted::<$request>(body)?;
 
                     let broker = Arc::clone(broker);
                     let context = context.clone();
-                    Ok(Box::pin(async move {
+                    let future = Box::pin(async move {
                         Ok(match Reply::<<$request as Request>::Response>::from($handler(&broker, &context, request).await) {
                             Reply::Typed(response) => finish::<$request>(&context, header.correlation_id, response),
                             Reply::Encoded(frame) => repeat_response(&frame, header.correlation_id).into(),
                         })
-                    }))
+                    });
+                    Ok(StartedRequest { started: Started::Task { api, future }, decoded_bytes })
                 })*
                 _ => Err(DecodeError::Malformed("an API without a handler")),
             }
@@ -301,6 +301,13 @@ pub enum Started {
     },
 }
 
+/// A request that has just started, with the memory that its caller must charge for it.
+pub struct StartedRequest {
+    pub started: Started,
+    /// The memory that the request holds besides its frame.
+    pub decoded_bytes: usize,
+}
+
 /// Whether a frame is a Produce request.
 pub fn is_produce(frame: &[u8]) -> bool {
     key_and_version(frame).is_some_and(|(key, _)| key == ProduceRequest::KEY)
@@ -342,10 +349,10 @@ pub(crate) async fn handle_frame(broker: Arc<KafkaBroker>, mut context: Context,
     }
 
     let completions = Arc::default();
-    let started = start(&broker, &mut context, frame, 0, &completions);
-    let decoded_bytes = started.as_ref().map_or(0, |(_, bytes)| *bytes);
+    let request = start(&broker, &mut context, frame, 0, &completions);
+    let decoded_bytes = request.as_ref().map_or(0, |request| request.decoded_bytes);
     let _decoded_memory = broker.budget.charge(decoded_bytes);
-    let response = match started.map(|(started, _)| started) {
+    let response = match request.map(|request| request.started) {
         Ok(Started::Task { future, .. }) => future.await.ok(),
         Ok(Started::Produce(mut produce)) => {
             produce.complete(&completions).await;
@@ -386,8 +393,7 @@ fn api_at(position: usize) -> Api {
 }
 
 /// Decodes a frame and starts handling the request. For Produce, append results arrive in the `completions` queue,
-/// tagged with the request's sequence number on the connection (`number`). Also returns the memory that the request
-/// holds besides its frame.
+/// tagged with the request's sequence number on the connection (`number`).
 ///
 /// # Errors
 /// The reason why the connection must be closed.
@@ -397,7 +403,7 @@ pub fn start(
     frame: Bytes,
     number: u64,
     completions: &Arc<CompletionQueue>,
-) -> Result<(Started, usize), Close> {
+) -> Result<StartedRequest, Close> {
     let Some((key, version)) = key_and_version(&frame) else {
         let reason = format!("a frame of {} bytes", frame.len());
         return Err(Close::Malformed { api: "request header", version: -1, reason });
@@ -417,7 +423,7 @@ pub fn start(
             let pieces =
                 encode_response::<ApiVersionsRequest>(&api_versions::unsupported(), 0, correlation_id);
             let future = Box::pin(std::future::ready(Ok(pieces.into())));
-            return Ok((Started::Task { api, future }, 0));
+            return Ok(StartedRequest { started: Started::Task { api, future }, decoded_bytes: 0 });
         }
         return Err(unsupported(row.name, client_of(&frame, context)));
     }
@@ -440,18 +446,17 @@ pub fn start(
     quotas::charge_time(broker, context);
     if key == ProduceRequest::KEY {
         let request: ProduceRequest = decode_request(body).map_err(malformed)?;
-        let produce = produce::start(broker, context, header.correlation_id, request, number, completions)?;
-        let memory = produce.memory();
-        return Ok((Started::Produce(PendingProduce { api, ..produce }), memory));
+        let produce = produce::start(broker, context, header.correlation_id, request, number, completions);
+        let decoded_bytes = produce.memory();
+        let started = Started::Produce(PendingProduce { api, ..produce });
+        return Ok(StartedRequest { started, decoded_bytes });
     }
 
     if key == ApiVersionsRequest::KEY {
         context.software = software(&body);
         describe_connection(context);
     }
-    let mut decoded = 0;
-    let future = start_task(broker, context, header, body, &mut decoded).map_err(malformed)?;
-    Ok((Started::Task { api, future }, decoded))
+    start_task(broker, context, header, body, api).map_err(malformed)
 }
 
 /// Reads the correlation ID, which follows the API key and version, without decoding the header.

@@ -42,8 +42,8 @@ use crate::{connection::Close, output::EncodedResponse};
 
 /// Validates and submits every batch of a request.
 ///
-/// # Errors
-/// Currently never fails. A failed acks=0 request closes the connection later, in `PendingProduce::into_response`.
+/// A rejected batch gets an error in the response. With acks=0, `PendingProduce::into_response` then closes the
+/// connection.
 pub fn start(
     broker: &Arc<Broker>,
     context: &Context,
@@ -51,7 +51,7 @@ pub fn start(
     request: ProduceRequest,
     number: u64,
     completions: &Arc<CompletionQueue>,
-) -> Result<PendingProduce, Close> {
+) -> PendingProduce {
     let version = context.version;
     let options = AppendOptions {
         request_bytes: context.frame_bytes,
@@ -87,7 +87,7 @@ pub fn start(
     }
 
     let throttle_time_ms = throttle_time_ms(submission.throttle_time().max(context.delay));
-    Ok(PendingProduce {
+    PendingProduce {
         // `api::start` sets `api`, and the connection sets `share`.
         api: 0,
         share: None,
@@ -97,7 +97,7 @@ pub fn start(
         expects_response: request.acks != 0,
         response: ProduceResponse { responses, throttle_time_ms, ..ProduceResponse::default() },
         append: submission.finish(),
-    })
+    }
 }
 
 /// A submitted Produce request that is waiting for its results.

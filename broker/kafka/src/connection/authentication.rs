@@ -63,8 +63,7 @@ impl Session {
             && (!self.is_renewed || self.begun.elapsed() >= MIN_REAUTH_INTERVAL)
     }
 
-    /// Fails if the session has expired.
-    pub(super) fn check(&self) -> Result<(), Close> {
+    pub(super) fn check_expiry(&self) -> Result<(), Close> {
         if self.lifetime.is_some_and(|lifetime| self.begun.elapsed() > lifetime) {
             return Err(Close::Authentication(format!("the session of {:?} has expired", self.user)));
         }
@@ -100,8 +99,8 @@ impl Authentication<'_> {
             // A client may repeat ApiVersions until it gets a successful response.
             let mut has_versions = false;
             while !has_versions && matches!(key_and_version(&frame), Some((ApiVersionsRequest::KEY, _))) {
-                if let (Started::Task { future, .. }, _) =
-                    api::start(self.broker, self.context, frame, 0, &Arc::default())?
+                if let Started::Task { future, .. } =
+                    api::start(self.broker, self.context, frame, 0, &Arc::default())?.started
                 {
                     let response = api::joined(future.await?.pieces);
                     has_versions = api_versions::is_granted(&response);

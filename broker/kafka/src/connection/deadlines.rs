@@ -45,8 +45,8 @@ impl Connection {
         }
     }
 
-    /// Begins the grace period if the server is shutting down.
-    pub(super) fn check_stop(&mut self) {
+    /// Once the server is shutting down, gives the requests in flight `STOP_GRACE` to finish, and drops the held one.
+    pub(super) fn begin_grace_if_stopping(&mut self) {
         if self.stop_deadline.is_none() && self.broker.stopping.is_set() {
             let deadline = Instant::now() + STOP_GRACE;
             self.stop_deadline = Some(deadline);
@@ -57,7 +57,7 @@ impl Connection {
 
     /// The connection uses a single timer for all its deadlines. If the timer has fired, checks every deadline and
     /// resets the timer to the earliest remaining one.
-    pub(super) fn check_timer(&mut self, context: &mut Context<'_>) -> Result<(), Close> {
+    pub(super) fn poll_timer(&mut self, context: &mut Context<'_>) -> Result<(), Close> {
         while self.timer.as_mut().poll(context).is_ready() {
             let now = Instant::now();
             if now - self.timer.deadline() > STALL_THRESHOLD {
@@ -70,7 +70,7 @@ impl Connection {
 
             self.check_progress(now)?;
             self.check_unread(now)?;
-            self.check_produce_deadlines(now)?;
+            self.fail_expired_produces(now)?;
 
             let active_at = if self.has_requests_in_flight() { now } else { self.last_active };
             let idle_at = active_at + self.broker.config.connections_max_idle;
@@ -126,7 +126,7 @@ impl Connection {
         }
     }
 
-    fn check_produce_deadlines(&mut self, now: Instant) -> Result<(), Close> {
+    fn fail_expired_produces(&mut self, now: Instant) -> Result<(), Close> {
         for produce in &mut self.produces {
             if !produce.is_finished() && produce.deadline <= now {
                 produce.fail_expired(now);

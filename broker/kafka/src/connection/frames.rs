@@ -100,7 +100,7 @@ impl Connection {
             // alive after the frame's memory reservation is released. So copy the remaining bytes to a new buffer.
             self.incoming = BytesMut::from(&self.incoming[..]);
         }
-        Ok(Some(Frame { body, share: frame.share, arrived: self.last_active, grows: false }))
+        Ok(Some(Frame { body, share: frame.share, arrived: self.last_active, was_postponed: false }))
     }
 
     /// Returns the length of the next frame once its prefix has arrived, without consuming the prefix.

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::{Close, Connection, EXEMPT_CLIENT_ID_BYTES, Frame, Running};
 use crate::{
     api,
-    api::{Started, produce::PendingProduce},
+    api::{Started, StartedRequest, produce::PendingProduce},
 };
 
 /// A request that decoding enlarges by at most this much is served even if the memory budget is overdrawn.
@@ -42,7 +42,7 @@ impl Connection {
                 self.held = Some(frame);
                 return Ok(());
             }
-            self.start(frame, context)?;
+            self.start_or_defer(frame, context)?;
         }
 
         if self.held.is_none() && self.may_take_more() && self.stop_deadline.is_none() {
@@ -59,37 +59,38 @@ impl Connection {
     }
 
     /// Starts the request in `frame`, unless it begins a re-authentication or has to wait for memory.
-    fn start(&mut self, mut frame: Frame, context: &mut Context<'_>) -> Result<(), Close> {
+    fn start_or_defer(&mut self, mut frame: Frame, context: &mut Context<'_>) -> Result<(), Close> {
         if let Some(session) = &self.session {
             if session.is_renewed_by(&frame.body) {
                 self.renewal = Some(frame.body);
                 return Ok(());
             }
-            session.check()?;
+            session.check_expiry()?;
             self.check_user()?;
         }
         if api::is_lookup(&frame.body) {
             self.check_stale_lookups()?;
         }
-        if frame.grows && self.budget.is_overdrawn() {
+        // A frame that was postponed before is not decoded again until there is memory for it.
+        if frame.was_postponed && self.budget.is_overdrawn() {
             self.postpone(frame, context);
             return Ok(());
         }
 
         let number = self.first_produce + self.produces.len() as u64;
-        let (started, decoded) =
+        let StartedRequest { started, decoded_bytes } =
             api::start(&self.broker, &mut self.context, frame.body.clone(), number, &self.completions)?;
         self.charge_client_id();
 
         // Frames are admitted by their length, so many could grow at once. A task has no effect until it is polled.
-        frame.grows = decoded > SMALL_GROWTH && matches!(started, Started::Task { .. });
-        if frame.grows && self.budget.is_overdrawn() {
+        let may_postpone = decoded_bytes > SMALL_GROWTH && matches!(started, Started::Task { .. });
+        if may_postpone && self.budget.is_overdrawn() {
             self.postpone(frame, context);
             return Ok(());
         }
 
         drop(frame.body);
-        frame.share.charge(decoded);
+        frame.share.charge(decoded_bytes);
         match started {
             Started::Produce(produce) => self.queue_produce(produce, frame.share, frame.arrived, context),
             Started::Task { api, future } => {
@@ -137,7 +138,8 @@ impl Connection {
     }
 
     /// Keeps a request encoded until there may be memory for it.
-    fn postpone(&mut self, frame: Frame, context: &Context<'_>) {
+    fn postpone(&mut self, mut frame: Frame, context: &Context<'_>) {
+        frame.was_postponed = true;
         self.held = Some(frame);
         self.pause(OVERDRAFT_POLL_INTERVAL, context);
     }

@@ -19,7 +19,7 @@ use log_store::{
 use tokio::io::AsyncWrite;
 use tokio_rustls::server::TlsStream;
 
-use super::{Output, PIECE_BYTES, ReadAhead, TURN_BYTES, prepare};
+use super::{Output, PIECE_BYTES, ReadAhead, TURN_BYTES, apply_read_ahead};
 
 /// How many in-memory bytes are gathered before encryption: four TLS records.
 const COLLECTED_BYTES: usize = 64 << 10;
@@ -30,7 +30,7 @@ impl Output {
         &mut self,
         stream: &mut TlsStream<BufferedStream>,
         context: &mut Context<'_>,
-        rounds: u64,
+        wal_commits: u64,
         written: &mut u64,
     ) -> Poll<io::Result<()>> {
         let mut turn = TURN_BYTES;
@@ -41,7 +41,7 @@ impl Output {
             }
 
             if self.collected.is_empty() {
-                self.collected = ready!(self.poll_collect(context, rounds))?;
+                self.collected = ready!(self.poll_collect(context, wal_commits))?;
             }
             let max = turn.min(self.collected.len());
             let sent = ready!(Pin::new(&mut *stream).poll_write(context, &self.collected[..max]))?;
@@ -65,7 +65,7 @@ impl Output {
     }
 
     /// Copies the next chunk of the queue into a buffer, reading from disk if necessary.
-    fn poll_collect(&mut self, context: &mut Context<'_>, rounds: u64) -> Poll<io::Result<Bytes>> {
+    fn poll_collect(&mut self, context: &mut Context<'_>, wal_commits: u64) -> Poll<io::Result<Bytes>> {
         let Some(Piece::Slice(LogSlice::File { file, position, len })) = self.pieces.front() else {
             return Poll::Ready(self.collect_from_memory());
         };
@@ -74,7 +74,7 @@ impl Output {
         let len = (*len).min(PIECE_BYTES as usize);
 
         if self.reading.is_none() {
-            let ahead = self.ahead(&file, rounds);
+            let ahead = self.choose_read_ahead(&file, wal_commits);
             self.reading = Some(tokio::task::spawn_blocking(move || read_file(&*file, position, len, ahead)));
         }
 
@@ -109,7 +109,7 @@ impl Output {
 /// Reads up to `len` bytes of a file. Fails if the file ends at or before `position`.
 fn read_file(file: &dyn DiskFile, position: u64, len: usize, ahead: ReadAhead) -> io::Result<Bytes> {
     let range = position..position + len as u64;
-    prepare(file, range.clone(), ahead);
+    apply_read_ahead(file, range.clone(), ahead);
     if ahead != ReadAhead::System {
         _ = file.advise(range, Advice::WillNeed);
     }

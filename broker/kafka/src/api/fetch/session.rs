@@ -75,6 +75,14 @@ pub struct FetchContext {
     kind: Kind,
 }
 
+/// What a fetch's session contributes to its response.
+#[derive(Debug, PartialEq, Eq)]
+pub struct FinishedFetch {
+    /// For each target, whether the response includes it.
+    pub included: Vec<bool>,
+    pub session_id: i32,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Sessionless,
@@ -145,7 +153,7 @@ impl Session {
     }
 
     /// Charges the session's current size. Returns whether it fits.
-    fn charge(&mut self, budget: &Budget) -> bool {
+    fn try_charge(&mut self, budget: &Budget) -> bool {
         let bytes =
             SESSION_BYTES + TOPIC_BYTES * self.positions.len() + PARTITION_BYTES * self.partitions.len();
         if self.memory.as_ref().is_none_or(|share| share.bytes() != bytes) {
@@ -275,7 +283,7 @@ impl Sessions {
             sessions.remove(&request.session_id);
             return Ok(FetchContext { targets: Vec::new(), kind: Kind::Sessionless });
         }
-        if !session.charge(&self.budget) {
+        if !session.try_charge(&self.budget) {
             sessions.remove(&request.session_id);
             return Err(ErrorCode::FetchSessionIdNotFound);
         }
@@ -286,45 +294,48 @@ impl Sessions {
         Ok(FetchContext { targets, kind: Kind::Incremental { id: request.session_id } })
     }
 
-    /// Completes a fetch by recording its results in the session. Returns which partitions to include in the response,
-    /// and the session ID. `results` has one entry per target, in the same order.
+    /// Completes a fetch by recording its results in the session. `results` has one entry per target, in the same
+    /// order.
     pub fn finish(
         &self,
         fetch_context: &FetchContext,
         results: &[FetchedPartition],
         now_ms: i64,
-    ) -> (Vec<bool>, i32) {
+    ) -> FinishedFetch {
+        let with_all_partitions =
+            |session_id: i32| FinishedFetch { included: vec![true; results.len()], session_id };
+
         match fetch_context.kind {
-            Kind::Sessionless => (vec![true; results.len()], NO_SESSION),
+            Kind::Sessionless => with_all_partitions(NO_SESSION),
             Kind::New { by_id } => {
-                (vec![true; results.len()], self.create(&fetch_context.targets, by_id, results, now_ms))
+                with_all_partitions(self.create(&fetch_context.targets, by_id, results, now_ms))
             }
             Kind::Incremental { id } => {
                 let mut sessions = self.lock();
                 // The session was closed or evicted during the fetch. The client finds out on its next request.
-                let Some(session) = sessions.get_mut(&id) else { return (vec![true; results.len()], id) };
+                let Some(session) = sessions.get_mut(&id) else { return with_all_partitions(id) };
 
                 let mut included = Vec::with_capacity(results.len());
                 for (target, result) in fetch_context.targets.iter().zip(results) {
                     included.push(session.record_response(target.position, result));
                 }
 
-                if has_too_many_unknown(&fetch_context.targets, results) {
+                if is_too_costly_to_cache(&fetch_context.targets, results) {
                     sessions.remove(&id);
                 }
-                (included, id)
+                FinishedFetch { included, session_id: id }
             }
         }
     }
 
     /// Caches a session for the partitions of a full fetch. Returns its ID, or `NO_SESSION` if it cannot be cached.
     fn create(&self, targets: &[Target], by_id: bool, results: &[FetchedPartition], now_ms: i64) -> i32 {
-        if targets.is_empty() || has_too_many_unknown(targets, results) {
+        if targets.is_empty() || is_too_costly_to_cache(targets, results) {
             return NO_SESSION;
         }
 
         let mut sessions = self.lock();
-        if !evict_if_full(&mut sessions, self.slots, targets.len(), now_ms) {
+        if !try_make_room(&mut sessions, self.slots, targets.len(), now_ms) {
             return NO_SESSION;
         }
         let id = unused_id(&sessions);
@@ -341,10 +352,10 @@ impl Sessions {
             session.put(key, target.fetch.wanted, SentOffsets::of(result));
         }
 
-        if !session.charge(&self.budget) {
+        if !session.try_charge(&self.budget) {
             // Free the memory of the idle sessions, and try again.
             sessions.retain(|_, cached| now_ms - cached.used_ms < IDLE_MS);
-            if !session.charge(&self.budget) {
+            if !session.try_charge(&self.budget) {
                 return NO_SESSION;
             }
         }
@@ -421,7 +432,7 @@ fn decode(wanted: &FetchPartition) -> PartitionFetch {
 }
 
 /// Whether a session must not be cached because it has too many unknown partitions or an overlong topic name.
-fn has_too_many_unknown(targets: &[Target], results: &[FetchedPartition]) -> bool {
+fn is_too_costly_to_cache(targets: &[Target], results: &[FetchedPartition]) -> bool {
     let is_unknown = |result: &FetchedPartition| {
         matches!(
             result.error,
@@ -441,7 +452,7 @@ fn has_too_many_unknown(targets: &[Target], results: &[FetchedPartition]) -> boo
 
 /// Makes room in the cache for a new fetch session of `partitions` partitions, evicting a cached session if needed.
 /// Returns false if the cache is full and no session can be evicted.
-fn evict_if_full(sessions: &mut HashMap<i32, Session>, slots: usize, partitions: usize, now_ms: i64) -> bool {
+fn try_make_room(sessions: &mut HashMap<i32, Session>, slots: usize, partitions: usize, now_ms: i64) -> bool {
     if sessions.len() < slots {
         return true;
     }
@@ -497,7 +508,7 @@ mod tests {
     fn create(sessions: &Sessions, partitions: &[i32], now_ms: i64) -> i32 {
         let fetch_context = sessions.begin(&request(0, 0, partitions), false, now_ms).unwrap();
         let results = vec![result(0); partitions.len()];
-        sessions.finish(&fetch_context, &results, now_ms).1
+        sessions.finish(&fetch_context, &results, now_ms).session_id
     }
 
     #[test]
@@ -509,11 +520,14 @@ mod tests {
         assert_eq!(served(&fetch_context), [0, 1, 2]);
         let mut with_records = result(5);
         with_records.records.push(log_store::LogSlice::Bytes("x".into()));
-        let (send, same) = sessions.finish(&fetch_context, &[with_records, result(0), result(1)], 0);
-        assert_eq!((send, same), (vec![true, false, true], id));
+        let finished = sessions.finish(&fetch_context, &[with_records, result(0), result(1)], 0);
+        assert_eq!(finished, FinishedFetch { included: vec![true, false, true], session_id: id });
         let fetch_context = sessions.begin(&request(id, 2, &[]), false, 0).unwrap();
         assert_eq!(served(&fetch_context), [1, 2, 0]);
-        assert_eq!(sessions.finish(&fetch_context, &[result(0), result(1), result(5)], 0).0, [false; 3]);
+        assert_eq!(
+            sessions.finish(&fetch_context, &[result(0), result(1), result(5)], 0).included,
+            [false; 3]
+        );
         let mut forget = request(id, 3, &[7]);
         forget.forgotten_topics =
             vec![ForgottenTopic { name: "t".into(), partitions: vec![1, 9], ..ForgottenTopic::default() }];
@@ -522,12 +536,12 @@ mod tests {
         let failed =
             FetchedPartition { error: Some(ErrorCode::UnknownTopicOrPartition), ..Default::default() };
         assert_eq!(
-            sessions.finish(&fetch_context, &[result(1), result(5), failed.clone()], 0).0,
+            sessions.finish(&fetch_context, &[result(1), result(5), failed.clone()], 0).included,
             [false, false, true]
         );
         let fetch_context = sessions.begin(&request(id, 4, &[]), false, 0).unwrap();
         assert_eq!(
-            sessions.finish(&fetch_context, &[result(1), result(5), failed], 0).0,
+            sessions.finish(&fetch_context, &[result(1), result(5), failed], 0).included,
             [false, false, true]
         );
     }
@@ -541,7 +555,7 @@ mod tests {
         assert_eq!(code(&request(id, 2, &[]), false), ErrorCode::InvalidFetchSessionEpoch);
         assert_eq!(code(&request(id, 1, &[]), true), ErrorCode::FetchSessionTopicIdError);
         let fetch_context = sessions.begin(&request(id, -1, &[0]), false, 0).unwrap();
-        assert_eq!(sessions.finish(&fetch_context, &[result(0)], 0).1, 0);
+        assert_eq!(sessions.finish(&fetch_context, &[result(0)], 0).session_id, 0);
         assert_eq!(code(&request(id, 1, &[]), false), ErrorCode::FetchSessionIdNotFound);
     }
 
@@ -563,16 +577,16 @@ mod tests {
             FetchedPartition { error: Some(ErrorCode::UnknownTopicOrPartition), ..Default::default() };
         let many: Vec<i32> = (0..=MAX_UNKNOWN as i32).collect();
         let fetch_context = sessions.begin(&request(0, 0, &many), false, 0).unwrap();
-        assert_eq!(sessions.finish(&fetch_context, &vec![failed.clone(); many.len()], 0).1, 0);
+        assert_eq!(sessions.finish(&fetch_context, &vec![failed.clone(); many.len()], 0).session_id, 0);
         let few = &many[1..];
         let fetch_context = sessions.begin(&request(0, 0, few), false, 0).unwrap();
-        let id = sessions.finish(&fetch_context, &vec![failed.clone(); few.len()], 0).1;
+        let id = sessions.finish(&fetch_context, &vec![failed.clone(); few.len()], 0).session_id;
         assert!(id > 0);
         let fetch_context = sessions.begin(&request(id, 1, &many[..1]), false, 0).unwrap();
         assert_eq!(fetch_context.targets.len(), many.len());
         assert_eq!(
             sessions.finish(&fetch_context, &vec![failed; many.len()], 0),
-            (vec![true; many.len()], id)
+            FinishedFetch { included: vec![true; many.len()], session_id: id }
         );
         assert_eq!(
             sessions.begin(&request(id, 2, &[]), false, 0).unwrap_err(),
@@ -591,7 +605,7 @@ mod tests {
                     }],
                     0
                 )
-                .1,
+                .session_id,
             0
         );
     }
