@@ -272,9 +272,10 @@ impl Script {
                     self.learn(&who, &joined.member_id, joined.generation);
                     let members: Vec<String> =
                         joined.members.iter().map(|member| self.name(&member.member_id)).collect();
-                    let members = match members.is_empty() {
-                        true => String::new(),
-                        false => format!(" members {}", members.join(" ")),
+                    let members = if members.is_empty() {
+                        String::new()
+                    } else {
+                        format!(" members {}", members.join(" "))
                     };
                     let skip = if joined.skip_assignment { " (does not assign)" } else { "" };
                     let name = self.name(&joined.member_id);
@@ -307,9 +308,10 @@ impl Script {
                 Response::DescribeGroup(Some(group)) => {
                     let members = group.members.iter().map(|member| {
                         let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
-                        let metadata = match self.with_metadata {
-                            true => format!("({})", text(&member.metadata)),
-                            false => String::new(),
+                        let metadata = if self.with_metadata {
+                            format!("({})", text(&member.metadata))
+                        } else {
+                            String::new()
                         };
                         format!(" {}{metadata}='{}'", self.name(&member.member_id), text(&member.assignment))
                     });

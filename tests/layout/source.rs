@@ -17,9 +17,10 @@ impl Source {
                 "lib" => Vec::new(),
                 name => [parent, &[name.to_owned()]].concat(),
             };
-            match path.is_dir() {
-                true => Self::read_all(path, &module),
-                false => vec![Self::new(module, &fs::read_to_string(path).expect("a source file"))],
+            if path.is_dir() {
+                Self::read_all(path, &module)
+            } else {
+                vec![Self::new(module, &fs::read_to_string(path).expect("a source file"))]
             }
         };
         let paths = fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("an entry").path());

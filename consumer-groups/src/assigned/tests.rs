@@ -47,7 +47,9 @@ proptest! {
                     log.records = coordinator.snapshot_records().collect();
                 }
                 coordinator = empty();
-                log.records.iter().for_each(|it| coordinator.replay(&it.key, it.value.as_deref()).unwrap());
+                for record in &log.records {
+                    coordinator.replay(&record.key, record.value.as_deref()).unwrap();
+                }
                 coordinator.loaded(now_ms);
                 prop_assert_eq!(coordinator.describe("g", Kind::Consumer), before);
             }

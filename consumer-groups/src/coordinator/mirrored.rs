@@ -156,7 +156,9 @@ mod tests {
         };
         coordinator.handle(Request::OffsetCommit(commit), Token(1), 7, 2);
         let mut reloaded = Coordinator::new(GroupConfig::default());
-        coordinator.snapshot_records().for_each(|it| reloaded.replay(&it.key, it.value.as_deref()).unwrap());
+        for record in coordinator.snapshot_records() {
+            reloaded.replay(&record.key, record.value.as_deref()).unwrap();
+        }
         assert_eq!(copy(&mut reloaded, &[(0, 701), (1, 4)], 3), 1);
         let stored = reloaded.offsets().map(|it| (it.committed.offset, it.committed.leader_epoch));
         assert_eq!(Vec::from_iter(stored), [(800, 50), (4, -1)]);

@@ -57,7 +57,9 @@ mod tests {
             &[(PartitionId::new(topic, 0), 5), (PartitionId::new(topic, 1), 5)].into(),
         ));
         let mut restored = Coordinator::new(GroupConfig::default());
-        records.iter().for_each(|it| restored.replay(&it.key, it.value.as_deref()).unwrap());
+        for record in &records {
+            restored.replay(&record.key, record.value.as_deref()).unwrap();
+        }
         assert!(restored.ledger.has_begun("q", topic));
         for (index, start) in [(0, 5), (1, 3)] {
             restored

@@ -78,7 +78,9 @@ impl Run {
     /// Replaces the coordinator with a new one that replays the log.
     fn fail_over(&mut self) {
         let mut replayed = Self::new().transactions;
-        self.log.iter().for_each(|record| replayed.replay(&record.key, record.value.as_deref()).unwrap());
+        for record in &self.log {
+            replayed.replay(&record.key, record.value.as_deref()).unwrap();
+        }
         replayed.loaded();
         let bytes: usize = replayed.snapshot_records().map(|record| record.size()).sum();
         assert_eq!(replayed.live_bytes(), bytes);
@@ -252,7 +254,9 @@ fn a_new_producer_id_follows_the_last_epoch() {
 fn a_time_out_in_the_last_epoch_leads_to_a_new_producer_id() {
     let mut run = Run::new();
     let id = run.begin(None).unwrap().id;
-    (0..LAST_EPOCH).for_each(|epoch| _ = run.end(at(id, epoch), false, true).unwrap());
+    for epoch in 0..LAST_EPOCH {
+        run.end(at(id, epoch), false, true).unwrap();
+    }
     run.add(at(id, LAST_EPOCH), "a", true).unwrap();
     let outcome = run.transactions.tick(run.now_ms + 60_000);
     run.log.extend(outcome.records);

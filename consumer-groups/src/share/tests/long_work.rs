@@ -80,7 +80,9 @@ fn locks_are_serialized_only_for_versions_that_know_them() {
 #[test]
 fn records_expire_whether_ready_delayed_or_released() {
     let mut world = World::new(POLICY, 4, |offset| (if offset == 2 { 9000 } else { 0 }, 0));
-    world.log[..3].iter_mut().for_each(|record| record.expires_ms = 50);
+    for record in &mut world.log[..3] {
+        record.expires_ms = 50;
+    }
     assert_eq!(world.take("a", 1), [0]);
     world.now_ms = 50;
     world.acknowledge_offsets("a", &[0], AckType::Release).unwrap();
@@ -129,7 +131,9 @@ proptest! {
         let policy = Policy { orders_by_key: true, backoff_ms: 10, delivery_limit: i16::MAX, lookahead, ..POLICY };
         let mut world = World::new(policy, 2500, |offset| (offset * 7919 % 300, (offset % 5 / 4) as u8));
         world.terms = LockTerms { duration_ms: None, is_stored: true };
-        world.log.iter_mut().for_each(|it| it.key_hash = (it.offset as u64 * 31) % keys);
+        for record in &mut world.log {
+            record.key_hash = (record.offset as u64 * 31) % keys;
+        }
         let mut open: BTreeSet<(u64, i64)> = world.log.iter().map(|it| (it.key_hash, it.offset)).collect();
         let mut held = Vec::new();
         let drain = [(0, 300), (3, 300), (0, 300), (3, 300), (6, 40)].into_iter().cycle().take(20_000);
@@ -162,7 +166,9 @@ proptest! {
 #[test]
 fn the_size_beyond_the_read_ahead_window_is_estimated_but_bounded_by_the_log() {
     let mut world = World::new(Policy { lookahead: 10, ..POLICY }, 5000, |_| (0, 0));
-    world.log.iter_mut().for_each(|record| record.value_bytes = 7);
+    for record in &mut world.log {
+        record.value_bytes = 7;
+    }
     world.queue.seen(0..12, &world.log[..12], 0);
     world.take("a", 2);
     let bytes = |log_bytes| world.queue.ready_length(0..5000, |_| log_bytes, 0).bytes;
@@ -175,7 +181,9 @@ const FIFO: Policy = Policy { orders_by_key: true, batches_keys: true, delivery_
 /// Even offsets have one key, and odd ones another.
 fn fifo_world(records: i64) -> World {
     let mut world = World::new(FIFO, records, |_| (0, 0));
-    world.log.iter_mut().for_each(|record| record.key_hash = 1 + record.offset.unsigned_abs() % 2);
+    for record in &mut world.log {
+        record.key_hash = 1 + record.offset.unsigned_abs() % 2;
+    }
     world.terms = STORED;
     world
 }
@@ -263,6 +271,8 @@ fn the_dead_letters_of_a_run_keep_their_order_and_can_be_revived() {
     };
     assert_eq!([4, 2, 0].map(&mut dead_after), [vec![], vec![], vec![0, 2, 4]]);
     world.queue.configure(FIFO);
-    [0, 2, 4].into_iter().for_each(|offset| world.queue.revive(offset, 0));
+    for offset in [0, 2, 4] {
+        world.queue.revive(offset, 0);
+    }
     assert_eq!(world.take("b", 9), [0, 2, 4]);
 }
