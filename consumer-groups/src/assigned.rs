@@ -85,7 +85,7 @@ impl AssignedGroup {
         for (id, member) in &self.members {
             self.restart_session(id, context);
             if !member.revoking.is_empty() {
-                self.start_rebalance_timeout(id, context);
+                self.ensure_rebalance_timeout(id, context);
             }
         }
     }
@@ -266,7 +266,7 @@ impl AssignedGroup {
         context: &mut GroupContext<'_>,
     ) -> Result<(), GroupError> {
         let id = &heartbeat.member_id;
-        self.member(id, heartbeat.instance_id.as_deref())?;
+        self.check_member(id, heartbeat.instance_id.as_deref())?;
 
         if heartbeat.epoch == STATIC_LEAVE_EPOCH {
             self.end_revocation(id, context);
@@ -342,8 +342,9 @@ impl AssignedGroup {
         let is_changed = subscription != member.subscription;
         member.subscription = subscription;
 
-        // For a new member (epoch 0), `admit` has already bumped the group epoch.
-        if is_changed && member.epoch != 0 {
+        // For a new member, `admit` has already bumped the group epoch.
+        let is_new = member.epoch == JOIN_GROUP_EPOCH;
+        if is_changed && !is_new {
             self.bump_epoch(RebalanceCause::MetadataChanged { member_id, reason: None }, context);
         }
     }
@@ -357,7 +358,7 @@ impl AssignedGroup {
         context: &mut GroupContext<'_>,
     ) -> bool {
         self.restart_session(id, context);
-        self.compute_targets(context);
+        self.compute_targets_if_due(context);
         let target_epoch = self.head.target_epoch;
 
         // The member must first give up the partitions that it was told to revoke earlier.
@@ -400,7 +401,7 @@ impl AssignedGroup {
         let still_owns =
             |partition: &PartitionId| reported.is_none_or(|reported| reported.contains(partition));
         if self.head.kind == Kind::Consumer && self.members[id].revoking.keys().any(still_owns) {
-            self.start_rebalance_timeout(id, context);
+            self.ensure_rebalance_timeout(id, context);
             return false;
         }
 
@@ -431,7 +432,7 @@ impl AssignedGroup {
 
     /// Recomputes the target assignment if the group or its topics changed and the assignment interval has elapsed
     /// (KIP-1263).
-    fn compute_targets(&mut self, context: &mut GroupContext<'_>) {
+    fn compute_targets_if_due(&mut self, context: &mut GroupContext<'_>) {
         let catalog = context.catalog;
         let interval_ms = i64::from(self.rules(context).assignment_interval_ms);
         let catalog_version = Some(catalog.version());
@@ -516,6 +517,11 @@ impl AssignedGroup {
         }
     }
 
+    /// Fails unless the member exists and, if an instance ID is given, holds that ID.
+    fn check_member(&self, id: &str, instance: Option<&str>) -> Result<(), GroupError> {
+        self.member(id, instance).map(|_| ())
+    }
+
     fn find_static_member(&self, instance: &str) -> Option<(&Arc<str>, &Member)> {
         self.members.iter().find(|(_, member)| member.instance_id.as_deref() == Some(instance))
     }
@@ -545,7 +551,7 @@ impl AssignedGroup {
     }
 
     /// Starts a member's rebalance timeout unless it is already running.
-    fn start_rebalance_timeout(&self, id: &Arc<str>, context: &mut GroupContext<'_>) {
+    fn ensure_rebalance_timeout(&self, id: &Arc<str>, context: &mut GroupContext<'_>) {
         if !context.deadlines.is_set(&self.revocation_deadline(id)) {
             context
                 .set_timeout(self.revocation_deadline(id), i64::from(self.members[id].rebalance_timeout_ms));

@@ -188,7 +188,7 @@ impl Coordinator {
 
         if commits {
             for (offset_key, pending) in ended.offsets {
-                self.pending.supersede(&offset_key, Some(pending.order));
+                self.pending.supersede_before(&offset_key, pending.order);
                 self.store_offset(&offset_key, pending.committed, now_ms);
             }
         }
@@ -212,15 +212,13 @@ impl Coordinator {
             return outcome;
         }
 
-        if let Some(response) = self.dispatch(request, token, entropy, now_ms, &mut outcome) {
-            outcome.replies.push((token, response));
-        }
+        self.dispatch(request, token, entropy, now_ms, &mut outcome);
         self.schedule_expiry(now_ms);
         outcome
     }
 
-    /// Returns the response, or `None` for a JoinGroup or SyncGroup that has reached its group. The response to such a
-    /// request is added to this outcome or a later one, under `token`.
+    /// Adds the response to `outcome`, under `token`. A JoinGroup or SyncGroup that reaches its group is answered by
+    /// that group instead, in this outcome or a later one.
     fn dispatch(
         &mut self,
         request: Request,
@@ -228,14 +226,14 @@ impl Coordinator {
         entropy: u128,
         now_ms: i64,
         outcome: &mut Outcome,
-    ) -> Option<Response> {
+    ) {
         let response = match request {
             Request::JoinGroup(join) => match self.join(join, token, entropy, now_ms, outcome) {
-                Ok(()) => return None,
+                Ok(()) => return,
                 Err(error) => Response::JoinGroup(Err(error)),
             },
             Request::SyncGroup(sync) => match self.sync(sync, token, now_ms, outcome) {
-                Ok(()) => return None,
+                Ok(()) => return,
                 Err(error) => Response::SyncGroup(Err(error)),
             },
             Request::Heartbeat(heartbeat) => {
@@ -257,7 +255,7 @@ impl Coordinator {
             Request::DeleteGroup(group_id) => Response::DeleteGroup(self.delete(&group_id, outcome)),
             Request::OffsetDelete(delete) => Response::OffsetDelete(self.delete_offsets(&delete, outcome)),
         };
-        Some(response)
+        outcome.replies.push((token, response));
     }
 
     /// When `tick` should next be called. Calling any other coordinator method may change the result.
@@ -486,7 +484,7 @@ impl Coordinator {
 
     /// Stores an offset as the latest write, which supersedes all pending transactional offsets of its key.
     fn put_offset(&mut self, offset_key: &OffsetKey, committed: CommittedOffset, now_ms: i64) {
-        self.pending.supersede(offset_key, None);
+        self.pending.supersede_all(offset_key);
         self.store_offset(offset_key, committed, now_ms);
     }
 

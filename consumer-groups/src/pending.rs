@@ -133,17 +133,20 @@ impl Pending {
         pending.map(|pending| &pending.committed)
     }
 
-    /// Called when an offset commit takes effect for this key. Marks the pending offsets that were written before that
-    /// commit as superseded. `order` is the commit's write sequence number, or `None` if the commit is the latest
-    /// write.
-    pub(crate) fn supersede(&mut self, offset_key: &OffsetKey, order: Option<u64>) {
+    /// Marks every pending offset of this key as superseded, so that none takes effect when its transaction commits.
+    pub(crate) fn supersede_all(&mut self, offset_key: &OffsetKey) {
+        self.supersede_before(offset_key, self.last_order + 1);
+    }
+
+    /// Like `supersede_all`, but only for the offsets with a lower write sequence number than `order`.
+    pub(crate) fn supersede_before(&mut self, offset_key: &OffsetKey, order: u64) {
         if !self.has(offset_key) {
             return;
         }
 
         for transaction in self.transactions.values_mut() {
             if let Some(pending) = transaction.offsets.get_mut(offset_key)
-                && order.is_none_or(|order| pending.order < order)
+                && pending.order < order
             {
                 pending.is_superseded = true;
             }

@@ -114,6 +114,16 @@ struct FailedDeliveries {
 }
 
 impl FailedDeliveries {
+    /// The stored form of [`Cause::TimeToLive`], after `count` failed deliveries.
+    fn past_time_to_live(count: i16) -> Self {
+        Self { count, due_ms: TIME_TO_LIVE, cause: Some(Cause::Expired) }
+    }
+
+    /// The stored form of [`Cause::Overflow`], after `count` failed deliveries.
+    fn overflowed(count: i16) -> Self {
+        Self { count, due_ms: OVERFLOW, cause: Some(Cause::Expired) }
+    }
+
     fn final_cause(&self) -> Option<Cause> {
         match self.due_ms {
             TIME_TO_LIVE => Some(Cause::TimeToLive),

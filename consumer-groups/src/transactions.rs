@@ -363,7 +363,7 @@ impl Transactions {
                 Response::Add(self.add(&id, producer, partitions, bumps, now_ms, &mut outcome))
             }
             Request::Find { id, producer, partitions } => {
-                let transaction = self.transaction_of(&id, producer);
+                let transaction = self.checked_transaction(&id, producer);
                 Response::Find(transaction.map(|transaction| transaction.missing_partitions(partitions)))
             }
             Request::End { id, producer, commits, bumps, new_id } => {
@@ -418,7 +418,7 @@ impl Transactions {
 
     /// Looks up a producer's transaction. Fails if the producer no longer owns the transactional ID, or a commit or
     /// abort is in progress.
-    fn transaction_of(
+    fn checked_transaction(
         &self,
         id: &str,
         Producer { id: producer_id, epoch }: Producer,
@@ -429,7 +429,7 @@ impl Transactions {
             return Err(TransactionError::Ending);
         }
         if transaction.producer_id != producer_id {
-            return Err(transaction.error_for(epoch));
+            return Err(transaction.error_for_other_id(epoch));
         }
         if transaction.epoch != epoch {
             return Err(TransactionError::Fenced);
@@ -514,7 +514,7 @@ impl Transactions {
         now_ms: i64,
         outcome: &mut Outcome<Response>,
     ) -> Result<(), TransactionError> {
-        let known = self.transaction_of(id, producer)?;
+        let known = self.checked_transaction(id, producer)?;
         let is_ongoing = known.state == TransactionState::Ongoing;
         if is_ongoing && known.missing_partitions(partitions.clone()).is_empty() {
             return Ok(());
@@ -639,7 +639,7 @@ impl End {
         // If EndTxn bumps the epoch, its retry names the producer as it was before the bump.
         let is_retry = self.bumps && known.was_bumped_from(self.producer);
         if producer_id != known.producer_id && !is_retry {
-            return Err(known.error_for(epoch));
+            return Err(known.error_for_other_id(epoch));
         }
         if !is_current && !is_retry {
             return Err(TransactionError::Fenced);
@@ -722,7 +722,7 @@ impl Transaction {
 
     /// The error for a request with another producer ID. If the ID has ever changed, the request is from an earlier instance
     /// of the producer, unless that ran out of epochs.
-    fn error_for(&self, epoch: i16) -> TransactionError {
+    fn error_for_other_id(&self, epoch: i16) -> TransactionError {
         if self.previous_id != ProducerId::NONE && epoch < LAST_EPOCH {
             TransactionError::Fenced
         } else {

@@ -40,7 +40,8 @@ impl AssignedGroup {
         for old in members {
             let protocols = classic.protocols_of(&old.member_id);
             let (_, preferred_metadata) = protocols.first()?;
-            let (names, claimed) = read_subscription(preferred_metadata, context.catalog)?;
+            let ClassicSubscription { names, owned: claimed } =
+                read_subscription(preferred_metadata, context.catalog)?;
 
             let mut owned = if !old.assignment.is_empty() {
                 read_plain_assignment(&old.assignment, context.catalog)?
@@ -134,7 +135,7 @@ impl AssignedGroup {
         }
         let common = join.protocols.iter().find(|(name, _)| self.all_support(name));
         let (protocol, metadata) = common.ok_or(GroupError::InconsistentProtocol)?;
-        let (names, owned) =
+        let ClassicSubscription { names, owned } =
             read_subscription(metadata, context.catalog).ok_or(GroupError::InconsistentProtocol)?;
 
         let bytes = join.protocols.iter().map(|(name, metadata)| name.len() + metadata.len()).sum();
@@ -149,7 +150,7 @@ impl AssignedGroup {
             }
             ("", _) => new_id,
             (id, Some(_)) => {
-                self.member(id, instance)?;
+                self.check_member(id, instance)?;
                 id.into()
             }
             (id, None) => id.into(),
@@ -195,7 +196,7 @@ impl AssignedGroup {
         beat: &Heartbeat,
         context: &mut GroupContext<'_>,
     ) -> Result<(), GroupError> {
-        self.compute_targets(context);
+        self.compute_targets_if_due(context);
         let member = self.classic_member(&beat.member_id, beat.instance_id.as_deref(), beat.generation)?;
         self.restart_session(&beat.member_id, context);
 
@@ -205,7 +206,7 @@ impl AssignedGroup {
         }
 
         // The member can only get a new assignment by rejoining.
-        self.start_rebalance_timeout(&beat.member_id, context);
+        self.ensure_rebalance_timeout(&beat.member_id, context);
         Err(GroupError::RebalanceInProgress)
     }
 
@@ -225,7 +226,7 @@ impl AssignedGroup {
                 Arc::clone(id)
             }
             (id, instance) => {
-                self.member(id, instance)?;
+                self.check_member(id, instance)?;
                 id.into()
             }
         };
@@ -266,14 +267,19 @@ impl Classic {
     }
 }
 
-/// Parses a classic consumer's subscription into its topics and owned partitions.
-fn read_subscription(
-    bytes: &[u8],
-    catalog: &dyn Catalog,
-) -> Option<(BTreeSet<String>, BTreeSet<PartitionId>)> {
+/// What a classic consumer reports in JoinGroup.
+struct ClassicSubscription {
+    /// The subscribed topics.
+    names: BTreeSet<String>,
+    /// The partitions that the member says it owns, without those that no longer exist.
+    owned: BTreeSet<PartitionId>,
+}
+
+/// Returns `None` if the subscription is malformed.
+fn read_subscription(bytes: &[u8], catalog: &dyn Catalog) -> Option<ClassicSubscription> {
     let (names, owned) = decode_subscription(bytes)?;
     let names = names.iter().map(ToString::to_string).collect();
-    Some((names, existing_partitions(owned, catalog)))
+    Some(ClassicSubscription { names, owned: existing_partitions(owned, catalog) })
 }
 
 /// Parses a classic consumer's assignment. Returns `None` if it is malformed or has user data.

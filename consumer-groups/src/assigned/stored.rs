@@ -125,7 +125,7 @@ impl Stored {
     }
 
     /// Like `put`, and appends the record to `records` if its value has changed.
-    fn write(&mut self, record: Record, records: &mut Vec<Record>) {
+    fn write_if_changed(&mut self, record: Record, records: &mut Vec<Record>) {
         if self.put(&record) {
             records.push(record);
         }
@@ -142,7 +142,7 @@ impl AssignedGroup {
         if head_changed && !touched.is_empty() {
             let target_epoch = self.head.target_epoch.min(self.head.epoch - 1);
             let unfinished = Head { target_epoch, ..self.head.clone() };
-            self.stored.write(Part::Head.record(&self.id, Some(&unfinished)), records);
+            self.stored.write_if_changed(Part::Head.record(&self.id, Some(&unfinished)), records);
         }
 
         // Tombstones come first, because another member may have taken over a removed member's partitions.
@@ -150,11 +150,11 @@ impl AssignedGroup {
             touched.into_iter().partition(|id| !self.members.contains_key(id));
         for id in removed.into_iter().chain(present) {
             let record = Part::Member(id.to_string()).record(&self.id, self.members.get(&id));
-            self.stored.write(record, records);
+            self.stored.write_if_changed(record, records);
         }
 
         if head_changed {
-            self.stored.write(Part::Head.record(&self.id, Some(&self.head)), records);
+            self.stored.write_if_changed(Part::Head.record(&self.id, Some(&self.head)), records);
             self.stored.head = Some(self.head.clone());
         }
     }

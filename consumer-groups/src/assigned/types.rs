@@ -71,7 +71,8 @@ pub trait Catalog: Debug + Send + Sync {
     fn caching(&self, _: PartitionId) -> Caching {
         Caching::Off
     }
-    /// Whether records may have been lost between two leader epochs.
+    /// Whether records may have been lost between two leader epochs. An offset from the earlier epoch may then refer
+    /// to a different record in the later one.
     fn has_jumped(&self, _earlier: i32, _later: i32) -> bool {
         false
     }

@@ -209,6 +209,7 @@ impl ClassicGroup {
                 let stored = self.metadata().encode();
                 self.store(stored, context);
 
+                // `update` has parked the JoinGroup request for a rebalance, but it is answered below.
                 self.take_awaiting_join(&new_id);
                 let mut joined = self.join_response(&new_id);
                 if supports_skip_assignment {

@@ -23,7 +23,7 @@ impl ClassicGroup {
     }
 
     /// Checks that this client may commit offsets now. A member's commit also resets its session timeout.
-    pub(crate) fn check_commit(
+    pub(crate) fn admit_commit(
         &mut self,
         member_id: &Arc<str>,
         instance_id: Option<&Arc<str>>,

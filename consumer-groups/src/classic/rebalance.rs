@@ -92,7 +92,7 @@ impl ClassicGroup {
 
         if self.members.is_empty() {
             self.begin_empty_generation(context);
-        } else if self.elect_joined_leader() {
+        } else if self.try_elect_joined_leader() {
             self.begin_generation(context);
         } else {
             // Only static members remain and none has rejoined. They stay in the group until their sessions expire.
@@ -113,7 +113,7 @@ impl ClassicGroup {
     }
 
     /// Ensures that the leader is a member that has rejoined. Returns `false` if none has.
-    fn elect_joined_leader(&mut self) -> bool {
+    fn try_elect_joined_leader(&mut self) -> bool {
         let has_rejoined = |member: &Member| member.awaiting_join.is_some();
         let leader = self.leader.as_ref().and_then(|leader_id| self.members.get(leader_id));
         if leader.is_some_and(has_rejoined) {

@@ -275,8 +275,8 @@ impl Coordinator {
         let (id, part) = Part::of(key)?;
         let id = Arc::from(id);
         match part {
-            Part::Queue(partition) => return self.ledger.replay(&id, partition, None, value),
-            Part::Page(partition, page) => return self.ledger.replay(&id, partition, Some(page), value),
+            Part::Queue(partition) => return self.ledger.replay_head(&id, partition, value),
+            Part::Page(partition, base) => return self.ledger.replay_page(&id, partition, base, value),
             Part::Head | Part::Member(_) => {}
         }
 

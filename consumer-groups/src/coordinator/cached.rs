@@ -74,7 +74,8 @@ impl Coordinator {
         latest.or(of_client)
     }
 
-    /// Call this after setting a queue's start offsets, which no leader may load before the records are lost.
+    /// Notes the current leader epoch in a queue's partitions that have none. Call this after setting start offsets:
+    /// records may be lost before a leader loads the queue, and only an offset with an epoch can then be lowered.
     pub fn note_start_epochs(&mut self, group_id: &str, topic: Uuid, outcome: &mut Outcome) {
         let stored: Vec<_> = self.ledger.leader_epochs(group_id).collect();
         for (partition, stored_epoch) in stored {
@@ -82,7 +83,8 @@ impl Coordinator {
                 && stored_epoch.is_none()
                 && let Caching::On { leader_epoch: Some(epoch) } = self.catalog.caching(partition)
             {
-                self.ledger.set_epoch(group_id, partition, epoch, i64::MAX, &mut outcome.records);
+                let no_max_end = i64::MAX;
+                self.ledger.set_epoch(group_id, partition, epoch, no_max_end, &mut outcome.records);
             }
         }
     }

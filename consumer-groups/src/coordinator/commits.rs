@@ -23,10 +23,13 @@ impl Coordinator {
     ) -> Result<Vec<Result<(), GroupError>>, GroupError> {
         let generation = commit.generation;
         match self.groups.get(&commit.group_id) {
-            Some(Group { assigned: Some(group), .. }) => group.check_commit(commit, false)?,
+            Some(Group { assigned: Some(group), .. }) => {
+                let in_transaction = false;
+                group.check_commit(commit, in_transaction)?;
+            }
             Some(_) => {
                 let checked = self.with_classic_group(&commit.group_id, now_ms, outcome, |group, context| {
-                    group.check_commit(&commit.member_id, commit.instance_id.as_ref(), generation, context)
+                    group.admit_commit(&commit.member_id, commit.instance_id.as_ref(), generation, context)
                 });
                 checked.unwrap_or(Ok(()))?;
             }
@@ -47,7 +50,10 @@ impl Coordinator {
         outcome: &mut Outcome,
     ) -> Result<Vec<Result<(), GroupError>>, GroupError> {
         match self.groups.get(&commit.group_id) {
-            Some(Group { assigned: Some(group), .. }) => group.check_commit(commit, true)?,
+            Some(Group { assigned: Some(group), .. }) => {
+                let in_transaction = true;
+                group.check_commit(commit, in_transaction)?;
+            }
             Some(group) => group.classic.check_transactional_commit(
                 &commit.member_id,
                 commit.instance_id.as_ref(),

@@ -33,6 +33,16 @@ pub struct Lease {
     pub sequence: u64,
 }
 
+impl Lease {
+    fn is_held(self) -> bool {
+        self.id != 0
+    }
+
+    fn revoked(self) -> Self {
+        Self { id: 0, ..self }
+    }
+}
+
 /// Summary of a share group's progress in one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShareProgressSummary {
@@ -65,22 +75,16 @@ struct Head {
 
 impl Head {
     fn has_begun(&self) -> bool {
-        self.has_begun || self.lease.id != 0
+        self.has_begun || self.lease.is_held()
     }
 
     fn leader_epoch(&self) -> Option<i32> {
-        if self.lease.id == 0 { self.caching_epoch } else { Some(self.lease.leader_epoch) }
+        if self.lease.is_held() { Some(self.lease.leader_epoch) } else { self.caching_epoch }
     }
 
     /// The head with this end offset, and without a lease.
     fn revoked_at(self, end: i64) -> Self {
-        Self {
-            lease: Lease { id: 0, ..self.lease },
-            end,
-            has_begun: self.has_begun(),
-            caching_epoch: None,
-            ..self
-        }
+        Self { lease: self.lease.revoked(), end, has_begun: self.has_begun(), caching_epoch: None, ..self }
     }
 }
 
@@ -376,23 +380,25 @@ impl Ledger {
         }
     }
 
-    /// Replays the record of the page at the base offset `page`, or that of the head if `page` is `None`.
-    pub(crate) fn replay(
+    pub(crate) fn replay_head(
         &mut self,
         group: &str,
         partition: PartitionId,
-        page: Option<i64>,
         value: Option<&[u8]>,
     ) -> Result<(), RecordError> {
-        match page {
-            Some(base) => {
-                let page = value_of(value)?.map(|StoredPage(page, locks)| Page { locks, ..page });
-                self.put_page(group, partition, base, page);
-            }
-            None => {
-                self.put_head(group, partition, value_of(value)?);
-            }
-        }
+        self.put_head(group, partition, value_of(value)?);
+        Ok(())
+    }
+
+    pub(crate) fn replay_page(
+        &mut self,
+        group: &str,
+        partition: PartitionId,
+        base: i64,
+        value: Option<&[u8]>,
+    ) -> Result<(), RecordError> {
+        let page = value_of(value)?.map(|StoredPage(page, locks)| Page { locks, ..page });
+        self.put_page(group, partition, base, page);
         Ok(())
     }
 

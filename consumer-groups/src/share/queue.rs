@@ -53,6 +53,8 @@ use crate::GroupError;
 /// deliveries. At either limit, the queue stops reading new records from the log.
 const MAX_PAGES: usize = 50_000;
 const MAX_FAILED_RECORDS: usize = 100_000;
+/// A due time that has always passed.
+const AT_ONCE_MS: i64 = 0;
 /// How long to wait before checking again for records that are blocked by an open transaction.
 const UNSTABLE_MS: i64 = 500;
 /// Approximate memory per tracked record, and per tracked range of 1,024 offsets (page).
@@ -191,6 +193,8 @@ impl FetchLimit {
 /// The `notes` of a lock whose history is unknown, such as one that an earlier leader granted. It is not 0, because the
 /// lock may have had notes.
 const UNKNOWN_NOTES: u32 = 1;
+/// The `owner` of a lock that the queue itself holds on a job.
+const NO_OWNER: &str = "";
 
 /// An acquisition lock on one record.
 #[derive(Debug)]
@@ -203,7 +207,7 @@ struct Lock {
     is_stale: bool,
     /// Whether the lock was loaded from the stored progress.
     is_restored: bool,
-    /// See `Queue::count_notes`. It is not stored.
+    /// How often a resumed stream has reported that it holds the record; see `Queue::count_notes`. It is not stored.
     notes: u32,
 }
 
@@ -447,7 +451,7 @@ impl Queue {
     fn add_new_records(&mut self, range: Range<i64>, records: &[RecordMeta], now_ms: i64) {
         self.end = range.end;
         self.backlog.forget_below(range.end);
-        self.pages.touch(range.start);
+        self.pages.mark_changed(range.start);
 
         for record in records {
             self.pages.open(record.offset);
@@ -620,7 +624,7 @@ impl Queue {
             if !fits && !fetch_limit.is_empty {
                 break;
             }
-            if !throttle.admit(self, record.offset, failures, &taken, fetch_limit.is_empty, now_ms) {
+            if !throttle.try_admit(self, record.offset, failures, &taken, fetch_limit.is_empty, now_ms) {
                 break;
             }
 
@@ -658,9 +662,9 @@ impl Queue {
                 && let Some(lock) = self.locked.remove(&offset)
             {
                 if lock.terms.is_stored {
-                    self.pages.touch(offset);
+                    self.pages.mark_changed(offset);
                 }
-                self.note_ending(&lock, Ending::Returned);
+                self.note_ending_if_traced(&lock, Ending::Returned);
                 self.offer_again(&lock, now_ms);
             }
         }
@@ -704,7 +708,7 @@ impl Queue {
         let Some(lock) = self.locked.remove(&offset) else { return };
         match ack_type {
             AckType::Accept => {
-                self.note_ending(&lock, Ending::Accepted);
+                self.note_ending_if_traced(&lock, Ending::Accepted);
                 self.finish(offset);
             }
             AckType::Release => self.fail(&lock, Cause::Released, pause_ms, now_ms),
@@ -768,8 +772,8 @@ impl Queue {
                 failed.cause = None;
             }
             self.reasons.remove(&offset);
-            self.pages.touch(offset);
-            self.pages.read_again(offset, 0);
+            self.pages.mark_changed(offset);
+            self.pages.read_again(offset, AT_ONCE_MS);
         }
     }
 
@@ -798,7 +802,7 @@ impl Queue {
     /// Marks the offset ranges in `change` as dirty again, because persisting them may have failed.
     pub fn keep_change(&mut self, change: &Progress) {
         for base in change.pages.keys() {
-            self.pages.touch(*base);
+            self.pages.mark_changed(*base);
         }
     }
 
@@ -813,7 +817,8 @@ impl Queue {
         if record.is_started {
             record.is_started = false;
             self.ready.remove(&ready_key);
-            self.hold(record, now_ms).started.push(record);
+            self.lock_without_owner(record, now_ms);
+            self.held_jobs.started.push(record);
         } else if record.has_expired(now_ms) {
             self.ready.remove(&ready_key);
             self.expire(record, now_ms);
@@ -837,7 +842,7 @@ impl Queue {
     /// Offers the record of a lock that has ended.
     fn offer_again(&mut self, lock: &Lock, now_ms: i64) {
         if lock.is_stale {
-            self.pages.read_again(lock.record.offset, 0);
+            self.pages.read_again(lock.record.offset, AT_ONCE_MS);
         } else {
             self.offer(lock.record, now_ms);
         }
@@ -855,14 +860,14 @@ impl Queue {
     /// `pause_ms` overrides the redelivery backoff.
     fn fail(&mut self, lock: &Lock, cause: Cause, pause_ms: Option<i64>, now_ms: i64) {
         let offset = lock.record.offset;
-        self.note_ending(lock, Ending::Failed(cause));
+        self.note_ending_if_traced(lock, Ending::Failed(cause));
 
         let count = self.failure_count(offset).saturating_add(1);
         let is_last = cause == Cause::Rejected || self.policy.is_exhausted(count);
         let pause_ms = pause_ms.unwrap_or(self.policy.backoff_after(count));
-        let due_ms = if pause_ms > 0 { now_ms.saturating_add(pause_ms) } else { 0 };
+        let due_ms = if pause_ms > 0 { now_ms.saturating_add(pause_ms) } else { AT_ONCE_MS };
         self.tried.insert(offset, FailedDeliveries { count, due_ms, cause: is_last.then_some(cause) });
-        self.pages.touch(offset);
+        self.pages.mark_changed(offset);
 
         if is_last {
             self.give_up(offset);

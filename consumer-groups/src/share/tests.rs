@@ -76,8 +76,11 @@ impl World {
     fn fail_over(&mut self) {
         self.ledger = Ledger::default();
         for Record { key, value, .. } in &self.stored {
-            let page = if let (_, Part::Page(_, base)) = Part::of(key).unwrap() { Some(base) } else { None };
-            self.ledger.replay("g", PARTITION, page, value.as_deref()).unwrap();
+            if let (_, Part::Page(_, base)) = Part::of(key).unwrap() {
+                self.ledger.replay_page("g", PARTITION, base, value.as_deref()).unwrap();
+            } else {
+                self.ledger.replay_head("g", PARTITION, value.as_deref()).unwrap();
+            }
         }
         assert_eq!(self.ledger.bytes(), self.ledger.records().map(|it| it.size()).sum::<usize>());
         self.lease = Lease { leader_epoch: self.lease.leader_epoch + 1, id: self.lease.id + 1, sequence: 0 };
@@ -153,8 +156,12 @@ proptest! {
                     let own: Vec<_> = locks.extract_if(.., |_, lock| lock.0 == reader).take(amount).map(|it| it.0).collect();
                     prop_assert_eq!(world.acknowledge_offsets("other", &own, AckType::Accept).is_ok(), own.is_empty());
                     world.acknowledge_offsets(&name, &own, [AckType::Accept, AckType::Reject, AckType::Release][step as usize - 4]).unwrap();
-                    ever.extend(own.iter().copied().filter(|_| step == 4));
-                    unstored.extend(own.into_iter().filter(|_| step < 6));
+                    if step == 4 {
+                        ever.extend(own.iter().copied());
+                    }
+                    if step < 6 {
+                        unstored.extend(own);
+                    }
                 }
                 7 | 8 => world.now_ms += amount as i64 / 3,
                 9 => {
@@ -210,9 +217,10 @@ fn a_poison_record_harms_no_neighbour() {
         while let taken = world.take("a", 20)
             && !taken.is_empty()
         {
-            match taken.contains(&7) {
-                true => world.queue.abandon("a", 0),
-                false => world.acknowledge_offsets("a", &taken, AckType::Accept).unwrap(),
+            if taken.contains(&7) {
+                world.queue.abandon("a", 0);
+            } else {
+                world.acknowledge_offsets("a", &taken, AckType::Accept).unwrap();
             }
         }
         assert_eq!(

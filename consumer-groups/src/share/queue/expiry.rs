@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::{Queue, RecordMeta, backlog::Backlog};
-use crate::share::{Cause, FailedDeliveries, TIME_TO_LIVE};
+use crate::share::FailedDeliveries;
 
 /// The due records are scanned for expiry at most this often. `Queue::acquire` checks each record exactly.
 const TTL_CHECK_INTERVAL_MS: i64 = 100;
@@ -47,18 +47,18 @@ impl Queue {
         }
 
         if self.policy.runs_jobs {
-            self.hold(record, now_ms).expired.push(record);
+            self.lock_without_owner(record, now_ms);
+            self.held_jobs.expired.push(record);
         } else {
-            self.fail_undelivered(record.offset, TIME_TO_LIVE);
+            let count = self.failure_count(record.offset);
+            self.fail_permanently(record.offset, FailedDeliveries::past_time_to_live(count));
         }
     }
 
-    /// Dead-letters or drops a record without counting a delivery. `mark` is the due time that stands for the cause:
-    /// `TIME_TO_LIVE` or `OVERFLOW`.
-    pub(super) fn fail_undelivered(&mut self, offset: i64, mark: i64) {
-        let count = self.failure_count(offset);
-        self.tried.insert(offset, FailedDeliveries { count, due_ms: mark, cause: Some(Cause::Expired) });
-        self.pages.touch(offset);
+    /// Stores a record's final failure, and dead-letters or drops the record.
+    pub(super) fn fail_permanently(&mut self, offset: i64, failed: FailedDeliveries) {
+        self.tried.insert(offset, failed);
+        self.pages.mark_changed(offset);
         self.give_up(offset);
     }
 
@@ -74,7 +74,7 @@ impl Queue {
         let purged = self.discard(log.clone());
 
         // Skip the records that have not been read.
-        self.pages.touch(self.end);
+        self.pages.mark_changed(self.end);
         self.end = self.end.max(log.end);
         self.undelivered = self.undelivered.max(log.end);
         self.backlog = Backlog::default();

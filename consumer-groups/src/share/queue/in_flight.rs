@@ -42,7 +42,7 @@ impl Queue {
 
     /// The in-flight batch of a record. A failed record that has none, as after a leader change, forms one with the
     /// failed records that follow it.
-    pub(super) fn in_flight_batch(&mut self, offset: i64) -> Option<Range<i64>> {
+    pub(super) fn find_or_form_in_flight_batch(&mut self, offset: i64) -> Option<Range<i64>> {
         let batches = &self.in_flight_batches;
         if let Some(batch) = batches.containing(offset) {
             return Some(batch);

@@ -1,8 +1,8 @@
 //! A queue of jobs only schedules them. The state of a job is in its last event in the log, so the caller first commits an
 //! event, and then tells the queue the outcome. Until then, the record stays locked: these locks do not expire.
 
-use super::{Lock, Queue, RecordMeta, UNKNOWN_NOTES, locks::LockTerms, ready::Key};
-use crate::share::{Cause, FailedDeliveries, TIME_TO_LIVE};
+use super::{Lock, NO_OWNER, Queue, RecordMeta, UNKNOWN_NOTES, locks::LockTerms, ready::Key};
+use crate::share::{Cause, FailedDeliveries};
 
 /// What a job's last event says about its delivery.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,20 +49,16 @@ impl Queue {
             }
             (Some(lock), Outcome::Retry { attempts: count, due_ms }) => {
                 self.tried.insert(offset, FailedDeliveries { count, due_ms, cause: None });
-                self.pages.touch(offset);
+                self.pages.mark_changed(offset);
                 self.offer_again(&lock, now_ms);
             }
             (Some(_), Outcome::Failed { attempts: count, cause, reason }) => {
                 let failed = match cause {
-                    Cause::TimeToLive => {
-                        FailedDeliveries { count, due_ms: TIME_TO_LIVE, cause: Some(Cause::Expired) }
-                    }
+                    Cause::TimeToLive => FailedDeliveries::past_time_to_live(count),
                     cause => FailedDeliveries { count, due_ms: 0, cause: Some(cause) },
                 };
-                self.tried.insert(offset, failed);
-                self.pages.touch(offset);
-                self.give_up(offset);
-                self.keep_reason(offset, reason.map(Into::into));
+                self.fail_permanently(offset, failed);
+                self.keep_reason_if_dead(offset, reason.map(Into::into));
             }
             _ => {}
         }
@@ -81,18 +77,17 @@ impl Queue {
         }
     }
 
-    /// Locks a job for the consumer with the empty name. The caller adds it to one of the lists.
-    pub(super) fn hold(&mut self, record: RecordMeta, now_ms: i64) -> &mut HeldJobs {
-        let lock = Lock { notes: UNKNOWN_NOTES, ..Lock::new(record, "".into(), LockTerms::default()) };
+    /// Locks a job for no consumer, so that it is not delivered until `resolve` is called for it.
+    pub(super) fn lock_without_owner(&mut self, record: RecordMeta, now_ms: i64) {
+        let lock = Lock { notes: UNKNOWN_NOTES, ..Lock::new(record, NO_OWNER.into(), LockTerms::default()) };
         self.lock(lock, now_ms);
-        &mut self.held_jobs
     }
 
     /// Locks a running job again, if the late outcome of an earlier attempt has unlocked it.
     pub fn keep_locked(&mut self, record: RecordMeta, now_ms: i64) {
         if !self.locked.contains_key(&record.offset) && self.pages.is_open(record.offset) {
             self.remove_ready(record.offset);
-            self.hold(record, now_ms);
+            self.lock_without_owner(record, now_ms);
         }
     }
 

@@ -5,7 +5,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use super::Queue;
-use crate::share::OVERFLOW;
+use crate::share::FailedDeliveries;
 
 /// A number of records, and the total size of their values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,7 +49,8 @@ impl Queue {
         {
             length.bytes = length.bytes.saturating_sub(record.value_bytes.into());
             if self.pages.is_open(record.offset) {
-                self.fail_undelivered(record.offset, OVERFLOW);
+                let count = self.failure_count(record.offset);
+                self.fail_permanently(record.offset, FailedDeliveries::overflowed(count));
                 length.records = length.records.saturating_sub(1);
             }
         }

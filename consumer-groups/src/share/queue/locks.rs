@@ -48,7 +48,7 @@ impl Queue {
 
         let offset = lock.record.offset;
         if lock.terms.is_stored {
-            self.pages.touch(offset);
+            self.pages.mark_changed(offset);
         }
         self.undelivered = self.undelivered.max(offset + 1);
         self.expiry_ms = self.expiry_ms.min(lock.until_ms);

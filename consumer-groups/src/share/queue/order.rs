@@ -19,6 +19,13 @@ const MAX_KEYED_RECORDS: usize = 250_000;
 /// The most records of one key in a response.
 const MAX_RUN: usize = 10;
 
+impl RecordMeta {
+    /// False for every record of a queue that does not order by key.
+    fn has_key(&self) -> bool {
+        self.key_hash != 0
+    }
+}
+
 /// Sorts by key, then by offset.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct KeyedRecord {
@@ -55,7 +62,7 @@ impl KeyOrder {
     }
 
     pub(super) fn add(&mut self, record: &RecordMeta) {
-        if record.key_hash != 0 {
+        if record.has_key() {
             self.by_key.insert(KeyedRecord { key_hash: record.key_hash, offset: record.offset });
             self.key_of.insert(record.offset, record.key_hash);
         }
@@ -73,7 +80,7 @@ impl KeyOrder {
 
     /// Returns a due record if it may be delivered. Otherwise keeps it in `blocked`.
     fn pass_or_block(&mut self, record: RecordMeta) -> Option<RecordMeta> {
-        let is_blocked = record.key_hash != 0
+        let is_blocked = record.has_key()
             && (self.follows_unread(record.offset)
                 || self.first_of(record.key_hash).is_some_and(|first| first < record.offset));
 
@@ -106,7 +113,8 @@ impl Queue {
     /// Takes a record that has become due, and returns the record of its key that becomes ready, if any.
     pub(super) fn apply_order(&mut self, record: RecordMeta) -> Option<RecordMeta> {
         let Some(order) = &mut self.order else { return Some(record) };
-        if !self.policy.batches_keys || record.key_hash == 0 {
+        let may_join_run = self.policy.batches_keys && record.has_key();
+        if !may_join_run {
             return order.pass_or_block(record);
         }
 

@@ -176,12 +176,12 @@ impl Pages {
         let entry = self.entries.entry(base_of(offset)).or_insert_with(empty);
 
         entry.open.set(offset, true);
-        self.touch(offset);
+        self.mark_changed(offset);
     }
 
     /// Stops tracking a record, because its delivery is complete.
     pub(super) fn close(&mut self, offset: i64) {
-        self.touch(offset);
+        self.mark_changed(offset);
         self.edit(offset, |entry| {
             entry.open.set(offset, false);
             entry.waiting.set(offset, false);
@@ -241,7 +241,7 @@ impl Pages {
             entry.evicted = None;
             entry.open
         });
-        self.touch(base);
+        self.mark_changed(base);
         open.unwrap_or_default().offsets(base)
     }
 
@@ -284,7 +284,7 @@ impl Pages {
     }
 
     /// Marks the page that contains `offset` as changed, so that it is persisted.
-    pub(super) fn touch(&mut self, offset: i64) {
+    pub(super) fn mark_changed(&mut self, offset: i64) {
         self.changed.insert(base_of(offset));
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AckType, Queue, UNKNOWN_NOTES, jobs::Outcome, traces::Ending};
+use super::{AckType, NO_OWNER, Queue, UNKNOWN_NOTES, jobs::Outcome, traces::Ending};
 
 /// How many accepted records a queue remembers, so that a retried acknowledgement succeeds.
 const MAX_ACCEPTED_RECEIPTS: usize = 10_000;
@@ -52,7 +52,7 @@ impl Queue {
                 Some(ack_type) => self.apply(offset, ack_type, settlement.delay_ms, now_ms),
                 None => self.give_back(owner, [offset].into_iter(), now_ms),
             }
-            self.keep_reason(offset, reason.clone());
+            self.keep_reason_if_dead(offset, reason.clone());
         }
 
         let excess = self.accepted_order.len().saturating_sub(MAX_ACCEPTED_RECEIPTS);
@@ -62,12 +62,14 @@ impl Queue {
         lost_locks
     }
 
-    /// Counts how often streams that have resumed a record have noted that they hold it, including this call if it
-    /// `is_note`. The result is 0 only if none has.
+    /// Returns the number of notes on a lock, after adding one if `is_note`. It is 0 only if there has been none.
+    ///
+    /// A consumer that reconnects resumes its records on a new stream, which keeps sending notes that it holds them.
+    /// When the old stream ends, it releases only the records whose count is 0 or has stopped growing.
     pub fn count_notes(&mut self, owner: &str, offset: i64, is_note: bool) -> u32 {
         // The lock of a job that was running at a failover has no owner, or is not restored yet.
         let Some(lock) = self.locked.get_mut(&offset) else { return UNKNOWN_NOTES };
-        if !lock.is_held_by(owner) && !lock.owner.is_empty() {
+        if !lock.is_held_by(owner) && !lock.is_held_by(NO_OWNER) {
             return UNKNOWN_NOTES;
         }
 
@@ -101,13 +103,13 @@ impl Queue {
 
         let locked: Vec<_> = self.locked.extract_if(..end, |_, _| true).collect();
         for (offset, lock) in locked {
-            self.note_ending(&lock, Ending::Removed);
+            self.note_ending_if_traced(&lock, Ending::Removed);
             self.finish(offset);
         }
     }
 
     /// Remembers the failure reason if the record is waiting to be dead-lettered.
-    pub(super) fn keep_reason(&mut self, offset: i64, reason: Option<Arc<str>>) {
+    pub(super) fn keep_reason_if_dead(&mut self, offset: i64, reason: Option<Arc<str>>) {
         if let Some(reason) = reason
             && self.dead.contains(&offset)
             && self.reasons.len() < MAX_REASONS

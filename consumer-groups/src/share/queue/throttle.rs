@@ -45,7 +45,7 @@ impl Throttle {
 
     /// Whether the record at `offset`, which has failed `failures` times, may follow `taken`. `is_first` says that the
     /// response has no record of any partition yet.
-    pub(super) fn admit(
+    pub(super) fn try_admit(
         &mut self,
         queue: &mut Queue,
         offset: i64,
@@ -73,7 +73,7 @@ impl Throttle {
         } else {
             let mut throttles = is_suspect;
             if self.is_by_batch && !self.is_in_batch(offset) {
-                self.batch = queue.in_flight_batch(offset).unwrap_or(offset..offset);
+                self.batch = queue.find_or_form_in_flight_batch(offset).unwrap_or(offset..offset);
                 throttles |= queue.has_available_after_failures(offset..self.batch.end, threshold, now_ms);
             }
 

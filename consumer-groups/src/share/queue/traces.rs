@@ -14,7 +14,7 @@ pub enum Ending {
 }
 
 impl Queue {
-    pub(super) fn note_ending(&mut self, lock: &Lock, ending: Ending) {
+    pub(super) fn note_ending_if_traced(&mut self, lock: &Lock, ending: Ending) {
         if lock.record.is_traced {
             self.endings.push((lock.record.offset, ending));
         }
