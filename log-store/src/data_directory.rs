@@ -102,13 +102,19 @@ pub struct DataDirectory {
 #[derive(Debug)]
 struct InitialDir {
     path: PathBuf,
-    /// `None` if the directory could not be listed, which is taken to mean that it did not exist.
+    /// `None` if the directory did not exist.
     entries: Option<Vec<DirEntry>>,
 }
 
 impl InitialDir {
-    fn list(disk: &dyn Disk, path: &Path) -> Self {
-        Self { path: path.to_owned(), entries: disk.list(path).ok() }
+    /// Fails if the directory exists but cannot be listed, because `undo_first_start` removes every file that is missing
+    /// from the listing.
+    fn list(disk: &dyn Disk, path: &Path) -> Result<Self, LogStoreError> {
+        let mut entries = None;
+        if disk.exists(path).map_err(LogStoreError::io("look for", path))? {
+            entries = Some(disk.list(path).map_err(LogStoreError::io("list", path))?);
+        }
+        Ok(Self { path: path.to_owned(), entries })
     }
 
     fn contains(&self, entry: &DirEntry) -> bool {
@@ -128,8 +134,12 @@ impl DataDirectory {
 
         // Check the directory before locking it, so that a rejected directory gets no lock file. Another process may
         // use the directory between this check and the locking, so the check is repeated below.
-        check(&*disk, path, &wal_dir, opener)?;
-        let mut initial_dirs = vec![InitialDir::list(&*disk, &wal_dir), InitialDir::list(&*disk, path)];
+        let seems_fresh = check(&*disk, path, &wal_dir, opener)?.is_none();
+        let mut initial_dirs = if seems_fresh {
+            vec![InitialDir::list(&*disk, &wal_dir)?, InitialDir::list(&*disk, path)?]
+        } else {
+            Vec::new()
+        };
 
         make_dirs(&*disk, path)?;
         let mut locks = vec![lock(&*disk, path)?];
@@ -486,4 +496,95 @@ fn list_if_exists(disk: &dyn Disk, dir: &Path) -> Result<Vec<DirEntry>, LogStore
         return Ok(Vec::new());
     }
     disk.list(dir).map_err(LogStoreError::io("list", dir))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        fs, io,
+        sync::atomic::{AtomicUsize, Ordering},
+    };
+
+    use super::*;
+    use crate::disk::RealDisk;
+
+    /// A real disk on which one listing fails.
+    #[derive(Debug)]
+    struct FlakyDisk {
+        /// The number of the listing that fails, counting from 0.
+        failing: usize,
+        listings: AtomicUsize,
+    }
+
+    impl Disk for FlakyDisk {
+        fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
+            let number = self.listings.fetch_add(1, Ordering::Relaxed);
+            if number == self.failing {
+                return Err(io::Error::other("simulated failure of a listing"));
+            }
+            RealDisk.list(dir)
+        }
+        fn open(&self, path: &Path, access: Access) -> io::Result<Arc<dyn DiskFile>> {
+            RealDisk.open(path, access)
+        }
+        fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+            RealDisk.rename(from, to)
+        }
+        fn remove_file(&self, path: &Path) -> io::Result<()> {
+            RealDisk.remove_file(path)
+        }
+        fn remove_dir(&self, path: &Path) -> io::Result<()> {
+            RealDisk.remove_dir(path)
+        }
+        fn create_dir(&self, path: &Path) -> io::Result<()> {
+            RealDisk.create_dir(path)
+        }
+        fn exists(&self, path: &Path) -> io::Result<bool> {
+            RealDisk.exists(path)
+        }
+        fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+            RealDisk.sync_dir(dir)
+        }
+        fn sync_file_system(&self, path: &Path) -> io::Result<()> {
+            RealDisk.sync_file_system(path)
+        }
+        fn free_bytes(&self, path: &Path) -> io::Result<u64> {
+            RealDisk.free_bytes(path)
+        }
+        fn lock(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+            RealDisk.lock(path)
+        }
+        fn page_cache_id(&self, dir: &Path) -> Uuid {
+            RealDisk.page_cache_id(dir)
+        }
+    }
+
+    #[test]
+    fn undoing_a_first_start_keeps_earlier_files_whichever_listing_fails() {
+        for failing in 0..100 {
+            let root = tempfile::tempdir().unwrap();
+            let data = root.path().join("data");
+            let wal_dir = root.path().join("shared");
+            let earlier_file = wal_dir.join("notes.txt");
+            fs::create_dir(&wal_dir).unwrap();
+            fs::write(&earlier_file, "not ours").unwrap();
+
+            let disk = Arc::new(FlakyDisk { failing, listings: AtomicUsize::new(0) });
+            let opener = Opener {
+                node_id: 1,
+                new_cluster_id: String::new(),
+                new_directory_id: Uuid::nil(),
+                wal_dir: Some(wal_dir),
+            };
+            let undone = DataDirectory::open(disk, &data, &opener).and_then(DataDirectory::undo_first_start);
+            assert!(earlier_file.exists(), "listing {failing} failed");
+
+            if undone.is_ok() {
+                // This run needed fewer listings, so each of them has failed once.
+                assert!(failing > 0 && !data.exists());
+                return;
+            }
+        }
+        panic!("the first start was never undone");
+    }
 }
