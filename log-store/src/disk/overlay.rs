@@ -120,11 +120,18 @@ struct FileNode {
     /// How many bytes at the start of the synced contents are still valid. Any later synced bytes were removed by a
     /// truncation since the last sync, so reads return zeros in their place.
     valid: u64,
+    /// Whether the file was truncated since the last sync. A truncation to a page boundary leaves no other trace: no
+    /// page is dirty, and `valid` equals `len`.
+    is_truncated: bool,
     /// The pages with unsynced changes, by page number.
     dirty_pages: BTreeMap<u64, Box<[u8]>>,
 }
 
 impl FileNode {
+    fn has_unsynced_changes(&self) -> bool {
+        !self.dirty_pages.is_empty() || self.valid != self.len || self.is_truncated
+    }
+
     /// Picks a dirty page, with its number. Finding the Nth dirty page would take linear time, so this takes the first
     /// one at or after a random position.
     fn pick_dirty_page(&self, random: u64) -> Option<(u64, &[u8])> {
@@ -490,6 +497,7 @@ impl State {
         if let Some(content) = file.dirty_pages.get_mut(&cut_page) {
             content[(len % PAGE) as usize..].fill(0);
         }
+        file.is_truncated |= len < file.len;
         file.len = len;
         file.valid = file.valid.min(len);
 
@@ -516,6 +524,7 @@ impl State {
             None => file.flush_to_unnamed(),
         }
         file.valid = file.len;
+        file.is_truncated = false;
         Ok(())
     }
 
@@ -714,7 +723,7 @@ impl Disk for OverlayDisk {
 
         for id in 0..state.nodes.len() {
             if let Node::File(file) = &state.nodes[id]
-                && (!file.dirty_pages.is_empty() || file.valid != file.len)
+                && file.has_unsynced_changes()
             {
                 state.sync(id)?;
             }
@@ -996,6 +1005,22 @@ mod tests {
         overlay.rename(&from.join("file"), &to.join("file")).unwrap();
         [&to, &from].into_iter().for_each(|dir| overlay.sync_dir(dir).unwrap());
         assert!(to.join("file").exists() && !from.join("file").exists());
+    }
+
+    #[test]
+    fn syncing_the_file_system_keeps_a_truncation_to_a_page_boundary() {
+        for len in [0, PAGE] {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("file");
+            fs::write(&path, vec![1_u8; 2 * PAGE as usize]).unwrap();
+
+            let overlay = OverlayDisk::new(OverlayFaults::default());
+            overlay.open(&path, Access::Write).unwrap().set_len(len).unwrap();
+            assert_eq!(fs::metadata(&path).unwrap().len(), 2 * PAGE, "the truncation is not durable yet");
+
+            overlay.sync_file_system(dir.path()).unwrap();
+            assert_eq!(fs::metadata(&path).unwrap().len(), len);
+        }
     }
 
     #[test]
