@@ -132,11 +132,18 @@ pub struct Log {
     rolled: AtomicBool,
     /// Held, before `state`, while files are truncated or updated from a copy of the state, which a truncation outdates.
     files: Mutex<()>,
-    /// Held, before all other locks, while segments are rewritten. Contains the offsets within segments up to which
-    /// the log may be about to be purged.
-    rewriting: Mutex<Vec<i64>>,
+    /// Held, before all other locks, for the whole of a compaction or a hollowing. So only one of them runs at a time,
+    /// and no purge is added meanwhile.
+    rewriting: Mutex<PendingPurges>,
     /// Set when another `Log` takes over the directory.
     is_superseded: AtomicBool,
+}
+
+/// The purges that [`Log::prepare_hollowing`] has asked its caller for. Some may have happened already.
+#[derive(Debug, Default)]
+struct PendingPurges {
+    /// The offsets up to which they purge. These lie within segments, and compaction must keep a batch boundary at each.
+    offsets: Vec<i64>,
 }
 
 #[derive(Debug)]

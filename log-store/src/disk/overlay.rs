@@ -48,8 +48,11 @@ pub struct OverlayFaults {
     pub switch: Option<PathBuf>,
 }
 
-/// Duration of a slow sync.
+/// Duration of the one sync that `OverlayFaults::slow_sync` selects.
 pub const SLOW_SYNC: Duration = Duration::from_secs(2);
+/// Duration of every sync while the `slow` fault is active. It is well below the 2 s without a completed write after
+/// which a node is treated as down, so that this fault differs from `hung`.
+const SLOW_DISK_SYNC: Duration = Duration::from_millis(667);
 /// Free bytes reported while the `full` fault is active.
 const NEARLY_FULL: u64 = 2 << 20;
 /// How often a sync checks whether the `hung` fault has ended.
@@ -812,7 +815,7 @@ impl DiskFile for OverlayFile {
             thread::sleep(HUNG_POLL_INTERVAL);
         }
         if self.disk.is_switched_to("slow") {
-            thread::sleep(SLOW_SYNC / 3);
+            thread::sleep(SLOW_DISK_SYNC);
         }
 
         let mut state = self.disk.state();

@@ -168,8 +168,12 @@ impl Log {
     /// I/O errors, or `LogStoreError::Corrupt` for a corrupt batch; compaction stops at that point.
     pub fn compact(&self, job: &mut CompactionJob<'_>) -> Result<Option<CompactionResult>, LogStoreError> {
         let CompactionJob { dirty_range, rules, memory, owns_directory, should_continue } = job;
-        let rewriting = lock(&self.rewriting);
-        let mut purge_points = rewriting.clone();
+
+        // This guard is held until the compaction ends. It keeps hollowing out, and `supersede` waits for it.
+        let pending_purges = lock(&self.rewriting);
+
+        // The offsets up to which the log is purged, or is about to be. Each must remain a batch boundary.
+        let mut purge_points = pending_purges.offsets.clone();
         if let Some((_, offset)) = self.purged() {
             purge_points.push(offset);
         }
@@ -289,7 +293,8 @@ impl Log {
         Ok(is_replaced.then_some(after))
     }
 
-    /// Replaces the `old` segments with the compacted file. Returns `false` if they are no longer in the log.
+    /// Replaces the `old` segments with the compacted file. Returns `false`, and discards that file, if they
+    /// have changed or must not be merged any more, or if the directory no longer belongs to this log.
     fn replace(
         &self,
         old: &[View],
@@ -300,7 +305,8 @@ impl Log {
         let owns_directory = lock(owns_directory);
         if synced.is_err() || !*owns_directory {
             output.discard();
-            return synced.map(|()| false);
+            synced?;
+            return Ok(false);
         }
 
         let Output { file, path, stats, mut index, base_offset, hole, .. } = output;
@@ -316,9 +322,12 @@ impl Log {
         };
         let are_still_in_log = at + old.len() < state.segments.len()
             && old.iter().zip(state.segments.range(at..)).all(is_unchanged);
-        // The log is about to be purged up to a boundary below its start, and needs the producer snapshot there.
-        let merges_across_start = old.len() > 1 && old[0].stats.end_offset <= state.log_start;
-        if !are_still_in_log || merges_across_start {
+
+        // If the log start offset has passed `old[0]` meanwhile, the log may be about to be purged up to the end of that
+        // segment. The producer snapshot at that offset is then the only source of the purged batches' producer state.
+        // It is among the files of `old[1]`, which a merge deletes.
+        let deletes_needed_snapshot = old.len() > 1 && old[0].stats.end_offset <= state.log_start;
+        if !are_still_in_log || deletes_needed_snapshot {
             drop(state);
             remove_file(&**self.pool.disk(), &path)?;
             return Ok(false);

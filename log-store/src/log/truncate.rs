@@ -32,9 +32,13 @@ impl Log {
             if let Some(first_removed) = self.first_batch_from(state, from)? {
                 self.truncate_batches(state, from, &first_removed)?;
             }
+
+            // The anchor holds the Raft index of the segment's first unpurged batch. If the truncation has removed that
+            // batch, the next one to be appended takes its place. That can be at index `from` already, and an append
+            // sets the anchor only in an empty segment.
             let slot = state.active();
-            let has_no_unpurged_batch = slot.anchor.ordinal == slot.stats.batches;
-            if has_no_unpurged_batch {
+            let has_only_purged_batches = slot.anchor.ordinal == slot.stats.batches;
+            if has_only_purged_batches {
                 slot.anchor.index = slot.anchor.index.min(from);
             }
 
@@ -175,26 +179,52 @@ impl Log {
             _ => None,
         };
         let offset = first_kept.as_ref().map_or(state.next_offset, |kept| kept.offset);
-        if state.last.is_none_or(|last| last.index < upto.index) {
+
+        // A purge beyond the log's end leaves an empty log that continues after `upto`.
+        let is_beyond_end = state.last.is_none_or(|last| last.index < upto.index);
+        if is_beyond_end {
             state.last = Some(upto);
             state.durable = Some(upto);
             state.written = state.written.max(upto.index + 1);
         }
 
-        // The producer snapshot of a purge point within a segment is not among any segment's files.
-        let passed = state.segments[0].base_offset() + 1..offset;
-        let obsolete_snapshot = match state.floor {
-            Some((_, old_offset)) if passed.contains(&old_offset) => {
-                Some(self.dir.join(format!("{old_offset:020}.snapshot")))
-            }
-            _ => None,
-        };
+        let obsolete_snapshot = self.snapshot_of_old_purge_point(state, offset);
         state.raise_floor(upto, offset);
+        let obsolete_segments = self.take_purged_segments(state, offset, first_kept);
 
-        let mut obsolete = Vec::new();
+        if state.applied.is_none_or(|applied| applied.index < upto.index) {
+            state.applied = Some(upto);
+        }
+        state.shorten_tail();
+
+        let mut files = retire(&obsolete_segments);
+        if let Some(snapshot) = obsolete_snapshot {
+            files.push(snapshot);
+        }
+        Ok((offset, files))
+    }
+
+    /// The producer snapshot of the current purge point, if a purge up to `new_offset` must remove it separately. A
+    /// snapshot at a base offset is removed with its segment's files, but one within a segment is not.
+    fn snapshot_of_old_purge_point(&self, state: &State, new_offset: i64) -> Option<PathBuf> {
+        let (_, old_offset) = state.floor?;
+        let is_within_segment = old_offset > state.segments[0].base_offset();
+        let is_obsolete = old_offset < new_offset;
+        (is_within_segment && is_obsolete).then(|| self.dir.join(format!("{old_offset:020}.snapshot")))
+    }
+
+    /// Removes and returns the segments that lie wholly below `offset`. Anchors the first remaining segment at
+    /// `first_kept`, the first unpurged batch, and raises the log start offset to that segment.
+    fn take_purged_segments(
+        &self,
+        state: &mut State,
+        offset: i64,
+        first_kept: Option<Boundary>,
+    ) -> Vec<Slot> {
+        let mut purged = Vec::new();
         while state.segments.len() > 1 && state.segments[1].base_offset() <= offset {
             let oldest = state.segments.pop_front().expect("the log has two segments or more");
-            obsolete.push(oldest);
+            purged.push(oldest);
         }
 
         let next_offset = state.next_offset;
@@ -203,20 +233,12 @@ impl Log {
         if let Some(kept) = first_kept {
             slot.anchor = Anchor { ordinal: kept.ordinal, index: kept.index };
         } else if !slot.is_empty() {
-            obsolete.push(mem::replace(slot, Slot::new(self.segment(next_offset))));
+            // The active segment is purged too, so an empty one takes its place.
+            purged.push(mem::replace(slot, Slot::new(self.segment(next_offset))));
         }
 
         state.log_start = state.log_start.max(slot.base_offset());
-        if state.applied.is_none_or(|applied| applied.index < upto.index) {
-            state.applied = Some(upto);
-        }
-        state.shorten_tail();
-
-        let mut files = retire(&obsolete);
-        if let Some(snapshot) = obsolete_snapshot {
-            files.push(snapshot);
-        }
-        Ok((offset, files))
+        purged
     }
 
     /// Replaces the log with a snapshot whose last entry is `last`. If the log already contains that entry, later

@@ -83,7 +83,7 @@ impl SegmentIndex {
     }
 
     fn index_largest_timestamp(&mut self, stats: &SegmentStats, base_offset: i64) {
-        self.times.push(TimeIndexEntry {
+        self.times.push_if_later(TimeIndexEntry {
             timestamp: stats.largest_timestamp,
             relative_offset: relative(stats.largest_timestamp_offset, base_offset),
         });

@@ -65,7 +65,7 @@ impl TimeIndex {
 
     /// Adds an entry if its timestamp is larger than that of the last one. (An entry without timestamp has -1, and is never
     /// added.)
-    pub fn push(&mut self, entry: TimeIndexEntry) {
+    pub fn push_if_later(&mut self, entry: TimeIndexEntry) {
         let largest = self.entries.last().map_or(-1, |last| last.timestamp);
         if entry.timestamp > largest {
             self.entries.push(entry);
@@ -106,7 +106,7 @@ mod tests {
     fn three() -> TimeIndex {
         let mut index = TimeIndex::default();
         for (timestamp, relative_offset) in [(100, 4), (100, 9), (250, 12), (90, 15), (251, 20)] {
-            index.push(TimeIndexEntry { timestamp, relative_offset });
+            index.push_if_later(TimeIndexEntry { timestamp, relative_offset });
         }
         index
     }
@@ -115,7 +115,7 @@ mod tests {
     fn only_a_larger_timestamp_is_added() {
         assert_eq!(three().len(), 3);
         let mut index = TimeIndex::default();
-        index.push(TimeIndexEntry { timestamp: -1, relative_offset: 3 });
+        index.push_if_later(TimeIndexEntry { timestamp: -1, relative_offset: 3 });
         assert!(index.is_empty(), "batches without timestamps are not indexed");
     }
 

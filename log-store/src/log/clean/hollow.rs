@@ -48,7 +48,7 @@ impl Log {
     /// Closes the segment of `prefix`, and returns the entry up to which the caller must purge the log before it calls
     /// [`Log::hollow`]. Returns `None` if a compaction is running, or `prefix` is out of date.
     pub fn prepare_hollowing(&self, prefix: &TrimmedPrefix) -> Option<LogId> {
-        let mut purge_points = self.rewriting.try_lock().ok()?;
+        let mut pending_purges = self.rewriting.try_lock().ok()?;
         let mut state = self.state();
         let slot = state.segments.front()?;
         if !Arc::ptr_eq(&slot.segment, &prefix.segment) {
@@ -64,8 +64,8 @@ impl Log {
         }
 
         let is_unpurged = |offset: i64| state.floor.is_none_or(|(_, floor)| offset > floor);
-        purge_points.retain(|offset| *offset != prefix.end_offset && is_unpurged(*offset));
-        purge_points.push(prefix.end_offset);
+        pending_purges.offsets.retain(|offset| *offset != prefix.end_offset && is_unpurged(*offset));
+        pending_purges.offsets.push(prefix.end_offset);
         Some(LogId { term, index })
     }
 
