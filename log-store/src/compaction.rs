@@ -431,7 +431,7 @@ impl Gap {
     }
 
     /// Merges two adjacent ranges of emptied batches, if a single empty batch can represent both.
-    pub(crate) fn and(self, next: Self) -> Option<Self> {
+    pub(crate) fn merged_with(self, next: Self) -> Option<Self> {
         let entries = self.entries.checked_add(next.entries)?;
         let is_short = next.next_offset - self.base_offset <= i64::from(i32::MAX);
         let is_alike = self.epoch == next.epoch && self.is_loss == next.is_loss;
@@ -699,7 +699,7 @@ mod tests {
     fn one_batch_stands_for_many() {
         let first = Gap::of(&batch(10, Codec::None, &[("a", None), ("b", None)]).header());
         let second = Gap::of(&batch(12, Codec::None, &[("a", None), ("b", None), ("c", None)]).header());
-        let both = first.and(second).unwrap().into_batch();
+        let both = first.merged_with(second).unwrap().into_batch();
         assert!(both.is_crc_valid());
         let header = both.header();
         assert_eq!((header.entries(), header.base_offset, header.next_offset()), (2, 10, 15));
@@ -709,7 +709,7 @@ mod tests {
             [(1, 10, 11), (1, 11, 15)]
         );
         assert!(
-            first.and(Gap { epoch: LeaderEpoch::new(4), ..second }).is_none(),
+            first.merged_with(Gap { epoch: LeaderEpoch::new(4), ..second }).is_none(),
             "batches of different terms are not merged"
         );
     }
@@ -717,8 +717,8 @@ mod tests {
     #[test]
     fn a_loss_stays_apart_from_emptied_batches() {
         let loss = Gap::of(&Gap::loss(10, 20, LeaderEpoch::NONE).into_batch().header());
-        assert!(Gap::between(5, 10).and(loss).or(loss.and(Gap::between(20, 25))).is_none());
-        let merged = loss.and(Gap::loss(20, 25, LeaderEpoch::NONE)).unwrap().into_batch();
+        assert!(Gap::between(5, 10).merged_with(loss).or(loss.merged_with(Gap::between(20, 25))).is_none());
+        let merged = loss.merged_with(Gap::loss(20, 25, LeaderEpoch::NONE)).unwrap().into_batch();
         assert!(merged.header().part(1, 1).header().is_loss());
         assert!(follow(merged, 8).unwrap().header().is_loss());
         assert!(!Gap::between(5, 10).into_batch().header().is_loss());

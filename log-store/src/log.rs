@@ -362,7 +362,7 @@ impl State {
     }
 
     /// Adds a row to the term table if `log_id` is the first entry of its term.
-    fn begin_term(&mut self, log_id: LogId) {
+    fn begin_term_if_new(&mut self, log_id: LogId) {
         if self.terms.last().is_none_or(|row| row.term < log_id.term) {
             let start_offset = self.next_offset;
             self.terms.push(TermStart { term: log_id.term, first_index: log_id.index, start_offset });

@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn holes_are_filled_and_an_overlap_is_cut() {
-        let emptied = Gap::between(13, 15).and(Gap::between(15, 20)).unwrap().into_batch();
+        let emptied = Gap::between(13, 15).merged_with(Gap::between(15, 20)).unwrap().into_batch();
         let far = 1 << 33;
         let fetched = joined(&[
             batch(0, 4, Codec::None),

@@ -183,10 +183,10 @@ impl Producer {
         let distance = sequence_sub(oldest.first_sequence(), header.base_sequence);
         let ends_before_recent = header.last_offset_delta < distance;
         let begins_within_older = distance <= self.older_sequences;
-        ends_before_recent && begins_within_older && self.has_no_sequence_gap()
+        ends_before_recent && begins_within_older && self.has_contiguous_sequences()
     }
 
-    fn has_no_sequence_gap(&self) -> bool {
+    fn has_contiguous_sequences(&self) -> bool {
         self.batches().is_sorted_by(RecentBatch::adjoins)
     }
 
@@ -362,7 +362,7 @@ impl ProducerState {
         }
 
         let epoch = header.producer_epoch;
-        self.track_single_use(header.producer_id, header.last_offset());
+        self.track_if_single_use(header.producer_id, header.last_offset());
         let producer =
             self.producers.entry(header.producer_id).or_insert_with(|| Producer::new(epoch, now_ms));
         producer.enter_epoch(epoch);
@@ -398,7 +398,7 @@ impl ProducerState {
 
     /// Starts tracking `producer_id` if it is a new single-use ID (an ID used for only one request). If
     /// `MAX_SINGLE_USE` IDs are already tracked, evicts the oldest one.
-    fn track_single_use(&mut self, producer_id: i64, offset: i64) {
+    fn track_if_single_use(&mut self, producer_id: i64, offset: i64) {
         if producer_id < FIRST_SINGLE_USE || self.producers.contains_key(&producer_id) {
             return;
         }
@@ -539,7 +539,7 @@ impl ProducerState {
     }
 
     fn load_producer_row(&mut self, row: &SnapshotRow, now_ms: i64) {
-        self.track_single_use(row.producer_id, row.batch.last_offset);
+        self.track_if_single_use(row.producer_id, row.batch.last_offset);
         let producer =
             self.producers.entry(row.producer_id).or_insert_with(|| Producer::new(row.epoch, now_ms));
         producer.enter_epoch(row.epoch);

@@ -199,7 +199,7 @@ pub fn recover(
     // Steps 4 and 5.
     let mut groups = redo.open_logs(pool, &mut options);
     if let Some(rounds) = &mut rounds {
-        redo.rebuild(pool, rounds, &mut groups, rewritten, &mut options)?;
+        redo.retry_failed_logs(pool, rounds, &mut groups, rewritten, &mut options)?;
     }
     if let Some(required) = &options.required {
         check_required_log(&data, &groups, required)?;
@@ -216,7 +216,7 @@ pub fn recover(
     if let Some(rounds) = &mut rounds
         && corrupt.is_empty()
         && !history.was_resumed
-        && redo.is_ordinary(&groups)
+        && redo.allows_resuming_wal(&groups)
         && Checkpoint::matches_its_copy(disk, &data)?
     {
         // After kill -9, the rename of the checkpoint file may exist only in the page cache. Sync the directory before
@@ -226,7 +226,7 @@ pub fn recover(
         let ring = Ring::prepare(disk, &mut wal_options)?;
         if ring.can_resume(rounds, &wal_options) {
             let dirty = redo.mark_unsynced(&groups, mutation);
-            let files = ring.open(disk)?;
+            let files = ring.open_and_remove_surplus(disk)?;
             let mut wal = WalWriter::resume(wal_options, rounds, history.uncovered.clone(), files)?;
             record_rounds(disk, directory, &mut wal);
 

@@ -172,9 +172,9 @@ impl Segment {
         self.file("log")
     }
 
-    /// Whether the caller should trigger verification of this segment. Returns `true` only on the first read, and only
-    /// if the segment was written before the last restart.
-    pub(crate) fn wants_check(&self) -> bool {
+    /// Marks the segment as checked, and returns whether the caller must trigger that verification. Returns `true` only
+    /// on the first call, and only if the segment was written before the last restart.
+    pub(crate) fn claim_check(&self) -> bool {
         if self.checked.load(Ordering::Relaxed) {
             return false;
         }
@@ -226,7 +226,7 @@ impl Segment {
         }
 
         let open = OpenSegment::new(self.open_file(&self.path(), Access::Read)?);
-        self.keep(Arc::clone(&open));
+        self.cache_unless_gone(Arc::clone(&open));
         Ok(open)
     }
 
@@ -236,7 +236,7 @@ impl Segment {
 
     /// Caches the open file in the pool, unless the segment is being deleted. Keeping a deleted file open would prevent
     /// its disk space from being freed.
-    fn keep(&self, open: Arc<OpenSegment>) {
+    fn cache_unless_gone(&self, open: Arc<OpenSegment>) {
         self.pool.insert(self.key, open);
         // This function can race with `forget`, which sets the `gone` flag and then removes the file from the pool.
         // This function inserts the file first and checks the flag afterwards. At least one of the two functions
@@ -368,7 +368,7 @@ impl Segment {
     /// segment's last batch has been written.
     pub(crate) fn unpin(&self) {
         if let Some(open) = lock(&self.pinned).take() {
-            self.keep(open);
+            self.cache_unless_gone(open);
         }
         self.pool.written.remove(self.key);
     }

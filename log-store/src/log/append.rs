@@ -41,7 +41,7 @@ impl Log {
                 };
                 assert!(is_next && log_id.term >= last.term, "entry {log_id:?} was appended after {last:?}");
             }
-            state.begin_term(log_id);
+            state.begin_term_if_new(log_id);
 
             let write = match entry {
                 Entry::Control { log_id, payload } => {
@@ -87,7 +87,7 @@ impl Log {
             slot.first = Some(log_id);
             slot.anchor = Anchor { ordinal: 0, index: log_id.index };
         }
-        slot.sample_age();
+        slot.sample_age_if_due();
         let before = slot.stats;
         let index = Arc::make_mut(slot.index.get_or_insert_with(Arc::default));
         index.add(&mut slot.stats, slot.segment.base_offset(), &batch.head, &header, interval, now_ms);

@@ -584,7 +584,7 @@ impl<'a> Output<'a> {
     /// Merges a batch whose records were all removed into the pending range of emptied batches (`gap`).
     fn add_to_gap(&mut self, header: &BatchHeader, appended_ms: i64) -> Result<(), LogStoreError> {
         let gap = Gap::of(header);
-        let merged = self.gap.and_then(|pending| pending.and(gap));
+        let merged = self.gap.and_then(|pending| pending.merged_with(gap));
         if merged.is_none() {
             self.end_gap(appended_ms)?;
         }

@@ -47,7 +47,7 @@ struct Target {
     end_offset: i64,
     /// The expected size in bytes; known only for the last segment.
     bytes: Option<u64>,
-    /// The file position from which batch CRCs must be verified.
+    /// The file position from which batch CRCs must be verified; `u64::MAX` if none must be.
     unchecked: u64,
 }
 
@@ -358,7 +358,7 @@ impl Log {
         let mut next_index = first_index;
         let mut batches = 0;
         for Opened { slot, .. } in opened.iter_mut() {
-            let purged = self.batches_below(slot, floor_offset)?;
+            let purged = self.count_purged_and_measure_hole(slot, floor_offset)?;
             next_index = skip_controls(next_index);
             slot.anchor = Anchor { ordinal: purged, index: next_index };
 
@@ -392,8 +392,13 @@ impl Log {
         Ok(())
     }
 
-    /// Counts a segment's purged batches: those below `floor_offset`. Also measures the hole among them.
-    fn batches_below(&self, slot: &mut Slot, floor_offset: i64) -> Result<u32, LogStoreError> {
+    /// Counts a segment's purged batches: those below `floor_offset`. Also sets `slot.hole`, so that the batches whose
+    /// space was freed do not count towards the log's size.
+    fn count_purged_and_measure_hole(
+        &self,
+        slot: &mut Slot,
+        floor_offset: i64,
+    ) -> Result<u32, LogStoreError> {
         if floor_offset <= slot.base_offset() {
             return Ok(0);
         }
@@ -422,7 +427,7 @@ impl Log {
     /// to this replica. In the second, the segment lies past the log's `end`, for example because a backup was restored
     /// over newer files. The second case excludes a segment that starts exactly at `end` and has no statistics in its
     /// `.raft` file. Such a segment is assumed to hold only unacknowledged writes.
-    fn is_unknown(&self, base: i64, end: i64) -> Result<bool, LogStoreError> {
+    fn may_hold_only_copy(&self, base: i64, end: i64) -> Result<bool, LogStoreError> {
         let segment = self.segment(base);
         let is_purged = self.purged().is_some_and(|(_, offset)| base < offset);
         match segment.read_raft_file() {
@@ -447,11 +452,11 @@ impl Log {
         let purged = self.purged().map(|(_, offset)| offset);
         let end = self.next_offset();
 
-        // Move unknown segments aside first, because `is_unknown` reads `.raft` files that the next loop may delete.
+        // Move unknown segments aside first, because the check reads `.raft` files that the next loop may delete.
         for name in names {
             if let Some((base, "log")) = parse_name(name)
                 && kept.binary_search(&base).is_err()
-                && self.is_unknown(base, end)?
+                && self.may_hold_only_copy(base, end)?
             {
                 set_segment_aside(disk, &self.dir, name)?;
             }

@@ -60,7 +60,7 @@ fn allows_holes(config: &LogConfig) -> bool {
 
 impl Slot {
     /// Called before each append.
-    pub(super) fn sample_age(&mut self) {
+    pub(super) fn sample_age_if_due(&mut self) {
         let last_position = self.ages.last().map_or(0, |sample| sample.position);
         if self.stats.bytes >= last_position + AGE_SAMPLE_BYTES.max(last_position / AGE_SAMPLE_SHARE) {
             self.ages.push(AgeSample { position: self.stats.bytes, latest_ms: self.latest_ms() });

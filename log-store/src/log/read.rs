@@ -591,7 +591,7 @@ impl Log {
         }
 
         if !in_file.is_empty() {
-            if view.segment.wants_check() {
+            if view.segment.claim_check() {
                 read.unchecked.push(base_offset);
             }
             let slice = file_slice(view, handle(view, open)?, in_file, waiting)?;

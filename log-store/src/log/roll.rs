@@ -53,7 +53,8 @@ impl Log {
         self.rolled.store(false, Ordering::SeqCst);
 
         let still_waiting = self.finish_closed();
-        if !matches!(still_waiting, Ok(0)) {
+        let needs_another_call = !matches!(still_waiting, Ok(0));
+        if needs_another_call {
             self.rolled.store(true, Ordering::SeqCst);
         }
         still_waiting.map(|_| ())

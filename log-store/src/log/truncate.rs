@@ -145,14 +145,18 @@ impl Log {
 
             // Mark the deleted segment as dirty, so that it gets synced. Syncing a segment also syncs its directory,
             // which makes the deletion durable.
-            if segment.discard_indexes().is_ok() && segment.make_dirty() {
-                dirty.push(segment);
+            if segment.discard_indexes().is_ok() {
+                let was_clean = segment.make_dirty();
+                if was_clean {
+                    dirty.push(segment);
+                }
             }
         }
 
         if let Some((segment, bytes)) = shortened {
             segment.cut(bytes)?;
-            if segment.make_dirty() {
+            let was_clean = segment.make_dirty();
+            if was_clean {
                 dirty.push(segment);
             }
         }

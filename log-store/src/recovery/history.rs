@@ -74,7 +74,7 @@ impl ReplicaHistory {
 
     /// Detects a segment roll: if a batch goes to a different segment than the previous log `end`, records the old
     /// segment's final size.
-    fn close_before(&mut self, end: Option<LogEnd>, segment: i64) {
+    fn note_if_rolled(&mut self, end: Option<LogEnd>, segment: i64) {
         if let Some(end) = end
             && end.segment != segment
         {
@@ -184,7 +184,7 @@ impl History {
                 } else {
                     known.has_placed = true;
                 }
-                known.close_before(old_end, *segment);
+                known.note_if_rolled(old_end, *segment);
             }
             WalRecord::Cut { after, end, .. } => {
                 // The segment that the log now ends in is active again, and later ones are gone.

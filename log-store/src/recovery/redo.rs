@@ -194,6 +194,7 @@ impl<'a> Redo<'a> {
         rounds: &mut WalReader,
         options: &mut RecoveryOptions<'_>,
     ) -> Result<Vec<(GroupState, Option<LogStoreError>)>, LogStoreError> {
+        // A dry run rewrites nothing. It needs only what the comparison adds to `touched` and `failed`.
         self.compare(rounds, options)?;
         let restorable = self.restorable_replicas();
 
@@ -434,7 +435,7 @@ impl<'a> Redo<'a> {
 
     /// Retries each log that failed to open, after rewriting the log's batches from the WAL. `rewritten` are the replicas
     /// for which `prepare` has already done that. Reports the partitions that stay offline.
-    pub(super) fn rebuild(
+    pub(super) fn retry_failed_logs(
         &mut self,
         pool: &Arc<SegmentPool>,
         rounds: &mut WalReader,
@@ -477,7 +478,7 @@ impl<'a> Redo<'a> {
     }
 
     /// Whether all replicas recovered normally, so the node can keep appending to the existing WAL.
-    pub(super) fn is_ordinary(&self, groups: &[RecoveredGroup]) -> bool {
+    pub(super) fn allows_resuming_wal(&self, groups: &[RecoveredGroup]) -> bool {
         let had_caching_on =
             self.history.states.iter().any(|state| matches!(state.caching, Caching::On { .. }));
         self.rescued.is_empty()
@@ -547,7 +548,7 @@ impl<'a> Redo<'a> {
         self.forget_rescued()?;
         directory.finish_first_start()?;
 
-        let files = ring.open(self.disk)?;
+        let files = ring.open_and_remove_surplus(self.disk)?;
         Ok(WalWriter::new(wal_options, options.salt, checkpoint.position.round, files))
     }
 
@@ -866,7 +867,8 @@ impl<'a> Redo<'a> {
         groups
     }
 
-    /// A replica that cannot be opened keeps its state, so that a later start still looks for its cached tail.
+    /// Opening a log adds its cached tail to the state: the batches that write caching acknowledged without a WAL record.
+    /// A replica that cannot be opened keeps its old state, so that a later start still looks for those batches.
     fn open_group(
         &mut self,
         pool: &Arc<SegmentPool>,
@@ -900,7 +902,8 @@ impl<'a> Redo<'a> {
 
         // The new checkpoint does not record that a segment was truncated. The log may also roll without ever writing
         // or syncing that segment again. Recovery must therefore sync the truncated segment itself.
-        let is_truncated = known.is_some_and(|known| !known.cuts.is_empty()) || self.is_longer(state);
+        let is_truncated =
+            known.is_some_and(|known| !known.cuts.is_empty()) || self.has_bytes_past_end(state);
         let log = Log::open(pool, dir, state, unchecked.as_ref(), (options.config)(state), options.now_ms)?;
         if is_truncated || !adopted.is_empty() {
             self.touched.entry((state.replica, state.end.segment)).or_default();
@@ -908,7 +911,8 @@ impl<'a> Redo<'a> {
         Ok(log)
     }
 
-    /// The position from which every batch of the log must be verified.
+    /// The position from which every batch of the log must be verified. `None` makes [`Log::open`] verify the whole
+    /// active segment.
     fn unchecked(&self, state: &GroupState, mutation: Mutation) -> Option<LogEnd> {
         if self.rescued.contains_key(&state.replica) {
             return None;
@@ -923,7 +927,7 @@ impl<'a> Redo<'a> {
     }
 
     /// Whether the active segment file extends past the durable log end.
-    fn is_longer(&self, state: &GroupState) -> bool {
+    fn has_bytes_past_end(&self, state: &GroupState) -> bool {
         let file = self.disk.open(&self.segment_path(state.replica, state.end.segment), Access::Read);
         file.and_then(|file| file.len()).is_ok_and(|len| len > state.end.position)
     }

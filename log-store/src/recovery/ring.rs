@@ -93,7 +93,7 @@ impl Ring {
     }
 
     /// Opens the usable files, and removes the surplus ones.
-    pub(super) fn open(self, disk: &dyn Disk) -> Result<Vec<WalFile>, LogStoreError> {
+    pub(super) fn open_and_remove_surplus(self, disk: &dyn Disk) -> Result<Vec<WalFile>, LogStoreError> {
         for path in &self.surplus {
             disk.remove_file(path).map_err(LogStoreError::io("remove", path))?;
         }

@@ -262,7 +262,7 @@ impl SegmentScan {
 
         let changed: Vec<i64> = self.files.keys().copied().filter(|base| !self.is_intact(*base)).collect();
         for base in &changed {
-            set_aside(disk, &dir.join(log_name(*base)), backup_dir)?;
+            back_up_once(disk, &dir.join(log_name(*base)), backup_dir)?;
         }
 
         // Copy each run to its new file before truncating the source file.
@@ -338,13 +338,13 @@ impl SegmentScan {
         }
 
         for run in &self.runs {
-            repaired.write_gap(disk, dir, run.offsets.start, gap_epoch, lengths)?;
+            repaired.fill_up_to(disk, dir, run.offsets.start, gap_epoch, lengths)?;
             repaired.add_run(run);
             if let Some(last) = run.epochs.last() {
                 gap_epoch = last.epoch;
             }
         }
-        repaired.write_gap(disk, dir, bounds.end, gap_epoch, lengths)?;
+        repaired.fill_up_to(disk, dir, bounds.end, gap_epoch, lengths)?;
 
         Ok(repaired)
     }
@@ -362,7 +362,7 @@ pub struct RepairedLog {
 impl RepairedLog {
     /// If the log ends before `end_offset`, extends it that far with segments of one empty batch each. Adds these
     /// segments to `lengths`.
-    fn write_gap(
+    fn fill_up_to(
         &mut self,
         disk: &dyn Disk,
         dir: &Path,
@@ -468,7 +468,7 @@ fn remove_derived_files(disk: &dyn Disk, dir: &Path) -> Result<(), LogStoreError
 
 /// Copies a file to the folder `backup_dir` under its own name. An existing copy is kept: it was made earlier, before the file
 /// was changed.
-fn set_aside(disk: &dyn Disk, path: &Path, backup_dir: &Path) -> Result<(), LogStoreError> {
+fn back_up_once(disk: &dyn Disk, path: &Path, backup_dir: &Path) -> Result<(), LogStoreError> {
     let copy_path = backup_dir.join(path.file_name().unwrap_or_default());
     if disk.exists(&copy_path).map_err(LogStoreError::io("look for", &copy_path))? {
         return Ok(());

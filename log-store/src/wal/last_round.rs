@@ -59,8 +59,10 @@ impl RecordedRound {
         let file = disk.open(&path, Access::Read).map_err(LogStoreError::io("open", &path))?;
         let bytes = file.read_all().map_err(LogStoreError::io("read", &path))?;
         match decode(&bytes) {
-            Some((VERSION, id, recorded_round)) => Ok((id == directory_id).then_some(recorded_round)),
-            Some((version, ..)) => Err(LogStoreError::Rejected(format!(
+            Some(Contents { version: VERSION, directory_id: owner, recorded_round }) => {
+                Ok((owner == directory_id).then_some(recorded_round))
+            }
+            Some(Contents { version, .. }) => Err(LogStoreError::Rejected(format!(
                 "{} has format {version}, but this version of Alluvium supports format {VERSION}: start the version that wrote it",
                 path.display()
             ))),
@@ -111,8 +113,16 @@ fn encode(directory_id: Uuid, recorded_round: RecordedRound) -> [u8; FILE_BYTES]
     bytes
 }
 
-/// Returns (format version, directory ID, last durable group commit).
-fn decode(bytes: &[u8]) -> Option<(u16, Uuid, RecordedRound)> {
+/// The fields of a `last-round` file.
+#[derive(Debug, PartialEq, Eq)]
+struct Contents {
+    version: u16,
+    directory_id: Uuid,
+    recorded_round: RecordedRound,
+}
+
+/// Returns `None` if the file is corrupt.
+fn decode(bytes: &[u8]) -> Option<Contents> {
     let (summed, mut crc) = bytes.get(..FILE_BYTES)?.split_at(CHECKSUMMED_BYTES);
     let mut fields = summed.strip_prefix(&MAGIC)?;
     if crc.get_u32() != crc32fast::hash(summed) {
@@ -121,7 +131,8 @@ fn decode(bytes: &[u8]) -> Option<(u16, Uuid, RecordedRound)> {
 
     let version = fields.get_u16();
     let directory_id = Uuid::from_u128(fields.get_u128());
-    Some((version, directory_id, RecordedRound { salt: fields.get_u64(), round: fields.get_u64() }))
+    let recorded_round = RecordedRound { salt: fields.get_u64(), round: fields.get_u64() };
+    Some(Contents { version, directory_id, recorded_round })
 }
 
 #[cfg(test)]

@@ -181,7 +181,7 @@ proptest! {
             prop_assert_eq!(round.len(), len);
         }
         let payload = round.len - ROUND_HEADER;
-        let bytes = Bytes::copy_from_slice(round.seal(3, 9).1).slice(ROUND_HEADER..len);
+        let bytes = Bytes::copy_from_slice(round.seal(3, 9).bytes).slice(ROUND_HEADER..len);
         let round = Round {
             number: 3,
             end: start(3),
@@ -418,7 +418,7 @@ fn a_huge_record_is_a_round_of_its_own_and_gives_its_memory_back() {
     let mut round = RoundBuilder::new(SALT);
     round.push(&vote(1));
     round.push(&control(40 << 20));
-    let bytes = round.seal(1, 0).1.to_vec();
+    let bytes = round.seal(1, 0).bytes.to_vec();
     assert_eq!(bytes.len() % BLOCK, 0);
     let dir = tempfile::tempdir().unwrap();
     fs::File::create(dir.path().join("0.wal")).unwrap().write_all_at(&bytes, 0).unwrap();

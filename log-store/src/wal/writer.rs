@@ -110,9 +110,8 @@ impl RoundBuilder {
         }
     }
 
-    /// Writes the records, the padding and the header into the buffer; returns the group commit's CRC and the bytes to
-    /// write.
-    pub(super) fn seal(&mut self, number: u64, previous_crc: u32) -> (u32, &[u8]) {
+    /// Writes the records, the padding and the header into the buffer.
+    pub(super) fn seal(&mut self, number: u64, previous_crc: u32) -> SealedRound<'_> {
         let records_end = self.len();
         let padded = self.padded_len();
         let round = &mut self.buffer[..padded];
@@ -132,8 +131,14 @@ impl RoundBuilder {
         crc.update(&round[..CHECKSUMMED_HEADER]);
         let crc = crc.finalize();
         (&mut round[CHECKSUMMED_HEADER..ROUND_HEADER]).put_u32(crc);
-        (crc, &self.buffer[..padded])
+        SealedRound { crc, bytes: &self.buffer[..padded] }
     }
+}
+
+/// A group commit that is ready to be written.
+pub(super) struct SealedRound<'a> {
+    crc: u32,
+    pub(super) bytes: &'a [u8],
 }
 
 /// A request for a background worker to create a WAL file.
@@ -554,7 +559,7 @@ impl WalWriter {
         }
 
         let number = self.round + 1;
-        let (crc, bytes) = round.seal(number, self.crc);
+        let SealedRound { crc, bytes } = round.seal(number, self.crc);
         let end = self.position + padded as u64;
         let used = &mut self.current.used;
         *used = used.start.min(self.position)..used.end.max(end);

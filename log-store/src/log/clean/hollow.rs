@@ -150,7 +150,7 @@ impl Output<'_> {
             // The batch is purged. It extends the pending hole, or begins the next one.
             let gap = Gap::of(&found.header);
             let fits = walk.position() - self.stats.bytes <= HOLE_BYTES.get() as u64;
-            let merged = if fits { self.gap.and_then(|pending| pending.and(gap)) } else { None };
+            let merged = if fits { self.gap.and_then(|pending| pending.merged_with(gap)) } else { None };
             if merged.is_none() {
                 self.end_hole(found.position, appended_ms)?;
             }

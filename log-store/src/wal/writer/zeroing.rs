@@ -39,7 +39,8 @@ impl WalWriter {
     }
 
     /// Whether any WAL file may still hold records that were written before the previous call of this method. Returns
-    /// `false` if every WAL file has been overwritten since that call.
+    /// `false` if every WAL file has been overwritten since that call. Each call restarts the count of overwritten files,
+    /// so an extra call can change the answer of the next one.
     pub fn needs_wiping(&mut self) -> bool {
         let has_wrapped = std::mem::take(&mut self.files_begun) > self.files();
         if has_wrapped {
