@@ -743,7 +743,9 @@ mod tests {
     fn only_the_newest_single_use_ids_are_kept() {
         let (mut state, max) = (ProducerState::default(), MAX_SINGLE_USE as i64);
         state.apply(&header(7, 0, 0, 1, 0), NOW);
-        (1..=max).for_each(|offset| state.apply(&header(i64::MAX - offset, 0, 0, 1, offset), NOW));
+        for offset in 1..=max {
+            state.apply(&header(i64::MAX - offset, 0, 0, 1, offset), NOW);
+        }
         let mut state = ProducerState::from_snapshot(&state.to_snapshot(), NOW).unwrap();
         state.apply(&header(FIRST_SINGLE_USE, 0, 0, 1, max + 1), NOW);
         assert_eq!([7, i64::MAX - 1, i64::MAX - 2].map(|id| state.get(id).is_some()), [true, false, true]);
@@ -803,7 +805,7 @@ mod tests {
     fn older(state: &ProducerState, batches: &[BatchHeader]) -> Vec<usize> {
         let restarted = ProducerState::from_snapshot(&state.to_snapshot(), NOW).unwrap();
         let [live, restarted] = [state, &restarted].map(|state| {
-            Vec::from_iter((0..batches.len()).filter(|at| state.get(7).unwrap().has_older(&batches[*at])))
+            (0..batches.len()).filter(|at| state.get(7).unwrap().has_older(&batches[*at])).collect::<Vec<_>>()
         });
         assert_eq!(live, restarted);
         live
@@ -813,10 +815,12 @@ mod tests {
     fn only_appended_sequences_are_older() {
         for start in [0, 77, i32::MAX - 3, i32::MAX - 4, i32::MAX - 10] {
             let sequence = |record: i32| start.wrapping_add(record) & i32::MAX;
-            let batches =
-                Vec::from_iter((0..20).map(|at| header(7, 1, sequence(at * 3), 3, i64::from(at) * 10)));
+            let batches: Vec<BatchHeader> =
+                (0..20).map(|at| header(7, 1, sequence(at * 3), 3, i64::from(at) * 10)).collect();
             let mut state = ProducerState::default();
-            batches[1..9].iter().for_each(|batch| state.apply(batch, NOW));
+            for batch in &batches[1..9] {
+                state.apply(batch, NOW);
+            }
             assert_eq!(older(&state, &batches), [1, 2, 3], "{start}");
             let overlaps = [header(7, 1, sequence(2), 3, 0), header(7, 1, sequence(10), 3, 0)];
             let other_epochs = [header(7, 0, sequence(3), 3, 0), header(7, 2, sequence(3), 3, 0)];
@@ -824,7 +828,9 @@ mod tests {
             // Compaction or a repair has removed batch 9.
             state.apply(&batches[10], NOW);
             assert_eq!(older(&state, &batches), [0; 0], "{start}");
-            batches[11..17].iter().for_each(|batch| state.apply(batch, NOW));
+            for batch in &batches[11..17] {
+                state.apply(batch, NOW);
+            }
             assert_eq!(older(&state, &batches), [10, 11], "{start}");
             state.apply(&header(7, 2, 0, 1, 200), NOW);
             assert_eq!(older(&state, &[header(7, 2, i32::MAX, 1, 0)]), [0; 0], "{start}");
@@ -844,12 +850,16 @@ mod tests {
 
     #[test]
     fn only_batches_of_the_open_transaction_are_older() {
-        let batches = Vec::from_iter((0..15).map(|at| {
-            let batch = header(7, 1, at, 1, i64::from(at) * 2);
-            BatchHeader { attributes: batch.attributes | TRANSACTIONAL_BIT, ..batch }
-        }));
+        let batches: Vec<BatchHeader> = (0..15)
+            .map(|at| {
+                let batch = header(7, 1, at, 1, i64::from(at) * 2);
+                BatchHeader { attributes: batch.attributes | TRANSACTIONAL_BIT, ..batch }
+            })
+            .collect();
         let mut state = ProducerState::default();
-        batches[..7].iter().for_each(|batch| state.apply(batch, NOW));
+        for batch in &batches[..7] {
+            state.apply(batch, NOW);
+        }
         assert_eq!(older(&state, &batches), [1]);
         state.end_transaction(&header(7, 1, -1, 1, 13), Marker { commits: false, coordinator_epoch: 0 }, NOW);
         for batch in &batches[7..13] {

@@ -122,11 +122,13 @@ mod tests {
     fn seeds_draw_every_combination_of_extremes_and_no_seed_draws_nothing() {
         let both = || ["batch", "interval"].map(|name| Threshold::new(name, 2..=500_u64).get());
         assert_eq!(both(), [500, 500]);
-        let drawn = BTreeSet::from_iter((0..200).map(|seed| {
-            draw_for_thread(Some(seed));
-            assert_eq!(both(), both());
-            both()
-        }));
+        let drawn: BTreeSet<_> = (0..200)
+            .map(|seed| {
+                draw_for_thread(Some(seed));
+                assert_eq!(both(), both());
+                both()
+            })
+            .collect();
         assert!([[2, 2], [2, 500], [500, 2], [500, 500]].iter().all(|it| drawn.contains(it)));
         assert!(drawn.len() > 50 && drawn.iter().flatten().all(|it| (2..=500).contains(it)));
     }

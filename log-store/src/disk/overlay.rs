@@ -1002,11 +1002,15 @@ mod tests {
     fn a_new_file_stays_where_it_was_moved() {
         let dir = tempfile::tempdir().unwrap();
         let [from, to] = ["from", "to"].map(|name| dir.path().join(name));
-        [&from, &to].into_iter().for_each(|dir| fs::create_dir(dir).unwrap());
+        for dir in [&from, &to] {
+            fs::create_dir(dir).unwrap();
+        }
         let overlay = OverlayDisk::new(OverlayFaults::default());
         overlay.open(&from.join("file"), Access::Write).unwrap();
         overlay.rename(&from.join("file"), &to.join("file")).unwrap();
-        [&to, &from].into_iter().for_each(|dir| overlay.sync_dir(dir).unwrap());
+        for dir in [&to, &from] {
+            overlay.sync_dir(dir).unwrap();
+        }
         assert!(to.join("file").exists() && !from.join("file").exists());
     }
 

@@ -197,7 +197,9 @@ impl Node {
 
     fn checkpoint(&mut self) {
         self.log.write_indexes().unwrap();
-        self.dirty.drain(..).for_each(|segment| segment.sync().unwrap());
+        for segment in self.dirty.drain(..) {
+            segment.sync().unwrap();
+        }
         self.unchecked = self.state.end;
     }
 
@@ -677,7 +679,9 @@ fn a_closed_log_holds_nothing_open() {
     std::fs::remove_dir_all(&node.dir).unwrap();
     std::fs::create_dir(&node.dir).unwrap();
     node.log.write_indexes().unwrap();
-    node.dirty.drain(..).for_each(|segment| segment.sync().unwrap());
+    for segment in node.dirty.drain(..) {
+        segment.sync().unwrap();
+    }
     assert!(!node.dir.join("00000000000000000000.raft").exists());
 
     // Dropping the last reference to a log closes all its files.
@@ -694,7 +698,9 @@ fn a_closed_log_holds_nothing_open() {
 fn a_checkpoint_saves_the_index_up_to_the_pending_writes() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), LogConfig::default());
-    (0..5).for_each(|time| node.append(&[time], 70_000));
+    for time in 0..5 {
+        node.append(&[time], 70_000);
+    }
     node.flush(3, false);
     node.checkpoint();
     assert!(std::fs::metadata(node.dir.join("00000000000000000000.index")).unwrap().len() > 0);
@@ -781,7 +787,9 @@ fn segments_close_by_size_by_record_time_and_by_full_indexes() {
     let one = batch_of(&[100], 100, Codec::None).size() as u64;
     let config = LogConfig { segment_bytes: 2 * one, ..LogConfig::default() };
     let mut node = Node::new(&dir.path().join("."), config);
-    (0..5).for_each(|_| node.append(&[100], 100));
+    for _ in 0..5 {
+        node.append(&[100], 100);
+    }
     assert_eq!(bases(&node), [0, 2, 4], "two batches fit exactly");
     node.append(&[100], 1000);
     node.append(&[100], 1);
@@ -798,7 +806,9 @@ fn segments_close_by_size_by_record_time_and_by_full_indexes() {
     let config = LogConfig { segment_index_bytes: 16, index_interval_bytes: 1, ..LogConfig::default() };
     let third = tempfile::tempdir().unwrap();
     let mut node = Node::new(third.path(), config);
-    (0..8).for_each(|_| node.append(&[100], 33 << 10));
+    for _ in 0..8 {
+        node.append(&[100], 33 << 10);
+    }
     assert!(node.log.segments().len() > 2, "an index of two entries is full soon");
 }
 

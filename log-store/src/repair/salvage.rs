@@ -712,7 +712,9 @@ mod tests {
 
         // All segments are missing.
         let partition = Partition::new();
-        (0..3).for_each(|segment| fs::remove_file(partition.log(segment)).unwrap());
+        for segment in 0..3 {
+            fs::remove_file(partition.log(segment)).unwrap();
+        }
         assert_eq!(partition.repaired(), Vec::<i64>::new());
     }
 

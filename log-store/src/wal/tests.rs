@@ -204,7 +204,9 @@ proptest! {
         }
         // Repeat with the encoding that stores each payload inline.
         let mut bytes = Vec::new();
-        records.iter().for_each(|record| record.encode(&mut bytes));
+        for record in &records {
+            record.encode(&mut bytes);
+        }
         let mut bytes = Bytes::from(bytes);
         for record in &records {
             prop_assert_eq!(format!("{record:?}"), format!("{:?}", WalRecord::decode(&mut bytes).unwrap()));
@@ -351,7 +353,7 @@ fn a_torn_round_ends_the_log_unless_a_later_one_is_there() {
     let begins = [0, 8192, 20480, 24576];
     for sector in (0..24576).step_by(512) {
         let mut torn = whole.clone();
-        torn[sector..sector + 512].iter_mut().for_each(|byte| *byte = 0);
+        torn[sector..sector + 512].fill(0);
         if torn == whole {
             continue;
         }

@@ -26,10 +26,8 @@ struct CrashingDisk(AtomicI64);
 
 impl CrashingDisk {
     fn step(&self) -> io::Result<()> {
-        match self.0.fetch_sub(1, Ordering::Relaxed) > 0 {
-            true => Ok(()),
-            false => Err(io::Error::other("the process ended")),
-        }
+        let steps_left = self.0.fetch_sub(1, Ordering::Relaxed);
+        if steps_left > 0 { Ok(()) } else { Err(io::Error::other("the process ended")) }
     }
 }
 
@@ -212,7 +210,9 @@ fn run(steps: Vec<Step>) {
                 node.applied = node.applied.saturating_sub(last + 1);
                 let replica = node.state.replica;
                 node.record(&WalRecord::Purge { replica, floor: log_ids[last], offset });
-                files.iter().for_each(|file| remove_file(&RealDisk, file).unwrap());
+                for file in &files {
+                    remove_file(&RealDisk, file).unwrap();
+                }
                 node.log.set_log_start(offset);
                 node.state.clamp(node.state.committed, offset);
             }
@@ -330,13 +330,15 @@ fn copy(steps: Vec<(Vec<(u8, bool)>, u8)>) {
             newest.insert(key(*number).to_vec(), (*timestamp, *timestamp, Some(value.to_vec())));
         }
         let batch = builder.build();
-        nodes[..2].iter_mut().for_each(|node| node.append_batch(&timestamps, batch.clone()));
+        for node in &mut nodes[..2] {
+            node.append_batch(&timestamps, batch.clone());
+        }
     }
     let [a, b, to] = &mut nodes;
-    [&mut *a, &mut *b].into_iter().for_each(|node| {
+    for node in [&mut *a, &mut *b] {
         node.flush(usize::MAX, false);
         node.apply(255);
-    });
+    }
     let behind = a.next_index();
     let mut pieces = pieces.into_iter().cycle();
     while to.next_index() < behind {
@@ -357,7 +359,9 @@ fn copy(steps: Vec<(Vec<(u8, bool)>, u8)>) {
         }
         to.flush(usize::MAX, false);
     }
-    nodes.iter().for_each(|node| check(node, &newest));
+    for node in &nodes {
+        check(node, &newest);
+    }
 }
 
 proptest! {

@@ -5,7 +5,9 @@ use super::{compaction::compact, *};
 /// A segment of 20 batches, each with 3 records and 300 KB. The first 16 are purged.
 fn purged(dir: &Path) -> Node {
     let mut node = Node::new(dir, LogConfig::default());
-    (0..20).for_each(|_| node.append(&[100, 101, 102], 100_000));
+    for _ in 0..20 {
+        node.append(&[100, 101, 102], 100_000);
+    }
     node.purge(204);
     node
 }
@@ -78,7 +80,9 @@ fn compaction_does_not_merge_batches_across_the_purge_point() {
 fn retention_within_a_segment_keeps_what_the_limits_cover() {
     let dir = memory_dir();
     let mut node = Node::new(dir.path(), LogConfig::default());
-    (0..10).for_each(|number| node.append(&[if number < 6 { 100 } else { 3_000_000 }], 300_000));
+    for number in 0..10 {
+        node.append(&[if number < 6 { 100 } else { 3_000_000 }], 300_000);
+    }
     node.flush(usize::MAX, false);
     let start = |retention_ms, retention_bytes| {
         let config = LogConfig { retention_ms, retention_bytes, ..LogConfig::default() };
