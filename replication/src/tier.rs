@@ -103,6 +103,11 @@ pub(crate) async fn run_uploads(tier: Weak<Tier>) {
     }
 }
 
+/// Whether this node leads the partition, in any epoch. Only a leader has offsets.
+fn is_led_here(partition: &Partition) -> bool {
+    partition.offsets().is_ok()
+}
+
 impl Tier {
     pub(crate) fn new(
         context: &Arc<NodeContext>,
@@ -142,6 +147,7 @@ impl Tier {
 
         match &context.metadata().archive {
             Some(archive) if archive.url == options.url => Ok(()),
+            // Only a directory may have moved, and its marker shows whether it is the right one.
             Some(_) => context.archive()?.marker_generation().await.map(drop),
             None => options.bucket.check().await.map_err(|error| {
                 ReplicationError::Rejected(format!(
@@ -297,14 +303,14 @@ impl Tier {
     /// The uploaders of the partitions that this node leads. Creates the missing ones, and drops those of past epochs.
     fn current_uploaders(&self) -> Vec<Arc<Handle>> {
         lock(&self.uploaders).retain(|_, handle| {
-            if handle.partition.offsets().is_err() {
+            if !is_led_here(&handle.partition) {
                 handle.partition.remote.forget();
             }
             handle.is_current()
         });
 
         let mut partitions = self.resources.context.replicas.partitions();
-        partitions.retain(|partition| partition.offsets().is_ok() && self.resources.concerns(partition));
+        partitions.retain(|partition| is_led_here(partition) && self.resources.concerns(partition));
         partitions.iter().filter_map(|partition| self.uploader(partition).ok()).collect()
     }
 

@@ -83,6 +83,7 @@ impl Archive {
                 Err(error @ ReplicationError::Bucket(_)) => failure = Some(error),
                 result => return result,
             }
+            // If the marker cannot be read either, the bucket is at fault, and not this object.
             self.marker_generation().await?;
         }
         Ok(failure)
@@ -184,6 +185,7 @@ impl Archive {
             }
         }
 
+        // In a bucket that lacks the marker, every object would look missing.
         self.marker_generation().await?;
         let last_reading = read().await?;
         match failure {

@@ -82,6 +82,7 @@ impl Store {
         self.checks.acquire_many(bytes.min(self.check_bytes) as u32).await.ok()
     }
 
+    /// Notes which archive the metadata names, for [`Archive::current`].
     pub(crate) fn learn(&self, image: &MetadataImage) {
         lock(&self.info).clone_from(&image.archive);
     }

@@ -103,6 +103,7 @@ impl Keeper {
         })
     }
 
+    /// Whether the last check found the archive, and no restored cluster has taken it over. Uploaders wait for that.
     pub(super) fn is_usable(&self) -> bool {
         !self.resources.context.is_superseded()
             && lock(&self.view).last_check.as_ref().is_some_and(|check| check.result.is_ok())
@@ -169,6 +170,7 @@ impl Keeper {
         work
     }
 
+    /// Fails unless this cluster may write the archive. If the last check did not succeed, waits for a new one.
     pub(super) async fn require_writable(&self) -> Result<(), ReplicationError> {
         if !self.is_usable() {
             let begun = Instant::now();
@@ -246,6 +248,7 @@ impl Keeper {
         let before = written.take();
         let archive = self.check().await?;
 
+        // Only the controller has the metadata log's offsets.
         if let Ok(offsets) = context.metadata.offsets()
             && context.metadata().owns_archive()
         {
@@ -267,7 +270,7 @@ impl Keeper {
                 self.create().await?;
             }
             let archive = context.archive()?;
-            self.succession.check(&archive).await?;
+            self.succession.require_no_take_over(&archive).await?;
             Ok::<_, ReplicationError>(archive)
         }
         .await;

@@ -92,7 +92,7 @@ impl Resources {
         self.memory_bytes - self.memory.available_permits()
     }
 
-    /// Waits for the memory and the bandwidth of an object.
+    /// Waits for the memory and the bandwidth of an object. The memory is reserved until the result is dropped.
     pub(super) async fn admit(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
         let min_bytes = if bytes > SMALL_UPLOAD_BYTES { self.memory_bytes / LARGE_UPLOADS } else { 0 };
         let reserved = bytes.clamp(min_bytes, self.memory_bytes);

@@ -57,8 +57,9 @@ impl Succession {
         })
     }
 
-    /// Reads the marker. Fails if that does, or if this node knows of a take-over.
-    pub(super) async fn check(&self, archive: &Archive) -> Result<(), ReplicationError> {
+    /// Fails if this node knows of a take-over, or cannot read the marker. A take-over that the marker shows makes this
+    /// node superseded.
+    pub(super) async fn require_no_take_over(&self, archive: &Archive) -> Result<(), ReplicationError> {
         if !self.knows_take_over() {
             let generation = archive.marker_generation().await?;
             let image = self.context.metadata();
@@ -80,7 +81,7 @@ impl Succession {
             && let Ok(archive) = self.context.archive()
         {
             // The keeper repeats the check, and reports its failure.
-            let _ = tokio::time::timeout(START_TIMEOUT, self.check(&archive)).await;
+            let _ = tokio::time::timeout(START_TIMEOUT, self.require_no_take_over(&archive)).await;
         }
     }
 

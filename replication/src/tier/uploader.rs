@@ -85,10 +85,15 @@ impl Handle {
     }
 
     pub(super) fn is_current(&self) -> bool {
-        self.offsets().is_ok()
+        self.require_leadership().is_ok()
     }
 
-    /// Fails once this leader epoch is over, so it also serves as a check of the leadership.
+    /// Fails once this node knows that this leader epoch is over. It does not ask the other replicas.
+    fn require_leadership(&self) -> Result<(), ReplicationError> {
+        self.offsets().map(drop)
+    }
+
+    /// Fails once this leader epoch is over.
     fn offsets(&self) -> Result<Offsets, ReplicationError> {
         let offsets = self.partition.offsets()?;
         if offsets.epoch != self.epoch {
@@ -98,10 +103,12 @@ impl Handle {
         Ok(Offsets { last_stable: self.partition.synced_stable(offsets), ..offsets })
     }
 
+    /// Notes whether the manifest is behind, and returns a run if one is due and can start. The run holds the session's
+    /// lock from now on.
     pub(super) fn due_work(
         self: &Arc<Self>,
         mut circumstances: Circumstances,
-        is_usable: bool,
+        is_archive_usable: bool,
     ) -> Option<Pending<()>> {
         let offsets = self.offsets().ok()?;
         let manifest = self.partition.remote.manifest(self.epoch);
@@ -116,7 +123,7 @@ impl Handle {
             view.behind_since = None;
         }
         view.is_pressed |= circumstances.is_pressed;
-        if !is_usable
+        if !is_archive_usable
             || view.problem.as_ref().is_some_and(|problem| !problem.is_retry_due(circumstances.interval))
         {
             return None;
@@ -178,7 +185,7 @@ impl Handle {
         let result = self.work_in_session(slot, circumstances).await;
 
         // The failure of a deposed leader is no problem of the bucket.
-        self.offsets()?;
+        self.require_leadership()?;
         let failure = result.as_ref().err().map(ToString::to_string);
         Problem::note(&mut lock(&self.view).problem, &format!("{:?}", self.partition), failure);
         result

@@ -29,7 +29,7 @@ impl Handle {
         for loss in losses {
             if let Some(reason) = self.conflict_of_loss(session, loss).await? {
                 lock(&self.view).loss = Some(loss.clone());
-                return self.set_conflict(Some(reason));
+                return Err(self.note_conflict(&reason));
             }
         }
         Ok(())
@@ -105,18 +105,6 @@ impl Handle {
         Ok(header.filter(|header| header.record_count == 0 && header.next_offset() > offset))
     }
 
-    /// A log that starts before its manifest has lost a trim, and replaces all objects. If that could lose records, the
-    /// trim is repeated instead. Returns whether it was.
-    pub(super) async fn repeat_lost_trim(&self, manifest: &Manifest) -> Result<bool, ReplicationError> {
-        for row in &manifest.rows {
-            if self.may_be_only_copy(row, row.base.max(manifest.log_start)).await? {
-                self.partition.trim_unguarded(manifest.log_start).await?;
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
     /// How far the manifest's log start can be applied to the log without deleting a local record.
     pub(super) async fn deleted_end(&self, manifest: &Manifest) -> Result<i64, ReplicationError> {
         let mut start = self.offsets()?.local_start;
@@ -133,6 +121,7 @@ impl Handle {
     async fn exceeds_log(&self, row: &Row) -> Result<bool, ReplicationError> {
         let local = row.base.max(self.offsets()?.local_start)..row.end;
         let bytes = self.measure(local, usize::MAX).await?;
-        Ok(bytes == usize::MAX || row.bytes > bytes as u64)
+        let is_cut_short = bytes == usize::MAX;
+        Ok(is_cut_short || row.bytes > bytes as u64)
     }
 }

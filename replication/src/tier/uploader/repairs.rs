@@ -5,7 +5,10 @@ use std::{collections::HashSet, ops::Range, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use super::{Handle, session::Session};
+use super::{
+    Handle,
+    session::{Inspection, Session},
+};
 use crate::{
     ReplicationError,
     archive::{check::Depth, document::TAKEN_OVER, manifest::Manifest, object::Row},
@@ -24,8 +27,8 @@ impl Handle {
     ) -> Result<Verification, ReplicationError> {
         let mut slot = self.lock_session().await?;
         let begun = Instant::now();
-        let (mut session, conflict) = self.inspect().await?;
-        let may_write = session.writer.is_some() && conflict.is_none();
+        let Inspection { mut session, conflict } = self.inspect().await?;
+        let may_write = !session.is_clone() && conflict.is_none();
         let depth = if reads_records { Depth::AllBlocks } else { Depth::LastBlock };
 
         // The conflict is reported once, and not by each continuation.
@@ -36,7 +39,7 @@ impl Handle {
 
         // A clone needs only the objects of its released records.
         let offsets = self.offsets()?;
-        let end = if session.writer.is_some() { i64::MAX } else { offsets.local_start };
+        let end = if session.is_clone() { offsets.local_start } else { i64::MAX };
         let manifest = Arc::clone(&session.stored.manifest);
         let prefix = self.partition.prefix();
         for rows in manifest.rows_in(from.max(offsets.log_start)..end).chunks(depth.concurrency()) {
@@ -66,6 +69,7 @@ impl Handle {
         }
 
         if !found.problems.is_empty() {
+            // The next run then loads the manifest again, and so finds a conflict too.
             *slot = None;
         }
         Ok(found)
@@ -75,7 +79,9 @@ impl Handle {
     pub(in crate::tier) async fn reset(&self, preview: bool) -> Result<Option<Reset>, ReplicationError> {
         let writer = self.resources.writer(self.epoch)?;
         let mut slot = self.lock_session().await?;
-        let (mut session, Some(reason)) = self.inspect().await? else { return Ok(None) };
+        let Inspection { mut session, conflict: Some(reason) } = self.inspect().await? else {
+            return Ok(None);
+        };
 
         let prefix = self.partition.prefix();
         let names = session.archive.objects(prefix).await?;

@@ -78,8 +78,16 @@ pub(super) struct Upload {
     pub(super) stable: i64,
     /// The records below this offset are uploaded even if they do not fill an object.
     pub(super) due: i64,
-    /// Whether all objects are replaced.
-    pub(super) is_afresh: bool,
+    pub(super) scope: Scope,
+}
+
+/// What an upload does with the objects that the manifest already lists.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Scope {
+    /// They stay, except that the last small ones may be merged.
+    Append,
+    /// The log is uploaded from its start, and one write of the manifest replaces them all.
+    ReplaceAll,
 }
 
 impl Plan {
@@ -100,8 +108,9 @@ impl Handle {
         let manifest = &*session.stored.manifest;
 
         // A coordinator's log begins with a copy of its state, which must be stable before it replaces the older one.
-        let is_partial = self.partition.is_internal() && self.partition.rewrite_end(log_start) > Some(stable);
-        if session.writer.is_none() || is_partial {
+        let is_partial = self.partition.is_internal()
+            && self.partition.rewrite_end(log_start).is_some_and(|copy_end| copy_end > stable);
+        if session.is_clone() || is_partial {
             return Ok(Plan::default());
         }
 
@@ -127,11 +136,12 @@ impl Handle {
         } else {
             circumstances.flushed_upto.max(pressed_end).unwrap_or(0).min(stable)
         };
-        let is_afresh = self.replaces_all_objects(manifest, &config, offsets, circumstances);
+        let replaces_all = self.replaces_all_objects(manifest, &config, offsets, circumstances);
         let end = manifest.end.max(log_start);
         let fills_object = || end < stable && self.pending_bytes(end) >= self.resources.object_bytes() as u64;
-        if is_afresh || end < due || fills_object() {
-            plan.upload = Some(Upload { log_start, stable, due, is_afresh });
+        if replaces_all || end < due || fills_object() {
+            let scope = if replaces_all { Scope::ReplaceAll } else { Scope::Append };
+            plan.upload = Some(Upload { log_start, stable, due, scope });
         }
 
         let uploaded = self.releasable_end(manifest, circumstances.now_ms)?;
@@ -202,7 +212,8 @@ impl Handle {
             return None;
         }
 
-        // Nothing is deleted, so a timestamp in the future is no reason to wait.
+        // Nothing is deleted, so a timestamp in the future is no reason to wait. Without timestamps, a segment's age
+        // counts from its last append.
         let mut segments = self.partition.log().segments();
         for segment in &mut segments {
             segment.largest_timestamp = -1;
@@ -279,6 +290,7 @@ impl Handle {
     async fn release(&self, session: &mut Session, local_start: i64) -> Result<(), ReplicationError> {
         let _releasing = self.releasing.lock().await;
         let permitted = self.resources.controller_client.metadata_for_release().await;
+        // While the controller pauses releases, it gives no metadata. A later run tries again.
         let Some(image) = permitted.map_err(|_| unconfirmed())? else { return Ok(()) };
         if !self.config_in(&image)?.releases() {
             return Ok(());

@@ -40,6 +40,13 @@ pub(super) struct Session {
     loaded: Instant,
 }
 
+/// A loaded session. It must not upload if it has a conflict.
+pub(super) struct Inspection {
+    pub(super) session: Session,
+    /// Why this leader must not continue the manifest.
+    pub(super) conflict: Option<String>,
+}
+
 impl Session {
     fn new(archive: Archive, writer: Option<Writer>, stored: Stored) -> Self {
         Self {
@@ -56,8 +63,13 @@ impl Session {
 
     /// A clone has to notice what the archive's owner deletes.
     pub(super) fn is_outdated(&self, circumstances: Circumstances) -> bool {
-        let max_age = if self.writer.is_some() { MAX_AGE.get() } else { circumstances.interval };
+        let max_age = if self.is_clone() { circumstances.interval } else { MAX_AGE.get() };
         self.loaded.elapsed() >= max_age
+    }
+
+    /// Whether this cluster only reads the archive, which another one owns.
+    pub(super) fn is_clone(&self) -> bool {
+        self.writer.is_none()
     }
 
     pub(super) fn writer(&self) -> Writer {
@@ -68,12 +80,17 @@ impl Session {
 impl Handle {
     /// Begins a session. Fails if the manifest conflicts with the log.
     pub(super) async fn load(&self) -> Result<Session, ReplicationError> {
-        let (mut session, conflict) = self.inspect().await?;
+        let Inspection { mut session, conflict } = self.inspect().await?;
         // If the manifest is lost, the objects can still be read with the one in memory.
-        if session.stored.manifest.end > 0 || !self.partition.has_released() {
+        let is_lost = session.stored.manifest.end <= 0 && self.partition.has_released();
+        if !is_lost {
             self.publish(&session.stored.manifest).await?;
         }
-        self.set_conflict(conflict)?;
+
+        if let Some(reason) = conflict {
+            return Err(self.note_conflict(&reason));
+        }
+        self.clear_conflict();
 
         // A clone, a repaired log or the winner of an unclean election has not seen the trim that deleted these records.
         let deleted_to = self.deleted_end(&session.stored.manifest).await?;
@@ -110,20 +127,21 @@ impl Handle {
         Ok(())
     }
 
-    /// Records whether there is a conflict, and fails if there is.
-    pub(super) fn set_conflict(&self, reason: Option<String>) -> Result<(), ReplicationError> {
-        let mut view = lock(&self.view);
-        view.is_conflict = reason.is_some();
-        let Some(reason) = reason else {
-            view.loss = None;
-            return Ok(());
-        };
+    /// Makes the partition's status report a conflict. Returns the error with which the run fails.
+    pub(super) fn note_conflict(&self, reason: &str) -> ReplicationError {
+        lock(&self.view).is_conflict = true;
         coverage::mark("a manifest conflicts with the log");
-        Err(ReplicationError::Bucket(format!("{reason}. See 'alluvium tier reset'")))
+        ReplicationError::Bucket(format!("{reason}. See 'alluvium tier reset'"))
     }
 
-    /// Loads the manifest, and says why this leader must not continue it. A corrupt one counts as empty.
-    pub(super) async fn inspect(&self) -> Result<(Session, Option<String>), ReplicationError> {
+    fn clear_conflict(&self) {
+        let mut view = lock(&self.view);
+        view.is_conflict = false;
+        view.loss = None;
+    }
+
+    /// Loads the manifest, and checks it against the log. A corrupt one counts as empty.
+    pub(super) async fn inspect(&self) -> Result<Inspection, ReplicationError> {
         let archive = self.partition.archive()?;
         let writer = self.resources.writer(self.epoch).ok();
         let prefix = self.partition.prefix();
@@ -140,7 +158,7 @@ impl Handle {
 
         let session = Session::new(archive, writer, stored);
         let conflict = if fault.is_some() { fault } else { self.conflict(&session).await? };
-        Ok((session, conflict))
+        Ok(Inspection { session, conflict })
     }
 
     /// Why the manifest does not fit the log, or must not be replaced by this leader.
@@ -269,7 +287,7 @@ impl Handle {
 
     /// Gives the manifest to the partition's readers, and measures how much of its last segment is uploaded.
     async fn publish(&self, manifest: &Arc<Manifest>) -> Result<(), ReplicationError> {
-        self.offsets()?;
+        self.require_leadership()?;
         self.partition.remote.publish(self.epoch, manifest);
 
         let segments = self.partition.log().segments();

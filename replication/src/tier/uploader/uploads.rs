@@ -6,7 +6,11 @@ use std::{sync::Arc, time::Duration};
 use log_store::{Threshold, coverage};
 use tokio::time::Instant;
 
-use super::{Handle, schedule::Upload, session::Session};
+use super::{
+    Handle,
+    schedule::{Scope, Upload},
+    session::Session,
+};
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
@@ -28,7 +32,7 @@ const MAX_SMALL_OBJECTS: Threshold<usize> = Threshold::new("small objects", 2..=
 const TURN: Duration = Duration::from_secs(10);
 /// For an object whose failure would waste the upload of others.
 const ATTEMPTS: u32 = 4;
-/// Such a log can neither continue its objects nor be uploaded afresh.
+/// Why a compacted log that has lost its first segments can neither continue its objects nor replace them all.
 const UNKNOWN_TOMBSTONES: &str = "a repair did not find its first segments, and the bucket may lack tombstones that compaction has removed. \
     See manual/operate/repair-with-a-bucket.md";
 
@@ -42,13 +46,14 @@ struct Extent {
 }
 
 /// How the upload of an extent has ended.
-#[derive(PartialEq)]
 enum Outcome {
     Committed,
-    /// The log has holes, which the caller has rejected.
+    /// Given up: the log has holes, which the caller has rejected.
     Holes,
-    /// The log lacks records of the objects to merge. Those no longer count as small objects.
-    NotMerged,
+    /// Given up: the log lacks records of the objects to merge. The last such object ends at `loss_end`.
+    NotMerged {
+        loss_end: i64,
+    },
 }
 
 impl Handle {
@@ -67,62 +72,113 @@ impl Handle {
             upload.stable = self.offsets()?.last_stable;
         }
 
-        let Upload { log_start, stable, due, mut is_afresh } = upload;
-        let has_lost_trim = is_afresh && log_start < session.stored.manifest.log_start;
-        if has_lost_trim && !self.partition.is_internal() && !self.may_be_compacted(log_start) {
-            is_afresh = !self.repeat_lost_trim(&session.stored.manifest).await?;
+        if self.must_repeat_trim(&session.stored.manifest, upload).await? {
+            self.partition.trim_unguarded(session.stored.manifest.log_start).await?;
+            upload.scope = Scope::Append;
         }
 
-        while is_awaited || is_afresh || begun.elapsed() < TURN {
-            let mut manifest = if is_afresh {
-                Manifest::empty_at(log_start)
-            } else {
-                Manifest::clone(&session.stored.manifest)
+        while is_awaited || upload.scope == Scope::ReplaceAll || begun.elapsed() < TURN {
+            let mut manifest = match upload.scope {
+                Scope::Append => Manifest::clone(&session.stored.manifest),
+                Scope::ReplaceAll => Manifest::empty_at(upload.log_start),
             };
-            manifest.trim_to(log_start, self.partition.now_ms());
-
-            let end = manifest.end;
-            let has_work = end < stable && (is_afresh || end < due || self.fills_object(end, stable).await?);
-            if !has_work {
+            manifest.trim_to(upload.log_start, self.partition.now_ms());
+            if !self.is_object_due(manifest.end, upload).await? {
                 break;
             }
 
-            let has_lost_start = self.partition.has_lost_start(&manifest);
-            let small = if has_lost_start { &[] } else { self.small_objects(&manifest)? };
-            let from = self.upload_start(small, end, stable).await?;
+            // A compacted log whose first segments a repair did not find must keep its objects, which alone have those
+            // records. It merges none, and can only append records without holes.
+            let lacks_first_segments = self.partition.has_lost_start(&manifest);
+            let mergeable = if lacks_first_segments { &[] } else { self.small_objects(&manifest)? };
+            let extent = self.next_extent(mergeable, manifest.end, upload).await?;
             if manifest.rows.is_empty() {
                 manifest.refreshed_ms = self.partition.now_ms();
                 manifest.compacted_upto = log.cleaned_upto();
             }
 
-            // A part of a compacted log, or of a coordinator's, is no state that the partition has ever had.
-            let reach = if is_afresh || self.partition.is_internal() { stable } else { end + 1 };
-            let extent = Extent { from, reach, limit: stable };
-            let rejects_holes = has_lost_start || (!is_afresh && self.may_be_compacted(from));
+            let rejects_holes =
+                lacks_first_segments || (upload.scope == Scope::Append && self.may_be_compacted(extent.from));
             let outcome = self.rewrite(session, manifest, extent, rejects_holes).await?;
-
-            // A hole may have been the tombstone of an uploaded record, so the next attempt replaces all objects.
-            is_afresh = outcome == Outcome::Holes;
-            if is_afresh && has_lost_start {
-                return Err(ReplicationError::Bucket(UNKNOWN_TOMBSTONES.to_owned()));
-            }
-            coverage::mark_if("a compaction overtakes the uploads", || is_afresh);
+            upload.scope = match outcome {
+                Outcome::Committed => Scope::Append,
+                Outcome::NotMerged { loss_end } => {
+                    self.stop_merging_below(loss_end);
+                    Scope::Append
+                }
+                Outcome::Holes if lacks_first_segments => {
+                    return Err(ReplicationError::Bucket(UNKNOWN_TOMBSTONES.to_owned()));
+                }
+                // A hole may have been the tombstone of an uploaded record, whose object must then go too.
+                Outcome::Holes => Scope::ReplaceAll,
+            };
+            coverage::mark_if("a compaction overtakes the uploads", || upload.scope == Scope::ReplaceAll);
         }
 
-        if session.stored.manifest.end >= stable {
-            session.caught_up = Some(begun);
-            lock(&self.view).behind_since = Some(begun);
+        if session.stored.manifest.end >= upload.stable {
+            self.restart_interval(session, begun);
         }
         Ok(())
     }
 
-    /// Where the next object begins: at the first of the `small` objects if it is time to merge them, or else at `end`.
-    async fn upload_start(&self, small: &[Row], end: i64, stable: i64) -> Result<i64, ReplicationError> {
-        let start = small.first().map_or(end, |row| row.base);
+    /// Whether to trim the log to the manifest's start, instead of replacing all objects.
+    ///
+    /// A log that starts before its manifest has missed a trim, as the winner of an unclean election may. It normally
+    /// replaces all objects, but not if one of them may have records that the log lacks.
+    async fn must_repeat_trim(&self, manifest: &Manifest, upload: Upload) -> Result<bool, ReplicationError> {
+        let has_missed_trim = upload.scope == Scope::ReplaceAll && upload.log_start < manifest.log_start;
+        if !has_missed_trim {
+            return Ok(false);
+        }
+        // A coordinator's log and a compacted one replace their objects in any case.
+        if self.partition.is_internal() || self.may_be_compacted(upload.log_start) {
+            return Ok(false);
+        }
+
+        for row in &manifest.rows {
+            if self.may_be_only_copy(row, row.base.max(manifest.log_start)).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether a manifest that ends at `end` is to get another object now.
+    async fn is_object_due(&self, end: i64, upload: Upload) -> Result<bool, ReplicationError> {
+        if end >= upload.stable {
+            return Ok(false);
+        }
+        if upload.scope == Scope::ReplaceAll || end < upload.due {
+            return Ok(true);
+        }
+        self.fills_object(end, upload.stable).await
+    }
+
+    /// What to upload next. It begins at the first of the `small` objects if it is time to merge them, or else at the
+    /// manifest's `end`.
+    async fn next_extent(&self, small: &[Row], end: i64, upload: Upload) -> Result<Extent, ReplicationError> {
+        let small_start = small.first().map_or(end, |row| row.base);
         let merges = small.len() >= MAX_SMALL_OBJECTS.get()
-            || (start < end && self.fills_object(start, stable).await?);
+            || (small_start < end && self.fills_object(small_start, upload.stable).await?);
         coverage::mark_if("small objects are merged", || merges);
-        Ok(if merges { start } else { end })
+        let from = if merges { small_start } else { end };
+
+        // A part of a compacted log, or of a coordinator's, is no state that the partition has ever had.
+        let is_all_or_nothing = upload.scope == Scope::ReplaceAll || self.partition.is_internal();
+        let reach = if is_all_or_nothing { upload.stable } else { end + 1 };
+        Ok(Extent { from, reach, limit: upload.stable })
+    }
+
+    /// Lets the next upload interval count from `begun`, the start of an upload that has caught up.
+    fn restart_interval(&self, session: &mut Session, begun: Instant) {
+        session.caught_up = Some(begun);
+        // Records may have arrived during the upload, so the manifest can be behind again. If not, `due_work` clears this.
+        lock(&self.view).behind_since = Some(begun);
+    }
+
+    /// Takes the objects below `offset` out of `small_objects`, for the rest of this leader epoch.
+    fn stop_merging_below(&self, offset: i64) {
+        lock(&self.view).merge_start = offset;
     }
 
     /// Merges the small objects before the first of their records are released, which is the last chance.
@@ -138,10 +194,10 @@ impl Handle {
             let extent = Extent { from: first.base, reach: manifest.end, limit: manifest.end };
             let rejects_holes = self.may_be_compacted(extent.from);
             let outcome = self.rewrite(session, Manifest::clone(&manifest), extent, rejects_holes).await?;
-            // After `NotMerged`, fewer objects count as small, and those may still be merged.
-            if outcome != Outcome::NotMerged {
-                break;
-            }
+            let Outcome::NotMerged { loss_end } = outcome else { break };
+
+            // The next round tries the objects after the loss.
+            self.stop_merging_below(loss_end);
         }
         Ok(())
     }
@@ -153,7 +209,7 @@ impl Handle {
         row: &Row,
     ) -> Result<bool, ReplicationError> {
         let offsets = self.offsets()?;
-        let mut from = row.base.max(offsets.local_start);
+        let from = row.base.max(offsets.local_start);
         let position = session.stored.manifest.rows.iter().position(|listed| listed == row);
         let Some(position) = position else { return Ok(false) };
         if from >= row.end {
@@ -168,11 +224,24 @@ impl Handle {
         if self.may_be_compacted(from) && !self.partition.is_internal() {
             drop(no_compaction);
             let stable = offsets.last_stable;
-            let afresh = Upload { log_start: offsets.log_start, stable, due: stable, is_afresh: true };
-            self.upload(session, afresh, true).await?;
+            let whole_log =
+                Upload { log_start: offsets.log_start, stable, due: stable, scope: Scope::ReplaceAll };
+            let is_awaited = true;
+            self.upload(session, whole_log, is_awaited).await?;
             return Ok(true);
         }
+        self.replace_object(session, row, position, from).await
+    }
 
+    /// Uploads the offsets of `row` from `from` on, and lists them at its `position` in the manifest. Returns whether it
+    /// has: an object that cannot be patched stays. The caller keeps compactions out.
+    async fn replace_object(
+        &self,
+        session: &mut Session,
+        row: &Row,
+        position: usize,
+        mut from: i64,
+    ) -> Result<bool, ReplicationError> {
         let mut manifest = Manifest::clone(&session.stored.manifest);
         let mut rows = Vec::new();
         if from > row.base.max(manifest.log_start) {
@@ -180,24 +249,29 @@ impl Handle {
             rows.push(Row { end: from, ..*row });
         }
 
-        let is_patched = self.may_be_only_copy(row, from).await?;
+        // If the log may lack some of its records, what is intact of the object is saved too.
+        let must_patch = self.may_be_only_copy(row, from).await?;
         while from < row.end {
             let _memory = self.resources.admit(row.bytes as usize).await;
-            let (draft, has_holes) = if is_patched {
-                match self.patch(&session.archive, row, from).await {
+            let draft = if must_patch {
+                let patched = match self.patch(&session.archive, row, from).await {
+                    Ok(patched) => patched,
                     Err(ReplicationError::Bucket(reason)) => {
                         tracing::warn!(partition = ?self.partition, object = %row.name, "an object is not replaced: {reason}");
                         return Ok(false);
                     }
-                    draft => (draft?, true),
-                }
+                    Err(error) => return Err(error),
+                };
+                // A patch may have holes where neither copy is intact.
+                self.require_holes_allowed(&manifest)?;
+                patched
             } else {
                 let packed = self.pack(from..row.end, row.end, Default::default()).await?;
-                (packed.draft, packed.has_holes)
+                if packed.has_holes {
+                    self.require_holes_allowed(&manifest)?;
+                }
+                packed.draft
             };
-            if has_holes && self.partition.has_lost_start(&manifest) {
-                return Err(ReplicationError::Bucket(UNKNOWN_TOMBSTONES.to_owned()));
-            }
 
             from = draft.offsets.end;
             rows.push(self.put(session, draft, 1).await?);
@@ -206,6 +280,15 @@ impl Handle {
         manifest.rows.splice(position..=position, rows);
         self.commit(session, manifest).await?;
         Ok(true)
+    }
+
+    /// Fails for a compacted log that has lost its first segments: a hole may have been the tombstone of a record that
+    /// only the bucket has.
+    fn require_holes_allowed(&self, manifest: &Manifest) -> Result<(), ReplicationError> {
+        if self.partition.has_lost_start(manifest) {
+            return Err(ReplicationError::Bucket(UNKNOWN_TOMBSTONES.to_owned()));
+        }
+        Ok(())
     }
 
     /// Replaces the first object by one without the batches below the log start offset.
@@ -265,6 +348,7 @@ impl Handle {
                 return false;
             }
         }
+        // The cleaner skips a log with released records. Nor could that replace all its objects, as holes would demand.
         if self.partition.has_released() {
             return false;
         }
@@ -274,7 +358,7 @@ impl Handle {
             || (log.config().cleanup_policy.compact && self.partition.epoch_at(offset) != Some(self.epoch))
     }
 
-    /// Uploads an extent, and commits the manifest.
+    /// Uploads an extent in place of the rows from its start on, and commits the manifest unless holes prevent that.
     async fn rewrite(
         &self,
         session: &mut Session,
@@ -305,9 +389,8 @@ impl Handle {
             let _memory = self.resources.admit(bytes).await;
             let packed = self.pack(range, known_end, std::mem::take(&mut manifest.cut)).await?;
             if packed.has_holes {
-                if let Some(end) = self.end_of_loss(&merged).await? {
-                    lock(&self.view).merge_start = end;
-                    return Ok(Outcome::NotMerged);
+                if let Some(loss_end) = self.end_of_loss(&merged).await? {
+                    return Ok(Outcome::NotMerged { loss_end });
                 }
                 if rejects_holes {
                     return Ok(Outcome::Holes);
@@ -341,7 +424,7 @@ impl Handle {
 
         let mut attempt = 1;
         loop {
-            self.offsets()?;
+            self.require_leadership()?;
             match session.archive.put(&prefix.object(name), parts.clone(), Condition::None).await {
                 Err(_) if attempt < attempts => {
                     tokio::time::sleep(Duration::from_millis(100 << attempt)).await
