@@ -91,7 +91,7 @@ impl Throttler {
     }
 
     /// Counts bytes that were processed, and sleeps if a slice of work is over.
-    fn passed(&mut self, bytes: usize) {
+    fn throttle(&mut self, bytes: usize) {
         self.bytes += bytes as u64;
         let worked = self.works_since.elapsed();
         if worked < WORK_SLICE {
@@ -282,8 +282,8 @@ impl Cleaner {
         partitions
     }
 
-    /// The offset up to which all other replicas of a partition have compacted their logs; 0 if one of them does not
-    /// respond.
+    /// The offset up to which all other replicas of a partition have compacted their logs. Tombstones above it are kept.
+    /// It is 0 if one of them does not respond, so that all are kept, and `i64::MAX` if there is no other replica.
     async fn compacted_by_others(&self, partition: &Partition) -> i64 {
         let Some(topic) = self.context.metadata().topics_by_id.get(&partition.topic_id()).cloned() else {
             return 0;
@@ -377,7 +377,7 @@ fn compact(
 
     let mut throttler = Throttler::new(limits.rate);
     let mut should_continue = |bytes| {
-        throttler.passed(bytes);
+        throttler.throttle(bytes);
         partition.health() != Health::Inactive && aborted.get().is_none_or(Result::is_ok)
     };
 
@@ -428,13 +428,13 @@ mod tests {
         let mut pace = Throttler::new(10_000);
         for _ in 0..10 {
             thread::sleep(WORK_SLICE);
-            pace.passed(100);
+            pace.throttle(100);
         }
         let took = pace.begun.elapsed();
         assert!(took >= WORK_SLICE * 10 * (1 + SLEEP_RATIO), "{took:?}");
-        pace.passed(1000);
+        pace.throttle(1000);
         thread::sleep(WORK_SLICE);
-        pace.passed(0);
+        pace.throttle(0);
         let took = pace.begun.elapsed();
         assert!(took >= Duration::from_millis(200 - 20), "{took:?}");
     }

@@ -57,6 +57,8 @@ pub(crate) const SKIPPED_IDS: u32 = 1 << 24;
 /// How many metadata replica IDs to skip. Each node that joined the cluster used one such ID, possibly without the
 /// survivor's knowledge.
 pub(crate) const SKIPPED_METADATA_REPLICAS: u64 = 1 << 10;
+/// A node ID that no node has, for a record that needs one but must match no broker.
+pub(crate) const NO_NODE: i32 = -1;
 
 /// The options of `alluvium recover`.
 #[derive(Clone, Debug, Default)]
@@ -155,7 +157,8 @@ impl Report {
         for (peer, hello) in join_all(probes).await {
             match hello {
                 Ok(Some(hello)) if hello.cluster == image.cluster_id => {
-                    running.insert(hello.node, hello.is_suspect != Some(true));
+                    let awaits_rejoin = hello.is_suspect == Some(true);
+                    running.insert(hello.node, !awaits_rejoin);
                 }
                 Ok(_) => {}
                 Err(error) => {
@@ -314,10 +317,13 @@ fn initial_report(
 
     let stored_id = &unopened.directory.meta().cluster_id;
     report.cluster_id = recovery.new_cluster.as_ref().unwrap_or(stored_id).clone();
-    // An earlier run may have stored the new ID in the directory, while the metadata still has the old one.
-    report.is_new_cluster = recovery.new_cluster.as_ref().is_some_and(|id| {
-        id != stored_id || was_interrupted || (is_superseded(options) && *id != image.cluster_id)
-    });
+    if let Some(new_id) = &recovery.new_cluster {
+        let directory_has_old_id = new_id != stored_id;
+        // A survivor other than the first keeps its old metadata until its next start, even after a complete run.
+        let keeps_old_metadata = || is_superseded(options) && *new_id != image.cluster_id;
+        // An interrupted run may have stored the new ID in the directory, but not yet in the metadata.
+        report.is_new_cluster = directory_has_old_id || was_interrupted || keeps_old_metadata();
+    }
     Ok(report)
 }
 
@@ -442,8 +448,7 @@ async fn take_over_cluster(
     uploaded: &Uploaded,
     is_preview: bool,
 ) -> Result<Vec<PartitionReport>, ReplicationError> {
-    let applied = context.metadata.applied_offsets()?;
-    if applied.and_then(|applied| context.metadata.rewrite_end(applied.start)).is_none() {
+    if !has_complete_metadata(context)? {
         let reason = "this node was catching up, and its metadata is incomplete: name another survivor first";
         return Err(ReplicationError::Rejected(reason.to_owned()));
     }
@@ -497,6 +502,13 @@ async fn take_over_cluster(
         recoveries.push(recover_partition(context, planned, uploaded, &fills, is_preview));
     }
     join_all(recoveries).await.into_iter().collect()
+}
+
+/// A trimmed metadata log begins with a copy of the whole state, its rewrite. A node that was installing a snapshot, or
+/// has only a part of that copy, lacks topics and ACLs.
+fn has_complete_metadata(context: &NodeContext) -> Result<bool, ReplicationError> {
+    let Some(applied) = context.metadata.applied_offsets()? else { return Ok(false) };
+    Ok(context.metadata.rewrite_end(applied.start).is_some())
 }
 
 /// With write caching, a power cut may have taken acknowledged records from this node too.
@@ -554,8 +566,13 @@ fn fence_others(
     survivors: &[i32],
     forgets_addresses: bool,
 ) -> Vec<MetadataRecord> {
-    let fence = ReplicaId(context.next_metadata_replica(image, "").0 + SKIPPED_METADATA_REPLICAS);
-    let gone = Gone { node: -1, replica: fence };
+    // With an initial voter's address, this could be the ID reserved for that voter, and not one above all known IDs.
+    let no_address = "";
+    let first_unused = context.next_metadata_replica(image, no_address);
+
+    // Nodes may have joined without this one's knowledge. One record fences them all, by their metadata replica IDs.
+    let fence = ReplicaId(first_unused.0 + SKIPPED_METADATA_REPLICAS);
+    let gone = Gone { node: NO_NODE, replica: fence };
     let mut records = vec![MetadataRecord::BrokerGone { directory: UNKNOWN_DIRECTORIES, gone }];
 
     // This data directory may be a copy, and the original node may still be running at the old address. So clear this

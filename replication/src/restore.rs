@@ -20,7 +20,10 @@ use log_store::{
 };
 use uuid::Uuid;
 
-use self::{claim::Claim, source::Source};
+use self::{
+    claim::Claim,
+    source::{ManifestAccess, Source},
+};
 use crate::{
     NodeOptions, Partition, ReplicationError,
     archive::{cluster::retention_defaults, store::Stored},
@@ -31,7 +34,7 @@ use crate::{
         record::UNKNOWN_DIRECTORIES, slice_bytes,
     },
     node::{Unopened, markers},
-    recover::{SKIPPED_IDS, SKIPPED_METADATA_REPLICAS, new_cluster_id},
+    recover::{NO_NODE, SKIPPED_IDS, SKIPPED_METADATA_REPLICAS, new_cluster_id},
     replicas::{Confirmation::Confirmed, log_config},
 };
 
@@ -109,13 +112,13 @@ async fn restore_directory(options: NodeOptions, request: &Restore) -> Result<Re
     }
 
     // A take-over that would be refused must not have fenced anything.
-    let mut checked = checked_manifests(&source, request, false).await?;
+    let mut checked = checked_manifests(&source, request, ManifestAccess::Read).await?;
     if !request.is_dry_run {
         begin_restore(&*options.disk, &options.data_dir, &wal_dir)?;
         claim.store(&options)?;
         if request.takes_over {
             source.fence(claim).await?;
-            checked = checked_manifests(&source, request, true).await?;
+            checked = checked_manifests(&source, request, ManifestAccess::Fence).await?;
         }
     }
     let CheckedManifests { manifests, losses } = checked;
@@ -156,9 +159,9 @@ struct CheckedManifests {
 async fn checked_manifests(
     source: &Source,
     request: &Restore,
-    fences: bool,
+    access: ManifestAccess,
 ) -> Result<CheckedManifests, ReplicationError> {
-    let loaded = source.manifests(fences).await?;
+    let loaded = source.manifests(access).await?;
     let names =
         source.image.topics.values().flat_map(|topic| topic.indexes().map(|index| (&topic.name, index)));
 
@@ -208,7 +211,8 @@ fn new_image(source: &Source, options: &NodeOptions, cluster_id: &str) -> Metada
     let registered = old.brokers.values().filter_map(|broker| Some(broker.peer.as_ref()?.directory));
     for directory in registered.chain(old.gone.keys().copied()) {
         if directory != UNKNOWN_DIRECTORIES {
-            image.gone.insert(directory, Gone { node: -1, replica: ReplicaId(SKIPPED_METADATA_REPLICAS) });
+            let gone = Gone { node: NO_NODE, replica: ReplicaId(SKIPPED_METADATA_REPLICAS) };
+            image.gone.insert(directory, gone);
         }
     }
 
@@ -427,7 +431,8 @@ async fn replace_with_empty(
     let change_lock = context.store.change_lock().await;
     let image = context.metadata();
     let mut topic = TopicInfo::clone(&image.topics_by_id[&partition.topic_id]);
-    topic.replace_replica(partition.partition, replica, ReplicaId(image.next_replica()), false);
+    let keeps_files = false;
+    topic.replace_replica(partition.partition, replica, ReplicaId(image.next_replica()), keeps_files);
 
     let image = context.store.commit(&change_lock, &[MetadataRecord::Topic(topic)]).await?;
     context.replicas.reconcile(&image, Confirmed).await.serve().await?;

@@ -69,7 +69,8 @@ impl Retention {
 
     /// Applies `retention.ms` and `retention.bytes` to every partition, and forgets idle producers. A timer calls this.
     pub(crate) async fn retention(&self, now_ms: i64, producer_expiration_ms: i64) {
-        self.run(now_ms, false, |partition| {
+        let is_urgent = false;
+        self.run(now_ms, is_urgent, |partition| {
             partition.expire_producers(now_ms - producer_expiration_ms);
             true
         })
@@ -166,7 +167,8 @@ pub(crate) async fn reclaim_space(context: Weak<NodeContext>) {
             else {
                 continue;
             };
-            // The level is raised just after the first trim that needs it.
+            // The feature's level is raised just after the first trim that needs it. Until then, the replica stays in the
+            // queue as if it awaited a purge.
             let awaited = if is_enabled { partition.reclaim().await } else { Some(Awaited::Purge) };
             let Some(awaited) = awaited else { continue };
 

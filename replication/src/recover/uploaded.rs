@@ -8,7 +8,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use log_store::{ReplicaId, config::LogConfig};
 
-use super::survivor::Survivor;
+use super::{NO_NODE, survivor::Survivor};
 use crate::{
     ReplicationError,
     archive::{
@@ -193,7 +193,7 @@ fn missed_topic(image: &MetadataImage, newer: &TopicInfo, own: i32) -> Option<To
     };
     for (nodes, replicas) in newer.partitions.iter().zip(&newer.replicas).skip(topic.partitions.len()) {
         // This node has never created its replica, so that counts as lost.
-        topic.partitions.push(nodes.iter().map(|node| if *node == own { -1 } else { *node }).collect());
+        topic.partitions.push(nodes.iter().map(|node| if *node == own { NO_NODE } else { *node }).collect());
         topic.replicas.push(replicas.clone());
     }
 
@@ -230,7 +230,8 @@ pub(super) fn replace_if_behind(
 
     let is_behind = uploaded.incomplete.contains(&key) || is_bucket_ahead(stored, last, end_offset);
     if is_behind {
-        topic.replace_replica(index, own, ReplicaId(*next_replica), end_offset > 0);
+        let keeps_files = end_offset > 0;
+        topic.replace_replica(index, own, ReplicaId(*next_replica), keeps_files);
         *next_replica += 1;
     }
     is_behind

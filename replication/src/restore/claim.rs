@@ -7,10 +7,13 @@ use log_store::{LogStoreError, data_directory::RESTORING};
 
 use crate::{NodeOptions, ReplicationError, archive::document::Writer, node::markers};
 
+/// What a version without tokens wrote into the marker. A random token is always greater.
+const NO_TOKEN: u64 = 0;
+
 #[derive(Clone, Copy)]
 pub(super) struct Claim {
     pub(super) token: u64,
-    /// The directory was left by a version without tokens, which wrote 0 into the marker.
+    /// The directory was left by a version without tokens.
     continues_older_version: bool,
     is_forced: bool,
 }
@@ -20,8 +23,7 @@ impl Claim {
         let text = markers::read(options, RESTORING)?;
         let earlier_token = text.as_ref().and_then(|text| text.parse().ok());
         Ok(Self {
-            // 0 stands for a version without tokens.
-            token: earlier_token.unwrap_or_else(|| (options.entropy)().max(1)),
+            token: earlier_token.unwrap_or_else(|| (options.entropy)().max(NO_TOKEN + 1)),
             continues_older_version: text.is_some_and(|text| text.is_empty()),
             is_forced,
         })
@@ -34,11 +36,11 @@ impl Claim {
     /// Rejects a take-over that follows another one whose cluster has never run. The arguments are the writers of these documents.
     pub(super) fn require_first(self, marker: Writer, metadata: Writer) -> Result<(), ReplicationError> {
         let last = if marker.generation >= metadata.generation { marker } else { metadata };
+        let is_first_take_over = last.generation == 0;
         // A restore writes in epoch 0, and a controller in a later one.
-        let has_run = last.generation == 0
-            || (metadata.generation == last.generation && metadata.epoch > Writer::RESTORE_EPOCH);
-        let is_own = last.token == self.token || (last.token == 0 && self.continues_older_version);
-        if self.is_forced || has_run || is_own {
+        let has_run = metadata.generation == last.generation && metadata.epoch > Writer::RESTORE_EPOCH;
+        let is_own = last.token == self.token || (last.token == NO_TOKEN && self.continues_older_version);
+        if self.is_forced || is_first_take_over || has_run || is_own {
             return Ok(());
         }
 

@@ -36,6 +36,14 @@ pub(super) struct Loaded {
     pub(super) loss: Option<String>,
 }
 
+/// What loading a manifest does to it.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum ManifestAccess {
+    Read,
+    /// It is also rewritten in this restore's generation, so that no old leader can change it afterwards.
+    Fence,
+}
+
 impl Source {
     /// Finds the archive whose ID or cluster ID is `wanted`, or else the only one in the bucket.
     pub(super) async fn find(options: &NodeOptions, wanted: Option<&str>) -> Result<Self, ReplicationError> {
@@ -150,22 +158,21 @@ impl Source {
         Ok(source)
     }
 
-    /// The manifests of all partitions, in the order of the topics' names, each with what it has lost. With `fences`, no
-    /// old leader can change them afterwards.
-    pub(super) async fn manifests(&self, fences: bool) -> Result<Vec<Loaded>, ReplicationError> {
+    /// The manifests of all partitions, in the order of the topics' names, each with what it has lost.
+    pub(super) async fn manifests(&self, access: ManifestAccess) -> Result<Vec<Loaded>, ReplicationError> {
         let mut prefixes = Vec::new();
         for topic in self.image.topics.values() {
             prefixes.extend(topic.indexes().map(|partition| Prefix { topic: topic.id, partition }));
         }
 
         let loads = stream::iter(prefixes)
-            .map(|prefix| async move { retried(&|| Box::pin(self.manifest(prefix, fences))).await });
+            .map(|prefix| async move { retried(&|| Box::pin(self.manifest(prefix, access))).await });
         loads.buffered(CONCURRENT_FILLS).try_collect().await
     }
 
-    async fn manifest(&self, prefix: Prefix, fences: bool) -> Result<Loaded, ReplicationError> {
+    async fn manifest(&self, prefix: Prefix, access: ManifestAccess) -> Result<Loaded, ReplicationError> {
         let (stored, loss) = self.archive.manifest_or_rebuilt(prefix).await?;
-        if fences {
+        if access == ManifestAccess::Fence {
             self.fence_manifest(prefix, &stored).await?;
         }
         Ok(Loaded { stored, loss })
