@@ -480,9 +480,10 @@ async fn duplicates_are_recognised_after_a_restart() {
         for sequence in 0..8 {
             orders.append_committed(sequenced(7, 0, sequence, &["a"])).await.unwrap();
         }
-        match killed {
-            true => node.abandon(),
-            false => node.shutdown().await,
+        if killed {
+            node.abandon();
+        } else {
+            node.shutdown().await;
         }
         drop((orders, node));
         let node = Node::start(options(dir.path(), &clock)).await.unwrap();

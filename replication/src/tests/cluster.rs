@@ -342,10 +342,12 @@ impl Cluster {
                 return *takes;
             }
             let mut syncs = lock(&syncs);
-            let longest = match slow {
-                _ if syncs.one_in(100) => 100_000,
-                true => 20_000,
-                false => 500,
+            let longest = if syncs.one_in(100) {
+                100_000
+            } else if slow {
+                20_000
+            } else {
+                500
             };
             Duration::from_micros(50 + syncs.below(longest))
         }));
@@ -383,7 +385,9 @@ impl Cluster {
             peer_transport.stop();
         }
         // nothing more reaches the disk from here on
-        partitions.iter().for_each(|it| *lock(it.directory_owner()) = false);
+        for partition in &partitions {
+            *lock(partition.directory_owner()) = false;
+        }
         node.abandon();
         crate::partition::raft_task::stop_raft_tasks(&partitions).await;
         let gone = Arc::downgrade(&node.context);
@@ -394,7 +398,9 @@ impl Cluster {
         while gone.strong_count() > 0 {
             if crashed.elapsed() > Duration::from_secs(6) {
                 // A leader starts new requests for as long as it has a completed reassignment to report.
-                replicas.iter().filter_map(Weak::upgrade).for_each(|it| it.stop());
+                for replica in replicas.iter().filter_map(Weak::upgrade) {
+                    replica.stop();
+                }
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -887,7 +893,11 @@ fn simulate_all<F: Future<Output = String>>(
         }
     };
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    std::thread::scope(|scope| (0..cores).for_each(|_| _ = scope.spawn(work)));
+    std::thread::scope(|scope| {
+        for _ in 0..cores {
+            scope.spawn(work);
+        }
+    });
     let failed = lock(&failed).join("\n");
     assert!(failed.is_empty(), "\n{failed}");
 }

@@ -284,10 +284,10 @@ struct TestFile {
 
 impl TestFile {
     fn check_read(&self) -> io::Result<()> {
-        match lock(&self.shared.rules).failing_reads.is_some_and(|suffix| ends_with(&self.path, suffix)) {
-            true => Err(io::Error::other("planted")),
-            false => Ok(()),
+        if lock(&self.shared.rules).failing_reads.is_some_and(|suffix| ends_with(&self.path, suffix)) {
+            return Err(io::Error::other("planted"));
         }
+        Ok(())
     }
 }
 

@@ -421,10 +421,10 @@ async fn a_checkpoint_is_never_above_its_log(mutation: Mutation) -> RuleResult {
     bench.node.shutdown().await;
     let checkpoint = Checkpoint::load(&log_store::disk::RealDisk, bench.dir.path()).unwrap().unwrap();
     let state = checkpoint.groups.get(group.replica()).ok_or("the group is not in the checkpoint")?;
-    match state.committed > state.end.last {
-        true => Err(format!("committed {:?} above the end {:?}", state.committed, state.end.last)),
-        false => Ok(()),
+    if state.committed > state.end.last {
+        return Err(format!("committed {:?} above the end {:?}", state.committed, state.end.last));
     }
+    Ok(())
 }
 
 /// Durability rule 4: a purge beyond the end of a non-empty log is rejected unless a snapshot covers the purged range.

@@ -79,7 +79,9 @@ impl Cluster {
 
     async fn stop(self) {
         join_all(self.nodes.iter().map(|node| node.shutdown())).await;
-        self.runtimes.into_iter().for_each(Runtime::shutdown_background);
+        for runtime in self.runtimes {
+            runtime.shutdown_background();
+        }
     }
 }
 
@@ -115,7 +117,11 @@ async fn appends_from_any_thread_are_stored_once_and_in_order() {
         }
     };
     tokio::select! {
-        results = join_all(producers) => results.into_iter().for_each(Result::unwrap),
+        results = join_all(producers) => {
+            for result in results {
+                result.unwrap();
+            }
+        }
         () = moves => unreachable!(),
     }
     for index in 0..6 {

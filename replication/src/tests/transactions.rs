@@ -195,7 +195,9 @@ async fn a_lost_verification_is_not_fatal() {
     };
     let mut producers = Producers::default();
     let [slow, old] = [1, 2].map(|producer| producers.start_verification(producer, 0));
-    (0..3).for_each(|_| producers.expire(0));
+    for _ in 0..3 {
+        producers.expire(0);
+    }
     assert_eq!(admit(&mut producers, 1, slow).unwrap(), Admission::New);
     tokio::time::advance(std::time::Duration::from_secs(61)).await;
     producers.expire(0);

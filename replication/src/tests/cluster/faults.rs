@@ -121,10 +121,9 @@ impl Cluster {
     /// Verifies a node's closed segments, as the weekly scrub does.
     pub(super) fn scrub(&self, at: usize) {
         for partition in self.node(at).context.replicas.partitions() {
-            partition
-                .closed_segments()
-                .into_iter()
-                .for_each(|segment| partition.check_segment(segment.base_offset, |_| true));
+            for segment in partition.closed_segments() {
+                partition.check_segment(segment.base_offset, |_| true);
+            }
         }
     }
 
@@ -158,9 +157,21 @@ impl Cluster {
         self.network.corrupt_no_frames();
         match fault {
             Fault::Killed => self.crash_node(at, CrashKind::PowerCut).await,
-            Fault::Isolated => others.iter().for_each(|other| self.network.sever(id, *other)),
-            Fault::NoOutbound => others.iter().for_each(|other| self.network.block_calls(id, *other)),
-            Fault::NoInbound => others.iter().for_each(|other| self.network.block_calls(*other, id)),
+            Fault::Isolated => {
+                for other in &others {
+                    self.network.sever(id, *other);
+                }
+            }
+            Fault::NoOutbound => {
+                for other in &others {
+                    self.network.block_calls(id, *other);
+                }
+            }
+            Fault::NoInbound => {
+                for other in &others {
+                    self.network.block_calls(*other, id);
+                }
+            }
             Fault::Bridge => self.network.sever(id, next),
             Fault::LargeFramesDropped => self.network.drop_large_frames(id),
             Fault::StaleName => {
@@ -266,7 +277,9 @@ impl Cluster {
     pub(super) async fn recover(&mut self) {
         self.end_faults();
         self.heal().await;
-        (0..self.members.len()).for_each(|at| self.scrub(at));
+        for at in 0..self.members.len() {
+            self.scrub(at);
+        }
         for _ in 0..600 {
             let nodes = || self.members.iter().flat_map(|member| &member.node);
             let is_healthy = |node: &Arc<Node>| {

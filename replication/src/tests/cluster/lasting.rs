@@ -166,7 +166,9 @@ fn a_node_that_no_node_reaches_leaves_elections_to_the_others() {
         let before = partition.vote();
         cluster.network.corrupt_no_frames();
         cluster.slow_down(&others, SECOND * 9 / 10);
-        others.iter().for_each(|other| cluster.network.block_calls(*other, cluster.members[leader].id));
+        for other in &others {
+            cluster.network.block_calls(*other, cluster.members[leader].id);
+        }
         for _ in 0..120 {
             sleep_ms(50).await;
             assert!(
@@ -454,7 +456,9 @@ fn only_a_quorum_confirms_the_metadata() {
     on_virtual_time(async {
         let (cluster, [old, a, b]) = Cluster::led_by_controller(74).await;
         let (old, others) = (cluster.node(old), [a, b].map(|at| cluster.members[at].id));
-        others.iter().for_each(|other| cluster.network.sever(old.context.options.broker.id, *other));
+        for other in &others {
+            cluster.network.sever(old.context.options.broker.id, *other);
+        }
         sleep_ms(5000).await;
         let new = NewTopic {
             name: "new".to_owned(),
@@ -657,9 +661,10 @@ fn a_reassignment_does_not_count_on_a_dead_replica() {
             let (mut cluster, [first, _, dead]) = Cluster::led_by_controller(78).await;
             let (topic, nodes) = (cluster.topics[0].id, [first, dead].map(|at| cluster.members[at].id));
             sleep_ms(2000).await;
-            match is_node_down {
-                true => cluster.crash_node(dead, CrashKind::Killed).await,
-                false => cluster.node(dead).partition(topic, 0).unwrap().fail("planted"),
+            if is_node_down {
+                cluster.crash_node(dead, CrashKind::Killed).await;
+            } else {
+                cluster.node(dead).partition(topic, 0).unwrap().fail("planted");
             }
             let to = Move { topic, partition: 0, to: Some(nodes.into()), pinning: Pinning::Pin };
             cluster.node(first).reassign(vec![to]).await.remove(0).unwrap();
@@ -908,7 +913,9 @@ fn a_killed_replica_remembers_what_was_committed() {
             cluster.move_controller(lagging, witness).await;
             let kept = cluster.snapshot(restored);
             let id = |at: usize| at as i32 + 1;
-            [restored, witness].into_iter().for_each(|at| cluster.network.sever(id(lagging), id(at)));
+            for at in [restored, witness] {
+                cluster.network.sever(id(lagging), id(at));
+            }
             let deposed = cluster.wait_for_leader(0).await;
             for _ in 0..stale_entries {
                 timeout(SECOND / 100, deposed.append_committed(batch(&["stale"]))).await.unwrap_err();

@@ -80,7 +80,9 @@ impl Cluster {
 }
 
 fn shuffle(nodes: &mut [i32], chance: &mut SeededRng) {
-    (0..nodes.len()).for_each(|at| nodes.swap(at, chance.below(nodes.len() as u64) as usize));
+    for at in 0..nodes.len() {
+        nodes.swap(at, chance.below(nodes.len() as u64) as usize);
+    }
 }
 
 async fn history(seed: u64) -> String {

@@ -207,7 +207,9 @@ fn report_marks(has_bucket: bool) -> Vec<String> {
         tiered.map(|it| coverage::marks_in(&root.join("replication/src").join(it)).unwrap()).concat();
     marks.retain(|mark| has_bucket == (tiered.contains(mark) || mark.contains("released records")));
     assert!(!marks.is_empty(), "the source files have no marks");
-    marks.iter().for_each(|mark| println!("{:8} {mark}", coverage::count(mark)));
+    for mark in &marks {
+        println!("{:8} {mark}", coverage::count(mark));
+    }
     marks.retain(|mark| coverage::count(mark) == 0);
     marks
 }

@@ -37,7 +37,11 @@ async fn old_majority_returns(seed: u64) -> String {
     let topic = cluster.topics[0].id;
     let healthy = cluster.elected().await.elect_unclean(vec![(topic, 0)], false).await;
     assert!(matches!(healthy[..], [Err(NotElected::NotNeeded)]), "seed {seed}");
-    (1..=3).for_each(|node| [4, 5].into_iter().for_each(|other| cluster.network.sever(node, other)));
+    for node in 1..=3 {
+        for other in [4, 5] {
+            cluster.network.sever(node, other);
+        }
+    }
     sleep_ms(1000).await;
     // If the controller was on the other side, the silence is no longer short once there is a new one.
     if (0..3).any(|at| cluster.node(at).is_active_controller()) {

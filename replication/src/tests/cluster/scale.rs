@@ -323,7 +323,9 @@ fn a_failure_costs_traffic_only_for_the_leaders_that_changed() {
         cluster.create_topic("bystanders", bystanders).await;
         let affected = cluster.create_topic("affected", vec![vec![nodes, 1, 2]; 4]).await;
         sleep_ms(6000).await;
-        [&LEADER_BYTES, &FULL_SCANS, &SELECTED].into_iter().for_each(|count| count.set(0));
+        for count in [&LEADER_BYTES, &FULL_SCANS, &SELECTED] {
+            count.set(0);
+        }
         cluster.crash_node(nodes as usize - 1, CrashKind::Killed).await;
         sleep_ms(3000).await;
         for at in 0..nodes as usize - 1 {

@@ -635,11 +635,9 @@ fn a_long_log_does_not_delay_a_new_leader() {
             leader.append_committed(batch(&[&"x".repeat(60_000)])).await.unwrap();
         }
         sleep_ms(1000).await;
-        cluster
-            .members
-            .iter()
-            .flat_map(|it| &it.node)
-            .for_each(|node| node.context.replicas.throttle().set_rate(1000));
+        for node in cluster.members.iter().flat_map(|member| &member.node) {
+            node.context.replicas.throttle().set_rate(1000);
+        }
         let at = cluster.node_of(&leader);
         drop(leader);
         cluster.crash_node(at, CrashKind::Killed).await;
@@ -749,7 +747,9 @@ fn a_wrong_clock_deletes_nothing() {
         append(&leader, 7, 0..100).await;
         let node = cluster.members[cluster.node_of(&leader)].node.clone().unwrap();
         let set_ahead = async |members: &[&Member]| {
-            members.iter().for_each(|member| member.ahead_ms.store(MONTH_MS, Ordering::Relaxed));
+            for member in members {
+                member.ahead_ms.store(MONTH_MS, Ordering::Relaxed);
+            }
             sleep_ms(3000).await;
             node.retention((node.context.options.now)(), i64::MAX).await;
             leader.offsets().unwrap().log_start

@@ -93,7 +93,9 @@ impl History {
 
     fn isolate(&self, at: usize) {
         let members = &self.cluster.members;
-        members.iter().for_each(|other| self.cluster.network.sever(members[at].id, other.id));
+        for other in members {
+            self.cluster.network.sever(members[at].id, other.id);
+        }
     }
 
     fn trim_all(&mut self) {
@@ -127,7 +129,9 @@ impl History {
         self.isolate(at);
         for _ in 0..self.cluster.chance.below(200) {
             let mut batch = BatchBuilder::default();
-            (0..4).for_each(|_| _ = batch.append(0, Some(&[FIRST_DELETED_KEY]), None, &[]));
+            for _ in 0..4 {
+                batch.append(0, Some(&[FIRST_DELETED_KEY]), None, &[]);
+            }
             leader.append(batch.build(), Acks::None, Completion::Discard);
         }
         drop(leader);
@@ -282,7 +286,9 @@ impl History {
         let nodes = 0..self.cluster.members.len();
         let backup = self.backup.take();
         if backup.is_some() {
-            self.tiering.iter_mut().for_each(|it| it.is_rewound = true);
+            if let Some(tiering) = &mut self.tiering {
+                tiering.is_rewound = true;
+            }
             self.note_loss();
         }
         for at in nodes.clone() {
@@ -290,7 +296,9 @@ impl History {
             self.cluster.members[at].cut_power(0);
         }
         if let Some(Backup { directories, metadata_end }) = backup {
-            nodes.for_each(|at| copy(directories[at].path(), self.cluster.members[at].dir.path()));
+            for at in nodes {
+                copy(directories[at].path(), self.cluster.members[at].dir.path());
+            }
             images::rewind(metadata_end);
             self.note_loss();
         } else {

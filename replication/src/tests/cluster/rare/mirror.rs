@@ -64,7 +64,9 @@ impl Source {
                 let sequence = chance.below(3) as i32;
                 let mut batch =
                     BatchBuilder::default().producer(producer, 5, sequence).attributes(TRANSACTIONAL_BIT);
-                offsets.for_each(|it| _ = batch.append(0, Some(&[0]), Some(it.to_string().as_bytes()), &[]));
+                for offset in offsets {
+                    batch.append(0, Some(&[0]), Some(offset.to_string().as_bytes()), &[]);
+                }
                 batch.build()
             }
         };
@@ -277,7 +279,9 @@ impl Mirror {
         while !self.network.replicas(self.topic).iter().all(has_all) {
             sleep_ms(100).await;
         }
-        self.network.replicas(self.topic).iter().for_each(|it| self.check(it));
+        for replica in &self.network.replicas(self.topic) {
+            self.check(replica);
+        }
     }
 
     fn check(&self, replica: &Partition) {

@@ -322,9 +322,10 @@ impl Producer {
         // Transactions soon overwrite each other, so that compaction can remove their markers.
         let keys = if self.is_transactional { 6 } else { KEPT_KEYS.into() };
         for _ in 0..=chance.below(3) {
-            let key = match chance.one_in(15) {
-                true => first_deleted_key + chance.below(4) as u8,
-                false => chance.below(keys) as u8,
+            let key = if chance.one_in(15) {
+                first_deleted_key + chance.below(4) as u8
+            } else {
+                chance.below(keys) as u8
             };
             let value =
                 (key < KEPT_KEYS || chance.one_in(2)).then(|| format!("{}:{}", self.id, self.sequence));
